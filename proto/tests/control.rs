@@ -162,6 +162,7 @@ fn reports_come_back() {
         left_images: rackferry_model::control::LeftImages {
             bytes: 9,
             problems: vec!["why".to_owned()],
+            continued: [7].into(),
         },
     };
     let report = host_report(5, vec![vm()], strangers.clone(), gpus(), Vec::new());

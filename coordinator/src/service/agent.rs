@@ -108,13 +108,14 @@ impl AgentService for Services {
         request: Request<GetDepartureRequest>,
     ) -> Reply<GetDepartureResponse> {
         speaks_for(request.extensions().get(), &request.get_ref().host)?;
-        let GetDepartureRequest { vm, uuid, host, migration } = request.into_inner();
+        let GetDepartureRequest { vm, uuid, host, migration, image } = request.into_inner();
         let asked = self.handle.ask(move |fleet, _| {
             fleet.departure(
                 &vm.as_str().into(),
                 &uuid,
                 &host.as_str().into(),
                 MigrationId(migration),
+                image,
             )
         });
         let Departure { has_moved, is_alive, is_settled } = asked.await?;

@@ -25,6 +25,8 @@ const WORD_LIMIT: usize = 128;
 pub const STRANGERS_NAMED: usize = 512;
 /// Most kinds of devices of a host.
 const KINDS_LIMIT: usize = 256;
+/// Left images that the disks of one host continue. Further ones are not deleted.
+const CONTINUED_LIMIT: usize = 1 << 16;
 
 impl From<Hello> for v1::Hello {
     fn from(hello: Hello) -> Self {
@@ -167,6 +169,7 @@ pub fn host_report(
         other_qemus_in_containers: strangers.contained.into_iter().collect(),
         left_image_bytes: strangers.left_images.bytes,
         left_image_problems: strangers.left_images.problems,
+        continued_images: strangers.left_images.continued.into_iter().collect(),
         domains_off: strangers.off,
         moves_definitions: strangers.moves_definitions,
         domains_unknown: strangers.domains_unknown,
@@ -191,11 +194,12 @@ impl From<&v1::HostReport> for Strangers {
         let manager = |name| Some((clean(name), clean(report.other_qemu_managers.get(name)?)));
         let problems = report.left_image_problems.iter().take(STRANGERS_NAMED);
         let problems = problems.map(|it| readable(it.replace('\n', " "), REASON_LIMIT)).collect();
+        let continued = report.continued_images.iter().copied().take(CONTINUED_LIMIT).collect();
         Self {
             count: report.other_qemus,
             names: read(&report.other_qemu_names),
             managers: named.filter_map(manager).collect(),
-            left_images: LeftImages { bytes: report.left_image_bytes, problems },
+            left_images: LeftImages { bytes: report.left_image_bytes, problems, continued },
             off: read(&report.domains_off),
             moves_definitions: report.moves_definitions,
             domains_unknown: report.domains_unknown,

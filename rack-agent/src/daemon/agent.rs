@@ -257,7 +257,7 @@ impl Agent {
         let vms = self.vm_reports().await;
         let mut strangers = self.vms().unmanaged().await;
         strangers.left_images =
-            self.domains.0.as_ref().map(Libvirt::left_images).unwrap_or_default();
+            self.domains.0.as_ref().map(|it| it.left_images(self.vms())).unwrap_or_default();
         host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }
 

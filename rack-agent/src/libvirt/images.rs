@@ -50,6 +50,9 @@ pub struct CopiedDisk {
     pub layout: Layout,
     #[serde(default)]
     pub access: Option<Access>,
+    /// The ids of the left images that it continues. Older agents drop them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<u64>,
     /// What its image has and a copy has not, such as `snapshot monday`. Only its source knows.
     #[serde(skip)]
     pub left_behind: Vec<String>,
@@ -193,6 +196,7 @@ impl CopiedDisk {
             luks,
             layout,
             access: access.ok(),
+            ancestors: Vec::new(),
             left_behind,
         })
     }

@@ -5,10 +5,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::DISKS;
-use rackferry_tests::libvirt::bare::{disk, domain};
+use rackferry_tests::libvirt::{DISKS, Libvirts};
 
-use super::same_disks::run;
+use super::same_disks::{disk, domain, run};
 use super::wait_for;
 use crate::common::{libvirt_lab, two_libvirts};
 
@@ -57,4 +56,32 @@ fn left_images_make_way_and_only_those_without_snapshots_are_deleted() {
     assert_eq!(fs::metadata(&image).unwrap().mode() & 0o7777, 0o640);
     wait_for(|| says(&["host", "show", "b-1"], "left images"));
     assert!(left(&to, "vda").is_some() && !to.join("vda").exists());
+}
+
+#[test]
+#[ignore = "waits for two looks of the keeper"]
+fn a_left_image_stays_once_its_domain_was_restored_and_has_moved_on() {
+    let Some(lab) = libvirt_lab(2) else { return };
+    let libvirts = Libvirts::start(&lab).unwrap();
+    let [a1, a2, b1, _] = libvirts.all() else { panic!("four hosts") };
+    let [first, second, _] = [a1, b1, a2].map(|host| host.disks().unwrap());
+    let agent = ["libvirt.left_mib = 100\n", "libvirt.left_mib = 1\n"];
+    let mut site = Site::up(&lab, Settings { agent, ..Settings::with_libvirt() }).unwrap();
+    fs::write(first.join("vda"), vec![2; 2 << 20]).unwrap();
+    let disk = disk("vda", "type='raw'", &format!("file='{DISKS}/vda'"), "");
+    a1.start_xml(VM, &domain(&lab, VM, &disk)).unwrap();
+    site.wait_listed(&[VM]).unwrap();
+    site.cli_json(&["migrate", VM, "--to", "b-1"]).unwrap();
+    wait_for(|| left(&first, "vda").is_some());
+
+    b1.virsh(&["destroy", VM]).unwrap();
+    fs::write(second.join("vda"), vec![1; 2 << 20]).unwrap();
+    b1.virsh(&["start", VM]).unwrap();
+    wait_for(|| site.cli_code(&["migrate", VM, "--to", "a-2"]).unwrap() == Some(0));
+    wait_for(|| !second.join("vda").exists() && left(&second, "vda").is_none());
+
+    site.set_agents([agent[1]; 2]);
+    site.restart_agent("a-1").unwrap();
+    wait_for(|| lab.printed("agent-a-1").contains("not known to run from a copy of it"));
+    assert!(left(&first, "vda").is_some());
 }

@@ -251,8 +251,9 @@ impl Fleet {
         uuid: &str,
         source: &HostName,
         id: MigrationId,
+        image: Option<u64>,
     ) -> Departure {
-        departure::of(&self.state, vm, uuid, source, id)
+        departure::of(&self.state, vm, uuid, source, id, image)
     }
 
     pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {

@@ -13,7 +13,7 @@ pub struct Departure {
     /// Its present owner lists it as running or paused.
     pub is_alive: bool,
     /// It runs there and nowhere else, and does not migrate. A paused VM may have a disk error.
-    /// It has come there by migrations alone, and not from an older copy of its disks.
+    /// It has come there by migrations alone, and its owner vouches that a disk continues the image.
     pub is_settled: bool,
 }
 
@@ -23,6 +23,7 @@ pub(crate) fn of(
     uuid: &str,
     source: &HostName,
     id: MigrationId,
+    image: Option<u64>,
 ) -> Departure {
     let record = state.store.vm(vm).filter(|it| it.uuid.as_deref() == Some(uuid));
     let Some(record) = record else { return Departure::default() };
@@ -33,11 +34,16 @@ pub(crate) fn of(
     // A domain that has ended is recorded anew, and may have been restored from a backup.
     let generation = moves.clone().next_back().map(|it| it.generation);
     let reached = moves.try_fold(source, |at, it| (it.source == *at).then_some(&it.target));
+    // The log misses a new start between two reports, or before a further migration.
+    let report = state.reports.agents.get(&record.owner).and_then(|it| it.strangers.as_ref());
+    let is_continued =
+        report.zip(image).is_some_and(|(it, image)| it.left_images.continued.contains(&image));
     Departure {
         has_moved: migration
             .is_some_and(|it| it.vm == *vm && it.source == *source && it.has_moved()),
         is_alive: adopt::runs_at_owner(state, vm),
         is_settled: listed.is_some_and(|it| it.run_state == RunState::Running)
+            && is_continued
             && migration.is_some()
             && reached == Some(&record.owner)
             && generation == Some(record.generation)

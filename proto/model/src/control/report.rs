@@ -151,4 +151,6 @@ pub struct LeftImages {
     pub bytes: u64,
     /// Why some cannot be renamed or deleted.
     pub problems: Vec<String>,
+    /// The ids of left images, on any host, whose copies its domains have used ever since.
+    pub continued: BTreeSet<u64>,
 }

@@ -59,6 +59,8 @@ pub struct Drive {
     pub name: String,
     /// QEMU's name of its device. Only a running domain has it.
     pub alias: Option<String>,
+    /// libvirt numbers each image anew that it gives to a running QEMU.
+    pub index: Option<String>,
     /// Its image.
     pub source: Source,
     /// QEMU's name of its format.
@@ -153,6 +155,8 @@ pub struct Named {
     volume: Option<String>,
     #[serde(rename = "@startupPolicy", default)]
     startup: String,
+    #[serde(rename = "@index")]
+    index: Option<String>,
     slices: Option<IgnoredAny>,
     #[serde(rename = "@mode", default)]
     pub mode: String,
@@ -202,6 +206,7 @@ impl Disk {
             is_slice: self.source.slices.is_some(),
             is_direct: self.source.mode == "direct",
             name: self.target.name,
+            index: self.source.index.clone(),
             alias: self.alias.map(|alias| alias.name),
             encrypted: self.encryption.is_some() || self.source.encryption.is_some(),
             source: self.source.source()?,

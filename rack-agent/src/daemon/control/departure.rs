@@ -18,7 +18,8 @@ use crate::libvirt::left_images::{Coordinator, Keeper};
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 pub async fn keep_images(agent: Arc<Agent>, libvirt: Libvirt) {
-    Keeper { vms: agent.vms(), libvirt: &libvirt, coordinator: &*agent }.run().await;
+    let keeper = Keeper { vms: agent.vms(), libvirt: &libvirt, coordinator: &*agent };
+    tokio::join!(keeper.run(), libvirt.check_lineages(agent.vms()));
 }
 
 #[async_trait]

@@ -87,7 +87,7 @@ impl Keeper<'_> {
                 Err(why) => problems.push(problem(&record, "stays beyond the limits", why)),
             }
         }
-        LeftImages { bytes, problems }
+        LeftImages { bytes, problems, ..LeftImages::default() }
     }
 
     /// The recorded images that are there, with the bytes that they take.
@@ -153,9 +153,9 @@ impl Keeper<'_> {
     }
 
     async fn departure(&self, record: &Record) -> Result<GetDepartureResponse> {
-        let Record { vm, uuid, migration, .. } = record.clone();
+        let Record { vm, uuid, migration, id: image, .. } = record.clone();
         let request =
-            GetDepartureRequest { vm, uuid, migration: migration.0, ..Default::default() };
+            GetDepartureRequest { vm, uuid, migration: migration.0, image, ..Default::default() };
         self.coordinator.departure(request).await
     }
 

@@ -2,8 +2,10 @@
 //! the [`Keeper`] alone renames and deletes.
 
 mod keeper;
+mod lineage;
 mod record;
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -22,7 +24,7 @@ use crate::host::files::read_json;
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
 use crate::vm::manager::ImageMark;
-use crate::vm::{MigrationId, Supervisor, write_durably};
+use crate::vm::{MigrationId, Supervisor, VmManager, write_durably};
 pub use keeper::{Coordinator, Keeper};
 use record::Record;
 
@@ -37,13 +39,16 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 pub struct Shared {
     wake: Notify,
     report: Mutex<LeftImages>,
+    /// By VM.
+    proofs: Mutex<HashMap<String, lineage::Proof>>,
 }
 
 impl Libvirt {
     /// As the keeper has last seen them.
     #[must_use]
-    pub fn left_images(&self) -> LeftImages {
-        self.left.report.lock().clone()
+    pub fn left_images(&self, vms: &VmManager) -> LeftImages {
+        let continued = self.continued(vms);
+        LeftImages { continued, ..self.left.report.lock().clone() }
     }
 
     fn keeps_images(&self) -> bool {
@@ -105,6 +110,7 @@ async fn note(
             supervisor.storage.ask_within(FILES_WITHIN, path, |it| fs::metadata(it)).await?;
         records.push(Record {
             name: format!("{seconds}-{}-{}.json", migration.0, records.len()),
+            id: Some(uuid::Uuid::new_v4().as_u64_pair().1),
             vm: vm_name(domain),
             uuid: uuid(domain),
             migration,

@@ -22,6 +22,8 @@ pub const FOLDER: &str = "left-images";
 pub struct Record {
     /// Of the record's file. A recovered cluster may repeat the numbers of migrations.
     pub name: String,
+    /// Random. The copies of the image name it among their ancestors.
+    pub id: Option<u64>,
     pub vm: String,
     pub uuid: String,
     pub migration: MigrationId,
@@ -97,6 +99,7 @@ pub(super) mod tests {
         fs::write(&path, "disk").unwrap();
         Record {
             name: format!("{}.json", path.file_name().unwrap().display()),
+            id: None,
             vm: "web".to_owned(),
             uuid: String::new(),
             migration: MigrationId(7),

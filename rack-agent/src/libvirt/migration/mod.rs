@@ -125,7 +125,7 @@ async fn offer(
     let survey = Survey::of(vms, libvirt, vm).await?;
     // First, so that a file that replaces an image is refused, or is not the noted one.
     libvirt.note_images(vms.supervisor(), domain, order.migration, &survey).await;
-    let copied = survey.copied(vms, libvirt, vm).await?;
+    let mut copied = survey.copied(vms, libvirt, vm).await?;
     drop(survey);
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
     make_socket_folder(domain, &vm.driver().description(vm).await?)?;
@@ -152,6 +152,7 @@ async fn offer(
             true => Some(definitions.read_out(name, domain, &offer.xml).await?),
             false => None,
         };
+        libvirt.pass_lineage(vms, vm, order.migration, &mut copied).await;
         let handover = Handover { offer, autostart, copied, definition };
         let answer = hand_over(peers, order, vm, &handover).await?;
         Ok((answer, handover.definition.map(|definition| definition.xml)))
@@ -346,5 +347,9 @@ async fn take(
         description: handover.offer.xml.clone(),
     };
     let _begun = hooks.begin(vms, note).await?;
-    libvirt.receive(vms, name, id, handover).await.map_err(|error| causes(&error))
+    let copied = handover.copied.clone();
+    let (vm, cookie) =
+        libvirt.receive(vms, name, id, handover).await.map_err(|error| causes(&error))?;
+    libvirt.note_lineage(vms, &vm, &copied).await;
+    Ok((vm, cookie))
 }
