@@ -85,3 +85,24 @@ fn a_left_image_stays_once_its_domain_was_restored_and_has_moved_on() {
     wait_for(|| lab.printed("agent-a-1").contains("not known to run from a copy of it"));
     assert!(left(&first, "vda").is_some());
 }
+
+#[test]
+#[ignore = "waits for a look of the keeper"]
+fn a_host_keeps_only_the_newest_image_of_a_domain_that_comes_and_goes() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [here, there] = two_libvirts(&lab);
+    let [from, _] = [here.disks().unwrap(), there.disks().unwrap()];
+    let agent = ["libvirt.left_mib = 100\n"; 2];
+    let site = Site::up(&lab, Settings { agent, ..Settings::with_libvirt() }).unwrap();
+    fs::write(from.join("vda"), vec![2; 2 << 20]).unwrap();
+    let disk = disk("vda", "type='raw'", &format!("file='{DISKS}/vda'"), "");
+    here.start_xml(VM, &domain(&lab, VM, &disk)).unwrap();
+    site.wait_listed(&[VM]).unwrap();
+    let migrate = |to| wait_for(|| site.cli_code(&["migrate", VM, "--to", to]).unwrap() == Some(0));
+    migrate("b-1");
+    migrate("a-1");
+    let older = left(&from, "vda").unwrap();
+    migrate("b-1");
+    wait_for(|| !older.exists());
+    assert!(left(&from, "vda").is_some());
+}

@@ -1,5 +1,6 @@
-//! The task that renames left images, and deletes those beyond the limits.
+//! The task that renames left images, and deletes superseded ones and those beyond the limits.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -11,7 +12,7 @@ use rackferry_model::control::LeftImages;
 use rackferry_proto::v1::{GetDepartureRequest, GetDepartureResponse};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tracing::info;
+use tracing::{debug, info};
 
 use super::RENAMED_WITHIN;
 use super::record::{FOLDER, Record};
@@ -77,13 +78,20 @@ impl Keeper<'_> {
         found.sort_by_key(|(record, _)| std::cmp::Reverse(record.left_at));
         // The newest get the room. One that does not fit, and cannot be deleted, takes none of it.
         let mut room = bytes_max;
+        let mut kept = HashSet::new();
         for (record, takes) in found {
-            if takes <= room && !self.has_expired(&record) {
+            let fits = takes <= room && !self.has_expired(&record);
+            // A return needs only the newest image of each disk.
+            if fits && kept.insert((record.uuid.clone(), record.path.clone())) {
                 room -= takes;
                 continue;
             }
             match self.delete(&record).await {
                 Ok(()) => bytes -= takes,
+                Err(why) if fits => {
+                    debug!("{}", problem(&record, "stays beside a newer one", why));
+                    room -= takes;
+                }
                 Err(why) => problems.push(problem(&record, "stays beyond the limits", why)),
             }
         }
