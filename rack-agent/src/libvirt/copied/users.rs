@@ -13,11 +13,12 @@ use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
 use rustix::io::Errno;
+use tracing::info;
 
 use super::{Located, Survey};
 use crate::host::files::unless_missing;
 use crate::host::storage::disk_identity::{Place, place};
-use crate::host::storage::{Storage, StorageError, image};
+use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError, image};
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::vm::{Vm, VmManager};
 
@@ -25,7 +26,7 @@ use crate::vm::{Vm, VmManager};
 const AT_A_TIME: usize = 4;
 
 /// Reports one of a domain's own disks that another domain or one of these VMs has too, under
-/// whichever name. Domains that are shut off count.
+/// whichever name. Domains that are shut off count, with the bases in their images' headers.
 pub async fn other(
     storage: &Storage,
     libvirt: &Libvirt,
@@ -41,16 +42,16 @@ pub async fn other(
         return Ok(None);
     }
     let images = images(&survey.client, Some(&survey.domain), vms).await?;
-    let look = |(path, Use { user, .. }): (PathBuf, Use)| async move {
-        let place = storage.place(&path).await;
-        (path, user, place)
+    let look = |(path, used): (PathBuf, Use)| async move {
+        let places = places_of(storage, &path, &used).await;
+        (path, used.user, places)
     };
     let mut places = stream::iter(images).map(look).buffer_unordered(AT_A_TIME);
     let mut found = None;
     while let Some((path, user, place)) = places.next().await {
         match place {
-            Ok(place) => {
-                let same = own.iter().find(|(file, _)| *file == place.file());
+            Ok(parts) => {
+                let same = own.iter().find(|(file, _)| parts.iter().any(|it| it.file() == *file));
                 found = found.or(same.map(|(_, path)| ((*path).clone(), user)));
             }
             Err(error @ (StorageError::Hangs | StorageError::Full)) if libvirt.is_local(&path) => {
@@ -69,10 +70,25 @@ pub async fn other(
     }))
 }
 
+/// An image, and the parts of it that libvirt does not name.
+async fn places_of(storage: &Storage, path: &Path, used: &Use) -> Result<Vec<Place>, StorageError> {
+    let mut places = vec![storage.place(path).await?];
+    if used.is_off && !used.is_raw {
+        match storage.ask_within(STORAGE_LIMIT, path, |it| parts(it, false)).await {
+            Ok(parts) => places.extend(parts),
+            // That domain cannot start either, and must not keep all others on this host.
+            Err(why) => info!(image = %path.display(), %why, "its bases are not known"),
+        }
+    }
+    Ok(places)
+}
+
 /// A domain or VM that has this image, or one whose header leads to it. Fails if one cannot be read.
 pub async fn any(vms: &VmManager, libvirt: &Libvirt, image: &Path) -> Result<Option<String>> {
     let wanted = vms.storage().place(image).await?.file();
-    for (path, Use { user, is_raw }) in images(&libvirt.connect().await?, None, &vms.all()).await? {
+    for (path, Use { user, is_raw, .. }) in
+        images(&libvirt.connect().await?, None, &vms.all()).await?
+    {
         let parts =
             vms.storage().ask_within(FILES_WITHIN, &path, move |it| parts(it, is_raw)).await;
         let parts = parts.with_context(|| format!("{} of {user}", path.display()))?;
@@ -114,6 +130,8 @@ fn parts(path: &Path, is_raw: bool) -> io::Result<Vec<Place>> {
 struct Use {
     user: String,
     is_raw: bool,
+    /// libvirt reads the headers of a domain's images only when it starts.
+    is_off: bool,
 }
 
 /// The images of these VMs and of all domains `except` one. Without that, a pool that does not
@@ -123,10 +141,11 @@ async fn images(
     except: Option<&Domain>,
     vms: &[Arc<Vm>],
 ) -> Result<BTreeMap<PathBuf, Use>> {
-    let mut all = client.call(call::list_active()).await?;
-    all.extend(client.call(call::list_inactive()).await?);
+    let active = client.call(call::list_active()).await?;
+    let off = client.call(call::list_inactive()).await?;
+    let all = active.iter().map(|it| (it, false)).chain(off.iter().map(|it| (it, true)));
     let mut images = BTreeMap::new();
-    for other in all.iter().filter(|other| except.is_none_or(|it| it.uuid != other.uuid)) {
+    for (other, is_off) in all.filter(|(other, _)| except.is_none_or(|it| it.uuid != other.uuid)) {
         let mut sources = Vec::new();
         for described in [call::live_xml(other), storage::next_xml(other)] {
             let xml = match client.call(described).await {
@@ -147,7 +166,9 @@ async fn images(
         sources.dedup();
         for (source, is_raw) in sources {
             match source.path(client).await {
-                Ok(path) => drop(images.insert(path, Use { user: other.name.clone(), is_raw })),
+                Ok(path) => {
+                    drop(images.insert(path, Use { user: other.name.clone(), is_raw, is_off }))
+                }
                 Err(PoolError::Libvirt(_, error)) if error.code().is_none() => {
                     return Err(error.into());
                 }
@@ -162,8 +183,34 @@ async fn images(
     for other in vms.iter().filter(|other| !other.spec().is_domain()) {
         let files = other.spec().needs().files.into_iter();
         images.extend(files.map(|(path, _)| {
-            (path.to_owned(), Use { user: other.name().to_owned(), is_raw: false })
+            (path.to_owned(), Use { user: other.name().to_owned(), is_raw: false, is_off: false })
         }));
     }
     Ok(images)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_header_of_a_shut_off_domain_names_its_base() {
+        let temp = tempfile::tempdir().unwrap();
+        let [base, top] = ["base", "top"].map(|name| temp.path().join(name));
+        let mut header = vec![0; 1 << 16];
+        header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x02");
+        header[8..16].copy_from_slice(&128_u64.to_be_bytes());
+        header[16..20].copy_from_slice(&4_u32.to_be_bytes());
+        header[20..24].copy_from_slice(&16_u32.to_be_bytes());
+        header[128..132].copy_from_slice(b"base");
+        fs::write(&top, header).unwrap();
+        fs::write(&base, [0; 512]).unwrap();
+        for is_raw in [false, true] {
+            let used = Use { user: "clone".to_owned(), is_raw, is_off: true };
+            let places = places_of(&Storage::default(), &top, &used).await.unwrap();
+            assert_eq!(places.iter().any(|it| it.file() == place(&base).unwrap().file()), !is_raw);
+        }
+    }
 }
