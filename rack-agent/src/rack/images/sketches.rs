@@ -10,7 +10,7 @@ use std::{fs, io};
 use prost::Message;
 use rackferry_dedup_index::{EncodedSketch, Sketch, VmContent, disks};
 use rackferry_proto::v1;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Images;
 use crate::rack::Memories;
@@ -18,6 +18,11 @@ use crate::rack::contents::{Contents, message};
 use crate::vm::VmManager;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The links in a disk's path are followed again after this time.
+const RESOLVE_EVERY: Duration = Duration::from_secs(300);
+
+/// Where the paths of disks led, and when.
+type Resolved = HashMap<PathBuf, (Option<PathBuf>, Instant)>;
 
 pub(super) fn path(digest_file: &Path) -> PathBuf {
     digest_file.with_extension("sketch")
@@ -57,14 +62,16 @@ impl Images {
         }
         let mut of_host = Vec::new();
         let mut of_vms: HashMap<String, Vec<_>> = HashMap::new();
+        let mut resolved = Resolved::new();
         loop {
+            resolved.retain(|_, (_, at)| at.elapsed() < RESOLVE_EVERY);
             // Before the sketches, so that no plan misses the last one.
             let is_quick = self.is_quick.load(Relaxed) && !memories.is_moving();
             let mut before = std::mem::take(&mut of_vms);
             for (vm, paths) in vms.copied_disks() {
                 let mut images = Vec::new();
                 for path in paths {
-                    images.extend(self.content(&path).await);
+                    images.extend(self.content(&path, &mut resolved).await);
                 }
                 if !are_same(&before.remove(&vm).unwrap_or_default(), &images) {
                     contents.put_disks(&vm, disks::united(images.iter().map(Arc::as_ref)));
@@ -84,13 +91,16 @@ impl Images {
         }
     }
 
-    async fn content(&self, disk: &Path) -> Option<Arc<VmContent>> {
+    async fn content(&self, disk: &Path, resolved: &mut Resolved) -> Option<Arc<VmContent>> {
         if let Some(known) = self.known.lock().get(disk) {
             return known.content.clone();
         }
-        // The scanner reports storage that fails.
-        let real = self.storage.real(disk).await.ok()??;
-        self.known.lock().get(&real)?.content.clone()
+        if !resolved.contains_key(disk) {
+            // The scanner reports storage that fails.
+            let real = self.storage.real(disk).await.ok().flatten();
+            resolved.insert(disk.to_owned(), (real, Instant::now()));
+        }
+        self.known.lock().get(resolved[disk].0.as_ref()?)?.content.clone()
     }
 }
 
