@@ -1,7 +1,8 @@
 //! A disk serves its blocks while it arrives. QEMU keeps an image's tables in memory until the
 //! copy ends, so until then blocks are read from its NBD server, and afterwards from the file.
 
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -16,10 +17,12 @@ use rackferry_migrator::socket::Duplex;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
+use tracing::info;
 
 use super::{ImageFile, Images, Known, READ_WITHIN};
+use crate::host::files::unless_missing;
 use crate::host::storage::blocks::Blocks;
-use crate::host::storage::open_files;
+use crate::host::storage::open_files::{self, OpenFile};
 use crate::metrics::Fallback;
 
 /// Blocks by which the disk's file is recognized.
@@ -130,9 +133,12 @@ impl Images {
         }
         let mut source = reader.0.lock().await;
         *source = Source::Closed;
-        let found = self.ask_about(arrival, move |it| Ok(file_with(it, &samples)));
+        let found = self.ask_about(arrival, move |it| file_with(it, &samples));
         // A copy that was rolled back has none.
-        let Some((path, about)) = found.await? else { return Ok(()) };
+        let Some((path, about)) = found.await? else {
+            info!(vm = arrival.vm, "no file has the blocks of a copied disk");
+            return Ok(());
+        };
         *source = Source::File(ImageFile { storage: self.storage.clone(), path: path.clone() });
         drop(source);
         let known = Known {
@@ -158,17 +164,26 @@ fn decrypts_disks(pid: u32) -> io::Result<bool> {
 }
 
 /// The file that QEMU writes, and that has most of these blocks. Blocks.
-fn file_with(arrival: &Arrival, samples: &[(u32, Digest)]) -> Option<(PathBuf, fs::Metadata)> {
+fn file_with(
+    arrival: &Arrival,
+    samples: &[(u32, Digest)],
+) -> io::Result<Option<(PathBuf, fs::Metadata)>> {
     let numbers: Vec<_> = samples.iter().map(|(number, _)| *number).collect();
-    let matches = |path: &Path| {
-        // QEMU also has devices and deleted files open.
-        let blocks = Blocks::open(path).and_then(|image| image.read(&numbers)).unwrap_or_default();
-        let digests = blocks.iter().map(|block| arrival.rack.hasher.digest(block));
-        digests.zip(samples).filter(|(is, (_, was))| is == was).count()
-    };
-    let files =
-        open_files::of_process(arrival.pid).ok()?.into_iter().filter(|file| file.is_written);
-    let (count, path) = files.map(|file| (matches(&file.name), file.name)).max()?;
-    let about = fs::metadata(&path).ok()?;
-    (count > 0).then_some((path, about))
+    let files = unless_missing(open_files::of_process(arrival.pid))?.unwrap_or_default();
+    let mut best = None;
+    let mut failure = None;
+    for OpenFile { name, .. } in files.into_iter().filter(|file| file.is_written) {
+        match Blocks::open(&name).and_then(|image| image.read(&numbers)) {
+            Ok(blocks) => {
+                let digests = blocks.iter().map(|block| arrival.rack.hasher.digest(block));
+                let count = digests.zip(samples).filter(|(is, (_, was))| is == was).count();
+                best = best.max((count > 0).then_some((count, name)));
+            }
+            // QEMU also has devices and deleted files open.
+            Err(why) if matches!(why.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound) => {}
+            Err(why) => failure = Some(io::Error::other(format!("{}: {why}", name.display()))),
+        }
+    }
+    let Some((_, path)) = best else { return failure.map_or(Ok(None), Err) };
+    Ok(unless_missing(fs::metadata(&path))?.map(|about| (path, about)))
 }
