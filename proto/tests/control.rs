@@ -95,7 +95,12 @@ fn orders_come_back() {
         Order::Welcome(HostId(4)),
         Order::KeepDead(ID, GENERATION),
         Order::ForgetVm("web".into()),
-        Order::RackView { epoch: 8, members: [member()].into(), open: [Crossing(9)].into() },
+        Order::RackView {
+            epoch: 8,
+            members: [member()].into(),
+            open: [Crossing(9)].into(),
+            storage: ["/mnt/vms".to_owned()].into(),
+        },
         Order::PrepareTarget(prepare()),
         Order::PrepareTarget(PrepareTarget { source: None, ..prepare() }),
         Order::StartSource(start()),

@@ -290,10 +290,14 @@ impl Config {
         local.chain(&self.local_disks).chain(&self.scan.images).cloned().collect()
     }
 
-    /// 0 if this host uses no images.
+    /// Whether it has some without the storage of the inventory.
+    pub fn has_images(&self) -> bool {
+        self.carrier.is_some() || !self.image_folders().is_empty()
+    }
+
+    /// 0 if this host must use no images.
     pub fn images_index_bytes(&self) -> usize {
-        let has_some = self.carrier.is_some() || !self.image_folders().is_empty();
-        if has_some && self.scan.cpu_percent > 0.0 { self.scan.images_index_mib << 20 } else { 0 }
+        if self.scan.cpu_percent > 0.0 { self.scan.images_index_mib << 20 } else { 0 }
     }
 
     /// Where others reach the page server.

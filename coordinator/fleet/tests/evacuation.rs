@@ -5,7 +5,7 @@ use crate::common::{
 };
 use rackferry_fleet::{
     Connection, EvacuationState, Limits, MigrationId, Order, Outcome, OwnerState, Phase,
-    PrepareTarget, Refusal, RunState, Said, StartSource, VmReport, WaitCode,
+    PrepareTarget, Refusal, RunState, Said, StartSource, Topology, VmReport, WaitCode,
 };
 
 /// Rack a with host a1 and its VMs, rack b with host b1.
@@ -387,6 +387,22 @@ fn a_silent_target_is_replaced_after_its_time_out() {
     assert!(
         matches!(&told[..], [(to, Order::PrepareTarget(PrepareTarget { migration: MigrationId(2), .. }))] if *to == b2)
     );
+}
+
+#[test]
+fn a_rack_is_told_when_its_storage_changes() {
+    let (mut desk, _, b) = two_racks(&[]);
+    desk.told();
+    let storage = [("b".into(), vec!["/mnt/vms".to_owned()])].into();
+    let with = Topology { storage, ..Topology::default() };
+    for (topology, expected) in [(with, "/mnt/vms"), (Topology::default(), "")] {
+        desk.import("", topology);
+        let views = desk.told().into_iter().filter_map(|(to, order)| match order {
+            Order::RackView { storage, .. } => Some((to, storage.concat())),
+            _ => None,
+        });
+        assert_eq!(views.collect::<Vec<_>>(), [(b, expected.to_owned())]);
+    }
 }
 
 #[test]

@@ -45,6 +45,8 @@ pub(crate) struct Rack {
     pub(crate) uplinks: Vec<Uplink>,
     #[serde(default)]
     pub(crate) hosts: Vec<Host>,
+    #[serde(default)]
+    pub(crate) storage: Vec<Text>,
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -54,6 +54,8 @@ impl Inventory {
 pub struct Rack {
     pub name: String,
     pub hosts: Vec<Host>,
+    /// Folders on shared storage that its hosts reach without the core.
+    pub storage: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -50,6 +50,17 @@ fn a_rack_without_a_link_is_accepted_with_a_warning() {
 }
 
 #[test]
+fn a_rack_names_its_storage_by_absolute_paths() {
+    let with = |path| SITE.replace("name: r13\n", &format!("name: r13\n    storage: [{path}]\n"));
+    let racks = read("site.yaml", &with("/mnt/vms")).unwrap().racks;
+    assert!(racks[0].storage.is_empty());
+    assert_eq!(racks[1].storage, ["/mnt/vms"]);
+    for path in ["vms", "/mnt/../vms"] {
+        assert!(mistakes(&with(path)).contains("is not an absolute path"));
+    }
+}
+
+#[test]
 fn post_copy_is_accepted_with_a_warning() {
     let site = read("site.yaml", &SITE.replace("post_copy: false", "post_copy: true")).unwrap();
     let warnings = Mistakes::new("site.yaml", site.warnings).to_string();

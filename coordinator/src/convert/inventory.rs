@@ -73,6 +73,7 @@ fn topology(inventory: &Inventory) -> Topology {
     let cpus = hosts.clone().filter_map(|host| Some((host.name.as_str().into(), host.cpus?)));
     let compressed = inventory.links.iter().filter(|link| link.compress_always);
     let memory = hosts.filter_map(|host| Some((host.name.as_str().into(), host.mem?)));
+    let storage = inventory.racks.iter().filter(|rack| !rack.storage.is_empty());
     Topology {
         racks: racks.collect(),
         links: links.collect(),
@@ -80,6 +81,7 @@ fn topology(inventory: &Inventory) -> Topology {
         memory: memory.collect(),
         cpus: cpus.collect(),
         compressed: compressed.map(|link| link.name.as_str().into()).collect(),
+        storage: storage.map(|rack| (rack.name.as_str().into(), rack.storage.clone())).collect(),
         groups: labels(inventory, ANTI_AFFINITY),
         labels: all_labels(inventory),
         jobs: named(inventory, JOB),

@@ -19,10 +19,11 @@ impl From<Order> for Message {
                 Self::KeepDead(v1::KeepDead { migration_id: id.to_string(), generation })
             }
             Order::ForgetVm(vm) => Self::ForgetVm(v1::ForgetVm { vm: vm.to_string() }),
-            Order::RackView { epoch, members, open } => Self::RackView(v1::RackView {
+            Order::RackView { epoch, members, open, storage } => Self::RackView(v1::RackView {
                 epoch,
                 members: members.iter().map(Into::into).collect(),
                 open_crossings: open.iter().map(|crossing| crossing.0).collect(),
+                storage: storage.to_vec(),
             }),
             Order::PrepareTarget(order) => Self::PrepareTarget(order.into()),
             Order::StartSource(order) => Self::StartSource(order.into()),
@@ -87,6 +88,7 @@ impl TryFrom<Message> for Order {
                 epoch: o.epoch,
                 members: o.members.into_iter().map(Into::into).collect(),
                 open: o.open_crossings.into_iter().map(Crossing).collect(),
+                storage: o.storage.into(),
             },
             Message::PrepareTarget(o) => Self::PrepareTarget(o.try_into()?),
             Message::StartSource(o) => Self::StartSource(o.try_into()?),

@@ -98,7 +98,8 @@ impl Agent {
         let left_ceiling =
             if config.scan.cpu_percent > 0.0 { config.scan.left_mib << 20 } else { 0 };
         let memories = Memories::new(vms.clone(), peers.clone(), left_ceiling);
-        let images = Images::new(&config.state_dir, config.images_index_bytes() > 0);
+        let images =
+            Images::new(&config.state_dir, config.images_index_bytes() > 0, config.has_images());
         let pipelines = Arc::default();
         let context = AgentContext {
             config,
@@ -158,8 +159,11 @@ impl Agent {
             tokio::spawn(discovery::watch(vms.clone(), libvirt.clone()));
             tokio::spawn(keep_images(self.clone(), libvirt.clone()));
         }
-        let folders =
-            Folders { paths: config.image_folders(), read_mib: config.scan.images_read_mib };
+        let folders = Folders {
+            paths: config.image_folders(),
+            read_mib: config.scan.images_read_mib,
+            policy: vms.supervisor().config.policy.clone(),
+        };
         tokio::spawn(images.clone().report(vms, memories.clone(), self.contents.clone()));
         tokio::spawn(images.watch(folders, peers.clone(), memories.clone()));
         scan::start(config.scan.cpu_percent, peers, memories, self.contents.clone())
@@ -310,10 +314,12 @@ impl Agent {
     }
 
     /// Takes the agents of the rack from the coordinator.
-    pub fn rack_view(&self, epoch: u64, members: &[Member], open: &[Crossing]) {
+    pub fn rack_view(&self, epoch: u64, members: &[Member], open: &[Crossing], storage: &[String]) {
         let Some(rack) = self.peers().rack() else { return };
         debug!(epoch, members = members.len(), "rack view");
         rack.set_members(members);
+        rack.search_images(self.config().has_images() || !storage.is_empty());
+        self.context.images.set_shared(storage.iter().map(Into::into).collect());
         let open: Vec<_> = open.iter().map(|crossing| crossing.0).collect();
         rack.shard.retain_crossings(&open);
     }

@@ -253,8 +253,8 @@ impl Task {
                     _ => None,
                 };
                 match (Order::try_from(order), leaves) {
-                    (Ok(Order::RackView { epoch, members, open }), _) => {
-                        self.agent.rack_view(epoch, &members, &open);
+                    (Ok(Order::RackView { epoch, members, open, storage }), _) => {
+                        self.agent.rack_view(epoch, &members, &open, &storage);
                     }
                     (Ok(order), _)
                         if self.agent.carrier.as_ref().is_some_and(|it| it.obey(&order)) => {}

@@ -195,7 +195,7 @@ impl AgentService for Played {
             page_addr: "127.0.0.1:1".to_owned(),
             receives: None,
         };
-        let view = RackView { epoch: 1, members: vec![member], open_crossings: Vec::new() };
+        let view = RackView { epoch: 1, members: vec![member], ..RackView::default() };
         let prepare = self.prepare.clone().map(Message::PrepareTarget);
         let messages = [Some(welcome), Some(Message::RackView(view)), prepare];
         for message in messages.into_iter().flatten() {

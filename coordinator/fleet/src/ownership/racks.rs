@@ -1,4 +1,4 @@
-//! Rack information for agents: neighbours and open crossings.
+//! Rack information for agents: neighbours, open crossings and storage.
 
 use std::sync::Arc;
 
@@ -63,8 +63,15 @@ fn show_rack(state: &mut State, rack: &RackName) {
     let carried = state.manager.crossings.keys().copied();
     let open: Arc<[_]> =
         state.store.index().open_crossings().chain(seeding).chain(carried).collect();
+    let storage = state.topology().and_then(|it| it.storage.get(rack));
+    let storage: Arc<[String]> = storage.cloned().unwrap_or_default().into();
     for member in members.iter() {
-        let order = Order::RackView { epoch, members: members.clone(), open: open.clone() };
+        let order = Order::RackView {
+            epoch,
+            members: members.clone(),
+            open: open.clone(),
+            storage: storage.clone(),
+        };
         state.tell(&member.host, order);
     }
 }

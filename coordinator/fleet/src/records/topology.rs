@@ -27,6 +27,9 @@ pub struct Topology {
     /// Links with `compress: always`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub compressed: BTreeSet<LinkName>,
+    /// Folders on shared storage that each rack reaches without the core.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub storage: BTreeMap<RackName, Vec<String>>,
     /// VMs that must not share a host with another one of the same group.
     #[serde(default)]
     pub groups: BTreeMap<VmName, String>,

@@ -18,7 +18,7 @@ use crate::{
         Record, Route, Stage, Topology,
     },
     refusal::Refusal,
-    state::{Session, State, Told, Wait},
+    state::{Session, Signal, State, Told, Wait},
 };
 
 /// A source that uses less than this part of its rate (in percent) has not enough to send, and
@@ -117,6 +117,13 @@ impl Scheduling {
         if known.is_some_and(|known| known.text == text && known.topology == topology) {
             return false;
         }
+        let has_new_storage = |host: &&HostName| {
+            let rack = state.rack_of(host);
+            known.and_then(|it| it.topology.storage.get(&rack)) != topology.storage.get(&rack)
+        };
+        let connected = state.reports.agents.iter().map(|(host, _)| host);
+        let hosts: Vec<_> = connected.filter(has_new_storage).cloned().collect();
+        hosts.into_iter().for_each(|host| state.raise(Signal::RackChanged(host)));
         self.routes.clear();
         let record = InventoryRecord { text, topology, imported: state.now };
         state.store.put(Record::Inventory(Box::new(record)));

@@ -12,6 +12,9 @@ use crate::{
 
 /// The most processors of a host.
 const CPUS_LIMIT: u32 = 8192;
+/// Folders of a rack's storage, and bytes of each: every view of the rack repeats them.
+const FOLDERS_LIMIT: usize = 32;
+const PATH_LIMIT: usize = 512;
 
 impl Check {
     pub(super) fn racks(&mut self, file: &File) -> Vec<Rack> {
@@ -22,9 +25,28 @@ impl Check {
                 let template = self.template(host, &hosts, &racks);
                 hosts.extend(self.hosts(host, template.as_ref(), &file.defaults));
             }
-            racks.push(Rack { name: rack.name.value.clone(), hosts });
+            let storage = self.storage(&rack.storage);
+            racks.push(Rack { name: rack.name.value.clone(), hosts, storage });
         }
         racks
+    }
+
+    fn storage(&mut self, folders: &[Text]) -> Vec<String> {
+        if let Some(extra) = folders.get(FOLDERS_LIMIT) {
+            let what = format!("a rack has more than {FOLDERS_LIMIT} folders of storage");
+            self.found(extra, what, "name a folder that contains them");
+        }
+        for folder in folders {
+            let path = &folder.value;
+            if path.len() > PATH_LIMIT {
+                let what = format!("the path has more than {PATH_LIMIT} bytes");
+                self.found(folder, what, "name a folder that contains it");
+            } else if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
+                let what = format!("{path:?} is not an absolute path without `..`");
+                self.found(folder, what, "write where the hosts mount it, such as /mnt/vms");
+            }
+        }
+        folders.iter().map(|folder| folder.value.clone()).collect()
     }
 
     /// The host that another one is like; it must be listed before.

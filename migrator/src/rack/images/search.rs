@@ -29,6 +29,7 @@ pub struct Search {
     /// The latest first.
     useful: Vec<u32>,
     turn: usize,
+    is_off: bool,
 }
 
 impl Search {
@@ -49,6 +50,13 @@ impl Search {
 }
 
 impl Rack {
+    /// Where no images are expected, sessions save the questions. On until this is called.
+    pub fn search_images(&self, is_on: bool) {
+        if let Some(search) = &self.search {
+            search.lock().is_off = !is_on;
+        }
+    }
+
     /// Names this host for each content that its images have.
     pub async fn in_own_images(self: &Arc<Self>, tokens: &[Digest]) -> Vec<Option<Holder>> {
         let prints: Vec<_> = tokens.iter().copied().map(Fingerprint::of).collect();
@@ -77,7 +85,9 @@ impl Rack {
         self: &Arc<Self>,
         digests: &[Digest],
     ) -> Vec<Option<Holder>> {
-        let Some(search) = &self.search else { return vec![None; digests.len()] };
+        let Some(search) = self.search.as_ref().filter(|it| !it.lock().is_off) else {
+            return vec![None; digests.len()];
+        };
         let tokens = self.hasher.tokens(digests);
         let mut holders = self.in_own_images(&tokens).await;
         let open: Vec<_> = (0..tokens.len()).filter(|at| holders[*at].is_none()).collect();

@@ -100,6 +100,16 @@ async fn hung_storage_offers_nothing_until_it_answers() {
 }
 
 #[tokio::test]
+async fn the_search_is_turned_off_and_on() {
+    let host = Host::new();
+    let _image = host.image(4);
+    for (is_on, offered) in [(false, 0), (true, 4)] {
+        host.0.search_images(is_on);
+        assert_eq!(host.offered(0..4).await, offered);
+    }
+}
+
+#[tokio::test]
 async fn a_second_copy_replaces_a_removed_image() {
     let host = Host::new();
     let first = host.image(8);

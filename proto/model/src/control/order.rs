@@ -24,6 +24,8 @@ pub enum Order {
         members: Arc<[Member]>,
         /// Crossings that are not over; claims for all others are void.
         open: Arc<[Crossing]>,
+        /// Folders on shared storage that the rack reaches without the core.
+        storage: Arc<[String]>,
     },
     /// Prepare to receive a VM.
     PrepareTarget(PrepareTarget),

@@ -37,6 +37,8 @@ pub struct Images {
     is_on: bool,
     /// New images are being read at full speed.
     is_quick: AtomicBool,
+    /// The rack's folders in the inventory; none until a coordinator has named them.
+    shared: Mutex<Option<Vec<PathBuf>>>,
     /// With threads of its own: checks of migrations must not wait for these.
     storage: Storage,
     /// Held for look-ups only.
@@ -61,15 +63,22 @@ impl std::fmt::Debug for Images {
 }
 
 impl Images {
-    pub fn new(state_dir: &Path, is_on: bool) -> Arc<Self> {
+    pub fn new(state_dir: &Path, is_on: bool, has_some: bool) -> Arc<Self> {
         let folder = state_dir.join("digests");
         Arc::new(Self {
             folder,
             is_on,
-            is_quick: is_on.into(),
+            is_quick: (is_on && has_some).into(),
+            shared: Mutex::default(),
             storage: Storage::default(),
             known: Mutex::default(),
         })
+    }
+
+    /// Takes the folders on shared storage that the rack reaches without the core (decision 94).
+    pub fn set_shared(&self, mut folders: Vec<PathBuf>) {
+        folders.retain(|_| self.is_on);
+        *self.shared.lock() = Some(folders);
     }
 
     /// Another file or dedup key gives another name. An image that is renamed in its folder keeps it.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use rackferry_dedup_index::{PAGE_SIZE, SEGMENT_BLOCKS, is_zero};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::rack::images::{DigestFile, StoredImage};
@@ -24,6 +24,7 @@ use crate::host::files::unless_missing;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::users::permitted;
 use crate::metrics::{self, Fallback};
+use crate::policy::Policy;
 use crate::rack::contents::Collector;
 use crate::rack::scan::lower_priority;
 use crate::rack::{Memories, Peers};
@@ -49,6 +50,8 @@ pub struct Folders {
     pub paths: Vec<PathBuf>,
     /// Per second.
     pub read_mib: u64,
+    /// Judges the folders of the inventory.
+    pub policy: Policy,
 }
 
 impl Images {
@@ -61,7 +64,8 @@ impl Images {
     ) {
         let start = SystemTime::now();
         let rack = loop {
-            match peers.rack() {
+            // Without the shared folders, their digest files would be swept.
+            match peers.rack().filter(|_| self.shared.lock().is_some()) {
                 Some(rack) => break rack.clone(),
                 None => sleep(MOMENT).await,
             }
@@ -74,6 +78,7 @@ impl Images {
             memories,
             folders,
             failed: HashSet::new(),
+            origins: HashMap::new(),
             paid_until: now,
             again_from: now,
         };
@@ -112,6 +117,8 @@ struct Scanner {
     folders: Folders,
     /// Paths whose failure was reported.
     failed: HashSet<PathBuf>,
+    /// The folder of the inventory in which an image was found.
+    origins: HashMap<PathBuf, PathBuf>,
     /// When all reads so far would have ended at the rate.
     paid_until: Instant,
     again_from: Instant,
@@ -164,6 +171,14 @@ impl Scanner {
             let found = self.ask(&folder, |folder| permitted(|| list(folder))).await;
             listed.extend(self.checked(&folder, found).flatten().unwrap_or_default());
         }
+        let shared = self.images.shared.lock().clone().unwrap_or_default();
+        for folder in &shared {
+            let found = self.list_shared(folder).await;
+            for (path, about) in self.checked(folder, found).unwrap_or_default() {
+                self.origins.insert(path.clone(), folder.clone());
+                listed.insert(path, about);
+            }
+        }
         let mut paths: Vec<_> = self.images.known.lock().keys().cloned().collect();
         paths.retain(|path| !listed.contains_key(path));
         let used: HashSet<_> = listed
@@ -173,20 +188,34 @@ impl Scanner {
         // A renamed image leaves the index before it is entered again.
         paths.extend(listed.keys().cloned());
         for path in paths {
-            if let Err(why) = self.update(&path, listed.get(&path).cloned(), &used).await {
+            let is_withdrawn = self.origins.get(&path).is_some_and(|it| !shared.contains(it));
+            if let Err(why) =
+                self.update(&path, listed.get(&path).cloned(), is_withdrawn, &used).await
+            {
                 self.checked::<()>(&path, Err(why));
             }
         }
+        let known = self.images.known.lock();
+        self.origins.retain(|path, _| listed.contains_key(path) || known.contains_key(path));
         listed
+    }
+
+    async fn list_shared(&self, folder: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
+        let storage = &self.images.storage;
+        if let Some(breach) = self.folders.policy.breach_of_disk(folder, storage).await? {
+            bail!("{breach}: {}", breach.fix());
+        }
+        Ok(storage.ask_within(READ_WITHIN, folder, |folder| permitted(|| list(folder))).await?)
     }
 
     async fn update(
         &self,
         path: &Path,
         mut about: Option<Metadata>,
+        is_withdrawn: bool,
         used: &HashSet<PathBuf>,
     ) -> Result<()> {
-        if about.is_none() {
+        if about.is_none() && !is_withdrawn {
             about = self.ask(path, |path| permitted(|| fs::metadata(path))).await?;
         }
         let name = about.as_ref().map(|about| self.images.digest_file(&self.rack, path, about));

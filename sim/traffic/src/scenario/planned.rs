@@ -149,7 +149,7 @@ fn made_up(moves: &[SimulatedMove]) -> Inventory {
     }
     let rack = |(name, hosts): (&String, BTreeSet<&String>)| {
         let host = |name: &&String| Host { name: (*name).clone(), ..Host::default() };
-        Rack { name: name.clone(), hosts: hosts.iter().map(host).collect() }
+        Rack { name: name.clone(), hosts: hosts.iter().map(host).collect(), storage: Vec::new() }
     };
     let link = |rack: &&String| Link {
         name: format!("{rack}-{CORE}"),

@@ -91,6 +91,7 @@ impl Check<'_> {
                 .map(|rack| Rack {
                     name: format!("r{rack:02}"),
                     hosts: (1..=hosts).map(|number| host(rack, number)).collect(),
+                    storage: Vec::new(),
                 })
                 .collect(),
             spines: (1..=spines).map(|spine| format!("s{spine}")).collect(),
