@@ -67,8 +67,8 @@ impl Totals {
         if self.disk_data_bytes == 0 {
             return self;
         }
-        let Self { wire_bytes, disk_data_bytes, .. } = self;
-        Self { wire_bytes, disk_bytes: wire_bytes, disk_data_bytes, ..Self::default() }
+        let Self { wire_bytes, disk_data_bytes, from_images, .. } = self;
+        Self { wire_bytes, disk_bytes: wire_bytes, disk_data_bytes, from_images, ..Self::default() }
     }
 
     /// Bytes that equal and similar pages have saved.
@@ -131,6 +131,8 @@ counters! {
     as_stream,
     /// Copied disks as QEMU has sent them, bytes.
     disk_data_bytes,
+    /// Bytes of pages and blocks that the target's rack has offered from its images.
+    from_images,
     /// Bytes of contents that written references and similar pages have left out.
     referred,
     /// Contents sent again because the target could not resolve a reference, bytes.

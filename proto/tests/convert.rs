@@ -90,7 +90,7 @@ fn evacuation_options() -> impl Strategy<Value = EvacuationOptions<Vec<v1::LinkL
 }
 
 fn counters() -> impl Strategy<Value = Counters> {
-    any::<([u64; 8], [u64; 6])>().prop_map(
+    any::<([u64; 8], [u64; 7])>().prop_map(
         |([logical, zero, duplicate, raw, wire, supplied, repeated, forgone], saving)| Counters {
             saving: rackferry_model::Saving {
                 stock_bytes: saving[0],
@@ -99,6 +99,7 @@ fn counters() -> impl Strategy<Value = Counters> {
                 deduplication_bytes: saving[3],
                 compression_bytes: saving[4],
                 disk_stock_bytes: saving[5],
+                storage_bytes: saving[6],
             },
             logical,
             zero,

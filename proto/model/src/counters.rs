@@ -70,6 +70,9 @@ pub struct Saving {
     /// What stock QEMU sends for these disks. Earlier agents count none.
     #[serde(default)]
     pub disk_stock_bytes: u64,
+    /// Pages and blocks that the target's rack was to read from its images or shared storage.
+    #[serde(default)]
+    pub storage_bytes: u64,
     /// Not sent because the target's rack had equal or similar pages.
     pub deduplication_bytes: u64,
     /// By which compression shrank the other pages.
@@ -83,6 +86,7 @@ impl AddAssign for Saving {
         add(&mut self.memory_wire_bytes, other.memory_wire_bytes);
         add(&mut self.disk_wire_bytes, other.disk_wire_bytes);
         add(&mut self.disk_stock_bytes, other.disk_stock_bytes);
+        add(&mut self.storage_bytes, other.storage_bytes);
         add(&mut self.deduplication_bytes, other.deduplication_bytes);
         add(&mut self.compression_bytes, other.compression_bytes);
     }

@@ -47,11 +47,11 @@ same_fields! {
     }
     Saving => v1::Saving {
         stock_bytes, memory_wire_bytes, disk_wire_bytes, disk_stock_bytes, deduplication_bytes,
-        compression_bytes
+        compression_bytes, storage_bytes
     }
     v1::Saving => Saving {
         stock_bytes, memory_wire_bytes, disk_wire_bytes, disk_stock_bytes, deduplication_bytes,
-        compression_bytes
+        compression_bytes, storage_bytes
     }
     v1::MoveLimits => MovesAtOnce {
         moves_total, outgoing_per_host, incoming_per_host, switchovers_total, switchovers_per_host

@@ -92,6 +92,7 @@ pub fn counters(t: &Totals) -> Counters {
             memory_wire_bytes: t.wire_bytes - t.disk_bytes,
             disk_wire_bytes: t.disk_bytes,
             disk_stock_bytes: t.disk_data_bytes,
+            storage_bytes: t.from_images,
             deduplication_bytes: t.deduplication_bytes(),
             compression_bytes: t.compression_bytes,
         },

@@ -17,6 +17,7 @@ mod power;
 mod real;
 mod relay;
 mod same_disks;
+mod storage;
 mod survive;
 mod way_back;
 mod weights;

@@ -287,8 +287,13 @@ fn against_stock(counters: &Counters) -> String {
     let note = "would send for this memory, without compression";
     lines.push(line("stock QEMU", &bytes(saving.stock_bytes), note));
     lines.push(line("saved", saved(&saving).as_deref().unwrap_or("-"), &causes(&saving)));
+    if saving.storage_bytes > 0 {
+        lines.push(line("storage", &bytes(saving.storage_bytes), FROM_STORAGE));
+    }
     lines.join("\n")
 }
+
+const FROM_STORAGE: &str = "read from images by the target's rack";
 
 /// Lines below that about memory.
 fn saving_so_far(saving: &Saving) -> String {
@@ -299,6 +304,9 @@ fn saving_so_far(saving: &Saving) -> String {
     if saving.disk_wire_bytes > 0 {
         let disks = bytes(saving.disk_wire_bytes);
         text += &format!("\n  disks   {disks} of what was sent{}", stock_disks(saving));
+    }
+    if saving.storage_bytes > 0 {
+        text += &format!("\n  storage {} {FROM_STORAGE}", bytes(saving.storage_bytes));
     }
     text
 }

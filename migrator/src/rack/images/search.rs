@@ -16,6 +16,7 @@ use crate::limits::CLAIM_TIMEOUT;
 use crate::rack::{Rack, SCANNED};
 
 /// A claim under this crossing claims nothing: it asks for contents of the called host's images.
+/// It is also the session of their holders, by which a source counts them.
 pub const IN_IMAGES: u64 = u64::MAX - 2;
 
 /// Hosts of each of the two kinds that are asked about a batch.
@@ -76,7 +77,7 @@ impl Rack {
                 warn!(%error, "cannot read a digest file");
             }
         }
-        let here = Holder { host: self.own_host, session: SCANNED };
+        let here = Holder { host: self.own_host, session: IN_IMAGES };
         self.store.images.offers(&prints).into_iter().map(|has| has.then_some(here)).collect()
     }
 

@@ -29,6 +29,7 @@ use crate::cores::{Cores, InOrder, Work};
 use crate::limits::{PACKED_BATCHES, READ_BYTES, WORTH_A_CORE};
 use crate::pace::{Pace, Paced};
 use crate::rack::PendingClaims;
+use crate::rack::images::IN_IMAGES;
 use crate::reading::Reading;
 use crate::stats::{Counters, CpuMoment, PAGE_RECORD, ZERO_RECORD, add, lap, timed};
 use crate::uplink::Priority;
@@ -284,6 +285,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             let mut answers = claims.finish().await;
             if let Some(asked) = asked {
                 add(&counters.present_bytes, asked.complete(&mut answers).await * PAGE_SIZE);
+                let stored = answers.iter().flatten().filter(|it| it.session == IN_IMAGES);
+                add(&counters.from_images, stored.count() * PAGE_SIZE);
             }
             answers
         };

@@ -68,6 +68,7 @@ fn moved() -> v1::Migration {
                 memory_wire_bytes: GIB >> 4,
                 disk_wire_bytes: 0,
                 disk_stock_bytes: 0,
+                storage_bytes: 0,
                 deduplication_bytes: GIB - (GIB >> 3),
                 compression_bytes: GIB >> 4,
             }),
@@ -189,10 +190,12 @@ fn neither_zero_pages_nor_disks_count_as_saved() {
         memory_wire_bytes: 64 << 20,
         disk_wire_bytes: GIB,
         disk_stock_bytes: 5 * GIB,
+        storage_bytes: 3 * GIB,
         ..Default::default()
     };
     for text in shown(Some(saving)) {
         assert!(text.contains("stock QEMU would send 5.0 GiB"), "{text}");
+        assert!(text.lines().any(|it| it.starts_with("  storage") && it.contains("3.0 GiB")));
         assert!(text.contains(" 12.3 %") && text.contains("9.0 MiB of page headers"), "{text}");
         assert!(
             text.lines().any(|it| it.starts_with("  disks") && it.contains("1.0 GiB")),
