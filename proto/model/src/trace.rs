@@ -1,5 +1,5 @@
-//! Traces: how much VMs have in memory, and which of them have it in common. There is no content in
-//! them, and nothing by which one could be found.
+//! Traces: how much VMs have in memory and on copied disks, and which of them have it in common.
+//! There is no content in them, and nothing by which one could be found.
 //!
 //! The serde forms are those of trace files (`rackferry trace record`).
 
@@ -34,6 +34,25 @@ pub struct TracedVm {
     /// What is in it; none: nothing is known of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content: Option<TracedContent>,
+    /// None if no disk is copied with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disks: Option<TracedDisks>,
+}
+
+/// The disks that are copied with a VM, together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TracedDisks {
+    /// What they take on storage.
+    pub bytes: u64,
+    /// The part that the other fields describe.
+    pub read_bytes: u64,
+    /// Blocks of zeros.
+    pub zero_bytes: u64,
+    /// Other blocks, each content once.
+    pub distinct_bytes: u64,
+    /// Those, compressed by zstd.
+    pub compressed_bytes: u64,
 }
 
 /// What a VM has in memory.
@@ -60,8 +79,11 @@ pub struct SharedContents {
     /// Those, compressed by zstd; none: like the rest of their VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compressed_bytes: Option<u64>,
-    /// The VMs, by their places in the list, ascending.
+    /// The VMs that have them in memory, by their places in the list, ascending.
     pub vms: Vec<u32>,
+    /// Likewise, those that have them on their disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<u32>,
     /// Racks that have them already.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub racks: Vec<String>,

@@ -17,7 +17,7 @@ pub struct Floor {
     /// Distinct contents, compressed, once for each pair of racks; nothing that guests write
     /// meanwhile.
     pub bytes: u64,
-    /// Those bytes over the link that is short, or all memory through the host that is.
+    /// Those bytes over the link that is short, or all contents through the host that is.
     pub seconds: f64,
     /// What decides about the time.
     pub by: String,
@@ -40,7 +40,8 @@ pub fn floor(
     let mut hosts: BTreeMap<u32, f64> = BTreeMap::new();
     for (vm, way) in population.vms.iter().zip(ways) {
         for host in [way.source, way.target] {
-            *hosts.entry(host).or_default() += vm.memory.filled() as f64;
+            *hosts.entry(host).or_default() +=
+                vm.contents().map(|(it, _)| it.filled()).sum::<u64>() as f64;
         }
     }
     let of_lanes = lanes
@@ -60,11 +61,12 @@ fn crossings(population: &Population, ways: &[Way]) -> BTreeMap<(u32, u32), f64>
     let mut crossings: BTreeMap<(u32, u32), f64> = BTreeMap::new();
     // The part of a class that no VM has, and what compression leaves of it.
     let mut absent: BTreeMap<(u32, u32, PoolId), (f64, f64)> = BTreeMap::new();
-    for (vm, way) in population.vms.iter().zip(ways).filter(|(_, way)| way.from != way.to) {
-        let [own, ratio] = [vm.zstd.own, vm.zstd.common].map(|percent| percent as f64 / 100.0);
-        *crossings.entry((way.from, way.to)).or_default() += vm.memory.unique as f64 * own;
+    let vms = population.vms.iter().zip(ways).filter(|(_, way)| way.from != way.to);
+    for ((content, zstd), way) in vms.flat_map(|(vm, way)| vm.contents().map(move |it| (it, way))) {
+        let [own, ratio] = [zstd.own, zstd.common].map(|percent| percent as f64 / 100.0);
+        *crossings.entry((way.from, way.to)).or_default() += content.unique as f64 * own;
         let lacks = |pool| !population.served.contains(&(way.to, pool));
-        for &(pool, held) in vm.memory.held.iter().filter(|(pool, _)| lacks(*pool)) {
+        for &(pool, held) in content.held.iter().filter(|(pool, _)| lacks(*pool)) {
             let share = held as f64 / population.pools.0[pool as usize].max(1) as f64;
             absent.entry((way.from, way.to, pool)).or_insert((1.0, ratio)).0 *= 1.0 - share;
         }

@@ -8,7 +8,7 @@
 //! * [`run`]: one evacuation with one [`strategy`].
 //! * [`fair`]: how flows share what they cross; [`network`]: what a move crosses.
 //! * [`content`]: what crosses at all, in classes; [`pages`]: page by page; [`mix`]: what VMs have
-//!   in memory.
+//!   in memory; [`disks`]: and on local disks.
 //! * [`recorded`]: what real VMs have in memory.
 //! * [`admission`]: when moves begin, and where they go; [`sketches`]: what the planner is told of
 //!   memories.
@@ -16,6 +16,7 @@
 
 pub mod admission;
 pub mod content;
+pub mod disks;
 pub mod fair;
 pub mod floor;
 pub mod mix;

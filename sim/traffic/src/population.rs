@@ -9,6 +9,7 @@ use rand_xoshiro::{Xoshiro256PlusPlus, rand_core::SeedableRng};
 
 use crate::{
     content::{Memory, PAGE, PoolId, Pools, Zstd},
+    disks::{Class, Disks},
     mix::PoolTable,
     recorded::Recorded,
     scenario::Scenario,
@@ -41,6 +42,20 @@ pub struct Vm {
     pub zstd: Zstd,
     /// How its guest writes.
     pub writes: Writes,
+    /// None on shared storage.
+    pub disks: Option<Disks>,
+}
+
+impl Vm {
+    /// Its memory, then its disks.
+    pub fn contents(&self) -> impl Iterator<Item = (&Memory, Zstd)> {
+        let disks = self.disks.iter().map(|disks| (&disks.blocks, disks.zstd));
+        [(&self.memory, self.zstd)].into_iter().chain(disks)
+    }
+
+    pub fn disk_bytes(&self) -> u64 {
+        self.disks.as_ref().map_or(0, |disks| disks.blocks.total())
+    }
 }
 
 /// Hosts and VMs.
@@ -104,12 +119,22 @@ impl Population {
                 let image = chance.random_range(0..kind.images);
                 let mut pool = |of, level, bytes| table.number(number, of, level, bytes);
                 let variety = scenario.variety;
-                let memory = kind.mix.memory(kind.memory, image, variety, chance, &mut pool);
+                let mut memory = kind.mix.memory(kind.memory, image, variety, chance, &mut pool);
                 // With a variety of 20 %: from half to twice as busy as its kind.
                 let busy = (1.0 + variety as f64 / 20.0).powf(chance.random_range(-1.0..1.0));
                 let writes = kind.writes.times(busy);
                 let name = format!("{}-{host:04}-{n:02}", kind.name);
-                self.vms.push(Vm { name, host, memory, zstd: Zstd::even(kind.zstd), writes });
+                let zstd = Zstd::even(kind.zstd);
+                // Beside the classes of mixes.
+                let classes = scenario.vms.len() + number;
+                let disks = kind.disks.disks(&mut memory, zstd, |class, bytes| {
+                    let of = match class {
+                        Class::Image => image,
+                        Class::PageCache => self.vms.len() as u32,
+                    };
+                    table.number(classes, Some(of), class as usize, bytes)
+                });
+                self.vms.push(Vm { name, host, memory, zstd, writes, disks });
             }
         }
     }
@@ -137,14 +162,18 @@ impl Population {
         // Beside the classes of mixes.
         let classes = scenario.vms.len() + number;
         for (vm, name) in vms {
-            let memory = recorded.memory(vm, |class, bytes| {
-                let pool = table.number(classes, None, class as usize, bytes);
+            let mut pool = |class: u32, bytes| {
+                // A VM that is drawn twice has other files each time.
+                let of = recorded.is_private(class).then_some(self.vms.len() as u32);
+                let pool = table.number(classes, of, class as usize, bytes);
                 // At another site the targets are others.
                 let racks = all.shared[class as usize].racks.iter().filter(|_| kind.per_host == 0);
                 let known = racks.filter_map(|rack| self.racks.iter().position(|one| one == rack));
                 self.served.extend(known.map(|rack| (rack as u32, pool)));
                 pool
-            });
+            };
+            let memory = recorded.memory(vm, &mut pool);
+            let disks = recorded.disks(vm, pool);
             let memory = memory.unwrap_or_else(|| {
                 let mut pool = |of, level, bytes| table.number(number, of, level, bytes);
                 let bytes = all.vms[vm].memory_bytes / PAGE * PAGE;
@@ -152,7 +181,7 @@ impl Population {
             });
             let zstd = recorded.zstd(vm).unwrap_or(Zstd::even(kind.zstd));
             let writes = recorded.writes(vm).unwrap_or(kind.writes);
-            self.vms.push(Vm { name, host, memory, zstd, writes });
+            self.vms.push(Vm { name, host, memory, zstd, writes, disks });
         }
     }
 }

@@ -1,13 +1,16 @@
-//! VMs made of traces: memory statistics of real VMs from `rackferry trace record`.
+//! VMs made of traces: statistics of real VMs from `rackferry trace record`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_dedup_index::DirtyWindow;
 use rackferry_forecast::Writes;
-use rackferry_model::trace::{SharedContents, Trace, TracedVm, VERSION};
+use rackferry_model::trace::{
+    SharedContents, Trace, TracedContent, TracedDisks, TracedVm, VERSION,
+};
 use thiserror::Error;
 
 use crate::content::{Memory, PAGE, PoolId, Zstd};
+use crate::disks::Disks;
 
 /// Why a text is no trace.
 #[derive(Debug, Error)]
@@ -36,12 +39,21 @@ pub fn read(text: &str) -> Result<Trace, NoTrace> {
     }
     let known = |vms: &[u32]| {
         vms.is_sorted_by(|a, b| a < b)
-            && vms.last().is_some_and(|last| (*last as usize) < trace.vms.len())
+            && vms.last().is_none_or(|last| (*last as usize) < trace.vms.len())
     };
-    match trace.shared.iter().position(|one| !known(&one.vms)) {
+    let is_right = |one: &SharedContents| known(&one.vms) && known(&one.disks) && is_held(one);
+    match trace.shared.iter().position(|one| !is_right(one)) {
         Some(wrong) => Err(NoTrace::Vms(wrong)),
         None => Ok(trace),
     }
+}
+
+fn is_held(contents: &SharedContents) -> bool {
+    !contents.vms.is_empty() || !contents.disks.is_empty()
+}
+
+const fn pages(bytes: u64) -> u64 {
+    bytes / PAGE * PAGE
 }
 
 /// The same trace with the VMs that a plan moves, in its order, each with its target. VMs that are
@@ -56,12 +68,16 @@ pub fn planned<'a>(trace: &Trace, moves: impl IntoIterator<Item = (&'a str, &'a 
         new[old] = Some(vms.len() as u32);
         vms.push(TracedVm { target: Some(target.to_owned()), ..trace.vms[old].clone() });
     }
-    let shared = trace.shared.iter().filter_map(|one| {
-        let vms: BTreeSet<u32> = one.vms.iter().filter_map(|vm| new[*vm as usize]).collect();
-        let vms: Vec<u32> = vms.into_iter().collect();
-        (!vms.is_empty()).then(|| SharedContents { vms, ..one.clone() })
+    let renumbered = |old: &[u32]| -> Vec<u32> {
+        let vms: BTreeSet<u32> = old.iter().filter_map(|vm| new[*vm as usize]).collect();
+        vms.into_iter().collect()
+    };
+    let shared = trace.shared.iter().map(|one| SharedContents {
+        vms: renumbered(&one.vms),
+        disks: renumbered(&one.disks),
+        ..one.clone()
     });
-    Trace { version: trace.version, shared: shared.collect(), vms }
+    Trace { version: trace.version, shared: shared.filter(is_held).collect(), vms }
 }
 
 /// A trace that VMs can be made of.
@@ -71,6 +87,8 @@ pub struct Recorded {
     pub trace: Trace,
     /// Shared contents of each VM, by their numbers.
     of_vm: Vec<Vec<u32>>,
+    /// Those on its disks.
+    of_disks: Vec<Vec<u32>>,
     /// VMs of each host.
     on_host: BTreeMap<String, Vec<usize>>,
 }
@@ -79,14 +97,16 @@ impl Recorded {
     /// Of a trace as [`read`] gives it.
     pub fn new(trace: Trace) -> Self {
         let mut of_vm = vec![Vec::new(); trace.vms.len()];
+        let mut of_disks = of_vm.clone();
         for (one, number) in trace.shared.iter().zip(0..) {
             one.vms.iter().for_each(|vm| of_vm[*vm as usize].push(number));
+            one.disks.iter().for_each(|vm| of_disks[*vm as usize].push(number));
         }
         let mut on_host: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for (number, vm) in trace.vms.iter().enumerate() {
             on_host.entry(vm.host.clone()).or_default().push(number);
         }
-        Self { trace, of_vm, on_host }
+        Self { trace, of_vm, of_disks, on_host }
     }
 
     /// VMs that were on a host.
@@ -102,16 +122,44 @@ impl Recorded {
 
     /// The memory of a VM; none if it was not looked at. `pool` gives the number of a class of
     /// contents that others have too.
-    pub fn memory(&self, vm: usize, mut pool: impl FnMut(u32, u64) -> PoolId) -> Option<Memory> {
+    pub fn memory(&self, vm: usize, pool: impl FnMut(u32, u64) -> PoolId) -> Option<Memory> {
         let whole = &self.trace.vms[vm];
-        let pages = |bytes: u64| bytes / PAGE * PAGE;
-        let content = whole.content.as_ref()?;
-        let total = pages(whole.memory_bytes);
+        Some(self.divide(whole.memory_bytes, whole.content.as_ref()?, &self.of_vm[vm], pool))
+    }
+
+    /// The same for its local disks; none if it has none.
+    pub fn disks(&self, vm: usize, pool: impl FnMut(u32, u64) -> PoolId) -> Option<Disks> {
+        let TracedDisks { bytes, read_bytes, zero_bytes, distinct_bytes, compressed_bytes } =
+            self.trace.vms[vm].disks?;
+        let content =
+            TracedContent { zero_bytes, distinct_bytes, compressed_bytes, written: Vec::new() };
+        let classes = &self.of_disks[vm];
+        let read = Disks {
+            blocks: self.divide(read_bytes, &content, classes, pool),
+            zstd: self.ratios(&content, classes).unwrap_or(Zstd::even(100)),
+        };
+        Some(read.with_unread(pages(bytes.saturating_sub(read_bytes))))
+    }
+
+    /// Whether a class is on the disks of one VM, and in no other VM.
+    pub fn is_private(&self, class: u32) -> bool {
+        let SharedContents { vms, disks, .. } = &self.trace.shared[class as usize];
+        disks.len() == 1 && (vms.is_empty() || vms == disks)
+    }
+
+    fn divide(
+        &self,
+        bytes: u64,
+        content: &TracedContent,
+        classes: &[u32],
+        mut pool: impl FnMut(u32, u64) -> PoolId,
+    ) -> Memory {
+        let total = pages(bytes);
         let zero = pages(content.zero_bytes).min(total);
         let distinct = pages(content.distinct_bytes).min(total - zero);
         let mut unique = distinct;
         let mut held = Vec::new();
-        for &number in &self.of_vm[vm] {
+        for &number in classes {
             let all = pages(self.trace.shared[number as usize].bytes);
             // Shared contents are an estimate: together they may be more than the VM has.
             let of_it = all.min(unique);
@@ -120,17 +168,23 @@ impl Recorded {
                 held.push((pool(number, all), of_it));
             }
         }
-        Some(Memory { zero, unique, repeated: total - zero - distinct, held })
+        Memory { zero, unique, repeated: total - zero - distinct, held }
     }
 
     /// What zstd leaves of a VM's contents; none if that is not known.
     pub fn zstd(&self, vm: usize) -> Option<Zstd> {
+        self.ratios(self.trace.vms[vm].content.as_ref()?, &self.of_vm[vm])
+    }
+
+    fn ratios(&self, content: &TracedContent, classes: &[u32]) -> Option<Zstd> {
+        if content.distinct_bytes == 0 {
+            return None;
+        }
         let percent = |compressed: u64, bytes: u64| {
             ((100.0 * compressed as f64 / bytes as f64).round() as u64).clamp(1, 100)
         };
-        let content = self.trace.vms[vm].content.as_ref().filter(|one| one.distinct_bytes > 0)?;
         let all = percent(content.compressed_bytes, content.distinct_bytes);
-        let shared = self.of_vm[vm].iter().map(|number| &self.trace.shared[*number as usize]);
+        let shared = classes.iter().map(|number| &self.trace.shared[*number as usize]);
         let sizes = shared.map(|one| Some((one.compressed_bytes?, one.bytes)));
         let sum = |sum: (u64, u64), one: (u64, u64)| (sum.0 + one.0, sum.1 + one.1);
         let shared = sizes.reduce(|a, b| Some(sum(a?, b?))).flatten();
@@ -153,8 +207,6 @@ impl Recorded {
 
 #[cfg(test)]
 mod tests {
-    use rackferry_model::trace::TracedContent;
-
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -170,6 +222,7 @@ mod tests {
             name: name.to_owned(),
             host: "h1".to_owned(),
             target: None,
+            disks: None,
             memory_bytes: 64 * MIB,
             content,
         };
@@ -177,6 +230,7 @@ mod tests {
             bytes: bytes * MIB,
             compressed_bytes: Some(bytes * MIB / 2),
             vms: vms.to_vec(),
+            disks: Vec::new(),
             racks: racks.iter().map(ToString::to_string).collect(),
         };
         Trace {
@@ -199,6 +253,7 @@ mod tests {
         assert!(refused(|bad| bad.vms.clear()).contains("no VM"));
         assert!(refused(|bad| bad.shared[1].vms = vec![3]).contains("entry 1"));
         assert!(refused(|bad| bad.shared[0].vms = vec![1, 0]).contains("entry 0"));
+        assert!(refused(|bad| bad.shared[0].disks = vec![3]).contains("entry 0"));
         assert!(read("{}").unwrap_err().to_string().contains("not a trace"));
     }
 

@@ -11,7 +11,7 @@ use rand::Rng;
 use rand_xoshiro::{Xoshiro256PlusPlus, rand_core::SeedableRng};
 
 use crate::{
-    content::PAGE,
+    content::{Memory, PAGE, Zstd},
     pages,
     population::{Population, Vm},
 };
@@ -23,24 +23,27 @@ const SAMPLES: u64 = 4 << 20;
 const WINDOWS: [u32; 2] = [1_000, 10_000];
 
 /// Sketches of all VMs that leave. Targets have nothing to hand out.
-#[derive(Debug)]
-pub struct Sketches(BTreeMap<VmName, Arc<VmContent>>);
+#[derive(Debug, Default)]
+pub struct Sketches {
+    memories: BTreeMap<VmName, Arc<VmContent>>,
+    disks: BTreeMap<VmName, Arc<VmContent>>,
+}
 
 impl Sketches {
-    /// Samples the memories of a population.
+    /// Samples the memories and disks of a population.
     pub fn new(population: &Population) -> Self {
         let bits = threshold(population);
         let key = SketchKey::new(&DomainKey([0; 32]), 0);
         let mut chance = Xoshiro256PlusPlus::seed_from_u64(0);
-        let vms = population.vms.iter().zip(0..).map(|(vm, number)| {
+        let mut sample = |memory: &Memory, zstd: Zstd, number: u32| {
             let mut builder = SketchBuilder::new(key.clone(), bits);
             let size = |percent: u64| (percent * PAGE / 100) as usize;
-            let own = size(vm.zstd.own);
-            let common = size(vm.zstd.common);
+            let own = size(zstd.own);
+            let common = size(zstd.common);
             let mut add = |content, size| builder.insert(&sampled(&content, bits), size);
             let samples = |bytes: u64| (bytes / PAGE) >> bits;
-            (0..samples(vm.memory.unique)).for_each(|page| add(pages::own(number, page), own));
-            for &(pool, held) in &vm.memory.held {
+            (0..samples(memory.unique)).for_each(|page| add(pages::own(number, page), own));
+            for &(pool, held) in &memory.held {
                 let all = population.pools.0[pool as usize];
                 for page in 0..samples(all) {
                     if held == all || chance.random_range(0..all) < held {
@@ -48,9 +51,20 @@ impl Sketches {
                     }
                 }
             }
-            (vm.name.as_str().into(), Arc::new(content(vm, builder.finish())))
-        });
-        Self(vms.collect())
+            content(memory, builder.finish())
+        };
+        let mut all = Self::default();
+        for (vm, number) in population.vms.iter().zip(0..) {
+            let memory =
+                VmContent { dirty_windows: windows(vm), ..sample(&vm.memory, vm.zstd, number) };
+            all.memories.insert(vm.name.as_str().into(), Arc::new(memory));
+            if let Some(disks) = &vm.disks {
+                // Their own blocks are no VM's own pages.
+                let disks = sample(&disks.blocks, disks.zstd, u32::MAX - number);
+                all.disks.insert(vm.name.as_str().into(), Arc::new(disks));
+            }
+        }
+        all
     }
 }
 
@@ -58,14 +72,18 @@ impl rackferry_forecast::Measurements for Sketches {}
 
 impl Memories for Sketches {
     fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {
-        self.0.get(vm).cloned()
+        self.memories.get(vm).cloned()
+    }
+
+    fn disks(&self, vm: &VmName) -> Option<Arc<VmContent>> {
+        self.disks.get(vm).cloned()
     }
 }
 
 /// The highest threshold of any VM, as the planner compares them; higher if that would be too many
 /// samples.
 fn threshold(population: &Population) -> u8 {
-    let memories = || population.vms.iter().map(|vm| &vm.memory);
+    let memories = || population.vms.iter().flat_map(Vm::contents).map(|(content, _)| content);
     let own = memories().map(|memory| threshold_bits(memory.total() / PAGE)).max();
     let distinct: u64 = memories().map(|memory| (memory.filled() - memory.repeated) / PAGE).sum();
     let enough = (distinct / SAMPLES).checked_ilog2().map_or(0, |bits| bits as u8 + 1);
@@ -77,19 +95,23 @@ fn sampled(content: &pages::Content, bits: u8) -> Digest {
     Digest((u128::from_be_bytes(pages::digest(content).0) >> bits).to_be_bytes())
 }
 
-fn content(vm: &Vm, sketch: Sketch) -> VmContent {
+fn windows(vm: &Vm) -> Vec<DirtyWindow> {
     let pages = vm.memory.total() / PAGE;
     let windows = WINDOWS.map(|milliseconds| {
         let written = vm.writes.within(f64::from(milliseconds) / 1e3);
         DirtyWindow { milliseconds, pages: (written as u64).min(pages) }
     });
+    windows.into()
+}
+
+fn content(memory: &Memory, sketch: Sketch) -> VmContent {
     VmContent {
         taken_unix_ms: 0,
-        pages,
-        zero_pages: vm.memory.zero / PAGE,
-        distinct_pages: (vm.memory.filled() - vm.memory.repeated) / PAGE,
+        pages: memory.total() / PAGE,
+        zero_pages: memory.zero / PAGE,
+        distinct_pages: (memory.filled() - memory.repeated) / PAGE,
         sketch,
-        dirty_windows: windows.into(),
+        dirty_windows: Vec::new(),
     }
 }
 
@@ -108,7 +130,8 @@ mod tests {
         let scenario = Scenario::read("test", text, &|_| Err(String::new())).unwrap();
         let population = Population::new(&scenario, 1);
         let sketches = Sketches::new(&population);
-        let [a, b] = [0, 1].map(|n| sketches.0[&population.vms[n].name.as_str().into()].clone());
+        let [a, b] =
+            [0, 1].map(|n| sketches.memories[&population.vms[n].name.as_str().into()].clone());
         // Parts of 8 GiB, each page at half its size.
         let bytes = |parts: f64| parts * 8.0 * 1.073_741_824e9 / 2.0;
         let holds = |told: Estimate, truth: f64| told.low <= truth && truth <= told.high;

@@ -54,6 +54,25 @@ fn the_saving_is_counted_against_precopy() {
 }
 
 #[test]
+fn disks_count_apart_and_stock_qemu_sends_them_raw() {
+    let kind = "[[vms]]\nname = 'db'\nper_host = 1\nmemory = '256MiB'\nzstd = '50%'\n";
+    let disks = "disk = '4GiB'\ndisk_shared = '50%'\npage_cache = '50%'\n";
+    let [with, without] = [disks, ""].map(|disks| Scenario {
+        into: vec!["r02".to_owned()],
+        ..scenario(&format!("{kind}{disks}"))
+    });
+    let [stock, plain] = [&with, &without].map(|it| outcome(it, "multifd-zstd", 7));
+    assert_eq!((stock.bytes.disks, plain.bytes.disks), (12 << 30, 0));
+    assert!(stock.seconds > plain.seconds);
+    let [ours, plain] = [&with, &without].map(|it| outcome(it, "rackferry", 7));
+    // Half of three times 2 GiB of their own, and of the image's 2 GiB.
+    assert!((4096..4150).contains(&(ours.bytes.disks >> 20)), "{:?}", ours.bytes);
+    assert!(ours.bytes.content < plain.bytes.content, "page cache has crossed as blocks");
+    assert_eq!(ours.saving.disk_stock_bytes, stock.saving.disk_wire_bytes);
+    assert!((4 << 30..ours.bytes.total()).contains(&ours.floor.bytes));
+}
+
+#[test]
 fn the_same_seed_gives_the_same_result() {
     let scenario = scenario("");
     for strategy in Strategy::all() {

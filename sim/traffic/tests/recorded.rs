@@ -3,7 +3,7 @@
 use rackferry_model::{
     Disruption,
     simulation::{Accepted, SimulatedMove, SimulatedPlan},
-    trace::{SharedContents, Trace, TracedContent, TracedVm, VERSION},
+    trace::{SharedContents, Trace, TracedContent, TracedDisks, TracedVm, VERSION},
 };
 use rackferry_traffic::{
     run::{Outcome, run},
@@ -25,6 +25,7 @@ fn trace() -> Trace {
         name: format!("vm{number}"),
         host: format!("a{}", number / 2),
         target: None,
+        disks: None,
         memory_bytes: 256 * MIB,
         content: Some(content.clone()),
     };
@@ -32,6 +33,7 @@ fn trace() -> Trace {
         bytes: bytes * MIB,
         compressed_bytes: None,
         vms: (0..4).collect(),
+        disks: Vec::new(),
         racks: racks.iter().map(ToString::to_string).collect(),
     };
     Trace {
@@ -75,6 +77,25 @@ fn a_plan_is_carried_out_as_it_is() {
     // To b 2 x 60 + 100 MiB, to c 40 MiB more; compressed to half of it.
     assert_eq!(outcome.bytes.content, (2 * 60 + 100 + 2 * 60 + 100 + 40) * MIB / 2);
     assert!(outcome.floor.bytes <= outcome.bytes.total());
+}
+
+#[test]
+fn recorded_disks_spare_page_cache_and_what_the_target_has() {
+    let mut plan = planned();
+    plan.trace.vms[0].disks = Some(TracedDisks {
+        bytes: 500 * MIB,
+        read_bytes: 500 * MIB,
+        zero_bytes: 0,
+        distinct_bytes: 500 * MIB,
+        compressed_bytes: 250 * MIB,
+    });
+    plan.trace.vms[1].disks = Some(TracedDisks { bytes: 70 * MIB, ..TracedDisks::default() });
+    let on_disk = |mib| SharedContents { bytes: mib * MIB, disks: vec![0], ..Default::default() };
+    plan.trace.shared.push(SharedContents { vms: vec![0], ..on_disk(20) });
+    plan.trace.shared.push(SharedContents { racks: vec!["b".to_owned()], ..on_disk(100) });
+    let [with, without] = [plan, planned()].map(|it| simulate(&Scenario::of_plan(it).0).bytes);
+    assert_eq!(with.disks / MIB, 400 / 2 + 70, "unread disks cross raw");
+    assert_eq!(without.content - with.content, 20 * MIB / 2);
 }
 
 #[test]

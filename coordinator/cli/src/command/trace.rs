@@ -40,13 +40,14 @@ pub async fn get(
     places: Vec<String>,
     targets: Vec<String>,
 ) -> Result<(Trace, MoveLimits), Failure> {
-    let request = GetTraceRequest { places, targets };
+    let request = GetTraceRequest { places, targets, with_disks: true };
     let GetTraceResponse { vms, shared, limits } =
         rpc!(context.client, traces.get_trace, request).await?;
     let shared = shared.into_iter().map(|one: SharedContents| trace::SharedContents {
         bytes: one.bytes,
         compressed_bytes: (one.compressed_bytes > 0).then_some(one.compressed_bytes),
         vms: one.vms,
+        disks: one.disks,
         racks: one.racks,
     });
     let trace = Trace {
@@ -71,6 +72,13 @@ fn vm(one: TracedVm) -> trace::TracedVm {
         target: None,
         memory_bytes: one.memory_bytes,
         content: one.known.then_some(content),
+        disks: one.disks.map(|it| trace::TracedDisks {
+            bytes: it.bytes,
+            read_bytes: it.read_bytes,
+            zero_bytes: it.zero_bytes,
+            distinct_bytes: it.distinct_bytes,
+            compressed_bytes: it.compressed_bytes,
+        }),
     }
 }
 

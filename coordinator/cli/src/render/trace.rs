@@ -16,6 +16,10 @@ pub fn saved(trace: &Trace, file: &Path) -> String {
     let vms = counted(trace.vms.len(), "VM");
     let file = file.display();
     let mut text = format!("Saved {file}: {vms}, {}.", bytes(memory));
+    let disks: u64 = trace.vms.iter().filter_map(|vm| vm.disks).map(|it| it.bytes).sum();
+    if disks > 0 {
+        text += &format!(" Their local disks take {}.", bytes(disks));
+    }
     let unknown = trace.vms.iter().filter(|vm| vm.content.is_none()).count();
     if unknown > 0 {
         text += &format!(

@@ -76,6 +76,10 @@ impl Fleet {
         self.state.rack_of(host)
     }
 
+    pub fn copied_disk_bytes(&self, host: &HostName, vm: &VmName) -> u64 {
+        self.state.listed_vm(host, vm).map_or(0, |listed| listed.copied_disk_bytes)
+    }
+
     pub fn awaits_agents(&self, now: Moment, within_ns: u64) -> bool {
         reconcile::awaits_agents(&self.state, now, within_ns)
     }

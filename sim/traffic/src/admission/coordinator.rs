@@ -67,6 +67,7 @@ impl Coordinator {
         let mut lists = vec![BTreeMap::new(); population.hosts.len()];
         for vm in &population.vms {
             let report = report(vm.name.as_str().into(), vm.memory.total());
+            let report = VmReport { copied_disk_bytes: vm.disk_bytes(), ..report };
             lists[vm.host as usize].insert(report.name.clone(), report);
         }
         for (host, list) in population.hosts.iter().zip(&mut lists) {

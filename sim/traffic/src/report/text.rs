@@ -85,6 +85,15 @@ fn links(scenario: &Scenario, run: &Outcome) -> String {
     text
 }
 
+/// The traffic between racks, with the part of disks if there are some.
+pub(super) fn core_bytes(run: &Outcome) -> String {
+    let all = bytes(run.bytes.total() as f64);
+    match run.saving.disk_wire_bytes {
+        0 => all,
+        disks => format!("{all} (disks {})", bytes(disks as f64)),
+    }
+}
+
 /// All strategies, a line each.
 pub fn comparison(scenario: &Scenario, study: &Study) -> String {
     let rows = study.runs.iter().take(1).chain(&study.others).map(|run| {
@@ -93,7 +102,7 @@ pub fn comparison(scenario: &Scenario, study: &Study) -> String {
             run.strategy.to_owned(),
             all,
             format!("{} of {}", count(run.moved), count(run.vms)),
-            bytes(run.bytes.total() as f64),
+            core_bytes(run),
             format!("{:.2} \u{d7}", run.bytes.total() as f64 / run.floor.bytes.max(1) as f64),
             stop(run.stop_ms(50)),
             stop(run.stop_ms(99)),

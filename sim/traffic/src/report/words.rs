@@ -114,6 +114,13 @@ fn more(scenario: &Scenario, study: &Study) -> Vec<String> {
             bytes(saving.compression_bytes as f64)
         ));
     }
+    if saving.disk_stock_bytes > 0 {
+        more.push(format!(
+            "Local disks make up {} of the traffic; stock QEMU would send {} for them.",
+            bytes(saving.disk_wire_bytes as f64),
+            bytes(saving.disk_stock_bytes as f64)
+        ));
+    }
     if study.runs.len() > 1 {
         more.push(format!(
             "Eight of ten runs take between {} and {} ({} runs, each with other random VMs).",

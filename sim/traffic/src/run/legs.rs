@@ -10,6 +10,7 @@ use super::{
 use crate::{
     admission::{Order, VmNumber},
     content::{PAGE, Part, STEPS, Zstd},
+    population::Population,
 };
 
 /// A page of zeros is gone through this many times as fast as another one.
@@ -42,10 +43,9 @@ impl Run<'_> {
                     let accepted = self.scenario.moves.accepted(name);
                     let session = &mut self.sessions[vm as usize];
                     session.allowed = rate;
-                    session.start(self.now, accepted);
-                    session.phase = Phase::First(0);
+                    session.start(accepted);
                     self.find_path(vm);
-                    self.first_pass(vm, 0);
+                    self.copy_disks(vm, 0);
                 }
                 Order::Rate(vm, rate) => {
                     self.sessions[vm as usize].allowed = rate;
@@ -81,6 +81,45 @@ impl Run<'_> {
         session.path = path.unwrap_or_default();
     }
 
+    /// Sends the next part of the disks, or else begins with the memory.
+    fn copy_disks(&mut self, vm: VmNumber, step: u64) {
+        let Population { vms, pools, .. } = self.population;
+        let Some(disks) = vms[vm as usize].disks.as_ref().filter(|_| step < STEPS) else {
+            return self.start_memory(vm);
+        };
+        let session = &mut self.sessions[vm as usize];
+        session.phase = Phase::Disks(step);
+        // A disk has one connection.
+        session.most = self.scenario.hosts.vm_rate(0);
+        let way = session.way;
+        let scope = way.scope(self.strategy.dedup);
+        let part =
+            self.claims.scan(pools, &disks.blocks, scope, way.target, step, &mut session.claimed);
+        let (content, references) = self.wire(disks.zstd, &part);
+        // QEMU's mirror compresses nothing, whatever multifd does.
+        let sent = if self.strategy.has_sessions() { content + references } else { part.total() };
+        if way.from != way.to {
+            self.measures.saving.disk_stock_bytes += self.framed(part.total());
+            self.measures.saving.disk_wire_bytes += self.framed(sent);
+        }
+        self.begin(vm, part.total(), Bytes { disks: sent, ..Bytes::default() }, part.fetched);
+    }
+
+    fn start_memory(&mut self, vm: VmNumber) {
+        // Plain precopy has one connection.
+        let is_parallel = self.strategy.zstd || self.strategy.has_sessions();
+        let bytes = if is_parallel { self.population.vms[vm as usize].memory.total() } else { 0 };
+        let session = &mut self.sessions[vm as usize];
+        session.most = self.scenario.hosts.vm_rate(bytes);
+        session.start_memory(self.now);
+        self.first_pass(vm, 0);
+    }
+
+    /// With the headers of the network.
+    fn framed(&self, bytes: u64) -> u64 {
+        bytes + bytes * self.scenario.overhead.headers / 1000
+    }
+
     /// Sends the next part of the first pass.
     fn first_pass(&mut self, vm: VmNumber, step: u64) {
         let of = &self.population.vms[vm as usize];
@@ -93,7 +132,7 @@ impl Run<'_> {
             Some(pages) => pages.scan(vm, pools, &of.memory, scope, target, step),
             None => self.claims.scan(pools, &of.memory, scope, target, step, claimed),
         };
-        let (content, other) = self.wire(vm, &part);
+        let (content, other) = self.wire(self.ratio(vm), &part);
         let sent = Bytes { content, references: other, ..Bytes::default() };
         let units = part.content + part.referred + part.zero / ZEROS_FASTER;
         self.compare(vm, &part, content);
@@ -107,17 +146,15 @@ impl Run<'_> {
         if way.from == way.to {
             return;
         }
-        let framed = |bytes: u64| bytes + bytes * overhead.headers / 1000;
         let filled = part.content + part.referred;
-        let saving = &mut self.measures.saving;
-        saving.stock_bytes += framed(filled + (part.zero + filled) / PAGE * overhead.record);
-        saving.deduplication_bytes += framed(part.referred);
-        saving.compression_bytes += framed(part.content.saturating_sub(sent));
+        self.measures.saving.stock_bytes +=
+            self.framed(filled + (part.zero + filled) / PAGE * overhead.record);
+        self.measures.saving.deduplication_bytes += self.framed(part.referred);
+        self.measures.saving.compression_bytes += self.framed(part.content.saturating_sub(sent));
     }
 
     /// What a part of a first pass puts on the wire: content, and everything else.
-    fn wire(&self, vm: VmNumber, part: &Part) -> (u64, u64) {
-        let Zstd { own, common } = self.ratio(vm);
+    fn wire(&self, Zstd { own, common }: Zstd, part: &Part) -> (u64, u64) {
         let content = (part.content - part.common) * own / 100 + part.common * common / 100;
         let overhead = &self.scenario.overhead;
         if self.strategy.has_sessions() {
@@ -189,6 +226,7 @@ impl Run<'_> {
             self.moved_on = now;
             self.sessions[vm as usize].ends = u64::MAX;
             match self.sessions[vm as usize].phase {
+                Phase::Disks(step) => self.copy_disks(vm, step + 1),
                 Phase::First(step) if step + 1 < STEPS => {
                     self.sessions[vm as usize].phase = Phase::First(step + 1);
                     self.first_pass(vm, step + 1);

@@ -14,6 +14,8 @@ pub struct Bytes {
     pub references: u64,
     /// Pages that guests wrote meanwhile.
     pub sent_again: u64,
+    /// Copied disks.
+    pub disks: u64,
     /// Headers of TCP, IP and Ethernet.
     pub headers: u64,
 }
@@ -21,13 +23,14 @@ pub struct Bytes {
 impl Bytes {
     /// All of them.
     pub const fn total(&self) -> u64 {
-        self.content + self.references + self.sent_again + self.headers
+        self.content + self.references + self.sent_again + self.disks + self.headers
     }
 
     pub(super) const fn add(&mut self, other: &Self) {
         self.content += other.content;
         self.references += other.references;
         self.sent_again += other.sent_again;
+        self.disks += other.disks;
         self.headers += other.headers;
     }
 }
@@ -42,6 +45,10 @@ pub struct Saving {
     pub deduplication_bytes: u64,
     /// By which compression shrinks the other pages.
     pub compression_bytes: u64,
+    /// What copied disks send. The figures above leave them out.
+    pub disk_wire_bytes: u64,
+    /// What stock QEMU sends for them.
+    pub disk_stock_bytes: u64,
 }
 
 /// What kept VMs that were sending from being faster, as parts of the time that they sent.

@@ -107,10 +107,6 @@ impl<'a> Run<'a> {
             let from = population.hosts[vm.host as usize].rack;
             Way { source: vm.host, from, target: vm.host, to: from }
         };
-        // Plain precopy has one connection.
-        let is_parallel = strategy.zstd || strategy.has_sessions();
-        let most =
-            |vm: &Vm| scenario.hosts.vm_rate(if is_parallel { vm.memory.total() } else { 0 });
         let mut timers = BTreeSet::new();
         for (number, failure) in scenario.failures.iter().enumerate() {
             timers.insert((failure.at_ns, Timer::Link(number, false)));
@@ -123,7 +119,7 @@ impl<'a> Run<'a> {
         Self {
             tenants: tenants::flows(&scenario.tenants, &network, &lanes),
             measures: Measures::new(lanes.len()),
-            sessions: population.vms.iter().map(|vm| Session::new(way(vm), most(vm))).collect(),
+            sessions: population.vms.iter().map(|vm| Session::new(way(vm))).collect(),
             chance: Xoshiro256PlusPlus::seed_from_u64(!seed),
             scenario,
             strategy,

@@ -23,6 +23,8 @@ pub enum Phase {
     Waiting,
     /// Its target starts.
     Preparing,
+    /// Its local disks are copied, by steps.
+    Disks(u64),
     /// Its first pass, by steps.
     First(u64),
     /// Pages that were written since are sent again.
@@ -113,12 +115,12 @@ pub enum Verdict {
 
 impl Session {
     /// One that waits.
-    pub fn new(way: Way, most: f64) -> Self {
+    pub fn new(way: Way) -> Self {
         let flow = Flow { uses: Vec::new(), weight: 1.0, cap: f64::INFINITY, priority: 1 };
         Self {
             phase: Phase::Waiting,
             way,
-            most,
+            most: 0.0,
             path: Path::new(),
             cut: false,
             flow,
@@ -142,11 +144,16 @@ impl Session {
         }
     }
 
-    /// Its pages begin to flow.
-    pub fn start(&mut self, now: u64, accepted: Accepted) {
+    /// An attempt begins.
+    pub fn start(&mut self, accepted: Accepted) {
         self.convergence = Convergence::new(accepted.disruption, accepted.max_downtime_ms);
         (self.asked, self.granted, self.slowing, self.speed) = (false, false, false, 1.0);
         self.told = None;
+    }
+
+    /// Its pages begin to flow.
+    pub fn start_memory(&mut self, now: u64) {
+        self.phase = Phase::First(0);
         (self.round, self.first_round, self.synced) = (1, now, now);
     }
 

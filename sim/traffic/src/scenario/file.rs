@@ -95,6 +95,9 @@ pub(super) struct Vms {
     pub(super) working_set: Option<Text>,
     pub(super) writes: Option<Text>,
     pub(super) fresh: Option<Text>,
+    pub(super) disk: Option<Text>,
+    pub(super) disk_shared: Option<Text>,
+    pub(super) page_cache: Option<Text>,
 }
 
 #[derive(Debug, Default, Deserialize)]

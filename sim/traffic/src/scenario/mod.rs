@@ -14,7 +14,7 @@ use rackferry_model::simulation::Accepted;
 
 pub use rackferry_fleet::Limits;
 
-use crate::{content::PAGE, mix::Mix, recorded::Recorded, strategy::Strategy};
+use crate::{content::PAGE, disks::DiskMix, mix::Mix, recorded::Recorded, strategy::Strategy};
 
 /// A question to the simulator, checked.
 #[derive(Clone, Debug)]
@@ -189,6 +189,8 @@ pub struct Kind {
     pub zstd: u64,
     /// How guests write.
     pub writes: Writes,
+    /// Their local disks.
+    pub disks: DiskMix,
     /// VMs that were recorded: what is known of them counts in place of the rest.
     pub recorded: Option<Arc<Recorded>>,
 }
@@ -208,6 +210,7 @@ impl Default for Kind {
                 hot_rate: pages(10e6),
                 cold_rate: 0.0,
             },
+            disks: DiskMix::default(),
             recorded: None,
         }
     }

@@ -6,6 +6,7 @@ use rackferry_fleet::LinkLimit;
 
 use rackferry_charts::escape;
 
+use super::super::text::core_bytes;
 use super::super::units::{bytes, lost, percent, rate, stop, time};
 use crate::{scenario::Scenario, strategy::Strategy, study::Study};
 
@@ -41,7 +42,7 @@ pub fn strategies(scenario: &Scenario, study: &Study, html: &mut String) {
             run.strategy,
             escape(about),
             shown(run.emptied().then_some(run.seconds)),
-            bytes(core),
+            core_bytes(run),
             bar(core / most),
             core / run.floor.bytes.max(1) as f64,
             stop(run.stop_ms(50)),

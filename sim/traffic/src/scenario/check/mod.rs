@@ -160,6 +160,9 @@ impl Check<'_> {
                 "leave out fidelity",
             );
         }
+        if let Some(at) = file.vms.iter().find_map(|vms| vms.disk.as_ref()) {
+            self.found(at, "disks support only fidelity = \"classes\"", "leave out fidelity");
+        }
         if let Some(at) = file.fidelity.as_ref().filter(|_| memory > PAGES_LIMIT) {
             let what = format!("{} GiB of guest memory are too much for that", memory >> 30);
             self.found(at, &what, &format!("write classes, or at most {} GiB", PAGES_LIMIT >> 30));

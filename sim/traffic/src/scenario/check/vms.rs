@@ -11,9 +11,13 @@ use super::{
 };
 use crate::{
     content::PAGE,
+    disks::DiskMix,
     mix::{Mix, PRESETS},
     recorded::{self, Recorded},
 };
+
+/// Sums over a large site must not overflow.
+const DISK_LIMIT: u64 = 64 << 40;
 
 fn pages(bytes: u64) -> f64 {
     bytes as f64 / PAGE as f64
@@ -36,6 +40,26 @@ impl Check<'_> {
                 self.found(name, &what, "rackferry trace record writes traces");
                 None
             }
+        }
+    }
+
+    fn disks(&mut self, file: &file::Vms) -> DiskMix {
+        let bytes = self.value(file.disk.as_ref(), 0, unit::size);
+        match (&file.disk, file.disk_shared.as_ref().or(file.page_cache.as_ref())) {
+            (Some(at), _) if file.trace.is_some() => {
+                self.found(at, "VMs of a trace have their recorded disks", "leave out disk");
+            }
+            (Some(at), _) if bytes > DISK_LIMIT => {
+                let advice = format!("write at most {}TiB", DISK_LIMIT >> 40);
+                self.found(at, "the disk is too large", &advice);
+            }
+            (None, Some(at)) => self.found(at, "these VMs have no disk", "write disk = \"20GiB\""),
+            _ => {}
+        }
+        DiskMix {
+            bytes,
+            shared: file.disk_shared.as_ref().map_or(0, |text| self.percent(text)),
+            cached: file.page_cache.as_ref().map_or(0, |text| self.percent(text)),
         }
     }
 
@@ -74,6 +98,7 @@ impl Check<'_> {
                 hot_rate: pages(self.value(file.writes.as_ref(), 10_000_000, unit::rate)),
                 cold_rate: pages(self.value(file.fresh.as_ref(), 0, unit::rate)),
             },
+            disks: self.disks(file),
             recorded,
         }
     }
