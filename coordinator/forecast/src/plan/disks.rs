@@ -139,6 +139,12 @@ mod tests {
     }
 
     #[test]
+    fn a_vm_goes_to_the_rack_that_has_its_base() {
+        // Only in c is half of its disk spared.
+        assert_eq!(gib(&plan(8, vec![content(6..10, 10)])), [3.0, 2.0]);
+    }
+
+    #[test]
     fn unread_disks_count_raw_and_may_be_much_less() {
         assert_eq!(gib(&plan(4, vec![])), [7.0, 6.0]);
         let vm = plan(0, vec![]);
