@@ -243,7 +243,11 @@ async fn call(
     prepare(&stream)?;
     if matches!(
         role,
-        Role::Session { .. } | Role::Blocks { .. } | Role::Disk { .. } | Role::Carried { .. }
+        Role::Session { .. }
+            | Role::Blocks { .. }
+            | Role::Disk { .. }
+            | Role::File { .. }
+            | Role::Carried { .. }
     ) {
         SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX)?;
     }

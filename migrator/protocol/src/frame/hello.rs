@@ -76,6 +76,9 @@ pub enum Role {
     Replica { session: u64 },
     /// A connection of a manager's migration, which was diverted on its way `to` this address.
     Carried { session: u64, to: SocketAddr },
+    /// An image file for the migration or the move of a definition that has the number `copy`.
+    /// `session` names the connection in index entries. Only for agents that have asked for it.
+    File { copy: u64, session: u64 },
     /// The answer of the called side: come in.
     Accepted,
 }
@@ -120,6 +123,11 @@ impl Hello {
                 out.put_u8(19);
                 out.put_u64(*migration);
                 out.put_u8(*number);
+            }
+            Role::File { copy, session } => {
+                out.put_u8(20);
+                out.put_u64(*copy);
+                out.put_u64(*session);
             }
             Role::Neighbour => out.put_u8(2),
             Role::Accepted => out.put_u8(3),
@@ -190,6 +198,7 @@ impl Hello {
             17 => Role::Pipeline { session: r.u64()?, number: r.u8()? },
             18 => Role::Lane { migration_id: r.text()?.to_owned(), pipeline: r.u8()? },
             19 => Role::Blocks { migration: r.u64()?, number: r.u8()? },
+            20 => Role::File { copy: r.u64()?, session: r.u64()? },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;
