@@ -69,7 +69,7 @@ pub use message::{Effect, Event, Notice};
 pub use ownership::{spec::VmSpecs, starting::OwnedElsewhere};
 pub use planning::{
     candidate::{Candidate, ManagedCandidate},
-    definitions::{DefinitionTask, Reach},
+    definitions::{DefinitionTask, DiskCopy, Reach},
     evacuate::{EvacuationRequest, MigrationRequest, Move},
     left_out::Plan,
     movable::OTHER_SPEC,

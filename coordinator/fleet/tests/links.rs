@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{Desk, SECOND, ended, progress, request, vm};
+use crate::common::{Desk, SECOND, ended, progress, request, shut_off, vm};
 use rackferry_fleet::{
-    AskedOptions, Connection, Link, LinkLimit, LinkName, MigrationId, Order, Outcome,
-    PrepareTarget, Progress, Refusal, RunState, Said, StartSource, Topology, WaitCode,
+    AskedOptions, Connection, DefinitionMove, DefinitionStage, EvacuationId, Link, LinkLimit,
+    LinkName, MigrationId, Order, Outcome, PrepareTarget, Progress, Refusal, RunState, Said,
+    StartSource, Strangers, Topology, WaitCode,
 };
 
 const MB: u64 = 1_000_000;
@@ -300,4 +301,29 @@ fn a_link_or_a_preference_for_bytes_forces_compression_unless_it_is_off() {
         });
         assert_eq!(started, Some(expected));
     }
+}
+
+#[test]
+fn copies_of_shut_off_domains_share_a_link_until_they_are_cancelled() {
+    let mut desk = Desk::new();
+    let lists = [shut_off("web", "1"), shut_off("db", "2"), Strangers::default()];
+    for (host, off) in ["a1", "a2", "b1"].into_iter().zip(lists) {
+        let agent = desk.connect(host, &host[..1], host, vec![]);
+        desk.say(agent, Said::Strangers(Strangers { moves_definitions: true, ..off }));
+    }
+    import(&mut desk, 100 * MB);
+    core0(&mut desk, 40 * MB);
+    desk.evacuate("a", "b1");
+    for (which, task) in desk.fleet.definitions_due() {
+        let stage = DefinitionStage::Copying { autostart: false };
+        let next = DefinitionMove { stage, target: Some("b1".into()), has_disks: true, ..task.of };
+        desk.ask(|fleet, now, out| {
+            fleet.advance_definition(which, &DefinitionStage::Waiting, next, now, out)
+        });
+    }
+    let copy = |desk: &Desk| desk.fleet.definitions_due().remove(0).1.copy.unwrap();
+    let route = copy(&desk).route.unwrap();
+    assert_eq!((route.rate, route.target.receives), (Some(20 * MB), true));
+    desk.cancel(EvacuationId(1));
+    assert!(copy(&desk).is_cancelled);
 }

@@ -2,14 +2,14 @@
 //! stage may be done again.
 //!
 //! Invariants: a host removes the definition only after the other one was seen to have it, and at
-//! most one has autostart.
+//! most one has autostart. The same holds for local disks, which only a target ever deletes.
 
 use rackferry_fleet::{
-    Connection, DefinitionMove, DefinitionStage, DefinitionTask, Digests, HostName, Reach,
+    Connection, DefinitionMove, DefinitionStage, DefinitionTask, Digests, DiskCopy, HostName, Reach,
 };
 use rackferry_proto::v1::{
-    CheckReport, Definition, DefinitionOrder, DefinitionStep, Finding, FindingCode, Severity,
-    TargetCheck, VmCheck,
+    CheckReport, Definition, DefinitionOrder, DefinitionStep, DiskUsage, Finding, FindingCode,
+    Severity, TargetCheck, VmCheck,
 };
 
 use crate::preflight::against;
@@ -68,7 +68,7 @@ fn is_free(findings: &[Finding]) -> bool {
 struct At<'a, A> {
     agents: &'a A,
     reach: Reach,
-    uuid: &'a str,
+    task: &'a DefinitionTask,
 }
 
 impl<A: Agents> At<'_, A> {
@@ -77,7 +77,9 @@ impl<A: Agents> At<'_, A> {
         step: DefinitionStep,
         order: DefinitionOrder,
     ) -> Result<CheckReport, Failure> {
-        let order = DefinitionOrder { step: step.into(), uuid: self.uuid.to_owned(), ..order };
+        let uuid = self.task.of.uuid.clone();
+        let copy = self.task.copy.as_ref().map_or(0, |copy| copy.id.0);
+        let order = DefinitionOrder { step: step.into(), uuid, copy, ..order };
         let report = match self.reach {
             Reach::At(whom) => self.agents.order(whom, order).await,
             Reach::Away => None,
@@ -100,16 +102,30 @@ impl<A: Agents> At<'_, A> {
     }
 
     async fn read(&self) -> Result<(Definition, Vec<Finding>), Failure> {
-        let report = self.order(DefinitionStep::Read, DefinitionOrder::default()).await?;
+        let with_disks = self.task.of.has_disks || self.task.of.stage == DefinitionStage::Waiting;
+        let order = DefinitionOrder { with_disks, ..Default::default() };
+        let report = self.order(DefinitionStep::Read, order).await?;
         Ok((report.definition.ok_or(Failure::Absent)?, report.findings))
     }
 
     async fn send(&self, step: DefinitionStep, it: Definition) -> Result<CheckReport, Failure> {
-        self.order(step, DefinitionOrder { definition: Some(it), ..Default::default() }).await
+        let source_host = self.task.of.source.to_string();
+        self.order(
+            step,
+            DefinitionOrder { definition: Some(it), source_host, ..Default::default() },
+        )
+        .await
     }
 
-    async fn find(&self) -> Result<(), Failure> {
-        self.order(DefinitionStep::Find, DefinitionOrder::default()).await.map(drop)
+    /// Whether the source is sending disks.
+    async fn steer(&self, step: DefinitionStep, copy: &DiskCopy) -> Result<bool, Failure> {
+        let order =
+            DefinitionOrder { route: copy.route.clone().map(Into::into), ..Default::default() };
+        Ok(self.order(step, order).await?.copying)
+    }
+
+    async fn find(&self) -> Result<CheckReport, Failure> {
+        self.order(DefinitionStep::Find, DefinitionOrder::default()).await
     }
 
     async fn set_autostart(&self, autostart: bool) -> Result<(), Failure> {
@@ -117,9 +133,17 @@ impl<A: Agents> At<'_, A> {
         self.order(DefinitionStep::Autostart, order).await.map(drop)
     }
 
-    async fn remove(&self, Digests { xml, firmware }: Digests) -> Result<(), Failure> {
-        let order =
-            DefinitionOrder { xml_digest: xml, firmware_digest: firmware, ..Default::default() };
+    async fn remove(
+        &self,
+        Digests { xml, firmware }: Digests,
+        with_disks: bool,
+    ) -> Result<(), Failure> {
+        let order = DefinitionOrder {
+            xml_digest: xml,
+            firmware_digest: firmware,
+            with_disks,
+            ..Default::default()
+        };
         match self.order(DefinitionStep::Remove, order).await {
             Ok(_) | Err(Failure::Absent) => Ok(()),
             Err(failure) => Err(failure),
@@ -127,15 +151,21 @@ impl<A: Agents> At<'_, A> {
     }
 }
 
-/// Checks a domain and its targets; also whether it starts with its host. Changes nothing.
-pub async fn check(agents: &impl Agents, task: &DefinitionTask, which: Targets) -> (VmCheck, bool) {
-    let at = |reach| At { agents, reach, uuid: &task.of.uuid };
+/// Checks a domain and its targets; also gives its definition. Changes nothing.
+pub async fn check(
+    agents: &impl Agents,
+    task: &DefinitionTask,
+    which: Targets,
+) -> (VmCheck, Definition) {
+    let at = |reach| At { agents, reach, task };
     let host = task.of.source.to_string();
     let mut check = VmCheck { vm: task.of.vm.to_string(), host, ..VmCheck::default() };
     let definition;
     (definition, check.findings) = match at(task.source).read().await {
         Ok(read) => read,
-        Err(failure) => return (VmCheck { findings: failure.findings(), ..check }, false),
+        Err(failure) => {
+            return (VmCheck { findings: failure.findings(), ..check }, Definition::default());
+        }
     };
     for (host, reach) in &task.targets {
         let answer = at(*reach).send(DefinitionStep::Check, definition.clone()).await;
@@ -146,7 +176,7 @@ pub async fn check(agents: &impl Agents, task: &DefinitionTask, which: Targets) 
             break;
         }
     }
-    (check, definition.autostart)
+    (check, definition)
 }
 
 /// The first target that can take a domain.
@@ -176,10 +206,10 @@ pub async fn advance(agents: &impl Agents, task: &DefinitionTask) -> Option<Defi
         return begin(agents, task).await;
     }
     let (to, reach) = task.targets.first()?;
-    let [source, target] = [task.source, *reach].map(|reach| At { agents, reach, uuid: &of.uuid });
+    let [source, target] = [task.source, *reach].map(|reach| At { agents, reach, task });
     let ends = Ends { task, source, target, to };
     let stage = match of.stage.clone() {
-        DefinitionStage::Copying { autostart } => ends.copy(autostart).await,
+        DefinitionStage::Copying { autostart } => ends.copy(autostart).await?,
         DefinitionStage::Committed { autostart, digests } => {
             ends.commit(autostart, digests).await?
         }
@@ -201,7 +231,7 @@ async fn begin(agents: &impl Agents, task: &DefinitionTask) -> Option<Definition
     if task.source == Reach::Away {
         return None;
     }
-    let (check, autostart) = check(agents, task, Targets::FirstFit).await;
+    let (check, Definition { autostart, disks, .. }) = check(agents, task, Targets::FirstFit).await;
     let target = fit(&check).map(|host| host.as_str().into());
     let stage = match target {
         Some(_) => DefinitionStage::Copying { autostart },
@@ -212,7 +242,17 @@ async fn begin(agents: &impl Agents, task: &DefinitionTask) -> Option<Definition
         }
         None => DefinitionStage::Stays { why: why_not(&check) },
     };
-    Some(DefinitionMove { target, stage, ..task.of.clone() })
+    let has_disks = disks.iter().any(|disk| disk.usage() == DiskUsage::Copied);
+    Some(DefinitionMove { target, stage, has_disks, ..task.of.clone() })
+}
+
+/// Whether the target can define a domain.
+enum Prepared {
+    Ready(Box<Definition>),
+    /// Its disks are on their way.
+    Sending,
+    /// An agent is away.
+    Unknown,
 }
 
 /// Both hosts of a move.
@@ -228,28 +268,57 @@ impl<A: Agents> Ends<'_, A> {
         self.task.used_on.iter().all(|other| other == host)
     }
 
-    async fn copy(&self, autostart: bool) -> DefinitionStage {
-        let read = async {
-            self.source.set_autostart(false).await?;
-            self.source.read().await
-        };
-        let undo = |digests, why| DefinitionStage::Undoing { autostart, digests, why };
-        let definition = match read.await {
-            Ok((definition, _)) => definition,
-            Err(failure) => return undo(Digests::default(), failure.text(&self.task.of.source)),
+    async fn copy(&self, autostart: bool) -> Option<DefinitionStage> {
+        let undo = |digests, why| Some(DefinitionStage::Undoing { autostart, digests, why });
+        let definition = match self.prepare().await {
+            Ok(Prepared::Ready(definition)) => *definition,
+            // The stage is renewed now and then, so that its evacuation goes on waiting.
+            Ok(Prepared::Sending) => {
+                return (!self.task.is_patient).then_some(DefinitionStage::Copying { autostart });
+            }
+            Ok(Prepared::Unknown) => return None,
+            Err(why) => return undo(Digests::default(), why),
         };
         let xml = definition.xml_digest.clone();
         let digests = Digests { xml, firmware: definition.firmware_digest.clone() };
         match self.target.send(DefinitionStep::Define, definition).await {
-            Ok(_) => DefinitionStage::Committed { autostart, digests },
+            Ok(_) => Some(DefinitionStage::Committed { autostart, digests }),
             Err(failure) => undo(digests, failure.text(self.to)),
         }
+    }
+
+    /// Does what comes before the target defines the domain. No order waits for a copy of disks.
+    async fn prepare(&self) -> Result<Prepared, String> {
+        let at_source = |failure: Failure| failure.text(&self.task.of.source);
+        if let Some(copy) = &self.task.copy {
+            if copy.is_cancelled {
+                return Err("cancelled".to_owned());
+            }
+            match self.source.steer(DefinitionStep::Poll, copy).await {
+                Ok(true) => return Ok(Prepared::Sending),
+                Ok(false) if self.target.reach != Reach::Away => {}
+                // A change of the leader must not cost hours of copying.
+                Ok(false) | Err(Failure::Unknown(_)) => return Ok(Prepared::Unknown),
+                Err(failure) => return Err(at_source(failure)),
+            }
+        }
+        self.source.set_autostart(false).await.map_err(at_source)?;
+        let (definition, _) = self.source.read().await.map_err(at_source)?;
+        if let Some(copy) = &self.task.copy {
+            let expected = self.target.send(DefinitionStep::Expect, definition.clone()).await;
+            if expected.map_err(|failure| failure.text(self.to))?.copying {
+                self.source.steer(DefinitionStep::Send, copy).await.map_err(at_source)?;
+                return Ok(Prepared::Sending);
+            }
+        }
+        Ok(Prepared::Ready(Box::new(definition)))
     }
 
     async fn commit(&self, autostart: bool, digests: Digests) -> Option<DefinitionStage> {
         let why = match self.target.find().await {
             Err(failure) => failure.text(self.to),
-            Ok(()) => match self.source.remove(digests.clone()).await {
+            Ok(found) if found.disks_lost => format!("{} has lost the copy of a disk", self.to),
+            Ok(_) => match self.source.remove(digests.clone(), false).await {
                 Err(Failure::Unknown(_)) => return None,
                 Err(failure) => failure.text(&self.task.of.source),
                 Ok(()) => return self.keep(autostart).await,
@@ -273,8 +342,9 @@ impl<A: Agents> Ends<'_, A> {
         if self.target.reach == Reach::Away {
             return None;
         }
+        let digests = Digests { xml: String::new(), ..digests };
         let why = match self.source.find().await {
-            Ok(()) => match self.target.remove(Digests { xml: String::new(), ..digests }).await {
+            Ok(found) => match self.target.remove(digests, !found.disks_lost).await {
                 Ok(()) => why,
                 Err(Failure::Unknown(_)) => return None,
                 Err(failure) => failure.text(self.to),

@@ -1,8 +1,13 @@
 //! The invariants of [`super::steps`], with every pair of faults at every pair of orders.
 
 use parking_lot::Mutex;
-use rackferry_fleet::{Connection, DefinitionMove, DefinitionStage, DefinitionTask, Moment, Reach};
-use rackferry_proto::v1::{CheckReport, Definition, DefinitionOrder, DefinitionStep, FindingCode};
+use rackferry_fleet::{
+    Connection, DefinitionMove, DefinitionStage, DefinitionTask, DiskCopy, MigrationId, Moment,
+    Reach,
+};
+use rackferry_proto::v1::{
+    CheckReport, Definition, DefinitionOrder, DefinitionStep, DiskPlace, DiskUsage, FindingCode,
+};
 
 use super::steps::{Agents, advance};
 use crate::preflight::blocker;
@@ -35,13 +40,25 @@ struct World {
     orders: usize,
     faults: Vec<(usize, Fault)>,
     loses_stage: bool,
+    has_disks: bool,
+    /// Polls until the source has sent its disk.
+    sending: Option<u32>,
+    has_copy: bool,
 }
 
 impl World {
     fn obey(&mut self, host: usize, order: &DefinitionOrder) -> CheckReport {
         let mut report = CheckReport::default();
+        if host == SOURCE && order.step() == DefinitionStep::Autostart {
+            self.sending = None;
+        }
+        if order.step() == DefinitionStep::Remove && order.with_disks {
+            assert_eq!(host, TARGET);
+            self.has_copy = false;
+        }
         match (order.step(), &mut self.hosts[host]) {
             (DefinitionStep::Check, _) => {}
+            (DefinitionStep::Expect, _) => report.copying = !self.has_copy,
             (DefinitionStep::Define, here) => {
                 let version = order.definition.as_ref().unwrap().xml_digest.parse().unwrap();
                 *here = Some(Defined { version, autostart: false });
@@ -49,10 +66,18 @@ impl World {
             (_, None) => report.no_domain = true,
             (DefinitionStep::Read, Some(Defined { version, autostart })) => {
                 let (xml_digest, autostart) = (version.to_string(), *autostart);
+                let disk = DiskPlace { usage: DiskUsage::Copied.into(), ..Default::default() };
+                let disks = Vec::from_iter(self.has_disks.then_some(disk));
                 report.definition =
-                    Some(Definition { xml_digest, autostart, ..Default::default() });
+                    Some(Definition { xml_digest, autostart, disks, ..Default::default() });
             }
             (DefinitionStep::Find, _) => {}
+            (DefinitionStep::Send, _) => self.sending = Some(1),
+            (DefinitionStep::Poll, _) => {
+                self.has_copy |= self.sending == Some(0);
+                self.sending = self.sending.and_then(|polls| polls.checked_sub(1));
+                report.copying = self.sending.is_some();
+            }
             (DefinitionStep::Autostart, Some(here)) => here.autostart = order.autostart,
             (_, Some(here)) if !["", &here.version.to_string()].contains(&&*order.xml_digest) => {
                 report.findings.push(blocker(FindingCode::VmState, "", ""));
@@ -93,14 +118,15 @@ impl Agents for Mutex<World> {
         let all = || world.hosts.iter().flatten();
         assert!(all().any(|one| one.version == world.latest), "it is lost: {world:?}");
         assert!(all().filter(|one| one.autostart).count() <= 1, "it starts twice: {world:?}");
+        assert!(world.hosts[TARGET].is_none() || world.has_copy == world.has_disks, "{world:?}");
         (!faults.contains(&Fault::AnswerLost)).then_some(report)
     }
 }
 
 /// The host that has the definition in the end, and the orders until then.
-async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
+async fn moved_with(has_disks: bool, faults: Vec<(usize, Fault)>) -> (usize, usize) {
     let hosts = [Some(Defined { version: 0, autostart: true }), None];
-    let world = Mutex::new(World { hosts, faults, ..World::default() });
+    let world = Mutex::new(World { hosts, faults, has_disks, ..World::default() });
     let [source, target] = [SOURCE, TARGET].map(|host| Reach::At(Connection(host as u64)));
     let of = DefinitionMove {
         vm: "web".into(),
@@ -109,14 +135,17 @@ async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
         target: None,
         stage: DefinitionStage::Waiting,
         since: Moment(0),
+        has_disks: false,
     };
     let (targets, used_on) = (vec![("b1".into(), target)], Default::default());
-    let mut task = DefinitionTask { of, source, targets, used_on, is_patient: true };
+    let mut task = DefinitionTask { of, source, targets, used_on, is_patient: true, copy: None };
     while !task.of.is_over() {
         let next = advance(&world, &task).await;
         let mut world = world.lock();
         assert!(world.orders < 50, "it does not end: {world:?}");
         if let Some(next) = next.filter(|_| !std::mem::take(&mut world.loses_stage)) {
+            let copy = DiskCopy { id: MigrationId(1), route: None, is_cancelled: false };
+            task.copy = next.has_disks.then_some(copy);
             task.of = next;
         }
     }
@@ -127,12 +156,22 @@ async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
     let host = if task.of.stage == DefinitionStage::Moved || was_chosen { TARGET } else { SOURCE };
     let whole = Defined { version: world.latest, autostart: !was_chosen };
     assert_eq!((world.hosts[host], world.hosts[1 - host]), (Some(whole), None), "{world:?}");
+    assert_eq!((world.has_copy, world.sending), (has_disks && host == TARGET, None), "{world:?}");
     (host, world.orders)
 }
 
 #[tokio::test]
 async fn a_definition_ends_whole_on_one_host_whatever_fails() {
-    let (host, orders) = moved_with(Vec::new()).await;
+    try_all_faults(false).await;
+}
+
+#[tokio::test]
+async fn a_target_has_the_disks_of_its_definition_and_no_others() {
+    try_all_faults(true).await;
+}
+
+async fn try_all_faults(has_disks: bool) {
+    let (host, orders) = moved_with(has_disks, Vec::new()).await;
     assert_eq!(host, TARGET);
     let lost = [Fault::OrderLost, Fault::AnswerLost, Fault::LeaderLost];
     let kinds = [&lost[..], &[Fault::Edited, Fault::Undefined(SOURCE), Fault::Undefined(TARGET)]];
@@ -142,7 +181,7 @@ async fn a_definition_ends_whole_on_one_host_whatever_fails() {
     let mut ends = [0, 0];
     for first in &faults {
         for second in &faults {
-            ends[moved_with(vec![*first, *second]).await.0] += 1;
+            ends[moved_with(has_disks, vec![*first, *second]).await.0] += 1;
         }
     }
     assert!(ends[SOURCE] > 0 && ends[TARGET] > 0, "{ends:?}");

@@ -226,7 +226,7 @@ impl Fleet {
     }
 
     pub fn definitions_due(&self) -> Vec<((EvacuationId, usize), DefinitionTask)> {
-        definitions::definitions_due(&self.state)
+        definitions::definitions_due(&self.state, &self.scheduling)
     }
 
     pub fn plan_evacuation(&self, request: &EvacuationRequest) -> Result<Plan, Refusal> {

@@ -73,7 +73,9 @@ fn show_rack(state: &mut State, rack: &RackName) {
 pub(crate) fn member(state: &State, host: &HostName) -> Option<Member> {
     let record = state.store.host(host)?;
     let agent = state.reports.agents.get(host)?;
+    let mut definitions = state.store.running_evacuations().flat_map(|it| &it.definitions);
     let receives = state.store.index().begun_to(host).next().is_some()
+        || definitions.any(|one| one.copies_to() == Some(host))
         || state.store.pairs().any(|(_, pair)| pair.backup == *host);
     Some(Member { id: record.id, host: host.clone(), page_addr: agent.page_addr.clone(), receives })
 }

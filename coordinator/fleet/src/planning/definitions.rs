@@ -6,7 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use rackferry_model::{Connection, EvacuationId, EvacuationOptions, HostName, VmName};
+use rackferry_model::{
+    Connection, Crossing, EvacuationId, EvacuationOptions, Generation, HostName, MigrationId,
+    VmName, control::StartSource,
+};
 
 use super::{
     evacuate::{self, EvacuationRequest},
@@ -15,10 +18,14 @@ use super::{
 };
 use crate::{
     hosts::{capacity, cordoned},
-    ownership::unmanaged::{self, differ},
+    ownership::{
+        racks,
+        unmanaged::{self, differ},
+    },
     records::{DefinitionMove, DefinitionStage, EvacuationRecord, Remains, StayingVm},
     refusal::Refusal,
-    state::State,
+    scheduling::Scheduling,
+    state::{Signal, State},
     view::unrecorded,
 };
 
@@ -29,6 +36,8 @@ const STAGE_WITHIN_NS: u64 = 120_000_000_000;
 const BACK_WITHIN_NS: u64 = 30_000_000_000;
 /// An agent reports within this that a definition is gone.
 const REPORTED_WITHIN_NS: u64 = 10_000_000_000;
+/// Domains whose disks one host sends at a time.
+const COPIES_PER_SOURCE: usize = 2;
 
 /// How the agent of a host is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +51,7 @@ pub enum Reach {
 }
 
 /// A move with the agents that its next steps need.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct DefinitionTask {
     pub of: DefinitionMove,
     pub source: Reach,
@@ -54,6 +63,18 @@ pub struct DefinitionTask {
     /// The move may still wait for an agent that does not answer: one that is restarted is back in
     /// a moment.
     pub is_patient: bool,
+    /// If local disks go along.
+    pub copy: Option<DiskCopy>,
+}
+
+/// The copy of the local disks of a shut-off domain.
+#[derive(Clone, Debug, PartialEq)]
+pub struct DiskCopy {
+    pub id: MigrationId,
+    /// Where and how fast its source sends; none while the target's agent is away.
+    pub route: Option<StartSource>,
+    /// Its evacuation is cancelled, or has ended.
+    pub is_cancelled: bool,
 }
 
 /// All that are not over.
@@ -85,6 +106,7 @@ pub(super) fn definitions_on(
             target: None,
             stage: DefinitionStage::Waiting,
             since: state.now,
+            has_disks: false,
         }));
     }
     found
@@ -160,7 +182,41 @@ fn task(state: &State, of: DefinitionMove, hosts: &[HostName], turn: usize) -> D
     let source = reach(state, &of.source);
     let used_on = used_on(state, &of);
     let is_patient = state.now.since(of.since) <= BACK_WITHIN_NS;
-    DefinitionTask { of, source, targets, used_on, is_patient }
+    DefinitionTask { of, source, targets, used_on, is_patient, copy: None }
+}
+
+fn disk_copy(
+    state: &State,
+    scheduling: &Scheduling,
+    record: &EvacuationRecord,
+    number: usize,
+) -> DiskCopy {
+    let of = &record.definitions[number];
+    let id = DefinitionMove::copy_id(record.id, number);
+    let mut options = record.options.or(None, None);
+    // No guest waits for it.
+    options.prefer_bytes();
+    let target = of.copies_to().and_then(|host| racks::member(state, host));
+    let route = target.map(|target| StartSource {
+        migration: id,
+        vm: of.vm.clone(),
+        generation: Generation(0),
+        crossing: Crossing(id.0),
+        target,
+        options,
+        rate: scheduling.copy_rate(id),
+        hold: None,
+    });
+    DiskCopy { id, route, is_cancelled: record.cancelled || record.ended.is_some() }
+}
+
+/// The hosts that send as many disks as they may.
+fn busy_sources(state: &State) -> BTreeSet<&HostName> {
+    let copies = definition_moves(state).filter(|one| one.copies_to().is_some());
+    let mut sources: Vec<_> = copies.map(|one| &one.source).collect();
+    sources.sort_unstable();
+    let busy = sources.chunk_by(PartialEq::eq).filter(|same| same.len() >= COPIES_PER_SOURCE);
+    busy.map(|same| same[0]).collect()
 }
 
 /// Whether a move that waits may choose this host. The way back leads to one that an evacuation
@@ -224,15 +280,20 @@ pub(crate) fn definitions_at(state: &State, places: &[String]) -> Vec<Definition
 }
 
 /// The moves that have steps to do, each with its evacuation and its number in that.
-pub(crate) fn definitions_due(state: &State) -> Vec<((EvacuationId, usize), DefinitionTask)> {
+pub(crate) fn definitions_due(
+    state: &State,
+    scheduling: &Scheduling,
+) -> Vec<((EvacuationId, usize), DefinitionTask)> {
     let mut due = Vec::new();
+    let busy = busy_sources(state);
     for record in state.store.evacuations().values() {
-        let is_held = record.paused || record.cancelled;
         for (number, one) in record.definitions.iter().enumerate() {
+            let is_held = record.paused || record.cancelled || busy.contains(&one.source);
             if one.is_over() || one.stage == DefinitionStage::Waiting && is_held {
                 continue;
             }
-            let task = task(state, one.clone(), &record.target_hosts, number);
+            let mut task = task(state, one.clone(), &record.target_hosts, number);
+            task.copy = one.has_disks.then(|| disk_copy(state, scheduling, record, number));
             let mut hosts = one.target.iter().chain(&record.target_hosts);
             let awaits_target = task.targets.is_empty()
                 && task.is_patient
@@ -260,10 +321,12 @@ pub(crate) fn advance_definition(
     // Its evacuation may have been held since it was checked, and its target cordoned.
     let may_begin = !record.paused
         && !record.cancelled
+        && !(next.has_disks && busy_sources(state).contains(&known.source))
         && next.target.as_ref().is_some_and(|host| takes_definition(state, host, known));
     if *from == DefinitionStage::Waiting && next.is_on_its_way() && !may_begin {
         return;
     }
+    let receiver = known.copies_to().xor(next.copies_to()).cloned();
     if let DefinitionStage::Committed { autostart, digests } = next.stage.clone()
         && record.cancelled
     {
@@ -274,6 +337,10 @@ pub(crate) fn advance_definition(
     }
     let next = DefinitionMove { since: state.now, ..next };
     state.store.change_evacuation(id, |record| record.definitions[number] = next);
+    if let Some(host) = receiver {
+        state.raise(Signal::RackChanged(host));
+        state.raise(Signal::ActivityChanged);
+    }
 }
 
 /// An evacuation cannot end yet: a definition is on its way, or its source has yet to report
@@ -306,6 +373,9 @@ impl EvacuationRecord {
                 | DefinitionStage::Undoing { why, .. }
                 | DefinitionStage::Clearing { why, .. } => {
                     format!("it is shut off, and its definition was not moved: {why}")
+                }
+                _ if one.copies_to().is_some() => {
+                    "it is shut off, and a host fell silent while its disks were copied".to_owned()
                 }
                 _ => "it is shut off; its definition moves when both hosts answer".to_owned(),
             };

@@ -1,9 +1,13 @@
 //! The move of a domain that is shut off, as the log has it.
 
-use rackferry_model::{HostName, VmName};
+use rackferry_model::{EvacuationId, HostName, MigrationId, VmName};
 use serde::{Deserialize, Serialize};
 
 use super::name::Moment;
+
+/// Copies of disks are numbered from here, far above all migrations.
+const FIRST_COPY: u64 = 1_000_000_000_000;
+const COPIES_PER_EVACUATION: u64 = 1_000_000;
 
 /// The move of a domain that is shut off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,8 +22,11 @@ pub struct DefinitionMove {
     pub target: Option<HostName>,
     /// How far it is.
     pub stage: DefinitionStage,
-    /// When that stage began.
+    /// When that stage began, or its copy of disks was last seen to run.
     pub since: Moment,
+    /// Local disks go along.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_disks: bool,
 }
 
 /// How far a definition is. Each stage is durable before its steps are ordered. `autostart` is what
@@ -76,6 +83,17 @@ pub struct Digests {
 }
 
 impl DefinitionMove {
+    /// Names the copy of disks for the move that has this number in its evacuation.
+    pub(crate) const fn copy_id(evacuation: EvacuationId, number: usize) -> MigrationId {
+        MigrationId(FIRST_COPY + evacuation.0 * COPIES_PER_EVACUATION + number as u64)
+    }
+
+    /// The host that its disks are being sent to.
+    pub(crate) fn copies_to(&self) -> Option<&HostName> {
+        let is_copying = matches!(self.stage, DefinitionStage::Copying { .. });
+        self.target.as_ref().filter(|_| self.has_disks && is_copying)
+    }
+
     /// Its target may get the definition yet.
     pub const fn is_on_its_way(&self) -> bool {
         use DefinitionStage::{Committed, Copying, Undoing};

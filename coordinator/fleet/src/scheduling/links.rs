@@ -14,8 +14,8 @@ use super::{
 use crate::{
     groups::moves,
     records::{
-        InventoryRecord, LimitRecord, Link, LinkDirection, MigrationRecord, Pair, PairStage,
-        Record, Route, Stage, Topology,
+        DefinitionMove, InventoryRecord, LimitRecord, Link, LinkDirection, MigrationRecord, Pair,
+        PairStage, Record, Route, Stage, Topology,
     },
     refusal::Refusal,
     state::{Session, State, Told, Wait},
@@ -294,6 +294,8 @@ impl Scheduling {
         }
         let rates = self.rates(state);
         self.send_pair_rates(state, &rates);
+        let copies = disk_copies(state).into_iter();
+        self.copy_rates = copies.map(|it| (it.id, rates.get(&it.id).copied().flatten())).collect();
         for (id, rate) in rates {
             let Some(record) = state.store.migration(id) else { continue };
             let source = record.source.clone();
@@ -324,6 +326,11 @@ impl Scheduling {
         }
     }
 
+    /// What a copy of the disks of a shut-off domain may send.
+    pub(crate) fn copy_rate(&self, id: MigrationId) -> Option<u64> {
+        self.copy_rates.get(&id).copied().flatten()
+    }
+
     /// The rate for a source that is about to be told to start.
     pub(crate) fn first_rate(&mut self, state: &mut State, id: MigrationId) -> Option<u64> {
         let rate = self.rates(state).remove(&id).flatten();
@@ -352,6 +359,10 @@ impl Scheduling {
                 self.learn_route(state, &racks.0, &racks.1);
                 started.push(Crosser { id, racks, evacuation, steady: None });
             }
+        }
+        for copy in disk_copies(state) {
+            self.learn_route(state, &copy.racks.0, &copy.racks.1);
+            started.push(copy);
         }
         let is_seeding = |pair: &Pair| pair.stage == PairStage::Seeding;
         let is_contended = !started.is_empty() || state.store.pairs().any(|(_, it)| is_seeding(it));
@@ -449,6 +460,22 @@ fn budget(state: &State, owner: Owner, link: &LinkName) -> Option<u64> {
 fn crossing_links(state: &State) -> impl Iterator<Item = &MigrationRecord> {
     let begun = state.store.index().begun().filter_map(|id| state.store.migration(id));
     begun.filter(|one| one.is_ordered() && !state.is_written_off(&one.source))
+}
+
+/// The shut-off domains whose disks are being sent.
+fn disk_copies(state: &State) -> Vec<Crosser> {
+    let mut copies = Vec::new();
+    for record in state.store.running_evacuations() {
+        for (number, one) in record.definitions.iter().enumerate() {
+            copies.extend(one.copies_to().map(|target| Crosser {
+                id: DefinitionMove::copy_id(record.id, number),
+                racks: (state.rack_of(&one.source), state.rack_of(target)),
+                evacuation: Some(record.id),
+                steady: None,
+            }));
+        }
+    }
+    copies
 }
 
 /// A move that sends, and what it crosses.

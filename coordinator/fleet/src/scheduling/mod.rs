@@ -50,6 +50,8 @@ pub(crate) struct Scheduling {
     rates_due: bool,
     /// The rate that each primary was sent, and over which connection.
     pair_rates: BTreeMap<MigrationId, (Connection, Option<u64>)>,
+    /// What each copy of the disks of a shut-off domain may send. Its next poll tells the source.
+    copy_rates: BTreeMap<MigrationId, Option<u64>>,
     /// What lies between racks, as far as it was asked for.
     routes: BTreeMap<(RackName, RackName), Route>,
     /// Running evacuations whose deadline has passed, as was told.
