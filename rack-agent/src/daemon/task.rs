@@ -243,9 +243,7 @@ impl Task {
             }
             Down::DefinitionOrder(order) => {
                 let agent = self.agent.clone();
-                self.answer(async move {
-                    off::obey(&agent.domains, &agent.context.preflight, order).await
-                });
+                self.answer(async move { off::obey(&agent.domains, &agent.context, order).await });
             }
             order => {
                 let leaves = match &order {

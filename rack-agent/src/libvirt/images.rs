@@ -236,7 +236,7 @@ pub fn make(
             noted.map_err(Into::into).and_then(|()| finish(name, disk, &file, &real, user));
         let _ = fs::remove_file(&new);
         finished?;
-        if let Err(why) = give_access(disk, &file, xml) {
+        if let Err(why) = give_access(disk.access.as_ref(), &file, xml) {
             Fallback::ImageDefaults.report(name, format!("the owner of {shown}: {why:#}"));
         }
     }
@@ -257,8 +257,8 @@ pub fn make(
     Ok(())
 }
 
-fn give_access(disk: &New, file: &File, xml: &str) -> Result<()> {
-    let Some(access) = &disk.access else { return Ok(()) };
+pub(super) fn give_access(access: Option<&Access>, file: &File, xml: &str) -> Result<()> {
+    let Some(access) = access else { return Ok(()) };
     let is_known = access.apply(file, user::usual()?, qemu_conf::changes_owners(xml))?;
     ensure!(is_known, "this host lacks its user or its group");
     Ok(())
@@ -266,7 +266,7 @@ fn give_access(disk: &New, file: &File, xml: &str) -> Result<()> {
 
 /// The default user and group of a domain's new images. As libvirt makes volumes: they are root's
 /// while no domain uses them.
-fn owner(xml: &str) -> io::Result<(u32, u32)> {
+pub(super) fn owner(xml: &str) -> io::Result<(u32, u32)> {
     let is_relabelled = qemu_conf::changes_owners(xml);
     let like = fs::metadata(if is_relabelled { "/proc/self" } else { OF_QEMU })?;
     let own = rackferry_libvirt::identity::user(xml).filter(|_| !is_relabelled);

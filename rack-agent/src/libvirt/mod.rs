@@ -15,6 +15,7 @@ mod copied;
 mod definitions;
 pub mod discovery;
 mod driver;
+pub(crate) mod files;
 mod functions;
 mod images;
 mod layout;
@@ -79,6 +80,8 @@ pub struct Handover {
     pub autostart: bool,
     /// Disks that go along.
     pub copied: Vec<CopiedDisk>,
+    /// The source sends the base images that the target lacks.
+    pub sends_bases: bool,
     /// None of a transient domain, and from a source of an earlier version.
     pub definition: Option<Definition>,
 }
@@ -107,6 +110,7 @@ pub struct Libvirt {
     /// The drivers that VMs were given. Held for look-ups only.
     drivers: Arc<Mutex<Vec<Weak<DomainDriver>>>>,
     left: Arc<left_images::Shared>,
+    files: Arc<files::Files>,
 }
 
 impl Libvirt {

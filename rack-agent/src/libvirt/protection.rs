@@ -189,7 +189,7 @@ async fn hold(
     let place =
         |name: Option<_>| v1::DiskPlace { path: name.unwrap_or_default(), ..Default::default() };
     Ok((
-        Handover { offer, autostart, copied, definition },
+        Handover { offer, autostart, copied, sends_bases: false, definition },
         exports.into_iter().map(place).collect(),
     ))
 }

@@ -78,6 +78,7 @@ impl Dialer<'_> {
             }
             Role::Blocks { .. }
             | Role::Disk { .. }
+            | Role::File { .. }
             | Role::Replica { .. }
             | Role::Carried { .. } => {
                 let (framed, marks) = conn::dial_marked(page_addr, host, &hello, tls, dscp).await?;

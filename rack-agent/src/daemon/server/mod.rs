@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::Agent;
+use crate::libvirt::files::receive_file;
 use crate::libvirt::migration::disks::receive_disk;
 use crate::libvirt::migration::receive_offer;
 use crate::migration::inputs::Input;
@@ -133,6 +134,10 @@ async fn connection(
         Role::Blocks { migration, number } => {
             let id = MigrationId(migration);
             receive_disk(&agent.domains, &agent.context, id, Some(number), &peer, framed).await
+        }
+        Role::File { copy, session } => {
+            let id = MigrationId(copy);
+            Box::pin(receive_file(&agent.domains, &agent.context, id, session, &peer, framed)).await
         }
         Role::Compare { migration_id } => {
             preflight::answer_disks(vms, peers, id(migration_id)?, &peer, framed).await

@@ -72,6 +72,23 @@ pub(crate) fn relative_base(image: &File, path: &Path) -> io::Result<Option<Base
     Ok(Some(Base { path, format, is_device }))
 }
 
+/// The base of an image that has this path, or will have it. Fails if the image needs more than
+/// that file. Blocks.
+pub(crate) fn sole_base(image: &File, path: &Path) -> io::Result<Option<PathBuf>> {
+    let header = first(image)?;
+    if !header.starts_with(MAGIC) {
+        return Ok(None);
+    }
+    if extension(&header, DATA_FILE).is_some() {
+        return Err(io::Error::other("it has an external data file"));
+    }
+    match written(&header) {
+        Some(base) => Ok(Some(beside(path, &base.name))),
+        None if header.get(8..16) == Some(&[0; 8]) => Ok(None),
+        None => Err(io::Error::other("its base is no file")),
+    }
+}
+
 /// Whether a file is a qcow2 image. Blocks.
 pub(crate) fn is_qcow2(file: &File) -> io::Result<bool> {
     let mut magic = [0; MAGIC.len()];

@@ -1,6 +1,7 @@
 //! Where the disks of a domain are, and which of them are copied along with it.
 
 mod bitmaps;
+mod off;
 pub mod users;
 
 use std::io;

@@ -2,6 +2,7 @@
 //! the [`Keeper`] alone renames and deletes.
 
 mod keeper;
+mod off;
 mod record;
 
 use std::fs;

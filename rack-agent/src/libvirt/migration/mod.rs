@@ -8,10 +8,13 @@
 //! | target | nothing: it takes a definition. Agents of earlier versions leave this out, and the next two |
 //! | source | the definition; nothing of a transient domain |
 //! | source | its UEFI variables, if it has some |
+//! | target | nothing, if the offer says that bases are sent: its hook has run. Earlier agents leave this out, and the next |
+//! | source | nothing: the bases were sent, by calls of their own |
 //! | target | the cookie of its libvirt, which has defined the domain and waits for the stream; or why it does not |
 //! | source | the cookie of the end of the stream |
 //! | target | nothing: it was received |
 
+mod bases;
 pub mod disks;
 pub mod off;
 mod wire;
@@ -28,27 +31,31 @@ use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::wire::call::Cookie;
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator::pace::Pace;
+use rackferry_migrator::source::Command;
 use rackferry_migrator_protocol::frame::{FrameError, Kind, MAX_PAYLOAD, Role};
 use rackferry_model::Disruption;
 use rackferry_model::control::{PrepareTarget, StartSource};
 use rackferry_text::causes;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::copied::Survey;
+use super::files::{FileRoute, Permit};
 use super::preflight::domain::shared_tpm;
 use super::{
     CopiedDisk, Definition, Departs, Domains, Handover, Leaving, Libvirt, Owners, disk_socket,
     make_socket_folder,
 };
 use crate::metrics::Fallback;
-use crate::migration::hooks::{Hooks, Note};
+use crate::migration::hooks::Note;
 use crate::migration::moves::backend::{Backend, Offered};
 use crate::migration::moves::{AgentContext, expect_source};
 use crate::peer::{Address, Call, CallError, Purpose, not_expected};
 use crate::rack::Peers;
 use crate::spec::VmSpec;
 use crate::vm::{Vm, VmManager};
+use bases::Bases;
 use disks::{DiskRoute, LocalDisks};
 
 /// A libvirt that asks its QEMU for the first time what it can do takes seconds, and the target's
@@ -93,11 +100,14 @@ impl Backend for Domains {
         order: &StartSource,
         vm: &Arc<Vm>,
         pace: &Arc<Pace>,
+        commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<Offered> {
-        let (leaving, bytes) = offer(self, &context.vms, &context.peers, order, vm).await?;
+        let route = DiskRoute::new(context, order, pace.clone());
+        let files =
+            FileRoute { libvirt: self.libvirt()?, context, order, pace, counters: &route.counters };
+        let (leaving, bytes) = offer(self, files, vm, commands).await?;
         let shut = leaving.shut();
         let Some(bytes) = bytes else { return Ok(Offered { shut, disks: None }) };
-        let route = DiskRoute::new(context, order, pace.clone());
         Ok(Offered { shut, disks: Some(Box::new(LocalDisks { leaving, route, bytes })) })
     }
 }
@@ -106,12 +116,11 @@ impl Backend for Domains {
 /// be copied first, if there are some.
 async fn offer(
     domains: &Domains,
-    vms: &VmManager,
-    peers: &Peers,
-    order: &StartSource,
+    route: FileRoute<'_>,
     vm: &Vm,
+    commands: &mut mpsc::Receiver<Command>,
 ) -> anyhow::Result<(Arc<Leaving>, Option<u64>)> {
-    let libvirt = domains.libvirt()?;
+    let FileRoute { libvirt, context: AgentContext { vms, peers, .. }, order, .. } = route;
     let driver = domains.driver(vm)?;
     let definitions = libvirt.definitions(vms.supervisor());
     let name = vm.name();
@@ -120,8 +129,9 @@ async fn offer(
     // First, so that a file that replaces an image is refused, or is not the noted one.
     libvirt.note_images(vms.supervisor(), domain, order.migration, &survey).await;
     let copied = survey.copied(vms, libvirt, vm).await?;
-    drop(survey);
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
+    let bases = Bases::of(route, vm, &survey, bytes.unwrap_or(0)).await?;
+    drop(survey);
     make_socket_folder(domain, &vm.driver().description(vm).await?)?;
     let autostart = definitions.hold(name, domain).await?;
     // Under emulation QEMU would look for dirty pages in the middle of a pass.
@@ -146,8 +156,9 @@ async fn offer(
             true => Some(definitions.read_out(name, domain, &offer.xml).await?),
             false => None,
         };
-        let handover = Handover { offer, autostart, copied, definition };
-        let answer = hand_over(peers, order, vm, &handover).await?;
+        let handover =
+            Handover { offer, autostart, copied, sends_bases: !bases.is_empty(), definition };
+        let answer = hand_over(peers, order, vm, &handover, Box::pin(bases.send(commands))).await?;
         Ok((answer, handover.definition.map(|definition| definition.xml)))
     };
     let ((call, cookie, is_defined), definition) = match offered.await {
@@ -179,6 +190,7 @@ async fn hand_over(
     order: &StartSource,
     vm: &Vm,
     handover: &Handover,
+    send_bases: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<(Call, Cookie, bool)> {
     let host = order.target.host.as_str();
     let role = Role::Domain { migration_id: order.migration.to_string() };
@@ -199,12 +211,18 @@ async fn hand_over(
         Ok((call.ask(Kind::Domain, &variables, Duration::MAX).await?, true))
     };
     let limit = PREPARED_WITHIN + PREPARED_PER_GIB * (vm.spec().memory_bytes() >> 30) as u32;
-    let (cookie, is_defined) = timeout(limit, exchange).await.ok().with_context(|| {
+    let late = || {
         let limit = limit.as_secs();
         format!(
             "the hook and the libvirt of {host} have not made the domain ready within {limit} s"
         )
-    })??;
+    };
+    let (mut cookie, is_defined) = timeout(limit, exchange).await.ok().with_context(late)??;
+    if handover.sends_bases && cookie.is_empty() {
+        send_bases.await?;
+        let prepared = call.ask(Kind::Domain, &[], Duration::MAX);
+        cookie = timeout(limit, prepared).await.ok().with_context(late)??;
+    }
     Ok((call, cookie, is_defined))
 }
 
@@ -248,7 +266,7 @@ pub async fn receive_offer(
     peer: &Peer,
     framed: Framed,
 ) -> Result<(), CallError> {
-    let AgentContext { config, vms, peers, hooks, memories, .. } = context;
+    let AgentContext { config, vms, peers, memories, .. } = context;
     let libvirt = domains.0.as_ref().ok_or_else(not_expected)?;
     let name = peers.expected().take(Purpose::Offer, id, peer).ok_or_else(not_expected)?;
     let mut call = peers.accept(framed).await?;
@@ -256,7 +274,7 @@ pub async fn receive_offer(
     if !handover.copied.is_empty() {
         peers.expected().insert(Purpose::Disk, id, &name, peer.name());
     }
-    let vm = match take(vms, libvirt, hooks, id, &name, peer, handover).await {
+    let vm = match take(context, libvirt, &mut call, id, &name, peer, handover).await {
         Ok((vm, cookie)) => {
             call.send(Kind::Domain, &cookie).await?;
             vm
@@ -318,14 +336,15 @@ pub async fn read_handover(
 
 /// Has libvirt prepare a domain, after the site's program.
 async fn take(
-    vms: &VmManager,
+    context: &AgentContext,
     libvirt: &Libvirt,
-    hooks: &Hooks,
+    call: &mut Call,
     id: MigrationId,
     name: &str,
     peer: &Peer,
     handover: Handover,
 ) -> Result<(Arc<Vm>, Cookie), String> {
+    let AgentContext { vms, hooks, .. } = context;
     let mark = vms.standing(name).and_then(|vm| vm.mark);
     let migration = mark.ok_or("it is not expected any more")?;
     // The program is called only for what this host was asked for.
@@ -340,5 +359,10 @@ async fn take(
         description: handover.offer.xml.clone(),
     };
     let _begun = hooks.begin(vms, note).await?;
+    if handover.sends_bases {
+        let xml = handover.offer.xml.clone();
+        let permit = Permit { vm: name.to_owned(), source: peer.name(), xml, disks: None };
+        bases::receive(vms, libvirt, call, id, permit).await?;
+    }
     libvirt.receive(vms, name, id, handover).await.map_err(|error| causes(&error))
 }

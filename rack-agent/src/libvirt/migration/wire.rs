@@ -13,6 +13,8 @@ const PAUSED: u8 = 4;
 const COPIES: u8 = 8;
 /// The source sends the definition if the target asks for it. Agents of earlier versions ignore it.
 const DEFINITION_FOLLOWS: u8 = 16;
+/// Agents of earlier versions ignore it.
+const SENDS_BASES: u8 = 32;
 
 pub(super) fn encode(handover: &Handover) -> serde_json::Result<Vec<u8>> {
     let Handover { offer, autostart, copied, .. } = handover;
@@ -20,6 +22,7 @@ pub(super) fn encode(handover: &Handover) -> serde_json::Result<Vec<u8>> {
         (PERSISTENT, offer.persistent),
         (AUTOSTART, *autostart),
         (PAUSED, offer.paused),
+        (SENDS_BASES, handover.sends_bases),
         (COPIES, !copied.is_empty()),
     ];
     let mut out = Vec::new();
@@ -50,7 +53,13 @@ pub(super) fn decode(payload: &[u8]) -> Result<(Handover, bool), FrameError> {
     let cookie = reader.bytes(length)?.to_vec();
     let xml = str::from_utf8(reader.rest()).map_err(|_| FrameError::Text)?.to_owned();
     let offer = Offer { xml, cookie, persistent: is(PERSISTENT), paused: is(PAUSED) };
-    let handover = Handover { offer, autostart: is(AUTOSTART), copied, definition: None };
+    let handover = Handover {
+        offer,
+        autostart: is(AUTOSTART),
+        copied,
+        sends_bases: is(SENDS_BASES),
+        definition: None,
+    };
     Ok((handover, is(DEFINITION_FOLLOWS)))
 }
 
@@ -65,7 +74,13 @@ mod tests {
         let offer = Offer { xml, cookie, persistent: false, paused: true };
         let disk = r#"[{"name":"vda","path":"/srv/a.img","format":"raw","bytes":9,"used":7}]"#;
         for copied in [Vec::new(), serde_json::from_str(disk).unwrap()] {
-            let made = Handover { offer: offer.clone(), autostart: true, copied, definition: None };
+            let made = Handover {
+                offer: offer.clone(),
+                autostart: true,
+                copied,
+                sends_bases: true,
+                definition: None,
+            };
             let sent = encode(&made).unwrap();
             assert_eq!(decode(&sent).unwrap(), (made, true));
             for end in 0..20 {

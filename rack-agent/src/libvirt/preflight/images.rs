@@ -36,6 +36,7 @@ pub async fn check(
         Fallback::BitmapsUnknown.report(vm.name(), format!("{why:#}"));
     }
     let mut disks = list(vms, vm, survey).await?;
+    libvirt::files::mark_bases(vms, &mut disks).await?;
     let mut findings = Vec::new();
     for (Located { drive, .. }, copy) in survey.own().zip(&copied) {
         let takes = drive.copy_takes(copy.bytes, copy.used);

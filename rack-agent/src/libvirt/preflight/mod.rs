@@ -1,7 +1,7 @@
 //! Preflight checks of domains.
 
 pub mod domain;
-mod images;
+pub mod images;
 pub mod off;
 
 use async_trait::async_trait;

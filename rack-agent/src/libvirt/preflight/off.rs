@@ -1,7 +1,9 @@
-//! Preflight checks for domains that are shut off, and for restarts. Their disks are not copied,
-//! and no hook is called for them.
+//! Preflight checks for domains that are shut off, and for restarts. No hook is called for them.
 
-use anyhow::{Result, bail};
+use std::path::Path;
+
+use crate::libvirt::files::{self, Original};
+use anyhow::{Context, Result, bail};
 use futures::future::join_all;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::{Source, Startup, drives};
@@ -9,13 +11,14 @@ use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::identity;
 use rackferry_libvirt::needs::Needs;
 use rackferry_libvirt::wire::{Domain, call};
-use rackferry_proto::v1::{self, FindingCode};
+use rackferry_proto::v1::{self, DiskUsage, FindingCode};
+use rackferry_text::unit::show_size;
 
 use super::{domain, images};
 use crate::libvirt::copied::Survey;
 use crate::libvirt::{Libvirt, note_user, off, optional_media, spec};
 use crate::migration::preflight::disks::{self, judge};
-use crate::migration::preflight::{Preflight, target, warns};
+use crate::migration::preflight::{Preflight, listed, target, warns};
 use crate::spec::VmSpec;
 use crate::vm::identity::vm_name;
 use crate::vm::{Vm, VmManager};
@@ -27,19 +30,19 @@ fn spec_of(xml: &str) -> Result<(Description, VmSpec)> {
     Ok((described, spec))
 }
 
-/// Warnings about a domain that can leave, and the list of its disks.
+/// Warnings about a domain that can leave, and the list of its disks. Local ones keep it here,
+/// unless it moves `with_disks`.
 pub async fn leaves(
     vms: &VmManager,
     libvirt: &Libvirt,
     client: &Client,
     domain: &Domain,
     xml: &str,
+    with_disks: bool,
 ) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
     let (described, _) = spec_of(xml)?;
     let stays = |cause: &str, remedy| Err(Obstacle { cause: cause.to_owned(), remedy }.into());
-    let cause = "it is shut off: only its definition moves";
-    let mut findings = vec![warns(FindingCode::VmState, cause, "none needed")];
-    findings.extend(domain::shared_tpm(vms.storage(), described.has_tpm).await);
+    let mut findings = Vec::from_iter(domain::shared_tpm(vms.storage(), described.has_tpm).await);
     if let Some(obstacle) = libvirt.obstacles(described, xml).into_iter().next() {
         bail!(obstacle);
     }
@@ -54,17 +57,36 @@ pub async fn leaves(
         return stays("it has snapshots", remedy);
     }
     findings.extend(domain::checkpoints_stay(client, domain).await?);
-    Ok((findings, disks_of(vms, libvirt, domain, xml, None).await?))
+    let mut survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
+    if !with_disks || survey.own().next().is_none() {
+        refuse_own(&survey)?;
+        let cause = "it is shut off: only its definition moves";
+        findings.insert(0, warns(FindingCode::VmState, cause, "none needed"));
+        return Ok((findings, disks_of(vms, &survey, xml, None).await?));
+    }
+    survey.examine_files(vms, libvirt).await?;
+    let mut disks = disks_of(vms, &survey, xml, None).await?;
+    files::mark_bases(vms, &mut disks).await?;
+    for disk in disks.iter_mut().filter(|disk| disk.usage() == DiskUsage::Copied) {
+        let original = Original::open(vms.storage(), Path::new(&disk.path)).await;
+        let original = original.with_context(|| disk.path.clone())?;
+        disk.bytes = original.header.takes;
+        disk.version = original.header.version.to_string();
+        findings.push(is_copied(disk, &original.lost));
+    }
+    Ok((findings, disks))
 }
 
-async fn disks_of(
-    vms: &VmManager,
-    libvirt: &Libvirt,
-    domain: &Domain,
-    xml: &str,
-    running: Option<(&Vm, &[Source])>,
-) -> Result<Vec<v1::DiskPlace>> {
-    let survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
+fn is_copied(disk: &v1::DiskPlace, lost: &[String]) -> v1::Finding {
+    let size = show_size(disk.bytes);
+    let mut cause = format!("it is shut off, and its disk {} is copied whole: {size}", disk.path);
+    if !lost.is_empty() {
+        cause += &format!("; the copy will lack {}", listed(lost));
+    }
+    warns(FindingCode::File, cause, "allow for the time, or leave the VM out: --exclude")
+}
+
+fn refuse_own(survey: &Survey) -> Result<()> {
     if let Some(own) = survey.disks.iter().find(|disk| disk.is_own) {
         let cause = format!("its disk {} is on this host alone", own.path.display());
         bail!(Obstacle {
@@ -72,8 +94,17 @@ async fn disks_of(
             remedy: "start it, and the disk is copied along: virsh start --paused"
         });
     }
+    Ok(())
+}
+
+async fn disks_of(
+    vms: &VmManager,
+    survey: &Survey,
+    xml: &str,
+    running: Option<(&Vm, &[Source])>,
+) -> Result<Vec<v1::DiskPlace>> {
     let state = Needs::read(xml)?.memory_files.into_iter().chain(off::variables_elsewhere(xml));
-    disks::with_digests(vms, &spec_of(xml)?.1, images::chains(&survey), state, running).await
+    disks::with_digests(vms, &spec_of(xml)?.1, images::chains(survey), state, running).await
 }
 
 /// The disks that another host needs to boot a running domain by the definition `xml`.
@@ -88,7 +119,9 @@ pub async fn to_restart(
     let live = client.call(call::live_xml(domain)).await?;
     let open = drives(&live)?.into_iter().map(|drive| drive.source);
     let open: Vec<_> = open.chain(identity::nvram(&live).map(Source::Path)).collect();
-    disks_of(vms, libvirt, domain, xml, Some((vm, &open))).await
+    let survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
+    refuse_own(&survey)?;
+    disks_of(vms, &survey, xml, Some((vm, &open))).await
 }
 
 /// What this host lacks for a domain.

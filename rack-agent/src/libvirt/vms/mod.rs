@@ -276,7 +276,7 @@ impl Launcher<'_> {
         &self,
         spec: &VmSpec,
         dir: &VmDir,
-        Handover { mut offer, autostart, copied, definition }: Handover,
+        Handover { mut offer, autostart, copied, definition, .. }: Handover,
     ) -> anyhow::Result<(Arc<DomainDriver>, Cookie)> {
         let name = spec.name();
         let domain = rackferry_libvirt::identity::domain(&offer.xml)?;

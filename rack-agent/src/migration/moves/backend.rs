@@ -91,6 +91,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
         order: &StartSource,
         vm: &Arc<Vm>,
         pace: &Arc<Pace>,
+        commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<Offered>;
 }
 
@@ -120,6 +121,7 @@ impl Backend for Direct {
         _order: &StartSource,
         vm: &Arc<Vm>,
         _pace: &Arc<Pace>,
+        _commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<Offered> {
         if vm.moves_paused().await {
             vm.note_paused().await?;

@@ -141,7 +141,7 @@ async fn get_ready(
         await_cancellable(&context.inputs, order.migration, vm, release, queue).await?;
     }
     let target = Address::from(&order.target);
-    let offered = context.backends.of(vm.spec()).offer(context, order, vm, pace).await?;
+    let offered = context.backends.of(vm.spec()).offer(context, order, vm, pace, queue).await?;
     let compared =
         preflight::compare_disks(&context.preflight, &context.peers, order.migration, vm, target);
     let last_look =

@@ -86,14 +86,15 @@ async fn place_for(
     original: Option<&v1::DiskPlace>,
 ) -> Result<Room, v1::Finding> {
     match preflight.vms.storage().place(path).await {
-        Ok(place) => Err(is_taken(path, &place.of(""), original)),
-        Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {
-            let folder = path.parent().unwrap_or(path);
-            let room = preflight.vms.room_for_disks(folder).await;
-            room.map_err(|error| no_folder(&preflight.hooks, folder, &error))
-        }
-        Err(error) => Err(files::out_of_reach(path, &error)),
+        // Another VM has just brought this base.
+        Ok(_) if original.is_some_and(|it| it.sendable) => {}
+        Ok(place) => return Err(is_taken(path, &place.of(""), original)),
+        Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(files::out_of_reach(path, &error)),
     }
+    let folder = path.parent().unwrap_or(path);
+    let room = preflight.vms.room_for_disks(folder).await;
+    room.map_err(|error| no_folder(&preflight.hooks, folder, &error))
 }
 
 /// The file may be the VM's only disk, or another domain's: no advice destroys it.

@@ -110,24 +110,8 @@ impl Images {
         let images = self.clone();
         let (digests, unfinished) = spawn_blocking(move || images.create()).await??;
         let reader = Arc::new(Arriving(Mutex::new(Source::Qemu(client))));
-        let mut stored = StoredImage::new(arrival.rack.clone(), digests, reader.clone());
-        let mut samples = Vec::new();
-        let mut pieces = Vec::new();
-        while copied.recv_many(&mut pieces, PIECES).await > 0 {
-            let mut blocks = Vec::new();
-            for piece in pieces.drain(..) {
-                let Copied::Blocks(more) = piece else { bail!("state_dir is too slow") };
-                blocks.extend(more);
-            }
-            let (numbers, digests): (Vec<_>, Vec<_>) = blocks.iter().copied().unzip();
-            let prints: Vec<_> =
-                numbers.into_iter().zip(arrival.rack.hasher.fingerprints(&digests)).collect();
-            stored = spawn_blocking(move || stored.add(&prints).map(|()| stored)).await??;
-            // Digests are random, so the smallest are spread over the disk.
-            samples.extend(blocks.into_iter().min_by_key(|(_, digest)| digest.0));
-            samples.sort_unstable_by_key(|(_, digest)| digest.0);
-            samples.truncate(SAMPLES);
-        }
+        let stored = StoredImage::new(arrival.rack.clone(), digests, reader.clone());
+        let (stored, samples) = index_blocks(&arrival.rack, stored, copied).await?;
         let mut source = reader.0.lock().await;
         *source = Source::Closed;
         let found = self.ask_about(arrival, move |it| Ok(file_with(it, &samples)));
@@ -145,6 +129,31 @@ impl Images {
         let images = self.clone();
         Ok(spawn_blocking(move || images.publish(path, known, unfinished)).await??)
     }
+}
+
+/// Indexes blocks until their copy ends. Also gives a sample of them.
+pub(super) async fn index_blocks(
+    rack: &Rack,
+    mut stored: StoredImage,
+    copied: &mut mpsc::Receiver<Copied>,
+) -> Result<(StoredImage, Vec<(u32, Digest)>)> {
+    let mut samples = Vec::new();
+    let mut pieces = Vec::new();
+    while copied.recv_many(&mut pieces, PIECES).await > 0 {
+        let mut blocks = Vec::new();
+        for piece in pieces.drain(..) {
+            let Copied::Blocks(more) = piece else { bail!("state_dir is too slow") };
+            blocks.extend(more);
+        }
+        let (numbers, digests): (Vec<_>, Vec<_>) = blocks.iter().copied().unzip();
+        let prints: Vec<_> = numbers.into_iter().zip(rack.hasher.fingerprints(&digests)).collect();
+        stored = spawn_blocking(move || stored.add(&prints).map(|()| stored)).await??;
+        // Digests are random, so the smallest are spread over the disk.
+        samples.extend(blocks.into_iter().min_by_key(|(_, digest)| digest.0));
+        samples.sort_unstable_by_key(|(_, digest)| digest.0);
+        samples.truncate(SAMPLES);
+    }
+    Ok((stored, samples))
 }
 
 /// Decrypted blocks must leave no trace on storage. libvirt names all disks of an incoming QEMU in

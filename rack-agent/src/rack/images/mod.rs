@@ -2,6 +2,7 @@
 //! folders, and those that arrive. Each has a digest file for as long as it exists.
 
 mod arrival;
+mod arriving_file;
 mod scan;
 mod sketches;
 

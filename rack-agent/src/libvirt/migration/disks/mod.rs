@@ -135,7 +135,7 @@ pub struct DiskRoute {
     progress: StreamProgress,
     /// Of raw connections.
     reading: Arc<Reading>,
-    counters: Arc<DiskCounters>,
+    pub counters: Arc<DiskCounters>,
 }
 
 impl DiskRoute {

@@ -1,6 +1,8 @@
 //! The steps by which the coordinator moves a domain that is shut off ([decision 63]).
 //!
-//! [decision 63]: ../../../../docs/decisions/0063-domains-that-are-shut-off.md
+//! [decision 63]: ../../../../../docs/decisions/0063-domains-that-are-shut-off.md
+
+mod disks;
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use rackferry_libvirt::client::{self, Client};
@@ -11,27 +13,39 @@ use tracing::{info, warn};
 use uuid::Uuid;
 
 use crate::libvirt::{Definitions, Domains, Libvirt, off, preflight};
-use crate::migration::preflight::{Preflight, blocks};
-use crate::vm::VmManager;
+use crate::migration::moves::AgentContext;
+use crate::migration::preflight::{READS_ON, blocks, warns};
 use crate::vm::identity::vm_name;
+use crate::vm::{MigrationId, VmManager};
 
 const HELD: &str = "a migration holds its definition";
 
 /// Does one step. Once polled it is carried out, in the order of arrival.
 pub async fn obey(
     domains: &Domains,
-    preflight: &Preflight,
+    context: &AgentContext,
     order: v1::DefinitionOrder,
 ) -> v1::CheckReport {
     let check = order.check;
     let step = order.step();
-    let changes = !matches!(step, DefinitionStep::Read | DefinitionStep::Check);
-    let report = do_step(domains, preflight, order, changes).await.unwrap_or_else(|error| {
-        if changes {
-            warn!(step = step.as_str_name(), error = format!("{error:#}"), "a definition stays");
-        }
-        v1::CheckReport { findings: vec![failed(&error)], ..Default::default() }
-    });
+    let changes = !matches!(
+        step,
+        DefinitionStep::Read
+            | DefinitionStep::Check
+            | DefinitionStep::Expect
+            | DefinitionStep::Poll
+    );
+    let report =
+        Box::pin(do_step(domains, context, order, changes)).await.unwrap_or_else(|error| {
+            if changes {
+                warn!(
+                    step = step.as_str_name(),
+                    error = format!("{error:#}"),
+                    "a definition stays"
+                );
+            }
+            v1::CheckReport { findings: vec![failed(&error)], ..Default::default() }
+        });
     v1::CheckReport { check, ..report }
 }
 
@@ -47,40 +61,47 @@ fn failed(error: &Error) -> v1::Finding {
 
 async fn do_step(
     domains: &Domains,
-    preflight: &Preflight,
+    context: &AgentContext,
     order: v1::DefinitionOrder,
     changes: bool,
 ) -> Result<v1::CheckReport> {
-    let vms = &preflight.vms;
+    let vms = &context.vms;
     let libvirt = domains.libvirt()?;
     let definitions = libvirt.definitions(vms.supervisor());
     // A step that was given up must not overtake the one that undoes it.
     let _turn = if changes { Some(libvirt.turn().await) } else { None };
+    let copy = (order.copy != 0).then_some(MigrationId(order.copy));
+    if let Some(copy) = copy.filter(|_| changes) {
+        libvirt.files.end(copy);
+    }
     let client = libvirt.connect().await?;
     let uuid = Uuid::parse_str(&order.uuid)?.into_bytes();
     let known = absent_or(client.call(call::lookup_by_uuid(uuid)).await)?;
-    let host = Host { vms, libvirt, client: &client, definitions };
+    let host = Host { context, vms, libvirt, client: &client, definitions, copy, uuid };
     let mut report = v1::CheckReport::default();
     match (order.step(), known) {
         (DefinitionStep::Unspecified, _) => bail!("this agent does not know the step: update it"),
-        (DefinitionStep::Check | DefinitionStep::Define, known) => {
-            let definition = order.definition.context("the order has no definition")?;
-            let domain = rackferry_libvirt::identity::domain(&definition.xml)?;
-            ensure!(domain.uuid == uuid, "the definition is of another domain, {}", domain.name);
-            // An order to define it may be a repeated one.
-            host.has_room_for(&domain, known.is_some(), changes).await?;
-            report.findings = preflight::off::arrives(preflight, libvirt, &definition).await?;
-            if changes && report.findings.iter().all(|one| one.severity() == v1::Severity::Warns) {
-                host.define(&domain, definition).await?;
-            }
+        (DefinitionStep::Check | DefinitionStep::Expect | DefinitionStep::Define, known) => {
+            report = host.take(order, known.is_some()).await?;
+        }
+        (DefinitionStep::Remove, known) if order.xml_digest.is_empty() => {
+            report.no_domain = known.is_none();
+            host.clear(known, &order).await?;
         }
         (_, None) => report.no_domain = true,
-        (DefinitionStep::Read, Some(domain)) => report = host.read(&domain).await?,
+        (DefinitionStep::Read, Some(domain)) => {
+            report = host.read(&domain, order.with_disks).await?
+        }
+        (DefinitionStep::Send, Some(domain)) => host.send(&domain, order).await?,
+        (DefinitionStep::Poll, Some(domain)) => report.copying = host.poll(&domain, order).await?,
         (step @ (DefinitionStep::Find | DefinitionStep::Autostart), Some(domain)) => {
             report.no_domain = !client.call(call::is_persistent(&domain)).await?;
             if !report.no_domain && step == DefinitionStep::Autostart {
                 ensure!(!host.definitions.is_held(&vm_name(&domain)), HELD);
                 off::set_autostart(&client, &domain, order.autostart).await?;
+                host.keep_disks().await?;
+            } else if !report.no_domain {
+                report.disks_lost = host.has_lost_disks(&domain).await;
             }
         }
         (DefinitionStep::Remove, Some(domain)) => host.remove(&domain, &order).await?,
@@ -96,10 +117,14 @@ fn absent_or(found: Result<Domain, client::Error>) -> Result<Option<Domain>, cli
 }
 
 struct Host<'a> {
+    context: &'a AgentContext,
     vms: &'a VmManager,
     libvirt: &'a Libvirt,
     client: &'a Client,
     definitions: Definitions<'a>,
+    /// If local disks go along.
+    copy: Option<MigrationId>,
+    uuid: [u8; 16],
 }
 
 impl Host<'_> {
@@ -114,14 +139,59 @@ impl Host<'_> {
         bail!(Obstacle { cause: cause.to_owned(), remedy })
     }
 
-    async fn read(&self, domain: &Domain) -> Result<v1::CheckReport> {
+    async fn read(&self, domain: &Domain, with_disks: bool) -> Result<v1::CheckReport> {
         self.is_off(domain).await?;
         let mut definition = off::read(self.client, self.vms.storage(), domain).await?;
         let findings;
-        (findings, definition.disks) =
-            preflight::off::leaves(self.vms, self.libvirt, self.client, domain, &definition.xml)
-                .await?;
+        (findings, definition.disks) = preflight::off::leaves(
+            self.vms,
+            self.libvirt,
+            self.client,
+            domain,
+            &definition.xml,
+            with_disks,
+        )
+        .await?;
+        let versions = definition.disks.iter().map(|disk| disk.version.clone());
+        definition.xml_digest = disks::with_versions(&definition.xml_digest, versions);
         Ok(v1::CheckReport { findings, definition: Some(definition), ..Default::default() })
+    }
+
+    /// Checks a domain that arrives, expects its files, or defines it.
+    async fn take(&self, order: v1::DefinitionOrder, is_known: bool) -> Result<v1::CheckReport> {
+        let step = order.step();
+        let mut definition = order.definition.context("the order has no definition")?;
+        let domain = rackferry_libvirt::identity::domain(&definition.xml)?;
+        ensure!(domain.uuid == self.uuid, "the definition is of another domain, {}", domain.name);
+        // An order to define it may be a repeated one.
+        self.has_room_for(&domain, is_known, step != DefinitionStep::Check).await?;
+        let listed = definition.disks.clone();
+        let mut report = v1::CheckReport::default();
+        match step {
+            DefinitionStep::Check => {
+                report.findings = self.check_files(&mut definition.disks).await?
+            }
+            _ => report.copying = self.lacks_files(&mut definition.disks).await?,
+        }
+        let preflight = &self.context.preflight;
+        report
+            .findings
+            .extend(preflight::off::arrives(preflight, self.libvirt, &definition).await?);
+        if listed.iter().any(disks::is_copied) && step != DefinitionStep::Define {
+            // Such a move has the time to read large bases.
+            for unread in report.findings.iter_mut().filter(|one| one.fix == READS_ON) {
+                *unread = warns(FindingCode::File, &unread.cause, "allow for the time");
+                report.copying = true;
+            }
+        }
+        let is_free = report.findings.iter().all(|one| one.severity() == v1::Severity::Warns);
+        if is_free && step == DefinitionStep::Expect {
+            self.expect(&domain, &order.source_host, definition.xml, listed)?;
+        } else if is_free && step == DefinitionStep::Define {
+            ensure!(!report.copying, "its disks have not arrived");
+            self.define(&domain, definition).await?;
+        }
+        Ok(report)
     }
 
     async fn has_room_for(&self, domain: &Domain, is_known: bool, may_be: bool) -> Result<()> {
@@ -154,8 +224,11 @@ impl Host<'_> {
     async fn remove(&self, domain: &Domain, order: &v1::DefinitionOrder) -> Result<()> {
         self.is_off(domain).await?;
         let now = off::read(self.client, self.vms.storage(), domain).await?;
+        let is_source = !order.xml_digest.is_empty();
+        let own = if is_source { self.own_disks(domain).await? } else { Vec::new() };
+        let versions = own.iter().map(|(_, version)| version.to_string());
         let differs = |was: &String, is: &String| !was.is_empty() && was != is;
-        if differs(&order.xml_digest, &now.xml_digest)
+        if differs(&order.xml_digest, &disks::with_versions(&now.xml_digest, versions))
             || differs(&order.firmware_digest, &now.firmware_digest)
         {
             let cause = "it was changed or used here while its definition moved".to_owned();
@@ -170,6 +243,9 @@ impl Host<'_> {
             bail!("it was started while its definition was removed");
         }
         info!(vm = name, "a domain that is shut off is undefined");
+        if let Some(copy) = self.copy {
+            self.libvirt.leave_files(self.vms, domain, copy, &own).await;
+        }
         self.report().await
     }
 

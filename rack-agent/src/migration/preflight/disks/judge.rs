@@ -9,7 +9,7 @@ use rackferry_libvirt::disks::{Source, Volume};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use tokio::time::timeout;
 
-use super::{DIGESTS_WITHIN, READ_OFF, READS_ON};
+use super::{DIGESTS_WITHIN, READ_OFF, READS_ON, bases};
 use crate::host::storage::StorageError;
 use crate::host::storage::disk_identity::{self, Likeness};
 use crate::migration::hooks::Hooks;
@@ -50,18 +50,9 @@ pub async fn findings(
         disks.retain(|disk| needs.disks.contains(&Path::new(&disk.path)));
         findings = local::presumed(preflight, spec, order.copied_disk_bytes).await;
     }
-    let (copied, others): (Vec<_>, Vec<_>) =
-        disks.iter().partition(|disk| disk.usage() == DiskUsage::Copied);
-    let mut copies = Vec::new();
-    for disk in copied {
-        match locate(&preflight.vms, disk).await {
-            Ok(path) => copies.push((path, disk)),
-            Err(verdict) => findings.extend(finding(&preflight.hooks, disk, verdict, known)),
-        }
-    }
-    findings.extend(local::arrive(preflight, &copies).await);
+    findings.extend(take_copies(preflight, &mut disks, known).await);
     let backend = preflight.backends.of(spec);
-    let verdicts = others.into_iter().map(async |disk| {
+    let verdicts = disks.iter().map(async |disk| {
         let mut verdict = verdict(&preflight.vms, disk, optional, DIGESTS_WITHIN).await;
         if matches!(verdict, Verdict::Same | Verdict::Open(_))
             && let Some(barred) =
@@ -72,6 +63,26 @@ pub async fn findings(
         finding(&preflight.hooks, disk, verdict, known)
     });
     findings.extend(join_all(verdicts).await.into_iter().flatten());
+    findings
+}
+
+/// Takes the images that would be copied here out of a list. Gives what speaks against that.
+pub async fn take_copies(
+    preflight: &Preflight,
+    disks: &mut Vec<v1::DiskPlace>,
+    known: &[v1::Finding],
+) -> Vec<v1::Finding> {
+    let lacked = bases::take_lacked(&preflight.vms, disks).await;
+    let mut findings: Vec<_> = lacked.values().map(bases::is_brought).collect();
+    let mut copies: Vec<_> = lacked.iter().map(|(path, base)| (path.clone(), base)).collect();
+    let copied: Vec<_> = disks.extract_if(.., |disk| disk.usage() == DiskUsage::Copied).collect();
+    for disk in &copied {
+        match locate(&preflight.vms, disk).await {
+            Ok(path) => copies.push((path, disk)),
+            Err(verdict) => findings.extend(finding(&preflight.hooks, disk, verdict, known)),
+        }
+    }
+    findings.extend(local::arrive(preflight, &copies).await);
     findings
 }
 

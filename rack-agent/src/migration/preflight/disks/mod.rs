@@ -4,6 +4,7 @@
 //! [decision 62]: ../../../../../docs/decisions/0062-disks-are-compared-in-every-attempt.md
 
 pub mod attempt;
+pub mod bases;
 pub mod judge;
 
 use std::io::ErrorKind;

@@ -1,0 +1,117 @@
+//! Image files that are copied byte for byte: base images that a target lacks, and the local disks
+//! of shut-off domains (decision 91).
+//!
+//! Invariant: a copy gets its name only when it is complete and durable, and its original has not
+//! changed meanwhile. It replaces no file.
+//!
+//! Each file has a call of its own:
+//!
+//! | from | what |
+//! |---|---|
+//! | source | the file's entry in the list of disks, then its [`Header`] |
+//! | target | [`WAIT`] while another call brings it; then [`SKIP`], [`SEND`] or a refusal |
+//! | source | a carried NBD connection: a write for each piece of data, and a flush that names the file |
+
+mod arrived;
+mod job;
+mod original;
+mod receive;
+mod send;
+mod unnamed;
+mod version;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rackferry_agent_core::{HostName, MigrationId};
+use rackferry_migrator::conn::Peer;
+use rackferry_proto::v1;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::access::Access;
+use crate::host::storage::Storage;
+pub use arrived::Arrived;
+pub use original::{Original, mark_bases};
+pub use receive::receive_file;
+pub use send::FileRoute;
+pub use version::Version;
+
+const WAIT: &[u8] = b"wait";
+const SKIP: &[u8] = b"skip";
+const SEND: &[u8] = b"send";
+/// Of one write.
+const PIECE_BYTES: usize = 1 << 20;
+/// Storage reads, writes or syncs within this, or counts as hung.
+const STORED_WITHIN: Duration = Duration::from_secs(120);
+/// The other agent takes its next step within this.
+const SILENCE: Duration = Duration::from_secs(600);
+
+/// What a target needs to make a file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Header {
+    pub version: Version,
+    /// Bytes on storage.
+    pub takes: u64,
+    access: Option<Access>,
+}
+
+/// What a source may send.
+#[derive(Debug)]
+pub struct Permit {
+    pub vm: String,
+    pub source: Option<HostName>,
+    pub xml: String,
+    /// Of a shut-off domain: its images, and the record of their copies. Others send only bases.
+    pub disks: Option<(Vec<v1::DiskPlace>, Arrived)>,
+}
+
+/// The copies from and to this host. The locks are held for look-ups only.
+#[derive(Debug, Default)]
+pub struct Files {
+    /// With threads of its own: checks must not wait for these.
+    storage: Storage,
+    permits: Mutex<BTreeMap<MigrationId, (Arc<Permit>, CancellationToken)>>,
+    /// Paths that a call is about.
+    claims: Mutex<Vec<Weak<str>>>,
+    jobs: Mutex<BTreeMap<MigrationId, job::Job>>,
+}
+
+impl Files {
+    pub fn permit(&self, copy: MigrationId, permit: Permit) {
+        self.end(copy);
+        self.permits.lock().insert(copy, (Arc::new(permit), CancellationToken::new()));
+    }
+
+    /// Stops sending and receiving.
+    pub fn end(&self, copy: MigrationId) {
+        self.jobs.lock().remove(&copy);
+        if let Some((_, ended)) = self.permits.lock().remove(&copy) {
+            ended.cancel();
+        }
+    }
+
+    fn permit_of(
+        &self,
+        copy: MigrationId,
+        caller: &Peer,
+    ) -> Option<(Arc<Permit>, CancellationToken)> {
+        let (permit, ended) = self.permits.lock().get(&copy)?.clone();
+        let is_source = caller.name().is_none_or(|name| Some(name) == permit.source);
+        is_source.then_some((permit, ended))
+    }
+
+    /// Keeps other calls from a path until the result is dropped. None while another one has it.
+    fn claim(&self, path: &str) -> Option<Arc<str>> {
+        let mut claims = self.claims.lock();
+        claims.retain(|claim| claim.strong_count() > 0);
+        if claims.iter().filter_map(Weak::upgrade).any(|claim| *claim == *path) {
+            return None;
+        }
+        let claim = Arc::from(path);
+        claims.push(Arc::downgrade(&claim));
+        Some(claim)
+    }
+}

@@ -1,0 +1,141 @@
+//! A copy on its target. Until it has its name, the kernel removes it when it is closed, or after a
+//! power cut. All calls block.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, Mode, OFlags, Timespec, Timestamps, fallocate, futimens, linkat,
+    openat,
+};
+use rustix::io::Errno;
+
+use super::{Header, Version};
+use crate::host::own_path;
+
+/// So much is written between two syncs: the last one must not take long.
+const SYNC_BYTES: u64 = 128 << 20;
+
+pub struct Unnamed {
+    pub file: Arc<File>,
+    folder: File,
+    name: PathBuf,
+    original: Version,
+    /// Holds the space that the copy will still need, so that all checks of free space count it.
+    /// Space in the copy itself would fill its holes.
+    reserve: File,
+    /// May be written until the next sync.
+    released: u64,
+}
+
+impl Unnamed {
+    pub fn create(folder: &File, name: &Path, header: &Header) -> io::Result<Self> {
+        let open = |flags| {
+            openat(folder, ".", flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR).map(File::from)
+        };
+        let file = open(OFlags::TMPFILE | OFlags::RDWR)?;
+        file.set_len(header.version.bytes)?;
+        let reserve = open(OFlags::TMPFILE | OFlags::RDWR)?;
+        match fallocate(&reserve, FallocateFlags::empty(), 0, header.takes.max(1)) {
+            // A write fails then if the space runs out.
+            Err(Errno::NOTSUP) => {}
+            reserved => reserved?,
+        }
+        let folder = open(OFlags::RDONLY)?;
+        Ok(Self {
+            file: Arc::new(file),
+            folder,
+            name: name.to_owned(),
+            original: header.version,
+            reserve,
+            released: 0,
+        })
+    }
+
+    pub fn write(&mut self, offset: u64, piece: &[u8]) -> io::Result<()> {
+        let length = piece.len() as u64;
+        if offset.saturating_add(length) > self.original.bytes {
+            return Err(io::Error::other("a write beyond its end"));
+        }
+        if self.released < length {
+            self.file.sync_data()?;
+            self.reserve.set_len(self.reserve.metadata()?.len().saturating_sub(SYNC_BYTES))?;
+            self.released += SYNC_BYTES;
+        }
+        self.released = self.released.saturating_sub(length);
+        self.file.write_all_at(piece, offset)
+    }
+
+    /// Makes it durable, with the time of its original.
+    pub fn seal(&mut self) -> io::Result<Version> {
+        let (tv_sec, tv_nsec) = self.original.modified;
+        let time = Timespec { tv_sec, tv_nsec };
+        futimens(&self.file, &Timestamps { last_access: time, last_modification: time })?;
+        self.file.sync_all()?;
+        Ok(Version::of(&self.file.metadata()?))
+    }
+
+    /// Gives it its name, durably. False if that is taken.
+    pub fn link(&mut self) -> io::Result<bool> {
+        let own = own_path(self.file.as_raw_fd());
+        match linkat(CWD, own, &self.folder, &self.name, AtFlags::SYMLINK_FOLLOW) {
+            Err(Errno::EXIST) => return Ok(false),
+            linked => linked?,
+        }
+        // For its count of links.
+        self.file.sync_all()?;
+        self.folder.sync_all()?;
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+    use crate::libvirt::files::Original;
+
+    fn sparse() -> (File, Original) {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&vec![7; 3 << 19], 8 << 20).unwrap();
+        file.write_all_at(b"end", 16 << 20).unwrap();
+        (file.try_clone().unwrap(), Original::new(file).unwrap())
+    }
+
+    #[test]
+    fn a_copy_keeps_holes_appears_at_once_and_replaces_nothing() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("a");
+        let folder = File::open(temp.path()).unwrap();
+        let (file, mut original) = sparse();
+        let mut copy = Unnamed::create(&folder, "a".as_ref(), &original.header).unwrap();
+        while let Some((offset, piece)) = original.read().unwrap() {
+            copy.write(offset, &piece).unwrap();
+        }
+        assert!(copy.write(16 << 20, b"more").is_err());
+        assert_eq!(copy.seal().unwrap().modified, original.header.version.modified);
+        assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
+
+        fs::write(&path, "mine").unwrap();
+        assert!(!copy.link().unwrap());
+        assert_eq!(fs::read(&path).unwrap(), b"mine");
+        fs::remove_file(&path).unwrap();
+        assert!(copy.link().unwrap());
+        assert!(fs::read(&path).unwrap() == fs::read(own_path(file.as_raw_fd())).unwrap());
+        assert!(fs::metadata(&path).unwrap().blocks() * 512 < 8 << 20);
+    }
+
+    #[test]
+    fn an_original_that_changes_is_not_read_to_its_end() {
+        let (file, mut original) = sparse();
+        original.read().unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert!(original.read().is_err());
+    }
+}

@@ -1,0 +1,73 @@
+//! The images of a domain that has left while it was shut off (decision 91). Its target has just
+//! proved that it has their copies, so they are renamed at once. No limit deletes them: the domain
+//! has not run from those copies.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use anyhow::{Context, Result, bail, ensure};
+use rackferry_libvirt::wire::Domain;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::record::Record;
+use crate::libvirt::copied::users;
+use crate::libvirt::files::Version;
+use crate::libvirt::{FILES_WITHIN, Libvirt};
+use crate::metrics::Fallback;
+use crate::vm::identity::{uuid, vm_name};
+use crate::vm::manager::ImageMark;
+use crate::vm::{MigrationId, VmManager};
+
+impl Libvirt {
+    /// Renames the images of a domain that was undefined. A failure is only reported.
+    pub(in crate::libvirt) async fn leave_files(
+        &self,
+        vms: &VmManager,
+        domain: &Domain,
+        copy: MigrationId,
+        images: &[(PathBuf, Version)],
+    ) {
+        for (path, version) in images.iter().filter(|_| self.keeps_images()) {
+            if let Err(why) = self.leave_file(vms, domain, copy, path, *version).await {
+                let why = format!("{} is not renamed: {why:#}", path.display());
+                Fallback::LeftImageStays.report(&vm_name(domain), why);
+            }
+            self.left.wake.notify_one();
+        }
+    }
+
+    async fn leave_file(
+        &self,
+        vms: &VmManager,
+        domain: &Domain,
+        copy: MigrationId,
+        path: &Path,
+        copied: Version,
+    ) -> Result<()> {
+        let user = timeout(FILES_WITHIN, users::any(vms, self, path)).await;
+        if let Some(user) = user.context("libvirt does not answer")?? {
+            bail!("{user} uses it");
+        }
+        let about = vms.storage().ask_within(FILES_WITHIN, path, |it| fs::metadata(it)).await?;
+        ensure!(Version::of(&about) == copied, "it has changed since it was copied");
+        let record = Record {
+            name: format!("{}-{copied}.json", copy.0),
+            vm: vm_name(domain),
+            uuid: uuid(domain),
+            migration: copy,
+            path: path.to_owned(),
+            is_qcow2: false,
+            mark: ImageMark::of(&about),
+            left_at: SystemTime::now(),
+            pinned: Some("its domain has left while it was shut off".to_owned()),
+            // Beforehand, as the keeper knows of no migration by which it could rename it.
+            is_renamed: true,
+        };
+        let state = vms.supervisor().config.state_dir.clone();
+        let record = spawn_blocking(move || record.save(&state).map(|()| record)).await??;
+        let rename = move |folder: &File, file: &Path| record.rename(folder, file);
+        Ok(vms.supervisor().in_folder(&vm_name(domain), path, rename).await?)
+    }
+}

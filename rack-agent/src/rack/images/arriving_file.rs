@@ -1,0 +1,100 @@
+//! A file that is copied byte for byte serves its blocks by their places in the file. The scanner
+//! indexes what a guest sees instead, which matches nothing in the file of a compressed image.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use rackferry_dedup_index::{PAGE_SIZE, Page};
+use rackferry_migrator::carrier::{Copied, Inbound};
+use rackferry_migrator::rack::Rack;
+use rackferry_migrator::rack::images::{BlockReader, StoredImage};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use super::arrival::index_blocks;
+use super::{Images, READ_WITHIN};
+use crate::host::storage::{Storage, image};
+use crate::metrics::Fallback;
+
+/// Longer than an evacuation takes.
+const SERVED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+struct ArrivingFile {
+    storage: Storage,
+    /// Until it has its name.
+    open: Weak<File>,
+    path: PathBuf,
+}
+
+impl BlockReader for ArrivingFile {
+    fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
+        let open = self.open.upgrade();
+        let read = move |path: &Path| {
+            let file = open.map_or_else(|| image::open(path).map(Arc::new), Ok)?;
+            let mut blocks = vec![[0; PAGE_SIZE]; numbers.len()];
+            for (block, number) in blocks.iter_mut().zip(numbers) {
+                file.read_exact_at(block, u64::from(number) * PAGE_SIZE as u64)?;
+            }
+            Ok(blocks)
+        };
+        Box::pin(async move {
+            self.storage.ask_within(READ_WITHIN, &self.path, read).await.map_err(io::Error::other)
+        })
+    }
+}
+
+impl ArrivingFile {
+    /// Returns when the file is out of reach, has changed, or has served for long enough.
+    async fn outdated(&self) {
+        let until = Instant::now() + SERVED_FOR;
+        let look = async || self.storage.identity(&self.path).await.ok();
+        let arrived = look().await;
+        while arrived.is_some() && Instant::now() < until && look().await == arrived {
+            sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+impl Images {
+    /// Indexes the file that `inbound` copies, and that is to get this path.
+    pub fn follow_file(
+        self: &Arc<Self>,
+        rack: Arc<Rack>,
+        session: u64,
+        inbound: &mut Inbound,
+        open: Weak<File>,
+        path: PathBuf,
+    ) {
+        let images = self.clone();
+        let file = Arc::new(ArrivingFile { storage: self.storage.clone(), open, path });
+        let mut copied = inbound.watch_disk();
+        tokio::spawn(async move {
+            let Some(Copied::Export(_)) = copied.recv().await else { return };
+            let indexed = async {
+                if !images.is_on {
+                    return anyhow::Ok(None);
+                }
+                // Without a name: a later agent would take its numbers for those of the guest.
+                let (digests, _) = spawn_blocking(move || images.create()).await??;
+                let stored = StoredImage::new(rack.clone(), digests, file.clone());
+                Ok(Some(index_blocks(&rack, stored, &mut copied).await?))
+            };
+            let stored = indexed.await.unwrap_or_else(|why| {
+                Fallback::ImageNotIndexed.report("", format!("{}: {why:#}", file.path.display()));
+                None
+            });
+            rack.session_closed(session);
+            while copied.recv().await.is_some() {}
+            spawn_blocking(move || rack.revoke(session));
+            if let Some(_stored) = stored {
+                file.outdated().await;
+            }
+        });
+    }
+}
