@@ -21,7 +21,7 @@ const MIB: usize = 1 << 20;
 /// More than an agent keeps in memory.
 const BYTES: usize = 80 * MIB;
 
-fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut noise = vec![0; bytes];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut noise);
     noise

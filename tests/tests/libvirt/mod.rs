@@ -7,6 +7,7 @@ mod blocks;
 mod chosen;
 mod cpu;
 mod disks;
+mod files;
 mod hook;
 mod kinds;
 mod last_copy;

@@ -22,7 +22,7 @@ const TPM: &str = "<tpm model='tpm-crb'><backend type='emulator' version='2.0'/>
                    <graphics type='vnc' passwd='secret'/>";
 
 /// Defines a domain; the file with its XML.
-fn define(lab: &Lab, host: &Libvirt<'_>, name: &str, (os, devices): (&str, &str)) -> String {
+pub fn define(lab: &Lab, host: &Libvirt<'_>, name: &str, (os, devices): (&str, &str)) -> String {
     define_with(lab, host, name, [os, devices, ""])
 }
 
@@ -73,7 +73,9 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     for (name, fill) in [("code.fd", 0), ("vars.fd", 7), ("shared.img", 0)] {
         fs::write(lab.folder().join(name), vec![fill; 128 << 10]).unwrap();
     }
-    fs::write(here.disks().unwrap().join("own.img"), [0; 512]).unwrap();
+    for host in [&here, &there] {
+        fs::write(host.disks().unwrap().join("own.img"), [0; 512]).unwrap();
+    }
     define(&lab, &here, "whole", (UEFI, &(disk("FOLDER/shared.img") + TPM)));
     define(&lab, &here, "local", ("", &disk(&format!("{DISKS}/own.img"))));
     let bridge = "<interface type='bridge'><source bridge='nowhere'/></interface>";
@@ -98,7 +100,7 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     let moved = json!([{"vm": "whole", "source_host": "a-1", "target_host": "b-1"}]);
     assert_eq!((&ended["definitions"], &ended["result_code"]), (&moved, &json!(4)), "{ended:#}");
     assert_eq!(names(&ended["remaining"]), ["excluded", "local", "unplugged"]);
-    for (number, cause) in [(1, "own.img is on this host alone"), (2, "network device nowhere")] {
+    for (number, cause) in [(1, "own.img exists already"), (2, "network device nowhere")] {
         assert!(ended["remaining"][number]["reason"].to_string().contains(cause), "{ended:#}");
     }
     assert_eq!(there.virsh(&["list", "--all", "--name"]).unwrap(), "whole");
