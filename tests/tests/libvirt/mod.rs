@@ -8,6 +8,7 @@ mod chosen;
 mod cpu;
 mod disk_faults;
 mod disks;
+mod files;
 mod hook;
 mod kinds;
 mod last_copy;

@@ -3,6 +3,7 @@
 
 mod keeper;
 mod lineage;
+mod off;
 mod record;
 
 use std::collections::HashMap;

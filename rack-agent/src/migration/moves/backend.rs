@@ -98,6 +98,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
         order: &StartSource,
         vm: &Arc<Vm>,
         pace: &Arc<Pace>,
+        commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<Offered>;
 }
 
@@ -134,6 +135,7 @@ impl Backend for Direct {
         order: &StartSource,
         vm: &Arc<Vm>,
         pace: &Arc<Pace>,
+        _commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<Offered> {
         if vm.moves_paused().await {
             vm.note_paused().await?;
