@@ -253,7 +253,11 @@ impl<'a> Site<'a> {
         // else.
         let lossy = if qemu == Qemu::V7_2 { "allow_lost_writes = true\n" } else { "" };
         let rdma = self.settings.rdma.as_ref().map_or_else(String::new, |device| {
-            let core = if self.settings.rdma_core { "core = \"trusted\"\n" } else { "" };
+            let core = if self.settings.rdma_core {
+                "core = \"trusted\"\ncore_disks = true\n"
+            } else {
+                ""
+            };
             format!("[rdma]\nfabric = \"trusted\"\n{core}device = \"{device}\"\narena_mib = 64\n")
         });
         let agent = AgentSettings {

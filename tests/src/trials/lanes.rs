@@ -13,6 +13,7 @@ use super::fabric::{MEMORY_MIB, Options, PATIENCE, boot, wait_until_known};
 use super::faults::view::{Evacuation, Move};
 use super::memory::of_device;
 use crate::Lab;
+use crate::bench::disk::Noise;
 use crate::bench::limit;
 use crate::lab::site::{Settings, Site};
 use crate::lab::topology::Topology;
@@ -115,7 +116,7 @@ pub fn compare(options: &Options, say: &mut dyn FnMut(Figures)) -> Result<()> {
 }
 
 /// Moves a VM back and forth with all its memory compared, once for each fault. It leaves by two
-/// pipelines, and returns by one connection.
+/// pipelines, and returns by one connection. Then moves a local disk.
 ///
 /// # Errors
 /// It stays, its memory differs, or its pages take another way than they should.
@@ -149,7 +150,26 @@ pub fn faults(options: &Options, say: &mut dyn FnMut(Figures)) -> Result<()> {
             racks.reverse();
         }
         Ok(())
-    })
+    })?;
+    disk(&options).map(say)
+}
+
+/// Moves a VM whose noise is on a local disk.
+fn disk(options: &Options) -> Result<Figures> {
+    let lab = Lab::up(&Topology::of(1))?;
+    let local = lab.folder().join("local").display().to_string();
+    let agent = [&*format!("local_disks = ['{local}']\n").leak(); 2];
+    let mut site =
+        Site::up(&lab, Settings { local_disks: true, agent, ..settings(options, true) })?;
+    let noise = Noise::create(&site.disks_of("a-1")?.join("noise"), FILLED >> 20)?;
+    let spec = format!("name = 'vm'\nmemory = '32MiB'\ndisk = [{{ path = '{local}/noise' }}]");
+    site.start_spec(lab.host("a", 1), "vm", &spec)?;
+    site.wait_listed(&["vm"])?;
+    wait_until_known(&site)?;
+    let figures = evacuate(&mut site, options, ["a", "b"], &[], Fault::None)?;
+    ensure!(is_by_rdma(&figures), "the disk has not crossed by RDMA: {figures:?}");
+    noise.compare(&site.disks_of("b-1")?.join("noise"))?;
+    Ok(Figures { what: "a local disk".to_owned(), ..figures })
 }
 
 fn settings(options: &Options, rdma: bool) -> Settings {

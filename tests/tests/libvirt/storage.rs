@@ -4,8 +4,8 @@ use std::fs;
 
 use rackferry_tests::image;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::bare::{disk, domain};
 use rackferry_tests::libvirt::DISKS;
+use rackferry_tests::libvirt::bare::{disk, domain};
 
 use super::wait_for;
 use crate::common::{libvirt_lab, two_libvirts};
