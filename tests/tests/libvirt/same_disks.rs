@@ -8,7 +8,7 @@ use std::process::Command;
 
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::bare::{disk, domain};
-use rackferry_tests::libvirt::{self, DISKS, Libvirt, QEMU_USER};
+use rackferry_tests::libvirt::{DISKS, Libvirt, QEMU_USER};
 
 use super::wait_for;
 use crate::common::libvirt_lab;

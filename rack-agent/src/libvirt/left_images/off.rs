@@ -54,6 +54,7 @@ impl Libvirt {
         ensure!(Version::of(&about) == copied, "it has changed since it was copied");
         let record = Record {
             name: format!("{}-{copied}.json", copy.0),
+            id: None,
             vm: vm_name(domain),
             uuid: uuid(domain),
             migration: copy,
