@@ -318,10 +318,11 @@ pub(crate) fn advance_definition(
     let Some(known) = record.definitions.get(number).filter(|known| known.stage == *from) else {
         return;
     };
+    let is_busy = next.has_disks && busy_sources(state).contains(&known.source);
     // Its evacuation may have been held since it was checked, and its target cordoned.
     let may_begin = !record.paused
         && !record.cancelled
-        && !(next.has_disks && busy_sources(state).contains(&known.source))
+        && !is_busy
         && next.target.as_ref().is_some_and(|host| takes_definition(state, host, known));
     if *from == DefinitionStage::Waiting && next.is_on_its_way() && !may_begin {
         return;
