@@ -57,6 +57,13 @@ impl Outbound {
         Self { sender, pieces, heard, cutting }
     }
 
+    /// For the copy of a file: its short writes are short extents, and no guest waits for them.
+    #[must_use]
+    pub fn without_guest(mut self) -> Self {
+        self.cutting.has_guest = false;
+        self
+    }
+
     pub fn counters(&self) -> Arc<Counters> {
         self.sender.counters.clone()
     }
@@ -77,6 +84,7 @@ pub(crate) struct Cutting {
     pace: Arc<Pace>,
     compresses: bool,
     asks: bool,
+    has_guest: bool,
     is_for_backup: bool,
     splitter: Splitter,
 }
@@ -87,6 +95,7 @@ impl Cutting {
             pace: route.pace.clone(),
             compresses: route.compress != Compress::Off,
             asks: route.asks,
+            has_guest: true,
             is_for_backup: false,
             splitter: Splitter::new(finds_blocks),
         }
@@ -106,7 +115,7 @@ impl Cutting {
         qemu: &mut dyn Duplex,
         course: &StreamProgress,
     ) -> Result<u64, CarryError> {
-        let Self { pace, compresses, asks, is_for_backup, splitter } = self;
+        let Self { pace, compresses, asks, has_guest, is_for_backup, splitter } = self;
         let (read, write) = split::<&mut dyn Duplex>(qemu);
         let queue = watch::Sender::default();
         let shared = Shared { sender, course, queue: &queue, pace: &pace, is_for_backup };
@@ -117,6 +126,7 @@ impl Cutting {
             read,
             compresses,
             asks,
+            has_guest,
             feeder,
             pieces,
             packer,
@@ -233,6 +243,7 @@ struct Reader<'a> {
     read: ReadHalf<&'a mut dyn Duplex>,
     compresses: bool,
     asks: bool,
+    has_guest: bool,
     feeder: Feeder,
     pieces: mpsc::Sender<Parsed>,
     packer: Packer,
@@ -336,6 +347,9 @@ impl Reader<'_> {
             add(&sender.counters.disk_data_bytes, cut.bytes);
         }
         add(&sender.counters.zero_bytes, cut.zeros * PAGE_SIZE);
+        if !self.has_guest && cut.writes.has_short {
+            cut.writes = Writes { has_short: false, has_long: true };
+        }
         let now = Instant::now();
         queue.send_modify(|queue| {
             queue.push(cut.bytes, now);

@@ -32,6 +32,15 @@ pub(crate) fn write(blocks: Range<u32>) -> Vec<u8> {
 /// Carries requests to `target`, and compares what arrives. Returns the source's counters.
 pub(crate) async fn carry(
     target: Arc<Rack>,
+    lanes: (Option<Lane>, Awaited),
+    requests: &[u8],
+) -> Totals {
+    carry_as(|outbound| outbound, target, lanes, requests).await
+}
+
+async fn carry_as(
+    kind: fn(Outbound) -> Outbound,
+    target: Arc<Rack>,
     (lane, awaited): (Option<Lane>, Awaited),
     requests: &[u8],
 ) -> Totals {
@@ -43,7 +52,7 @@ pub(crate) async fn carry(
     let pace = Arc::default();
     let route =
         Route { rack, pace, claiming, compress: Compress::Off, asks: true, similar: None, lane };
-    let outbound = Outbound::start(near, route);
+    let outbound = kind(Outbound::start(near, route));
     let counters = outbound.counters();
     let mut inbound = Box::new(Inbound::with_lane(far, awaited, target, claimant.session, None));
     let (mut client, mut from_client) = duplex(usize::MAX);
@@ -85,4 +94,12 @@ async fn a_guests_write_waits_for_no_late_block_of_the_copy() {
 async fn a_guests_write_leaves_without_a_question() {
     let totals = carry(rack_that_waits().await, Default::default(), &write(0..1)).await;
     assert_eq!((totals.raw_bytes, totals.duplicate_bytes), (PAGE_SIZE as u64, 0));
+}
+
+#[tokio::test]
+async fn a_short_extent_of_a_file_waits_for_its_holder() {
+    let requests = write(0..1);
+    let target = rack_that_waits().await;
+    let carried = carry_as(Outbound::without_guest, target, Default::default(), &requests);
+    assert!(timeout(PENDING_TIMEOUT / 2, carried).await.is_err());
 }

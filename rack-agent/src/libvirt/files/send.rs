@@ -80,7 +80,7 @@ impl FileRoute<'_> {
         let _moving = self.context.memories.begins_to_move();
         let claimant = Holder { host: target.id.0, session };
         let route = Route::new(rack.clone(), self.pace.clone(), options, crossing.0, claimant);
-        let outbound = Outbound::start(call.into_framed(), route);
+        let outbound = Outbound::start(call.into_framed(), route).without_guest();
         let counters = outbound.counters();
         self.counters.add(counters.clone());
         let (near, mut far) = duplex(2 * PIECE_BYTES);
