@@ -28,7 +28,7 @@ const OWN_SYSTEMS: [u32; 14] = [
     0x3434,      // NILFS2
 ];
 /// Where a file is that other hosts may reach as well.
-const SHARED: &str = "on shared storage";
+pub const SHARED: &str = "on shared storage";
 /// Shared file systems that show the same inodes to all hosts, as `mountinfo` names them without a
 /// version.
 const WITH_INODES: [&str; 7] = ["nfs", "ceph", "gfs", "ocfs", "lustre", "gpfs", "fuse.glusterfs"];

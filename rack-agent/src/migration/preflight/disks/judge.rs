@@ -231,13 +231,34 @@ pub async fn for_boot(
     all: &[v1::DiskPlace],
     optional: &[Source],
 ) -> Vec<v1::Finding> {
-    let verdicts = all.iter().map(|one| verdict(vms, one, optional, READ_OFF));
-    Vec::from_iter(join_all(verdicts).await.into_iter().filter_map(|verdict| match verdict {
-        Verdict::Same => None,
-        Verdict::Open(path) => {
-            let cause = format!("the contents of {} are not compared yet", path.display());
-            Some(blocks(FindingCode::File, cause, READS_ON))
+    let findings =
+        all.iter().map(async |disk| match verdict(vms, disk, optional, READ_OFF).await {
+            Verdict::Same => None,
+            Verdict::Open(path) => Some(not_compared(disk, &path)),
+            Verdict::Missing(finding) | Verdict::Refused(finding) => Some(finding),
+        });
+    join_all(findings).await.into_iter().flatten().collect()
+}
+
+fn not_compared(disk: &v1::DiskPlace, path: &Path) -> v1::Finding {
+    let path = path.display();
+    // Its source never reads it, so no wait would end.
+    if disk_identity::is_shared(disk) {
+        let cause = format!("{path} is not the image on shared storage that the VM reads");
+        return blocks(FindingCode::File, cause, "mount that storage here under the same path");
+    }
+    blocks(FindingCode::File, format!("the contents of {path} are not compared yet"), READS_ON)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_waits_for_the_digest_of_a_shared_image() {
+        for (place, waits) in [(disk_identity::SHARED, false), ("own", true)] {
+            let disk = v1::DiskPlace { place: place.to_owned(), ..Default::default() };
+            assert_eq!(not_compared(&disk, Path::new("/base")).fix == READS_ON, waits);
         }
-        Verdict::Missing(finding) | Verdict::Refused(finding) => Some(finding),
-    }))
+    }
 }
