@@ -22,11 +22,14 @@ const KEPT: usize = 1024;
 /// BLAKE3 of a file.
 pub type Digest = [u8; 32];
 
+/// The result of reading a file. A failure is kept until a caller has seen it.
+type Reading = Arc<OnceCell<Result<Digest, StorageError>>>;
+
 /// Each file is read once, until it changes.
 #[derive(Debug)]
 pub struct Digests {
     /// Held for look-ups only.
-    known: Mutex<HashMap<FileId, Arc<OnceCell<Digest>>>>,
+    known: Mutex<HashMap<FileId, Reading>>,
     readers: Semaphore,
 }
 
@@ -37,7 +40,7 @@ impl Default for Digests {
 }
 
 impl Digests {
-    fn of(&self, file: FileId) -> Arc<OnceCell<Digest>> {
+    fn of(&self, file: FileId) -> Reading {
         let mut known = self.known.lock();
         if known.len() >= KEPT && !known.contains_key(&file) {
             known.retain(|_, digest| Arc::strong_count(digest) > 1);
@@ -52,6 +55,7 @@ impl Storage {
     pub(crate) async fn digest(&self, path: &Path) -> Result<Digest, StorageError> {
         let file = self.identity(path).await?;
         let known = self.digests.of(file);
+        let reading = known.clone();
         let storage = self.clone();
         let path = path.to_owned();
         let read = tokio::spawn(async move {
@@ -59,9 +63,21 @@ impl Storage {
                 let _reader = storage.digests.readers.acquire().await;
                 storage.ask_within(READ_WITHIN, &path, move |path| read(path, file)).await
             };
-            known.get_or_try_init(read).await.copied()
+            reading.get_or_init(read).await.as_ref().copied().map_err(copy_of)
         });
-        read.await.map_err(io::Error::other)?
+        let digest = read.await.map_err(io::Error::other)?;
+        if digest.is_err() {
+            self.digests.known.lock().retain(|_, other| !Arc::ptr_eq(other, &known));
+        }
+        digest
+    }
+}
+
+fn copy_of(error: &StorageError) -> StorageError {
+    match error {
+        StorageError::Hangs => StorageError::Hangs,
+        StorageError::Full => StorageError::Full,
+        StorageError::Failed(error) => io::Error::new(error.kind(), error.to_string()).into(),
     }
 }
 
@@ -92,5 +108,22 @@ mod tests {
         assert_eq!(digest("one", 1).await, *blake3::hash(b"one").as_bytes());
         assert_eq!(digest("two", 1).await, *blake3::hash(b"one").as_bytes(), "remembered");
         assert_eq!(digest("two", 2).await, *blake3::hash(b"two").as_bytes());
+    }
+
+    #[tokio::test]
+    async fn a_failure_that_nobody_waited_for_is_told_once() {
+        let storage = Storage::default();
+        let temp = tempfile::tempdir().unwrap();
+        let [path, aside] = ["base", "aside"].map(|name| temp.path().join(name));
+        std::fs::write(&path, "one").unwrap();
+        let readers = || storage.digests.readers.acquire_many(READERS as u32);
+        let held = readers().await.unwrap();
+        tokio::time::timeout(Duration::from_secs(1), storage.digest(&path)).await.unwrap_err();
+        std::fs::rename(&path, &aside).unwrap();
+        drop(held);
+        drop(readers().await.unwrap());
+        std::fs::rename(&aside, &path).unwrap();
+        storage.digest(&path).await.unwrap_err();
+        storage.digest(&path).await.unwrap();
     }
 }
