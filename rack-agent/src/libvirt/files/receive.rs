@@ -116,8 +116,14 @@ impl Offer<'_> {
         let Some((listed, arrived)) = &self.permit.disks else {
             return Ok(bases::lacked(vms, disk).await);
         };
-        // The space that a file takes changes when its file system writes it back.
-        let name = |it: &v1::DiskPlace| v1::DiskPlace { bytes: 0, takes: 0, ..it.clone() };
+        // The space that a file takes changes when its file system writes it back, and its digest
+        // may be known by now.
+        let name = |it: &v1::DiskPlace| v1::DiskPlace {
+            bytes: 0,
+            takes: 0,
+            digest: Vec::new(),
+            ..it.clone()
+        };
         ensure!(
             listed.iter().any(|it| name(it) == name(disk)),
             "it has changed since it was listed"

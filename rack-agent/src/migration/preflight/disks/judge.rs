@@ -231,12 +231,16 @@ pub async fn for_boot(
     all: &[v1::DiskPlace],
     optional: &[Source],
 ) -> Vec<v1::Finding> {
-    let findings =
-        all.iter().map(async |disk| match verdict(vms, disk, optional, READ_OFF).await {
+    let findings = all.iter().map(async |disk| {
+        // A move that copies disks asks again, and the polls of all others wait for its answer.
+        let patience =
+            if disk.usage() == DiskUsage::BaseOfCopy { DIGESTS_WITHIN } else { READ_OFF };
+        match verdict(vms, disk, optional, patience).await {
             Verdict::Same => None,
             Verdict::Open(path) => Some(not_compared(disk, &path)),
             Verdict::Missing(finding) | Verdict::Refused(finding) => Some(finding),
-        });
+        }
+    });
     join_all(findings).await.into_iter().flatten().collect()
 }
 

@@ -117,14 +117,30 @@ pub async fn with_digests(
     }
     let mut disks = describe_all(storage, running.map(|(vm, _)| vm), images).await?;
     refuse_nameless(&disks)?;
+    let asks_again = running.is_none() && disks.iter().any(|it| it.usage() == DiskUsage::Copied);
+    add_digests(storage, &mut disks, asks_again).await?;
+    Ok(disks)
+}
+
+/// A move that copies disks `asks_again` until its target has compared all images, so late digests
+/// are left out.
+async fn add_digests(
+    storage: &Storage,
+    disks: &mut [v1::DiskPlace],
+    asks_again: bool,
+) -> Result<()> {
+    let patience = if asks_again { DIGESTS_WITHIN } else { READ_OFF };
     let unshared = disks
         .iter_mut()
         .filter(|disk| disk_identity::has_contents(disk) && !disk_identity::is_shared(disk));
-    let digests = timeout(READ_OFF, join_all(unshared.map(|disk| add_digest(storage, disk)))).await;
-    let cause = "its read-only images are not compared yet".to_owned();
-    let digests = digests.map_err(|_| Obstacle { cause, remedy: READS_ON })?;
-    digests.into_iter().collect::<Result<()>>()?;
-    Ok(disks)
+    let digests = join_all(unshared.map(|disk| timeout(patience, add_digest(storage, disk)))).await;
+    let is_late = digests.iter().any(Result::is_err);
+    digests.into_iter().flatten().collect::<Result<()>>()?;
+    if is_late && !asks_again {
+        let cause = "its read-only images are not compared yet".to_owned();
+        bail!(Obstacle { cause, remedy: READS_ON });
+    }
+    Ok(())
 }
 
 /// Whether a check reads an image for its digest, before any target is known to need that. Targets
@@ -334,5 +350,19 @@ mod tests {
         fs::remove_file(top).unwrap();
         let unknown = list().await.unwrap_err();
         assert!(format!("{unknown:#}").contains("top: No such file"), "{unknown:#}");
+    }
+
+    #[tokio::test]
+    async fn a_large_base_does_not_keep_a_shut_off_domain() {
+        let base = tempfile::NamedTempFile::new().unwrap();
+        base.as_file().set_len(1 << 40).unwrap();
+        let path = base.path().display().to_string();
+        let usage = DiskUsage::BaseOfCopy.into();
+        let mut disks = [v1::DiskPlace { path, usage, ..Default::default() }];
+        let added = add_digests(&Storage::default(), &mut disks, true).await;
+        // Ends the read.
+        base.as_file().set_len(0).unwrap();
+        added.unwrap();
+        assert!(disks[0].digest.is_empty());
     }
 }
