@@ -45,17 +45,48 @@ async fn refuse_parts(storage: &Storage, disk: &Located) -> Result<()> {
     })
 }
 
-/// A definition seldom names them.
+/// A definition seldom names them, or only the first ones: libvirt finds the others in headers.
 async fn add_bases(storage: &Storage, disk: &mut Located) -> Result<()> {
-    if disk.drive.bases.is_some() {
-        return Ok(());
-    }
-    let chain = storage.chain(&disk.path).await?;
+    let last = match (disk.drive.bases.as_deref(), disk.bases.last()) {
+        (None, _) => &disk.path,
+        (Some([.., base]), Some((_, path))) if base.source.is_some() && base.format == "qcow2" => {
+            path
+        }
+        _ => return Ok(()),
+    };
+    let chain = storage.chain(last).await?;
     if let Some((base, why)) = chain.broken {
         bail!("its base {}: {why}", base.display());
     }
-    disk.bases = chain.images.into_iter().map(|path| (Source::Path(path.clone()), path)).collect();
+    disk.bases.extend(chain.images.into_iter().map(|path| (Source::Path(path.clone()), path)));
     // So that they are not listed a second time.
-    disk.drive.bases = Some(Vec::new());
+    disk.drive.bases.get_or_insert_default();
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use rackferry_libvirt::disks::drives;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_chain_goes_on_where_its_definition_ends() {
+        let temp = tempfile::tempdir().unwrap();
+        let [path, middle, base] = ["top", "middle", "base"].map(|name| temp.path().join(name));
+        fs::write(&middle, b"QFI\xfb\0\0\0\x02\0\0\0\0\0\0\0\x14\0\0\0\x04base").unwrap();
+        fs::write(&base, "").unwrap();
+        let xml = format!(
+            "<domain><devices><disk type='file' device='disk'><source file={path:?}/>\
+             <backingStore type='file'><format type='qcow2'/><source file={middle:?}/></backingStore>\
+             <target dev='vda'/></disk></devices></domain>"
+        );
+        let drive = drives(&xml).unwrap().remove(0);
+        let bases = vec![(Source::Path(middle.clone()), middle.clone())];
+        let mut disk = Located { drive, path, bases, is_detached: false, is_own: true };
+        add_bases(&Storage::default(), &mut disk).await.unwrap();
+        assert_eq!(Vec::from_iter(disk.bases.into_iter().map(|(_, path)| path)), [middle, base]);
+    }
 }
