@@ -4,7 +4,7 @@ use std::io;
 
 use rackferry_migrator_protocol::frame::{DiskData, DiskWrite, FromSource};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -55,6 +55,8 @@ impl Backlog {
 pub struct Mirrors {
     backlog: watch::Sender<Backlog>,
     servers: JoinSet<io::Result<()>>,
+    /// Set before a server closes its connection, which is how a write of QEMU fails.
+    closing: CancellationToken,
     copied: CancellationToken,
     _forwarder: AbortOnDropHandle<()>,
 }
@@ -82,22 +84,27 @@ impl Mirrors {
         let forwarder = Forwarder { queued, backlog: backlog.clone(), copied: copied.clone() };
         let forwarder = AbortOnDropHandle::new(tokio::spawn(forwarder.run(copy, orders)));
         let mut servers = JoinSet::new();
+        let closing = CancellationToken::new();
         for (number, disk) in (0..).zip(&disks) {
             let listener = socket.listen().map_err(cannot(MIRROR))?;
             let bytes = disk.bytes;
             let backlog = backlog.clone();
             let queue = queue.clone();
             let progress = progress.clone();
+            let closing = closing.clone();
             servers.spawn(async move {
                 let (stream, _) = listener.accept().await?;
                 drop(listener);
-                serve(Server::greet(stream, bytes).await?, number, backlog, queue, progress).await
+                let mut server = Server::greet(stream, bytes).await?;
+                // Dropped before the server.
+                let _closing = closing.drop_guard();
+                serve(&mut server, number, backlog, queue, progress).await
             });
             let started = qmp.mirror(number, disk, &socket.qemu_path).await;
             socket.remove();
             started?;
         }
-        Ok(Self { backlog, servers, copied, _forwarder: forwarder })
+        Ok(Self { backlog, servers, closing, copied, _forwarder: forwarder })
     }
 
     /// Ends the carried stream behind the writes that are queued now.
@@ -108,6 +115,10 @@ impl Mirrors {
     /// Whether all disks are copied. An error if a write may have been missed.
     pub async fn are_ready(&mut self, qmp: &Qmp) -> Result<bool> {
         let ready = qmp.mirrors_ready().await?;
+        // A job stays ready for a while after a failed write, and a task ends after its connection.
+        if self.closing.is_cancelled() {
+            ensure_none_ended(self.servers.join_next().await)?;
+        }
         self.check()?;
         if ready.len() != self.servers.len() {
             return Err(ReplicationError::Changed("disk mirrors"));
@@ -117,9 +128,7 @@ impl Mirrors {
 
     /// An error if a mirror's connection has ended.
     pub fn check(&mut self) -> Result<()> {
-        let Some(ended) = self.servers.try_join_next() else { return Ok(()) };
-        ended.map_err(cannot(MIRROR))?.map_err(cannot(MIRROR))?;
-        Err(ReplicationError::Changed("disk mirrors"))
+        ensure_none_ended(self.servers.try_join_next())
     }
 
     /// The VM is about to be paused.
@@ -154,8 +163,14 @@ impl Mirrors {
     }
 }
 
+fn ensure_none_ended(server: Option<Result<io::Result<()>, JoinError>>) -> Result<()> {
+    let Some(ended) = server else { return Ok(()) };
+    ended.map_err(cannot(MIRROR))?.map_err(cannot(MIRROR))?;
+    Err(ReplicationError::Changed("disk mirrors"))
+}
+
 async fn serve(
-    mut server: Server,
+    server: &mut Server,
     disk: u16,
     backlog: watch::Sender<Backlog>,
     queue: mpsc::Sender<DiskWrite>,
@@ -233,4 +248,33 @@ fn parts(data: DiskData) -> Vec<DiskData> {
 
 fn lost<T>(_: mpsc::error::SendError<T>) -> io::Error {
     io::Error::other("connection to the backup lost")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::qmp::tests::Monitor;
+
+    #[tokio::test]
+    async fn a_ready_job_proves_nothing_once_its_server_closes() {
+        let (qmp, mut monitor) = Monitor::connected().await;
+        let mut mirrors = Mirrors {
+            backlog: watch::Sender::default(),
+            servers: JoinSet::new(),
+            closing: CancellationToken::new(),
+            copied: CancellationToken::new(),
+            _forwarder: AbortOnDropHandle::new(tokio::spawn(async {})),
+        };
+        mirrors.closing.cancel();
+        mirrors.servers.spawn(async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            Err(io::Error::other("too slow"))
+        });
+        let jobs = r#"[{"device": "rackferry-mirror-0", "ready": true, "status": "ready"}]"#;
+        let answer = monitor.answer("query-block-jobs", jobs);
+        let (ready, ()) = tokio::join!(mirrors.are_ready(&qmp), answer);
+        assert!(matches!(ready, Err(ReplicationError::Io { .. })), "{ready:?}");
+    }
 }
