@@ -182,6 +182,8 @@ fn sweep_dead(state: &mut State, host: &HostName, vm: &VmReport, migration: &Mig
         Some(record) => {
             record.owner == *host || migration.is_lost() && planted!(state, LostSourceKept)
         }
+        // The VM may have run on its target, which makes the local disks here outdated.
+        None if is_source && migration.is_lost() && vm.copied_disk_bytes > 0 => false,
         None => !(is_source && migration.has_moved()),
     };
     if keeps {

@@ -318,6 +318,14 @@ pub(crate) fn copy_problem(state: &State, host: &HostName, vm: &VmReport) -> Opt
                 .to_owned(),
             dead_copy(state, host, vm, advice::start_again),
         ),
+        RunState::Dead if owner.is_none() && vm.migration.is_some() && vm.copied_disk_bytes > 0 => (
+            ProblemCode::Leftover,
+            "it died in a migration, and the other host may have newer local disks".to_owned(),
+            format!(
+                "save its spec, then on {host}: rackferry-agent vm destroy {} --force; that renames its images",
+                vm.name
+            ),
+        ),
         RunState::Dead if owner.is_none() => (
             ProblemCode::Leftover,
             "it is dead, and the coordinator has no record of it, as after recover or restore".to_owned(),

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::host::storage::StorageError;
 use crate::spec::VmSpec;
-use crate::vm::{VmManager, VmSummary};
+use crate::vm::{VmManager, VmState, VmSummary};
 
 /// What is known of the disks that go along. The locks are held for look-ups only.
 #[derive(Debug, Default)]
@@ -79,7 +79,15 @@ impl VmManager {
             (vm.name.clone(), paths)
         });
         *self.supervisor.disk_sizes.copied.lock() = copied.collect();
-        disks.iter().map(|disks| disks.iter().filter_map(|path| known.get(path)).sum()).collect()
+        let bytes = |(vm, disks): (&VmSummary, &Vec<PathBuf>)| {
+            let taken: u64 = disks.iter().filter_map(|path| known.get(path)).sum();
+            // The coordinator must not give outdated images back, even if their storage hangs or
+            // their note cannot be read.
+            let may_be_outdated = vm.run_state == VmState::Dead
+                && self.supervisor.has_moving_images(&vm.name).unwrap_or(true);
+            taken.max(u64::from(may_be_outdated))
+        };
+        vms.iter().zip(&disks).map(bytes).collect()
     }
 }
 
