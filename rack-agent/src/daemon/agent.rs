@@ -262,6 +262,7 @@ impl Agent {
         let mut strangers = self.vms().unmanaged().await;
         strangers.left_images =
             self.domains.0.as_ref().map(|it| it.left_images(self.vms())).unwrap_or_default();
+        self.vms().supervisor().add_left_images(&mut strangers.left_images).await;
         host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }
 

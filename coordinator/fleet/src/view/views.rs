@@ -84,7 +84,7 @@ pub struct HostView {
     pub cards: Vec<Card>,
     /// Why it takes none of the manager's VMs.
     pub manager_note: Option<&'static str>,
-    /// Taken by the images that domains have left.
+    /// Taken by the images that VMs have left.
     pub left_image_bytes: u64,
 }
 

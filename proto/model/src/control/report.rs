@@ -144,7 +144,7 @@ pub struct Strangers {
     pub left_images: LeftImages,
 }
 
-/// The local images that domains have left on a host.
+/// The local images that VMs have left on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeftImages {
     /// What the renamed ones take.

@@ -183,7 +183,7 @@ pub struct Host {
     /// Why it takes no VM of the site's manager.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_note: Option<String>,
-    /// Space taken by the images that domains have left.
+    /// Space taken by the images that VMs have left.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub left_image_bytes: Option<u64>,
     #[serde(skip)]

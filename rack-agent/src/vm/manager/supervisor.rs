@@ -31,6 +31,8 @@ pub(crate) struct Supervisor {
     pub(super) toolstack: Option<Arc<dyn Toolstack>>,
     /// Folders whose disks are copied along with VMs that are no domains.
     pub(super) local_disks: Vec<PathBuf>,
+    /// Held while the record of such disks is changed.
+    pub(super) moved_disks: Arc<parking_lot::Mutex<()>>,
 }
 
 impl Supervisor {
@@ -50,6 +52,7 @@ impl Supervisor {
             disk_sizes: Sizes::default(),
             toolstack,
             local_disks,
+            moved_disks: Arc::default(),
         }
     }
 

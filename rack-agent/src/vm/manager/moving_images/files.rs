@@ -19,6 +19,9 @@ use crate::vm::manager::ImageMark;
 use crate::vm::manager::kept::metadata;
 use crate::vm::manager::replicas::open;
 
+/// Between the name of a left image and the number of its migration.
+pub(super) const LEFT: &str = ".rackferry-left-";
+
 /// An image that a source asks its target to create.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct NewImage {
@@ -115,7 +118,7 @@ impl Image<'_> {
         if !self.is_at(name)? {
             return Ok(());
         }
-        let mut aside = with_suffix(self.name, &format!(".rackferry-left-{}", self.migration.0));
+        let mut aside = with_suffix(self.name, &format!("{LEFT}{}", self.migration.0));
         // A recovered cluster may repeat the numbers of migrations.
         while !is_free(self.folder, &aside)? {
             aside = with_suffix(&aside, "+");

@@ -4,6 +4,7 @@
 //! VM renames its images before it forgets the VM. Only a copy that no guest has used is deleted.
 
 mod files;
+mod space;
 
 use std::fs::File;
 use std::io;
@@ -45,6 +46,8 @@ impl Supervisor {
     ) -> Result<(), VmError> {
         let migration = self.migration_of(name);
         let migration = migration.ok_or_else(|| VmError::Unknown { name: name.to_owned() })?;
+        let disks = images.iter().map(|(path, _)| path.clone()).collect();
+        self.record_moved(disks).await?;
         let noted = images.into_iter().map(|(path, mark)| Noted { migration, path, mark });
         let text = serde_json::to_vec(&Vec::from_iter(noted));
         self.save_json(name, NOTE, text).await
