@@ -44,15 +44,13 @@ pub fn start(site: &Site<'_>, host: &Libvirt<'_>, name: &str, format: &str, cont
     site.wait_listed(&[name]).unwrap();
 }
 
-/// Writes and flushes through the domain's device, as its guest would.
-pub fn write(lab: &Lab, host: &Libvirt<'_>, name: &str, random: &mut Random) {
+/// Writes and flushes through the domain's device, as its guest would. `verb` is of `qemu-io`.
+pub fn write(lab: &Lab, host: &Libvirt<'_>, name: &str, verb: &str, random: &mut Random) {
     let offset = random.below(16_000) * 512;
     let bytes = vec![random.below(3) as u8; (1 + random.below(64) as usize) * 512];
-    for command in [&format!("write -q -P {} {offset} {}", bytes[0], bytes.len()), "flush"] {
-        let command = format!("qemu-io -d virtio-disk0/virtio-backend \"{command}\"");
-        let answer = host.virsh(&["qemu-monitor-command", name, "--hmp", &command]).unwrap();
-        assert_eq!(answer.trim(), "");
-    }
+    let command = format!("{verb} -q -f -P {} {offset} {}", bytes[0], bytes.len());
+    let command = format!("qemu-io -d virtio-disk0/virtio-backend \"{command}\"");
+    assert_eq!(host.virsh(&["qemu-monitor-command", name, "--hmp", &command]).unwrap(), "");
     let expected = File::options().write(true).open(lab.folder().join(name)).unwrap();
     expected.write_all_at(&bytes, offset).unwrap();
 }
@@ -108,7 +106,7 @@ fn blocks_that_the_target_rack_has_are_not_sent() {
     assert!((0.25..0.35).contains(&migrate(&site, &[("four", b1)])), "stale blocks are repaired");
 
     let mut random = Random(1);
-    (0..5).for_each(|_| write(&lab, b1, "one", &mut random));
+    (0..5).for_each(|_| write(&lab, b1, "one", "write", &mut random));
     fs::remove_file(path(a2, "two")).unwrap();
     fs::rename(path(a1, "one"), path(a1, "one.old")).unwrap();
     lab.wait_indexed(&a1.host, "/one.old").unwrap();

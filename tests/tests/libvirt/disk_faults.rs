@@ -148,7 +148,8 @@ fn written_disks_stay_equal_whatever_fails_during_their_copy() {
         lab.core().shape(Rate::mbit(16)).unwrap();
         let id = round.evacuate(&site);
         round.wait_for_copies();
-        WRITERS.iter().for_each(|vm| write(&lab, from, vm, &mut random));
+        // The fault finds these writes under way.
+        WRITERS.iter().for_each(|vm| write(&lab, from, vm, "aio_write", &mut random));
         round.strike(&mut site, fault, &id);
         lab.core().shape(Rate::gbit(10)).unwrap();
         println!("round {number}, {fault:?}: {} moved again", round.finish(&site, &id));
