@@ -48,6 +48,9 @@ struct Job {
     ready: bool,
     status: String,
     error: Option<String>,
+    /// Only mirrors of QEMU 8.2 or later have it.
+    #[serde(rename = "actively-synced")]
+    is_synchronous: Option<bool>,
 }
 
 impl Job {
@@ -110,6 +113,9 @@ impl Qmp {
             target["export"] = number.to_string().into();
             target["discard"] = "unmap".into();
             job["auto-dismiss"] = false.into();
+            if self.can_synchronize_mirrors() {
+                job["copy-mode"] = "background".into();
+            }
             self.execute("blockdev-add", target).await?;
             self.execute("blockdev-mirror", job).await?;
         }
@@ -119,6 +125,28 @@ impl Qmp {
     /// Waits until so many mirrors have copied their whole disks. Cancel safe.
     pub async fn wait_mirrored(&self, count: usize) -> Result<(), QmpError> {
         self.wait_for_jobs(count, COPIED_WITHIN, |job| job.ready || job.has_ended()).await
+    }
+
+    /// Whether a mirror that has begun in the background can be made synchronous. Sends nothing.
+    pub fn can_synchronize_mirrors(&self) -> bool {
+        self.version().at_least(8, 2)
+    }
+
+    /// Makes the guest's writes wait for the targets of all mirrors, libvirt's too, and waits until
+    /// they have caught up or failed. False if this QEMU cannot.
+    pub async fn synchronize_mirrors(&self) -> Result<bool, QmpError> {
+        let is_behind = |job: &Job| job.is_synchronous == Some(false) && !job.has_ended();
+        let jobs: Vec<Job> = self.query("query-block-jobs").await?;
+        for Job { device, .. } in jobs.iter().filter(|job| is_behind(job)) {
+            let change = json!({"id": device, "type": "mirror", "copy-mode": "write-blocking"});
+            self.execute("block-job-change", change).await?;
+        }
+        let caught_up = |qmp: Qmp| async move {
+            let jobs: Vec<Job> = qmp.query("query-block-jobs").await?;
+            Ok((!jobs.iter().any(is_behind)).then_some(()))
+        };
+        self.wait_until("synchronous disk mirrors", COPIED_WITHIN, caught_up).await?;
+        Ok(jobs.is_empty() || jobs.iter().any(|job| job.is_synchronous.is_some()))
     }
 
     /// Ends the mirrors of a stopped VM. Success proves that their targets have flushed every write;

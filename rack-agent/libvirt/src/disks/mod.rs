@@ -29,6 +29,8 @@ pub struct Disks {
     pub socket: PathBuf,
     /// Some are based on images that the target has.
     pub has_overlays: bool,
+    /// The guest's writes do not wait for the target.
+    pub in_background: bool,
 }
 
 impl Disks {
@@ -41,7 +43,8 @@ impl Disks {
 
     pub(crate) fn flag(&self) -> u32 {
         let extent = if self.has_overlays { WITHOUT_BASES } else { WHOLE };
-        if self.names.is_empty() { 0 } else { extent | SYNCHRONOUS }
+        let mode = if self.in_background { 0 } else { SYNCHRONOUS };
+        if self.names.is_empty() { 0 } else { extent | mode }
     }
 
     pub(crate) fn named(&self) -> impl Iterator<Item = Parameter> {

@@ -5,6 +5,7 @@
 
 mod answers;
 pub mod direct;
+mod mode;
 mod raw;
 
 use std::future::pending;
@@ -79,7 +80,9 @@ impl DiskRoute {
         let carried =
             AbortOnDropHandle::new(tokio::spawn(route.clone().carry_all(listener, stops)));
         info!(%id, bytes, "disks are being copied");
-        let mut copied = pin!(mirror(carried.abort_handle()));
+        let ready = mirror(carried.abort_handle());
+        let data = || route.counters.totals().disk_data_bytes;
+        let mut copied = pin!(mode::synchronous(vm.name(), vm.monitor(), bytes, data, ready));
         let all = bytes + vm.spec().needed_bytes();
         let mut sent = 0;
         let mut early = None;
