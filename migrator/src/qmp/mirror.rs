@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{DEFAULT_TIMEOUT, Qmp, QmpError};
+use super::{DEFAULT_TIMEOUT, Qmp, QmpError, RunState};
 
 const SOCKET: &str = "rackferry-nbd";
 /// The names of our jobs and of their targets begin with this.
@@ -46,14 +46,28 @@ struct Snapshot {
 struct Job {
     device: String,
     ready: bool,
+    #[serde(default)]
+    len: u64,
+    #[serde(default)]
+    offset: u64,
     status: String,
     error: Option<String>,
+    #[serde(rename = "io-status")]
+    io_status: Option<String>,
     /// Only mirrors of QEMU 8.2 or later have it.
     #[serde(rename = "actively-synced")]
     is_synchronous: Option<bool>,
 }
 
 impl Job {
+    fn failure(&self) -> Option<String> {
+        match self.io_status.as_deref() {
+            None | Some("ok") => self.error.clone(),
+            Some("nospace") => Some("No space left on device".to_owned()),
+            Some(_) => Some("Input/output error".to_owned()),
+        }
+    }
+
     fn has_ended(&self) -> bool {
         self.status == "concluded"
     }
@@ -62,7 +76,7 @@ impl Job {
 /// Fails unless there are `count` jobs, none of which has failed.
 fn intact(jobs: Vec<Job>, count: usize) -> Result<Vec<Job>, QmpError> {
     let missing = || (jobs.len() != count).then(|| "its job is gone".to_owned());
-    match jobs.iter().find_map(|job| job.error.clone()).or_else(missing) {
+    match jobs.iter().find_map(Job::failure).or_else(missing) {
         Some(why) => Err(QmpError::Mirror { why }),
         None => Ok(jobs),
     }
@@ -127,26 +141,26 @@ impl Qmp {
         self.wait_for_jobs(count, COPIED_WITHIN, |job| job.ready || job.has_ended()).await
     }
 
-    /// Whether a mirror that has begun in the background can be made synchronous. Sends nothing.
-    pub fn can_synchronize_mirrors(&self) -> bool {
+    /// Whether a mirror that has begun in the background can be made synchronous.
+    fn can_synchronize_mirrors(&self) -> bool {
         self.version().at_least(8, 2)
     }
 
-    /// Makes the guest's writes wait for the targets of all mirrors, libvirt's too, and waits until
-    /// they have caught up or failed. False if this QEMU cannot.
-    pub async fn synchronize_mirrors(&self) -> Result<bool, QmpError> {
-        let is_behind = |job: &Job| job.is_synchronous == Some(false) && !job.has_ended();
-        let jobs: Vec<Job> = self.query("query-block-jobs").await?;
-        for Job { device, .. } in jobs.iter().filter(|job| is_behind(job)) {
-            let change = json!({"id": device, "type": "mirror", "copy-mode": "write-blocking"});
-            self.execute("block-job-change", change).await?;
+    /// Makes the guest's writes wait for the targets, and waits until those have caught up.
+    pub async fn synchronize_mirrors(&self, count: usize) -> Result<(), QmpError> {
+        if self.can_synchronize_mirrors() {
+            for Job { device, .. } in intact(self.mirror_jobs().await?.collect(), count)? {
+                let change = json!({"id": device, "type": "mirror", "copy-mode": "write-blocking"});
+                self.execute("block-job-change", change).await?;
+            }
         }
-        let caught_up = |qmp: Qmp| async move {
-            let jobs: Vec<Job> = qmp.query("query-block-jobs").await?;
-            Ok((!jobs.iter().any(is_behind)).then_some(()))
-        };
-        self.wait_until("synchronous disk mirrors", COPIED_WITHIN, caught_up).await?;
-        Ok(jobs.is_empty() || jobs.iter().any(|job| job.is_synchronous.is_some()))
+        let is_done = |job: &Job| job.is_synchronous.unwrap_or(job.ready) || job.has_ended();
+        self.wait_for_jobs(count, COPIED_WITHIN, is_done).await
+    }
+
+    /// Bytes that the mirrors have yet to copy.
+    pub async fn mirror_backlog(&self) -> Result<u64, QmpError> {
+        Ok(self.mirror_jobs().await?.map(|job| job.len.saturating_sub(job.offset)).sum())
     }
 
     /// Ends the mirrors of a stopped VM. Success proves that their targets have flushed every write;
@@ -174,7 +188,8 @@ impl Qmp {
 
     /// For each mirror that still runs: whether it has copied its whole disk.
     pub async fn mirrors_ready(&self) -> Result<Vec<bool>, QmpError> {
-        Ok(self.mirror_jobs().await?.map(|job| job.ready).collect())
+        let jobs = self.mirror_jobs().await?;
+        Ok(jobs.filter(|job| job.failure().is_none()).map(|job| job.ready).collect())
     }
 
     async fn mirror_jobs(&self) -> Result<impl Iterator<Item = Job>, QmpError> {
@@ -182,8 +197,22 @@ impl Qmp {
         Ok(jobs.into_iter().filter(|job| job.device.starts_with(MIRROR)))
     }
 
-    /// Removes all mirrors, also those that a killed agent has left.
+    /// Removes all mirrors, also those that a killed agent has left. **Pauses the guest
+    /// meanwhile**: QEMU writes to freed memory if a mirror ends during a synchronous write
+    /// (decision 95). Their connections must be closed, or the pause waits for them.
     pub async fn end_mirrors(&self) -> Result<(), QmpError> {
+        let is_active = self.mirror_jobs().await?.any(|job| !job.has_ended());
+        if !is_active || self.run_state().await? != RunState::Running {
+            return self.remove_mirrors().await;
+        }
+        let removed = async {
+            self.stop().await?;
+            self.remove_mirrors().await
+        };
+        removed.await.and(self.cont().await)
+    }
+
+    async fn remove_mirrors(&self) -> Result<(), QmpError> {
         for Job { device, .. } in self.mirror_jobs().await? {
             match self.execute("block-job-cancel", json!({"device": device, "force": true})).await {
                 // The job is ending by itself.
@@ -235,6 +264,8 @@ fn mirror_arguments(number: usize, node: &str, socket: &Path) -> (Value, Value) 
     let job = json!({
         "job-id": name, "device": node, "target": name,
         "sync": "full", "copy-mode": "write-blocking",
+        // It must not end by itself: see `end_mirrors`.
+        "on-source-error": "stop", "on-target-error": "stop",
     });
     (json!({"driver": "nbd", "node-name": name, "server": server}), job)
 }

@@ -28,6 +28,7 @@ mod settings;
 mod source;
 mod target;
 mod types;
+mod write_limit;
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};

@@ -131,6 +131,30 @@ async fn writes_keep_their_order_across_the_end_of_the_first_copy() {
     }
 }
 
+/// QEMU's heap does not survive a mirror that ends during such writes (decision 95).
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_that_fails_under_writes_ends_only_in_a_pause() {
+    if !runs_here() {
+        return;
+    }
+    for qemu in [image::Qemu::V10_0, image::Qemu::V7_2] {
+        let hosts = Hosts::new();
+        let (vm, primary, standby) =
+            protected(&hosts, &Machine { qemu, ..Machine::default() }).await;
+        drop((primary, standby));
+        while !vm.qmp.mirrors_ready().await.unwrap().is_empty() {
+            vm.write_disk("-P 1 0 64k").await;
+        }
+        sleep(POLL * 15).await;
+        assert!(vm.human("info block-jobs").await.contains("rackferry-mirror"));
+        let mut events = vm.qmp.events();
+        Primary::clean_up(&vm.qmp).await.unwrap();
+        let events = format!("{:?}", Vec::from_iter(std::iter::from_fn(|| events.try_recv().ok())));
+        assert!(events.to_lowercase().contains("stop"), "{events}");
+        assert_as_found(&vm).await;
+    }
+}
+
 /// The control of all comparisons.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_that_bypass_qemu_are_found_by_the_comparison() {

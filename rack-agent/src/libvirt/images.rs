@@ -135,8 +135,7 @@ impl CopiedDisk {
     #[must_use]
     pub fn along(copied: &[Self], socket: PathBuf) -> Disks {
         let names = copied.iter().map(|disk| disk.name.clone()).collect();
-        let has_overlays = copied.iter().any(|disk| disk.base.is_some());
-        Disks { names, socket, has_overlays, in_background: false }
+        Disks { names, socket, has_overlays: copied.iter().any(|disk| disk.base.is_some()) }
     }
 
     /// Bytes that a copy of this qcow2 image takes without its bases: compressed clusters arrive

@@ -30,7 +30,6 @@ kinds! {
     DefinitionNotCompared = "definition_not_compared",
     DefinitionStays = "definition_stays",
     DiskNotMeasured = "disk_not_measured",
-    DisksLag = "disks_lag",
     DisksNotCompared = "disks_not_compared",
     DisksRaw = "disks_raw",
     DomainDescription = "domain_description",

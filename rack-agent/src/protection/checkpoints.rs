@@ -149,7 +149,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     Ok(primary)
 }
 
-async fn set_pausing(session: &Session, vm: &Vm, is_pausing: bool) -> Result<()> {
+pub async fn set_pausing(session: &Session, vm: &Vm, is_pausing: bool) -> Result<()> {
     session.change_note(|note| note.is_pausing = is_pausing).await?;
     vm.set_replicated(is_pausing);
     Ok(())

@@ -120,7 +120,19 @@ async fn continue_alone(session: &Session) -> Result<()> {
     if is_ours && vm.is_some_and(|vm| vm.run_state != VmState::Dead) {
         end_pause(session).await?;
         OutputGate::remove(&monitor(session)?).await?;
+        // The removal of mirrors pauses the guest once more.
+        if monitor(session)?.run_state().await? == RunState::Running
+            && let Err(error) = checkpoints::set_pausing(
+                session,
+                &*session.context.vms.get(session.vm.as_str())?,
+                true,
+            )
+            .await
+        {
+            session.step_failed(&error);
+        }
         replication::Primary::clean_up(&monitor(session)?).await?;
+        end_pause(session).await?;
     }
     if session.note()?.is_some() {
         session.context.vms.restore_autostart(session.vm.as_str()).await?;

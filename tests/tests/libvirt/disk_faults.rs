@@ -1,21 +1,22 @@
 //! Local disks stay equal, and PostgreSQL keeps every transaction, whatever fails during a copy.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::thread;
 use std::time::Duration;
 
 use rackferry_test_support::Wait;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::Libvirt;
-use rackferry_tests::libvirt::bare::SmallStorage;
+use rackferry_tests::libvirt::bare::{SmallStorage, disk, domain};
+use rackferry_tests::libvirt::{DISKS, Libvirt};
 use rackferry_tests::real::data::Random;
 use rackferry_tests::real::{self, Clients, Disks, GUESTS, Hosts, Load};
 use rackferry_tests::{Lab, Topology};
 
 use super::blocks::{MIB, assert_equal, noise, path, start, write};
 use super::{has_ended, status, wait_for};
+use crate::common::{libvirt_lab, two_libvirts};
 
 /// The test writes for these domains, and so knows what their disks must contain.
 const WRITERS: [&str; 3] = ["one", "two", "three"];
@@ -148,7 +149,7 @@ fn written_disks_stay_equal_whatever_fails_during_their_copy() {
         lab.core().shape(Rate::mbit(16)).unwrap();
         let id = round.evacuate(&site);
         round.wait_for_copies();
-        // The fault finds these writes under way.
+        // With a synchronous mirror, the fault would find these writes under way.
         WRITERS.iter().for_each(|vm| write(&lab, from, vm, "aio_write", &mut random));
         round.strike(&mut site, fault, &id);
         lab.core().shape(Rate::gbit(10)).unwrap();
@@ -168,4 +169,51 @@ fn written_disks_stay_equal_whatever_fails_during_their_copy() {
     }
     assert_eq!(clients.finish().unwrap().errors, [""; 0]);
     hosts.check_durability(racks[0][0], &database).unwrap();
+}
+
+#[test]
+#[ignore = "waits until a guest has outrun its copy, twice"]
+fn a_fast_writer_is_slowed_down_until_it_has_moved_or_stays() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [from, to] = two_libvirts(&lab);
+    to.disks().unwrap();
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    fs::write(path(&from, "writer"), noise(1, 16 * MIB)).unwrap();
+    File::options().write(true).open(path(&from, "writer")).unwrap().write_all(&writer()).unwrap();
+    let disk = disk("vda", "type='raw'", &format!("file='{DISKS}/writer'"), "");
+    from.start_xml("writer", &domain(&lab, "writer", &disk)).unwrap();
+    site.wait_listed(&["writer"]).unwrap();
+    lab.core().shape(Rate::mbit(40)).unwrap();
+    let is_limited = |host: &Libvirt<'_>| {
+        let drives = host.virsh(&["qemu-monitor-command", "writer", "--hmp", "info block"]);
+        drives.unwrap().contains("throttling")
+    };
+    let order = ["migrate", "writer", "--to", "b-1", "--dedup", "off", "--compress", "off"];
+    let begun = site.cli_json(&[&order[..], &["--detach"]].concat()).unwrap();
+    wait_for(|| is_limited(&from));
+    site.kill_agent("a-1").unwrap();
+    site.start_agent("a-1").unwrap();
+    // It may have ended already.
+    site.cli(&["cancel", begun["id"].as_str().unwrap()]).unwrap();
+    wait_for(|| !is_limited(&from) && !path(&to, "writer").exists());
+    assert_eq!(site.cli_patient(&order).unwrap()["phase"], "done");
+    assert!(!is_limited(&to));
+}
+
+/// A boot sector that writes itself to every 64 KiB of the first 16 MiB, for ever.
+fn writer() -> [u8; 512] {
+    let code = [
+        &[0x31, 0xc0, 0x8e, 0xd8][..],         // ds = 0
+        &[0xbe, 0x00, 0x7d],                   // si = the request
+        &[0xb8, 0x00, 0x43, 0xcd, 0x13],       // the BIOS writes
+        &[0x81, 0x06, 0x08, 0x7d, 0x80, 0x00], // sector += 128
+        &[0x81, 0x26, 0x08, 0x7d, 0xff, 0x7f], // sector &= 32767
+        &[0xeb, 0xea],                         // again
+    ]
+    .concat();
+    let mut sector = [0; 512];
+    sector[..code.len()].copy_from_slice(&code);
+    sector[256..262].copy_from_slice(&[16, 0, 1, 0, 0x00, 0x7c]);
+    sector[510..].copy_from_slice(&[0x55, 0xaa]);
+    sector
 }

@@ -16,8 +16,6 @@ pub use pools::Error as PoolError;
 const WHOLE: u32 = 64;
 /// `NON_SHARED_INC`: it leaves out what their bases have. A disk without a base is copied whole.
 const WITHOUT_BASES: u32 = 128;
-/// `NON_SHARED_SYNCHRONOUS_WRITES`: a guest cannot write faster than its disks are copied.
-const SYNCHRONOUS: u32 = 1 << 18;
 
 /// Disks that QEMU copies along.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,8 +27,6 @@ pub struct Disks {
     pub socket: PathBuf,
     /// Some are based on images that the target has.
     pub has_overlays: bool,
-    /// The guest's writes do not wait for the target.
-    pub in_background: bool,
 }
 
 impl Disks {
@@ -41,10 +37,10 @@ impl Disks {
         Self { has_overlays: false, ..self }
     }
 
+    /// Never with synchronous writes, whose failure can crash QEMU (decision 95).
     pub(crate) fn flag(&self) -> u32 {
         let extent = if self.has_overlays { WITHOUT_BASES } else { WHOLE };
-        let mode = if self.in_background { 0 } else { SYNCHRONOUS };
-        if self.names.is_empty() { 0 } else { extent | mode }
+        if self.names.is_empty() { 0 } else { extent }
     }
 
     pub(crate) fn named(&self) -> impl Iterator<Item = Parameter> {

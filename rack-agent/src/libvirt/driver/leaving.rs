@@ -159,6 +159,12 @@ impl Leaving {
         Ok(())
     }
 
+    /// Bytes of disks that are yet to be copied, if libvirt reports them.
+    pub async fn disk_backlog(&self) -> Option<u64> {
+        let (_, figures) = self.link.call(call::job_statistics(&self.domain)).await.ok()?;
+        figure(&figures, "disk_remaining")
+    }
+
     pub(super) fn stage(&self) -> Stage {
         self.stage.borrow().clone()
     }
@@ -421,12 +427,16 @@ impl LeavingVm for Leaving {
     }
 }
 
+fn figure(figures: &[Parameter], name: &str) -> Option<u64> {
+    match figures.iter().find(|(known, _)| known == name) {
+        Some((_, Value::Ulong(value))) => Some(*value),
+        _ => None,
+    }
+}
+
 /// The progress in libvirt's figures of a job; none before QEMU sends memory.
 fn pages(figures: &[Parameter]) -> Option<Pages> {
-    let figure = |name: &str| match figures.iter().find(|(known, _)| known == name) {
-        Some((_, Value::Ulong(value))) => *value,
-        _ => 0,
-    };
+    let figure = |name| figure(figures, name).unwrap_or(0);
     let pages = Pages {
         total_bytes: figure("memory_total"),
         sent_bytes: (figure("memory_normal") + figure("memory_constant")) * PAGE_SIZE as u64,

@@ -1,16 +1,21 @@
 //! The copy of a domain's disks, whose mirrors libvirt runs.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
 use rackferry_migrator::source::Command;
 use rackferry_migrator::vm::LeavingVm;
+use rackferry_text::causes;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tracing::info;
 
 use crate::libvirt::{Leaving, listen_for_disks};
+use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource};
-use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
+use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
 use crate::vm::Vm;
 
 /// The disks of a domain that was offered to its target.
@@ -31,6 +36,40 @@ impl DiskCopy for LocalDisks {
         let Self { leaving, route, bytes } = *self;
         let listener = listen_for_disks(leaving.domain())?;
         let source = MirrorSource { listener, stops: leaving.stops(), bytes };
-        route.copy(vm, source, |carrier| leaving.copy_disks(carrier, channels), commands).await
+        let counters = route.counters.clone();
+        let mirror =
+            |carrier| catch_up(vm, &leaving, &counters, leaving.copy_disks(carrier, channels));
+        route.copy(vm, source, mirror, commands).await
     }
+}
+
+/// Waits until the disks are `equal`, and slows down a guest whose writes prevent that.
+async fn catch_up(
+    vm: &Vm,
+    leaving: &Leaving,
+    counters: &DiskCounters,
+    equal: impl Future<Output = Result<(), String>>,
+) -> Result<(), String> {
+    let mut equal = pin!(equal);
+    let mut race = Race::default();
+    while timeout(LAP, &mut equal).await.ok().transpose()?.is_none() {
+        // If libvirt fails, so does the copy.
+        let Ok(Some(backlog)) = timeout(LAP, leaving.disk_backlog()).await else { continue };
+        match race.judge(counters.totals().disk_data_bytes, backlog) {
+            Verdict::GoOn => {}
+            Verdict::SlowDown(limit) => slow_down(vm, limit).await?,
+            Verdict::GiveUp => {
+                return Err("its guest writes faster than they are copied: lower their limits by virsh blkdeviotune".to_owned());
+            }
+        }
+    }
+    match race.lasting_limit() {
+        Some(limit) => slow_down(vm, limit).await,
+        None => Ok(()),
+    }
+}
+
+async fn slow_down(vm: &Vm, bytes_per_second: u64) -> Result<(), String> {
+    info!(vm = vm.name(), bytes_per_second, "its disk writes are limited");
+    vm.limit_writes(bytes_per_second).await.map_err(|error| causes(&error))
 }

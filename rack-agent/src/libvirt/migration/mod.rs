@@ -142,8 +142,7 @@ async fn offer(
     let autostart = definitions.hold(name, domain).await?;
     // Under emulation QEMU would look for dirty pages in the middle of a pass.
     let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
-    let mut along = CopiedDisk::along(&copied, disk_socket(domain));
-    along.in_background = vm.monitor().can_synchronize_mirrors();
+    let along = CopiedDisk::along(&copied, disk_socket(domain));
     let begun = Departure::begin(libvirt.connect().await?, domain, along, converges).await;
     let (mut departure, offer) = begun?;
     let is_paused = offer.paused;

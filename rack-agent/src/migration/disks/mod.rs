@@ -1,11 +1,10 @@
 //! Disks that are copied along with a VM. The source's QEMU writes them to a server in the target's
 //! QEMU; the agents carry that through the page path, by a connection for each disk. QEMU sends
-//! memory when the disks are equal, and keeps them so until the VM is stopped: what the guest
-//! writes is written at both ends.
+//! memory when the disks are equal, and keeps them so until the VM is stopped (decision 95).
 
 mod answers;
 pub mod direct;
-mod mode;
+pub mod race;
 mod raw;
 
 use std::future::pending;
@@ -80,9 +79,7 @@ impl DiskRoute {
         let carried =
             AbortOnDropHandle::new(tokio::spawn(route.clone().carry_all(listener, stops)));
         info!(%id, bytes, "disks are being copied");
-        let ready = mirror(carried.abort_handle());
-        let data = || route.counters.totals().disk_data_bytes;
-        let mut copied = pin!(mode::synchronous(vm.name(), vm.monitor(), bytes, data, ready));
+        let mut copied = pin!(mirror(carried.abort_handle()));
         let all = bytes + vm.spec().needed_bytes();
         let mut sent = 0;
         let mut early = None;

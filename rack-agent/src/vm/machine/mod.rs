@@ -292,6 +292,11 @@ impl Vm {
         saved_settings::keep(&*self.driver, self.name(), &self.dir).await
     }
 
+    /// Limits its guest's disk writes until [`Vm::give_settings_back`].
+    pub async fn limit_writes(&self, bytes_per_second: u64) -> Result<(), VmError> {
+        saved_settings::limit_writes(&*self.driver, self.name(), &self.dir, bytes_per_second).await
+    }
+
     /// Gives its QEMU back what [`Vm::keep_settings`] has written down. If that fails it is tried
     /// again after the next move, and by the next agent.
     pub async fn give_settings_back(&self) {

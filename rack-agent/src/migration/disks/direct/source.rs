@@ -13,8 +13,10 @@ use rackferry_migrator_protocol::frame::{Kind, Role};
 use rackferry_model::control::StartSource;
 use rackferry_text::causes;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::PREPARED_WITHIN;
+use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
@@ -75,12 +77,25 @@ impl DiskCopy for Mirrors {
         let socket = vm.dir().mirror_socket(vm.status().uid);
         let listener = socket.listen().with_context(|| socket.path.display().to_string())?;
         let source = MirrorSource { listener, stops: vm.leaving()?.stops(), bytes };
+        let counters = route.counters.clone();
         let mirror = async {
             let started =
                 qmp.within(CONNECTED_WITHIN).mirror_to_exports(&nodes, &socket.qemu_path).await;
             socket.remove();
             started?;
-            qmp.wait_mirrored(count).await
+            let mut race = Race::default();
+            while timeout(LAP, qmp.wait_mirrored(count)).await.ok().transpose()?.is_none() {
+                let copied = counters.totals().disk_data_bytes;
+                // A QEMU that is busy is asked again after the next lap.
+                if qmp
+                    .mirror_backlog()
+                    .await
+                    .is_ok_and(|left| race.judge(copied, left) != Verdict::GoOn)
+                {
+                    break;
+                }
+            }
+            qmp.synchronize_mirrors(count).await
         };
         let mirror = |_| async { mirror.await.map_err(|error| causes(&error)) };
         let disks = route.copy(vm, source, mirror, commands).await?;

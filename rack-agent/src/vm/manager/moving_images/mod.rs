@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rackferry_migrator::qmp::QmpError;
+use rackferry_migrator::qmp::{QmpError, RunState};
 use rackferry_text::causes;
 use rackferry_text::unit::show_size;
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,8 @@ pub(crate) use files::NewImage;
 
 /// In the VM's folder.
 const NOTE: &str = "moving-images.json";
+/// Exists while the guest may be paused for the removal of its mirrors.
+const PAUSING: &str = "ending-mirrors";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Noted {
@@ -175,8 +177,21 @@ pub(super) async fn end_copy(vm: &Vm) {
     if vm.status().standing.mark.is_some() || vm.is_dead() || !note.exists() {
         return;
     }
-    let ended = vm.monitor().end_mirrors().await.of_vm(vm.name());
+    let ended = end_mirrors(vm).await;
     if let Err(error) = ended.and_then(|()| remove_if_there(&note).map_err(at(&note))) {
         warn!(vm = vm.name(), error = %causes(&error), "cannot remove the mirrors of its disks");
     }
+}
+
+/// Also resumes a guest that a killed agent has paused for this.
+async fn end_mirrors(vm: &Vm) -> Result<(), VmError> {
+    let qmp = vm.monitor();
+    let pausing = vm.dir().path().join(PAUSING);
+    match qmp.run_state().await.of_vm(vm.name())? {
+        RunState::Running => vm.dir().save(PAUSING, Vec::new()).await?,
+        RunState::Paused if pausing.exists() => qmp.cont().await.of_vm(vm.name())?,
+        _ => {}
+    }
+    let ended = qmp.end_mirrors().await.of_vm(vm.name());
+    remove_if_there(&pausing).map_err(at(&pausing)).and(ended)
 }

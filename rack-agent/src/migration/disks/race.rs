@@ -1,0 +1,82 @@
+//! Whether a copy in the background gains on its guest's writes (decision 95).
+
+use std::time::Duration;
+
+/// Between two calls of [`Race::judge`].
+pub const LAP: Duration = Duration::from_secs(5);
+/// One lost lap may be a burst, or the start of a further disk.
+const SLOWED_AFTER: u32 = 2;
+const LOST_AFTER: u32 = 24;
+/// Bytes per second that a guest may always write.
+const LEAST: u64 = 256 << 10;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    GoOn,
+    /// To so many bytes per second.
+    SlowDown(u64),
+    GiveUp,
+}
+
+#[derive(Debug, Default)]
+pub struct Race {
+    copied: u64,
+    backlog: Option<u64>,
+    /// In a row.
+    lost_laps: u32,
+    best_rate: u64,
+    limit: Option<u64>,
+}
+
+impl Race {
+    /// By the bytes that were `copied` so far, and those that are left.
+    pub fn judge(&mut self, copied: u64, backlog: u64) -> Verdict {
+        let moved = copied.saturating_sub(std::mem::replace(&mut self.copied, copied));
+        let rate = moved / LAP.as_secs();
+        self.best_rate = self.best_rate.max(rate);
+        let Some(before) = self.backlog.replace(backlog) else { return Verdict::GoOn };
+        let gains = before.saturating_sub(backlog) >= moved / 4;
+        self.lost_laps = if gains { 0 } else { self.lost_laps + 1 };
+        match self.lost_laps {
+            ..SLOWED_AFTER => Verdict::GoOn,
+            SLOWED_AFTER..LOST_AFTER => {
+                let limit = self.limit.map_or(rate / 4, |limit| (limit / 2).min(rate / 4));
+                Verdict::SlowDown(*self.limit.insert(limit.max(LEAST)))
+            }
+            _ => Verdict::GiveUp,
+        }
+    }
+
+    /// For a guest that was slowed down: the limit with which its disks stay equal.
+    pub fn lasting_limit(&self) -> Option<u64> {
+        self.limit.map(|limit| limit.max(self.best_rate / 4))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::{GiveUp, GoOn, SlowDown};
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Of a copy at 16 MiB/s.
+    fn verdicts(backlogs_mib: &[u64]) -> Vec<Verdict> {
+        let mut race = Race::default();
+        (1..).zip(backlogs_mib).map(|(lap, mib)| race.judge(lap * 80 * MIB, mib * MIB)).collect()
+    }
+
+    #[test]
+    fn only_a_guest_that_keeps_up_with_its_copy_is_slowed_down() {
+        assert!(verdicts(&[500, 420, 9000, 8950, 8900]).iter().all(|it| *it == GoOn));
+        let slowed = [GoOn, GoOn, SlowDown(4 * MIB), SlowDown(2 * MIB), GoOn];
+        assert_eq!(verdicts(&[500, 490, 600, 600, 530]), slowed);
+        assert_eq!(verdicts(&[1; 25])[23..], [SlowDown(LEAST), GiveUp]);
+    }
+
+    #[test]
+    fn a_copy_that_stands_still_is_not_the_guests_fault() {
+        let mut race = Race::default();
+        assert!((0..99).all(|lap| race.judge(MIB, lap * MIB) == GoOn));
+    }
+}
