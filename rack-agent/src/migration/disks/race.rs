@@ -35,7 +35,8 @@ impl Race {
         let rate = moved / LAP.as_secs();
         self.best_rate = self.best_rate.max(rate);
         let Some(before) = self.backlog.replace(backlog) else { return Verdict::GoOn };
-        let gains = before.saturating_sub(backlog) >= moved / 4;
+        // Without a backlog, one disk may wait for its flush while another is written.
+        let gains = backlog == 0 || before.saturating_sub(backlog) >= moved / 4;
         self.lost_laps = if gains { 0 } else { self.lost_laps + 1 };
         match self.lost_laps {
             ..SLOWED_AFTER => Verdict::GoOn,
@@ -72,6 +73,11 @@ mod tests {
         let slowed = [GoOn, GoOn, SlowDown(4 * MIB), SlowDown(2 * MIB), GoOn];
         assert_eq!(verdicts(&[500, 490, 600, 600, 530]), slowed);
         assert_eq!(verdicts(&[1; 25])[23..], [SlowDown(LEAST), GiveUp]);
+    }
+
+    #[test]
+    fn writes_that_leave_no_backlog_are_not_limited() {
+        assert!(verdicts(&[0; 30]).iter().all(|it| *it == GoOn));
     }
 
     #[test]
