@@ -9,10 +9,12 @@ use rackferry_migrator::source::Command;
 use rackferry_migrator::vm::LeavingVm;
 use rackferry_text::causes;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use crate::libvirt::{Leaving, listen_for_disks};
+use crate::metrics::Fallback;
 use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
@@ -29,7 +31,7 @@ pub struct LocalDisks {
 impl DiskCopy for LocalDisks {
     async fn run(
         self: Box<Self>,
-        vm: &Vm,
+        vm: &Arc<Vm>,
         channels: u8,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
@@ -39,7 +41,9 @@ impl DiskCopy for LocalDisks {
         let counters = route.counters.clone();
         let mirror =
             |carrier| catch_up(vm, &leaving, &counters, leaving.copy_disks(carrier, channels));
-        route.copy(vm, source, mirror, commands).await
+        let disks = route.copy(vm, source, mirror, commands).await?;
+        let limiter = tokio::spawn(keep_up(vm.clone(), leaving, counters));
+        Ok(MirroredDisks { _limiter: Some(AbortOnDropHandle::new(limiter)), ..disks })
     }
 }
 
@@ -66,6 +70,21 @@ async fn catch_up(
     match race.lasting_limit() {
         Some(limit) => slow_down(vm, limit).await,
         None => Ok(()),
+    }
+}
+
+/// The same while memory is copied: a large backlog at the switchover causes a rollback.
+async fn keep_up(vm: Arc<Vm>, leaving: Arc<Leaving>, counters: Arc<DiskCounters>) {
+    let mut race = Race::default();
+    loop {
+        if let Some(backlog) = leaving.disk_backlog().await
+            && let Verdict::SlowDown(limit) =
+                race.judge_equal(counters.totals().disk_data_bytes, backlog)
+            && let Err(why) = slow_down(&vm, limit).await
+        {
+            Fallback::Throttle.report(vm.name(), why);
+        }
+        sleep(LAP).await;
     }
 }
 

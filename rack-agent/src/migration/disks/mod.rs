@@ -47,8 +47,8 @@ use answers::Answers;
 
 /// Pause between two looks at a copy.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A target writes within this, once disks are equal: its guest waits for that, and so does a QEMU
-/// that is to stop it.
+/// A target writes within this, once disks are equal: its guest may wait for that, and a QEMU that
+/// is to stop it does.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(5);
 /// Before that, the target may have to bring everything to its storage that it has taken so far.
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
@@ -95,7 +95,13 @@ impl DiskRoute {
                     }
                     info!(%id, "disks are equal, and memory follows");
                     let share = bytes as f64 / all as f64;
-                    return Ok(MirroredDisks { _task: carried, counters, share, finish: None });
+                    return Ok(MirroredDisks {
+                        _task: carried,
+                        _limiter: None,
+                        counters,
+                        share,
+                        finish: None,
+                    });
                 }
                 () = sleep(LOOK_EVERY) => {
                     let totals = counters.totals();

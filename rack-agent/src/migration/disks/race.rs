@@ -9,6 +9,9 @@ const SLOWED_AFTER: u32 = 2;
 const LOST_AFTER: u32 = 24;
 /// Bytes per second that a guest may always write.
 const LEAST: u64 = 256 << 10;
+/// Equal disks may lag by so many bytes, and by this part of a lap.
+const LAG_BYTES: u64 = 4 << 20;
+const LAG_PART: u64 = 10;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -24,6 +27,7 @@ pub struct Race {
     backlog: Option<u64>,
     /// In a row.
     lost_laps: u32,
+    /// Of lost laps only: the others may have sent references, which equal disks do not.
     best_rate: u64,
     limit: Option<u64>,
 }
@@ -33,7 +37,6 @@ impl Race {
     pub fn judge(&mut self, copied: u64, backlog: u64) -> Verdict {
         let moved = copied.saturating_sub(std::mem::replace(&mut self.copied, copied));
         let rate = moved / LAP.as_secs();
-        self.best_rate = self.best_rate.max(rate);
         let Some(before) = self.backlog.replace(backlog) else { return Verdict::GoOn };
         // Without a backlog, one disk may wait for its flush while another is written.
         let gains = backlog == 0 || before.saturating_sub(backlog) >= moved / 4;
@@ -41,11 +44,18 @@ impl Race {
         match self.lost_laps {
             ..SLOWED_AFTER => Verdict::GoOn,
             SLOWED_AFTER..LOST_AFTER => {
+                self.best_rate = self.best_rate.max(rate);
                 let limit = self.limit.map_or(rate / 4, |limit| (limit / 2).min(rate / 4));
                 Verdict::SlowDown(*self.limit.insert(limit.max(LEAST)))
             }
             _ => Verdict::GiveUp,
         }
+    }
+
+    /// The same for disks that have been equal, and need only stay close.
+    pub fn judge_equal(&mut self, copied: u64, backlog: u64) -> Verdict {
+        let lag = LAG_BYTES + copied.saturating_sub(self.copied) / LAG_PART;
+        self.judge(copied, if backlog > lag { backlog } else { 0 })
     }
 
     /// For a guest that was slowed down: the limit with which its disks stay equal.
@@ -78,6 +88,24 @@ mod tests {
     #[test]
     fn writes_that_leave_no_backlog_are_not_limited() {
         assert!(verdicts(&[0; 30]).iter().all(|it| *it == GoOn));
+    }
+
+    #[test]
+    fn equal_disks_may_lag_but_not_fall_behind() {
+        let mut race = Race::default();
+        for (lap, mib) in (1..).zip([8, 8, 8, 8, 100]) {
+            assert_eq!(race.judge_equal(lap * 80 * MIB, mib * MIB), GoOn);
+        }
+        assert_eq!(race.judge_equal(480 * MIB, 200 * MIB), SlowDown(4 * MIB));
+    }
+
+    #[test]
+    fn a_deduplicated_lap_does_not_raise_the_lasting_limit() {
+        let mut race = Race::default();
+        for copied in [8000, 8080, 8160, 8240] {
+            race.judge(copied * MIB, 500 * MIB);
+        }
+        assert_eq!(race.lasting_limit(), Some(4 * MIB));
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub trait DiskCopy: Send {
     /// Returns when the disks are equal, or with the reason why the VM stays.
     async fn run(
         self: Box<Self>,
-        vm: &Vm,
+        vm: &Arc<Vm>,
         channels: u8,
         commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<MirroredDisks>;
@@ -46,6 +46,8 @@ pub trait DiskCopy: Send {
 #[derive(Debug)]
 pub struct MirroredDisks {
     pub _task: AbortOnDropHandle<()>,
+    /// Slows down a guest that outruns mirrors in the background.
+    pub _limiter: Option<AbortOnDropHandle<()>>,
     pub counters: Arc<DiskCounters>,
     /// Their part of the first pass.
     pub share: f64,

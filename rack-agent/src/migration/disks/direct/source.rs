@@ -65,7 +65,7 @@ struct Mirrors {
 impl DiskCopy for Mirrors {
     async fn run(
         self: Box<Self>,
-        vm: &Vm,
+        vm: &Arc<Vm>,
         _channels: u8,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
