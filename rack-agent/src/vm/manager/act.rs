@@ -43,6 +43,7 @@ impl Supervisor {
         }
         if let Taken::Vm(vm) = &taken {
             end_copy(vm).await;
+            vm.lift_write_limit_later();
         }
         self.restore_definition(&name).await;
         Ok(true)

@@ -171,6 +171,7 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
         Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
     let vm = Vm::new(parts);
     end_copy(&vm).await;
+    vm.lift_write_limit_later();
     vm.complete();
     vm.ends_with_guest_later();
     Ok(Found::Alive(vm))
