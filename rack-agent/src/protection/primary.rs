@@ -131,8 +131,10 @@ async fn continue_alone(session: &Session) -> Result<()> {
         {
             session.step_failed(&error);
         }
-        replication::Primary::clean_up(&monitor(session)?).await?;
+        let cleaned = replication::Primary::clean_up(&monitor(session)?).await;
+        // Also after a failure, or the next try would undo an operator's pause.
         end_pause(session).await?;
+        cleaned?;
     }
     if session.note()?.is_some() {
         session.context.vms.restore_autostart(session.vm.as_str()).await?;

@@ -29,7 +29,7 @@ pub(super) mod unmanaged;
 pub use adopt::{Adoption, DeadVm};
 pub use duties::duties;
 pub(crate) use kept::ImageMark;
-pub(crate) use moving_images::NewImage;
+pub(crate) use moving_images::{NewImage, end_mirrors};
 pub(crate) use replicas::{NotedDomain, ReplicaNote};
 pub(crate) use supervisor::Supervisor;
 

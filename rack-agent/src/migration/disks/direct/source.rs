@@ -23,6 +23,7 @@ use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
 use crate::migration::preflight::disks::copied::survey;
 use crate::peer::Address;
 use crate::vm::Vm;
+use crate::vm::manager::end_mirrors;
 
 /// QEMU answers only when it has greeted the target's NBD server, across the core link.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
@@ -73,7 +74,7 @@ impl DiskCopy for Mirrors {
         let count = nodes.len();
         let qmp = vm.monitor();
         // Before the socket exists: a mirror of an earlier attempt would connect to it.
-        qmp.end_mirrors().await?;
+        end_mirrors(vm).await?;
         let socket = vm.dir().mirror_socket(vm.status().uid);
         let listener = socket.listen().with_context(|| socket.path.display().to_string())?;
         let source = MirrorSource { listener, stops: vm.leaving()?.stops(), bytes };

@@ -183,8 +183,8 @@ pub(super) async fn end_copy(vm: &Vm) {
     }
 }
 
-/// Also resumes a guest that a killed agent has paused for this.
-async fn end_mirrors(vm: &Vm) -> Result<(), VmError> {
+/// Removes a VM's mirrors. Also resumes a guest that a killed agent has paused for this.
+pub(crate) async fn end_mirrors(vm: &Vm) -> Result<(), VmError> {
     let qmp = vm.monitor();
     let pausing = vm.dir().path().join(PAUSING);
     match qmp.run_state().await.of_vm(vm.name())? {
