@@ -120,12 +120,19 @@ impl Qmp {
     }
 
     /// Mirrors these nodes to the [exports](Self::export) of another QEMU. The jobs keep their
-    /// results until [`Self::end_mirrors`].
-    pub async fn mirror_to_exports(&self, nodes: &[String], socket: &Path) -> Result<(), QmpError> {
-        for (number, node) in nodes.iter().enumerate() {
+    /// results until [`Self::end_mirrors`]. With each node comes whether its image is raw.
+    pub async fn mirror_to_exports(
+        &self,
+        nodes: &[(String, bool)],
+        socket: &Path,
+    ) -> Result<(), QmpError> {
+        for (number, (node, is_raw)) in nodes.iter().enumerate() {
             let (mut target, mut job) = mirror_arguments(number, node, socket);
             target["export"] = number.to_string().into();
-            target["discard"] = "unmap".into();
+            // QEMU would scan other formats for allocated clusters, and miss writes meanwhile.
+            if *is_raw {
+                target["discard"] = "unmap".into();
+            }
             job["auto-dismiss"] = false.into();
             if self.can_synchronize_mirrors() {
                 job["copy-mode"] = "background".into();

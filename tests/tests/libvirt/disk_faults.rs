@@ -15,6 +15,7 @@ use rackferry_tests::real::{self, Clients, Disks, GUESTS, Hosts, Load};
 use rackferry_tests::{Lab, Topology};
 
 use super::blocks::{MIB, assert_equal, noise, path, start, write};
+use super::same_disks::run;
 use super::{has_ended, status, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
 
@@ -198,6 +199,37 @@ fn a_fast_writer_is_slowed_down_until_it_has_moved_or_stays() {
     wait_for(|| !is_limited(&from) && !path(&to, "writer").exists());
     assert_eq!(site.cli_patient(&order).unwrap()["phase"], "done");
     assert!(!is_limited(&to));
+}
+
+#[test]
+fn an_overlay_with_a_cluster_that_was_not_copied_stays() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [from, to] = two_libvirts(&lab);
+    for host in [&from, &to] {
+        fs::write(path(host, "base"), vec![1; 8 * MIB]).unwrap();
+    }
+    let top = path(&from, "top");
+    run("qemu-img", &["create", "-q", "-f", "qcow2", "-F", "raw", "-b", "base"], &top);
+    fs::write(lab.folder().join("noise"), noise(1, MIB)).unwrap();
+    let fill = format!("write -s {}/noise 0 1M", lab.folder().display());
+    run("qemu-io", &["-c", &fill, "-c", "write -z 2M 1M"], &top);
+    let disk = disk("vda", "type='qcow2'", &format!("file='{DISKS}/top'"), "");
+    from.start_xml("vm", &domain(&lab, "vm", &disk)).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    site.wait_listed(&["vm"]).unwrap();
+    lab.core().shape(Rate::mbit(1)).unwrap();
+    site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap();
+    let monitor =
+        |command: &str| from.virsh(&["qemu-monitor-command", "vm", "--hmp", command]).unwrap();
+    wait_for(|| monitor("info block-jobs").contains("of 2097152 bytes"));
+    // Below the mirror's filter, which then misses it as it does during its scan.
+    assert_eq!(monitor("qemu-io libvirt-1-format \"write -q -P 9 7M 4k\""), "");
+    lab.core().shape(Rate::gbit(1)).unwrap();
+    wait_for(|| has_ended(&site, "evac-1"));
+    let attempts = site.cli_json(&["migration", "list", "--all"]).unwrap().to_string();
+    assert!(attempts.contains("top at offset 7340032"), "{attempts}");
+    assert_eq!(to.state_of("vm").as_deref(), Some("running"), "{attempts}");
+    assert!(fs::read(path(&to, "top")).unwrap().chunks(4096).any(|block| block == [9; 4096]));
 }
 
 /// A boot sector that writes itself to every 64 KiB of the first 16 MiB, for ever.

@@ -73,6 +73,8 @@ pub struct Drive {
     pub encrypted: bool,
     /// The guest sees only a part of its image.
     pub is_slice: bool,
+    /// A read from its base is written to its image.
+    pub copies_on_read: bool,
     /// QEMU reaches its volume over the network, and does not open the device.
     pub is_direct: bool,
     /// Whether libvirt may do without its image.
@@ -139,6 +141,8 @@ struct Alias {
 
 #[derive(Default, Deserialize)]
 pub struct Driver {
+    #[serde(rename = "@copy_on_read")]
+    copy_on_read: Option<String>,
     #[serde(rename = "@type")]
     pub format: Option<String>,
 }
@@ -204,6 +208,7 @@ impl Disk {
         Some(Drive {
             startup,
             is_slice: self.source.slices.is_some(),
+            copies_on_read: self.driver.copy_on_read.as_deref() == Some("on"),
             is_direct: self.source.mode == "direct",
             name: self.target.name,
             index: self.source.index.clone(),

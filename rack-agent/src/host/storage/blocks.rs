@@ -5,6 +5,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -96,6 +97,37 @@ impl Blocks {
             next = end;
         }
         Ok((next < last).then_some(next as u32))
+    }
+
+    /// The first cluster within `bytes` of the disk that a qcow2 image has itself, even as zeros or
+    /// encrypted, and that `is_wanted`.
+    pub fn find_cluster(
+        &self,
+        bytes: u64,
+        is_wanted: impl Fn(Range<u64>) -> bool,
+    ) -> io::Result<Option<u64>> {
+        let Some(of @ Qcow2 { cluster_bits: 9..=21, .. }) = self.qcow2 else {
+            return Err(io::Error::other("it is no qcow2 image"));
+        };
+        let cluster = 1 << of.cluster_bits;
+        let entry_bytes = if of.features & EXTENDED_L2 == 0 { 8 } else { 16 };
+        let covered = cluster / entry_bytes * cluster;
+        let mut table = vec![0; cluster as usize];
+        for number in 0..bytes.div_ceil(covered) {
+            let at = self.entry((of.l1_table & OFFSET) + number * 8)? & OFFSET;
+            if at == 0 {
+                continue;
+            }
+            self.file.read_exact_at(&mut table, at)?;
+            let offsets = (number * covered..bytes).step_by(cluster as usize);
+            for (offset, entry) in offsets.zip(table.chunks(entry_bytes as usize)) {
+                // An extended entry ends with the bits of its subclusters.
+                if !entry.ends_with(&[0; 8]) && is_wanted(offset..offset + cluster) {
+                    return Ok(Some(offset));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Blocks that it does not have are zeros.
@@ -241,6 +273,18 @@ mod tests {
             assert!(found.len() < 10_000, "{options}: holes are read");
             found.retain(|(block, _)| !is_zero(block));
             assert!(found == WRITTEN.map(|number| (content(number), number)), "{options}");
+        }
+    }
+
+    #[test]
+    fn only_clusters_that_the_image_has_are_found() {
+        for options in ["-c", "-o compat=0.10,cluster_size=512", "-o extended_l2=on"] {
+            let blocks = Blocks::open(image(&format!("qcow2 {options}")).path()).unwrap();
+            let has = |block: u32| {
+                let offset = u64::from(block) * BLOCK;
+                blocks.find_cluster(1 << 30, |it| it.contains(&offset)).unwrap().is_some()
+            };
+            assert_eq!([0, 700, 5000, 262_143].map(has), [true, true, false, true], "{options}");
         }
     }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use rackferry_migrator::source::Command;
+use futures::FutureExt;
+use rackferry_libvirt::disks::{Drive, drives};
+use rackferry_migrator::source::{Command, LastLook};
 use rackferry_migrator::vm::LeavingVm;
 use rackferry_text::causes;
 use tokio::sync::mpsc;
@@ -13,8 +15,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use crate::libvirt::{Leaving, listen_for_disks};
+use crate::host::storage::Storage;
+use crate::libvirt::{CopiedDisk, Leaving, listen_for_disks};
 use crate::metrics::Fallback;
+use crate::migration::disks::overlays::{Overlay, Writes};
 use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
@@ -25,6 +29,31 @@ pub struct LocalDisks {
     pub leaving: Arc<Leaving>,
     pub route: DiskRoute,
     pub bytes: u64,
+    pub overlays: Arc<[Overlay]>,
+    pub storage: Storage,
+}
+
+/// Those copied disks of a running domain whose clusters can be checked.
+pub fn overlays(xml: &str, copied: &[CopiedDisk]) -> Result<Vec<Overlay>> {
+    let overlay = |drive: Drive| {
+        let disk = copied.iter().find(|disk| disk.name == drive.name && disk.base.is_some())?;
+        let export = format!("drive-{}", drive.alias?);
+        // A read would allocate a cluster that needs no copy.
+        let is_plain = disk.format == "qcow2" && !drive.is_slice && !drive.copies_on_read;
+        is_plain.then(|| Overlay { path: disk.path.clone(), export, bytes: disk.bytes })
+    };
+    Ok(drives(xml)?.into_iter().filter_map(overlay).collect())
+}
+
+async fn check(
+    overlays: Arc<[Overlay]>,
+    storage: Storage,
+    writes: Arc<Writes>,
+) -> Result<(), String> {
+    for overlay in &*overlays {
+        overlay.check(&storage, &writes).await?;
+    }
+    Ok(())
 }
 
 #[async_trait]
@@ -35,15 +64,21 @@ impl DiskCopy for LocalDisks {
         channels: u8,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
-        let Self { leaving, route, bytes } = *self;
+        let Self { leaving, route, bytes, overlays, storage } = *self;
         let listener = listen_for_disks(leaving.domain())?;
         let source = MirrorSource { listener, stops: leaving.stops(), bytes };
         let counters = route.counters.clone();
+        let writes = route.writes.clone();
         let mirror =
             |carrier| catch_up(vm, &leaving, &counters, leaving.copy_disks(carrier, channels));
         let disks = route.copy(vm, source, mirror, commands).await?;
+        for overlay in &*overlays {
+            overlay.read_ahead(&storage).await.map_err(anyhow::Error::msg)?;
+        }
+        let check = move || check(overlays.clone(), storage.clone(), writes.clone()).boxed();
+        let finish = Some(LastLook(Box::new(check)));
         let limiter = tokio::spawn(keep_up(vm.clone(), leaving, counters));
-        Ok(MirroredDisks { _limiter: Some(AbortOnDropHandle::new(limiter)), ..disks })
+        Ok(MirroredDisks { _limiter: Some(AbortOnDropHandle::new(limiter)), finish, ..disks })
     }
 }
 

@@ -50,6 +50,7 @@ use super::{
 };
 use crate::metrics::Fallback;
 use crate::migration::disks::DiskRoute;
+use crate::migration::disks::overlays::Overlay;
 use crate::migration::hooks::Note;
 use crate::migration::moves::backend::{Backend, Offered};
 use crate::migration::moves::{AgentContext, expect_source};
@@ -111,21 +112,23 @@ impl Backend for Domains {
         let route = DiskRoute::new(context, order, pace.clone());
         let files =
             FileRoute { libvirt: self.libvirt()?, context, order, pace, counters: &route.counters };
-        let (leaving, bytes) = offer(self, files, vm, commands).await?;
+        let (leaving, bytes, overlays) = offer(self, files, vm, commands).await?;
         let shut = leaving.shut();
         let Some(bytes) = bytes else { return Ok(Offered { shut, disks: None }) };
-        Ok(Offered { shut, disks: Some(Box::new(LocalDisks { leaving, route, bytes })) })
+        let storage = context.vms.storage().clone();
+        let disks = LocalDisks { leaving, route, bytes, overlays: overlays.into(), storage };
+        Ok(Offered { shut, disks: Some(Box::new(disks)) })
     }
 }
 
 /// Offers a domain to its target. Gives the domain that leaves, and the bytes of disks that have to
-/// be copied first, if there are some.
+/// be copied first, if there are some, with the overlays among them.
 async fn offer(
     domains: &Domains,
     route: FileRoute<'_>,
     vm: &Vm,
     commands: &mut mpsc::Receiver<Command>,
-) -> anyhow::Result<(Arc<Leaving>, Option<u64>)> {
+) -> anyhow::Result<(Arc<Leaving>, Option<u64>, Vec<Overlay>)> {
     let FileRoute { libvirt, context: AgentContext { vms, peers, .. }, order, .. } = route;
     let driver = domains.driver(vm)?;
     let definitions = libvirt.definitions(vms.supervisor());
@@ -138,7 +141,9 @@ async fn offer(
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
     let bases = Bases::of(route, vm, &survey, bytes.unwrap_or(0)).await?;
     drop(survey);
-    make_socket_folder(domain, &vm.driver().description(vm).await?)?;
+    let xml = vm.driver().description(vm).await?;
+    let overlays = disks::overlays(&xml, &copied)?;
+    make_socket_folder(domain, &xml)?;
     let autostart = definitions.hold(name, domain).await?;
     // Under emulation QEMU would look for dirty pages in the middle of a pass.
     let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
@@ -187,7 +192,7 @@ async fn offer(
     let name = name.to_owned();
     let hand = Box::new(move |cookie| hand_last(name, call, cookie));
     let departs = Departs { departure, cookie, hand, definition, is_paused, converges };
-    Ok((driver.departs(departs), bytes))
+    Ok((driver.departs(departs), bytes, overlays))
 }
 
 /// Has the target prepare a domain. Gives the connection, the cookie of the target's libvirt, and

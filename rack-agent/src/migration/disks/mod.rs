@@ -4,6 +4,7 @@
 
 mod answers;
 pub mod direct;
+pub mod overlays;
 pub mod race;
 mod raw;
 
@@ -142,6 +143,7 @@ pub struct DiskRoute {
     /// Of raw connections.
     reading: Arc<Reading>,
     pub counters: Arc<DiskCounters>,
+    pub writes: Arc<overlays::Writes>,
 }
 
 impl DiskRoute {
@@ -154,6 +156,7 @@ impl DiskRoute {
             progress: StreamProgress::default(),
             reading: Arc::default(),
             counters: Arc::default(),
+            writes: Arc::default(),
         }
     }
 
@@ -206,7 +209,7 @@ impl DiskRoute {
         let outbound = Outbound::start(call.into_framed(), Route { lane, ..route });
         let counters = outbound.counters();
         let answers = Answers::default();
-        let mut qemu = answers.watch(qemu);
+        let mut qemu = answers.watch(self.writes.watch(qemu));
         tokio::select! {
             carried = outbound.run(&mut qemu, &self.progress) => Ok(carried.map(drop)?),
             late = self.supervise(&answers, &counters, marks) => late,
@@ -233,7 +236,7 @@ impl DiskRoute {
         });
         let answers = Answers::default();
         tokio::select! {
-            relayed = raw::relay(answers.watch(qemu), reader, writer, &counters) => Ok(relayed?),
+            relayed = raw::relay(answers.watch(self.writes.watch(qemu)), reader, writer, &counters) => Ok(relayed?),
             late = self.supervise(&answers, &counters, marks) => late,
         }
     }

@@ -22,6 +22,7 @@ use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
 use crate::migration::preflight::disks::copied::survey;
 use crate::peer::Address;
+use crate::spec::DiskFormat;
 use crate::vm::Vm;
 use crate::vm::manager::end_mirrors;
 
@@ -52,14 +53,18 @@ pub async fn offer(
     Ok(Some(Box::new(Mirrors {
         route: DiskRoute::new(context, order, pace.clone()),
         bytes: disks.iter().map(|disk| disk.copy.used).sum(),
-        nodes: disks.into_iter().map(|disk| disk.node).collect(),
+        nodes: disks
+            .into_iter()
+            .map(|disk| (disk.node, disk.copy.format == DiskFormat::Raw))
+            .collect(),
     })))
 }
 
 struct Mirrors {
     route: DiskRoute,
     bytes: u64,
-    nodes: Vec<String>,
+    /// With whether each is raw.
+    nodes: Vec<(String, bool)>,
 }
 
 #[async_trait]
