@@ -210,26 +210,21 @@ fn an_overlay_with_a_cluster_that_was_not_copied_stays() {
     }
     let top = path(&from, "top");
     run("qemu-img", &["create", "-q", "-f", "qcow2", "-F", "raw", "-b", "base"], &top);
-    fs::write(lab.folder().join("noise"), noise(1, MIB)).unwrap();
-    let fill = format!("write -s {}/noise 0 1M", lab.folder().display());
-    run("qemu-io", &["-c", &fill, "-c", "write -z 2M 1M"], &top);
+    run("qemu-io", &["-c", "write -P 2 0 1M", "-c", "write -z 2M 1M"], &top);
     let disk = disk("vda", "type='qcow2'", &format!("file='{DISKS}/top'"), "");
     from.start_xml("vm", &domain(&lab, "vm", &disk)).unwrap();
     let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     site.wait_listed(&["vm"]).unwrap();
-    lab.core().shape(Rate::mbit(1)).unwrap();
-    site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap();
-    let monitor =
-        |command: &str| from.virsh(&["qemu-monitor-command", "vm", "--hmp", command]).unwrap();
-    wait_for(|| monitor("info block-jobs").contains("of 2097152 bytes"));
-    // Below the mirror's filter, which then misses it as it does during its scan.
-    assert_eq!(monitor("qemu-io libvirt-1-format \"write -q -P 9 7M 4k\""), "");
-    lab.core().shape(Rate::gbit(1)).unwrap();
-    wait_for(|| has_ended(&site, "evac-1"));
-    let attempts = site.cli_json(&["migration", "list", "--all"]).unwrap().to_string();
-    assert!(attempts.contains("top at offset 7340032"), "{attempts}");
-    assert_eq!(to.state_of("vm").as_deref(), Some("running"), "{attempts}");
-    assert!(fs::read(path(&to, "top")).unwrap().chunks(4096).any(|block| block == [9; 4096]));
+    // QEMU keeps the table that it has read, so its mirror misses this cluster.
+    let read = "qemu-io -d virtio-disk0/virtio-backend \"read -q 7M 4k\"";
+    from.virsh(&["qemu-monitor-command", "vm", "--hmp", read]).unwrap();
+    let unlocked = format!("driver=qcow2,file.locking=off,file.filename={}", top.display());
+    run("qemu-io", &["-c", "write -z 7M 64k", "--image-opts"], unlocked.as_ref());
+    site.cli_json(&["migrate", "vm", "--to", "b-1", "--detach"]).unwrap();
+    let first = || site.cli_json(&["migration", "list", "--all"]).unwrap()["migrations"][0].take();
+    wait_for(|| first()["phase"] == "rolled_back");
+    assert!(first().to_string().contains("top at offset 7340032"), "{:#}", first());
+    wait_for(|| from.state_of("vm").as_deref() == Some("running"));
 }
 
 /// A boot sector that writes itself to every 64 KiB of the first 16 MiB, for ever.
