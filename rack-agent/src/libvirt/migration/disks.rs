@@ -3,10 +3,9 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use async_trait::async_trait;
 use futures::FutureExt;
-use rackferry_libvirt::disks::{Drive, drives};
 use rackferry_migrator::source::{Command, LastLook};
 use rackferry_migrator::vm::LeavingVm;
 use rackferry_text::causes;
@@ -16,6 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use crate::host::storage::Storage;
+use crate::libvirt::copied::Survey;
 use crate::libvirt::{CopiedDisk, Leaving, listen_for_disks};
 use crate::metrics::Fallback;
 use crate::migration::disks::overlays::{Overlay, Writes};
@@ -34,15 +34,19 @@ pub struct LocalDisks {
 }
 
 /// Those copied disks of a running domain whose clusters can be checked.
-pub fn overlays(xml: &str, copied: &[CopiedDisk]) -> Result<Vec<Overlay>> {
-    let overlay = |drive: Drive| {
-        let disk = copied.iter().find(|disk| disk.name == drive.name && disk.base.is_some())?;
-        let export = format!("drive-{}", drive.alias?);
-        // A read would allocate a cluster that needs no copy.
-        let is_plain = disk.format == "qcow2" && !drive.is_slice && !drive.copies_on_read;
-        is_plain.then(|| Overlay { path: disk.path.clone(), export, bytes: disk.bytes })
-    };
-    Ok(drives(xml)?.into_iter().filter_map(overlay).collect())
+pub fn overlays(survey: &Survey, copied: &[CopiedDisk]) -> Result<Vec<Overlay>> {
+    let mut overlays = Vec::new();
+    for disk in copied.iter().filter(|disk| disk.base.is_some() && disk.format == "qcow2") {
+        let unknown = || format!("libvirt names no device for its disk {}", disk.name);
+        let mut drives = survey.disks.iter().map(|it| &it.drive);
+        let drive = drives.find(|it| it.name == disk.name).with_context(unknown)?;
+        let export = format!("drive-{}", drive.alias.as_ref().with_context(unknown)?);
+        // With copy-on-read, a read allocates a cluster that needs no copy.
+        if !drive.is_slice && !drive.copies_on_read {
+            overlays.push(Overlay { path: disk.path.clone(), export, bytes: disk.bytes });
+        }
+    }
+    Ok(overlays)
 }
 
 async fn check(

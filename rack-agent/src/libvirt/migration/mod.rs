@@ -140,10 +140,9 @@ async fn offer(
     let mut copied = survey.copied(vms, libvirt, vm).await?;
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
     let bases = Bases::of(route, vm, &survey, bytes.unwrap_or(0)).await?;
+    let overlays = disks::overlays(&survey, &copied)?;
     drop(survey);
-    let xml = vm.driver().description(vm).await?;
-    let overlays = disks::overlays(&xml, &copied)?;
-    make_socket_folder(domain, &xml)?;
+    make_socket_folder(domain, &vm.driver().description(vm).await?)?;
     let autostart = definitions.hold(name, domain).await?;
     // Under emulation QEMU would look for dirty pages in the middle of a pass.
     let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
