@@ -209,8 +209,10 @@ impl Says<'_> {
             mut other => {
                 if let Message::HostReport(report) = &mut other
                     && let Some(samples) = report.samples.take()
+                    && let Err(error) = self.keep(samples)
                 {
-                    self.keep(samples).map_err(malformed)?;
+                    // Only forecasts need them, and a disconnected host cannot be evacuated.
+                    tracing::warn!(host = %self.host, %error, "samples are ignored");
                 }
                 let said = convert::said(other, details).map_err(malformed)?;
                 self.handle.said(connection, said).await.map_err(gone)

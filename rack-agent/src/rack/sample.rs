@@ -70,6 +70,11 @@ impl Sampling {
 
     /// Counts the pages that have changed since the beginning.
     pub fn read_again(&mut self, memory: &GuestMemory) -> Result<()> {
+        // Memory was plugged in or out, so other pages would be read.
+        if memory.pages() != self.sample.pages {
+            *self = Self::with_seed(memory, self.seed)?;
+            return Ok(());
+        }
         let window = u32::try_from(self.began.elapsed().as_millis()).unwrap_or(u32::MAX);
         let now = hashes(memory, self.seed)?;
         let changed = now.iter().zip(&self.hashes).filter(|(now, then)| now != then).count();
@@ -155,6 +160,14 @@ mod tests {
         assert!(is_near(sample.compressed_bytes, 16 << 20), "{sample:?}");
         assert!(sample.written[0].1 == 0 && is_near(sample.written[1].1, 4000), "{sample:?}");
         assert!(sample.is_valid());
+    }
+
+    #[test]
+    fn a_memory_that_grows_is_sampled_anew() {
+        let [small, large] = [1, 4].map(|mib| GuestMemory::create("vm", mib << 20, None).unwrap());
+        let mut sampling = Sampling::with_seed(&small, 1).unwrap();
+        (0..3).for_each(|_| sampling.read_again(&large).unwrap());
+        assert_eq!((sampling.sample().pages, sampling.sample().written.len()), (1024, 2));
     }
 
     #[test]
