@@ -34,6 +34,9 @@ pub enum CarryError {
     /// With the target's reason.
     #[error("the connection to the other agent: {0}")]
     Aborted(String),
+    /// By the check before the switchover.
+    #[error("{0}")]
+    Refused(String),
     #[error("compression: {0}")]
     Packing(std::io::Error),
     #[error(transparent)]

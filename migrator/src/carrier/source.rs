@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::BufMut;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::carried::{QUEUE_BYTES, Splitter, Writes};
 use rackferry_migrator_protocol::frame::FromTarget;
@@ -16,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::CarryError::{self, Aborted, Packing, Peer, Qemu};
+use super::CarryError::{self, Aborted, Packing, Peer, Qemu, Refused};
 use super::course::{Position, StreamProgress};
 use super::packing::Packer;
 use super::patience::patience;
@@ -42,6 +43,18 @@ const SLOWEST: f64 = 1e6;
 /// Above so many bytes per second, compression would slow down what has no pages.
 const FAST: f64 = 100e6;
 
+type Check = BoxFuture<'static, Result<(), String>>;
+
+/// What a connection is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Migration,
+    /// Its short writes are short extents, and no guest waits for them.
+    File,
+    /// Of a protected VM's disks.
+    FirstCopy,
+}
+
 pub struct Outbound {
     sender: Sender,
     pieces: mpsc::Sender<Parsed>,
@@ -57,10 +70,17 @@ impl Outbound {
         Self { sender, pieces, heard, cutting }
     }
 
-    /// For the copy of a file: its short writes are short extents, and no guest waits for them.
+    /// For the copy of a file.
     #[must_use]
     pub fn without_guest(mut self) -> Self {
-        self.cutting.has_guest = false;
+        self.cutting.purpose = Purpose::File;
+        self
+    }
+
+    /// The end of a pre-copy stream waits for `check`. If that fails, the target never gets it.
+    #[must_use]
+    pub fn checking(mut self, check: Check) -> Self {
+        self.cutting.check = Some(check);
         self
     }
 
@@ -84,8 +104,8 @@ pub(crate) struct Cutting {
     pace: Arc<Pace>,
     compresses: bool,
     asks: bool,
-    has_guest: bool,
-    is_for_backup: bool,
+    purpose: Purpose,
+    check: Option<Check>,
     splitter: Splitter,
 }
 
@@ -95,15 +115,15 @@ impl Cutting {
             pace: route.pace.clone(),
             compresses: route.compress != Compress::Off,
             asks: route.asks,
-            has_guest: true,
-            is_for_backup: false,
+            purpose: Purpose::Migration,
+            check: None,
             splitter: Splitter::new(finds_blocks),
         }
     }
 
     /// For the first copy of a protected VM's disks.
     pub fn for_backup(route: &Route) -> Self {
-        Self { is_for_backup: true, ..Self::new(route, true) }
+        Self { purpose: Purpose::FirstCopy, ..Self::new(route, true) }
     }
 
     /// See [`Outbound::run`].
@@ -115,10 +135,10 @@ impl Cutting {
         qemu: &mut dyn Duplex,
         course: &StreamProgress,
     ) -> Result<u64, CarryError> {
-        let Self { pace, compresses, asks, has_guest, is_for_backup, splitter } = self;
+        let Self { pace, compresses, asks, purpose, check, splitter } = self;
         let (read, write) = split::<&mut dyn Duplex>(qemu);
         let queue = watch::Sender::default();
-        let shared = Shared { sender, course, queue: &queue, pace: &pace, is_for_backup };
+        let shared = Shared { sender, course, queue: &queue, pace: &pace, purpose };
         let feeder = sender.feeder();
         let packer = Packer::new().map_err(Packing)?;
         let mut reader = Reader {
@@ -126,7 +146,6 @@ impl Cutting {
             read,
             compresses,
             asks,
-            has_guest,
             feeder,
             pieces,
             packer,
@@ -137,7 +156,7 @@ impl Cutting {
         };
         let ended = watch::Sender::new(false);
         let both = async {
-            reader.run().await?;
+            reader.run(check).await?;
             // Their senders outlive this.
             let _ = queue.subscribe().wait_for(Queue::is_empty).await;
             let _ = ended.subscribe().wait_for(|ended| *ended).await;
@@ -160,7 +179,7 @@ struct Shared<'a> {
     course: &'a StreamProgress,
     queue: &'a watch::Sender<Queue>,
     pace: &'a Pace,
-    is_for_backup: bool,
+    purpose: Purpose,
 }
 
 impl Shared<'_> {
@@ -180,7 +199,8 @@ impl Shared<'_> {
             let standstill = queue.borrow().standstill(Instant::now());
             let limit =
                 patience(course.seen().disks_are_equal, since_guest_wrote, self.link_rate());
-            let limits = limit.into_iter().chain(self.is_for_backup.then_some(FIRST_COPY_PATIENCE));
+            let of_backup = (self.purpose == Purpose::FirstCopy).then_some(FIRST_COPY_PATIENCE);
+            let limits = limit.into_iter().chain(of_backup);
             if let Some(limit) = limits.min().filter(|limit| standstill >= *limit) {
                 sender.supply(sender.flow.take_open_for(limit)).await;
             }
@@ -243,7 +263,6 @@ struct Reader<'a> {
     read: ReadHalf<&'a mut dyn Duplex>,
     compresses: bool,
     asks: bool,
-    has_guest: bool,
     feeder: Feeder,
     pieces: mpsc::Sender<Parsed>,
     packer: Packer,
@@ -254,12 +273,12 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    async fn run(&mut self) -> Result<(), CarryError> {
+    async fn run(&mut self, mut check: Option<Check>) -> Result<(), CarryError> {
         loop {
             let (room, gather) = self.turn().await;
             let before = self.buf.len();
             let is_open = self.fill(before + room, gather).await.map_err(Qemu)?;
-            self.cut(!is_open || self.buf.len() == before).await?;
+            self.cut(!is_open || self.buf.len() == before, &mut check).await?;
             if !is_open {
                 // An empty frame is the end.
                 self.shared.queue.send_modify(|queue| queue.push(0, Instant::now()));
@@ -333,11 +352,15 @@ impl Reader<'_> {
         Ok(true)
     }
 
-    async fn cut(&mut self, flush: bool) -> Result<(), CarryError> {
-        let Shared { sender, course, queue, pace, .. } = self.shared;
+    async fn cut(&mut self, flush: bool, check: &mut Option<Check>) -> Result<(), CarryError> {
+        let Shared { sender, course, queue, pace, purpose } = self.shared;
         let cpu = CpuMoment::now();
         let mut cut = self.splitter.cut(&self.buf, flush, &mut self.layout);
         lap(&sender.counters.parse_ns, cpu);
+        let can_stay = self.splitter.traits().is_some_and(|it| it.has_paused && !it.is_in_postcopy);
+        if let Some(check) = check.take_if(|_| can_stay) {
+            check.await.map_err(Refused)?;
+        }
         if cut.bytes == 0 {
             self.buf.drain(..cut.consumed);
             return Ok(());
@@ -347,7 +370,7 @@ impl Reader<'_> {
             add(&sender.counters.disk_data_bytes, cut.bytes);
         }
         add(&sender.counters.zero_bytes, cut.zeros * PAGE_SIZE);
-        if !self.has_guest && cut.writes.has_short {
+        if purpose == Purpose::File && cut.writes.has_short {
             cut.writes = Writes { has_short: false, has_long: true };
         }
         let now = Instant::now();
@@ -391,7 +414,7 @@ impl Reader<'_> {
                 piece.claims = Some(PendingClaims::answered(vec![None; piece.digests.len()]))
             }
             // Others would wait for blocks that its session, which lasts, no longer has.
-            true if self.shared.is_for_backup => {}
+            true if self.shared.purpose == Purpose::FirstCopy => {}
             _ => self.feeder.claim(&mut piece).await,
         }
         if self.pieces.send(piece).await.is_err() {

@@ -1,5 +1,6 @@
 //! One migration that leaves through the carrier, with all its connections.
 
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
+use super::overlays::Overlays;
+use crate::host::storage::Storage;
 use crate::metrics::{self, Fallback, Meter};
 use crate::migration::convert;
+use crate::migration::disks::race::LAP;
 use crate::vm::foreign::ForeignQemu;
 
 /// A migration waits so long for its rate and options.
@@ -30,6 +34,8 @@ const QEMU_ENDS: Duration = Duration::from_secs(30);
 const GIVEN_UP: Duration = Duration::from_secs(1);
 /// A manager may take so long to begin the next migration of a host.
 const GAP: Duration = Duration::from_secs(50);
+/// New mirrors are noticed within this.
+const MIRRORS_EVERY: Duration = Duration::from_millis(50);
 const RATE_OVER: Duration = Duration::from_millis(400);
 
 #[derive(Default)]
@@ -56,6 +62,7 @@ pub(super) struct CarriedMigration {
     pub open: watch::Sender<usize>,
     /// The QEMU that sends.
     pub qemu: OnceLock<ForeignQemu>,
+    pub overlays: Overlays,
     rack: Arc<Rack>,
     began: Instant,
     state: Mutex<State>,
@@ -68,7 +75,13 @@ impl std::fmt::Debug for CarriedMigration {
 }
 
 impl CarriedMigration {
-    pub fn new(rack: Arc<Rack>, session: u64, peer: CarrierPeer, listener: Listener) -> Self {
+    pub fn new(
+        rack: Arc<Rack>,
+        session: u64,
+        peer: CarrierPeer,
+        listener: Listener,
+        storage: Storage,
+    ) -> Self {
         let departing = Departing::copied(rack.clone(), Holder { host: peer.member.id.0, session });
         let departing =
             departing.inspect_err(|why| Fallback::MemoryNotKept.report(&listener.name, why)).ok();
@@ -86,6 +99,7 @@ impl CarriedMigration {
             order: watch::Sender::default(),
             open: watch::Sender::new(1),
             qemu: OnceLock::new(),
+            overlays: Overlays::new(storage),
             rack,
             began: Instant::now(),
             state,
@@ -123,9 +137,43 @@ impl CarriedMigration {
         self.state.lock().outcome.is_some()
     }
 
-    /// Waits for its end. Only the manager knows the outcome, but it ends the QEMU of a VM that has
-    /// moved.
+    /// For the moment when the guest is paused, and can still stay.
+    pub async fn check_overlays(self: Arc<Self>) -> Result<(), String> {
+        // The search for it reports its own failure.
+        let Some(qemu) = self.qemu.get() else { return Ok(()) };
+        self.overlays.check(qemu).await.inspect_err(|why| self.broke(why.clone()))
+    }
+
+    /// Waits for its end.
     pub async fn follow(&self) {
+        let has_moved = tokio::select! {
+            has_moved = self.has_moved() => has_moved,
+            never = self.follow_overlays() => match never {},
+        };
+        if let Some(qemu) = self.qemu.get().filter(|_| has_moved)
+            && !self.overlays.find(qemu).await.is_empty()
+        {
+            let why = "its stream has switched to post-copy, or was not parsed";
+            Fallback::OverlayNotChecked.report(&self.listener.name, why);
+        }
+        self.end(has_moved);
+    }
+
+    async fn follow_overlays(&self) -> Infallible {
+        loop {
+            sleep(MIRRORS_EVERY).await;
+            let Some(qemu) = self.qemu.get() else { continue };
+            // Now, because QEMU stops writing to its images before the check.
+            self.overlays.find(qemu).await;
+            if self.course.seen().disks_are_equal {
+                self.overlays.prepare(qemu).await;
+                sleep(LAP).await;
+            }
+        }
+    }
+
+    /// Only the manager knows the outcome, but it ends the QEMU of a VM that has moved.
+    async fn has_moved(&self) -> bool {
         let mut open = self.open.subscribe();
         loop {
             // The sender is `self`.
@@ -143,7 +191,7 @@ impl CarriedMigration {
                 }
             };
             tokio::select! {
-                has_moved = has_moved => return self.end(has_moved),
+                has_moved = has_moved => return has_moved,
                 _ = open.changed() => {}
             }
         }

@@ -10,6 +10,7 @@
 mod inbound;
 mod migration;
 mod outbound;
+mod overlays;
 mod rules;
 mod shared;
 mod sockets;

@@ -109,7 +109,8 @@ async fn connection(
     let outbound = Outbound::start(call.into_framed(), migration.route(session).await);
     migration.count(session, outbound.counters());
     let checksum = outbound
-        .run(&mut stream, &migration.course)
+        .checking(Box::pin(migration.clone().check_overlays()))
+        .run(&mut migration.overlays.writes.watch(stream), &migration.course)
         .await
         .inspect_err(|error| migration.broke(error.to_string()))?;
     info!(vm = migration.listener.name, session, checksum, "carried");
@@ -183,7 +184,8 @@ fn join(
             known.end(false);
         }
     }
-    let migration = Arc::new(CarriedMigration::new(rack, session, peer, listener));
+    let storage = shared.vms.storage().clone();
+    let migration = Arc::new(CarriedMigration::new(rack, session, peer, listener, storage));
     state.migrations.push(migration.clone());
     shared.changed.notify_one();
     let (shared, followed, busy) = (shared.clone(), migration.clone(), shared.connections.token());

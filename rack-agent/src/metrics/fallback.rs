@@ -52,6 +52,7 @@ kinds! {
     OneConnection = "one_connection",
     OomScore = "oom_score",
     OpenFilesUnknown = "open_files_unknown",
+    OverlayNotChecked = "overlay_not_checked",
     OwnerNotChecked = "owner_not_checked",
     OwnerNotNoted = "owner_not_noted",
     PacketsDropped = "packets_dropped",

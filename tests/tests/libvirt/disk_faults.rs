@@ -15,7 +15,6 @@ use rackferry_tests::real::{self, Clients, Disks, GUESTS, Hosts, Load};
 use rackferry_tests::{Lab, Topology};
 
 use super::blocks::{MIB, assert_equal, noise, path, start, write};
-use super::same_disks::run;
 use super::{has_ended, status, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
 
@@ -199,32 +198,6 @@ fn a_fast_writer_is_slowed_down_until_it_has_moved_or_stays() {
     wait_for(|| !is_limited(&from) && !path(&to, "writer").exists());
     assert_eq!(site.cli_patient(&order).unwrap()["phase"], "done");
     assert!(!is_limited(&to));
-}
-
-#[test]
-fn an_overlay_with_a_cluster_that_was_not_copied_stays() {
-    let Some(lab) = libvirt_lab(1) else { return };
-    let [from, to] = two_libvirts(&lab);
-    for host in [&from, &to] {
-        fs::write(path(host, "base"), vec![1; 8 * MIB]).unwrap();
-    }
-    let top = path(&from, "top");
-    run("qemu-img", &["create", "-q", "-f", "qcow2", "-F", "raw", "-b", "base"], &top);
-    run("qemu-io", &["-c", "write -P 2 0 1M", "-c", "write -z 2M 1M"], &top);
-    let disk = disk("vda", "type='qcow2'", &format!("file='{DISKS}/top'"), "");
-    from.start_xml("vm", &domain(&lab, "vm", &disk)).unwrap();
-    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
-    site.wait_listed(&["vm"]).unwrap();
-    // QEMU keeps the table that it has read, so its mirror misses this cluster.
-    let read = "qemu-io -d virtio-disk0/virtio-backend \"read -q 7M 4k\"";
-    from.virsh(&["qemu-monitor-command", "vm", "--hmp", read]).unwrap();
-    let unlocked = format!("driver=qcow2,file.locking=off,file.filename={}", top.display());
-    run("qemu-io", &["-c", "write -z 7M 64k", "--image-opts"], unlocked.as_ref());
-    site.cli_json(&["migrate", "vm", "--to", "b-1", "--detach"]).unwrap();
-    let first = || site.cli_json(&["migration", "list", "--all"]).unwrap()["migrations"][0].take();
-    wait_for(|| first()["phase"] == "rolled_back");
-    assert!(first().to_string().contains("top at offset 7340032"), "{:#}", first());
-    wait_for(|| from.state_of("vm").as_deref() == Some("running"));
 }
 
 /// A boot sector that writes itself to every 64 KiB of the first 16 MiB, for ever.

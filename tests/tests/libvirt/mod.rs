@@ -14,6 +14,7 @@ mod kinds;
 mod last_copy;
 mod luks;
 mod off;
+mod overlays;
 mod power;
 mod real;
 mod relay;

@@ -28,6 +28,7 @@ pub struct Traits<'a> {
     pub has_return_path: bool,
     pub allows_postcopy: bool,
     pub has_paused: bool,
+    pub is_in_postcopy: bool,
 }
 
 /// One piece.
@@ -126,6 +127,7 @@ impl Splitter {
             has_return_path: parser.has_return_path(),
             allows_postcopy: parser.postcopy_advised(),
             has_paused: parser.has_paused(),
+            is_in_postcopy: parser.is_in_postcopy(),
         })
     }
 

@@ -45,9 +45,9 @@ impl Written {
             let Some((header, _)) = Header::decode(&self.header) else { continue };
             self.header.clear();
             self.data = match header {
+                Header::Option { kind: nbd::OPTION_START_TLS, .. } | Header::Unknown => u64::MAX,
                 Header::Option { length, .. } => length.into(),
                 Header::Request(request) => self.note(request),
-                Header::Unknown => u64::MAX,
             };
         }
     }
@@ -66,11 +66,10 @@ impl Written {
         nbd::export(&self.opening)
     }
 
-    /// Whether any chunk of these bytes was written.
-    pub fn touches(&self, bytes: Range<u64>) -> bool {
-        chunks(bytes).any(|chunk| {
-            self.chunks.get(chunk / 64).is_some_and(|bits| bits >> (chunk % 64) & 1 == 1)
-        })
+    /// Whether the chunk at this offset was written.
+    pub fn has(&self, offset: u64) -> bool {
+        let chunk = (offset / CHUNK_BYTES) as usize;
+        self.chunks.get(chunk / 64).is_some_and(|bits| bits >> (chunk % 64) & 1 == 1)
     }
 }
 
@@ -95,8 +94,7 @@ mod tests {
         for size in 1..=stream.len() {
             let mut written = Written::default();
             stream.chunks(size).for_each(|bytes| written.follow(bytes));
-            let found =
-                (0..200).filter(|it| written.touches(it * CHUNK_BYTES..(it + 1) * CHUNK_BYTES));
+            let found = (0..200).filter(|it| written.has(it * CHUNK_BYTES));
             assert_eq!((written.export(), Vec::from_iter(found)), (Some("vda"), vec![1, 2, 70]));
         }
     }

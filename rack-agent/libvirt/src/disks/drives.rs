@@ -73,8 +73,6 @@ pub struct Drive {
     pub encrypted: bool,
     /// The guest sees only a part of its image.
     pub is_slice: bool,
-    /// A read from its base is written to its image.
-    pub copies_on_read: bool,
     /// QEMU reaches its volume over the network, and does not open the device.
     pub is_direct: bool,
     /// Whether libvirt may do without its image.
@@ -141,8 +139,6 @@ struct Alias {
 
 #[derive(Default, Deserialize)]
 pub struct Driver {
-    #[serde(rename = "@copy_on_read")]
-    copy_on_read: Option<String>,
     #[serde(rename = "@type")]
     pub format: Option<String>,
 }
@@ -188,8 +184,7 @@ impl Backing {
     fn chain(self) -> Vec<Base> {
         let mut chain = Vec::new();
         let mut next = Some(self);
-        while let Some(Self { format: Some(Driver { format: Some(format), .. }), source, base }) =
-            next
+        while let Some(Self { format: Some(Driver { format: Some(format) }), source, base }) = next
         {
             chain.push(Base { source: source.source(), format });
             next = base.map(|base| *base);
@@ -208,7 +203,6 @@ impl Disk {
         Some(Drive {
             startup,
             is_slice: self.source.slices.is_some(),
-            copies_on_read: self.driver.copy_on_read.as_deref() == Some("on"),
             is_direct: self.source.mode == "direct",
             name: self.target.name,
             index: self.source.index.clone(),

@@ -25,26 +25,64 @@ const READS_AS_ZERO: u64 = 1;
 const DATA_FILE: u64 = 1 << 2;
 const ZSTD: u64 = 1 << 3;
 const EXTENDED_L2: u64 = 1 << 4;
+/// The bits of the first subcluster, in the second half of an extended entry.
+const SUBCLUSTER_DATA: u64 = 1;
+const SUBCLUSTER_ZEROS: u64 = 1 << 32;
 
 pub struct Blocks {
     file: File,
-    /// Of the disk, as far as it is read.
+    /// Of the disk; 0 if it cannot be read.
     bytes: u64,
     qcow2: Option<Qcow2>,
 }
 
 #[derive(Clone, Copy)]
 struct Qcow2 {
+    /// Of the disk.
+    bytes: u64,
     cluster_bits: u64,
     l1_table: u64,
     features: u64,
 }
 
+impl Qcow2 {
+    fn cluster(self) -> u64 {
+        1 << self.cluster_bits
+    }
+
+    fn has_subclusters(self) -> bool {
+        self.features & EXTENDED_L2 != 0
+    }
+
+    fn entry_bytes(self) -> u64 {
+        if self.has_subclusters() { 16 } else { 8 }
+    }
+
+    /// Bytes of the disk that one L2 table covers.
+    fn covered(self) -> u64 {
+        self.cluster() / self.entry_bytes() * self.cluster()
+    }
+
+    /// Bytes that are allocated at a time.
+    fn unit(self) -> u64 {
+        if self.has_subclusters() { self.cluster() / 32 } else { self.cluster() }
+    }
+}
+
 /// Where a part of the disk lies in the file.
 enum Extent {
-    Hole,
-    Plain { at: u64 },
-    Compressed { at: u64, length: u64, skip: u64, of: Qcow2 },
+    /// The base has it.
+    Absent,
+    Zeros,
+    Plain {
+        at: u64,
+    },
+    Compressed {
+        at: u64,
+        length: u64,
+        skip: u64,
+        of: Qcow2,
+    },
 }
 
 impl Blocks {
@@ -57,21 +95,26 @@ impl Blocks {
             header[at..][..bytes].iter().fold(0, |n, byte| n << 8 | u64::from(*byte))
         };
         let qcow2 = image::is_qcow2(&file)?.then(|| Qcow2 {
+            bytes: field(24, 8),
             cluster_bits: field(20, 4),
             l1_table: field(40, 8),
             features: if field(4, 4) < 3 { 0 } else { field(72, 8) },
         });
         let is_encrypted = field(32, 4) != 0;
         let bytes = match qcow2 {
-            Some(Qcow2 { cluster_bits: 12..=21, features, .. })
+            Some(Qcow2 { cluster_bits: 12..=21, features, bytes, .. })
                 if !is_encrypted && features & DATA_FILE == 0 =>
             {
-                field(24, 8)
+                bytes
             }
             None if !header.starts_with(b"LUKS\xba\xbe") => seek(&file, SeekFrom::End(0))?,
             _ => 0,
         };
-        Ok(Self { file, bytes: bytes.min(u64::from(u32::MAX) * BLOCK), qcow2 })
+        Ok(Self { file, bytes, qcow2 })
+    }
+
+    pub fn is_readable(&self) -> bool {
+        self.bytes > 0
     }
 
     /// Appends the numbers of allocated blocks, from `first` on, in at most so many steps. Returns
@@ -82,7 +125,7 @@ impl Blocks {
         steps: usize,
         numbers: &mut Vec<u32>,
     ) -> io::Result<Option<u32>> {
-        let last = self.bytes / BLOCK;
+        let last = (self.bytes / BLOCK).min(u32::MAX.into());
         let mut next = u64::from(first);
         for _ in 0..steps {
             if next >= last || numbers.len() >= steps {
@@ -90,7 +133,7 @@ impl Blocks {
             }
             let (extent, end) = self.locate(next * BLOCK)?;
             let mut end = (end / BLOCK).clamp(next + 1, last);
-            if !matches!(extent, Extent::Hole) {
+            if !matches!(extent, Extent::Absent | Extent::Zeros) {
                 end = end.min(next + (steps - numbers.len()) as u64);
                 numbers.extend(next as u32..end as u32);
             }
@@ -99,35 +142,51 @@ impl Blocks {
         Ok((next < last).then_some(next as u32))
     }
 
-    /// The first cluster within `bytes` of the disk that a qcow2 image has itself, even as zeros or
-    /// encrypted, and that `is_wanted`.
-    pub fn find_cluster(
+    /// Visits what a qcow2 image has itself, even as zeros or encrypted, in aligned parts of at most
+    /// `part_bytes`, a power of two.
+    pub fn each_own_part(
         &self,
-        bytes: u64,
-        is_wanted: impl Fn(Range<u64>) -> bool,
-    ) -> io::Result<Option<u64>> {
-        let Some(of @ Qcow2 { cluster_bits: 9..=21, .. }) = self.qcow2 else {
+        part_bytes: u64,
+        mut visit: impl FnMut(Range<u64>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let Some(of @ Qcow2 { cluster_bits: 9..=21, bytes, .. }) = self.qcow2 else {
             return Err(io::Error::other("it is no qcow2 image"));
         };
-        let cluster = 1 << of.cluster_bits;
-        let entry_bytes = if of.features & EXTENDED_L2 == 0 { 8 } else { 16 };
-        let covered = cluster / entry_bytes * cluster;
-        let mut table = vec![0; cluster as usize];
-        for number in 0..bytes.div_ceil(covered) {
-            let at = self.entry((of.l1_table & OFFSET) + number * 8)? & OFFSET;
-            if at == 0 {
-                continue;
-            }
+        let part_bytes = part_bytes.min(of.unit());
+        let mut table = vec![0; of.cluster() as usize];
+        for first in (0..bytes).step_by(of.covered() as usize) {
+            let Some(at) = self.table(of, first)? else { continue };
             self.file.read_exact_at(&mut table, at)?;
-            let offsets = (number * covered..bytes).step_by(cluster as usize);
-            for (offset, entry) in offsets.zip(table.chunks(entry_bytes as usize)) {
-                // An extended entry ends with the bits of its subclusters.
-                if !entry.ends_with(&[0; 8]) && is_wanted(offset..offset + cluster) {
-                    return Ok(Some(offset));
+            let starts = (first..bytes).step_by(of.cluster() as usize);
+            for (start, entry) in starts.zip(table.chunks(of.entry_bytes() as usize)) {
+                let Some(bits @ 1..) = entry.last_chunk().copied().map(u64::from_be_bytes) else {
+                    continue;
+                };
+                for offset in (start..bytes.min(start + of.cluster())).step_by(part_bytes as usize)
+                {
+                    let bits = || bits >> ((offset - start) / of.unit());
+                    if !of.has_subclusters() || bits() & (SUBCLUSTER_DATA | SUBCLUSTER_ZEROS) != 0 {
+                        visit(offset..bytes.min(offset + part_bytes))?;
+                    }
                 }
             }
         }
-        Ok(None)
+        Ok(())
+    }
+
+    /// Turns the bytes that its base has at this offset into those that a guest sees.
+    pub fn lay_over(&self, mut offset: u64, mut bytes: &mut [u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let (extent, end) = self.locate(offset)?;
+            let part;
+            (part, bytes) = bytes.split_at_mut((end - offset).min(bytes.len() as u64) as usize);
+            if !matches!(extent, Extent::Absent) {
+                part.fill(0);
+                self.fill(&extent, part)?;
+            }
+            offset = end;
+        }
+        Ok(())
     }
 
     /// Blocks that it does not have are zeros.
@@ -155,7 +214,7 @@ impl Blocks {
 
     fn fill(&self, extent: &Extent, into: &mut [u8]) -> io::Result<()> {
         match *extent {
-            Extent::Hole => Ok(()),
+            Extent::Absent | Extent::Zeros => Ok(()),
             Extent::Plain { at } => self.file.read_at(into, at).map(drop),
             Extent::Compressed { at, length, skip, of } => {
                 let mut packed = vec![0; length as usize];
@@ -175,11 +234,14 @@ impl Blocks {
     /// The extent at this offset of the disk, and the offset of its end.
     fn locate(&self, offset: u64) -> io::Result<(Extent, u64)> {
         match self.qcow2 {
-            _ if offset >= self.bytes => Ok((Extent::Hole, u64::MAX)),
-            Some(qcow2) => self.locate_cluster(qcow2, offset),
+            _ if offset >= self.bytes => Ok((Extent::Zeros, u64::MAX)),
+            Some(qcow2) => {
+                let (extent, end) = self.locate_cluster(qcow2, offset)?;
+                Ok((extent, end.min(self.bytes)))
+            }
             None => match seek(&self.file, SeekFrom::Data(offset)) {
-                Err(Errno::NXIO) => Ok((Extent::Hole, u64::MAX)),
-                Ok(data) if data >= offset + BLOCK => Ok((Extent::Hole, data)),
+                Err(Errno::NXIO) => Ok((Extent::Zeros, u64::MAX)),
+                Ok(data) if data >= offset + BLOCK => Ok((Extent::Zeros, data)),
                 // Block devices know no holes, and the search for a file's next one may be long.
                 Ok(_) | Err(Errno::INVAL) => {
                     Ok((Extent::Plain { at: offset }, offset + 16 * BLOCK))
@@ -190,31 +252,48 @@ impl Blocks {
     }
 
     fn locate_cluster(&self, of: Qcow2, offset: u64) -> io::Result<(Extent, u64)> {
-        let cluster = 1 << of.cluster_bits;
-        let entry_bytes = if of.features & EXTENDED_L2 == 0 { 8 } else { 16 };
-        let covered = cluster / entry_bytes * cluster;
-        let table = self.entry((of.l1_table & OFFSET) + offset / covered * 8)? & OFFSET;
-        if table == 0 {
-            return Ok((Extent::Hole, (offset / covered + 1) * covered));
-        }
-        let entry = self.entry(table + offset % covered / cluster * entry_bytes)?;
-        let skip = offset % cluster;
-        let extent = if entry & COMPRESSED != 0 {
+        let end_of = |bytes: u64| (offset / bytes + 1) * bytes;
+        let Some(table) = self.table(of, offset)? else {
+            return Ok((Extent::Absent, end_of(of.covered())));
+        };
+        let place = table + offset % of.covered() / of.cluster() * of.entry_bytes();
+        let entry = self.entry(place)?;
+        let skip = offset % of.cluster();
+        if entry & COMPRESSED != 0 {
             let offset_bits = 70 - of.cluster_bits;
-            let sectors = ((entry % COMPRESSED) >> offset_bits) + 1;
-            Extent::Compressed { at: entry % (1 << offset_bits), length: sectors * 512, skip, of }
-        } else if entry & OFFSET == 0 || entry & READS_AS_ZERO != 0 {
-            Extent::Hole
+            let length = (((entry % COMPRESSED) >> offset_bits) + 1) * 512;
+            let extent = Extent::Compressed { at: entry % (1 << offset_bits), length, skip, of };
+            return Ok((extent, end_of(of.cluster())));
+        }
+        let (is_zero, has_data, end) = if of.has_subclusters() {
+            let all = self.entry(place + 8)?;
+            let is_uniform = [0, 0xffff_ffff, 0xffff_ffff << 32].contains(&all);
+            let bits = all >> (skip / of.unit());
+            let end = end_of(if is_uniform { of.cluster() } else { of.unit() });
+            (bits & SUBCLUSTER_ZEROS != 0, bits & SUBCLUSTER_DATA != 0, end)
         } else {
+            (entry & READS_AS_ZERO != 0, entry & OFFSET != 0, end_of(of.cluster()))
+        };
+        let extent = if is_zero {
+            Extent::Zeros
+        } else if has_data {
             // Preallocated clusters are holes of the file.
             let at = (entry & OFFSET) + skip;
             match seek(&self.file, SeekFrom::Data(at)) {
-                Err(Errno::NXIO) => Extent::Hole,
-                Ok(data) if data >= at - skip + cluster => Extent::Hole,
+                Err(Errno::NXIO) => Extent::Zeros,
+                Ok(data) if data - at >= end - offset => Extent::Zeros,
                 _ => Extent::Plain { at },
             }
+        } else {
+            Extent::Absent
         };
-        Ok((extent, offset - skip + cluster))
+        Ok((extent, end))
+    }
+
+    /// The place of the L2 table for this offset of the disk.
+    fn table(&self, of: Qcow2, offset: u64) -> io::Result<Option<u64>> {
+        let at = self.entry((of.l1_table & OFFSET) + offset / of.covered() * 8)? & OFFSET;
+        Ok((at != 0).then_some(at))
     }
 
     fn entry(&self, at: u64) -> io::Result<u64> {
@@ -280,10 +359,13 @@ mod tests {
     fn only_clusters_that_the_image_has_are_found() {
         for options in ["-c", "-o compat=0.10,cluster_size=512", "-o extended_l2=on"] {
             let blocks = Blocks::open(image(&format!("qcow2 {options}")).path()).unwrap();
-            let has = |block: u32| {
-                let offset = u64::from(block) * BLOCK;
-                blocks.find_cluster(1 << 30, |it| it.contains(&offset)).unwrap().is_some()
+            let mut parts = Vec::new();
+            let note = |part| {
+                parts.push(part);
+                Ok(())
             };
+            blocks.each_own_part(1 << 16, note).unwrap();
+            let has = |block: u64| parts.iter().any(|it| it.contains(&(block * BLOCK)));
             assert_eq!([0, 700, 5000, 262_143].map(has), [true, true, false, true], "{options}");
         }
     }

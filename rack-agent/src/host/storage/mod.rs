@@ -166,7 +166,7 @@ impl Storage {
         self.ask(path, image::data_file).await
     }
 
-    async fn ask<T: Send + 'static>(
+    pub(crate) async fn ask<T: Send + 'static>(
         &self,
         path: &Path,
         call: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,

@@ -42,7 +42,7 @@ pub struct OpenFile {
     pub link: PathBuf,
     /// What the kernel calls it now.
     pub name: PathBuf,
-    key: FileKey,
+    pub key: FileKey,
     pub bytes: u64,
     pub is_written: bool,
     /// QEMU locks its images.

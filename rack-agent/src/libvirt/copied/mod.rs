@@ -191,6 +191,11 @@ fn obstacle(disk: &Located) -> Option<Obstacle> {
         )
     } else if disk.drive.base().is_some_and(|base| base.source.is_none()) {
         ("is based on an image on the network", "merge that first: virsh blockpull")
+    } else if disk.drive.base().is_some() && (disk.drive.format != "qcow2" || disk.drive.is_slice) {
+        (
+            "is an overlay but no whole qcow2 file, so its copy cannot be checked",
+            "merge its base first: virsh blockpull",
+        )
     } else {
         return None;
     };
@@ -239,7 +244,7 @@ mod tests {
 
     #[test]
     fn what_a_copy_would_split_or_break_is_refused() {
-        let cause = |more, is_detached| {
+        let cause = |more: &str, is_detached| {
             let drive = drive("/a", more);
             let path = "/a".into();
             let bases = Vec::new();
@@ -251,5 +256,7 @@ mod tests {
         assert!(cause("<shareable/>", false).contains("two disks"));
         let remote = "<backingStore><format type='raw'/><source protocol='nbd'/></backingStore>";
         assert!(cause(remote, false).contains("on the network"));
+        let qed = format!("<driver type='qed'/>{}", remote.replace("protocol='nbd'", "file='/b'"));
+        assert!(cause(&qed, false).contains("cannot be checked"));
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use futures::FutureExt;
+use futures::future::join;
 use rackferry_migrator::source::{Command, LastLook};
 use rackferry_migrator::vm::LeavingVm;
 use rackferry_text::causes;
@@ -15,10 +16,10 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use crate::host::storage::Storage;
-use crate::libvirt::copied::Survey;
-use crate::libvirt::{CopiedDisk, Leaving, listen_for_disks};
+use crate::libvirt::copied::{Located, Survey};
+use crate::libvirt::{Leaving, listen_for_disks};
 use crate::metrics::Fallback;
-use crate::migration::disks::overlays::{Overlay, Writes};
+use crate::migration::disks::overlays::{Overlay, OverlayError, Writes};
 use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
@@ -29,35 +30,50 @@ pub struct LocalDisks {
     pub leaving: Arc<Leaving>,
     pub route: DiskRoute,
     pub bytes: u64,
-    pub overlays: Arc<[Overlay]>,
+    pub overlays: Vec<Overlay>,
     pub storage: Storage,
 }
 
-/// Those copied disks of a running domain whose clusters can be checked.
-pub fn overlays(survey: &Survey, copied: &[CopiedDisk]) -> Result<Vec<Overlay>> {
-    let mut overlays = Vec::new();
-    for disk in copied.iter().filter(|disk| disk.base.is_some() && disk.format == "qcow2") {
-        let unknown = || format!("libvirt names no device for its disk {}", disk.name);
-        let mut drives = survey.disks.iter().map(|it| &it.drive);
-        let drive = drives.find(|it| it.name == disk.name).with_context(unknown)?;
+/// The overlays among the local disks of a running domain.
+pub fn overlays(survey: &Survey) -> Result<Vec<Overlay>> {
+    let overlay = |Located { drive, path, bases, .. }: &Located| {
+        let unknown = || format!("libvirt names no device for its disk {}", drive.name);
         let export = format!("drive-{}", drive.alias.as_ref().with_context(unknown)?);
-        // With copy-on-read, a read allocates a cluster that needs no copy.
-        if !drive.is_slice && !drive.copies_on_read {
-            overlays.push(Overlay { path: disk.path.clone(), export, bytes: disk.bytes });
-        }
-    }
-    Ok(overlays)
+        let bases = bases.iter().map(|(_, path)| path.clone());
+        Ok(Overlay::new(export, path.clone(), bases.collect()))
+    };
+    survey.own().filter(|disk| !disk.bases.is_empty()).map(overlay).collect()
 }
 
-async fn check(
-    overlays: Arc<[Overlay]>,
+struct Overlays {
+    all: Vec<Overlay>,
     storage: Storage,
     writes: Arc<Writes>,
-) -> Result<(), String> {
-    for overlay in &*overlays {
-        overlay.check(&storage, &writes).await?;
+}
+
+impl Overlays {
+    async fn prepare(&self) -> Result<(), OverlayError> {
+        for overlay in &self.all {
+            overlay.prepare(&self.storage, &self.writes).await?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Prepares for what the guest allocates while its memory is copied.
+    async fn follow(self: Arc<Self>) {
+        loop {
+            sleep(LAP).await;
+            // The check reports an error that lasts.
+            let _ = self.prepare().await;
+        }
+    }
+
+    async fn check(self: Arc<Self>) -> Result<(), String> {
+        for overlay in &self.all {
+            overlay.check(&self.storage, &self.writes).await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
 }
 
 #[async_trait]
@@ -72,16 +88,14 @@ impl DiskCopy for LocalDisks {
         let listener = listen_for_disks(leaving.domain())?;
         let source = MirrorSource { listener, stops: leaving.stops(), bytes };
         let counters = route.counters.clone();
-        let writes = route.writes.clone();
+        let overlays = Arc::new(Overlays { all: overlays, storage, writes: route.writes.clone() });
         let mirror =
             |carrier| catch_up(vm, &leaving, &counters, leaving.copy_disks(carrier, channels));
         let disks = route.copy(vm, source, mirror, commands).await?;
-        for overlay in &*overlays {
-            overlay.read_ahead(&storage).await.map_err(anyhow::Error::msg)?;
-        }
-        let check = move || check(overlays.clone(), storage.clone(), writes.clone()).boxed();
-        let finish = Some(LastLook(Box::new(check)));
-        let limiter = tokio::spawn(keep_up(vm.clone(), leaving, counters));
+        overlays.prepare().await?;
+        let both = join(keep_up(vm.clone(), leaving, counters), overlays.clone().follow());
+        let limiter = tokio::spawn(both.map(drop));
+        let finish = Some(LastLook(Box::new(move || overlays.clone().check().boxed())));
         Ok(MirroredDisks { _limiter: Some(AbortOnDropHandle::new(limiter)), finish, ..disks })
     }
 }

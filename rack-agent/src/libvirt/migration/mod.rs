@@ -116,7 +116,7 @@ impl Backend for Domains {
         let shut = leaving.shut();
         let Some(bytes) = bytes else { return Ok(Offered { shut, disks: None }) };
         let storage = context.vms.storage().clone();
-        let disks = LocalDisks { leaving, route, bytes, overlays: overlays.into(), storage };
+        let disks = LocalDisks { leaving, route, bytes, overlays, storage };
         Ok(Offered { shut, disks: Some(Box::new(disks)) })
     }
 }
@@ -140,7 +140,7 @@ async fn offer(
     let mut copied = survey.copied(vms, libvirt, vm).await?;
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
     let bases = Bases::of(route, vm, &survey, bytes.unwrap_or(0)).await?;
-    let overlays = disks::overlays(&survey, &copied)?;
+    let overlays = disks::overlays(&survey)?;
     drop(survey);
     make_socket_folder(domain, &vm.driver().description(vm).await?)?;
     let autostart = definitions.hold(name, domain).await?;

@@ -37,6 +37,7 @@ pub struct StreamParser {
     postcopy_advised: bool,
     has_return_path: bool,
     has_paused: bool,
+    is_in_postcopy: bool,
     failed: Option<StreamError>,
 }
 
@@ -93,7 +94,11 @@ impl StreamParser {
 
     /// The stream has shown that the source has paused its guest.
     pub(crate) fn has_paused(&self) -> bool {
-        self.has_paused
+        self.has_paused || self.is_in_postcopy
+    }
+
+    pub(crate) fn is_in_postcopy(&self) -> bool {
+        self.is_in_postcopy
     }
 
     pub(crate) fn last_page(&self) -> Option<super::PageId> {

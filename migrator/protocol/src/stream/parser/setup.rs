@@ -93,7 +93,7 @@ impl StreamParser {
             // An empty one only announces dirty bitmaps.
             COMMAND_POSTCOPY_ADVISE => self.postcopy_advised |= len > 0,
             COMMAND_POSTCOPY_LISTEN..=COMMAND_PACKAGED => {
-                self.has_paused = true;
+                self.is_in_postcopy = true;
                 return Err(Refusal::Postcopy { command }.into());
             }
             COMMAND_ENABLE_COLO => return Err(Refusal::Colo.into()),

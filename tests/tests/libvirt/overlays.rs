@@ -1,0 +1,104 @@
+//! A domain stays if QEMU's mirror has missed a write to its overlay, and only then.
+
+use std::fs;
+use std::path::PathBuf;
+
+use rackferry_tests::Lab;
+use rackferry_tests::image::text;
+use rackferry_tests::lab::rate::Rate;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::bare::{disk, domain};
+use rackferry_tests::libvirt::{DISKS, Libvirt, Libvirts};
+use rackferry_tests::trials::carrier::wait_diverting;
+
+use super::blocks::{MIB, noise, path};
+use super::same_disks::run;
+use super::wait_for;
+use crate::common::{libvirt_lab, two_libvirts};
+
+const MISSED: &str = "at offset 6291456";
+
+/// An empty overlay with large clusters.
+fn create(host: &Libvirt<'_>, vm: &str) -> PathBuf {
+    fs::write(path(host, "base"), noise(1, 8 * MIB)).unwrap();
+    let order = ["create", "-q", "-f", "qcow2", "-o", "cluster_size=2M", "-F", "raw", "-b", "base"];
+    run("qemu-img", &order, &path(host, vm));
+    path(host, vm)
+}
+
+fn as_guest(host: &Libvirt<'_>, vm: &str, request: &str) {
+    let command = format!("qemu-io -d virtio-disk0/virtio-backend \"{request}\"");
+    assert_eq!(host.virsh(&["qemu-monitor-command", vm, "--hmp", &command]).unwrap(), "");
+}
+
+fn start(lab: &Lab, host: &Libvirt<'_>, vm: &str) {
+    run("qemu-io", &["-c", "write -P 2 64k 64k"], &create(host, vm));
+    let disk = disk("vda", "type='qcow2' copy_on_read='on'", &format!("file='{DISKS}/{vm}'"), "");
+    host.start_xml(vm, &domain(lab, vm, &disk)).unwrap();
+}
+
+/// QEMU keeps the table that it has read, so its mirror misses this cluster.
+fn plant(host: &Libvirt<'_>, vm: &str) {
+    as_guest(host, vm, "read -q 0 4k");
+    let unlocked = format!("driver=qcow2,file.locking=off,file.filename={}", text(&path(host, vm)));
+    run("qemu-io", &["-c", "write -z 6M 2M", "--image-opts"], unlocked.as_ref());
+}
+
+fn assert_stays(site: &Site<'_>, host: &Libvirt<'_>, vm: &str) {
+    let list = || site.cli_json(&["migration", "list", "--all"]).unwrap().to_string();
+    wait_for(|| list().contains("rolled_back"));
+    assert!(list().contains(&format!("{vm} {MISSED}")), "{}", list());
+    wait_for(|| host.state_of(vm).as_deref() == Some("running"));
+}
+
+/// Allocates clusters during the copy that the mirror need not send, or only in part.
+fn assert_moves(lab: &Lab, [from, to]: [&Libvirt<'_>; 2], migrate: impl FnOnce() + Send) {
+    lab.core().shape(Rate::mbit(4)).unwrap();
+    let before = lab.core().bytes().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(migrate);
+        wait_for(|| (lab.core().bytes().unwrap() - before).total() > MIB as u64 / 4);
+        as_guest(from, "good", "read -q 2M 4k");
+        as_guest(from, "good", "write -q -P 3 5M 4k");
+        lab.core().shape(Rate::gbit(1)).unwrap();
+    });
+    run("qemu-img", &["compare", "-U", &text(&path(from, "good"))], &path(to, "good"));
+    assert_eq!(lab.fallbacks(), [""; 0]);
+}
+
+#[test]
+fn only_an_overlay_with_a_missed_write_stays() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [from, to] = two_libvirts(&lab);
+    create(&to, "other");
+    ["good", "bad"].iter().for_each(|vm| start(&lab, &from, vm));
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    site.wait_listed(&["good", "bad"]).unwrap();
+    assert_moves(&lab, [&from, &to], || {
+        let moved = site.cli_json(&["migrate", "good", "--to", "b-1", "--dedup", "off"]).unwrap();
+        assert!(moved["phase"] == "done" && moved["attempt"] == 1, "{moved:#}");
+    });
+    plant(&from, "bad");
+    site.cli_json(&["migrate", "bad", "--to", "b-1", "--detach"]).unwrap();
+    assert_stays(&site, &from, "bad");
+}
+
+#[test]
+#[ignore = "a further lab"]
+fn the_same_holds_if_a_manager_copies_it() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let libvirts = Libvirts::start(&lab).unwrap();
+    let [from, to] = libvirts.all() else { panic!("two hosts") };
+    for vm in ["good", "bad"] {
+        create(to, vm);
+        start(&lab, from, vm);
+    }
+    let site = Site::up(&lab, Settings::with_carriers()).unwrap();
+    wait_diverting(&lab);
+    let migrate = |vm| libvirts.migrate_with(vm, &from.host, &to.host, &["--copy-storage-inc"]);
+    assert_moves(&lab, [from, to], || migrate("good").unwrap());
+    plant(from, "bad");
+    migrate("bad").unwrap_err();
+    assert_stays(&site, from, "bad");
+    libvirts.assert_once(&["good", "bad"]).unwrap();
+}
