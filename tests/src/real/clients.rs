@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
@@ -48,9 +48,9 @@ pub struct Answers {
     pub errors: Vec<String>,
     /// Of each guest, the longest wait for an answer to a small request.
     pub longest_waits_ms: Vec<f64>,
-    /// The waits of all small requests.
+    /// The waits of all small requests, each with its end.
     #[serde(skip)]
-    pub waits_ms: Vec<f64>,
+    pub waits_ms: Vec<(f64, SystemTime)>,
 }
 
 /// A connection to a guest's service.
@@ -272,7 +272,7 @@ impl<'a> Clients<'a> {
                 let mut answers = answers.lock().unwrap_or_else(PoisonError::into_inner);
                 if let Some(index) = timed {
                     let wait = start.elapsed().as_secs_f64() * 1e3;
-                    answers.waits_ms.push(wait);
+                    answers.waits_ms.push((wait, SystemTime::now()));
                     let longest = &mut answers.longest_waits_ms[index];
                     *longest = longest.max(wait);
                 }

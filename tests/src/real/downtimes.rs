@@ -1,6 +1,7 @@
 //! Downtimes by QEMU's own events: one measure for every way to migrate a domain.
 
 use std::process::Command;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 
@@ -32,15 +33,22 @@ impl<'a> Downtimes<'a> {
     pub fn last_ms(&self, domain: &str) -> Option<f64> {
         last_ms(&self.lab.printed(LOG), domain)
     }
+
+    pub fn last_stop(&self, domain: &str) -> Option<SystemTime> {
+        Some(UNIX_EPOCH + Duration::from_secs_f64(last(&self.lab.printed(LOG), domain, "STOP")?))
+    }
+}
+
+fn last(events: &str, domain: &str, event: &str) -> Option<f64> {
+    let event = format!("event {event} at ");
+    let of_domain = format!(" for domain '{domain}'");
+    let time = |line: &str| line.strip_prefix(&event)?.split_once(&of_domain)?.0.parse().ok();
+    events.lines().filter_map(time).reduce(f64::max)
 }
 
 fn last_ms(events: &str, domain: &str) -> Option<f64> {
-    let of_domain = format!(" for domain '{domain}'");
-    let last = |event: &str| {
-        let time = |line: &str| line.strip_prefix(event)?.split_once(&of_domain)?.0.parse().ok();
-        events.lines().filter_map(time).reduce(f64::max)
-    };
-    Some((last("event RESUME at ")? - last("event STOP at ")?) * 1e3).filter(|ms| *ms > 0.0)
+    let seconds = last(events, domain, "RESUME")? - last(events, domain, "STOP")?;
+    (seconds > 0.0).then_some(seconds * 1e3)
 }
 
 #[cfg(test)]

@@ -27,9 +27,14 @@ pub struct Figures {
     pub core_bytes: u64,
     /// The least that they could have been.
     pub bound_bytes: Option<u64>,
+    /// What the target rack took from its images and storage.
+    pub storage_bytes: Option<u64>,
     pub seconds: f64,
     pub downtimes_ms: Vec<f64>,
     pub answers: Answers,
+    /// Of small requests, until the first switchover.
+    #[serde(skip)]
+    pub copy_waits_ms: Vec<f64>,
     pub cpu: Cpu,
     /// What `rackferry assess` and `rackferry plan` printed before, if they ran.
     pub assessment: Value,

@@ -188,16 +188,18 @@ impl<'a> Running<'a> {
             site.cli_outcome(&["plan", "a", "--to", "b", "--no-cordon", "--out", &file])?;
         ensure!(fs::exists(&file)?, "no plan: {plan}");
         let count = self.case.guests.len();
+        let mut storage_bytes = None;
         let apply = || {
             let outcome = site.cli_outcome(&["apply", &file])?;
             ensure!(outcome["totals"]["done"] == count, "{outcome:#}");
+            storage_bytes = outcome["totals"]["saving"]["storage_bytes"].as_u64();
             Ok(())
         };
         let figures = self.measure(Method::Rackferry, apply).inspect_err(|_| site.show_logs())?;
         fs::remove_file(&file)?;
         let fallbacks = site.lab().fallbacks();
         ensure!(fallbacks.is_empty(), "{fallbacks:#?}");
-        Ok(Figures { forecast: plan["forecast"].take(), ..figures })
+        Ok(Figures { forecast: plan["forecast"].take(), storage_bytes, ..figures })
     }
 
     fn virsh(self, method: Method, how: Virsh) -> Result<Figures> {
@@ -224,7 +226,11 @@ impl<'a> Running<'a> {
         self.hosts.libvirts().assert_once(&guests)?;
         let downtime =
             |vm: &&str| self.downtimes.last_ms(vm).with_context(|| format!("{vm} has not moved"));
+        let switchover = guests.iter().filter_map(|vm| self.downtimes.last_stop(vm)).min();
+        let during = answers.waits_ms.iter().filter(|(_, end)| Some(*end) < switchover);
         Ok(Figures {
+            copy_waits_ms: during.map(|(wait, _)| *wait).collect(),
+            storage_bytes: None,
             method,
             load: self.case.load,
             core: self.case.core.to_string(),

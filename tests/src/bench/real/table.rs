@@ -23,12 +23,13 @@ pub fn comparison(all: &[Figures]) -> String {
     row("over the bound", &|one| {
         ratio(one.bound_bytes.map(|bound| one.core_bytes as f64 / bound as f64))
     });
+    row("from images", &|one| one.storage_bytes.map(bytes).unwrap_or_default());
     row("time", &|one| format!("{:.1} s", one.seconds));
     row("downtime, median / longest", &|one| spread(&one.downtimes_ms));
     row("a client's longest wait, median / longest", &|one| spread(&one.answers.longest_waits_ms));
-    row("all waits, median / 99th percentile", &|one| {
-        let Spread { median, p99, .. } = Spread::of(one.answers.waits_ms.iter().copied());
-        format!("{median:.1} / {p99:.1} ms")
+    row("waits during the copy, median / 99th percentile", &|one| {
+        let Spread { median, p99, .. } = Spread::of(one.copy_waits_ms.iter().copied());
+        format!("{median:.1} / {p99:.1} ms of {}", one.copy_waits_ms.len())
     });
     row("clients' errors / answers", &|one| {
         format!("{} / {}", one.answers.errors.len(), one.answers.checked)
