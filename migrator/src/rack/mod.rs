@@ -33,7 +33,8 @@ use rackferry_tls::Tls;
 pub use arena::{ArenaUse, LeaseId, Leased};
 pub use bases::{Base, Bases, Candidate};
 pub use link::{Answer, Link, Pending};
-pub use present::{ARRIVING, PRESENT, SCANNED};
+pub use present::{ARRIVING, PRESENT};
+pub use rackferry_model::session::SCANNED;
 pub use reads::{Fetched, Reads};
 pub use store::{ContentStore, Found, StoreReader};
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use rackferry_dedup_index::{Digest, PresentIndex, SketchBuilder, SketchKey, threshold_bits};
 use rackferry_migrator_protocol::frame::Holder;
+use rackferry_model::session::{self, MEMORY, SCANNED};
 
 use super::{Rack, Scope};
 
@@ -18,13 +19,6 @@ pub const ARRIVING: u64 = u64::MAX - 1;
 
 /// The epoch of sketches: all agents of a site have the same.
 const SKETCH_EPOCH: u32 = 0;
-
-/// The session of contents that no session has brought.
-pub const SCANNED: u64 = 0;
-
-/// Set in numbers that stand for a scanned memory where the index has a session's. No coordinator
-/// counts so far.
-const MEMORY: u64 = 1 << 63;
 
 impl Rack {
     /// With room for what scans find: `index_bytes` for this host's shard of what the rack has,
@@ -57,7 +51,7 @@ impl Rack {
 
     /// Shards keep what each memory has apart, so that all of it can be undone.
     fn scanned(&self, memory: u32) -> u64 {
-        MEMORY | u64::from(self.own_host) << 32 | u64::from(memory)
+        session::of_memory(self.own_host, memory)
     }
 
     /// Which hosts of this rack have contents that `session` is about to bring to this host; none:

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_migrator_protocol::frame::{Ack, FromSource, FromTarget, Present};
+use rackferry_model::session;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -43,9 +44,6 @@ pub use place::{PlaceError, Placed};
 
 /// A sender that does not read its answers for so long is gone.
 const SEND_LIMIT: Duration = Duration::from_secs(10);
-
-/// Set in the number under which a backup claims blocks. No coordinator counts so far.
-const FIRST_COPY: u64 = 1 << 62;
 
 /// Work for [`Receiver::handle`].
 pub enum Ready {
@@ -109,7 +107,7 @@ impl Receiver {
     /// is never opened: whoever does not find one asks its own source at once.
     pub(crate) fn begin_first_copy(&mut self) {
         self.set_disk();
-        self.questions.session = self.session | FIRST_COPY;
+        self.questions.session = session::of_first_copy(self.session);
     }
 
     /// Its pages are guest memory from now on.

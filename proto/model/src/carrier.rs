@@ -3,14 +3,13 @@
 use std::net::IpAddr;
 
 use crate::control::{Member, Progress};
+pub use crate::session::CARRIED;
 use crate::{Crossing, HostName, MigrationId, MoveOptions, Outcome, RackName, VmName};
 
 /// The most addresses of one carrier.
 pub const CARRIER_ADDRESSES: usize = 32;
 /// The most migrations in a report.
 pub const CARRIED_VMS: usize = 128;
-/// Set in the sessions and crossings that carriers choose. No coordinator counts so far.
-pub const CARRIED: u64 = 1 << 62;
 
 /// The crossing of the migrations to a rack that a manager begins by itself.
 pub fn crossing_to(rack: &RackName) -> Crossing {

@@ -42,6 +42,7 @@ pub mod protection;
 pub mod reason;
 pub mod result;
 pub mod sample;
+pub mod session;
 pub mod simulation;
 pub mod state;
 pub mod trace;

@@ -10,8 +10,9 @@ use anyhow::{Context, Result, bail, ensure};
 use rackferry_migrator::carrier::Outbound;
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator_protocol::frame::{FromTarget, Kind, Listener, Role};
-use rackferry_model::carrier::{CARRIED, CarrierPeer};
+use rackferry_model::carrier::CarrierPeer;
 use rackferry_model::name::is_received_name;
+use rackferry_model::session;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -130,7 +131,7 @@ async fn ask_target(shared: &Shared, to: SocketAddr) -> Result<(Offer, Call)> {
     };
     let (peer, rack) =
         peer.zip(shared.peers.rack().cloned()).context("no carrier has this address")?;
-    let session = CARRIED | uuid::Uuid::new_v4().as_u64_pair().1 & (CARRIED - 1);
+    let session = session::of_carrier(uuid::Uuid::new_v4().as_u64_pair().1);
     let role = Role::Carried { session, to };
     let mut call = shared.peers.call(Address::from(&peer.member), role).await?;
     let FromTarget::Listener(listener) = answer(&mut call).await? else {

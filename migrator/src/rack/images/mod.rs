@@ -26,7 +26,7 @@ use crate::limits::{IMAGE_LOADS, SLOW_IMAGE};
 pub use digest_file::DigestFile;
 pub use loader::BlockReader;
 use loader::{Load, Wanted};
-pub use search::IN_IMAGES;
+pub use rackferry_model::session::IN_IMAGES;
 pub(super) use search::Search;
 
 /// The lock is never held during I/O.

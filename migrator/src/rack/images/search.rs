@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use rackferry_dedup_index::{Digest, Fingerprint};
 use rackferry_migrator_protocol::frame::{ClaimReply, ClaimRequest, Holder, Kind};
+use rackferry_model::session::IN_IMAGES;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -14,10 +15,6 @@ use tracing::warn;
 
 use crate::limits::CLAIM_TIMEOUT;
 use crate::rack::{Rack, SCANNED};
-
-/// A claim under this crossing claims nothing: it asks for contents of the called host's images.
-/// It is also the session of their holders, by which a source counts them.
-pub const IN_IMAGES: u64 = u64::MAX - 2;
 
 /// Hosts of each of the two kinds that are asked about a batch.
 const ASKED: usize = 3;

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
@@ -12,6 +11,7 @@ use rackferry_migrator::pace::Pace;
 use rackferry_migrator::sender::Route;
 use rackferry_migrator_protocol::frame::{Holder, Kind, Role};
 use rackferry_model::control::StartSource;
+use rackferry_model::session;
 use rackferry_proto::v1;
 use tokio::io::{DuplexStream, duplex};
 use tokio::time::timeout;
@@ -26,10 +26,6 @@ use crate::peer::Address;
 
 /// Writes that are not confirmed yet. The carrier bounds their bytes.
 const WRITES: usize = 64;
-/// Set in the numbers of these connections, and in no others of index entries.
-const SESSION: u64 = 1 << 62;
-
-static CALLS: AtomicU32 = AtomicU32::new(0);
 
 /// The way of files to a target.
 #[derive(Clone, Copy)]
@@ -61,8 +57,7 @@ impl FileRoute<'_> {
 
         let peers = &self.context.peers;
         let rack = peers.rack().context("not welcomed")?;
-        let session =
-            SESSION | u64::from(rack.own_host) << 32 | u64::from(CALLS.fetch_add(1, Relaxed));
+        let session = session::of_file(uuid::Uuid::new_v4().as_u64_pair().1);
         let role = Role::File { copy: migration.0, session };
         let mut call = peers.call(Address::from(target), role).await?;
         call.send(Kind::Domain, &file.encode_to_vec()).await?;

@@ -29,6 +29,7 @@ use rackferry_migrator::uplink::Yielding;
 use rackferry_migrator::vm::Stop;
 use rackferry_migrator_protocol::frame::{Holder, Role};
 use rackferry_model::control::{Progress, StartSource};
+use rackferry_model::session;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -129,11 +130,6 @@ impl DiskRoute {
     }
 }
 
-/// The number of a disk's connection in index entries. No coordinator counts so far.
-fn session(id: MigrationId, number: u8) -> u64 {
-    (1 + u64::from(number)) << 48 | id.0
-}
-
 /// The route of disks to a VM's target.
 pub struct DiskRoute {
     context: AgentContext,
@@ -204,7 +200,7 @@ impl DiskRoute {
             call => call?,
         };
         let marks = call.take_marks();
-        let claimant = Holder { host: target.id.0, session: session(*migration, number) };
+        let claimant = Holder { host: target.id.0, session: session::of_disk(migration.0, number) };
         let route = Route::new(rack.clone(), self.pace.clone(), options, crossing.0, claimant);
         let outbound = Outbound::start(call.into_framed(), Route { lane, ..route });
         let counters = outbound.counters();
@@ -291,7 +287,7 @@ pub async fn receive_disk(
         return Ok(raw::relay(qemu, reader, writer, &Counters::default()).await?);
     };
     let rack = peers.rack().ok_or(CallError::NotWelcomed)?.clone();
-    let session = session(id, number);
+    let session = session::of_disk(id.0, number);
     let lane = peers.take_disk_lane(id, number);
     let mut inbound =
         Box::new(Inbound::with_lane((reader, writer), lane, rack.clone(), session, None));
