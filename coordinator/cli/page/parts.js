@@ -57,7 +57,7 @@ export function evacuation(one) {
     saving && h("p", { className: "note" }, `Memory: saved ${saved(saving)} against stock QEMU; ${savedBy(saving)}`),
     saving && saving.disk_wire_bytes > 0 && h("p", { className: "note" }, `Disks: sent ${bytes(saving.disk_wire_bytes)}`,
       saving.disk_stock_bytes > 0 && `; stock QEMU would send ${bytes(saving.disk_stock_bytes)}`),
-    saving && saving.storage_bytes > 0 && h("p", { className: "note" }, `Storage: the targets read ${bytes(saving.storage_bytes)} from images`),
+    saving && saving.storage_bytes > 0 && h("p", { className: "note" }, `Storage: the targets found ${bytes(saving.storage_bytes)} in images`),
     totals.uncertain > 0 && h("p", {}, state("failed", `operator needed for ${count(totals.uncertain, "VM")}`)),
     one.overdue && h("p", {}, state("failed", "deadline passed")),
     one.state === "done" && !one.restores && h("p", {}, "The sources were empty at its end."),

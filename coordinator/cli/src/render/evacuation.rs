@@ -293,7 +293,7 @@ fn against_stock(counters: &Counters) -> String {
     lines.join("\n")
 }
 
-const FROM_STORAGE: &str = "read from images by the target's rack";
+const FROM_STORAGE: &str = "found in images by the target's rack";
 
 /// Lines below that about memory.
 fn saving_so_far(saving: &Saving) -> String {
