@@ -31,7 +31,8 @@ fn site_with_vm(lab: &Lab) -> (Site<'_>, String) {
     let site = site.unwrap();
     shell(
         &site,
-        "qemu-img create -qf qcow2 disk 3G; qemu-io -c 'write -qP 7 2G 1M' disk
+        "qemu-img create -qf qcow2 -o cluster_size=128k,extended_l2=on disk 3G
+         qemu-io -c 'write -qP 7 2G 1M' disk
          qemu-img snapshot -c monday disk
          head -c 4M /dev/urandom > thin; truncate -s 64M thin; chmod 640 thin",
     );
@@ -79,6 +80,7 @@ fn a_vm_takes_its_disks_along_and_returns() {
     shell(
         &site,
         "qemu-io -rU -c 'read -qP 7 2G 1M' -c 'read -qP 9 1G 4k' disk; cmp thin thin.*-left-*
+         qemu-img info -U disk | grep -c 'cluster_size: 131072\\|extended l2: true' | grep -x 2
          test $(stat -c %a thin) = 640; test $(du -mc thin $B/thin.* | tail -1 | cut -f1) -lt 16",
     );
     assert_eq!(lab.fallbacks(), [""; 0]);

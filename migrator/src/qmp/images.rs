@@ -3,7 +3,7 @@
 use std::iter::successors;
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{Qmp, QmpError};
 
@@ -15,7 +15,10 @@ pub struct ImageFacts {
     pub bytes: u64,
     /// What it takes on storage with its bases, bytes.
     pub used: u64,
-    /// What it has, and a full mirror to an image with default options has not.
+    pub cluster_size: Option<u64>,
+    /// Those of its format, named as by `qemu-img info`; null for a raw image.
+    pub options: Value,
+    /// What it has, and a full mirror has not.
     pub left_behind: Vec<String>,
 }
 
@@ -52,22 +55,6 @@ struct Named {
     name: Option<String>,
 }
 
-impl Image {
-    fn has_default_layout(&self) -> bool {
-        let defaults = [
-            ("compat", json!("1.1")),
-            ("refcount-bits", json!(16)),
-            ("lazy-refcounts", json!(false)),
-            ("extended-l2", json!(false)),
-            ("compression-type", json!("zlib")),
-            ("data-file", Value::Null),
-        ];
-        let options = &self.format_specific["data"];
-        self.cluster_size.is_none_or(|bytes| bytes == 1 << 16)
-            && defaults.iter().all(|(key, usual)| options.get(key).is_none_or(|it| it == usual))
-    }
-}
-
 impl From<Node> for ImageFacts {
     fn from(Node { node_name, image, dirty_bitmaps }: Node) -> Self {
         let mut left_behind = Vec::new();
@@ -78,13 +65,21 @@ impl From<Node> for ImageFacts {
         if image.backing_image.is_some() {
             left_behind.push("the link to its base, which is merged into it".to_owned());
         }
-        if !image.has_default_layout() {
-            left_behind.push("its qcow2 layout".to_owned());
+        let options = image.format_specific["data"].clone();
+        if options.get("data-file").is_some() {
+            left_behind.push("the link to its data file, which is merged into it".to_owned());
         }
         let bytes = image.virtual_size;
         let chain = successors(Some(&image), |image| image.backing_image.as_deref());
         let used: u64 = chain.map(|image| image.actual_size.unwrap_or(bytes)).sum();
-        Self { node: node_name, bytes, used: used.min(bytes), left_behind }
+        Self {
+            node: node_name,
+            bytes,
+            used: used.min(bytes),
+            cluster_size: image.cluster_size,
+            options,
+            left_behind,
+        }
     }
 }
 
@@ -98,6 +93,8 @@ impl Qmp {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -107,7 +104,7 @@ mod tests {
         assert_eq!(facts(json!({"node-name": "a", "image": raw})).left_behind, [""; 0]);
         let image = json!({
             "virtual-size": 9, "actual-size": 2, "backing-image": raw,
-            "snapshots": [{"name": "monday"}], "format-specific": {"data": {"extended-l2": true}},
+            "snapshots": [{"name": "monday"}], "format-specific": {"data": {"data-file": "b"}},
         });
         let bitmaps = json!([{"name": "new"}, {}]);
         let overlay = facts(json!({"node-name": "a", "image": image, "dirty-bitmaps": bitmaps}));

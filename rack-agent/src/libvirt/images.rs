@@ -13,10 +13,10 @@ use rackferry_text::unit::show_size;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::access::Access;
-use super::layout::Layout;
 use super::{OF_QEMU, luks, qemu_conf, user};
+use crate::host::storage::access::Access;
 use crate::host::storage::image;
+use crate::host::storage::layout::Layout;
 use crate::metrics::Fallback;
 use crate::policy;
 use crate::vm::copies::{FILE, Made, in_the_way, not_own, room, unfinished};
@@ -330,6 +330,7 @@ fn printed(output: io::Result<Output>) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::storage::blank;
     use crate::vm::copies::{lost, remove_unused};
     use crate::vm::{LocalRole, Mark, MigrationId, Side, Status};
 
@@ -397,6 +398,8 @@ mod tests {
             "compat=0.10",
             "cluster_size=4k",
             "refcount_bits=8",
+            "refcount_bits=2",
+            "cluster_size=512,refcount_bits=64",
             "lazy_refcounts=on",
             "extended_l2=on",
             "compression_type=zstd",
@@ -407,6 +410,9 @@ mod tests {
             assert_ne!(layout, Layout::default(), "{option}");
             create(&new(&copy, "qcow2"), &layout, &copy).unwrap();
             assert_eq!(Told::of(&copy, "qcow2").unwrap().layout(), layout);
+            blank::write_qcow2(&File::create(&copy).unwrap(), 16 << 30, &layout).unwrap();
+            assert_eq!(Told::of(&copy, "qcow2").unwrap().layout(), layout);
+            run(Command::new(TOOL).arg("check").arg(&copy)).unwrap();
         }
     }
 

@@ -9,7 +9,6 @@
 //! | `vms` | `vm::Backend`, `vm::Toolstack` |
 //! | `preflight`, `migration`, `protection`, `recovery` | the `Backend` of that layer |
 
-mod access;
 pub mod assess;
 mod copied;
 mod definitions;
@@ -18,7 +17,6 @@ mod driver;
 pub(crate) mod files;
 mod functions;
 mod images;
-mod layout;
 pub(crate) mod left_images;
 mod local;
 mod luks;

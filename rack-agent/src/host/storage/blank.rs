@@ -1,13 +1,13 @@
-//! Empty qcow2 images of the size of others. Hosts need not have `qemu-img`.
+//! Empty qcow2 images of the size and layout of others. Hosts need not have `qemu-img`.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-const CLUSTER_BITS: u32 = 16;
-const CLUSTER: u64 = 1 << CLUSTER_BITS;
-/// One block of reference counts covers the tables of such an image.
-const BYTES_MAX: u64 = 1 << 50;
+use super::layout::Layout;
+
+/// QEMU opens no image with a larger L1 table.
+const L1_BYTES_MAX: u64 = 32 << 20;
 const SIZE_AT: u64 = 24;
 
 /// The size of the disk that the guest sees.
@@ -17,29 +17,74 @@ pub fn qcow2_bytes(image: &File) -> io::Result<u64> {
     Ok(u64::from_be_bytes(size))
 }
 
-/// Its clusters are the header, the table and one block of reference counts, and the L1 table.
-pub fn write_qcow2(image: &File, bytes: u64) -> io::Result<()> {
-    if bytes > BYTES_MAX {
+/// Its clusters are the header, the table and the blocks of reference counts, and the L1 table.
+pub fn write_qcow2(image: &File, bytes: u64, layout: &Layout) -> io::Result<()> {
+    if !is_known(layout) {
+        return Err(io::Error::other(format!("no qcow2 image has this {layout:?}")));
+    }
+    let cluster = layout.cluster_size;
+    let bits = u64::from(layout.refcount_bits);
+    let l2_entry_bytes = if layout.extended_l2 { 16 } else { 8 };
+    let l1_entries = bytes.div_ceil(cluster / l2_entry_bytes * cluster);
+    if l1_entries * 8 > L1_BYTES_MAX {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
-    let l1_entries = bytes.div_ceil(CLUSTER / 8 * CLUSTER);
-    let clusters = 3 + (l1_entries * 8).div_ceil(CLUSTER);
-    let table_clusters = 1_u32;
-    let refcount_order = 4_u32;
-    let header_bytes = 104_u32;
+    let l1_clusters = (l1_entries * 8).div_ceil(cluster);
+    // Doubled, because the blocks also count themselves and their table.
+    let blocks = (2 * (l1_clusters + 3) * bits).div_ceil(cluster * 8);
+    let table_clusters = (blocks * 8).div_ceil(cluster);
+    let first_block = 1 + table_clusters;
+    let l1 = first_block + blocks;
+    let table = Vec::from_iter((first_block..l1).flat_map(|it| (it * cluster).to_be_bytes()));
     let fields: [(u64, &[u8]); _] = [
-        (0, b"QFI\xfb\0\0\0\x03"),
-        (20, &CLUSTER_BITS.to_be_bytes()),
+        (0, b"QFI\xfb\0\0\0\x02"),
+        (20, &cluster.ilog2().to_be_bytes()),
         (SIZE_AT, &bytes.to_be_bytes()),
         (36, &(l1_entries as u32).to_be_bytes()),
-        (40, &(3 * CLUSTER).to_be_bytes()),
-        (48, &CLUSTER.to_be_bytes()),
-        (56, &table_clusters.to_be_bytes()),
-        (96, &refcount_order.to_be_bytes()),
-        (100, &header_bytes.to_be_bytes()),
-        (CLUSTER, &(2 * CLUSTER).to_be_bytes()),
-        (2 * CLUSTER, &[0, 1].repeat(clusters as usize)),
+        (40, &(l1 * cluster).to_be_bytes()),
+        (48, &cluster.to_be_bytes()),
+        (56, &(table_clusters as u32).to_be_bytes()),
+        (cluster, &table),
+        (first_block * cluster, &counts_of_one(l1 + l1_clusters, bits)),
     ];
-    image.set_len(clusters * CLUSTER)?;
+    image.set_len((l1 + l1_clusters) * cluster)?;
+    fields.into_iter().try_for_each(|(at, value)| image.write_all_at(value, at))?;
+    if layout.compat == "1.1" { write_version_3(image, layout) } else { Ok(()) }
+}
+
+/// A layout comes from another host.
+fn is_known(layout: &Layout) -> bool {
+    let Layout { cluster_size, refcount_bits, .. } = *layout;
+    let is_version_2 = layout.compat == "0.10" && refcount_bits == 16;
+    (layout.compat == "1.1" || is_version_2)
+        && cluster_size.is_power_of_two()
+        && (512..=2 << 20).contains(&cluster_size)
+        && refcount_bits.is_power_of_two()
+        && refcount_bits <= 64
+        && matches!(layout.compression_type.as_str(), "zlib" | "zstd")
+}
+
+/// Counts are big-endian; those below 8 bits fill a byte from its lowest bit.
+fn counts_of_one(clusters: u64, bits: u64) -> Vec<u8> {
+    let mut counts = vec![0; (clusters * bits).div_ceil(8) as usize];
+    for start in (0..clusters).map(|cluster| cluster * bits) {
+        counts[((start + bits - 1) / 8) as usize] |= 1 << (start % 8);
+    }
+    counts
+}
+
+fn write_version_3(image: &File, layout: &Layout) -> io::Result<()> {
+    let is_zstd = layout.compression_type == "zstd";
+    let incompatible_features = u64::from(is_zstd) << 3 | u64::from(layout.extended_l2) << 4;
+    let compatible_features = u64::from(layout.lazy_refcounts);
+    let header_bytes = 112_u32;
+    let fields: [(u64, &[u8]); _] = [
+        (4, &3_u32.to_be_bytes()),
+        (72, &incompatible_features.to_be_bytes()),
+        (80, &compatible_features.to_be_bytes()),
+        (96, &layout.refcount_bits.ilog2().to_be_bytes()),
+        (100, &header_bytes.to_be_bytes()),
+        (104, &[u8::from(is_zstd)]),
+    ];
     fields.into_iter().try_for_each(|(at, value)| image.write_all_at(value, at))
 }

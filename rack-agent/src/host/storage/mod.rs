@@ -3,11 +3,13 @@
 //! every session, nor in its blocking pool, for whose end it waits. The number of such threads is
 //! limited, and those that hang are counted.
 
+pub(crate) mod access;
 pub(crate) mod blank;
 pub(crate) mod blocks;
 mod digests;
 pub(crate) mod disk_identity;
 pub mod image;
+pub(crate) mod layout;
 mod local;
 pub(crate) mod open_files;
 pub(crate) mod users;

@@ -31,8 +31,8 @@ use rackferry_proto::v1;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::access::Access;
 use crate::host::storage::Storage;
+use crate::host::storage::access::Access;
 pub use arrived::Arrived;
 pub use original::{Original, mark_bases};
 pub use receive::receive_file;

@@ -12,8 +12,8 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
 use super::{Header, PIECE_BYTES, Version};
+use crate::host::storage::access::Access;
 use crate::host::storage::{Storage, StorageError, image};
-use crate::libvirt::access::Access;
 use crate::libvirt::{FILES_WITHIN, user};
 use crate::vm::VmManager;
 

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::kept::ImageMark;
 use crate::host::files::{names_in, read_json, unless_missing};
 use crate::host::storage::blank;
+use crate::host::storage::layout::Layout;
 use crate::metrics::Fallback;
 use crate::spec::{Disk, DiskFormat};
 use crate::vm::error::blocking;
@@ -113,8 +114,11 @@ impl VmManager {
         let is_qcow2 = disk.format() == DiskFormat::Qcow2;
         let create = move |folder: &fs::File, file: &Path| {
             let image = open(folder, file, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-            let made =
-                if is_qcow2 { blank::write_qcow2(&image, bytes) } else { image.set_len(bytes) };
+            let made = if is_qcow2 {
+                blank::write_qcow2(&image, bytes, &Layout::default())
+            } else {
+                image.set_len(bytes)
+            };
             if made.is_err() {
                 unlinkat(folder, file, AtFlags::empty())?;
             }

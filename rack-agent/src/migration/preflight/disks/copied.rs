@@ -1,17 +1,16 @@
 //! The local disks of a VM that is no domain, as its checks and its offer see them.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use rackferry_text::unit::show_size;
-use rustix::fs::getxattr;
-use rustix::process::{getegid, geteuid};
+use serde::Deserialize;
 
 use super::{Image, of_spec};
-use crate::host::storage::STORAGE_LIMIT;
+use crate::host::storage::access::{self, Access};
+use crate::host::storage::layout::Layout;
+use crate::host::storage::{STORAGE_LIMIT, image};
 use crate::migration::preflight::{listed, warns};
 use crate::vm::manager::{ImageMark, NewImage};
 use crate::vm::{Vm, VmManager};
@@ -36,26 +35,25 @@ pub async fn survey(vms: &VmManager, vm: &Vm) -> Result<Vec<LocalDisk>> {
         let shown = disk.path.display();
         let image = images.iter().find(|it| vm.spec().disk_of_node(&it.node) == Some(disk));
         let image = image.with_context(|| format!("its guest no longer writes to {shown}"))?;
-        let look = |path: &Path| {
-            let has_acl = getxattr(path, "system.posix_acl_access", &mut [0_u8; 0][..]).is_ok();
-            Ok((fs::metadata(path)?, has_acl))
+        let mut lost = image.left_behind.clone();
+        let look = move |path: &Path| {
+            let file = image::open(path)?;
+            let access = Access::of(&file, Some(access::agent()), &mut lost);
+            let access = access.inspect_err(|why| lost.push(format!("its owner ({why:#})"))).ok();
+            Ok((file.metadata()?, access, lost))
         };
         let looked = vms.storage().ask_within(STORAGE_LIMIT, &disk.path, look).await;
-        let (about, has_acl) = looked.with_context(|| shown.to_string())?;
-        // The copy is the agent's, so any other mode could give rights to other users.
-        let is_plain =
-            !has_acl && about.uid() == geteuid().as_raw() && about.gid() == getegid().as_raw();
+        let (about, access, left_behind) = looked.with_context(|| shown.to_string())?;
+        let mut layout = Option::<Layout>::deserialize(&image.options)?.unwrap_or_default();
+        layout.cluster_size = image.cluster_size.unwrap_or(layout.cluster_size);
         let copy = NewImage {
             path: disk.path.clone(),
             format: disk.format(),
             bytes: image.bytes,
             used: image.used,
-            mode: if is_plain { about.mode() & 0o7777 } else { 0 },
+            layout,
+            access,
         };
-        let mut left_behind = image.left_behind.clone();
-        if copy.mode != copy.safe_mode() {
-            left_behind.push("its owner and permissions".to_owned());
-        }
         disks.push(LocalDisk {
             node: image.node.clone(),
             mark: ImageMark::of(&about),

@@ -1,8 +1,7 @@
 //! The names that an image has during a migration. All of it blocks, and nothing replaces a file.
 
-use std::fs::{File, Metadata, Permissions};
+use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, OFlags, RenameFlags, renameat, renameat_with, statat, unlinkat};
@@ -11,7 +10,10 @@ use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use crate::host::files::{unless_missing, with_suffix};
+use crate::host::storage::access::{self, Access};
 use crate::host::storage::blank;
+use crate::host::storage::layout::Layout;
+use crate::metrics::Fallback;
 use crate::spec::DiskFormat;
 use crate::vm::MigrationId;
 use crate::vm::copies::{in_the_way, unfinished};
@@ -31,22 +33,31 @@ pub(crate) struct NewImage {
     pub bytes: u64,
     /// What it will take on storage, bytes.
     pub used: u64,
-    pub mode: u32,
+    /// Counts for qcow2 only.
+    pub layout: Layout,
+    pub access: Option<Access>,
 }
 
 impl NewImage {
-    /// The source chooses the contents, so a copy is no program, and not everybody's to change.
-    pub fn safe_mode(&self) -> u32 {
-        self.mode & 0o664 | 0o600
-    }
-
     pub(super) fn format(&self, file: &File) -> io::Result<()> {
         match self.format {
             DiskFormat::Raw => file.set_len(self.bytes)?,
-            DiskFormat::Qcow2 => blank::write_qcow2(file, self.bytes)?,
+            DiskFormat::Qcow2 => blank::write_qcow2(file, self.bytes, &self.layout)?,
         }
-        file.set_permissions(Permissions::from_mode(self.safe_mode()))?;
+        if let Err(why) = self.give_access(file) {
+            Fallback::ImageDefaults
+                .report("", format!("the owner of {}: {why}", self.path.display()));
+        }
         file.sync_all()
+    }
+
+    fn give_access(&self, file: &File) -> io::Result<()> {
+        match &self.access {
+            Some(access) if !access.apply(file, Some(access::agent()), true)? => {
+                Err(io::Error::other("this host lacks its user or its group"))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "kebab-case", default)]
 pub struct Layout {
     pub cluster_size: u64,
-    compat: String,
-    refcount_bits: u8,
-    lazy_refcounts: bool,
-    extended_l2: bool,
-    compression_type: String,
+    pub(super) compat: String,
+    pub(super) refcount_bits: u8,
+    pub(super) lazy_refcounts: bool,
+    pub(super) extended_l2: bool,
+    pub(super) compression_type: String,
 }
 
 impl Default for Layout {

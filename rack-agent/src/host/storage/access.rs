@@ -30,7 +30,8 @@ pub struct Access {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Account {
-    /// The one that libvirt runs QEMUs as. Distributions name it differently.
+    /// The one that libvirt runs QEMUs as; distributions name it differently. Without libvirt the
+    /// agent's, which opens the images for QEMU.
     Qemu,
     Named(String),
     Nameless,
@@ -79,6 +80,9 @@ impl Access {
             mode &= !GROUP_BITS;
             lost.push("its ACL".to_owned());
         }
+        if mode & !safe(mode) != 0 {
+            lost.push(format!("the mode {mode:o}"));
+        }
         Ok(Self { user, group, mode })
     }
 
@@ -90,14 +94,23 @@ impl Access {
         let uid = self.user.id(qemu.map(|it| it.uid), find_user)?;
         let gid = self.group.id(qemu.map(|it| it.gid), find_group)?;
         fchown(image, uid.filter(|_| relabels), gid)?;
-        // The source chooses the contents, so the file must never be a program, nor anybody's to change.
-        let mut mode = self.mode & 0o664 | 0o600;
+        let mut mode = safe(self.mode);
         if gid.is_none() {
             mode &= !GROUP_BITS;
         }
         image.set_permissions(Permissions::from_mode(mode))?;
         Ok((uid.is_some() || !relabels) && gid.is_some())
     }
+}
+
+/// The source chooses the contents, so a copy must never be a program, nor anybody's to change.
+fn safe(mode: u32) -> u32 {
+    mode & 0o664 | 0o600
+}
+
+/// What stands for QEMU's user in the [`Access`] of a VM without libvirt.
+pub fn agent() -> User {
+    User { uid: unistd::geteuid().as_raw(), gid: unistd::getegid().as_raw() }
 }
 
 fn attribute(image: &File, name: &str) -> io::Result<Option<Vec<u8>>> {
