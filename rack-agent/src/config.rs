@@ -88,6 +88,12 @@ pub struct Config {
     /// Folders whose disks are this host's own: they are copied when VMs without libvirt move.
     #[serde(default, deserialize_with = "folders")]
     pub local_disks: Vec<PathBuf>,
+    /// Space for the images that such VMs leave there, MiB; 0: none is deleted.
+    #[serde(default, deserialize_with = "setting::mib")]
+    pub left_mib: u64,
+    /// Days after which such an image is deleted; 0: no limit.
+    #[serde(default = "default_left_days")]
+    pub left_days: u32,
     /// Domains of this host's libvirt; none if absent.
     pub libvirt: Option<LibvirtSettings>,
     /// Carries the migrations of a manager; none if absent.

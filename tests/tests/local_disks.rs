@@ -23,9 +23,9 @@ fn shell(site: &Site<'_>, script: &str) {
 }
 
 /// A site with the VM `db` on a-1, under QEMU 7.2; b-1 has 10.0. Also gives the VM's spec.
-fn site_with_vm(lab: &Lab) -> (Site<'_>, String) {
+fn site_with_vm<'a>(lab: &'a Lab, settings: &str) -> (Site<'a>, String) {
     let local = lab.folder().join("local").display().to_string();
-    let agent = [&*format!("local_disks = ['{local}']\n").leak(); 2];
+    let agent = [&*format!("local_disks = ['{local}']\n{settings}").leak(); 2];
     let qemu = [Qemu::V7_2, Qemu::V10_0];
     let site = Site::up(lab, Settings { local_disks: true, agent, qemu, ..Settings::default() });
     let site = site.unwrap();
@@ -64,7 +64,7 @@ fn is_empty(folder: &Path) -> bool {
 #[test]
 fn a_vm_takes_its_disks_along_and_returns() {
     let Some(lab) = test_lab(1) else { return };
-    let (site, spec) = site_with_vm(&lab);
+    let (site, spec) = site_with_vm(&lab, "");
     shell(&site, "echo theirs > $B/thin");
     let check = site.cli(&["check", "db", "--to", "b-1", "--output", "json"]).unwrap();
     let said = String::from_utf8(check.stdout).unwrap();
@@ -89,10 +89,29 @@ fn a_vm_takes_its_disks_along_and_returns() {
 }
 
 #[test]
+#[ignore = "waits for two looks of the keeper"]
+fn a_limit_deletes_only_the_left_image_without_a_snapshot() {
+    let Some(lab) = test_lab(1) else { return };
+    let (site, _) = site_with_vm(&lab, "left_mib = 1\n");
+    let source = site.disks_of("a-1").unwrap();
+    let says = |command: &[&str], text: &str| {
+        Ok(String::from_utf8(site.cli(command)?.stdout)?.contains(text))
+    };
+    let ended = site.cli_json(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();
+    wait_until("one is deleted", || Ok(fs::read_dir(&source)?.count() == 1)).unwrap();
+    wait_until("the other is named", || says(&["doctor"], "lacks snapshot monday")).unwrap();
+    wait_until("it is counted", || says(&["host", "show", "a-1"], "left images")).unwrap();
+    site.cli_json(&["restore", ended["id"].as_str().unwrap(), "--yes"]).unwrap();
+    shell(&site, "qemu-img compare -U disk.*-left-* disk");
+    drop(site);
+    lab.down().unwrap();
+}
+
+#[test]
 #[ignore = "restarts both agents"]
 fn a_rollback_leaves_no_mirror_and_no_image() {
     let Some(lab) = test_lab(1) else { return };
-    let (mut site, _) = site_with_vm(&lab);
+    let (mut site, _) = site_with_vm(&lab, "");
     let target = site.disks_of("b-1").unwrap();
     let mut source = monitor(&lab, "a-1");
     limit::import(&site).unwrap();

@@ -157,8 +157,8 @@ impl Agent {
         tokio::spawn(self.clone().watch_cpus());
         if let Some(libvirt) = &self.domains.0 {
             tokio::spawn(discovery::watch(vms.clone(), libvirt.clone()));
-            tokio::spawn(keep_images(self.clone(), libvirt.clone()));
         }
+        tokio::spawn(keep_images(self.clone(), self.domains.0.clone()));
         let folders = Folders {
             paths: config.image_folders(),
             read_mib: config.scan.images_read_mib,
@@ -260,9 +260,7 @@ impl Agent {
         // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
         let vms = self.vm_reports().await;
         let mut strangers = self.vms().unmanaged().await;
-        strangers.left_images =
-            self.domains.0.as_ref().map(|it| it.left_images(self.vms())).unwrap_or_default();
-        self.vms().supervisor().add_left_images(&mut strangers.left_images).await;
+        strangers.left_images = self.vms().left_images();
         host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }
 

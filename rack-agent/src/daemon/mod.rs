@@ -5,6 +5,7 @@
 mod agent;
 pub mod control;
 mod expelled;
+mod keeper;
 pub mod local;
 mod serve;
 pub mod server;

@@ -204,6 +204,10 @@ impl CopiedDisk {
 
 /// The snapshots and bitmaps of a qcow2 image. Blocks.
 pub fn extras(path: &Path) -> Result<Vec<String>> {
+    // A host without libvirt may lack the tool.
+    if !image::has_extras(&image::open(path)?)? {
+        return Ok(Vec::new());
+    }
     Ok(Told::of(path, "qcow2")?.extras())
 }
 
@@ -468,5 +472,8 @@ mod tests {
         let drive = &rackferry_libvirt::disks::drives(xml).unwrap()[0];
         let copy = CopiedDisk::look(drive, &temp.path().join("a"), None).unwrap();
         assert_eq!(copy.left_behind, ["snapshot monday", "bitmap daily"]);
+        assert_eq!(extras(&copy.path).unwrap(), copy.left_behind);
+        run(Command::new(TOOL).args(["snapshot", "-d", "monday"]).arg(&copy.path)).unwrap();
+        assert_eq!(extras(&copy.path).unwrap(), ["bitmap daily"]);
     }
 }

@@ -52,10 +52,11 @@ use crate::config::LibvirtSettings;
 use crate::vm::error::NO_LIBVIRT;
 use crate::vm::{Supervisor, Vm};
 
+pub use copied::users::any as user_of_image;
 pub use definitions::{Definition, Definitions};
 pub use driver::DomainDriver;
 pub use driver::leaving::{Departs, Leaving};
-pub use images::CopiedDisk;
+pub use images::{CopiedDisk, extras};
 pub use owners::Owners;
 pub use sockets::{disk_socket, listen_for_disks, make_folder as make_socket_folder};
 pub use spec::spec;
@@ -107,7 +108,6 @@ pub struct Libvirt {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// The drivers that VMs were given. Held for look-ups only.
     drivers: Arc<Mutex<Vec<Weak<DomainDriver>>>>,
-    left: Arc<left_images::Shared>,
     files: Arc<files::Files>,
 }
 

@@ -15,6 +15,7 @@ pub(crate) mod error;
 pub(crate) mod foreign;
 mod foreign_managers;
 pub(crate) mod identity;
+pub(crate) mod left_images;
 pub(crate) mod logs;
 pub(crate) mod machine;
 pub(crate) mod manager;

@@ -1,11 +1,11 @@
-//! What a host must know before it renames or deletes the images that a domain has left there
+//! What a host must know before it renames or deletes the images that a VM has left there
 //! (decision 89).
 
 use rackferry_model::{HostName, MigrationId, RunState, VmName};
 
 use crate::{ownership::adopt, records::OwnerState, state::State};
 
-/// What has become of a domain. Whatever is not known is false.
+/// What has become of a VM. Whatever is not known is false.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Departure {
     /// The migration has taken it from that host, and it has run on the target.
@@ -25,7 +25,8 @@ pub(crate) fn of(
     id: MigrationId,
     image: Option<u64>,
 ) -> Departure {
-    let record = state.store.vm(vm).filter(|it| it.uuid.as_deref() == Some(uuid));
+    // Only domains have a UUID.
+    let record = state.store.vm(vm).filter(|it| it.uuid.as_deref().unwrap_or_default() == uuid);
     let Some(record) = record else { return Departure::default() };
     let migration = state.store.migration(id);
     let listed = state.listed_vm(&record.owner, vm);

@@ -11,15 +11,29 @@ use tonic::Status;
 
 use super::owner::ask_leader;
 use crate::daemon::Agent;
+use crate::daemon::keeper::{Coordinator, Keeper, Limits};
 use crate::libvirt::Libvirt;
-use crate::libvirt::left_images::{Coordinator, Keeper};
+use crate::vm::Vm;
+use crate::vm::left_images::lineage;
 
 /// An election takes no longer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-pub async fn keep_images(agent: Arc<Agent>, libvirt: Libvirt) {
-    let keeper = Keeper { vms: agent.vms(), libvirt: &libvirt, coordinator: &*agent };
-    tokio::join!(keeper.run(), libvirt.check_lineages(agent.vms()));
+pub async fn keep_images(agent: Arc<Agent>, libvirt: Option<Libvirt>) {
+    let vms = agent.vms();
+    let config = agent.config();
+    let libvirt = libvirt.as_ref();
+    let of_domains =
+        config.libvirt.as_ref().map(|it| Limits { mib: it.left_mib, days: it.left_days });
+    let keeper = Keeper {
+        vms,
+        libvirt,
+        of_domains: of_domains.unwrap_or_default(),
+        of_others: Limits { mib: config.left_mib, days: config.left_days },
+        coordinator: &*agent,
+    };
+    let guest = |vm: &Vm| vms.guest(vm).or_else(|| libvirt?.guest(vms, vm));
+    tokio::join!(keeper.run(), lineage::check_all(vms, guest));
 }
 
 #[async_trait]

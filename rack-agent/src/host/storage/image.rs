@@ -23,6 +23,9 @@ const MAGIC: &[u8] = b"QFI\xfb";
 const BACKING_FORMAT: u32 = 0xe279_2aca;
 /// The one that names the file with the contents, if they are not in the image.
 const DATA_FILE: u32 = 0x4441_5441;
+/// The one that leads to the bitmaps.
+const BITMAPS: u32 = 0x2385_2875;
+const SNAPSHOT_COUNT_AT: usize = 60;
 
 /// The image that another one is based on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,6 +96,14 @@ pub(crate) fn sole_base(image: &File, path: &Path) -> io::Result<Option<PathBuf>
 pub(crate) fn is_qcow2(file: &File) -> io::Result<bool> {
     let mut magic = [0; MAGIC.len()];
     Ok(file.read_at(&mut magic, 0)? == magic.len() && magic == *MAGIC)
+}
+
+/// False only for a qcow2 image without snapshots and bitmaps. Blocks.
+pub(crate) fn has_extras(image: &File) -> io::Result<bool> {
+    let header = first(image)?;
+    Ok(!header.starts_with(MAGIC)
+        || number(&header, SNAPSHOT_COUNT_AT) != Some(0)
+        || extension(&header, BITMAPS).is_some())
 }
 
 /// All images behind a qcow2 image. Blocks.

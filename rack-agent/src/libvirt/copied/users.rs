@@ -84,11 +84,17 @@ async fn places_of(storage: &Storage, path: &Path, used: &Use) -> Result<Vec<Pla
 }
 
 /// A domain or VM that has this image, or one whose header leads to it. Fails if one cannot be read.
-pub async fn any(vms: &VmManager, libvirt: &Libvirt, image: &Path) -> Result<Option<String>> {
+pub async fn any(
+    vms: &VmManager,
+    libvirt: Option<&Libvirt>,
+    image: &Path,
+) -> Result<Option<String>> {
     let wanted = vms.storage().place(image).await?.file();
-    for (path, Use { user, is_raw, .. }) in
-        images(&libvirt.connect().await?, None, &vms.all()).await?
-    {
+    let used = match libvirt {
+        Some(libvirt) => images(&libvirt.connect().await?, None, &vms.all()).await?,
+        None => files_of(&vms.all()),
+    };
+    for (path, Use { user, is_raw, .. }) in used {
         let parts =
             vms.storage().ask_within(FILES_WITHIN, &path, move |it| parts(it, is_raw)).await;
         let parts = parts.with_context(|| format!("{} of {user}", path.display()))?;
@@ -180,13 +186,20 @@ async fn images(
             }
         }
     }
+    images.extend(files_of(vms));
+    Ok(images)
+}
+
+/// The files of the VMs that are no domains.
+fn files_of(vms: &[Arc<Vm>]) -> BTreeMap<PathBuf, Use> {
+    let mut images = BTreeMap::new();
     for other in vms.iter().filter(|other| !other.spec().is_domain()) {
         let files = other.spec().needs().files.into_iter();
         images.extend(files.map(|(path, _)| {
             (path.to_owned(), Use { user: other.name().to_owned(), is_raw: false, is_off: false })
         }));
     }
-    Ok(images)
+    images
 }
 
 #[cfg(test)]

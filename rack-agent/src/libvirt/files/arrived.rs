@@ -106,7 +106,7 @@ impl Arrived {
                 continue;
             }
             let stays = || format!("the copy {} stays", path.display());
-            let user = timeout(FILES_WITHIN, users::any(vms, libvirt, &path)).await;
+            let user = timeout(FILES_WITHIN, users::any(vms, Some(libvirt), &path)).await;
             if let Some(user) = user.with_context(stays)?.with_context(stays)? {
                 bail!("{}: {user} uses it", stays());
             }

@@ -4,19 +4,18 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_libvirt::wire::Domain;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::record::Record;
 use crate::libvirt::copied::users;
 use crate::libvirt::files::Version;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
+use crate::vm::left_images::record::Record;
 use crate::vm::manager::ImageMark;
 use crate::vm::{MigrationId, VmManager};
 
@@ -34,7 +33,7 @@ impl Libvirt {
                 let why = format!("{} is not renamed: {why:#}", path.display());
                 Fallback::LeftImageStays.report(&vm_name(domain), why);
             }
-            self.left.wake.notify_one();
+            vms.supervisor().left_images.wake.notify_one();
         }
     }
 
@@ -46,7 +45,7 @@ impl Libvirt {
         path: &Path,
         copied: Version,
     ) -> Result<()> {
-        let user = timeout(FILES_WITHIN, users::any(vms, self, path)).await;
+        let user = timeout(FILES_WITHIN, users::any(vms, Some(self), path)).await;
         if let Some(user) = user.context("libvirt does not answer")?? {
             bail!("{user} uses it");
         }
@@ -55,16 +54,11 @@ impl Libvirt {
         let record = Record {
             name: format!("{}-{copied}.json", copy.0),
             id: None,
-            vm: vm_name(domain),
             uuid: uuid(domain),
-            migration: copy,
-            path: path.to_owned(),
-            is_qcow2: false,
-            mark: ImageMark::of(&about),
-            left_at: SystemTime::now(),
             pinned: Some("its domain has left while it was shut off".to_owned()),
             // Beforehand, as the keeper knows of no migration by which it could rename it.
             is_renamed: true,
+            ..Record::new(&vm_name(domain), copy, path.to_owned(), ImageMark::of(&about))
         };
         let state = vms.supervisor().config.state_dir.clone();
         let record = spawn_blocking(move || record.save(&state).map(|()| record)).await??;

@@ -76,7 +76,11 @@ impl Supervisor {
             }
             Step::Quit | Step::Kill => {
                 let how = if step == Step::Quit { Ending::Moved } else { Ending::Killed };
+                let is_sent = step == Step::Quit && vm.last_facts().state == VmState::MovedOut;
                 self.end_process(vm, how).await?;
+                if is_sent {
+                    self.set_images_aside(vm.name(), true).await?;
+                }
                 if definition::goes_with(step) {
                     self.backend(vm.spec())?.clean_up(self, vm.name(), Some(vm), step).await?;
                 }

@@ -15,7 +15,7 @@ use crate::policy::{Breach, Unseen};
 use crate::spec::VmSpec;
 use crate::vm::copies::remove_unused;
 use crate::vm::error::{NO_LIBVIRT, blocking};
-use crate::vm::{Backend, Direct, StateDir, Toolstack, VmError};
+use crate::vm::{Backend, Direct, StateDir, Toolstack, VmError, left_images};
 
 /// Starts, adopts and ends VMs. Its work is not cancel safe, so the manager runs it in tasks.
 #[derive(Debug)]
@@ -31,8 +31,7 @@ pub(crate) struct Supervisor {
     pub(super) toolstack: Option<Arc<dyn Toolstack>>,
     /// Folders whose disks are copied along with VMs that are no domains.
     pub(super) local_disks: Vec<PathBuf>,
-    /// Held while the record of such disks is changed.
-    pub(super) moved_disks: Arc<parking_lot::Mutex<()>>,
+    pub left_images: left_images::Shared,
 }
 
 impl Supervisor {
@@ -52,7 +51,7 @@ impl Supervisor {
             disk_sizes: Sizes::default(),
             toolstack,
             local_disks,
-            moved_disks: Arc::default(),
+            left_images: left_images::Shared::default(),
         }
     }
 

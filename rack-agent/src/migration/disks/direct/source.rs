@@ -36,12 +36,17 @@ pub async fn offer(
     vm: &Vm,
     pace: &Arc<Pace>,
 ) -> Result<Option<Box<dyn DiskCopy>>> {
-    let disks = survey(&context.vms, vm).await?;
+    let mut disks = survey(&context.vms, vm).await?;
     if disks.is_empty() {
         return Ok(None);
     }
-    let marks = disks.iter().map(|disk| (disk.copy.path.clone(), disk.mark)).collect();
-    context.vms.supervisor().note_images(vm.name(), marks).await?;
+    let marks = disks.iter().map(|disk| (&disk.copy, disk.mark)).collect();
+    let offered = context.vms.supervisor().note_images(vm.name(), marks).await?;
+    if let Some(guest) = context.vms.guest(vm) {
+        for disk in &mut disks {
+            disk.copy.ancestors = guest.pass(&disk.node, &offered).await;
+        }
+    }
     let host = &order.target.host;
     let role = Role::DiskOffer { migration: order.migration.0 };
     let called = context.peers.call(Address::from(&order.target), role).await;

@@ -81,6 +81,7 @@ async fn prepare(context: &AgentContext, id: MigrationId, name: &str, offer: &[u
         ensure!(disk.format() == image.format, "{} has another format", image.path.display());
         disks.push(disk.clone());
     }
+    let ancestors: Vec<_> = images.iter().map(|image| image.ancestors.clone()).collect();
     let vm = vms
         .detached(async move |supervisor| supervisor.boot_expected(spec, id, &images).await)
         .await?;
@@ -92,6 +93,10 @@ async fn prepare(context: &AgentContext, id: MigrationId, name: &str, offer: &[u
         let export = writable.iter().find(|it| vm.spec().disk_of_node(&it.node) == Some(disk));
         exports
             .push(export.with_context(|| format!("QEMU lacks {}", disk.path.display()))?.clone());
+    }
+    let lineages = exports.iter().map(|it| it.node.clone()).zip(ancestors).collect();
+    if let Some(guest) = vms.guest(&vm) {
+        guest.note(lineages).await;
     }
     let socket = vm.dir().export_socket();
     let listener = UnixListener::bind(&socket).with_context(|| socket.display().to_string())?;

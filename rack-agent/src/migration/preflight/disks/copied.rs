@@ -53,6 +53,7 @@ pub async fn survey(vms: &VmManager, vm: &Vm) -> Result<Vec<LocalDisk>> {
             used: image.used,
             layout,
             access,
+            ancestors: Vec::new(),
         };
         disks.push(LocalDisk {
             node: image.node.clone(),

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use crate::host::files::{unless_missing, with_suffix};
+use crate::host::files::unless_missing;
 use crate::host::storage::access::{self, Access};
 use crate::host::storage::blank;
 use crate::host::storage::layout::Layout;
@@ -17,12 +17,10 @@ use crate::metrics::Fallback;
 use crate::spec::DiskFormat;
 use crate::vm::MigrationId;
 use crate::vm::copies::{in_the_way, unfinished};
+use crate::vm::left_images::record::left_name;
 use crate::vm::manager::ImageMark;
 use crate::vm::manager::kept::metadata;
 use crate::vm::manager::replicas::open;
-
-/// Between the name of a left image and the number of its migration.
-pub(super) const LEFT: &str = ".rackferry-left-";
 
 /// An image that a source asks its target to create.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -36,6 +34,8 @@ pub(crate) struct NewImage {
     /// Counts for qcow2 only.
     pub layout: Layout,
     pub access: Option<Access>,
+    /// The ids of the left images that it continues.
+    pub ancestors: Vec<u64>,
 }
 
 impl NewImage {
@@ -129,14 +129,30 @@ impl Image<'_> {
         if !self.is_at(name)? {
             return Ok(());
         }
-        let mut aside = with_suffix(self.name, &format!("{LEFT}{}", self.migration.0));
-        // A recovered cluster may repeat the numbers of migrations.
-        while !is_free(self.folder, &aside)? {
-            aside = with_suffix(&aside, "+");
-        }
+        let (_, aside) = self.aside()?;
         self.rename(name, &aside)?;
         info!(image = %aside.display(), "a left image is renamed");
         Ok(())
+    }
+
+    /// If it was set aside: how many files were in the way.
+    pub fn namesakes(&self) -> io::Result<Option<usize>> {
+        let (namesakes, aside) = self.aside()?;
+        Ok(self.is_at(&aside)?.then_some(namesakes))
+    }
+
+    /// The first name that no other file has: a recovered cluster may repeat the numbers of
+    /// migrations.
+    fn aside(&self) -> io::Result<(usize, PathBuf)> {
+        let mut namesakes = 0;
+        loop {
+            let aside = left_name(self.name, self.migration, namesakes);
+            // A link to the image is in the way too, until the image has lost its name.
+            if is_free(self.folder, &aside)? || self.is_at(&aside)? && !self.is_at(self.name)? {
+                return Ok((namesakes, aside));
+            }
+            namesakes += 1;
+        }
     }
 
     fn is_at(&self, name: &Path) -> io::Result<bool> {
@@ -180,6 +196,7 @@ mod tests {
         }
         assert_eq!(fs::read(at("a.rackferry-left-7")).unwrap(), b"theirs");
         assert_eq!(fs::read(at("a.rackferry-left-7+")).unwrap(), b"ours");
+        assert_eq!(image.namesakes().unwrap(), Some(1));
         assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 2);
     }
 }

@@ -1,58 +1,56 @@
 //! The local images of a migrating VM that is no domain, on both of its hosts (decision 92).
 //!
 //! **Invariant:** a copy gets the name in the spec only after the commit, and a host that loses the
-//! VM renames its images before it forgets the VM. Only a copy that no guest has used is deleted.
+//! VM renames its images before it forgets the VM. Only a copy that no guest has used is deleted
+//! here; left images are the keeper's.
 
 mod files;
-mod space;
+mod lineage;
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rackferry_migrator::qmp::{QmpError, RunState};
 use rackferry_text::causes;
 use rackferry_text::unit::show_size;
-use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::ImageMark;
 use crate::host::files::read_json;
+use crate::metrics::Fallback;
+use crate::spec::DiskFormat;
 use crate::vm::copies::{self, Made};
 use crate::vm::error::Named;
+use crate::vm::left_images::record::Record;
 use crate::vm::state_dir::{at, remove_if_there};
 use crate::vm::{MigrationId, Supervisor, Vm, VmError};
 use files::Image;
 pub(crate) use files::NewImage;
 
-/// In the VM's folder.
+/// In the VM's folder. An entry is void unless the VM takes part in its migration.
 const NOTE: &str = "moving-images.json";
 /// Exists while the guest may be paused for the removal of its mirrors.
 const PAUSING: &str = "ending-mirrors";
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Noted {
-    /// The entry is void unless the VM takes part in this migration.
-    migration: MigrationId,
-    path: PathBuf,
-    mark: ImageMark,
-}
 
 impl Supervisor {
     /// Notes which files the VM's migration copies from, or to.
     pub(crate) async fn note_images(
         &self,
         name: &str,
-        images: Vec<(PathBuf, ImageMark)>,
-    ) -> Result<(), VmError> {
+        images: Vec<(&NewImage, ImageMark)>,
+    ) -> Result<Vec<Record>, VmError> {
         let migration = self.migration_of(name);
         let migration = migration.ok_or_else(|| VmError::Unknown { name: name.to_owned() })?;
-        let disks = images.iter().map(|(path, _)| path.clone()).collect();
-        self.record_moved(disks).await?;
-        let noted = images.into_iter().map(|(path, mark)| Noted { migration, path, mark });
-        let text = serde_json::to_vec(&Vec::from_iter(noted));
-        self.save_json(name, NOTE, text).await
+        let record = |(image, mark): (&NewImage, _)| Record {
+            is_qcow2: image.format == DiskFormat::Qcow2,
+            ..Record::new(name, migration, image.path.clone(), mark)
+        };
+        let noted: Vec<_> = images.into_iter().map(record).collect();
+        self.save_json(name, NOTE, serde_json::to_vec(&noted)).await?;
+        Ok(noted)
     }
 
     /// Creates the empty images of a target, under names that no spec has.
@@ -82,9 +80,12 @@ impl Supervisor {
                 Ok(())
             };
             self.in_folder(name, &path, format).await?;
-            marks.push((path, ImageMark::of(&about)));
+            marks.push(ImageMark::of(&about));
         }
-        if marks.is_empty() { Ok(()) } else { self.note_images(name, marks).await }
+        if !marks.is_empty() {
+            self.note_images(name, images.iter().zip(marks).collect()).await?;
+        }
+        Ok(())
     }
 
     /// Fails if [`Self::take_over_images`] would.
@@ -115,10 +116,12 @@ impl Supervisor {
     }
 
     /// Renames the images of a VM that is removed during its migration. May be repeated. After a
-    /// failure the VM must stay listed, which keeps it from being started.
-    pub(super) async fn set_images_aside(&self, name: &str) -> Result<(), VmError> {
+    /// failure the VM must stay listed, which keeps it from being started. `is_sent`: its QEMU has
+    /// ended as migrated.
+    pub(super) async fn set_images_aside(&self, name: &str, is_sent: bool) -> Result<(), VmError> {
         if self.table.standing(name).is_some_and(|standing| standing.may_have_run(true)) {
             self.for_each_image(name, |image| image.set_aside()).await?;
+            self.record_left(name, is_sent).await;
         }
         Ok(())
     }
@@ -126,7 +129,27 @@ impl Supervisor {
     /// For a VM that stays here dead. That proves no commit, so a copy without its name may lack a
     /// write; but it may also be the last one.
     pub(super) async fn set_unnamed_images_aside(&self, name: &str) -> Result<(), VmError> {
-        self.for_each_image(name, |image| image.set_unnamed_aside()).await
+        self.for_each_image(name, |image| image.set_unnamed_aside()).await?;
+        self.record_left(name, false).await;
+        Ok(())
+    }
+
+    /// Hands the renamed images to the keeper. A full disk must not keep a migration from ending.
+    async fn record_left(&self, name: &str, is_sent: bool) {
+        let record_all = async {
+            for noted in self.noted_images(name)? {
+                if let Some(namesakes) = self.with_image(&noted, |it| it.namesakes()).await? {
+                    let record = Record { is_renamed: true, namesakes, ..noted };
+                    let state = self.config.state_dir.clone();
+                    spawn_blocking(move || record.leave(&state, is_sent)).await??;
+                    self.left_images.wake.notify_one();
+                }
+            }
+            anyhow::Ok(())
+        };
+        if let Err(why) = record_all.await {
+            Fallback::LeftImageStays.report(name, format!("{why:#}"));
+        }
     }
 
     pub(crate) fn has_moving_images(&self, name: &str) -> Result<bool, VmError> {
@@ -138,18 +161,26 @@ impl Supervisor {
         name: &str,
         work: fn(Image<'_>) -> io::Result<()>,
     ) -> Result<(), VmError> {
-        for Noted { migration, path, mark } in self.noted_images(name)? {
-            let work =
-                move |folder: &File, name: &Path| work(Image { folder, name, mark, migration });
-            self.in_folder(name, &path, work).await?;
+        for noted in self.noted_images(name)? {
+            self.with_image(&noted, work).await?;
         }
         Ok(())
     }
 
-    fn noted_images(&self, name: &str) -> Result<Vec<Noted>, VmError> {
+    async fn with_image<T: Send + 'static>(
+        &self,
+        noted: &Record,
+        work: fn(Image<'_>) -> io::Result<T>,
+    ) -> Result<T, VmError> {
+        let Record { mark, migration, .. } = *noted;
+        let work = move |folder: &File, name: &Path| work(Image { folder, name, mark, migration });
+        self.in_folder(&noted.vm, &noted.path, work).await
+    }
+
+    fn noted_images(&self, name: &str) -> Result<Vec<Record>, VmError> {
         let Some(migration) = self.migration_of(name) else { return Ok(Vec::new()) };
         let path = self.state.vm(name).path().join(NOTE);
-        let mut noted: Vec<Noted> = read_json(&path).map_err(at(&path))?.unwrap_or_default();
+        let mut noted: Vec<Record> = read_json(&path).map_err(at(&path))?.unwrap_or_default();
         noted.retain(|image| image.migration == migration);
         Ok(noted)
     }

@@ -14,13 +14,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info};
 
-use super::RENAMED_WITHIN;
-use super::record::{FOLDER, Record};
 use crate::host::files::{names_in, read_json};
-use crate::libvirt::copied::users;
-use crate::libvirt::{FILES_WITHIN, Libvirt, images};
+use crate::libvirt::left_images::RENAMED_WITHIN;
+use crate::libvirt::{Libvirt, extras, user_of_image};
 use crate::metrics::Fallback;
 use crate::vm::VmManager;
+use crate::vm::left_images::LOOKED_AT_WITHIN;
+use crate::vm::left_images::record::{FOLDER, Record};
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// After the agent's start, until libvirt and the coordinator are likely to answer.
@@ -34,18 +34,28 @@ pub trait Coordinator: Sync {
     async fn departure(&self, request: GetDepartureRequest) -> Result<GetDepartureResponse>;
 }
 
+/// The settings `left_mib` and `left_days`.
+#[derive(Clone, Copy, Default)]
+pub struct Limits {
+    pub mib: u64,
+    pub days: u32,
+}
+
 pub struct Keeper<'a> {
     pub vms: &'a VmManager,
-    pub libvirt: &'a Libvirt,
+    pub libvirt: Option<&'a Libvirt>,
+    pub of_domains: Limits,
+    /// Without space, the images of these are counted and never deleted.
+    pub of_others: Limits,
     pub coordinator: &'a dyn Coordinator,
 }
 
 impl Keeper<'_> {
-    /// Runs until the agent ends, if the settings keep images.
+    /// Runs until the agent ends.
     pub async fn run(self) {
-        let shared = &self.libvirt.left;
+        let shared = &self.vms.supervisor().left_images;
         let mut pause = FIRST_LOOK;
-        while self.libvirt.keeps_images() {
+        loop {
             tokio::select! { () = shared.wake.notified() => {}, () = sleep(pause) => {} }
             pause = LOOK_EVERY;
             let report = self.look().await;
@@ -60,42 +70,54 @@ impl Keeper<'_> {
     async fn look(&self) -> LeftImages {
         let mut problems = Vec::new();
         let mut found = self.find_all(&mut problems).await;
-        let problem = |record: &Record, what, why: anyhow::Error| {
-            let path = record.present_path();
-            format!("the old image {} of {} {what}: {why:#}", path.display(), record.vm)
-        };
         for (record, _) in found.iter_mut().filter(|(record, _)| !record.is_renamed) {
             // At first the target's report may still be on its way.
             if let Err(why) = self.rename(record).await
                 && record.age() > RENAMED_WITHIN
             {
-                problems.push(problem(record, "is not renamed", why));
+                problems.push(problem(record, "is not renamed", &why));
             }
         }
         found.retain(|(record, _)| record.is_renamed);
-        let bytes_max = self.libvirt.settings.left_mib.saturating_mul(1 << 20);
         let mut bytes = found.iter().map(|(_, takes)| takes).sum();
         found.sort_by_key(|(record, _)| std::cmp::Reverse(record.left_at));
-        // The newest get the room. One that does not fit, and cannot be deleted, takes none of it.
-        let mut room = bytes_max;
+        let (domains, others) = found.into_iter().partition(|(record, _)| record.is_of_domain());
+        for (found, limits) in [(domains, self.of_domains), (others, self.of_others)] {
+            if limits.mib > 0 {
+                bytes -= self.trim(found, limits.mib.saturating_mul(1 << 20), &mut problems).await;
+            }
+        }
+        LeftImages { bytes, problems, ..LeftImages::default() }
+    }
+
+    /// The first images get the room. One that does not fit, and cannot be deleted, takes none of it.
+    /// Gives the bytes that were freed.
+    async fn trim(
+        &self,
+        found: Vec<(Record, u64)>,
+        mut room: u64,
+        problems: &mut Vec<String>,
+    ) -> u64 {
+        let mut freed = 0;
         let mut kept = HashSet::new();
         for (record, takes) in found {
             let fits = takes <= room && !self.has_expired(&record);
             // A return needs only the newest image of each disk.
-            if fits && kept.insert((record.uuid.clone(), record.path.clone())) {
+            let vm = if record.is_of_domain() { &record.uuid } else { &record.vm };
+            if fits && kept.insert((vm.clone(), record.path.clone())) {
                 room -= takes;
                 continue;
             }
             match self.delete(&record).await {
-                Ok(()) => bytes -= takes,
+                Ok(()) => freed += takes,
                 Err(why) if fits => {
-                    debug!("{}", problem(&record, "stays beside a newer one", why));
+                    debug!("{}", problem(&record, "stays beside a newer one", &why));
                     room -= takes;
                 }
-                Err(why) => problems.push(problem(&record, "stays beyond the limits", why)),
+                Err(why) => problems.push(problem(&record, "stays beyond the limits", &why)),
             }
         }
-        LeftImages { bytes, problems, ..LeftImages::default() }
+        freed
     }
 
     /// The recorded images that are there, with the bytes that they take.
@@ -117,6 +139,9 @@ impl Keeper<'_> {
 
     async fn find(&self, file: &Path) -> Result<Option<(Record, u64)>> {
         let Some(mut record) = read_json::<Record>(file)? else { return Ok(None) };
+        if record.is_of_domain() && self.of_domains.mib == 0 {
+            return Ok(None);
+        }
         if !record.is_renamed
             && self.bytes_at(&record, &record.aside(&record.path)).await?.is_some()
         {
@@ -148,8 +173,8 @@ impl Keeper<'_> {
         self.check_settled(record).await?;
         let path = record.present_path();
         if record.is_qcow2 {
-            let look = |path: &Path| images::extras(path).map_err(io::Error::other);
-            let extras = self.vms.storage().ask_within(FILES_WITHIN, &path, look).await?;
+            let look = |path: &Path| extras(path).map_err(io::Error::other);
+            let extras = self.vms.storage().ask_within(LOOKED_AT_WITHIN, &path, look).await?;
             ensure!(extras.is_empty(), "its copy lacks {}", extras.join(", "));
         }
         self.check_unused(record).await?;
@@ -177,7 +202,7 @@ impl Keeper<'_> {
 
     async fn check_unused(&self, record: &Record) -> Result<()> {
         let path = record.present_path();
-        let user = timeout(USERS_WITHIN, users::any(self.vms, self.libvirt, &path)).await;
+        let user = timeout(USERS_WITHIN, user_of_image(self.vms, self.libvirt, &path)).await;
         match user.context("libvirt does not answer")?? {
             Some(user) => bail!("{user} uses it"),
             None => Ok(()),
@@ -196,7 +221,11 @@ impl Keeper<'_> {
 
     async fn bytes_at(&self, record: &Record, path: &Path) -> Result<Option<u64>> {
         let record = record.clone();
-        Ok(self.vms.storage().ask_within(FILES_WITHIN, path, move |it| record.bytes_at(it)).await?)
+        Ok(self
+            .vms
+            .storage()
+            .ask_within(LOOKED_AT_WITHIN, path, move |it| record.bytes_at(it))
+            .await?)
     }
 
     async fn note_renamed(&self, record: &mut Record) -> Result<()> {
@@ -207,7 +236,8 @@ impl Keeper<'_> {
     }
 
     fn has_expired(&self, record: &Record) -> bool {
-        let days = self.libvirt.settings.left_days;
+        let Limits { days, .. } =
+            if record.is_of_domain() { self.of_domains } else { self.of_others };
         days > 0 && record.age() > DAY * days
     }
 
@@ -216,13 +246,18 @@ impl Keeper<'_> {
     }
 }
 
+fn problem(record: &Record, what: &str, why: &anyhow::Error) -> String {
+    let path = record.present_path();
+    format!("the old image {} of {} {what}: {why:#}", path.display(), record.vm)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::SystemTime;
 
-    use super::super::record::tests::left;
     use super::*;
     use crate::vm::ManagerConfig;
+    use crate::vm::left_images::record::tests::left;
 
     #[async_trait]
     impl Coordinator for GetDepartureResponse {
@@ -231,12 +266,9 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn images_stay_while_they_may_be_the_last_ones() {
-        let temp = tempfile::tempdir().unwrap();
-        let state = temp.path().join("state");
+    async fn manager(state: &Path) -> VmManager {
         let config = ManagerConfig {
-            state_dir: state.clone(),
+            state_dir: state.to_owned(),
             memory_ceiling_bytes: 0,
             qemu: Default::default(),
             preallocate: None,
@@ -244,13 +276,64 @@ mod tests {
             qemu_uids: Default::default(),
             devices: Default::default(),
         };
-        let vms = &VmManager::open(config).await.unwrap().0;
-        let libvirt = &Libvirt::new(toml::from_str("left_mib = 1").unwrap());
-        let record = Record { left_at: SystemTime::UNIX_EPOCH, ..left(temp.path().join("a")) };
+        VmManager::open(config).await.unwrap().0
+    }
+
+    #[tokio::test]
+    async fn without_libvirt_an_image_goes_only_beyond_a_limit_and_with_every_proof() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let [sent, doubtful] = [true, false].map(|is_confirmed| {
+            let record = left(temp.path().join(is_confirmed.to_string()));
+            let record = Record { is_renamed: true, namesakes: 1, ..record };
+            let mut noise = vec![0; 2 << 20];
+            blake3::Hasher::new().finalize_xof().fill(&mut noise);
+            fs::write(&record.path, noise).unwrap();
+            fs::rename(&record.path, record.present_path()).unwrap();
+            record.clone().leave(&state, is_confirmed).unwrap();
+            record.present_path()
+        });
+        for (mib, is_settled, problems, stays) in
+            [(0, true, 0, true), (9, true, 0, true), (1, false, 2, true), (1, true, 1, false)]
+        {
+            let coordinator = &GetDepartureResponse { has_moved: true, is_alive: true, is_settled };
+            let of_others = Limits { mib, days: 7 };
+            let keeper = Keeper {
+                vms,
+                libvirt: None,
+                of_domains: Limits::default(),
+                of_others,
+                coordinator,
+            };
+            let report = keeper.look().await;
+            assert_eq!((report.problems.len(), sent.exists()), (problems, stays), "{report:?}");
+            assert!(doubtful.exists() && report.bytes > 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn images_stay_while_they_may_be_the_last_ones() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let of_domains = Limits { mib: 1, days: 7 };
+        let record = Record {
+            uuid: "u".to_owned(),
+            left_at: SystemTime::UNIX_EPOCH,
+            ..left(temp.path().join("a"))
+        };
         record.save(&state).unwrap();
         let problems = async |has_moved, is_alive| {
             let coordinator = &GetDepartureResponse { has_moved, is_alive, is_settled: false };
-            Keeper { vms, libvirt, coordinator }.look().await.problems.concat()
+            let keeper = Keeper {
+                vms,
+                libvirt: None,
+                of_domains,
+                of_others: Limits::default(),
+                coordinator,
+            };
+            keeper.look().await.problems.concat()
         };
         assert!(problems(false, true).await.contains("not known to have moved"));
         assert!(problems(true, false).await.contains("not renamed: the VM is not known to run"));

@@ -25,9 +25,10 @@ pub struct Record {
     /// Random. The copies of the image name it among their ancestors.
     pub id: Option<u64>,
     pub vm: String,
+    /// Empty unless the VM is a domain.
     pub uuid: String,
     pub migration: MigrationId,
-    /// Where the domain had it.
+    /// Where the VM had it.
     pub path: PathBuf,
     pub is_qcow2: bool,
     pub mark: ImageMark,
@@ -36,9 +37,48 @@ pub struct Record {
     /// Why no limit may delete it.
     pub pinned: Option<String>,
     pub is_renamed: bool,
+    /// How many files had the name that it was to get. Each adds a `+`.
+    #[serde(default)]
+    pub namesakes: usize,
 }
 
 impl Record {
+    /// Of an image that its VM still has.
+    pub fn new(vm: &str, migration: MigrationId, path: PathBuf, mark: ImageMark) -> Self {
+        let id = uuid::Uuid::new_v4().as_u64_pair().1;
+        Self {
+            name: format!("{}-{id:x}.json", migration.0),
+            id: Some(id),
+            vm: vm.to_owned(),
+            uuid: String::new(),
+            migration,
+            path,
+            is_qcow2: false,
+            mark,
+            left_at: SystemTime::now(),
+            pinned: None,
+            is_renamed: false,
+            namesakes: 0,
+        }
+    }
+
+    pub fn is_of_domain(&self) -> bool {
+        !self.uuid.is_empty()
+    }
+
+    /// Saves it once its QEMU is gone. The first call counts. `is_confirmed`: that QEMU has ended
+    /// as migrated.
+    pub fn leave(mut self, state: &Path, is_confirmed: bool) -> Result<()> {
+        if self.file(state).try_exists()? {
+            return Ok(());
+        }
+        self.left_at = SystemTime::now();
+        if !is_confirmed {
+            self.pinned = Some("its VM may have run here after the copy".to_owned());
+        }
+        self.save(state)
+    }
+
     pub fn file(&self, state: &Path) -> PathBuf {
         state.join(FOLDER).join(&self.name)
     }
@@ -55,7 +95,7 @@ impl Record {
     }
 
     pub fn aside(&self, path: &Path) -> PathBuf {
-        with_suffix(path, &format!(".rackferry-left-{}", self.migration.0))
+        left_name(path, self.migration, self.namesakes)
     }
 
     pub fn present_path(&self) -> PathBuf {
@@ -91,25 +131,18 @@ impl Record {
     }
 }
 
+pub fn left_name(image: &Path, migration: MigrationId, namesakes: usize) -> PathBuf {
+    with_suffix(image, &format!(".rackferry-left-{}{}", migration.0, "+".repeat(namesakes)))
+}
+
 #[cfg(test)]
-pub(super) mod tests {
+pub mod tests {
     use super::*;
 
     pub fn left(path: PathBuf) -> Record {
         fs::write(&path, "disk").unwrap();
-        Record {
-            name: format!("{}.json", path.file_name().unwrap().display()),
-            id: None,
-            vm: "web".to_owned(),
-            uuid: String::new(),
-            migration: MigrationId(7),
-            mark: ImageMark::of(&fs::metadata(&path).unwrap()),
-            path,
-            is_qcow2: false,
-            left_at: SystemTime::now(),
-            pinned: None,
-            is_renamed: false,
-        }
+        let mark = ImageMark::of(&fs::metadata(&path).unwrap());
+        Record::new("web", MigrationId(7), path, mark)
     }
 
     #[test]

@@ -1,0 +1,249 @@
+//! The proof that a VM's disk continues a left image (decision 89).
+//!
+//! A copied disk carries the ids of its ancestors. They hold while the QEMU that received the disk
+//! keeps that file attached. A host reports them, and passes them on, only after checking that.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs::Metadata;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::record::Record;
+use crate::host::files::read_json;
+use crate::metrics::Fallback;
+use crate::vm::manager::ImageMark;
+use crate::vm::{ProcessId, QemuProcess, Vm, VmDir, VmManager};
+
+/// In the folder of a VM.
+const FILE: &str = "lineage.json";
+/// Of one disk. Older images are left to the operator.
+const ANCESTORS_MAX: usize = 64;
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+const CHECKED_WITHIN: Duration = Duration::from_secs(10);
+/// A check that hangs must not keep the last result alive.
+const VALID_FOR: Duration = Duration::from_secs(30);
+
+/// A disk as it has arrived.
+#[derive(Debug, Serialize, Deserialize)]
+struct Lineage {
+    attachment: Attachment,
+    mark: ImageMark,
+    /// The newest first.
+    ancestors: Vec<u64>,
+}
+
+/// Differs once the VM was started again, or the disk attached again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Attachment {
+    process: ProcessId,
+    disk: String,
+    index: String,
+    path: PathBuf,
+}
+
+/// A disk as it is now.
+struct Attached {
+    attachment: Attachment,
+    about: Metadata,
+}
+
+impl Attached {
+    fn ancestors<'a>(&self, arrived: &'a [Lineage]) -> &'a [u64] {
+        let is_same =
+            |it: &&Lineage| it.attachment == self.attachment && it.mark.matches(&self.about);
+        arrived.iter().find(is_same).map_or(&[], |it| &it.ancestors)
+    }
+
+    /// Those of its copy: this image too, if it is to be kept.
+    fn ancestors_of_copy(&self, arrived: &[Lineage], offered: &[Record]) -> Vec<u64> {
+        let is_same =
+            |it: &&Record| it.path == self.attachment.path && it.mark.matches(&self.about);
+        let own = offered.iter().filter(is_same).filter_map(|it| it.id);
+        own.chain(self.ancestors(arrived).iter().copied()).take(ANCESTORS_MAX).collect()
+    }
+}
+
+/// The result of a VM's last check.
+#[derive(Debug)]
+pub(super) struct Proof {
+    process: ProcessId,
+    ancestors: Vec<u64>,
+    at: Instant,
+}
+
+/// An image that a QEMU has attached.
+pub struct Drive {
+    /// Tells it from the other images that this QEMU has had.
+    pub index: String,
+    pub path: PathBuf,
+    pub about: Metadata,
+}
+
+/// Asks libvirt or QEMU about the disks of one VM.
+#[async_trait]
+pub trait Drives: Send + Sync {
+    async fn find(&self, disk: &str) -> Result<Option<Drive>>;
+}
+
+/// A VM's QEMU. Unlike its [`Vm`], this does not keep an incoming one from ending.
+pub struct Guest<'a> {
+    vms: &'a VmManager,
+    name: String,
+    drives: Box<dyn Drives + 'a>,
+    dir: VmDir,
+    process: ProcessId,
+}
+
+/// Runs until the agent ends, also on a host that keeps no images itself.
+pub async fn check_all<'a>(vms: &'a VmManager, guest: impl Fn(&Vm) -> Option<Guest<'a>>) {
+    let mut failed = HashSet::new();
+    loop {
+        let guests: Vec<_> = vms.all().iter().filter_map(|vm| guest(vm)).collect();
+        let reported = std::mem::take(&mut failed);
+        for guest in guests {
+            if let Err(why) = guest.check().await {
+                vms.supervisor().left_images.proofs.lock().remove(&guest.name);
+                if !reported.contains(&guest.name) {
+                    guest.report(&why);
+                }
+                failed.insert(guest.name);
+            }
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}
+
+/// The left images that the disks of this host's VMs are known to continue.
+pub(super) fn continued(vms: &VmManager) -> BTreeSet<u64> {
+    let all = vms.all();
+    let mut proofs = vms.supervisor().left_images.proofs.lock();
+    proofs.retain(|_, proof| proof.at.elapsed() < VALID_FOR);
+    let valid = all.iter().filter(|vm| !vm.is_dead()).filter_map(|vm| {
+        let process = vm.process()?.id();
+        proofs.get(vm.name()).filter(|proof| proof.process == *process)
+    });
+    valid.flat_map(|proof| &proof.ancestors).copied().collect()
+}
+
+impl<'a> Guest<'a> {
+    pub fn new(vms: &'a VmManager, vm: &Vm, drives: impl Drives + 'a) -> Option<Self> {
+        Some(Self {
+            vms,
+            name: vm.name().to_owned(),
+            drives: Box::new(drives),
+            dir: vm.dir().clone(),
+            process: vm.process()?.id().clone(),
+        })
+    }
+
+    /// The ancestors of a disk's copy. A failure is only reported: images then stay.
+    pub async fn pass(&self, disk: &str, offered: &[Record]) -> Vec<u64> {
+        self.try_pass(disk, offered).await.inspect_err(|why| self.report(why)).unwrap_or_default()
+    }
+
+    async fn try_pass(&self, disk: &str, offered: &[Record]) -> Result<Vec<u64>> {
+        let arrived = self.arrived()?;
+        if arrived.is_empty() && offered.is_empty() {
+            return Ok(Vec::new());
+        }
+        let attached = self.attached(disk).await?;
+        Ok(attached.map(|it| it.ancestors_of_copy(&arrived, offered)).unwrap_or_default())
+    }
+
+    /// Binds the ancestors of arriving disks to the QEMU that waits for them. A failure is only
+    /// reported.
+    pub async fn note(&self, disks: Vec<(String, Vec<u64>)>) {
+        if let Err(why) = self.try_note(disks).await {
+            self.report(&why);
+        }
+    }
+
+    async fn try_note(&self, disks: Vec<(String, Vec<u64>)>) -> Result<()> {
+        let mut arrived = Vec::new();
+        for (disk, mut ancestors) in disks {
+            if !ancestors.is_empty()
+                && let Some(Attached { attachment, about }) = self.attached(&disk).await?
+            {
+                ancestors.truncate(ANCESTORS_MAX);
+                arrived.push(Lineage { attachment, mark: ImageMark::of(&about), ancestors });
+            }
+        }
+        if !arrived.is_empty() {
+            self.dir.save(FILE, serde_json::to_vec(&arrived)?).await?;
+        }
+        self.check().await
+    }
+
+    async fn check(&self) -> Result<()> {
+        let at = Instant::now();
+        let arrived = self.arrived()?;
+        let mut ancestors = Vec::new();
+        for lineage in &arrived {
+            if let Some(attached) = self.attached(&lineage.attachment.disk).await? {
+                ancestors.extend_from_slice(attached.ancestors(&arrived));
+            }
+        }
+        let proof = Proof { process: self.process.clone(), ancestors, at };
+        self.vms.supervisor().left_images.proofs.lock().insert(self.name.clone(), proof);
+        Ok(())
+    }
+
+    fn arrived(&self) -> Result<Vec<Lineage>> {
+        Ok(read_json(&self.dir.path().join(FILE))?.unwrap_or_default())
+    }
+
+    /// None if this QEMU has ended, or has no such disk.
+    async fn attached(&self, disk: &str) -> Result<Option<Attached>> {
+        let looked = timeout(CHECKED_WITHIN, self.drives.find(disk)).await;
+        // Afterwards, so that libvirt has described no later QEMU.
+        if QemuProcess::find(&self.process)?.is_none_or(|it| it.has_ended()) {
+            return Ok(None);
+        }
+        let drive = looked.context("QEMU, libvirt or storage does not answer")??;
+        Ok(drive.map(|Drive { index, path, about }| {
+            let process = self.process.clone();
+            let attachment = Attachment { process, disk: disk.to_owned(), index, path };
+            Attached { attachment, about }
+        }))
+    }
+
+    pub fn report(&self, why: &anyhow::Error) {
+        let why = format!("cannot prove that its disks continue their old images: {why:#}");
+        Fallback::LeftImageStays.report(&self.name, why);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::super::record::tests::left;
+    use super::*;
+
+    #[test]
+    fn only_a_disk_that_stayed_attached_passes_its_ancestors_on() {
+        let temp = tempfile::tempdir().unwrap();
+        let offered = [Record { id: Some(3), ..left(temp.path().join("a")) }];
+        let path = offered[0].path.clone();
+        let process = ProcessId { pid: 7, start_time: 1, boot_id: String::new() };
+        let attachment =
+            Attachment { process, disk: "vda".into(), index: "1".into(), path: path.clone() };
+        let arrived = [Lineage { attachment, mark: offered[0].mark, ancestors: vec![2, 1] }];
+        let after = |change: fn(&mut Attachment)| {
+            let mut attachment = arrived[0].attachment.clone();
+            change(&mut attachment);
+            let attached = Attached { attachment, about: fs::metadata(&path).unwrap() };
+            attached.ancestors_of_copy(&arrived, &offered)
+        };
+        assert_eq!(after(|_| {}), [3, 2, 1]);
+        assert_eq!(after(|it| it.process.start_time = 2), [3], "started again");
+        assert_eq!(after(|it| it.index = "2".into()), [3], "attached again");
+        fs::rename(left(temp.path().join("backup")).path, &path).unwrap();
+        assert!(after(|_| {}).is_empty(), "its next start would be from the backup");
+    }
+}
