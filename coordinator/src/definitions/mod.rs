@@ -5,11 +5,16 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
-use rackferry_fleet::{Connection, DefinitionTask};
+use rackferry_fleet::{Connection, DefinitionTask, EvacuationId};
 use rackferry_proto::v1::{CheckReport, DefinitionOrder, MovedDefinition, VmCheck};
+use tokio::{
+    sync::Semaphore,
+    task::JoinSet,
+    time::{Instant, sleep_until, timeout_at},
+};
 
 use crate::{driver::Handle, questions::Question};
 use steps::{Agents, Targets};
@@ -26,25 +31,53 @@ impl Agents for Handle {
 }
 
 /// Does what evacuations need, for as long as the coordinator runs. Cancel safe.
+///
+/// Each move advances by itself. A copy of disks ends unless it is polled, so it must not wait for
+/// the checks of other domains.
 pub async fn run(handle: Handle) {
     let shown = handle.changes();
+    let turns = Arc::new(Semaphore::new(AT_A_TIME));
+    let mut busy = BTreeSet::new();
+    let mut moves = JoinSet::new();
     loop {
         let is_due = shown.borrow().as_ref().is_some_and(|shown| shown.moves_definitions());
-        if !is_due || !advance_all(&handle).await {
-            tokio::time::sleep(AGAIN).await;
+        if is_due {
+            let due = handle.ask(|fleet, _| fleet.definitions_due()).await.unwrap_or_default();
+            for (which, task) in due.into_iter().filter(|(which, _)| busy.insert(*which)) {
+                let handle = handle.clone();
+                let turns = turns.clone();
+                moves.spawn(async move { (which, advance(&handle, &turns, which, task).await) });
+            }
+        }
+        let again = Instant::now() + AGAIN;
+        let mut any_advanced = false;
+        while let Ok(Some(ended)) = timeout_at(again, moves.join_next()).await {
+            let (which, has_advanced) = match ended {
+                Ok(ended) => ended,
+                // The runtime is ending.
+                Err(error) if error.is_cancelled() => return,
+                Err(error) => std::panic::resume_unwind(error.into_panic()),
+            };
+            busy.remove(&which);
+            any_advanced |= has_advanced;
+        }
+        if !any_advanced {
+            sleep_until(again).await;
         }
     }
 }
 
-/// Whether a move has advanced. Without a majority none does: the next leader goes on.
-async fn advance_all(handle: &Handle) -> bool {
-    let due = handle.ask(|fleet, _| fleet.definitions_due()).await.unwrap_or_default();
-    let advance = |(which, task): (_, DefinitionTask)| async move {
-        let Some(next) = steps::advance(handle, &task).await else { return false };
-        handle.advance_definition(which, task.of.stage, next).await.is_ok()
-    };
-    let advanced = stream::iter(due).map(advance).buffer_unordered(AT_A_TIME);
-    advanced.fold(false, |any, one| async move { any || one }).await
+/// Whether the move has advanced. Without a majority none does: the next leader goes on.
+async fn advance(
+    handle: &Handle,
+    turns: &Semaphore,
+    which: (EvacuationId, usize),
+    task: DefinitionTask,
+) -> bool {
+    // The fleet bounds the copies of each source.
+    let _turn = if task.copy.is_none() { Some(turns.acquire().await) } else { None };
+    let Some(next) = steps::advance(handle, &task).await else { return false };
+    handle.advance_definition(which, task.of.stage, next).await.is_ok()
 }
 
 /// Checks domains against each of their targets. Cancel safe.
