@@ -39,7 +39,7 @@ pub use largest::largest;
 pub use measurements::{Measurements, windows};
 pub use migration::{Ending, FIXED_SECONDS, Forecast, Rates, forecast};
 pub use plan::{
-    Bottleneck, Busiest, Class, PlanForecast, Planning, Thriftiest, VmForecast, core_bytes,
+    Bottleneck, Busiest, Class, PlanForecast, Planning, Thriftiest, UNREAD, VmForecast, core_bytes,
 };
 pub use rackferry_dedup_index::Estimate;
 pub use sharing::{Common, RackSharing, Sharing, common};

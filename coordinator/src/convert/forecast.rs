@@ -1,9 +1,9 @@
 //! Conversion of forecasts.
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE};
-use rackferry_fleet::{Manner, PlannedFigures, RackName, VmName};
+use rackferry_fleet::{Manner, PlannedFigures, Published, RackName, VmName};
 use rackferry_forecast::{
-    Ending, PlanForecast, RackSharing, Sharing, TimeLeft, VmForecast, Writes,
+    Ending, PlanForecast, RackSharing, Sharing, TimeLeft, UNREAD, VmForecast, Writes,
 };
 use rackferry_proto::v1;
 
@@ -19,6 +19,22 @@ pub fn with_forecast(mut plan: v1::Evacuation, forecast: &PlanForecast) -> v1::E
     }
     plan.forecast = Some(evacuation(forecast, Some(forecast.all.seconds)));
     plan
+}
+
+/// Adds the files of shut-off domains, which have no sketches, to the bytes of a plan.
+pub fn add_shut_off(
+    forecast: &mut v1::EvacuationForecast,
+    moves: &[v1::MovedDefinition],
+    site: &Published,
+) {
+    let rack = |host: &str| site.rack_of(&host.into());
+    let crossing = moves.iter().filter(|one| rack(&one.source_host) != rack(&one.target_host));
+    let files = UNREAD * crossing.map(|one| one.disk_bytes as f64).sum::<f64>();
+    let core = forecast.core_bytes.get_or_insert_default();
+    core.expected += files.expected;
+    core.low += files.low;
+    core.high += files.high;
+    forecast.disk_bytes = forecast.disk_bytes.saturating_add(files.expected as u64);
 }
 
 /// None if no policy is for the VM.

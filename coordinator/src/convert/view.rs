@@ -95,7 +95,8 @@ fn moved_definition(one: &DefinitionMove) -> Option<v1::MovedDefinition> {
     let target = one.target.as_ref().filter(|_| one.stage == DefinitionStage::Moved)?;
     let vm = one.vm.to_string();
     let source_host = one.source.to_string();
-    Some(v1::MovedDefinition { vm, source_host, target_host: target.to_string() })
+    let disk_bytes = one.sent.map_or(0, |sent| sent.saving.disk_stock_bytes);
+    Some(v1::MovedDefinition { vm, source_host, target_host: target.to_string(), disk_bytes })
 }
 
 fn evacuation_options(options: &EvacuationOptions) -> EvacuationOptions<Vec<v1::LinkLimit>> {

@@ -8,8 +8,10 @@ mod tests;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
-use rackferry_fleet::{Connection, DefinitionTask, EvacuationId};
-use rackferry_proto::v1::{CheckReport, DefinitionOrder, MovedDefinition, VmCheck};
+use rackferry_fleet::{Connection, DefinitionTask, EvacuationId, Published, RackName};
+use rackferry_proto::v1::{
+    CheckReport, Definition, DefinitionOrder, DiskPlace, DiskUsage, MovedDefinition, VmCheck,
+};
 use tokio::{
     sync::Semaphore,
     task::JoinSet,
@@ -82,20 +84,29 @@ async fn advance(
 
 /// Checks domains against each of their targets. Cancel safe.
 pub async fn check(handle: &Handle, tasks: Vec<DefinitionTask>) -> Vec<VmCheck> {
-    checks(handle, tasks, Targets::All).await
+    checks(handle, tasks, Targets::All).await.into_iter().map(|(check, _)| check).collect()
 }
 
 /// Where domains would go, and the checks of those that would stay. Cancel safe.
 pub async fn plan(
     handle: &Handle,
+    site: &Published,
     tasks: Vec<DefinitionTask>,
 ) -> (Vec<MovedDefinition>, Vec<VmCheck>) {
     let mut moved = Vec::new();
     let mut staying = Vec::new();
-    for check in checks(handle, tasks, Targets::FirstFit).await {
+    let mut brought = BTreeSet::new();
+    for (check, definition) in checks(handle, tasks, Targets::FirstFit).await {
         match steps::fit(&check) {
             Some(target_host) => {
-                moved.push(MovedDefinition { vm: check.vm, source_host: check.host, target_host });
+                let rack = site.rack_of(&target_host.as_str().into());
+                let disk_bytes = disk_bytes(&definition.disks, &rack, &mut brought);
+                moved.push(MovedDefinition {
+                    vm: check.vm,
+                    source_host: check.host,
+                    target_host,
+                    disk_bytes,
+                });
             }
             None => staying.push(check),
         }
@@ -103,8 +114,26 @@ pub async fn plan(
     (moved, staying)
 }
 
-async fn checks(handle: &Handle, tasks: Vec<DefinitionTask>, which: Targets) -> Vec<VmCheck> {
-    let check = |task| async move { steps::check(handle, &task, which).await.0 };
+/// What a domain's files take, without the bases that others have `brought` to this rack.
+fn disk_bytes(
+    disks: &[DiskPlace],
+    rack: &RackName,
+    brought: &mut BTreeSet<(RackName, String)>,
+) -> u64 {
+    let bytes = |disk: &DiskPlace| match disk.usage() {
+        DiskUsage::Copied => disk.bytes,
+        _ if disk.sendable && brought.insert((rack.clone(), disk.path.clone())) => disk.takes,
+        _ => 0,
+    };
+    disks.iter().map(bytes).fold(0, u64::saturating_add)
+}
+
+async fn checks(
+    handle: &Handle,
+    tasks: Vec<DefinitionTask>,
+    which: Targets,
+) -> Vec<(VmCheck, Definition)> {
+    let check = |task| async move { steps::check(handle, &task, which).await };
     stream::iter(tasks).map(check).buffered(AT_A_TIME).collect().await
 }
 

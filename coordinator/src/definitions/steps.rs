@@ -7,6 +7,7 @@
 use rackferry_fleet::{
     Connection, DefinitionMove, DefinitionStage, DefinitionTask, Digests, DiskCopy, HostName, Reach,
 };
+use rackferry_model::Counters;
 use rackferry_proto::v1::{
     CheckReport, Definition, DefinitionOrder, DefinitionStep, DiskUsage, Finding, FindingCode,
     Severity, TargetCheck, VmCheck,
@@ -117,11 +118,10 @@ impl<A: Agents> At<'_, A> {
         .await
     }
 
-    /// Whether the source is sending disks.
-    async fn steer(&self, step: DefinitionStep, copy: &DiskCopy) -> Result<bool, Failure> {
+    async fn steer(&self, step: DefinitionStep, copy: &DiskCopy) -> Result<CheckReport, Failure> {
         let order =
             DefinitionOrder { route: copy.route.clone().map(Into::into), ..Default::default() };
-        Ok(self.order(step, order).await?.copying)
+        self.order(step, order).await
     }
 
     async fn find(&self) -> Result<CheckReport, Failure> {
@@ -151,7 +151,8 @@ impl<A: Agents> At<'_, A> {
     }
 }
 
-/// Checks a domain and its targets; also gives its definition. Changes nothing.
+/// Checks a domain and its targets; also gives its definition, whose bases are `sendable` only if
+/// the last target lacks them. Changes nothing.
 pub async fn check(
     agents: &impl Agents,
     task: &DefinitionTask,
@@ -160,21 +161,26 @@ pub async fn check(
     let at = |reach| At { agents, reach, task };
     let host = task.of.source.to_string();
     let mut check = VmCheck { vm: task.of.vm.to_string(), host, ..VmCheck::default() };
-    let definition;
+    let mut definition;
     (definition, check.findings) = match at(task.source).read().await {
         Ok(read) => read,
         Err(failure) => {
             return (VmCheck { findings: failure.findings(), ..check }, Definition::default());
         }
     };
+    let mut lacked = Vec::new();
     for (host, reach) in &task.targets {
         let answer = at(*reach).send(DefinitionStep::Check, definition.clone()).await;
         check.can_move |= answer.is_ok();
+        lacked = answer.as_ref().map(|report| report.disks.clone()).unwrap_or_default();
         let findings = answer.map_or_else(Failure::findings, |report| report.findings);
         check.targets.push(TargetCheck { host: host.to_string(), findings });
         if check.can_move && which == Targets::FirstFit {
             break;
         }
+    }
+    for disk in &mut definition.disks {
+        disk.sendable &= lacked.iter().any(|base| base.path == disk.path);
     }
     (check, definition)
 }
@@ -208,8 +214,9 @@ pub async fn advance(agents: &impl Agents, task: &DefinitionTask) -> Option<Defi
     let (to, reach) = task.targets.first()?;
     let [source, target] = [task.source, *reach].map(|reach| At { agents, reach, task });
     let ends = Ends { task, source, target, to };
+    let mut sent = of.sent;
     let stage = match of.stage.clone() {
-        DefinitionStage::Copying { autostart } => ends.copy(autostart).await?,
+        DefinitionStage::Copying { autostart } => ends.copy(autostart, &mut sent).await?,
         DefinitionStage::Committed { autostart, digests } => {
             ends.commit(autostart, digests).await?
         }
@@ -224,7 +231,7 @@ pub async fn advance(agents: &impl Agents, task: &DefinitionTask) -> Option<Defi
         DefinitionStage::Clearing { digests, why } => ends.clear(digests, why).await?,
         _ => return None,
     };
-    Some(DefinitionMove { stage, ..of.clone() })
+    Some(DefinitionMove { stage, sent, ..of.clone() })
 }
 
 async fn begin(agents: &impl Agents, task: &DefinitionTask) -> Option<DefinitionMove> {
@@ -251,6 +258,8 @@ enum Prepared {
     Ready(Box<Definition>),
     /// Its disks are on their way.
     Sending,
+    /// Its source has just sent them, and says this only once.
+    Sent(Counters),
     /// An agent is away.
     Unknown,
 }
@@ -268,13 +277,17 @@ impl<A: Agents> Ends<'_, A> {
         self.task.used_on.iter().all(|other| other == host)
     }
 
-    async fn copy(&self, autostart: bool) -> Option<DefinitionStage> {
+    async fn copy(&self, autostart: bool, sent: &mut Option<Counters>) -> Option<DefinitionStage> {
         let undo = |digests, why| Some(DefinitionStage::Undoing { autostart, digests, why });
         let definition = match self.prepare().await {
             Ok(Prepared::Ready(definition)) => *definition,
             // The stage is renewed now and then, so that its evacuation goes on waiting.
             Ok(Prepared::Sending) => {
                 return (!self.task.is_patient).then_some(DefinitionStage::Copying { autostart });
+            }
+            Ok(Prepared::Sent(counters)) => {
+                *sent.get_or_insert_default() += counters;
+                return Some(DefinitionStage::Copying { autostart });
             }
             Ok(Prepared::Unknown) => return None,
             Err(why) => return undo(Digests::default(), why),
@@ -295,10 +308,11 @@ impl<A: Agents> Ends<'_, A> {
                 return Err("cancelled".to_owned());
             }
             match self.source.steer(DefinitionStep::Poll, copy).await {
-                Ok(true) => return Ok(Prepared::Sending),
-                Ok(false) if self.target.reach != Reach::Away => {}
+                Ok(CheckReport { copying: true, .. }) => return Ok(Prepared::Sending),
+                Ok(CheckReport { sent: Some(sent), .. }) => return Ok(Prepared::Sent(sent.into())),
+                Ok(_) if self.target.reach != Reach::Away => {}
                 // A change of the leader must not cost hours of copying.
-                Ok(false) | Err(Failure::Unknown(_)) => return Ok(Prepared::Unknown),
+                Ok(_) | Err(Failure::Unknown(_)) => return Ok(Prepared::Unknown),
                 Err(failure) => return Err(at_source(failure)),
             }
         }

@@ -74,6 +74,7 @@ impl World {
             (DefinitionStep::Find, _) => {}
             (DefinitionStep::Send, _) => self.sending = Some(1),
             (DefinitionStep::Poll, _) => {
+                report.sent = (self.sending == Some(0)).then(Default::default);
                 self.has_copy |= self.sending == Some(0);
                 self.sending = self.sending.and_then(|polls| polls.checked_sub(1));
                 report.copying = self.sending.is_some();
@@ -136,6 +137,7 @@ async fn moved_with(has_disks: bool, faults: Vec<(usize, Fault)>) -> (usize, usi
         stage: DefinitionStage::Waiting,
         since: Moment(0),
         has_disks: false,
+        sent: None,
     };
     let (targets, used_on) = (vec![("b1".into(), target)], Default::default());
     let mut task = DefinitionTask { of, source, targets, used_on, is_patient: true, copy: None };
@@ -150,6 +152,7 @@ async fn moved_with(has_disks: bool, faults: Vec<(usize, Fault)>) -> (usize, usi
         }
     }
     let world = world.into_inner();
+    assert!(!world.faults.is_empty() || task.of.sent.is_some() == has_disks);
     // Its operator has removed the source's when the move was undone.
     let was_chosen = world.hosts[SOURCE].is_none() && task.of.stage != DefinitionStage::Moved;
     assert!(!was_chosen || world.faults.iter().any(|(_, it)| *it == Fault::Undefined(SOURCE)));
@@ -158,6 +161,17 @@ async fn moved_with(has_disks: bool, faults: Vec<(usize, Fault)>) -> (usize, usi
     assert_eq!((world.hosts[host], world.hosts[1 - host]), (Some(whole), None), "{world:?}");
     assert_eq!((world.has_copy, world.sending), (has_disks && host == TARGET, None), "{world:?}");
     (host, world.orders)
+}
+
+#[test]
+fn a_plan_counts_a_lacked_base_once_per_rack() {
+    let disk = DiskPlace { usage: DiskUsage::Copied.into(), bytes: 1, ..Default::default() };
+    let present = DiskPlace { usage: DiskUsage::BaseOfCopy.into(), takes: 10, ..disk.clone() };
+    let lacked = DiskPlace { sendable: true, ..present.clone() };
+    let disks = [disk, present, lacked];
+    let mut brought = Default::default();
+    let bytes = ["b", "b", "c"].map(|rack| super::disk_bytes(&disks, &rack.into(), &mut brought));
+    assert_eq!(bytes, [11, 1, 11]);
 }
 
 #[tokio::test]

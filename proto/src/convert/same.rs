@@ -22,7 +22,7 @@ same_fields! {
     v1::Estimate => view::Estimate { expected, low, high }
     v1::LinkForecast => view::LinkForecast { link, bytes, seconds }
     v1::FewerBytes => view::FewerBytes { saved_bytes, more_seconds }
-    v1::MovedDefinition => view::MovedDefinition { vm, source_host, target_host }
+    v1::MovedDefinition => view::MovedDefinition { vm, source_host, target_host, disk_bytes }
     v1::LaneStatus => view::Lane { moves, allotted_bytes_per_second, sent_bytes_per_second }
     v1::EvacuationLimit => view::EvacuationLimit { evacuation, bytes_per_second }
     v1::LimitInForce => view::LimitInForce { bytes_per_second, evacuations }

@@ -51,6 +51,12 @@ fn a_base_crosses_once_and_a_shut_off_domain_moves_whole_and_returns() {
     let ended = site.cli_json(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();
     let bases = (lab.core().bytes().unwrap() - before).total() as f64 / BASE_BYTES as f64;
     assert!(bases < 1.5, "{bases}");
+    // Whichever of both domains has brought the base.
+    assert!(
+        ended["totals"]["saving"]["disk_wire_bytes"].as_u64() > Some(BASE_BYTES as u64 / 2),
+        "{ended:#}"
+    );
+    assert!(ended["definitions"][0]["disk_bytes"].as_u64() >= Some(64 << 10), "{ended:#}");
     assert_eq!(there.state_of("web").as_deref(), Some("running"));
     assert_eq!(there.state_of("off").as_deref(), Some("shut off"));
     assert!(fs::read(to.join("base")).unwrap() == base);

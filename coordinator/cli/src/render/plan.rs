@@ -90,8 +90,14 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> St
 
 /// The domains that move while they are shut off, one per line.
 pub fn shut_off(evacuation: &Evacuation) -> String {
-    let all = evacuation.definitions.iter();
-    all.map(|one| format!("\n    {}: {} -> {}", one.vm, one.source_host, one.target_host)).collect()
+    let mut text = String::new();
+    for one in &evacuation.definitions {
+        text += &format!("\n    {}: {} -> {}", one.vm, one.source_host, one.target_host);
+        if one.disk_bytes > 0 {
+            text += &format!(", with {} of disks", bytes(one.disk_bytes));
+        }
+    }
+    text
 }
 
 /// How the VMs that could move are moved without the others, if there are any.

@@ -107,6 +107,7 @@ pub(super) fn definitions_on(
             stage: DefinitionStage::Waiting,
             since: state.now,
             has_disks: false,
+            sent: None,
         }));
     }
     found

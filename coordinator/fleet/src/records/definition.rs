@@ -1,6 +1,6 @@
 //! The move of a domain that is shut off, as the log has it.
 
-use rackferry_model::{EvacuationId, HostName, MigrationId, VmName};
+use rackferry_model::{Counters, EvacuationId, HostName, MigrationId, VmName};
 use serde::{Deserialize, Serialize};
 
 use super::name::Moment;
@@ -27,6 +27,9 @@ pub struct DefinitionMove {
     /// Local disks go along.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_disks: bool,
+    /// What their finished copies have sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sent: Option<Counters>,
 }
 
 /// How far a definition is. Each stage is durable before its steps are ordered. `autostart` is what

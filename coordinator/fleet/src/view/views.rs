@@ -307,6 +307,9 @@ pub(crate) fn evacuation_view<'a>(
             migrations.push(view);
         }
     }
+    for sent in record.definitions.iter().filter_map(|one| one.sent) {
+        totals.counters += sent;
+    }
     let is_empty = record.left_out.is_empty() && record.remains.is_empty();
     // A VM that has ended need not move, unless it was to come back.
     let settled = totals.done + if record.restores.is_none() { totals.ended } else { 0 };

@@ -10,7 +10,7 @@ use super::guests::scanned;
 use crate::{Guest, Rates, Writes, forecast};
 
 /// The part of unread disks that crosses: all of it if they are encrypted or their agent is old.
-const UNREAD: Estimate = Estimate { expected: 1.0, low: 0.1, high: 1.0 };
+pub const UNREAD: Estimate = Estimate { expected: 1.0, low: 0.1, high: 1.0 };
 
 /// A VM's memory and disks, which the planner knows as one content.
 pub(super) struct Parts {

@@ -26,6 +26,7 @@ use choose::rate;
 use cpus::{Machines, Work};
 pub use crossing::core_bytes;
 use disks::Parts;
+pub use disks::UNREAD;
 
 /// A copy sends its memory at the worst again and again; this many times is what is planned with.
 const SENT_MOST: f64 = 20.0;

@@ -168,7 +168,7 @@ impl Evacuations {
             let plan = convert::restore_plan(&shown, evacuation, options, &restore.moves);
             let off = move |fleet: &Fleet, _| fleet.definition_tasks(restore.definitions, &[]);
             let (definitions, unfit) =
-                definitions::plan(&self.handle, self.handle.ask(off).await?).await;
+                definitions::plan(&self.handle, &shown, self.handle.ask(off).await?).await;
             let evacuation = Some(Evacuation { definitions, ..plan });
             let stays = |check: &VmCheck| StayingVm {
                 vm: check.vm.clone(),

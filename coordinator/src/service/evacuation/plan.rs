@@ -214,7 +214,8 @@ impl Evacuations {
             (fleet.left_by(&wanted, &planned), fleet.plan_definitions(&wanted))
         };
         let (mut left, off) = self.handle.ask(look).await?;
-        let (definitions, staying) = definitions::plan(&self.handle, answer(off)?).await;
+        let shown = self.handle.published().await?;
+        let (definitions, staying) = definitions::plan(&self.handle, &shown, answer(off)?).await;
         left.vms.retain_mut(|one| {
             let host = one.host.as_ref().map_or("", |host| host.as_str());
             let is_it = |vm: &str, at: &str| vm == one.vm.as_str() && at == host;
@@ -236,7 +237,7 @@ impl Evacuations {
         );
         let blocks = |vm: &StayingVm| blocked.iter().any(|one| one.vm == vm.vm.as_str());
         let remains = left.vms.into_iter().filter(|vm| !blocks(vm)).map(convert::staying).collect();
-        let mut evacuation = convert::plan(&*self.handle.published().await?, request, plan);
+        let mut evacuation = convert::plan(&shown, request, plan);
         (evacuation.remaining, evacuation.definitions) = (remains, definitions);
         evacuation.silent_hosts = left.silent.iter().map(ToString::to_string).collect();
         if let Some(forecast) = forecast {
@@ -244,6 +245,7 @@ impl Evacuations {
         }
         if let Some(forecast) = &mut evacuation.forecast {
             forecast.busy_jobs = busy_jobs;
+            convert::add_shut_off(forecast, &evacuation.definitions, &shown);
         }
         let evacuation = Some(evacuation);
         Ok(CreateEvacuationResponse { evacuation, blocked, warned, ..Default::default() })

@@ -170,6 +170,9 @@ pub struct MovedDefinition {
     pub source_host: String,
     /// The host that gets it.
     pub target_host: String,
+    /// Of the files that go along, before compression.
+    #[serde(skip_serializing_if = "crate::options::is_default")]
+    pub disk_bytes: u64,
 }
 
 /// A VM that stays where it is.

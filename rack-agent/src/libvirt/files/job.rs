@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use rackferry_agent_core::MigrationId;
 use rackferry_migrator::pace::Pace;
+use rackferry_model::Counters;
 use rackferry_model::control::StartSource;
 use rackferry_proto::v1;
 use tokio::sync::Notify;
@@ -16,6 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::FileRoute;
 use crate::libvirt::Libvirt;
 use crate::metrics::Meter;
+use crate::migration::convert;
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::DiskCounters;
 use crate::vm::Side;
@@ -25,7 +27,7 @@ const POLLED_WITHIN: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
 pub struct Job {
-    task: AbortOnDropHandle<Result<()>>,
+    task: AbortOnDropHandle<Result<Counters>>,
     pace: Arc<Pace>,
     polled: Arc<Notify>,
 }
@@ -46,22 +48,22 @@ impl Libvirt {
         self.files.jobs.lock().insert(copy, Job { task, pace, polled });
     }
 
-    /// Whether the job still runs. `rate` is as for [`Pace::set`].
+    /// Whether the job still runs, or else what it has sent. `rate` is as for [`Pace::set`].
     pub(in crate::libvirt) async fn poll_job(
         &self,
         copy: MigrationId,
         rate: Option<u64>,
-    ) -> Result<bool> {
+    ) -> Result<v1::CheckReport> {
         if let Some(job) = self.files.jobs.lock().get(&copy).filter(|it| !it.task.is_finished()) {
             rate.into_iter().for_each(|rate| job.pace.set(rate));
             job.polled.notify_one();
-            return Ok(true);
+            return Ok(v1::CheckReport { copying: true, ..Default::default() });
         }
         let ended = self.files.jobs.lock().remove(&copy);
-        if let Some(job) = ended {
-            job.task.await??;
-        }
-        Ok(false)
+        let Some(job) = ended else { return Ok(v1::CheckReport::default()) };
+        let counters = job.task.await??;
+        let sent = (counters.wire > 0).then(|| counters.into());
+        Ok(v1::CheckReport { sent, ..Default::default() })
     }
 }
 
@@ -72,7 +74,7 @@ async fn run(
     files: Vec<v1::DiskPlace>,
     pace: Arc<Pace>,
     polled: Arc<Notify>,
-) -> Result<()> {
+) -> Result<Counters> {
     let counters = &DiskCounters::default();
     let route =
         FileRoute { libvirt: &libvirt, context: &context, order: &order, pace: &pace, counters };
@@ -87,5 +89,5 @@ async fn run(
         () = forgotten => Err(anyhow!("no coordinator has asked about the copy of its disks")),
     };
     meter.read(&counters.totals());
-    sent
+    sent.map(|()| convert::counters(&counters.totals()))
 }

@@ -91,7 +91,11 @@ impl Host<'_> {
     }
 
     /// Whether its disks are still being sent.
-    pub(super) async fn poll(&self, domain: &Domain, order: v1::DefinitionOrder) -> Result<bool> {
+    pub(super) async fn poll(
+        &self,
+        domain: &Domain,
+        order: v1::DefinitionOrder,
+    ) -> Result<v1::CheckReport> {
         self.is_off(domain).await?;
         self.libvirt.poll_job(self.copy()?, order.route.map(|route| route.bytes_per_second)).await
     }

@@ -93,7 +93,7 @@ async fn do_step(
             report = host.read(&domain, order.with_disks).await?
         }
         (DefinitionStep::Send, Some(domain)) => host.send(&domain, order).await?,
-        (DefinitionStep::Poll, Some(domain)) => report.copying = host.poll(&domain, order).await?,
+        (DefinitionStep::Poll, Some(domain)) => report = host.poll(&domain, order).await?,
         (step @ (DefinitionStep::Find | DefinitionStep::Autostart), Some(domain)) => {
             report.no_domain = !client.call(call::is_persistent(&domain)).await?;
             if !report.no_domain && step == DefinitionStep::Autostart {
@@ -169,7 +169,10 @@ impl Host<'_> {
         let mut report = v1::CheckReport::default();
         match step {
             DefinitionStep::Check => {
-                report.findings = self.check_files(&mut definition.disks).await?
+                report.findings = self.check_files(&mut definition.disks).await?;
+                let lacked =
+                    listed.iter().filter(|it| it.sendable && !definition.disks.contains(it));
+                report.disks = lacked.cloned().collect();
             }
             _ => report.copying = self.lacks_files(&mut definition.disks).await?,
         }
