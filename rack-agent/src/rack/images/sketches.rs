@@ -68,10 +68,16 @@ impl Images {
             // Before the sketches, so that no plan misses the last one.
             let is_quick = self.is_quick.load(Relaxed) && !memories.is_moving();
             let mut before = std::mem::take(&mut of_vms);
-            for (vm, paths) in vms.copied_disks() {
+            for (vm, copied) in vms.copied_disks() {
                 let mut images = Vec::new();
-                for path in paths {
-                    images.extend(self.content(&path, &mut resolved).await);
+                for path in &copied.disks {
+                    images.extend(self.content(path, &mut resolved).await);
+                }
+                // Not sooner: the pages of a base would pass for those of an unread disk.
+                if images.iter().filter(|image| image.pages > 0).count() == copied.disks.len() {
+                    for path in &copied.bases {
+                        images.extend(self.content(path, &mut resolved).await);
+                    }
                 }
                 if !are_same(&before.remove(&vm).unwrap_or_default(), &images) {
                     contents.put_disks(&vm, disks::united(images.iter().map(Arc::as_ref)));

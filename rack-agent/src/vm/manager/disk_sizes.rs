@@ -1,13 +1,16 @@
-//! How much is copied with each domain.
+//! How much is copied with each VM.
 
 use std::collections::HashMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use tracing::debug;
 
-use crate::host::storage::StorageError;
-use crate::spec::VmSpec;
+use crate::host::storage::{STORAGE_LIMIT, StorageError, image};
+use crate::spec::{DiskFormat, VmSpec};
 use crate::vm::{VmManager, VmState, VmSummary};
 
 /// What is known of the disks that go along. The locks are held for look-ups only.
@@ -19,7 +22,17 @@ pub struct Sizes {
     /// do not name them.
     volumes: Mutex<HashMap<String, Vec<PathBuf>>>,
     /// Those that took any space at the last report, by VM.
-    copied: Mutex<HashMap<String, Vec<PathBuf>>>,
+    copied: Mutex<HashMap<String, Copied>>,
+}
+
+/// The images whose contents go along with a VM.
+#[derive(Clone, Debug, Default)]
+pub struct Copied {
+    pub disks: Vec<PathBuf>,
+    pub bases: Vec<PathBuf>,
+    /// What the bases take that are merged into the copies. A domain's are not: they cross only if
+    /// its target lacks them, which their sketches show.
+    merged_bytes: u64,
 }
 
 impl Sizes {
@@ -57,12 +70,12 @@ impl VmManager {
     }
 
     /// The disks that [`Self::copied_disk_bytes`] has last counted, by VM.
-    pub(crate) fn copied_disks(&self) -> HashMap<String, Vec<PathBuf>> {
+    pub(crate) fn copied_disks(&self) -> HashMap<String, Copied> {
         self.supervisor.disk_sizes.copied.lock().clone()
     }
 
     /// What the disks of each VM take on storage that go along with it, bytes. Takes no longer than
-    /// two calls into storage. Cancel safe.
+    /// three calls into storage. Cancel safe.
     pub async fn copied_disk_bytes(&self, vms: &[VmSummary]) -> Vec<u64> {
         let mut volumes = self.supervisor.disk_sizes.volumes_of(vms);
         let of_vm = |vm: &VmSummary| {
@@ -74,21 +87,58 @@ impl VmManager {
             (path, taken)
         });
         let known = self.supervisor.disk_sizes.renew(join_all(looks).await);
-        let copied = vms.iter().zip(disks.clone()).map(|(vm, mut paths)| {
+        let copied = vms.iter().zip(disks).map(|(vm, mut paths)| {
             paths.retain(|path| known[path] > 0);
-            (vm.name.clone(), paths)
+            with_bases(self, &vm.spec_toml, paths)
         });
-        *self.supervisor.disk_sizes.copied.lock() = copied.collect();
-        let bytes = |(vm, disks): (&VmSummary, &Vec<PathBuf>)| {
-            let taken: u64 = disks.iter().filter_map(|path| known.get(path)).sum();
+        let copied = join_all(copied).await;
+        let names = vms.iter().map(|vm| vm.name.clone());
+        *self.supervisor.disk_sizes.copied.lock() = names.zip(copied.clone()).collect();
+        let bytes = |(vm, copied): (&VmSummary, &Copied)| {
+            let taken =
+                copied.disks.iter().map(|path| known[path]).sum::<u64>() + copied.merged_bytes;
             // The coordinator must not give outdated images back, even if their storage hangs or
             // their note cannot be read.
             let may_be_outdated = vm.run_state == VmState::Dead
                 && self.supervisor.has_moving_images(&vm.name).unwrap_or(true);
             taken.max(u64::from(may_be_outdated))
         };
-        vms.iter().zip(&disks).map(bytes).collect()
+        vms.iter().zip(&copied).map(bytes).collect()
     }
+}
+
+async fn with_bases(vms: &VmManager, spec: &str, disks: Vec<PathBuf>) -> Copied {
+    let mut copied = Copied { disks, ..Copied::default() };
+    if copied.disks.is_empty() {
+        return copied;
+    }
+    let Ok(spec) = VmSpec::parse(spec) else { return copied };
+    // A guest writes what it likes to the start of a raw disk.
+    let overlays = spec
+        .writable()
+        .filter(|it| it.format() == DiskFormat::Qcow2 && copied.disks.contains(&it.path));
+    let looks: Vec<_> = overlays.map(|disk| bases_of(vms, &disk.path)).collect();
+    for (base, takes) in join_all(looks).await.into_iter().flatten() {
+        if !spec.is_domain() {
+            copied.merged_bytes += takes;
+            copied.bases.push(base);
+        } else if vms.may_copy(&spec, &base) {
+            copied.bases.push(base);
+        }
+    }
+    copied
+}
+
+/// With the bytes that each takes. The VM's checks report a chain that cannot be read.
+async fn bases_of(vms: &VmManager, overlay: &Path) -> Vec<(PathBuf, u64)> {
+    let look = |overlay: &Path| {
+        let sized = |base: PathBuf| fs::metadata(&base).map(|about| (base, about.blocks() * 512));
+        image::chain(overlay)?.images.into_iter().map(sized).collect()
+    };
+    vms.storage().ask_within(STORAGE_LIMIT, overlay, look).await.unwrap_or_else(|why| {
+        debug!(image = %overlay.display(), %why, "its bases are not counted");
+        Vec::new()
+    })
 }
 
 /// Nothing of shared storage below a local folder.
