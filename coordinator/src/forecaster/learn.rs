@@ -56,9 +56,11 @@ impl Forecaster {
                 seconds: ended.since(record.created) as f64 / 1e9,
                 stop_ms: f64::from(stops.max().unwrap_or(0)),
             };
+            let has_unread = forecast.vms.values().any(|vm| vm.has_unread_disks)
+                || record.definitions.iter().any(|one| one.has_disks);
             self.note(
                 Class::Evacuation(record.options.dedup, forecast.bottleneck),
-                &learnable(forecast.before, forecast.vms.values().any(|vm| vm.has_unread_disks)),
+                &learnable(forecast.before, has_unread),
                 &forecast.all,
                 &measured,
             );
