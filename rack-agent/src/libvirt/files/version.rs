@@ -13,7 +13,8 @@ use crate::host::storage::Storage;
 use crate::libvirt::FILES_WITHIN;
 
 /// Changes when a file is written or replaced. It has no device, whose number a boot may change, and
-/// no ctime: libvirt changes the owner of a base whenever a domain starts.
+/// no ctime: libvirt changes the owner of a base whenever a domain starts. An `ImageMark` is for
+/// the opposite question: it stays the same while a guest writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
     pub inode: u64,
