@@ -74,6 +74,12 @@ impl Header {
     }
 }
 
+/// Whether the request with this header may free the storage that it fills with zeros.
+pub fn may_unmap(header: &[u8]) -> bool {
+    const NO_HOLE: u8 = 2;
+    header.get(5).is_some_and(|flags| flags & NO_HOLE == 0)
+}
+
 /// Whether a connection that begins like this is a client's.
 pub fn is_client(first: &[u8]) -> bool {
     matches!(first, [0, 0, 0, 0..=3, ..])

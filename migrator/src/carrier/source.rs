@@ -60,6 +60,7 @@ pub struct Outbound {
     pieces: mpsc::Sender<Parsed>,
     heard: mpsc::Receiver<Heard>,
     cutting: Cutting,
+    check: Option<Check>,
 }
 
 impl Outbound {
@@ -67,7 +68,7 @@ impl Outbound {
         let cutting = Cutting::new(&route, framed.1.takes_blocks());
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
-        Self { sender, pieces, heard, cutting }
+        Self { sender, pieces, heard, cutting, check: None }
     }
 
     /// For the copy of a file.
@@ -80,7 +81,7 @@ impl Outbound {
     /// The end of a pre-copy stream waits for `check`. If that fails, the target never gets it.
     #[must_use]
     pub fn checking(mut self, check: Check) -> Self {
-        self.cutting.check = Some(check);
+        self.check = Some(check);
         self
     }
 
@@ -94,8 +95,8 @@ impl Outbound {
         qemu: &mut dyn Duplex,
         course: &StreamProgress,
     ) -> Result<u64, CarryError> {
-        let Self { sender, pieces, mut heard, cutting } = self;
-        cutting.run(&sender, pieces, &mut heard, qemu, course).await
+        let Self { sender, pieces, mut heard, cutting, check } = self;
+        cutting.run(&sender, pieces, &mut heard, qemu, course, check).await
     }
 }
 
@@ -105,7 +106,6 @@ pub(crate) struct Cutting {
     compresses: bool,
     asks: bool,
     purpose: Purpose,
-    check: Option<Check>,
     splitter: Splitter,
 }
 
@@ -116,7 +116,7 @@ impl Cutting {
             compresses: route.compress != Compress::Off,
             asks: route.asks,
             purpose: Purpose::Migration,
-            check: None,
+
             splitter: Splitter::new(finds_blocks),
         }
     }
@@ -134,8 +134,9 @@ impl Cutting {
         heard: &mut mpsc::Receiver<Heard>,
         qemu: &mut dyn Duplex,
         course: &StreamProgress,
+        check: Option<Check>,
     ) -> Result<u64, CarryError> {
-        let Self { pace, compresses, asks, purpose, check, splitter } = self;
+        let Self { pace, compresses, asks, purpose, splitter } = self;
         let (read, write) = split::<&mut dyn Duplex>(qemu);
         let queue = watch::Sender::default();
         let shared = Shared { sender, course, queue: &queue, pace: &pace, purpose };

@@ -89,7 +89,7 @@ impl Link {
     async fn carry(&mut self, cutting: Cutting, mut stream: DuplexStream) -> Result<()> {
         let Self { sender, pieces, heard, .. } = self;
         let course = StreamProgress::default();
-        match cutting.run(sender, pieces.clone(), heard, &mut stream, &course).await {
+        match cutting.run(sender, pieces.clone(), heard, &mut stream, &course, None).await {
             Ok(_) => Ok(()),
             Err(CarryError::Aborted(why)) => {
                 Err(failure(Some(Heard::Frame(FromTarget::Abort(why)))))

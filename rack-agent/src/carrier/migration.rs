@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use super::overlays::Overlays;
+use super::mirrors::Mirrors;
 use crate::host::storage::Storage;
 use crate::metrics::{self, Fallback, Meter};
 use crate::migration::convert;
@@ -62,7 +62,7 @@ pub(super) struct CarriedMigration {
     pub open: watch::Sender<usize>,
     /// The QEMU that sends.
     pub qemu: OnceLock<ForeignQemu>,
-    pub overlays: Overlays,
+    pub mirrors: Mirrors,
     rack: Arc<Rack>,
     began: Instant,
     state: Mutex<State>,
@@ -99,7 +99,7 @@ impl CarriedMigration {
             order: watch::Sender::default(),
             open: watch::Sender::new(1),
             qemu: OnceLock::new(),
-            overlays: Overlays::new(storage),
+            mirrors: Mirrors::new(storage),
             rack,
             began: Instant::now(),
             state,
@@ -138,35 +138,35 @@ impl CarriedMigration {
     }
 
     /// For the moment when the guest is paused, and can still stay.
-    pub async fn check_overlays(self: Arc<Self>) -> Result<(), String> {
+    pub async fn check_mirrors(self: Arc<Self>) -> Result<(), String> {
         // The search for it reports its own failure.
         let Some(qemu) = self.qemu.get() else { return Ok(()) };
-        self.overlays.check(qemu).await.inspect_err(|why| self.broke(why.clone()))
+        self.mirrors.check(qemu).await.inspect_err(|why| self.broke(why.clone()))
     }
 
     /// Waits for its end.
     pub async fn follow(&self) {
         let has_moved = tokio::select! {
             has_moved = self.has_moved() => has_moved,
-            never = self.follow_overlays() => match never {},
+            never = self.follow_mirrors() => match never {},
         };
         if let Some(qemu) = self.qemu.get().filter(|_| has_moved)
-            && !self.overlays.find(qemu).await.is_empty()
+            && !self.mirrors.find(qemu).await.is_empty()
         {
             let why = "its stream has switched to post-copy, or was not parsed";
-            Fallback::OverlayNotChecked.report(&self.listener.name, why);
+            Fallback::CarriedDiskUnchecked.report(&self.listener.name, why);
         }
         self.end(has_moved);
     }
 
-    async fn follow_overlays(&self) -> Infallible {
+    async fn follow_mirrors(&self) -> Infallible {
         loop {
             sleep(MIRRORS_EVERY).await;
             let Some(qemu) = self.qemu.get() else { continue };
             // Now, because QEMU stops writing to its images before the check.
-            self.overlays.find(qemu).await;
+            let images = self.mirrors.find(qemu).await;
             if self.course.seen().disks_are_equal {
-                self.overlays.prepare(qemu).await;
+                self.mirrors.writes.prepare(&images).await;
                 sleep(LAP).await;
             }
         }

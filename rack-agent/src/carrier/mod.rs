@@ -9,8 +9,8 @@
 
 mod inbound;
 mod migration;
+mod mirrors;
 mod outbound;
-mod overlays;
 mod rules;
 mod shared;
 mod sockets;

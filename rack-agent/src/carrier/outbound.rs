@@ -110,8 +110,8 @@ async fn connection(
     let outbound = Outbound::start(call.into_framed(), migration.route(session).await);
     migration.count(session, outbound.counters());
     let checksum = outbound
-        .checking(Box::pin(migration.clone().check_overlays()))
-        .run(&mut migration.overlays.writes.watch(stream), &migration.course)
+        .checking(Box::pin(migration.clone().check_mirrors()))
+        .run(&mut migration.mirrors.writes.watch(stream), &migration.course)
         .await
         .inspect_err(|error| migration.broke(error.to_string()))?;
     info!(vm = migration.listener.name, session, checksum, "carried");

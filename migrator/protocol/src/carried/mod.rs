@@ -17,7 +17,7 @@ pub use layout::LAYOUT_BYTES;
 pub use mirror::{CHUNK_BYTES, Writes};
 pub use reassembly::{Piece, PieceError, Reassembly};
 pub use splitter::{Cut, Splitter, Traits};
-pub use written::Written;
+pub use written::{SECTOR_BYTES, Written};
 
 /// The most bytes of a piece: its pages fit one batch.
 pub const PIECE_BYTES: usize = 1 << 20;

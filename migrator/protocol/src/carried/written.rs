@@ -1,10 +1,13 @@
 //! The parts of a disk that a mirror has written, by the requests on its connection.
 
+use std::collections::HashMap;
 use std::ops::Range;
 
 use super::CHUNK_BYTES;
 use crate::nbd::{self, Header, Request};
 
+/// The least that a guest writes.
+pub const SECTOR_BYTES: u64 = 512;
 /// The negotiation ends within so many bytes.
 const OPENING_BYTES: usize = 4096;
 /// Bounds the memory, which is 2 MiB per TiB.
@@ -17,19 +20,38 @@ pub struct Written {
     header: Vec<u8>,
     /// Bytes until the next header.
     data: u64,
-    /// One bit for each.
+    /// While a mirror begins by zeroing its whole target: how far it has come. That copies nothing.
+    zeroed: Option<u64>,
+    /// One bit for each that was written whole.
     chunks: Vec<u64>,
+    /// One bit for each sector of the others. Only a synchronous mirror writes those.
+    sectors: HashMap<u64, u128>,
 }
 
 impl Default for Written {
     fn default() -> Self {
         let data = nbd::GREETING_BYTES as u64;
-        Self { opening: Vec::new(), header: Vec::new(), data, chunks: Vec::new() }
+        Self {
+            opening: Vec::new(),
+            header: Vec::new(),
+            data,
+            zeroed: Some(0),
+            chunks: Vec::new(),
+            sectors: HashMap::new(),
+        }
     }
 }
 
-fn chunks(bytes: Range<u64>) -> Range<usize> {
-    (bytes.start / CHUNK_BYTES) as usize..bytes.end.min(DISK_BYTES).div_ceil(CHUNK_BYTES) as usize
+fn chunks(bytes: &Range<u64>) -> Range<u64> {
+    bytes.start / CHUNK_BYTES..bytes.end.div_ceil(CHUNK_BYTES)
+}
+
+/// The sectors of a chunk that these bytes touch.
+fn sectors(chunk: u64, bytes: &Range<u64>) -> u128 {
+    let start = chunk * CHUNK_BYTES;
+    let before = bytes.start.saturating_sub(start) / SECTOR_BYTES;
+    let behind = (start + CHUNK_BYTES).saturating_sub(bytes.end) / SECTOR_BYTES;
+    u128::MAX << before & u128::MAX >> behind
 }
 
 impl Written {
@@ -43,33 +65,57 @@ impl Written {
             bytes = rest;
             self.header.push(*byte);
             let Some((header, _)) = Header::decode(&self.header) else { continue };
-            self.header.clear();
             self.data = match header {
                 Header::Option { kind: nbd::OPTION_START_TLS, .. } | Header::Unknown => u64::MAX,
                 Header::Option { length, .. } => length.into(),
                 Header::Request(request) => self.note(request),
             };
+            self.header.clear();
         }
     }
 
     /// Returns the bytes of the request's data.
     fn note(&mut self, Request { command, offset, length, .. }: Request) -> u64 {
         if matches!(command, nbd::WRITE | nbd::WRITE_ZEROES) {
-            let chunks = chunks(offset..offset.saturating_add(length));
-            self.chunks.resize(self.chunks.len().max(chunks.end.div_ceil(64)), 0);
-            chunks.for_each(|chunk| self.chunks[chunk / 64] |= 1 << (chunk % 64));
+            let bytes = offset..offset.saturating_add(length).min(DISK_BYTES);
+            let unmaps = command == nbd::WRITE_ZEROES && nbd::may_unmap(&self.header);
+            self.zeroed = (unmaps && self.zeroed == Some(offset)).then_some(bytes.end);
+            if self.zeroed.is_none() {
+                chunks(&bytes).for_each(|chunk| self.add(chunk, sectors(chunk, &bytes)));
+            }
         }
         if command == nbd::WRITE { length } else { 0 }
+    }
+
+    fn add(&mut self, chunk: u64, sectors: u128) {
+        let sectors = sectors | self.sectors_of(chunk);
+        if sectors == u128::MAX {
+            let word = chunk as usize / 64;
+            self.chunks.resize(self.chunks.len().max(word + 1), 0);
+            self.chunks[word] |= 1 << (chunk % 64);
+            self.sectors.remove(&chunk);
+        } else {
+            self.sectors.insert(chunk, sectors);
+        }
+    }
+
+    fn sectors_of(&self, chunk: u64) -> u128 {
+        match self.chunks.get(chunk as usize / 64) {
+            Some(bits) if bits >> (chunk % 64) & 1 == 1 => u128::MAX,
+            _ => self.sectors.get(&chunk).copied().unwrap_or(0),
+        }
     }
 
     pub fn export(&self) -> Option<&str> {
         nbd::export(&self.opening)
     }
 
-    /// Whether the chunk at this offset was written.
-    pub fn has(&self, offset: u64) -> bool {
-        let chunk = (offset / CHUNK_BYTES) as usize;
-        self.chunks.get(chunk / 64).is_some_and(|bits| bits >> (chunk % 64) & 1 == 1)
+    /// Whether all these bytes were written.
+    pub fn has(&self, bytes: &Range<u64>) -> bool {
+        let mut chunks = chunks(bytes);
+        let words = self.chunks.get(chunks.start as usize / 64..chunks.end.div_ceil(64) as usize);
+        words.is_some_and(|words| words.iter().all(|bits| *bits == u64::MAX))
+            || chunks.all(|chunk| sectors(chunk, bytes) & !self.sectors_of(chunk) == 0)
     }
 }
 
@@ -84,6 +130,8 @@ mod tests {
         };
         let stream = [
             &b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x03vda"[..],
+            &request(nbd::WRITE_ZEROES, 0, 100 * CHUNK_BYTES),
+            &request(nbd::WRITE_ZEROES, 100, 100 * CHUNK_BYTES),
             &request(nbd::WRITE, 70, Request::BYTES as u64),
             // Data that looks like a request.
             &request(nbd::WRITE_ZEROES, 5, 1),
@@ -94,8 +142,11 @@ mod tests {
         for size in 1..=stream.len() {
             let mut written = Written::default();
             stream.chunks(size).for_each(|bytes| written.follow(bytes));
-            let found = (0..200).filter(|it| written.has(it * CHUNK_BYTES));
+            let found =
+                (0..200).filter(|it| written.has(&(it * CHUNK_BYTES..it * CHUNK_BYTES + 1)));
             assert_eq!((written.export(), Vec::from_iter(found)), (Some("vda"), vec![1, 2, 70]));
+            assert!(written.has(&(CHUNK_BYTES..3 * CHUNK_BYTES)));
+            assert!(!written.has(&(70 * CHUNK_BYTES..70 * CHUNK_BYTES + 2 * SECTOR_BYTES)));
         }
     }
 }

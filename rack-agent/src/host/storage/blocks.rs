@@ -69,6 +69,15 @@ impl Qcow2 {
     }
 }
 
+/// How an image is visited.
+#[derive(Clone, Copy)]
+pub struct Parts {
+    /// The most that a part has; a power of two.
+    pub bytes: u64,
+    /// Includes clusters that are known to be zeros without a read.
+    pub with_zeros: bool,
+}
+
 /// Where a part of the disk lies in the file.
 enum Extent {
     /// The base has it.
@@ -142,36 +151,64 @@ impl Blocks {
         Ok((next < last).then_some(next as u32))
     }
 
-    /// Visits what a qcow2 image has itself, even as zeros or encrypted, in aligned parts of at most
-    /// `part_bytes`, a power of two.
+    /// Visits the aligned parts that a qcow2 image has itself, even encrypted, except in ranges that
+    /// are skipped.
     pub fn each_own_part(
         &self,
-        part_bytes: u64,
+        parts: Parts,
+        is_skipped: impl Fn(Range<u64>) -> bool,
         mut visit: impl FnMut(Range<u64>) -> io::Result<()>,
     ) -> io::Result<()> {
         let Some(of @ Qcow2 { cluster_bits: 9..=21, bytes, .. }) = self.qcow2 else {
             return Err(io::Error::other("it is no qcow2 image"));
         };
-        let part_bytes = part_bytes.min(of.unit());
         let mut table = vec![0; of.cluster() as usize];
-        for first in (0..bytes).step_by(of.covered() as usize) {
-            let Some(at) = self.table(of, first)? else { continue };
+        let mut hole = 0..0;
+        for covered in split(0..bytes, of.covered()).filter(|it| !is_skipped(it.clone())) {
+            let Some(at) = self.table(of, covered.start)? else { continue };
             self.file.read_exact_at(&mut table, at)?;
-            let starts = (first..bytes).step_by(of.cluster() as usize);
-            for (start, entry) in starts.zip(table.chunks(of.entry_bytes() as usize)) {
-                let Some(bits @ 1..) = entry.last_chunk().copied().map(u64::from_be_bytes) else {
-                    continue;
-                };
-                for offset in (start..bytes.min(start + of.cluster())).step_by(part_bytes as usize)
+            let entries = table.as_chunks().0.chunks(of.entry_bytes() as usize / 8);
+            for (cluster, words) in split(covered, of.cluster()).zip(entries) {
+                let [entry, bits] = [words[0], words[words.len() - 1]].map(u64::from_be_bytes);
+                if bits == 0
+                    || is_skipped(cluster.clone())
+                    || !parts.with_zeros && self.is_zero(of, entry, &mut hole)
                 {
-                    let bits = || bits >> ((offset - start) / of.unit());
-                    if !of.has_subclusters() || bits() & (SUBCLUSTER_DATA | SUBCLUSTER_ZEROS) != 0 {
-                        visit(offset..bytes.min(offset + part_bytes))?;
-                    }
+                    continue;
                 }
+                let is_own = |part: &Range<u64>| {
+                    let bits = bits >> (part.start % of.cluster() / of.unit());
+                    !of.has_subclusters() || bits & (SUBCLUSTER_DATA | SUBCLUSTER_ZEROS) != 0
+                };
+                split(cluster, parts.bytes.min(of.unit()))
+                    .filter(|part| is_own(part) && !is_skipped(part.clone()))
+                    .try_for_each(&mut visit)?;
             }
         }
         Ok(())
+    }
+
+    /// Whether a cluster is marked as zeros, or only preallocated. `hole` caches one of the file.
+    fn is_zero(&self, of: Qcow2, entry: u64, hole: &mut Range<u64>) -> bool {
+        let at = entry & OFFSET;
+        if entry & COMPRESSED != 0 || !self.is_readable() {
+            return false;
+        }
+        if entry & READS_AS_ZERO != 0 || at == 0 {
+            return true;
+        }
+        if !hole.contains(&at) {
+            *hole = at..self.next_data(at);
+        }
+        hole.end >= at + of.cluster()
+    }
+
+    /// Block devices know no holes, and fail. Other errors show when the data is read.
+    fn next_data(&self, at: u64) -> u64 {
+        match seek(&self.file, SeekFrom::Data(at)) {
+            Err(Errno::NXIO) => u64::MAX,
+            data => data.unwrap_or(at),
+        }
     }
 
     /// Turns the bytes that its base has at this offset into those that a guest sees.
@@ -274,16 +311,12 @@ impl Blocks {
         } else {
             (entry & READS_AS_ZERO != 0, entry & OFFSET != 0, end_of(of.cluster()))
         };
-        let extent = if is_zero {
+        let at = (entry & OFFSET) + skip;
+        // Preallocated clusters are holes of the file.
+        let extent = if is_zero || has_data && self.next_data(at) - at >= end - offset {
             Extent::Zeros
         } else if has_data {
-            // Preallocated clusters are holes of the file.
-            let at = (entry & OFFSET) + skip;
-            match seek(&self.file, SeekFrom::Data(at)) {
-                Err(Errno::NXIO) => Extent::Zeros,
-                Ok(data) if data - at >= end - offset => Extent::Zeros,
-                _ => Extent::Plain { at },
-            }
+            Extent::Plain { at }
         } else {
             Extent::Absent
         };
@@ -301,6 +334,10 @@ impl Blocks {
         self.file.read_at(&mut entry, at)?;
         Ok(u64::from_be_bytes(entry))
     }
+}
+
+fn split(Range { start, end }: Range<u64>, bytes: u64) -> impl Iterator<Item = Range<u64>> {
+    (start..end).step_by(bytes as usize).map(move |at| at..end.min(at + bytes))
 }
 
 #[cfg(test)]
@@ -357,14 +394,21 @@ mod tests {
 
     #[test]
     fn only_clusters_that_the_image_has_are_found() {
-        for options in ["-c", "-o compat=0.10,cluster_size=512", "-o extended_l2=on"] {
+        for options in [
+            "-c",
+            "-o compat=0.10,cluster_size=512",
+            "-o extended_l2=on",
+            "-o preallocation=metadata",
+        ] {
             let blocks = Blocks::open(image(&format!("qcow2 {options}")).path()).unwrap();
             let mut parts = Vec::new();
             let note = |part| {
                 parts.push(part);
                 Ok(())
             };
-            blocks.each_own_part(1 << 16, note).unwrap();
+            blocks
+                .each_own_part(Parts { bytes: 1 << 16, with_zeros: false }, |_| false, note)
+                .unwrap();
             let has = |block: u64| parts.iter().any(|it| it.contains(&(block * BLOCK)));
             assert_eq!([0, 700, 5000, 262_143].map(has), [true, true, false, true], "{options}");
         }

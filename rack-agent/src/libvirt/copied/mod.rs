@@ -115,7 +115,8 @@ impl Survey {
 
     /// Why one of the host's own disks cannot go along, by its XML.
     pub fn obstacle(&self) -> Option<Obstacle> {
-        self.own().find_map(obstacle)
+        let has_overlays = self.own().any(|disk| disk.drive.base().is_some());
+        self.own().find_map(|disk| obstacle(disk, has_overlays))
     }
 
     /// The disks that go along.
@@ -178,7 +179,7 @@ async fn locate(
 }
 
 /// Why one of this host's own disks cannot go along.
-fn obstacle(disk: &Located) -> Option<Obstacle> {
+fn obstacle(disk: &Located, has_overlays: bool) -> Option<Obstacle> {
     let (what, remedy) = if disk.is_detached {
         (
             "is only in the domain's definition, so it would stay behind",
@@ -191,10 +192,10 @@ fn obstacle(disk: &Located) -> Option<Obstacle> {
         )
     } else if disk.drive.base().is_some_and(|base| base.source.is_none()) {
         ("is based on an image on the network", "merge that first: virsh blockpull")
-    } else if disk.drive.base().is_some() && (disk.drive.format != "qcow2" || disk.drive.is_slice) {
+    } else if has_overlays && !matches!(&*disk.drive.format, "raw" | "qcow2") {
         (
-            "is an overlay but no whole qcow2 file, so its copy cannot be checked",
-            "merge its base first: virsh blockpull",
+            "is neither raw nor qcow2, so a copy without bases cannot be checked",
+            "convert it, or merge the bases of all local disks: virsh blockpull",
         )
     } else {
         return None;
@@ -248,7 +249,7 @@ mod tests {
             let drive = drive("/a", more);
             let path = "/a".into();
             let bases = Vec::new();
-            let found = obstacle(&Located { drive, path, bases, is_detached, is_own: true });
+            let found = obstacle(&Located { drive, path, bases, is_detached, is_own: true }, true);
             found.map(|found| found.cause).unwrap_or_default()
         };
         assert_eq!(cause("", false), "");
@@ -256,7 +257,6 @@ mod tests {
         assert!(cause("<shareable/>", false).contains("two disks"));
         let remote = "<backingStore><format type='raw'/><source protocol='nbd'/></backingStore>";
         assert!(cause(remote, false).contains("on the network"));
-        let qed = format!("<driver type='qed'/>{}", remote.replace("protocol='nbd'", "file='/b'"));
-        assert!(cause(&qed, false).contains("cannot be checked"));
+        assert!(cause("<driver type='qed'/>", false).contains("cannot be checked"));
     }
 }

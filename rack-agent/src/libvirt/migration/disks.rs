@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use futures::FutureExt;
-use futures::future::join;
-use rackferry_migrator::source::{Command, LastLook};
+use rackferry_migrator::source::Command;
 use rackferry_migrator::vm::LeavingVm;
 use rackferry_text::causes;
 use tokio::sync::mpsc;
@@ -15,11 +13,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use crate::host::storage::Storage;
 use crate::libvirt::copied::{Located, Survey};
 use crate::libvirt::{Leaving, listen_for_disks};
 use crate::metrics::Fallback;
-use crate::migration::disks::overlays::{Overlay, OverlayError, Writes};
+use crate::migration::disks::missed::MirroredImage;
 use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
@@ -30,50 +27,18 @@ pub struct LocalDisks {
     pub leaving: Arc<Leaving>,
     pub route: DiskRoute,
     pub bytes: u64,
-    pub overlays: Vec<Overlay>,
-    pub storage: Storage,
+    pub images: Arc<[MirroredImage]>,
 }
 
-/// The overlays among the local disks of a running domain.
-pub fn overlays(survey: &Survey) -> Result<Vec<Overlay>> {
-    let overlay = |Located { drive, path, bases, .. }: &Located| {
+/// The qcow2 images among the local disks of a running domain.
+pub fn images(survey: &Survey) -> Result<Arc<[MirroredImage]>> {
+    let image = |Located { drive, path, bases, .. }: &Located| {
         let unknown = || format!("libvirt names no device for its disk {}", drive.name);
         let export = format!("drive-{}", drive.alias.as_ref().with_context(unknown)?);
         let bases = bases.iter().map(|(_, path)| path.clone());
-        Ok(Overlay::new(export, path.clone(), bases.collect()))
+        Ok(MirroredImage::new(export, path.clone(), bases.collect()))
     };
-    survey.own().filter(|disk| !disk.bases.is_empty()).map(overlay).collect()
-}
-
-struct Overlays {
-    all: Vec<Overlay>,
-    storage: Storage,
-    writes: Arc<Writes>,
-}
-
-impl Overlays {
-    async fn prepare(&self) -> Result<(), OverlayError> {
-        for overlay in &self.all {
-            overlay.prepare(&self.storage, &self.writes).await?;
-        }
-        Ok(())
-    }
-
-    /// Prepares for what the guest allocates while its memory is copied.
-    async fn follow(self: Arc<Self>) {
-        loop {
-            sleep(LAP).await;
-            // The check reports an error that lasts.
-            let _ = self.prepare().await;
-        }
-    }
-
-    async fn check(self: Arc<Self>) -> Result<(), String> {
-        for overlay in &self.all {
-            overlay.check(&self.storage, &self.writes).await.map_err(|error| error.to_string())?;
-        }
-        Ok(())
-    }
+    survey.own().filter(|disk| disk.drive.format == "qcow2").map(image).collect()
 }
 
 #[async_trait]
@@ -84,19 +49,16 @@ impl DiskCopy for LocalDisks {
         channels: u8,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
-        let Self { leaving, route, bytes, overlays, storage } = *self;
+        let Self { leaving, route, bytes, images } = *self;
         let listener = listen_for_disks(leaving.domain())?;
-        let source = MirrorSource { listener, stops: leaving.stops(), bytes };
+        let source = MirrorSource { listener, stops: leaving.stops(), bytes, images };
         let counters = route.counters.clone();
-        let overlays = Arc::new(Overlays { all: overlays, storage, writes: route.writes.clone() });
         let mirror =
             |carrier| catch_up(vm, &leaving, &counters, leaving.copy_disks(carrier, channels));
-        let disks = route.copy(vm, source, mirror, commands).await?;
-        overlays.prepare().await?;
-        let both = join(keep_up(vm.clone(), leaving, counters), overlays.clone().follow());
-        let limiter = tokio::spawn(both.map(drop));
-        let finish = Some(LastLook(Box::new(move || overlays.clone().check().boxed())));
-        Ok(MirroredDisks { _limiter: Some(AbortOnDropHandle::new(limiter)), finish, ..disks })
+        let mut disks = route.copy(vm, source, mirror, commands).await?;
+        let limiter = tokio::spawn(keep_up(vm.clone(), leaving, counters));
+        disks.tasks.push(AbortOnDropHandle::new(limiter));
+        Ok(disks)
     }
 }
 

@@ -50,7 +50,7 @@ use super::{
 };
 use crate::metrics::Fallback;
 use crate::migration::disks::DiskRoute;
-use crate::migration::disks::overlays::Overlay;
+use crate::migration::disks::missed::MirroredImage;
 use crate::migration::hooks::Note;
 use crate::migration::moves::backend::{Backend, Offered};
 use crate::migration::moves::{AgentContext, expect_source};
@@ -112,23 +112,22 @@ impl Backend for Domains {
         let route = DiskRoute::new(context, order, pace.clone());
         let files =
             FileRoute { libvirt: self.libvirt()?, context, order, pace, counters: &route.counters };
-        let (leaving, bytes, overlays) = offer(self, files, vm, commands).await?;
+        let (leaving, bytes, images) = offer(self, files, vm, commands).await?;
         let shut = leaving.shut();
         let Some(bytes) = bytes else { return Ok(Offered { shut, disks: None }) };
-        let storage = context.vms.storage().clone();
-        let disks = LocalDisks { leaving, route, bytes, overlays, storage };
+        let disks = LocalDisks { leaving, route, bytes, images };
         Ok(Offered { shut, disks: Some(Box::new(disks)) })
     }
 }
 
 /// Offers a domain to its target. Gives the domain that leaves, and the bytes of disks that have to
-/// be copied first, if there are some, with the overlays among them.
+/// be copied first, if there are some, with the qcow2 images among them.
 async fn offer(
     domains: &Domains,
     route: FileRoute<'_>,
     vm: &Vm,
     commands: &mut mpsc::Receiver<Command>,
-) -> anyhow::Result<(Arc<Leaving>, Option<u64>, Vec<Overlay>)> {
+) -> anyhow::Result<(Arc<Leaving>, Option<u64>, Arc<[MirroredImage]>)> {
     let FileRoute { libvirt, context: AgentContext { vms, peers, .. }, order, .. } = route;
     let driver = domains.driver(vm)?;
     let definitions = libvirt.definitions(vms.supervisor());
@@ -140,7 +139,7 @@ async fn offer(
     let mut copied = survey.copied(vms, libvirt, vm).await?;
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
     let bases = Bases::of(route, vm, &survey, bytes.unwrap_or(0)).await?;
-    let overlays = disks::overlays(&survey)?;
+    let images = disks::images(&survey)?;
     drop(survey);
     make_socket_folder(domain, &vm.driver().description(vm).await?)?;
     let autostart = definitions.hold(name, domain).await?;
@@ -191,7 +190,7 @@ async fn offer(
     let name = name.to_owned();
     let hand = Box::new(move |cookie| hand_last(name, call, cookie));
     let departs = Departs { departure, cookie, hand, definition, is_paused, converges };
-    Ok((driver.departs(departs), bytes, overlays))
+    Ok((driver.departs(departs), bytes, images))
 }
 
 /// Has the target prepare a domain. Gives the connection, the cookie of the target's libvirt, and

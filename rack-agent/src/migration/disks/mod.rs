@@ -4,7 +4,7 @@
 
 mod answers;
 pub mod direct;
-pub mod overlays;
+pub mod missed;
 pub mod race;
 mod raw;
 
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
 use rackferry_agent_core::{Event, MigrationId, SourceWord};
 use rackferry_migrator::carrier::{Inbound, Outbound, StreamProgress};
@@ -23,7 +24,7 @@ use rackferry_migrator::pace::{Pace, Paced};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::reading::Reading;
 use rackferry_migrator::sender::Route;
-use rackferry_migrator::source::Command;
+use rackferry_migrator::source::{Command, LastLook};
 use rackferry_migrator::stats::Counters;
 use rackferry_migrator::uplink::Yielding;
 use rackferry_migrator::vm::Stop;
@@ -46,6 +47,7 @@ use crate::peer::{Address, CallError, Purpose, not_expected};
 use crate::rack::images::Arrival;
 use crate::vm::Vm;
 use answers::Answers;
+use missed::{MirroredImage, Writes};
 
 /// Pause between two looks at a copy.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -62,6 +64,7 @@ pub struct MirrorSource {
     pub stops: BoxStream<'static, Stop>,
     /// Of all disks.
     pub bytes: u64,
+    pub images: Arc<[MirroredImage]>,
 }
 
 impl DiskRoute {
@@ -70,7 +73,7 @@ impl DiskRoute {
     pub async fn copy<F: Future<Output = Result<(), String>>>(
         self,
         vm: &Vm,
-        MirrorSource { listener, stops, bytes }: MirrorSource,
+        MirrorSource { listener, stops, bytes, images }: MirrorSource,
         mirror: impl FnOnce(AbortHandle) -> F,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
@@ -81,7 +84,13 @@ impl DiskRoute {
         let carried =
             AbortOnDropHandle::new(tokio::spawn(route.clone().carry_all(listener, stops)));
         info!(%id, bytes, "disks are being copied");
-        let mut copied = pin!(mirror(carried.abort_handle()));
+        let mirror = mirror(carried.abort_handle());
+        let mut copied = pin!(async {
+            mirror.await?;
+            route.progress.set_disks_equal();
+            route.writes.prepare(&images).await;
+            Ok::<_, String>(())
+        });
         let all = bytes + vm.spec().needed_bytes();
         let mut sent = 0;
         let mut early = None;
@@ -91,19 +100,14 @@ impl DiskRoute {
                     if let Err(why) = copied {
                         break format!("its disks could not be copied: {why}; the cause may be on the target");
                     }
-                    route.progress.set_disks_equal();
                     if let Some(command) = early {
                         put_back(commands, command);
                     }
                     info!(%id, "disks are equal, and memory follows");
                     let share = bytes as f64 / all as f64;
-                    return Ok(MirroredDisks {
-                        _task: carried,
-                        _limiter: None,
-                        counters,
-                        share,
-                        finish: None,
-                    });
+                    let (preparing, finish) = checks(route.writes.clone(), images.clone());
+                    let tasks = vec![carried, preparing];
+                    return Ok(MirroredDisks { tasks, counters, share, finish: Some(finish) });
                 }
                 () = sleep(LOOK_EVERY) => {
                     let totals = counters.totals();
@@ -130,6 +134,22 @@ impl DiskRoute {
     }
 }
 
+/// The check for missed writes, and a task that prepares it while the guest allocates clusters.
+fn checks(writes: Arc<Writes>, images: Arc<[MirroredImage]>) -> (AbortOnDropHandle<()>, LastLook) {
+    let both = (writes.clone(), images.clone());
+    let preparing = tokio::spawn(async move {
+        loop {
+            sleep(race::LAP).await;
+            writes.prepare(&images).await;
+        }
+    });
+    let check = move || {
+        let (writes, images) = both.clone();
+        async move { writes.check(&images).await.pop().map_or(Ok(()), |why| Err(why.to_string())) }
+    };
+    (AbortOnDropHandle::new(preparing), LastLook(Box::new(move || check().boxed())))
+}
+
 /// The route of disks to a VM's target.
 pub struct DiskRoute {
     context: AgentContext,
@@ -139,7 +159,7 @@ pub struct DiskRoute {
     /// Of raw connections.
     reading: Arc<Reading>,
     pub counters: Arc<DiskCounters>,
-    pub writes: Arc<overlays::Writes>,
+    writes: Arc<Writes>,
 }
 
 impl DiskRoute {
@@ -152,7 +172,7 @@ impl DiskRoute {
             progress: StreamProgress::default(),
             reading: Arc::default(),
             counters: Arc::default(),
-            writes: Arc::default(),
+            writes: Arc::new(Writes::new(context.vms.storage().clone())),
         }
     }
 

@@ -45,13 +45,12 @@ pub trait DiskCopy: Send {
 /// Disks that are kept equal; not any more when this is dropped.
 #[derive(Debug)]
 pub struct MirroredDisks {
-    pub _task: AbortOnDropHandle<()>,
-    /// Slows down a guest that outruns mirrors in the background.
-    pub _limiter: Option<AbortOnDropHandle<()>>,
+    /// They carry the disks, prepare their check, and slow down a guest that outruns them.
+    pub tasks: Vec<AbortOnDropHandle<()>>,
     pub counters: Arc<DiskCounters>,
     /// Their part of the first pass.
     pub share: f64,
-    /// Proves that the copies are whole, unless libvirt does.
+    /// Proves that the copies are whole.
     pub finish: Option<LastLook>,
 }
 

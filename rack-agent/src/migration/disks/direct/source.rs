@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::source::{Command, LastLook};
@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::PREPARED_WITHIN;
+use crate::migration::disks::missed::MirroredImage;
 use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::AgentContext;
@@ -55,7 +56,12 @@ pub async fn offer(
     let images = serde_json::to_vec(&Vec::from_iter(disks.iter().map(|disk| &disk.copy)))?;
     let answer = call.ask(Kind::Disk, &images, PREPARED_WITHIN).await;
     answer.with_context(|| format!("{host} does not take its local disks"))?;
+    let qcow2 = disks.iter().enumerate().filter(|(_, it)| it.copy.format == DiskFormat::Qcow2);
+    let images = qcow2.map(|(export, it)| {
+        MirroredImage::new(export.to_string(), it.copy.path.clone(), Vec::new())
+    });
     Ok(Some(Box::new(Mirrors {
+        images: images.collect(),
         route: DiskRoute::new(context, order, pace.clone()),
         bytes: disks.iter().map(|disk| disk.copy.used).sum(),
         nodes: disks
@@ -68,6 +74,7 @@ pub async fn offer(
 struct Mirrors {
     route: DiskRoute,
     bytes: u64,
+    images: Arc<[MirroredImage]>,
     /// With whether each is raw.
     nodes: Vec<(String, bool)>,
 }
@@ -80,14 +87,14 @@ impl DiskCopy for Mirrors {
         _channels: u8,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
-        let Self { route, bytes, nodes } = *self;
+        let Self { route, bytes, images, nodes } = *self;
         let count = nodes.len();
         let qmp = vm.monitor();
         // Before the socket exists: a mirror of an earlier attempt would connect to it.
         end_mirrors(vm).await?;
         let socket = vm.dir().mirror_socket(vm.status().uid);
         let listener = socket.listen().with_context(|| socket.path.display().to_string())?;
-        let source = MirrorSource { listener, stops: vm.leaving()?.stops(), bytes };
+        let source = MirrorSource { listener, stops: vm.leaving()?.stops(), bytes, images };
         let counters = route.counters.clone();
         let mirror = async {
             let started =
@@ -110,8 +117,13 @@ impl DiskCopy for Mirrors {
         };
         let mirror = |_| async { mirror.await.map_err(|error| causes(&error)) };
         let disks = route.copy(vm, source, mirror, commands).await?;
-        let finish = LastLook(Box::new(move || finish(qmp.clone(), count).boxed()));
-        Ok(MirroredDisks { finish: Some(finish), ..disks })
+        let finish = disks.finish.map(|LastLook(check)| {
+            LastLook(Box::new(move || {
+                let check = check();
+                finish(qmp.clone(), count).and_then(|()| check).boxed()
+            }))
+        });
+        Ok(MirroredDisks { finish, ..disks })
     }
 }
 

@@ -1,5 +1,5 @@
-//! Checks the [overlays](crate::migration::disks::overlays) that a manager's libvirt copies. The
-//! carrier has no connection to libvirt, so it finds them in QEMU's arguments.
+//! Checks the disks that a manager's libvirt copies for [missed](crate::migration::disks::missed)
+//! writes. The carrier has no connection to libvirt, so it finds them in QEMU's arguments.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,28 +11,28 @@ use tokio::sync::Mutex;
 
 use crate::host::storage::{Storage, open_files};
 use crate::metrics::Fallback;
-use crate::migration::disks::overlays::{Overlay, OverlayError, Writes};
+use crate::migration::disks::missed::{CheckError, MirroredImage, Writes};
 use crate::vm::foreign::ForeignQemu;
 
-pub(super) struct Overlays {
+pub(super) struct Mirrors {
     pub writes: Writes,
     storage: Storage,
     /// By export. None if there is nothing to check.
-    known: Mutex<BTreeMap<String, Option<Overlay>>>,
+    known: Mutex<BTreeMap<String, Option<MirroredImage>>>,
 }
 
-impl Overlays {
+impl Mirrors {
     pub fn new(storage: Storage) -> Self {
-        Self { writes: Writes::default(), storage, known: Mutex::default() }
+        Self { writes: Writes::new(storage.clone()), storage, known: Mutex::default() }
     }
 
     /// Those whose mirrors have connected, and that were not checked yet.
-    pub async fn find(&self, qemu: &ForeignQemu) -> Vec<Overlay> {
+    pub async fn find(&self, qemu: &ForeignQemu) -> Vec<MirroredImage> {
         let mut known = self.known.lock().await;
         for export in self.writes.exports() {
             if qemu.is_domain && !known.contains_key(&export) {
-                let found = self.overlay(qemu.pid(), &export).await.unwrap_or_else(|why| {
-                    Fallback::OverlayNotChecked.report(&qemu.name, format!("{export}: {why:#}"));
+                let found = self.image(qemu.pid(), &export).await.unwrap_or_else(|why| {
+                    Fallback::CarriedDiskUnchecked.report(&qemu.name, format!("{export}: {why:#}"));
                     None
                 });
                 known.insert(export, found);
@@ -41,27 +41,19 @@ impl Overlays {
         known.values().flatten().cloned().collect()
     }
 
-    pub async fn prepare(&self, qemu: &ForeignQemu) {
-        for overlay in self.find(qemu).await {
-            // The check reports an error that lasts.
-            let _ = overlay.prepare(&self.storage, &self.writes).await;
-        }
-    }
-
     /// Fails only for a missed write: an unreadable image must not block the manager.
     pub async fn check(&self, qemu: &ForeignQemu) -> Result<(), String> {
-        for overlay in self.find(qemu).await {
-            match overlay.check(&self.storage, &self.writes).await {
-                Ok(()) => {}
-                Err(missed @ OverlayError::Missed(..)) => return Err(missed.to_string()),
-                Err(unread) => Fallback::OverlayNotChecked.report(&qemu.name, unread),
+        for error in self.writes.check(&self.find(qemu).await).await {
+            match error {
+                CheckError::Missed(..) => return Err(error.to_string()),
+                CheckError::Unread(..) => Fallback::CarriedDiskUnchecked.report(&qemu.name, error),
             }
         }
-        self.known.lock().await.values_mut().for_each(|overlay| *overlay = None);
+        self.known.lock().await.values_mut().for_each(|image| *image = None);
         Ok(())
     }
 
-    async fn overlay(&self, pid: u32, export: &str) -> Result<Option<Overlay>> {
+    async fn image(&self, pid: u32, export: &str) -> Result<Option<MirroredImage>> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let read = move |process: &Path| -> io::Result<_> {
             Ok((fs::read(process.join("cmdline"))?, open_files::of_process(pid)?))
@@ -70,15 +62,15 @@ impl Overlays {
         // QEMU may run in a container.
         let in_its_root = |name| PathBuf::from(format!("/proc/{pid}/root{name}"));
         let mut chain = chain(&arguments, export)?.into_iter().map(in_its_root);
-        let top = chain.next().context("it has no image")?;
+        let Some(top) = chain.next() else { return Ok(None) };
         let key = self.storage.key(&top).await?;
         let is_written = open.iter().any(|file| file.is_written && Some(file.key) == key);
         ensure!(is_written, "QEMU no longer writes to the image that it was started with");
-        Ok((chain.len() > 0).then(|| Overlay::new(export.to_owned(), top, chain.collect())))
+        Ok(Some(MirroredImage::new(export.to_owned(), top, chain.collect())))
     }
 }
 
-/// The image behind an export, and its bases.
+/// The qcow2 image behind an export, and its bases; nothing for a raw disk.
 fn chain(arguments: &[u8], export: &str) -> Result<Vec<String>> {
     let arguments = arguments.split(|byte| *byte == 0);
     let objects: Vec<Value> = arguments.filter_map(|it| serde_json::from_slice(it).ok()).collect();
@@ -95,6 +87,9 @@ fn chain(arguments: &[u8], export: &str) -> Result<Vec<String>> {
             Some("copy-on-read" | "throttle") => {
                 next = &layer["file"];
                 continue;
+            }
+            Some("file" | "host_device" | "raw" | "luks") if images.is_empty() => {
+                return Ok(images);
             }
             Some("file" | "host_device") => layer,
             Some("qcow2" | "raw" | "luks") if layer["offset"].is_null() => node(&layer["file"])?,
@@ -131,6 +126,7 @@ mod tests {
         assert_eq!(with("", ""), "/top /base");
         assert_eq!(with(r#""backing":"s2""#, r#""backing":null"#), "/top");
         assert_eq!(with("disk0", "disk1"), "virtio-disk0 was hot-plugged");
+        assert_eq!(with("qcow2", "raw"), "");
         assert!(with("qcow2", "vmdk").contains("neither"));
         assert!(with(r#""file":"f1""#, r#""file":"c""#).contains("neither"));
     }

@@ -1,0 +1,142 @@
+use std::process::Command;
+
+use rackferry_test_support::qemu::Qemu;
+use rackferry_test_support::{Daemon, wait_until};
+use rackferry_tests::lab::qmp::Qmp;
+use serde_json::json;
+use tokio::net::{UnixListener, UnixStream};
+
+use super::*;
+
+fn succeeds(folder: &Path, script: &str) -> bool {
+    Command::new("sh").args(["-ec", script]).current_dir(folder).status().unwrap().success()
+}
+
+#[test]
+fn only_an_unsent_write_counts_as_missed() {
+    for layout in [
+        "cluster_size=64k",
+        "cluster_size=4k",
+        "cluster_size=2M",
+        "cluster_size=128k,extended_l2=on",
+        "cluster_size=2M,extended_l2=on",
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let run = |script: &str| assert!(succeeds(folder.path(), script), "{script}");
+        // The middle image is the shortest, and hides some of its base by zeros.
+        run(&format!(
+            "yes | head -c 8M > base
+            qemu-img create -f qcow2 -o {layout} -F raw -b base middle 5M
+            qemu-io -t unsafe middle -c 'write -P 1 260k 4k' -c 'write -z 512k 64k'
+            qemu-img create -f qcow2 -o {layout} -F qcow2 -b middle top 9M
+            qemu-io -t unsafe -C top -c 'write -P 2 0 4k' -c 'read 256k 1M' -c 'read 4M 2M'"
+        ));
+        let [top, bases @ ..] = ["top", "middle", "base"].map(|name| folder.path().join(name));
+        let missed = |sent: &[u64]| {
+            let image = MirroredImage::new(String::new(), top.clone(), bases.to_vec());
+            let has = |offset| sent.contains(&(offset / CHUNK_BYTES));
+            let first = image.first_missed(|part| part.step_by(512).all(has));
+            first.unwrap().map(|offset| offset / CHUNK_BYTES)
+        };
+        assert_eq!([missed(&[]), missed(&[0])], [Some(0), None], "{layout}");
+        run("qemu-io -t unsafe top -c 'write -P 3 100k 512' -c 'write -z 3M 64k'");
+        let found = [missed(&[0]), missed(&[0, 1]), missed(&[0, 1, 48])];
+        assert_eq!(found, [Some(1), Some(48), None], "{layout}");
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Case {
+    options: &'static str,
+    sync: &'static str,
+    mode: &'static str,
+    discard: &'static str,
+}
+
+/// Slow reads of its tables leave time for a write behind the mirror's scan.
+fn mirror(folder: &Path, case: Case, writes_early: bool) {
+    let monitor = folder.join("monitor");
+    let mut command = Qemu::V10_0.command(&monitor);
+    command.current_dir(folder).args(["-M", "none", "-object", "throttle-group,id=g"]);
+    command.args(["-blockdev", "file,filename=source,node-name=f"]);
+    command.args(["-blockdev", "throttle,throttle-group=g,file=f,node-name=slow"]);
+    let mut qemu = Daemon::spawn(command.args(["-blockdev", "qcow2,file=slow,node-name=disk"]));
+    let mut qmp = Qmp::connect(&monitor, READ_WITHIN).unwrap();
+    let mut ask = |command, arguments| qmp.execute(command, arguments).unwrap();
+    let limit = |reads| json!({"path": "g", "property": "limits", "value": {"iops-read": reads}});
+    let write = |at| json!({"command-line": format!("qemu-io top \"write -q -P 7 {at} 4k\"")});
+    let target = json!({
+        "driver": "nbd", "node-name": "copy", "discard": case.discard,
+        "server": {"type": "unix", "path": "relay"},
+    });
+    let job = json!({
+        "job-id": "job", "device": "disk", "target": "copy", "filter-node-name": "top",
+        "sync": case.sync, "copy-mode": case.mode,
+    });
+    ask("blockdev-add", target);
+    ask("qom-set", limit(if writes_early { 5 } else { 0 }));
+    ask("blockdev-mirror", job);
+    if writes_early {
+        std::thread::sleep(Duration::from_millis(300));
+        ask("human-monitor-command", write("1M"));
+        ask("qom-set", limit(0));
+    }
+    wait_until("it is ready", || ask("query-block-jobs", json!({}))[0]["ready"] == true);
+    // A synchronous mirror sends this without the rest of its chunk.
+    ask("human-monitor-command", write(if case.mode == "background" { "2M" } else { "1032k" }));
+    ask("block-job-cancel", json!({"device": "job"}));
+    wait_until("it has ended", || ask("query-block-jobs", json!({})) == json!([]));
+    ask("quit", json!({}));
+    qemu.wait().unwrap();
+}
+
+/// Passes with a mended QEMU too, and then prints no missed write.
+#[tokio::test]
+async fn the_check_agrees_with_qemu_img_about_real_mirrors() {
+    if !rackferry_tests::runs_here("missed writes") {
+        return;
+    }
+    let whole = Case { options: "", sync: "top", mode: "background", discard: "ignore" };
+    let overlay = Case { options: "-F raw -b $PWD/base", ..whole };
+    let cases = [
+        whole,
+        Case { sync: "full", discard: "unmap", ..whole },
+        Case { options: "-o preallocation=metadata", sync: "full", discard: "unmap", ..whole },
+        overlay,
+        Case { mode: "write-blocking", ..overlay },
+    ];
+    for (case, writes_early) in cases.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let temp = tempfile::tempdir().unwrap();
+        let at = |name| temp.path().join(name);
+        let create = format!(
+            "yes | head -c 3M > base
+            for image in source copy; do qemu-img create -qf qcow2 {} $image 4G; done
+            seq -f 'write -q %gM 4k' 4 512 4000 | qemu-io -t unsafe source > log",
+            case.options
+        );
+        assert!(succeeds(temp.path(), &create));
+        let mut server = Command::new("qemu-nbd");
+        server.args(["--cache=unsafe", "--discard=unmap", "-k"]).args([at("nbd"), at("copy")]);
+        let mut server = Daemon::spawn(&mut server);
+        wait_until("it listens", || at("nbd").exists());
+        let listener = UnixListener::bind(at("relay")).unwrap();
+        let writes = Writes::new(Storage::default());
+        let relay = async {
+            let mut source = writes.watch(listener.accept().await.unwrap().0);
+            let mut target = UnixStream::connect(at("nbd")).await.unwrap();
+            // Either side may close first.
+            Ok(tokio::io::copy_bidirectional(&mut source, &mut target).await.is_ok())
+        };
+        let folder = temp.path().to_owned();
+        let source = tokio::task::spawn_blocking(move || mirror(&folder, case, writes_early));
+        tokio::try_join!(source, relay).unwrap();
+        server.wait().unwrap();
+        let bases = Vec::from_iter((case.options == overlay.options).then(|| at("base")));
+        let found = writes.check(&[MirroredImage::new(String::new(), at("source"), bases)]).await;
+        println!("{case:?}, early write {writes_early}: {found:?}");
+        match succeeds(temp.path(), "qemu-img compare -q source copy") {
+            true => assert!(found.is_empty()),
+            false => assert!(matches!(found[..], [CheckError::Missed(_, 0x10_0000)])),
+        }
+    }
+}
