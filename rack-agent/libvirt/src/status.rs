@@ -54,3 +54,10 @@ impl Status {
         self.job.as_ref().is_some_and(|job| job.background == "migration in")
     }
 }
+
+/// The live XML in a status file, if its domain is arriving.
+#[must_use]
+pub fn xml_of_arriving(status: &str) -> Option<&str> {
+    Status::parse(status).ok().filter(Status::is_arriving)?;
+    status.get(status.find("<domain ")?..status.rfind("</domstatus>")?)
+}

@@ -256,6 +256,7 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
+    use crate::policy::Policy;
     use crate::vm::ManagerConfig;
     use crate::vm::left_images::record::tests::left;
 
@@ -272,7 +273,7 @@ mod tests {
             memory_ceiling_bytes: 0,
             qemu: Default::default(),
             preallocate: None,
-            policy: Default::default(),
+            policy: Policy { is_enforced: false, ..Policy::default() },
             qemu_uids: Default::default(),
             devices: Default::default(),
         };

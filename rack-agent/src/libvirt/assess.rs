@@ -95,7 +95,7 @@ async fn domain(
     images: &mut LocalImages,
 ) -> Result<()> {
     let domain = client.call(call::lookup_by_uuid(Uuid::parse_str(&vm.uuid)?.into_bytes())).await?;
-    let xml = client.call(call::live_xml(&domain)).await?;
+    let xml = super::xml::live(client, &domain).await?;
     let description = Description::read(&xml)?;
     note_user(&xml);
     // libvirt also knows which folders this host exports. Its refusal is reported below.

@@ -169,7 +169,7 @@ async fn is_chosen(libvirt: &Libvirt, client: &Client, domain: &Domain) -> bool 
     if let Some(is_chosen) = libvirt.manages_by_name(&domain.name) {
         return is_chosen;
     }
-    let xml = client.call(call::migratable_xml(domain)).await;
+    let xml = super::xml::live(client, domain).await;
     xml.is_ok_and(|xml| libvirt.manages(&domain.name, &xml))
 }
 

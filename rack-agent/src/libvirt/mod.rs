@@ -32,9 +32,10 @@ mod spec;
 mod user;
 mod variables;
 mod vms;
+mod xml;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -219,10 +220,14 @@ pub fn pid(domain: &Domain) -> Option<u32> {
     text.trim().parse().ok()
 }
 
+fn status_file(domain: &Domain) -> PathBuf {
+    Path::new(PIDS).join(format!("{}.xml", domain.name))
+}
+
 /// When libvirt has last saved the state of a domain that runs.
 #[must_use]
 pub fn changed_at(domain: &Domain) -> Option<std::time::SystemTime> {
-    fs::metadata(Path::new(PIDS).join(format!("{}.xml", domain.name))).ok()?.modified().ok()
+    fs::metadata(status_file(domain)).ok()?.modified().ok()
 }
 
 /// Whether a domain's QEMU has ended. libvirt learns it a little later.

@@ -233,7 +233,7 @@ async fn prepare(
         disks.assume_blank();
     }
     let client = libvirt.connect().await?;
-    let drives = drives(&client.call(call::live_xml(domain)).await?)?;
+    let drives = drives(&super::xml::live(&client, domain).await?)?;
     let mut images = Vec::new();
     for (copy, path) in copied.iter().zip(paths) {
         let drive = drives.iter().find(|drive| drive.name == copy.name);

@@ -50,7 +50,7 @@ pub async fn in_the_way(client: &Client, xml: &str) -> Result<Option<Obstacle>, 
     let mut all = client.call(call::list_active()).await?;
     all.extend(client.call(call::list_inactive()).await?);
     for other in all.iter().filter(|other| other.uuid != domain.uuid) {
-        let its = match client.call(call::live_xml(other)).await {
+        let its = match super::xml::live(client, other).await {
             Err(error) if error.is_no_domain() => continue,
             xml => file_of(other, &xml?),
         };

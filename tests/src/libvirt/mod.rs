@@ -43,7 +43,12 @@ pub enum Release {
 
 impl Default for Release {
     fn default() -> Self {
-        if std::env::var_os(untouched::VARIABLE).is_some() { Self::Untouched } else { Self::V9_0 }
+        match std::env::var("RACKFERRY_LIBVIRT").as_deref() {
+            _ if std::env::var_os(untouched::VARIABLE).is_some() => Self::Untouched,
+            Ok("11.3") => Self::V11_3,
+            Ok("9.0") | Err(_) => Self::V9_0,
+            Ok(other) => panic!("the lab has no libvirt {other}: take 9.0 or 11.3"),
+        }
     }
 }
 

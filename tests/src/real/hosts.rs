@@ -132,6 +132,20 @@ impl<'a> Hosts<'a> {
         Ok(())
     }
 
+    /// Prints what a guest that has failed its clients does, and what its kernel has logged.
+    pub fn show(&self, guest: &Guest) {
+        for libvirt in self.libvirts.all() {
+            let console = libvirt.folder().join(format!("log/{}.console", guest.name));
+            let console = fs::read_to_string(console).unwrap_or_default();
+            let state = libvirt.state_of(guest.name);
+            eprintln!("{} on {}: {state:?}\n{console}", guest.name, libvirt.host.name());
+            for query in ["info registers", "info lapic"].into_iter().filter(|_| state.is_some()) {
+                let answer = libvirt.virsh(&["qemu-monitor-command", guest.name, "--hmp", query]);
+                eprintln!("{}", answer.unwrap_or_else(|why| why.to_string()));
+            }
+        }
+    }
+
     /// Runs a program on a host.
     pub fn run(&self, host: &Host, command: &Command) -> Result<Output> {
         let mut command = libvirt::inside(self.lab, host, command);

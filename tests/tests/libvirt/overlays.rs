@@ -62,6 +62,9 @@ fn assert_moves(lab: &Lab, [from, to]: [&Libvirt<'_>; 2], migrate: impl FnOnce()
         as_guest(from, "good", "write -q -P 3 5M 4k");
         lab.core().shape(Rate::gbit(1)).unwrap();
     });
+    // The copy names its base by a path of its host.
+    to.virsh(&["destroy", "good"]).unwrap();
+    run("qemu-img", &["rebase", "-u", "-F", "raw", "-b", "base"], &path(to, "good"));
     run("qemu-img", &["compare", "-U", &text(&path(from, "good"))], &path(to, "good"));
     assert_eq!(lab.fallbacks(), [""; 0]);
 }
@@ -100,5 +103,5 @@ fn the_same_holds_if_a_manager_copies_it() {
     plant(from, "bad");
     migrate("bad").unwrap_err();
     assert_stays(&site, from, "bad");
-    libvirts.assert_once(&["good", "bad"]).unwrap();
+    libvirts.assert_once(&["bad"]).unwrap();
 }

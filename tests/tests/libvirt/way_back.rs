@@ -4,10 +4,12 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::bare::{disk, domain};
-use rackferry_tests::libvirt::{DISKS, Libvirts};
+use rackferry_tests::libvirt::{DISKS, Libvirts, Release};
 
+use super::blocks::{MIB, noise, start};
 use super::same_disks::run;
 use super::wait_for;
 use crate::common::{libvirt_lab, two_libvirts};
@@ -106,4 +108,27 @@ fn a_host_keeps_only_the_newest_image_of_a_domain_that_comes_and_goes() {
     migrate("b-1");
     wait_for(|| !older.exists());
     assert!(left(&from, "vda").is_some());
+}
+
+/// libvirt 11.3 does not give the XML of an arriving domain.
+#[test]
+#[ignore = "needs `cargo xtask setup --libvirts`"]
+fn a_domain_leaves_while_another_arrives() {
+    let Some(lab) = libvirt_lab(2) else { return };
+    let libvirts = Libvirts::start_with(&lab, Release::V11_3).unwrap();
+    let [a1, _, b1, b2] = libvirts.all() else { panic!("four hosts") };
+    let [first, second, _] = [a1, b1, b2].map(|host| host.disks().unwrap());
+    let agent = ["libvirt.left_mib = 1\n"; 2];
+    let site = Site::up(&lab, Settings { agent, ..Settings::with_libvirt() }).unwrap();
+    start(&site, a1, "slow", "qcow2", &noise(1, 32 * MIB));
+    start(&site, b1, VM, "qcow2", &noise(2, 2 * MIB));
+    lab.core().shape(Rate::mbit(2)).unwrap();
+    site.cli_json(&["migrate", "slow", "--to", "b-1", "--detach"]).unwrap();
+    wait_for(|| b1.state_of("slow").is_some());
+    site.cli_json(&["migrate", VM, "--to", "b-2"]).unwrap();
+    wait_for(|| !second.join(VM).exists());
+    assert_eq!(b1.state_of("slow").as_deref(), Some("paused"));
+    lab.core().shape(Rate::gbit(1)).unwrap();
+    wait_for(|| !first.join("slow").exists() && left(&first, "slow").is_none());
+    assert_eq!(lab.fallbacks(), [""; 0]);
 }

@@ -1,6 +1,5 @@
 //! Bitmaps that were made since a domain's start. QEMU writes them to their images only at its end.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -11,7 +10,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::Survey;
-use crate::libvirt::{CopiedDisk, PIDS};
+use crate::libvirt::{CopiedDisk, status_file};
 
 const QUERY: &str = r#"{"execute":"query-named-block-nodes","arguments":{"flat":true}}"#;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
@@ -39,7 +38,7 @@ impl Survey {
     /// Adds them to what the copies leave behind. The question would taint a domain, so it is only
     /// put to one whose monitor was used before. Others get bitmaps only from libvirt's checkpoints.
     pub async fn add_new_bitmaps(&self, copied: &mut [CopiedDisk]) -> Result<()> {
-        let status = Path::new(PIDS).join(format!("{}.xml", self.domain.name));
+        let status = status_file(&self.domain);
         if copied.is_empty()
             || !Status::parse(&std::fs::read_to_string(status)?)?.was_monitor_used()
         {

@@ -15,10 +15,10 @@ use rackferry_libvirt::disks::{Drive, PoolError, Source, Startup, drives};
 use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::identity::nvram;
 use rackferry_libvirt::wire::Domain;
-use rackferry_libvirt::wire::call::{self, storage};
+use rackferry_libvirt::wire::call::storage;
 use tokio::time::timeout;
 
-use super::{CopiedDisk, Libvirt, note_user};
+use super::{CopiedDisk, Libvirt, note_user, xml};
 use crate::host::storage::open_files::Named;
 use crate::host::storage::{Storage, StorageError};
 use crate::metrics::Fallback;
@@ -73,10 +73,10 @@ impl Survey {
     pub async fn of_running(storage: &Storage, libvirt: &Libvirt, domain: Domain) -> Result<Self> {
         let client = libvirt.connect().await?;
         // The XML for other hosts leaves out the bases that libvirt has found in headers.
-        let xml = client.call(call::live_xml(&domain)).await?;
+        let xml = xml::live(&client, &domain).await?;
         let live = drives(&xml)?;
         let variables = nvram(&xml);
-        let next = drives(&client.call(storage::next_xml(&domain)).await?)?;
+        let next = drives(&xml::or_live(&client, &domain, storage::next_xml(&domain)).await?)?;
         let detached = detached(&live, next).into_iter().map(|drive| (drive, true));
         let all = live.into_iter().map(|drive| (drive, false)).chain(detached);
         let host = (libvirt, &client);

@@ -19,7 +19,7 @@ use super::{Located, Survey};
 use crate::host::files::unless_missing;
 use crate::host::storage::disk_identity::{Place, place};
 use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError, image};
-use crate::libvirt::{FILES_WITHIN, Libvirt};
+use crate::libvirt::{FILES_WITHIN, Libvirt, xml};
 use crate::vm::{Vm, VmManager};
 
 /// Images that are looked up at a time.
@@ -154,7 +154,7 @@ async fn images(
     for (other, is_off) in all.filter(|(other, _)| except.is_none_or(|it| it.uuid != other.uuid)) {
         let mut sources = Vec::new();
         for described in [call::live_xml(other), storage::next_xml(other)] {
-            let xml = match client.call(described).await {
+            let xml = match xml::or_live(client, other, described).await {
                 Err(error) if error.is_no_domain() => continue,
                 xml => xml?,
             };

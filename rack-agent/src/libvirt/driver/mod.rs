@@ -349,7 +349,7 @@ impl Driver for DomainDriver {
 
     async fn group_socket(&self, _: &Vm) -> Result<Option<PathBuf>, DriverError> {
         let client = self.libvirt.connect().await?;
-        Ok(port_socket(&client.call(call::live_xml(&self.domain)).await?, GROUP_PORT))
+        Ok(port_socket(&super::xml::live(&client, &self.domain).await?, GROUP_PORT))
     }
 
     async fn moves_paused(&self, _: &Vm) -> bool {

@@ -4,7 +4,6 @@
 //! source's copy would have to stay paused. Until then QEMU's monitor is free. It serves one client
 //! at a time: nobody can resume the guest between the question and the end.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -13,7 +12,7 @@ use rackferry_libvirt::wire::Domain;
 use rackferry_migrator::qmp::{Qmp, RunState};
 use tokio::time::timeout;
 
-use crate::libvirt::PIDS;
+use crate::libvirt::status_file;
 use crate::metrics::Fallback;
 
 /// libvirt's next daemon waits for the monitor meanwhile.
@@ -29,7 +28,7 @@ pub(super) async fn withdraw(domain: Domain) -> bool {
 }
 
 async fn end_if_paused(domain: &Domain) -> Result<bool> {
-    let file = Path::new(PIDS).join(format!("{}.xml", domain.name));
+    let file = status_file(domain);
     let status = || anyhow::Ok(Status::parse(&std::fs::read_to_string(&file)?)?);
     let qemu = Qmp::connect(status()?.monitor()).await?;
     // Nobody can pause a domain during libvirt's job. A guest that has run and stopped by itself has

@@ -5,12 +5,12 @@ use std::fs;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use rackferry_libvirt::disks::drives;
-use rackferry_libvirt::wire::{Domain, call};
+use rackferry_libvirt::wire::Domain;
 
 use super::OFFERED;
 use crate::host::files::read_json;
 use crate::host::storage::Storage;
-use crate::libvirt::{CopiedDisk, FILES_WITHIN, Libvirt};
+use crate::libvirt::{CopiedDisk, FILES_WITHIN, Libvirt, xml};
 use crate::vm::left_images::lineage::{Drive, Drives, Guest};
 use crate::vm::left_images::record::Record;
 use crate::vm::{MigrationId, Vm, VmManager};
@@ -64,7 +64,7 @@ struct LiveXml<'a> {
 impl Drives for LiveXml<'_> {
     async fn find(&self, disk: &str) -> Result<Option<Drive>> {
         let client = self.libvirt.connect().await?;
-        let all = drives(&client.call(call::live_xml(&self.domain)).await?)?;
+        let all = drives(&xml::live(&client, &self.domain).await?)?;
         let Some(drive) = all.into_iter().find(|it| it.name == disk) else { return Ok(None) };
         let index = drive.index.context("libvirt does not number its images")?;
         let path = drive.source.path(&client).await?;

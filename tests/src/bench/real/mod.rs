@@ -98,6 +98,7 @@ pub fn way_back(case: &Case, away: Duration) -> Result<u64> {
         Ok(())
     })?;
     ensure!(back.answers.errors.is_empty(), "{:#?}", back.answers.errors);
+    ensure!(lab.fallbacks().is_empty(), "{:#?}", lab.fallbacks());
     Ok(back.core_bytes)
 }
 
@@ -222,6 +223,8 @@ impl<'a> Running<'a> {
         let core_bytes = (lab.core().bytes()? - before).total();
         let cpu = sampler.finish()?;
         let answers = self.clients.finish()?;
+        let has_failed = |it: &&Guest| answers.errors.iter().any(|why| why.contains(it.name));
+        self.case.guests.iter().filter(has_failed).for_each(|guest| self.hosts.show(guest));
         let guests = self.case.names();
         self.hosts.libvirts().assert_once(&guests)?;
         let downtime =

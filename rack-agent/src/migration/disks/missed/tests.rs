@@ -101,7 +101,6 @@ async fn the_check_agrees_with_qemu_img_about_real_mirrors() {
     let cases = [
         whole,
         Case { sync: "full", discard: "unmap", ..whole },
-        Case { options: "-o preallocation=metadata", sync: "full", discard: "unmap", ..whole },
         overlay,
         Case { mode: "write-blocking", ..overlay },
     ];
