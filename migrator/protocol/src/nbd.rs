@@ -16,6 +16,10 @@ pub const DISCONNECT: u16 = 2;
 pub const FLUSH: u16 = 3;
 pub const WRITE_ZEROES: u16 = 6;
 
+/// Flags of requests, in the sixth byte of their header.
+const FUA: u8 = 1;
+const NO_HOLE: u8 = 2;
+
 /// A client begins with so many bytes of flags.
 pub const GREETING_BYTES: usize = 4;
 
@@ -76,8 +80,13 @@ impl Header {
 
 /// Whether the request with this header may free the storage that it fills with zeros.
 pub fn may_unmap(header: &[u8]) -> bool {
-    const NO_HOLE: u8 = 2;
     header.get(5).is_some_and(|flags| flags & NO_HOLE == 0)
+}
+
+/// Makes the header of a write ask for as many zeros, which keep their storage.
+pub fn turn_into_zeroes(header: &mut [u8]) {
+    header[5] = header[5] & FUA | NO_HOLE;
+    header[6..8].copy_from_slice(&WRITE_ZEROES.to_be_bytes());
 }
 
 /// Whether a connection that begins like this is a client's.

@@ -31,7 +31,8 @@ fn left_images_make_way_and_only_those_without_snapshots_are_deleted() {
     let site = Site::up(&lab, Settings { agent, ..Settings::with_libvirt() }).unwrap();
     let disks = ["vda", "vdb"].map(|name| {
         let image = from.join(name);
-        run("qemu-img", &["create", "-f", "qcow2", "-o", "size=8M,cluster_size=128k"], &image);
+        let options = "size=32M,cluster_size=128k,preallocation=metadata";
+        run("qemu-img", &["create", "-f", "qcow2", "-o", options], &image);
         run("qemu-io", &["-c", "write -P 7 0 2M"], &image);
         fs::set_permissions(&image, Permissions::from_mode(0o640)).unwrap();
         disk(name, "type='qcow2'", &format!("file='{DISKS}/{name}'"), "")
@@ -56,6 +57,7 @@ fn left_images_make_way_and_only_those_without_snapshots_are_deleted() {
     let image = from.join("vda");
     run("qemu-io", &["-r", "-U", "-c", "read -P 7 0 2M"], &image);
     assert!(run("qemu-img", &["info", "-U"], &image).contains("cluster_size: 131072"));
+    assert!(fs::metadata(&image).unwrap().blocks() * 512 < 4 << 20, "its holes were filled");
     assert_eq!(fs::metadata(&image).unwrap().mode() & 0o7777, 0o640);
     wait_for(|| says(&["host", "show", "b-1"], "left images"));
     assert!(left(&to, "vda").is_some() && !to.join("vda").exists());

@@ -135,7 +135,7 @@ impl Storage {
         self.metadata(path).await.map(|about| about.blocks() * 512)
     }
 
-    async fn metadata(&self, path: &Path) -> Result<Metadata, StorageError> {
+    pub(crate) async fn metadata(&self, path: &Path) -> Result<Metadata, StorageError> {
         self.ask(path, |path| users::permitted(|| fs::metadata(path))).await
     }
 

@@ -7,6 +7,7 @@ pub mod direct;
 pub mod missed;
 pub mod race;
 mod raw;
+mod thin;
 
 use std::future::pending;
 use std::pin::pin;
@@ -24,6 +25,7 @@ use rackferry_migrator::pace::{Pace, Paced};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::reading::Reading;
 use rackferry_migrator::sender::Route;
+use rackferry_migrator::socket::Duplex;
 use rackferry_migrator::source::{Command, LastLook};
 use rackferry_migrator::stats::Counters;
 use rackferry_migrator::uplink::Yielding;
@@ -77,12 +79,17 @@ impl DiskRoute {
         mirror: impl FnOnce(AbortHandle) -> F,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
+        let mut is_sparse = false;
+        for image in &*images {
+            is_sparse |= thin::is_sparse(self.context.vms.storage(), &image.path).await?;
+        }
         let route = Arc::new(self);
         let id = route.order.migration;
         let counters = route.counters.clone();
         let _moving = route.context.memories.begins_to_move();
-        let carried =
-            AbortOnDropHandle::new(tokio::spawn(route.clone().carry_all(listener, stops)));
+        let carried = AbortOnDropHandle::new(tokio::spawn(
+            route.clone().carry_all(listener, stops, is_sparse),
+        ));
         info!(%id, bytes, "disks are being copied");
         let mirror = mirror(carried.abort_handle());
         let mut copied = pin!(async {
@@ -181,10 +188,14 @@ impl DiskRoute {
         self: Arc<Self>,
         listener: UnixListener,
         mut stops: BoxStream<'static, Stop>,
+        is_sparse: bool,
     ) {
         let mut carried = JoinSet::new();
         let accept = async {
             while let Ok((stream, _)) = listener.accept().await {
+                let stream = self.writes.watch(stream);
+                let stream: Box<dyn Duplex> =
+                    if is_sparse { Box::new(thin::thinned(stream)) } else { Box::new(stream) };
                 let route = self.clone();
                 let number = carried.len() as u8;
                 carried.spawn(async move {
@@ -207,7 +218,7 @@ impl DiskRoute {
         tokio::join!(accept, hurry);
     }
 
-    async fn carry(&self, qemu: UnixStream, number: u8) -> Result<()> {
+    async fn carry(&self, qemu: impl Duplex, number: u8) -> Result<()> {
         let StartSource { migration, target, crossing, options, .. } = &self.order;
         let peers = &self.context.peers;
         let rack = peers.rack().context("not welcomed")?;
@@ -225,14 +236,14 @@ impl DiskRoute {
         let outbound = Outbound::start(call.into_framed(), Route { lane, ..route });
         let counters = outbound.counters();
         let answers = Answers::default();
-        let mut qemu = answers.watch(self.writes.watch(qemu));
+        let mut qemu = answers.watch(qemu);
         tokio::select! {
             carried = outbound.run(&mut qemu, &self.progress) => Ok(carried.map(drop)?),
             late = self.supervise(&answers, &counters, marks) => late,
         }
     }
 
-    async fn relay(&self, qemu: UnixStream, rack: &Rack) -> Result<()> {
+    async fn relay(&self, qemu: impl Duplex, rack: &Rack) -> Result<()> {
         let StartSource { migration, target, vm, .. } = &self.order;
         let role = Role::Disk { migration_id: migration.to_string() };
         let mut call = self.context.peers.call(Address::from(target), role).await?;
@@ -252,7 +263,7 @@ impl DiskRoute {
         });
         let answers = Answers::default();
         tokio::select! {
-            relayed = raw::relay(answers.watch(self.writes.watch(qemu)), reader, writer, &counters) => Ok(relayed?),
+            relayed = raw::relay(answers.watch(qemu), reader, writer, &counters) => Ok(relayed?),
             late = self.supervise(&answers, &counters, marks) => late,
         }
     }

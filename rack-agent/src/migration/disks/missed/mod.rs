@@ -96,7 +96,7 @@ pub enum CheckError {
 #[derive(Clone, Debug)]
 pub struct MirroredImage {
     export: String,
-    path: PathBuf,
+    pub path: PathBuf,
     /// Those that the copy has too, the nearest one first.
     bases: Vec<PathBuf>,
     /// Offsets of parts that were compared. The mirror sends any later change.
