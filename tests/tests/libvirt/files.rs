@@ -25,6 +25,15 @@ fn overlay(folder: &Path, name: &str) -> String {
     disk("vda", "type='qcow2'", &format!("file='{DISKS}/{name}'"), "")
 }
 
+/// Makes a compressed image that takes more than half as much as the base.
+fn compressed(image: &Path) {
+    let raw = image.with_extension("raw");
+    let content: Vec<u8> = noise(2, BASE_BYTES).iter().map(|byte| byte % 64).collect();
+    fs::write(&raw, content).unwrap();
+    run("qemu-img", &["convert", "-c", "-f", "raw", "-O", "qcow2", raw.to_str().unwrap()], image);
+    fs::remove_file(raw).unwrap();
+}
+
 fn wait_checked(site: &Site<'_>, text: &str) {
     wait_for(|| site.cli_outcome(&["check", "a", "--to", "b"]).unwrap().to_string().contains(text));
 }
@@ -36,7 +45,11 @@ fn a_base_crosses_once_and_a_shut_off_domain_moves_whole_and_returns() {
     let [from, to] = [here.disks().unwrap(), there.disks().unwrap()];
     let base = noise(1, BASE_BYTES);
     fs::write(from.join("base"), &base).unwrap();
-    define(&lab, &here, "off", ("", &overlay(&from, "off")));
+    // The target has this disk under another name, so it does not cross.
+    compressed(&from.join("cloud"));
+    fs::copy(from.join("cloud"), to.join("twin")).unwrap();
+    let cloud = disk("vdb", "type='qcow2'", &format!("file='{DISKS}/cloud'"), "");
+    define(&lab, &here, "off", ("", &[overlay(&from, "off"), cloud].concat()));
     run("qemu-img", &["snapshot", "-c", "monday"], &from.join("off"));
     fs::set_permissions(from.join("off"), Permissions::from_mode(0o640)).unwrap();
     let image = fs::read(from.join("off")).unwrap();
@@ -46,6 +59,7 @@ fn a_base_crosses_once_and_a_shut_off_domain_moves_whole_and_returns() {
     site.wait_listed(&["web"]).unwrap();
     wait_checked(&site, "off is copied whole");
     wait_checked(&site, "base is copied here");
+    lab.wait_indexed(&there.host, "/twin").unwrap();
 
     let before = lab.core().bytes().unwrap();
     let ended = site.cli_json(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();
@@ -61,9 +75,10 @@ fn a_base_crosses_once_and_a_shut_off_domain_moves_whole_and_returns() {
     assert_eq!(there.state_of("off").as_deref(), Some("shut off"));
     assert!(fs::read(to.join("base")).unwrap() == base);
     assert!(fs::read(to.join("off")).unwrap() == image);
+    assert!(fs::read(to.join("cloud")).unwrap() == fs::read(to.join("twin")).unwrap());
     assert_eq!(fs::metadata(to.join("off")).unwrap().mode() & 0o7777, 0o640);
 
-    wait_for(|| !from.join("web").exists() && !from.join("off").exists());
+    wait_for(|| ["web", "off", "cloud"].iter().all(|name| !from.join(name).exists()));
     site.cli_json(&["restore", ended["id"].as_str().unwrap(), "--yes"]).unwrap();
     assert!(fs::read(from.join("off")).unwrap() == image);
     here.virsh(&["start", "off"]).unwrap();

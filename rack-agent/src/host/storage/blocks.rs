@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use miniz_oxide::inflate::decompress_slice_iter_to_slice as inflate;
-use rackferry_dedup_index::{PAGE_SIZE, Page};
+use rackferry_dedup_index::{PAGE_SIZE, Page, SEGMENT_BLOCKS};
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::io::Errno;
 
@@ -149,6 +149,46 @@ impl Blocks {
             next = end;
         }
         Ok((next < last).then_some(next as u32))
+    }
+
+    /// Where the compressed clusters of these ascending blocks end in the file; 0 without any.
+    pub fn compressed_end(&self, numbers: &[u32]) -> io::Result<u64> {
+        if self.qcow2.is_none() {
+            return Ok(0);
+        }
+        let mut last = 0;
+        let mut located = 0;
+        for offset in numbers.iter().map(|number| u64::from(*number) * BLOCK) {
+            if offset < located {
+                continue;
+            }
+            let (extent, end) = self.locate(offset)?;
+            located = end;
+            if let Extent::Compressed { at, length, .. } = extent {
+                last = u64::max(last, at + length);
+            }
+        }
+        Ok(last.min(self.file.metadata()?.len()))
+    }
+
+    /// The numbers for the file's own first bytes. They follow those of the disk.
+    pub fn file_blocks(&self, bytes: u64) -> Range<u32> {
+        let start = self.bytes.div_ceil(BLOCK).next_multiple_of(u64::from(SEGMENT_BLOCKS));
+        let number = |block: u64| u32::try_from(block).unwrap_or(u32::MAX);
+        number(start)..number(start + bytes / BLOCK)
+    }
+
+    /// Reads blocks of the disk and [those of the file](Self::file_blocks). The numbers ascend.
+    pub fn read_with_file(&self, numbers: &[u32]) -> io::Result<Vec<Page>> {
+        let start = self.file_blocks(0).start;
+        let (of_disk, of_file) = numbers.split_at(numbers.partition_point(|it| *it < start));
+        let mut blocks = self.read(of_disk)?;
+        for number in of_file {
+            let mut block = [0; PAGE_SIZE];
+            self.fill(&Extent::Plain { at: u64::from(*number - start) * BLOCK }, &mut block)?;
+            blocks.push(block);
+        }
+        Ok(blocks)
     }
 
     /// Visits the aligned parts that a qcow2 image has itself, even encrypted, except in ranges that
@@ -390,6 +430,19 @@ mod tests {
             found.retain(|(block, _)| !is_zero(block));
             assert!(found == WRITTEN.map(|number| (content(number), number)), "{options}");
         }
+    }
+
+    #[test]
+    fn the_file_of_a_compressed_image_follows_its_disk() {
+        let plain = Blocks::open(image("qcow2").path()).unwrap();
+        assert_eq!(plain.compressed_end(&WRITTEN).unwrap(), 0);
+        let image = image("qcow2 -c");
+        let blocks = Blocks::open(image.path()).unwrap();
+        let mut numbers = vec![262_143];
+        numbers.extend(blocks.file_blocks(blocks.compressed_end(&WRITTEN).unwrap()));
+        let read = blocks.read_with_file(&numbers).unwrap();
+        assert!(read.len() > 1 && read[0] == content(262_143));
+        assert!(fs::read(&image).unwrap().starts_with(read[1..].as_flattened()));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! A file that is copied byte for byte serves its blocks by their places in the file. The scanner
-//! indexes what a guest sees instead, which matches nothing in the file of a compressed image.
+//! comes too late for the other hosts of an evacuation: it rests while VMs migrate.
 
 use std::fs::File;
 use std::io;

@@ -140,7 +140,7 @@ struct ImageFile {
 impl BlockReader for ImageFile {
     fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
         Box::pin(async move {
-            let read = move |path: &Path| Blocks::open(path)?.read(&numbers);
+            let read = move |path: &Path| Blocks::open(path)?.read_with_file(&numbers);
             let read = self.storage.ask_within(READ_WITHIN, &self.path, read).await;
             read.map_err(|error| io::Error::other(format!("{}: {error}", self.path.display())))
         })

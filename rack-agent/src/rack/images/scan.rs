@@ -264,16 +264,16 @@ impl Scanner {
         let mut collector = Collector::new(self.rack.sketch(pages), pages)?;
         let images = self.images.clone();
         let (digests, unfinished) = spawn_blocking(move || images.create()).await??;
-        let mut next = Some(0);
+        let mut next = Some(Cursor::default());
         let mut work = 0;
-        while let Some(first) = next {
+        while let Some(cursor) = next {
             while self.memories.is_moving() {
                 sleep(MOMENT).await;
             }
             let rack = self.rack.clone();
             let file = digests.clone();
             let step = move |path: &Path| {
-                Ok((hash_segment(&rack, path, first, &file, &mut collector)?, collector))
+                Ok((hash_segment(&rack, path, cursor, &file, &mut collector)?, collector))
             };
             let Some(((bytes, then), collected)) = self.ask(path, step).await? else {
                 return Ok(());
@@ -349,24 +349,54 @@ fn list(folder: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
     Ok(images)
 }
 
-/// Returns the bytes that were read, and the block to go on with. Blocks, in a thread of its own.
+/// How far an image was read: first its disk, then its file up to the last compressed cluster. A
+/// copy of the file sends those bytes, and they match no block of the disk.
+#[derive(Clone, Copy, Default)]
+struct Cursor {
+    block: u32,
+    compressed_end: u64,
+}
+
+impl Cursor {
+    fn is_in_file(self, image: &Blocks) -> bool {
+        image.file_blocks(self.compressed_end).contains(&self.block)
+    }
+
+    /// The blocks to read now, and where to go on. Blocks.
+    fn advance(mut self, image: &Blocks) -> io::Result<(Vec<u32>, Option<Self>)> {
+        let mut numbers = Vec::new();
+        let next = if self.is_in_file(image) {
+            let mut rest = self.block..image.file_blocks(self.compressed_end).end;
+            numbers.extend(rest.by_ref().take(SEGMENT_BLOCKS as usize));
+            rest.next()
+        } else {
+            let next = image.allocated(self.block, SEGMENT_BLOCKS as usize, &mut numbers)?;
+            self.compressed_end = self.compressed_end.max(image.compressed_end(&numbers)?);
+            next.or_else(|| image.file_blocks(self.compressed_end).next())
+        };
+        Ok((numbers, next.map(|block| Self { block, ..self })))
+    }
+}
+
+/// Returns the bytes that were read, and where to go on. Blocks, in a thread of its own.
 fn hash_segment(
     rack: &Rack,
     path: &Path,
-    first: u32,
+    cursor: Cursor,
     file: &DigestFile,
     collector: &mut Collector,
-) -> io::Result<(u64, Option<u32>)> {
+) -> io::Result<(u64, Option<Cursor>)> {
     lower_priority();
     let image = Blocks::open(path)?;
-    let mut numbers = Vec::new();
-    let next = image.allocated(first, SEGMENT_BLOCKS as usize, &mut numbers)?;
-    let blocks = image.read(&numbers)?;
+    let (numbers, next) = cursor.advance(&image)?;
+    let blocks = image.read_with_file(&numbers)?;
     let filled = numbers.into_iter().zip(&blocks).filter(|(_, block)| !is_zero(block));
     let (numbers, filled): (Vec<_>, Vec<_>) = filled.unzip();
     let mut digests = Vec::new();
     rack.hasher.digest_batch(&filled, &mut digests);
-    collector.add(blocks.len() - filled.len(), &digests, &filled);
+    if !cursor.is_in_file(&image) {
+        collector.add(blocks.len() - filled.len(), &digests, &filled);
+    }
     file.write(&numbers.into_iter().zip(rack.hasher.fingerprints(&digests)).collect::<Vec<_>>())?;
     Ok(((blocks.len() * PAGE_SIZE) as u64, next))
 }
