@@ -1,5 +1,6 @@
 //! Sketches local disks in the time that the memories have left.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -45,12 +46,13 @@ impl DiskReader {
     }
 
     /// Adds its images to each VM, small VMs first.
-    pub async fn read(&self, vms: &mut [VmSample], images: Vec<LocalImages>) {
+    pub async fn read(&self, vms: &mut [VmSample], mut images: Vec<LocalImages>) {
+        count_bases(vms, &mut images);
         let mut vms: Vec<_> = vms.iter_mut().zip(images).collect();
         vms.sort_by_key(|(vm, _)| vm.local_disk_bytes);
         for (vm, images) in vms {
             let mut contents = Vec::new();
-            for (path, bytes) in images {
+            for (path, bytes) in images.disks.into_iter().chain(images.bases) {
                 match self.scan(&path, bytes.div_ceil(PAGE_SIZE as u64)).await {
                     Ok(content) => contents.push(content),
                     Err(error) => {
@@ -81,5 +83,36 @@ impl DiskReader {
             sleep(rest).await;
         }
         Ok(collector.finish_image(next.is_none()))
+    }
+}
+
+/// A base is copied once, so only the first of its VMs that can move keeps it.
+fn count_bases(vms: &mut [VmSample], images: &mut [LocalImages]) {
+    let mut counted = HashSet::new();
+    for (vm, images) in vms.iter_mut().zip(images) {
+        let moves = vm.memory.is_some() && !vm.findings.iter().any(|finding| finding.blocks);
+        images.bases.retain(|(path, _)| moves && counted.insert(path.clone()));
+        vm.local_disk_bytes += images.bases.iter().map(|(_, bytes)| bytes).sum::<u64>();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_model::sample::{Finding, MemorySample};
+
+    use super::*;
+
+    #[test]
+    fn a_base_counts_for_its_first_vm_that_can_move() {
+        let mut vms = [true, false, false].map(|blocks| VmSample {
+            memory: Some(MemorySample::default()),
+            findings: vec![Finding { blocks, ..warning("", "") }],
+            ..VmSample::default()
+        });
+        let mut images =
+            [(); 3].map(|()| LocalImages { disks: Vec::new(), bases: vec![("/base".into(), 7)] });
+        count_bases(&mut vms, &mut images);
+        assert_eq!(vms.map(|vm| vm.local_disk_bytes), [0, 7, 0]);
+        assert_eq!(images.map(|it| it.bases.len()), [0, 1, 0]);
     }
 }

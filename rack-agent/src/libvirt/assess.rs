@@ -1,7 +1,7 @@
 //! What would keep a VM on this host, as far as that is known without a target.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -33,7 +33,12 @@ const UNCHECKED: &str = "its devices and disks were not checked";
 const AT_A_TIME: usize = 4;
 
 /// The images that a migration of a VM would copy, and the bytes that each uses.
-pub type LocalImages = Vec<(PathBuf, u64)>;
+#[derive(Debug, Default)]
+pub struct LocalImages {
+    pub disks: Vec<(PathBuf, u64)>,
+    /// By their real paths: other VMs may have them too.
+    pub bases: Vec<(PathBuf, u64)>,
+}
 
 /// The VM of each QEMU, with its findings and local disks.
 pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages>) {
@@ -49,7 +54,7 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages
     let check = async |qemu: &ForeignQemu| {
         let mut vm =
             VmSample { name: qemu.name.clone(), uuid: qemu.uuid.clone(), ..VmSample::default() };
-        let mut images = Vec::new();
+        let mut images = LocalImages::default();
         if let Some(finding) = without_libvirt(qemu) {
             vm.findings.push(finding);
             return (vm, images);
@@ -161,9 +166,22 @@ async fn local_disks(
         match look(storage, &vm.name, disk).await {
             Ok(copy) => {
                 vm.local_disk_bytes += copy.used;
-                images.push((disk.path.clone(), copy.used));
+                images.disks.push((disk.path.clone(), copy.used));
             }
             Err(error) => vm.findings.push(finding(disks_refused(&error))),
+        }
+        for (_, path) in &disk.bases {
+            match local_base(libvirt, storage, path).await {
+                Ok(Some(base)) => {
+                    folders.extend(path.parent());
+                    images.bases.push(base);
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    let cause = format!("its base {} is not counted: {error:#}", path.display());
+                    vm.findings.push(warning(cause, "assess again when its storage answers"));
+                }
+            }
         }
     }
     if obstacle.is_none() && !names.is_empty() {
@@ -172,6 +190,19 @@ async fn local_disks(
         vm.findings.push(warning(cause, fix));
     }
     Ok(names)
+}
+
+/// Its real path and the bytes that it uses; none on shared storage.
+async fn local_base(
+    libvirt: &Libvirt,
+    storage: &Storage,
+    path: &Path,
+) -> Result<Option<(PathBuf, u64)>> {
+    if !libvirt.is_own(storage, path).await? {
+        return Ok(None);
+    }
+    let real = storage.real(path).await?.context("its path leads nowhere")?;
+    Ok(Some((real, storage.taken(path).await?)))
 }
 
 pub fn warning(cause: impl Into<String>, fix: impl Into<String>) -> Finding {
