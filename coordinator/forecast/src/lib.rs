@@ -36,7 +36,7 @@ pub use calibration::{Calibration, Measured};
 pub use countdown::{Countdown, TimeLeft, Transfer};
 pub use guest::{Guest, REFERENCE_BYTES};
 pub use largest::largest;
-pub use measurements::{Measurements, windows};
+pub use measurements::{Measurements, UnreadBase, windows};
 pub use migration::{Ending, FIXED_SECONDS, Forecast, Rates, forecast};
 pub use plan::{
     Bottleneck, Busiest, Class, PlanForecast, Planning, Thriftiest, UNREAD, VmForecast, core_bytes,

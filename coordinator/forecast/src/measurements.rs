@@ -9,10 +9,21 @@ use rackferry_model::{
 };
 use rackferry_planner::Memories;
 
+/// A base image that crosses if a target rack lacks it, and that the sketches of these VMs omit.
+#[derive(Clone, Debug)]
+pub struct UnreadBase {
+    pub bytes: u64,
+    pub vms: Vec<VmName>,
+}
+
 /// Beside scans. Older agents and simulated ones have none of it.
 pub trait Measurements: Memories {
     fn sample(&self, _vm: &VmName) -> Option<MemorySample> {
         None
+    }
+
+    fn unread_bases(&self, _host: &HostName) -> Arc<[UnreadBase]> {
+        Arc::default()
     }
 
     fn cpus(&self, _host: &HostName) -> Option<Cpus> {

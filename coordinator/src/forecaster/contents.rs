@@ -10,7 +10,7 @@ use std::{
 use parking_lot::Mutex;
 use rackferry_dedup_index::{Sketch, VmContent};
 use rackferry_fleet::{HostName, Leaving, VmName};
-use rackferry_forecast::{Measurements, windows};
+use rackferry_forecast::{Measurements, UnreadBase, windows};
 use rackferry_model::sample::{Cpus, MemorySample};
 use tokio::time::{Instant, sleep};
 
@@ -37,6 +37,7 @@ struct State {
     /// Of connected agents.
     hosts: HashMap<HostName, Host>,
     images: HashMap<HostName, Vec<Arc<VmContent>>>,
+    unread_bases: HashMap<HostName, Arc<[UnreadBase]>>,
     turn: u64,
     bytes: usize,
 }
@@ -67,6 +68,10 @@ impl Heard {
 impl Measurements for Contents {
     fn sample(&self, vm: &VmName) -> Option<MemorySample> {
         self.0.lock().vms.get(vm)?.sample.clone()
+    }
+
+    fn unread_bases(&self, host: &HostName) -> Arc<[UnreadBase]> {
+        self.0.lock().unread_bases.get(host).cloned().unwrap_or_default()
     }
 
     fn cpus(&self, host: &HostName) -> Option<Cpus> {
@@ -107,6 +112,10 @@ impl Contents {
         self.0.lock().images.insert(host.clone(), images.into_iter().map(content).collect());
     }
 
+    pub fn put_unread_bases(&self, host: &HostName, bases: Arc<[UnreadBase]>) {
+        self.0.lock().unread_bases.insert(host.clone(), bases);
+    }
+
     pub fn put_host(&self, host: &HostName, cpus: Option<Cpus>, is_pending: bool) {
         self.0.lock().hosts.insert(host.clone(), Host { cpus, is_pending });
     }
@@ -115,6 +124,7 @@ impl Contents {
         let mut state = self.0.lock();
         state.hosts.remove(host);
         state.images.remove(host);
+        state.unread_bases.remove(host);
     }
 
     /// Whether any agent is about to report on new VMs.

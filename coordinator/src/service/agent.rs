@@ -179,6 +179,11 @@ impl Says<'_> {
         if let Some(images) = samples.images {
             self.contents.put_images(self.host, convert::images(images)?);
         }
+        let bases = samples.unread_bases.iter().map(|base| rackferry_forecast::UnreadBase {
+            bytes: base.bytes,
+            vms: base.vms.iter().map(|vm| vm.as_str().into()).collect(),
+        });
+        self.contents.put_unread_bases(self.host, bases.collect());
         let cpus = samples.cpus.map(TryInto::try_into).transpose()?;
         self.contents.put_host(self.host, cpus, samples.pending);
         Ok(())

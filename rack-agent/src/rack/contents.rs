@@ -151,6 +151,7 @@ struct State {
     disks: Latest<VmContent>,
     images: Vec<Sketch>,
     are_images_told: bool,
+    unread_bases: Vec<v1::UnreadBase>,
     /// Sketches of new images follow within seconds.
     awaits_images: bool,
     cpus: Option<Cpus>,
@@ -220,6 +221,10 @@ impl Contents {
         state.images = images;
     }
 
+    pub fn put_unread_bases(&self, bases: Vec<v1::UnreadBase>) {
+        self.0.lock().unread_bases = bases;
+    }
+
     pub fn set_awaits_images(&self, awaits_images: bool) {
         self.0.lock().awaits_images = awaits_images;
     }
@@ -272,7 +277,14 @@ impl Contents {
         let pending = (state.is_quick && !scanned.iter().all(is_known))
             || state.awaits_images
             || disks.len() == TOLD_AT_ONCE;
-        v1::Samples { cpus: state.cpus.clone().map(Into::into), memories, pending, disks, images }
+        v1::Samples {
+            cpus: state.cpus.clone().map(Into::into),
+            memories,
+            pending,
+            disks,
+            images,
+            unread_bases: state.unread_bases.clone(),
+        }
     }
 }
 

@@ -1,13 +1,14 @@
 //! What the disks of a VM send (docs/decisions/0088-forecasts-of-disks.md).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE, VmContent};
-use rackferry_fleet::MoveOptions;
-use rackferry_planner::{Cost, Memories, Vm};
+use rackferry_fleet::{MoveOptions, Survey};
+use rackferry_planner::{Cost, Memories, Solution, Vm};
 
 use super::guests::scanned;
-use crate::{Guest, Rates, Writes, forecast};
+use crate::{Guest, Measurements, Rates, Writes, forecast};
 
 /// The part of unread disks that crosses: all of it if they are encrypted or their agent is old.
 pub const UNREAD: Estimate = Estimate { expected: 1.0, low: 0.1, high: 1.0 };
@@ -52,6 +53,31 @@ impl Parts {
     }
 }
 
+/// The bytes of unread bases that each VM may bring: it is their host's first to enter its rack.
+pub(super) fn unread_bases(
+    survey: &Survey,
+    known: &impl Measurements,
+    solution: &Solution,
+) -> Vec<f64> {
+    let racks: BTreeMap<_, _> =
+        survey.rooms.iter().map(|(rack, room)| (&room.host, rack)).collect();
+    let mut brought = BTreeSet::new();
+    let mut bytes = vec![0.0; survey.leaving.len()];
+    for &at in &solution.order {
+        let vm = &survey.leaving[at];
+        let rack = racks[&solution.hosts[at]];
+        for (number, base) in known.unread_bases(&vm.source).iter().enumerate() {
+            if *rack != vm.rack
+                && base.vms.contains(&vm.demand.vm)
+                && brought.insert((&vm.source, number, rack))
+            {
+                bytes[at] += base.bytes as f64;
+            }
+        }
+    }
+    bytes
+}
+
 fn read_bytes(disks: &VmContent) -> u64 {
     disks.pages.saturating_mul(PAGE_SIZE as u64)
 }
@@ -73,7 +99,7 @@ mod tests {
 
     use super::*;
     use crate::plan::crossing::tests::survey;
-    use crate::{Measurements, Planning, VmForecast};
+    use crate::{Planning, UnreadBase, VmForecast};
 
     /// These GiB of some data that shrinks to half.
     fn content(gib: Range<u64>, bits: u8) -> Arc<VmContent> {
@@ -142,6 +168,36 @@ mod tests {
     fn a_vm_goes_to_the_rack_that_has_its_base() {
         // Only in c is half of its disk spared.
         assert_eq!(gib(&plan(8, vec![content(6..10, 10)])), [3.0, 2.0]);
+    }
+
+    struct Fresh;
+
+    impl Memories for Fresh {
+        fn vm(&self, _: &VmName) -> Option<Arc<VmContent>> {
+            Some(content(0..4, 10))
+        }
+    }
+
+    impl Measurements for Fresh {
+        fn unread_bases(&self, _: &HostName) -> Arc<[UnreadBase]> {
+            Arc::new(
+                ["web", "stays"].map(|vm| UnreadBase { bytes: 100 << 30, vms: vec![vm.into()] }),
+            )
+        }
+    }
+
+    #[test]
+    fn the_interval_covers_an_unread_base() {
+        let calibration = Default::default();
+        let planning =
+            Planning { memories: &Fresh, by_content: true, dedup: Dedup::Rack, calibration };
+        let plan = planning.plan(survey(), true).unwrap().1;
+        let vm = &plan.vms[&VmName::from("web")];
+        assert!(vm.has_unread_disks);
+        for bytes in [plan.all.core_bytes, vm.forecast.core_bytes] {
+            let gib = (bytes.high - bytes.expected) / f64::from(1 << 30);
+            assert!((99.0..150.0).contains(&gib), "{gib}");
+        }
     }
 
     #[test]

@@ -167,7 +167,8 @@ impl PlanForecast {
             |(vm, one): (usize, &Leaving)| ways.one(vm, &guests[vm], &parts[vm], &one.manner);
         let (mut forecasts, disks): (Vec<_>, Vec<_>) =
             survey.leaving.iter().enumerate().map(forecast).unzip();
-        let before = ways.all(&mut forecasts, solution);
+        let bases = disks::unread_bases(survey, known, solution);
+        let before = ways.all(&mut forecasts, solution, &bases);
         let busiest = ways.busiest(&forecasts);
         let bottleneck = Bottleneck::of(busiest.as_ref(), before.seconds.expected);
         let one = Class::Migration(dedup, bottleneck);
@@ -179,12 +180,13 @@ impl PlanForecast {
         let of_vm = |(at, vm): (usize, &Vm)| {
             let before = forecasts[at];
             let bytes = before.core_bytes.expected;
+            let unread = parts[at].unread_bytes + bases[at];
             let forecast = VmForecast {
-                forecast: calibration.correct(&one, None, before),
+                forecast: with_bases(calibration.correct(&one, None, before), bases[at]),
                 before,
                 cost: solution.costs[at].clone(),
                 manner: survey.leaving[at].manner.clone(),
-                has_unread_disks: parts[at].unread_bytes.min(bytes) > bytes * UNREAD_MATTERS,
+                has_unread_disks: unread.min(bytes) > bytes * UNREAD_MATTERS,
                 job: ways.jobs[at].clone(),
                 disk_bytes: vm.disk_bytes as f64,
                 disk_wire_bytes: disks[at],
@@ -201,7 +203,7 @@ impl PlanForecast {
             all: Forecast {
                 stop_ms,
                 seconds: no_narrower(corrected.seconds, before.seconds),
-                ..corrected
+                ..with_bases(corrected, bases.iter().sum())
             },
             before,
             bound_bytes: solution.bound_bytes,
@@ -221,6 +223,12 @@ impl PlanForecast {
             site: ways.site,
         }
     }
+}
+
+/// Targets may lack all unread bases, whatever the calibration has learned.
+fn with_bases(mut forecast: Forecast, bytes: f64) -> Forecast {
+    forecast.core_bytes.high += bytes;
+    forecast
 }
 
 /// A few evacuations that took what was forecast do not make the next one more certain.
@@ -349,11 +357,13 @@ impl Ways {
     }
 
     /// All migrations together. Sets how long each takes beside the others.
-    fn all(&self, forecasts: &mut [Forecast], solution: &Solution) -> Forecast {
+    fn all(&self, forecasts: &mut [Forecast], solution: &Solution, bases: &[f64]) -> Forecast {
         let off = if self.site.cores.is_empty() { 1.0 } else { HOSTS_OFF };
         let expected = self.spans(forecasts, solution, |bytes| bytes.expected, 1.0);
         let low = self.spans(forecasts, solution, |bytes| bytes.low, 1.0 / off);
-        let high = self.spans(forecasts, solution, |bytes| bytes.high, off);
+        let most: Vec<_> =
+            forecasts.iter().zip(bases).map(|(one, bytes)| with_bases(*one, *bytes)).collect();
+        let high = self.spans(&most, solution, |bytes| bytes.high, off);
         let interval = |of: &dyn Fn(&[Span]) -> f64| {
             let expected = of(&expected);
             Estimate {

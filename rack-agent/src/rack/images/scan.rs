@@ -36,7 +36,7 @@ const IMAGES_MAX: usize = 256;
 /// Levels and entries of a folder that are listed.
 const DEPTH: usize = 3;
 const ENTRIES_MAX: usize = 20_000;
-const IMAGE_BYTES_MIN: u64 = 1 << 20;
+pub(super) const IMAGE_BYTES_MIN: u64 = 1 << 20;
 /// Unused reading time is saved up to this, so that a new base image is indexed at once.
 const BURST: Duration = Duration::from_secs(120);
 /// An image that has changed is read again after this time at the earliest,

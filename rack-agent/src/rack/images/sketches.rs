@@ -13,6 +13,7 @@ use rackferry_proto::v1;
 use tokio::time::{Instant, sleep};
 
 use super::Images;
+use super::scan::IMAGE_BYTES_MIN;
 use crate::rack::Memories;
 use crate::rack::contents::{Contents, message};
 use crate::vm::VmManager;
@@ -57,9 +58,6 @@ impl Images {
         memories: Arc<Memories>,
         contents: Arc<Contents>,
     ) {
-        if !self.is_on {
-            return;
-        }
         let mut of_host = Vec::new();
         let mut of_vms: HashMap<String, Vec<_>> = HashMap::new();
         let mut resolved = Resolved::new();
@@ -68,15 +66,24 @@ impl Images {
             // Before the sketches, so that no plan misses the last one.
             let is_quick = self.is_quick.load(Relaxed) && !memories.is_moving();
             let mut before = std::mem::take(&mut of_vms);
+            let mut unread: HashMap<(PathBuf, u64), Vec<String>> = HashMap::new();
             for (vm, copied) in vms.copied_disks() {
                 let mut images = Vec::new();
-                for path in &copied.disks {
-                    images.extend(self.content(path, &mut resolved).await);
+                let mut are_disks_read = true;
+                for (path, takes) in &copied.disks {
+                    let content = self.content(path, &mut resolved).await;
+                    // A fresh overlay is too small for the scanner.
+                    are_disks_read &=
+                        *takes < IMAGE_BYTES_MIN || content.as_ref().is_some_and(|it| it.pages > 0);
+                    images.extend(content);
                 }
-                // Not sooner: the pages of a base would pass for those of an unread disk.
-                if images.iter().filter(|image| image.pages > 0).count() == copied.disks.len() {
-                    for path in &copied.bases {
-                        images.extend(self.content(path, &mut resolved).await);
+                for (path, takes) in copied.bases {
+                    match self.content(&path, &mut resolved).await {
+                        // Not sooner: the pages of a base would pass for those of an unread disk.
+                        Some(base) if are_disks_read && base.pages > 0 => images.push(base),
+                        // The VM's size includes it.
+                        _ if copied.merged_bytes > 0 => {}
+                        _ => unread.entry((path, takes)).or_default().push(vm.clone()),
                     }
                 }
                 if !are_same(&before.remove(&vm).unwrap_or_default(), &images) {
@@ -84,6 +91,9 @@ impl Images {
                 }
                 of_vms.insert(vm, images);
             }
+            let unread =
+                unread.into_iter().map(|((_, bytes), vms)| v1::UnreadBase { bytes, vms }).collect();
+            contents.put_unread_bases(unread);
             before.keys().for_each(|vm| contents.put_disks(vm, None));
             let images: Vec<_> =
                 self.known.lock().values().filter_map(|known| known.content.clone()).collect();

@@ -25,14 +25,14 @@ pub struct Sizes {
     copied: Mutex<HashMap<String, Copied>>,
 }
 
-/// The images whose contents go along with a VM.
+/// The images whose contents go along with a VM, and the bytes that each takes.
 #[derive(Clone, Debug, Default)]
 pub struct Copied {
-    pub disks: Vec<PathBuf>,
-    pub bases: Vec<PathBuf>,
+    pub disks: Vec<(PathBuf, u64)>,
+    pub bases: Vec<(PathBuf, u64)>,
     /// What the bases take that are merged into the copies. A domain's are not: they cross only if
     /// its target lacks them, which their sketches show.
-    merged_bytes: u64,
+    pub merged_bytes: u64,
 }
 
 impl Sizes {
@@ -87,16 +87,17 @@ impl VmManager {
             (path, taken)
         });
         let known = self.supervisor.disk_sizes.renew(join_all(looks).await);
-        let copied = vms.iter().zip(disks).map(|(vm, mut paths)| {
-            paths.retain(|path| known[path] > 0);
-            with_bases(self, &vm.spec_toml, paths)
+        let copied = vms.iter().zip(disks).map(|(vm, paths)| {
+            let sized = paths.iter().map(|path| (path.clone(), known[path]));
+            let disks = sized.filter(|(_, takes)| *takes > 0).collect();
+            with_bases(self, &vm.spec_toml, disks)
         });
         let copied = join_all(copied).await;
         let names = vms.iter().map(|vm| vm.name.clone());
         *self.supervisor.disk_sizes.copied.lock() = names.zip(copied.clone()).collect();
         let bytes = |(vm, copied): (&VmSummary, &Copied)| {
             let taken =
-                copied.disks.iter().map(|path| known[path]).sum::<u64>() + copied.merged_bytes;
+                copied.disks.iter().map(|(_, takes)| takes).sum::<u64>() + copied.merged_bytes;
             // The coordinator must not give outdated images back, even if their storage hangs or
             // their note cannot be read.
             let may_be_outdated = vm.run_state == VmState::Dead
@@ -107,23 +108,23 @@ impl VmManager {
     }
 }
 
-async fn with_bases(vms: &VmManager, spec: &str, disks: Vec<PathBuf>) -> Copied {
+async fn with_bases(vms: &VmManager, spec: &str, disks: Vec<(PathBuf, u64)>) -> Copied {
     let mut copied = Copied { disks, ..Copied::default() };
     if copied.disks.is_empty() {
         return copied;
     }
     let Ok(spec) = VmSpec::parse(spec) else { return copied };
     // A guest writes what it likes to the start of a raw disk.
-    let overlays = spec
-        .writable()
-        .filter(|it| it.format() == DiskFormat::Qcow2 && copied.disks.contains(&it.path));
+    let overlays = spec.writable().filter(|it| {
+        it.format() == DiskFormat::Qcow2 && copied.disks.iter().any(|(path, _)| *path == it.path)
+    });
     let looks: Vec<_> = overlays.map(|disk| bases_of(vms, &disk.path)).collect();
     for (base, takes) in join_all(looks).await.into_iter().flatten() {
         if !spec.is_domain() {
             copied.merged_bytes += takes;
-            copied.bases.push(base);
+            copied.bases.push((base, takes));
         } else if vms.may_copy(&spec, &base) {
-            copied.bases.push(base);
+            copied.bases.push((base, takes));
         }
     }
     copied
