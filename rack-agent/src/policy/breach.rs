@@ -112,6 +112,12 @@ impl Breach {
     pub fn fix(&self) -> String {
         let list = match self {
             Self::Binary { .. } => "binaries",
+            Self::Path { what: "disk.path", path } if !paths::is_straight(path) => {
+                return "name the file without `..`, which no policy.toml can allow. If an overlay's \
+                        header has that name, shut off its VMs and give it the same file's absolute \
+                        path: qemu-img rebase -u -F FORMAT -b PATH OVERLAY"
+                    .to_owned();
+            }
             Self::Path { .. } => "paths",
             Self::Tap { .. } => "taps",
             Self::Kind { .. } => "extra_args",

@@ -103,11 +103,12 @@ fn the_defaults_take_a_plain_vm_and_nothing_of_the_hosts_own() {
             matches!(&breaches[..], [Breach::Path { what: found, .. }] if *found == what),
             "{bad}: {breaches:?}"
         );
-        assert!(
-            breaches[0].fix().contains("add it to paths in this host's policy.toml"),
-            "{}",
-            breaches[0].fix()
-        );
+        let fix = if what == "disk.path" && bad.contains("..") {
+            "name the file without `..`"
+        } else {
+            "add it to paths in this host's policy.toml"
+        };
+        assert!(breaches[0].fix().contains(fix), "{}", breaches[0].fix());
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod bitmaps;
 mod off;
+mod straight;
 pub mod users;
 
 use std::io;
@@ -88,7 +89,9 @@ impl Survey {
         });
         // All of them: what is not waited for is not known to hang.
         let disks: Vec<_> = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
-        Ok(Self { client, domain, variables, disks })
+        let mut survey = Self { client, domain, variables, disks };
+        survey.straighten_bases(storage).await?;
+        Ok(survey)
     }
 
     /// The disks of a domain that is shut off.
