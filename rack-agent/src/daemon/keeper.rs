@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
 use rackferry_model::control::LeftImages;
 use rackferry_proto::v1::{GetDepartureRequest, GetDepartureResponse};
@@ -71,6 +71,10 @@ impl Keeper<'_> {
         let mut problems = Vec::new();
         let mut found = self.find_all(&mut problems).await;
         for (record, _) in found.iter_mut().filter(|(record, _)| !record.is_renamed) {
+            if let Some(why) = &record.rename_error {
+                problems.push(problem(record, "is not renamed", &anyhow!("{why}")));
+                continue;
+            }
             // At first the target's report may still be on its way.
             if let Err(why) = self.rename(record).await
                 && record.age() > RENAMED_WITHIN
@@ -311,6 +315,24 @@ mod tests {
             assert_eq!((report.problems.len(), sent.exists()), (problems, stays), "{report:?}");
             assert!(doubtful.exists() && report.bytes > 0);
         }
+    }
+
+    #[tokio::test]
+    async fn a_failed_rename_is_a_problem_until_the_name_is_free() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let rename_error = Some("it is a link".to_owned());
+        let record = Record { rename_error, ..left(temp.path().join("a")) };
+        record.save(&state).unwrap();
+        let coordinator =
+            &GetDepartureResponse { has_moved: true, is_alive: true, is_settled: true };
+        let limits = Limits { mib: 1, days: 7 };
+        let keeper =
+            Keeper { vms, libvirt: None, of_domains: limits, of_others: limits, coordinator };
+        assert!(keeper.look().await.problems.concat().ends_with("is not renamed: it is a link"));
+        fs::rename(&record.path, temp.path().join("b")).unwrap();
+        assert!(keeper.look().await.problems.is_empty());
     }
 
     #[tokio::test]

@@ -45,12 +45,7 @@ impl Libvirt {
         path: &Path,
         copied: Version,
     ) -> Result<()> {
-        let user = timeout(FILES_WITHIN, users::any(vms, Some(self), path)).await;
-        if let Some(user) = user.context("libvirt does not answer")?? {
-            bail!("{user} uses it");
-        }
         let about = vms.storage().ask_within(FILES_WITHIN, path, |it| fs::metadata(it)).await?;
-        ensure!(Version::of(&about) == copied, "it has changed since it was copied");
         let record = Record {
             name: format!("{}-{copied}.json", copy.0),
             id: None,
@@ -60,9 +55,28 @@ impl Libvirt {
             is_renamed: true,
             ..Record::new(&vm_name(domain), copy, path.to_owned(), ImageMark::of(&about))
         };
-        let state = vms.supervisor().config.state_dir.clone();
-        let record = spawn_blocking(move || record.save(&state).map(|()| record)).await??;
-        let rename = move |folder: &File, file: &Path| record.rename(folder, file);
-        Ok(vms.supervisor().in_folder(&vm_name(domain), path, rename).await?)
+        let Err(why) = self.rename_file(vms, record.clone(), copied).await else { return Ok(()) };
+        // The keeper reports it for as long as the image is in the way.
+        let why = format!("{why:#}");
+        let record = Record { is_renamed: false, rename_error: Some(why.clone()), ..record };
+        save(vms, record).await.context(why)
     }
+
+    async fn rename_file(&self, vms: &VmManager, record: Record, copied: Version) -> Result<()> {
+        let Record { vm, path, .. } = record.clone();
+        let user = timeout(FILES_WITHIN, users::any(vms, Some(self), &path)).await;
+        if let Some(user) = user.context("libvirt does not answer")?? {
+            bail!("{user} uses it");
+        }
+        let about = vms.storage().ask_within(FILES_WITHIN, &path, |it| fs::metadata(it)).await?;
+        ensure!(Version::of(&about) == copied, "it has changed since it was copied");
+        save(vms, record.clone()).await?;
+        let rename = move |folder: &File, file: &Path| record.rename(folder, file);
+        Ok(vms.supervisor().in_folder(&vm, &path, rename).await?)
+    }
+}
+
+async fn save(vms: &VmManager, record: Record) -> Result<()> {
+    let state = vms.supervisor().config.state_dir.clone();
+    spawn_blocking(move || record.save(&state)).await?
 }

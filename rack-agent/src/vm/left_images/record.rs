@@ -37,6 +37,8 @@ pub struct Record {
     /// Why no limit may delete it.
     pub pinned: Option<String>,
     pub is_renamed: bool,
+    /// Why the image of a shut-off domain was not renamed. That is tried only once.
+    pub rename_error: Option<String>,
     /// How many files had the name that it was to get. Each adds a `+`.
     #[serde(default)]
     pub namesakes: usize,
@@ -58,6 +60,7 @@ impl Record {
             left_at: SystemTime::now(),
             pinned: None,
             is_renamed: false,
+            rename_error: None,
             namesakes: 0,
         }
     }
