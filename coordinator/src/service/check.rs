@@ -58,7 +58,12 @@ impl CheckService for Services {
                 for general in &mut unmanaged[at].findings {
                     match definitions::blockers(&check).next() {
                         Some(first) => {
-                            general.cause = format!("it is shut off, and stays: {}", first.cause);
+                            let target =
+                                check.targets.iter().find(|it| it.findings.contains(first));
+                            let place =
+                                target.map(|it| format!("on {}: ", it.host)).unwrap_or_default();
+                            general.cause =
+                                format!("it is shut off, and stays: {place}{}", first.cause);
                             general.fix.clone_from(&first.fix);
                         }
                         None => general.cause += &format!("; {}", definitions::why_not(&check)),

@@ -87,7 +87,9 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     let check = || site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
     wait_for(|| !names(&check()["vms"]).is_empty());
     assert_eq!(names(&check()["vms"]), ["excluded", "whole"]);
-    assert_eq!(names(&check()["unmanaged"]), ["local", "unplugged"]);
+    let staying = check()["unmanaged"].clone();
+    assert_eq!(names(&staying), ["local", "unplugged"]);
+    assert!(staying.to_string().contains("and stays: on b-1: "), "{staying:#}");
 
     let plan = site.cli_outcome(&["plan", "a", "--to", "b", "--exclude", "excluded"]).unwrap();
     assert_eq!(
