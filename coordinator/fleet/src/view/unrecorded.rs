@@ -157,7 +157,7 @@ pub(super) fn stranger_problems(state: &State, host: &HostName, agent: &Agent) -
         (!passes).then(|| Problem { vm: Some(vm), ..about(kind, host, why, fix) })
     };
     let images = agent.strangers.iter().flat_map(|all| &all.left_images.problems).map(|cause| {
-let fix = "rename the image to keep it; delete it only if its VM has newer disks and nothing else needs it";
+let fix = "unless a VM uses it, rename the image to keep it; delete it only if its VM has newer disks and nothing else needs it";
 about(ProblemCode::Leftover, host, cause.clone(), fix.to_owned())
 });
     strangers_of(state, host).into_iter().filter_map(problem).chain(images).collect()

@@ -44,15 +44,20 @@ pub async fn other(
     let images = images(&survey.client, Some(&survey.domain), vms).await?;
     let look = |(path, used): (PathBuf, Use)| async move {
         let places = places_of(storage, &path, &used).await;
-        (path, used.user, places)
+        (path, used, places)
     };
     let mut places = stream::iter(images).map(look).buffer_unordered(AT_A_TIME);
     let mut found = None;
-    while let Some((path, user, place)) = places.next().await {
+    while let Some((path, used, place)) = places.next().await {
         match place {
             Ok(parts) => {
                 let same = own.iter().find(|(file, _)| parts.iter().any(|it| it.file() == *file));
-                found = found.or(same.map(|(_, path)| ((*path).clone(), user)));
+                if let Some((file, path)) = same
+                    && found.is_none()
+                {
+                    let is_base = used.is_base || parts[0].file() != *file;
+                    found = Some(used_twice(path, &used.user, is_base));
+                }
             }
             Err(error @ (StorageError::Hangs | StorageError::Full)) if libvirt.is_local(&path) => {
                 return Err(Error::new(error).context(path.display().to_string()));
@@ -61,13 +66,22 @@ pub async fn other(
             Err(_) => {}
         }
     }
-    Ok(found.map(|(path, user)| Obstacle {
-        cause: format!(
-            "{} is a disk of {user} as well: a copy would make two disks of it",
-            path.display()
-        ),
+    Ok(found)
+}
+
+fn used_twice(path: &Path, user: &str, is_base: bool) -> Obstacle {
+    let path = path.display();
+    if is_base {
+        return Obstacle {
+            cause: format!("its disk {path} is a base image of {user}"),
+            remedy: "keep the file, and give this domain an overlay of it while it is shut off: \
+                     qemu-img create -f qcow2 -F FORMAT -b FILE NEW; then make NEW its qcow2 disk: virsh edit",
+        };
+    }
+    Obstacle {
+        cause: format!("{path} is a disk of {user} as well: a copy would make two disks of it"),
         remedy: "move it to storage that all hosts share, or detach it from one of both",
-    }))
+    }
 }
 
 /// An image, and the parts of it that libvirt does not name.
@@ -136,6 +150,7 @@ fn parts(path: &Path, is_raw: bool) -> io::Result<Vec<Place>> {
 struct Use {
     user: String,
     is_raw: bool,
+    is_base: bool,
     /// libvirt reads the headers of a domain's images only when it starts.
     is_off: bool,
 }
@@ -164,17 +179,17 @@ async fn images(
                         .bases
                         .into_iter()
                         .flatten()
-                        .filter_map(|base| Some((base.source?, base.format == "raw"))),
+                        .filter_map(|base| Some((base.source?, base.format == "raw", true))),
                 );
-                sources.push((drive.source, drive.format == "raw"));
+                sources.push((drive.source, drive.format == "raw", false));
             }
         }
         sources.dedup();
-        for (source, is_raw) in sources {
+        for (source, is_raw, is_base) in sources {
             match source.path(client).await {
-                Ok(path) => {
-                    drop(images.insert(path, Use { user: other.name.clone(), is_raw, is_off }))
-                }
+                Ok(path) => drop(
+                    images.insert(path, Use { user: other.name.clone(), is_raw, is_base, is_off }),
+                ),
                 Err(PoolError::Libvirt(_, error)) if error.code().is_none() => {
                     return Err(error.into());
                 }
@@ -196,7 +211,10 @@ fn files_of(vms: &[Arc<Vm>]) -> BTreeMap<PathBuf, Use> {
     for other in vms.iter().filter(|other| !other.spec().is_domain()) {
         let files = other.spec().needs().files.into_iter();
         images.extend(files.map(|(path, _)| {
-            (path.to_owned(), Use { user: other.name().to_owned(), is_raw: false, is_off: false })
+            (
+                path.to_owned(),
+                Use { user: other.name().to_owned(), is_raw: false, is_base: false, is_off: false },
+            )
         }));
     }
     images
@@ -221,7 +239,7 @@ mod tests {
         fs::write(&top, header).unwrap();
         fs::write(&base, [0; 512]).unwrap();
         for is_raw in [false, true] {
-            let used = Use { user: "clone".to_owned(), is_raw, is_off: true };
+            let used = Use { user: "clone".to_owned(), is_raw, is_base: false, is_off: true };
             let places = places_of(&Storage::default(), &top, &used).await.unwrap();
             assert_eq!(places.iter().any(|it| it.file() == place(&base).unwrap().file()), !is_raw);
         }

@@ -111,7 +111,8 @@ fn is_taken(path: &Path, here: &v1::DiskPlace, original: Option<&v1::DiskPlace>)
         return is_shared(path);
     }
     let fix = "find out whose it is: a disk stays on the host that its domain has left. If it is such an old copy, and no domain \
-               uses it, rename it";
+               uses it, even as a base image, rename it. If it came as the base of this VM's clones, keep it, and give \
+               the shut-off VM an overlay as its disk: qemu-img create -f qcow2 -F FORMAT -b FILE NEW";
     blocks(FindingCode::File, in_the_way(path), fix)
 }
 
