@@ -15,8 +15,8 @@ use serde_json::json;
 
 use super::{OF_QEMU, luks, qemu_conf, user};
 use crate::host::storage::access::Access;
-use crate::host::storage::image;
 use crate::host::storage::layout::Layout;
+use crate::host::storage::{blank, image};
 use crate::metrics::Fallback;
 use crate::policy;
 use crate::vm::copies::{FILE, Made, in_the_way, not_own, room, unfinished};
@@ -286,7 +286,7 @@ fn finish(vm: &str, disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)
     let new = unfinished(path);
     fchown(file, Some(uid), Some(gid))?;
     match (disk.format.as_str(), &disk.luks) {
-        ("raw", None) => file.set_len(disk.bytes)?,
+        ("raw", None) => blank::write_raw(file, disk.bytes)?,
         ("raw", Some(header)) => header.write_raw(file, disk.bytes)?,
         (_, header) => {
             let layout =
@@ -334,7 +334,6 @@ fn printed(output: io::Result<Output>) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::storage::blank;
     use crate::vm::copies::{lost, remove_unused};
     use crate::vm::{LocalRole, Mark, MigrationId, Side, Status};
 
@@ -429,6 +428,7 @@ mod tests {
         let user = file.metadata().map(|about| (about.uid(), about.gid())).unwrap();
         finish("web", &disk, &file, &path, user).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 1 << 20);
+        assert!(fs::metadata(&path).unwrap().blocks() > 0, "QEMU probes its first block");
         fs::remove_file(unfinished(&path)).unwrap();
         fs::write(&path, "mine").unwrap();
         let file = File::create(unfinished(&path)).unwrap();

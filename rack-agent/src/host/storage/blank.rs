@@ -1,4 +1,4 @@
-//! Empty qcow2 images of the size and layout of others. Hosts need not have `qemu-img`.
+//! Empty images of the size and layout of others. Hosts need not have `qemu-img`.
 
 use std::fs::File;
 use std::io;
@@ -9,12 +9,20 @@ use super::layout::Layout;
 /// QEMU opens no image with a larger L1 table.
 const L1_BYTES_MAX: u64 = 32 << 20;
 const SIZE_AT: u64 = 24;
+const PROBED_BYTES: u64 = 4096;
 
 /// The size of the disk that the guest sees.
 pub fn qcow2_bytes(image: &File) -> io::Result<u64> {
     let mut size = [0; 8];
     image.read_exact_at(&mut size, SIZE_AT)?;
     Ok(u64::from_be_bytes(size))
+}
+
+/// Allocates the first block, as `qemu-img create` does. In a hole QEMU cannot probe the alignment
+/// of direct I/O; it then assumes 4 KiB, and refuses an image that is no multiple of that.
+pub fn write_raw(image: &File, bytes: u64) -> io::Result<()> {
+    image.set_len(bytes)?;
+    image.write_all_at(&vec![0; bytes.min(PROBED_BYTES) as usize], 0)
 }
 
 /// Its clusters are the header, the table and the blocks of reference counts, and the L1 table.

@@ -117,7 +117,7 @@ impl VmManager {
             let made = if is_qcow2 {
                 blank::write_qcow2(&image, bytes, &Layout::default())
             } else {
-                image.set_len(bytes)
+                blank::write_raw(&image, bytes)
             };
             if made.is_err() {
                 unlinkat(folder, file, AtFlags::empty())?;

@@ -41,7 +41,7 @@ pub(crate) struct NewImage {
 impl NewImage {
     pub(super) fn format(&self, file: &File) -> io::Result<()> {
         match self.format {
-            DiskFormat::Raw => file.set_len(self.bytes)?,
+            DiskFormat::Raw => blank::write_raw(file, self.bytes)?,
             DiskFormat::Qcow2 => blank::write_qcow2(file, self.bytes, &self.layout)?,
         }
         if let Err(why) = self.give_access(file) {
