@@ -9,7 +9,7 @@ use crate::{setup, test};
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Sizes of the disk. One above 4 GiB is written while it is copied, which takes CPU time too.
+    /// Sizes of the disk. One above 4 GiB is written while it is copied to a tmpfs, which takes CPU time too.
     #[arg(long, value_delimiter = ',', default_value = "4", value_parser = clap::value_parser!(u64).range(1..))]
     gib: Vec<u64>,
     /// Methods to run; one may be repeated.

@@ -56,6 +56,9 @@ pub fn migrate(site: &Site<'_>, to: &Libvirt<'_>) -> Result<()> {
 pub fn run(method: Method, gib: u64) -> Result<Figures> {
     let lab = Lab::up(&Topology::of(1))?;
     libvirt::certify(&lab)?;
+    // The agent checks for room. A tmpfs can offer more than the machine has.
+    let mount = || bare::SmallStorage::mount(&lab, lab.host("b", 1), gib << 11);
+    let _storage = (gib << 10 > noise::STORED_MIB).then(mount).transpose()?;
     let libvirts = Libvirts::start_with(&lab, Release::V11_3)?;
     let from = libvirts.of(lab.host("a", 1))?;
     let to = libvirts.of(lab.host("b", 1))?;

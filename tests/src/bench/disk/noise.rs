@@ -12,7 +12,7 @@ use crate::libvirt::QEMU_USER;
 
 const MIB: u64 = 1 << 20;
 /// Of the source, so many MiB are stored at a time.
-const STORED_MIB: u64 = 4096;
+pub const STORED_MIB: u64 = 4096;
 /// More than a copy has under way.
 const MARGIN_MIB: u64 = 256;
 
