@@ -14,6 +14,9 @@ use crate::metrics::Fallback;
 use crate::migration::disks::missed::{CheckError, MirroredImage, Writes};
 use crate::vm::foreign::ForeignQemu;
 
+/// libvirt names an export after its device.
+const EXPORT: &str = "drive-";
+
 pub(super) struct Mirrors {
     pub writes: Writes,
     storage: Storage,
@@ -30,7 +33,7 @@ impl Mirrors {
     pub async fn find(&self, qemu: &ForeignQemu) -> Vec<MirroredImage> {
         let mut known = self.known.lock().await;
         for export in self.writes.exports() {
-            if qemu.is_domain && !known.contains_key(&export) {
+            if export.starts_with(EXPORT) && !known.contains_key(&export) {
                 let found = self.image(qemu.pid(), &export).await.unwrap_or_else(|why| {
                     Fallback::CarriedDiskUnchecked.report(&qemu.name, format!("{export}: {why:#}"));
                     None
@@ -78,7 +81,7 @@ fn chain(arguments: &[u8], export: &str) -> Result<Vec<String>> {
         objects.iter().find(|it| it[key] == name).with_context(|| format!("{name} was hot-plugged"))
     };
     let node = |name: &Value| with("node-name", name.as_str().unwrap_or("its image"));
-    let mut next = &with("id", export.trim_start_matches("drive-"))?["drive"];
+    let mut next = &with("id", export.trim_start_matches(EXPORT))?["drive"];
     let mut images = Vec::new();
     // QEMU does not start with a cycle, but it can overwrite its arguments.
     for _ in &objects {

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | rules, reports, the look for QEMUs, the watchdog, two listeners | the agent ends |
 //! | one per connection | both its directions have ended, or one breaks |
-//! | one per migration | its outcome has been reported for a while |
+//! | one per migration, which also follows its mirrors | its outcome has been reported for a while |
 
 mod inbound;
 mod migration;

@@ -20,7 +20,7 @@ use crate::libvirt::{Libvirt, extras, user_of_image};
 use crate::metrics::Fallback;
 use crate::vm::VmManager;
 use crate::vm::left_images::LOOKED_AT_WITHIN;
-use crate::vm::left_images::record::{FOLDER, Record};
+use crate::vm::left_images::record::{FOLDER, Quota, Record};
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// After the agent's start, until libvirt and the coordinator are likely to answer.
@@ -85,10 +85,10 @@ impl Keeper<'_> {
         found.retain(|(record, _)| record.is_renamed);
         let mut bytes = found.iter().map(|(_, takes)| takes).sum();
         found.sort_by_key(|(record, _)| std::cmp::Reverse(record.left_at));
-        let (domains, others) = found.into_iter().partition(|(record, _)| record.is_of_domain());
-        for (found, limits) in [(domains, self.of_domains), (others, self.of_others)] {
-            if limits.mib > 0 {
-                bytes -= self.trim(found, limits.mib.saturating_mul(1 << 20), &mut problems).await;
+        for quota in [Quota::Libvirt, Quota::Agent] {
+            let found = found.extract_if(.., |(record, _)| record.quota == quota).collect();
+            if let mib @ 1.. = self.limits(quota).mib {
+                bytes -= self.trim(found, mib.saturating_mul(1 << 20), &mut problems).await;
             }
         }
         LeftImages { bytes, problems, ..LeftImages::default() }
@@ -107,8 +107,7 @@ impl Keeper<'_> {
         for (record, takes) in found {
             let fits = takes <= room && !self.has_expired(&record);
             // A return needs only the newest image of each disk.
-            let vm = if record.is_of_domain() { &record.uuid } else { &record.vm };
-            if fits && kept.insert((vm.clone(), record.path.clone())) {
+            if fits && kept.insert((record.vm.clone(), record.uuid.clone(), record.path.clone())) {
                 room -= takes;
                 continue;
             }
@@ -143,7 +142,7 @@ impl Keeper<'_> {
 
     async fn find(&self, file: &Path) -> Result<Option<(Record, u64)>> {
         let Some(mut record) = read_json::<Record>(file)? else { return Ok(None) };
-        if record.is_of_domain() && self.of_domains.mib == 0 {
+        if record.quota == Quota::Libvirt && self.of_domains.mib == 0 {
             return Ok(None);
         }
         if !record.is_renamed
@@ -239,9 +238,15 @@ impl Keeper<'_> {
         spawn_blocking(move || record.save(&state)).await?
     }
 
+    fn limits(&self, quota: Quota) -> Limits {
+        match quota {
+            Quota::Libvirt => self.of_domains,
+            Quota::Agent => self.of_others,
+        }
+    }
+
     fn has_expired(&self, record: &Record) -> bool {
-        let Limits { days, .. } =
-            if record.is_of_domain() { self.of_domains } else { self.of_others };
+        let days = self.limits(record.quota).days;
         days > 0 && record.age() > DAY * days
     }
 
@@ -342,7 +347,7 @@ mod tests {
         let vms = &manager(&state).await;
         let of_domains = Limits { mib: 1, days: 7 };
         let record = Record {
-            uuid: "u".to_owned(),
+            quota: Quota::Libvirt,
             left_at: SystemTime::UNIX_EPOCH,
             ..left(temp.path().join("a"))
         };

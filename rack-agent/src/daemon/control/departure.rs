@@ -32,7 +32,7 @@ pub async fn keep_images(agent: Arc<Agent>, libvirt: Option<Libvirt>) {
         of_others: Limits { mib: config.left_mib, days: config.left_days },
         coordinator: &*agent,
     };
-    let guest = |vm: &Vm| vms.guest(vm).or_else(|| libvirt?.guest(vms, vm));
+    let guest = |vm: &Vm| libvirt.and_then(|it| it.guest(vms, vm)).or_else(|| vms.guest(vm));
     tokio::join!(keeper.run(), lineage::check_all(vms, guest));
 }
 

@@ -18,7 +18,7 @@ use super::{FILES_WITHIN, Libvirt};
 use crate::host::files::read_json;
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
-use crate::vm::left_images::record::Record;
+use crate::vm::left_images::record::{Quota, Record};
 use crate::vm::manager::ImageMark;
 use crate::vm::{MigrationId, Supervisor, write_durably};
 
@@ -86,6 +86,7 @@ async fn note(
             supervisor.storage.ask_within(FILES_WITHIN, path, |it| fs::metadata(it)).await?;
         records.push(Record {
             uuid: uuid(domain),
+            quota: Quota::Libvirt,
             is_qcow2: drive.format == "qcow2",
             pinned: drive.is_slice.then(|| "only a slice of it was copied".to_owned()),
             ..Record::new(&vm_name(domain), migration, path.clone(), ImageMark::of(&about))

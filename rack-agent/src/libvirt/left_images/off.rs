@@ -15,7 +15,7 @@ use crate::libvirt::files::Version;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
-use crate::vm::left_images::record::Record;
+use crate::vm::left_images::record::{Quota, Record};
 use crate::vm::manager::ImageMark;
 use crate::vm::{MigrationId, VmManager};
 
@@ -50,6 +50,7 @@ impl Libvirt {
             name: format!("{}-{copied}.json", copy.0),
             id: None,
             uuid: uuid(domain),
+            quota: Quota::Libvirt,
             pinned: Some("its domain has left while it was shut off".to_owned()),
             // Beforehand, as the keeper knows of no migration by which it could rename it.
             is_renamed: true,

@@ -32,6 +32,10 @@ impl Backend for Libvirt {
         self.is_local(path)
     }
 
+    fn merges_bases(&self) -> bool {
+        false
+    }
+
     async fn launch(
         &self,
         supervisor: &Supervisor,

@@ -27,6 +27,8 @@ pub struct Record {
     pub vm: String,
     /// Empty unless the VM is a domain.
     pub uuid: String,
+    #[serde(default)]
+    pub quota: Quota,
     pub migration: MigrationId,
     /// Where the VM had it.
     pub path: PathBuf,
@@ -44,6 +46,17 @@ pub struct Record {
     pub namesakes: usize,
 }
 
+/// The settings that limit an image.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Quota {
+    /// `left_mib` and `left_days`.
+    Agent,
+    /// The same below `libvirt`.
+    #[default]
+    Libvirt,
+}
+
 impl Record {
     /// Of an image that its VM still has.
     pub fn new(vm: &str, migration: MigrationId, path: PathBuf, mark: ImageMark) -> Self {
@@ -53,6 +66,7 @@ impl Record {
             id: Some(id),
             vm: vm.to_owned(),
             uuid: String::new(),
+            quota: Quota::Agent,
             migration,
             path,
             is_qcow2: false,
@@ -63,10 +77,6 @@ impl Record {
             rename_error: None,
             namesakes: 0,
         }
-    }
-
-    pub fn is_of_domain(&self) -> bool {
-        !self.uuid.is_empty()
     }
 
     /// Saves it once its QEMU is gone. The first call counts. `is_confirmed`: that QEMU has ended

@@ -54,6 +54,9 @@ pub(crate) trait Backend: Debug + Send + Sync {
     /// Whether a disk at this path may be copied along with its VM.
     fn may_copy(&self, supervisor: &Supervisor, spec: &VmSpec, path: &Path) -> bool;
 
+    /// Whether the copy of a disk includes its bases, instead of naming them.
+    fn merges_bases(&self) -> bool;
+
     /// Makes the VM's folder, and starts its QEMU or takes it over. Called with the name taken.
     async fn launch(
         &self,
@@ -118,6 +121,10 @@ impl Backend for Direct {
         // The block nodes of a QEMU that others have started are not known.
         spec.attach().is_none()
             && supervisor.local_disks.iter().any(|folder| path.starts_with(folder))
+    }
+
+    fn merges_bases(&self) -> bool {
+        true
     }
 
     async fn launch(

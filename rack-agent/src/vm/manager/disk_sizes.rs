@@ -120,7 +120,7 @@ async fn with_bases(vms: &VmManager, spec: &str, disks: Vec<(PathBuf, u64)>) -> 
     });
     let looks: Vec<_> = overlays.map(|disk| bases_of(vms, &disk.path)).collect();
     for (base, takes) in join_all(looks).await.into_iter().flatten() {
-        if !spec.is_domain() {
+        if vms.supervisor.backend(&spec).is_ok_and(|backend| backend.merges_bases()) {
             copied.merged_bytes += takes;
             copied.bases.push((base, takes));
         } else if vms.may_copy(&spec, &base) {

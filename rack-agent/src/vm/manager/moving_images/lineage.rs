@@ -16,11 +16,10 @@ use crate::vm::left_images::lineage::{Drive, Drives, Guest};
 use crate::vm::{Vm, VmManager};
 
 impl VmManager {
-    /// None if the VM is a domain.
+    /// For a VM without libvirt.
     pub(crate) fn guest(&self, vm: &Vm) -> Option<Guest<'_>> {
-        if vm.spec().is_domain() {
-            return None;
-        }
+        // Before its monitor is opened.
+        vm.process()?;
         let nodes = Nodes { qmp: vm.monitor(), spec: vm.spec().clone(), storage: self.storage() };
         Guest::new(self, vm, nodes)
     }
