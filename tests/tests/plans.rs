@@ -72,7 +72,6 @@ fn guests_move_as_planned_and_come_back() {
 /// A guest that rewrites 20 MiB a second, half of it with new content, over a link that is given 40
 /// Mbit/s.
 #[test]
-#[ignore = "takes minutes"]
 fn a_guest_that_writes_too_fast_stays_or_is_stopped_as_was_asked() {
     let Some(lab) = test_lab(1) else { return };
     lab.core().shape(Rate::gbit(1)).unwrap();
