@@ -1,6 +1,5 @@
 //! A domain that leaves, as its session drives it.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,6 +21,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use super::abort::abort_if_late;
 use super::link::Link;
 use crate::host::scope;
 use crate::libvirt::sockets;
@@ -45,12 +45,13 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(30);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// libvirt reports within this why QEMU has closed its stream.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-/// A migration that goes on is cancelled again after this.
-const ABORT_EVERY: Duration = Duration::from_secs(1);
 /// A libvirt that has not resumed the domain by then is its operator's to mend.
 const ROLLBACK_LIMIT: Duration = Duration::from_secs(30);
 /// The session learns within this from the process itself that QEMU has ended.
 const END_SEEN_WITHIN: Duration = Duration::from_secs(5);
+
+const NOT_ENDED: &str = "libvirt has not ended the domain's migration: if virsh domjobinfo keeps \
+                         showing it, restart libvirt's daemon";
 
 /// Hands libvirt's last cookie to the agent of the target, once the domain is stopped.
 pub type Hand = Box<dyn FnOnce(Cookie) -> BoxFuture<'static, ()> + Send>;
@@ -215,7 +216,8 @@ impl Leaving {
         }
     }
 
-    /// Cancels the stream, and waits until libvirt is done with it.
+    /// Ends the migration, and waits until libvirt is done with it. A session closes its stream
+    /// first.
     pub(super) async fn abort(&self) -> Stage {
         let departs = {
             let mut held = self.held.lock();
@@ -231,22 +233,15 @@ impl Leaving {
                 stage.send_replace(Stage::Failed { why: "it was given up".to_owned(), has_ended });
             });
         }
-        let mut over =
-            pin!(self.until(|stage| matches!(stage, Stage::Sent | Stage::Failed { .. })));
-        let cancel = async {
-            loop {
-                if self.stage() == Stage::Sending {
-                    // Refused if it has ended meanwhile.
-                    let aborted = self.link.call(call::abort_job(&self.domain)).await;
-                    debug!(domain = self.domain.name, ?aborted, "a migration is cancelled");
-                }
-                sleep(ABORT_EVERY).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            stage = &mut over => stage,
-            never = cancel => never,
+        let over = self.until(|stage| matches!(stage, Stage::Sent | Stage::Failed { .. }));
+        abort_if_late(over, || self.abort_job()).await
+    }
+
+    async fn abort_job(&self) {
+        if self.stage() == Stage::Sending {
+            // Refused if it has ended meanwhile.
+            let aborted = self.link.call(call::abort_job(&self.domain)).await;
+            debug!(domain = self.domain.name, ?aborted, "a migration is cancelled");
         }
     }
 
@@ -266,7 +261,7 @@ impl Leaving {
             }
             Ok(false)
         };
-        let late = || Err("libvirt has not ended the domain's migration".to_owned());
+        let late = || Err(NOT_ENDED.to_owned());
         let has_ended = timeout(ROLLBACK_LIMIT, back).await.unwrap_or_else(|_| late())?;
         if self.is_throttled.swap(false, Ordering::SeqCst) && !has_ended {
             self.throttle(THROTTLE_DEFAULT).await;

@@ -1,5 +1,6 @@
 //! The driver of domains: libvirt runs their QEMUs.
 
+mod abort;
 mod arriving;
 pub mod leaving;
 mod link;
