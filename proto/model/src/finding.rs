@@ -106,6 +106,8 @@ words! {
         Manager = "manager",
         /// A carrier diverts nothing.
         Carrier = "carrier",
+        /// The VMs of failed hosts would not fit into the free memory of the others.
+        ReserveShort = "reserve_short",
     }
 }
 
