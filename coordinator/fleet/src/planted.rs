@@ -84,6 +84,12 @@ pub enum PlantedBug {
     LostSourceKept,
     /// A backup in standby mode takes over from a primary that is only silent.
     StandbyTrustsSilence,
+    /// A backup takes shared block devices from a primary that is only silent.
+    DeviceTrustsSilence,
+    /// Block devices are not rolled back if the primary dies during a planned failover.
+    RollbackSkipped,
+    /// A pair ends with its backup's host, although that was rolling block devices back.
+    RollbackGivenUp,
     /// A backup takes over before its primary has begun to hold back packets.
     FailsOverUnseeded,
     /// A primary that was replaced continues alone.

@@ -47,7 +47,15 @@ pub fn pair(desk: &Desk) -> Option<Pair> {
 
 fn say_of(desk: &mut Desk, by: Connection, session: MigrationId, state: ReplicaState, age_ms: u64) {
     let (reason, figures) = Default::default();
-    let report = ReplicaReport { vm: "db".into(), session, state, reason, age_ms, figures };
+    let report = ReplicaReport {
+        vm: "db".into(),
+        session,
+        state,
+        reason,
+        age_ms,
+        figures,
+        has_devices: false,
+    };
     desk.say(by, Said::Replicas(vec![report]));
 }
 
@@ -376,8 +384,15 @@ fn a_vm_that_a_disk_error_has_paused_fails_over() {
         desk.report(a1, db(RunState::Paused));
         let (session, reason) = (pair(&desk).unwrap().session, DISK_ERROR.into());
         let figures = Default::default();
-        let report =
-            ReplicaReport { vm: "db".into(), session, state: Hung, reason, age_ms: 0, figures };
+        let report = ReplicaReport {
+            vm: "db".into(),
+            session,
+            state: Hung,
+            reason,
+            age_ms: 0,
+            figures,
+            has_devices: false,
+        };
         desk.say(a1, Said::Replicas(vec![report]));
         assert_eq!(problems(&desk), [ProblemCode::Halted]);
         say(&mut desk, b1, Ready, 4000);

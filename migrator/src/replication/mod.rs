@@ -25,7 +25,7 @@ mod qemu;
 mod tracker;
 
 pub use backup::Backup;
-pub use disks::{Files, FirstCopy, Image, Replicas, redo};
+pub use disks::{DeviceCopy, Files, FirstCopy, Image, Replicas, Rollback, redo};
 pub use error::ReplicationError;
 pub use ledger::Spoiled;
 pub use output::OutputGate;

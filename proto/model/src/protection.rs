@@ -68,6 +68,17 @@ words! {
         Run = "run",
     }
 
+    /// What the log knows of a primary that writes to shared block devices.
+    #[serde(rename_all = "snake_case")]
+    DeviceWriter {
+        /// It may write, so its backup must not take over.
+        Active = "active",
+        /// It stays paused, and the devices are as of its last checkpoint.
+        Paused = "paused",
+        /// Its QEMU has ended, and the devices may be ahead of the checkpoint.
+        Gone = "gone",
+    }
+
     /// What an agent reports of one copy.
     ReplicaState {
         /// The replica has no checkpoint that its mode can rely on.
@@ -102,6 +113,8 @@ pub struct Duty {
     /// The other host.
     pub peer: Member,
     pub crossing: Crossing,
+    /// None from an older coordinator.
+    pub device_writer: Option<DeviceWriter>,
     /// For [`ReplicaTask::Run`].
     pub generation: Generation,
     /// For a backup that is seeded.
@@ -114,6 +127,8 @@ pub struct ReplicaReport {
     pub vm: VmName,
     pub session: MigrationId,
     pub state: ReplicaState,
+    /// Of a backup: it shares block devices with its primary.
+    pub has_devices: bool,
     /// Why it has failed.
     pub reason: String,
     /// Since the last checkpoint.

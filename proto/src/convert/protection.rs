@@ -36,6 +36,11 @@ impl From<Duty> for v1::Duty {
             budget_percent: duty.budget_percent,
             peer: Some((&duty.peer).into()),
             crossing: duty.crossing.0,
+            device_writer: duty
+                .device_writer
+                .map(v1::DeviceWriter::from)
+                .unwrap_or_default()
+                .into(),
             generation: duty.generation.0,
             spec_toml: duty.spec_toml,
             cpu_properties: duty.cpu_properties,
@@ -55,6 +60,7 @@ impl TryFrom<v1::Duty> for Duty {
             budget_percent: duty.budget_percent,
             peer: duty.peer.ok_or(Invalid("peer"))?.into(),
             crossing: Crossing(duty.crossing),
+            device_writer: word(duty.device_writer),
             generation: Generation(duty.generation),
             spec_toml: duty.spec_toml,
             cpu_properties: duty.cpu_properties,
@@ -70,6 +76,7 @@ impl From<ReplicaReport> for v1::Replica {
             state: v1::ReplicaState::from(report.state).into(),
             reason: report.reason,
             age_ms: report.age_ms,
+            has_devices: report.has_devices,
             figures: Some(report.figures.into()),
         }
     }
@@ -85,6 +92,7 @@ impl TryFrom<v1::Replica> for ReplicaReport {
             state: word(report.state).ok_or(Invalid("state"))?,
             reason: readable(report.reason.replace('\n', " "), REASON_LIMIT),
             age_ms: report.age_ms,
+            has_devices: report.has_devices,
             figures: report.figures.unwrap_or_default().into(),
         })
     }

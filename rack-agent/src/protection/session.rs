@@ -49,6 +49,7 @@ impl Session {
             vm: vm.clone(),
             session: id,
             state: ReplicaState::Seeding,
+            has_devices: false,
             reason: String::new(),
             age_ms: 0,
             figures: ReplicaFigures::default(),

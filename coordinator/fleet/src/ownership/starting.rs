@@ -66,6 +66,10 @@ impl Ownership {
         let owned = state.store.vm(name).filter(|vm| !state.is_declared_dead(&vm.owner));
         let elsewhere = |host, advice| Some(OwnedElsewhere { host, advice });
         if let Some(pair) = state.store.pair(name) {
+            if pair.is_rolling_back() {
+                let advice = "that host rolls its block devices back; see rackferry doctor";
+                return elsewhere(pair.backup.clone(), advice.into());
+            }
             if let Some(there) = astray::alive_beside(state, name, &[]) {
                 return elsewhere(
                     there.clone(),

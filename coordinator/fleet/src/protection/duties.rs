@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rackferry_model::{
     Crossing, HostId, HostName,
     control::{Member, Order},
-    protection::{Duty, ReplicaTask},
+    protection::{DeviceWriter, Duty, ReplicaTask},
 };
 
 use crate::{
@@ -40,6 +40,7 @@ pub(crate) fn can_protect(state: &State, host: &HostName) -> bool {
 
 fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Duty> {
     let vm = state.store.vm(&record.vm);
+    let device_writer = record.pair.as_ref().and_then(|pair| pair.device_writer);
     let duty = |session, task, peer: &HostName, crossing| Duty {
         vm: record.vm.clone(),
         session,
@@ -53,6 +54,7 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
             receives: true,
         },
         crossing,
+        device_writer: device_writer.or(Some(DeviceWriter::Active)),
         generation: vm.map(|vm| vm.generation).unwrap_or_default(),
         spec_toml: String::new(),
         cpu_properties: Vec::new(),

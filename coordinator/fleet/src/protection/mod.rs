@@ -4,6 +4,7 @@
 //! reaches that stage, and its primary is never released. Agents act only on their list of
 //! duties, which is a function of the committed records.
 
+pub(crate) mod devices;
 mod duties;
 pub(crate) mod kept;
 pub(crate) mod moves;
@@ -73,6 +74,7 @@ impl Protector {
                 let replica = state.replica(host, &vm, *session);
                 replica.is_none_or(|one| one.state != ReplicaState::Done)
             });
+            devices::learn(state, &mut record);
             match record.pair.clone() {
                 Some(pair) => decide(state, &mut record, pair),
                 None if record.is_wanted => place::retry(state, &mut record),
@@ -114,7 +116,8 @@ fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
                 PairStage::TakenOver => take_over(state, record, &pair),
                 _ => {}
             }
-            record.pair = Some(Pair { stage, since: state.now, ..pair });
+            let device_writer = devices::writer_at(state, &record.vm, &pair, stage);
+            record.pair = Some(Pair { stage, since: state.now, device_writer, ..pair });
         }
         Verdict::Complete => {
             record.kept.iter_mut().for_each(|kept| kept.is_last = false);
@@ -160,7 +163,7 @@ fn take_over(state: &mut State, record: &mut ProtectionRecord, pair: &Pair) {
     }
     record.failure = None;
     let age = state.replica(backup, &record.vm, pair.session).map_or(0, |report| report.age_ms);
-    record.kept = Some(kept::of_primary(state, pair, age));
+    record.kept = pair.device_writer.is_none().then(|| kept::of_primary(state, pair, age));
     let subject = format!("VM {}", record.vm);
     let detail = format!("from {primary} to {backup}, with a checkpoint {age} ms old");
     state.note(false, format!("{subject} failed over {detail}"));

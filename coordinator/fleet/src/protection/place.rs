@@ -133,7 +133,16 @@ pub(super) fn pair_with(state: &mut State, vm: &VmName, backup: HostName) -> Pai
     let session = state.store.next();
     let stage = PairStage::Seeding;
     let installation = state.store.host(&primary).and_then(|it| it.installation.clone());
-    Pair { session, primary, installation, backup, crossing, stage, since: state.now }
+    Pair {
+        session,
+        primary,
+        installation,
+        backup,
+        crossing,
+        stage,
+        since: state.now,
+        device_writer: None,
+    }
 }
 
 /// Finds a new backup, after a pause that doubles with each failure.

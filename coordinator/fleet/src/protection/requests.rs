@@ -7,7 +7,7 @@ use rackferry_model::{
     protection::{DEFAULT_BUDGET_PERCENT, DISK_ERROR, ProtectionMode, ReplicaState},
 };
 
-use super::{Protector, kept, place, verdict::Side};
+use super::{Protector, devices, kept, place, verdict::Side};
 use crate::{
     hosts::places,
     records::{Pair, PairStage, ProtectionRecord, log_version},
@@ -89,7 +89,9 @@ impl Protector {
     ) -> Result<(), Refusal> {
         let Some(mut record) = record_of(state, vm)? else { return Ok(()) };
         record.is_wanted = false;
-        let pair = record.pair.take_if(|pair| pair.stage != PairStage::TakenOver);
+        let pair = record.pair.take_if(|pair| {
+            pair.stage != PairStage::TakenOver || force && devices::may_be_torn(state, vm, pair)
+        });
         may_discard(state, vm, pair.as_ref().filter(|_| !force))?;
         let has_backup = pair.is_some_and(|pair| pair.stage != PairStage::Seeding);
         if let Some(kept) = kept::usable(state, vm).filter(|_| !force && !has_backup)
@@ -135,7 +137,8 @@ impl Protector {
         let host = &pair.primary;
         let is_paused =
             state.listed_vm(host, vm).is_some_and(|vm| vm.run_state == RunState::Paused);
-        let is_safe = record.mode == ProtectionMode::Full;
+        let may_write = devices::are_in_use(state, vm, pair);
+        let is_safe = record.mode == ProtectionMode::Full && !may_write;
         let stage = match (pair.stage, primary.state) {
             (PairStage::Loading | PairStage::TakenOver, _) => return Ok(()),
             (PairStage::Seeding, _) => return Err(not_ready()),
@@ -147,6 +150,17 @@ impl Protector {
             }
             (_, Some(ReplicaState::Ready | ReplicaState::HandedOver)) => PairStage::HandingOver,
             (_, Some(ReplicaState::Died)) => PairStage::Loading,
+            (_, Some(_)) if may_write => {
+                return Err(refused(format!(
+                    "may still write to its block devices; first end its QEMU on {host} with kill -9"
+                )));
+            }
+            _ if may_write && !force => {
+                return Err(refused(format!(
+                    "does not answer on {host}, but may still write to its block devices; power \
+                     {host} off, then add --force"
+                )));
+            }
             _ if is_safe || force => PairStage::Loading,
             _ if state
                 .replica(host, vm, pair.session)
@@ -164,6 +178,7 @@ impl Protector {
                 )));
             }
         };
+        pair.device_writer = devices::writer_at(state, vm, pair, stage);
         (pair.stage, pair.since, record.failure) = (stage, state.now, None);
         self.save(state, record);
         Ok(())

@@ -8,6 +8,7 @@ use rackferry_model::{
     },
 };
 
+use super::devices;
 use crate::{
     records::{
         Pair,
@@ -82,10 +83,12 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
     let owner = state.store.vm(vm).map(|vm| &vm.owner);
     let is_down = match primary.state {
         Some(Died) => is_full || backup.age_ms <= OUTDATED_MS,
+        _ if devices::are_in_use(state, vm, pair) => false,
         // Silence proves nothing, but a primary in full mode is mute without its backup.
         _ => (is_full || planted!(state, StandbyTrustsSilence)) && primary.is_missed_by(&backup),
     };
     match (pair.stage, primary.state, backup.state) {
+        _ if devices::may_be_torn(state, vm, pair) => Verdict::Wait,
         _ if state.is_declared_dead(&pair.backup) => alone(&pair.backup, "was declared dead"),
         (TakenOver, ..) if state.listed_vm(&pair.backup, vm).is_some() => Verdict::Complete,
         // Its operator has removed it before it was listed.

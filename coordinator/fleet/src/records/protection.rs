@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use rackferry_model::{
-    Crossing, HostName, Installation, MigrationId, VmName, protection::ProtectionMode,
+    Crossing, HostName, Installation, MigrationId, VmName,
+    protection::{DeviceWriter, ProtectionMode},
 };
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,9 @@ pub struct Pair {
     pub stage: PairStage,
     /// When it reached this stage.
     pub since: Moment,
+    /// None unless the two share block devices.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_writer: Option<DeviceWriter>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +83,11 @@ pub struct PairFailure {
 }
 
 impl Pair {
+    /// Its block devices may be rolled back in part, so nothing else may start the VM.
+    pub(crate) fn is_rolling_back(&self) -> bool {
+        self.stage == PairStage::TakenOver && self.device_writer == Some(DeviceWriter::Gone)
+    }
+
     pub(crate) const fn is_failing_over(&self) -> bool {
         !matches!(self.stage, PairStage::Seeding | PairStage::Protected)
     }

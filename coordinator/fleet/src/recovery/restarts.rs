@@ -11,7 +11,7 @@ use super::{Recoverer, RecoveryAnswer, RecoveryStep, change, fencing::is_recent,
 use crate::{
     hosts::{capacity, cordoned, places},
     ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
-    protection::{Protector, can_protect, kept},
+    protection::{Protector, can_protect, devices, kept},
     records::{
         KeptCopy, MINUTE_NS, MigrationRecord, PairStage, Recovery, Restart, VmRecord, shorten,
     },
@@ -63,6 +63,11 @@ impl Recoverer {
                 }
             } else if vm.owner != *dead {
                 end(state, dead, name, Ok(vm.owner));
+            } else if let Some(pair) =
+                state.store.pair(name).filter(|it| devices::may_be_torn(state, name, it))
+            {
+                let why = devices::explain_torn(name, pair).join("; ");
+                end(state, dead, name, Err(why));
             } else if let Some(backup) = state.store.pair(name).map(|pair| pair.backup.clone()) {
                 // Such a pair ends with the next tick, and a kept copy may remain.
                 let is_ending = state.is_declared_dead(&backup)

@@ -9,7 +9,7 @@ use rackferry_model::{
 use super::problems::{Problem, about};
 use crate::{
     protection::{
-        kept,
+        devices, kept,
         verdict::{OUTDATED_MS, SILENT_MS, Side},
     },
     records::{KeptCopy, Pair, PairStage, ProtectionRecord},
@@ -121,7 +121,10 @@ fn of_pair(
         "; or, to boot it from its newer disks on {host}: rackferry unprotect --force {vm}"
     );
     let is_moving = matches!(pair.stage, PairStage::Loading | PairStage::TakenOver);
-    Some(if backup.state.is_none() {
+    Some(if devices::may_be_torn(state, vm, pair) {
+        let [cause, fix] = devices::explain_torn(vm, pair);
+        (ProblemCode::VmDown, cause, fix)
+    } else if backup.state.is_none() {
         let code =
             if is_dead || is_moving { ProblemCode::Halted } else { ProblemCode::Unprotected };
         let mut fix = super::advice::start_agent(other);
@@ -129,6 +132,9 @@ fn of_pair(
             fix += &own_disks;
         }
         (code, format!("its backup's host {other} does not report"), fix)
+    } else if pair.is_rolling_back() {
+        let cause = format!("{other} rolls its block devices back to the last checkpoint");
+        (ProblemCode::Halted, cause, format!("wait; errors are in the log of the agent of {other}"))
     } else if is_moving {
         return None;
     } else if is_dead {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use rackferry_text::unit::show_size;
 use rustix::fs::fstatvfs;
@@ -30,20 +31,7 @@ impl Files {
             *needs.entry(file.metadata()?.dev()).or_default() += grows(image);
         }
         for (image, file) in &self.images {
-            let about = fstatvfs(file)?;
-            let free = about.f_bavail * about.f_frsize;
-            let reserve = (about.f_blocks * about.f_frsize / 8).min(RESERVE_BYTES);
-            let needed = needs[&file.metadata()?.dev()];
-            // Some file systems report no size.
-            if about.f_blocks > 0 && needed > 0 && needed.saturating_add(reserve) > free {
-                let [needed, free, reserve] = [needed, free, reserve].map(show_size);
-                let why = format!(
-                    "no space for {}: {needed} are needed and {free} are free, of which {reserve} \
-                     are left to other VMs; free space there, or choose another host",
-                    image.path.display()
-                );
-                return Err(io::Error::new(io::ErrorKind::StorageFull, why));
-            }
+            check_room(&image.path, file, needs[&file.metadata()?.dev()])?;
         }
         Ok(())
     }
@@ -63,6 +51,24 @@ impl Files {
         }
         Ok(())
     }
+}
+
+/// An error unless the file system of `file` can spare so many bytes.
+pub(super) fn check_room(path: &Path, file: &File, needed: u64) -> io::Result<()> {
+    let about = fstatvfs(file)?;
+    let free = about.f_bavail * about.f_frsize;
+    let reserve = (about.f_blocks * about.f_frsize / 8).min(RESERVE_BYTES);
+    // Some file systems report no size.
+    if about.f_blocks > 0 && needed > 0 && needed.saturating_add(reserve) > free {
+        let [needed, free, reserve] = [needed, free, reserve].map(show_size);
+        let why = format!(
+            "no space for {}: {needed} are needed and {free} are free, of which {reserve} \
+             are left to other VMs; free space there, or choose another host",
+            path.display()
+        );
+        return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -4,12 +4,14 @@
 //! all writes. So the writes of an epoch are queued before its checkpoint. The backup keeps them
 //! until that comes.
 
+mod devices;
 mod files;
 mod first_copy;
 mod journal;
 mod mirrors;
 mod replicas;
 
+pub use devices::{DeviceCopy, Rollback};
 pub use files::Files;
 pub use first_copy::FirstCopy;
 pub(super) use first_copy::{CopyReader, CopyWriter};

@@ -1,5 +1,6 @@
 //! The backup's side: its QEMU writes the images, so they may have any format.
 
+use std::collections::HashMap;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{FIRST_EPOCH, Files, Image, STEP_BYTES, journal};
+use super::{DeviceCopy, FIRST_EPOCH, Files, Image, STEP_BYTES, journal};
 use crate::limits::{BACKUP_SILENCE, KEPT_WRITE_BYTES};
 use crate::nbd::Client;
 use crate::qmp::Qmp;
@@ -29,6 +30,8 @@ const WRITE: &str = "write the backup's disks";
 pub struct Replicas {
     /// With their sizes.
     disks: Vec<Option<(Client, u64)>>,
+    /// These take the writes to shared block devices, which are not exported.
+    copies: HashMap<u16, Arc<DeviceCopy>>,
     /// Unless another program has exported them.
     pub(in crate::replication) qmp: Option<Qmp>,
     /// Since the last checkpoint, in their order.
@@ -46,11 +49,20 @@ pub struct Replicas {
 impl Replicas {
     /// `socket` is a free path in a folder that only the caller can enter.
     pub async fn export(qmp: Qmp, socket: &Path) -> Result<Self> {
-        let disks = qmp.writable_disks().await?;
+        Self::export_except(qmp, socket, &[]).await
+    }
+
+    /// The same, but QEMU leaves the disks with these numbers inactive.
+    pub async fn export_except(qmp: Qmp, socket: &Path, shared: &[u16]) -> Result<Self> {
+        let (mut disks, mut names) = (Vec::new(), Vec::new());
+        for (number, disk) in (0..).zip(qmp.writable_disks().await?) {
+            let is_own = !shared.contains(&number);
+            names.push(is_own.then(|| disks.len().to_string()));
+            disks.extend(is_own.then_some(disk));
+        }
         let listener = UnixListener::bind(socket).map_err(cannot(WRITE))?;
         let opened = async {
             qmp.export(&disks, listener.into()).await?;
-            let names: Vec<_> = (0..disks.len()).map(|number| Some(number.to_string())).collect();
             Self::connect(&StreamSocket::shared(socket.to_owned()), &names).await
         }
         .await;
@@ -75,6 +87,10 @@ impl Replicas {
         self.files = Some(Arc::new(files));
     }
 
+    pub fn set_copy(&mut self, disk: u16, copy: DeviceCopy) {
+        self.copies.insert(disk, Arc::new(copy));
+    }
+
     /// Keeps images sparse that read as zeros.
     pub fn assume_blank(&mut self) {
         self.filled = vec![RoaringBitmap::new(); self.disks.len()];
@@ -82,7 +98,8 @@ impl Replicas {
 
     pub(crate) fn compare(&self, theirs: &[u64]) -> Result<()> {
         let size = |(at, disk): (usize, &Option<(_, u64)>)| {
-            disk.as_ref().map(|it| it.1).or(theirs.get(at).copied())
+            let copied = self.copies.get(&(at as u16)).map(|copy| copy.bytes);
+            disk.as_ref().map(|it| it.1).or(copied).or(theirs.get(at).copied())
         };
         let ours: Vec<_> = self.disks.iter().enumerate().filter_map(size).collect();
         if ours == theirs {
@@ -172,8 +189,14 @@ impl Replicas {
     async fn store(&mut self, write: &DiskWrite) -> Result<()> {
         let unknown = || Peer(format!("the primary wrote to unknown disk {}", write.disk));
         let disk = self.disks.get_mut(usize::from(write.disk)).ok_or_else(unknown)?;
-        let Some((client, _)) = disk else { return Ok(()) };
-        in_time(client.write(write.offset, &write.data)).await?;
+        match (self.copies.get(&write.disk).cloned(), disk) {
+            (Some(copy), _) => {
+                let (offset, data) = (write.offset, write.data.clone());
+                in_time(async { spawn_blocking(move || copy.write(offset, &data)).await? }).await?;
+            }
+            (None, Some((client, _))) => in_time(client.write(write.offset, &write.data)).await?,
+            (None, None) => return Ok(()),
+        }
         self.unflushed += write.data.cost();
         if self.unflushed >= STEP_BYTES { self.flush().await } else { Ok(()) }
     }

@@ -7,7 +7,7 @@ pub mod backup;
 pub mod checkpoints;
 pub mod primary;
 
-use rackferry_model::protection::{Duty, ReplicaState, ReplicaTask};
+use rackferry_model::protection::{DeviceWriter, Duty, ReplicaState, ReplicaTask};
 use rackferry_model::{Generation, MigrationId, VmName};
 
 /// Why a replication has failed that an earlier agent began.
@@ -34,6 +34,7 @@ pub struct Wanted {
     pub budget_percent: u32,
     pub generation: Generation,
     pub session: MigrationId,
+    pub device_writer: Option<DeviceWriter>,
 }
 
 impl Wanted {
@@ -54,8 +55,8 @@ impl Wanted {
 }
 
 impl From<&Duty> for Wanted {
-    fn from(&Duty { task, budget_percent, generation, session, .. }: &Duty) -> Self {
-        Self { task: Some(task), budget_percent, generation, session }
+    fn from(&Duty { task, budget_percent, generation, session, device_writer, .. }: &Duty) -> Self {
+        Self { task: Some(task), budget_percent, generation, session, device_writer }
     }
 }
 

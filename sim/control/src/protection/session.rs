@@ -61,6 +61,7 @@ impl Session {
             vm: VM.into(),
             session: self.pair.id,
             state: self.pair.report.state,
+            has_devices: false,
             reason: self.pair.report.reason.clone(),
             age_ms: now.since(self.pair.checkpointed) / 1_000_000,
             figures: Default::default(),

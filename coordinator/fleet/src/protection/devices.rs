@@ -1,0 +1,71 @@
+//! Pairs that share block devices (decision 98).
+//!
+//! **Invariant:** the backup loads only when its primary is known to write no more, and a pair
+//! lasts while its devices may be rolled back in part.
+
+use rackferry_model::{
+    VmName,
+    protection::{DeviceWriter, ReplicaState},
+};
+
+use super::verdict::Side;
+use crate::{
+    ownership::dead::is_lost_with_its_host,
+    records::{Pair, PairStage, ProtectionRecord},
+    state::State,
+};
+
+/// Records that a pair has devices. They are newer than any kept copy.
+pub(super) fn learn(state: &State, record: &mut ProtectionRecord) {
+    if let Some(pair) = &mut record.pair
+        && state.replica(&pair.backup, &record.vm, pair.session).is_some_and(|it| it.has_devices)
+    {
+        pair.device_writer.get_or_insert(DeviceWriter::Active);
+        record.kept = None;
+    }
+}
+
+/// Whether the primary's QEMU may still have the pair's devices open.
+pub(super) fn are_in_use(state: &State, vm: &VmName, pair: &Pair) -> bool {
+    let [primary, _] = Side::both(state, vm, pair);
+    pair.device_writer.is_some()
+        && primary.state != Some(ReplicaState::Died)
+        && !planted!(state, DeviceTrustsSilence)
+}
+
+/// [`Pair::device_writer`] for a pair that enters this stage.
+pub(super) fn writer_at(
+    state: &State,
+    vm: &VmName,
+    pair: &Pair,
+    stage: PairStage,
+) -> Option<DeviceWriter> {
+    let [primary, _] = Side::both(state, vm, pair);
+    let is_paused = primary.state == Some(ReplicaState::HandedOver)
+        || planted!(state, RollbackSkipped) && pair.stage == PairStage::HandingOver;
+    pair.device_writer.map(|writer| match stage {
+        PairStage::Loading if is_paused => DeviceWriter::Paused,
+        PairStage::Loading => DeviceWriter::Gone,
+        _ => writer,
+    })
+}
+
+/// The backup's host was lost before it reported the end of its rollback.
+pub(crate) fn may_be_torn(state: &State, vm: &VmName, pair: &Pair) -> bool {
+    let vm = state.store.vm(vm).filter(|vm| vm.owner == pair.backup);
+    pair.is_rolling_back()
+        && vm.is_some_and(|vm| is_lost_with_its_host(state, vm))
+        && !planted!(state, RollbackGivenUp)
+}
+
+/// The cause and the fix of [`may_be_torn`].
+pub(crate) fn explain_torn(vm: &VmName, pair: &Pair) -> [String; 2] {
+    let host = &pair.backup;
+    [
+        format!("{host} was lost while it rolled the VM's block devices back"),
+        format!(
+            "bring {host} back to finish that; or check the guest's data after: rackferry \
+             unprotect --force {vm}"
+        ),
+    ]
+}
