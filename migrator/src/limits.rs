@@ -135,3 +135,6 @@ pub const SLOW_IMAGE: Duration = Duration::from_secs(1);
 
 /// A host's shard of the blocks that are on their way to its rack: at least the last GiB.
 pub const ARRIVING_INDEX_BYTES: usize = 16 << 20;
+
+/// Most memory for the shadows of a protected VM's hot pages.
+pub const HOT_BYTES: usize = 128 << 20;

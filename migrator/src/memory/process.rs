@@ -5,7 +5,7 @@
 //! that is not there would allocate it or swap it in.
 
 use std::fs::{self, File};
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::uio::{RemoteIoVec, process_vm_writev};
+use nix::sys::uio::{RemoteIoVec, process_vm_readv, process_vm_writev};
 use nix::unistd::Pid;
 
 use super::file::is_hole;
@@ -177,7 +177,7 @@ impl ProcessMemory {
         self.guest_bytes
     }
 
-    pub(crate) fn is_huge(&self) -> bool {
+    pub(super) fn is_huge(&self) -> bool {
         self.regions.iter().any(|region| region.is_huge)
     }
 
@@ -226,6 +226,24 @@ impl ProcessMemory {
     /// Reads what the guest would.
     pub(crate) fn read_pages(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
         self.read(first, into, |_| true)
+    }
+
+    /// Reads up to 1,024 runs of pages in one call. It pins them, so the guest should use them.
+    pub(crate) fn gather(&self, runs: &[Range<u32>], into: &mut [u8]) -> Result<(), MemoryError> {
+        let mut remote = Vec::with_capacity(runs.len());
+        for run in runs {
+            remote.extend(self.parts(run.start.into(), run.len() as u64)?.map(
+                |(region, pages)| {
+                    let len = (pages.end - pages.start) as usize * PAGE_BYTES;
+                    RemoteIoVec { base: region.address_of(pages.start) as usize, len }
+                },
+            ));
+        }
+        let mut read = || match process_vm_readv(self.pid, &mut [IoSliceMut::new(into)], &remote)? {
+            bytes if bytes < into.len() => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => self.lives(),
+        };
+        read().map_err(inaccessible(runs.first().map_or(0, |run| run.start.into())))
     }
 
     /// Has the kernel map its zero page where anonymous memory is untouched.

@@ -57,8 +57,16 @@ impl Qmp {
     /// Writes the state of all devices to a write-only file. **Crashes QEMU** if a device blocks
     /// migration.
     pub async fn save_devices(&self, to: LentFile) -> Result<(), QmpError> {
+        self.save_devices_as(format!("/dev/fdset/{}", to.set)).await
+    }
+
+    /// The same to a pipe. QEMU would try to truncate one of a set, and fail.
+    pub async fn save_devices_to_pipe(&self, to: LentFile) -> Result<(), QmpError> {
+        self.save_devices_as(format!("/proc/self/fd/{}", to.fd)).await
+    }
+
+    async fn save_devices_as(&self, filename: String) -> Result<(), QmpError> {
         // `live` would make QEMU give up its disks.
-        let filename = format!("/dev/fdset/{}", to.set);
         self.execute("xen-save-devices-state", json!({"filename": filename, "live": false})).await
     }
 

@@ -344,10 +344,16 @@ impl Placer {
         Ok(())
     }
 
-    /// Reads what a page has.
-    pub fn read(&self, id: PageId, into: &mut [u8; PAGE_SIZE]) -> Result<(), PlaceError> {
-        match (self.way(id, 1)?, &self.placed) {
-            (Way::Direct(page), Some(placed)) => Ok(placed.memory.read_page(page.into(), into)?),
+    /// The blocks whose pages can be read.
+    pub fn readable(&self) -> Vec<u16> {
+        let direct = (0..).zip(&self.blocks).filter(|(_, (way, _))| matches!(way, Way::Direct(_)));
+        direct.map(|(block, _)| block).collect()
+    }
+
+    /// Reads whole pages, from `id` on.
+    pub fn read(&self, id: PageId, into: &mut [u8]) -> Result<(), PlaceError> {
+        match (self.way(id, (into.len() / PAGE_SIZE) as u32)?, &self.placed) {
+            (Way::Direct(page), Some(placed)) => Ok(placed.memory.read_pages(page.into(), into)?),
             _ => Err(PlaceError::NoBase { block: id.block, page: id.page }),
         }
     }
@@ -401,6 +407,14 @@ impl Placer {
         journal.clear();
         self.journal = Some(journal);
         Ok(())
+    }
+
+    /// Like [`Placer::pages`], but as a part of the checkpoint that was just made.
+    pub fn amend(&mut self, first: PageId, contents: &[[u8; PAGE_SIZE]]) -> Result<(), PlaceError> {
+        let journal = self.journal.take();
+        let written = self.pages(first, contents);
+        self.journal = journal;
+        written
     }
 
     /// Undoes all pages since the last checkpoint.

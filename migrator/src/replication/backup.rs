@@ -4,7 +4,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use rackferry_migrator_protocol::frame::{Ack, FromSource, FromTarget, Kind};
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::frame::{Ack, DEVICES_BLOCK, FromSource, FromTarget, Kind, Patch};
 use rackferry_text::causes;
 use tokio::sync::{Notify, watch};
 
@@ -12,10 +13,12 @@ use super::disks::{CopyReader, FirstCopy, Replicas};
 use super::error::ReplicationError::{Peer, Unusable};
 use super::error::{Result, cannot};
 use crate::carrier::receive_first_copy;
-use crate::limits::DEVICE_STATE_BYTES;
+use crate::limits::{DEVICE_STATE_BYTES, HOT_BYTES};
 use crate::receiver::{Ready, Receiver};
 use crate::vm::ArrivingVm;
 
+/// Pages that are patched at a time.
+const PATCHED: usize = 16;
 const COPY: &str = "receive the first copy of the disks";
 
 pub struct Backup {
@@ -24,8 +27,9 @@ pub struct Backup {
     disks: Replicas,
     /// A carried first copy has yet to end.
     awaits_copy: bool,
-    /// Device state of the next checkpoint.
+    /// Device state of the next checkpoint; empty if the last one is patched.
     devices: Vec<u8>,
+    patches: Vec<u8>,
     /// Epoch and device state. None before the first one, and if one was applied in part.
     checkpoint: Option<(u64, Vec<u8>)>,
     checkpoints: watch::Sender<Instant>,
@@ -49,6 +53,7 @@ impl Backup {
             disks,
             awaits_copy: first_copy == FirstCopy::Carried,
             devices: Vec::new(),
+            patches: Vec::new(),
             checkpoint: None,
             checkpoints,
             began: None,
@@ -122,6 +127,15 @@ impl Backup {
             None => _ = self.began.get_or_insert_with(Instant::now),
             Some(FromSource::Disks(sizes)) => self.disks.compare(&sizes)?,
             Some(FromSource::DiskWrite(write)) => self.disks.write(write).await?,
+            Some(FromSource::Devices(part)) if part.is_empty() => {
+                let blocks = self.receiver.applier.placer.readable();
+                self.receiver.send(&FromTarget::Patchable(blocks)).await;
+            }
+            Some(FromSource::Patches(part))
+                if self.patches.len() < HOT_BYTES + DEVICE_STATE_BYTES =>
+            {
+                self.patches.extend(part);
+            }
             Some(FromSource::Devices(part)) if self.devices.len() < DEVICE_STATE_BYTES => {
                 self.devices.extend(part);
             }
@@ -135,10 +149,13 @@ impl Backup {
         self.receiver.applier.all_resolved()?;
         let stepped = self.disks.stepped.clone();
         let writes = reporting(&mut self.receiver, &stepped, self.disks.save(epoch)).await?;
-        self.checkpoint = None;
+        if let Some((_, last)) = self.checkpoint.take().filter(|_| self.devices.is_empty()) {
+            self.devices = last;
+        }
         let applier = &mut self.receiver.applier;
         applier.placer.checkpoint()?;
         applier.flush().await?;
+        self.patch()?;
         reporting(&mut self.receiver, &stepped, self.disks.apply(&writes)).await?;
         // Pages can be placed in a QEMU that hangs or has refused its stream.
         if let Some(qmp) = &self.disks.qmp
@@ -152,6 +169,34 @@ impl Backup {
         self.disks.settle(SystemTime::now() - taken.elapsed()).await?;
         self.checkpoint = Some((epoch, std::mem::take(&mut self.devices)));
         self.checkpoints.send_replace(taken);
+        Ok(())
+    }
+
+    fn patch(&mut self) -> Result<()> {
+        let bytes = std::mem::take(&mut self.patches);
+        let patches = Patch::decode_all(&bytes).map_err(|error| Peer(error.to_string()))?;
+        let apply = |patch: &Patch<'_>, page: Option<&mut [u8]>| {
+            let fits = page.is_some_and(|page| patch.apply(page));
+            fits.then_some(())
+                .ok_or_else(|| Unusable(format!("a patch does not fit {:?}", patch.id)))
+        };
+        let placer = &mut self.receiver.applier.placer;
+        let mut buffer = [[0; PAGE_SIZE]; PATCHED];
+        let follows = |a: &Patch<'_>, b: &Patch<'_>| {
+            a.id.block == b.id.block && a.id.page.checked_add(1) == Some(b.id.page)
+        };
+        for run in patches.chunk_by(follows).flat_map(|run| run.chunks(PATCHED)) {
+            let first = run[0].id;
+            if first.block == DEVICES_BLOCK {
+                let mut pages = self.devices.chunks_mut(PAGE_SIZE).skip(first.page as usize);
+                run.iter().try_for_each(|patch| apply(patch, pages.next()))?;
+                continue;
+            }
+            let pages = &mut buffer[..run.len()];
+            placer.read(first, pages.as_flattened_mut())?;
+            run.iter().zip(&mut *pages).try_for_each(|(patch, page)| apply(patch, Some(page)))?;
+            placer.amend(first, pages)?;
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
 
 use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_text::unit;
 
 const PAGE: u64 = PAGE_SIZE as u64;
 
@@ -13,6 +14,8 @@ const PAGE: u64 = PAGE_SIZE as u64;
 pub(super) struct RamBlock {
     pub name: String,
     pub used: u64,
+    /// Size of its pages on the host.
+    pub page_bytes: u64,
     offset: u64,
     total: u64,
     /// Older QEMUs, such as 7.2, do not report it.
@@ -24,13 +27,15 @@ pub(super) fn parse(table: &str) -> Option<Vec<RamBlock>> {
     let row = |line: &str| {
         let (label, numbers) = line.split_at(line.find("  0x")?);
         // A page size such as `4 KiB` follows the name.
-        let name = label.rsplitn(3, ' ').nth(2)?.trim().to_owned();
+        let name = label.rsplitn(3, ' ').nth(2)?;
+        let page_bytes = unit::size(&label[name.len()..].replace(' ', "")).ok()?;
+        let name = name.trim().to_owned();
         let hex = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
         let mut numbers = numbers.split_whitespace().map_while(hex);
         let offset = numbers.next()?;
         let used = numbers.next()?;
         let total = numbers.next()?;
-        Some(RamBlock { name, used, offset, total, address: numbers.next() })
+        Some(RamBlock { name, used, page_bytes, offset, total, address: numbers.next() })
     };
     let mut blocks: Vec<_> = table.lines().skip(1).map(row).collect::<Option<_>>()?;
     blocks.retain(|block| !block.name.is_empty() && block.used > 0);
@@ -88,43 +93,62 @@ fn search(mut heap: impl Read, blocks: &mut [RamBlock]) -> io::Result<()> {
 
 /// Numbers the pages of all blocks, one block behind the other.
 #[derive(Debug)]
-pub(super) struct Layout(Vec<(Range<u32>, u64)>);
+pub(super) struct Layout(Vec<Span>);
+
+#[derive(Debug)]
+struct Span {
+    pages: Range<u32>,
+    base: u64,
+    /// So many pages are one page of the host, which is protected as a whole.
+    unit: u32,
+}
 
 impl Layout {
     /// The blocks must have fewer than 2^32 pages.
-    pub fn new(blocks: &[Range<u64>]) -> Self {
+    pub fn new(blocks: &[Range<u64>], page_bytes: impl IntoIterator<Item = u64>) -> Self {
         let mut end = 0;
-        let numbered = blocks.iter().map(|block| {
+        let numbered = blocks.iter().zip(page_bytes).map(|(block, page_bytes)| {
             let start = end;
             end += ((block.end - block.start) / PAGE) as u32;
-            (start..end, block.start)
+            Span { pages: start..end, base: block.start, unit: (page_bytes / PAGE).max(1) as u32 }
         });
         Self(numbered.collect())
     }
 
     pub fn pages(&self) -> u32 {
-        self.0.last().map_or(0, |(pages, _)| pages.end)
+        self.0.last().map_or(0, |span| span.pages.end)
     }
 
     /// The block of a page, and its number in there.
     pub fn place(&self, page: u32) -> (u16, u32) {
-        let block = self.0.partition_point(|(pages, _)| pages.end <= page);
-        (block as u16, page - self.0[block].0.start)
+        let block = self.0.partition_point(|span| span.pages.end <= page);
+        (block as u16, page - self.0[block].pages.start)
     }
 
-    /// The addresses of these pages, block by block.
+    /// The aligned group of `least` pages around this one, or its huge page.
+    pub fn around(&self, page: u32, least: u32) -> Range<u32> {
+        let (block, number) = self.place(page);
+        let span = &self.0[usize::from(block)];
+        let size = span.unit.max(least);
+        let start = page - number % size;
+        start..span.pages.end.min(start.saturating_add(size))
+    }
+
+    /// The addresses of the host's pages that contain these, block by block.
     pub fn addresses(&self, wanted: Range<u32>) -> impl Iterator<Item = Range<u64>> {
-        self.0.iter().filter_map(move |(pages, base)| {
+        self.0.iter().filter_map(move |Span { pages, base, unit }| {
             let start = wanted.start.max(pages.start);
             let end = wanted.end.min(pages.end);
-            let address = |page| base + u64::from(page - pages.start) * PAGE;
-            (start < end).then(|| address(start)..address(end))
+            let address = |units: u32| base + u64::from(units * unit) * PAGE;
+            (start < end).then(|| {
+                address((start - pages.start) / unit)..address((end - pages.start).div_ceil(*unit))
+            })
         })
     }
 
     /// The pages that these addresses touch, block by block.
     pub fn pages_at(&self, addresses: Range<u64>) -> impl Iterator<Item = Range<u32>> {
-        self.0.iter().filter_map(move |(pages, base)| {
+        self.0.iter().filter_map(move |Span { pages, base, .. }| {
             let start = addresses.start.saturating_sub(*base) / PAGE;
             let end = addresses.end.saturating_sub(*base).div_ceil(PAGE).min(pages.len() as u64);
             (start < end).then(|| pages.start + start as u32..pages.start + end as u32)
@@ -155,7 +179,8 @@ mod tests {
 
     #[test]
     fn ranges_are_cut_at_the_ends_of_blocks() {
-        let layout = Layout::new(&[10 * PAGE..13 * PAGE, 2 * PAGE..4 * PAGE]);
+        let layout = Layout::new(&[10 * PAGE..13 * PAGE, 2 * PAGE..4 * PAGE], [PAGE; 2]);
+        assert_eq!([2, 4].map(|page| layout.around(page, 2)), [2..3, 3..5]);
         assert_eq!((layout.pages(), layout.place(2), layout.place(3)), (5, (0, 2), (1, 0)));
         assert!(layout.addresses(2..4).eq([12 * PAGE..13 * PAGE, 2 * PAGE..3 * PAGE]));
         assert!(layout.pages_at(3 * PAGE + 1..10 * PAGE + 1).eq([0..1, 4..5]));

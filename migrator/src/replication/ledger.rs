@@ -1,7 +1,7 @@
 //! Which pages were written, which are still owed to the backup, and their copies. No I/O.
 //!
-//! **Invariant:** a page that is not in `written` is write-protected. So an owed page has the
-//! content of the last pause either in guest memory or in `copies`, unless the epoch is spoiled.
+//! **Invariant:** a page that is neither hot nor in `written` is write-protected. So an owed page
+//! has the content of the last pause in guest memory or in `copies`, unless the epoch is spoiled.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,6 +17,8 @@ pub enum Spoiled {
     TooManyCopies,
     /// A balloon discarded pages, which no fault announces.
     Discarded,
+    /// The device state has shrunk, so QEMU may have ended a quick pause too early.
+    Resumed,
 }
 
 #[derive(Debug, Default)]
@@ -57,6 +59,11 @@ impl Ledger {
     /// The guest is about to write a page. Returns where to copy it first, if it is owed.
     pub fn write(&mut self, page: u32) -> Option<&mut [u8]> {
         self.written.insert(page);
+        self.keep(page)
+    }
+
+    /// The same for a page that becomes hot.
+    pub fn keep(&mut self, page: u32) -> Option<&mut [u8]> {
         let is_owed = page >= self.next && self.epoch.contains(page);
         if !is_owed || self.spoiled.is_some() || self.copies.contains_key(&page) {
             return None;
@@ -66,6 +73,32 @@ impl Ledger {
             return None;
         }
         Some(self.room(page..page + 1))
+    }
+
+    /// Adds a hot page to the epoch that has just ended. Returns where to copy it.
+    pub fn owe(&mut self, page: u32) -> &mut [u8] {
+        self.epoch.insert(page);
+        self.room(page..page + 1)
+    }
+
+    /// The next pause protects these pages, and they are sent whole.
+    pub fn rewrite(&mut self, pages: Range<u32>) {
+        self.written.insert_range(pages);
+    }
+
+    /// These pages were protected while the guest ran, so a disk read may still write them.
+    pub fn resumed(&mut self, protected: &RoaringBitmap) {
+        self.written |= protected;
+        self.spoiled = Some(Spoiled::Resumed);
+    }
+
+    pub fn has_written(&self, pages: Range<u32>) -> bool {
+        self.written.range(pages).next().is_some()
+    }
+
+    /// All pages of the epoch were read as they were in its pause.
+    pub fn is_sent(&self) -> bool {
+        self.spoiled.is_none() && self.owed().next().is_none()
     }
 
     /// Where to copy these pages.
@@ -118,16 +151,16 @@ impl Ledger {
     }
 }
 
-/// Ascending pages as runs, which include up to `gap` other pages in a row.
+/// Ascending pages as runs, which include the gaps that `bridges` allows.
 pub(super) fn runs(
     pages: impl IntoIterator<Item = u32>,
-    gap: u32,
+    bridges: impl Fn(Range<u32>) -> bool,
 ) -> impl Iterator<Item = Range<u32>> {
     let mut pages = pages.into_iter().peekable();
     std::iter::from_fn(move || {
         let start = pages.next()?;
         let mut end = start + 1;
-        while let Some(page) = pages.next_if(|page| page - end <= gap) {
+        while let Some(page) = pages.next_if(|page| *page == end || bridges(end..*page)) {
             end = page + 1;
         }
         Some(start..end)
@@ -196,7 +229,7 @@ mod tests {
 
     #[test]
     fn runs_bridge_small_gaps() {
-        assert!(runs([1, 2, 4, 8], 0).eq([1..3, 4..5, 8..9]));
-        assert!(runs([1, 2, 4, 8], 1).eq([1..5, 8..9]));
+        assert!(runs([1, 2, 4, 8], |_| false).eq([1..3, 4..5, 8..9]));
+        assert!(runs([1, 2, 4, 8], |gap| gap.len() == 1).eq([1..5, 8..9]));
     }
 }

@@ -2,7 +2,9 @@
 
 use std::pin::pin;
 
-use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::frame::{DEVICES_BLOCK, FromSource, FromTarget, Patch};
+use rackferry_migrator_protocol::session::outstanding::PageId;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
@@ -28,6 +30,12 @@ pub(super) struct Link {
     cutting: Option<Box<Cutting>>,
     /// At the end of the first copy.
     copied: Totals,
+    /// None until the first checkpoint, and of an older backup.
+    pub patchable: Option<Vec<u16>>,
+    /// Of the last checkpoint.
+    devices: Vec<u8>,
+    /// Pages that were sent as patches.
+    pub patched: u64,
 }
 
 impl Link {
@@ -44,6 +52,9 @@ impl Link {
             heard,
             cutting,
             copied: Totals::default(),
+            patchable: None,
+            devices: Vec::new(),
+            patched: 0,
         }
     }
 
@@ -105,7 +116,7 @@ impl Link {
         Totals {
             zero_bytes: all.zero_bytes - self.copied.zero_bytes,
             duplicate_bytes: all.duplicate_bytes - self.copied.duplicate_bytes,
-            raw_bytes: all.raw_bytes - self.copied.raw_bytes,
+            raw_bytes: all.raw_bytes - self.copied.raw_bytes + self.patched * PAGE_SIZE as u64,
             disk_bytes: self.copied.wire_bytes,
             ..all
         }
@@ -118,24 +129,28 @@ impl Link {
         }
     }
 
-    /// Sends the pages that are owed, and waits until they are in place. Returns their number.
+    /// Sends the pages that are owed. Returns their number.
     pub async fn send_pages(&mut self, tracker: &Tracker) -> Result<u64> {
         let mut pages = 0;
         loop {
             let piece = self.feeder.piece(|buffer| tracker.read(buffer));
             let piece = watching(&mut self.heard, &self.progress, piece).await??;
             if piece.items.is_empty() {
-                break;
+                return Ok(pages);
             }
             pages += piece.items.len() as u64;
             self.send(piece).await?;
         }
+    }
+
+    /// Waits until all pages that were sent are in place.
+    pub async fn placed(&mut self) -> Result<()> {
         watching(&mut self.heard, &self.progress, self.sender.flow.all_placed()).await?;
         // The wait above also ends when only the way back breaks.
         if self.sender.flow.is_broken() {
             return Err(failure(self.heard.recv().await));
         }
-        Ok(pages)
+        Ok(())
     }
 
     /// `writes` ends when the epoch's disk writes are sent.
@@ -143,14 +158,32 @@ impl Link {
         &mut self,
         epoch: u64,
         writes: impl Future<Output = ()>,
-        devices: &[u8],
+        devices: Vec<u8>,
+        mut patches: Vec<u8>,
     ) -> Result<()> {
         watching(&mut self.heard, &self.progress, writes).await?;
+        let last = std::mem::replace(&mut self.devices, devices);
+        let mut whole = &self.devices[..];
+        if self.patchable.is_some() && last.len() == whole.len() {
+            let pages = last.chunks(PAGE_SIZE).zip(std::mem::take(&mut whole).chunks(PAGE_SIZE));
+            for (page, (old, new)) in (0..).zip(pages).filter(|(_, (old, new))| old != new) {
+                Patch::encode(PageId { block: DEVICES_BLOCK, page }, old, new, &mut patches);
+            }
+        }
         let exchange = async {
-            for part in devices.chunks(READ_BYTES) {
+            if last.is_empty() {
+                self.sender.send(FromSource::Devices(Vec::new())).await;
+            }
+            for part in whole.chunks(READ_BYTES) {
                 self.sender.send(FromSource::Devices(part.to_vec())).await;
             }
+            for part in patches.chunks(READ_BYTES) {
+                self.sender.send(FromSource::Patches(part.to_vec())).await;
+            }
             self.sender.send(FromSource::Checkpoint(epoch)).await;
+            let heard = self.heard.recv().await;
+            let Some(Heard::Frame(FromTarget::Patchable(blocks))) = heard else { return heard };
+            self.patchable = Some(blocks);
             self.heard.recv().await
         };
         match self.progress.watch(BACKUP_SILENCE, exchange).await.flatten() {

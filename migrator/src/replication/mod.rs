@@ -15,6 +15,7 @@ mod backup;
 mod brake;
 mod disks;
 mod error;
+mod hot;
 mod layout;
 mod ledger;
 mod link;
@@ -22,6 +23,7 @@ mod output;
 mod primary;
 mod progress;
 mod qemu;
+mod quick_pause;
 mod tracker;
 
 pub use backup::Backup;

@@ -12,19 +12,28 @@ use super::brake;
 use super::disks::{FirstCopy, Mirrors};
 use super::error::ReplicationError::{self, Refused};
 use super::error::Result;
+use super::hot::Cut;
 use super::ledger::Spoiled;
 use super::link::Link;
 use super::progress::Progress;
-use super::qemu::{Hardware, StateFile, blocking, can_pause, may_save, paused};
+use super::qemu::{Hardware, StateFile, blocking, can_pause, closing, may_save, paused};
+use super::quick_pause::{QuickPause, Saved};
 use super::tracker::Tracker;
 use crate::conn::Framed;
-use crate::qmp::Qmp;
+use crate::limits::HOT_BYTES;
+use crate::qmp::{Qmp, QmpError};
 use crate::sender::Route;
 use crate::socket::StreamSocket;
 use crate::stats::Totals;
 
 /// Between two checks whether the disks are copied, or the guest has written enough.
 const POLL: Duration = Duration::from_millis(50);
+/// Quick epochs compare the hardware so often, and whenever its sizes change.
+const COMPARE_EVERY: Duration = Duration::from_secs(1);
+/// Hot pages escape the brake, so there are none after an epoch that took longer to send.
+const SLOW_EPOCH: Duration = Duration::from_secs(1);
+/// With ordinary pages. Comparing more would make the pause too long.
+const SMALL_HOT_BYTES: usize = 64 << 20;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
@@ -50,6 +59,8 @@ pub struct Epoch {
     pub pages: u64,
     /// Those that were copied before they were sent.
     pub copied: usize,
+    /// Those that were sent as patches.
+    pub patched: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +73,20 @@ pub enum Outcome {
     NotRunning,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pause {
+    Ordinary,
+    Quick,
+    Last,
+}
+
+/// Dropping it releases the guest.
+struct Watched {
+    tracker: Arc<Tracker>,
+    mirrors: Mirrors,
+    quick: Option<QuickPause>,
+}
+
 /// Replicates one VM. Call [`Primary::end`] at last, also after an error. If it is only dropped,
 /// the VM runs on, but QEMU keeps a descriptor and the nodes of failed mirrors until
 /// [`Primary::clean_up`].
@@ -72,12 +97,16 @@ pub struct Primary {
     devices: StateFile,
     link: Link,
     /// None after an epoch that failed or was dropped: no later one would be complete.
-    watched: Option<(Arc<Tracker>, Mirrors)>,
+    watched: Option<Watched>,
     epoch: u64,
     /// A balloon has spoiled the last epoch, and could spoil every other.
     copies_in_pause: bool,
     /// Pages after which an epoch should end, by the pace of the last one.
     allowance: u64,
+    /// Most memory for hot pages.
+    hot_bytes: usize,
+    /// When the hardware was last compared, with the sizes of device state and address space.
+    compared: Option<(Instant, (usize, String))>,
 }
 
 impl Primary {
@@ -106,6 +135,8 @@ impl Primary {
         let mut primary = Self {
             qmp,
             settings,
+            hot_bytes: if hardware.has_huge_pages() { HOT_BYTES } else { 0 },
+            compared: None,
             hardware,
             devices,
             link,
@@ -139,71 +170,110 @@ impl Primary {
         };
         let mirrors = Box::pin(self.link.copy_disks(mirror)).await?;
         self.link.send_pages(&tracker).await?;
-        self.watched = Some((tracker, mirrors));
+        self.link.placed().await?;
+        self.watched = Some(Watched { tracker, mirrors, quick: None });
         Ok(())
+    }
+
+    /// Prepares for short epochs, after the first checkpoint. Returns QEMU's refusal if
+    /// [`Primary::quick_epoch`] will need ordinary pauses.
+    pub async fn quicken(&mut self) -> Result<Option<QmpError>> {
+        self.hot_bytes = self.hot_bytes.max(SMALL_HOT_BYTES);
+        let Some((watched, (_, (state_bytes, _)))) =
+            self.watched.as_mut().zip(self.compared.as_ref())
+        else {
+            return Ok(None);
+        };
+        if self.hardware.writes_when_saved() {
+            return Ok(None);
+        }
+        let tried = async {
+            let mut quick = QuickPause::new(&self.qmp, *state_bytes).await?;
+            if let Some(quick) = &mut quick {
+                may_save(&self.qmp).await?;
+                watched.mirrors.drain();
+                quick.run(&self.qmp, async { Ok(()) }).await?;
+            }
+            Ok(quick)
+        };
+        match tried.await {
+            Err(ReplicationError::Qemu(error @ QmpError::Refused { .. })) => return Ok(Some(error)),
+            quick => watched.quick = quick?,
+        }
+        Ok(None)
     }
 
     /// Ends an epoch, and waits until the backup has it. `in_pause` runs while the VM is paused in
     /// the state that the backup gets. An error, or dropping the future, ends the replication.
     pub async fn epoch(&mut self, in_pause: impl Future<Output = ()>) -> Result<Outcome> {
-        self.end_epoch(in_pause, false).await
+        self.end_epoch(in_pause, Pause::Ordinary).await
+    }
+
+    /// The same with fewer commands, for a VM that has just run. `in_pause` must not use QEMU.
+    pub async fn quick_epoch(&mut self, in_pause: impl Future<Output = ()>) -> Result<Outcome> {
+        self.end_epoch(in_pause, Pause::Quick).await
     }
 
     /// The same, but the VM stays paused, also after an error.
     pub async fn last_epoch(&mut self) -> Result<Outcome> {
-        self.end_epoch(async {}, true).await
+        self.end_epoch(async {}, Pause::Last).await
     }
 
     async fn end_epoch(
         &mut self,
         in_pause: impl Future<Output = ()>,
-        is_last: bool,
+        kind: Pause,
     ) -> Result<Outcome> {
         let ended = || Refused("its replication has failed before".into());
-        let (tracker, mut mirrors) = self.watched.take().ok_or_else(ended)?;
-        let outcome = self.replicate(&tracker, &mut mirrors, in_pause, is_last).await?;
-        self.watched = Some((tracker, mirrors));
+        let mut watched = self.watched.take().ok_or_else(ended)?;
+        let outcome = self.replicate(&mut watched, in_pause, kind).await?;
+        self.watched = Some(watched);
         Ok(outcome)
     }
 
     async fn replicate(
         &mut self,
-        tracker: &Arc<Tracker>,
-        mirrors: &mut Mirrors,
+        Watched { tracker, mirrors, quick }: &mut Watched,
         in_pause: impl Future<Output = ()>,
-        is_last: bool,
+        kind: Pause,
     ) -> Result<Outcome> {
         let qmp = &self.qmp;
-        if !can_pause(qmp).await? {
+        let pipe = quick.as_mut().filter(|_| kind == Pause::Quick);
+        if pipe.is_some() {
+            // This pause resumes only a VM that it has stopped.
+            may_save(qmp).await?;
+        } else if !can_pause(qmp).await? {
             return Ok(Outcome::NotRunning);
         }
         mirrors.check().map_err(|error| self.link.explain(error))?;
         self.epoch += 1;
-        let copies_now = !is_last && (self.copies_in_pause || !self.settings.copy_on_write);
+        let copies_now =
+            kind != Pause::Last && (self.copies_in_pause || !self.settings.copy_on_write);
         let cutting = tracker.clone();
         let limit = self.settings.copy_bytes / PAGE_SIZE;
+        let patchable = self.link.patchable.clone().unwrap_or_default();
         let began = Instant::now();
         mirrors.drain();
         let cut = async {
-            // A device may have been plugged in while the disks drained.
-            may_save(qmp).await?;
-            // Before the cut: it may write guest memory.
-            qmp.save_devices(self.devices.lent).await?;
             mirrors.cut(self.epoch);
-            blocking(move || cutting.cut(limit, copies_now)).await?;
+            let cut = blocking(move || cutting.cut(limit, copies_now, &patchable)).await?;
             in_pause.await;
-            Ok(())
+            Ok(cut)
         };
-        if is_last {
-            qmp.stop().await?;
-            cut.await?;
-        } else {
-            paused(qmp, cut).await?;
-        }
+        let saved = match pipe {
+            Some(pipe) => pipe.run(qmp, cut).await?,
+            None => self.devices.pause(qmp, kind == Pause::Last, cut).await?,
+        };
         let pause = began.elapsed();
+        if !saved.was_held {
+            tracker.resumed(&saved.done);
+        }
+        if kind != Pause::Quick {
+            self.compared = None;
+        }
         let progress = self.progress();
         tokio::select! {
-            outcome = self.send_epoch(tracker, mirrors, pause) => outcome,
+            outcome = self.send_epoch(tracker, mirrors, saved, pause) => outcome,
             never = brake::apply(tracker, &progress, limit) => match never {},
         }
     }
@@ -212,32 +282,48 @@ impl Primary {
         &mut self,
         tracker: &Tracker,
         mirrors: &mut Mirrors,
+        Saved { state, done: Cut { patches, patched, .. }, .. }: Saved<Cut>,
         pause: Duration,
     ) -> Result<Outcome> {
-        let qmp = &self.qmp;
         let began = Instant::now();
-        let devices = self.devices.take()?;
         let pages = self.link.send_pages(tracker).await?;
+        let (placed, ready) = tokio::join!(self.link.placed(), mirrors.are_ready(&self.qmp));
+        placed?;
         self.allowance = brake::allowance(pages.max(1), began.elapsed());
-        self.hardware.is_unchanged(qmp).await?;
-        if !mirrors.are_ready(qmp).await? {
+        self.compare_hardware(state.len()).await?;
+        if !ready? {
             return Err(ReplicationError::Changed("disk mirrors"));
         }
         let (copied, spoiled) = tracker.verdict()?;
-        let epoch = Epoch { number: self.epoch, pause, pages, copied };
+        let epoch = Epoch { number: self.epoch, pause, pages: pages + patched, copied, patched };
         self.copies_in_pause = spoiled == Some(Spoiled::Discarded);
         if let Some(why) = spoiled {
+            tracker.limit_hot(0);
             return Ok(Outcome::Spoiled(epoch, why));
         }
-        self.link.checkpoint(self.epoch, mirrors.passed_on(), &devices).await?;
+        self.link.checkpoint(self.epoch, mirrors.passed_on(), closing(&state)?, patches).await?;
+        self.link.patched += patched;
         mirrors.checkpointed();
+        // Huge pages that are not hot would be sent whole.
+        let is_slow = began.elapsed() > SLOW_EPOCH && !self.hardware.has_huge_pages();
+        tracker.limit_hot(if is_slow { 0 } else { self.hot_bytes / PAGE_SIZE });
         Ok(Outcome::Checkpoint(epoch))
+    }
+
+    async fn compare_hardware(&mut self, state_bytes: usize) -> Result<()> {
+        let sizes = (state_bytes, self.hardware.mapped()?);
+        let is_recent = |(at, last): &(Instant, _)| *last == sizes && at.elapsed() < COMPARE_EVERY;
+        if !self.compared.as_ref().is_some_and(is_recent) {
+            self.hardware.is_unchanged(&self.qmp).await?;
+            self.compared = Some((Instant::now(), sizes));
+        }
+        Ok(())
     }
 
     /// Waits for at most `length`: less if the guest has written enough for a checkpoint. Cancel
     /// safe.
     pub async fn wait(&self, length: Duration) {
-        let Some((tracker, mirrors)) = &self.watched else { return };
+        let Some(Watched { tracker, mirrors, .. }) = &self.watched else { return };
         let has_pages = async {
             sleep(POLL).await;
             while tracker.pages_written() < self.allowance {
@@ -249,6 +335,11 @@ impl Primary {
             () = mirrors.half_full() => {}
             () = has_pages => {}
         }
+    }
+
+    /// Whether the guest has written to a disk since the last pause.
+    pub fn has_disk_writes(&self) -> bool {
+        self.watched.as_ref().is_some_and(|it| it.mirrors.has_writes())
     }
 
     pub fn progress(&self) -> Progress {

@@ -13,6 +13,7 @@ use tracing::{error, info};
 use super::error::ReplicationError::{Changed, Refused};
 use super::error::{Result, cannot};
 use super::layout::{self, Layout, RamBlock};
+use super::quick_pause::Saved;
 use super::tracker::Tracker;
 use crate::limits::DEVICE_STATE_BYTES;
 use crate::memory::ProcessMemory;
@@ -32,7 +33,9 @@ const UNSUPPORTED: [&str; 10] = [
     "virtio-9p",
     "tpm",
 ];
-const SAVE: &str = "save the state of the devices";
+/// A write to a larger page would cost too much.
+const HUGE_PAGE: u64 = 2 << 20;
+pub(super) const SAVE: &str = "save the state of the devices";
 
 /// What the backup's QEMU must have too.
 #[derive(Debug)]
@@ -66,6 +69,9 @@ impl Hardware {
         refuse_ksm(pid)?;
         let blocks = layout::parse(&qmp.human("info ramblock").await?);
         let blocks = blocks.ok_or_else(|| Refused("QEMU does not list its RAM blocks".into()))?;
+        if blocks.iter().any(|block| block.page_bytes > HUGE_PAGE) {
+            return Err(Refused("it uses huge pages of 1 GiB; give it pages of 2 MiB".into()));
+        }
         let mut devices = qmp.peripherals().await?;
         devices.sort();
         let disks = qmp.writable_disks().await?;
@@ -88,6 +94,21 @@ impl Hardware {
         }
     }
 
+    pub fn has_huge_pages(&self) -> bool {
+        self.blocks.iter().any(|block| block.page_bytes == HUGE_PAGE)
+    }
+
+    /// A TPM completes its command while it is saved, and so writes guest memory.
+    pub fn writes_when_saved(&self) -> bool {
+        self.devices.iter().any(|(_, kind)| kind.contains("tpm"))
+    }
+
+    /// The size of QEMU's address space, which a new RAM block changes. Needs no command.
+    pub fn mapped(&self) -> Result<String> {
+        let sizes = fs::read_to_string(format!("/proc/{}/statm", self.pid));
+        Ok(sizes.map_err(cannot("read QEMU's size"))?.split(' ').take(1).collect())
+    }
+
     /// The start of the backup's migration stream.
     pub fn opening(&self, machine: &str) -> Vec<u8> {
         let blocks: Vec<_> = self.blocks.iter().map(|block| (&*block.name, block.used)).collect();
@@ -99,13 +120,14 @@ impl Hardware {
         let blocks = self.blocks.clone();
         let process = pidfd.try_clone().map_err(cannot("open QEMU's process"))?;
         let (memory, layout) = blocking(move || {
+            let page_bytes = blocks.iter().map(|block| block.page_bytes);
             let blocks = layout::locate(pid, &blocks).map_err(cannot("find QEMU's RAM blocks"))?;
-            Ok((ProcessMemory::open_blocks(pid, process, &blocks)?, Layout::new(&blocks)))
+            Ok((
+                ProcessMemory::open_blocks(pid, process, &blocks)?,
+                Layout::new(&blocks, page_bytes),
+            ))
         })
         .await?;
-        if memory.is_huge() {
-            return Err(Refused("it uses huge pages; give it ordinary memory".into()));
-        }
         let device =
             File::open(DEVICE).map_err(cannot("open /dev/userfaultfd (Linux 6.1, root)"))?;
         let (device, what) = match qmp.lend(device.into()).await {
@@ -194,7 +216,7 @@ pub(super) struct StateFile {
     reader: File,
     /// Shares its position with QEMU's descriptor.
     writer: File,
-    pub lent: LentFile,
+    lent: LentFile,
 }
 
 impl StateFile {
@@ -209,17 +231,46 @@ impl StateFile {
         Ok(Self { reader, writer, lent: qmp.lend(qemus.into()).await? })
     }
 
-    /// What QEMU has saved, as the end of a migration stream. Empties the file.
-    pub fn take(&mut self) -> Result<Vec<u8>> {
+    /// Pauses the VM, saves its devices and does `work`. It resumes unless it `stays` paused.
+    pub async fn pause<T>(
+        &mut self,
+        qmp: &Qmp,
+        stays: bool,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<Saved<T>> {
+        let in_pause = async {
+            // A device may have been plugged in while the disks drained.
+            may_save(qmp).await?;
+            // Before the work: it may write guest memory.
+            qmp.save_devices(self.lent).await?;
+            work.await
+        };
+        let done = if stays {
+            qmp.stop().await?;
+            in_pause.await?
+        } else {
+            paused(qmp, in_pause).await?
+        };
+        Ok(Saved { state: self.take()?, done, was_held: true })
+    }
+
+    /// What QEMU has saved. Empties the file.
+    fn take(&mut self) -> Result<Vec<u8>> {
         let mut take = || {
             let mut saved = Vec::new();
             (&self.reader).take(DEVICE_STATE_BYTES as u64).read_to_end(&mut saved)?;
             self.reader.rewind()?;
             self.writer.rewind()?;
             self.writer.set_len(0)?;
-            let closing = synthetic::closing(&saved).filter(|_| saved.len() < DEVICE_STATE_BYTES);
-            closing.ok_or_else(|| io::Error::other("it is too large, or has an unknown format"))
+            io::Result::Ok(saved)
         };
         take().map_err(cannot(SAVE))
     }
+}
+
+/// What QEMU has saved, as the end of a migration stream.
+pub(super) fn closing(saved: &[u8]) -> Result<Vec<u8>> {
+    let closing = synthetic::closing(saved).filter(|_| saved.len() < DEVICE_STATE_BYTES);
+    let why = "it is too large, or has an unknown format";
+    closing.ok_or_else(|| cannot(SAVE)(io::Error::other(why)))
 }

@@ -12,23 +12,29 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::{PAGE_SIZE, is_zero};
+use rackferry_migrator_protocol::session::outstanding::PageId;
 use rackferry_migrator_protocol::stream::Item;
 use rackferry_userfault::{Event, Userfault};
 
 use super::error::{ReplicationError, Result, cannot};
+use super::hot::{Cut, Hot};
 use super::layout::Layout;
 use super::ledger::{Ledger, Spoiled, runs};
 use crate::limits::READ_BYTES;
 use crate::memory::ProcessMemory;
 
 /// Protecting so many pages again costs less than another system call.
-const GAP: u32 = 256;
+const GAP: usize = 256;
+/// Pages that one fault makes hot.
+const CLUSTER: u32 = 4;
 /// Pages that are protected at a time while the guest runs: QEMU cannot map memory meanwhile.
 const STRIDE: u32 = 1 << 14;
 /// The kernel refuses changes of protection during a discard, which ends within this.
 const DISCARD_LIMIT: Duration = Duration::from_secs(5);
 /// Between two writes to new pages under the brake: 1 MB/s.
 const BRAKED: Duration = Duration::from_millis(4);
+/// A huge page waits as long as so many small ones. Its whole share would stall a CPU for seconds.
+const BRAKED_PAGES: usize = 32;
 const TRACK: &str = "track writes to guest memory";
 
 /// Dropping it ends the protection.
@@ -50,6 +56,7 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     ledger: Ledger,
+    hot: Hot,
     failure: Option<ReplicationError>,
     /// Beyond so many written pages the guest is slowed down.
     brake: Option<u64>,
@@ -73,8 +80,13 @@ impl Tracker {
         })?;
         let mut ledger = Ledger::new(pages);
         ledger.cut(0);
-        let state =
-            Mutex::new(State { ledger, failure: None, brake: None, last_braked: Instant::now() });
+        let state = Mutex::new(State {
+            ledger,
+            hot: Hot::default(),
+            failure: None,
+            brake: None,
+            last_braked: Instant::now(),
+        });
         let shared = Arc::new(Shared { layout, memory, state });
         let owned = Arc::new(faults);
         let served = shared.clone();
@@ -91,18 +103,32 @@ impl Tracker {
 
     /// Ends an epoch; the VM must be paused. With `copies_now`, its pages are copied at once if
     /// they are within `copy_limit`. Blocks.
-    pub fn cut(&self, copy_limit: usize, copies_now: bool) -> Result<()> {
-        let pages = {
-            let ledger = &mut self.state()?.ledger;
-            let pages = ledger.cut(copy_limit);
-            if copies_now && pages.len() <= copy_limit as u64 {
-                for run in runs(&pages, 0) {
-                    self.shared.memory.read_pages(run.start.into(), ledger.room(run))?;
-                }
-            }
-            pages
+    pub fn cut(&self, copy_limit: usize, copies_now: bool, patchable: &[u16]) -> Result<Cut> {
+        let Shared { layout, memory, .. } = &*self.shared;
+        let mut state = self.state()?;
+        let State { ledger, hot, .. } = &mut *state;
+        let name = |page| {
+            let (block, page) = layout.place(page);
+            patchable.contains(&block).then_some(PageId { block, page })
         };
-        runs(&pages, GAP).try_for_each(|run| self.protect(run))
+        let cut = hot.cut(ledger, copy_limit, |runs, into| Ok(memory.gather(runs, into)?), name)?;
+        if copies_now && cut.cold.len() <= copy_limit as u64 {
+            for run in runs(&cut.cold, |_| false) {
+                memory.read_pages(run.start.into(), ledger.room(run))?;
+            }
+        }
+        let cold: Vec<_> = runs(&cut.cold, |gap| gap.len() <= GAP && !hot.has_any(gap)).collect();
+        drop(state);
+        cold.into_iter().try_for_each(|run| self.protect(run)).map(|()| cut)
+    }
+
+    /// Spoils the epoch of a cut during which the VM may have run.
+    pub fn resumed(&self, cut: &Cut) {
+        self.shared.state.lock().ledger.resumed(&cut.cold);
+    }
+
+    pub fn limit_hot(&self, pages: usize) {
+        self.shared.state.lock().hot.limit = pages;
     }
 
     /// Reads the next pages that are owed, as they were in the pause; none at the end.
@@ -112,7 +138,7 @@ impl Tracker {
         let contents = into.as_chunks_mut().0;
         let mut at = 0;
         // No lock: a page that changes meanwhile was copied before.
-        for run in runs(pages.iter().copied(), 0) {
+        for run in runs(pages.iter().copied(), |_| false) {
             let part = contents[at..at + run.len()].as_flattened_mut();
             self.shared.memory.read_pages(run.start.into(), part)?;
             at += run.len();
@@ -220,16 +246,23 @@ impl Shared {
             }
         }
         while let Some(&page) = waiting.front() {
-            if state.brake.is_some_and(|pages| ledger.written() >= pages) {
-                if state.last_braked.elapsed() < BRAKED {
-                    return Ok(());
+            let mut pages = self.layout.around(page, CLUSTER);
+            let read = |into: &mut [u8]| Ok(self.memory.read_pages(pages.start.into(), into)?);
+            if !state.hot.admit(pages.clone(), ledger, read)? {
+                pages = self.layout.around(page, 1);
+                if state.brake.is_some_and(|pages| ledger.written() >= pages) {
+                    if state.last_braked.elapsed() < BRAKED * pages.len().min(BRAKED_PAGES) as u32 {
+                        return Ok(());
+                    }
+                    state.last_braked = Instant::now();
                 }
-                state.last_braked = Instant::now();
+                for page in pages.clone() {
+                    if let Some(copy) = ledger.write(page) {
+                        self.memory.read_pages(page.into(), copy)?;
+                    }
+                }
             }
-            if let Some(copy) = ledger.write(page) {
-                self.memory.read_pages(page.into(), copy)?;
-            }
-            for addresses in self.layout.addresses(page..page + 1) {
+            for addresses in self.layout.addresses(pages) {
                 if !faults.protect(addresses, false).map_err(cannot(TRACK))? {
                     return Ok(());
                 }

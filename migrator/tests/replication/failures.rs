@@ -58,7 +58,7 @@ fn descriptors(vm: &Qemu, part: &str) -> Vec<PathBuf> {
 }
 
 /// The VM runs and writes, and QEMU has nothing of the replication.
-async fn assert_as_found(vm: &Qemu) {
+pub async fn assert_as_found(vm: &Qemu) {
     vm.qmp.wait_run_state(LIMIT, |state| *state == RunState::Running).await.unwrap();
     vm.write(PAGES.take(10), 99).await;
     vm.write_disk("-P 99 0 4k").await;

@@ -102,8 +102,18 @@ async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
             balloons.push(vm.human("info balloon").await);
             vm.human(["balloon 124", "balloon 128"][balloons.len() / 3 % 2]).await;
         };
-        match primary.epoch(in_pause).await.unwrap() {
+        // The second half has hot pages, and a quick pause after each ordinary one.
+        let outcome = if checkpoints > wanted / 2 && checkpoints % 2 == 1 {
+            drop(in_pause);
+            primary.quick_epoch(vm.copy(&mut contents)).await
+        } else {
+            primary.epoch(in_pause).await
+        };
+        match outcome.unwrap() {
             Outcome::Checkpoint(epoch) => {
+                if checkpoints == wanted / 2 {
+                    assert!(primary.quicken().await.unwrap().is_none());
+                }
                 assert_eq!(standby.qemu.differences(&contents).await, (0, 0), "{epoch:?}");
                 if checkpoints % wanted.div_ceil(10) == 0 {
                     println!("{:.0?}: {epoch:?}", began.elapsed());

@@ -6,6 +6,7 @@ mod figures;
 mod linux;
 mod pair;
 mod qemu;
+mod quick;
 mod workloads;
 
 /// Whether this machine can replicate; a test that cannot says why and returns.

@@ -14,6 +14,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
+use tokio::sync::OnceCell;
 
 pub const MIB: u64 = 1 << 20;
 pub const PAGE: u64 = 4096;
@@ -69,7 +70,7 @@ impl Machine {
         }
         let child = Daemon::spawn(&mut command);
         let qmp = Qmp::connect_within(folder.path().join("qmp"), LIMIT / 8).await.unwrap();
-        Qemu { child, folder, qmp: qmp.within(LIMIT), bytes: mib * MIB }
+        Qemu { child, folder, qmp: qmp.within(LIMIT), bytes: mib * MIB, address: OnceCell::new() }
     }
 }
 
@@ -78,6 +79,8 @@ pub struct Qemu {
     folder: TempDir,
     pub qmp: Qmp,
     pub bytes: u64,
+    /// Of main memory. A quick pause cannot ask for it.
+    address: OnceCell<u64>,
 }
 
 /// Main memory and the writable disk.
@@ -134,8 +137,11 @@ impl Qemu {
     }
 
     async fn memory(&self) -> (File, u64) {
-        let answer = self.human("gpa2hva 0x100000").await;
-        let address = u64::from_str_radix(answer.trim().rsplit("0x").next().unwrap(), 16).unwrap();
+        let ask = || async {
+            let answer = self.human("gpa2hva 0x100000").await;
+            u64::from_str_radix(answer.trim().rsplit("0x").next().unwrap(), 16).unwrap()
+        };
+        let address = self.address.get_or_init(ask).await;
         (File::open(self.proc("mem")).unwrap(), address - MIB)
     }
 

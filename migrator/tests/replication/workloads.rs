@@ -66,7 +66,9 @@ async fn checkpoints(
         let pause = complete(primary.epoch(async { gate.cut() }).await).pause;
         assert_eq!(gate.release().unwrap(), 0);
         paused += pause;
-        let paced = pacer.next(pause, ProtectionMode::Full, DEFAULT_BUDGET_PERCENT).into_inner();
+        let paced = pacer
+            .next(Duration::ZERO, pause, ProtectionMode::Full, DEFAULT_BUDGET_PERCENT)
+            .into_inner();
         let (least, most) = length.map_or(paced, |length| (length, length));
         sleep_until(began + least).await;
         tokio::select! {

@@ -58,6 +58,7 @@ kinds! {
     PacketsDropped = "packets_dropped",
     RanTwice = "ran_twice",
     ReplicaStepRepeated = "replica_step_repeated",
+    SlowPauses = "slow_pauses",
     SocketLabel = "socket_label",
     TapsNotEmptied = "taps_not_emptied",
     Throttle = "throttle",

@@ -105,7 +105,6 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let ProtectionContext { vms, peers, backends, .. } = &session.context;
     let id = session.id;
     let process = vm.process().context("its process is not known")?;
-    ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
     let Offered { mut call, images, noted, socket, mut first_copy } =
         backends.of(vm.spec()).offer(session, duty, vm, qmp).await?;
     if first_copy == FirstCopy::Raw && !images.is_empty() {
@@ -172,16 +171,24 @@ impl Stream<'_> {
         let mut pacer = Pacer::default();
         let mut began = Instant::now();
         let mut pause = Duration::ZERO;
+        let mut epoch = Duration::ZERO;
+        let mut is_awaited = false;
         loop {
             match effect {
                 Effect::CatchUp | Effect::Checkpoint => {
-                    began = Instant::now();
-                    pause = self.checkpoint().await?;
+                    epoch = std::mem::replace(&mut began, Instant::now()).elapsed();
+                    pause = self.checkpoint(is_awaited).await?;
                 }
-                Effect::HoldPackets => *self.gate = Some(OutputGate::close(qmp).await?),
+                Effect::HoldPackets => {
+                    if let Some(refusal) = self.primary.quicken().await? {
+                        Fallback::SlowPauses.report(self.vm.name(), refusal.to_string());
+                    }
+                    *self.gate = Some(OutputGate::close(qmp).await?);
+                }
                 Effect::RunEpoch => {
-                    let length = pacer.next(pause, mode, self.session.wanted().budget_percent);
-                    self.run_epoch(began, length).await;
+                    let length =
+                        pacer.next(epoch, pause, mode, self.session.wanted().budget_percent);
+                    is_awaited = self.run_epoch(began, length).await;
                 }
                 Effect::HandOver | Effect::StayPaused => return Ok(()),
             }
@@ -189,26 +196,35 @@ impl Stream<'_> {
         }
     }
 
-    async fn run_epoch(&mut self, began: Instant, length: RangeInclusive<Duration>) {
+    /// True if packets wait for its end.
+    async fn run_epoch(&mut self, began: Instant, length: RangeInclusive<Duration>) -> bool {
         let packets_wait = async {
             let Some(gate) = &self.gate else { return pending().await };
-            tokio::join!(sleep_until(began + *length.start()), gate.holds_packets());
+            gate.holds_packets().await;
+            // Even a timer that is due waits for the next millisecond.
+            if began.elapsed() < *length.start() {
+                sleep_until(began + *length.start()).await;
+            }
         };
         tokio::select! {
-            () = packets_wait => {}
-            () = self.primary.wait(length.end().saturating_sub(began.elapsed())) => {}
-            _ = self.session.wait_for_task(|task| task != Some(ReplicaTask::Replicate)) => {}
+            () = packets_wait => true,
+            () = self.primary.wait(length.end().saturating_sub(began.elapsed())) => false,
+            _ = self.session.wait_for_task(|task| task != Some(ReplicaTask::Replicate)) => false,
         }
     }
 
     /// Takes a checkpoint as soon as the VM runs, and returns the length of its pause.
-    async fn checkpoint(&mut self) -> Result<Duration> {
+    async fn checkpoint(&mut self, is_awaited: bool) -> Result<Duration> {
         let limit = if self.gate.is_some() { HOLD_LIMIT } else { Duration::MAX };
         loop {
-            self.flush().await;
+            if self.primary.has_disk_writes() {
+                self.flush().await;
+            }
             let progress = self.primary.progress();
-            let pause =
-                progress.watch(limit, self.complete_epoch()).await.ok_or_else(too_slow)??;
+            let pause = progress
+                .watch(limit, self.complete_epoch(is_awaited))
+                .await
+                .ok_or_else(too_slow)??;
             let Some(pause) = pause else {
                 self.resumed().await?;
                 continue;
@@ -240,10 +256,13 @@ impl Stream<'_> {
     }
 
     /// None if others have paused the VM.
-    async fn complete_epoch(&mut self) -> Result<Option<Duration>> {
-        for _ in 0..ATTEMPTS {
+    async fn complete_epoch(&mut self, is_awaited: bool) -> Result<Option<Duration>> {
+        for attempt in 0..ATTEMPTS {
             let cut = async { self.gate.iter().for_each(OutputGate::cut) };
-            let outcome = self.primary.epoch(cut).await?;
+            let outcome = match is_awaited && attempt == 0 {
+                true => self.primary.quick_epoch(cut).await?,
+                false => self.primary.epoch(cut).await?,
+            };
             let (Outcome::Checkpoint(epoch) | Outcome::Spoiled(epoch, _)) = outcome else {
                 return Ok(None);
             };

@@ -20,6 +20,7 @@ mod disk;
 mod hello;
 mod lane;
 mod neighbour;
+mod patch;
 mod reads;
 mod session;
 mod supply;
@@ -34,6 +35,7 @@ pub use neighbour::{
     ClaimReply, ClaimRequest, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead,
     FetchReplyView, FetchRequest, Forget, HoldBack, MAX_CLAIM_DIGESTS, MAX_FETCH_DIGESTS, Revoke,
 };
+pub use patch::{DEVICES_BLOCK, Patch};
 pub use reads::{
     ArenaRegion, LeaseAnswer, LeaseEnd, LeaseReply, MAX_REGIONS, RdmaEnd, RdmaOffer, RdmaReady,
 };
@@ -225,6 +227,10 @@ kinds! {
     LeaseEnd = 52,
     /// The number of QEMU's barriers before the batches that follow.
     Interval = 64,
+    /// Primary: a part of the patches of the next checkpoint.
+    Patches = 65,
+    /// Backup: the blocks that it can patch.
+    Patchable = 66,
 }
 
 /// What frames say of their payloads, agreed upon for a connection.

@@ -36,8 +36,11 @@ pub enum FromSource {
     /// Bytes of each writable disk of a protected VM.
     Disks(Vec<u64>),
     DiskWrite(DiskWrite),
-    /// A part of the device state of the next checkpoint.
+    /// A part of the device state of the next checkpoint. An empty one, which older backups ignore,
+    /// asks for [`FromTarget::Patchable`].
     Devices(Vec<u8>),
+    /// A part of the [patches](super::Patch) of the next checkpoint.
+    Patches(Vec<u8>),
     /// All pages, disk writes and device state up to the end of this epoch were sent.
     Checkpoint(u64),
     /// The VM may run at the target.
@@ -61,6 +64,8 @@ pub enum FromTarget {
     Present(Present),
     /// The backup can run the VM from the end of this epoch.
     Checkpointed(u64),
+    /// The blocks that the backup can patch.
+    Patchable(Vec<u16>),
     Listener(Listener),
     /// So many pieces of a carried connection were written to QEMU.
     Delivered(u64),
@@ -143,6 +148,10 @@ impl FromSource {
                 out.extend_from_slice(bytes);
                 Kind::Devices
             }
+            Self::Patches(bytes) => {
+                out.extend_from_slice(bytes);
+                Kind::Patches
+            }
             Self::Checkpoint(epoch) => {
                 out.put_u64(*epoch);
                 Kind::Checkpoint
@@ -174,6 +183,7 @@ impl FromSource {
             }
             Kind::DiskWrite => return DiskWrite::decode(payload).map(Self::DiskWrite),
             Kind::Devices => return Ok(Self::Devices(payload.to_vec())),
+            Kind::Patches => return Ok(Self::Patches(payload.to_vec())),
             Kind::Checkpoint => Self::Checkpoint(r.u64()?),
             Kind::Go => Self::Go,
             Kind::Abort => Self::Abort(r.text()?.to_owned()),
@@ -223,6 +233,11 @@ impl FromTarget {
                 out.put_u64(*epoch);
                 Kind::Checkpointed
             }
+            Self::Patchable(blocks) => {
+                out.put_u32(blocks.len() as u32);
+                blocks.iter().for_each(|block| out.put_u16(*block));
+                Kind::Patchable
+            }
             Self::Listener(Listener { pid, name, uuid }) => {
                 out.put_u32(*pid);
                 out.put_text(name);
@@ -264,6 +279,9 @@ impl FromTarget {
             }
             Kind::Present => return Ok(Self::Present(Present::decode(payload)?)),
             Kind::Checkpointed => Self::Checkpointed(r.u64()?),
+            Kind::Patchable => {
+                Self::Patchable((0..r.count(2)?).map(|_| r.u16()).collect::<Result<_, _>>()?)
+            }
             Kind::Listener => Self::Listener(Listener {
                 pid: r.u32()?,
                 name: r.text()?.into(),

@@ -181,6 +181,7 @@ fn session_frames_come_back() {
             data: DiskData::Bytes(vec![4]),
         }),
         FromSource::Devices(vec![1, 2]),
+        FromSource::Patches(vec![1, 2]),
         FromSource::Checkpoint(7),
         FromSource::Abort("no room".into()),
     ] {
@@ -208,6 +209,7 @@ fn session_frames_come_back() {
             ],
         }),
         FromTarget::Running,
+        FromTarget::Patchable(vec![0, 3]),
         FromTarget::Checkpointed(7),
         FromTarget::Abort("QEMU died".into()),
     ] {

@@ -131,6 +131,12 @@ impl Mirrors {
         ensure_none_ended(self.servers.try_join_next())
     }
 
+    /// Whether the guest has written since the last pause.
+    pub fn has_writes(&self) -> bool {
+        let backlog = self.backlog.borrow();
+        backlog.taken > backlog.cut
+    }
+
     /// The VM is about to be paused.
     pub fn drain(&self) {
         self.backlog.send_modify(|backlog| backlog.drains = true);

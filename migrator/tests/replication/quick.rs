@@ -1,0 +1,120 @@
+//! Quick pauses, hot pages and patches.
+
+use std::future::pending;
+use std::time::Duration;
+
+use rackferry_migrator::qmp::RunState;
+use rackferry_migrator::replication::Primary;
+use rackferry_tests::image;
+use rackferry_text::causes;
+use tokio::sync::Notify;
+
+use crate::failures::{assert_as_found, protected};
+use crate::pair::{Hosts, Standby, checkpoint, complete};
+use crate::qemu::{Contents, Machine, PAGE, Qemu};
+use crate::runs_here;
+
+async fn quickened(machine: &Machine) -> (Qemu, Primary, Standby) {
+    let (vm, mut primary, standby) = protected(&Hosts::new(), machine).await;
+    assert!(primary.quicken().await.unwrap().is_none());
+    checkpoint(&mut primary, &vm, &standby).await;
+    (vm, primary, standby)
+}
+
+async fn patches(machine: Machine) {
+    const VIDEO: u64 = 0xfd00_0000 / PAGE + 1024;
+    let (vm, mut primary, standby) = quickened(&machine.with("-device VGA")).await;
+    let mut contents = Contents::default();
+    let mut least = u64::MAX;
+    // The rounds between let the pages turn cold.
+    for round in 1..=30 {
+        let writes = !(5..25).contains(&round);
+        if writes {
+            vm.write((1024..4024).step_by(3).chain([VIDEO]), round).await;
+            vm.write_disk(&format!("-P {round} 0 4k")).await;
+        }
+        let before = primary.totals().wire_bytes;
+        let epoch = complete(primary.quick_epoch(vm.copy(&mut contents)).await);
+        assert_eq!(standby.qemu.differences(&contents).await, (0, 0), "{epoch:?}");
+        if epoch.patched >= 1000 {
+            least = least.min(primary.totals().wire_bytes - before);
+        }
+    }
+    assert!(least < 1000 * PAGE / 30, "{least} bytes for 1,000 pages");
+    let (backup, _) = standby.load().await.unwrap();
+    let video = backup.qtest([format!("readq {}", VIDEO * PAGE)]).await;
+    assert_eq!(video, format!("OK {:#018x}\n", 30 << 32 | VIDEO));
+    primary.end().await.unwrap();
+    assert_as_found(&vm).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hot_pages_and_devices_cross_as_patches() {
+    if runs_here() {
+        patches(Machine::default()).await;
+        patches(Machine { qemu: image::Qemu::V7_2, backend: "memfd", ..Machine::default() }).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "lets the host make huge pages"]
+async fn huge_pages_cross_as_patches() {
+    const SURPLUS: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_overcommit_hugepages";
+    if runs_here() {
+        let before = std::fs::read(SURPLUS).unwrap();
+        std::fs::write(SURPLUS, "256").unwrap();
+        let both = async {
+            for backend in ["memfd,hugetlb=on", "memfd,hugetlb=on,share=off,prealloc=on"] {
+                patches(Machine { backend, ..Machine::default() }).await;
+            }
+        };
+        let ended = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(both)).await;
+        std::fs::write(SURPLUS, before).unwrap();
+        ended.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quick_pause_lasts_until_it_is_dropped_and_resumes_no_vm_of_others() {
+    if !runs_here() {
+        return;
+    }
+    let (vm, mut primary, _standby) = quickened(&Machine::default()).await;
+    vm.qmp.stop().await.unwrap();
+    complete(primary.quick_epoch(async {}).await);
+    assert_eq!(vm.qmp.run_state().await.unwrap(), RunState::Paused);
+    vm.qmp.cont().await.unwrap();
+    let paused = Notify::new();
+    let in_pause = async {
+        assert!(vm.qmp.within(Duration::from_millis(300)).run_state().await.is_err());
+        paused.notify_one();
+        pending().await
+    };
+    tokio::select! {
+        _ = primary.quick_epoch(in_pause) => panic!("the epoch has ended"),
+        () = paused.notified() => {}
+    }
+    primary.end().await.unwrap();
+    assert_as_found(&vm).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_quick_checkpoint_follows_a_change_of_hardware() {
+    if !runs_here() {
+        return;
+    }
+    let machine = Machine::default()
+        .with("-device pcie-root-port,id=slot1,chassis=1 -m 64,slots=1,maxmem=1G");
+    for (commands, words) in [
+        ("device_add virtio-rng-pci,bus=slot1", "devices changed"),
+        ("device_add nvme,serial=1,bus=slot1", "nvme"),
+        ("object_add memory-backend-ram,id=m,size=128M\ndevice_add pc-dimm,memdev=m", "changed"),
+    ] {
+        let (vm, mut primary, _standby) = quickened(&machine).await;
+        for command in commands.lines() {
+            assert_eq!(vm.human(command).await, "");
+        }
+        let why = causes(&primary.quick_epoch(async {}).await.unwrap_err());
+        assert!(why.contains(words), "{why}");
+    }
+}
