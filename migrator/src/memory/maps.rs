@@ -13,6 +13,8 @@ pub(super) struct Mapping {
     pub(super) file: Option<MappedFile>,
     /// Of hugetlbfs.
     pub(super) is_huge: bool,
+    /// KSM may merge some of it.
+    pub(super) is_mergeable: bool,
 }
 
 /// The file behind a mapping.
@@ -43,7 +45,7 @@ impl Mapping {
         let inode = fields.nth(1)?.parse().ok()?;
         let link = format!("{:x}-{:x}", addresses.start, addresses.end);
         let file = (inode != 0).then_some(MappedFile { link, inode, offset, is_shared });
-        Some(Self { addresses, file, is_huge: false })
+        Some(Self { addresses, file, is_huge: false, is_mergeable: false })
     }
 
     /// The kernel splits a mapping whose parts differ in advice or policy.
@@ -72,11 +74,19 @@ pub(super) fn ram_blocks(smaps: &str) -> Vec<Mapping> {
         match blocks.last_mut() {
             Some(block) if block.continues_with(&mapping) => {
                 block.addresses.end = mapping.addresses.end;
+                block.is_mergeable |= has("mg");
             }
-            _ => blocks.push(Mapping { is_huge: has("ht"), ..mapping }),
+            _ => blocks.push(Mapping { is_huge: has("ht"), is_mergeable: has("mg"), ..mapping }),
         }
     }
     blocks
+}
+
+/// The RAM blocks of a process, each with whether KSM may merge some of it. Blocks.
+pub(crate) fn ram_addresses(pid: u32) -> std::io::Result<Vec<(Range<u64>, bool)>> {
+    let smaps = std::fs::read(format!("/proc/{pid}/smaps"))?;
+    let blocks = ram_blocks(&String::from_utf8_lossy(&smaps));
+    Ok(blocks.into_iter().map(|block| (block.addresses, block.is_mergeable)).collect())
 }
 
 /// Those that may be main memory of `guest_bytes`, or a part of it.
@@ -137,8 +147,12 @@ mod tests {
     #[test]
     fn a_mapping_is_left_out_only_if_it_cannot_be_main_memory() {
         let chosen = |sizes: &[u64], guest_mib: u64| {
-            let mapping =
-                |mib: &u64| Mapping { addresses: 0..mib << 20, file: None, is_huge: false };
+            let mapping = |mib: &u64| Mapping {
+                addresses: 0..mib << 20,
+                file: None,
+                is_huge: false,
+                is_mergeable: false,
+            };
             let chosen = of_guest(sizes.iter().map(mapping).collect(), guest_mib << 20);
             chosen.iter().map(|mapping| mapping.bytes() >> 20).collect::<Vec<_>>()
         };

@@ -22,6 +22,7 @@ pub(crate) use blocks::guest_blocks;
 pub(crate) use digest::HASH_THREADS;
 pub use digest::MemoryDigest;
 pub use file::{HugePages, MemoryFile, Preallocate};
+pub(crate) use maps::ram_addresses;
 pub use process::ProcessMemory;
 
 /// QEMU's name of the block that is the guest memory, in all VMs that an agent starts.

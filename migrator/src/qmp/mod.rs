@@ -21,6 +21,7 @@ mod hold;
 mod images;
 mod mirror;
 mod names;
+mod notes;
 mod redirect;
 mod relay;
 mod rollback;

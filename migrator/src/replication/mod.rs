@@ -16,6 +16,7 @@ mod brake;
 mod disks;
 mod error;
 mod hot;
+pub mod ksm;
 mod layout;
 mod ledger;
 mod link;

@@ -1,6 +1,6 @@
 //! The QEMU of a protected VM: whether it can be protected, its pauses and its device state.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
@@ -31,7 +31,7 @@ const UNSUPPORTED: [&str; 10] = [
     "virtio-pmem",
     "virtio-mem",
     "virtio-9p",
-    "tpm",
+    "passthrough",
 ];
 /// A write to a larger page would cost too much.
 const HUGE_PAGE: u64 = 2 << 20;
@@ -54,8 +54,9 @@ impl Hardware {
             return Err(Refused("it is not running; resume it".into()));
         }
         let hardware = Self::of(qmp, pid).await?;
-        let network = qmp.human("info network").await?;
-        let backends = network.split([',', '\r', '\n']).filter_map(|it| it.strip_prefix("type="));
+        let network = qmp.human("info network").await? + &qmp.human("info tpm").await?;
+        let backends =
+            network.split([',', ' ', '\r', '\n']).filter_map(|it| it.strip_prefix("type="));
         let mut kinds = hardware.devices.iter().map(|(_, kind)| &**kind).chain(backends);
         if let Some(kind) = kinds.find(|kind| UNSUPPORTED.iter().any(|part| kind.contains(part))) {
             return Err(Refused(format!(
@@ -66,7 +67,6 @@ impl Hardware {
     }
 
     async fn of(qmp: &Qmp, pid: u32) -> Result<Self> {
-        refuse_ksm(pid)?;
         let blocks = layout::parse(&qmp.human("info ramblock").await?);
         let blocks = blocks.ok_or_else(|| Refused("QEMU does not list its RAM blocks".into()))?;
         if blocks.iter().any(|block| block.page_bytes > HUGE_PAGE) {
@@ -117,6 +117,7 @@ impl Hardware {
 
     pub async fn track(&self, qmp: &Qmp, pidfd: OwnedFd) -> Result<Tracker> {
         let pid = self.pid;
+        super::ksm::exclude(qmp, pid, &pidfd).await?;
         let blocks = self.blocks.clone();
         let process = pidfd.try_clone().map_err(cannot("open QEMU's process"))?;
         let (memory, layout) = blocking(move || {
@@ -168,19 +169,6 @@ pub(super) async fn may_save(qmp: &Qmp) -> Result<()> {
         return Err(Refused("it is migrating".into()));
     }
     Ok(())
-}
-
-/// KSM drops the write protection of a page that it merges. It records each page that it scans.
-fn refuse_ksm(pid: u32) -> Result<()> {
-    let counts = match fs::read_to_string(format!("/proc/{pid}/ksm_stat")) {
-        // A kernel without KSM.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(cannot("check whether KSM merges guest memory"))?,
-    };
-    if counts.lines().any(|line| line == "ksm_rmap_items 0") {
-        return Ok(());
-    }
-    Err(Refused("KSM merges its memory; start it with mem-merge=off, or <nosharepages/>".into()))
 }
 
 /// Does `work` while the VM is paused and its disks are idle. The VM resumes whatever fails, and

@@ -115,6 +115,17 @@ impl AsFd for Userfault {
     }
 }
 
+/// Has a process allow KSM to merge these addresses, or unmerge them and forbid it. Its main thread
+/// must run a `ppoll` loop. Blocks for up to 5 s.
+#[cfg_attr(not(target_arch = "x86_64"), expect(unused))]
+pub fn set_mergeable(pid: u32, pidfd: BorrowedFd<'_>, at: Range<u64>, on: bool) -> io::Result<()> {
+    let advice = if on { libc::MADV_MERGEABLE } else { libc::MADV_UNMERGEABLE };
+    #[cfg(not(target_arch = "x86_64"))]
+    return Err(io::Error::other("only x86-64 hosts are supported"));
+    #[cfg(target_arch = "x86_64")]
+    remote::advise(pid, pidfd, [at.start, at.end - at.start, advice as u64])
+}
+
 #[expect(unsafe_code)]
 fn control<const N: usize>(fd: &OwnedFd, command: u8, mut fields: [u64; N]) -> io::Result<()> {
     let request = opcode::read_write::<[u64; N]>(UFFDIO, command);

@@ -34,14 +34,35 @@ pub fn create(pid: u32, pidfd: BorrowedFd<'_>, device: Option<RawFd>) -> io::Res
         ptrace::detach(tracee.pid, None)?;
         io::Result::Ok(ours?)
     };
-    // The end of a thread releases its tracee in any state.
-    let traced = thread::scope(|scope| scope.spawn(trace).join());
-    let fd = traced.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    let fd = on_own_thread(trace)?;
     let kind = fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd()))?;
     if kind.as_os_str() != "anon_inode:[userfaultfd]" {
         return Err(io::Error::other("the process returned another kind of descriptor"));
     }
     Ok(fd)
+}
+
+/// Calls `madvise`.
+pub fn advise(pid: u32, pidfd: BorrowedFd<'_>, arguments: [u64; 3]) -> io::Result<()> {
+    /// The kernel's own error number for a call that a signal has interrupted.
+    const ERESTARTSYS: i32 = 512;
+    on_own_thread(|| {
+        let tracee = Tracee::seize(Pid::from_raw(pid.cast_signed()))?;
+        // Proves that the process lives, so that no other one has got its id.
+        pidfd_getfd(pidfd, libc::STDERR_FILENO, PidfdGetfdFlags::empty())?;
+        while let Err(error) = tracee.call(libc::SYS_madvise, arguments) {
+            if error.raw_os_error() != Some(ERESTARTSYS) {
+                return Err(error);
+            }
+        }
+        Ok(ptrace::detach(tracee.pid, None)?)
+    })
+}
+
+/// The end of a thread releases its tracee in any state.
+fn on_own_thread<T: Send>(trace: impl FnOnce() -> T + Send) -> T {
+    let traced = thread::scope(|scope| scope.spawn(trace).join());
+    traced.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// A thread that is stopped between the calls of these methods.

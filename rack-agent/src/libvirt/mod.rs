@@ -29,6 +29,7 @@ mod qemu_conf;
 mod recovery;
 mod sockets;
 mod spec;
+mod tpm;
 mod user;
 mod variables;
 mod vms;

@@ -79,7 +79,7 @@ fn read_variables(domain: &Domain, path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// libvirt keeps a folder for each version of TPMs, and swtpm its files in that.
-fn read_tpm(folder: &Path) -> io::Result<Vec<TpmFile>> {
+pub(super) fn read_tpm(folder: &Path) -> io::Result<Vec<TpmFile>> {
     let mut files = Vec::new();
     let mut bytes = 0;
     for version in unless_missing(fs::read_dir(folder))?.into_iter().flatten() {
@@ -100,7 +100,7 @@ fn read_tpm(folder: &Path) -> io::Result<Vec<TpmFile>> {
 }
 
 /// libvirt gives the files to the user of swtpm when it starts the domain.
-fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
+pub(super) fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
     for TpmFile { path, content } in files {
         let parts: Vec<_> = Path::new(path).components().collect();
         let [Component::Normal(version), Component::Normal(name)] = parts[..] else {

@@ -19,7 +19,7 @@ use rackferry_proto::v1;
 
 use super::copied::Survey;
 use super::migration::{read_handover, send_handover};
-use super::{CopiedDisk, Domains, Handover, Libvirt, disk_socket, qemu_conf, sockets};
+use super::{CopiedDisk, Domains, Handover, Libvirt, disk_socket, qemu_conf, sockets, tpm};
 use crate::migration::moves;
 use crate::migration::preflight::compare_disks;
 use crate::peer::{Address, Call};
@@ -49,6 +49,7 @@ impl Backend for Domains {
         let socket = sockets::mirror_socket(driver.domain())?;
         let mut call = offer::send(session, duty, disks).await?;
         send_handover(&mut call, &handover).await.with_context(|| offer::cannot_reach(duty))?;
+        tpm::send(vms.storage(), &mut call, &handover.offer.xml).await?;
         let first_copy = offer::wait_until_prepared(&mut call, duty).await?;
         compare_disks(preflight, peers, session.id, vm, Address::from(&duty.peer)).await?;
         Ok(Offered { call, images, noted: Some(noted(&handover)), socket, first_copy })
@@ -64,13 +65,28 @@ impl Backend for Domains {
     ) -> Result<(Arc<Vm>, Replicas)> {
         let ProtectionContext { preflight, memories, .. } = &session.context;
         let (handover, _) = read_handover(call, offer::READ_WITHIN).await?;
+        let storage = session.context.vms.storage();
+        let xml = handover.offer.xml.clone();
+        let tpm_files = tpm::receive(storage, call, &xml).await?;
         offer::note_backup(session, &spec, Some(noted(&handover))).await?;
         moves::admit(preflight, memories, &spec, &duty.cpu_properties).await?;
-        Box::pin(prepare(self, session, spec, handover, offered)).await
+        let prepared = Box::pin(prepare(self, session, spec, handover, offered)).await?;
+        tpm::store(storage, &xml, tpm_files).await?;
+        Ok(prepared)
+    }
+
+    async fn before_removal(&self, session: &Session) {
+        // The removal reports a note that cannot be read.
+        let note = session.note().ok().flatten().filter(|note| note.session == session.id);
+        if let Some(domain) = note.and_then(|note| note.domain) {
+            tpm::set_aside(session.context.vms.storage(), session.vm.as_str(), &domain.xml).await;
+        }
     }
 
     async fn finish_load(&self, arriving: &dyn ArrivingVm) -> Result<()> {
-        arriving.finish().await.map_err(Error::msg)
+        arriving.finish().await.map_err(Error::msg)?;
+        // Only now has QEMU given the TPM its state, which this makes durable.
+        arriving.loaded().await.map_err(Error::msg)
     }
 
     async fn lost(&self, arriving: &dyn ArrivingVm) -> Error {
@@ -126,7 +142,8 @@ async fn check(
     );
     let xml = vm.driver().description(vm).await?;
     let described = Description::read(&xml)?;
-    ensure!(!described.has_tpm, "checkpoints do not cover its TPM; remove that device");
+    let shared = super::preflight::domain::shared_tpm(vms.storage(), described.has_tpm).await;
+    crate::migration::preflight::ensure_unblocked(shared.as_slice())?;
     if let Some(obstacle) = libvirt.obstacles(described, &xml).into_iter().next() {
         bail!(obstacle);
     }

@@ -12,7 +12,7 @@ use rackferry_proto::v1;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::{Domains, Libvirt, off, preflight};
+use super::{Domains, Libvirt, off, preflight, tpm};
 use crate::metrics::Fallback;
 use crate::recovery::{Backend, MayRun, Recovery, obstacle, passes};
 use crate::vm::error::of_domain;
@@ -145,6 +145,7 @@ async fn boot(
         definitions.keep_copy(&name, &client.call(call::definition(domain)).await?).await?;
     }
     let mut definition = definition.clone();
+    definition.tpm_files = tpm::kept(vms.storage(), &definition.xml).await?;
     if off::shares_variables(vms.storage(), domain, &definition.xml).await {
         // Those are newer than the saved ones.
         definition.variables.clear();
@@ -197,6 +198,7 @@ async fn remove_domain(
     };
     let definitions = libvirt.definitions(supervisor);
     definitions.hold(name, &domain).await?;
+    tpm::set_aside(&supervisor.storage, name, &super::xml::live(&client, &domain).await?).await;
     if !matches!(client.state(&domain).await?, None | Some(DomainState::Off(_))) {
         ran_twice(name);
         if let Err(error) = definitions.save_owners(name, Vec::new()).await {

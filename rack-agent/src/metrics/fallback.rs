@@ -40,6 +40,7 @@ kinds! {
     ImageDefaults = "image_defaults",
     ImageNotIndexed = "image_not_indexed",
     JournalStays = "journal_stays",
+    KsmNotRestored = "ksm_not_restored",
     LastCookie = "last_cookie",
     LateDefinition = "late_definition",
     LeftImageStays = "left_image_stays",
@@ -62,6 +63,7 @@ kinds! {
     SocketLabel = "socket_label",
     TapsNotEmptied = "taps_not_emptied",
     Throttle = "throttle",
+    TpmNotKept = "tpm_not_kept",
     UnnamedThreads = "unnamed_threads",
     VerifyStreamOnly = "verify_stream_only",
 }

@@ -61,6 +61,9 @@ pub(crate) trait Backend: Debug + Send + Sync {
         offered: &[v1::DiskPlace],
     ) -> Result<(Arc<Vm>, Replicas)>;
 
+    /// Saves what would be deleted with a replaced primary, if that is of this backend.
+    async fn before_removal(&self, _session: &Session) {}
+
     /// Follows the load of a backup's last checkpoint. The guest stays paused.
     async fn finish_load(&self, _arriving: &dyn ArrivingVm) -> Result<()> {
         Ok(())
@@ -78,6 +81,10 @@ impl Backend for Direct {
         ensure!(
             !vm.status().attached,
             "its agent has not started it; use rackferry-agent vm start"
+        );
+        ensure!(
+            !vm.spec().more_devices().any(|device| device.starts_with("tpm")),
+            "only libvirt starts a TPM for a backup; run it as a domain, or remove its TPM"
         );
         Ok(None)
     }

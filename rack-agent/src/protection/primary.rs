@@ -42,6 +42,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                 Effect::Release => release(&session, gate.as_ref()).await,
                 Effect::Remove => {
                     gate = None;
+                    session.context.backends.libvirt.before_removal(&session).await;
                     session.remove_copy().await;
                 }
                 Effect::SendList => session.context.inputs.reported().await,
@@ -135,11 +136,20 @@ async fn continue_alone(session: &Session) -> Result<()> {
         // Also after a failure, or the next try would undo an operator's pause.
         end_pause(session).await?;
         cleaned?;
+        if let Err(error) = restore_ksm(session).await {
+            Fallback::KsmNotRestored.report(session.vm.as_str(), format!("{error:#}"));
+        }
     }
     if session.note()?.is_some() {
         session.context.vms.restore_autostart(session.vm.as_str()).await?;
     }
     session.set_note(None).await
+}
+
+async fn restore_ksm(session: &Session) -> Result<()> {
+    let vm = session.context.vms.get(session.vm.as_str())?;
+    let Some(process) = vm.process() else { return Ok(()) };
+    Ok(replication::ksm::restore(&vm.monitor(), process.id().pid, &process.pidfd()?).await?)
 }
 
 fn monitor(session: &Session) -> Result<Qmp> {

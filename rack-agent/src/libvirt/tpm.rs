@@ -1,0 +1,127 @@
+//! The TPM that belongs to the kept disks of a protected domain (decision 100). A failover needs
+//! none of this: checkpoints have the TPM's state.
+//!
+//! **Invariant:** no domain boots from kept disks with a new TPM, and the state of a replaced
+//! primary is not deleted with its definition.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context, Result, ensure};
+use prost::Message;
+use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::identity;
+use rackferry_migrator_protocol::frame::Kind;
+use rackferry_proto::v1::{Definition, TpmFile};
+
+use super::FILES_WITHIN;
+use super::off::{read_tpm, write_tpm};
+use super::preflight::domain::shared_tpm;
+use super::variables::TPMS;
+use crate::host::files::{unless_missing, with_suffix};
+use crate::host::storage::Storage;
+use crate::metrics::Fallback;
+use crate::migration::preflight::ensure_unblocked;
+use crate::peer::{Call, CallError};
+use crate::vm::identity::uuid;
+
+/// The state when the last pair began.
+const OF_PAIR: &str = ".rackferry-backup";
+/// The last state of a domain that was replaced.
+const OF_REPLACED: &str = ".rackferry-stale";
+
+/// None if the domain has no TPM.
+fn folder(xml: &str) -> Result<Option<PathBuf>> {
+    let folder = Path::new(TPMS).join(uuid(&identity::domain(xml)?));
+    Ok(Description::read(xml)?.has_tpm.then_some(folder))
+}
+
+/// Keeps the state of a primary's TPM, and has its backup [`receive`] it.
+pub async fn send(storage: &Storage, call: &mut Call, xml: &str) -> Result<()> {
+    let Some(folder) = folder(xml)? else { return Ok(()) };
+    // swtpm replaces its files.
+    let read = |folder: &Path| read_tpm(folder).or_else(|_| read_tpm(folder));
+    let tpm_files = at(storage, &folder, read).await?;
+    keep(storage, &folder, tpm_files.clone()).await?;
+    let state = Definition { tpm_files, ..Definition::default() }.encode_to_vec();
+    match call.ask(Kind::Domain, &state, FILES_WITHIN * 2).await {
+        Err(why @ CallError::Refused(_)) => Err(why).context("the backup's host refuses"),
+        answer => answer.map(drop).context("the backup's agent takes no TPM, and may be too old"),
+    }
+}
+
+pub async fn receive(storage: &Storage, call: &mut Call, xml: &str) -> Result<Vec<TpmFile>> {
+    if folder(xml)?.is_none() {
+        return Ok(Vec::new());
+    }
+    let state = call.receive(Kind::Domain, FILES_WITHIN * 2).await?;
+    ensure_unblocked(shared_tpm(storage, true).await.as_slice())?;
+    call.send(Kind::Domain, &[]).await?;
+    Ok(Definition::decode(&state[..])?.tpm_files)
+}
+
+/// Keeps what was received, once libvirt has taken the domain.
+pub async fn store(storage: &Storage, xml: &str, files: Vec<TpmFile>) -> Result<()> {
+    let Some(folder) = folder(xml)? else { return Ok(()) };
+    keep(storage, &folder, files).await
+}
+
+async fn keep(storage: &Storage, folder: &Path, files: Vec<TpmFile>) -> Result<()> {
+    let write = move |kept: &Path| {
+        write_tpm(kept, &files)?;
+        // Makes it the newest.
+        let folder = fs::File::open(kept)?;
+        folder.set_modified(std::time::SystemTime::now())?;
+        folder.sync_all()
+    };
+    at(storage, &with_suffix(folder, OF_PAIR), write).await
+}
+
+/// Saves the state of a domain that is about to be removed. Needs no space. May be repeated.
+pub async fn set_aside(storage: &Storage, vm: &str, xml: &str) {
+    // Nothing may keep a second copy from being ended.
+    if let Err(error) = rename(storage, xml).await {
+        Fallback::TpmNotKept.report(vm, format!("{error:#}"));
+    }
+}
+
+async fn rename(storage: &Storage, xml: &str) -> Result<()> {
+    let Some(folder) = folder(xml)? else { return Ok(()) };
+    let rename = |folder: &Path| {
+        if !folder.try_exists()? {
+            return Ok(());
+        }
+        let aside = with_suffix(folder, OF_REPLACED);
+        unless_missing(fs::remove_dir_all(&aside))?;
+        fs::rename(folder, aside)?;
+        fs::File::open(TPMS)?.sync_all()
+    };
+    at(storage, &folder, rename).await
+}
+
+/// The newest state that this host has kept. An error if the domain needs one, and there is none.
+pub async fn kept(storage: &Storage, xml: &str) -> Result<Vec<TpmFile>> {
+    let Some(folder) = folder(xml)? else { return Ok(Vec::new()) };
+    let read = |folder: &Path| {
+        let mut all = Vec::new();
+        for path in [OF_PAIR, OF_REPLACED].map(|suffix| with_suffix(folder, suffix)) {
+            let about = unless_missing(fs::metadata(&path))?;
+            all.extend(about.map(|about| (about.ctime(), about.ctime_nsec(), path)));
+        }
+        all.iter().max().map_or(Ok(Vec::new()), |(.., path)| read_tpm(path))
+    };
+    let files = at(storage, &folder, read).await?;
+    let shown = folder.display();
+    ensure!(!files.is_empty(), "the state of its TPM is missing; restore {shown}{OF_PAIR}");
+    Ok(files)
+}
+
+async fn at<T: Send + 'static>(
+    storage: &Storage,
+    folder: &Path,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> Result<T> {
+    let done = storage.ask_within(FILES_WITHIN, folder, work).await;
+    done.with_context(|| format!("the state of its TPM in {}", folder.display()))
+}
