@@ -80,6 +80,7 @@ pub use planning::{
 #[cfg(feature = "planted-bugs")]
 pub use planted::PlantedBug;
 pub use protection::ProtectRequest;
+pub use protection::check::ProtectionCheck;
 pub use records::{
     Act, Aside, BatchMove, BatchRecord, BatchRequest, Before, Calendar, Caller, Change, Checked,
     Clocks, CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation, Digests,

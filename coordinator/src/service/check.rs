@@ -1,7 +1,9 @@
 //! The gRPC service for preflight checks.
 
 use rackferry_proto::{
-    Reason, refuse,
+    Reason,
+    convert::word,
+    refuse,
     v1::{CheckVmsRequest, CheckVmsResponse, VmCheck, check_service_server::CheckService},
 };
 use tonic::{Request, Response, Status};
@@ -22,14 +24,38 @@ fn too_many(vms: usize, targets: usize) -> Status {
     refuse(Reason::InvalidArgument, text)
 }
 
+impl Services {
+    async fn check_protection(
+        &self,
+        places: Vec<String>,
+        targets: Vec<String>,
+        mode: i32,
+    ) -> Reply<CheckVmsResponse> {
+        let unknown = || refuse(Reason::InvalidArgument, "mode is not known".to_owned());
+        let mode = (mode != 0).then(|| word(mode).ok_or_else(unknown)).transpose()?;
+        let to = targets.clone();
+        let found = self.handle.ask(move |fleet, _| {
+            answer(fleet.places(&to))?;
+            answer(fleet.candidate_names(&places)).map(|names| (names, fleet.strangers_on(&places)))
+        });
+        let (names, strangers) = found.await??;
+        let vms = preflight::protection::all(&self.handle, names, targets, mode).await?;
+        let unmanaged = strangers.into_iter().map(preflight::stranger).collect();
+        Ok(Response::new(CheckVmsResponse { vms, unmanaged, of_protection: true }))
+    }
+}
+
 #[tonic::async_trait]
 impl CheckService for Services {
     async fn check_vms(&self, request: Request<CheckVmsRequest>) -> Reply<CheckVmsResponse> {
-        let CheckVmsRequest { places, targets, verify } = request.into_inner();
+        let CheckVmsRequest { places, targets, verify, protect, mode } = request.into_inner();
         let targets = convert::places_or_none(targets, "targets")?;
         let places = convert::places(places, "places")?;
         agents_back(&self.handle).await?;
         listed_anew(&self.handle).await?;
+        if protect {
+            return self.check_protection(places, targets, mode).await;
+        }
         let wishes = self.handle.ask(move |fleet, _| {
             let targets = answer(fleet.places(&targets))?;
             let names = answer(fleet.candidate_names(&places))?;
@@ -71,6 +97,6 @@ impl CheckService for Services {
                 }
             }
         }
-        Ok(Response::new(CheckVmsResponse { vms, unmanaged }))
+        Ok(Response::new(CheckVmsResponse { vms, unmanaged, of_protection: false }))
     }
 }

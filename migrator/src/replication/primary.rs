@@ -197,7 +197,9 @@ impl Primary {
             Ok(quick)
         };
         match tried.await {
-            Err(ReplicationError::Qemu(error @ QmpError::Refused { .. })) => return Ok(Some(error)),
+            Err(ReplicationError::Qemu(error @ QmpError::Refused { .. })) => {
+                return Ok(Some(error));
+            }
             quick => watched.quick = quick?,
         }
         Ok(None)

@@ -1,6 +1,9 @@
 //! Arguments of check and doctor.
 
+use rackferry_model::protection::ProtectionMode;
 use rackferry_text::list::Names;
+
+use super::how::word;
 
 /// Check whether VMs can move.
 #[derive(Debug, clap::Args)]
@@ -14,6 +17,12 @@ pub struct Check {
     /// Check for migrations with `--verify`.
     #[arg(long)]
     pub verify: bool,
+    /// Check for `protect` instead; `--to` then limits the hosts for backups.
+    #[arg(long, conflicts_with = "verify")]
+    pub protect: bool,
+    /// The mode of that protection; default: as it is, or standby.
+    #[arg(long, requires = "protect", value_parser = word::<ProtectionMode>())]
+    pub mode: Option<ProtectionMode>,
 }
 
 /// List problems of the site.

@@ -8,7 +8,7 @@ use rackferry_model::{
 use super::table;
 
 /// One line for each VM that can move, a paragraph for each that cannot, or will be a surprise.
-pub fn vms(vms: &[VmCheck]) -> String {
+pub fn vms(vms: &[VmCheck], verb: &str) -> String {
     if vms.is_empty() {
         return "No VMs.".to_owned();
     }
@@ -18,8 +18,8 @@ pub fn vms(vms: &[VmCheck]) -> String {
             0 => "-".to_owned(),
             all => format!("{takes} of {all}"),
         };
-        let word = if vm.can_move { "can move" } else { "cannot move" };
-        vec![vm.vm.clone(), vm.host.clone(), word.to_owned(), targets]
+        let word = if vm.can_move { "can" } else { "cannot" };
+        vec![vm.vm.clone(), vm.host.clone(), format!("{word} {verb}"), targets]
     });
     let mut text = table(&["vm", "host", "result", "targets"], &["targets"], rows);
     for vm in vms {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::ControlFlow};
 
 use rackferry_model::{
     BatchId, Connection, EvacuationId, HostName, MigrationId, RackName, VmName,
-    protection::Protection,
+    protection::{Protection, ProtectionMode},
 };
 
 use super::Fleet;
@@ -32,6 +32,7 @@ use crate::{
         restore::{self, Restore, RestoreRequest},
         survey::{self, Survey, Surveying},
     },
+    protection::check::{self, ProtectionCheck},
     records::{
         BatchRequest, Calendar, Checked, DefinitionMove, EvacuationRecord, ExpelledRecord,
         InventoryRecord, Moment, Recovery, Remains, Topology, Verdict,
@@ -126,6 +127,15 @@ impl Fleet {
 
     pub fn figures(&self) -> Figures {
         figures::figures(&self.state, &self.scheduling)
+    }
+
+    pub fn check_protection(
+        &self,
+        vm: &VmName,
+        places: &[String],
+        mode: Option<ProtectionMode>,
+    ) -> ProtectionCheck {
+        check::check(&self.state, vm, places, mode)
     }
 
     /// Of one VM, or of all.

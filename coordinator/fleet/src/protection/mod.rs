@@ -4,6 +4,7 @@
 //! reaches that stage, and its primary is never released. Agents act only on their list of
 //! duties, which is a function of the committed records.
 
+pub(crate) mod check;
 pub(crate) mod devices;
 mod duties;
 pub(crate) mod kept;

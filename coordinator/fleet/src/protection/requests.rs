@@ -18,6 +18,8 @@ use crate::{
 /// Each is checked every second, and one message lists all.
 const PROTECTED_VMS: usize = 4096;
 
+pub(super) const CANNOT: &str = "cannot be protected: ";
+
 /// What is not given stays as it was.
 #[derive(Clone, Debug)]
 pub struct ProtectRequest {
@@ -34,40 +36,12 @@ impl Protector {
         state: &mut State,
         request: ProtectRequest,
     ) -> Result<bool, Refusal> {
-        let ProtectRequest { vm, places, mode, budget_percent } = request;
-        let refused = |why| Refusal::Protection(vm.clone(), format!("cannot be protected: {why}"));
+        let mut record = wanted(state, request)?;
+        let vm = record.vm.clone();
+        let pair = record.pair.clone();
+        let refused = |why| Refusal::Protection(vm.clone(), format!("{CANNOT}{why}"));
         let old = record_of(state, &vm)?;
-        match state.store.protections().len() {
-            0 if state.log_version < log_version::PROTECTIONS => {
-                return Err(Refusal::OlderCoordinator);
-            }
-            PROTECTED_VMS.. if old.is_none() => {
-                return Err(refused(format!("the limit is {PROTECTED_VMS} protected VMs")));
-            }
-            _ => {}
-        }
-        places::resolve(state, &places)?;
-        place::protectable(state, &vm).map_err(refused)?;
-        let pair = state.store.pair(&vm).cloned();
-        if pair.as_ref().is_some_and(Pair::is_failing_over) {
-            return Err(refused("it is failing over; try again in a moment".into()));
-        }
-        let fenced = old.as_ref().map_or_else(BTreeMap::new, |old| old.fenced.clone());
-        let kept = old.as_ref().and_then(|old| old.kept.clone());
         let old = old.as_ref().filter(|old| old.is_wanted);
-        let mut record = ProtectionRecord {
-            vm: vm.clone(),
-            is_wanted: true,
-            mode: mode.or(old.map(|old| old.mode)).unwrap_or_default(),
-            budget_percent: budget_percent
-                .or(old.map(|old| old.budget_percent))
-                .unwrap_or(DEFAULT_BUDGET_PERCENT),
-            places: old.filter(|_| places.is_empty()).map_or(places, |old| old.places.clone()),
-            pair: pair.clone(),
-            fenced,
-            failure: None,
-            kept,
-        };
         let fits = |pair: &Pair| {
             old.is_some_and(|old| old.mode == record.mode)
                 && place::allowed(state, &record).contains(&pair.backup)
@@ -183,6 +157,45 @@ impl Protector {
         self.save(state, record);
         Ok(())
     }
+}
+
+/// The record that a request asks for, still with the pair that the VM has.
+pub(super) fn wanted(state: &State, request: ProtectRequest) -> Result<ProtectionRecord, Refusal> {
+    let ProtectRequest { vm, places, mode, budget_percent } = request;
+    let refused = |why| Refusal::Protection(vm.clone(), format!("{CANNOT}{why}"));
+    let old = record_of(state, &vm)?;
+    match state.store.protections().len() {
+        0 if state.log_version < log_version::PROTECTIONS => {
+            return Err(Refusal::OlderCoordinator);
+        }
+        PROTECTED_VMS.. if old.is_none() => {
+            return Err(refused(format!("the limit is {PROTECTED_VMS} protected VMs")));
+        }
+        _ => {}
+    }
+    places::resolve(state, &places)?;
+    place::protectable(state, &vm).map_err(refused)?;
+    let pair = state.store.pair(&vm).cloned();
+    if pair.as_ref().is_some_and(Pair::is_failing_over) {
+        return Err(refused("it is failing over; try again in a moment".into()));
+    }
+    let fenced = old.as_ref().map_or_else(BTreeMap::new, |old| old.fenced.clone());
+    let kept = old.as_ref().and_then(|old| old.kept.clone());
+    let old = old.as_ref().filter(|old| old.is_wanted);
+    let record = ProtectionRecord {
+        vm: vm.clone(),
+        is_wanted: true,
+        mode: mode.or(old.map(|old| old.mode)).unwrap_or_default(),
+        budget_percent: budget_percent
+            .or(old.map(|old| old.budget_percent))
+            .unwrap_or(DEFAULT_BUDGET_PERCENT),
+        places: old.filter(|_| places.is_empty()).map_or(places, |old| old.places.clone()),
+        pair: pair.clone(),
+        fenced,
+        failure: None,
+        kept,
+    };
+    Ok(record)
 }
 
 /// Refuses to give up a backup unless its primary is known to live.

@@ -119,7 +119,7 @@ impl Preflight {
 
 /// Answers whether a VM could leave.
 pub async fn check_source(preflight: Arc<Preflight>, order: v1::CheckSource) -> v1::CheckReport {
-    let v1::CheckSource { check, vm, targets, suspend_group } = order;
+    let v1::CheckSource { check, vm, targets, suspend_group, .. } = order;
     let found = source::findings(&preflight, &vm, &suspend_group);
     let (mut found, targets) =
         tokio::join!(found, preflight.reach.findings(targets, preflight.tls.as_ref()));

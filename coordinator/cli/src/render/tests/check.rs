@@ -63,7 +63,7 @@ fn a_qemu_that_no_agent_manages_is_named_and_does_not_change_the_result() {
 
 #[test]
 fn what_keeps_vms_from_moving() {
-    assert_snapshot!("checks", check::vms(&views(&checks())));
+    assert_snapshot!("checks", check::vms(&views(&checks()), "move"));
     assert_snapshot!("json_checks", json::checks(&views(&checks()), &[]));
-    assert_snapshot!("no_checks", check::vms(&[]));
+    assert_snapshot!("no_checks", check::vms(&[], "move"));
 }

@@ -1,5 +1,7 @@
 //! Preflight checks: questions to the agents of VMs and of their targets, all at once.
 
+pub mod protection;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -277,10 +279,10 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
         Some(TargetAddr { host: host.to_string(), page_addr })
     });
     let question = Question::Source(CheckSource {
-        check: 0,
         vm: candidate.vm.to_string(),
         targets: reached.collect(),
         suspend_group: candidate.suspend_group.clone().unwrap_or_default(),
+        ..CheckSource::default()
     });
     let report = ask(handle, candidate.connection, question).await;
     match &report {
@@ -303,21 +305,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
     }
     let report = report.unwrap_or_default();
     let checks = targets.into_iter().map(|(host, connection)| {
-        let question = Question::Target(CheckTarget {
-            check: 0,
-            vm: candidate.vm.to_string(),
-            spec_toml: candidate.spec_toml.clone(),
-            machine_type: candidate.machine_type.clone(),
-            qemu_version: candidate.qemu_version.clone(),
-            cpu_features: report.cpu_features.clone(),
-            cpu_properties: report.cpu_properties.clone(),
-            taps: report.taps.clone(),
-            disks: report.disks.clone(),
-            domain_xml: report.domain_xml.clone(),
-            copied_disk_bytes: candidate.copied_disk_bytes,
-            device_models: report.device_models.clone(),
-            paused: false,
-        });
+        let question = Question::Target(target_question(&candidate, &report));
         target(handle, host, connection, question, report.page_protocol_version)
     });
     let mut targets: Vec<TargetCheck> = stream::iter(checks).buffered(TARGETS).collect().await;
@@ -335,6 +323,23 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
         findings,
         targets,
         can_move,
+    }
+}
+
+fn target_question(candidate: &Candidate, report: &CheckReport) -> CheckTarget {
+    CheckTarget {
+        vm: candidate.vm.to_string(),
+        spec_toml: candidate.spec_toml.clone(),
+        machine_type: candidate.machine_type.clone(),
+        qemu_version: candidate.qemu_version.clone(),
+        cpu_features: report.cpu_features.clone(),
+        cpu_properties: report.cpu_properties.clone(),
+        taps: report.taps.clone(),
+        disks: report.disks.clone(),
+        domain_xml: report.domain_xml.clone(),
+        copied_disk_bytes: candidate.copied_disk_bytes,
+        device_models: report.device_models.clone(),
+        ..CheckTarget::default()
     }
 }
 

@@ -1,0 +1,53 @@
+//! What `protect` would do with a VM, as far as the fleet knows. Changes nothing.
+
+use rackferry_model::{HostName, VmName, protection::ProtectionMode};
+
+use super::{DOUBLINGS, ProtectRequest, place, requests};
+use crate::{refusal::Refusal, state::State};
+
+#[derive(Clone, Debug)]
+pub struct ProtectionCheck {
+    pub mode: ProtectionMode,
+    /// Why the fleet itself would refuse.
+    pub obstacle: Option<String>,
+    /// The hosts that would be asked for a backup, in that order.
+    pub hosts: Vec<HostName>,
+    /// An allowed host that has its backup already.
+    pub backup: Option<HostName>,
+}
+
+pub(crate) fn check(
+    state: &State,
+    vm: &VmName,
+    places: &[String],
+    mode: Option<ProtectionMode>,
+) -> ProtectionCheck {
+    let request =
+        ProtectRequest { vm: vm.clone(), places: places.to_vec(), mode, budget_percent: None };
+    let mode = mode.unwrap_or_default();
+    let mut check = ProtectionCheck { mode, obstacle: None, hosts: Vec::new(), backup: None };
+    let record = match requests::wanted(state, request) {
+        Ok(record) => record,
+        Err(Refusal::Protection(_, why)) => {
+            let why = why.trim_start_matches(requests::CANNOT).to_owned();
+            return ProtectionCheck { obstacle: Some(why), ..check };
+        }
+        Err(other) => return ProtectionCheck { obstacle: Some(other.to_string()), ..check },
+    };
+    let mut allowed = place::allowed(state, &record);
+    check.mode = record.mode;
+    check.backup = record.pair.iter().map(|it| it.backup.clone()).find(|it| allowed.contains(it));
+    while check.backup.is_none() && check.hosts.len() < DOUBLINGS {
+        match place::choose(state, &record, &allowed) {
+            Ok(host) => {
+                allowed.retain(|other| *other != host);
+                check.hosts.push(host);
+            }
+            Err(why) => {
+                check.obstacle = check.hosts.is_empty().then_some(why);
+                break;
+            }
+        }
+    }
+    check
+}
