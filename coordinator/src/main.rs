@@ -182,7 +182,10 @@ async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(forecaster::count_down(forecaster.clone(), handle.clone()));
     tokio::spawn(forecaster::learn(forecaster, handle.clone()));
     tokio::spawn(jobs.run(handle.clone()));
-    tokio::spawn(recovery::run(handle.clone(), config.recovery.map(|it| it.fence.into())));
+    tokio::spawn(recovery::run(
+        handle.clone(),
+        config.recovery.and_then(|it| it.fence).map(Into::into),
+    ));
     tokio::spawn(manager::run(handle.clone(), config.manager));
     tokio::spawn(definitions::run(handle.clone()));
     tokio::spawn(metrics::sample(handle.clone(), raft.clone(), tls, admission));

@@ -73,6 +73,9 @@ async fn carry_out(
         Some(mut report) => match report.findings.pop() {
             None => RecoveryAnswer::Done,
             Some(it) if it.code() == FindingCode::Silent => RecoveryAnswer::Unknown(cut(it.cause)),
+            Some(it) if report.locked && it.code() == FindingCode::File => {
+                RecoveryAnswer::Hung(cut(it.cause))
+            }
             Some(it) if report.locked => RecoveryAnswer::Locked(cut(it.cause)),
             Some(it) => RecoveryAnswer::Refused(cut(it.cause)),
         },

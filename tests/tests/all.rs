@@ -24,6 +24,7 @@ mod pipelines;
 mod plans;
 mod present;
 mod protect;
+mod recover;
 mod released;
 mod seeding;
 mod slurm;

@@ -73,7 +73,7 @@ pub use planning::{
     evacuate::{EvacuationRequest, MigrationRequest, Move},
     left_out::Plan,
     movable::OTHER_SPEC,
-    policy::{Manner, USUAL_PRIORITY},
+    policy::Manner,
     restore::{Restore, RestoreRequest},
     survey::{Leaving, Survey, Surveying},
 };
@@ -89,8 +89,8 @@ pub use records::{
     MovePolicy, Numbers, OwnerState, Pair, PairFailure, PairStage, PlannedFigures,
     ProtectionRecord, RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains,
     Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage, StayingVm, SuspensionRecord,
-    SuspensionStage, TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish, log_version,
-    shorten,
+    SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY, Verdict, VmRecord, WallClock, Way,
+    Wish, log_version, shorten,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal};

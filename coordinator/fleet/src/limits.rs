@@ -120,7 +120,7 @@ impl Default for GroupLimits {
     }
 }
 
-/// When hosts are fenced.
+/// When hosts are fenced, and what is kept free for their VMs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryLimits {
     /// The site has a fence program.
@@ -129,4 +129,6 @@ pub struct RecoveryLimits {
     pub after_ns: u64,
     /// If more are silent or fenced, the fault is probably not theirs.
     pub max_hosts: u32,
+    /// Memory is kept free for the VMs of so many hosts.
+    pub reserve_hosts: u32,
 }

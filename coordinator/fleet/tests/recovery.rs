@@ -14,12 +14,12 @@ use crate::protection::{
     db, duties, fail_over, hand_over, join, pair, protected, refused, say, unprotect,
 };
 
-fn answer(desk: &mut Desk, task: &RecoveryTask, answer: RecoveryAnswer) {
+pub fn answer(desk: &mut Desk, task: &RecoveryTask, answer: RecoveryAnswer) {
     desk.ask(|fleet, now, out| fleet.recovery_answered(task, answer, now, out));
 }
 
 /// The one task that is due. Definitions are saved on the way.
-fn task(desk: &mut Desk) -> Option<RecoveryTask> {
+pub fn task(desk: &mut Desk) -> Option<RecoveryTask> {
     let mut all = desk.ask(Fleet::recovery_tasks);
     all.retain(|task| {
         let RecoveryStep::Save(vms) = &task.step else { return true };
@@ -58,7 +58,8 @@ fn site(recovery: RecoveryLimits) -> (Desk, Connection) {
     (desk, b1)
 }
 
-const POLICY: RecoveryLimits = RecoveryLimits { fences: true, after_ns: 60 * SECOND, max_hosts: 1 };
+const POLICY: RecoveryLimits =
+    RecoveryLimits { fences: true, after_ns: 60 * SECOND, max_hosts: 1, reserve_hosts: 0 };
 
 #[test]
 fn nothing_starts_before_the_host_is_fenced() {

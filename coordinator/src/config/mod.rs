@@ -13,7 +13,7 @@ use figment::{Figment, providers::Env};
 use rackferry_fleet::{BalanceLimits, GroupLimits, Limits, RecoveryLimits};
 use rackferry_text::{setting, settings};
 use rackferry_tls::admission;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use thiserror::Error;
 
 use crate::{forecaster::Placement, manager, raft::NodeId};
@@ -43,6 +43,7 @@ pub struct Config {
     pub admission: admission::Limits,
     /// The program that is asked about jobs that run in VMs.
     pub jobs: Option<rackferry_hook::Settings>,
+    #[serde(default, deserialize_with = "RecoverySettings::read")]
     pub recovery: Option<RecoverySettings>,
     /// The manager that migrates the site's VMs.
     pub manager: Option<manager::Settings>,
@@ -50,21 +51,36 @@ pub struct Config {
     pub tls: Option<rackferry_tls::Setting>,
 }
 
-/// How dead hosts are fenced.
+/// How dead hosts are fenced, and what is kept free for their VMs.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecoverySettings {
-    #[serde(deserialize_with = "rackferry_hook::absolute")]
-    pub fence: PathBuf,
+    #[serde(default, deserialize_with = "program")]
+    pub fence: Option<PathBuf>,
+    #[serde(default)]
+    reserve_hosts: u32,
     #[serde(default, rename = "after_seconds", deserialize_with = "units::never_or_patient")]
     after_ns: u64,
     max_hosts: Option<std::num::NonZeroU32>,
 }
 
+fn program<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
+    rackferry_hook::absolute(deserializer).map(Some)
+}
+
 impl RecoverySettings {
+    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Self>, D::Error> {
+        let settings = Self::deserialize(deserializer)?;
+        if settings.after_ns > 0 && settings.fence.is_none() {
+            return Err(serde::de::Error::missing_field("fence"));
+        }
+        Ok(Some(settings))
+    }
+
     fn limits(&self) -> RecoveryLimits {
         RecoveryLimits {
-            fences: true,
+            fences: self.fence.is_some(),
+            reserve_hosts: self.reserve_hosts,
             after_ns: self.after_ns,
             max_hosts: self.max_hosts.map_or(1, Into::into),
         }

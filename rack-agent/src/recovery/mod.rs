@@ -66,12 +66,14 @@ pub async fn obey(recovery: Recovery, order: v1::RecoveryOrder) -> v1::CheckRepo
         RecoveryStep::Remove => recovery.backend(&order).remove(&recovery.vms, &order).await,
         _ => Err(anyhow!("this agent does not know the step: update it")),
     };
-    report.locked = done.as_ref().is_err_and(start::is_locked);
+    let hangs = step == RecoveryStep::Start && done.as_ref().is_err_and(start::hangs);
+    report.locked = hangs || done.as_ref().is_err_and(start::is_locked);
     report.findings.extend(done.err().map(|error: Error| {
         let why = format!("{error:#}");
         let may_run = error.is::<start::MayRun>();
         warn!(vm = order.vm, step = step.as_str_name(), why, "a step of a recovery has failed");
-        blocks(if may_run { FindingCode::Silent } else { FindingCode::VmState }, why, "")
+        let refusal = if hangs { FindingCode::File } else { FindingCode::VmState };
+        blocks(if may_run { FindingCode::Silent } else { refusal }, why, "")
     }));
     // The next VM is placed by this list.
     recovery.inputs.reported().await;

@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::Recovery;
 use super::saved::unpack;
+use crate::host::storage::StorageError;
 use crate::migration::preflight;
 use crate::spec::VmSpec;
 use crate::vm::{MigrationId, NotedDomain, Role, VmState};
@@ -91,6 +92,15 @@ pub fn is_locked(error: &anyhow::Error) -> bool {
     let text = format!("{error:#}");
     error.is::<StillPaired>()
         || !error.is::<MayRun>() && WORDS.iter().any(|words| text.contains(words))
+}
+
+/// Whether a disk does not answer. NFS 4 holds up an `open` while it recalls the delegation of a
+/// dead client.
+pub fn hangs(error: &anyhow::Error) -> bool {
+    // Findings carry only its text.
+    let text = format!("{error:#}");
+    let has = |it: &StorageError| text.contains(&it.to_string());
+    !error.is::<MayRun>() && [StorageError::Hangs, StorageError::Full].iter().any(has)
 }
 
 /// VNC takes eight characters.

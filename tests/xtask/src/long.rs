@@ -61,7 +61,7 @@ impl Part {
             Self::Packages => setup::for_selinux().and_then(|_| setup::for_machines()),
             Self::Libvirt => setup::for_real_guests().and_then(|()| setup::for_other_libvirts()),
             Self::Managers => setup::for_nova(),
-            Self::Rest => setup::slurm(),
+            Self::Rest => setup::slurm().and_then(|()| setup::fencing()),
         }
     }
 }

@@ -6,13 +6,14 @@ use std::{collections::BTreeMap, rc::Rc};
 use rackferry_model::{EvacuationId, HostName, RackName};
 
 use crate::{
-    hosts::{capacity, claims, cordoned},
+    hosts::{capacity, claims, cordoned, reserve::Reserve},
     refusal::Refusal,
     state::State,
 };
 
 /// Every host of the site, by name; below they go by their numbers.
 pub(super) struct Ends<'a> {
+    pub(super) reserve: Reserve,
     hosts: Vec<End<'a>>,
     racks: Vec<&'a RackName>,
 }
@@ -53,6 +54,7 @@ impl End<'_> {
 impl<'a> Ends<'a> {
     pub(super) fn new(state: &'a State) -> Self {
         let emptied = cordoned::emptied(state);
+        let reserve = Reserve::of(state);
         let mut numbers: BTreeMap<&RackName, usize> = BTreeMap::new();
         let hosts = state.store.hosts().iter().map(|(name, record)| {
             let next = numbers.len();
@@ -64,7 +66,7 @@ impl<'a> Ends<'a> {
                     None if cordoned::is_cordoned(state, name) => Some(Closed::Cordoned),
                     None => state.connection_of(name).is_none().then_some(Closed::Away),
                 },
-                free: capacity::unpromised_bytes(state, name),
+                free: capacity::unpromised_bytes(state, name, reserve),
                 coming: 0,
                 arriving: Vec::new(),
             }
@@ -73,7 +75,7 @@ impl<'a> Ends<'a> {
         let mut racks: Vec<(usize, &RackName)> =
             numbers.into_iter().map(|(rack, number)| (number, rack)).collect();
         racks.sort_unstable();
-        Self { hosts, racks: racks.into_iter().map(|(_, rack)| rack).collect() }
+        Self { reserve, hosts, racks: racks.into_iter().map(|(_, rack)| rack).collect() }
     }
 
     /// The hosts that each of these lists of places stands for; equal lists are looked up once.

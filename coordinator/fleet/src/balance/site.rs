@@ -9,7 +9,7 @@ use super::{
     usage,
 };
 use crate::{
-    hosts::{capacity, cordoned, places},
+    hosts::{capacity, cordoned, places, reserve::Reserve},
     planning::movable::movable,
     refusal::Refusal,
     state::State,
@@ -44,6 +44,7 @@ pub(crate) fn loaded_site(
     request: &SiteRequest,
 ) -> Result<(LoadedSite, Vec<HostName>), Refusal> {
     let emptied = cordoned::emptied(state);
+    let reserve = Reserve::of(state);
     let usage = usage::usage(state);
     let mut names: Vec<HostName> = match request.places.is_empty() {
         true => state.store.hosts().keys().cloned().collect(),
@@ -81,7 +82,7 @@ pub(crate) fn loaded_site(
             rack: state.rack_of(&name),
             has: [whole as f64, request.cpus.get(&name).copied().unwrap_or(0.0)],
             used,
-            free_bytes: capacity::unpromised_bytes(state, &name),
+            free_bytes: capacity::unpromised_bytes(state, &name, reserve),
             name,
         });
     }

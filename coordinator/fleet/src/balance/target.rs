@@ -215,7 +215,8 @@ impl<'a> BatchCheck<'a> {
                 Rejected::new(Reason::KeptApart, obstacle.explain(host)).by(mate)
             }
             Objection::NotAdmitted(obstacle) => {
-                Rejected::new(Reason::DoesNotFit, obstacle.explain(host)).by(host)
+                let why = self.ends.reserve.explain(self.state, obstacle, host);
+                Rejected::new(Reason::DoesNotFit, why).by(host)
             }
             Objection::Over(over) => self.usage.tell(*over, &self.state.limits.balance),
             Objection::Blocked(why) => Rejected::new(Reason::VmNotMovable, *why).by(host),

@@ -45,7 +45,7 @@ use crate::{
         departure::{self, Departure},
         figures::{self, Figures},
         problems::{self, Problem},
-        protections,
+        protections, reserve,
         unrecorded::Stranger,
         views::{self, EvacuationView, HostView, MigrationView, VmView},
         vm::{self, VmDetail},
@@ -153,6 +153,14 @@ impl Fleet {
         let (mut found, _) = self.problems_behind(None, usize::MAX, version);
         Problem::sort(&mut found);
         found
+    }
+
+    /// Only for an evacuation that takes whole hosts out of service, and has not begun.
+    pub fn reserve_warning(&self, request: &EvacuationRequest) -> Option<String> {
+        let options = &request.evacuation_options;
+        let empties = !options.no_cordon && options.selector.is_empty();
+        reserve::warning_without(&self.state, &request.sources)
+            .filter(|_| empties && matches!(self.begun(request), Ok(None)))
     }
 
     pub fn problems_behind(

@@ -2,7 +2,7 @@
 
 use rackferry_model::{BatchPriority, HostName, MigrationId, VmName, control::Devices};
 
-use super::{anti_affinity, claims, cordoned};
+use super::{anti_affinity, claims, cordoned, reserve::Reserve};
 use crate::{
     placement::{Demand, Placer, Room, Spread, take_devices},
     records::{MigrationRecord, Stage},
@@ -58,13 +58,14 @@ pub(crate) fn free_bytes(state: &State, host: &HostName, except: Option<Migratio
     free.saturating_sub(reserved)
 }
 
-/// Memory a host can still take without its headroom, and without what balancers have queued
-/// for it.
-pub(crate) fn unpromised_bytes(state: &State, host: &HostName) -> u64 {
+/// Memory a host can still take without its headroom, its share of the reserve, and what
+/// balancers have queued for it.
+pub(crate) fn unpromised_bytes(state: &State, host: &HostName, reserve: Reserve) -> u64 {
     let queued = state.store.index().reaching(host).filter(|&id| gives_way(state, id));
     let queued = queued.filter_map(|id| state.store.migration(id));
     let promised: u64 = queued.map(|migration| migration.memory_bytes).sum();
-    anti_affinity::room_bytes(state, host, None).saturating_sub(promised)
+    let room = anti_affinity::room_bytes(state, host, None);
+    room.saturating_sub(promised).saturating_sub(reserve.share_bytes(state, host))
 }
 
 /// Devices that a host can still hand out. Those for moves on their way to it are off, `except`

@@ -6,3 +6,4 @@ pub(crate) mod capacity;
 pub(crate) mod claims;
 pub(crate) mod cordoned;
 pub(crate) mod places;
+pub(crate) mod reserve;

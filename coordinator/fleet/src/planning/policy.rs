@@ -3,10 +3,10 @@
 use rackferry_model::{AskedOptions, MoveOptions, VmName};
 
 use super::survey::Leaving;
-use crate::{records::MovePolicy, state::State};
-
-/// The priority of VMs of which no policy says any: others go before them, or behind them.
-pub const USUAL_PRIORITY: u8 = 50;
+use crate::{
+    records::{MovePolicy, USUAL_PRIORITY},
+    state::State,
+};
 
 /// How a VM is moved.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) fn manner(state: &State, vm: &VmName, asked: AskedOptions) -> Manner 
     let disruption = policies.iter().find_map(|policy| policy.disruption);
     Manner {
         policies: policies.iter().map(|policy| policy.name.clone()).collect(),
-        priority: policies.iter().find_map(|one| one.priority).unwrap_or(USUAL_PRIORITY),
+        priority: state.topology().map_or(USUAL_PRIORITY, |it| it.priority_of(vm)),
         options: asked.or(max_downtime_ms, disruption),
     }
 }

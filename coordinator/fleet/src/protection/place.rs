@@ -7,7 +7,7 @@ use rackferry_model::{HostName, RunState, VmName};
 
 use super::{DOUBLINGS, duties::can_protect};
 use crate::{
-    hosts::{anti_affinity, capacity, cordoned, places},
+    hosts::{anti_affinity, capacity, cordoned, places, reserve::Reserve},
     ownership::spec,
     records::{
         MigrationRecord, Pair, PairFailure, PairStage, ProtectionRecord, Stage, VmRecord, shorten,
@@ -68,6 +68,9 @@ pub(super) fn choose(
     for other in state.store.pairs().filter(|(other, _)| **other != vm.name) {
         backups.entry(&other.1.backup).or_default().push(other);
     }
+    // A backup that only moves, as in an evacuation, may use the reserve.
+    let moves = record.pair.is_some() || state.move_of(&vm.name).is_some();
+    let reserve = if moves { Reserve::default() } else { Reserve::of(state) };
     let room = |host: &HostName| {
         let backups = backups.get(host).map_or(&[][..], Vec::as_slice);
         if !can_protect(state, host) {
@@ -94,7 +97,8 @@ pub(super) fn choose(
                 room.free_bytes = room.free_bytes.saturating_sub(other.memory_bytes);
             }
         }
-        room.admit(&demand).map(|()| room).map_err(|obstacle| obstacle.explain(host))
+        room.free_bytes = room.free_bytes.saturating_sub(reserve.share_bytes(state, host));
+        room.admit(&demand).map(|()| room).map_err(|why| reserve.explain(state, &why, host))
     };
     let hosts = hosts.iter().filter(|host| **host != vm.owner);
     let mut obstacles = Vec::new();

@@ -40,7 +40,7 @@ pub use remains::{Remains, StayingVm};
 pub use revision::Revision;
 pub use suspension::{SuspensionRecord, SuspensionStage};
 pub use time::{Calendar, Clocks, Mark, WallClock};
-pub use topology::{Link, LinkDirection, MovePolicy, Route, Topology};
+pub use topology::{Link, LinkDirection, MovePolicy, Route, Topology, USUAL_PRIORITY};
 
 pub(crate) use event::{Same, cut};
 pub(crate) use store::Store;

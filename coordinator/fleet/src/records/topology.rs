@@ -162,11 +162,20 @@ impl Topology {
         self.links.iter().find(|link| link.name == *name)
     }
 
+    /// That of the first policy for a VM that has one.
+    pub(crate) fn priority_of(&self, vm: &VmName) -> u8 {
+        let mut policies = self.policies.iter().filter(|policy| policy.vms.contains(vm));
+        policies.find_map(|policy| policy.priority).unwrap_or(USUAL_PRIORITY)
+    }
+
     /// The rack a host is listed in.
     pub fn rack_of(&self, host: &HostName) -> Option<&RackName> {
         self.racks.iter().find(|(_, hosts)| hosts.contains(host)).map(|(rack, _)| rack)
     }
 }
+
+/// The priority of VMs of which no policy says any: others go before them, or behind them.
+pub const USUAL_PRIORITY: u8 = 50;
 
 /// A policy of the inventory, and the VMs that it is for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,6 +5,7 @@
 
 mod fencing;
 mod restarts;
+mod round;
 mod saved;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use crate::{
 };
 
 pub(crate) use fencing::recover;
+pub(crate) use round::rank;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryTask {
@@ -59,6 +61,8 @@ pub enum RecoveryAnswer {
     Refused(String),
     /// The same, because a disk is locked.
     Locked(String),
+    /// The same, because a disk does not answer, as while NFS recalls the dead host's delegation.
+    Hung(String),
     Unknown(String),
 }
 
@@ -71,8 +75,8 @@ pub(crate) struct Recoverer {
     saving: BTreeSet<HostName>,
     /// When a removal has last failed there.
     rests: BTreeMap<HostName, Moment>,
-    /// When a start has last found a disk of this VM locked.
-    locked: BTreeMap<VmName, Moment>,
+    /// Of open restarts.
+    locked: BTreeMap<VmName, round::Lock>,
     outage: Moment,
 }
 
@@ -86,24 +90,23 @@ impl Recoverer {
     ) -> Vec<RecoveryTask> {
         fencing::apply_policy(state, &mut self.outage);
         self.rests.retain(|_, at| state.now.since(*at) < restarts::REST_NS);
-        self.locked.retain(|_, at| state.now.since(*at) < restarts::REST_NS);
         let mut tasks = self.saver.tasks(state, &mut self.saving);
         let before: BTreeSet<_> = self.open.keys().cloned().collect();
         let hosts = state.store.hosts().values();
         let all: Vec<_> =
             hosts.filter_map(|it| Some((it.name.clone(), it.recovery.clone()?))).collect();
+        let mut fenced = Vec::new();
         for (host, recovery) in all {
             match recovery.stage {
                 RecoveryStage::Fencing if !fencing::may_fence(state, &host, recovery.since) => {}
                 RecoveryStage::Fencing => {
                     self.order(state, &host, RecoveryStep::Fence(recovery.since))
                 }
-                RecoveryStage::Fenced => {
-                    self.restart(state, ownership, protector, &host, &recovery)
-                }
+                RecoveryStage::Fenced => fenced.push((host, recovery)),
                 _ => self.remove_old_copies(state, &host, &recovery),
             }
         }
+        self.restart(state, ownership, protector, &fenced);
         tasks.extend(self.open.values().filter(|task| !before.contains(&task.host)).cloned());
         tasks
     }
@@ -131,8 +134,11 @@ impl Recoverer {
             _ if self.open.get(host) != Some(task) => return,
             RecoveryStep::Fence(since) => fencing::answered(state, host, *since, answer),
             RecoveryStep::Start { vm, from, .. } => {
-                if matches!(answer, RecoveryAnswer::Locked(_)) {
-                    self.locked.insert(vm.clone(), state.now);
+                if matches!(answer, RecoveryAnswer::Locked(_) | RecoveryAnswer::Hung(_)) {
+                    let hangs = matches!(answer, RecoveryAnswer::Hung(_));
+                    let lock = self.locked.entry(vm.clone()).or_default();
+                    (lock.at, lock.host) = (state.now, (!hangs).then(|| host.clone()));
+                    *lock.hangs.entry(host.clone()).or_default() += u32::from(hangs);
                 }
                 restarts::answered(state, ownership, vm, from, host, answer)
             }

@@ -1,13 +1,18 @@
 //! New hosts for the VMs of a dead one, and the removal of their old copies when it returns.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, sync::Arc};
 
 use rackferry_model::{
     Action, HostName, RunState, VmName,
     protection::RestartState::{Failed, Started, Starting, Waiting},
 };
 
-use super::{Recoverer, RecoveryAnswer, RecoveryStep, change, fencing::is_recent, of};
+use super::{
+    Recoverer, RecoveryAnswer, RecoveryStep, change,
+    fencing::is_recent,
+    of,
+    round::{Round, rank},
+};
 use crate::{
     hosts::{capacity, cordoned, places},
     ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
@@ -24,6 +29,8 @@ pub(super) const REST_NS: u64 = 5_000_000_000;
 const ATTEMPTS: usize = 8;
 /// A dead client keeps its locks for 90 s with NFS 4, and for 5 min with CephFS.
 const LEASE_NS: u64 = 6 * MINUTE_NS;
+/// So long after the start of a recovery, its VMs hold up those of later priorities.
+const TURN_NS: u64 = 2 * MINUTE_NS;
 /// A new leader waits so long for agents, which may be the only ones with room.
 const AGENTS_BACK_NS: u64 = 10_000_000_000;
 
@@ -33,13 +40,23 @@ impl Recoverer {
         state: &mut State,
         ownership: &mut Ownership,
         protector: &mut Protector,
-        dead: &HostName,
-        recovery: &Recovery,
+        fenced: &[(HostName, Arc<Recovery>)],
     ) {
-        let mut open: Vec<_> = recovery.restarts.iter().filter(|(_, it)| !it.is_over()).collect();
-        // Large VMs have the fewest places.
-        open.sort_by_key(|(vm, _)| Reverse(state.store.vm(vm).map(|vm| vm.memory_bytes)));
-        for (name, restart) in open {
+        let mut open = Vec::new();
+        let mut round = Round::default();
+        for (dead, recovery) in fenced {
+            for (name, restart) in recovery.restarts.iter().filter(|(_, it)| !it.is_over()) {
+                open.push((name, restart, dead, recovery));
+                if let (Some(vm), Some(host)) = (state.store.vm(name), &restart.host)
+                    && state.listed_vm(host, name).is_none()
+                {
+                    round.keep(state, vm, host);
+                }
+            }
+        }
+        open.sort_by_cached_key(|(vm, ..)| rank(state, vm));
+        self.locked.retain(|locked, _| open.iter().any(|(vm, ..)| *vm == locked));
+        for (name, restart, dead, recovery) in open {
             let Some(vm) = state.store.vm(name).cloned() else {
                 end(state, dead, name, Err("it was forgotten".into()));
                 continue;
@@ -59,6 +76,7 @@ impl Recoverer {
                         "that host is silent, or another copy runs: see rackferry doctor".into(),
                     );
                 } else if state.move_of(name).is_none() {
+                    self.take_turn(state, name, recovery, &mut round);
                     self.start(state, &vm, dead, host, true);
                 }
             } else if vm.owner != *dead {
@@ -79,12 +97,22 @@ impl Recoverer {
                     explain(state, dead, name, why.to_string());
                 }
             } else if state.move_of(name).is_none()
-                && !self.locked.contains_key(name)
-                && let Err(why) = self.place(state, ownership, &vm, restart, recovery)
+                && let Err(why) = self.place(state, ownership, &vm, restart, recovery, &mut round)
             {
                 end(state, dead, name, Err(why));
             }
         }
+    }
+
+    /// A locked VM only keeps its room: its lease may take minutes.
+    fn take_turn(&self, state: &State, vm: &VmName, recovery: &Recovery, round: &mut Round) {
+        if !self.locked.contains_key(vm) && state.now.since(recovery.since) < TURN_NS {
+            round.take_turn(state, vm);
+        }
+    }
+
+    fn is_idle(&self, state: &State, host: &HostName) -> bool {
+        can_protect(state, host) && !self.open.contains_key(host)
     }
 
     fn place(
@@ -94,6 +122,7 @@ impl Recoverer {
         vm: &VmRecord,
         restart: &Restart,
         recovery: &Recovery,
+        round: &mut Round,
     ) -> Result<(), String> {
         let host = match kept::usable(state, &vm.name) {
             Some(kept) => self.host_of_copy(state, vm, kept, restart, recovery)?,
@@ -102,10 +131,23 @@ impl Recoverer {
                 if saved.packed.is_empty() {
                     return Err(format!("on {}: {}", vm.owner, saved.obstacle));
                 }
-                self.choose(state, vm, restart, &recovery.places)?
+                self.choose(state, vm, restart, &recovery.places, round)?
             }
         };
-        let Some(host) = host else { return Ok(()) };
+        let Some(host) = host else {
+            // The hosts with room for it may not have found a new leader yet.
+            let is_awaited = |host| !can_protect(state, host) && !is_gone(state, host);
+            if state.store.hosts().keys().any(is_awaited) {
+                self.take_turn(state, &vm.name, recovery, round);
+            }
+            return Ok(());
+        };
+        round.keep(state, vm, &host);
+        self.take_turn(state, &vm.name, recovery, round);
+        let rests = self.locked.get(&vm.name).is_some_and(|it| state.now.since(it.at) < REST_NS);
+        if rests || !self.is_idle(state, &host) || !round.is_turn_of(state, &vm.name) {
+            return Ok(());
+        }
         if let Some(lost) = &restart.host {
             ownership.give_up_start(state, &vm.name, lost);
         }
@@ -147,17 +189,17 @@ impl Recoverer {
         if is_fenced && state.now.since(recovery.since) > LEASE_NS {
             return Err(format!("it needs {copy}, but {host} has not set that aside; see its log"));
         }
-        let is_busy = self.open.contains_key(host) || is_fenced;
-        Ok((can_protect(state, host) && !is_busy).then(|| host.clone()))
+        Ok((!is_fenced).then(|| host.clone()))
     }
 
-    /// The idle host with the most free memory; none if it has to wait for one.
+    /// Prefers an idle host, then the most free memory. None if a host may yet get room.
     fn choose(
         &self,
         state: &State,
         vm: &VmRecord,
         restart: &Restart,
         places: &[String],
+        round: &Round,
     ) -> Result<Option<HostName>, String> {
         let mut hosts: Vec<_> = match places {
             [] => state.store.hosts().keys().cloned().collect(),
@@ -170,15 +212,23 @@ impl Recoverer {
                 && !cordoned::is_cordoned(state, host)
         });
         let demand = capacity::demand(state, &vm.name, vm.memory_bytes);
-        let is_idle = |host: &&HostName| can_protect(state, host) && !self.open.contains_key(*host);
         let mut obstacles =
             Vec::from_iter(Some(restart.reason.clone()).filter(|it| !it.is_empty()));
-        let rooms = hosts.iter().filter(is_idle).filter_map(|host| {
+        let rooms = hosts.iter().filter(|host| can_protect(state, host)).filter_map(|host| {
             let room = capacity::room_for(state, &demand, host, None, MigrationRecord::is_active);
             room.admit(&demand).map_err(|why| obstacles.push(why.explain(host))).ok().map(|()| room)
         });
-        match rooms.min_by_key(|room| Reverse(room.free_bytes)) {
-            None if hosts.iter().all(|host| is_idle(&host)) => Err(match obstacles.is_empty() {
+        let rooms: Vec<_> = rooms.map(|room| round.rest_of(room)).collect();
+        // Room that is kept for another VM is free again if that one fails.
+        let is_hopeless = rooms.is_empty() && hosts.iter().all(|host| self.is_idle(state, host));
+        let lock = self.locked.get(&vm.name);
+        let best =
+            rooms.into_iter().filter(|room| room.admit(&demand).is_ok()).min_by_key(|room| {
+                let is_busy = !self.is_idle(state, &room.host);
+                (lock.map(|it| it.preference(&room.host)), is_busy, Reverse(room.free_bytes))
+            });
+        match best {
+            None if is_hopeless => Err(match obstacles.is_empty() {
                 true if places.is_empty() => "no other host is connected and takes VMs".into(),
                 true => format!("no host of {} takes VMs; name others with --to", shorten(places)),
                 false => shorten(&obstacles),
@@ -297,7 +347,7 @@ pub(super) fn answered(
             answered(state, ownership, vm, dead, host, RecoveryAnswer::Refused(why))
         }
         RecoveryAnswer::Unknown(why) => explain(state, dead, vm, why),
-        RecoveryAnswer::Locked(why) if is_leased => {
+        RecoveryAnswer::Locked(why) | RecoveryAnswer::Hung(why) if is_leased => {
             ownership.give_up_start(state, vm, host);
             let why = format!("a disk is locked or in use, so this is retried; on {host}: {why}");
             update(state, dead, vm, |it| (it.state, it.host, it.reason) = (Waiting, None, why));
@@ -305,11 +355,13 @@ pub(super) fn answered(
         RecoveryAnswer::Locked(why) => {
             ownership.give_up_start(state, vm, host);
             let why = format!(
-                "a disk is still locked; release the lock, and recover again; on {host}: {why}"
+                "a disk is still locked after {} min, and locks of NFS 3 never expire: release \
+                 those of {dead} on the storage server, then: rackferry recover {dead}; on {host}: {why}",
+                LEASE_NS / MINUTE_NS
             );
             end(state, dead, vm, Err(why));
         }
-        RecoveryAnswer::Refused(why) => {
+        RecoveryAnswer::Refused(why) | RecoveryAnswer::Hung(why) => {
             ownership.give_up_start(state, vm, host);
             update(state, dead, vm, |it| {
                 (it.state, it.reason) = (Waiting, format!("on {host}: {why}"));

@@ -8,6 +8,7 @@ pub(crate) mod managed;
 pub(crate) mod problems;
 pub(crate) mod protections;
 pub(crate) mod published;
+pub(crate) mod reserve;
 mod rows;
 pub(crate) mod unrecorded;
 pub(crate) mod views;

@@ -7,7 +7,9 @@ use rackferry_model::{
 
 use super::{
     advice::{self, Kind},
-    protections, unrecorded,
+    protections,
+    reserve::Rehearsal,
+    unrecorded,
     views::{self, Listed, MigrationView},
 };
 use crate::{
@@ -51,9 +53,11 @@ pub(crate) fn problems_behind(
     version: &str,
 ) -> (Vec<Problem>, Option<HostName>) {
     let mut found = if last.is_none() { problems_without_agents(state) } else { Vec::new() };
+    let rehearsal = Rehearsal::new(state);
     let mut count = 0;
     for (host, agent) in state.reports.agents.behind(last) {
         found.extend(problems_of_agent(state, host, agent, version));
+        found.extend(rehearsal.problem(host));
         count += agent.vms.len();
         if count >= vms {
             return (found, Some(host.clone()));
@@ -135,7 +139,9 @@ fn recover_first(state: &State, vm: &VmRecord) -> String {
     }
     let has_disks = vm.is_restartable() || kept::usable(state, &vm.name).is_some();
     let can = has_disks && state.is_declared_dead(&vm.owner);
-    if can { format!("rackferry recover {}; or ", vm.owner) } else { String::new() }
+    let failed = restart.filter(|it| it.is_over() && it.host.is_none());
+    let last = failed.map(|it| format!(" (the last attempt: {})", it.reason)).unwrap_or_default();
+    if can { format!("rackferry recover {}{last}; or ", vm.owner) } else { String::new() }
 }
 
 /// Moves that only a human can decide, or that wait for an agent with their VM stopped.

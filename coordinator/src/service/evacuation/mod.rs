@@ -84,9 +84,14 @@ impl Evacuations {
     ) -> Result<CreateEvacuationResponse, Status> {
         let validate_only = message.validate_only;
         let (request, planned) = convert::evacuation_request(message)?;
-        let warnings = self.judge_selector(request.clone()).await?;
+        let mut warnings = self.judge_selector(request.clone()).await?;
+        let wanted = request.clone();
+        let short = self.handle.ask(move |fleet, _| fleet.reserve_warning(&wanted)).await?;
         match Box::pin(self.plan_or_start(request, planned, validate_only, act)).await {
-            Ok(answer) => Ok(CreateEvacuationResponse { warnings, ..answer }),
+            Ok(answer) => {
+                warnings.extend(short);
+                Ok(CreateEvacuationResponse { warnings, ..answer })
+            }
             // They may be why no VM would move.
             Err(refusal)
                 if !warnings.is_empty() && reason_of(&refusal) == Some(Reason::VmNotMovable) =>

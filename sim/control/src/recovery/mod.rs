@@ -78,7 +78,8 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
 }
 
 fn limits() -> Limits {
-    let recovery = RecoveryLimits { fences: true, after_ns: 5 * STEP_NS, max_hosts: 2 };
+    let recovery =
+        RecoveryLimits { fences: true, after_ns: 5 * STEP_NS, max_hosts: 2, reserve_hosts: 0 };
     Limits { recovery, ..Limits::default() }
 }
 

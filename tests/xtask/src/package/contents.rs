@@ -41,6 +41,7 @@ pub const PACKAGES: [Package; 3] = [
                 "docs/examples/manager/access-rules.json",
                 "usr/share/doc/rackferry-coordinator/examples/",
             ),
+            ("docs/examples/fence/fence-ipmi", "usr/share/doc/rackferry-coordinator/examples/"),
             ("docs/examples/manager/virsh-driver", "usr/share/doc/rackferry-coordinator/examples/"),
             ("docs/examples/firewalld/rackferry-coordinator.xml", "usr/lib/firewalld/services/"),
             ("docs/examples/systemd/rackferry-coordinator.service", "usr/lib/systemd/system/"),

@@ -84,6 +84,11 @@ pub fn for_real_guests() -> Result<()> {
     real::build(&REAL_GUESTS)
 }
 
+/// Installs a fence agent and a simulated BMC, against which the example for fencing is tested.
+pub fn fencing() -> Result<()> {
+    apt::install(&["fence-agents", "ipmitool", "openipmi"])
+}
+
 /// Installs Slurm's daemons, against which the example for jobs is tested.
 pub fn slurm() -> Result<()> {
     apt::install(&["slurmctld", "slurmd", "slurm-client"])

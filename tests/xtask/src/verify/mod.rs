@@ -20,8 +20,10 @@ use crate::setup::{libraries, linter, promtool, tools};
 
 const SCRIPTS: &[&str] = &[
     ".ci/run",
+    "docs/examples/fence/fence-ipmi",
     "docs/examples/jobs/slurm",
     "docs/examples/manager/virsh-driver",
+    "tests/tests/recover/nfs.sh",
     "tests/nova/control.sh",
     "tests/nova/install.sh",
     "tests/nova/qemu.sh",
