@@ -27,8 +27,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} protected VM(s) have no current backup"
-          description: "rackferry protection list shows why."
+          summary: "{{ $value }} protected VM(s) have no current backup, or not the one that their policy asks for"
+          description: "rackferry doctor shows why."
       - alert: RackferryAgentAway
         expr: sum(rackferry_coordinator_hosts{state="away"}) > 0
         for: 2m

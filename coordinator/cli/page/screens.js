@@ -31,7 +31,7 @@ async function overview() {
   return () => [
     box("cards",
       tile("Hosts", hosts.length, `${away} away, ${hosts.filter((host) => host.cordoned).length} cordoned`),
-      tile("VMs", hosts.reduce((sum, host) => sum + host.vms, 0), `${moving.total} moving, ${protections.total} protected`),
+      tile("VMs", hosts.reduce((sum, host) => sum + host.vms, 0), `${moving.total} moving, ${protections.total} to protect`),
       tile("Saved against stock QEMU", saved(site.saving), site.saving.stock_bytes ? savedBy(site.saving) : "nothing counted yet"),
       tile("Problems", problems?.total ?? "–", problems ? h("a", { href: "#/problems" }, "causes and fixes") : "checking")),
     site.evacuations.length > 0 && section("Evacuations", [], site.evacuations.map(parts.evacuation)),

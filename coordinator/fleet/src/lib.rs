@@ -82,15 +82,15 @@ pub use planted::PlantedBug;
 pub use protection::ProtectRequest;
 pub use protection::check::ProtectionCheck;
 pub use records::{
-    Act, Aside, BatchMove, BatchRecord, BatchRequest, Before, Calendar, Caller, Change, Checked,
-    Clocks, CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation, Digests,
-    EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, KeptCopy,
-    Key, LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult, Moment,
-    MovePolicy, Numbers, OwnerState, Pair, PairFailure, PairStage, PlannedFigures,
-    ProtectionRecord, RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains,
-    Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage, StayingVm, SuspensionRecord,
-    SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY, Verdict, VmRecord, WallClock, Way,
-    Wish, log_version, shorten,
+    Act, Aside, BatchMove, BatchRecord, BatchRequest, Before, ByPolicy, Calendar, Caller, Change,
+    Checked, Clocks, CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation,
+    Digests, EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage,
+    KeptCopy, Key, LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult,
+    Moment, MovePolicy, Numbers, OwnerState, Pair, PairFailure, PairStage, PlannedFigures,
+    ProtectPolicy, ProtectionRecord, RecentMove, RecentRecord, Record, Recovery, RecoveryStage,
+    Rejected, Remains, Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage, StayingVm,
+    SuspensionRecord, SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY, Verdict, VmRecord,
+    WallClock, Way, Wish, log_version, shorten,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal};

@@ -98,6 +98,8 @@ pub enum PlantedBug {
     LoadsBeforeHandOver,
     /// A backup that is given up counts for nothing, though it may be the last copy.
     BackupDiscarded,
+    /// A VM that loses its label loses its backup, although its host is silent.
+    BackupGoesWithLabel,
     /// A backup without a checkpoint takes the place of the newest usable copy.
     KeepsUnseededCopy,
     /// A host whose VM has booted from a kept copy continues it when it returns.

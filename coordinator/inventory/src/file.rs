@@ -103,6 +103,8 @@ pub(crate) struct Policy {
     pub(crate) priority: Option<Spanned<u32>>,
     pub(crate) post_copy: Option<Spanned<bool>>,
     pub(crate) disruption: Option<Text>,
+    pub(crate) protect: Option<Text>,
+    pub(crate) budget: Option<Text>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use rackferry_model::{Disruption, view::Summary};
+use rackferry_model::{Disruption, protection::ProtectionMode, view::Summary};
 
 use crate::Mistake;
 
@@ -98,7 +98,7 @@ pub struct Link {
     pub compress_always: bool,
 }
 
-/// How VMs are to be moved.
+/// How VMs are to be moved and protected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub name: String,
@@ -110,6 +110,16 @@ pub struct Policy {
     pub priority: Option<u8>,
     /// What a VM that does not converge may be subjected to.
     pub disruption: Option<Disruption>,
+    /// `Some(None)` exempts its VMs from later policies.
+    pub protect: Option<Option<ProtectionMode>>,
+    pub budget_percent: Option<u32>,
+}
+
+impl Policy {
+    /// A policy is for VMs that have all its labels.
+    pub fn is_for(&self, labels: &Labels) -> bool {
+        self.matches.iter().all(|(label, value)| labels.get(label) == Some(value))
+    }
 }
 
 /// Labels of a VM.

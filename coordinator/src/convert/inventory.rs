@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_fleet::{
-    EvacuationId, Fleet, LaneView, Link, LinkView, Listed, MovePolicy, Record, Topology, VmName,
+    EvacuationId, Fleet, LaneView, Link, LinkView, Listed, MovePolicy, ProtectPolicy, Record,
+    Topology, VmName,
 };
 use rackferry_inventory::{Inventory, JOB, Labels, Policy, SUSPEND_GROUP, VmLabels};
 use rackferry_model::name::RECEIVED_NAME_LIMIT;
@@ -86,15 +87,27 @@ fn topology(inventory: &Inventory) -> Topology {
         labels: all_labels(inventory),
         jobs: named(inventory, JOB),
         suspend_groups: named(inventory, SUSPEND_GROUP),
+        protected: protected(inventory),
         policies: inventory.policies.iter().map(|one| policy(one, &inventory.vms)).collect(),
     }
 }
 
-/// A policy is for VMs that have all its labels.
-fn policy(policy: &Policy, vms: &[VmLabels]) -> MovePolicy {
-    let matches = |vm: &&VmLabels| {
-        policy.matches.iter().all(|(label, value)| vm.labels.get(label) == Some(value))
+/// The first of a VM's policies that has the key `protect` applies.
+fn protected(inventory: &Inventory) -> BTreeMap<VmName, ProtectPolicy> {
+    let policies: Vec<_> = inventory.policies.iter().filter(|it| it.protect.is_some()).collect();
+    let of = |vm: &VmLabels| {
+        let policy = policies.iter().find(|it| it.is_for(&vm.labels))?;
+        let (name, budget_percent) = (policy.name.clone(), policy.budget_percent);
+        Some((
+            vm.name.as_str().into(),
+            ProtectPolicy { name, mode: policy.protect??, budget_percent },
+        ))
     };
+    inventory.vms.iter().filter_map(of).collect()
+}
+
+fn policy(policy: &Policy, vms: &[VmLabels]) -> MovePolicy {
+    let matches = |vm: &&VmLabels| policy.is_for(&vm.labels);
     MovePolicy {
         name: policy.name.clone(),
         vms: vms.iter().filter(matches).map(|vm| vm.name.as_str().into()).collect(),
@@ -213,6 +226,36 @@ policies:
         };
         assert_eq!(topology.policies[0], databases);
         assert!(topology.policies[1].vms.is_empty(), "web has one of two labels");
+    }
+
+    #[test]
+    fn only_a_policy_protects_and_its_values_are_checked() {
+        let with = |keys: &str| {
+            let text = format!(
+                "version: 1
+vms:
+  - {{name: db, labels: {{protect: full}}}}
+  - {{name: test, labels: {{protect: full, env: test}}}}
+policies:
+  - {{name: tests, match: {{env: test}}, protect: none}}
+  - {{name: vital, match: {{protect: full}}, {keys}}}
+"
+            );
+            import(v1::ImportInventoryRequest { name: String::new(), text })
+        };
+        assert!(with("priority: 1").unwrap().1.protected.is_empty());
+        let mode = "full".parse().unwrap();
+        let vital = ProtectPolicy { name: "vital".into(), mode, budget_percent: Some(20) };
+        let protected = with("protect: full, budget: 20%").unwrap().1.protected;
+        assert_eq!(protected, BTreeMap::from([("db".into(), vital)]));
+        for (keys, advice) in [
+            ("protect: true", "use standby, full or none"),
+            ("protect: full, budget: 51%", "use 1% to 50%"),
+            ("budget: 5%", "add protect"),
+        ] {
+            let refusal = with(keys).unwrap_err();
+            assert!(refusal.message().contains(advice), "{refusal}");
+        }
     }
 
     #[test]

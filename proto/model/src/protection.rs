@@ -7,6 +7,7 @@ use crate::view::Received;
 use crate::word::words;
 use crate::{Crossing, Generation, HostName, MigrationId, VmName};
 
+/// In standby mode.
 pub const DEFAULT_BUDGET_PERCENT: u32 = 5;
 pub const BUDGET_PERCENT: std::ops::RangeInclusive<u32> = 1..=50;
 /// Of the definition that is saved for the restart of a VM.
@@ -97,6 +98,16 @@ words! {
         Failed = "failed",
         /// The primary is removed, or the backup has become the VM.
         Done = "done",
+    }
+}
+
+impl ProtectionMode {
+    /// In full mode answers wait for checkpoints, so these come as often as they may.
+    pub const fn default_budget_percent(self) -> u32 {
+        match self {
+            Self::Standby => DEFAULT_BUDGET_PERCENT,
+            Self::Full => *BUDGET_PERCENT.end(),
+        }
     }
 }
 

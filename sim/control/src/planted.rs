@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 71] = [
+const BUGS: [(Bug, u64); 72] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -71,6 +71,7 @@ const BUGS: [(Bug, u64); 71] = [
     (Bug::InFleet(Fleet::PrimaryNotFenced), 0),
     (Bug::InFleet(Fleet::LoadsBeforeHandOver), 6),
     (Bug::InFleet(Fleet::KeepsUnseededCopy), 2),
+    (Bug::InFleet(Fleet::BackupGoesWithLabel), 4),
     (Bug::InFleet(Fleet::BackupDiscarded), 2),
     (Bug::InFleet(Fleet::OwnerOfCopyNotFenced), 23),
     (Bug::InAgent(Agent::HungIsDead), 17),

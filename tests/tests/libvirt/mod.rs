@@ -16,6 +16,7 @@ mod luks;
 mod off;
 mod overlays;
 mod power;
+mod protect_policy;
 mod real;
 mod relay;
 mod same_disks;

@@ -15,7 +15,7 @@ pub struct Protect {
     /// What a failover may lose; default: standby.
     #[arg(long, value_parser = word::<ProtectionMode>())]
     pub mode: Option<ProtectionMode>,
-    /// Share of its time that the VM may be paused for checkpoints; default: 5%.
+    /// Share of its time that the VM may be paused for checkpoints; default: 5%, in full mode 50%.
     #[arg(long, value_name = "PERCENT", value_parser = budget)]
     pub budget: Option<u32>,
     #[command(flatten)]

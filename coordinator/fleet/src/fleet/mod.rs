@@ -166,6 +166,7 @@ impl Fleet {
         while let Some(signal) = self.state.next_signal() {
             any = true;
             self.groups.hear(&self.state, &signal);
+            self.protector.hear(&self.state, &signal);
             self.scheduling.hear(&mut self.state, &signal);
             self.recoverer.saver.hear(&self.state, &signal);
             self.publisher.hear(&signal);

@@ -32,7 +32,10 @@ use crate::{
         restore::{self, Restore, RestoreRequest},
         survey::{self, Survey, Surveying},
     },
-    protection::check::{self, ProtectionCheck},
+    protection::{
+        self,
+        check::{self, ProtectionCheck},
+    },
     records::{
         BatchRequest, Calendar, Checked, DefinitionMove, EvacuationRecord, ExpelledRecord,
         InventoryRecord, Moment, Recovery, Remains, Topology, Verdict,
@@ -102,7 +105,8 @@ impl Fleet {
     }
 
     pub fn may_import(&self, topology: &Topology) -> Result<(), Refusal> {
-        Groups::may_import(&self.state, topology)
+        Groups::may_import(&self.state, topology)?;
+        protection::policy::may_import(&self.state, topology)
     }
 
     pub fn vms_apart(&self) -> Vec<(VmName, HostName, String)> {

@@ -286,7 +286,9 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> bool {
         self.request(now, out, |fleet| {
-            fleet.scheduling.import_inventory(&mut fleet.state, text, topology)
+            let is_new = fleet.scheduling.import_inventory(&mut fleet.state, text, topology);
+            fleet.protector.review(&fleet.state);
+            is_new
         })
     }
 

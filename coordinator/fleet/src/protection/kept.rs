@@ -4,7 +4,7 @@ use rackferry_model::{HostName, VmName, protection::ReplicaState};
 
 use super::verdict::{MS_NS, Side};
 use crate::{
-    records::{KeptCopy, Moment, Pair, PairStage, ProtectionRecord, RecoveryStage},
+    records::{KeptCopy, Moment, Pair, PairStage, ProtectionRecord, Record, RecoveryStage},
     state::State,
 };
 
@@ -59,6 +59,15 @@ pub(super) fn follow_owner(state: &State, record: &mut ProtectionRecord) {
         && (record.is_wanted || kept.is_last || vm.starting_on.as_ref() == Some(&kept.host))
     {
         record.kept = Some(kept);
+    }
+}
+
+/// Before an ordinary migration to this host, which must not count as a boot from its copy.
+pub(crate) fn forget_on(state: &mut State, vm: &VmName, host: &HostName) {
+    if let Some(mut record) = state.store.protections().get(vm).cloned()
+        && record.kept.take_if(|kept| kept.host == *host).is_some()
+    {
+        state.store.put(Record::Protection(Box::new(record)));
     }
 }
 

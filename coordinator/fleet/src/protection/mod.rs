@@ -10,10 +10,12 @@ mod duties;
 pub(crate) mod kept;
 pub(crate) mod moves;
 mod place;
+pub(crate) mod policy;
 mod requests;
+mod seeding;
 pub(crate) mod verdict;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{
     Action, HostName, VmName,
@@ -29,6 +31,8 @@ use crate::{
 pub(crate) use duties::can_protect;
 pub use requests::ProtectRequest;
 
+/// Each is checked every second, and one message lists all.
+const PROTECTED_VMS: usize = 4096;
 /// Failures in a row after which the pause before a new backup stops doubling.
 const DOUBLINGS: usize = 9;
 /// A backup that has lasted so long ends a row of failures.
@@ -41,6 +45,8 @@ pub(crate) struct Protector {
     /// Hosts that need their list of duties.
     outdated: BTreeSet<HostName>,
     claims_dropped: Moment,
+    /// When a host was last looked for, for the VMs of policies.
+    turns: BTreeMap<VmName, Moment>,
 }
 
 impl Protector {
@@ -53,8 +59,31 @@ impl Protector {
         }
     }
 
-    pub(crate) fn tick(&mut self, state: &mut State) {
+    /// Has all VMs looked at that are protected, or should be.
+    pub(crate) fn review(&mut self, state: &State) {
         self.due.extend(state.store.protections().keys().cloned());
+        self.due.extend(state.topology().into_iter().flat_map(|it| it.protected.keys()).cloned());
+    }
+
+    pub(crate) fn hear(&mut self, state: &State, signal: &Signal) {
+        if let Signal::VmChanged(vm) | Signal::VmReported(vm) = signal
+            && policy::of(state, vm).is_some()
+        {
+            self.due.insert(vm.clone());
+        }
+    }
+
+    pub(crate) fn tick(&mut self, state: &mut State) {
+        let over = state.store.protections().values().filter(|it| policy::is_over(state, it));
+        for vm in over.map(|it| it.vm.clone()).collect::<Vec<_>>() {
+            let force = planted!(state, BackupGoesWithLabel);
+            // After a refusal the VM stays protected, and is listed so.
+            if self.unprotect(state, &vm, force).is_ok() {
+                state.note(false, format!("no policy protects VM {vm} any more"));
+            }
+        }
+        self.seed(state);
+        self.review(state);
         if !self.due.is_empty() {
             state.raise(Signal::ActivityChanged);
         }
@@ -68,7 +97,7 @@ impl Protector {
 
     pub(crate) fn advance(&mut self, state: &mut State) {
         for vm in std::mem::take(&mut self.due) {
-            let Some(mut record) = state.store.protections().get(&vm).cloned() else { continue };
+            let Some(mut record) = policy::record(state, &vm) else { continue };
             record.is_wanted &= state.store.vms().contains_key(&vm);
             kept::follow_owner(state, &mut record);
             record.fenced.retain(|host, session| {
@@ -97,7 +126,11 @@ impl Protector {
             state.raise(Signal::RackChanged(host.clone()));
             self.outdated.insert(host);
         }
-        if record.is_wanted || record.kept.is_some() || record.hosts().next().is_some() {
+        if record.is_wanted
+            || record.policy.is_some()
+            || record.kept.is_some()
+            || record.hosts().next().is_some()
+        {
             state.store.put(Record::Protection(Box::new(record)));
         } else {
             state.store.remove_protection(&record.vm);
@@ -112,6 +145,7 @@ fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
         Verdict::Enter(stage) => {
             match stage {
                 PairStage::Protected => {
+                    record.policy.iter_mut().for_each(|by| by.is_proven = true);
                     state.happened(Action::Protected, subject, &format!("by {}", pair.backup));
                 }
                 PairStage::TakenOver => take_over(state, record, &pair),
@@ -126,7 +160,6 @@ fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
             place::retry(state, record);
         }
         Verdict::Alone(why) => {
-            moves::fail(state, &record.vm, &why);
             state.note(true, format!("{subject} has no backup: {why}"));
             if pair.stage != PairStage::Seeding {
                 state.happened(Action::BackupLost, subject, &why);
@@ -140,8 +173,14 @@ fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
             let is_refusal =
                 pair.stage == PairStage::Seeding && verdict::is_refused(state, &record.vm, &pair);
             kept::give_up(state, record);
+            let by_policy = record.policy.as_mut().filter(|_| pair.stage == PairStage::Seeding);
+            // One refusal may be due to that host.
+            by_policy.into_iter().for_each(|by| by.is_proven &= is_refusal && hosts.len() == 1);
+            moves::fail(state, record, &why);
             record.failure = Some(PairFailure { why, hosts, at: state.now });
-            if is_refusal {
+            if record.policy.is_some() && pair.stage == PairStage::Seeding {
+                seeding::failed(state, record, &pair, is_refusal);
+            } else if is_refusal {
                 place::try_next(state, record);
             }
         }

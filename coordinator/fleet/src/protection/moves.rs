@@ -26,6 +26,16 @@ pub(crate) fn is_under_way(state: &State, migration: &MigrationRecord) -> bool {
         || state.store.vm(&migration.vm).is_some_and(|vm| vm.owner != migration.source)
 }
 
+/// The ordinary migration of a policy's VM waits until its hosts have ended its last pair.
+pub(crate) fn awaits_cleanup(state: &State, migration: &MigrationRecord) -> bool {
+    let has_replica = |host: &HostName| {
+        let reported = state.reports.agents.get(host).and_then(|agent| agent.replicas.as_ref());
+        reported.is_some_and(|(all, _)| all.contains_key(&migration.vm))
+    };
+    state.store.protections().get(&migration.vm).is_some_and(|it| it.policy.is_some())
+        && (has_replica(&migration.source) || has_replica(&migration.target))
+}
+
 /// The planned one first.
 fn targets(state: &State, migration: &MigrationRecord) -> Vec<HostName> {
     let evacuation = migration.placed_by().and_then(|id| state.store.evacuation(id));
@@ -53,12 +63,17 @@ pub(super) fn steer(state: &mut State, record: &mut ProtectionRecord) {
         }
         state.store.change_migration(*id, |migration| migration.target = owner);
         end_migration(state, *id, End::Moved, String::new());
-    } else if record.is_wanted && has_turn(state, &migration) {
+    } else if record.is_wanted && record.moves_by_failover() && has_turn(state, &migration) {
         if migration.started.is_none() {
             state.store.change_migration(*id, |migration| migration.started = Some(now));
         }
         if let Err(why) = approach(state, record, &targets(state, &migration)) {
-            fail(state, &record.vm, &why);
+            let has_backup = record.pair.as_ref().is_some_and(|it| it.stage != PairStage::Seeding);
+            if let Some(by) = record.policy.as_mut().filter(|_| !has_backup) {
+                by.is_proven = false;
+                kept::give_up(state, record);
+            }
+            fail(state, record, &why);
         }
     }
 }
@@ -87,9 +102,13 @@ fn approach(
     Ok(())
 }
 
-/// The backup that a migration has waited for is given up.
-pub(super) fn fail(state: &mut State, vm: &VmName, why: &str) {
-    if let Some(id) = queued(state, vm).filter(|it| has_turn(state, it)).map(|it| it.id) {
+/// The backup that a migration has waited for is given up. If a policy's VM is not expected to get
+/// another, the migration continues as an ordinary one.
+pub(super) fn fail(state: &mut State, record: &ProtectionRecord, why: &str) {
+    if record.policy.is_some() && !record.moves_by_failover() {
+        return;
+    }
+    if let Some(id) = queued(state, &record.vm).filter(|it| has_turn(state, it)).map(|it| it.id) {
         end_migration(
             state,
             id,
@@ -100,7 +119,7 @@ pub(super) fn fail(state: &mut State, vm: &VmName, why: &str) {
 }
 
 /// Its backup cannot be the only copy.
-fn may_replace(state: &State, record: &ProtectionRecord) -> bool {
+pub(super) fn may_replace(state: &State, record: &ProtectionRecord) -> bool {
     record.pair.as_ref().is_none_or(|pair| match pair.stage {
         PairStage::Seeding => true,
         PairStage::Protected => {
@@ -110,7 +129,12 @@ fn may_replace(state: &State, record: &ProtectionRecord) -> bool {
     })
 }
 
-fn replace(state: &mut State, record: &mut ProtectionRecord, backup: HostName, why: &str) {
+pub(super) fn replace(
+    state: &mut State,
+    record: &mut ProtectionRecord,
+    backup: HostName,
+    why: &str,
+) {
     let old = kept::give_up(state, record);
     record.pair = Some(place::pair_with(state, &record.vm, backup));
     if old.is_some_and(|old| old.stage == PairStage::Protected) {

@@ -149,20 +149,26 @@ pub(super) fn pair_with(state: &mut State, vm: &VmName, backup: HostName) -> Pai
     }
 }
 
-/// Finds a new backup, after a pause that doubles with each failure.
+/// The pause before a new backup doubles with each failure.
+pub(super) fn pauses(state: &State, record: &ProtectionRecord) -> bool {
+    record.failure.as_ref().is_some_and(|it| state.now.since(it.at) < SECOND_NS << it.hosts.len())
+}
+
+/// Finds a new backup. The VMs of policies wait for their [turn](super::seeding) instead.
 pub(super) fn retry(state: &mut State, record: &mut ProtectionRecord) {
-    let pauses =
-        |failure: &PairFailure| state.now.since(failure.at) < SECOND_NS << failure.hosts.len();
-    if !record.is_wanted || record.failure.as_ref().is_some_and(pauses) {
+    if !record.is_wanted || record.policy.is_some() || pauses(state, record) {
         return;
     }
     match new_pair(state, record) {
         Ok(pair) => record.pair = Some(pair),
-        Err(why) => {
-            let first = || PairFailure { why: String::new(), hosts: Vec::new(), at: state.now };
-            record.failure.get_or_insert_with(first).why = why;
-        }
+        Err(why) => explain(state, record, why),
     }
+}
+
+/// Records why no host was found.
+pub(super) fn explain(state: &State, record: &mut ProtectionRecord, why: String) {
+    let first = || PairFailure { why: String::new(), hosts: Vec::new(), at: state.now };
+    record.failure.get_or_insert_with(first).why = why;
 }
 
 /// After a refusal, tries a host that has not refused yet. Only an agent knows its free space.

@@ -1,22 +1,17 @@
 //! The requests `protect`, `unprotect` and `failover`. A refused one changes nothing.
 
-use std::collections::BTreeMap;
-
 use rackferry_model::{
     HostName, RunState, VmName,
-    protection::{DEFAULT_BUDGET_PERCENT, DISK_ERROR, ProtectionMode, ReplicaState},
+    protection::{DISK_ERROR, ProtectionMode, ReplicaState},
 };
 
-use super::{Protector, devices, kept, place, verdict::Side};
+use super::{PROTECTED_VMS, Protector, devices, kept, place, policy, verdict::Side};
 use crate::{
     hosts::places,
-    records::{Pair, PairStage, ProtectionRecord, log_version},
+    records::{ByPolicy, Pair, PairStage, ProtectionRecord, log_version},
     refusal::Refusal,
     state::State,
 };
-
-/// Each is checked every second, and one message lists all.
-const PROTECTED_VMS: usize = 4096;
 
 pub(super) const CANNOT: &str = "cannot be protected: ";
 
@@ -63,6 +58,7 @@ impl Protector {
     ) -> Result<(), Refusal> {
         let Some(mut record) = record_of(state, vm)? else { return Ok(()) };
         record.is_wanted = false;
+        record.policy = policy::of(state, vm).map(|_| ByPolicy::default());
         let pair = record.pair.take_if(|pair| {
             pair.stage != PairStage::TakenOver || force && devices::may_be_torn(state, vm, pair)
         });
@@ -164,7 +160,8 @@ pub(super) fn wanted(state: &State, request: ProtectRequest) -> Result<Protectio
     let ProtectRequest { vm, places, mode, budget_percent } = request;
     let refused = |why| Refusal::Protection(vm.clone(), format!("{CANNOT}{why}"));
     let old = record_of(state, &vm)?;
-    match state.store.protections().len() {
+    let promised = state.topology().map_or(0, |it| policy::count(state, it));
+    match state.store.protections().len().max(promised) {
         0 if state.log_version < log_version::PROTECTIONS => {
             return Err(Refusal::OlderCoordinator);
         }
@@ -179,22 +176,27 @@ pub(super) fn wanted(state: &State, request: ProtectRequest) -> Result<Protectio
     if pair.as_ref().is_some_and(Pair::is_failing_over) {
         return Err(refused("it is failing over; try again in a moment".into()));
     }
-    let fenced = old.as_ref().map_or_else(BTreeMap::new, |old| old.fenced.clone());
-    let kept = old.as_ref().and_then(|old| old.kept.clone());
+    let mut record = old.clone().unwrap_or_else(|| ProtectionRecord::new(vm.clone()));
     let old = old.as_ref().filter(|old| old.is_wanted);
-    let record = ProtectionRecord {
-        vm: vm.clone(),
-        is_wanted: true,
-        mode: mode.or(old.map(|old| old.mode)).unwrap_or_default(),
-        budget_percent: budget_percent
-            .or(old.map(|old| old.budget_percent))
-            .unwrap_or(DEFAULT_BUDGET_PERCENT),
-        places: old.filter(|_| places.is_empty()).map_or(places, |old| old.places.clone()),
-        pair: pair.clone(),
-        fenced,
-        failure: None,
-        kept,
-    };
+    (record.is_wanted, record.failure) = (true, None);
+    record.places = old.filter(|_| places.is_empty()).map_or(places, |old| old.places.clone());
+    if let Some(policy) = policy::of(state, &vm) {
+        policy::apply(policy, &mut record);
+        if mode.is_some_and(|it| it != record.mode)
+            || budget_percent.is_some_and(|it| it != record.budget_percent)
+        {
+            let why = format!(
+                "has its mode and budget from policy {}; change them in the inventory",
+                policy.name
+            );
+            return Err(Refusal::Protection(vm.clone(), why));
+        }
+    } else {
+        let chosen = old.filter(|old| !old.has_default_budget).map(|old| old.budget_percent);
+        let mode = mode.or(old.map(|old| old.mode)).unwrap_or_default();
+        record.set_mode(mode, budget_percent.or(chosen));
+        record.policy = None;
+    }
     Ok(record)
 }
 
@@ -215,5 +217,5 @@ fn may_discard(state: &State, vm: &VmName, pair: Option<&Pair>) -> Result<(), Re
 
 fn record_of(state: &State, vm: &VmName) -> Result<Option<ProtectionRecord>, Refusal> {
     state.known_vm(vm)?;
-    Ok(state.store.protections().get(vm).cloned())
+    Ok(policy::record(state, vm))
 }

@@ -132,3 +132,11 @@ pub(super) fn is_refused(state: &State, vm: &VmName, pair: &Pair) -> bool {
     report(&pair.backup).is_some()
         || report(&pair.primary).is_some_and(|it| it.reason.starts_with(&refusal))
 }
+
+/// An agent reports its primaries each second, so it may be missed before its connection is.
+pub(crate) fn is_silent(state: &State, host: &HostName) -> bool {
+    state.reports.agents.get(host).is_none_or(|agent| {
+        let is_late = |at| state.now.since(at) / MS_NS > SILENT_MS;
+        agent.replicas.as_ref().is_some_and(|(all, at)| !all.is_empty() && is_late(*at))
+    })
+}

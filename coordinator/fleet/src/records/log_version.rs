@@ -11,5 +11,7 @@ pub const GROUPS: u32 = 5;
 pub const PROTECTIONS: u32 = 6;
 /// Migrations that a manager makes.
 pub const MANAGERS: u32 = 7;
+/// Inventories whose policies protect VMs.
+pub const PROTECT_POLICIES: u32 = 8;
 /// What this program reads.
-pub const LATEST: u32 = MANAGERS;
+pub const LATEST: u32 = PROTECT_POLICIES;

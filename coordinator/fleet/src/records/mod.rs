@@ -28,7 +28,9 @@ pub use delegation::{Before, Delegation};
 pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
 pub use host::{CordonNote, HostRecord};
 pub use name::{Moment, shorten};
-pub use protection::{KeptCopy, Pair, PairFailure, PairStage, ProtectionRecord};
+pub use protection::{
+    ByPolicy, KeptCopy, Pair, PairFailure, PairStage, ProtectPolicy, ProtectionRecord,
+};
 pub use recent::{RecentMove, RecentRecord};
 pub use record::{
     Change, EvacuationRecord, ExpelledRecord, InventoryRecord, JobStage, Key, LimitRecord,

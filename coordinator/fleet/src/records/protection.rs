@@ -17,6 +17,12 @@ pub struct ProtectionRecord {
     pub is_wanted: bool,
     pub mode: ProtectionMode,
     pub budget_percent: u32,
+    /// Nobody has chosen the budget, so it changes with the mode.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_default_budget: bool,
+    /// Also after `unprotect`, which suspends the policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<ByPolicy>,
     /// Racks and hosts for backups; empty: any.
     pub places: Vec<String>,
     pub pair: Option<Pair>,
@@ -26,6 +32,23 @@ pub struct ProtectionRecord {
     pub failure: Option<PairFailure>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<KeptCopy>,
+}
+
+/// What a policy of the inventory asks for a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProtectPolicy {
+    pub name: String,
+    pub mode: ProtectionMode,
+    pub budget_percent: Option<u32>,
+}
+
+/// Of a VM that a policy protects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ByPolicy {
+    /// It was protected before it had the policy, and stays so without it.
+    pub is_also_by_hand: bool,
+    /// It has had a backup, and is expected to get the next one.
+    pub is_proven: bool,
 }
 
 /// The disks that a backup or a replaced primary has left.
@@ -94,6 +117,35 @@ impl Pair {
 }
 
 impl ProtectionRecord {
+    /// Of a VM that is not protected.
+    pub(crate) fn new(vm: VmName) -> Self {
+        let mode = ProtectionMode::default();
+        Self {
+            vm,
+            is_wanted: false,
+            mode,
+            budget_percent: mode.default_budget_percent(),
+            has_default_budget: true,
+            policy: None,
+            places: Vec::new(),
+            pair: None,
+            fenced: BTreeMap::new(),
+            failure: None,
+            kept: None,
+        }
+    }
+
+    pub(crate) fn set_mode(&mut self, mode: ProtectionMode, budget_percent: Option<u32>) {
+        self.mode = mode;
+        self.budget_percent = budget_percent.unwrap_or(mode.default_budget_percent());
+        self.has_default_budget = budget_percent.is_none();
+    }
+
+    /// A label must not tie a VM that gets no backup to its host.
+    pub(crate) fn moves_by_failover(&self) -> bool {
+        self.pair.is_some() || self.is_wanted && self.policy.is_none_or(|by| by.is_proven)
+    }
+
     /// Hosts that have a duty for it.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = &HostName> {
         self.pair.iter().flat_map(|pair| [&pair.primary, &pair.backup]).chain(self.fenced.keys())

@@ -375,7 +375,7 @@ impl Store {
     }
 
     pub(crate) fn is_protected(&self, vm: &VmName) -> bool {
-        self.protections.get(vm).is_some_and(|one| one.is_wanted || one.pair.is_some())
+        self.protections.get(vm).is_some_and(ProtectionRecord::moves_by_failover)
     }
 
     /// The VM needs no further room there.

@@ -9,6 +9,8 @@ use std::{
 use rackferry_model::{Disruption, HostName, LinkName, RackName, VmName, label::Labels};
 use serde::{Deserialize, Serialize};
 
+use super::protection::ProtectPolicy;
+
 /// Racks with their hosts, and links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
@@ -42,6 +44,8 @@ pub struct Topology {
     /// How VMs are to be moved, in the order of the inventory.
     #[serde(default)]
     pub policies: Vec<MovePolicy>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub protected: BTreeMap<VmName, ProtectPolicy>,
     /// Not stored, as ranges make them far larger than the inventory: each leader reads them anew.
     #[serde(skip)]
     pub labels: BTreeMap<VmName, Arc<Labels>>,

@@ -12,7 +12,7 @@ use crate::{
         unanswered,
     },
     placement::Obstacle,
-    protection::moves,
+    protection::{kept, moves},
     records::{MigrationRecord, Stage},
     state::{State, Wait},
 };
@@ -129,6 +129,7 @@ impl Scheduling {
                 if let Some(loads) = &mut pass.loads {
                     self.add_load(state, &migration, &target, loads);
                 }
+                kept::forget_on(state, &migration.vm, &target);
                 return self.prepare(state, id, target);
             }
             Ok(Start::Failover) => (Wait::new(WaitCode::Failover, &migration.target), soon(state)),
@@ -182,7 +183,7 @@ impl Scheduling {
         } else if !state.listed_vm(source, &migration.vm).is_some_and(can_leave) {
             return Err((Wait::new(WaitCode::VmNotRunning, source), at_source));
         }
-        if state.store.is_protected(&migration.vm) {
+        if state.store.is_protected(&migration.vm) || moves::awaits_cleanup(state, migration) {
             return Ok(Start::Failover);
         }
         if is_full(state, pass) {

@@ -79,6 +79,7 @@ pub(super) fn problems_of_agent<'a>(
     });
     let of_vm = |vm: &VmReport| [copy_problem(state, host, vm), spec_problem(state, host, vm)];
     let strangers = unrecorded::stranger_problems(state, host, agent);
+    let strangers = strangers.into_iter().chain(protections::unmanaged(state, host, agent));
     let listed = agent.vms.values().flat_map(of_vm).flatten();
     listed.map(|problem| with_uuid(state, problem)).chain(strangers).chain(other_version)
 }

@@ -9,16 +9,16 @@ use rackferry_model::{
 use super::problems::{Problem, about};
 use crate::{
     protection::{
-        devices, kept,
-        verdict::{OUTDATED_MS, SILENT_MS, Side},
+        devices, kept, policy,
+        verdict::{OUTDATED_MS, Side, is_silent},
     },
-    records::{KeptCopy, Pair, PairStage, ProtectionRecord},
+    records::{KeptCopy, Pair, PairStage, ProtectionRecord, shorten},
     recovery,
-    state::State,
+    state::{Agent, State},
 };
 
 pub(crate) fn view(state: &State, record: &ProtectionRecord) -> Option<Protection> {
-    let vm = state.store.vm(&record.vm).filter(|_| record.is_wanted)?;
+    let vm = state.store.vm(&record.vm).filter(|_| record.is_wanted || record.policy.is_some())?;
     let mut view = Protection {
         vm: vm.name.clone(),
         mode: Received(Some(record.mode)),
@@ -30,7 +30,14 @@ pub(crate) fn view(state: &State, record: &ProtectionRecord) -> Option<Protectio
         reason: record.failure.as_ref().map(|failure| failure.why.clone()).unwrap_or_default(),
         figures: Default::default(),
     };
-    let Some(pair) = &record.pair else { return Some(view) };
+    let Some(pair) = &record.pair else {
+        if record.policy.is_some() {
+            let failure = Some(view.reason).filter(|why| !why.is_empty());
+            let why = policy::obstacle(state, record).or(failure);
+            view.reason = why.unwrap_or_else(|| "it waits for its turn".into());
+        }
+        return Some(view);
+    };
     let [primary, backup] = Side::both(state, &vm.name, pair);
     let is_ready = |side: &Side| side.state == Some(ReplicaState::Ready);
     view.state.0 = Some(match pair.stage {
@@ -54,8 +61,18 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
     let Protection { vm, host, reason, .. } = view(state, record)?;
     let (code, cause, fix) = match record.pair.as_ref().filter(|it| it.stage != PairStage::Seeding)
     {
-        Some(pair) => of_pair(state, record, pair)?,
-        None if is_silent(state, &host) => without_primary(state, &vm, &host),
+        Some(pair) => {
+            of_pair(state, record, pair).or_else(|| short_of_policy(state, record, pair))?
+        }
+        None if !record.is_wanted => {
+            (ProblemCode::Unprotected, reason, format!("rackferry protect {vm}"))
+        }
+        // Without a backup so far, nothing is known about its disks.
+        None if is_silent(state, &host)
+            && (record.moves_by_failover() || record.kept.is_some()) =>
+        {
+            without_primary(state, &vm, &host)
+        }
         None if record.kept.as_ref().is_some_and(|kept| kept.is_last) => (
             ProblemCode::VmDown,
             format!(
@@ -74,14 +91,50 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
             format!("it is retried; to retry now: rackferry protect {vm}"),
         ),
     };
+    let cause = match policy::of(state, &vm) {
+        Some(policy) => format!("{cause} (policy {})", policy.name),
+        None => cause,
+    };
     Some(Problem { vm: Some(vm), ..about(code, &host, cause, fix) })
 }
 
-/// An agent reports its primaries each second, so it may be missed before its connection is.
-fn is_silent(state: &State, host: &HostName) -> bool {
-    state.reports.agents.get(host).is_none_or(|agent| {
-        let is_late = |at| state.now.since(at) / 1_000_000 > SILENT_MS;
-        agent.replicas.as_ref().is_some_and(|(all, at)| !all.is_empty() && is_late(*at))
+/// Its backup is current, but not what its policy asks for.
+fn short_of_policy(
+    state: &State,
+    record: &ProtectionRecord,
+    pair: &Pair,
+) -> Option<(ProblemCode, String, String)> {
+    let vm = &record.vm;
+    let policy = policy::of(state, vm).filter(|_| pair.stage == PairStage::Protected)?;
+    let (what, option, failure) = if record.mode != policy.mode {
+        (format!("it is still in {} mode", record.mode), "", None)
+    } else if policy::is_too_near(state, record) {
+        let what = format!("its backup on {} is in its own rack", pair.backup);
+        (what, " --to RACK", record.failure.as_ref())
+    } else {
+        return None;
+    };
+    let why = policy::obstacle(state, record).unwrap_or_else(|| match failure {
+        Some(it) if it.why.is_empty() => format!("{} did not take it", shorten(&it.hosts)),
+        Some(it) => it.why.clone(),
+        None => "it waits for its turn".into(),
+    });
+    let fix = format!("it is retried; to retry now: rackferry protect {vm}{option}");
+    Some((ProblemCode::Unprotected, format!("{what}: {why}"), fix))
+}
+
+/// VMs of policies that run on a host whose agent does not manage them.
+pub(super) fn unmanaged<'a>(
+    state: &'a State,
+    host: &'a HostName,
+    agent: &'a Agent,
+) -> impl Iterator<Item = Problem> + 'a {
+    agent.strangers.iter().flat_map(|it| &it.names).filter_map(move |name| {
+        let vm = VmName::from(name.as_str());
+        let policy = policy::of(state, &vm).filter(|_| state.store.vm(&vm).is_none())?;
+        let cause = format!("it has no backup: no agent manages it (policy {})", policy.name);
+        let fix = "add it to [libvirt] in agent.toml, or start it with rackferry-agent vm start";
+        Some(Problem { vm: Some(vm), ..about(ProblemCode::Unprotected, host, cause, fix.into()) })
     })
 }
 

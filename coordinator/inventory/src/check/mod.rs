@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use rackferry_model::control::GROUP_VMS_MAX;
 use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_written_name};
+use rackferry_model::protection::{BUDGET_PERCENT, ProtectionMode};
 use rackferry_text::{
     list::{count, expand},
     unit::{self, NotA},
@@ -45,7 +46,8 @@ pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
     inventory.racks = check.racks(&file);
     inventory.links = check.links(&file);
     check.unlinked(&file, &inventory.links);
-    inventory.policies = file.policies.iter().map(|policy| check.policy(policy)).collect();
+    inventory.policies =
+        file.policies.iter().map(|policy| check.policy(policy, &file.vms)).collect();
     let mut sizes = BTreeMap::new();
     for vm in &file.vms {
         let names = check.names(&vm.name, Kind::Vm);
@@ -255,7 +257,7 @@ impl Check {
         named.then_some(Link { name, a, b, rate, cost, compress_always })
     }
 
-    fn policy(&mut self, policy: &file::Policy) -> Policy {
+    fn policy(&mut self, policy: &file::Policy, vms: &[file::Vm]) -> Policy {
         self.name(&policy.name, Kind::Policy);
         if policy.matches.is_empty() {
             let what = format!("policy {} matches nothing", policy.name.value);
@@ -277,12 +279,43 @@ impl Check {
             self.warnings.push(Mistake::of(post_copy, what, "remove post_copy"));
         }
         let priority = policy.priority.as_ref();
-        Policy {
+        let protect = policy.protect.as_ref().map(|text| self.protect(text));
+        let read = Policy {
             name: policy.name.value.clone(),
             matches: policy.matches.clone(),
             max_downtime_ms: self.read_some(policy.max_downtime.as_ref(), unit::duration_ms),
             priority: priority.map(|number| self.within(number, 0, 100, "priority") as u8),
             disruption,
+            protect,
+            budget_percent: policy
+                .budget
+                .as_ref()
+                .and_then(|it| self.budget(it, protect.flatten())),
+        };
+        if protect.flatten().is_some() && !vms.iter().any(|vm| read.is_for(&vm.labels)) {
+            let what = format!("policy {} protects no VM", read.name);
+            self.warnings.push(Mistake::of(&policy.name, what, "give VMs its labels in vms"));
         }
+        read
+    }
+
+    fn protect(&mut self, text: &Text) -> Option<ProtectionMode> {
+        let mode = text.value.parse().ok();
+        if mode.is_none() && text.value != "none" {
+            let what = format!("{:?} is not a value of protect", text.value);
+            self.found(text, what, "use standby, full or none");
+        }
+        mode
+    }
+
+    fn budget(&mut self, text: &Text, mode: Option<ProtectionMode>) -> Option<u32> {
+        let percent = self.read(text, unit::percent).map(u32::from)?;
+        if !BUDGET_PERCENT.contains(&percent) {
+            self.found(text, format!("budget {percent}% is out of range"), "use 1% to 50%");
+        } else if mode.is_none() {
+            let what = format!("budget {percent}% is in a policy that does not protect");
+            self.found(text, what, "add protect: standby, or protect: full");
+        }
+        Some(percent)
     }
 }

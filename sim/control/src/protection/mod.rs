@@ -4,6 +4,7 @@
 //! Clients watch a counter in the guest.
 
 mod host;
+mod policy;
 mod recovery;
 mod session;
 
@@ -35,6 +36,7 @@ struct World<'a> {
     clients: Clients,
     connections: u64,
     mode: ProtectionMode,
+    policy: Option<policy::Policy>,
     /// The time of the newest copy of the disks that the log has relied on.
     newest: Option<Moment>,
 }
@@ -44,26 +46,40 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
     let now = Moment(START);
     let log = Log::default();
     let mode = if dice.chance(500) { ProtectionMode::Full } else { ProtectionMode::Standby };
-    let mut hosts = ["a", "b", "c"].map(Host::new);
+    let policy = (seed % 5 == 4).then(policy::Policy::default);
+    let mut hosts = ["a", "b", if policy.is_some() { "a2" } else { "c" }].map(Host::new);
     let clients = Clients::default();
     hosts[0].vm = Some(Vm::default());
     let fleet = log.elect(Limits::default(), now, bug);
-    let mut world =
-        World { dice, trace, now, fleet, log, hosts, clients, connections: 0, mode, newest: None };
+    let mut world = World {
+        dice,
+        trace,
+        now,
+        fleet,
+        log,
+        hosts,
+        clients,
+        connections: 0,
+        mode,
+        policy,
+        newest: None,
+    };
     for _ in 0..FAULTY_STEPS {
+        world.change_label();
         world.strike(bug);
         world.step()?;
     }
     for _ in 0..HEALED_STEPS {
         world.hosts.iter_mut().for_each(|host| host.repair(world.now));
         let answers = world.clients.answers;
+        world.set_label(true);
         world.revive();
         world.recover_empty_owner();
         world.step()?;
         let is_protected =
             world.view().is_some_and(|it| it.state.0 == Some(ProtectionState::Protected));
         let copies = world.hosts.iter().filter(|host| host.vm.is_some()).count();
-        if is_protected && copies == 1 && world.clients.answers > answers {
+        if is_protected && world.is_placed() && copies == 1 && world.clients.answers > answers {
             return Ok(());
         }
     }
@@ -78,16 +94,22 @@ impl World<'_> {
             self.run_agent(at)?;
             self.hosts[at].run(&mut self.clients)?;
         }
+        let pair = self.ready_pair();
         self.handle(Event::Tick);
+        self.check_policy(pair)?;
         self.restart();
         self.check_copies()?;
-        if self.view().is_none() {
-            let mode = Some(self.mode);
-            let places = Vec::new();
-            let request = ProtectRequest { vm: VM.into(), places, mode, budget_percent: None };
-            self.turn(|fleet, now, out| fleet.protect(request, now, out).is_ok());
+        if self.policy.is_none() && self.view().is_none() {
+            self.protect();
         }
         Ok(())
+    }
+
+    fn protect(&mut self) {
+        let mode = Some(self.mode);
+        let places = Vec::new();
+        let request = ProtectRequest { vm: VM.into(), places, mode, budget_percent: None };
+        self.turn(|fleet, now, out| fleet.protect(request, now, out).is_ok());
     }
 
     /// Messages of a stream keep their order, and may be late by any time.
