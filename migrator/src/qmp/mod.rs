@@ -52,6 +52,7 @@ pub use hold::{Accelerator, Rest};
 pub use images::ImageFacts;
 pub use mirror::WritableDisk;
 pub use names::FdSets;
+pub use redirect::Netdev;
 pub use settings::MigrationSettings;
 pub use source::{SourceCaps, SourceFacts};
 pub use types::{MigrationInfo, MigrationStatus, QemuVersion, RamInfo, RunState, Valve};

@@ -16,9 +16,23 @@ struct Chardev {
     label: String,
 }
 
+/// One queue of a network back end.
+#[derive(Debug)]
+pub struct Netdev {
+    pub id: String,
+    about: String,
+}
+
+impl Netdev {
+    /// Such as `type`, and a tap's `fd` or `ifname`.
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.about.split(',').find_map(|it| it.strip_prefix(key)?.strip_prefix('='))
+    }
+}
+
 impl Qmp {
-    /// The ids of the VM's network back ends, once per queue.
-    pub async fn netdevs(&self) -> Result<Vec<String>, QmpError> {
+    /// The VM's network back ends, once per queue.
+    pub async fn netdevs(&self) -> Result<Vec<Netdev>, QmpError> {
         Ok(netdevs(&self.human("info network").await?))
     }
 
@@ -58,10 +72,13 @@ impl Qmp {
     }
 }
 
-fn netdevs(network: &str) -> Vec<String> {
+fn netdevs(network: &str) -> Vec<Netdev> {
     let clients = network.lines().filter_map(|line| line.split_once(": index="));
     let back_ends = clients.filter(|(_, about)| !about.contains(",type=nic,"));
-    back_ends.filter_map(|(before, _)| Some(before.rsplit(' ').next()?.to_owned())).collect()
+    let netdev = |(before, about): (&str, &str)| {
+        Some(Netdev { id: before.rsplit(' ').next()?.to_owned(), about: about.to_owned() })
+    };
+    back_ends.filter_map(netdev).collect()
 }
 
 #[cfg(test)]
@@ -71,6 +88,8 @@ mod tests {
         let network = "hub 0\r\n \\ hub0port1: user.0: index=0,type=user,net=10.0.2.0\r\n\
             nic0: index=0,type=nic,model=virtio-net-pci\r\n \\ net0: index=0,type=tap,fd=9\r\n\
             filters:\r\n  - dump: type=filter-dump\r\n";
-        assert_eq!(super::netdevs(network), ["user.0", "net0"]);
+        let netdevs = super::netdevs(network);
+        let found: Vec<_> = netdevs.iter().map(|it| (&*it.id, it.get("fd"))).collect();
+        assert_eq!(found, [("user.0", None), ("net0", Some("9"))]);
     }
 }

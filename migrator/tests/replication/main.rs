@@ -3,6 +3,7 @@
 
 mod failures;
 mod figures;
+mod gate;
 mod linux;
 mod pair;
 mod qemu;

@@ -112,7 +112,7 @@ async fn the_slow_down_of_workloads() {
         1.0 / alone[1]
     );
     let (mut primary, _standby) = Hosts::new().protect(&vm, &machine).await.unwrap();
-    let mut gate = OutputGate::close(&vm.qmp).await.unwrap();
+    let mut gate = OutputGate::close(&vm.qmp, vm.process().0).await.unwrap();
     for length in [Some(50), Some(100), Some(200), None].map(|ms| ms.map(Duration::from_millis)) {
         let stop = CancellationToken::new();
         let measure = async {

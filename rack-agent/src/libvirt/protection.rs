@@ -2,7 +2,6 @@
 //!
 //! **Invariant:** neither host of a pair starts the domain when it boots.
 
-use std::fs;
 use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
@@ -14,7 +13,7 @@ use rackferry_libvirt::wire::{Domain, call};
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::replication::{Image, Replicas};
 use rackferry_migrator::vm::ArrivingVm;
-use rackferry_model::protection::{Duty, ProtectionMode};
+use rackferry_model::protection::Duty;
 use rackferry_proto::v1;
 
 use super::copied::Survey;
@@ -42,7 +41,7 @@ impl Backend for Domains {
         let ProtectionContext { vms, peers, preflight, .. } = &session.context;
         let libvirt = self.libvirt()?;
         let driver = self.driver(vm)?;
-        let copied = check(vms, libvirt, vm, duty.mode).await?;
+        let copied = check(vms, libvirt, vm).await?;
         offer::check_qemu(vm, qmp, duty.mode).await?;
         let images = copied.iter().map(|disk| disk.path.clone()).collect();
         let (handover, disks) = hold(session, libvirt, driver.domain(), qmp, copied).await?;
@@ -128,12 +127,7 @@ impl Configuration for DomainXml {
 
 /// The disks that a backup needs copies of. Refuses what libvirt shows to be unfit, before the
 /// monitor taints the domain.
-async fn check(
-    vms: &VmManager,
-    libvirt: &Libvirt,
-    vm: &Vm,
-    mode: ProtectionMode,
-) -> Result<Vec<CopiedDisk>> {
+async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<CopiedDisk>> {
     let survey = Survey::of(vms, libvirt, vm).await?;
     ensure!(
         !qemu_conf::has_lock_manager(),
@@ -147,11 +141,6 @@ async fn check(
     if let Some(obstacle) = libvirt.obstacles(described, &xml).into_iter().next() {
         bail!(obstacle);
     }
-    ensure!(
-        mode == ProtectionMode::Standby || !has_vhost(vm)?,
-        "full mode cannot hold packets of vhost-net; give each <interface> a <driver \
-         name='qemu'/>, or use --mode standby"
-    );
     for disk in survey.disks.iter().filter(|disk| !disk.drive.readonly && !disk.is_detached) {
         ensure!(
             disk.is_own,
@@ -168,12 +157,6 @@ async fn check(
         ensure!(!is_shared, "{} is on shared storage; each copy needs its own", path.display());
     }
     survey.copied(vms, libvirt, vm).await
-}
-
-fn has_vhost(vm: &Vm) -> Result<bool> {
-    let pid = vm.process().context("its process is not known")?.id().pid;
-    let mut files = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
-    Ok(files.any(|file| fs::read_link(file.path()).is_ok_and(|it| it.ends_with("vhost-net"))))
 }
 
 /// Holds the domain's definition. Returns what its backup needs: also the name under which libvirt

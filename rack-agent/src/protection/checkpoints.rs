@@ -183,7 +183,8 @@ impl Stream<'_> {
                     if let Some(refusal) = self.primary.quicken().await? {
                         Fallback::SlowPauses.report(self.vm.name(), refusal.to_string());
                     }
-                    *self.gate = Some(OutputGate::close(qmp).await?);
+                    let pid = self.vm.process().context("its process is not known")?.id().pid;
+                    *self.gate = Some(OutputGate::close(qmp, pid).await?);
                 }
                 Effect::RunEpoch => {
                     let length =

@@ -90,6 +90,12 @@ impl Protector {
         for (vm, note) in context.vms.replica_notes()? {
             sessions.start(VmName::new(vm), note.session, note.is_backup, None);
         }
+        // The last agent may have died after a primary's note was removed.
+        tokio::spawn(async {
+            if let Err(error) = taps::free().await {
+                warn!("a tap may still drop its guest's packets: {error:#}");
+            }
+        });
         tokio::spawn(sessions.run(orders.subscribe(), callers));
         Ok(Self { context, orders, calls })
     }

@@ -37,9 +37,10 @@ pub const READ_WITHIN: Duration = Duration::from_secs(10);
 
 /// Checks that the primary's QEMU can take checkpoints in this mode.
 pub async fn check_qemu(vm: &Vm, qmp: &Qmp, mode: ProtectionMode) -> Result<()> {
-    Primary::check(qmp, vm.process().context("its process is not known")?.id().pid).await?;
+    let pid = vm.process().context("its process is not known")?.id().pid;
+    Primary::check(qmp, pid).await?;
     if mode == ProtectionMode::Full {
-        OutputGate::check(qmp).await?;
+        OutputGate::check(qmp, pid).await?;
     }
     Ok(())
 }

@@ -4,15 +4,15 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
 use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::replication::{self, OutputGate};
 use rackferry_model::protection::Duty;
 use tokio::time::timeout;
 
-use super::checkpoints;
 use super::session::Session;
+use super::{checkpoints, taps};
 use crate::metrics::Fallback;
 use crate::vm::VmState;
 
@@ -44,6 +44,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                     gate = None;
                     session.context.backends.libvirt.before_removal(&session).await;
                     session.remove_copy().await;
+                    session.retry_until_done(taps::free).await;
                 }
                 Effect::SendList => session.context.inputs.reported().await,
                 Effect::AwaitWithdrawal | Effect::Exit => pending().await,
@@ -120,7 +121,9 @@ async fn continue_alone(session: &Session) -> Result<()> {
     let is_ours = session.note()?.is_some_and(|note| !note.is_destroyed);
     if is_ours && vm.is_some_and(|vm| vm.run_state != VmState::Dead) {
         end_pause(session).await?;
-        OutputGate::remove(&monitor(session)?).await?;
+        let vm = session.context.vms.get(session.vm.as_str())?;
+        let pid = vm.process().context("its process is not known")?.id().pid;
+        OutputGate::remove(&vm.monitor(), pid).await?;
         // The removal of mirrors pauses the guest once more.
         if monitor(session)?.run_state().await? == RunState::Running
             && let Err(error) = checkpoints::set_pausing(
@@ -139,6 +142,8 @@ async fn continue_alone(session: &Session) -> Result<()> {
         if let Err(error) = restore_ksm(session).await {
             Fallback::KsmNotRestored.report(session.vm.as_str(), format!("{error:#}"));
         }
+    } else {
+        taps::free().await?;
     }
     if session.note()?.is_some() {
         session.context.vms.restore_autostart(session.vm.as_str()).await?;

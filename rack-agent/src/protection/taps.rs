@@ -1,10 +1,10 @@
-//! A backup's QEMU does not read its taps, so they keep the first frames that they were sent. The
-//! guest has received those on the primary.
+//! What a pair leaves in the taps of its VM.
 
 use std::fs;
 use std::io;
 
 use anyhow::{Context, Result};
+use rackferry_migrator::replication::OutputGate;
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use tokio::task::spawn_blocking;
@@ -14,7 +14,13 @@ use crate::vm::Vm;
 /// More than a tap's queue holds. A flood must not delay the failover.
 const FRAMES_MAX: usize = 1 << 16;
 
-/// Discards the frames that wait in the VM's taps and macvtaps.
+/// Removes the gates of primaries that have ended. A persistent tap would keep them.
+pub async fn free() -> Result<()> {
+    Ok(OutputGate::remove_abandoned().await?)
+}
+
+/// Discards the frames that wait in a backup's taps and macvtaps. Its QEMU does not read them, so
+/// they keep the first ones that they were sent. The guest has received those on the primary.
 pub async fn empty(vm: &Vm) -> Result<()> {
     let process = vm.process().context("its process is not known")?;
     let pid = process.id().pid;

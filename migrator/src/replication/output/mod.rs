@@ -1,31 +1,44 @@
 //! Output commit: a guest's packets leave only when the backup has the state that sent them.
 //!
 //! **Invariant:** a packet that is read after a cut waits for the release of a later cut. If the
-//! gate is dropped, or its process dies, QEMU drops all packets until [`OutputGate::remove`].
+//! gate is dropped, or its process dies, all packets are dropped until [`OutputGate::remove`].
+
+mod cards;
+mod detour;
+mod filter;
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use futures::{SinkExt, StreamExt};
+use bytes::{Bytes, BytesMut};
+use futures::{Sink, SinkExt, Stream, StreamExt, TryStreamExt, sink, stream};
+use rustix::io::Errno;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 
-use super::error::ReplicationError::Refused;
 use super::error::{Result, cannot};
+use super::qemu::blocking;
 use crate::qmp::Qmp;
+use cards::Card;
 
 /// Per VM. Further packets are dropped, as by a full switch.
 const HELD_BYTES: u32 = 64 << 20;
 /// Per network card.
 const HELD_PACKETS: usize = 65_536;
+/// More than a tap passes in one packet.
+const PACKET_BYTES: usize = 128 << 10;
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
 const HOLD: &str = "hold back the VM's packets";
+const REMOVE: &str = "remove a filter from a tap";
 
 struct Marks {
     cuts: AtomicU64,
@@ -42,22 +55,26 @@ pub struct OutputGate {
 }
 
 impl OutputGate {
-    /// The VM's network back ends, unless QEMU cannot filter them. Changes nothing.
-    pub async fn check(qmp: &Qmp) -> Result<Vec<String>> {
-        let mut netdevs = qmp.netdevs().await?;
-        netdevs.sort();
-        if netdevs.windows(2).any(|two| two[0] == two[1]) {
-            let why = "full mode needs network cards with one queue; use --mode standby";
-            return Err(Refused(why.into()));
+    /// Refuses a VM whose packets cannot be held. `pid` is its QEMU. Changes nothing.
+    pub async fn check(qmp: &Qmp, pid: u32) -> Result<()> {
+        for card in cards::of(qmp, pid).await? {
+            if let Card::Diverted(tap) = card {
+                blocking(move || detour::check(&tap)).await?;
+            }
         }
-        Ok(netdevs)
+        Ok(())
     }
 
-    pub async fn close(qmp: &Qmp) -> Result<Self> {
+    pub async fn close(qmp: &Qmp, pid: u32) -> Result<Self> {
         let mut gate = Self::new();
-        for netdev in Self::check(qmp).await? {
-            let (out, back) = gate.connect().map_err(cannot(HOLD))?;
-            qmp.redirect(&netdev, out, back).await?;
+        for card in cards::of(qmp, pid).await? {
+            match card {
+                Card::Redirected(netdev) => {
+                    let (out, back) = gate.connect().map_err(cannot(HOLD))?;
+                    qmp.redirect(&netdev, out, back).await?;
+                }
+                Card::Diverted(tap) => gate.divert(tap, pid).await?,
+            }
         }
         Ok(gate)
     }
@@ -77,8 +94,27 @@ impl OutputGate {
     fn connect(&mut self) -> io::Result<(OwnedFd, OwnedFd)> {
         let (from, out) = UnixStream::pair()?;
         let (to, back) = UnixStream::pair()?;
+        let from = FramedRead::new(from, LengthDelimitedCodec::new()).map_ok(BytesMut::freeze);
+        let to = FramedWrite::new(to, LengthDelimitedCodec::new());
         self.relays.spawn(relay(self.marks.clone(), from, to));
         Ok((out.into_std()?.into(), back.into_std()?.into()))
+    }
+
+    async fn divert(&mut self, tap: String, pid: u32) -> Result<()> {
+        let name = tap.clone();
+        let own = change_taps(HOLD, move || AsyncFd::new(detour::open(&name, pid)?)).await?;
+        let own = Arc::new(own);
+        let from = stream::try_unfold((own.clone(), vec![0; PACKET_BYTES]), read_tap);
+        let to = sink::unfold((own, self.marks.clone()), write_tap);
+        self.relays.spawn(relay(self.marks.clone(), from, to));
+        let marks = self.marks.clone();
+        self.relays.spawn(async move {
+            let lost = filter::watch(tap).await;
+            // An epoch starts at once, and its release has the error.
+            marks.awaited.send_replace(u64::MAX);
+            lost
+        });
+        Ok(())
     }
 
     /// Call it while the VM is paused for a checkpoint.
@@ -115,20 +151,68 @@ impl OutputGate {
     }
 
     /// Connects the VM directly to its networks again.
-    pub async fn remove(qmp: &Qmp) -> Result<()> {
-        Ok(qmp.end_redirections().await?)
+    pub async fn remove(qmp: &Qmp, pid: u32) -> Result<()> {
+        let ended = qmp.end_redirections().await;
+        change_taps(REMOVE, move || filter::remove(Some(pid))).await?;
+        Ok(ended?)
+    }
+
+    /// Frees the taps of QEMUs that have ended behind a gate: their next VM would be mute.
+    pub async fn remove_abandoned() -> Result<()> {
+        change_taps(REMOVE, || filter::remove(None)).await
     }
 }
 
-async fn relay(marks: Arc<Marks>, from: UnixStream, to: UnixStream) -> io::Result<()> {
+/// One change at a time, so that a removal also waits for a change whose caller was cancelled.
+async fn change_taps<T: Send + 'static>(
+    what: &'static str,
+    change: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T> {
+    static TURN: Mutex<()> = Mutex::const_new(());
+    let turn = TURN.lock().await;
+    blocking(move || {
+        let _turn = turn;
+        change().map_err(cannot(what))
+    })
+    .await
+}
+
+type Tap = Arc<AsyncFd<OwnedFd>>;
+
+async fn read_tap(
+    (tap, mut buffer): (Tap, Vec<u8>),
+) -> io::Result<Option<(Bytes, (Tap, Vec<u8>))>> {
+    let read = |tap: &OwnedFd| rustix::io::read(tap, &mut buffer[..]).map_err(io::Error::from);
+    let length = tap.async_io(Interest::READABLE, read).await?;
+    Ok(Some((Bytes::copy_from_slice(&buffer[..length]), (tap, buffer))))
+}
+
+/// A tap never makes its writer wait.
+async fn write_tap(
+    (tap, marks): (Tap, Arc<Marks>),
+    packet: Bytes,
+) -> io::Result<(Tap, Arc<Marks>)> {
+    match rustix::io::write(tap.get_ref(), &packet) {
+        // A guest's malformed packet must not end its protection.
+        Err(Errno::INVAL | Errno::NOBUFS | Errno::NOMEM) => _ = marks.dropped.fetch_add(1, SeqCst),
+        written => _ = written?,
+    }
+    Ok((tap, marks))
+}
+
+async fn relay(
+    marks: Arc<Marks>,
+    from: impl Stream<Item = io::Result<Bytes>>,
+    to: impl Sink<Bytes, Error = io::Error>,
+) -> io::Result<()> {
     let (queue, mut held) = mpsc::channel(HELD_PACKETS);
     // The relay never waits for room: QEMU's main loop blocks while the socket is full.
     let hold = async {
-        let mut packets = FramedRead::new(from, LengthDelimitedCodec::new());
+        let mut packets = pin!(from);
         while let Some(packet) = packets.next().await.transpose()? {
             let cut = marks.cuts.load(SeqCst) + 1;
             let room = marks.room.try_acquire_many(packet.len() as u32);
-            if !room.is_ok_and(|room| queue.try_send((cut, packet.freeze(), room)).is_ok()) {
+            if !room.is_ok_and(|room| queue.try_send((cut, packet, room)).is_ok()) {
                 marks.dropped.fetch_add(1, SeqCst);
             }
             marks.awaited.send_if_modified(|last| std::mem::replace(last, cut.max(*last)) < cut);
@@ -136,7 +220,7 @@ async fn relay(marks: Arc<Marks>, from: UnixStream, to: UnixStream) -> io::Resul
         Err(io::ErrorKind::UnexpectedEof.into())
     };
     let pass = async {
-        let mut packets = FramedWrite::new(to, LengthDelimitedCodec::new());
+        let mut packets = pin!(to);
         let mut released = marks.released.subscribe();
         while let Some((cut, packet, _room)) = held.recv().await {
             released.wait_for(|released| *released >= cut).await.map_err(io::Error::other)?;
