@@ -1,6 +1,6 @@
 //! The QEMU of a protected VM: whether it can be protected, its pauses and its device state.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
