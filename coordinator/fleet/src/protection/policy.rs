@@ -66,6 +66,19 @@ pub(super) fn apply(policy: &ProtectPolicy, record: &mut ProtectionRecord) {
     record.set_mode(policy.mode, policy.budget_percent);
 }
 
+/// Refuses settings by hand that the VM's policy would undo.
+pub(super) fn permits(state: &State, record: &ProtectionRecord) -> Result<(), Refusal> {
+    let Some(ProtectPolicy { name, mode, budget_percent }) = of(state, &record.vm) else {
+        return Ok(());
+    };
+    let budget_percent = budget_percent.unwrap_or(mode.default_budget_percent());
+    if (record.mode, record.budget_percent) == (*mode, budget_percent) {
+        return Ok(());
+    }
+    let why = format!("has its mode and budget from policy {name}; change them in the inventory");
+    Err(Refusal::Protection(record.vm.clone(), why))
+}
+
 /// Its policy is gone, and nothing that it has can be the VM's only copy.
 pub(super) fn is_over(state: &State, record: &ProtectionRecord) -> bool {
     if record.policy.is_none_or(|by| by.is_also_by_hand) || of(state, &record.vm).is_some() {

@@ -32,6 +32,7 @@ impl Protector {
         request: ProtectRequest,
     ) -> Result<bool, Refusal> {
         let mut record = wanted(state, request)?;
+        policy::permits(state, &record)?;
         let vm = record.vm.clone();
         let pair = record.pair.clone();
         let refused = |why| Refusal::Protection(vm.clone(), format!("{CANNOT}{why}"));
@@ -181,16 +182,7 @@ pub(super) fn wanted(state: &State, request: ProtectRequest) -> Result<Protectio
     (record.is_wanted, record.failure) = (true, None);
     record.places = old.filter(|_| places.is_empty()).map_or(places, |old| old.places.clone());
     if let Some(policy) = policy::of(state, &vm) {
-        policy::apply(policy, &mut record);
-        if mode.is_some_and(|it| it != record.mode)
-            || budget_percent.is_some_and(|it| it != record.budget_percent)
-        {
-            let why = format!(
-                "has its mode and budget from policy {}; change them in the inventory",
-                policy.name
-            );
-            return Err(Refusal::Protection(vm.clone(), why));
-        }
+        record.set_mode(mode.unwrap_or(policy.mode), budget_percent.or(policy.budget_percent));
     } else {
         let chosen = old.filter(|old| !old.has_default_budget).map(|old| old.budget_percent);
         let mode = mode.or(old.map(|old| old.mode)).unwrap_or_default();
