@@ -84,8 +84,16 @@ async fn carry_out(
 
 fn saved(report: CheckReport) -> RecoveryAnswer {
     let all = report.saved.into_iter().filter(|(_, it)| it.packed.len() <= PACKED_BYTES);
-    let one = |(vm, v1::SavedDefinition { digest, packed, obstacle }): (String, _)| {
-        (VmName::new(vm), SavedDefinition { digest: cut(digest), packed, obstacle: cut(obstacle) })
+    let one = |(vm, v1::SavedDefinition { digest, packed, obstacle, shared }): (String, _)| {
+        (
+            VmName::new(vm),
+            SavedDefinition {
+                digest: cut(digest),
+                packed,
+                obstacle: cut(obstacle),
+                is_shared: shared,
+            },
+        )
     };
     RecoveryAnswer::Saved(all.map(one).collect())
 }

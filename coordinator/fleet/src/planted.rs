@@ -104,6 +104,8 @@ pub enum PlantedBug {
     KeepsUnseededCopy,
     /// A host whose VM has booted from a kept copy continues it when it returns.
     OwnerOfCopyNotFenced,
+    /// A VM boots from shared images that its replaced primary still writes.
+    BootsBesidePrimary,
     /// A host is declared dead although its fence program has failed.
     FailedFenceCounts,
     /// A restart that gets no answer is tried on another host.

@@ -49,6 +49,12 @@ pub enum PlantedBug {
     RunsOnceLoaded,
     /// A restarted agent ends its pairs before it has a list of duties.
     NoListIsEmpty,
+    /// A backup runs while shared images are still those of its primary.
+    RunsUnswapped,
+    /// Nothing shows that only some copies have replaced their shared images.
+    SwapUnmarked,
+    /// A VM boots from shared images that a backup can still replace.
+    CopyNotRevoked,
 }
 
 thread_local! {

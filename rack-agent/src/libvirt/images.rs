@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -16,7 +17,7 @@ use serde_json::json;
 use super::{OF_QEMU, luks, qemu_conf, user};
 use crate::host::storage::access::Access;
 use crate::host::storage::layout::Layout;
-use crate::host::storage::{blank, image};
+use crate::host::storage::{Storage, blank, image, users};
 use crate::metrics::Fallback;
 use crate::policy;
 use crate::vm::copies::{FILE, Made, in_the_way, not_own, room, unfinished};
@@ -56,6 +57,9 @@ pub struct CopiedDisk {
     /// What its image has and a copy has not, such as `snapshot monday`. Only its source knows.
     #[serde(skip)]
     pub left_behind: Vec<String>,
+    /// On a backup's host: the copy that is mounted over `path`, which is shared.
+    #[serde(skip)]
+    pub shared_copy: Option<PathBuf>,
 }
 
 /// A file that is to be made for a copy.
@@ -93,7 +97,7 @@ struct Told {
 impl Told {
     fn of(path: &Path, format: &str) -> Result<Self> {
         // Never by its content: a guest writes what it likes to a raw disk.
-        let told = run(Command::new(TOOL)
+        let told = run(tool_for(path)?
             .args(["info", "--force-share", "--output=json", "-f", format, "--"])
             .arg(path))?;
         Ok(serde_json::from_slice(&told)?)
@@ -140,14 +144,15 @@ impl CopiedDisk {
 
     /// Bytes that a copy of this qcow2 image takes without its bases: compressed clusters arrive
     /// expanded. Cancel safe.
-    pub async fn measure(&self) -> Result<u64> {
+    pub async fn measure(&self, storage: &Storage) -> Result<u64> {
         #[derive(Deserialize)]
         struct Measured {
             required: u64,
         }
+        let tool = storage.ask(&self.path, tool_for).await?;
         let file = json!({"driver": "file", "filename": self.path.to_string_lossy()});
         let image = json!({"driver": "qcow2", "backing": null, "file": file});
-        let mut measure = tokio::process::Command::new(TOOL);
+        let mut measure = tokio::process::Command::from(tool);
         measure.args(["measure", "--force-share", "--output=json", "-O", "qcow2"]);
         measure.args(["-o", &self.layout.options()?]);
         let output = measure.arg(format!("json:{image}")).kill_on_drop(true).output().await;
@@ -181,11 +186,8 @@ impl CopiedDisk {
         }
         // Preallocated clusters of an encrypted image are holes of its file, but noise to its
         // guest.
-        let used = if luks.is_some() && format == "qcow2" {
-            fs::metadata(path)?.len()
-        } else {
-            actual_size
-        };
+        let used =
+            if luks.is_some() && format == "qcow2" { image.metadata()?.len() } else { actual_size };
         Ok(Self {
             name: drive.name.clone(),
             path: path.to_owned(),
@@ -198,6 +200,7 @@ impl CopiedDisk {
             access: access.ok(),
             ancestors: Vec::new(),
             left_behind,
+            shared_copy: None,
         })
     }
 }
@@ -318,6 +321,16 @@ fn create(disk: &New, layout: &Layout, path: &Path) -> Result<()> {
         create.args(["-o", &layout.options()?]);
     }
     run(create.arg("--").arg(path).arg(disk.bytes.to_string())).map(drop)
+}
+
+/// It runs as the image's owner if storage with `root_squash` denies the agent. Blocks.
+fn tool_for(image: &Path) -> io::Result<Command> {
+    let mut tool = Command::new(TOOL);
+    if users::is_denied(&File::open(image)) {
+        let about = users::permitted(|| fs::metadata(image))?;
+        tool.uid(about.uid()).gid(about.gid());
+    }
+    Ok(tool)
 }
 
 fn run(command: &mut Command) -> Result<Vec<u8>> {

@@ -18,7 +18,9 @@ use rackferry_proto::v1;
 
 use super::copied::Survey;
 use super::migration::{read_handover, send_handover};
-use super::{CopiedDisk, Domains, Handover, Libvirt, disk_socket, qemu_conf, sockets, tpm};
+use super::{
+    CopiedDisk, Domains, Handover, Libvirt, disk_socket, qemu_conf, shared_files, sockets, tpm,
+};
 use crate::migration::moves;
 use crate::migration::preflight::compare_disks;
 use crate::peer::{Address, Call};
@@ -26,7 +28,7 @@ use crate::protection::backend::{Backend, Configuration, Offered};
 use crate::protection::session::Session;
 use crate::protection::{ProtectionContext, offer};
 use crate::spec::VmSpec;
-use crate::vm::{NotedDomain, ReplicaNote, Vm, VmManager, copies};
+use crate::vm::{DiskKind, NotedDomain, ReplicaNote, Vm, VmManager, copies};
 
 /// The guest changes these lines, and its checkpoints have what they say.
 const VOLATILE: [&str; 2] = ["<currentMemory", "<clock"];
@@ -43,15 +45,20 @@ impl Backend for Domains {
         let driver = self.driver(vm)?;
         let copied = check(vms, libvirt, vm).await?;
         offer::check_qemu(vm, qmp, duty.mode).await?;
-        let images = copied.iter().map(|disk| disk.path.clone()).collect();
-        let (handover, disks) = hold(session, libvirt, driver.domain(), qmp, copied).await?;
+        let mut images: Vec<_> = copied.iter().map(|disk| disk.path.clone()).collect();
+        let (handover, mut disks) = hold(session, libvirt, driver.domain(), qmp, copied).await?;
+        disks.extend(shared_files::list(vms, &handover).await?);
+        let shared = DiskKind::SharedFile.paths(&disks);
         let socket = sockets::mirror_socket(driver.domain())?;
         let mut call = offer::send(session, duty, disks).await?;
         send_handover(&mut call, &handover).await.with_context(|| offer::cannot_reach(duty))?;
         tpm::send(vms.storage(), &mut call, &handover.offer.xml).await?;
         let first_copy = offer::wait_until_prepared(&mut call, duty).await?;
         compare_disks(preflight, peers, session.id, vm, Address::from(&duty.peer)).await?;
-        Ok(Offered { call, images, noted: Some(noted(&handover)), socket, first_copy })
+        let mut shared = vms.find_copies(session.id, &shared).await?;
+        shared.iter_mut().for_each(|file| file.is_unmirrored = !images.contains(&file.path));
+        images.retain(|path| shared.iter().all(|file| file.path != *path));
+        Ok(Offered { call, images, shared, noted: Some(noted(&handover)), socket, first_copy })
     }
 
     async fn prepare_backup(
@@ -128,7 +135,7 @@ impl Configuration for DomainXml {
 /// The disks that a backup needs copies of. Refuses what libvirt shows to be unfit, before the
 /// monitor taints the domain.
 async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<CopiedDisk>> {
-    let survey = Survey::of(vms, libvirt, vm).await?;
+    let mut survey = Survey::of(vms, libvirt, vm).await?;
     ensure!(
         !qemu_conf::has_lock_manager(),
         "libvirt would release its disk leases at the first checkpoint; unset lock_manager in {}",
@@ -141,20 +148,26 @@ async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<Copied
     if let Some(obstacle) = libvirt.obstacles(described, &xml).into_iter().next() {
         bail!(obstacle);
     }
-    for disk in survey.disks.iter().filter(|disk| !disk.drive.readonly && !disk.is_detached) {
-        ensure!(
-            disk.is_own,
-            "{} is shared, or not in libvirt.local_disks; each copy needs a file on its own host",
-            disk.path.display()
-        );
+    for disk in &mut survey.disks {
+        if disk.drive.readonly || disk.is_detached {
+            continue;
+        }
+        match vms.disk_kind(&disk.path).await?.0 {
+            DiskKind::SharedFile => {
+                shared_files::check(disk)?;
+                // It is copied like one.
+                disk.is_own = true;
+            }
+            DiskKind::Local | DiskKind::Device => ensure!(
+                disk.is_own,
+                "{} is no file on shared storage, and not in libvirt.local_disks; add its folder there",
+                disk.path.display()
+            ),
+        }
         // The image is renamed after a failover.
         if let Some(breach) = vms.breach_of_disk(&disk.path).await? {
             bail!("{breach}: {}", breach.fix());
         }
-    }
-    if let Some(path) = rackferry_libvirt::identity::nvram(&xml) {
-        let is_shared = vms.storage().place(&path).await?.is_shared();
-        ensure!(!is_shared, "{} is on shared storage; each copy needs its own", path.display());
     }
     survey.copied(vms, libvirt, vm).await
 }
@@ -174,7 +187,7 @@ async fn hold(
     let exports: Vec<_> = qmp.writable_disks().await?.iter().map(|it| export(&it.device)).collect();
     ensure!(
         exports.iter().flatten().count() == copied.len(),
-        "it writes to a disk on the network; each copy needs a file on its own host"
+        "it writes to a disk on the network; each copy needs a file"
     );
     let along = CopiedDisk::along(&copied, disk_socket(domain));
     let offer = may_leave(&libvirt.connect().await?, domain, &along).await?;
@@ -212,15 +225,17 @@ async fn prepare(
     session: &Session,
     spec: VmSpec,
     mut handover: Handover,
-    exports: &[v1::DiskPlace],
+    offered: &[v1::DiskPlace],
 ) -> Result<(Arc<Vm>, Replicas)> {
+    let (shared, exports): (Vec<_>, Vec<_>) =
+        offered.iter().cloned().partition(|it| DiskKind::of(it) == DiskKind::SharedFile);
     // Finish is part of loading, and must not let it run.
     handover.offer = Offer { paused: true, ..handover.offer };
     let is_blank = handover.copied.iter().all(|disk| disk.base.is_none() && disk.luks.is_none());
     let vms = &session.context.vms;
-    let copied = handover.copied.clone();
     let libvirt = domains.libvirt()?;
-    let vm = libvirt.prepare_backup(vms, spec, handover).await?;
+    let vm = libvirt.prepare_backup(vms, spec, &mut handover, &shared).await?;
+    let copied = handover.copied;
     let paths = copies::made(vm.dir());
     session.change_note(|note| note.images.clone_from(&paths)).await?;
     let driver = domains.driver(&vm)?;
@@ -235,7 +250,10 @@ async fn prepare(
     let client = libvirt.connect().await?;
     let drives = drives(&super::xml::live(&client, domain).await?)?;
     let mut images = Vec::new();
-    for (copy, path) in copied.iter().zip(paths) {
+    let mut paths = paths.into_iter();
+    for copy in &copied {
+        let path = copy.shared_copy.clone().or_else(|| paths.next());
+        let path = path.with_context(|| format!("no copy of {} was made", copy.name))?;
         let drive = drives.iter().find(|drive| drive.name == copy.name);
         let name = drive.and_then(|drive| export(drive.alias.as_deref()?));
         let disk = names.iter().position(|it| it.is_some() && *it == name);

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::{Domains, Libvirt, off, preflight, tpm};
 use crate::metrics::Fallback;
-use crate::recovery::{Backend, MayRun, Recovery, obstacle, passes};
+use crate::recovery::{Backend, MayRun, Recovery, claim_disks, obstacle, passes};
 use crate::vm::error::of_domain;
 use crate::vm::manager::restarted::ran_twice;
 use crate::vm::{Supervisor, Vm, VmManager, identity};
@@ -138,13 +138,15 @@ async fn boot(
     let name = identity::vm_name(domain);
     let definitions = libvirt.definitions(vms.supervisor());
     ensure!(!definitions.is_held(&name), "a migration holds its definition here");
-    passes(preflight::off::arrives(&recovery.preflight, libvirt, definition).await?)?;
+    let mut definition = definition.clone();
+    super::note_user(&definition.xml);
+    claim_disks(recovery, &name, &mut definition.disks).await?;
+    passes(preflight::off::arrives(&recovery.preflight, libvirt, &definition).await?)?;
     if is_defined {
         let is_saved = client.call(call::has_saved_memory(domain)).await?;
         ensure!(!is_saved, "it has outdated saved memory here: virsh managedsave-remove");
         definitions.keep_copy(&name, &client.call(call::definition(domain)).await?).await?;
     }
-    let mut definition = definition.clone();
     definition.tpm_files = tpm::kept(vms.storage(), &definition.xml).await?;
     if off::shares_variables(vms.storage(), domain, &definition.xml).await {
         // Those are newer than the saved ones.

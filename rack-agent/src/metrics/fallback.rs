@@ -60,6 +60,7 @@ kinds! {
     RanTwice = "ran_twice",
     ReplicaStepRepeated = "replica_step_repeated",
     SlowPauses = "slow_pauses",
+    SharedCopyStays = "shared_copy_stays",
     SocketLabel = "socket_label",
     TapsNotEmptied = "taps_not_emptied",
     Throttle = "throttle",

@@ -1,6 +1,7 @@
 //! The steps of a pair that depend on who runs the VM's QEMU.
 
 use std::fmt::Debug;
+use std::fs::File;
 use std::future::pending;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -18,18 +19,22 @@ use rackferry_proto::v1;
 use super::ProtectionContext;
 use super::offer::{self, READ_WITHIN};
 use super::session::Session;
-use crate::host::storage::{Storage, StorageError, blank, image};
+use crate::host::storage::open_files::Named;
+use crate::host::storage::shared::SharedFile;
+use crate::host::storage::{StorageError, blank, image};
 use crate::migration::moves;
 use crate::migration::preflight::compare_read_only;
+use crate::migration::preflight::disks::not_open;
 use crate::peer::{Address, Call};
 use crate::spec::{DiskFormat, VmSpec};
-use crate::vm::{Direct, LocalRole, NotedDomain, Vm, VmManager};
+use crate::vm::{Direct, DiskKind, LocalRole, NotedDomain, Vm, VmManager};
 
 /// A VM whose backup is prepared.
 pub struct Offered {
     pub call: Call,
-    /// The primary's writable disks.
+    /// The primary's writable disks that are local files.
     pub images: Vec<PathBuf>,
+    pub shared: Vec<SharedFile>,
     pub noted: Option<NotedDomain>,
     /// Where the primary's QEMU reaches the agent.
     pub socket: StreamSocket,
@@ -92,13 +97,15 @@ impl Backend for Direct {
     async fn offer(&self, session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Offered> {
         let ProtectionContext { vms, peers, .. } = &session.context;
         offer::check_qemu(vm, qmp, duty.mode).await?;
-        let disks = writable_disks(vms.storage(), vm, qmp).await?;
-        let images = disks.iter().map(|disk| disk.path.clone().into()).collect();
+        let disks = writable_disks(vms, vm, qmp).await?;
+        let [images, shared] =
+            [DiskKind::Local, DiskKind::SharedFile].map(|kind| kind.paths(&disks));
         let socket = vm.departure_socket();
         let mut call = offer::send(session, duty, disks).await?;
         let first_copy = offer::wait_until_prepared(&mut call, duty).await?;
         compare_read_only(vms, peers, session.id, vm, Address::from(&duty.peer)).await?;
-        Ok(Offered { call, images, noted: None, socket, first_copy })
+        let shared = vms.find_copies(session.id, &shared).await?;
+        Ok(Offered { call, images, shared, noted: None, socket, first_copy })
     }
 
     async fn prepare_backup(
@@ -111,37 +118,58 @@ impl Backend for Direct {
     ) -> Result<(Arc<Vm>, Replicas)> {
         let ProtectionContext { vms, preflight, memories, .. } = &session.context;
         offer::note_backup(session, &spec, None).await?;
-        create_images(vms, &spec, offered).await?;
+        let shared = create_images(vms, &spec, offered).await?;
         moves::admit(preflight, memories, &spec, &duty.cpu_properties).await?;
         let vm = vms.prepare(spec, LocalRole::BACKUP).await?;
         let qmp = vm.monitor();
         let socket = vm.dir().path().join("nbd.sock");
         let mut images = Vec::new();
+        let mut is_blank = true;
         for (disk, written) in (0..).zip(qmp.writable_disks().await?) {
             let of_spec = vm.spec().disk_of_node(&written.node);
             let of_spec =
                 of_spec.with_context(|| format!("its spec has no disk {}", written.node))?;
             let format = if of_spec.format() == DiskFormat::Qcow2 { "qcow2" } else { "raw" };
             let takes = offered.iter().find(|it| of_spec.path == Path::new(&it.path));
-            let image = Image { disk, path: of_spec.path.clone(), format: format.to_owned() };
+            let copy = shared.iter().find(|it| it.path == of_spec.path);
+            let path = copy.map_or_else(|| of_spec.path.clone(), SharedFile::copy_path);
+            if copy.is_some() && format == "qcow2" {
+                let read = |path: &Path| blank::has_base(&image::open(path)?);
+                is_blank &= !vms.storage().ask_within(READ_WITHIN, &path, read).await?;
+            }
+            let image = Image { disk, path, format: format.to_owned() };
             images.push((image, takes.map_or(0, |it| it.takes)));
         }
         let mut disks = Replicas::export(qmp, &socket).await?;
-        disks.assume_blank();
+        if is_blank {
+            disks.assume_blank();
+        }
         offer::guard(session, &mut disks, images, false).await?;
         Ok((vm, disks))
     }
 }
 
 /// The writable disks of a VM, if a backup can have copies of them.
-async fn writable_disks(storage: &Storage, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::DiskPlace>> {
+async fn writable_disks(vms: &VmManager, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::DiskPlace>> {
+    let storage = vms.storage();
     ensure!(
         qmp.writable_disks().await?.len() == vm.spec().writable().count(),
         "it writes to a disk that is not in a [[disk]] or [uefi] section of its spec"
     );
     let mut disks = Vec::new();
     for disk in vm.spec().writable() {
-        let mut place = local_file(storage, &disk.path).await?;
+        let (kind, mut place) = vms.disk_kind(&disk.path).await?;
+        match kind {
+            DiskKind::Local => {}
+            DiskKind::SharedFile => {
+                // A failover replaces what is at the path.
+                let named = [Named { path: &disk.path, is_written: true }];
+                if let Some(open) = vm.displaced(storage, &named).await?.get(&disk.path) {
+                    bail!(not_open(&disk.path, open.as_ref()));
+                }
+            }
+            DiskKind::Device => bail!("{} is a block device; each copy needs a file", place.path),
+        }
         let mut copied = vec![disk.path.clone()];
         if disk.format() == DiskFormat::Qcow2 {
             copied.extend(
@@ -160,20 +188,27 @@ async fn writable_disks(storage: &Storage, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1:
     Ok(disks)
 }
 
-async fn local_file(storage: &Storage, path: &Path) -> Result<v1::DiskPlace> {
-    let shown = path.display().to_string();
-    let place = storage.place(path).await.with_context(|| shown.clone())?;
-    ensure!(
-        !place.is_shared() && !place.is_device,
-        "{shown} is a block device or on shared storage; each copy needs a file on its own host"
-    );
-    Ok(place.of(&shown))
-}
-
 /// Paths come from the registered spec, and only sizes from the primary.
-async fn create_images(vms: &VmManager, spec: &VmSpec, offered: &[v1::DiskPlace]) -> Result<()> {
+async fn create_images(
+    vms: &VmManager,
+    spec: &VmSpec,
+    offered: &[v1::DiskPlace],
+) -> Result<Vec<SharedFile>> {
+    let mut shared = Vec::new();
     for disk in spec.writable() {
         let shown = disk.path.display();
+        let there = offered.iter().find(|it| Path::new(&it.path) == disk.path);
+        let there = there.with_context(|| format!("the primary has no disk {shown}"))?;
+        if DiskKind::of(there) == DiskKind::SharedFile {
+            let (format, bytes) = (disk.format(), there.bytes);
+            let fill = move |image: &File, copy: &File| match format {
+                DiskFormat::Raw => blank::write_raw(copy, bytes),
+                DiskFormat::Qcow2 => blank::write_qcow2_like(image, copy, false),
+            };
+            shared
+                .push(vms.create_shared_copy(spec.name(), (&disk.path, there), false, fill).await?);
+            continue;
+        }
         match vms.storage().place(&disk.path).await {
             Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => bail!("{shown}: {error}"),
@@ -182,11 +217,10 @@ async fn create_images(vms: &VmManager, spec: &VmSpec, offered: &[v1::DiskPlace]
                  host, or move that file away if no VM uses it"
             ),
         }
-        let size = offered.iter().find(|it| Path::new(&it.path) == disk.path);
-        let size = size.with_context(|| format!("the primary has no disk {shown}"))?;
-        let created = vms.create_image(spec.name(), disk, size.bytes).await;
+        let created = vms.create_image(spec.name(), disk, there.bytes).await;
         created.context("the backup needs a writable folder for its copy of each disk")?;
-        local_file(vms.storage(), &disk.path).await?;
+        let is_local = vms.disk_kind(&disk.path).await?.0 == DiskKind::Local;
+        ensure!(is_local, "{shown} is on shared storage here, but not on the VM's host");
     }
-    Ok(())
+    Ok(shared)
 }

@@ -142,6 +142,7 @@ async fn load(session: &Session, received: Option<Received>) -> Result<Event> {
     let load = async {
         backup.load().await?;
         session.context.backends.of(vm.spec()).finish_load(&*arriving).await?;
+        session.context.vms.ensure_copies_are_open(&vm).await?;
         Ok(Event::Done)
     };
     tokio::select! {

@@ -74,7 +74,7 @@ async fn replicate(
     let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
     vm.set_replicated(true);
     let mut images = Vec::new();
-    for path in session.note()?.into_iter().flat_map(|note| note.images) {
+    for path in session.note()?.into_iter().flat_map(ReplicaNote::mirrored) {
         images.push(vms.open_image(vm.name(), &path).await?);
     }
     let figures = ReplicaFigures::default();
@@ -105,9 +105,10 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let ProtectionContext { vms, peers, backends, .. } = &session.context;
     let id = session.id;
     let process = vm.process().context("its process is not known")?;
-    let Offered { mut call, images, noted, socket, mut first_copy } =
+    let Offered { mut call, images, shared, noted, socket, mut first_copy } =
         backends.of(vm.spec()).offer(session, duty, vm, qmp).await?;
-    if first_copy == FirstCopy::Raw && !images.is_empty() {
+    let has_disks = !images.is_empty() || !shared.is_empty();
+    if first_copy == FirstCopy::Raw && has_disks {
         Fallback::DisksRaw.report(vm.name(), format!("the agent of {} is older", duty.peer.host));
     }
     let backup = Address::from(&duty.peer);
@@ -117,7 +118,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
         None => None,
     };
     // A carried copy would share the lane of the memory.
-    if lane.is_some() && !images.is_empty() && !peers.rdma().is_some_and(|it| it.sends_disks()) {
+    if lane.is_some() && has_disks && !peers.rdma().is_some_and(|it| it.sends_disks()) {
         Fallback::DisksRaw.report(vm.name(), "rdma.core is set without rdma.core_disks");
         first_copy = FirstCopy::Raw;
     }
@@ -132,6 +133,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let note = ReplicaNote {
         session: id,
         images,
+        shared,
         is_complete: true,
         is_pausing: true,
         domain: noted,

@@ -89,7 +89,10 @@ async fn prepare(
     offered: &[v1::DiskPlace],
 ) -> Result<(Arc<Vm>, Replicas)> {
     let spec = VmSpec::parse(&duty.spec_toml)?;
-    session.context.backends.of(&spec).prepare_backup(session, duty, spec, call, offered).await
+    let backend = session.context.backends.of(&spec);
+    let (vm, disks) = backend.prepare_backup(session, duty, spec, call, offered).await?;
+    session.context.vms.ensure_copies_are_open(&vm).await?;
+    Ok((vm, disks))
 }
 
 /// Checks that this host may keep the backup, and notes it before anything is created.

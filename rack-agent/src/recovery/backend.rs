@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use rackferry_libvirt::disks::Source;
 use rackferry_proto::v1;
 
-use super::{Recovery, passes};
+use super::{Recovery, claim_disks, passes};
 use crate::migration::moves;
 use crate::migration::preflight::disks::{self, judge};
 use crate::spec::VmSpec;
@@ -53,12 +53,13 @@ impl Backend for Direct {
         &self,
         recovery: &Recovery,
         order: &v1::RecoveryOrder,
-        definition: v1::Definition,
+        mut definition: v1::Definition,
     ) -> Result<()> {
         let spec = VmSpec::parse(&order.spec_toml)?;
         ensure!(spec.name() == order.vm && !spec.is_domain(), "its spec is of another VM");
         ensure!(spec.attach().is_none(), "it was attached, so its operator starts it");
         moves::admit(&recovery.preflight, &recovery.memories, &spec, &[]).await?;
+        claim_disks(recovery, &order.vm, &mut definition.disks).await?;
         passes(judge::for_boot(&recovery.vms, &definition.disks, &[]).await)?;
         recovery.vms.start(spec, 0).await?;
         Ok(())

@@ -19,7 +19,7 @@ use crate::rack::Memories;
 use crate::vm::{Backends, Direct, VmManager};
 pub(crate) use backend::Backend;
 pub use saved::obstacle;
-pub use start::{MayRun, passes};
+pub use start::{MayRun, claim_disks, passes};
 
 /// A repeated order must see what the one before has done.
 static TURN: Mutex<()> = Mutex::const_new(());

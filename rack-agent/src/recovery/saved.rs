@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::Recovery;
+use crate::host::storage::disk_identity;
 use crate::migration::preflight;
 use crate::vm::Vm;
 
@@ -50,8 +51,11 @@ pub async fn changed(
 async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
     let mut saved = SavedDefinition::default();
     if !vm.is_dead() {
-        match read(recovery, vm).await.and_then(|definition| pack(&definition)) {
-            Ok(packed) => saved.packed = packed,
+        match read(recovery, vm)
+            .await
+            .and_then(|definition| Ok((pack(&definition)?, is_shared(&definition))))
+        {
+            Ok(read) => (saved.packed, saved.shared) = read,
             Err(error) => {
                 let obstacle: Obstacle = error.downcast()?;
                 // This obstacle passes, and must not replace what is saved.
@@ -74,6 +78,12 @@ async fn read(recovery: &Recovery, vm: &Vm) -> Result<Definition> {
         disk.bytes = 0;
     }
     Ok(definition)
+}
+
+/// Whether it writes to files on shared storage, and to no other disk.
+fn is_shared(definition: &Definition) -> bool {
+    let mut written = definition.disks.iter().filter(|it| !disk_identity::is_read(it)).peekable();
+    written.peek().is_some() && written.all(|it| disk_identity::is_shared(it) && !it.device)
 }
 
 fn pack(definition: &Definition) -> Result<String> {

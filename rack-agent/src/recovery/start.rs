@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::Recovery;
 use super::saved::unpack;
 use crate::host::storage::StorageError;
+use crate::host::storage::disk_identity;
 use crate::migration::preflight;
 use crate::spec::VmSpec;
 use crate::vm::{MigrationId, NotedDomain, Role, VmState};
@@ -26,6 +27,7 @@ struct StillPaired;
 
 /// From disks that this host shares with the dead one.
 pub async fn start(recovery: &Recovery, order: &v1::RecoveryOrder) -> Result<()> {
+    ensure_unpaired(recovery, &order.vm)?;
     if runs(recovery, order).await? && !recovery.backend(order).has_work_after_boot(order) {
         return Ok(());
     }
@@ -37,13 +39,31 @@ pub async fn start(recovery: &Recovery, order: &v1::RecoveryOrder) -> Result<()>
     start_from(recovery, order, definition).await
 }
 
+fn ensure_unpaired(Recovery { vms, .. }: &Recovery, name: &str) -> Result<()> {
+    let is_vm = vms.standing(name).is_some_and(|it| it.role == Role::Run);
+    ensure!(is_vm || !vms.is_paired(name), StillPaired);
+    Ok(())
+}
+
+/// The VM may have been protected, and its last failover may be incomplete.
+pub async fn claim_disks(recovery: &Recovery, name: &str, all: &mut [v1::DiskPlace]) -> Result<()> {
+    let mut shared = Vec::new();
+    for disk in all {
+        if disk.usage() == v1::DiskUsage::Written
+            && disk_identity::is_shared(disk)
+            && let Ok(path) = preflight::disks::judge::locate(&recovery.vms, disk).await
+        {
+            shared.push((path, disk));
+        }
+    }
+    recovery.vms.claim_saved_disks(name, shared).await
+}
+
 /// From the disks that a pair has left on this host.
 pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Result<()> {
     let vms = &recovery.vms;
     let name = order.vm.as_str();
-    if vms.is_paired(name) && !vms.standing(name).is_some_and(|it| it.role == Role::Run) {
-        bail!(StillPaired);
-    }
+    ensure_unpaired(recovery, name)?;
     let runs = runs(recovery, order).await?;
     let note = match vms.kept_copy(name, MigrationId(order.session)) {
         Err(_) if runs => return Ok(()),
@@ -57,14 +77,18 @@ pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Resul
             None if runs => return Ok(()),
             None => {
                 let spec = VmSpec::parse(&order.spec_toml)?;
-                let lacking = spec.writable().find(|disk| !note.images.contains(&disk.path));
+                let lacking = spec
+                    .writable()
+                    .find(|disk| !note.images.contains(&disk.path) && !note.is_shared(&disk.path));
                 if let Some(disk) = lacking {
                     bail!("the copy is older than its disk {}", disk.path.display());
                 }
                 v1::Definition::default()
             }
         };
-        vms.bring_back(name, &note).await?;
+        if !runs {
+            vms.bring_back(name, &note).await?;
+        }
         start_from(recovery, order, definition).await
     };
     match started.await {

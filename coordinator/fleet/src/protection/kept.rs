@@ -2,6 +2,7 @@
 
 use rackferry_model::{HostName, VmName, protection::ReplicaState};
 
+use super::shared;
 use super::verdict::{MS_NS, Side};
 use crate::{
     records::{KeptCopy, Moment, Pair, PairStage, ProtectionRecord, Record, RecoveryStage},
@@ -73,6 +74,9 @@ pub(crate) fn forget_on(state: &mut State, vm: &VmName, host: &HostName) {
 
 /// The copy that a VM would boot from, unless its host is known to be dead.
 pub(crate) fn usable<'a>(state: &'a State, vm: &VmName) -> Option<&'a KeptCopy> {
+    if shared::has_only_shared_files(state, vm) {
+        return None;
+    }
     let kept = state.store.protections().get(vm)?.kept.as_ref()?;
     state.store.host(&kept.host).is_some_and(|host| !host.declared_dead).then_some(kept)
 }

@@ -13,6 +13,7 @@ mod place;
 pub(crate) mod policy;
 mod requests;
 mod seeding;
+pub(crate) mod shared;
 pub(crate) mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,6 +16,9 @@ pub struct SavedDefinition {
     pub packed: String,
     /// Why there is none. Without both, the VM is powered off.
     pub obstacle: String,
+    /// All disks that it writes are files on shared storage.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_shared: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     hosts::{capacity, cordoned, places},
     ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
-    protection::{Protector, can_protect, devices, kept},
+    protection::{Protector, can_protect, devices, kept, shared},
     records::{
         KeptCopy, MINUTE_NS, MigrationRecord, PairStage, Recovery, Restart, VmRecord, shorten,
     },
@@ -131,7 +131,17 @@ impl Recoverer {
                 if saved.packed.is_empty() {
                     return Err(format!("on {}: {}", vm.owner, saved.obstacle));
                 }
-                self.choose(state, vm, restart, &recovery.places, round)?
+                match shared::writer(state, &vm.name) {
+                    None => self.choose(state, vm, restart, &recovery.places, round)?,
+                    Some(host)
+                        if is_gone(state, host) || state.now.since(recovery.since) > LEASE_NS =>
+                    {
+                        return Err(format!(
+                            "{host} may still write its disks; recover {host} first"
+                        ));
+                    }
+                    Some(_) => None,
+                }
             }
         };
         let Some(host) = host else {
@@ -387,6 +397,7 @@ fn explain(state: &mut State, dead: &HostName, vm: &VmName, why: String) {
 fn end(state: &mut State, dead: &HostName, vm: &VmName, outcome: Result<HostName, String>) {
     let (detail, fields) = match outcome {
         Ok(host) => {
+            shared::fence(state, vm, dead);
             let restart = of(state, dead).and_then(|it| it.restarts.get(vm));
             let copy = restart
                 .filter(|it| it.host.as_ref() == Some(&host))

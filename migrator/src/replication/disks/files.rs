@@ -17,7 +17,8 @@ const RESERVE_BYTES: u64 = 1 << 30;
 /// All calls block.
 pub struct Files {
     pub images: Vec<(Image, File)>,
-    pub journal: File,
+    /// None if the images are of no use without the backup's memory.
+    pub journal: Option<File>,
     /// The journal would reveal what the images hide, so each write is flushed instead.
     pub is_encrypted: bool,
 }
@@ -25,8 +26,10 @@ pub struct Files {
 impl Files {
     /// An error unless each image can grow by `grows`, and the journal by `journal` bytes.
     pub fn check_room(&self, grows: impl Fn(&Image) -> u64, journal: u64) -> io::Result<()> {
-        let journal_device = self.journal.metadata()?.dev();
-        let mut needs = BTreeMap::from([(journal_device, journal)]);
+        let mut needs = BTreeMap::new();
+        if let Some(file) = &self.journal {
+            needs.insert(file.metadata()?.dev(), journal);
+        }
         for (image, file) in &self.images {
             *needs.entry(file.metadata()?.dev()).or_default() += grows(image);
         }
@@ -83,9 +86,12 @@ mod tests {
             let file = File::create(&path).unwrap();
             (Image { disk, path, format: "raw".into() }, file)
         };
-        let files =
-            Files { images: vec![image(0), image(1)], journal: image(2).1, is_encrypted: false };
-        let about = fstatvfs(&files.journal).unwrap();
+        let files = Files {
+            images: vec![image(0), image(1)],
+            journal: Some(image(2).1),
+            is_encrypted: false,
+        };
+        let about = fstatvfs(&files.images[0].1).unwrap();
         let part = about.f_bavail * about.f_frsize / 5 * 2;
         files.check_room(|image| if image.disk == 0 { part } else { 0 }, 0).unwrap();
         let why = files.check_room(|_| part, part).unwrap_err().to_string();

@@ -148,9 +148,9 @@ impl Replicas {
                 own.map(|write| write.data.cost() as u64).sum()
             };
             files.check_room(|image| costs(Some(image.disk)), costs(None))?;
-            match files.is_encrypted {
-                true => Ok(()),
-                false => journal::save(&files.journal, &saved, || stepped.notify_one()),
+            match files.journal.as_ref().filter(|_| !files.is_encrypted) {
+                None => Ok(()),
+                Some(file) => journal::save(file, &saved, || stepped.notify_one()),
             }
         };
         self.with_files(save).await?;
@@ -159,7 +159,8 @@ impl Replicas {
 
     /// Stores what [`Replicas::save`] has returned.
     pub(crate) async fn apply(&mut self, writes: &[DiskWrite]) -> Result<()> {
-        let is_encrypted = self.files.as_ref().is_some_and(|files| files.is_encrypted);
+        let is_encrypted =
+            self.files.as_ref().is_some_and(|it| it.is_encrypted && it.journal.is_some());
         for write in writes {
             self.store(write).await?;
             if is_encrypted {
@@ -174,7 +175,7 @@ impl Replicas {
         self.flush().await?;
         let clear = move |files: &Files| {
             files.check_names()?;
-            journal::clear(&files.journal, taken)
+            files.journal.iter().try_for_each(|file| journal::clear(file, taken))
         };
         self.with_files(clear).await
     }

@@ -6,6 +6,7 @@
 pub mod backup;
 pub mod checkpoints;
 pub mod primary;
+pub mod swap;
 
 use rackferry_model::protection::{DeviceWriter, Duty, ReplicaState, ReplicaTask};
 use rackferry_model::{Generation, MigrationId, VmName};

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 
 use anyhow::{Context, Result};
 use nix::unistd::{self, Group};
-use rustix::fs::fgetxattr;
+use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -111,6 +111,18 @@ fn safe(mode: u32) -> u32 {
 /// What stands for QEMU's user in the [`Access`] of a VM without libvirt.
 pub fn agent() -> User {
     User { uid: unistd::geteuid().as_raw(), gid: unistd::getegid().as_raw() }
+}
+
+/// Gives a copy on the same file system the access control lists of its image. Blocks.
+pub(super) fn copy_lists(image: &File, copy: &File) -> io::Result<()> {
+    for name in [ACL, "system.nfs4_acl"] {
+        if let Some(list) = attribute(image, name)?
+            && attribute(copy, name)?.as_ref() != Some(&list)
+        {
+            fsetxattr(copy, name, &list, XattrFlags::empty())?;
+        }
+    }
+    Ok(())
 }
 
 fn attribute(image: &File, name: &str) -> io::Result<Option<Vec<u8>>> {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use super::image::{BACKING_FORMAT, DATA_FILE, extension, first, number};
 use super::layout::Layout;
 
 /// QEMU opens no image with a larger L1 table.
@@ -16,6 +17,11 @@ pub fn qcow2_bytes(image: &File) -> io::Result<u64> {
     let mut size = [0; 8];
     image.read_exact_at(&mut size, SIZE_AT)?;
     Ok(u64::from_be_bytes(size))
+}
+
+/// Whether an empty qcow2 image reads as something other than zeros.
+pub fn has_base(image: &File) -> io::Result<bool> {
+    Ok(number(&first(image)?, 12) != Some(0))
 }
 
 /// Allocates the first block, as `qemu-img create` does. In a hole QEMU cannot probe the alignment
@@ -58,6 +64,52 @@ pub fn write_qcow2(image: &File, bytes: u64, layout: &Layout) -> io::Result<()> 
     image.set_len((l1 + l1_clusters) * cluster)?;
     fields.into_iter().try_for_each(|(at, value)| image.write_all_at(value, at))?;
     if layout.compat == "1.1" { write_version_3(image, layout) } else { Ok(()) }
+}
+
+/// With the size and the layout of `image`, and its base as its header names that.
+pub fn write_qcow2_like(image: &File, copy: &File, is_for_luks: bool) -> io::Result<()> {
+    let header = first(image)?;
+    let damaged = || io::Error::other("its qcow2 header is damaged");
+    if extension(&header, DATA_FILE).is_some() {
+        return Err(io::Error::other("it has an external data file; merge both: qemu-img convert"));
+    }
+    let layout = layout_of(&header).ok_or_else(damaged)?;
+    let layout = if is_for_luks { layout.for_luks() } else { layout };
+    write_qcow2(copy, qcow2_bytes(image)?, &layout)?;
+    let (at, length) = number(&header, 12).zip(number(&header, 16)).ok_or_else(damaged)?;
+    if at == 0 {
+        return Ok(());
+    }
+    let name = header.get(at as usize..at as usize + length as usize).ok_or_else(damaged)?;
+    let mut tail = extension(&header, BACKING_FORMAT).map_or_else(Vec::new, |format| {
+        [&BACKING_FORMAT.to_be_bytes()[..], &(format.len() as u32).to_be_bytes(), format].concat()
+    });
+    // Eight zeros end the extensions.
+    tail.resize(tail.len().next_multiple_of(8) + 8, 0);
+    let start = if layout.compat == "1.1" { 112 } else { 72 };
+    let name_at = start + tail.len() as u64;
+    if name_at + u64::from(length) > layout.cluster_size {
+        return Err(damaged());
+    }
+    tail.extend(name);
+    copy.write_all_at(&tail, start)?;
+    copy.write_all_at(&[&name_at.to_be_bytes()[..], &length.to_be_bytes()].concat(), 8)
+}
+
+fn layout_of(header: &[u8]) -> Option<Layout> {
+    let layout =
+        Layout { cluster_size: 1_u64.checked_shl(number(header, 20)?)?, ..Layout::default() };
+    if number(header, 4)? < 3 {
+        return Some(Layout { compat: "0.10".to_owned(), ..layout });
+    }
+    let has = |at, bit: u32| Some(number(header, at)? & (1 << bit) != 0);
+    Some(Layout {
+        refcount_bits: 1_u8.checked_shl(number(header, 96)?)?,
+        lazy_refcounts: has(84, 0)?,
+        extended_l2: has(76, 4)?,
+        compression_type: if has(76, 3)? { "zstd" } else { "zlib" }.to_owned(),
+        ..layout
+    })
 }
 
 /// A layout comes from another host.

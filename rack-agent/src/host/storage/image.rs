@@ -20,9 +20,9 @@ const HEADER_BYTES: usize = 64 << 10;
 const CHAIN_MAX: usize = 64;
 const MAGIC: &[u8] = b"QFI\xfb";
 /// Header extension that has the format of the base.
-const BACKING_FORMAT: u32 = 0xe279_2aca;
+pub(super) const BACKING_FORMAT: u32 = 0xe279_2aca;
 /// The one that names the file with the contents, if they are not in the image.
-const DATA_FILE: u32 = 0x4441_5441;
+pub(super) const DATA_FILE: u32 = 0x4441_5441;
 /// The one that leads to the bitmaps.
 const BITMAPS: u32 = 0x2385_2875;
 const SNAPSHOT_COUNT_AT: usize = 60;
@@ -151,7 +151,7 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     permitted(|| File::open(own_path(found.as_raw_fd())))
 }
 
-fn first(image: &File) -> io::Result<Vec<u8>> {
+pub(super) fn first(image: &File) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; HEADER_BYTES];
     let mut read = 0;
     while read < bytes.len() {
@@ -201,7 +201,7 @@ pub(crate) fn read_extension(image: &File, wanted: u32) -> io::Result<Option<Vec
     Ok(extension(&header, wanted).filter(|_| header.starts_with(MAGIC)).map(<[u8]>::to_vec))
 }
 
-fn extension(header: &[u8], wanted: u32) -> Option<&[u8]> {
+pub(super) fn extension(header: &[u8], wanted: u32) -> Option<&[u8]> {
     let mut at = if number(header, 4)? < 3 { 72 } else { number(header, 100)? as usize };
     loop {
         let kind = number(header, at).filter(|kind| *kind != 0)?;
@@ -213,7 +213,7 @@ fn extension(header: &[u8], wanted: u32) -> Option<&[u8]> {
     }
 }
 
-fn number(header: &[u8], at: usize) -> Option<u32> {
+pub(super) fn number(header: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_be_bytes(header.get(at..at + 4)?.try_into().ok()?))
 }
 

@@ -12,6 +12,7 @@ pub mod image;
 pub(crate) mod layout;
 mod local;
 pub(crate) mod open_files;
+pub(crate) mod shared;
 pub(crate) mod users;
 
 use std::fs::{self, File, Metadata, OpenOptions};

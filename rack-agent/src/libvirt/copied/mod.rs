@@ -220,7 +220,7 @@ pub async fn look(storage: &Storage, vm: &str, disk: &Located) -> Result<CopiedD
     })?;
     // An encrypted one opens only with its secret, and has no compressed clusters.
     if copy.format == "qcow2" && copy.luks.is_none() {
-        let measured = timeout(MEASURED_WITHIN, copy.measure()).await;
+        let measured = timeout(MEASURED_WITHIN, copy.measure(storage)).await;
         match measured.context("qemu-img is too slow").flatten() {
             Ok(bytes) => copy.used = copy.used.max(bytes),
             Err(why) => Fallback::DiskNotMeasured.report(vm, format!("{why:#}")),

@@ -118,6 +118,11 @@ impl Toolstack for Libvirt {
         self.definitions(supervisor).restore_owners(name).await
     }
 
+    fn daemon(&self) -> Option<u32> {
+        let file = Path::new(crate::libvirt::PIDS).join("driver.pid");
+        std::fs::read_to_string(file).ok()?.trim().parse().ok()
+    }
+
     fn pools(&self) -> Vec<Pool> {
         self.pools.lock().clone()
     }

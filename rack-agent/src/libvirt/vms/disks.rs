@@ -26,6 +26,8 @@ impl Launcher<'_> {
         let drives = drives(xml)?;
         let client = self.libvirt.connect().await?;
         let mut files = Vec::new();
+        let (shared, copied): (Vec<_>, Vec<_>) =
+            copied.into_iter().partition(|disk| disk.shared_copy.is_some());
         for disk in copied {
             let drive = drives.iter().find(|drive| drive.name == disk.name);
             let drive = drive.with_context(|| format!("the domain has no disk {}", disk.name))?;
@@ -37,7 +39,8 @@ impl Launcher<'_> {
         let state = Arc::clone(&self.supervisor.state);
         let folders = self.libvirt.local_disks().to_vec();
         let name = name.to_owned();
-        let made = files.iter().map(|file| file.path.clone()).collect();
+        let made = files.iter().map(|file| file.path.clone());
+        let made = made.chain(shared.into_iter().map(|disk| disk.path)).collect();
         let xml = xml.to_owned();
         spawn_blocking(move || images::make(&state, &name, &files, &folders, &xml)).await??;
         // This also has pools notice the new files.

@@ -12,6 +12,7 @@ use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Arrival, Offer};
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, Cookie};
+use rackferry_proto::v1;
 use tracing::info;
 
 use crate::libvirt::{self, CopiedDisk, DomainDriver, Handover, Libvirt};
@@ -95,11 +96,13 @@ impl Libvirt {
         &self,
         vms: &VmManager,
         spec: VmSpec,
-        handover: Handover,
-    ) -> Result<Arc<Vm>, VmError> {
+        handover: &mut Handover,
+        shared: &[v1::DiskPlace],
+    ) -> anyhow::Result<Arc<Vm>> {
         let name = spec.name().to_owned();
         vms.supervisor().expect(spec, LocalRole::BACKUP).await?;
-        Ok(self.launcher(vms.supervisor()).receive(&name, None, handover).await?.0)
+        libvirt::shared_files::create_copies(vms, self, &name, handover, shared).await?;
+        Ok(self.launcher(vms.supervisor()).receive(&name, None, handover.clone()).await?.0)
     }
 
     /// Makes sure that an offered domain is the one whose place is kept.

@@ -187,6 +187,9 @@ pub(crate) trait Toolstack: Backend {
     /// Gives the shared files of a held definition back to the other host's QEMU.
     async fn restore_owners(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()>;
 
+    /// The process that starts its QEMUs, or last did.
+    fn daemon(&self) -> Option<u32>;
+
     /// The networks that hand out virtual functions, as last seen.
     fn pools(&self) -> Vec<Pool>;
 

@@ -99,6 +99,10 @@ impl Supervisor {
         // Of a QEMU that runs already nothing can be refused any more.
         let confined = !status.attached && self.is_confined(&spec).await?;
         if status.standing.role == Role::Run {
+            // An unreadable note must not keep a VM from starting.
+            if let Ok(Some(note)) = self.replica_note(&name) {
+                self.leave_shared(&name, &note).await?;
+            }
             // The end of an earlier replication must not take the disks of this VM.
             self.remove_replica_note(&name).await?;
         }
@@ -225,7 +229,14 @@ impl Supervisor {
         let debug_threads = self.needs_debug_threads(spec).await;
         let log = dir.open_log()?;
         let policy = &self.config.policy;
-        let opened = Opened::of(spec, dir, memory, &log, &self.storage, policy, incoming).await?;
+        let shared = self.replica_note(spec.name())?.filter(|it| it.is_backup).map(|it| it.shared);
+        let shared = shared.unwrap_or_default();
+        if !incoming {
+            let written = spec.writable().map(|disk| disk.path.clone()).collect();
+            self.claim_images(spec.name(), written).await?;
+        }
+        let arrives = incoming.then_some(&shared[..]);
+        let opened = Opened::of(spec, dir, memory, &log, &self.storage, policy, arrives).await?;
         let argv = spec.to_command(&Launch {
             qemu: &self.config.qemu,
             descriptors: &opened.numbers,

@@ -19,6 +19,7 @@ use tun_rs::{DeviceBuilder, Layer};
 use crate::host::own_path;
 use crate::host::storage::Storage;
 use crate::host::storage::image::{Base, is_qcow2, relative_base};
+use crate::host::storage::shared::SharedFile;
 use crate::policy::{Policy, folder_beneath, open_beneath};
 use crate::spec::{Boot, Descriptors, Disk, DiskFormat, Firmware, OpenDisk, Serial, VmSpec};
 use crate::vm::state_dir::at;
@@ -40,7 +41,7 @@ pub(super) struct Opened {
 impl Opened {
     /// Opens everything that a QEMU of this spec needs. Storage may not answer: within its limits.
     /// Tap devices that are not there are made for a VM that starts: one that arrives would lose
-    /// its network. Cancel safe.
+    /// its network. A backup `arrives` with its copies of shared images. Cancel safe.
     pub(super) async fn of(
         spec: &VmSpec,
         dir: &VmDir,
@@ -48,10 +49,11 @@ impl Opened {
         log: &File,
         storage: &Storage,
         policy: &Policy,
-        incoming: bool,
+        arrives: Option<&[SharedFile]>,
     ) -> Result<Self, VmError> {
+        let (incoming, shared) = (arrives.is_some(), arrives.unwrap_or_default());
         let copied = &copies::made(dir);
-        let opening = Opening { vm: spec.name(), storage, policy, incoming, copied };
+        let opening = Opening { vm: spec.name(), storage, policy, incoming, copied, shared };
         let mut opened = Self::default();
         let qmp = dir.qmp_socket();
         opened.numbers.qmp = opened.keep(bind(&qmp).map_err(at(&qmp))?);
@@ -129,6 +131,7 @@ struct Opening<'a> {
     incoming: bool,
     /// Disks whose images do not have their names yet.
     copied: &'a [PathBuf],
+    shared: &'a [SharedFile],
 }
 
 struct DiskFiles {
@@ -162,8 +165,9 @@ impl Opening<'_> {
         let is_copied = self.copied.contains(&disk.path);
         // Else the mirror of QEMU 10.0 fills the holes.
         let discards = is_copied && disk.format() == DiskFormat::Raw;
+        let copy = self.shared.iter().find(|it| it.path == disk.path).map(SharedFile::copy_path);
         let open = move |path: &Path| {
-            let open = |flags| policy.open(path, flags, Mode::empty());
+            let open = |flags| policy.open(copy.as_deref().unwrap_or(path), flags, Mode::empty());
             let read = open(OFlags::RDONLY)?;
             let write = writable.then(|| open(OFlags::RDWR)).transpose()?;
             let is_device = read.metadata()?.file_type().is_block_device();
@@ -323,8 +327,14 @@ mod tests {
         fs::write(&path, "kernel").unwrap();
         let storage = Storage::default();
         let policy = Policy { paths: vec![folder.path().to_owned()], ..Policy::default() };
-        let opening =
-            Opening { vm: "web", storage: &storage, policy: &policy, incoming: false, copied: &[] };
+        let opening = Opening {
+            vm: "web",
+            storage: &storage,
+            policy: &policy,
+            incoming: false,
+            copied: &[],
+            shared: &[],
+        };
         for (mode, is_copied) in [(0o644, false), (0o600, true), (0o640, true)] {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
             let file = opening.readable(&path).await.unwrap();
@@ -353,8 +363,14 @@ mod tests {
             (Some(DiskFormat::Raw), false, true),
             (Some(DiskFormat::Qcow2), false, true),
         ] {
-            let opening =
-                Opening { vm: "web", storage: &storage, policy: &policy, incoming, copied: &[] };
+            let opening = Opening {
+                vm: "web",
+                storage: &storage,
+                policy: &policy,
+                incoming,
+                copied: &[],
+                shared: &[],
+            };
             let disk = Disk { path: path.clone(), format, readonly: true };
             let opened = opening.disk(&disk).await;
             assert_eq!(opened.is_ok(), opens, "{format:?}, arriving: {incoming}");
@@ -376,8 +392,14 @@ mod tests {
         }
         let storage = Storage::default();
         let policy = Policy { paths: vec![shared.clone()], ..Policy::default() };
-        let opening =
-            Opening { vm: "web", storage: &storage, policy: &policy, incoming: false, copied: &[] };
+        let opening = Opening {
+            vm: "web",
+            storage: &storage,
+            policy: &policy,
+            incoming: false,
+            copied: &[],
+            shared: &[],
+        };
         for folder in [Path::new(""), &shared] {
             for bad in
                 [Serial::Unix(folder.join("link/qmp.sock")), Serial::File(folder.join("new"))]

@@ -15,16 +15,13 @@ use tokio::time::timeout;
 
 use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes};
 use crate::host::files::{unless_missing, with_suffix};
+use crate::host::storage::shared::{OF_BACKUP, OF_PRIMARY};
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
 use crate::vm::{MigrationId, Supervisor, VmError, VmManager};
 
 pub(super) const FOLDER: &str = "kept";
-/// Appended to the names of outdated images. They differ, because a replaced primary may have the
-/// only copy of its last writes.
-const OF_PRIMARY: &str = ".rackferry-stale";
-const OF_BACKUP: &str = ".rackferry-backup";
 /// Of a copy that has lost an image. It must not replace one that is whole.
 const OF_PART: &str = ".rackferry-partial";
 
@@ -61,6 +58,7 @@ impl VmManager {
 
     /// Gives the images of a copy their names back. May be repeated. Not cancel safe.
     pub(crate) async fn bring_back(&self, name: &str, note: &ReplicaNote) -> Result<()> {
+        self.claim_for_kept(name, note).await?;
         for (path, &mark) in note.images.iter().zip(&note.marks) {
             let suffix = note.suffix();
             let rename = move |folder: &File, file: &Path| {
@@ -115,6 +113,7 @@ impl Supervisor {
             // A restart from this copy tries again.
             Fallback::CheckpointNotCompleted.report(name, format!("{error:#}"));
         }
+        self.leave_shared(name, note).await?;
         for path in &note.images {
             let suffix = if is_whole { note.suffix() } else { OF_PART.to_owned() };
             let rename = move |folder: &File, file: &Path| {
@@ -218,10 +217,26 @@ impl ReplicaNote {
         self.images.iter().map(|image| with_suffix(image, &self.suffix()))
     }
 
-    /// Beside the last image. Its name has the session, so that no other copy gets its writes.
+    /// Beside the last image. Its name has the session, so that no other copy gets its writes. None
+    /// if all are shared: no VM boots from copies of those alone.
     pub(crate) fn journal(&self) -> Option<PathBuf> {
         let suffix = format!(".rackferry-journal-{}", self.session.0);
-        Some(with_suffix(&self.disks.last()?.path, &suffix))
+        let last = self.disks.last().filter(|it| !self.is_shared_copy(&it.path))?;
+        Some(with_suffix(&last.path, &suffix))
+    }
+
+    pub(super) fn is_shared_copy(&self, path: &Path) -> bool {
+        self.shared.iter().any(|file| file.copy_path() == path)
+    }
+
+    /// A primary's mirrored files.
+    pub(crate) fn mirrored(self) -> Vec<PathBuf> {
+        let shared = self.shared.into_iter().filter(|file| !file.is_unmirrored);
+        self.images.into_iter().chain(shared.map(|file| file.path)).collect()
+    }
+
+    pub(crate) fn is_shared(&self, path: &Path) -> bool {
+        self.shared.iter().any(|file| file.path == path)
     }
 }
 

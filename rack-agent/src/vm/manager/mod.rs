@@ -22,6 +22,7 @@ mod replace;
 mod replicas;
 pub(crate) mod restarted;
 mod resume;
+mod shared;
 mod supervisor;
 pub(crate) mod table;
 pub(super) mod unmanaged;
@@ -31,6 +32,7 @@ pub use duties::duties;
 pub(crate) use kept::ImageMark;
 pub(crate) use moving_images::{NewImage, end_mirrors};
 pub(crate) use replicas::{NotedDomain, ReplicaNote};
+pub(crate) use shared::DiskKind;
 pub(crate) use supervisor::Supervisor;
 
 use std::path::PathBuf;

@@ -15,9 +15,12 @@ use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use serde::{Deserialize, Serialize};
 
 use super::kept::ImageMark;
+use super::shared::failed;
 use crate::host::files::{names_in, read_json, unless_missing};
 use crate::host::storage::blank;
 use crate::host::storage::layout::Layout;
+use crate::host::storage::shared::SharedFile;
+use crate::host::storage::users::permitted;
 use crate::metrics::Fallback;
 use crate::spec::{Disk, DiskFormat};
 use crate::vm::error::blocking;
@@ -34,8 +37,11 @@ pub(super) const IMAGE_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) struct ReplicaNote {
     pub session: MigrationId,
     pub is_backup: bool,
-    /// This copy's writable disks.
+    /// This copy's writable disks that are local files.
     pub images: Vec<PathBuf>,
+    /// Apart from `images`, which older agents rename and delete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared: Vec<SharedFile>,
     /// The images have held whole disks.
     pub is_complete: bool,
     /// If the VM is paused, the agent has paused it.
@@ -136,20 +142,30 @@ impl VmManager {
     pub(crate) async fn open_images(
         &self,
         name: &str,
-        disks: Vec<Image>,
+        mut disks: Vec<Image>,
         is_encrypted: bool,
     ) -> Result<Option<Files>, VmError> {
         let noted = |note: &mut Option<ReplicaNote>| {
-            note.iter_mut().for_each(|note| note.disks.clone_from(&disks))
+            if let Some(note) = note {
+                disks.sort_by_key(|image| !note.is_shared_copy(&image.path));
+                note.disks.clone_from(&disks);
+            }
         };
         self.change_replica_note(name, noted).await?;
-        let journal = self.replica_note(name)?.and_then(|note| note.journal());
-        let Some((journal, last)) = journal.zip(disks.last()) else { return Ok(None) };
-        let create = move |folder: &fs::File, _: &Path| {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
-            open(folder, journal.file_name().unwrap_or_default().as_ref(), flags)
+        let Some((note, last)) = self.replica_note(name)?.zip(disks.last()) else {
+            return Ok(None);
         };
-        let journal = self.supervisor.in_folder(name, &last.path, create).await?;
+        let mut journal = None;
+        if let Some(path) = note.journal() {
+            let create = move |folder: &fs::File, _: &Path| {
+                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+                open(folder, path.file_name().unwrap_or_default().as_ref(), flags)
+            };
+            journal = Some(self.supervisor.in_folder(name, &last.path, create).await?);
+        } else {
+            // They are of no use without local disks, and their room may be needed.
+            self.supervisor.remove_older_copies(name, &note).await;
+        }
         let mut images = Vec::new();
         for image in disks {
             let file = self.open_image(name, &image.path).await?;
@@ -160,9 +176,9 @@ impl VmManager {
 
     pub(crate) async fn open_image(&self, name: &str, path: &Path) -> Result<fs::File, VmError> {
         let policy = self.supervisor.config.policy.clone();
-        let whole = path.to_owned();
-        let open = move |_: &fs::File, _: &Path| policy.open(&whole, OFlags::RDONLY, Mode::empty());
-        self.supervisor.in_folder(name, path, open).await
+        let open =
+            move |path: &Path| permitted(|| policy.open(path, OFlags::RDONLY, Mode::empty()));
+        self.storage().ask_within(IMAGE_LIMIT, path, open).await.map_err(failed(name, path))
     }
 
     /// From now on the images of a copy hold whole disks, and are never deleted. Cancel safe.
@@ -179,7 +195,11 @@ impl VmManager {
                 (note.is_complete, note.marks) = (true, marks);
             }
         };
-        self.change_replica_note(name, complete).await
+        self.change_replica_note(name, complete).await?;
+        if let Some(note) = self.replica_note(name)?.filter(|note| note.is_backup) {
+            self.supervisor.remove_older_copies(name, &note).await;
+        }
+        Ok(())
     }
 
     /// Ends the copy of a pair that the log has decided against. May be repeated. Not cancel safe.
@@ -203,6 +223,7 @@ impl VmManager {
             let dir = supervisor.state.vm(name);
             copies::keep(&dir).map_err(at(dir.path()))?;
         }
+        supervisor.shield_successor(name, &note).await;
         match &taken {
             Some((_, taken)) => supervisor.step_of(taken, Step::Kill).await?,
             None => supervisor.withdraw_definition(name).await?,
@@ -210,6 +231,7 @@ impl VmManager {
         if note.is_complete {
             return supervisor.keep(name, &note).await;
         }
+        supervisor.leave_shared(name, &note).await?;
         supervisor.remove_journal(name, &note).await?;
         for path in &note.images {
             let remove = |folder: &fs::File, file: &Path| {
@@ -223,7 +245,11 @@ impl VmManager {
     /// Makes a loaded backup the VM, also if it has died since. May be repeated. Not cancel safe.
     pub(crate) async fn run_backup(&self, name: &str, generation: u64) -> Result<(), VmError> {
         let supervisor = &self.supervisor;
-        if let Some((_busy, taken)) = supervisor.table.take(name).await
+        let taken = supervisor.table.take(name).await;
+        if let Some(note) = supervisor.replica_note(name)?.filter(|note| note.is_backup) {
+            supervisor.put_in_place(name, &note).await?;
+        }
+        if let Some((_busy, taken)) = taken
             && let Some(vm) = self.summary(name).await.filter(|vm| vm.standing.is_backup())
         {
             // A redo would undo the guest's writes. Only a copy that is set aside gets one.
@@ -313,9 +339,7 @@ impl Supervisor {
             fsync(open(&folder, ".".as_ref(), OFlags::RDONLY)?)?;
             Ok(changed)
         };
-        let failed =
-            |source| VmError::Open { name: name.to_owned(), path: path.to_owned(), source };
-        self.storage.ask_within(IMAGE_LIMIT, path, work).await.map_err(failed)
+        self.storage.ask_within(IMAGE_LIMIT, path, work).await.map_err(failed(name, path))
     }
 }
 

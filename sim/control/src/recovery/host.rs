@@ -59,7 +59,7 @@ impl Host {
                 let saved = SavedDefinition {
                     digest: "digest".into(),
                     packed: "definition".into(),
-                    obstacle: String::new(),
+                    ..SavedDefinition::default()
                 };
                 let all = asked.keys().filter(|vm| self.runs(vm));
                 return Ok(RecoveryAnswer::Saved(

@@ -220,6 +220,14 @@ pub async fn answer(
 
 /// In the place of a disk that is copied there must be the file that was made for it.
 async fn verdict(vms: &VmManager, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
+    // A backup has compared a shared image before it mounted its copy there.
+    if disk.usage() == DiskUsage::Written
+        && vm.status().standing.is_backup()
+        && let Ok(path) = judge::locate(vms, disk).await
+        && vms.replica_note(vm.name()).is_ok_and(|note| note.is_some_and(|it| it.is_shared(&path)))
+    {
+        return Verdict::Same;
+    }
     if disk.usage() != DiskUsage::Copied {
         let optional = vm.driver().optional_media();
         return judge::verdict(vms, disk, optional, READ_WITHIN).await;

@@ -1,0 +1,267 @@
+//! An image on shared storage, and the copy that a backup keeps beside it (decision 97). All of it
+//! blocks.
+//!
+//! **Invariant:** the image's name always leads to a whole disk.
+
+mod cover;
+mod folder;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use rackferry_agent_core::protection::swap::{self, CopyName, Revoke, Swap};
+use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use super::users::{is_denied, permitted, run_as};
+use super::{access, image};
+use crate::host::files::{unless_missing, with_suffix};
+use crate::host::user::User;
+use folder::Folder;
+
+/// Appended to the names of outdated images. They differ, because a replaced primary may have the
+/// only copy of its last writes.
+pub const OF_PRIMARY: &str = ".rackferry-stale";
+pub const OF_BACKUP: &str = ".rackferry-backup";
+/// The number of the pair follows these two.
+const COPY: &str = ".rackferry-copy-";
+const MARKED: &str = ".rackferry-next-";
+const IMAGE: &str = "";
+
+/// A writable file that both hosts of a pair see.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedFile {
+    /// As the VM's definition has it.
+    pub path: PathBuf,
+    /// Without links, which stay as they are.
+    pub real: PathBuf,
+    session: u64,
+    /// Of the file that this host's QEMU writes.
+    pub inode: u64,
+    uid: u32,
+    gid: u32,
+    /// UEFI variables that no mirror writes.
+    pub is_unmirrored: bool,
+}
+
+impl SharedFile {
+    pub fn find(path: &Path, session: u64) -> io::Result<Self> {
+        let real = permitted(|| fs::canonicalize(path))?;
+        let about = permitted(|| Folder::of(&real)?.open(IMAGE, OFlags::PATH)?.metadata())?;
+        let (inode, uid, gid) = (about.ino(), about.uid(), about.gid());
+        Ok(Self { path: path.to_owned(), real, session, inode, uid, gid, is_unmirrored: false })
+    }
+
+    pub fn copy_path(&self) -> PathBuf {
+        with_suffix(&self.real, &self.numbered(COPY))
+    }
+
+    /// Creates the copy with the image's owner and rights, and gives its inode. `format` gets the
+    /// image and the copy.
+    pub fn create_copy(
+        &self,
+        format: impl FnOnce(&File, &File) -> io::Result<()>,
+    ) -> io::Result<u64> {
+        let image = self.in_folder(|folder| folder.open(IMAGE, OFlags::RDONLY))?;
+        let name = self.numbered(COPY);
+        let copy = self.in_folder(|folder| {
+            let copy = folder.open(&name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
+            let ready = self.give_rights(&image, &copy).and_then(|()| folder.try_link(&name));
+            // With `root_squash`, the owner tries next.
+            ready.map(|()| copy).or_else(|error| folder.remove(&name).and(Err(error)))
+        })?;
+        format(&image, &copy)?;
+        copy.sync_all()?;
+        self.in_folder(|folder| folder.sync().and(Ok(copy.metadata()?.ino())))
+    }
+
+    fn give_rights(&self, image: &File, copy: &File) -> io::Result<()> {
+        fchown(copy, Some(self.uid), Some(self.gid))?;
+        copy.set_permissions(Permissions::from_mode(image.metadata()?.mode() & 0o777))?;
+        access::copy_lists(image, copy)
+    }
+
+    pub fn has_copy(&self) -> io::Result<bool> {
+        self.in_folder(|folder| Ok(folder.inode(&self.numbered(COPY))?.is_some()))
+    }
+
+    /// Whether this host's file has the image's name.
+    pub fn is_in_place(&self) -> io::Result<bool> {
+        self.in_folder(|folder| Ok(folder.inode(IMAGE)? == Some(self.inode)))
+    }
+
+    /// Removes what the backups of earlier pairs have left, whose hosts may never return.
+    pub fn remove_older_copies(&self) -> io::Result<()> {
+        self.in_folder(|folder| {
+            let older = folder.sessions(COPY)?.into_iter().filter(|it| *it < self.session);
+            older.map(|it| format!("{COPY}{it}")).try_for_each(|name| folder.remove(&name))
+        })
+    }
+
+    fn copy_name(&self) -> io::Result<CopyName> {
+        let names = [
+            (self.numbered(COPY), CopyName::Own),
+            (self.numbered(MARKED), CopyName::Marked),
+            (IMAGE.to_owned(), CopyName::Placed),
+        ];
+        self.in_folder(|folder| {
+            for (suffix, name) in &names {
+                if folder.inode(suffix)? == Some(self.inode) {
+                    return Ok(*name);
+                }
+            }
+            Ok(CopyName::Missing)
+        })
+    }
+
+    fn mark(&self) -> io::Result<()> {
+        self.in_folder(|folder| folder.rename(&self.numbered(COPY), &self.numbered(MARKED)))
+    }
+
+    /// NFS cannot exchange two names, so the image gets its second name before it loses the first.
+    fn place(&self, from: CopyName) -> io::Result<()> {
+        let from = self.numbered(if from == CopyName::Marked { MARKED } else { COPY });
+        self.in_folder(|folder| {
+            if folder.inode(IMAGE)?.is_some() {
+                if self.is_unmirrored {
+                    update(
+                        &folder.open(IMAGE, OFlags::RDONLY)?,
+                        &folder.open(&from, OFlags::RDWR)?,
+                    )?;
+                }
+                folder.remove(OF_PRIMARY)?;
+                folder.link(IMAGE, OF_PRIMARY)?;
+            }
+            folder.rename(&from, IMAGE)
+        })
+    }
+
+    /// True if the copy is kept although it is not `wanted`: its image is gone, or a QEMU has it.
+    fn give_up(&self, is_wanted: bool) -> io::Result<bool> {
+        let name = self.numbered(COPY);
+        self.in_folder(|folder| {
+            let Some(copy) = unless_missing(folder.open(&name, OFlags::RDWR))? else {
+                return Ok(false);
+            };
+            let lock = fcntl_lock(copy, FlockOperation::NonBlockingLockExclusive);
+            let is_used = matches!(lock, Err(Errno::AGAIN | Errno::ACCESS));
+            if is_wanted || is_used || folder.inode(IMAGE)?.is_none() {
+                return folder.rename(&name, OF_BACKUP).map(|()| !is_wanted);
+            }
+            folder.remove(&name).map(|()| false)
+        })
+    }
+
+    fn numbered(&self, suffix: &str) -> String {
+        format!("{suffix}{}", self.session)
+    }
+
+    /// As the agent, and if the storage denies that, as the image's owner.
+    fn in_folder<T: Send>(&self, work: impl Fn(&Folder) -> io::Result<T> + Sync) -> io::Result<T> {
+        let call = || work(&Folder::of(&self.real)?);
+        let own = call();
+        if is_denied(&own) { run_as(User { uid: self.uid, gid: self.gid }, call) } else { own }
+    }
+}
+
+/// QEMU writes the variables from its memory when it resumes, but it may die before that. It has
+/// cached the tables of a qcow2 file.
+fn update(mut image: &File, mut copy: &File) -> io::Result<()> {
+    if !image::is_qcow2(image)? {
+        io::copy(&mut image, &mut copy)?;
+    }
+    copy.sync_all()
+}
+
+/// Gives a backup's copies the names of their images. May be repeated.
+pub fn put_in_place(files: &[SharedFile]) -> io::Result<()> {
+    while swap_once(files)? {}
+    Ok(())
+}
+
+/// False if nothing was left to do.
+fn swap_once(files: &[SharedFile]) -> io::Result<bool> {
+    let mut files = Vec::from_iter(files);
+    files.sort_by_key(|file| &file.real);
+    let names = files.iter().map(|file| file.copy_name()).collect::<io::Result<Vec<_>>>()?;
+    match swap::swap(&names) {
+        Swap::Mark(disk) => files[disk].mark()?,
+        Swap::Place(disk) => files[disk].place(names[disk])?,
+        // An earlier agent may have ended between a rename and its flush.
+        Swap::Run => {
+            return files.iter().try_for_each(|it| it.in_folder(Folder::sync)).and(Ok(false));
+        }
+        Swap::Lost(disk) => {
+            return Err(io::Error::other(format!(
+                "{} was deleted or replaced, so the backup cannot run; end it with \
+                 rackferry-agent vm destroy --force, and boot the VM unless it runs elsewhere",
+                files[disk].copy_path().display()
+            )));
+        }
+    }
+    Ok(true)
+}
+
+/// Deletes the copies of a backup that will not run, or renames them if they are wanted. True if
+/// one stays that is not. May be repeated.
+pub fn give_up(files: &[SharedFile], are_wanted: bool) -> io::Result<bool> {
+    let names = files.iter().map(SharedFile::copy_name).collect::<io::Result<Vec<_>>>()?;
+    if matches!(swap::revoke(&names), Revoke::HalfSwapped(_)) {
+        return Ok(true);
+    }
+    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted)? || stays))
+}
+
+/// Makes sure that these images are of one moment, and that no backup replaces them any more.
+pub fn revoke_copies(paths: &[PathBuf]) -> io::Result<()> {
+    let mut copies = Vec::new();
+    for path in paths {
+        // No pair can have had such a file, and the boot says what is wrong with it.
+        let file = match SharedFile::find(path, 0) {
+            Err(error) if folder::is_unfit(&error) => continue,
+            file => file?,
+        };
+        let list =
+            |folder: &Folder| Ok([folder.sessions(COPY)?, folder.sessions(MARKED)?].concat());
+        let sessions = file.in_folder(list)?.into_iter();
+        copies.extend(sessions.map(|session| SharedFile { session, ..file.clone() }));
+    }
+    copies.sort_by(|one, other| one.real.cmp(&other.real));
+    let name = |file: &SharedFile| {
+        let has = |suffix| file.in_folder(|it| Ok(it.inode(&file.numbered(suffix))?.is_some()));
+        Ok(match (has(COPY)?, has(MARKED)?) {
+            (_, true) => CopyName::Marked,
+            (true, _) => CopyName::Own,
+            _ => CopyName::Missing,
+        })
+    };
+    loop {
+        match swap::revoke(&copies.iter().map(name).collect::<io::Result<Vec<_>>>()?) {
+            Revoke::Remove(at) => {
+                copies[at].in_folder(|it| it.remove(&copies[at].numbered(COPY)))?
+            }
+            Revoke::Done => return Ok(()),
+            Revoke::HalfSwapped(at) => {
+                let [marked, copy] = [MARKED, COPY].map(|suffix| copies[at].numbered(suffix));
+                return Err(io::Error::other(format!(
+                    "a failover has ended before all disks were in place; unless the VM has run \
+                     since, rename each PATH{marked} and PATH{copy} to PATH, else delete them"
+                )));
+            }
+        }
+    }
+}
+
+/// The inode of an image, if the last failover has put it in the place of `earlier`.
+pub fn successor(path: &Path, earlier: u64) -> io::Result<Option<u64>> {
+    let file = match SharedFile::find(path, 0) {
+        Err(error) if folder::is_unfit(&error) => return Ok(None),
+        file => file?,
+    };
+    file.in_folder(|folder| Ok((folder.inode(OF_PRIMARY)? == Some(earlier)).then_some(file.inode)))
+}

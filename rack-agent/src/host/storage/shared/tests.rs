@@ -1,0 +1,103 @@
+use std::os::unix::fs::{FileExt, symlink};
+use std::process::Command;
+
+use super::*;
+use crate::host::files::names_in;
+use crate::host::storage::blank;
+
+/// Images behind links, with the copies of pair 7.
+fn pair(disks: usize) -> (tempfile::TempDir, Vec<SharedFile>) {
+    let folder = tempfile::tempdir().unwrap();
+    let make = |disk| {
+        let [real, link] = ["real", "link"].map(|it| folder.path().join(format!("{it}{disk}")));
+        fs::write(&real, "primary").unwrap();
+        fs::set_permissions(&real, Permissions::from_mode(0o640)).unwrap();
+        symlink(real, &link).unwrap();
+        let file = SharedFile::find(&link, 7).unwrap();
+        let inode = file.create_copy(|_, copy| copy.write_all_at(b"backup", 0)).unwrap();
+        SharedFile { inode, ..file }
+    };
+    let files = (0..disks).map(make).collect();
+    (folder, files)
+}
+
+fn contents(files: &[SharedFile], suffix: &str) -> Vec<String> {
+    files.iter().map(|it| fs::read_to_string(with_suffix(&it.real, suffix)).unwrap()).collect()
+}
+
+fn boot(files: &[SharedFile]) -> io::Result<()> {
+    revoke_copies(&Vec::from_iter(files.iter().map(|it| it.path.clone())))
+}
+
+#[test]
+fn half_a_swap_is_never_booted_nor_given_up_and_can_be_completed() {
+    for steps in 1..4 {
+        let (_folder, files) = pair(2);
+        let before = fs::metadata(&files[1].path).unwrap().ino();
+        (0..steps).for_each(|_| assert!(swap_once(&files).unwrap()));
+        assert!(boot(&files).unwrap_err().to_string().contains("PATH.rackferry-next-7"));
+        assert!(give_up(&files, false).unwrap());
+        put_in_place(&files).unwrap();
+        put_in_place(&files).unwrap();
+        boot(&files).unwrap();
+        assert_eq!(contents(&files, IMAGE), ["backup"; 2]);
+        assert_eq!(contents(&files, OF_PRIMARY), ["primary"; 2]);
+        assert!(files[0].path.is_symlink());
+        assert_eq!(fs::metadata(&files[0].path).unwrap().mode() & 0o777, 0o640);
+        assert_eq!(successor(&files[1].path, before).unwrap(), Some(files[1].inode));
+        assert_eq!(successor(&files[0].path, before).unwrap(), None);
+    }
+}
+
+#[test]
+fn no_swap_follows_a_boot() {
+    let (folder, files) = pair(2);
+    boot(&files).unwrap();
+    assert!(put_in_place(&files).unwrap_err().to_string().contains("was deleted"));
+    assert_eq!(contents(&files, IMAGE), ["primary"; 2]);
+    assert_eq!(names_in(folder.path()).unwrap().len(), 4);
+}
+
+#[test]
+fn a_copy_is_removed_by_a_later_pair_or_given_up_unless_it_is_the_last() {
+    let (folder, files) = pair(3);
+    for (session, stays) in [(6, true), (7, true), (8, false)] {
+        SharedFile { session, ..files[0].clone() }.remove_older_copies().unwrap();
+        assert_eq!(files[0].has_copy().unwrap(), stays);
+    }
+    fs::remove_file(&files[2].real).unwrap();
+    assert!(give_up(&files, false).unwrap());
+    assert_eq!(contents(&files[2..], OF_BACKUP), ["backup"]);
+    assert_eq!(names_in(folder.path()).unwrap().len(), 6);
+}
+
+#[test]
+fn a_copy_has_the_layout_and_the_base_of_its_image() {
+    let folder = tempfile::tempdir().unwrap();
+    let run = |arguments: &str| {
+        let mut tool = Command::new("qemu-img");
+        let output = tool.args(arguments.split(' ')).current_dir(&folder).output().unwrap();
+        assert!(output.status.success(), "{arguments}: {output:?}");
+        output.stdout
+    };
+    let info = |name: &str| {
+        let all: serde_json::Value =
+            serde_json::from_slice(&run(&format!("info --output=json {name}"))).unwrap();
+        let base = ["backing-filename", "backing-filename-format"];
+        let keys = ["virtual-size", "cluster-size", "format-specific"].into_iter().chain(base);
+        Vec::from_iter(keys.map(|key| all[key].clone()))
+    };
+    run("create -f raw base 1M");
+    for options in [
+        "compat=0.10 -F raw -b base",
+        "cluster_size=4k,refcount_bits=8,lazy_refcounts=on",
+        "extended_l2=on,compression_type=zstd -F raw -b ./base",
+    ] {
+        run(&format!("create -f qcow2 -o {options} image 3M"));
+        let image = File::open(folder.path().join("image")).unwrap();
+        let copy = File::create(folder.path().join("copy")).unwrap();
+        blank::write_qcow2_like(&image, &copy, false).unwrap();
+        assert_eq!(info("copy"), info("image"), "{options}");
+        run("check copy");
+    }
+}

@@ -1,0 +1,291 @@
+//! The disks of a pair that are files on shared storage (decision 97).
+//!
+//! **Invariant:** a backup's QEMU never has the primary's image, and runs only when its copies have
+//! the images' names. Each copy and mount is noted before it is made.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use rackferry_proto::v1;
+use rackferry_text::causes;
+
+use super::replicas::{IMAGE_LIMIT, ReplicaNote};
+use crate::host::storage::shared::{self, OF_BACKUP, OF_PRIMARY, SharedFile};
+use crate::host::storage::{StorageError, disk_identity, open_files};
+use crate::metrics::Fallback;
+use crate::vm::{MigrationId, Supervisor, Vm, VmError, VmManager};
+
+/// A replaced primary waits so long for its backup's swap, and as long again for its storage.
+const SWAPPED_WITHIN: Duration = Duration::from_secs(5);
+
+/// What a pair does with a writable disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DiskKind {
+    /// Each host has its own file under the path.
+    Local,
+    /// The backup's copy lies beside the image.
+    SharedFile,
+    Device,
+}
+
+impl DiskKind {
+    /// Of a disk in a primary's offer.
+    pub(crate) fn of(disk: &v1::DiskPlace) -> Self {
+        match disk.usage() {
+            _ if disk.device => Self::Device,
+            v1::DiskUsage::Written => Self::SharedFile,
+            _ => Self::Local,
+        }
+    }
+
+    pub(crate) fn paths(self, disks: &[v1::DiskPlace]) -> Vec<PathBuf> {
+        disks.iter().filter(|it| Self::of(it) == self).map(|it| it.path.clone().into()).collect()
+    }
+}
+
+impl VmManager {
+    /// With the disk as a primary offers it. Cancel safe.
+    pub(crate) async fn disk_kind(&self, path: &Path) -> Result<(DiskKind, v1::DiskPlace)> {
+        let shown = || path.display().to_string();
+        let place = self.storage().place(path).await.with_context(shown)?;
+        let is_shared = place.is_shared() && !self.is_own_disk(path).await.with_context(shown)?;
+        let mut place = place.of(&shown());
+        if is_shared {
+            place.set_usage(v1::DiskUsage::Written);
+        }
+        Ok((DiskKind::of(&place), place))
+    }
+
+    /// For a primary whose backup is prepared. Seeing the copies proves that both hosts have the
+    /// same folders, whatever the file system. Cancel safe.
+    pub(crate) async fn find_copies(
+        &self,
+        session: MigrationId,
+        paths: &[PathBuf],
+    ) -> Result<Vec<SharedFile>> {
+        let mut files = Vec::new();
+        for path in paths {
+            let file = self.on_storage(path, move |it| SharedFile::find(it, session.0)).await?;
+            let asked = file.clone();
+            ensure!(
+                self.on_storage(path, move |_| asked.has_copy()).await?,
+                "the backup's host has made no copy beside {}; mount that storage there under the \
+                 same path, and update its agent",
+                path.display()
+            );
+            files.push(file);
+        }
+        Ok(files)
+    }
+
+    /// Creates a backup's copy of the image that its primary has `there`. Not cancel safe.
+    pub(crate) async fn create_shared_copy(
+        &self,
+        name: &str,
+        (path, there): (&Path, &v1::DiskPlace),
+        is_unmirrored: bool,
+        format: impl FnOnce(&File, &File) -> io::Result<()> + Send + 'static,
+    ) -> Result<SharedFile> {
+        let note = self.replica_note(name)?.context("its backup is not noted")?;
+        let other = || {
+            let path = path.display();
+            format!("{path} is not the VM's file on shared storage; mount that under the same path")
+        };
+        let session = note.session.0;
+        let found = self.on_storage(path, move |it| SharedFile::find(it, session)).await;
+        let mut file = found.with_context(other)?;
+        let (kind, here) = self.disk_kind(path).await?;
+        ensure!(kind == DiskKind::SharedFile && disk_identity::is_same(&here, there), other());
+        (file.inode, file.is_unmirrored) = (0, is_unmirrored);
+        self.note_shared(name, &file).await?;
+        let new = file.clone();
+        let created = self.on_storage(path, move |_| new.create_copy(format)).await;
+        file.inode = created.context("the backup cannot create its copy beside the image")?;
+        self.note_shared(name, &file).await?;
+        if note.domain.is_some() {
+            let daemon = self.supervisor.daemon().context("libvirt's process is not known")?;
+            let new = file.clone();
+            let covered = self.on_storage(path, move |_| new.cover_with_copy(daemon)).await;
+            covered.context("the backup cannot mount its copy over the image")?;
+        }
+        Ok(file)
+    }
+
+    async fn note_shared(&self, name: &str, file: &SharedFile) -> Result<(), VmError> {
+        let add = |note: &mut Option<ReplicaNote>| {
+            if let Some(note) = note {
+                note.shared.retain(|known| known.path != file.path);
+                note.shared.push(file.clone());
+            }
+        };
+        self.change_replica_note(name, add).await
+    }
+
+    /// A domain's QEMU opens its images anew by their paths, and somebody may have removed a mount.
+    pub(crate) async fn ensure_copies_are_open(&self, vm: &Vm) -> Result<()> {
+        for file in self.replica_note(vm.name())?.into_iter().flat_map(|note| note.shared) {
+            let pid = vm.process().context("its process is not known")?.id().pid;
+            let copy = file.copy_path();
+            let key =
+                self.storage().key(&copy).await.with_context(|| copy.display().to_string())?;
+            let open = self.on_storage(&copy, move |_| open_files::of_process(pid)).await?;
+            let is_open = open.iter().any(|it| Some(it.key) == key);
+            ensure!(is_open, "the backup's QEMU does not have {} open", copy.display());
+        }
+        Ok(())
+    }
+
+    /// Precedes a boot from disks whose identities were saved, perhaps before a failover.
+    pub(crate) async fn claim_saved_disks(
+        &self,
+        name: &str,
+        disks: Vec<(PathBuf, &mut v1::DiskPlace)>,
+    ) -> Result<()> {
+        let mut paths = Vec::new();
+        for (path, saved) in disks {
+            let earlier = saved.inode;
+            let now = self.on_storage(&path, move |it| shared::successor(it, earlier)).await?;
+            saved.inode = now.unwrap_or(earlier);
+            let here = self.storage().place(&path).await;
+            // Else the boot is refused.
+            if here.is_ok_and(|here| disk_identity::is_same(&here.of(""), saved)) {
+                paths.push(path);
+            }
+        }
+        Ok(self.supervisor.claim_images(name, paths).await?)
+    }
+
+    /// Precedes a boot from a kept copy. Its local disks fit only its own shared ones.
+    pub(super) async fn claim_for_kept(&self, name: &str, note: &ReplicaNote) -> Result<()> {
+        for file in if note.images.is_empty() { Vec::new() } else { note.shared.clone() } {
+            let path = file.real.clone();
+            let suffix = if note.is_backup { OF_BACKUP } else { OF_PRIMARY };
+            ensure!(
+                self.on_storage(&path, move |_| file.is_in_place()).await?,
+                "{0} is newer than the copy of its local disks; to go back to that time, move it \
+                 away, rename {0}{suffix} to it, and recover again",
+                path.display()
+            );
+        }
+        let paths = note.shared.iter().map(|file| file.path.clone()).collect();
+        Ok(self.supervisor.claim_images(name, paths).await?)
+    }
+
+    async fn on_storage<T: Send + 'static>(
+        &self,
+        path: &Path,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let done = self.storage().ask_within(IMAGE_LIMIT, path, work).await;
+        done.with_context(|| path.display().to_string())
+    }
+}
+
+impl Supervisor {
+    /// Precedes a boot: no backup replaces those of these images that are shared any more.
+    pub(super) async fn claim_images(&self, name: &str, all: Vec<PathBuf>) -> Result<(), VmError> {
+        let Some(first) = all.first().cloned() else { return Ok(()) };
+        let revoke = move |_: &Path| {
+            // The boot says what is wrong with the others.
+            let is_shared = |path: &PathBuf| {
+                disk_identity::place(path).is_ok_and(|it| it.is_shared() && !it.is_device)
+            };
+            shared::revoke_copies(&Vec::from_iter(all.into_iter().filter(is_shared)))
+        };
+        let revoked = self.storage.ask_within(2 * SWAPPED_WITHIN, &first, revoke).await;
+        revoked.map_err(failed(name, &first))
+    }
+
+    /// Makes the disks of a backup that owns its VM those that the VM would boot from. May be
+    /// repeated.
+    pub(super) async fn put_in_place(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
+        self.uncover(name, note).await?;
+        match self.with_shared(name, note, IMAGE_LIMIT, shared::put_in_place).await {
+            Err(error) if note.is_destroyed => {
+                Fallback::SharedCopyStays.report(name, causes(&error));
+                Ok(())
+            }
+            placed => placed,
+        }
+    }
+
+    /// Precedes the end of a replaced primary's QEMU, which nothing may hold up for long.
+    pub(super) async fn shield_successor(&self, name: &str, note: &ReplicaNote) {
+        let runs = self.table.get(name).is_some_and(|vm| !vm.is_dead());
+        let is_due = runs && !note.is_backup && note.domain.is_some();
+        let Some(daemon) = self.daemon().filter(|_| is_due) else { return };
+        let until = Instant::now() + SWAPPED_WITHIN;
+        let cover = move |files: &[SharedFile]| {
+            files.iter().try_for_each(|file| file.cover_with_stale(daemon, until))
+        };
+        if let Err(error) = self.with_shared(name, note, 2 * SWAPPED_WITHIN, cover).await {
+            Fallback::FileOwner.report(name, causes(&error));
+        }
+    }
+
+    /// Follows the end of a QEMU that the log has decided against. May be repeated.
+    pub(super) async fn leave_shared(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
+        self.uncover(name, note).await?;
+        if note.is_backup {
+            // The images are newer, but fit no kept copy of local disks.
+            let are_wanted = note.is_complete && !note.images.is_empty();
+            let give_up = move |files: &[SharedFile]| shared::give_up(files, are_wanted);
+            if self.with_shared(name, note, IMAGE_LIMIT, give_up).await? {
+                let why = "it is locked, its image is gone, or its failover is incomplete";
+                Fallback::SharedCopyStays.report(name, why);
+            }
+        } else if note.domain.is_some() {
+            let restore = |files: &[SharedFile]| {
+                files.iter().try_fold(false, |was, file| Ok(file.restore_owner()? || was))
+            };
+            match self.with_shared(name, note, IMAGE_LIMIT, restore).await {
+                Ok(false) => {}
+                Ok(true) => Fallback::FileOwner.report(name, "libvirt had given an image to root"),
+                Err(error) => Fallback::FileOwner.report(name, causes(&error)),
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn remove_older_copies(&self, name: &str, note: &ReplicaNote) {
+        let remove =
+            |files: &[SharedFile]| files.iter().try_for_each(SharedFile::remove_older_copies);
+        if let Err(error) = self.with_shared(name, note, IMAGE_LIMIT, remove).await {
+            Fallback::SharedCopyStays.report(name, causes(&error));
+        }
+    }
+
+    async fn uncover(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
+        if note.domain.is_none() {
+            return Ok(());
+        }
+        let daemon = self.daemon();
+        let uncover =
+            move |files: &[SharedFile]| files.iter().try_for_each(|it| it.uncover(daemon));
+        self.with_shared(name, note, IMAGE_LIMIT, uncover).await
+    }
+
+    fn daemon(&self) -> Option<u32> {
+        self.toolstack.as_ref()?.daemon()
+    }
+
+    async fn with_shared<T: Default + Send + 'static>(
+        &self,
+        name: &str,
+        note: &ReplicaNote,
+        limit: Duration,
+        work: impl FnOnce(&[SharedFile]) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, VmError> {
+        let Some(first) = note.shared.first() else { return Ok(T::default()) };
+        let files = note.shared.clone();
+        let done = self.storage.ask_within(limit, &first.path, move |_| work(&files)).await;
+        done.map_err(failed(name, &first.path))
+    }
+}
+
+pub(super) fn failed(name: &str, path: &Path) -> impl FnOnce(StorageError) -> VmError {
+    move |source| VmError::Open { name: name.to_owned(), path: path.to_owned(), source }
+}
