@@ -27,6 +27,7 @@ mod preflight;
 mod protection;
 mod qemu_conf;
 mod recovery;
+mod shared_devices;
 mod shared_files;
 mod sockets;
 mod spec;

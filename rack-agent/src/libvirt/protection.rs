@@ -18,6 +18,7 @@ use rackferry_proto::v1;
 
 use super::copied::Survey;
 use super::migration::{read_handover, send_handover};
+use super::shared_devices::{self, Devices};
 use super::{
     CopiedDisk, Domains, Handover, Libvirt, disk_socket, qemu_conf, shared_files, sockets, tpm,
 };
@@ -26,7 +27,7 @@ use crate::migration::preflight::compare_disks;
 use crate::peer::{Address, Call};
 use crate::protection::backend::{Backend, Configuration, Offered};
 use crate::protection::session::Session;
-use crate::protection::{ProtectionContext, offer};
+use crate::protection::{ProtectionContext, devices, offer};
 use crate::spec::VmSpec;
 use crate::vm::{DiskKind, NotedDomain, ReplicaNote, Vm, VmManager, copies};
 
@@ -43,10 +44,11 @@ impl Backend for Domains {
         let ProtectionContext { vms, peers, preflight, .. } = &session.context;
         let libvirt = self.libvirt()?;
         let driver = self.driver(vm)?;
-        let copied = check(vms, libvirt, vm).await?;
+        let (copied, devices) = check(vms, libvirt, vm).await?;
         offer::check_qemu(vm, qmp, duty.mode).await?;
         let mut images: Vec<_> = copied.iter().map(|disk| disk.path.clone()).collect();
-        let (handover, mut disks) = hold(session, libvirt, driver.domain(), qmp, copied).await?;
+        let (handover, mut disks) =
+            hold(session, libvirt, driver.domain(), qmp, copied, &devices).await?;
         disks.extend(shared_files::list(vms, &handover).await?);
         let shared = DiskKind::SharedFile.paths(&disks);
         let socket = sockets::mirror_socket(driver.domain())?;
@@ -58,7 +60,16 @@ impl Backend for Domains {
         let mut shared = vms.find_copies(session.id, &shared).await?;
         shared.iter_mut().for_each(|file| file.is_unmirrored = !images.contains(&file.path));
         images.retain(|path| shared.iter().all(|file| file.path != *path));
-        Ok(Offered { call, images, shared, noted: Some(noted(&handover)), socket, first_copy })
+        let devices = devices.into_list();
+        Ok(Offered {
+            call,
+            images,
+            shared,
+            devices,
+            noted: Some(noted(&handover)),
+            socket,
+            first_copy,
+        })
     }
 
     async fn prepare_backup(
@@ -134,7 +145,7 @@ impl Configuration for DomainXml {
 
 /// The disks that a backup needs copies of. Refuses what libvirt shows to be unfit, before the
 /// monitor taints the domain.
-async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<CopiedDisk>> {
+async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<(Vec<CopiedDisk>, Devices)> {
     let mut survey = Survey::of(vms, libvirt, vm).await?;
     ensure!(
         !qemu_conf::has_lock_manager(),
@@ -148,6 +159,10 @@ async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<Copied
     if let Some(obstacle) = libvirt.obstacles(described, &xml).into_iter().next() {
         bail!(obstacle);
     }
+    ensure!(
+        !xml.contains(" device='lun'"),
+        "checkpoints would miss SCSI commands to its <disk device='lun'>; use device='disk'"
+    );
     for disk in &mut survey.disks {
         if disk.drive.readonly || disk.is_detached {
             continue;
@@ -158,18 +173,20 @@ async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<Copied
                 // It is copied like one.
                 disk.is_own = true;
             }
-            DiskKind::Local | DiskKind::Device => ensure!(
+            DiskKind::Device => {}
+            DiskKind::Local => ensure!(
                 disk.is_own,
                 "{} is no file on shared storage, and not in libvirt.local_disks; add its folder there",
                 disk.path.display()
             ),
         }
-        // The image is renamed after a failover.
+        // The image is renamed or rolled back after a failover.
         if let Some(breach) = vms.breach_of_disk(&disk.path).await? {
             bail!("{breach}: {}", breach.fix());
         }
     }
-    survey.copied(vms, libvirt, vm).await
+    let devices = Devices::of(vms.storage(), &survey).await?;
+    Ok((survey.copied(vms, libvirt, vm).await?, devices))
 }
 
 /// Holds the domain's definition. Returns what its backup needs: also the name under which libvirt
@@ -180,13 +197,15 @@ async fn hold(
     domain: &Domain,
     qmp: &Qmp,
     copied: Vec<CopiedDisk>,
+    devices: &Devices,
 ) -> Result<(Handover, Vec<v1::DiskPlace>)> {
     let vms = &session.context.vms;
     let name = session.vm.as_str();
     let definitions = libvirt.definitions(vms.supervisor());
-    let exports: Vec<_> = qmp.writable_disks().await?.iter().map(|it| export(&it.device)).collect();
+    let exports: Vec<_> =
+        qmp.writable_disks().await?.iter().map(|it| devices.offer(export(&it.device))).collect();
     ensure!(
-        exports.iter().flatten().count() == copied.len(),
+        exports.iter().filter(|it| !it.path.is_empty() && !it.device).count() == copied.len(),
         "it writes to a disk on the network; each copy needs a file"
     );
     let along = CopiedDisk::along(&copied, disk_socket(domain));
@@ -199,12 +218,7 @@ async fn hold(
         true => Some(definitions.read_out(name, domain, &offer.xml).await?),
         false => None,
     };
-    let place =
-        |name: Option<_>| v1::DiskPlace { path: name.unwrap_or_default(), ..Default::default() };
-    Ok((
-        Handover { offer, autostart, copied, sends_bases: false, definition },
-        exports.into_iter().map(place).collect(),
-    ))
+    Ok((Handover { offer, autostart, copied, sends_bases: false, definition }, exports))
 }
 
 /// What a copy needs to boot the domain later.
@@ -214,7 +228,7 @@ fn noted(Handover { offer, autostart, definition, .. }: &Handover) -> NotedDomai
 }
 
 /// None of the flash for UEFI variables.
-fn export(device: &str) -> Option<String> {
+pub(super) fn export(device: &str) -> Option<String> {
     let alias = device.strip_prefix("/machine/peripheral/").unwrap_or(device).split('/').next();
     alias.filter(|alias| !alias.is_empty()).map(|alias| format!("drive-{alias}"))
 }
@@ -241,7 +255,9 @@ async fn prepare(
     let driver = domains.driver(&vm)?;
     let domain = driver.domain();
     let socket = sockets::mirror_socket(domain)?;
-    let name = |disk: &v1::DiskPlace| Some(disk.path.clone()).filter(|name| !name.is_empty());
+    let name = |disk: &v1::DiskPlace| {
+        Some(disk.path.clone()).filter(|name| !name.is_empty() && !disk.device)
+    };
     let names: Vec<_> = exports.iter().map(name).collect();
     let mut disks = Replicas::connect(&socket, &names).await?;
     if is_blank {
@@ -249,6 +265,8 @@ async fn prepare(
     }
     let client = libvirt.connect().await?;
     let drives = drives(&super::xml::live(&client, domain).await?)?;
+    let on_devices = shared_devices::of_backup(&client, &drives, &exports).await?;
+    devices::prepare(session, &mut disks, on_devices).await?;
     let mut images = Vec::new();
     let mut paths = paths.into_iter();
     for copy in &copied {

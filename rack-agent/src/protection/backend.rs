@@ -16,9 +16,9 @@ use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::protection::Duty;
 use rackferry_proto::v1;
 
-use super::ProtectionContext;
 use super::offer::{self, READ_WITHIN};
 use super::session::Session;
+use super::{ProtectionContext, devices};
 use crate::host::storage::open_files::Named;
 use crate::host::storage::shared::SharedFile;
 use crate::host::storage::{StorageError, blank, image};
@@ -27,7 +27,7 @@ use crate::migration::preflight::compare_read_only;
 use crate::migration::preflight::disks::not_open;
 use crate::peer::{Address, Call};
 use crate::spec::{DiskFormat, VmSpec};
-use crate::vm::{Direct, DiskKind, LocalRole, NotedDomain, Vm, VmManager};
+use crate::vm::{Direct, DiskKind, LocalRole, NotedDomain, SharedDevice, Vm, VmManager};
 
 /// A VM whose backup is prepared.
 pub struct Offered {
@@ -35,6 +35,7 @@ pub struct Offered {
     /// The primary's writable disks that are local files.
     pub images: Vec<PathBuf>,
     pub shared: Vec<SharedFile>,
+    pub devices: Vec<SharedDevice>,
     pub noted: Option<NotedDomain>,
     /// Where the primary's QEMU reaches the agent.
     pub socket: StreamSocket,
@@ -97,6 +98,7 @@ impl Backend for Direct {
     async fn offer(&self, session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Offered> {
         let ProtectionContext { vms, peers, .. } = &session.context;
         offer::check_qemu(vm, qmp, duty.mode).await?;
+        let devices = devices::of_spec(vms.storage(), vm.spec()).await?;
         let disks = writable_disks(vms, vm, qmp).await?;
         let [images, shared] =
             [DiskKind::Local, DiskKind::SharedFile].map(|kind| kind.paths(&disks));
@@ -105,7 +107,7 @@ impl Backend for Direct {
         let first_copy = offer::wait_until_prepared(&mut call, duty).await?;
         compare_read_only(vms, peers, session.id, vm, Address::from(&duty.peer)).await?;
         let shared = vms.find_copies(session.id, &shared).await?;
-        Ok(Offered { call, images, shared, noted: None, socket, first_copy })
+        Ok(Offered { call, images, shared, devices, noted: None, socket, first_copy })
     }
 
     async fn prepare_backup(
@@ -124,6 +126,7 @@ impl Backend for Direct {
         let qmp = vm.monitor();
         let socket = vm.dir().path().join("nbd.sock");
         let mut images = Vec::new();
+        let mut on_devices = Vec::new();
         let mut is_blank = true;
         for (disk, written) in (0..).zip(qmp.writable_disks().await?) {
             let of_spec = vm.spec().disk_of_node(&written.node);
@@ -131,6 +134,10 @@ impl Backend for Direct {
                 of_spec.with_context(|| format!("its spec has no disk {}", written.node))?;
             let format = if of_spec.format() == DiskFormat::Qcow2 { "qcow2" } else { "raw" };
             let takes = offered.iter().find(|it| of_spec.path == Path::new(&it.path));
+            if let Some(there) = takes.filter(|it| it.device) {
+                on_devices.push((disk, SharedDevice::at(&of_spec.path, there)));
+                continue;
+            }
             let copy = shared.iter().find(|it| it.path == of_spec.path);
             let path = copy.map_or_else(|| of_spec.path.clone(), SharedFile::copy_path);
             if copy.is_some() && format == "qcow2" {
@@ -140,7 +147,9 @@ impl Backend for Direct {
             let image = Image { disk, path, format: format.to_owned() };
             images.push((image, takes.map_or(0, |it| it.takes)));
         }
-        let mut disks = Replicas::export(qmp, &socket).await?;
+        let inactive = Vec::from_iter(on_devices.iter().map(|(disk, _)| *disk));
+        let mut disks = Replicas::export_except(qmp, &socket, &inactive).await?;
+        devices::prepare(session, &mut disks, on_devices).await?;
         if is_blank {
             disks.assume_blank();
         }
@@ -161,14 +170,16 @@ async fn writable_disks(vms: &VmManager, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::D
         let (kind, mut place) = vms.disk_kind(&disk.path).await?;
         match kind {
             DiskKind::Local => {}
-            DiskKind::SharedFile => {
+            DiskKind::Device if vm.spec().disks().iter().all(|it| it.path != disk.path) => {
+                bail!("its UEFI variables are on the block device {}; use a file", place.path)
+            }
+            DiskKind::SharedFile | DiskKind::Device => {
                 // A failover replaces what is at the path.
                 let named = [Named { path: &disk.path, is_written: true }];
                 if let Some(open) = vm.displaced(storage, &named).await?.get(&disk.path) {
                     bail!(not_open(&disk.path, open.as_ref()));
                 }
             }
-            DiskKind::Device => bail!("{} is a block device; each copy needs a file", place.path),
         }
         let mut copied = vec![disk.path.clone()];
         if disk.format() == DiskFormat::Qcow2 {
@@ -199,6 +210,9 @@ async fn create_images(
         let shown = disk.path.display();
         let there = offered.iter().find(|it| Path::new(&it.path) == disk.path);
         let there = there.with_context(|| format!("the primary has no disk {shown}"))?;
+        if there.device {
+            continue;
+        }
         if DiskKind::of(there) == DiskKind::SharedFile {
             let (format, bytes) = (disk.format(), there.bytes);
             let fill = move |image: &File, copy: &File| match format {

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::session::Session;
-use super::{offer, taps};
+use super::{devices, offer, taps};
 use crate::metrics::Fallback;
 use crate::peer::Purpose;
 use crate::vm::{Vm, VmState};
@@ -86,6 +86,7 @@ async fn watch(session: &Session) -> Result<Event> {
 async fn take_over(session: &Session, generation: Generation) -> Event {
     let vms = &session.context.vms;
     let name = session.vm.as_str();
+    session.retry_until_done(|| devices::roll_back(session)).await;
     if let Ok(vm) = vms.get(name)
         && vm.status().standing.is_backup()
         && !vm.is_dead()
@@ -140,6 +141,7 @@ async fn load(session: &Session, received: Option<Received>) -> Result<Event> {
     let Received { vm, arriving, backup } = received.context("it has no checkpoint")?;
     info!(vm = vm.name(), age_ms = session.report().age_ms, "loading the last checkpoint");
     let load = async {
+        devices::note_rollback(session).await?;
         backup.load().await?;
         session.context.backends.of(vm.spec()).finish_load(&*arriving).await?;
         session.context.vms.ensure_copies_are_open(&vm).await?;

@@ -27,7 +27,7 @@ use tracing::info;
 
 use super::backend::{Configuration, Offered};
 use super::session::Session;
-use super::{ProtectionContext, offer};
+use super::{ProtectionContext, devices, offer};
 use crate::host::watchdog;
 use crate::metrics::{self, Fallback};
 use crate::peer::Address;
@@ -77,6 +77,9 @@ async fn replicate(
     for path in session.note()?.into_iter().flat_map(ReplicaNote::mirrored) {
         images.push(vms.open_image(vm.name(), &path).await?);
     }
+    for device in session.note()?.into_iter().flat_map(|note| note.devices) {
+        images.push(vms.open_image(vm.name(), &device.path).await?);
+    }
     let figures = ReplicaFigures::default();
     let last = Instant::now();
     let mut stream = Stream { session, vm, primary, images: images.into(), gate, figures, last };
@@ -105,9 +108,9 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let ProtectionContext { vms, peers, backends, .. } = &session.context;
     let id = session.id;
     let process = vm.process().context("its process is not known")?;
-    let Offered { mut call, images, shared, noted, socket, mut first_copy } =
+    let Offered { mut call, images, shared, devices, noted, socket, mut first_copy } =
         backends.of(vm.spec()).offer(session, duty, vm, qmp).await?;
-    let has_disks = !images.is_empty() || !shared.is_empty();
+    let has_disks = !images.is_empty() || !shared.is_empty() || !devices.is_empty();
     if first_copy == FirstCopy::Raw && has_disks {
         Fallback::DisksRaw.report(vm.name(), format!("the agent of {} is older", duty.peer.host));
     }
@@ -134,6 +137,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
         session: id,
         images,
         shared,
+        devices,
         is_complete: true,
         is_pausing: true,
         domain: noted,
@@ -308,6 +312,7 @@ impl Stream<'_> {
         let last =
             progress.watch(HOLD_LIMIT, self.primary.last_epoch()).await.ok_or_else(too_slow)??;
         ensure!(matches!(last, Outcome::Checkpoint(_)), "its last checkpoint is not complete");
+        devices::flush(self.session).await?;
         // Before the coordinator learns of it: the next agent must not resume the VM.
         self.session.change_note(|note| note.is_handed_over = true).await?;
         self.vm.set_replicated(false);

@@ -6,6 +6,7 @@
 pub mod backend;
 mod backup;
 mod checkpoints;
+pub(crate) mod devices;
 pub mod offer;
 mod primary;
 pub mod session;

@@ -12,7 +12,7 @@ use rackferry_model::protection::Duty;
 use tokio::time::timeout;
 
 use super::session::Session;
-use super::{checkpoints, taps};
+use super::{checkpoints, devices, taps};
 use crate::metrics::Fallback;
 use crate::vm::VmState;
 
@@ -65,8 +65,15 @@ async fn examine(session: &Session) -> Findings {
     let vms = &session.context.vms;
     let vm = vms.summary(session.vm.as_str()).await;
     let has_quit = vms.get(session.vm.as_str()).is_ok_and(|vm| vm.has_quit());
+    let mut vm = vm.filter(|vm| !vm.powered_off && !has_quit).map(|vm| vm.run_state);
+    if vm == Some(VmState::Dead)
+        && let Err(error) = devices::flush(session).await
+    {
+        session.step_failed(&error);
+        vm = Some(VmState::Unknown);
+    }
     Findings {
-        vm: vm.filter(|vm| !vm.powered_off && !has_quit).map(|vm| vm.run_state),
+        vm,
         monitor: match run_state(session).await {
             None => Monitor::Silent,
             Some(RunState::IoError) => Monitor::DiskError,

@@ -115,6 +115,10 @@ impl Session {
         }
     }
 
+    pub fn set_has_devices(&self) {
+        self.report.send_modify(|(report, _)| report.has_devices = true);
+    }
+
     pub fn checkpointed(&self, figures: ReplicaFigures, taken: Instant) {
         self.report.send_modify(|(report, at)| (report.figures, *at) = (figures, taken));
     }

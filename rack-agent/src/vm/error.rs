@@ -47,6 +47,8 @@ pub enum VmError {
     /// Its backup may run.
     #[error("VM {name} is paused for a failover; see rackferry protection list")]
     HandedOver { name: String },
+    #[error("the block devices of VM {name} are not rolled back yet; see rackferry doctor")]
+    RollingBack { name: String },
     /// Only a paused VM is resumed.
     #[error("VM {name} is {state}, not paused")]
     NotPaused {

@@ -28,7 +28,9 @@ pub(crate) use machine::devices::{RELEASE_LIMIT, is_of_host};
 pub use machine::{Vm, VmSummary};
 pub(crate) use manager::backend::{Backend, Backends, Direct, Toolstack};
 pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager, duties};
-pub(crate) use manager::{DiskKind, NotedDomain, ReplicaNote, Supervisor};
+pub(crate) use manager::{
+    DiskKind, NotedDomain, ReplicaNote, RollbackStage, SharedDevice, Supervisor,
+};
 pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{
     Act, LocalRole, Mark, MigrationId, Role, Side, VmState, What, Writing,

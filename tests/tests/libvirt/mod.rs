@@ -20,6 +20,7 @@ mod protect_policy;
 mod real;
 mod relay;
 mod same_disks;
+mod shared_devices;
 mod storage;
 mod survive;
 mod way_back;

@@ -123,7 +123,8 @@ impl Protector {
             (_, Some(ReplicaState::Died)) => PairStage::Loading,
             (_, Some(_)) if may_write => {
                 return Err(refused(format!(
-                    "may still write to its block devices; first end its QEMU on {host} with kill -9"
+                    "may still write to its block devices; first end its QEMU with kill -9, or \
+                     power {host} off"
                 )));
             }
             _ if may_write && !force => {

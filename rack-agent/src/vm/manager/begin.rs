@@ -101,6 +101,9 @@ impl Supervisor {
         if status.standing.role == Role::Run {
             // An unreadable note must not keep a VM from starting.
             if let Ok(Some(note)) = self.replica_note(&name) {
+                if note.is_torn() {
+                    return Err(VmError::RollingBack { name });
+                }
                 self.leave_shared(&name, &note).await?;
             }
             // The end of an earlier replication must not take the disks of this VM.

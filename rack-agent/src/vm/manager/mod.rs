@@ -23,6 +23,7 @@ mod replicas;
 pub(crate) mod restarted;
 mod resume;
 mod shared;
+mod shared_devices;
 mod supervisor;
 pub(crate) mod table;
 pub(super) mod unmanaged;
@@ -33,6 +34,7 @@ pub(crate) use kept::ImageMark;
 pub(crate) use moving_images::{NewImage, end_mirrors};
 pub(crate) use replicas::{NotedDomain, ReplicaNote};
 pub(crate) use shared::DiskKind;
+pub(crate) use shared_devices::{RollbackStage, SharedDevice};
 pub(crate) use supervisor::Supervisor;
 
 use std::path::PathBuf;

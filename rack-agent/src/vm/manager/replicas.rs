@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::kept::ImageMark;
 use super::shared::failed;
+use super::{RollbackStage, SharedDevice};
 use crate::host::files::{names_in, read_json, unless_missing};
 use crate::host::storage::blank;
 use crate::host::storage::layout::Layout;
@@ -42,6 +43,10 @@ pub(crate) struct ReplicaNote {
     /// Apart from `images`, which older agents rename and delete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared: Vec<SharedFile>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<SharedDevice>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<RollbackStage>,
     /// The images have held whole disks.
     pub is_complete: bool,
     /// If the VM is paused, the agent has paused it.
@@ -228,6 +233,7 @@ impl VmManager {
             Some((_, taken)) => supervisor.step_of(taken, Step::Kill).await?,
             None => supervisor.withdraw_definition(name).await?,
         }
+        supervisor.remove_device_copies(name).await?;
         if note.is_complete {
             return supervisor.keep(name, &note).await;
         }
@@ -259,6 +265,9 @@ impl VmManager {
                 Fallback::JournalStays.report(name, rackferry_text::causes(&error));
             }
             if vm.run_state != VmState::Dead {
+                if supervisor.replica_note(name)?.is_some_and(|note| note.rollback.is_some()) {
+                    return Err(VmError::RollingBack { name: name.to_owned() });
+                }
                 supervisor.step_of(&taken, Step::Cont).await?;
                 supervisor.step_of(&taken, Step::Announce).await?;
             }
@@ -311,6 +320,7 @@ impl Supervisor {
 
     pub(super) async fn remove_replica_note(&self, name: &str) -> Result<(), VmError> {
         let Some(path) = self.replica_path(name) else { return Ok(()) };
+        self.remove_device_copies(name).await?;
         let folder = self.replicas();
         let remove = move || {
             let removed = unless_missing(fs::remove_file(&path)).map_err(at(&path))?;

@@ -1,0 +1,199 @@
+//! Protected VMs on a shared block device. Each host has its own loop device on one file, and so
+//! its own page cache.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rackferry_test_support::Wait;
+use rackferry_tests::Lab;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::{self, Libvirt};
+use rackferry_tests::trials::faults::strike::qemus;
+use rustix::process::{Signal, kill_process};
+use serde_json::Value;
+
+use super::power::{NAME, xml};
+use super::{CHECK, wait_for};
+use crate::common::{libvirt_lab, test_lab};
+
+const HOSTS: [&str; 2] = ["a-1", "b-1"];
+const MIB: u64 = 1 << 20;
+const BYTES: u64 = 128 * MIB;
+/// Counts in its memory and in the second sector, and halts for good once the two differ.
+#[rustfmt::skip]
+const GUEST: &[u8] = &[
+    0x31, 0xf6, 0x8e, 0xde, 0x8e, 0xc6, 0xfb,       // si = ds = es = 0; sti
+    0xbb, 0x00, 0x7e, 0xb9, 0x02, 0x00,             // next: buffer 7e00h, sector 2
+    0xba, 0x80, 0x00, 0xb8, 0x01, 0x02, 0xcd, 0x13, // read from the first disk
+    0x39, 0x37, 0x75, 0x0b,                         // cmp [bx], si; jne end
+    0x46, 0x89, 0x37, 0xb8, 0x01, 0x03, 0xcd, 0x13, // [bx] = ++si; write
+    0xf4, 0xeb, 0xe3,                               // hlt; jmp next
+    0xfa, 0xf4,                                     // end: cli; hlt
+];
+
+struct Volume {
+    file: File,
+    /// Of each host.
+    devices: [File; 2],
+}
+
+impl Volume {
+    fn new(lab: &Lab, folders: [PathBuf; 2]) -> Self {
+        let path = lab.folder().join("volume");
+        let file = File::create_new(&path).unwrap();
+        file.set_len(BYTES).unwrap();
+        file.write_all_at(GUEST, 0).unwrap();
+        file.write_all_at(&[0x55, 0xaa], 510).unwrap();
+        Self { file, devices: folders.map(|folder| attach(&path, &folder.join("web.img"))) }
+    }
+
+    fn word(&self, offset: u64) -> u16 {
+        let mut word = [0; 2];
+        self.file.read_exact_at(&mut word, offset).unwrap();
+        u16::from_le_bytes(word)
+    }
+
+    /// Kills a QEMU, and leaves writes in its host's page cache that no checkpoint has.
+    fn crash(&self, lab: &Lab, host: usize) {
+        let qemu = qemus(lab).unwrap().into_iter().find(|it| it.host == HOSTS[host]).unwrap();
+        kill_process(qemu.pid, Signal::STOP).unwrap();
+        for offset in (512..BYTES).step_by(MIB as usize) {
+            self.devices[host].write_all_at(&[0xff; 2], offset).unwrap();
+        }
+        kill_process(qemu.pid, Signal::KILL).unwrap();
+    }
+
+    /// How many of those writes the volume has.
+    fn late_writes(&self) -> u64 {
+        (512..BYTES).step_by(MIB as usize).filter(|at| self.word(*at) == u16::MAX).count() as u64
+    }
+
+    fn counts_on(&self, site: &Site<'_>, host: usize) {
+        eprintln!("waiting for {}: {}", HOSTS[host], listed(site));
+        wait_for(|| {
+            let vm = listed(site);
+            vm["state"] == "protected" && vm["host"] == HOSTS[host]
+        });
+        self.devices.iter().for_each(|device| device.sync_data().unwrap());
+        assert_eq!(self.late_writes(), 0);
+        let count = self.word(512);
+        wait_for(|| self.word(512) > count + 2);
+    }
+}
+
+/// Makes a loop device with this node. It ends with its last descriptor.
+fn attach(file: &Path, node: &Path) -> File {
+    let run = |command: &mut Command| {
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+    let name = run(Command::new("losetup").args(["--find", "--show"]).arg(file));
+    let device = File::options().read(true).write(true).open(&name);
+    run(Command::new("losetup").args(["--detach", &name]));
+    run(Command::new("cp").args(["--archive", &name]).arg(node));
+    device.unwrap()
+}
+
+fn listed(site: &Site<'_>) -> Value {
+    site.cli_json(&["protection", "list"]).unwrap()["protections"][0].take()
+}
+
+fn refuses(site: &Site<'_>, command: &str, words: &str) {
+    let why = site.cli_json(&[command, NAME]).unwrap_err().to_string();
+    assert!(why.contains(words), "{why}");
+}
+
+fn fails_over(site: &mut Site<'_>, volume: &Volume) {
+    site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();
+    volume.counts_on(site, 0);
+    site.cli_json(&["failover", NAME]).unwrap();
+    volume.counts_on(site, 1);
+    assert!(!site.lab().printed("agent-b-1").contains("are rolled back"));
+    volume.crash(site.lab(), 1);
+    volume.counts_on(site, 0);
+    assert_eq!(site.lab().fallbacks(), [""; 0]);
+}
+
+fn survives_faults(site: &mut Site<'_>, volume: &Volume) {
+    fails_over(site, volume);
+    let lab = site.lab();
+    let ports = [lab.host("a", 1).port()];
+    lab.management().part(&ports).unwrap();
+    lab.core().cut().unwrap();
+    // Well past the silence after which a VM without devices fails over.
+    wait_for(|| {
+        let vm = listed(site);
+        assert_eq!(vm["host"], HOSTS[0]);
+        vm["checkpoint_age_ms"].as_u64() > Some(8000)
+    });
+    refuses(site, "failover", "may still write");
+
+    site.kill_agent(HOSTS[0]).unwrap();
+    volume.crash(lab, 0);
+    volume.devices[0].sync_data().unwrap();
+    site.cli_json(&["failover", NAME, "--force", "--detach"]).unwrap();
+    Wait::within(CHECK).every_ms(1).until("the rollback", || volume.word(512) != u16::MAX);
+    site.kill_agent(HOSTS[1]).unwrap();
+    assert!(volume.late_writes() > 0, "the rollback was not interrupted");
+    lab.core().heal().unwrap();
+    lab.management().join(&ports).unwrap();
+    HOSTS.iter().for_each(|host| site.start_agent(host).unwrap());
+    volume.counts_on(site, 1);
+}
+
+fn with_own_vm(trial: fn(&mut Site<'_>, &Volume)) {
+    let Some(lab) = test_lab(1) else { return };
+    let mut site = Site::up(&lab, Settings { local_disks: true, ..Settings::default() }).unwrap();
+    let folders = HOSTS.map(|host| site.disks_of(host).unwrap());
+    let volume = Volume::new(&lab, folders.clone());
+    let path = site.local_disks().unwrap().join("web.img");
+    let spec =
+        format!("name = '{NAME}'\naccel = 'tcg'\nmemory = '32MiB'\ndisk = [{{ path = {path:?} }}]");
+    site.start_spec(lab.host("a", 1), NAME, &spec).unwrap();
+    site.wait_listed(&[NAME]).unwrap();
+
+    let [node, aside, other] = ["web.img", "aside", "other"].map(|name| folders[1].join(name));
+    fs::rename(&node, &aside).unwrap();
+    File::create(&other).unwrap().set_len(BYTES).unwrap();
+    let other = attach(&other, &node);
+    refuses(&site, "protect", "not the VM's block device");
+    fs::rename(&aside, &node).unwrap();
+    drop(other);
+
+    trial(&mut site, &volume);
+    drop((site, volume));
+    lab.down().unwrap();
+}
+
+#[test]
+fn a_device_is_rolled_back_after_a_crash_only() {
+    with_own_vm(fails_over);
+}
+
+#[test]
+#[ignore = "waits for a silent host, and races with a rollback"]
+fn a_vm_waits_for_its_silent_primary_and_finishes_its_rollback() {
+    with_own_vm(survives_faults);
+}
+
+#[test]
+#[ignore = "waits for a silent host, and races with a rollback"]
+fn a_domain_waits_for_its_silent_primary_and_finishes_its_rollback() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let hosts = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let volume = Volume::new(&lab, hosts.each_ref().map(|host| host.disks().unwrap()));
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    let domain = xml(&lab).replace(
+        "'file'><driver type='raw'/><source file=",
+        "'block'><driver type='raw' cache='none' io='native'/><source dev=",
+    );
+    assert!(domain.contains(&format!("dev='{}", libvirt::DISKS)));
+    hosts[0].start_xml(NAME, &domain).unwrap();
+    site.wait_listed(&[NAME]).unwrap();
+    survives_faults(&mut site, &volume);
+    drop((site, hosts, volume));
+    lab.down().unwrap();
+}
