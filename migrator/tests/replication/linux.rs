@@ -1,6 +1,5 @@
 //! A Linux guest that writes at random, with disk and network traffic and a balloon at work.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use rackferry_migrator::replication::Outcome;
@@ -12,7 +11,6 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::failures::{failure, protected};
 use crate::pair::Hosts;
 use crate::qemu::{Contents, LIMIT, Machine, Qemu};
 use crate::runs_here;
@@ -174,7 +172,7 @@ async fn a_thousand_checkpoints_are_equal() {
 async fn checkpoints_are_equal_under_kvm() {
     if let Ok(wanted) = std::env::var(INSIDE) {
         replicate(Machine { accel: "kvm", ..Machine::default() }, 1, wanted.parse().unwrap()).await;
-        return ksm_ends_the_replication().await;
+        return crate::ksm::stays_away(Machine { accel: "kvm", ..Machine::default() }).await;
     }
     if !lab_b::is_set_up() {
         return rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
@@ -187,16 +185,4 @@ async fn checkpoints_are_equal_under_kvm() {
         .variable(INSIDE, wanted)
         .variable("CI", "true");
     assert_eq!(lab_b::run(&options, &job).unwrap(), 0, "the test inside has failed");
-}
-
-/// Only in the emulated machine: KSM is a setting of the whole host.
-async fn ksm_ends_the_replication() {
-    let machine = Machine { accel: "kvm", mib: 16, ..Machine::default() };
-    let (vm, mut primary, _standby) = protected(&Hosts::new(), &machine).await;
-    fs::write("/sys/kernel/mm/ksm/run", "1").unwrap();
-    while fs::read_to_string(vm.proc("ksm_merging_pages")).unwrap() == "0\n" {
-        sleep(Duration::from_millis(100)).await;
-    }
-    let why = failure(&mut primary).await;
-    assert!(why.contains("mem-merge=off"), "{why}");
 }

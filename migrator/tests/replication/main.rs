@@ -4,6 +4,7 @@
 mod failures;
 mod figures;
 mod gate;
+mod ksm;
 mod linux;
 mod pair;
 mod qemu;

@@ -13,6 +13,7 @@ pub mod assess;
 mod copied;
 mod definitions;
 pub mod discovery;
+mod displays;
 mod driver;
 pub(crate) mod files;
 mod functions;

@@ -34,6 +34,7 @@ kinds! {
     DisksNotCompared = "disks_not_compared",
     DisksRaw = "disks_raw",
     DomainDescription = "domain_description",
+    DisplayOnLoopback = "display_on_loopback",
     DowntimeLimit = "downtime_limit",
     EpochRepeated = "epoch_repeated",
     FileOwner = "file_owner",

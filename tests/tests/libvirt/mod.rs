@@ -6,6 +6,7 @@ mod assess;
 mod blocks;
 mod chosen;
 mod cpu;
+mod defaults;
 mod disk_faults;
 mod disks;
 mod files;
@@ -23,6 +24,7 @@ mod same_disks;
 mod shared_devices;
 mod storage;
 mod survive;
+mod tpm_guest;
 mod way_back;
 mod weights;
 

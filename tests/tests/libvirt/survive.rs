@@ -45,12 +45,7 @@ fn is_protected_on(site: &Site<'_>, host: &str) -> bool {
 fn a_protected_domain_survives_crashes_but_not_its_operator() {
     let Some(lab) = libvirt_lab(1) else { return };
     let (mut hosts, mut site) = up(&lab, "");
-    let mut domain = xml(&lab);
-    if hosts[0].machine().is_ok() {
-        // Untouched hosts run KSM, and so protect no other domains.
-        domain = domain.replace("<os>", "<memoryBacking><nosharepages/></memoryBacking><os>");
-    }
-    hosts[0].start_xml(NAME, &domain).unwrap();
+    hosts[0].start_xml(NAME, &xml(&lab)).unwrap();
     hosts[0].virsh(&["autostart", NAME]).unwrap();
     site.wait_listed(&[NAME]).unwrap();
     site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();

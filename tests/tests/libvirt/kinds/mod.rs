@@ -32,7 +32,7 @@ const HEADING: &str = "| a domain with | |";
 const GROUP: usize = 10;
 /// Kinds that the quick test moves.
 const FEW: [&str; 6] = ["transient", "paused", "web server", "pending", "snapshot", "plugged"];
-/// Names kinds, with commas between them: the long test moves only those.
+/// Names kinds, with commas between them: the long tests take only those.
 const ONLY: &str = "RACKFERRY_KINDS";
 /// So many kinds may stay although `virsh` moves them.
 const STAYING_MAX: usize = 3;
@@ -75,6 +75,11 @@ fn domains_move_on_nfs_with_root_squash() {
     }
 }
 
+fn chosen() -> Vec<Kind> {
+    std::env::var(ONLY)
+        .map_or_else(|_| KINDS.to_vec(), |only| named(&Vec::from_iter(only.split(','))))
+}
+
 fn named(names: &[&str]) -> Vec<Kind> {
     let kinds: Vec<_> = KINDS.iter().filter(|kind| names.contains(&kind.name)).copied().collect();
     assert_eq!(kinds.len(), names.len(), "{names:?}");
@@ -87,10 +92,7 @@ fn every_kind_of_domain_moves_as_by_virsh_or_the_manual_says_why_not() {
     if !libvirt::is_here("every_kind_of_domain_moves_as_by_virsh_or_the_manual_says_why_not") {
         return;
     }
-    let only = std::env::var(ONLY).ok();
-    let is_chosen =
-        |kind: &&Kind| only.as_ref().is_none_or(|all| all.split(',').any(|one| one == kind.name));
-    let mut kinds: Vec<_> = KINDS.iter().filter(is_chosen).copied().collect();
+    let mut kinds = chosen();
     // A container gets no nodes for new devices.
     kinds.retain(|kind| kind.name != "macvtap" || Release::default() != Release::Untouched);
     let rows = compare(&kinds, libvirt::QEMU, Release::default());
