@@ -20,7 +20,7 @@ struct Chardev {
 #[derive(Debug)]
 pub struct Netdev {
     pub id: String,
-    about: String,
+    pub(crate) about: String,
 }
 
 impl Netdev {

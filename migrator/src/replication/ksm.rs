@@ -27,7 +27,7 @@ const STRIDE: u64 = 32 << 20;
 const RESPITE: Duration = Duration::from_millis(1);
 
 /// Refuses a VM whose pages the host has no memory to unmerge. Changes nothing.
-pub fn check(pid: u32) -> Result<()> {
+pub(super) fn check(pid: u32) -> Result<()> {
     let read = |path: String| match fs::read_to_string(path) {
         // A kernel without KSM.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),

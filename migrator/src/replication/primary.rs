@@ -115,6 +115,16 @@ impl Primary {
         Hardware::check(qmp, pid).await.map(drop)
     }
 
+    /// All reasons against a VM with these types of devices, and pages of up to this size.
+    pub fn check_hardware(devices: &[&str], page_bytes: u64) -> Vec<ReplicationError> {
+        super::qemu::unsupported(devices, page_bytes)
+    }
+
+    /// All reasons why this host could not track the memory of a QEMU. Changes nothing.
+    pub fn check_host(pid: u32) -> Vec<ReplicationError> {
+        super::qemu::untrackable(pid)
+    }
+
     /// Sends all memory and disks while the VM runs. There is no checkpoint yet. QEMU connects
     /// to `socket` for its disks. After an error the VM is as it was.
     pub async fn start(

@@ -10,7 +10,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::task::spawn_blocking;
 use tracing::{error, info};
 
-use super::error::ReplicationError::{Changed, Refused};
+use super::error::ReplicationError::{self, Changed, Refused};
 use super::error::{Result, cannot};
 use super::layout::{self, Layout, RamBlock};
 use super::quick_pause::Saved;
@@ -57,21 +57,16 @@ impl Hardware {
         let network = qmp.human("info network").await? + &qmp.human("info tpm").await?;
         let backends =
             network.split([',', ' ', '\r', '\n']).filter_map(|it| it.strip_prefix("type="));
-        let mut kinds = hardware.devices.iter().map(|(_, kind)| &**kind).chain(backends);
-        if let Some(kind) = kinds.find(|kind| UNSUPPORTED.iter().any(|part| kind.contains(part))) {
-            return Err(Refused(format!(
-                "checkpoints do not cover its {kind}; remove that device"
-            )));
-        }
-        Ok(hardware)
+        let kinds =
+            Vec::from_iter(hardware.devices.iter().map(|(_, kind)| &**kind).chain(backends));
+        let page_bytes = hardware.blocks.iter().map(|block| block.page_bytes).max().unwrap_or(0);
+        let refusal = unsupported(&kinds, page_bytes).into_iter().next();
+        refusal.map_or(Ok(hardware), Err)
     }
 
     async fn of(qmp: &Qmp, pid: u32) -> Result<Self> {
         let blocks = layout::parse(&qmp.human("info ramblock").await?);
         let blocks = blocks.ok_or_else(|| Refused("QEMU does not list its RAM blocks".into()))?;
-        if blocks.iter().any(|block| block.page_bytes > HUGE_PAGE) {
-            return Err(Refused("it uses huge pages of 1 GiB; give it pages of 2 MiB".into()));
-        }
         let mut devices = qmp.peripherals().await?;
         devices.sort();
         let disks = qmp.writable_disks().await?;
@@ -145,6 +140,41 @@ impl Hardware {
         }
         blocking(move || Tracker::start(faults?, layout, memory)).await
     }
+}
+
+/// By QEMU's types of a VM's devices, and its largest pages.
+pub(super) fn unsupported(kinds: &[&str], page_bytes: u64) -> Vec<ReplicationError> {
+    let kinds = kinds.iter().filter(|kind| UNSUPPORTED.iter().any(|part| kind.contains(part)));
+    let devices =
+        kinds.map(|kind| format!("checkpoints do not cover its {kind}; remove that device"));
+    let pages = "it uses huge pages of 1 GiB; give it pages of 2 MiB";
+    devices.chain((page_bytes > HUGE_PAGE).then(|| pages.to_owned())).map(Refused).collect()
+}
+
+/// What would keep [`Hardware::track`] from working on this host.
+pub(super) fn untrackable(pid: u32) -> Vec<ReplicationError> {
+    // A kernel without a feature has no file for it.
+    let says =
+        |path: &str, end: &str| fs::read_to_string(path).is_ok_and(|it| it.trim().ends_with(end));
+    let label = fs::read_to_string(format!("/proc/{pid}/attr/current")).unwrap_or_default();
+    let lacks = [
+        (
+            !cfg!(target_arch = "x86_64") || File::open(DEVICE).is_err(),
+            "its agent cannot use /dev/userfaultfd; run it as root on x86-64, with Linux 6.1 or later",
+        ),
+        (
+            says("/proc/sys/kernel/yama/ptrace_scope", "3"),
+            "its host forbids ptrace; boot it with sysctl kernel.yama.ptrace_scope=2",
+        ),
+        (
+            label.starts_with("libvirt-")
+                && label.contains("(enforce)")
+                && says("/proc/sys/vm/unprivileged_userfaultfd", "0"),
+            "AppArmor denies its QEMU /dev/userfaultfd; sysctl vm.unprivileged_userfaultfd=1",
+        ),
+    ];
+    let lacks = lacks.into_iter().filter(|(is_so, _)| *is_so).map(|(_, why)| Refused(why.into()));
+    lacks.chain(super::ksm::check(pid).err()).collect()
 }
 
 pub(super) async fn blocking<T: Send + 'static>(

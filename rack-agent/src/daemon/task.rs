@@ -31,6 +31,7 @@ use crate::libvirt::migration::off;
 use crate::migration::inputs::{Input, SESSION_QUEUE};
 use crate::migration::moves::{self, AgentContext};
 use crate::migration::{console, convert, hooks, preflight};
+use crate::protection::check;
 use crate::recovery;
 
 /// A source session, as it is told things.
@@ -232,6 +233,12 @@ impl Task {
             },
             Down::Expelled(list) => self.agent.expelled(list),
             Down::Coordinators(list) => self.named(list.addresses),
+            Down::CheckSource(order) if order.protect != 0 => {
+                self.answer(check::primary(self.agent.protector.context(), order));
+            }
+            Down::CheckTarget(order) if order.backup => {
+                self.answer(check::backup(self.agent.protector.context(), order));
+            }
             Down::CheckSource(order) => {
                 self.answer(preflight::check_source(self.agent.context.preflight.clone(), order));
             }

@@ -33,6 +33,7 @@ mod shared_files;
 mod sockets;
 mod spec;
 mod tpm;
+mod unfit;
 mod user;
 mod variables;
 mod vms;

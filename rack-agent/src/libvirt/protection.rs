@@ -11,19 +11,21 @@ use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Offer, may_leave};
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::replication::{Image, Replicas};
+use rackferry_migrator::replication::{Image, OutputGate, Replicas};
 use rackferry_migrator::vm::ArrivingVm;
-use rackferry_model::protection::Duty;
+use rackferry_model::protection::{Duty, ProtectionMode};
 use rackferry_proto::v1;
 
 use super::copied::Survey;
 use super::migration::{read_handover, send_handover};
+use super::preflight::domain::{refused, shared_tpm};
 use super::shared_devices::{self, Devices};
 use super::{
-    CopiedDisk, Domains, Handover, Libvirt, disk_socket, qemu_conf, shared_files, sockets, tpm,
+    CopiedDisk, Domains, Handover, Libvirt, disk_socket, displays, shared_files, sockets, tpm,
+    unfit,
 };
 use crate::migration::moves;
-use crate::migration::preflight::compare_disks;
+use crate::migration::preflight::{compare_disks, warns};
 use crate::peer::{Address, Call};
 use crate::protection::backend::{Backend, Configuration, Offered};
 use crate::protection::session::Session;
@@ -40,10 +42,41 @@ impl Backend for Domains {
         Ok(Some(Box::new(DomainXml::read(self.libvirt()?, self.driver(vm)?.domain()).await?)))
     }
 
+    async fn obstacles(&self, vms: &VmManager, vm: &Vm, mode: ProtectionMode) -> Vec<Error> {
+        let found = async { unfit::all(vms, self.libvirt()?, vm).await };
+        let mut all = found.await.unwrap_or_else(|error| vec![error]);
+        if let Some(process) = vm.process().filter(|_| mode == ProtectionMode::Full) {
+            all.extend(OutputGate::check_process(process.id().pid).await.err().map(Error::from));
+        }
+        if !vms.is_paired(vm.name()) {
+            all.extend(Box::pin(check_departure(self, vms, vm)).await.err());
+        }
+        all
+    }
+
+    async fn adapt_check(
+        &self,
+        vms: &VmManager,
+        _spec: &VmSpec,
+        order: &mut v1::CheckTarget,
+        _created: &mut Vec<String>,
+    ) -> Vec<v1::Finding> {
+        let has_tpm = Description::read(&order.domain_xml).is_ok_and(|it| it.has_tpm);
+        let mut findings = Vec::from_iter(shared_tpm(vms.storage(), has_tpm).await);
+        if displays::to_loopback(&mut order.domain_xml) {
+            let fix = "have it listen at 0.0.0.0, or on a network of libvirt";
+            findings.push(warns(v1::FindingCode::Network, displays::MOVED, fix));
+        }
+        findings
+    }
+
     async fn offer(&self, session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Offered> {
         let ProtectionContext { vms, peers, preflight, .. } = &session.context;
         let libvirt = self.libvirt()?;
         let driver = self.driver(vm)?;
+        if let Some(error) = unfit::all(vms, libvirt, vm).await?.into_iter().next() {
+            return Err(error);
+        }
         let (copied, devices) = check(vms, libvirt, vm).await?;
         offer::check_qemu(vm, qmp, duty.mode).await?;
         let mut images: Vec<_> = copied.iter().map(|disk| disk.path.clone()).collect();
@@ -81,7 +114,8 @@ impl Backend for Domains {
         offered: &[v1::DiskPlace],
     ) -> Result<(Arc<Vm>, Replicas)> {
         let ProtectionContext { preflight, memories, .. } = &session.context;
-        let (handover, _) = read_handover(call, offer::READ_WITHIN).await?;
+        let (mut handover, _) = read_handover(call, offer::READ_WITHIN).await?;
+        displays::adapt(session.vm.as_str(), &mut handover);
         let storage = session.context.vms.storage();
         let xml = handover.offer.xml.clone();
         let tpm_files = tpm::receive(storage, call, &xml).await?;
@@ -147,22 +181,6 @@ impl Configuration for DomainXml {
 /// monitor taints the domain.
 async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<(Vec<CopiedDisk>, Devices)> {
     let mut survey = Survey::of(vms, libvirt, vm).await?;
-    ensure!(
-        !qemu_conf::has_lock_manager(),
-        "libvirt would release its disk leases at the first checkpoint; unset lock_manager in {}",
-        qemu_conf::PATH
-    );
-    let xml = vm.driver().description(vm).await?;
-    let described = Description::read(&xml)?;
-    let shared = super::preflight::domain::shared_tpm(vms.storage(), described.has_tpm).await;
-    crate::migration::preflight::ensure_unblocked(shared.as_slice())?;
-    if let Some(obstacle) = libvirt.obstacles(described, &xml).into_iter().next() {
-        bail!(obstacle);
-    }
-    ensure!(
-        !xml.contains(" device='lun'"),
-        "checkpoints would miss SCSI commands to its <disk device='lun'>; use device='disk'"
-    );
     for disk in &mut survey.disks {
         if disk.drive.readonly || disk.is_detached {
             continue;
@@ -187,6 +205,23 @@ async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<(Vec<Copie
     }
     let devices = Devices::of(vms.storage(), &survey).await?;
     Ok((survey.copied(vms, libvirt, vm).await?, devices))
+}
+
+/// What [`check`], QEMU and [`hold`] would have against the domain and its disks.
+async fn check_departure(domains: &Domains, vms: &VmManager, vm: &Vm) -> Result<()> {
+    let libvirt = domains.libvirt()?;
+    let driver = domains.driver(vm)?;
+    let (copied, _) = check(vms, libvirt, vm).await?;
+    let along = CopiedDisk::along(&copied, disk_socket(driver.domain()));
+    if let Err(error) = may_leave(&libvirt.connect().await?, driver.domain(), &along).await {
+        let v1::Finding { cause, fix, .. } = refused(&error);
+        bail!("{cause}; {fix}");
+    }
+    let mut lost = copied.iter().flat_map(|disk| &disk.left_behind);
+    if let Some(snapshot) = lost.find(|it| it.starts_with("snapshot ")) {
+        bail!("a failover would lose the internal {snapshot}; shut it down: qemu-img snapshot -d");
+    }
+    Ok(())
 }
 
 /// Holds the domain's definition. Returns what its backup needs: also the name under which libvirt

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use anyhow::{Context, Error, Result, bail, ensure};
 use async_trait::async_trait;
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::replication::{FirstCopy, Image, Replicas};
+use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::ArrivingVm;
-use rackferry_model::protection::Duty;
+use rackferry_model::protection::{Duty, ProtectionMode};
 use rackferry_proto::v1;
 
 use super::offer::{self, READ_WITHIN};
@@ -54,6 +54,19 @@ pub(crate) trait Backend: Debug + Send + Sync {
     /// A primary's first step. Gives the VM's configuration, if others can change that.
     async fn begin(&self, vm: &Vm) -> Result<Option<Box<dyn Configuration>>>;
 
+    /// What [`Backend::begin`] and [`Backend::offer`] would refuse on this host. Changes nothing.
+    async fn obstacles(&self, vms: &VmManager, vm: &Vm, mode: ProtectionMode) -> Vec<Error>;
+
+    /// Makes the check of a migration's target one of a backup's host. `created` gets the images
+    /// that a backup makes by other rules than a migration.
+    async fn adapt_check(
+        &self,
+        vms: &VmManager,
+        spec: &VmSpec,
+        order: &mut v1::CheckTarget,
+        created: &mut Vec<String>,
+    ) -> Vec<v1::Finding>;
+
     /// Checks the VM, has its backup prepared, and compares the disks that are not copied.
     async fn offer(&self, session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Offered>;
 
@@ -93,6 +106,39 @@ impl Backend for Direct {
             "only libvirt starts a TPM for a backup; run it as a domain, or remove its TPM"
         );
         Ok(None)
+    }
+
+    async fn obstacles(&self, vms: &VmManager, vm: &Vm, mode: ProtectionMode) -> Vec<Error> {
+        let qmp = vm.monitor();
+        let mut all = Vec::from_iter(self.begin(vm).await.err());
+        // The checkpoints of a pair pause the VM, and have passed these tests.
+        if let Some(process) = vm.process().filter(|_| !vms.is_paired(vm.name())) {
+            all.extend(Primary::check(&qmp, process.id().pid).await.err().map(Error::from));
+        }
+        if let Some(process) = vm.process().filter(|_| mode == ProtectionMode::Full) {
+            all.extend(OutputGate::check(&qmp, process.id().pid).await.err().map(Error::from));
+        }
+        all.extend(devices::of_spec(vms.storage(), vm.spec()).await.err());
+        all.extend(writable_disks(vms, vm, &qmp).await.err());
+        all
+    }
+
+    async fn adapt_check(
+        &self,
+        _vms: &VmManager,
+        spec: &VmSpec,
+        order: &mut v1::CheckTarget,
+        created: &mut Vec<String>,
+    ) -> Vec<v1::Finding> {
+        let local = order.disks.extract_if(.., |disk| disk.usage() == v1::DiskUsage::Copied);
+        created.extend(local.map(|disk| disk.path));
+        if !created.is_empty() {
+            // Those copies have the contents of their bases.
+            order
+                .disks
+                .retain(|it| spec.disks().iter().any(|disk| disk.path == Path::new(&it.path)));
+        }
+        Vec::new()
     }
 
     async fn offer(&self, session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Offered> {
@@ -223,18 +269,23 @@ async fn create_images(
                 .push(vms.create_shared_copy(spec.name(), (&disk.path, there), false, fill).await?);
             continue;
         }
-        match vms.storage().place(&disk.path).await {
-            Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => bail!("{shown}: {error}"),
-            Ok(_) => bail!(
-                "{shown} already exists, and the backup needs its own file there; choose another \
-                 host, or move that file away if no VM uses it"
-            ),
-        }
+        ensure_free(vms, &disk.path).await?;
         let created = vms.create_image(spec.name(), disk, there.bytes).await;
         created.context("the backup needs a writable folder for its copy of each disk")?;
         let is_local = vms.disk_kind(&disk.path).await?.0 == DiskKind::Local;
         ensure!(is_local, "{shown} is on shared storage here, but not on the VM's host");
     }
     Ok(shared)
+}
+
+pub(super) async fn ensure_free(vms: &VmManager, path: &Path) -> Result<()> {
+    let shown = path.display();
+    match vms.storage().place(path).await {
+        Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => bail!("{shown}: {error}"),
+        Ok(_) => bail!(
+            "{shown} already exists, and the backup needs its own file there; choose another \
+                 host, or move that file away if no VM uses it"
+        ),
+    }
 }

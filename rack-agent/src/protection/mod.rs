@@ -5,6 +5,7 @@
 
 pub mod backend;
 mod backup;
+pub mod check;
 mod checkpoints;
 pub(crate) mod devices;
 pub mod offer;
@@ -99,6 +100,10 @@ impl Protector {
         });
         tokio::spawn(sessions.run(orders.subscribe(), callers));
         Ok(Self { context, orders, calls })
+    }
+
+    pub fn context(&self) -> ProtectionContext {
+        self.context.clone()
     }
 
     pub fn welcomed(&self, protects: bool) {

@@ -57,7 +57,7 @@ impl Files {
 }
 
 /// An error unless the file system of `file` can spare so many bytes.
-pub(super) fn check_room(path: &Path, file: &File, needed: u64) -> io::Result<()> {
+pub fn check_room(path: &Path, file: &File, needed: u64) -> io::Result<()> {
     let about = fstatvfs(file)?;
     let free = about.f_bavail * about.f_frsize;
     let reserve = (about.f_blocks * about.f_frsize / 8).min(RESERVE_BYTES);

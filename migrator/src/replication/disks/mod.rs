@@ -12,7 +12,7 @@ mod mirrors;
 mod replicas;
 
 pub use devices::{DeviceCopy, Rollback};
-pub use files::Files;
+pub use files::{Files, check_room};
 pub use first_copy::FirstCopy;
 pub(super) use first_copy::{CopyReader, CopyWriter};
 pub use journal::{Image, redo};

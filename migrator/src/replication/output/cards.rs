@@ -16,8 +16,28 @@ pub enum Card {
 }
 
 pub async fn of(qmp: &Qmp, pid: u32) -> Result<Vec<Card>> {
+    choose(qmp.netdevs().await?, pid)
+}
+
+/// Without a monitor: the taps and macvtaps that QEMU has open.
+pub fn of_process(pid: u32) -> Result<Vec<Card>> {
+    let list = || {
+        let mut queues = Vec::new();
+        for file in fs::read_dir(format!("/proc/{pid}/fd"))? {
+            let file = file?;
+            let fd = file.file_name().to_string_lossy().into_owned();
+            let tap = unless_gone(tap_of(format!("/proc/{pid}/fdinfo/{fd}").as_ref()))?.flatten();
+            let path = unless_gone(fs::read_link(file.path()))?.map(|it| it.display().to_string());
+            let id = tap.or(path.filter(|path| path.starts_with("/dev/tap")));
+            queues.extend(id.map(|id| Netdev { id, about: format!("type=tap,fd={fd}") }));
+        }
+        io::Result::Ok(queues)
+    };
+    choose(list().map_err(cannot("list QEMU's files"))?, pid)
+}
+
+fn choose(mut queues: Vec<Netdev>, pid: u32) -> Result<Vec<Card>> {
     let has_vhost = has_vhost(pid).map_err(cannot("list QEMU's files"))?;
-    let mut queues = qmp.netdevs().await?;
     queues.sort_by(|one, other| one.id.cmp(&other.id));
     let card = |queues: &[Netdev]| {
         let netdev = &queues[0];

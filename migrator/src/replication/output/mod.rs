@@ -57,7 +57,16 @@ pub struct OutputGate {
 impl OutputGate {
     /// Refuses a VM whose packets cannot be held. `pid` is its QEMU. Changes nothing.
     pub async fn check(qmp: &Qmp, pid: u32) -> Result<()> {
-        for card in cards::of(qmp, pid).await? {
+        Self::check_cards(cards::of(qmp, pid).await?).await
+    }
+
+    /// The same for a QEMU whose monitor must not be used.
+    pub async fn check_process(pid: u32) -> Result<()> {
+        Self::check_cards(cards::of_process(pid)?).await
+    }
+
+    async fn check_cards(cards: Vec<Card>) -> Result<()> {
+        for card in cards {
             if let Card::Diverted(tap) = card {
                 blocking(move || detour::check(&tap)).await?;
             }

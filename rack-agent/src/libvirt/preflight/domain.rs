@@ -180,7 +180,7 @@ fn unread(error: &dyn std::error::Error) -> v1::Finding {
 }
 
 /// libvirt's own reason, with what helps.
-fn refused(error: &Error) -> v1::Finding {
+pub fn refused(error: &Error) -> v1::Finding {
     let text = error.to_string();
     let has = |word: &str| text.contains(word);
     let fix = if matches!(error, Error::Busy { .. }) {

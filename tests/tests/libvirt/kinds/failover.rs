@@ -1,4 +1,4 @@
-//! Domains of each kind, with a local disk, are protected and evacuated.
+//! Domains of each kind, with their own disks, are protected and evacuated.
 
 use std::process::Command;
 
@@ -6,20 +6,15 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Release};
 use rackferry_tests::{Lab, Topology};
 
-use super::list::{Boot, KINDS, Kind};
-use super::{GROUP, Stage, files, named, own, wait_for};
+use super::list::{Boot, Kind};
+use super::{GROUP, Stage, chosen, files, named, own, seen, wait_for};
 
 /// Kinds that cannot be protected, with words of the reason.
-const REFUSED: [(&str, &str); 11] = [
-    ("huge", "huge pages"),
-    ("tpm", "TPM"),
-    ("secure", "TPM"),
-    ("luks", "local_disks"),
-    ("block", "local_disks"),
+const REFUSED: [(&str, &str); 6] = [
+    ("block", "both block devices and files"),
     ("own-disk", "local_disks"),
     ("no-bridge", "br-here"),
     ("folder", "folder of its host"),
-    ("vnc-here", "bind socket"),
     ("shmem", "ivshmem"),
     ("nova", "OpenStack"),
 ];
@@ -27,7 +22,7 @@ const REFUSED: [(&str, &str); 11] = [
 #[test]
 fn common_kinds_of_domains_fail_over() {
     if libvirt::is_here("common_kinds_of_domains_fail_over") {
-        assert_eq!(fail_over(&named(&["plain", "transient", "uefi"])), [""; 0]);
+        assert_eq!(fail_over(&named(&["local", "transient", "uefi"])), [""; 0]);
     }
 }
 
@@ -35,7 +30,10 @@ fn common_kinds_of_domains_fail_over() {
 #[ignore = "takes minutes"]
 fn every_kind_of_domain_fails_over_or_is_refused() {
     if libvirt::is_here("every_kind_of_domain_fails_over_or_is_refused") {
-        assert_eq!(KINDS.chunks(GROUP).flat_map(fail_over).collect::<Vec<_>>(), [""; 0]);
+        let kinds = chosen();
+        assert_eq!(kinds.chunks(GROUP).flat_map(fail_over).collect::<Vec<_>>(), [""; 0]);
+        let refused = kinds.iter().filter(|kind| REFUSED.iter().any(|it| it.0 == kind.name));
+        println!("{} of {} kinds are refused", refused.count(), kinds.len());
     }
 }
 
@@ -50,24 +48,30 @@ fn fail_over(kinds: &[Kind]) -> Vec<String> {
     let site = Site::up(&lab, Settings { qemu: [libvirt::QEMU; 2], ..settings }).unwrap();
     let listed = || site.cli_json(&["vm", "list"]).unwrap()["vms"][0]["name"].clone();
     let mut faults = Vec::new();
-    for (number, kind) in kinds.iter().enumerate() {
-        let boot = if kind.boot.is_local() { kind.boot } else { Boot::Local(kind.boot.format()) };
-        let kind = Kind { boot, ..*kind };
+    for (number, &kind) in kinds.iter().enumerate() {
         stage.start(&[kind], &[stage.xml(&kind, number)]);
         wait_for(|| listed().is_string());
+        let check = site.cli_outcome(&["check", "a", "--protect"]).unwrap();
         let outcome = evacuate(&stage, &site, &kind, listed().as_str().unwrap());
         println!("{}: {outcome:?}", kind.name);
         match (outcome, REFUSED.iter().find(|(name, _)| *name == kind.name)) {
-            (Ok(()), None) => {}
-            (Err(why), Some((_, words))) if why.contains(words) => {}
-            (outcome, _) => faults.push(format!("{}: {outcome:?}", kind.name)),
+            (Ok(()), None) if check["result_code"] == 0 => {}
+            (Err(why), Some((_, words)))
+                if why.contains(words)
+                    && check["result_code"] == 3
+                    && check.to_string().contains(words) => {}
+            (outcome, _) => {
+                println!("FAULT {check}");
+                faults.push(format!("{}: {outcome:?}", kind.name));
+            }
         }
         stage.clear(&[kind]);
         wait_for(|| listed().is_null());
     }
     drop(site);
     drop(stage);
-    faults.extend(lab.fallbacks());
+    let is_due = |line: &str| line.contains("display_on_loopback") && line.contains("vnc-here");
+    faults.extend(lab.fallbacks().into_iter().filter(|line| !is_due(line)));
     lab.down().unwrap();
     faults
 }
@@ -75,7 +79,8 @@ fn fail_over(kinds: &[Kind]) -> Vec<String> {
 /// An error if it is refused; then it is as it was.
 fn evacuate(stage: &Stage<'_>, site: &Site<'_>, kind: &Kind, vm: &str) -> Result<(), String> {
     let ([from, to], name) = (&stage.hosts, kind.name);
-    let was = own(from, kind);
+    let mut was = own(from, kind);
+    let definition = seen::definition(from, name);
     if let Err(refusal) = site.cli_json(&["protect", vm]) {
         wait_for(|| own(from, kind) == was && to.state_of(name).is_none());
         return Err(refusal.to_string());
@@ -86,6 +91,9 @@ fn evacuate(stage: &Stage<'_>, site: &Site<'_>, kind: &Kind, vm: &str) -> Result
     site.cli_json(&["uncordon", "a"]).unwrap();
     assert_eq!([from.state_of(name), to.state_of(name)], [None, Some("running".into())], "{name}");
     wait_for(|| own(to, kind).1 == was.1);
+    // Only a display has the address of its host.
+    let definition = definition.replace(&format!("'{}'", from.host.address), "'127.0.0.1'");
+    was.0 = blake3::hash(definition.as_bytes()).to_string();
     assert_eq!(own(to, kind), was, "{name}");
     if kind.boot != Boot::LocalOverlay {
         let mut stale = stage.files.disk(kind, from).into_os_string();
