@@ -57,11 +57,6 @@ pub fn group_guest() -> PathBuf {
     lab_b().join("group.cpio")
 }
 
-/// The initrd of a guest with GCC and Redis, for the same kernel.
-pub fn workloads_guest() -> PathBuf {
-    lab_b().join("workloads.cpio")
-}
-
 /// All modules of the outer machine's kernel, as `modprobe` wants them.
 pub fn lab_b_modules() -> PathBuf {
     lab_b().join("modules")

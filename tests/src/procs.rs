@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{Child, ChildStdin, Command, ExitStatus};
 use std::sync::{Mutex, MutexGuard, Once};
 use std::thread;
@@ -179,6 +180,14 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.end();
     }
+}
+
+/// Runs a script with arguments from `$0` on; what it printed. A warning is an error.
+pub(crate) fn shell(script: &str, arguments: &[&Path]) -> Result<String> {
+    let output = Command::new("sh").args(["-ec", script]).args(arguments).output()?;
+    let printed = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success() && printed.is_empty(), "{script}: {printed}");
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Starts a command, under the lock: a signal between start and entry would miss the process.

@@ -9,7 +9,6 @@ mod linux;
 mod pair;
 mod qemu;
 mod quick;
-mod workloads;
 
 /// Whether this machine can replicate; a test that cannot says why and returns.
 fn runs_here() -> bool {

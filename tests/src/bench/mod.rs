@@ -10,6 +10,7 @@ pub mod forecast;
 pub mod limit;
 pub mod placement;
 pub mod present;
+pub mod protect;
 pub mod real;
 mod scans;
 pub mod stream;

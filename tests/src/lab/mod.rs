@@ -8,6 +8,7 @@ pub mod fill;
 pub mod heartbeat;
 pub mod machine;
 pub mod management;
+pub mod mounts;
 pub mod netns;
 pub mod qmp;
 pub mod ram;
@@ -251,10 +252,11 @@ impl Lab {
     }
 }
 
-/// Removes what a lab left: processes, namespaces, files.
+/// Removes what a lab left: processes, namespaces, mounts, files.
 pub(crate) fn clear(prefix: &str) -> Result<()> {
     procs::sweep(prefix)?;
     machine::sweep(prefix, "*")?;
+    mounts::unmount(&Path::new(FOLDER).join(prefix))?;
     match fs::remove_dir_all(Path::new(FOLDER).join(prefix)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),

@@ -2,9 +2,10 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+
+use crate::procs::shell;
 
 /// ext4 on a loop device. It is unmounted when dropped.
 #[derive(Debug)]
@@ -23,6 +24,10 @@ impl Volume {
         Ok(volume)
     }
 
+    pub fn flush(&self) -> Result<()> {
+        self.run(r#"sync -f "$0""#)
+    }
+
     /// Nothing reaches its device any more.
     pub fn cut_power(&self) -> Result<()> {
         self.run(r#"xfs_io -x -c shutdown "$0""#)
@@ -37,11 +42,7 @@ impl Volume {
     }
 
     fn run(&self, script: &str) -> Result<()> {
-        let mut shell = Command::new("sh");
-        let output = shell.args(["-ec", script]).args([&self.folder, &self.image]).output()?;
-        let printed = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success() && printed.is_empty(), "{script}: {printed}");
-        Ok(())
+        shell(script, &[&self.folder, &self.image]).map(drop)
     }
 }
 

@@ -65,7 +65,7 @@ pub(super) struct Client {
 }
 
 /// A client program of the guest's own PostgreSQL.
-fn postgres(guest: &Guest, program: &str) -> Command {
+pub(super) fn postgres(guest: &Guest, program: &str) -> Command {
     let mut command = Command::new("chroot");
     command.arg(guest.level.folder().join("root"));
     command.arg(format!("/usr/lib/postgresql/15/bin/{program}"));

@@ -7,6 +7,7 @@ mod clients;
 pub mod data;
 mod downtimes;
 mod hosts;
+pub mod lean;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;

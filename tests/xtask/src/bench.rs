@@ -37,6 +37,8 @@ pub enum Bench {
     Placement(crate::bench_placement::Arguments),
     /// Compare moves to an empty rack with moves to a rack that runs VMs of the same image.
     Present(crate::bench_present::Arguments),
+    /// Measure what full protection costs a build and Redis.
+    Protect(crate::bench_protect::Arguments),
     /// Record a trace for the traffic simulator, and compare the simulation with the real
     /// evacuation.
     Trace(crate::bench_trace::Arguments),
@@ -154,6 +156,7 @@ pub fn run(bench: &Bench) -> Result<()> {
         Bench::Limit(arguments) => crate::bench_limit::run(arguments),
         Bench::Placement(arguments) => crate::bench_placement::run(arguments),
         Bench::Present(arguments) => crate::bench_present::run(arguments),
+        Bench::Protect(arguments) => crate::bench_protect::run(arguments),
         Bench::Trace(arguments) => crate::bench_trace::run(arguments),
         Bench::Fleet(arguments) => fleet(arguments),
     }

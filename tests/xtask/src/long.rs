@@ -29,10 +29,7 @@ pub enum Part {
 
 /// An ignored test belongs to the first part that matches it.
 const IGNORED: [(Part, &str); 6] = [
-    (
-        Part::Measurements,
-        "test(/^(latency|planning|figures|workloads|memory|time_left|dashboard)::/)",
-    ),
+    (Part::Measurements, "test(/^(latency|planning|figures|memory|time_left|dashboard)::/)"),
     (Part::Emulated, "test(/in_an_emulated_machine|under_kvm|_nfs|^lab_b::/)"),
     (Part::Packages, "package(xtask)"),
     (Part::Libvirt, "test(/^libvirt::/)"),

@@ -7,6 +7,7 @@ mod bench_libvirt;
 mod bench_limit;
 mod bench_placement;
 mod bench_present;
+mod bench_protect;
 mod bench_real;
 mod bench_stream;
 mod bench_trace;

@@ -12,7 +12,7 @@ use super::{Trial, wait_until};
 use crate::trials::faults::strike::qemus;
 
 /// Longer than a primary in full mode waits for a checkpoint.
-const CUT_FOR: Duration = Duration::from_secs(13);
+pub(super) const CUT_FOR: Duration = Duration::from_secs(13);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {

@@ -2,7 +2,8 @@
 
 mod client;
 mod fault;
-mod network;
+pub(crate) mod network;
+pub mod postgres;
 pub mod rdma;
 
 use std::fs::File;

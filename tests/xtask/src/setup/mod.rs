@@ -17,12 +17,11 @@ mod real;
 mod selinux;
 mod stamp;
 pub mod tools;
-mod workloads;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::image;
-use rackferry_tests::real::{GUESTS as REAL_GUESTS, SMALL};
+use rackferry_tests::real::{GUESTS as REAL_GUESTS, Level, SMALL};
 
 use crate::run::quiet;
 pub use guest::{HOST, static_program};
@@ -87,6 +86,11 @@ pub fn for_real_guests() -> Result<()> {
 /// Installs a fence agent and a simulated BMC, against which the example for fencing is tested.
 pub fn fencing() -> Result<()> {
     apt::install(&["fence-agents", "ipmitool", "openipmi"])
+}
+
+/// Installs the Debian that lean guests boot.
+pub fn for_lean_guests() -> Result<()> {
+    real::system(Level::Release)
 }
 
 /// Installs Slurm's daemons, against which the example for jobs is tested.
@@ -175,7 +179,6 @@ pub fn for_arm64(target: &str) -> Result<()> {
 /// Runs the steps of Lab B that are not done yet, after all others.
 pub fn run_lab_b() -> Result<()> {
     run()?;
-    workloads::build()?;
     lab_b::build()
 }
 

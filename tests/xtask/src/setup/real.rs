@@ -21,7 +21,7 @@ const RELEASE: &str = "deb http://deb.debian.org/debian bookworm main";
 const SECURITY: &str = "deb http://deb.debian.org/debian-security bookworm-security main";
 
 pub fn build(guests: &[Guest]) -> Result<()> {
-    apt::install(&["mmdebstrap", "openssl"])?;
+    apt::install(&["openssl"])?;
     libvirt::install()?;
     libvirt::unpack_newer()?;
     guests.iter().try_for_each(|guest| system(guest.level))?;
@@ -56,7 +56,8 @@ fn script(name: &str) -> Command {
     Command::new(root().join("tests/real").join(name))
 }
 
-fn system(level: Level) -> Result<()> {
+pub fn system(level: Level) -> Result<()> {
+    apt::install(&["mmdebstrap"])?;
     let (name, sources) = match level {
         Level::Release => ("real-release", &[RELEASE][..]),
         Level::Patched => ("real-patched", &[RELEASE, SECURITY][..]),

@@ -29,6 +29,7 @@ const SCRIPTS: &[&str] = &[
     "tests/nova/qemu.sh",
     "tests/real/data.sh",
     "tests/real/files/usr/local/bin/build-jobs",
+    "tests/real/lean.sh",
     "tests/real/system.sh",
     "tests/selinux/disk.sh",
     "tests/selinux/trial.sh",
@@ -38,7 +39,6 @@ const SCRIPTS: &[&str] = &[
     "tests/xtask/debian/postinst",
     "tests/xtask/debian/postrm",
     "tests/xtask/debian/prerm",
-    "tests/xtask/src/setup/workloads.sh",
 ];
 
 #[derive(Args)]
