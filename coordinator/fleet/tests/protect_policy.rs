@@ -320,3 +320,25 @@ fn the_budget_follows_the_mode_unless_it_was_chosen() {
     label(&mut desk, Some(Full));
     assert_eq!(duties(&desk, a1).unwrap()[0].budget_percent, 50);
 }
+
+#[test]
+#[ignore = "measures; run it with --release and --no-capture"]
+fn ticks_of_a_large_site() {
+    let mut desk = Desk::new();
+    let names: Vec<_> = (0..20_000).map(|number| format!("v{number}")).collect();
+    for (number, names) in names.chunks(50).enumerate() {
+        let vms = names.iter().map(|name| vm(name, RunState::Running)).collect();
+        join(&mut desk, &format!("{}{number}", char::from(b'a' + (number % 20) as u8)), vms);
+    }
+    // All hosts are full, so that every tick searches.
+    for labelled in [0, 400, 4096] {
+        desk.import(&labelled.to_string(), topology(Standby, &names[..labelled]));
+        let ticks = (0..20).map(|_| {
+            let began = std::time::Instant::now();
+            desk.pass(SECOND);
+            began.elapsed()
+        });
+        println!("{labelled} labelled VMs: fastest tick {:?}", ticks.min().unwrap());
+    }
+    assert_eq!(causes(&desk).matches("no host takes").count(), 2 * 20 * 8);
+}
