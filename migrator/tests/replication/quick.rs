@@ -51,8 +51,13 @@ async fn patches(machine: Machine) {
 #[tokio::test(flavor = "multi_thread")]
 async fn hot_pages_and_devices_cross_as_patches() {
     if runs_here() {
-        patches(Machine::default()).await;
-        patches(Machine { qemu: image::Qemu::V7_2, backend: "memfd", ..Machine::default() }).await;
+        Box::pin(patches(Machine::default())).await;
+        Box::pin(patches(Machine {
+            qemu: image::Qemu::V7_2,
+            backend: "memfd",
+            ..Machine::default()
+        }))
+        .await;
     }
 }
 
@@ -65,7 +70,7 @@ async fn huge_pages_cross_as_patches() {
         std::fs::write(SURPLUS, "256").unwrap();
         let both = async {
             for backend in ["memfd,hugetlb=on", "memfd,hugetlb=on,share=off,prealloc=on"] {
-                patches(Machine { backend, ..Machine::default() }).await;
+                Box::pin(patches(Machine { backend, ..Machine::default() })).await;
             }
         };
         let ended = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(both)).await;

@@ -154,7 +154,8 @@ impl AgentService for Played {
     ) -> Result<Response<Self::ConnectStream>, Status> {
         let (orders, to_agent) = mpsc::channel(8);
         let says = request.into_inner();
-        self.streams.send(Stream { says, orders }).await.unwrap();
+        let sent = self.streams.send(Stream { says, orders }).await;
+        sent.map_err(|_| Status::unavailable("the test has dropped this host"))?;
         Ok(Response::new(ReceiverStream::new(to_agent)))
     }
 

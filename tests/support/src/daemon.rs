@@ -24,7 +24,11 @@ impl Daemon {
     /// Sends SIGKILL, and waits for the end.
     pub fn crash(&mut self) {
         self.0.kill().unwrap();
-        self.0.wait().unwrap();
+        if let Err(error) = self.0.wait() {
+            // An agent in this process may reap a QEMU first.
+            const ECHILD: i32 = 10;
+            assert_eq!(error.raw_os_error(), Some(ECHILD), "{error}");
+        }
     }
 }
 
