@@ -403,3 +403,34 @@ fn a_vm_that_a_disk_error_has_paused_fails_over() {
         assert_eq!(pair(&desk).unwrap().stage, PairStage::Loading);
     }
 }
+
+#[test]
+fn block_devices_wait_for_the_end_of_their_writer_and_of_their_rollback() {
+    let (mut desk, a1, b1) = protected(Full);
+    let session = pair(&desk).unwrap().session;
+    let (reason, figures, age_ms) = Default::default();
+    let report = ReplicaReport {
+        vm: "db".into(),
+        session,
+        state: Ready,
+        has_devices: true,
+        reason,
+        age_ms,
+        figures,
+    };
+    desk.say(b1, Said::Replicas(vec![report]));
+    say(&mut desk, a1, Hung, 0);
+    refused(fail_over(&mut desk, true), "first end its QEMU");
+    lose_primary(&mut desk, a1, b1);
+    refused(fail_over(&mut desk, false), "power a1 off");
+    fail_over(&mut desk, true).unwrap();
+    say(&mut desk, b1, Loaded, 4000);
+    unprotect(&mut desk, true).unwrap();
+    desk.handle(Event::Disconnected(b1));
+    desk.ask(|fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+    desk.pass(60 * SECOND);
+    unprotect(&mut desk, false).unwrap();
+    assert_eq!(pair(&desk).unwrap().stage, PairStage::TakenOver);
+    unprotect(&mut desk, true).unwrap();
+    assert_eq!(pair(&desk), None);
+}

@@ -80,10 +80,10 @@ async fn read(recovery: &Recovery, vm: &Vm) -> Result<Definition> {
     Ok(definition)
 }
 
-/// Whether it writes to files on shared storage, and to no other disk.
+/// Whether it writes to files on shared storage or block devices, and to no other disk.
 fn is_shared(definition: &Definition) -> bool {
     let mut written = definition.disks.iter().filter(|it| !disk_identity::is_read(it)).peekable();
-    written.peek().is_some() && written.all(|it| disk_identity::is_shared(it) && !it.device)
+    written.peek().is_some() && written.all(|it| disk_identity::is_shared(it) || it.device)
 }
 
 fn pack(definition: &Definition) -> Result<String> {

@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 72] = [
+const BUGS: [(Bug, u64); 75] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -67,6 +67,9 @@ const BUGS: [(Bug, u64); 72] = [
     (Bug::InFleet(Fleet::LostSourceKept), 119),
     (Bug::InFleet(Fleet::StrangersOverlooked), 2007),
     (Bug::InFleet(Fleet::StandbyTrustsSilence), 21),
+    (Bug::InFleet(Fleet::DeviceTrustsSilence), 3),
+    (Bug::InFleet(Fleet::RollbackSkipped), 3),
+    (Bug::InFleet(Fleet::RollbackGivenUp), 3),
     (Bug::InFleet(Fleet::FailsOverUnseeded), 15),
     (Bug::InFleet(Fleet::PrimaryNotFenced), 0),
     (Bug::InFleet(Fleet::LoadsBeforeHandOver), 6),

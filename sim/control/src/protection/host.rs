@@ -5,6 +5,7 @@ use rackferry_fleet::{
 };
 use rackferry_model::protection::{Duty, ProtectionMode};
 
+use super::device::Rollback;
 use super::session::Session;
 use crate::invariants::Violation;
 use crate::solo::{self, VM_BYTES};
@@ -41,6 +42,7 @@ pub struct Vm {
 pub struct Standby {
     pub is_dead: bool,
     pub is_loaded: bool,
+    pub rollback: Rollback,
     pub checkpoint: Option<Disks>,
 }
 
@@ -69,6 +71,7 @@ pub struct Stream {
 pub struct Host {
     pub name: HostName,
     pub has_agent: bool,
+    pub has_device: bool,
     pub reaches_coordinator: bool,
     pub reaches_peers: bool,
     pub stream: Option<Stream>,
@@ -108,6 +111,7 @@ impl Host {
         Self {
             name: name.into(),
             has_agent: true,
+            has_device: false,
             reaches_coordinator: true,
             reaches_peers: true,
             stream: None,
@@ -245,7 +249,7 @@ impl Host {
     }
 
     pub fn report(&mut self, now: Moment) {
-        let replicas = self.session.iter().map(|session| session.report(now));
+        let replicas = self.session.iter().map(|session| session.report(now, self.has_device));
         self.say(Said::Replicas(replicas.collect()));
         self.send_list();
     }

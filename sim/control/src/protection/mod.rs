@@ -3,6 +3,7 @@
 //! The fleet and the rules of primary and backup are the production ones. The log loses nothing.
 //! Clients watch a counter in the guest.
 
+mod device;
 mod host;
 mod policy;
 mod recovery;
@@ -36,18 +37,33 @@ struct World<'a> {
     clients: Clients,
     connections: u64,
     mode: ProtectionMode,
+    device: Option<device::Device>,
     policy: Option<policy::Policy>,
     /// The time of the newest copy of the disks that the log has relied on.
     newest: Option<Moment>,
 }
 
 pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
+    play_on(None, seed, bug, trace)?;
+    if seed % 4 == 3 {
+        play_on(Some(device::Device::default()), seed, bug, trace)?;
+    }
+    Ok(())
+}
+
+fn play_on(
+    device: Option<device::Device>,
+    seed: u64,
+    bug: Option<Bug>,
+    trace: &mut Trace,
+) -> Result<(), Violation> {
     let mut dice = Dice::new(seed);
     let now = Moment(START);
     let log = Log::default();
     let mode = if dice.chance(500) { ProtectionMode::Full } else { ProtectionMode::Standby };
     let policy = (seed % 5 == 4).then(policy::Policy::default);
     let mut hosts = ["a", "b", if policy.is_some() { "a2" } else { "c" }].map(Host::new);
+    hosts.iter_mut().for_each(|host| host.has_device = device.is_some());
     let clients = Clients::default();
     hosts[0].vm = Some(Vm::default());
     let fleet = log.elect(Limits::default(), now, bug);
@@ -61,6 +77,7 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
         clients,
         connections: 0,
         mode,
+        device,
         policy,
         newest: None,
     };
@@ -93,6 +110,7 @@ impl World<'_> {
             self.exchange(at);
             self.run_agent(at)?;
             self.hosts[at].run(&mut self.clients)?;
+            self.write_device()?;
         }
         let pair = self.ready_pair();
         self.handle(Event::Tick);

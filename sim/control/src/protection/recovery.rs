@@ -42,6 +42,9 @@ impl World<'_> {
             });
             let answer = match (&task.step, at.map(|at| &mut self.hosts[at])) {
                 (_, None) => RecoveryAnswer::Unknown("its agent does not answer".into()),
+                (step, Some(host)) if host.has_device => {
+                    super::device::recover(step, host, &mut self.clients)
+                }
                 (RecoveryStep::Start { copy: Some(session), .. }, Some(host)) => {
                     host.start_copy(*session, &mut self.clients)
                 }
@@ -67,7 +70,7 @@ impl World<'_> {
     /// older than any that it has relied on.
     pub(super) fn check_copies(&mut self) -> Result<(), Violation> {
         let record = match self.log.get(&Key::Protection(VM.into())) {
-            Some(Record::Protection(record)) if record.is_wanted => record,
+            Some(Record::Protection(record)) if record.is_wanted && self.device.is_none() => record,
             _ => {
                 self.newest = None;
                 return Ok(());

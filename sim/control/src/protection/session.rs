@@ -9,6 +9,7 @@ use rackferry_fleet::{HostName, MigrationId, Moment};
 use rackferry_model::protection::{Duty, ReplicaReport, ReplicaState};
 
 use super::World;
+use super::device::Rollback;
 use super::host::{Disks, Host, Note, Standby, VM, Vm};
 use crate::invariants::Violation;
 
@@ -56,12 +57,12 @@ impl Session {
         Self { role, pair }
     }
 
-    pub fn report(&self, now: Moment) -> ReplicaReport {
+    pub fn report(&self, now: Moment, has_devices: bool) -> ReplicaReport {
         ReplicaReport {
             vm: VM.into(),
             session: self.pair.id,
             state: self.pair.report.state,
-            has_devices: false,
+            has_devices,
             reason: self.pair.report.reason.clone(),
             age_ms: now.since(self.pair.checkpointed) / 1_000_000,
             figures: Default::default(),
@@ -226,6 +227,9 @@ impl World<'_> {
         pair: &Pair,
     ) -> Result<Option<backup::Event>, Violation> {
         use backup::{Effect, Event};
+        if matches!(effect, Effect::Run(_)) && !self.roll_back(at)? {
+            return Ok(None);
+        }
         let host = &mut self.hosts[at];
         let event = match (effect, &mut host.standby) {
             _ if effect.is_interrupted_by(pair.wanted.task) => Event::Interrupted(pair.wanted),
@@ -237,6 +241,7 @@ impl World<'_> {
             },
             (Effect::Load, Some(standby)) if standby.checkpoint.is_some() => {
                 standby.is_loaded = true;
+                standby.rollback = Rollback::at_load(pair.wanted);
                 Event::Done
             }
             (Effect::Load, _) => Event::Failed("no checkpoint".into()),
