@@ -38,11 +38,11 @@ pub fn start(guest: &Lean) -> Result<()> {
 
 /// Fails unless the disk has so many transactions of the ledger, no part of one of pgbench, and
 /// sound tables and indexes. Gives the number of pgbench's transactions.
-pub fn check(guest: &Lean, confirmed: u64) -> Result<u64> {
+pub fn check(guest: &Lean, confirmed: u64, amcheck_options: &str) -> Result<u64> {
     let answer = guest.run(&format!(
         "export PGUSER=postgres PGHOST=127.0.0.1
          sync; echo 3 >/proc/sys/vm/drop_caches
-         pg_amcheck --heapallindexed
+         pg_amcheck {amcheck_options}
          psql -At -c 'select (select count(*) from ledger where n <= {confirmed}),
            coalesce(sum(delta), 0) = all (select sum(bbalance) from pgbench_branches
              union select sum(tbalance) from pgbench_tellers

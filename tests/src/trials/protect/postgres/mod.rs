@@ -87,7 +87,7 @@ impl Trial<'_> {
         self.servers[primary].libvirt.virsh(&["start", NAME])?;
         self.reopen()?;
         let confirmed = self.clients.confirmed();
-        database::check(&self.guest, confirmed)?;
+        database::check(&self.guest, confirmed, "--heapallindexed")?;
         println!("unprotected and booted: all {confirmed} confirmed transactions are there");
         self.site.lab().fallbacks().iter().for_each(|line| println!("{line}"));
         Ok(())
@@ -104,7 +104,7 @@ impl Trial<'_> {
         self.answered()?;
         let (back, silence) = (began.elapsed(), self.clients.longest_wait());
         let confirmed = self.clients.confirmed();
-        let others = database::check(&self.guest, confirmed)?;
+        let others = database::check(&self.guest, confirmed, "")?;
         let checked = began.elapsed();
         let primary = self.protected()?;
         let (host, talkers) = (self.servers[primary].name(), talkers.end()?);
