@@ -37,6 +37,11 @@ pub fn lab_b_packages() -> PathBuf {
     lab_b().join("root")
 }
 
+/// The programs of an NFS server, unpacked.
+pub fn lab_b_nfs() -> PathBuf {
+    lab_b().join("nfs")
+}
+
 /// The outer machine's kernel, Debian's stock one.
 pub fn lab_b_kernel() -> PathBuf {
     lab_b().join("vmlinuz")

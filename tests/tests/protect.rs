@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use rackferry_tests::lab::netns;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::faults::strike::qemus;
 use rackferry_tests::trials::protect::{self, Fault, Options, wait_until};
@@ -120,6 +121,53 @@ fn images_are_copied_and_none_is_overwritten() {
          test $(du -k $B/thin | cut -f1) -lt 1024; grep -q data $B/thin",
     );
     assert_eq!(lab.fallbacks(), [""; 0]);
+    drop(site);
+    lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn a_domain_of_virt_install_with_two_queues_loses_no_answer() {
+    if libvirt::is_here("a_domain_of_virt_install_with_two_queues_loses_no_answer") {
+        protect::installed::run().unwrap();
+    }
+}
+
+#[test]
+#[ignore = "takes many minutes in Lab B"]
+fn a_domain_of_virt_install_under_kvm_on_nfs_loses_no_answer() {
+    if libvirt::nfs::is_here() {
+        protect::installed::run().unwrap();
+    } else if libvirt::is_here("a_domain_of_virt_install_under_kvm_on_nfs_loses_no_answer") {
+        libvirt::nfs::run_in_lab_b().unwrap();
+    }
+}
+
+#[test]
+fn the_next_agent_frees_the_tap_of_a_replaced_primary() {
+    let Some(lab) = test_lab(1) else { return };
+    for host in lab.hosts() {
+        netns::ip(Some(&host.namespace), "tuntap add tap0 mode tap multi_queue\n").unwrap();
+    }
+    let has_gate = |rack| {
+        let qdiscs = ["-n", &lab.host(rack, 1).namespace, "qdisc", "show", "dev", "tap0"];
+        let listed = Command::new("tc").args(qdiscs).output().unwrap().stdout;
+        String::from_utf8(listed).unwrap().contains("ingress")
+    };
+    let mut site = Site::up(&lab, Settings { local_disks: true, ..Settings::default() }).unwrap();
+    let spec = "name = 'db'\naccel = 'tcg'\nmemory = '32MiB'\n\
+                [[nic]]\ntap = 'tap0'\nmac = '52:54:00:00:00:01'\nqueues = 2";
+    site.start_spec(lab.host("a", 1), "db", spec).unwrap();
+    site.wait_listed(&["db"]).unwrap();
+    site.cli_json(&["protect", "db", "--mode", "full"]).unwrap();
+    site.kill_agent("a-1").unwrap();
+    let has_moved = || Ok(site.cli_json(&["vm", "list"])?["vms"][0]["host"] == "b-1");
+    wait_until("it has failed over", has_moved).unwrap();
+    assert!(has_gate("a"));
+    site.start_agent("a-1").unwrap();
+    wait_until("only the new primary has a gate", || Ok(!has_gate("a") && has_gate("b"))).unwrap();
+    site.cli_json(&["unprotect", "db"]).unwrap();
+    wait_until("that is removed", || Ok(!has_gate("b"))).unwrap();
     drop(site);
     lab.down().unwrap();
 }

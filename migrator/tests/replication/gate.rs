@@ -17,7 +17,7 @@ use crate::runs_here;
 const LIMIT: Duration = Duration::from_secs(30);
 const GUEST: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
 
-fn sh(script: &str) -> String {
+pub fn sh(script: &str) -> String {
     let output = Command::new("sh").args(["-ec", script]).output().unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
     String::from_utf8(output.stdout).unwrap()

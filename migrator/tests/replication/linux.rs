@@ -11,6 +11,7 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::gate::sh;
 use crate::pair::Hosts;
 use crate::qemu::{Contents, LIMIT, Machine, Qemu};
 use crate::runs_here;
@@ -20,12 +21,16 @@ const INSIDE: &str = "RACKFERRY_REPLICATION_INSIDE";
 
 fn linux(machine: Machine, cpus: u32) -> Machine {
     let [kernel, initrd, base] = [image::kernel(), image::initrd(), image::disk(0)];
+    let netdev = match machine.accel {
+        "kvm" => "tap,vhost=on,script=no,downscript=no",
+        _ => "hubport,hubid=0",
+    };
     let mut machine = Machine { mib: 128, ..machine }.with(&format!(
         "-smp {cpus} -kernel {} -initrd {}
          -blockdev raw,node-name=base,read-only=on,file.driver=file,file.filename={}
          -device virtio-blk-pci,drive=base,addr=5 -device virtio-balloon-pci,free-page-reporting=on
-         -netdev hubport,id=a,hubid=0 -device virtio-net-pci,netdev=a
-         -netdev hubport,id=b,hubid=0 -device virtio-net-pci,netdev=b -append",
+         -netdev {netdev},id=a -device virtio-net-pci,netdev=a
+         -netdev {netdev},id=b -device virtio-net-pci,netdev=b -append",
         kernel.display(),
         initrd.display(),
         base.display(),
@@ -33,6 +38,14 @@ fn linux(machine: Machine, cpus: u32) -> Machine {
     let workload = "rf.profile=busy rf.fill=4 rf.wss=4 rf.hb=1000 rf.io=1";
     machine.more.push(format!("console=ttyS0 quiet no_timer_check mitigations=off {workload}"));
     machine
+}
+
+/// Under KVM, in the emulated machine, vhost-net writes packets into the guest's memory.
+fn connect_taps(machine: &Machine) {
+    if machine.accel == "kvm" {
+        sh("cd /sys/class/net; [ -e hub ] || ip link add hub up type bridge mcast_snooping 0
+            for tap in tap*; do ip link set $tap master hub up; done");
+    }
 }
 
 /// The guest's serial line, and all that it has written there.
@@ -88,6 +101,7 @@ async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
     }
     let (machine, began) = (linux(machine, cpus), Instant::now());
     let (vm, mut console) = boot(&machine).await;
+    connect_taps(&machine);
     console.expect("RF IO", 1).await;
     let (mut primary, standby) = Hosts::new().protect(&vm, &machine).await.unwrap();
     let (mut contents, mut balloons) = (Contents::default(), Vec::new());
@@ -136,6 +150,7 @@ async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
     let (backup, epoch) = standby.load().await.unwrap();
     assert_eq!(epoch, u64::from(checkpoints + spoiled));
     let mut console = Console::of(&backup).await;
+    connect_taps(&machine);
     backup.qmp.cont().await.unwrap();
     console.0.write_all(b"check\n").await.unwrap();
     console.expect("RF CHECKED 0", 1).await;
@@ -178,7 +193,8 @@ async fn checkpoints_are_equal_under_kvm() {
         return rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
     }
     let results = tempfile::tempdir().unwrap();
-    let options = Options::of(results.path().to_path_buf(), LIMIT * 6);
+    let modules = vec!["vhost_net".into()];
+    let options = Options { modules, ..Options::of(results.path().to_path_buf(), LIMIT * 6) };
     let wanted = std::env::var("RACKFERRY_EPOCHS").unwrap_or_else(|_| "10".into());
     let job = Job::own_tests(&["under_kvm", "--ignored"])
         .unwrap()

@@ -507,6 +507,9 @@ pub(crate) fn inside(lab: &Lab, host: &Host, command: &Command) -> Command {
     for (own, usual) in PARTS.into_iter().chain(PARTS_OF_RELEASE) {
         wrapped.arg(own).arg(Path::new("/").join(usual));
     }
+    if folder(lab, host).join(nfs::MOUNT).exists() {
+        wrapped.arg(nfs::MOUNT).arg(nfs::mount_point(lab));
+    }
     wrapped.arg("--").arg(command.get_program()).args(command.get_args());
     for (name, value) in command.get_envs() {
         if let Some(value) = value {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -139,7 +140,7 @@ pub async fn watch(tap: String) -> io::Result<()> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let changes = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
     bind(&changes, &SocketAddrNetlink::new(0, libc::RTMGRP_TC.cast_unsigned()))?;
-    let changes = AsyncFd::new(changes)?;
+    let changes = readable(changes)?;
     loop {
         let device = tap.clone();
         if spawn_blocking(move || Filters::of(&device)).await??.ours.is_none() {
@@ -149,6 +150,11 @@ pub async fn watch(tap: String) -> io::Result<()> {
         changes.readable().await?.clear_ready();
         drain(changes.get_ref())?;
     }
+}
+
+#[allow(deprecated, reason = "an OwnedFd keeps what the new, unsafe constructor asks for")]
+pub fn readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
 fn drain(socket: &OwnedFd) -> io::Result<()> {

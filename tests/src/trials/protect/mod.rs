@@ -2,6 +2,7 @@
 
 mod client;
 mod fault;
+pub mod installed;
 pub(crate) mod network;
 pub mod postgres;
 pub mod rdma;

@@ -34,6 +34,11 @@ const OTHERS: [&str; 3] = ["busybox-static", "apparmor", "libvirt-daemon-system"
 /// Fetches kernel and busybox, and packs the initrd.
 pub fn build() -> Result<()> {
     let unpacked = unpack()?;
+    Stamp::new("lab-b-nfs").step("1", &[image::lab_b_nfs()], || {
+        apt::install(&["libtirpc3", "libwrap0"])?;
+        let folder = image::cache().join("debs/nfs-kernel-server");
+        apt::unpack(&apt::download("nfs-kernel-server", &folder)?, &image::lab_b_nfs())
+    })?;
     let input = format!("1 {:x}", fingerprint(lab_b::INITRD.as_bytes()));
     Stamp::new("lab-b-initrd").step(&input, &[image::lab_b_initrd()], || {
         println!("set-up: packing the initrd of Lab B");
