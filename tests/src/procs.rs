@@ -183,7 +183,7 @@ impl Drop for Process {
 }
 
 /// Runs a script with arguments from `$0` on; what it printed. A warning is an error.
-pub(crate) fn shell(script: &str, arguments: &[&Path]) -> Result<String> {
+pub fn shell(script: &str, arguments: &[&Path]) -> Result<String> {
     let output = Command::new("sh").args(["-ec", script]).args(arguments).output()?;
     let printed = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success() && printed.is_empty(), "{script}: {printed}");

@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 75] = [
+const BUGS: [(Bug, u64); 79] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -83,6 +83,10 @@ const BUGS: [(Bug, u64); 75] = [
     (Bug::InAgent(Agent::ReadyBeforeHeld), 56),
     (Bug::InAgent(Agent::RunsOnceLoaded), 0),
     (Bug::InAgent(Agent::NoListIsEmpty), 2),
+    (Bug::InAgent(Agent::RunsUnswapped), 1),
+    (Bug::InAgent(Agent::SwapUnmarked), 1),
+    (Bug::InAgent(Agent::CopyNotRevoked), 1),
+    (Bug::InFleet(Fleet::BootsBesidePrimary), 1),
     (Bug::InFleet(Fleet::FailedFenceCounts), 2),
     (Bug::InFleet(Fleet::SilenceIsRefusal), 18),
     (Bug::InFleet(Fleet::AsksManagerAgain), 0),

@@ -22,6 +22,7 @@ mod real;
 mod relay;
 mod same_disks;
 mod shared_devices;
+mod shared_files;
 mod storage;
 mod survive;
 mod tpm_guest;

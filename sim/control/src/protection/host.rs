@@ -16,11 +16,11 @@ pub const VM: &str = "db";
 pub struct Clients {
     pub answers: u64,
     /// Rises with each boot and failover.
-    life: u32,
+    pub life: u32,
     /// The highest count that has left in this life.
-    seen: u64,
+    pub seen: u64,
     /// The QEMU of this life has died.
-    has_crashed: bool,
+    pub has_crashed: bool,
 }
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub struct Vm {
     pub is_paused: bool,
     /// Its monitor does not answer. The guest runs on.
     pub is_hung: bool,
-    life: u32,
+    pub life: u32,
     pub count: u64,
     /// The count up to which packets have left.
     sent: u64,

@@ -4,6 +4,7 @@
 //! Clients watch a counter in the guest.
 
 mod device;
+mod files;
 mod host;
 mod policy;
 mod recovery;
@@ -38,21 +39,25 @@ struct World<'a> {
     connections: u64,
     mode: ProtectionMode,
     device: Option<device::Device>,
+    files: Option<files::Files>,
     policy: Option<policy::Policy>,
     /// The time of the newest copy of the disks that the log has relied on.
     newest: Option<Moment>,
 }
 
 pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
-    play_on(None, seed, bug, trace)?;
+    play_on(None, None, seed, bug, trace)?;
     if seed % 4 == 3 {
-        play_on(Some(device::Device::default()), seed, bug, trace)?;
+        play_on(Some(device::Device::default()), None, seed, bug, trace)?;
+    } else if seed % 4 == 1 {
+        play_on(None, Some(files::Files::default()), seed, bug, trace)?;
     }
     Ok(())
 }
 
 fn play_on(
     device: Option<device::Device>,
+    files: Option<files::Files>,
     seed: u64,
     bug: Option<Bug>,
     trace: &mut Trace,
@@ -78,11 +83,13 @@ fn play_on(
         connections: 0,
         mode,
         device,
+        files,
         policy,
         newest: None,
     };
     for _ in 0..FAULTY_STEPS {
         world.change_label();
+        world.strike_swap();
         world.strike(bug);
         world.step()?;
     }
@@ -111,6 +118,7 @@ impl World<'_> {
             self.run_agent(at)?;
             self.hosts[at].run(&mut self.clients)?;
             self.write_device()?;
+            self.write_files()?;
         }
         let pair = self.ready_pair();
         self.handle(Event::Tick);

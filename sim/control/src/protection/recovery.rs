@@ -45,6 +45,9 @@ impl World<'_> {
                 (step, Some(host)) if host.has_device => {
                     super::device::recover(step, host, &mut self.clients)
                 }
+                (step, Some(host)) if let Some(files) = &mut self.files => {
+                    files.recover(step, host, &mut self.clients)
+                }
                 (RecoveryStep::Start { copy: Some(session), .. }, Some(host)) => {
                     host.start_copy(*session, &mut self.clients)
                 }
@@ -70,7 +73,11 @@ impl World<'_> {
     /// older than any that it has relied on.
     pub(super) fn check_copies(&mut self) -> Result<(), Violation> {
         let record = match self.log.get(&Key::Protection(VM.into())) {
-            Some(Record::Protection(record)) if record.is_wanted && self.device.is_none() => record,
+            Some(Record::Protection(record))
+                if record.is_wanted && self.device.is_none() && self.files.is_none() =>
+            {
+                record
+            }
             _ => {
                 self.newest = None;
                 return Ok(());

@@ -227,7 +227,7 @@ impl World<'_> {
         pair: &Pair,
     ) -> Result<Option<backup::Event>, Violation> {
         use backup::{Effect, Event};
-        if matches!(effect, Effect::Run(_)) && !self.roll_back(at)? {
+        if matches!(effect, Effect::Run(_)) && !(self.roll_back(at)? && self.swap(at, pair.id)) {
             return Ok(None);
         }
         let host = &mut self.hosts[at];
