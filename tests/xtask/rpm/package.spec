@@ -7,7 +7,7 @@ License: Apache-2.0
 %if "%{name}" == "rackferry-agent"
 Requires: iproute, util-linux, qemu-kvm-core >= 17:7.2
 Requires(preun): grep
-Recommends: ethtool, libibverbs, nftables, qemu-img
+Recommends: ethtool, iproute-tc, libibverbs, nftables, qemu-img
 %endif
 %if "%{name}" == "rackferry-coordinator"
 Requires: iproute
