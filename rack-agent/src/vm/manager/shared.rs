@@ -13,6 +13,7 @@ use rackferry_proto::v1;
 use rackferry_text::causes;
 
 use super::replicas::{IMAGE_LIMIT, ReplicaNote};
+use crate::host::files::unless_missing;
 use crate::host::storage::shared::{self, OF_BACKUP, OF_PRIMARY, SharedFile};
 use crate::host::storage::{StorageError, disk_identity, open_files};
 use crate::metrics::Fallback;
@@ -232,7 +233,10 @@ impl Supervisor {
         if note.is_backup {
             // The images are newer, but fit no kept copy of local disks.
             let are_wanted = note.is_complete && !note.images.is_empty();
-            let give_up = move |files: &[SharedFile]| shared::give_up(files, are_wanted);
+            let give_up = move |files: &[SharedFile]| {
+                // Their folder may be gone.
+                Ok(unless_missing(shared::give_up(files, are_wanted))? == Some(true))
+            };
             if self.with_shared(name, note, IMAGE_LIMIT, give_up).await? {
                 let why = "it is locked, its image is gone, or its failover is incomplete";
                 Fallback::SharedCopyStays.report(name, why);

@@ -56,7 +56,7 @@ impl SharedFile {
             // It may have ended.
             unless_missing(with_mounts_of(daemon, || self.in_folder(unmount)))?;
         }
-        self.in_folder(unmount)
+        unless_missing(self.in_folder(unmount)).map(drop)
     }
 
     /// For a replaced primary that has ended uncovered. True if libvirt had given the backup's file
