@@ -87,7 +87,7 @@ fn a_vm_is_protected_whenever_it_runs_and_by_any_leader() {
     assert!(!desk.log.contains_key(&Key::Protection("db".into())));
     desk.restart();
     join(&mut desk, "a1", running(&["db", "web"]));
-    desk.pass(SECOND);
+    (0..2).for_each(|_| desk.pass(SECOND));
     assert_cause(&desk, "b1 is not connected, or too old (policy vital)");
     join(&mut desk, "b1", vec![]);
     desk.pass(SECOND);

@@ -301,7 +301,7 @@ pub fn hand_over(desk: &mut Desk, from: Connection, to: Connection) {
     say(desk, from, HandedOver, 0);
     say(desk, to, Loaded, 0);
     desk.report(to, db(RunState::Running));
-    say(desk, to, Done, 0);
+    say_of(desk, to, session, Done, 0);
     desk.report(from, vec![]);
     say_of(desk, from, session, Done, 0);
     desk.say(from, Said::Replicas(vec![]));
