@@ -295,6 +295,7 @@ fn a_start_waits_for_the_lease_of_a_lock() {
     desk.pass(600 * SECOND);
     obey(&mut desk, "b1", Locked("in use".into()));
     assert!(state(&desk) == RestartState::Failed && reason(&desk, "a1").contains("still locked"));
+    assert!(advice(&desk).contains("NFS 3 never expire: release those of a1"), "{}", advice(&desk));
 }
 
 /// a1 has died with `db`, and then the agent of its backup on b1 was restarted.

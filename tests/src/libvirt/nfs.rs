@@ -15,12 +15,14 @@ use crate::procs::Process;
 use crate::{Lab, image};
 
 const INSIDE: &str = "RACKFERRY_NFS";
-/// `$0`: a root file system with the programs; `$1`: the export. Leases are short, so that tests need not wait 90 s.
+/// So that tests need not wait 90 s.
+const SHORT_LEASE_SECONDS: u32 = 20;
+/// `$0`: a root file system with the programs; `$1`: the export; `$2`: the lease.
 const SERVE: &str = "export PATH=$PATH:$0/usr/sbin LD_LIBRARY_PATH=$0/usr/lib/x86_64-linux-gnu
 mkdir -p /var/lib/nfs/v4recovery; touch /var/lib/nfs/etab
 mount -t nfsd nfsd /proc/fs/nfsd
 exportfs -i -o rw,root_squash,no_subtree_check,fsid=0 \"*:$1\"
-rpc.nfsd --no-nfs-version 3 --grace-time 10 --lease-time 20
+rpc.nfsd --no-nfs-version 3 --grace-time 10 --lease-time $2
 exec rpc.mountd --foreground --no-nfs-version 3";
 /// `$0`: the client's name; `$1`: the server, which may not listen yet; `$2`: the mount point.
 const MOUNT_AS: &str = "hostname $0
@@ -53,10 +55,14 @@ pub fn run_in_lab_b() -> Result<()> {
 
 /// Exports a folder from the coordinator's address.
 pub fn serve(lab: &Lab, folder: &Path) -> Result<Process> {
+    serve_with(lab, folder, SHORT_LEASE_SECONDS)
+}
+
+fn serve_with(lab: &Lab, folder: &Path, lease_seconds: u32) -> Result<Process> {
     ensure!(is_here(), "NFS is served only in Lab B");
     fs::create_dir_all(folder)?;
     let mut server = Command::new("sh");
-    server.args(["-ec", SERVE]).arg(image::lab_b_nfs()).arg(folder);
+    server.args(["-ec", SERVE]).arg(image::lab_b_nfs()).arg(folder).arg(lease_seconds.to_string());
     lab.spawn_in(&lab.seats()[0].namespace, "nfs", &mut server)
 }
 
@@ -75,14 +81,20 @@ pub fn mount_point(lab: &Lab) -> PathBuf {
 /// An export that belongs to QEMU's user. Each host is a client of its own.
 #[derive(Debug)]
 pub struct Mounts {
-    points: Vec<PathBuf>,
+    /// In the order of the lab's hosts.
+    pub points: Vec<PathBuf>,
     _server: Process,
 }
 
 impl Mounts {
     /// Before their daemons start.
     pub fn on_all_hosts(lab: &Lab) -> Result<Self> {
-        let mut mounts = Self { points: Vec::new(), _server: serve(lab, &mount_point(lab))? };
+        Self::with_lease(lab, SHORT_LEASE_SECONDS)
+    }
+
+    pub fn with_lease(lab: &Lab, seconds: u32) -> Result<Self> {
+        let server = serve_with(lab, &mount_point(lab), seconds)?;
+        let mut mounts = Self { points: Vec::new(), _server: server };
         chown(mount_point(lab), Some(QEMU_USER), Some(QEMU_USER))?;
         for host in lab.hosts() {
             let point = super::folder(lab, host).join(MOUNT);

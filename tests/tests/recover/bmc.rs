@@ -8,9 +8,10 @@ use std::process::Command;
 use rackferry_test_support::write_script;
 use rackferry_tests::lab::netns;
 use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::procs::Process;
 use rackferry_tests::trials::faults::strike::qemus;
 
-use super::{WAIT, hosts_of, lose_agent, serve, start};
+use super::{WAIT, hosts_of, lose_agent, start};
 use crate::common::test_lab;
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/fence/fence-ipmi");
@@ -69,7 +70,8 @@ fn vms_restart_only_after_the_bmc_has_cut_the_power() {
     write_script(&at("chassis"), CHASSIS);
     let mut simulator = Command::new("ipmi_sim");
     simulator.args(["-n", "-c", "lan", "-f", "board", "-s", "."]).current_dir(lab.folder());
-    let bmc = serve(&lab, "bmc", &mut simulator);
+    let bmc =
+        Process::start(lab.prefix(), &lab.seats()[0].namespace, "bmc", &mut simulator).unwrap();
     let status = || Command::new(at("fence")).args(["a-1", "status"]).output().unwrap().stdout;
     let status = || netns::inside(&lab.seats()[0].namespace, status).unwrap();
     WAIT.until("the BMC answers", || status() == b"on\n");

@@ -3,13 +3,11 @@
 mod bmc;
 mod locks;
 
-use std::process::Command;
 use std::time::Duration;
 
 use rackferry_test_support::Wait;
 use rackferry_tests::Lab;
 use rackferry_tests::lab::site::Site;
-use rackferry_tests::procs::Process;
 use rackferry_tests::trials::faults::strike::qemus;
 
 const WAIT: Wait = Wait::within(Duration::from_secs(180)).every_ms(500);
@@ -34,9 +32,4 @@ fn lose_agent(site: &mut Site<'_>) {
 /// The hosts that have a QEMU of a VM.
 fn hosts_of(lab: &Lab, vm: &str) -> Vec<String> {
     qemus(lab).unwrap().into_iter().filter(|it| it.vm == vm).map(|it| it.host).collect()
-}
-
-/// Starts a server in the coordinator's network namespace.
-fn serve(lab: &Lab, name: &str, command: &mut Command) -> Process {
-    Process::start(lab.prefix(), &lab.seats()[0].namespace, name, command).unwrap()
 }

@@ -23,7 +23,6 @@ const SCRIPTS: &[&str] = &[
     "docs/examples/fence/fence-ipmi",
     "docs/examples/jobs/slurm",
     "docs/examples/manager/virsh-driver",
-    "tests/tests/recover/nfs.sh",
     "tests/nova/control.sh",
     "tests/nova/install.sh",
     "tests/nova/qemu.sh",
