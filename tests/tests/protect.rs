@@ -89,8 +89,13 @@ fn images_are_copied_and_none_is_overwritten() {
     site.start_spec(lab.host("a", 1), "db", &spec).unwrap();
     site.wait_listed(&["db"]).unwrap();
 
-    let refused = site.cli_json(&["protect", "db"]).unwrap_err().to_string();
-    assert!(refused.contains("disk already exists"), "{refused}");
+    let assert_refused = |words: &str| {
+        for command in [&["check", "db", "--protect"][..], &["protect", "db"]] {
+            let refused = site.cli_json(command).unwrap_err().to_string();
+            assert!(refused.contains(words), "{refused}");
+        }
+    };
+    assert_refused("disk already exists");
     wait_until("the backup has cleaned up", || Ok(fs::read_dir(&b)?.count() == 1)).unwrap();
     shell("grep -qx theirs $B/disk; rm $B/disk");
 
@@ -101,11 +106,11 @@ fn images_are_copied_and_none_is_overwritten() {
         site.wait_listed(&["db"]).unwrap();
     };
     start_after("qemu-img snapshot -c before-upgrade disk");
-    let refused = site.cli_json(&["protect", "db"]).unwrap_err().to_string();
-    assert!(refused.contains("before-upgrade"), "{refused}");
+    assert_refused("before-upgrade");
     site.destroy_vm(lab.host("a", 1), "db").unwrap();
     start_after("qemu-img snapshot -d before-upgrade disk");
 
+    site.cli_json(&["check", "db", "--protect", "--mode", "full"]).unwrap();
     site.cli_json(&["protect", "db"]).unwrap();
     site.cli_json(&["migrate", "db", "--to", "b-1"]).unwrap();
     let state =

@@ -27,7 +27,11 @@ pub async fn all(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<Erro
     let described = Description::read(&xml)?;
     let shared = shared_tpm(vms.storage(), described.has_tpm).await;
     let pages = Needs::read(&xml)?.huge_pages(described.memory_bytes, usual_huge_page());
-    let mut all: Vec<_> = libvirt.obstacles(described, &xml).into_iter().map(Error::from).collect();
+    let mut all: Vec<_> = libvirt
+        .obstacles(described, &xml)
+        .iter()
+        .map(|it| Error::from(it.to_protection()))
+        .collect();
     all.extend(shared.map(|it| anyhow!("{}; {}", it.cause, it.fix)));
     if qemu_conf::has_lock_manager() {
         all.push(anyhow!(

@@ -13,6 +13,12 @@ const MANAGERS: [(&str, &str); 4] = [
 ];
 
 const BY_MANAGER: &str = "have its manager move it";
+const BY_VIRSH: &str = "move it with virsh migrate --live";
+const UNPLUG: &str = "unplug that for the move: virsh detach-device";
+const WITHOUT_FOLDER: &str = "shut it down and remove that folder, or start it on the other host";
+const BY_RESTART: &str = "shut it down, and start it on the other host";
+const BY_POOL: &str =
+    "name a network with <forward mode='hostdev'> instead: <interface type='network'>";
 
 /// Why a domain cannot move.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +30,23 @@ pub struct Obstacle {
 }
 
 impl Obstacle {
+    /// With a remedy for a domain that is to be protected, not moved.
+    #[must_use]
+    pub fn to_protection(&self) -> Self {
+        let remedy = match self.remedy {
+            BY_MANAGER => "use the high availability of its manager",
+            BY_VIRSH => {
+                "shut it down, move that state to /var/lib/libvirt/swtpm, and remove its <source>"
+            }
+            UNPLUG => "unplug that: virsh detach-device",
+            WITHOUT_FOLDER => "shut it down and remove that folder",
+            BY_RESTART => "shut it down, and remove its <launchSecurity>",
+            BY_POOL => "give it a virtio interface instead",
+            other => other,
+        };
+        Self { cause: self.cause.clone(), remedy }
+    }
+
     /// The domain can move, but only by its manager.
     #[must_use]
     pub fn is_manager(&self) -> bool {
@@ -41,7 +64,7 @@ pub(super) fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
         (
             has_function,
             "it has a virtual function by its PCI address, which is another one on other hosts",
-            "name a network with <forward mode='hostdev'> instead: <interface type='network'>",
+            BY_POOL,
         ),
         (
             teams.any(|team| team.kind == "transient"),
@@ -52,7 +75,7 @@ pub(super) fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
             // libvirt would delete it with the definition, also on shared storage.
             !has_host_tpm && devices.tpm.iter().any(|tpm| tpm.backend.source.is_some()),
             "the state of its TPM is not in libvirt's own folder",
-            "move it with virsh migrate --live",
+            BY_VIRSH,
         ),
         (has_host_tpm, "it has the TPM of its host", "shut it down and give it an emulated TPM"),
         (
@@ -60,21 +83,9 @@ pub(super) fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
             "QEMU reaches a volume of a storage pool by iSCSI, and the pool may be another one on other hosts",
             "shut it down, and give its disk mode='host' or type='network': virsh edit",
         ),
-        (
-            !devices.hostdev.is_empty(),
-            "it has a device of its host",
-            "unplug that for the move: virsh detach-device",
-        ),
-        (
-            !devices.filesystem.is_empty(),
-            "it has a folder of its host",
-            "shut it down and remove that folder, or start it on the other host",
-        ),
-        (
-            domain.launch_security.is_some(),
-            "it has encrypted memory",
-            "shut it down, and start it on the other host",
-        ),
+        (!devices.hostdev.is_empty(), "it has a device of its host", UNPLUG),
+        (!devices.filesystem.is_empty(), "it has a folder of its host", WITHOUT_FOLDER),
+        (domain.launch_security.is_some(), "it has encrypted memory", BY_RESTART),
     ];
     let has = has.into_iter().filter(|(has, ..)| *has);
     let has = has.map(|(_, cause, remedy)| Obstacle { cause: cause.to_owned(), remedy });
