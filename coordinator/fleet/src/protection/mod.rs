@@ -53,11 +53,13 @@ pub(crate) struct Protector {
 impl Protector {
     pub(crate) fn reported(&mut self, state: &mut State, host: &HostName, all: Vec<ReplicaReport>) {
         let Some(agent) = state.reports.agents.get_mut(host) else { return };
-        self.due.extend(all.iter().map(|one| one.vm.clone()));
+        let vms: Vec<_> = all.iter().map(|one| one.vm.clone()).collect();
         let all = all.into_iter().map(|one| (one.vm.clone(), one)).collect();
         if agent.replicas.replace((all, state.now)).is_none() {
             self.outdated.insert(host.clone());
+            vms.iter().for_each(|vm| shared::fence_returned(state, vm, host));
         }
+        self.due.extend(vms);
     }
 
     /// Has all VMs looked at that are protected, or should be.

@@ -5,7 +5,10 @@
 
 use rackferry_model::{HostName, VmName};
 
-use crate::{records::Record, state::State};
+use crate::{
+    records::{ProtectionRecord, Record},
+    state::State,
+};
 
 pub(super) fn has_only_shared_files(state: &State, vm: &VmName) -> bool {
     state.store.vm(vm).and_then(|vm| vm.saved.as_ref()).is_some_and(|saved| saved.is_shared)
@@ -25,6 +28,21 @@ pub(crate) fn fence(state: &mut State, vm: &VmName, dead: &HostName) {
         && let Some(mut record) = state.store.protections().get(vm).cloned()
     {
         record.fenced.insert(dead.clone(), state.store.next());
+        state.store.put(Record::Protection(Box::new(record)));
+    }
+}
+
+/// The same for a VM that was unprotected before its restart, so that only the first report of the
+/// recovered host shows what it has left of a pair.
+pub(super) fn fence_returned(state: &mut State, vm: &VmName, host: &HostName) {
+    let record = state.store.protections().get(vm);
+    if state.store.host(host).is_some_and(|it| it.recovery.is_some())
+        && state.store.vm(vm).is_some_and(|vm| vm.owner != *host)
+        && has_only_shared_files(state, vm)
+        && record.is_none_or(|record| record.hosts().all(|it| it != host))
+    {
+        let mut record = record.cloned().unwrap_or_else(|| ProtectionRecord::new(vm.clone()));
+        record.fenced.insert(host.clone(), state.store.next());
         state.store.put(Record::Protection(Box::new(record)));
     }
 }

@@ -34,10 +34,6 @@ impl Rollback {
 impl World<'_> {
     /// Each running guest writes its count.
     pub(super) fn write_device(&mut self) -> Result<(), Violation> {
-        // The autostart of a VM that is no longer protected belongs to the world of recoveries.
-        if self.device.is_some() && self.view().is_none() {
-            self.hosts.iter_mut().for_each(|host| host.missed_autostart = false);
-        }
         let Some(device) = &mut self.device else { return Ok(()) };
         let vms = self.hosts.iter().filter_map(|host| host.vm.as_ref());
         for (others, vm) in vms.filter(|vm| !vm.is_dead && !vm.is_paused).enumerate() {
