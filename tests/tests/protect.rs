@@ -152,7 +152,9 @@ fn a_domain_of_virt_install_under_kvm_on_nfs_loses_no_answer() {
 fn the_next_agent_frees_the_tap_of_a_replaced_primary() {
     let Some(lab) = test_lab(1) else { return };
     for host in lab.hosts() {
-        netns::ip(Some(&host.namespace), "tuntap add tap0 mode tap multi_queue\n").unwrap();
+        let tap = "link add lan up type bridge\ntuntap add tap0 mode tap multi_queue\n\
+                   link set tap0 master lan up\n";
+        netns::ip(Some(&host.namespace), tap).unwrap();
     }
     let has_gate = |rack| {
         let qdiscs = ["-n", &lab.host(rack, 1).namespace, "qdisc", "show", "dev", "tap0"];
