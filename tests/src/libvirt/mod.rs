@@ -124,8 +124,8 @@ const BRIDGE: &str = "link add guests type bridge mcast_snooping 0\nlink set gue
 pub const QEMU_USER: u32 = 64055;
 /// What a daemon that has ended by itself has said last.
 const LAST_LINES: usize = 5;
-/// A daemon on a busy machine listens within this.
-const START_WAIT: Duration = Duration::from_secs(30);
+/// A daemon on a busy or emulated machine listens within this.
+const START_WAIT: Duration = Duration::from_secs(120);
 /// Puts a host's folders and files in the place of the machine's, for one program: each start makes
 /// the same mounts again.
 const ENTER: &str = r#"set -e
