@@ -123,6 +123,8 @@ named! {
         GuestPanicked = "guest-panicked",
         /// Stopped by its watchdog.
         Watchdog = "watchdog",
+        /// Stopped to save its devices.
+        SaveVm = "save-vm",
     }
 }
 

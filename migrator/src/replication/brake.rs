@@ -11,7 +11,7 @@ use super::tracker::Tracker;
 
 /// An epoch should take no longer to send.
 const TRANSFER: Duration = Duration::from_secs(2);
-/// An epoch that is sent within this never slows its guest.
+/// An epoch that is sent within this slows no guest with ordinary pages.
 const ADJUST_EVERY: Duration = Duration::from_millis(500);
 /// A guest may always write so many pages in an epoch.
 const LEAST_PAGES: u64 = 2048;
@@ -22,10 +22,16 @@ pub(super) fn allowance(pages: u64, time: Duration) -> u64 {
 }
 
 /// Runs while an epoch is sent, of which `copy_limit` pages may be copied.
-pub(super) async fn apply(tracker: &Tracker, progress: &Progress, copy_limit: usize) -> Infallible {
+pub(super) async fn apply(
+    tracker: &Tracker,
+    progress: &Progress,
+    copy_limit: usize,
+    at_once: bool,
+) -> Infallible {
     let _release = Release(tracker);
     let began = Instant::now();
     let most = (copy_limit as u64 / 4 * 3).max(LEAST_PAGES);
+    tracker.brake(at_once.then_some(most));
     let mut mark = progress.mark();
     let mut progressed = began;
     loop {

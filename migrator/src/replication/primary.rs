@@ -202,7 +202,10 @@ impl Primary {
             if let Some(quick) = &mut quick {
                 may_save(&self.qmp).await?;
                 watched.mirrors.drain();
-                quick.run(&self.qmp, async { Ok(()) }).await?;
+                let saved = quick.run(&self.qmp, async { Ok(()) }).await;
+                // Ends the drain, in which writes have no limit. Their epoch stays the same.
+                watched.mirrors.cut(self.epoch);
+                saved?;
             }
             Ok(quick)
         };
@@ -284,9 +287,11 @@ impl Primary {
             self.compared = None;
         }
         let progress = self.progress();
+        // A few writes to huge pages would use up the copies before the brake is adjusted.
+        let at_once = self.hardware.has_huge_pages();
         tokio::select! {
             outcome = self.send_epoch(tracker, mirrors, saved, pause) => outcome,
-            never = brake::apply(tracker, &progress, limit) => match never {},
+            never = brake::apply(tracker, &progress, limit, at_once) => match never {},
         }
     }
 

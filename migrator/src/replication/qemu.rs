@@ -186,7 +186,12 @@ pub(super) async fn blocking<T: Send + 'static>(
 /// False if others have paused the VM. An error if saving its devices could crash it.
 pub(super) async fn can_pause(qmp: &Qmp) -> Result<bool> {
     may_save(qmp).await?;
-    Ok(qmp.run_state().await? == RunState::Running)
+    let state = qmp.run_state().await?;
+    // A quick pause has met a suspended guest, which cannot wake until it is suspended again.
+    if state == RunState::SaveVm {
+        qmp.cont().await?;
+    }
+    Ok(state == RunState::Running)
 }
 
 /// An error if saving the VM's devices could crash it.

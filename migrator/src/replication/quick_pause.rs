@@ -8,6 +8,7 @@ use std::pin::pin;
 use nix::fcntl::{FcntlArg, fcntl};
 use rackferry_dedup_index::PAGE_SIZE;
 use rustix::fs::{Mode, fchmod};
+use rustix::io::Errno;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 
@@ -63,6 +64,11 @@ impl QuickPause {
         qmp: &Qmp,
         work: impl Future<Output = Result<T>>,
     ) -> Result<Saved<T>> {
+        // Older QEMUs close it when their last monitor disconnects. The command would then
+        // overwrite the file that has got its number.
+        if rustix::io::read(&self.pipe, &mut [0_u8; 1]) != Err(Errno::AGAIN) {
+            return Err(cannot(SAVE)(io::Error::other("QEMU has closed its pipe")));
+        }
         let mut command = pin!(qmp.save_devices_to_pipe(self.lent));
         let mut work = pin!(work);
         let mut state = Vec::with_capacity(self.expected + MARGIN);
@@ -72,6 +78,9 @@ impl QuickPause {
         let (done, written) = loop {
             if let Some(finished) = finished.take_if(|_| is_saved) {
                 break finished;
+            }
+            if state.len() >= DEVICE_STATE_BYTES {
+                return Err(cannot(SAVE)(io::ErrorKind::FileTooLarge));
             }
             let has_stopped = !state.is_empty();
             let room = limit - state.len();

@@ -1,17 +1,20 @@
 //! Quick pauses, hot pages and patches.
 
+use std::fs::{self, File, Permissions};
 use std::future::pending;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use rackferry_migrator::qmp::RunState;
-use rackferry_migrator::replication::Primary;
+use rackferry_migrator::replication::{Outcome, Primary};
 use rackferry_tests::image;
 use rackferry_text::causes;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use crate::failures::{assert_as_found, protected};
 use crate::pair::{Hosts, Standby, checkpoint, complete};
-use crate::qemu::{Contents, Machine, PAGE, Qemu};
+use crate::qemu::{Contents, LIMIT, Machine, PAGE, Qemu};
 use crate::runs_here;
 
 async fn quickened(machine: &Machine) -> (Qemu, Primary, Standby) {
@@ -66,15 +69,16 @@ async fn hot_pages_and_devices_cross_as_patches() {
 async fn huge_pages_cross_as_patches() {
     const SURPLUS: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_overcommit_hugepages";
     if runs_here() {
-        let before = std::fs::read(SURPLUS).unwrap();
-        std::fs::write(SURPLUS, "256").unwrap();
+        let before = fs::read(SURPLUS).unwrap();
+        fs::write(SURPLUS, "256").unwrap();
         let both = async {
             for backend in ["memfd,hugetlb=on", "memfd,hugetlb=on,share=off,prealloc=on"] {
                 Box::pin(patches(Machine { backend, ..Machine::default() })).await;
             }
+            Box::pin(scattered_writes()).await;
         };
         let ended = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(both)).await;
-        std::fs::write(SURPLUS, before).unwrap();
+        fs::write(SURPLUS, before).unwrap();
         ended.unwrap();
     }
 }
@@ -122,4 +126,85 @@ async fn no_quick_checkpoint_follows_a_change_of_hardware() {
         let why = causes(&primary.quick_epoch(async {}).await.unwrap_err());
         assert!(why.contains(words), "{why}");
     }
+}
+
+/// The guest keeps writing a word to each of more huge pages than may be copied.
+async fn scattered_writes() {
+    let mut hosts = Hosts::new();
+    hosts.settings.copy_bytes = 32 << 20;
+    let machine = Machine { backend: "memfd,hugetlb=on", mib: 224, ..Machine::default() };
+    let (vm, mut primary, _standby) = protected(&hosts, &machine).await;
+    let pages = (2..110_u64).rev().map(|huge| huge * 512);
+    vm.write(pages.clone(), 1).await;
+    for round in 2..22 {
+        let paused = Notify::new();
+        let writes = async {
+            paused.notified().await;
+            vm.qmp.wait_run_state(LIMIT, |state| *state == RunState::Running).await.unwrap();
+            for page in pages.clone() {
+                vm.write([page], round).await;
+            }
+            pending::<Outcome>().await
+        };
+        let outcome = tokio::select! {
+            outcome = primary.epoch(async { paused.notify_one() }) => outcome.unwrap(),
+            never = writes => never,
+        };
+        if round > 2 && matches!(outcome, Outcome::Checkpoint(_)) {
+            return;
+        }
+    }
+    panic!("every epoch was spoiled");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_that_suspends_before_a_quick_pause_can_wake() {
+    if !runs_here() {
+        return;
+    }
+    let (vm, mut primary, _standby) = quickened(&Machine::default()).await;
+    // S3, by ACPI's control register.
+    vm.qtest(["outw 0x604 0x2400".to_owned()]).await;
+    vm.qmp.wait_run_state(LIMIT, |state| *state == RunState::Suspended).await.unwrap();
+    complete(primary.quick_epoch(async {}).await);
+    assert_eq!(primary.epoch(async {}).await.unwrap(), Outcome::NotRunning);
+    assert_eq!(vm.qmp.run_state().await.unwrap(), RunState::Suspended);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quick_pause_spares_the_file_that_has_the_number_of_its_pipe() {
+    if !runs_here() {
+        return;
+    }
+    let (vm, mut primary, _standby) = quickened(&Machine::default()).await;
+    let path = vm.path("image");
+    fs::write(&path, "data").unwrap();
+    fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
+    vm.qmp.take_all_back().await.unwrap();
+    for _ in 0..16 {
+        vm.qmp.lend(File::open(&path).unwrap().into()).await.unwrap();
+    }
+    let why = causes(&primary.quick_epoch(async {}).await.unwrap_err());
+    primary.end().await.unwrap();
+    assert!(fs::read(&path).unwrap() == b"data");
+    assert!(why.contains("closed its pipe"), "{why}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disk_writes_wait_for_the_link_after_the_trial_of_a_quick_pause() {
+    if !runs_here() {
+        return;
+    }
+    let hosts = Hosts::new();
+    let (vm, mut primary, standby) = protected(&hosts, &Machine::default()).await;
+    assert!(primary.quicken().await.unwrap().is_none());
+    hosts.pace.set(2_000_000);
+    let writes = async {
+        for _ in 0..16 {
+            vm.write_disk("-P 1 0 4M").await;
+        }
+    };
+    assert!(timeout(Duration::from_secs(1), writes).await.is_err());
+    hosts.pace.set(0);
+    checkpoint(&mut primary, &vm, &standby).await;
 }
