@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 
-use crate::procs::Process;
+use crate::procs::{Frozen, Process};
 use crate::real::lean::Lean;
 
 const PAUSE: Duration = Duration::from_millis(20);
@@ -36,9 +36,12 @@ pub fn start(guest: &Lean) -> Result<()> {
     guest.run(script).map(drop)
 }
 
-/// Fails unless the disk has so many transactions of the ledger, no part of one of pgbench, and
-/// sound tables and indexes. Gives the number of pgbench's transactions.
-pub fn check(guest: &Lean, confirmed: u64, amcheck_options: &str) -> Result<u64> {
+/// Fails unless the disk has every confirmed transaction, no part of one of pgbench, and
+/// sound tables and indexes. Gives the numbers of both.
+pub fn check(guest: &Lean, clients: &Clients, amcheck_options: &str) -> Result<[u64; 2]> {
+    // Their checkpoints would leave an emulated guest little time.
+    let _frozen = [Frozen::new(clients.pgbench.pid())?, Frozen::new(clients.psql.pid())?];
+    let confirmed = clients.confirmed();
     let answer = guest.run(&format!(
         "export PGUSER=postgres PGHOST=127.0.0.1
          sync; echo 3 >/proc/sys/vm/drop_caches
@@ -54,14 +57,14 @@ pub fn check(guest: &Lean, confirmed: u64, amcheck_options: &str) -> Result<u64>
     };
     ensure!(found == confirmed.to_string(), "{confirmed} were confirmed, and {found} are there");
     ensure!(is_balanced == "t", "a transaction of pgbench is lost in part");
-    Ok(count.parse()?)
+    Ok([confirmed, count.parse()?])
 }
 
 /// pgbench, and a client that commits one number after the other. Neither connects again.
 pub struct Clients {
     ledger: Arc<Ledger>,
     pgbench: Process,
-    _psql: Process,
+    psql: Process,
 }
 
 #[derive(Default)]
@@ -87,9 +90,9 @@ impl Clients {
         let end = || theirs.try_clone().map(OwnedFd::from);
         let mut psql = Lean::postgres("psql");
         psql.arg("-AtX").stdin(end()?).stdout(end()?).stderr(end()?);
-        let _psql = Process::start(guest.lab.prefix(), &guest.outside(), "psql", &mut psql)?;
+        let psql = Process::start(guest.lab.prefix(), &guest.outside(), "psql", &mut psql)?;
         let ledger = Arc::new(Ledger { confirmed: confirmed.into(), ..Ledger::default() });
-        let clients = Self { ledger: ledger.clone(), pgbench, _psql };
+        let clients = Self { ledger: ledger.clone(), pgbench, psql };
         thread::spawn(move || {
             ledger.commit(&ours).or_else(|why| ledger.error.set(why.to_string()))
         });

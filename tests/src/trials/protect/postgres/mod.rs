@@ -86,8 +86,7 @@ impl Trial<'_> {
         self.servers[primary].libvirt.virsh(&["destroy", NAME])?;
         self.servers[primary].libvirt.virsh(&["start", NAME])?;
         self.reopen()?;
-        let confirmed = self.clients.confirmed();
-        database::check(&self.guest, confirmed, "--heapallindexed")?;
+        let [confirmed, _] = database::check(&self.guest, &self.clients, "--heapallindexed")?;
         println!("unprotected and booted: all {confirmed} confirmed transactions are there");
         self.site.lab().fallbacks().iter().for_each(|line| println!("{line}"));
         Ok(())
@@ -103,10 +102,8 @@ impl Trial<'_> {
         self.strike(fault, primary)?;
         self.answered()?;
         let (back, silence) = (began.elapsed(), self.clients.longest_wait());
-        let confirmed = self.clients.confirmed();
-        let others = database::check(&self.guest, confirmed, "")?;
-        let checked = began.elapsed();
-        let primary = self.protected()?;
+        let (primary, protected) = (self.protected()?, began.elapsed());
+        let [confirmed, others] = database::check(&self.guest, &self.clients, "")?;
         let (host, talkers) = (self.servers[primary].name(), talkers.end()?);
         let is_alone = talkers.len() <= 2 && talkers.last() == Some(&host);
         ensure!(is_alone, "it runs on {host}, and these hosts sent in turns: {talkers:?}");
@@ -116,7 +113,7 @@ impl Trial<'_> {
         println!(
             "{title}: 0 of {confirmed} lost ({others} more by pgbench), one copy on {host}, \
              pg_amcheck clean; longest answer {silence:.1?}, repaired at {back:.0?}, \
-             checked at {checked:.0?}, protected at {:.0?}",
+             protected at {protected:.0?}, checked at {:.0?}",
             began.elapsed()
         );
         Ok(primary)
