@@ -35,6 +35,16 @@ pub async fn primary(context: ProtectionContext, order: v1::CheckSource) -> v1::
     if let Some(process) = vm.process().filter(|_| !vms.is_paired(vm.name())) {
         errors.extend(Primary::check_host(process.id().pid).into_iter().map(Error::from));
     }
+    // A migration lists UEFI variables only if it copies them.
+    for flash in vm.spec().flash() {
+        if !flash.readonly && report.disks.iter().all(|it| Path::new(&it.path) != flash.path) {
+            // A failure is among the obstacles.
+            if let Ok((DiskKind::Local, mut disk)) = vms.disk_kind(&flash.path).await {
+                disk.set_usage(DiskUsage::Copied);
+                report.disks.push(disk);
+            }
+        }
+    }
     for disk in &mut report.disks {
         errors.extend(describe(vms, disk).await.err());
     }
