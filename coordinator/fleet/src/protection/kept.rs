@@ -51,7 +51,8 @@ pub(super) fn follow_owner(state: &State, record: &mut ProtectionRecord) {
     let Some(vm) = state.store.vm(&record.vm) else { return };
     if vm.owner == kept.host {
         if !planted!(state, OwnerOfCopyNotFenced) {
-            record.fenced.insert(kept.owner.clone(), kept.session);
+            // Its agent would not report a removal under a second session.
+            record.fenced.entry(kept.owner.clone()).or_insert(kept.session);
         }
         let at = Moment(state.now.0.saturating_sub(state.silent_for(&kept.owner).unwrap_or(0)));
         record.kept =
