@@ -79,6 +79,7 @@ pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Resul
                 let spec = VmSpec::parse(&order.spec_toml)?;
                 let lacking = spec
                     .writable()
+                    .filter(|disk| note.devices.iter().all(|it| it.path != disk.path))
                     .find(|disk| !note.images.contains(&disk.path) && !note.is_shared(&disk.path));
                 if let Some(disk) = lacking {
                     bail!("the copy is older than its disk {}", disk.path.display());

@@ -46,6 +46,11 @@ fn a_manager_is_followed_after_it_has_vetoed_somebody_elses_request() {
 }
 
 #[test]
+fn a_vm_on_a_block_device_is_not_forgotten_when_its_backup_dies_in_taking_over() {
+    assert_holds(10_135_236_737_498_886_659);
+}
+
+#[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {
         let (once, again) = (replay(seed, None), replay(seed, None));

@@ -15,13 +15,12 @@ use crate::{
     state::State,
 };
 
-/// Records that a pair has devices. They are newer than any kept copy.
+/// Records that a pair has devices.
 pub(super) fn learn(state: &State, record: &mut ProtectionRecord) {
     if let Some(pair) = &mut record.pair
         && state.replica(&pair.backup, &record.vm, pair.session).is_some_and(|it| it.has_devices)
     {
         pair.device_writer.get_or_insert(DeviceWriter::Active);
-        record.kept = None;
     }
 }
 

@@ -14,7 +14,6 @@ pub(super) fn give_up(state: &State, record: &mut ProtectionRecord) -> Option<Pa
     let pair = record.pair.take()?;
     let [primary, backup] = Side::both(state, &record.vm, &pair);
     let is_usable = match pair.stage {
-        _ if pair.device_writer.is_some() => false,
         PairStage::Seeding => {
             backup.state == Some(ReplicaState::Ready) || planted!(state, KeepsUnseededCopy)
         }

@@ -206,7 +206,7 @@ fn take_over(state: &mut State, record: &mut ProtectionRecord, pair: &Pair) {
     }
     record.failure = None;
     let age = state.replica(backup, &record.vm, pair.session).map_or(0, |report| report.age_ms);
-    record.kept = pair.device_writer.is_none().then(|| kept::of_primary(state, pair, age));
+    record.kept = Some(kept::of_primary(state, pair, age));
     let subject = format!("VM {}", record.vm);
     let detail = format!("from {primary} to {backup}, with a checkpoint {age} ms old");
     state.note(false, format!("{subject} failed over {detail}"));
