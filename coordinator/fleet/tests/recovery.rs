@@ -421,6 +421,32 @@ fn a_vm_boots_from_its_replaced_primary_if_its_new_host_dies_in_the_failover() {
 }
 
 #[test]
+fn shared_files_are_not_booted_beside_a_primary_that_is_cut_off() {
+    for is_unprotected in [false, true] {
+        let (mut desk, a1, b1) = protected(ProtectionMode::Full);
+        let save = desk.ask(Fleet::recovery_tasks).pop().expect("its definition is asked for");
+        let saved =
+            SavedDefinition { packed: "disks".into(), is_shared: true, ..Default::default() };
+        answer(&mut desk, &save, Saved([("db".into(), saved)].into()));
+        desk.handle(Event::Disconnected(a1));
+        desk.pass(4 * SECOND);
+        say(&mut desk, b1, ReplicaState::Ready, 4000);
+        say(&mut desk, b1, ReplicaState::Loaded, 4000);
+        desk.handle(Event::Disconnected(b1));
+        if is_unprotected {
+            unprotect(&mut desk, true).unwrap();
+        }
+        join(&mut desk, "c1", vec![]);
+        recover_b1(&mut desk);
+        desk.pass(SECOND);
+        assert!(!starts(&obey_all(&mut desk)));
+        let other =
+            desk.ask(|fleet, now, out| fleet.begin_start(&"db".into(), &"c1".into(), now, out));
+        assert_eq!(other.expect("it is refused").host.as_str(), "a1");
+    }
+}
+
+#[test]
 fn a_recovery_ends_if_a_replaced_primary_cannot_set_its_disks_aside() {
     let (mut desk, _, b1) = taken_over();
     desk.report(b1, db(Running));

@@ -112,7 +112,10 @@ impl Fleet {
         now: Moment,
         out: &mut Vec<Effect>,
     ) -> Option<OwnedElsewhere> {
-        self.request(now, out, |fleet| fleet.ownership.begin_start(&mut fleet.state, name, host))
+        self.request(now, out, |fleet| {
+            crate::protection::shared::refuse_start(&fleet.state, name, host)
+                .or_else(|| fleet.ownership.begin_start(&mut fleet.state, name, host))
+        })
     }
 
     pub fn give_up_start(

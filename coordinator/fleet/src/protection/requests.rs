@@ -5,7 +5,7 @@ use rackferry_model::{
     protection::{DISK_ERROR, ProtectionMode, ReplicaState},
 };
 
-use super::{PROTECTED_VMS, Protector, devices, kept, place, policy, verdict::Side};
+use super::{PROTECTED_VMS, Protector, devices, kept, place, policy, shared, verdict::Side};
 use crate::{
     hosts::places,
     records::{ByPolicy, Pair, PairStage, ProtectionRecord, log_version},
@@ -75,7 +75,8 @@ impl Protector {
             );
             return Err(Refusal::Protection(vm.clone(), why));
         }
-        record.kept.iter_mut().for_each(|kept| kept.is_last &= !force);
+        let forgets = force && shared::writer_of_shared(state, vm).is_none();
+        record.kept.iter_mut().for_each(|kept| kept.is_last &= !forgets);
         kept::follow_owner(state, &mut record);
         self.save(state, record);
         Ok(())

@@ -6,6 +6,7 @@
 use rackferry_model::{HostName, VmName};
 
 use crate::{
+    ownership::starting::OwnedElsewhere,
     records::{ProtectionRecord, Record},
     state::State,
 };
@@ -19,6 +20,21 @@ pub(crate) fn writer<'a>(state: &'a State, vm: &VmName) -> Option<&'a HostName> 
     let host = &state.store.protections().get(vm)?.kept.as_ref().filter(|it| it.is_last)?.host;
     let may_run = state.store.is_fenced(host, vm) && !state.is_declared_dead(host);
     (may_run && !planted!(state, BootsBesidePrimary)).then_some(host)
+}
+
+/// The same, if its files are known to be those that any other host would boot.
+pub(super) fn writer_of_shared<'a>(state: &'a State, vm: &VmName) -> Option<&'a HostName> {
+    writer(state, vm).filter(|_| has_only_shared_files(state, vm))
+}
+
+/// An operator's start waits for that writer too. A pair and a fence have refusals of their own.
+pub(crate) fn refuse_start(state: &State, vm: &VmName, on: &HostName) -> Option<OwnedElsewhere> {
+    let host =
+        writer_of_shared(state, vm).filter(|it| *it != on && state.store.pair(vm).is_none())?;
+    let advice = format!(
+        "it may still write its disks; power {host} off, then: rackferry recover {host} --force"
+    );
+    Some(OwnedElsewhere { host: host.clone(), advice })
 }
 
 /// The VM has booted elsewhere. A primary that returns without a duty would continue alone.
