@@ -51,11 +51,11 @@ pub async fn changed(
 async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
     let mut saved = SavedDefinition::default();
     if !vm.is_dead() {
-        match read(recovery, vm)
-            .await
-            .and_then(|definition| Ok((pack(&definition)?, is_shared(&definition))))
-        {
-            Ok(read) => (saved.packed, saved.shared) = read,
+        match read(recovery, vm).await.and_then(|definition| Ok((pack(&definition)?, definition))) {
+            Ok((packed, definition)) => {
+                saved.packed = packed;
+                saved.shared = is_shared(&definition) && !has_own_disk(recovery, vm).await?;
+            }
             Err(error) => {
                 let obstacle: Obstacle = error.downcast()?;
                 // This obstacle passes, and must not replace what is saved.
@@ -84,6 +84,17 @@ async fn read(recovery: &Recovery, vm: &Vm) -> Result<Definition> {
 fn is_shared(definition: &Definition) -> bool {
     let mut written = definition.disks.iter().filter(|it| !disk_identity::is_read(it)).peekable();
     written.peek().is_some() && written.all(|it| disk_identity::is_shared(it) || it.device)
+}
+
+/// `local_disks` may be on a file system of a shared kind. A pair leaves kept copies of those.
+async fn has_own_disk(recovery: &Recovery, vm: &Vm) -> Result<bool> {
+    let paths = Vec::from_iter(vm.spec().writable().map(|disk| disk.path.clone()));
+    for path in paths {
+        if recovery.vms.is_own_disk(&path).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn pack(definition: &Definition) -> Result<String> {

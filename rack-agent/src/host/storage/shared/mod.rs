@@ -226,9 +226,9 @@ pub fn revoke_copies(paths: &[PathBuf]) -> io::Result<()> {
             Err(error) if folder::is_unfit(&error) => continue,
             file => file?,
         };
-        let list =
-            |folder: &Folder| Ok([folder.sessions(COPY)?, folder.sessions(MARKED)?].concat());
-        let sessions = file.in_folder(list)?.into_iter();
+        // The image's owner may have no access to the folder.
+        let list = |suffix: &str| permitted(|| Folder::of(&file.real)?.sessions(suffix));
+        let sessions = list(COPY)?.into_iter().chain(list(MARKED)?);
         copies.extend(sessions.map(|session| SharedFile { session, ..file.clone() }));
     }
     copies.sort_by(|one, other| one.real.cmp(&other.real));
@@ -263,5 +263,6 @@ pub fn successor(path: &Path, earlier: u64) -> io::Result<Option<u64>> {
         Err(error) if folder::is_unfit(&error) => return Ok(None),
         file => file?,
     };
-    file.in_folder(|folder| Ok((folder.inode(OF_PRIMARY)? == Some(earlier)).then_some(file.inode)))
+    let stale = permitted(|| Folder::of(&file.real)?.inode(OF_PRIMARY))?;
+    Ok((stale == Some(earlier)).then_some(file.inode))
 }

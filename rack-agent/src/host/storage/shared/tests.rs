@@ -50,6 +50,23 @@ fn half_a_swap_is_never_booted_nor_given_up_and_can_be_completed() {
 }
 
 #[test]
+fn an_image_boots_from_a_folder_that_only_the_user_of_qemu_may_read() {
+    if !nix::unistd::geteuid().is_root() {
+        return rackferry_test_support::skip("only root acts as another user");
+    }
+    let folder = tempfile::Builder::new().tempdir_in("/var/tmp").unwrap();
+    let paths = [folder.path().join("a.img")];
+    fs::write(&paths[0], "").unwrap();
+    std::os::unix::fs::chown(&paths[0], Some(64_912), Some(64_912)).unwrap();
+    std::os::unix::fs::chown(folder.path(), Some(64_911), None).unwrap();
+    fs::set_permissions(folder.path(), Permissions::from_mode(0o700)).unwrap();
+    crate::host::storage::users::note(User { uid: 64_911, gid: 64_911 });
+    let squashed = User { uid: 65_534, gid: 65_534 };
+    run_as(squashed, || revoke_copies(&paths)).unwrap();
+    assert_eq!(run_as(squashed, || successor(&paths[0], 1)).unwrap(), None);
+}
+
+#[test]
 fn no_swap_follows_a_boot() {
     let (folder, files) = pair(2);
     boot(&files).unwrap();
