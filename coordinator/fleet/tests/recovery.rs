@@ -421,6 +421,28 @@ fn a_vm_boots_from_its_replaced_primary_if_its_new_host_dies_in_the_failover() {
 }
 
 #[test]
+fn shared_disks_are_booted_unless_their_checkpoint_is_fresh() {
+    for (age_ms, boots) in [(4000, false), (16_000, true)] {
+        let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
+        let save = desk.ask(Fleet::recovery_tasks).pop().expect("its definition is asked for");
+        let saved =
+            SavedDefinition { packed: "disks".into(), is_shared: true, ..Default::default() };
+        answer(&mut desk, &save, Saved([("db".into(), saved)].into()));
+        say(&mut desk, b1, ReplicaState::Ready, age_ms);
+        if boots {
+            say(&mut desk, a1, ReplicaState::Died, age_ms);
+            refused(fail_over(&mut desk, false), "much newer");
+        }
+        desk.handle(Event::Disconnected(a1));
+        recover(&mut desk, true).unwrap();
+        desk.pass(SECOND);
+        let step = task(&mut desk).or_else(|| task(&mut desk)).map(|task| task.step);
+        assert_eq!(matches!(step, Some(RecoveryStep::Start { copy: None, .. })), boots);
+        assert_eq!(pair(&desk).is_none(), boots);
+    }
+}
+
+#[test]
 fn shared_files_are_not_booted_beside_a_primary_that_is_cut_off() {
     for is_unprotected in [false, true] {
         let (mut desk, a1, b1) = protected(ProtectionMode::Full);

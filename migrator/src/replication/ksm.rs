@@ -93,7 +93,25 @@ async fn blocks(pid: u32) -> Result<Vec<(Range<u64>, bool)>> {
 async fn advise(pid: u32, pidfd: &OwnedFd, addresses: Range<u64>, on: bool) -> Result<()> {
     const WHAT: &str = "change by ptrace whether KSM may merge guest memory";
     let pidfd = pidfd.try_clone().map_err(cannot(WHAT))?;
-    blocking(move || set_mergeable(pid, pidfd.as_fd(), addresses, on).map_err(cannot(WHAT))).await
+    let set = move || set_mergeable(pid, pidfd.as_fd(), addresses.clone(), on);
+    blocking(move || {
+        let done = if on { once_untraced(set) } else { set() };
+        done.map_err(cannot(WHAT))
+    })
+    .await
+}
+
+/// The thread of a cancelled call traces QEMU for up to 5 s more, and a second tracer is denied.
+fn once_untraced(mut trace: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    for pause in [Duration::from_millis(100); 60] {
+        match trace() {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                std::thread::sleep(pause)
+            }
+            done => return done,
+        }
+    }
+    trace()
 }
 
 #[cfg(test)]
@@ -106,5 +124,12 @@ mod tests {
         assert!(check_room("10\n", "ksm_rmap_items 99\n", meminfo).is_ok());
         assert!(check_room("10\n", "ksm_rmap_items 99\nksm_zero_pages 1\n", meminfo).is_err());
         assert!(check_room("", "", meminfo).is_ok());
+    }
+
+    #[test]
+    fn only_a_denied_trace_is_repeated() {
+        let mut errors = vec![io::ErrorKind::TimedOut, io::ErrorKind::PermissionDenied];
+        let done = once_untraced(|| Err(errors.pop().unwrap().into()));
+        assert_eq!(done.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -50,6 +50,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
             }
             Effect::Run(generation) => Ok(take_over(&session, generation).await),
             Effect::Remove => {
+                session.retry_until_done(|| Box::pin(devices::finish_rollback(&session))).await;
                 session.remove_copy().await;
                 Ok(Event::Done)
             }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rackferry_migrator::replication::{Replicas, Rollback};
 use rackferry_model::protection::DeviceWriter;
 use tokio::task::spawn_blocking;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::offer::READ_WITHIN;
 use super::session::Session;
@@ -140,11 +140,30 @@ async fn is_due(session: &Session) -> Result<bool> {
     Ok(match session.note()?.and_then(|note| note.rollback) {
         None => false,
         Some(RollbackStage::Writing) => true,
-        Some(RollbackStage::Due) => {
-            let vm = session.context.vms.summary(session.vm.as_str()).await;
-            vm.is_some_and(|vm| vm.standing.is_backup() && vm.run_state != VmState::Dead)
-        }
+        Some(RollbackStage::Due) => backup_lives(session).await,
     })
+}
+
+/// Precedes a backup's removal: restored coordinators know no pair. A host that was off must not
+/// write, as the VM may have booted elsewhere. A QEMU that lives proves that it was not.
+pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
+    if !session.note()?.is_some_and(|note| note.session == session.id && note.is_torn()) {
+        return Ok(());
+    }
+    if session.wanted().task.is_none() && backup_lives(session).await {
+        return roll_back(session).await;
+    }
+    warn!(
+        vm = %session.vm,
+        "its block devices were rolled back in part; unless it has run since, write the copies in \
+         STATE/devices/NAME.kept-N to them before it boots"
+    );
+    Ok(())
+}
+
+async fn backup_lives(session: &Session) -> bool {
+    let vm = session.context.vms.summary(session.vm.as_str()).await;
+    vm.is_some_and(|vm| vm.standing.is_backup() && vm.run_state != VmState::Dead)
 }
 
 fn noted(session: &Session) -> Result<Vec<SharedDevice>> {

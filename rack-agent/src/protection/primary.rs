@@ -127,6 +127,7 @@ async fn continue_alone(session: &Session) -> Result<()> {
     let vm = session.context.vms.summary(session.vm.as_str()).await;
     let is_ours = session.note()?.is_some_and(|note| !note.is_destroyed);
     if is_ours && vm.is_some_and(|vm| vm.run_state != VmState::Dead) {
+        session.context.vms.ensure_not_replaced(session.vm.as_str()).await?;
         end_pause(session).await?;
         let vm = session.context.vms.get(session.vm.as_str())?;
         let pid = vm.process().context("its process is not known")?.id().pid;

@@ -109,7 +109,10 @@ impl Protector {
             });
             devices::learn(state, &mut record);
             match record.pair.clone() {
-                Some(pair) => decide(state, &mut record, pair),
+                Some(pair) => {
+                    let verdict = verdict::of(state, &record, &pair);
+                    apply(state, &mut record, pair, verdict);
+                }
                 None if record.is_wanted => place::retry(state, &mut record),
                 None => {}
             }
@@ -117,6 +120,21 @@ impl Protector {
             self.save(state, record);
         }
         duties::send(state, std::mem::take(&mut self.outdated));
+    }
+
+    /// Gives up the backup of a dead host's VM, if any host can boot that from its disks.
+    pub(crate) fn prefer_disks(&mut self, state: &mut State, vm: &VmName) -> Result<(), String> {
+        if !shared::has_only_shared_files(state, vm) {
+            return Err(format!("it {}", shared::explain_ahead(vm)));
+        }
+        if let Some(mut record) = policy::record(state, vm)
+            && let Some(pair) = record.pair.clone()
+        {
+            let why = "its shared disks are newer than its last checkpoint".to_owned();
+            apply(state, &mut record, pair, Verdict::Alone(why));
+            self.save(state, record);
+        }
+        Ok(())
     }
 
     fn save(&mut self, state: &mut State, record: ProtectionRecord) {
@@ -141,9 +159,9 @@ impl Protector {
     }
 }
 
-fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
+fn apply(state: &mut State, record: &mut ProtectionRecord, pair: Pair, verdict: Verdict) {
     let subject = format!("VM {}", record.vm);
-    match verdict::of(state, record, &pair) {
+    match verdict {
         Verdict::Wait => moves::leave_cordon(state, record),
         Verdict::Enter(stage) => {
             match stage {

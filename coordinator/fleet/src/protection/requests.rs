@@ -121,6 +121,9 @@ impl Protector {
                 )));
             }
             (_, Some(ReplicaState::Ready | ReplicaState::HandedOver)) => PairStage::HandingOver,
+            (_, Some(ReplicaState::Died)) if !force && shared::is_ahead_of_backup(state, vm) => {
+                return Err(refused(shared::explain_ahead(vm)));
+            }
             (_, Some(ReplicaState::Died)) => PairStage::Loading,
             (_, Some(_)) if may_write => {
                 return Err(refused(format!(

@@ -3,16 +3,35 @@
 //! **Invariant:** such a VM boots from those files, which are newer than any kept copy, and only
 //! when no former primary may write them.
 
-use rackferry_model::{HostName, VmName};
+use rackferry_model::{HostName, VmName, protection::ProtectionMode};
 
+use super::verdict::{OUTDATED_MS, Side};
 use crate::{
     ownership::starting::OwnedElsewhere,
-    records::{ProtectionRecord, Record},
+    records::{PairStage, ProtectionRecord, Record},
     state::State,
 };
 
 pub(super) fn has_only_shared_files(state: &State, vm: &VmName) -> bool {
     state.store.vm(vm).and_then(|vm| vm.saved.as_ref()).is_some_and(|saved| saved.is_shared)
+}
+
+/// Whether a failover would take shared disks further back than an automatic one may.
+pub(crate) fn is_ahead_of_backup(state: &State, vm: &VmName) -> bool {
+    let Some(record) = state.store.protections().get(vm) else { return false };
+    let Some(pair) = &record.pair else { return false };
+    let [_, backup] = Side::both(state, vm, pair);
+    record.mode == ProtectionMode::Standby
+        && matches!(pair.stage, PairStage::Protected | PairStage::HandingOver)
+        && (pair.device_writer.is_some() || has_only_shared_files(state, vm))
+        && backup.age_ms > OUTDATED_MS
+}
+
+pub(super) fn explain_ahead(vm: &VmName) -> String {
+    format!(
+        "has shared disks that may be much newer than its backup; to keep them, boot it after: \
+         rackferry unprotect --force {vm}; to lose those writes: rackferry failover --force {vm}"
+    )
 }
 
 /// A replaced primary that may still run, if its backup is not known to have replaced its files.

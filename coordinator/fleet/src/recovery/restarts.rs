@@ -92,6 +92,10 @@ impl Recoverer {
                     || state.store.pair(name).is_some_and(|it| it.stage == PairStage::Seeding);
                 if is_gone(state, &backup) && !is_ending {
                     end(state, dead, name, Err(format!("its backup's host {backup} is silent")));
+                } else if shared::is_ahead_of_backup(state, name) {
+                    if let Err(why) = protector.prefer_disks(state, name) {
+                        end(state, dead, name, Err(why));
+                    }
                 } else if let Err(why) = protector.fail_over(state, name, &backup, true) {
                     // A pair without a checkpoint ends by itself.
                     explain(state, dead, name, why.to_string());

@@ -6,10 +6,11 @@
 //! The file has a header, with the BLAKE3 hash and the length of the rest, and then each write:
 //! its disk, offset, length, whether it is zeros, and its bytes. Numbers are little-endian.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, SystemTime};
@@ -101,7 +102,13 @@ fn parse(mut journal: &[u8]) -> Option<Vec<DiskWrite>> {
 
 /// Completes the checkpoint that a backup was storing when it ended, if any. Its QEMU must be gone.
 /// `socket` is a free path in a folder that only the caller can enter. May be repeated.
-pub async fn redo(journal: &Path, images: &[Image], socket: &Path) -> io::Result<()> {
+/// `owners` has the user and group for images whose storage may deny root.
+pub async fn redo(
+    journal: &Path,
+    images: &[Image],
+    owners: &BTreeMap<PathBuf, (u32, u32)>,
+    socket: &Path,
+) -> io::Result<()> {
     let journal = journal.to_owned();
     let read = spawn_blocking(move || fs::read(journal).map(|bytes| parse(&bytes))).await?;
     let writes = match read {
@@ -110,22 +117,50 @@ pub async fn redo(journal: &Path, images: &[Image], socket: &Path) -> io::Result
     };
     for image in images {
         let own: Vec<_> = writes.iter().filter(|write| write.disk == image.disk).collect();
-        if !own.is_empty() {
-            write_to(image, &own, socket).await?;
+        if !own.is_empty()
+            && let Err(error) = write_to(image, &own, socket, None).await
+        {
+            let Some(&owner) = owners.get(&image.path) else { return Err(error) };
+            let written = write_as(image, &own, socket, owner).await;
+            written.map_err(|also| io::Error::other(format!("{error}; as its owner: {also}")))?;
         }
     }
     Ok(())
 }
 
-async fn write_to(image: &Image, writes: &[&DiskWrite], socket: &Path) -> io::Result<()> {
+/// That user needs a folder of its own for the socket.
+async fn write_as(
+    image: &Image,
+    writes: &[&DiskWrite],
+    socket: &Path,
+    owner: (u32, u32),
+) -> io::Result<()> {
+    let folder = socket.with_extension("d");
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+    chown(&folder, Some(owner.0), Some(owner.1))?;
+    let written = write_to(image, writes, &folder.join("socket"), Some(owner)).await;
+    written.and(fs::remove_dir_all(&folder))
+}
+
+async fn write_to(
+    image: &Image,
+    writes: &[&DiskWrite],
+    socket: &Path,
+    user: Option<(u32, u32)>,
+) -> io::Result<()> {
     let (folder, name) = socket.parent().zip(socket.file_name()).ok_or(ErrorKind::InvalidInput)?;
     let opened = File::open(folder)?;
     // The path of a socket has at most 107 bytes.
     let short = |folder: &str| Path::new("/proc/self").join(folder).join(name);
-    let mut server = Command::new(TOOL)
+    let mut command = Command::new(TOOL);
+    command.current_dir(folder);
+    if let Some((uid, gid)) = user {
+        // It may not enter the folders above.
+        command.uid(uid).gid(gid).current_dir(format!("/proc/self/fd/{}", opened.as_raw_fd()));
+    }
+    let mut server = command
         .args(["--format", &image.format, "--socket"])
         .args([&short("cwd"), Path::new("--"), &image.path])
-        .current_dir(folder)
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
@@ -138,6 +173,9 @@ async fn write_to(image: &Image, writes: &[&DiskWrite], socket: &Path) -> io::Re
                 Err(_) => sleep(TOOL_POLL).await,
             }
         };
+        if user.is_some() && stream.peer_cred()?.pid().map(i32::cast_unsigned) != server.id() {
+            return Err(io::Error::other("another process has replaced its socket"));
+        }
         let (mut client, _) = Client::open(stream, "").await?;
         for write in writes {
             client.write(write.offset, &write.data).await?;
@@ -205,16 +243,33 @@ mod tests {
         let images = [image(0, "raw"), image(1, "qcow2")];
         let (path, _) = journal(folder.path());
         let socket = folder.path().join("socket");
-        let missing = redo(&path, &images, &socket).await.unwrap_err().to_string();
+        let missing =
+            redo(&path, &images, &BTreeMap::new(), &socket).await.unwrap_err().to_string();
         assert!(missing.contains("Could not open"), "{missing}");
 
         run("qemu-img", "create -q -f raw raw 2048").await;
         run("qemu-img", "create -q -f qcow2 qcow2 2048").await;
-        redo(&path, &images, &socket).await.unwrap();
+        redo(&path, &images, &BTreeMap::new(), &socket).await.unwrap();
         run("qemu-img", "convert -O raw qcow2 converted").await;
         let sectors = |name| {
             Vec::from_iter(fs::read(folder.path().join(name)).unwrap().into_iter().step_by(512))
         };
         assert_eq!([sectors("raw"), sectors("converted")], [[9, 0, 0, 0], [0, 7, 0, 0]]);
+    }
+
+    #[tokio::test]
+    async fn the_owner_of_an_image_needs_no_access_to_the_folder_of_the_socket() {
+        if !rustix::process::geteuid().is_root() {
+            return rackferry_test_support::skip("only root acts as another user");
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let private = folder.path().join("private");
+        fs::DirBuilder::new().mode(0o700).create(&private).unwrap();
+        let file = tempfile::NamedTempFile::new_in("/var/tmp").unwrap();
+        file.as_file().set_len(512).unwrap();
+        chown(file.path(), Some(64_921), None).unwrap();
+        let image = Image { disk: 0, path: file.path().to_owned(), format: "raw".into() };
+        write_as(&image, &[&writes()[1]], &private.join("socket"), (64_921, 64_921)).await.unwrap();
+        assert_eq!(fs::read(file.path()).unwrap(), [9; 512]);
     }
 }

@@ -1,6 +1,7 @@
 //! The disks that a pair has left on this host, from which its VM can boot if no newer ones exist
 //! (decision 77). Their note is `kept/NAME.json` in the state directory.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -75,7 +76,7 @@ impl VmManager {
             };
             self.supervisor.in_folder(name, path, rename).await?;
         }
-        self.supervisor.complete_checkpoint(name, note).await
+        self.supervisor.complete_checkpoint(name, &note.in_place()).await
     }
 
     /// Undoes [`VmManager::bring_back`] for a VM that has not started. Not cancel safe.
@@ -186,7 +187,12 @@ impl Supervisor {
     async fn complete_checkpoint(&self, name: &str, note: &ReplicaNote) -> Result<()> {
         let Some(journal) = note.journal() else { return Ok(()) };
         let socket = self.config.state_dir.join(format!("redo-{}.sock", note.session.0));
-        let done = timeout(IMAGE_LIMIT, redo(&journal, &note.disks, &socket)).await;
+        let mut owners = BTreeMap::new();
+        for file in &note.shared {
+            owners.extend([(file.copy_path(), file.owner()), (file.real.clone(), file.owner())]);
+        }
+        let done =
+            timeout(IMAGE_LIMIT, Box::pin(redo(&journal, &note.disks, &owners, &socket))).await;
         ensure!(done.is_ok(), "its last checkpoint is not stored within {IMAGE_LIMIT:?}");
         done?.context("cannot store the rest of its last checkpoint")?;
         Ok(self.remove_journal(name, note).await?)
@@ -211,6 +217,17 @@ impl ReplicaNote {
     fn suffix(&self) -> String {
         let role = if self.is_backup { OF_BACKUP } else { OF_PRIMARY };
         self.kept_for.as_ref().map_or_else(|| role.to_owned(), |vm| format!("{role}.{vm}"))
+    }
+
+    /// Once its shared copies have the names of their images.
+    fn in_place(&self) -> Self {
+        let mut note = self.clone();
+        for disk in note.disks.iter_mut().filter(|_| self.journal().is_some()) {
+            if let Some(file) = self.shared.iter().find(|file| file.copy_path() == disk.path) {
+                disk.path.clone_from(&file.real);
+            }
+        }
+        note
     }
 
     pub(super) fn kept_images(&self) -> impl Iterator<Item = PathBuf> {
@@ -248,7 +265,8 @@ pub(super) fn metadata(folder: &File, file: &Path) -> io::Result<Option<Metadata
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vm::ManagerConfig;
+    use crate::host::storage::shared::SharedFile;
+    use crate::vm::{ManagerConfig, NotedDomain};
 
     struct Host {
         folder: tempfile::TempDir,
@@ -275,6 +293,12 @@ mod tests {
 
         fn path(&self, suffix: &str) -> PathBuf {
             self.folder.path().join(format!("disk{suffix}"))
+        }
+
+        fn with_shared_file(&self) -> ReplicaNote {
+            fs::write(self.path(""), "").unwrap();
+            let shared = vec![SharedFile::find(&self.path(""), 0).unwrap()];
+            ReplicaNote { shared, ..Default::default() }
         }
 
         /// A complete backup of a VM ends. Its disk has the VM's name.
@@ -318,5 +342,40 @@ mod tests {
         fs::write(host.path("-real"), "").unwrap();
         let why = format!("{:#}", host.vms.bring_back("db", &note).await.unwrap_err());
         assert!(why.contains("truncated"), "{why}");
+    }
+
+    #[tokio::test]
+    async fn a_redo_follows_a_shared_copy_to_its_new_name() {
+        let host = Host::new().await;
+        let mut note = host.with_shared_file();
+        let image = |disk, path| rackferry_migrator::replication::Image {
+            disk,
+            path,
+            format: "raw".into(),
+        };
+        note.disks = vec![image(0, note.shared[0].copy_path()), image(1, host.path("-local"))];
+        assert_eq!(note.in_place().disks[0].path, note.shared[0].real);
+        assert_eq!(note.in_place().journal(), note.journal());
+    }
+
+    #[tokio::test]
+    async fn no_old_definition_boots_shared_disks() {
+        let host = Host::new().await;
+        let mut note = host.with_shared_file();
+        host.vms.bring_back("db", &note).await.unwrap();
+        note.domain = Some(NotedDomain { xml: String::new(), autostart: false, transient: false });
+        let why = host.vms.bring_back("db", &note).await.unwrap_err().to_string();
+        assert!(why.contains("older than its shared disks"), "{why}");
+    }
+
+    #[tokio::test]
+    async fn a_primary_is_not_released_onto_a_replaced_image() {
+        let host = Host::new().await;
+        let note = ReplicaNote { is_handed_over: true, ..host.with_shared_file() };
+        host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
+        host.vms.ensure_not_replaced("db").await.unwrap();
+        fs::rename(host.path(""), host.path(OF_PRIMARY)).unwrap();
+        fs::write(host.path(""), "").unwrap();
+        host.vms.ensure_not_replaced("db").await.unwrap_err();
     }
 }

@@ -139,6 +139,21 @@ impl VmManager {
         Ok(())
     }
 
+    /// Precedes the release of a primary: restored coordinators do not know of its failover.
+    pub(crate) async fn ensure_not_replaced(&self, name: &str) -> Result<()> {
+        let note = self.replica_note(name)?.filter(|note| note.is_handed_over);
+        for file in note.map(|note| note.shared).unwrap_or_default() {
+            let path = file.real.clone();
+            ensure!(
+                self.on_storage(&path, move |_| file.is_in_place()).await?,
+                "a failover has replaced {}, so this copy stays paused; end it with \
+                 rackferry-agent vm destroy --force",
+                path.display()
+            );
+        }
+        Ok(())
+    }
+
     /// Precedes a boot from disks whose identities were saved, perhaps before a failover.
     pub(crate) async fn claim_saved_disks(
         &self,
@@ -161,6 +176,14 @@ impl VmManager {
 
     /// Precedes a boot from a kept copy. Its local disks fit only its own shared ones.
     pub(super) async fn claim_for_kept(&self, name: &str, note: &ReplicaNote) -> Result<()> {
+        let has_live_disks = note.images.is_empty()
+            && (!note.devices.is_empty() || note.shared.iter().any(|file| !file.is_unmirrored));
+        ensure!(
+            note.domain.is_none() || !has_live_disks,
+            "its definition in STATE/kept/{name}.json may be older than its shared disks, and name \
+             the base of a snapshot; check its disks, copy the newest /var/lib/libvirt/swtpm/\
+             UUID.rackferry-* to UUID if it has a TPM, then define and start it here with virsh"
+        );
         for file in if note.images.is_empty() { Vec::new() } else { note.shared.clone() } {
             let path = file.real.clone();
             let suffix = if note.is_backup { OF_BACKUP } else { OF_PRIMARY };
@@ -190,6 +213,7 @@ impl Supervisor {
     pub(super) async fn claim_images(&self, name: &str, all: Vec<PathBuf>) -> Result<(), VmError> {
         let Some(first) = all.first().cloned() else { return Ok(()) };
         let revoke = move |_: &Path| {
+            all.iter().try_for_each(|path| shared::ensure_named(path))?;
             // The boot says what is wrong with the others.
             let is_shared = |path: &PathBuf| {
                 disk_identity::place(path).is_ok_and(|it| it.is_shared() && !it.is_device)

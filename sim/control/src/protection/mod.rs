@@ -201,7 +201,14 @@ impl World<'_> {
 
     fn fail_over(&mut self) {
         if let Some(to) = self.view().and_then(|view| view.backup_host) {
-            self.turn(|fleet, now, out| fleet.fail_over(&VM.into(), &to, false, now, out).is_ok());
+            let asked =
+                self.turn(|fleet, now, out| fleet.fail_over(&VM.into(), &to, false, now, out));
+            // The primary is known to be dead, and the operator accepts the loss.
+            if asked.is_err_and(|why| why.to_string().contains("much newer")) {
+                self.turn(|fleet, now, out| {
+                    fleet.fail_over(&VM.into(), &to, true, now, out).is_ok()
+                });
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! An image on shared storage, and the copy that a backup keeps beside it (decision 97). All of it
 //! blocks.
 //!
-//! **Invariant:** the image's name always leads to a whole disk.
+//! **Invariant:** the image's name leads to a whole disk, or to none.
 
 mod cover;
 mod folder;
@@ -55,6 +55,11 @@ impl SharedFile {
         let about = permitted(|| Folder::of(&real)?.open(IMAGE, OFlags::PATH)?.metadata())?;
         let (inode, uid, gid) = (about.ino(), about.uid(), about.gid());
         Ok(Self { path: path.to_owned(), real, session, inode, uid, gid, is_unmirrored: false })
+    }
+
+    /// The image's user and group.
+    pub fn owner(&self) -> (u32, u32) {
+        (self.uid, self.gid)
     }
 
     pub fn copy_path(&self) -> PathBuf {
@@ -260,9 +265,38 @@ pub fn revoke_copies(paths: &[PathBuf]) -> io::Result<()> {
 /// The inode of an image, if the last failover has put it in the place of `earlier`.
 pub fn successor(path: &Path, earlier: u64) -> io::Result<Option<u64>> {
     let file = match SharedFile::find(path, 0) {
-        Err(error) if folder::is_unfit(&error) => return Ok(None),
+        Err(error) if folder::is_unfit(&error) => return ensure_named(path).map(|()| None),
         file => file?,
     };
     let stale = permitted(|| Folder::of(&file.real)?.inode(OF_PRIMARY))?;
     Ok((stale == Some(earlier)).then_some(file.inode))
+}
+
+/// Explains an image that a swap has left without its name: NFS first renames a file that is in use
+/// to `.nfsN`. The boot says what else is wrong with it.
+pub fn ensure_named(path: &Path) -> io::Result<()> {
+    const LINKS: usize = 40;
+    let find = || -> io::Result<Option<(PathBuf, String)>> {
+        if path.try_exists()? {
+            return Ok(None);
+        }
+        let follow = |it: &PathBuf| Some(it.parent()?.join(fs::read_link(it).ok()?));
+        let last = std::iter::successors(Some(path.to_owned()), follow).take(LINKS).last();
+        let last = last.unwrap_or_default();
+        let Some((parent, name)) = last.parent().zip(last.file_name()) else { return Ok(None) };
+        let real = fs::canonicalize(parent)?.join(name);
+        let folder = Folder::of(&real)?;
+        for suffix in [MARKED, COPY] {
+            if let Some(session) = folder.sessions(suffix)?.into_iter().max() {
+                return Ok(folder.inode(OF_PRIMARY)?.map(|_| (real, format!("{suffix}{session}"))));
+            }
+        }
+        Ok(None)
+    };
+    let Ok(Some((real, suffix))) = permitted(find) else { return Ok(()) };
+    Err(io::Error::other(format!(
+        "{0} is missing; if a failover was interrupted, the former image is {0}{OF_PRIMARY}; to \
+         complete it, rename PATH{suffix} to PATH for each disk of the VM",
+        real.display()
+    )))
 }

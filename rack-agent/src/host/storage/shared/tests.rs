@@ -118,3 +118,14 @@ fn a_copy_has_the_layout_and_the_base_of_its_image() {
         run("check copy");
     }
 }
+
+#[test]
+fn an_image_that_has_lost_its_name_in_a_swap_is_explained() {
+    let (_folder, files) = pair(1);
+    fs::rename(&files[0].real, with_suffix(&files[0].real, OF_PRIMARY)).unwrap();
+    let why = successor(&files[0].path, 1).unwrap_err().to_string();
+    assert!(why.contains("real0 is missing") && why.contains("PATH.rackferry-copy-7"), "{why}");
+    put_in_place(&files).unwrap();
+    ensure_named(&files[0].path).unwrap();
+    assert_eq!(contents(&files, OF_PRIMARY), ["primary"]);
+}
