@@ -77,6 +77,8 @@ impl<'a> Server<'a> {
     /// Up to the autostart of its domains.
     pub fn boot(&mut self) -> Result<()> {
         self.volumes.iter().try_for_each(Volume::restore_power)?;
+        // libvirt counts the users of a file until the kernel's boot time changes.
+        shell(r#"rm -f "$0"/log/*.console"#, &[self.libvirt.folder()])?;
         self.set_connected(true)?;
         self.libvirt.boot_again()
     }
