@@ -107,6 +107,20 @@ fn later_priorities_wait_for_a_start_but_not_for_ever() {
 }
 
 #[test]
+fn a_locked_vm_does_not_wait_for_ever_for_a_stuck_host() {
+    let mut desk = site(0, &[("a1", &[("big", 400), ("small", 100)]), ("b1", &[])]);
+    lose(&mut desk, "a1");
+    start(&mut desk, "big", "b1", Locked("in use".into()));
+    start(&mut desk, "small", "b1", Locked("in use".into()));
+    join(&mut desk, "b2", vec![]);
+    desk.pass(6 * SECOND);
+    start(&mut desk, "big", "b1", Unknown("silent".into()));
+    task(&mut desk).expect("it is repeated");
+    desk.pass(121 * SECOND);
+    start(&mut desk, "small", "b2", Done);
+}
+
+#[test]
 fn a_disk_that_hangs_is_tried_on_each_host_in_turn() {
     let mut desk = site(0, &[("a1", &[("db", 300)]), ("b1", &[]), ("b2", &[])]);
     lose(&mut desk, "a1");

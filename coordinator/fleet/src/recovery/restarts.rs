@@ -235,7 +235,8 @@ impl Recoverer {
         let rooms: Vec<_> = rooms.map(|room| round.rest_of(room)).collect();
         // Room that is kept for another VM is free again if that one fails.
         let is_hopeless = rooms.is_empty() && hosts.iter().all(|host| self.is_idle(state, host));
-        let lock = self.locked.get(&vm.name);
+        // The host that a lock prefers may be stuck in another start.
+        let lock = self.locked.get(&vm.name).filter(|it| state.now.since(it.at) < TURN_NS);
         let best =
             rooms.into_iter().filter(|room| room.admit(&demand).is_ok()).min_by_key(|room| {
                 let is_busy = !self.is_idle(state, &room.host);
