@@ -31,7 +31,8 @@ pub fn start(guest: &Lean) -> Result<()> {
         echo 'host all all samenet trust' >data/pg_hba.conf
         touch data/postgresql.conf data/pg_ident.conf
         setpriv --reuid=postgres --regid=postgres --clear-groups pg_ctl start -D data -t 280 -l data/log \
-          -o '-i -k /dev/shm -B 2MB -N 20 --jit=off --min_wal_size=32MB --max_wal_size=32MB' ||
+          -o '-i -k /dev/shm -B 2MB -N 20 --jit=off --min_wal_size=32MB --max_wal_size=32MB \
+              --recovery_init_sync_method=syncfs' ||
           { tail data/log; false; }";
     guest.run(script).map(drop)
 }

@@ -97,7 +97,8 @@ impl Trial<'_> {
         let (began, talkers) = (Instant::now(), Talkers::watch(self.site.lab()));
         // Else the pause before a new backup would double with each round.
         self.protect()?;
-        self.answered()?;
+        // A transaction of pgbench takes seven answers.
+        (0..5).try_for_each(|_| self.answered())?;
         self.clients.longest_wait();
         self.strike(fault, primary)?;
         self.answered()?;
