@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Makes and starts the domain `vm0`. $0: the folder of its disks; the rest: options of virt-install.
 scratch=$(mktemp -d)
 trap 'rm -r "$scratch"' EXIT

@@ -30,6 +30,7 @@ const SCRIPTS: &[&str] = &[
     "tests/real/files/usr/local/bin/build-jobs",
     "tests/real/lean.sh",
     "tests/real/system.sh",
+    "tests/src/trials/protect/install.sh",
     "tests/selinux/disk.sh",
     "tests/selinux/trial.sh",
     "tests/src/libvirt/certify.sh",
