@@ -434,3 +434,17 @@ fn block_devices_wait_for_the_end_of_their_writer_and_of_their_rollback() {
     unprotect(&mut desk, true).unwrap();
     assert_eq!(pair(&desk), None);
 }
+
+#[test]
+fn a_backup_that_is_lost_while_it_loads_can_be_given_up() {
+    let (mut desk, a1, b1) = protected(Full);
+    say(&mut desk, a1, Died, 0);
+    assert_eq!(pair(&desk).unwrap().stage, PairStage::Loading);
+    desk.handle(Event::Disconnected(b1));
+    desk.pass(4 * SECOND);
+    say(&mut desk, a1, Died, 0);
+    let all = desk.fleet.problems("0.1.0");
+    assert!(all.iter().any(|one| one.fix.contains("unprotect --force db")), "{all:#?}");
+    unprotect(&mut desk, true).unwrap();
+    assert_eq!(pair(&desk), None);
+}

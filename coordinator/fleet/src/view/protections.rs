@@ -181,7 +181,7 @@ fn of_pair(
         let code =
             if is_dead || is_moving { ProblemCode::Halted } else { ProblemCode::Unprotected };
         let mut fix = super::advice::start_agent(other);
-        if is_dead && !is_moving && !is_silent(state, host) {
+        if is_dead && pair.stage != PairStage::TakenOver && !is_silent(state, host) {
             fix += &own_disks;
         }
         (code, format!("its backup's host {other} does not report"), fix)
