@@ -51,7 +51,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
             }
             Event::Done
         };
-        let interrupted = session.wait_for_task(|task| effect.is_interrupted_by(task));
+        let interrupted = session.wait_for(|wanted| effect.is_interrupted_by(session.id, *wanted));
         let event = tokio::select! {
             biased;
             wanted = interrupted => Event::Interrupted(wanted),

@@ -79,8 +79,13 @@ impl Session {
 
     /// Cancel safe.
     pub async fn wait_for_task(&self, fits: impl Fn(Option<ReplicaTask>) -> bool) -> Wanted {
+        self.wait_for(move |wanted| fits(wanted.task)).await
+    }
+
+    /// Cancel safe.
+    pub async fn wait_for(&self, fits: impl Fn(&Wanted) -> bool) -> Wanted {
         let mut wanted = self.wanted.subscribe();
-        *wanted.wait_for(|wanted| fits(wanted.task)).await.expect("the session has the sender")
+        *wanted.wait_for(fits).await.expect("the session has the sender")
     }
 
     pub fn connect(&self, framed: Framed) {

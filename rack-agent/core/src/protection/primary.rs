@@ -32,13 +32,18 @@ pub enum Effect {
 }
 
 impl Effect {
-    /// Whether the shell cancels this effect for [`Event::Interrupted`].
-    pub fn is_interrupted_by(self, task: Option<ReplicaTask>) -> bool {
+    /// Whether the shell cancels this effect of a pair for [`Event::Interrupted`].
+    pub fn is_interrupted_by(
+        self,
+        pair: MigrationId,
+        Wanted { task, session, .. }: Wanted,
+    ) -> bool {
         match self {
             Self::Replicate | Self::Examine | Self::EndPause | Self::Sleep => {
                 !matches!(task, Some(ReplicaTask::Replicate | ReplicaTask::HandOver))
             }
-            Self::AwaitWithdrawal => task != Some(ReplicaTask::Remove),
+            // A further removal is reported under its own session.
+            Self::AwaitWithdrawal => task != Some(ReplicaTask::Remove) || session != pair,
             Self::Release | Self::Remove | Self::SendList | Self::Exit => false,
         }
     }

@@ -37,7 +37,7 @@ fn a_removal_is_reported_after_the_list_and_only_for_its_own_duty() {
         let mut primary = Primary::new(PAIR, true);
         let wanted = Wanted { task: Some(ReplicaTask::Remove), session, ..Wanted::default() };
         assert_eq!(primary.handle(Event::Interrupted(wanted)), None);
-        assert!(!primary.effect().is_interrupted_by(None));
+        assert!(!primary.effect().is_interrupted_by(PAIR, Wanted::default()));
         assert_eq!(primary.handle(Event::Done), None);
         primary
     };
@@ -57,4 +57,13 @@ fn a_backup_that_fails_to_load_stays_until_the_log_decides() {
     assert!(!backup.effect().is_interrupted_by(load.task));
     assert_eq!(backup.handle(backup::Event::Interrupted(Wanted::default())), None);
     assert_eq!(backup.effect(), backup::Effect::Remove);
+}
+
+#[test]
+fn a_removal_that_was_reported_gives_way_to_the_next_one() {
+    let is_interrupted = |session| {
+        let wanted = Wanted { task: Some(ReplicaTask::Remove), session, ..Wanted::default() };
+        Effect::AwaitWithdrawal.is_interrupted_by(PAIR, wanted)
+    };
+    assert_eq!([PAIR, MigrationId(8)].map(is_interrupted), [false, true]);
 }

@@ -11,6 +11,7 @@ use rackferry_model::protection::ProtectionMode;
 
 use super::World;
 use super::host::{Clients, Host, Note};
+use crate::Bug;
 use crate::invariants::Violation;
 
 /// The files that one backup has created; none: the VM's first ones.
@@ -80,7 +81,7 @@ impl Files {
 
 impl World<'_> {
     /// Swaps are short, so other faults would seldom hit one.
-    pub(super) fn strike_swap(&mut self) {
+    pub(super) fn strike_swap(&mut self, bug: Option<Bug>) {
         let Some(files) = &mut self.files else { return };
         if let Some(session) = files.late.take_if(|_| self.dice.chance(100)) {
             files.swap_once(session);
@@ -89,6 +90,12 @@ impl World<'_> {
             files.late = Some(session);
             self.trace.say(self.now.0, || format!("protection: host {at} is lost in its swap"));
             self.recover(at);
+            // A new leader has no report of a primary that is cut off.
+            if self.dice.chance(500) {
+                let primaries = self.hosts.iter_mut().filter(|host| host.vm.is_some());
+                primaries.for_each(|host| host.reaches_coordinator = false);
+                self.elect(bug);
+            }
         }
     }
 

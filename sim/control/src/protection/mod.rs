@@ -89,7 +89,7 @@ fn play_on(
     };
     for _ in 0..FAULTY_STEPS {
         world.change_label();
-        world.strike_swap();
+        world.strike_swap(bug);
         world.strike(bug);
         world.step()?;
     }
@@ -180,10 +180,7 @@ impl World<'_> {
                 let Some(stream) = host.stream.take() else { return };
                 self.handle(Event::Disconnected(stream.connection));
             }
-            7 => {
-                self.fleet = self.log.elect(Limits::default(), self.now, bug);
-                self.hosts.iter_mut().for_each(|host| host.stream = None);
-            }
+            7 => self.elect(bug),
             8 => _ = self.turn(|fleet, now, out| fleet.unprotect(&VM.into(), false, now, out)),
             9..12 => self.fail_over(),
             12..16 => self.revive(),
@@ -197,6 +194,11 @@ impl World<'_> {
             _ => return,
         }
         self.trace.say(self.now.0, || format!("protection: fault {fault} at host {at}"));
+    }
+
+    fn elect(&mut self, bug: Option<Bug>) {
+        self.fleet = self.log.elect(Limits::default(), self.now, bug);
+        self.hosts.iter_mut().for_each(|host| host.stream = None);
     }
 
     fn fail_over(&mut self) {

@@ -128,7 +128,7 @@ impl World<'_> {
         let is_dead = host.vm.as_ref().is_none_or(|vm| vm.is_dead);
         let is_hung = !is_dead && host.vm.as_ref().is_some_and(|vm| vm.is_hung);
         match effect {
-            _ if effect.is_interrupted_by(pair.wanted.task) => {
+            _ if effect.is_interrupted_by(pair.id, pair.wanted) => {
                 return Some(Event::Interrupted(pair.wanted));
             }
             Effect::Replicate => {
