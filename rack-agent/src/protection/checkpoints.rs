@@ -36,6 +36,8 @@ use crate::vm::{ReplicaNote, Vm};
 /// Longest that clients wait for a backup that makes no progress: in full mode, and in a planned
 /// failover.
 const HOLD_LIMIT: Duration = Duration::from_secs(10);
+/// Longest that a packet waits for further ones.
+const LULL_LIMIT: Duration = Duration::from_millis(20);
 /// So many spoiled epochs in a row end the replication.
 const ATTEMPTS: usize = 20;
 /// A flush that ends within this has left little for the pause.
@@ -208,6 +210,8 @@ impl Stream<'_> {
         let packets_wait = async {
             let Some(gate) = &self.gate else { return pending().await };
             gate.holds_packets().await;
+            // A guest that streams has no lull.
+            let _ = timeout(LULL_LIMIT, gate.lull()).await;
             // Even a timer that is due waits for the next millisecond.
             if began.elapsed() < *length.start() {
                 sleep_until(began + *length.start()).await;

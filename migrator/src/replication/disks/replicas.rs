@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use futures::future::OptionFuture;
+use rackferry_dedup_index::is_zero;
 use rackferry_migrator_protocol::carried::CHUNK_BYTES;
 use rackferry_migrator_protocol::frame::{DiskData, DiskWrite};
 use roaring::RoaringBitmap;
@@ -231,6 +232,10 @@ fn changes(filled: &mut RoaringBitmap, offset: u64, data: &DiskData) -> bool {
     let chunks = |bytes: u64| chunk(offset)..=chunk(offset.saturating_add(bytes.max(1) - 1));
     match data {
         DiskData::Zeros(bytes) => filled.range_cardinality(chunks((*bytes).into())) > 0,
+        // Storage such as NFS 3 does not report holes.
+        DiskData::Bytes(bytes) if matches!(bytes.as_chunks(), (all, []) if all.iter().all(is_zero)) => {
+            filled.range_cardinality(chunks(bytes.len() as u64)) > 0
+        }
         DiskData::Bytes(bytes) => {
             filled.insert_range(chunks(bytes.len() as u64));
             true
@@ -250,7 +255,10 @@ mod tests {
     fn zeros_are_written_only_over_data() {
         let (mut filled, zeros) = (RoaringBitmap::new(), DiskData::Zeros(CHUNK_BYTES as u32));
         assert!(changes(&mut filled, 2 * CHUNK_BYTES - 1, &DiskData::Bytes(vec![1; 2])));
-        let written = [0, 1, 2, 3].map(|chunk| changes(&mut filled, chunk * CHUNK_BYTES, &zeros));
-        assert_eq!(written, [false, true, true, false]);
+        for zeros in [zeros, DiskData::Bytes(vec![0; CHUNK_BYTES as usize])] {
+            let written =
+                [0, 1, 2, 3].map(|chunk| changes(&mut filled, chunk * CHUNK_BYTES, &zeros));
+            assert_eq!(written, [false, true, true, false]);
+        }
     }
 }

@@ -37,6 +37,10 @@ const HELD_PACKETS: usize = 65_536;
 /// More than a tap passes in one packet.
 const PACKET_BYTES: usize = 128 << 10;
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+/// An epoch with so many packets has probably served several clients.
+const MANY_PACKETS: u64 = 6;
+/// A guest that sends nothing for so long has answered them all.
+const LULL: Duration = Duration::from_millis(3);
 const HOLD: &str = "hold back the VM's packets";
 const REMOVE: &str = "remove a filter from a tap";
 
@@ -47,6 +51,9 @@ struct Marks {
     released: watch::Sender<u64>,
     room: Semaphore,
     dropped: AtomicU64,
+    /// Since the last cut, and between the last two.
+    packets: AtomicU64,
+    last_packets: AtomicU64,
 }
 
 pub struct OutputGate {
@@ -95,6 +102,8 @@ impl OutputGate {
             released: watch::Sender::new(0),
             room: Semaphore::new(HELD_BYTES as usize),
             dropped: AtomicU64::new(0),
+            packets: AtomicU64::new(0),
+            last_packets: AtomicU64::new(0),
         });
         Self { marks, relays: JoinSet::new() }
     }
@@ -129,6 +138,7 @@ impl OutputGate {
     /// Call it while the VM is paused for a checkpoint.
     pub fn cut(&self) {
         self.marks.cuts.fetch_add(1, SeqCst);
+        self.marks.last_packets.store(self.marks.packets.swap(0, SeqCst), SeqCst);
     }
 
     /// The backup has the checkpoint of the last cut. Returns how many packets were dropped since
@@ -146,6 +156,18 @@ impl OutputGate {
         let released = *self.marks.released.borrow();
         // The sender is in `self`, so it cannot be gone.
         let _ = self.marks.awaited.subscribe().wait_for(|cut| *cut > released).await;
+    }
+
+    /// Waits while a busy guest keeps sending, so that one checkpoint serves all its clients.
+    /// Cancel safe.
+    pub async fn lull(&self) {
+        if self.marks.last_packets.load(SeqCst) < MANY_PACKETS {
+            return;
+        }
+        let mut seen = None;
+        while seen.replace(self.marks.packets.load(SeqCst)) != seen {
+            tokio::time::sleep(LULL).await;
+        }
     }
 
     /// Lets all packets pass. False if QEMU has not taken the held ones in time.
@@ -219,6 +241,7 @@ async fn relay(
     let hold = async {
         let mut packets = pin!(from);
         while let Some(packet) = packets.next().await.transpose()? {
+            marks.packets.fetch_add(1, SeqCst);
             let cut = marks.cuts.load(SeqCst) + 1;
             let room = marks.room.try_acquire_many(packet.len() as u32);
             if !room.is_ok_and(|room| queue.try_send((cut, packet, room)).is_ok()) {
@@ -245,6 +268,25 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_busy_guest_is_left_to_finish_its_answers() {
+        let gate = OutputGate::new();
+        for is_busy in [false, true] {
+            let answers = async {
+                for _ in 0..2 * MANY_PACKETS {
+                    gate.marks.packets.fetch_add(1, SeqCst);
+                    tokio::time::sleep(LULL / 3).await;
+                }
+            };
+            let seen = async {
+                gate.lull().await;
+                gate.marks.packets.load(SeqCst)
+            };
+            assert_eq!(tokio::join!(answers, seen).1 == 2 * MANY_PACKETS, is_busy);
+            gate.cut();
+        }
+    }
 
     #[tokio::test]
     async fn a_packet_waits_for_the_checkpoint_after_it() {
