@@ -106,7 +106,8 @@ async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
     let (mut primary, standby) = Hosts::new().protect(&vm, &machine).await.unwrap();
     let (mut contents, mut balloons) = (Contents::default(), Vec::new());
     let (mut checkpoints, mut spoiled, mut pages, mut copied) = (0, 0, 0, 0);
-    while checkpoints < wanted {
+    // On a busy machine, the guest may need more epochs to do its work.
+    while checkpoints < wanted || (!has_worked(copied, &balloons) && checkpoints < 4 * wanted) {
         primary.wait(Duration::from_millis(20)).await;
         let in_pause = async {
             vm.copy(&mut contents).await;
@@ -141,8 +142,7 @@ async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
     println!(
         "QEMU {qemu}, {accel}, {backend}, {cpus} CPUs: {checkpoints} checkpoints equal, {spoiled} epochs spoiled, {pages} pages, {copied} copied"
     );
-    balloons.dedup();
-    assert!(copied > 0 && balloons.len() > 2, "the guest was at work: {balloons:?}");
+    assert!(has_worked(copied, &balloons), "the guest was at work: {balloons:?}");
     // These writes are lost.
     sleep(Duration::from_millis(500)).await;
     console.expect("RF IO", 1).await;
@@ -155,6 +155,11 @@ async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
     console.0.write_all(b"check\n").await.unwrap();
     console.expect("RF CHECKED 0", 1).await;
     console.expect("RF IO", 2).await;
+}
+
+/// The guest has written while an epoch was sent, and its balloon has moved twice.
+fn has_worked(copied: usize, balloons: &[String]) -> bool {
+    copied > 0 && balloons.windows(2).filter(|two| two[0] != two[1]).count() >= 2
 }
 
 fn old_with_memfd() -> Machine {
