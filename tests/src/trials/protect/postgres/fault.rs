@@ -57,9 +57,14 @@ impl Trial<'_> {
             QemuPrimary | QemuBackup => self.kill_qemus(victims),
             QemuBoth => {
                 self.kill_qemus(victims)?;
-                self.advised("virsh start")?;
+                // Like any crashed domain, it may be forgotten, with its protection.
+                wait_until("the pair has ended", || {
+                    let list = self.site.cli_json(&["protection", "list"])?;
+                    Ok(list["protections"][0]["backup_host"].is_null())
+                })?;
                 self.servers[primary].libvirt.virsh(&["start", NAME])?;
-                self.reopen()
+                self.reopen()?;
+                self.protect()
             }
             AgentPrimary | AgentBackup | AgentBoth => {
                 victims
