@@ -8,6 +8,7 @@ use std::time::Duration;
 use rackferry_fleet::{Fleet, ManagerTask};
 use rackferry_manager::nova::{Nova, Sources};
 use rackferry_manager::{Manager, Program};
+use rackferry_model::dedup_domain::Sharing;
 use rackferry_model::manager::{ManagerAnswer, ManagerError};
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
@@ -24,15 +25,22 @@ pub enum Settings {
         /// In the place of `OS_CLIENT_CONFIG_FILE`.
         clouds_file: Option<String>,
         migrations_per_host: Option<NonZeroU32>,
+        dedup_domains: Option<Sharing>,
     },
     Program {
         #[serde(deserialize_with = "rackferry_hook::absolute")]
         program: PathBuf,
         migrations_per_host: Option<NonZeroU32>,
+        dedup_domains: Option<Sharing>,
     },
 }
 
 impl Settings {
+    pub fn sharing(&self) -> Option<Sharing> {
+        let (Self::Nova { dedup_domains, .. } | Self::Program { dedup_domains, .. }) = self;
+        *dedup_domains
+    }
+
     pub fn migrations_per_host(&self) -> u32 {
         let (Self::Nova { migrations_per_host, .. } | Self::Program { migrations_per_host, .. }) =
             self;

@@ -99,6 +99,7 @@ fn hello(host: &str, rack: &str, memory_bytes: u64, vms: Vec<VmState>) -> Hello 
         page_addr: format!("{host}:7401"),
         memory_bytes,
         agent_version: "0.1.0".to_owned(),
+        dedup_domains: false,
         boot_id: format!("boot-{host}"),
         installation_id: String::new(),
         vms,

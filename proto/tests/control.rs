@@ -184,6 +184,7 @@ fn introductions_come_back() {
         page_addr: "a:7401".to_owned(),
         memory_bytes: 1 << 40,
         agent_version: "0.1.0".to_owned(),
+        dedup_domains: true,
         boot: "boot".into(),
         installation: Some("disk".into()),
         vms: vec![vm()],

@@ -1,5 +1,7 @@
 //! Settings: how much may happen at once, and how long things may take.
 
+use rackferry_model::dedup_domain::Sharing;
+
 /// How long a move waits for what others must bring about.
 pub(crate) const WAIT_LIMIT_NS: u64 = 3600 * 1_000_000_000;
 
@@ -74,6 +76,8 @@ pub struct Limits {
     pub jobs: bool,
     /// Migrations that the site's manager makes at a time from one host; 0: there is no manager.
     pub manager_per_host: u32,
+    /// Which of its VMs share content; none: all, though no operator has said so.
+    pub sharing: Option<Sharing>,
     pub recovery: RecoveryLimits,
     /// What balancers may do.
     pub balance: BalanceLimits,
@@ -99,6 +103,7 @@ impl Default for Limits {
             groups: GroupLimits::default(),
             jobs: false,
             manager_per_host: 0,
+            sharing: None,
             recovery: RecoveryLimits::default(),
             balance: BalanceLimits::default(),
         }

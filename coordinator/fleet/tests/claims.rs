@@ -23,6 +23,7 @@ fn site(memory: &[(&str, u64)]) -> Desk {
         page_addr: "e:1".into(),
         memory_bytes: 1 << 50,
         agent_version: "0.1.0".into(),
+        dedup_domains: false,
         boot: BootId::new("e"),
         installation: None,
         vms: vec![],

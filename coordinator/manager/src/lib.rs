@@ -69,6 +69,8 @@ fn check_name(name: &str) -> Result<()> {
 fn check_vm(vm: &mut ManagedVm) -> Result<()> {
     [vm.name.as_str(), &vm.uuid, vm.host.as_str()].into_iter().try_for_each(check_name)?;
     vm.uuid.make_ascii_lowercase();
+    vm.project.take_if(|project| project.is_empty());
+    vm.project.as_deref().map_or(Ok(()), check_name)?;
     vm.advice = line(&vm.advice);
     require(vm.memory_bytes <= MEMORY_BYTES, || {
         format!("an impossible memory_bytes for {}", vm.name)

@@ -223,6 +223,8 @@ struct LimitSettings {
     #[serde(skip)]
     manager_per_host: u32,
     #[serde(skip)]
+    sharing: Option<rackferry_model::dedup_domain::Sharing>,
+    #[serde(skip)]
     recovery: RecoveryLimits,
     #[serde(skip)]
     balance: BalanceLimits,
@@ -272,6 +274,7 @@ impl Config {
                 .manager
                 .as_ref()
                 .map_or(0, manager::Settings::migrations_per_host),
+            sharing: self.manager.as_ref().and_then(manager::Settings::sharing),
             recovery: self.recovery.as_ref().map(RecoverySettings::limits).unwrap_or_default(),
             ..self.limits
         }

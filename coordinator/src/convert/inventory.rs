@@ -7,7 +7,7 @@ use rackferry_fleet::{
     Topology, VmName,
 };
 use rackferry_inventory::{Inventory, JOB, Labels, Policy, SUSPEND_GROUP, VmLabels};
-use rackferry_model::name::RECEIVED_NAME_LIMIT;
+use rackferry_model::{dedup_domain, name::RECEIVED_NAME_LIMIT};
 use rackferry_proto::{Reason, refuse, v1};
 use tonic::Status;
 
@@ -16,7 +16,8 @@ use super::{limit::limit, view::host};
 /// The label whose value is a group of VMs that never share a host.
 const ANTI_AFFINITY: &str = "anti_affinity";
 
-/// Adds what the log lacks to an inventory: the labels, and the jobs if an older version wrote it.
+/// Adds what the log lacks to an inventory: the labels, and what an older version has not read
+/// from them.
 pub fn add_labels(record: &mut Record) {
     let Record::Inventory(known) = record else { return };
     let Ok(inventory) = rackferry_inventory::read("inventory", &known.text) else {
@@ -24,6 +25,7 @@ pub fn add_labels(record: &mut Record) {
         return;
     };
     known.topology.jobs = named(&inventory, JOB);
+    known.topology.dedup_domains = labels(&inventory, dedup_domain::LABEL);
     known.topology.labels = all_labels(&inventory);
 }
 
@@ -86,6 +88,7 @@ fn topology(inventory: &Inventory) -> Topology {
         groups: labels(inventory, ANTI_AFFINITY),
         labels: all_labels(inventory),
         jobs: named(inventory, JOB),
+        dedup_domains: labels(inventory, dedup_domain::LABEL),
         suspend_groups: named(inventory, SUSPEND_GROUP),
         protected: protected(inventory),
         policies: inventory.policies.iter().map(|one| policy(one, &inventory.vms)).collect(),

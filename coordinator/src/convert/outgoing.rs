@@ -13,6 +13,7 @@ pub fn order(order: Order, key: &DomainKey, incarnation: u64) -> ConnectResponse
         welcome.incarnation = incarnation;
         welcome.details_apart = true;
         welcome.protects = true;
+        welcome.dedup_domains = true;
     }
     ConnectResponse { message: Some(message) }
 }

@@ -6,6 +6,7 @@ use rackferry_fleet::{
     OwnerState, Phase, Plan, Problem, Published, Stage, StayingVm, VmDetail, VmView, Wait,
 };
 use rackferry_model::ResultCode;
+use rackferry_model::dedup_domain::{DedupDomain, NONE};
 use rackferry_proto::v1;
 
 use super::limit::limit;
@@ -262,6 +263,7 @@ pub fn vm(view: VmView) -> v1::Vm {
     v1::Vm {
         managed: view.is_managed,
         labels: view.labels.as_deref().cloned().into_iter().flatten().collect(),
+        dedup_domain: view.dedup_domain.as_ref().map_or(NONE, DedupDomain::as_str).to_owned(),
         name: view.name.to_string(),
         host: view.owner.to_string(),
         rack: view.rack.to_string(),

@@ -108,6 +108,8 @@ words! {
         Carrier = "carrier",
         /// The VMs of failed hosts would not fit into the free memory of the others.
         ReserveShort = "reserve_short",
+        /// Projects share a dedup domain, or VMs or agents have none.
+        DedupDomain = "dedup_domain",
     }
 }
 

@@ -6,6 +6,7 @@
 //! * [`id`]: numbers that must not be mixed up, and how they are written.
 //! * [`name`]: names of hosts, racks, VMs and links, and their limits.
 //! * [`label`]: labels of VMs, and selectors.
+//! * [`dedup_domain`]: which VMs may share content.
 //! * [`options`]: how VMs are moved, and how racks are emptied.
 //! * [`state`]: how far migrations and evacuations are, and what VMs do.
 //! * [`control`]: what coordinators and agents tell each other.
@@ -30,6 +31,7 @@ pub mod balance;
 pub mod carrier;
 pub mod control;
 pub mod counters;
+pub mod dedup_domain;
 pub mod finding;
 pub mod id;
 pub mod label;
@@ -53,6 +55,7 @@ pub use balance::{
     BatchAdmission, BatchPriority, BatchState, MoveOutcome, MoveVerdict, OnFailure, RejectionReason,
 };
 pub use counters::{ByteKind, Counters, Saving};
+pub use dedup_domain::{DedupDomain, DedupDomains};
 pub use finding::{FindingCode, ProblemCode, Severity};
 pub use id::{
     BatchId, Connection, Crossing, EvacuationId, EventId, Generation, HostId, MigrationId, NotAnId,

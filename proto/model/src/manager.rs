@@ -93,6 +93,9 @@ pub struct ManagedVm {
     /// What to do if it cannot move.
     #[serde(default)]
     pub advice: String,
+    /// Its tenant, by an id that tenants cannot choose.
+    #[serde(default)]
+    pub project: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]

@@ -1,7 +1,8 @@
 //! Conversion of a coordinator's orders.
 
 use rackferry_model::{
-    Compress, Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, VmName,
+    Compress, Crossing, DedupDomain, DedupDomains, Generation, HostId, HostName, MigrationId,
+    MoveOptions, VmName,
     control::{Hold, Member, Order, PrepareTarget, StartSource},
 };
 
@@ -63,6 +64,7 @@ impl From<Order> for Message {
                 Self::Carriers(v1::Carriers { peers: all.iter().map(Into::into).collect() })
             }
             Order::Carry(order) => Self::Carry(order.into()),
+            Order::DedupDomains(all) => Self::DedupDomains((&*all).into()),
             Order::Duties(all) => {
                 Self::Duties(v1::Duties { duties: all.into_iter().map(Into::into).collect() })
             }
@@ -116,6 +118,7 @@ impl TryFrom<Message> for Order {
                 o.peers.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             ),
             Message::Carry(o) => Self::Carry(o.try_into()?),
+            Message::DedupDomains(o) => Self::DedupDomains(DedupDomains::from(o).into()),
             Message::Duties(o) => {
                 Self::Duties(o.duties.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
             }
@@ -219,6 +222,24 @@ impl TryFrom<v1::StartSource> for StartSource {
             rate: rate(order.bytes_per_second),
             hold: order.hold.map(|v1::Hold { seed }| Hold { seed }),
         })
+    }
+}
+
+impl From<&DedupDomains> for v1::DedupDomains {
+    fn from(all: &DedupDomains) -> Self {
+        Self {
+            is_one: all.is_one,
+            vms: all.vms.iter().map(|(vm, its)| (vm.to_string(), its.to_string())).collect(),
+            foreign: all.foreign.iter().map(|(id, its)| (id.clone(), its.to_string())).collect(),
+        }
+    }
+}
+
+impl From<v1::DedupDomains> for DedupDomains {
+    fn from(all: v1::DedupDomains) -> Self {
+        let vms = all.vms.into_iter().map(|(vm, its)| (VmName::new(vm), DedupDomain::named(its)));
+        let foreign = all.foreign.into_iter().map(|(id, its)| (id, DedupDomain::named(its)));
+        Self { is_one: all.is_one, vms: vms.collect(), foreign: foreign.collect() }
     }
 }
 

@@ -36,6 +36,7 @@ impl From<Hello> for v1::Hello {
             page_addr: hello.page_addr,
             memory_bytes: hello.memory_bytes,
             agent_version: hello.agent_version,
+            dedup_domains: hello.dedup_domains,
             boot_id: hello.boot.to_string(),
             installation_id: hello.installation.map(|one| one.to_string()).unwrap_or_default(),
             vms: hello.vms.into_iter().map(Into::into).collect(),
@@ -53,6 +54,7 @@ impl TryFrom<v1::Hello> for Hello {
             page_addr: name(hello.page_addr, "page_addr")?,
             memory_bytes: hello.memory_bytes,
             agent_version: readable(hello.agent_version, WORD_LIMIT),
+            dedup_domains: hello.dedup_domains,
             boot: BootId::new(name(hello.boot_id, "boot_id")?),
             installation: match hello.installation_id {
                 none if none.is_empty() => None,

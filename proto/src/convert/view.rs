@@ -200,6 +200,8 @@ impl From<v1::Vm> for view::Vm {
             qemu_version: vm.qemu_version,
             machine_type: vm.machine_type,
             labels: vm.labels.into_iter().collect(),
+            dedup_domain: text(vm.dedup_domain)
+                .unwrap_or_else(|| rackferry_model::DedupDomain::site().to_string()),
             managed: vm.managed,
         }
     }

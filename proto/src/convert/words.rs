@@ -69,7 +69,7 @@ words! {
     model::ProblemCode = v1::ProblemCode {
         OwnerUncertain Astray Halted QemuSilent Leftover AgentAway AgentVersion HostMissing HostUnlisted HostElsewhere
         Clock Certificate HostDuplicate VmSpecChanged VmDown CoordinatorAway JobDrained GroupApart
-        DeviceMissing NameShared JobProgram Unprotected Manager Carrier ReserveShort
+        DeviceMissing NameShared JobProgram Unprotected Manager Carrier ReserveShort DedupDomain
     }
     model::protection::ProtectionMode = v1::ProtectionMode { Standby Full }
     model::protection::ProtectionState = v1::ProtectionState { Unprotected Seeding Protected FailingOver Unknown }

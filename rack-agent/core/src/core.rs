@@ -133,6 +133,7 @@ impl Core {
             | Order::GroupSuspended(_)
             | Order::Carriers(_)
             | Order::Carry(_)
+            | Order::DedupDomains(_)
             | Order::Duties(_) => {}
             Order::PrepareTarget(order) => self.prepare(order, out),
             Order::StartSource(order) => self.start(order, out),

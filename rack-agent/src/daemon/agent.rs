@@ -230,6 +230,7 @@ impl Agent {
             page_addr: config.page_addr().to_string(),
             memory_bytes: config.guest_memory_mib * MIB as u64,
             agent_version: crate::VERSION.to_owned(),
+            dedup_domains: false,
             boot: BootId::new(self.boot_id.as_str()),
             installation: Some(Installation::new(self.vms().installation())),
             vms: self.vm_reports().await,

@@ -188,6 +188,7 @@ impl AgentService for Played {
             incarnation,
             details_apart: false,
             protects: false,
+            dedup_domains: false,
         });
         let member = RackMember {
             host_id: NEIGHBOUR_ID,

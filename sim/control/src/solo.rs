@@ -58,6 +58,7 @@ pub fn hello(host: &str, vms: Vec<VmReport>) -> Hello {
         page_addr: String::new(),
         memory_bytes: 8 * VM_BYTES,
         agent_version: String::new(),
+        dedup_domains: false,
         boot: BootId::new("boot"),
         installation: None,
         vms,

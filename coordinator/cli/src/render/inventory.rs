@@ -1,7 +1,7 @@
 //! Tables of hosts and VMs.
 
 use rackferry_model::{
-    Listed, Ownership,
+    DedupDomain, Listed, Ownership,
     view::{Card, Host, Problem, Vm},
 };
 
@@ -13,11 +13,12 @@ pub fn vms(vms: &[Vm]) -> String {
     if vms.is_empty() {
         return "No VMs.".to_owned();
     }
+    let separates = vms.iter().any(|vm| dedup_domain(vm).is_some());
     let rows = vms.iter().map(|vm| {
         let id = vm.migration_id.clone().unwrap_or_default();
         let moving =
             if vm.ownership == Ownership::Stable { id } else { format!("{id} {}", vm.ownership) };
-        vec![
+        let mut row = vec![
             vm.name.clone(),
             vm.host.clone(),
             vm.rack.clone(),
@@ -25,12 +26,21 @@ pub fn vms(vms: &[Vm]) -> String {
             bytes(vm.memory_bytes),
             vm.generation.to_string(),
             moving,
-            labels(vm),
-        ]
+        ];
+        row.extend(separates.then(|| vm.dedup_domain.clone()));
+        row.push(labels(vm));
+        row
     });
     let labelled = if vms.iter().all(|vm| vm.labels.is_empty()) { "" } else { "labels" };
-    let header = ["vm", "host", "rack", "state", "memory", "generation", "move", labelled];
+    let mut header = vec!["vm", "host", "rack", "state", "memory", "generation", "move"];
+    header.extend(separates.then_some("dedup domain"));
+    header.push(labelled);
     table(&header, &["memory", "generation"], rows)
+}
+
+/// None in a site that has only one.
+pub fn dedup_domain(vm: &Vm) -> Option<String> {
+    (vm.dedup_domain != DedupDomain::site().as_str()).then(|| vm.dedup_domain.clone())
 }
 
 pub fn labels(vm: &Vm) -> String {

@@ -17,6 +17,7 @@ pub fn detail(detail: &VmDetail, now_unix_ms: u64) -> String {
         ("machine", vm.machine_type.clone()),
         ("generation", if vm.managed { String::new() } else { vm.generation.to_string() }),
         ("labels", inventory::labels(vm)),
+        ("dedup", inventory::dedup_domain(vm).map(|it| format!("domain {it}")).unwrap_or_default()),
         ("job", detail.job.clone()),
         ("group", group(&detail.suspend_group, &detail.group_stage)),
         ("contents", detail.memory.map(|one| contents(&one, now_unix_ms)).unwrap_or_default()),

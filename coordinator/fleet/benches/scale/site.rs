@@ -130,6 +130,7 @@ impl Site {
             page_addr: format!("10.0.{}.{}:7401", host / 250, host % 250),
             memory_bytes: memory(self.size),
             agent_version: "0.1.0".to_owned(),
+            dedup_domains: false,
             boot: BootId::new(format!("boot-{host}")),
             installation: None,
             vms: self.lists[host].values().cloned().collect(),

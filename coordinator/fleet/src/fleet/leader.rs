@@ -218,6 +218,7 @@ mod tests {
             page_addr: "a:1".to_owned(),
             memory_bytes: 1,
             agent_version: "1".to_owned(),
+            dedup_domains: false,
             boot: BootId::new("b"),
             installation: None,
             vms: Vec::new(),

@@ -16,7 +16,7 @@ use crate::{
     limits::Limits,
     managed::Managed,
     message::{Effect, Event},
-    ownership::{Ownership, agents, sessions, unmanaged},
+    ownership::{Ownership, agents, dedup_domains::DedupTables, sessions, unmanaged},
     planning::Planning,
     protection::Protector,
     records::{Change, Moment, Record, Store, VmRecord},
@@ -30,6 +30,7 @@ use crate::{
 pub struct Fleet {
     state: State,
     ownership: Ownership,
+    dedup_tables: DedupTables,
     groups: Groups,
     protector: Protector,
     recoverer: Recoverer,
@@ -51,6 +52,7 @@ impl Fleet {
         let store = Store::load(records);
         let mut fleet = Self {
             ownership: Ownership::new(&store, now),
+            dedup_tables: DedupTables::default(),
             scheduling: Scheduling::new(&store, now),
             planning: Planning::new(&store),
             balance: Balance::new(&store),
@@ -170,6 +172,7 @@ impl Fleet {
             self.scheduling.hear(&mut self.state, &signal);
             self.recoverer.saver.hear(&self.state, &signal);
             self.publisher.hear(&signal);
+            self.dedup_tables.hear(&self.state, &signal);
             self.planning.hear(&mut self.state, &mut self.scheduling, &signal);
             self.balance.hear(&mut self.state, &signal);
             // After planning: another attempt keeps its crossing open.
@@ -191,6 +194,7 @@ impl Fleet {
     }
 
     fn flush_outbox(&mut self, out: &mut Vec<Effect>) {
+        self.dedup_tables.send(&mut self.state);
         let Outbox { orders, notices, publish } = std::mem::take(&mut self.state.outbox);
         out.extend(notices.into_iter().map(Effect::Log));
         out.extend(orders.into_iter().map(|(connection, order)| Effect::Send(connection, order)));

@@ -106,6 +106,7 @@ impl Fleet {
 
     pub fn may_import(&self, topology: &Topology) -> Result<(), Refusal> {
         Groups::may_import(&self.state, topology)?;
+        crate::ownership::dedup_domains::may_import(&self.state, topology)?;
         protection::policy::may_import(&self.state, topology)
     }
 

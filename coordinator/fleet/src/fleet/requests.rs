@@ -291,6 +291,7 @@ impl Fleet {
         self.request(now, out, |fleet| {
             let is_new = fleet.scheduling.import_inventory(&mut fleet.state, text, topology);
             fleet.protector.review(&fleet.state);
+            fleet.dedup_tables.review(&fleet.state);
             is_new
         })
     }

@@ -61,8 +61,9 @@ impl Groups {
 
 /// What the source of a move does until its VM's group is suspended; none if it has no group.
 pub(crate) fn hold(state: &State, migration: &MigrationRecord) -> Option<Hold> {
+    let options = state.options_between([&migration.source, &migration.target], migration.options);
     // Without dedup no page would be found again.
-    let seed = state.limits.groups.seed && migration.options.dedup != Dedup::Off;
+    let seed = state.limits.groups.seed && options.dedup != Dedup::Off;
     suspend_group_of(state, &migration.vm).map(|_| Hold { seed })
 }
 

@@ -29,8 +29,8 @@ struct Heard {
 #[derive(Debug, Default)]
 pub(super) struct Carriers {
     peers: Arc<[CarrierPeer]>,
-    /// The streams that have that list.
-    told: BTreeMap<HostName, Connection>,
+    /// The streams that have that list; true: an empty one, as they would mix dedup domains.
+    told: BTreeMap<HostName, (Connection, bool)>,
     heard: BTreeMap<MigrationId, Heard>,
 }
 
@@ -143,8 +143,10 @@ impl Carriers {
         for (host, agent) in
             state.reports.agents.iter().filter(|(_, agent)| agent.carrier.is_some())
         {
-            if self.told.insert(host.clone(), agent.connection) != Some(agent.connection) {
-                state.outbox.orders.push((agent.connection, Order::Carriers(self.peers.clone())));
+            let told = (agent.connection, state.mixes_dedup_domains(host));
+            if self.told.insert(host.clone(), told) != Some(told) {
+                let peers = if told.1 { Arc::default() } else { self.peers.clone() };
+                state.outbox.orders.push((agent.connection, Order::Carriers(peers)));
             }
         }
     }
@@ -167,7 +169,7 @@ fn peers(state: &State) -> Vec<CarrierPeer> {
         let member = Member { receives: true, ..racks::member(state, host)? };
         let addresses: Vec<_> =
             all.iter().filter(|address| owners[address] == 1).copied().collect();
-        (!addresses.is_empty()).then(|| CarrierPeer {
+        (!addresses.is_empty() && !state.mixes_dedup_domains(host)).then(|| CarrierPeer {
             member,
             rack: state.rack_of(host),
             addresses,

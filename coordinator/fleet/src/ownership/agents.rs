@@ -16,8 +16,17 @@ use crate::{
 
 impl Ownership {
     pub(crate) fn connected(&mut self, state: &mut State, connection: Connection, hello: Hello) {
-        let Hello { host, rack, page_addr, memory_bytes, agent_version, boot, installation, vms } =
-            hello;
+        let Hello {
+            host,
+            rack,
+            page_addr,
+            memory_bytes,
+            agent_version,
+            dedup_domains,
+            boot,
+            installation,
+            vms,
+        } = hello;
         let before = state.store.host(&host).cloned();
         let mut record = before.clone().unwrap_or_else(|| {
             HostRecord::new(host.clone(), state.store.next(), rack.clone(), memory_bytes)
@@ -49,6 +58,8 @@ impl Ownership {
             boot,
             page_addr,
             version: agent_version,
+            knows_dedup_domains: dedup_domains,
+            dedup_domains: None,
             memory_free_bytes: None,
             vms: by_name(vms),
             strangers: None,

@@ -5,6 +5,7 @@ pub(crate) mod agents;
 pub(crate) mod astray;
 mod attested;
 pub(crate) mod dead;
+pub(crate) mod dedup_domains;
 mod first_seen;
 mod forgotten;
 pub(crate) mod installation;

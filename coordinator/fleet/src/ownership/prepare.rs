@@ -31,7 +31,7 @@ pub(crate) fn order_prepare(state: &mut State, id: MigrationId) {
         spec_toml: spec::spec_for_target(state, vm),
         cpu_properties: vm.cpu_properties.to_vec(),
         memory_bytes: migration.memory_bytes,
-        options: migration.options,
+        options: state.options_between([&migration.source, &migration.target], migration.options),
     });
     state.tell(&migration.target, order);
 }

@@ -203,8 +203,8 @@ fn disk_copy(
         vm: of.vm.clone(),
         generation: Generation(0),
         crossing: Crossing(id.0),
+        options: state.options_between([&of.source, &target.host], options),
         target,
-        options,
         rate: scheduling.copy_rate(id),
         hold: None,
     });

@@ -25,7 +25,7 @@ pub(super) fn protectable<'a>(state: &'a State, name: &VmName) -> Result<&'a VmR
     if state.store.is_managed(name) {
         return Err("it belongs to a manager, which would not follow a failover".into());
     }
-    if !can_protect(state, &vm.owner) {
+    if !can_protect(state, &vm.owner) || state.mixes_dedup_domains(&vm.owner) {
         return Err(away(&vm.owner));
     }
     let has_begun =
@@ -73,7 +73,7 @@ pub(super) fn choose(
     let reserve = if moves { Reserve::default() } else { Reserve::of(state) };
     let room = |host: &HostName| {
         let backups = backups.get(host).map_or(&[][..], Vec::as_slice);
-        if !can_protect(state, host) {
+        if !can_protect(state, host) || state.mixes_dedup_domains(host) {
             return Err(away(host));
         } else if cordoned::is_cordoned(state, host) {
             return Err(format!("{host} is cordoned"));

@@ -13,5 +13,7 @@ pub const PROTECTIONS: u32 = 6;
 pub const MANAGERS: u32 = 7;
 /// Inventories whose policies protect VMs.
 pub const PROTECT_POLICIES: u32 = 8;
+/// Inventories that name dedup domains.
+pub const DEDUP_DOMAINS: u32 = 9;
 /// What this program reads.
-pub const LATEST: u32 = PROTECT_POLICIES;
+pub const LATEST: u32 = DEDUP_DOMAINS;

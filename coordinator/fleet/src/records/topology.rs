@@ -41,6 +41,9 @@ pub struct Topology {
     /// The groups that are suspended when these VMs move.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub suspend_groups: BTreeMap<VmName, String>,
+    /// The values of the label `dedup_domain`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub dedup_domains: BTreeMap<VmName, String>,
     /// How VMs are to be moved, in the order of the inventory.
     #[serde(default)]
     pub policies: Vec<MovePolicy>,

@@ -279,7 +279,7 @@ impl Scheduling {
         {
             options.prefer_bytes();
         }
-        options
+        state.options_between([&migration.source, &migration.target], options)
     }
 
     fn known_route<'a>(

@@ -3,6 +3,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod clocks;
+mod dedup_domains;
 mod live;
 mod lookup;
 mod manager;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use rackferry_model::{
-    BootId, Connection, HostName, Installation, MigrationId, RunState, VmName,
+    BootId, Connection, DedupDomains, HostName, Installation, MigrationId, RunState, VmName,
     carrier::CarrierReport,
     control::{Devices, Strangers, VmReport},
     protection::ReplicaReport,
@@ -26,6 +26,9 @@ pub(crate) struct Agent {
     pub(crate) boot: BootId,
     pub(crate) page_addr: String,
     pub(crate) version: String,
+    pub(crate) knows_dedup_domains: bool,
+    /// What it was told last.
+    pub(crate) dedup_domains: Option<Arc<DedupDomains>>,
     /// None until it says so.
     pub(crate) memory_free_bytes: Option<u64>,
     pub(crate) vms: Arc<BTreeMap<VmName, VmReport>>,

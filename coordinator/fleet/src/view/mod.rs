@@ -2,6 +2,7 @@
 
 pub(crate) mod advice;
 pub(crate) mod batches;
+mod dedup_domains;
 pub(crate) mod departure;
 pub(crate) mod figures;
 pub(crate) mod managed;

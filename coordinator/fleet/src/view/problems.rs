@@ -91,6 +91,7 @@ pub(super) fn problems_without_agents(state: &State) -> Vec<Problem> {
     found.extend(lost_with_hosts(state));
     found.extend(hosts_amiss(state));
     found.extend(super::managed::problems(state));
+    found.extend(super::dedup_domains::problems(state));
     let protected = state.store.protections().values();
     found.extend(protected.filter_map(|one| protections::problem(state, one)));
     found.into_iter().map(|problem| with_uuid(state, problem)).collect()

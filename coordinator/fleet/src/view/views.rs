@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use rackferry_model::{
-    BootId, Condition, Connection, Counters, End, EvacuationId, EvacuationState, Generation,
-    HostId, HostName, Installation, MigrationId, Phase, RackName, RunState, VmName, WaitCode,
+    BootId, Condition, Connection, Counters, DedupDomain, End, EvacuationId, EvacuationState,
+    Generation, HostId, HostName, Installation, MigrationId, Phase, RackName, RunState, VmName,
+    WaitCode,
     control::{Activity, Progress},
     label::Labels,
     view::{Card, Cordon, Totals},
@@ -122,6 +123,8 @@ pub struct VmView {
     pub machine_type: String,
     pub is_managed: bool,
     pub labels: Option<Arc<Labels>>,
+    /// None: it shares no content.
+    pub dedup_domain: Option<DedupDomain>,
 }
 
 pub(crate) fn evacuation(state: &State, id: EvacuationId) -> Option<EvacuationView<'_>> {
@@ -273,6 +276,7 @@ pub(crate) fn vm(state: &State, name: &VmName) -> Option<VmView> {
     Some(VmView {
         is_managed: state.store.is_managed(name),
         labels: state.topology().and_then(|known| known.labels.get(name)).cloned(),
+        dedup_domain: state.dedup_domain(name),
         name: name.clone(),
         owner: record.owner.clone(),
         rack: state.rack_of(&record.owner),

@@ -24,6 +24,8 @@ pub struct Desk {
     pub now: Moment,
     /// Numbers the batches that have no request ID.
     pub requests: u32,
+    /// Agents that connect from now on know dedup domains.
+    pub dedup_domains: bool,
     connections: u64,
     agents: BTreeMap<String, Connection>,
 }
@@ -42,6 +44,7 @@ impl Desk {
             notices: Vec::new(),
             now: Moment(1),
             requests: 0,
+            dedup_domains: false,
             connections: 0,
             agents: BTreeMap::new(),
         }
@@ -121,6 +124,7 @@ impl Desk {
             page_addr: format!("{host}:7401"),
             memory_bytes: 1000 * MIB,
             agent_version: "0.1.0".to_owned(),
+            dedup_domains: self.dedup_domains,
             boot: BootId::new(boot),
             installation: None,
             vms,

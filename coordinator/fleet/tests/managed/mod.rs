@@ -2,6 +2,7 @@
 
 mod attempts;
 mod carriers;
+mod dedup_domains;
 mod harm;
 mod hosts;
 
@@ -53,6 +54,7 @@ impl Cloud {
             memory_bytes: 50 * MIB,
             state: Vm::Running,
             advice: "mend it".into(),
+            project: None,
         };
         let mut cloud = Self {
             desk,

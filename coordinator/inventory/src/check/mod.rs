@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rackferry_model::control::GROUP_VMS_MAX;
+use rackferry_model::dedup_domain::LABEL as DEDUP_DOMAIN;
 use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_written_name};
 use rackferry_model::protection::{BUDGET_PERCENT, ProtectionMode};
 use rackferry_text::{
@@ -60,6 +61,7 @@ pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
             *size += names.len();
         }
         check.named_by_labels(&vm.name, &vm.labels);
+        check.dedup_domain(&vm.name, &vm.labels);
         let labels = Arc::new(vm.labels.clone());
         inventory
             .vms
@@ -107,6 +109,20 @@ impl Check {
                 if name.is_empty() { "has no effect" } else { "may be misread by programs" };
             let advice = "use a-z A-Z 0-9 - _ . : and begin with a letter or a digit";
             self.warnings.push(Mistake::of(place, format!("{label}: {name:?} {effect}"), advice));
+        }
+    }
+
+    /// A slip here would let a VM share content unnoticed.
+    fn dedup_domain(&mut self, place: &Text, labels: &Labels) {
+        if let Some(name) = labels.get(DEDUP_DOMAIN).filter(|name| !is_written_name(name)) {
+            let advice = "use 1 to 63 of a-z A-Z 0-9 - _ . : and begin with a letter or a digit";
+            self.found(place, format!("{DEDUP_DOMAIN}: {name:?} is not a name"), advice);
+        }
+        for key in labels.keys() {
+            if key != DEDUP_DOMAIN && key.to_ascii_lowercase().starts_with("dedup") {
+                let what = format!("the label {key} does not separate VMs");
+                self.warnings.push(Mistake::of(place, what, format!("write {DEDUP_DOMAIN}")));
+            }
         }
     }
 

@@ -56,6 +56,7 @@ pub(super) struct Server {
     power: Option<u8>,
     #[serde(default)]
     flavor: Flavor,
+    tenant_id: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -89,7 +90,7 @@ impl Server {
     /// `nova/api/openstack/common.py`.
     pub fn vm(self) -> Option<ManagedVm> {
         use ManagedVmState::{Blocked, Busy, Off, Paused, Pinned, Running};
-        let Self { id, status, host, task, power, flavor } = self;
+        let Self { id, status, host, task, power, flavor, tenant_id } = self;
         let host = host?;
         let run =
             |command: &str| format!("it is {status} in Nova; run: openstack server {command} {id}");
@@ -120,6 +121,7 @@ impl Server {
         Some(ManagedVm {
             name: id.as_str().into(),
             uuid: id,
+            project: tenant_id,
             host: host.as_str().into(),
             memory_bytes,
             state,

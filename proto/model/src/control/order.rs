@@ -5,7 +5,9 @@ use std::sync::Arc;
 use super::GuestOrder;
 use crate::carrier::{CarrierPeer, Carry};
 use crate::protection::Duty;
-use crate::{Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, VmName};
+use crate::{
+    Crossing, DedupDomains, Generation, HostId, HostName, MigrationId, MoveOptions, VmName,
+};
 
 /// What an agent is told. Each order may come more than once, and late.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,6 +71,8 @@ pub enum Order {
     /// All carriers of the site. Replaces the list before.
     Carriers(Arc<[CarrierPeer]>),
     Carry(Carry),
+    /// The dedup domains of all its VMs. Replaces the table before.
+    DedupDomains(Arc<DedupDomains>),
 }
 
 /// How a VM arrives.

@@ -21,6 +21,8 @@ pub struct Hello {
     pub memory_bytes: u64,
     /// Its version, for people.
     pub agent_version: String,
+    /// It keeps dedup domains apart.
+    pub dedup_domains: bool,
     /// Its start.
     pub boot: BootId,
     /// Its installation; none if it is from before these were told apart.

@@ -30,6 +30,8 @@ pub struct Vm {
     /// From the inventory.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// It shares content only with VMs of the same one; `none`: with no VM.
+    pub dedup_domain: String,
     /// The site's manager owns it.
     #[serde(skip)]
     pub managed: bool,

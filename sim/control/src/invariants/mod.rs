@@ -304,6 +304,7 @@ fn order_name(order: &Order) -> &'static str {
         Order::DiscardTarget(..) => "DiscardTarget",
         Order::SwitchoverGrant(_) => "SwitchoverGrant",
         Order::Duties(_) => "Duties",
+        Order::DedupDomains(_) => "DedupDomains",
         Order::Carriers(_) | Order::Carry(_) => "Carry",
         Order::Guest(_) => "Guest",
         Order::GroupSuspended(_) => "GroupSuspended",

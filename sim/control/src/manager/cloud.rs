@@ -106,7 +106,15 @@ impl Cloud {
             let advice = String::new();
             Server {
                 qemu: host.clone(),
-                record: ManagedVm { name, uuid, host, memory_bytes: 1 << 30, state, advice },
+                record: ManagedVm {
+                    name,
+                    uuid,
+                    host,
+                    memory_bytes: 1 << 30,
+                    state,
+                    advice,
+                    project: None,
+                },
                 requests: Vec::new(),
             }
         };

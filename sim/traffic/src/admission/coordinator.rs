@@ -105,6 +105,7 @@ impl Coordinator {
                 page_addr: String::new(),
                 memory_bytes: self.memory[number],
                 agent_version: String::new(),
+                dedup_domains: false,
                 boot: BootId::new(format!("boot-{number}")),
                 installation: None,
                 vms: self.lists[number].values().cloned().collect(),

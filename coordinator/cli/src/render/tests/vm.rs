@@ -20,6 +20,7 @@ pub(super) fn vms() -> Vec<v1::Vm> {
         migration_id: String::new(),
         managed: false,
         labels: Default::default(),
+        dedup_domain: String::new(),
     };
     let moving = v1::Vm {
         name: "db-3".to_owned(),
@@ -56,6 +57,7 @@ fn vm_detail() -> v1::GetVmResponse {
         vm: Some(v1::Vm {
             managed: false,
             labels: Default::default(),
+            dedup_domain: String::new(),
             name: "db-3".to_owned(),
             host: "r1-h1".to_owned(),
             rack: "r1".to_owned(),
