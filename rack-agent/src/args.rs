@@ -48,6 +48,9 @@ pub enum Command {
         /// Stop scanning after this time, and estimate the rest.
         #[arg(long, default_value = "10min", value_name = "TIME", value_parser = unit::duration)]
         max_time: Duration,
+        /// Count the content that OpenStack's projects have in common as saved.
+        #[arg(long)]
+        one_dedup_domain: bool,
     },
     /// Completions and man pages.
     #[command(flatten)]

@@ -52,10 +52,11 @@ fn main() -> ExitCode {
                 runtime.block_on(enrol::join(&config()?, &token.parse()?))
             }
             Some(Command::Setup(asked)) => runtime.block_on(setup::run(asked, &args.config)),
-            Some(Command::Sample { cpu, max_time }) => {
+            Some(Command::Sample { cpu, max_time, one_dedup_domain }) => {
                 let secret = std::env::var_os("RACKFERRY_ASSESS_SECRET").unwrap_or_default();
                 let secret = secret.into_encoded_bytes();
-                let options = assess::Options { cpu_percent: cpu.into(), max_time, secret };
+                let options =
+                    assess::Options { cpu_percent: cpu.into(), max_time, secret, one_dedup_domain };
                 std::thread::spawn(end_without_reader);
                 let sample = runtime.block_on(assess::sample(options));
                 // A thread may still wait for hung storage.

@@ -72,6 +72,9 @@ pub struct VmSample {
     pub name: String,
     /// Empty if it has none.
     pub uuid: String,
+    /// Its sketches have nothing in common with those of another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup_domain: Option<String>,
     /// None if it could not be read.
     pub memory: Option<MemorySample>,
     /// None if there was no time for all of its memory.

@@ -245,7 +245,7 @@ fn enter(path: &mut String, device: &mut String, tag: &BytesStart<'_>) {
     path.push_str(tag.name().as_ref());
 }
 
-fn attribute(tag: &BytesStart<'_>, name: &str) -> Option<String> {
+pub(crate) fn attribute(tag: &BytesStart<'_>, name: &str) -> Option<String> {
     let found = tag.try_get_attribute(name).ok()??;
     found.normalized_value(XmlVersion::Implicit1_0).ok().map(Cow::into_owned)
 }

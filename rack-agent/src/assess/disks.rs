@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use rackferry_agent_core::scan::Share;
 use rackferry_dedup_index::{
-    PAGE_SIZE, PageHasher, SketchBuilder, SketchKey, VmContent, disks, threshold_bits,
+    DomainKey, PAGE_SIZE, PageHasher, SketchBuilder, SketchKey, VmContent, disks, threshold_bits,
 };
 use rackferry_migrator::stats::CpuMoment;
 use rackferry_model::sample::VmSample;
 use tokio::time::sleep;
 
-use super::memories::{Reader, encoded};
+use super::memories::{Reader, encoded, hasher_of};
 use crate::host::storage::Storage;
 use crate::libvirt::assess::{LocalImages, warning};
 use crate::rack::contents::{Collector, Hashed};
@@ -24,7 +24,7 @@ use crate::rack::scan::lower_priority;
 const READ_WITHIN: Duration = Duration::from_secs(20);
 
 pub struct DiskReader {
-    hasher: Arc<PageHasher>,
+    secret: DomainKey,
     key: SketchKey,
     share: Share,
     storage: Storage,
@@ -36,7 +36,7 @@ impl DiskReader {
     /// `max_time` counts from now.
     pub fn new(memories: &Reader, max_time: Duration) -> Self {
         Self {
-            hasher: Arc::new(PageHasher::new(&memories.key)),
+            secret: DomainKey(memories.key.0),
             key: SketchKey::new(&memories.key, memories.key_id()),
             share: memories.share,
             storage: Storage::default(),
@@ -51,9 +51,10 @@ impl DiskReader {
         let mut vms: Vec<_> = vms.iter_mut().zip(images).collect();
         vms.sort_by_key(|(vm, _)| vm.local_disk_bytes);
         for (vm, images) in vms {
+            let hasher = Arc::new(hasher_of(&self.secret, vm));
             let mut contents = Vec::new();
             for (path, bytes) in images.disks.into_iter().chain(images.bases) {
-                match self.scan(&path, bytes.div_ceil(PAGE_SIZE as u64)).await {
+                match self.scan(&hasher, &path, bytes.div_ceil(PAGE_SIZE as u64)).await {
                     Ok(content) => contents.push(content),
                     Err(error) => {
                         let cause = format!("{} could not be read: {error:#}", path.display());
@@ -65,12 +66,12 @@ impl DiskReader {
         }
     }
 
-    async fn scan(&self, path: &Path, pages: u64) -> Result<VmContent> {
+    async fn scan(&self, hasher: &Arc<PageHasher>, path: &Path, pages: u64) -> Result<VmContent> {
         let sketch = SketchBuilder::new(self.key.clone(), threshold_bits(pages));
         let mut collector = Collector::new(sketch, pages)?;
         let mut next = Some(0);
         while let Some(first) = next.filter(|_| self.start.elapsed() < self.max_time) {
-            let hasher = self.hasher.clone();
+            let hasher = hasher.clone();
             let share = self.share;
             let step = move |path: &Path| {
                 lower_priority();

@@ -66,7 +66,7 @@ impl Reader {
         let mut order: Vec<usize> = (0..self.guests.len()).collect();
         order.sort_by_key(|at| self.guests[*at].as_ref().map_or(0, |guest| guest.memory.pages()));
         for at in order {
-            if let Err(error) = self.scan(at, || start.elapsed() < max_time) {
+            if let Err(error) = self.scan(at, &vms[at], || start.elapsed() < max_time) {
                 self.guests[at] = Err(error);
             }
         }
@@ -101,7 +101,7 @@ impl Reader {
         done
     }
 
-    fn scan(&mut self, at: usize, has_time: impl Fn() -> bool) -> Result<()> {
+    fn scan(&mut self, at: usize, vm: &VmSample, has_time: impl Fn() -> bool) -> Result<()> {
         let Ok(guest) = &self.guests[at] else { return Ok(()) };
         let pages = guest.memory.pages();
         // By its size, a memory that is mostly empty would get too few hashes.
@@ -109,7 +109,7 @@ impl Reader {
         let key = SketchKey::new(&self.key, self.key_id());
         let mut collector =
             Collector::new(SketchBuilder::new(key, threshold_bits(filled.max(pages / 64))), pages)?;
-        let hasher = PageHasher::new(&self.key);
+        let hasher = hasher_of(&self.key, vm);
         let mut hashed = Hashed::default();
         for first in (0..pages).step_by(PIECE_PAGES as usize) {
             let piece = first..pages.min(first + u64::from(PIECE_PAGES));
@@ -128,6 +128,12 @@ impl Reader {
         }
         Ok(())
     }
+}
+
+/// Equal pages of different dedup domains get unrelated digests.
+pub fn hasher_of(key: &DomainKey, vm: &VmSample) -> PageHasher {
+    let derived = |name: &String| blake3::keyed_hash(&key.0, name.as_bytes()).into();
+    PageHasher::new(&DomainKey(vm.dedup_domain.as_ref().map_or(key.0, derived)))
 }
 
 pub fn encoded(content: &VmContent) -> Scan {

@@ -25,6 +25,8 @@ pub struct Options {
     pub max_time: Duration,
     /// Keys the sketches; may be empty.
     pub secret: Vec<u8>,
+    /// Nova's projects share content.
+    pub one_dedup_domain: bool,
 }
 
 pub async fn sample(options: Options) -> Result<HostSample> {
@@ -41,7 +43,10 @@ pub async fn sample(options: Options) -> Result<HostSample> {
             contained.len()
         ));
     }
-    let (vms, images) = check_all(&qemus).await;
+    let (mut vms, images) = check_all(&qemus).await;
+    if options.one_dedup_domain {
+        vms.iter_mut().for_each(|vm| vm.dedup_domain = None);
+    }
     let reader = Reader::new(&options.secret, share);
     let key_id = reader.key_id();
     let disks = DiskReader::new(&reader, options.max_time);

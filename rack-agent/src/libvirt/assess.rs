@@ -7,10 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures::{StreamExt, stream};
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::domain::{Description, Obstacle};
+use rackferry_libvirt::domain::{Description, Obstacle, nova_project};
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_migrator::qmp::Accelerator;
+use rackferry_model::DedupDomain;
 use rackferry_model::sample::{Finding, VmSample};
 use rackferry_proto::v1;
 use tokio::sync::OnceCell;
@@ -54,6 +55,8 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages
     let check = async |qemu: &ForeignQemu| {
         let mut vm =
             VmSample { name: qemu.name.clone(), uuid: qemu.uuid.clone(), ..VmSample::default() };
+        // A server of Nova shares nothing unless its project is found.
+        vm.dedup_domain = (qemu.name == qemu.uuid).then(|| qemu.uuid.clone());
         let mut images = LocalImages::default();
         if let Some(finding) = without_libvirt(qemu) {
             vm.findings.push(finding);
@@ -101,6 +104,9 @@ async fn domain(
 ) -> Result<()> {
     let domain = client.call(call::lookup_by_uuid(Uuid::parse_str(&vm.uuid)?.into_bytes())).await?;
     let xml = super::xml::live(client, &domain).await?;
+    if let Some(project) = nova_project(&xml) {
+        vm.dedup_domain = Some(DedupDomain::of_project(&project).to_string());
+    }
     let description = Description::read(&xml)?;
     note_user(&xml);
     // libvirt also knows which folders this host exports. Its refusal is reported below.

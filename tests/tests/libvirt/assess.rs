@@ -68,3 +68,36 @@ fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
     assert_eq!(copies(&plan["forecast"]["core_bytes"]["expected"]), 1.0, "{plan:#}");
     assert_eq!(verdicts(&site.cli_outcome(&["check", "a"]).unwrap()), verdicts(&report));
 }
+
+#[test]
+#[ignore = "samples twice, for 16 s each"]
+fn assess_counts_no_saving_between_projects() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let hosts = Hosts::start(&lab, Disks::Shared).unwrap();
+    let source = hosts.libvirts().of(lab.host("a", 1)).unwrap();
+    let mut noise = vec![0; NOISE];
+    blake3::Hasher::new().finalize_xof().fill(&mut noise);
+    let loaded = lab.folder().join("noise");
+    fs::write(&loaded, &noise).unwrap();
+    for (name, project) in [("one", "p"), ("two", "p"), ("three", "q")] {
+        let xml = format!(
+            "<domain type='qemu' xmlns:q='http://libvirt.org/schemas/domain/qemu/1.0'><name>{name}</name>
+             <metadata><n:instance xmlns:n='http://openstack.org/xmlns/libvirt/nova/1.1'>
+             <n:owner><n:project uuid='{project}'>shop</n:project></n:owner></n:instance></metadata>
+             <memory>65536</memory><os><type machine='q35'>hvm</type></os>
+             <q:commandline><q:arg value='-device'/><q:arg value='loader,addr=0x1000000,file={}'/>
+             </q:commandline></domain>",
+            loaded.display()
+        );
+        source.start_xml(name, &xml).unwrap();
+    }
+    for (option, copies) in [(None, 2.0), (Some("--one-dedup-domain"), 1.0)] {
+        let mut assess = Settings::default().program("rackferry");
+        assess.args(["assess", "-o", "json"]).args(option);
+        let output = hosts.run(&source.host, &assess).unwrap();
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let sent = report["core_bytes"]["rackferry"].as_f64().unwrap_or_default();
+        assert_eq!((sent / NOISE as f64).round(), copies, "{report:#}");
+        assert_eq!(report["warnings"].to_string().contains("2 dedup domains"), option.is_none());
+    }
+}

@@ -2,7 +2,7 @@
 
 pub mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_forecast::{AssessedVm, Assessment, Bottleneck, Comparison, Ending, PlanForecast};
@@ -61,6 +61,7 @@ impl Report {
     pub fn new(mut hosts: Vec<Host>, link: u64) -> Result<Self, Failure> {
         hosts.sort_by_key(|host| (host.sample.host.clone(), host.sample.cpus.kernel));
         let mut report = Self { link_bytes_per_second: link, ..Self::default() };
+        report.warnings.extend(separated(&hosts));
         let mut assessment = Assessment::default();
         let mut uuids = BTreeMap::new();
         for Host { sample: host, contents, disks } in hosts {
@@ -151,6 +152,17 @@ impl Vm {
             name: None,
         }
     }
+}
+
+fn separated(hosts: &[Host]) -> Option<String> {
+    let vms = hosts.iter().flat_map(|host| &host.sample.vms);
+    let count = vms.map(|vm| &vm.dedup_domain).collect::<BTreeSet<_>>().len();
+    (count > 1).then(|| {
+        format!(
+            "no saving is counted between {count} dedup domains, not even of public images; if \
+             OpenStack's projects may share content, sample with --one-dedup-domain"
+        )
+    })
 }
 
 fn too_busy([_, zstd, ours]: &[Ending; 3]) -> Finding {

@@ -63,6 +63,7 @@ fn sample(args: &Assess) -> Result<String, Failure> {
     let max_ms = in_millis(args.max_time);
     let mut command = Command::new(program(AGENT));
     command.args(["sample", &format!("--cpu={}%", args.cpu), &format!("--max-time={max_ms}ms")]);
+    command.args(args.one_dedup_domain.then_some("--one-dedup-domain"));
     let agent = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|why| {
         Failure::Local(match why.kind() {
             ErrorKind::NotFound => format!(

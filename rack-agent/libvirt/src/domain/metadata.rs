@@ -6,6 +6,8 @@ use quick_xml::name::{Namespace, ResolveResult};
 
 /// Namespace of the element of `<metadata>` that has a domain's labels.
 const LABELS: &str = "urn:rackferry:labels";
+/// A version follows.
+const NOVA: &str = "http://openstack.org/xmlns/libvirt/nova/";
 
 /// libvirt keeps one element in `<metadata>` for each program, by its namespace.
 pub(super) fn namespaces_of_metadata(xml: &str) -> Vec<String> {
@@ -57,4 +59,21 @@ pub fn labels(xml: &str) -> Vec<String> {
         }
     }
     text.replace(',', " ").split_whitespace().map(str::to_owned).collect()
+}
+
+/// The id of the project that Nova has noted as a domain's owner.
+#[must_use]
+pub fn nova_project(xml: &str) -> Option<String> {
+    let mut reader = NsReader::from_str(xml);
+    loop {
+        match reader.read_resolved_event().ok()? {
+            (ResolveResult::Bound(Namespace(name)), Event::Start(tag) | Event::Empty(tag))
+                if name.starts_with(NOVA) && tag.local_name().as_ref() == "project" =>
+            {
+                return crate::needs::attribute(&tag, "uuid");
+            }
+            (_, Event::Eof) => return None,
+            _ => {}
+        }
+    }
 }

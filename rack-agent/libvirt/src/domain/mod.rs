@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use quick_xml::DeError;
 
-pub use metadata::labels;
+pub use metadata::{labels, nova_project};
 pub use obstacles::Obstacle;
 
 use crate::functions::interfaces;

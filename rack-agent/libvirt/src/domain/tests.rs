@@ -111,6 +111,17 @@ fn a_port_is_found_beside_a_channel_with_two_sources() {
 }
 
 #[test]
+fn the_project_is_the_owner_that_nova_has_noted() {
+    let noted = "<metadata><o:project xmlns:o='urn:o' uuid='other'/>
+        <n:instance xmlns:n='http://openstack.org/xmlns/libvirt/nova/1.1'>
+        <n:name>&lt;n:project uuid='chosen'/></n:name>
+        <n:owner><n:user uuid='u'>me</n:user><n:project uuid='p'>shop</n:project></n:owner>
+        </n:instance></metadata><os>";
+    assert_eq!(super::nova_project(&XML.replace("<os>", noted)).as_deref(), Some("p"));
+    assert_eq!(super::nova_project(XML), None);
+}
+
+#[test]
 fn labels_are_the_words_of_our_namespace() {
     let of =
         |inner: &str| labels(&XML.replace("<os>", &format!("<metadata>{inner}</metadata><os>")));
