@@ -28,5 +28,6 @@ mod recover;
 mod released;
 mod seeding;
 mod slurm;
+mod tenants;
 mod time_left;
 mod upgrade;

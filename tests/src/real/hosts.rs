@@ -85,11 +85,20 @@ impl<'a> Hosts<'a> {
 
     /// Starts Rackferry with its default settings, but for the [indexed images](Self::indexed).
     pub fn site(&self, guests: &[Guest]) -> Result<Site<'a>> {
+        self.site_with(guests, "")
+    }
+
+    /// The same, and the guests' base images are public.
+    pub fn public_site(&self, guests: &[Guest]) -> Result<Site<'a>> {
+        self.site_with(guests, format!("public_images = {:?}\n", bases(guests)).leak())
+    }
+
+    fn site_with(&self, guests: &[Guest], all: &'static str) -> Result<Site<'a>> {
         let images = self.indexed(guests);
-        let scan = if images.is_empty() { "" } else { format!("images = {images:?}").leak() };
+        let scan = if images.is_empty() { all } else { format!("{all}images = {images:?}").leak() };
         let site = Site::up(
             self.lab,
-            Settings { libvirt: true, scan: ["", scan], ..Settings::default() },
+            Settings { libvirt: true, scan: [all, scan], ..Settings::default() },
         )?;
         for host in self.lab.rack("b") {
             images.iter().try_for_each(|image| self.lab.wait_indexed(host, &text(image)))?;
@@ -99,9 +108,7 @@ impl<'a> Hosts<'a> {
 
     /// The images that the target rack has indexed.
     pub fn indexed(&self, guests: &[Guest]) -> Vec<PathBuf> {
-        let mut images: Vec<_> =
-            guests.iter().map(|it| it.level.folder().join("system.raw")).collect();
-        images.dedup();
+        let mut images = bases(guests);
         match self.disks {
             Disks::Shared | Disks::Local => images.clear(),
             Disks::Nearby => images
@@ -305,6 +312,12 @@ ip={address}:::255.255.255.0:{name}:eth0:off systemd.wants={unit}</cmdline>
             prefix = self.lab.prefix(),
         )
     }
+}
+
+fn bases(guests: &[Guest]) -> Vec<PathBuf> {
+    let mut images: Vec<_> = guests.iter().map(|it| it.level.folder().join("system.raw")).collect();
+    images.dedup();
+    images
 }
 
 fn create_image(path: &Path, options: &[&str]) -> Result<()> {

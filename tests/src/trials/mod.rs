@@ -15,4 +15,5 @@ pub mod pauses;
 pub mod protect;
 pub mod silence;
 mod silent;
+pub mod tenants;
 pub mod upgrade;

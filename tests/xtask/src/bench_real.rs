@@ -29,6 +29,10 @@ pub struct Arguments {
     /// Also measure the way back to a rack that has kept its images, after so many seconds.
     #[arg(long, value_name = "SECONDS", requires = "disks")]
     back: Option<u64>,
+    /// Instead, compare one dedup domain with those of so many projects, whose images are public.
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["only", "back", "forecasts"])]
+    #[arg(value_parser = clap::value_parser!(u8).range(2..=8))]
+    projects: Option<u8>,
     /// Instead, compare plans with so many evacuations of differing guests, links and loads.
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["guests", "core", "load", "disks", "only"])]
     forecasts: Option<u64>,
@@ -61,9 +65,19 @@ fn compare(arguments: &Arguments) -> Result<Vec<Figures>> {
     let mut all = Vec::new();
     for &load in &arguments.load {
         let case = Case { guests: GUESTS[..guests.into()].to_vec(), load, core };
+        let title = format!("{guests} real guests, {load:?}, {disks:?} disks, core link {core}");
+        if let Some(count) = arguments.projects {
+            let run = |tenants| real::of_tenants(&case, disks, tenants).inspect(progress);
+            let both = [run(1)?, run(count.into())?];
+            show(
+                arguments,
+                &format!("\n{}\n{}", title.to_lowercase(), real::tenants(&both, count)),
+            );
+            all.extend(both);
+            continue;
+        }
         let run = |method: &Method| real::run(&case, disks, *method).inspect(progress);
         let methods = arguments.only.iter().map(run).collect::<Result<Vec<_>>>()?;
-        let title = format!("{guests} real guests, {load:?}, {disks:?} disks, core link {core}");
         show(arguments, &format!("\n{}\n{}", title.to_lowercase(), real::comparison(&methods)));
         if let Some(seconds) = arguments.back {
             let bytes = real::way_back(&case, Duration::from_secs(seconds))?;

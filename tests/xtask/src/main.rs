@@ -28,6 +28,7 @@ mod run;
 mod setup;
 mod silence;
 mod simulate;
+mod tenants;
 mod test;
 mod tracking;
 mod trial;
@@ -61,6 +62,8 @@ enum Command {
     Bench(bench::Bench),
     /// Compare the downtime of carried migrations with that of stock QEMU.
     Carrier(carrier::Arguments),
+    /// Measure what a VM sends with and without another tenant's VM of the same content.
+    Tenants(tenants::Arguments),
     /// Inject faults while guests move, and check that no VM is lost or runs twice. Needs
     /// root.
     Faults(faults::Arguments),
@@ -110,6 +113,7 @@ fn main() -> Result<()> {
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Bench(bench) => bench::run(&bench),
         Command::Carrier(arguments) => carrier::run(&arguments),
+        Command::Tenants(arguments) => tenants::run(&arguments),
         Command::Faults(arguments) => faults::run(arguments),
         Command::Fabric(arguments) => fabric::run(arguments),
         Command::Functions(arguments) => functions::run(&arguments),

@@ -63,8 +63,18 @@ pub fn import(site: &Site<'_>) -> Result<()> {
 
 /// The same with another rate of the core link.
 pub fn import_with(site: &Site<'_>, core: Rate) -> Result<()> {
+    import_dedup_domains(site, core, &[])
+}
+
+/// The same with VMs, each in the dedup domain of this number.
+pub fn import_dedup_domains(site: &Site<'_>, core: Rate, vms: &[(&str, usize)]) -> Result<()> {
+    let mut text = inventory(site.lab(), core);
+    text.extend(vms.first().map(|_| "\nvms:\n"));
+    for (vm, number) in vms {
+        text += &format!("  - {{name: '{vm}', labels: {{dedup_domain: tenant-{number}}}}}\n");
+    }
     let file = site.lab().folder().join("inventory.yaml");
-    std::fs::write(&file, inventory(site.lab(), core))?;
+    std::fs::write(&file, text)?;
     let file = file.to_str().context("a lab's folder has a plain name")?;
     site.cli_json(&["inventory", "import", file]).map(drop)
 }

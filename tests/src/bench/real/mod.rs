@@ -13,7 +13,7 @@ use rackferry_test_support::Wait;
 use serde_json::Value;
 
 pub use figures::{Figures, Method};
-pub use table::{comparison, forecasts};
+pub use table::{comparison, forecasts, tenants};
 
 use super::baseline::at_a_time;
 use super::evacuate::{MOVES, Sampler};
@@ -30,6 +30,7 @@ const HOSTS: u8 = 2;
 /// Restored guests are slow until QEMU has translated their code again.
 const SETTLE: Duration = Duration::from_secs(5);
 const FORGOTTEN_WAIT: Duration = Duration::from_secs(60);
+const PUBLIC_WAIT: Duration = Duration::from_secs(600);
 
 /// What leaves rack `a`, and how.
 #[derive(Clone, Debug)]
@@ -77,6 +78,24 @@ pub fn run(case: &Case, disks: Disks, method: Method) -> Result<Figures> {
     let has_bound = method == Method::Rackferry && disks != Disks::Shared;
     let bound_bytes = has_bound.then(|| bound(&hosts, &case.guests)).transpose()?;
     Ok(Figures { assessment, bound_bytes, ..figures })
+}
+
+/// Moves the guests of so many tenants, whose base images are public. One has the site to itself.
+pub fn of_tenants(case: &Case, disks: Disks, tenants: usize) -> Result<Figures> {
+    let lab = Lab::up(&Topology::of(HOSTS))?;
+    let hosts = Hosts::start(&lab, disks)?;
+    if tenants == 1 {
+        let site = hosts.site(&case.guests)?;
+        return Running::start(&hosts, case)?.evacuate(&site);
+    }
+    let site = hosts.public_site(&case.guests)?;
+    let vms: Vec<_> = case.names().into_iter().zip((0..tenants).cycle()).collect();
+    limit::import_dedup_domains(&site, case.core, &vms)?;
+    for host in lab.hosts() {
+        let (agent, line) = (format!("agent-{}", host.name()), "public images are read");
+        Wait::within(PUBLIC_WAIT).try_until(line, || Ok(lab.printed(&agent).contains(line)))?;
+    }
+    Running::start(&hosts, case)?.plan_and_apply(&site)
 }
 
 /// Evacuates rack `a`, which keeps its images, and restores it after so long. Returns the bytes of
@@ -182,6 +201,10 @@ impl<'a> Running<'a> {
 
     fn evacuate(self, site: &Site<'_>) -> Result<Figures> {
         limit::import_with(site, self.case.core)?;
+        self.plan_and_apply(site)
+    }
+
+    fn plan_and_apply(self, site: &Site<'_>) -> Result<Figures> {
         site.wait_listed(&self.case.names())?;
         let file = text(&site.lab().folder().join("plan.json"));
         // Other QEMUs on this machine make the exit codes 4.

@@ -43,6 +43,31 @@ pub fn comparison(all: &[Figures]) -> String {
     table.to_string()
 }
 
+/// The guests in one dedup domain, and in so many.
+pub fn tenants([one, many]: &[Figures; 2], count: u8) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::ASCII_MARKDOWN);
+    table.set_header([
+        "dedup domains",
+        "core link",
+        "over one",
+        "from images",
+        "time",
+        "planned / sent bytes",
+    ]);
+    table.add_rows([(1, one), (count, many)].map(|(count, it)| {
+        [
+            count.to_string(),
+            bytes(it.core_bytes),
+            ratio(Some(it.core_bytes as f64 / one.core_bytes as f64)),
+            it.storage_bytes.map(bytes).unwrap_or_default(),
+            format!("{:.1} s", it.seconds),
+            ratio(it.planned_over_sent()),
+        ]
+    }));
+    table.to_string()
+}
+
 /// Evacuations beside their plans, and how often the intervals held.
 pub fn forecasts(all: &[Figures]) -> String {
     let mut table = Table::new();
