@@ -107,7 +107,28 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Writes the bytes of a piece, and calls `hole` for each page that is left out. Returns the
+/// Overwrites a buffer from its start. Holes keep what it had: zeroing them would cost as much as
+/// filling them.
+struct Overwriter<'a> {
+    bytes: &'a mut Vec<u8>,
+    end: usize,
+}
+
+impl Overwriter<'_> {
+    fn skip(&mut self, len: usize) -> &mut [u8] {
+        self.end += len;
+        while self.bytes.len() < self.end {
+            self.bytes.extend_from_slice(&[0; PAGE_SIZE]);
+        }
+        &mut self.bytes[self.end - len..self.end]
+    }
+
+    fn put(&mut self, bytes: &[u8]) {
+        self.skip(bytes.len()).copy_from_slice(bytes);
+    }
+}
+
+/// Makes `bytes` those of a piece, and calls `hole` for each page that is left out. Returns the
 /// checksum.
 pub(super) fn read(
     layout: &[u8],
@@ -116,31 +137,33 @@ pub(super) fn read(
 ) -> Result<u64, FrameError> {
     let mut reader = Reader::new(layout);
     let checksum = reader.u64()?;
+    let mut out = Overwriter { bytes, end: 0 };
     let mut next = FIRST;
     while !reader.is_empty() {
         match reader.u8()? {
             BYTES => {
                 let len = reader.count(1)?;
-                bytes.extend_from_slice(reader.bytes(len)?);
+                out.put(reader.bytes(len)?);
             }
             SEEK => next = PageId { block: reader.u16()?, page: reader.u32()? },
             ZERO_RECORD => {
-                bytes.extend_from_slice(&zero_record(next));
+                out.put(&zero_record(next));
                 next = after(next);
             }
             instruction @ (CONTENT | PAGE_RECORD) => {
                 if instruction == PAGE_RECORD {
-                    bytes.extend_from_slice(&header(next, RAM_PAGE));
+                    out.put(&header(next, RAM_PAGE));
                 }
-                hole(next, bytes.len());
-                bytes.extend_from_slice(&[0; PAGE_SIZE]);
+                hole(next, out.end);
+                out.skip(PAGE_SIZE);
                 next = after(next);
             }
             other => return Err(FrameError::Value { field: "instruction", value: other.into() }),
         }
-        if bytes.len() > PIECE_BYTES {
-            return Err(FrameError::Count(bytes.len()));
+        if out.end > PIECE_BYTES {
+            return Err(FrameError::Count(out.end));
         }
     }
+    out.bytes.truncate(out.end);
     Ok(checksum)
 }

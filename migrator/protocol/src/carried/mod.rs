@@ -8,7 +8,6 @@
 
 mod layout;
 mod mirror;
-mod multifd;
 mod reassembly;
 mod splitter;
 mod written;

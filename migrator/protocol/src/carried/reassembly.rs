@@ -123,7 +123,6 @@ impl Reassembly {
     pub fn give_back(&mut self, mut piece: Piece) {
         // Hundreds of small pieces may wait: they must not each inherit a large buffer.
         if self.spare.len() < SPARE && piece.bytes.len() * 4 >= piece.bytes.capacity() {
-            piece.bytes.clear();
             piece.holes.clear();
             self.spare.push(Piece { filled: 0, ..piece });
         }

@@ -3,10 +3,11 @@
 use rackferry_dedup_index::is_zero;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::block_of;
 use super::layout::Writer;
 use super::mirror::{Mirror, Writes};
-use super::{block_of, multifd};
 use crate::nbd;
+use crate::stream::multifd::{self, ChannelParser};
 use crate::stream::wire::STREAM_MAGIC;
 use crate::stream::{Blocks, Item, PageId, StreamParser};
 
@@ -15,7 +16,7 @@ enum Parser {
     #[default]
     Unknown,
     Main(Box<StreamParser>),
-    Multifd(multifd::Channel),
+    Multifd(Box<ChannelParser>),
     Nbd(Mirror),
     /// TLS, or anything else.
     Other,
@@ -90,6 +91,8 @@ impl Splitter {
                         },
                     );
                 }
+                // A packet has no records of zeros.
+                Item::Zero { .. } if matches!(self.parser, Parser::Multifd(_)) => cut.zeros += 1,
                 Item::Zero { block, page } => {
                     writer.zero(PageId { block, page });
                     cut.zeros += 1;
@@ -102,9 +105,6 @@ impl Splitter {
             }
         }
         writer.finish();
-        if let Parser::Multifd(channel) = &mut self.parser {
-            cut.zeros = std::mem::take(&mut channel.zeros);
-        }
         self.pieces += 1;
         cut
     }
@@ -139,9 +139,7 @@ impl Splitter {
                 let PageId { block, page } = parser.last_page()?;
                 Some((parser.blocks().get(block)?.name.as_bytes(), page))
             }
-            Parser::Multifd(channel) => {
-                channel.last.map(|id| (&*channel.blocks[usize::from(id.block)], id.page))
-            }
+            Parser::Multifd(channel) => channel.last_page(),
             Parser::Unknown | Parser::Nbd(_) | Parser::Other => None,
         }
     }
@@ -160,7 +158,7 @@ impl Splitter {
         if let (Parser::Unknown, Some(magic)) = (&self.parser, buf.first_chunk()) {
             self.parser = match u32::from_be_bytes(*magic) {
                 STREAM_MAGIC => Parser::Main(Box::new(StreamParser::onlooker())),
-                crate::stream::multifd::MAGIC => Parser::Multifd(multifd::Channel::default()),
+                multifd::MAGIC => Parser::Multifd(Box::new(ChannelParser::onlooker())),
                 _ if nbd::is_client(magic) => Parser::Nbd(Mirror::new()),
                 _ => Parser::Other,
             };
@@ -171,9 +169,9 @@ impl Splitter {
             Parser::Main(parser) => {
                 parser.parse(buf, &mut self.items).map_err(|error| error.to_string())
             }
-            Parser::Multifd(channel) => channel
-                .parse(buf, &mut self.items)
-                .ok_or_else(|| "a multifd packet is compressed, or of an unknown kind".to_owned()),
+            Parser::Multifd(channel) => channel.parse(buf, &mut self.items).map_err(|error| {
+                format!("a multifd packet is compressed, or of an unknown kind: {error}")
+            }),
             Parser::Nbd(_) if self.leaves_blocks => Ok(buf.len()),
             Parser::Nbd(mirror) => mirror
                 .parse(buf, &mut self.items, writes)

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use super::error::{Malformed, Refusal, StreamError};
 use super::wire::{Cursor, Halt, PAGE_SIZE, RAM_FLAGS, Step};
-use super::{Blocks, Item, PageId};
+use super::{Blocks, Item, MAX_BLOCKS, PageId};
 
 pub(crate) const MAGIC: u32 = 0x1122_3344;
-pub(crate) const GREETING: usize = 64;
+const GREETING: usize = 64;
 const VERSION: u32 = 1;
 /// Every packet has room for so many offsets, whatever its header states.
 const OFFSETS: usize = 128;
@@ -15,16 +15,16 @@ const OFFSETS: usize = 128;
 const SYNC: u32 = 1;
 
 /// The header of a packet. The contents of its `pages` follow it.
-pub(crate) struct Packet<'a> {
-    pub block: &'a [u8],
-    pub pages: &'a [[u8; 8]],
-    pub zeros: &'a [[u8; 8]],
+struct Packet<'a> {
+    block: &'a [u8],
+    pages: &'a [[u8; 8]],
+    zeros: &'a [[u8; 8]],
     /// A barrier follows its pages.
     ends_interval: bool,
 }
 
 impl<'a> Packet<'a> {
-    pub fn read(cursor: &mut Cursor<'a>) -> Step<Self> {
+    fn read(cursor: &mut Cursor<'a>) -> Step<Self> {
         let flags = match (cursor.be32()?, cursor.be32()?, cursor.be32()?) {
             (MAGIC, VERSION, flags @ (0 | SYNC)) => flags,
             (MAGIC, VERSION, flags) => return Err(Refusal::MultifdFlags(flags).into()),
@@ -56,7 +56,11 @@ pub(super) fn pass_barrier(interval: &mut u32) -> Step<Item> {
 /// Takes one channel apart, as its bytes arrive.
 #[derive(Debug, Default)]
 pub struct ChannelParser {
-    blocks: Blocks,
+    /// None for an onlooker.
+    blocks: Option<Blocks>,
+    /// An onlooker numbers the blocks in the order in which the channel names them.
+    named: Vec<Box<[u8]>>,
+    last: Option<PageId>,
     offset: u64,
     is_greeted: bool,
     interval: u32,
@@ -68,7 +72,18 @@ pub struct ChannelParser {
 impl ChannelParser {
     /// `blocks` are those of the main stream.
     pub fn new(blocks: Blocks) -> Self {
-        Self { blocks, ..Self::default() }
+        Self { blocks: Some(blocks), ..Self::default() }
+    }
+
+    /// For a channel without its main stream. Pages stay in the order of their contents.
+    pub(crate) fn onlooker() -> Self {
+        Self::default()
+    }
+
+    /// Of an onlooker: the block's name and the highest page of the latest packet with pages.
+    pub(crate) fn last_page(&self) -> Option<(&[u8], u32)> {
+        let PageId { block, page } = self.last?;
+        Some((&**self.named.get(usize::from(block))?, page))
     }
 
     /// As [`StreamParser::parse`](super::StreamParser::parse). Not to be called after an error.
@@ -87,8 +102,10 @@ impl ChannelParser {
             }
         };
         // QEMU's search for zeros shuffles a packet; neighbours are cheaper to send and to place.
-        for pages in items[own..].split_mut(|item| item.page().is_none()) {
-            pages.sort_by_key(Item::page);
+        if self.blocks.is_some() {
+            for pages in items[own..].split_mut(|item| item.page().is_none()) {
+                pages.sort_by_key(Item::page);
+            }
         }
         self.offset += used as u64;
         Ok(used)
@@ -116,11 +133,12 @@ impl ChannelParser {
         if packet.pages.is_empty() && packet.zeros.is_empty() {
             return Ok(());
         }
-        let block = self.blocks.find(packet.block).ok_or(Malformed::UnknownBlock)?;
+        let block = self.block(packet.block).ok_or(Malformed::UnknownBlock)?;
+        let has = |page| self.blocks.as_ref().is_none_or(|all| all.contains(block, page));
         let page = |offset: &[u8; 8]| {
             let offset = u64::from_be_bytes(*offset);
             let page = u32::try_from(offset / PAGE_SIZE as u64).ok();
-            page.filter(|page| offset & RAM_FLAGS == 0 && self.blocks.contains(block, *page))
+            page.filter(|page| offset & RAM_FLAGS == 0 && has(*page))
                 .ok_or(Malformed::PageOutsideBlock { block, offset })
         };
         for offset in packet.pages {
@@ -129,6 +147,20 @@ impl ChannelParser {
         for offset in packet.zeros {
             items.push(Item::Zero { block, page: page(offset)? });
         }
+        let highest = packet.pages.iter().chain(packet.zeros).max();
+        self.last = highest.map(page).transpose()?.map(|page| PageId { block, page });
         Ok(())
+    }
+
+    fn block(&mut self, name: &[u8]) -> Option<u16> {
+        if let Some(blocks) = &self.blocks {
+            return blocks.find(name);
+        }
+        let known = self.named.iter().position(|known| **known == *name);
+        if known.is_none() {
+            self.named.push(name.into());
+        }
+        let number = known.unwrap_or(self.named.len() - 1);
+        (number < MAX_BLOCKS).then_some(number as u16)
     }
 }
