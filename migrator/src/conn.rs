@@ -79,7 +79,10 @@ const READ_AHEAD: usize = 128 << 10;
 /// Bytes that the socket of a session, or of a disk, takes in beyond what it may put on the link
 /// now: what a stopped VM's last bytes would have to wait behind, times the sessions that share the
 /// link.
-const UNSENT_MAX: u32 = 32 << 10;
+pub(crate) const UNSENT_MAX: u32 = 32 << 10;
+
+/// Bytes that TLS encrypts for one system call of a manager's connection.
+const WRITTEN_AT_ONCE: usize = 256 << 10;
 
 /// How long a peer may take to greet.
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
@@ -127,18 +130,20 @@ pub struct FrameWriter<W> {
     is_direct: bool,
     /// Of the protocol; not known without TLS.
     version: Option<usize>,
+    /// Another descriptor of the socket, at the source of a manager's connection.
+    pub(crate) socket: Option<std::net::TcpStream>,
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// Frames into `inner`.
     pub fn new(inner: W, checksums: Checksums) -> Self {
-        Self { inner, checksums, is_direct: false, version: None }
+        Self { inner, checksums, is_direct: false, version: None, socket: None }
     }
 
     /// The same frames into something around its inside.
     pub fn around<X>(self, around: impl FnOnce(W) -> X) -> FrameWriter<X> {
-        let Self { inner, checksums, is_direct, version } = self;
-        FrameWriter { inner: around(inner), checksums, is_direct, version }
+        let Self { inner, checksums, is_direct, version, socket } = self;
+        FrameWriter { inner: around(inner), checksums, is_direct, version, socket }
     }
 
     /// What the frames are written to.
@@ -253,7 +258,10 @@ async fn call(
     }
     let Some(tls) = tls else { return Ok((plain(stream), None)) };
     let stream = BufReader::with_capacity(READ_AHEAD, stream);
-    let (stream, peer) = tls.connect(stream, Who::Agent, Purpose::Pages).await?;
+    let (mut stream, peer) = tls.connect(stream, Who::Agent, Purpose::Pages).await?;
+    if let (Role::Carried { .. }, Secured::Client(client)) = (role, &mut stream) {
+        client.get_mut().1.set_buffer_limit(Some(WRITTEN_AT_ONCE));
+    }
     let version = Some(rackferry_tls::links::pages_version(&stream));
     if peer.name == host { Ok((secured(stream), version)) } else { Err(ConnError::Stranger(peer)) }
 }
@@ -316,7 +324,10 @@ pub async fn dial_marked(
     let greeting = async {
         let stream = TcpStream::connect(addr).await?;
         let marks = Marks::of(&stream, dscp)?;
-        let (framed, _) = call(stream, host, &hello.role, tls).await?;
+        let is_carried = matches!(hello.role, Role::Carried { .. });
+        let socket = is_carried.then(|| SockRef::from(&stream).try_clone()).transpose()?;
+        let (mut framed, _) = call(stream, host, &hello.role, tls).await?;
+        framed.1.socket = socket.map(Into::into);
         Ok((greet(framed, hello).await?, marks))
     };
     in_time(greeting).await

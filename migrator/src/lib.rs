@@ -28,5 +28,6 @@ pub mod socket;
 pub mod source;
 pub mod stats;
 pub mod target;
+pub mod tcp_diag;
 pub mod uplink;
 pub mod vm;

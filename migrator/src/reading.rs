@@ -16,6 +16,8 @@ pub struct Reading {
     straight: watch::Sender<bool>,
     /// A carrier reads more slowly than it could, so compression costs no time.
     has_time: AtomicBool,
+    /// A carrier's link is free, so compression would only cost time.
+    is_bypassed: AtomicBool,
     /// The pages are the blocks of a disk.
     is_disk: AtomicBool,
 }
@@ -32,6 +34,14 @@ impl Reading {
 
     pub(crate) fn has_time(&self) -> bool {
         self.has_time.load(Relaxed)
+    }
+
+    pub(crate) fn set_bypassed(&self, is_bypassed: bool) {
+        self.is_bypassed.store(is_bypassed, Relaxed);
+    }
+
+    pub(crate) fn is_bypassed(&self) -> bool {
+        self.is_bypassed.load(Relaxed)
     }
 
     pub(crate) fn set_disk(&self, is_disk: bool) {

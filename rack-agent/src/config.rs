@@ -115,6 +115,8 @@ pub struct CarrierSettings {
     pub divert: Divert,
     #[serde(default)]
     pub undiverted: Undiverted,
+    #[serde(default)]
+    pub prefer: Prefer,
     #[serde(default = "libvirt_ports", deserialize_with = "ports")]
     pub ports: RangeInclusive<u16>,
     /// Where migrations to this host go; empty: all its addresses.
@@ -129,6 +131,15 @@ pub enum Divert {
     PreCopy,
     /// The site accepts that a failed agent can lose a VM.
     All,
+}
+
+/// What a lone migration on a free link saves.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Prefer {
+    #[default]
+    Time,
+    Bytes,
 }
 
 /// What becomes of a migration that no agent carries.

@@ -7,6 +7,7 @@ use rackferry_migrator_protocol::stream::{Blocks, PageId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::bypass::{Bypass, Sample};
 use super::pacing::Pacing;
 use crate::memory::guest_blocks;
 
@@ -25,6 +26,8 @@ pub struct Seen {
     pub risk: Option<&'static str>,
     /// Why pages were copied without a look.
     pub unparsed: Option<String>,
+    /// Why the link could not be measured, so that it counted as slow.
+    pub unmeasured: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -34,6 +37,10 @@ struct State {
     /// For each block: its bytes of main memory, and those of later blocks.
     ahead: Vec<(u64, u64)>,
     pacing: Pacing,
+    /// What remained of the first pass when the guest was paused.
+    left_at_pause: u64,
+    may_bypass: bool,
+    bypass: Bypass,
 }
 
 /// Where one connection is.
@@ -48,11 +55,17 @@ pub struct StreamProgress {
     state: Mutex<State>,
     began: Instant,
     paused: watch::Sender<bool>,
+    free: watch::Sender<bool>,
 }
 
 impl Default for StreamProgress {
     fn default() -> Self {
-        Self { state: Mutex::default(), began: Instant::now(), paused: watch::Sender::default() }
+        Self {
+            state: Mutex::default(),
+            began: Instant::now(),
+            paused: watch::Sender::default(),
+            free: watch::Sender::default(),
+        }
     }
 }
 
@@ -81,6 +94,44 @@ impl StreamProgress {
         let _ = self.paused.subscribe().wait_for(|paused| *paused).await;
     }
 
+    /// Whether pages may bypass deduplication on a free link. At first they may not.
+    pub fn allow_bypass(&self, is_allowed: bool) {
+        self.state().may_bypass = is_allowed;
+    }
+
+    /// Whether pages bypass it on a link that has proven to be free.
+    pub fn free(&self) -> watch::Receiver<bool> {
+        self.free.subscribe()
+    }
+
+    /// See [`Bypass::window`].
+    pub(super) fn bypass_window(&self) -> Option<usize> {
+        self.state().bypass()?.window()
+    }
+
+    /// See [`Bypass::link_rate`].
+    pub(super) fn link_rate(&self) -> Option<f64> {
+        self.state().bypass()?.link_rate()
+    }
+
+    pub(super) fn left_at_pause(&self) -> u64 {
+        self.state().left_at_pause
+    }
+
+    pub(super) fn measured(&self, sample: std::io::Result<Option<Sample>>) {
+        let mut state = self.state();
+        match sample {
+            Ok(Some(sample)) => {
+                tracing::trace!(?sample, window = ?state.bypass.window(), "the link was sampled");
+                state.bypass.delivered(sample);
+            }
+            Ok(None) => {}
+            Err(error) => state.seen.unmeasured = Some(error.to_string()),
+        }
+        let is_free = state.bypass().is_some_and(Bypass::is_proven);
+        self.free.send_if_modified(|free| std::mem::replace(free, is_free) != is_free);
+    }
+
     /// When pages may be read again.
     pub(super) fn due(&self) -> Instant {
         self.began + self.state().pacing.due
@@ -101,6 +152,7 @@ impl StreamProgress {
                 state.begin(traits);
             }
             if traits.has_paused && !std::mem::replace(&mut state.seen.has_paused, true) {
+                state.left_at_pause = state.pacing.remaining;
                 self.paused.send_replace(true);
             }
         }
@@ -116,13 +168,22 @@ impl StreamProgress {
         } else {
             let (own, later) = state.ahead[usize::from(block)];
             let remaining = later + own.saturating_sub((u64::from(page) + 1) * PAGE_SIZE as u64);
-            state.pacing.read(self.began.elapsed(), bytes, remaining, link_rate);
+            state.bypass.read(bytes);
+            match state.bypass().and_then(Bypass::window) {
+                // QEMU sees the true rate.
+                Some(_) => state.pacing.skip_to(remaining),
+                None => state.pacing.read(self.began.elapsed(), bytes, remaining, link_rate),
+            }
         }
         state.seen.remaining_bytes = state.pacing.remaining;
     }
 }
 
 impl State {
+    fn bypass(&self) -> Option<&Bypass> {
+        (self.may_bypass && self.seen.unmeasured.is_none()).then_some(&self.bypass)
+    }
+
     fn begin(&mut self, traits: Traits<'_>) {
         self.seen.disks_are_equal = true;
         self.blocks = traits.blocks.clone();

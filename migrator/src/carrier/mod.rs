@@ -2,7 +2,9 @@
 //! (decision 71). It knows no manager, and decides nothing about the VM: any failure ends as a
 //! broken connection.
 
+mod bypass;
 mod course;
+mod gauge;
 mod locate;
 mod pacing;
 mod packing;
@@ -19,6 +21,7 @@ use tokio::io::{AsyncWriteExt, WriteHalf};
 
 use crate::receiver::apply::ReceiveError;
 use crate::socket::Duplex;
+pub use bypass::FREE_UNSENT_BYTES;
 pub use course::{Seen, StreamProgress};
 pub(crate) use source::Cutting;
 pub use source::Outbound;

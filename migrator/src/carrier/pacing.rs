@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-/// Seconds. Covers downtime limits up to 370 ms, as QEMU's rate is about 150 ms old.
-const HORIZON: f64 = 0.5;
+/// Seconds. Covers downtime limits up to 500 ms, as QEMU's rate is about 150 ms old.
+const HORIZON: f64 = 0.65;
 /// After so many seconds QEMU has measured anew.
 const MEASURED: f64 = 0.25;
 /// Time that a late reader may make up for.
@@ -24,6 +24,11 @@ pub(super) struct Pacing {
 }
 
 impl Pacing {
+    /// The first pass has come to `remaining` by a read that needs no pacing.
+    pub fn skip_to(&mut self, remaining: u64) {
+        self.remaining = self.remaining.min(remaining);
+    }
+
     /// A read of `bytes` has brought the first pass to `remaining`.
     pub fn read(&mut self, now: Duration, bytes: usize, remaining: u64, link_rate: f64) {
         let passed = self.remaining.saturating_sub(remaining);
@@ -63,11 +68,11 @@ mod tests {
             let steps = pass(16 << 30, STEP as usize, link_rate);
             let left_at = |time| steps[steps.partition_point(|(at, _)| *at < time)].1 as f64;
             let pauses = |(at, left): &&(f64, u64)| {
-                (left_at(at - 0.2) - left_at(at - 0.1)) / 0.1 * 0.3 > *left as f64
+                (left_at(at - 0.2) - left_at(at - 0.1)) / 0.1 * 0.5 > *left as f64
             };
             let (_, left) = steps.iter().find(pauses).expect("it pauses");
-            assert!(*left as f64 / link_rate < 0.3 * 1.3, "{left} bytes at {link_rate}");
-            assert!(steps[steps.len() - 1].0 < 6.0, "known pages are still fast");
+            assert!(*left as f64 / link_rate < 0.5 * 1.3, "{left} bytes at {link_rate}");
+            assert!(steps[steps.len() - 1].0 < 12.0 * HORIZON, "known pages are still fast");
         }
     }
 

@@ -13,6 +13,8 @@ const DELAY: Duration = Duration::from_millis(20);
 const MIN_BYTES: usize = 96 << 10;
 /// Reading, sending and delivering overlap.
 const PIECES: usize = 3;
+/// The same as [`DELAY`] for a free link, in bytes: its pieces are to stay in the caches.
+const BYPASS_BYTES: usize = 1536 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
@@ -20,6 +22,7 @@ pub(super) struct Queue {
     pieces: VecDeque<(usize, usize, Instant)>,
     bytes: usize,
     pub delivered: u64,
+    pub delivered_bytes: u64,
     /// Bytes of QEMU per second.
     pub rate: f64,
     round_trip: Option<Duration>,
@@ -33,8 +36,17 @@ impl Queue {
     /// long they take.
     pub fn room(&self, allowed: usize) -> Option<usize> {
         let delay = DELAY + 2 * self.round_trip.unwrap_or_default();
-        let limit =
-            allowed.max((self.rate * delay.as_secs_f64()) as usize).clamp(MIN_BYTES, QUEUE_BYTES);
+        self.room_within(allowed.max((self.rate * delay.as_secs_f64()) as usize))
+    }
+
+    /// The same for pages that bypass deduplication, with at most `window` bytes.
+    pub fn room_to_bypass(&self, window: usize) -> Option<usize> {
+        let on_link = 2.0 * self.rate * self.round_trip.unwrap_or_default().as_secs_f64();
+        self.room_within(window.min(BYPASS_BYTES + on_link as usize))
+    }
+
+    fn room_within(&self, limit: usize) -> Option<usize> {
+        let limit = limit.clamp(MIN_BYTES, QUEUE_BYTES);
         (self.bytes < limit && self.pieces.len() < QUEUE_PIECES)
             .then(|| (limit / PIECES).min(PIECE_BYTES - MAX_LOOKAHEAD))
     }
@@ -63,6 +75,7 @@ impl Queue {
             self.rate += (queued as f64 / took.as_secs_f64() - self.rate) / 4.0;
             self.bytes -= bytes;
             self.delivered += 1;
+            self.delivered_bytes += bytes as u64;
             self.last_delivery = Some(now);
         }
     }

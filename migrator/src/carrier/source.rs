@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::CarryError::{self, Aborted, Packing, Peer, Qemu, Refused};
 use super::course::{Position, StreamProgress};
+use super::gauge::Gauge;
 use super::packing::Packer;
 use super::patience::patience;
 use super::queue::Queue;
@@ -36,6 +37,10 @@ use crate::uplink::STOP_MAX;
 const HOLD: Duration = Duration::from_millis(50);
 /// In the first pass a piece may take so long to fill.
 const GATHER: Duration = Duration::from_millis(25);
+/// The same on a free link.
+const GATHER_BRIEFLY: Duration = Duration::from_millis(1);
+/// So often it is checked whether deduplication still shortens a pause.
+const RACE: Duration = Duration::from_millis(20);
 /// In the first pass the queue may have this part of what remains.
 const QUEUED_PART: u64 = 8;
 /// Bytes per second that a link is taken to have at least.
@@ -64,8 +69,9 @@ pub struct Outbound {
 }
 
 impl Outbound {
-    pub fn start(framed: Framed, route: Route) -> Self {
-        let cutting = Cutting::new(&route, framed.1.takes_blocks());
+    pub fn start(mut framed: Framed, route: Route) -> Self {
+        let socket = framed.1.socket.take();
+        let cutting = Cutting { socket, ..Cutting::new(&route, framed.1.takes_blocks()) };
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
         Self { sender, pieces, heard, cutting, check: None }
@@ -107,6 +113,8 @@ pub(crate) struct Cutting {
     asks: bool,
     purpose: Purpose,
     splitter: Splitter,
+    /// To the other agent, if the link is to be measured.
+    socket: Option<std::net::TcpStream>,
 }
 
 impl Cutting {
@@ -116,7 +124,7 @@ impl Cutting {
             compresses: route.compress != Compress::Off,
             asks: route.asks,
             purpose: Purpose::Migration,
-
+            socket: None,
             splitter: Splitter::new(finds_blocks),
         }
     }
@@ -136,7 +144,9 @@ impl Cutting {
         course: &StreamProgress,
         check: Option<Check>,
     ) -> Result<u64, CarryError> {
-        let Self { pace, compresses, asks, purpose, splitter } = self;
+        let Self { pace, compresses, asks, purpose, splitter, socket } = self;
+        let gauge =
+            socket.and_then(|it| Gauge::new(it).map_err(|why| course.measured(Err(why))).ok());
         let (read, write) = split::<&mut dyn Duplex>(qemu);
         let queue = watch::Sender::default();
         let shared = Shared { sender, course, queue: &queue, pace: &pace, purpose };
@@ -148,6 +158,8 @@ impl Cutting {
             compresses,
             asks,
             feeder,
+            bypass: Feeder::new(sender.flow.clone(), None, sender.counters.clone()),
+            gauge,
             pieces,
             packer,
             splitter,
@@ -185,7 +197,33 @@ struct Shared<'a> {
 
 impl Shared<'_> {
     fn link_rate(self) -> f64 {
-        self.pace.held(self.sender.flow.bulk_rate()).max(SLOWEST)
+        let rate = self.course.link_rate().unwrap_or_else(|| self.sender.flow.bulk_rate());
+        self.pace.held(rate).max(SLOWEST)
+    }
+
+    /// Under a high limit QEMU pauses within its first pass, whose rest the target may have. Returns
+    /// when that pass is over, or whole pages would have been faster.
+    async fn outrun_link(self) {
+        let Self { sender, course, queue, .. } = self;
+        let link_rate = self.link_rate();
+        let left = course.left_at_pause() as f64;
+        if sender.reading.is_bypassed() || left < link_rate * 4.0 * RACE.as_secs_f64() {
+            return;
+        }
+        let began = Instant::now();
+        let before = queue.borrow().delivered_bytes;
+        let is_ahead = |queue: &Queue| {
+            let done = (queue.delivered_bytes - before) as f64;
+            (link_rate * began.elapsed().as_secs_f64()..left).contains(&done)
+                && queue.standstill(Instant::now()) < 2 * RACE
+        };
+        sender.flow.hurry(Hurry::StopsSoon);
+        loop {
+            sleep(RACE).await;
+            if course.seen().passes > 0 || !is_ahead(&queue.borrow()) {
+                return;
+            }
+        }
     }
 
     /// Sends the blocks of a disk itself if their holders keep the guest waiting.
@@ -239,7 +277,10 @@ impl Shared<'_> {
         self.course.paused().await;
         match self.sender.reading.is_disk() {
             true => self.sender.hurry_along().await,
-            false => self.sender.hurry().await,
+            false => {
+                self.outrun_link().await;
+                self.sender.hurry().await;
+            }
         }
         let idle = async {
             sleep(OPEN_LIMIT).await;
@@ -265,6 +306,9 @@ struct Reader<'a> {
     compresses: bool,
     asks: bool,
     feeder: Feeder,
+    /// Hashes and claims nothing.
+    bypass: Feeder,
+    gauge: Option<Gauge>,
     pieces: mpsc::Sender<Parsed>,
     packer: Packer,
     splitter: Splitter,
@@ -290,6 +334,11 @@ impl Reader<'_> {
         }
     }
 
+    /// Disks are always deduplicated: their blocks serve later copies only if they have digests.
+    fn bypass_window(&self) -> Option<usize> {
+        self.shared.course.bypass_window().filter(|_| !self.splitter.is_disk())
+    }
+
     /// Waits until QEMU may be read. Returns how much, and how long that may take.
     async fn turn(&self) -> (usize, Duration) {
         let Shared { sender, course, queue, .. } = self.shared;
@@ -313,7 +362,14 @@ impl Reader<'_> {
                 0 => (0, Duration::ZERO),
                 bytes => ((bytes / QUEUED_PART) as usize, GATHER),
             };
-            if let Some(room) = changes.borrow_and_update().room(allowed) {
+            let (room, gather) = match self.bypass_window().filter(|_| has_pages) {
+                Some(window) => (
+                    changes.borrow_and_update().room_to_bypass(window),
+                    if seen.passes == 0 { GATHER_BRIEFLY } else { Duration::ZERO },
+                ),
+                None => (changes.borrow_and_update().room(allowed), gather),
+            };
+            if let Some(room) = room {
                 return (room, gather);
             }
             let is_late = timeout(HOLD, changes.changed()).await.is_err();
@@ -381,6 +437,11 @@ impl Reader<'_> {
                 queue.guest_wrote = Some(now);
             }
         });
+        let has_memory = !cut.pages.is_empty() && !self.splitter.is_disk();
+        if let Some(gauge) = self.gauge.as_mut().filter(|_| has_memory) {
+            let is_free = *course.free().borrow();
+            course.measured(gauge.sample(is_free));
+        }
         course.note(&self.splitter, &mut self.position, cut.bytes, self.shared.link_rate());
 
         if course.seen().passes > 0 {
@@ -401,12 +462,15 @@ impl Reader<'_> {
 
     /// Hands the buffer to the sender, and begins the next one with its `rest`.
     async fn send(&mut self, items: Vec<Item>, rest: std::ops::Range<usize>, writes: Writes) {
+        let is_bypassed = self.bypass_window().is_some();
+        self.shared.sender.reading.set_bypassed(is_bypassed);
+        let feeder = if is_bypassed { &self.bypass } else { &self.feeder };
         let swap = |empty: &mut Vec<u8>| {
             empty.extend_from_slice(&self.buf[rest]);
             std::mem::swap(empty, &mut self.buf);
             Ok::<_, Infallible>(items)
         };
-        let Ok(mut piece) = self.feeder.unclaimed(swap).await;
+        let Ok(mut piece) = feeder.unclaimed(swap).await;
         match self.splitter.is_disk() {
             // The guest may be waiting for this write.
             true if !writes.has_long || self.shared.course.seen().disks_are_equal => {}
@@ -416,7 +480,7 @@ impl Reader<'_> {
             }
             // Others would wait for blocks that its session, which lasts, no longer has.
             true if self.shared.purpose == Purpose::FirstCopy => {}
-            _ => self.feeder.claim(&mut piece).await,
+            _ => feeder.claim(&mut piece).await,
         }
         if self.pieces.send(piece).await.is_err() {
             // What the target has sent before must still reach QEMU. The failure follows it.

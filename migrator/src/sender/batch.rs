@@ -171,7 +171,7 @@ impl Batch {
             }
         }
         self.packed = packed;
-        let digests = match hasher.filter(|_| !self.raw.is_empty()) {
+        let digests = match hasher.filter(|_| !self.raw_digests.is_empty()) {
             None => Digests::None,
             // Where the link has room for whole pages, it has room for their digests.
             Some(_) if is_direct && !self.is_packed() => Digests::Sent(&self.raw_digests),

@@ -25,7 +25,7 @@ pub struct CarrierPeer {
     pub addresses: Vec<IpAddr>,
 }
 
-/// Answers the first report of a carried migration.
+/// Answers the first report of a carried migration, and is repeated when it changes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Carry {
     pub session: u64,
@@ -34,6 +34,8 @@ pub struct Carry {
     pub options: MoveOptions,
     /// Bytes per second; none: no limit.
     pub rate: Option<u64>,
+    /// No other migration needs its links, and none of its evacuation its pages.
+    pub is_alone: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -44,6 +46,8 @@ pub struct CarrierReport {
     pub omitted_addresses: u32,
     /// Why it diverts nothing; empty if it does.
     pub trouble: String,
+    /// Which migrations have lately left or reached this host in clear; empty if none.
+    pub in_clear: String,
     /// Those that leave this host, or just have.
     pub vms: Vec<CarriedVm>,
 }

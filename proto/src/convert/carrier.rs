@@ -47,13 +47,14 @@ impl TryFrom<v1::CarrierPeer> for CarrierPeer {
 }
 
 impl From<Carry> for v1::Carry {
-    fn from(Carry { session, migration, crossing, options, rate }: Carry) -> Self {
+    fn from(Carry { session, migration, crossing, options, rate, is_alone }: Carry) -> Self {
         Self {
             session,
             migration_id: migration.to_string(),
             options: Some(options.into()),
             bytes_per_second: rate,
             crossing: crossing.0,
+            is_alone,
         }
     }
 }
@@ -68,6 +69,7 @@ impl TryFrom<v1::Carry> for Carry {
             options: order.options.unwrap_or_default().try_into()?,
             crossing: Crossing(order.crossing),
             rate: order.bytes_per_second,
+            is_alone: order.is_alone,
         })
     }
 }
@@ -91,6 +93,7 @@ impl From<CarrierReport> for v1::CarrierReport {
             addresses: texts(&report.addresses),
             omitted_addresses: report.omitted_addresses,
             trouble: report.trouble,
+            in_clear: report.in_clear,
             vms: report.vms.into_iter().map(vm).collect(),
         }
     }
@@ -120,6 +123,7 @@ impl TryFrom<v1::CarrierReport> for CarrierReport {
             addresses: addresses(&report.addresses)?,
             omitted_addresses: report.omitted_addresses,
             trouble: line(&report.trouble),
+            in_clear: line(&report.in_clear),
             vms,
         })
     }

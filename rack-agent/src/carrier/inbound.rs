@@ -80,7 +80,8 @@ async fn connect(
     send(call, &FromTarget::Listener(listener.clone())).await?;
     // Until then the source may go the stock way, and QEMU takes any connection for the migration.
     call.receive(Kind::Go, ANSWER).await?;
-    let stream = timeout(ANSWER, sockets::connect(to)).await?.context("cannot connect to QEMU")?;
+    let stream =
+        timeout(ANSWER, sockets::connect_here(to)).await?.context("cannot connect to QEMU")?;
     send(call, &FromTarget::Running).await?;
     Ok((listener, stream, placed))
 }

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use super::mirrors::Mirrors;
+use crate::config::Prefer;
 use crate::host::storage::Storage;
 use crate::metrics::{self, Fallback, Meter};
 use crate::migration::convert;
@@ -125,6 +126,13 @@ impl CarriedMigration {
         Route { similar: similar.filter(|_| is_used), ..route }
     }
 
+    /// Applies what may change while it runs.
+    pub fn steer(&self, order: &Carry, prefer: Prefer) {
+        self.pace.set(order.rate.unwrap_or(0));
+        let saves_bytes = prefer == Prefer::Bytes || order.options.compress == Compress::Always;
+        self.course.allow_bypass(order.is_alone && order.rate.is_none() && !saves_bytes);
+    }
+
     pub fn count(&self, session: u64, counters: Arc<Counters>) {
         self.state.lock().connections.push((session, counters));
     }
@@ -211,6 +219,11 @@ impl CarriedMigration {
             .unparsed
             .into_iter()
             .for_each(|why| Fallback::CarriedUnparsed.report(vm, why));
+        // A broken connection cannot be measured either.
+        if let Some(why) = self.course.seen().unmeasured.filter(|_| has_moved) {
+            Fallback::CarriedUnmeasured
+                .report(vm, format!("{why}; load the kernel module tcp_diag"));
+        }
         let departing = state.departing.take();
         if has_moved {
             departing.into_iter().for_each(|vm| vm.moved_before(GAP));

@@ -3,10 +3,11 @@
 //!
 //! | task | ends when |
 //! |---|---|
-//! | rules, reports, the look for QEMUs, the watchdog, two listeners | the agent ends |
+//! | rules, reports, the looks for QEMUs and for streams in clear, the watchdog, two listeners | the agent ends |
 //! | one per connection | both its directions have ended, or one breaks |
 //! | one per migration, which also follows its mirrors | its outcome has been reported for a while |
 
+mod in_clear;
 mod inbound;
 mod migration;
 mod mirrors;
@@ -25,6 +26,7 @@ use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::rack::Rack;
+use rackferry_model::carrier::Carry;
 use rackferry_model::control::Order;
 use sd_notify::NotifyState;
 use tokio::sync::Notify;
@@ -80,6 +82,7 @@ impl Carrier {
             Some(port)
         });
         tokio::spawn(upkeep::keep_rules(shared.clone(), ports));
+        tokio::spawn(in_clear::watch(shared.clone()));
         tokio::spawn(upkeep::report(shared.clone()));
         tokio::spawn(upkeep::offer_memories(shared.clone()));
         tokio::spawn(async { watchdog::guard().await.inspect_err(|error| warn!("{error:#}")) });
@@ -97,20 +100,22 @@ impl Carrier {
                 let kept =
                     state.peers.iter().filter(|it| keeps && !named.contains(&it.member.host));
                 state.peers = peers.iter().chain(kept).cloned().collect();
+                state.in_clear.learn(peers, &self.0.config.rack);
                 self.0.redirected.notify_one();
             }
             Order::Carry(order) => {
                 for migration in state.migrations.iter().filter(|it| it.session == order.session) {
-                    migration.pace.set(order.rate.unwrap_or(0));
+                    migration.steer(order, self.0.settings.prefer);
                     migration.order.send_replace(Some(*order));
                 }
             }
             Order::SetRate(id, rate) => {
-                let its = state
-                    .migrations
-                    .iter()
-                    .rfind(|it| it.order.borrow().is_some_and(|it| it.migration == *id));
-                return its.map(|migration| migration.pace.set(rate.unwrap_or(0))).is_some();
+                let its = state.migrations.iter().rev().find_map(|it| {
+                    let order = *it.order.borrow();
+                    Some((it, order.filter(|order| order.migration == *id)?))
+                });
+                let Some((migration, order)) = its else { return false };
+                migration.steer(&Carry { rate: *rate, ..order }, self.0.settings.prefer);
             }
             _ => return false,
         }

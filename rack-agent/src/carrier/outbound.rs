@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use rackferry_migrator::carrier::Outbound;
+use rackferry_migrator::carrier::{FREE_UNSENT_BYTES, Outbound};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator_protocol::frame::{FromTarget, Kind, Listener, Role};
 use rackferry_model::carrier::CarrierPeer;
@@ -20,7 +20,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::migration::CarriedMigration;
 use super::shared::{CONNECTIONS, NoMigration, Shared};
@@ -31,8 +31,10 @@ use crate::peer::{Address, Call, CallError};
 use crate::vm::foreign::Callers;
 
 const ANSWER: Duration = Duration::from_secs(10);
-/// libvirt hands its connection to QEMU within so many looks.
-const LOOKS: [Duration; 100] = [Duration::from_millis(100); _];
+/// libvirt hands its connection to QEMU within this.
+const HANDED_OVER: Duration = Duration::from_secs(15);
+const FIRST_LOOK: Duration = Duration::from_millis(5);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// An ended migration is reported for so long: the coordinator may be changing.
 const REPORTED: Duration = Duration::from_secs(15);
 const COPIED_BYTES: usize = 128 << 10;
@@ -48,7 +50,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener) {
             Ok((stream, _)) if shared.accepted.len() < CONNECTIONS => stream,
             refused => {
                 warn!(error = ?refused.err(), limit = CONNECTIONS, "the carrier cannot take a connection");
-                sleep(LOOKS[0]).await;
+                sleep(LOOK_EVERY).await;
                 continue;
             }
         };
@@ -82,7 +84,8 @@ async fn connection(
     turn: Turn,
 ) -> Result<()> {
     let busy = shared.connections.token();
-    let (offer, mut call) = match ask_target(shared, to).await {
+    let began = Instant::now();
+    let (offer, mut call, callers) = match ask_target(shared, to).await {
         Ok(accepted) => accepted,
         // Nothing was read, and the target's QEMU has seen nothing.
         Err(why) => {
@@ -102,12 +105,14 @@ async fn connection(
     };
     call.send(Kind::Go, &[]).await?;
     ensure!(answer(&mut call).await? == FromTarget::Running, "an unexpected frame");
+    let connected = began.elapsed();
     let session = offer.session;
     let migration = Open(join(shared, offer));
     drop(turn);
     let Open(migration) = &migration;
-    let _finder = AbortOnDropHandle::new(tokio::spawn(find_qemu(migration.clone(), to)));
+    let _finder = AbortOnDropHandle::new(tokio::spawn(tune_qemu(migration.clone(), callers)));
     let outbound = Outbound::start(call.into_framed(), migration.route(session).await);
+    debug!(session, ?connected, admitted = ?began.elapsed(), "carrying");
     migration.count(session, outbound.counters());
     let checksum = outbound
         .checking(Box::pin(migration.clone().check_mirrors()))
@@ -119,7 +124,7 @@ async fn connection(
 }
 
 /// Asks the target's agent which QEMU listens there.
-async fn ask_target(shared: &Shared, to: SocketAddr) -> Result<(Offer, Call)> {
+async fn ask_target(shared: &Shared, to: SocketAddr) -> Result<(Offer, Call, Arc<Callers>)> {
     let peer = {
         let state = shared.state();
         state
@@ -132,6 +137,7 @@ async fn ask_target(shared: &Shared, to: SocketAddr) -> Result<(Offer, Call)> {
     let (peer, rack) =
         peer.zip(shared.peers.rack().cloned()).context("no carrier has this address")?;
     let session = session::of_carrier(uuid::Uuid::new_v4().as_u64_pair().1);
+    let callers = spawn_blocking(move || Callers::to(to));
     let role = Role::Carried { session, to };
     let mut call = shared.peers.call(Address::from(&peer.member), role).await?;
     let FromTarget::Listener(listener) = answer(&mut call).await? else {
@@ -139,9 +145,11 @@ async fn ask_target(shared: &Shared, to: SocketAddr) -> Result<(Offer, Call)> {
     };
     ensure!(is_received_name(&listener.name), "its VM has an invalid name");
     let uuid = listener.uuid.clone();
-    let is_its_source = spawn_blocking(move || Callers::to(to)?.are_of(&uuid)).await??;
+    let callers = Arc::new(callers.await??);
+    let checked = callers.clone();
+    let is_its_source = spawn_blocking(move || checked.are_of(&uuid)).await??;
     ensure!(is_its_source, "the caller is neither root nor the QEMU of {}", listener.name);
-    Ok((Offer { rack, session, peer, listener }, call))
+    Ok((Offer { rack, session, peer, listener }, call, callers))
 }
 
 async fn answer(call: &mut Call) -> Result<FromTarget> {
@@ -203,22 +211,29 @@ fn join(
     migration
 }
 
-async fn find_qemu(migration: Arc<CarriedMigration>, to: SocketAddr) {
+/// Finds the QEMU that sends, and keeps the queues of its sockets as short as the link needs.
+async fn tune_qemu(migration: Arc<CarriedMigration>, callers: Arc<Callers>) {
     let vm = migration.listener.name.clone();
+    let mut free = migration.course.free();
     let look = move || -> Result<bool> {
-        let callers = Callers::to(to)?;
         let Some(qemu) = callers.qemu()? else { return Ok(false) };
-        migration.qemu.get_or_init(|| qemu).tune_sockets(&callers, UNSENT_BYTES)?;
+        let is_free = *migration.course.free().borrow();
+        let unsent = if is_free { FREE_UNSENT_BYTES } else { UNSENT_BYTES };
+        migration.qemu.get_or_init(|| qemu).tune_sockets(&callers, unsent)?;
         Ok(true)
     };
     let search = async {
-        for pause in LOOKS {
-            if spawn_blocking(look.clone()).await?? {
-                return Ok(());
-            }
+        let mut pause = FIRST_LOOK;
+        let began = Instant::now();
+        while !spawn_blocking(look.clone()).await?? {
+            ensure!(began.elapsed() < HANDED_OVER, "no QEMU has its connection");
             sleep(pause).await;
+            pause = LOOK_EVERY.min(2 * pause);
         }
-        bail!("no QEMU has its connection")
+        while free.changed().await.is_ok() {
+            spawn_blocking(look.clone()).await??;
+        }
+        anyhow::Ok(())
     };
     if let Err(why) = search.await {
         Fallback::CarriedLongQueue.report(&vm, format!("{why:#}"));

@@ -23,10 +23,20 @@ pub(super) const MARK: u32 = 0x52;
 const LEASE_SECONDS: u64 = 3;
 const ANSWER: Duration = Duration::from_secs(10);
 const OWN: &str = "inet rackferry_carrier";
-const LASTING: &str = "inet rackferry";
+pub(super) const LASTING: &str = "inet rackferry";
 const NAT: &str = "{ type nat hook output priority -100; }";
 /// In the state folder, while the lasting table may exist.
 const NOTE: &str = "carrier";
+
+/// Runs one transaction in a process of its own, and returns what that prints.
+pub(super) async fn nft(line: &str) -> Result<String> {
+    let output = Command::new("nft").arg(line).kill_on_drop(true).output();
+    let output = timeout(ANSWER, output).await.context("nft does not answer")?;
+    let output = output.context("cannot run nft; install the package nftables")?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "nft: {}", said.lines().next().unwrap_or_default());
+    Ok(String::from_utf8(output.stdout)?)
+}
 
 pub(super) struct Rules {
     nft: Child,
@@ -119,11 +129,7 @@ impl Rules {
     /// Removes what an earlier agent with a carrier has left.
     pub async fn remove(state: &Path) -> Result<()> {
         if state.join(NOTE).exists() {
-            let output = Command::new("nft")
-                .arg(format!("add table {LASTING}; delete table {LASTING}"))
-                .output()
-                .await?;
-            ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr));
+            nft(&format!("add table {LASTING}; delete table {LASTING}")).await?;
             tokio::fs::remove_file(state.join(NOTE)).await?;
         }
         Ok(())

@@ -7,6 +7,7 @@ use rackferry_model::carrier::CarrierPeer;
 use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
+use super::in_clear::InClear;
 use super::migration::CarriedMigration;
 use crate::config::{CarrierSettings, Config};
 use crate::migration::inputs::Inputs;
@@ -50,6 +51,7 @@ pub(super) struct State {
     pub no_rules: Option<String>,
     /// Why this site's migrations are not what its settings state.
     pub risk: Option<String>,
+    pub in_clear: InClear,
 }
 
 impl State {

@@ -8,6 +8,7 @@ use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::rules::MARK;
+use crate::vm::foreign::UNPACED;
 
 /// What waits in sockets is part of the downtime, and hides from QEMU how slowly it is read.
 pub(super) const UNSENT_BYTES: u32 = 32 << 10;
@@ -42,7 +43,17 @@ pub(super) fn destination(stream: &TcpStream) -> Option<SocketAddr> {
 
 /// A connection that is not diverted.
 pub(super) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
+    connect_by(socket(to.ip())?, to).await
+}
+
+/// The same to a QEMU of this host.
+pub(super) async fn connect_here(to: SocketAddr) -> io::Result<TcpStream> {
     let socket = socket(to.ip())?;
+    SockRef::from(&socket).set_tcp_congestion(UNPACED)?;
+    connect_by(socket, to).await
+}
+
+async fn connect_by(socket: TcpSocket, to: SocketAddr) -> io::Result<TcpStream> {
     SockRef::from(&socket).set_mark(MARK)?;
     SockRef::from(&socket).set_tcp_notsent_lowat(4 * UNSENT_BYTES)?;
     socket.connect(to).await

@@ -84,6 +84,7 @@ pub(super) async fn report(shared: Arc<Shared>) {
                 addresses,
                 omitted_addresses: omitted as u32,
                 trouble,
+                in_clear: state.in_clear.problem(),
                 vms: latest.iter().map(|migration| migration.report()).collect(),
             }
         };

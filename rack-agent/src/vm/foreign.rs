@@ -1,7 +1,7 @@
 //! QEMUs that a manager runs in this host's network, found by their sockets. All of it blocks.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
@@ -11,12 +11,15 @@ use procfs::net::{TcpNetEntry, TcpState};
 use procfs::process::{FDTarget, Process, all_processes};
 use procfs::{ProcError, ProcResult};
 use rackferry_migrator::memory::{GuestMemory, ProcessMemory};
+use rackferry_migrator::tcp_diag::TcpDiag;
 use rackferry_model::name::is_received_name;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use uuid::Uuid;
 
 use super::manager::unmanaged::{QEMUS, as_vm, name, runs_no_guest, value};
 
+/// For loopback, where the timers of BBR only cost time. Every kernel has it, for every user.
+pub const UNPACED: &[u8] = b"reno";
 const PROBE: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -81,12 +84,8 @@ impl ForeignQemu {
 
     /// The target of a migration that listens at this address.
     pub fn listening(at: SocketAddr) -> ProcResult<Option<Self>> {
-        let listens = |it: &TcpNetEntry| {
-            let is_any =
-                it.local_address.ip().is_unspecified() && it.local_address.port() == at.port();
-            it.state == TcpState::Listen && (is_any || is_same(it.local_address, at))
-        };
-        let inodes = sockets()?.into_iter().filter(listens).map(|it| it.inode).collect();
+        let listens = |(ip, _): &(IpAddr, u64)| ip.is_unspecified() || ip.to_canonical() == at.ip();
+        let inodes = listeners(at.port())?.into_iter().filter(listens).map(|it| it.1).collect();
         Ok(Self::all()?
             .into_iter()
             .find(|qemu| qemu.was_incoming && !qemu.descriptors(&inodes).is_empty()))
@@ -120,6 +119,7 @@ impl ForeignQemu {
             let socket = socket2::SockRef::from(&socket);
             let probes = socket2::TcpKeepalive::new().with_time(PROBE).with_interval(PROBE);
             socket.set_tcp_keepalive(&probes)?;
+            socket.set_tcp_congestion(UNPACED)?;
             socket.set_tcp_notsent_lowat(bytes)
         })
     }
@@ -167,6 +167,15 @@ impl Callers {
 
 fn is_same(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && one.ip().to_canonical() == other.ip()
+}
+
+/// With their inodes. A kernel without `tcp_diag` gives the same answer more slowly.
+fn listeners(port: u16) -> ProcResult<Vec<(IpAddr, u64)>> {
+    TcpDiag::open().and_then(|diag| diag.listeners(port)).or_else(|_| {
+        let mut all = sockets()?;
+        all.retain(|it| it.state == TcpState::Listen && it.local_address.port() == port);
+        Ok(all.iter().map(|it| (it.local_address.ip(), it.inode)).collect())
+    })
 }
 
 fn sockets() -> ProcResult<Vec<TcpNetEntry>> {

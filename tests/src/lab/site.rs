@@ -119,7 +119,15 @@ impl Settings {
     }
 
     /// Every agent carries the migrations of others.
+    /// They deduplicate even on the lab's unshaped links.
     pub fn with_carriers() -> Self {
+        Self {
+            agent: ["carrier = { divert = \"pre-copy\", prefer = \"bytes\" }"; 2],
+            ..Self::default()
+        }
+    }
+
+    pub fn with_default_carriers() -> Self {
         Self { agent: ["carrier = { divert = \"pre-copy\" }"; 2], ..Self::default() }
     }
 

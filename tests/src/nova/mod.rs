@@ -241,7 +241,7 @@ impl<'a> Cloud<'a> {
             "[manager]\ndriver = \"nova\"\nclouds_file = {:?}\n",
             self.folder.join("clouds.yaml")
         );
-        Settings { coordinator: manager.leak(), ..Settings::with_carriers() }
+        Settings { coordinator: manager.leak(), ..Settings::with_default_carriers() }
     }
 
     /// Makes a server with this guest, perhaps in a server group. Returns its id, by which the lab

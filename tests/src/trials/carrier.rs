@@ -15,7 +15,7 @@ use crate::{Host, Lab, Topology};
 
 /// The first of libvirt's ports, and one that carriers leave alone.
 pub const DIVERTED: u16 = 49152;
-const STOCK: u16 = 48000;
+pub const STOCK: u16 = 48000;
 pub const LIMIT: Duration = Duration::from_secs(600);
 
 /// Runs `nft` on a host.
@@ -25,7 +25,7 @@ pub fn nft(host: &Host, command: &str) -> Result<String> {
 }
 
 pub fn diverts(from: &Host, to: &Host) -> bool {
-    nft(from, "list ruleset")
+    nft(from, "list table inet rackferry_carrier")
         .is_ok_and(|all| all.contains(&to.address.to_string()) && all.contains("expires"))
 }
 
@@ -50,10 +50,25 @@ impl Move {
         for Vm { qmp, .. } in [&mut both.source, &mut both.target] {
             qmp.reset_capabilities()?;
             qmp.capabilities(&[capabilities, &["events"]].concat())?;
-            qmp.execute("migrate-set-parameters", json!({ "max-bandwidth": 1_u64 << 40 }))?;
+            qmp.execute(
+                "migrate-set-parameters",
+                json!({ "max-bandwidth": 1_u64 << 40, "tls-creds": "" }),
+            )?;
             qmp.forget_events();
         }
         Ok(both)
+    }
+
+    /// With QEMU's own TLS, and the cipher of the agents.
+    pub fn encrypt(&mut self, lab: &Lab) -> Result<()> {
+        std::fs::write(lab.folder().join("keys.psk"), format!("qemu:{}\n", "5a".repeat(32)))?;
+        for (vm, end) in [(&mut self.source, "client"), (&mut self.target, "server")] {
+            let priority = "NORMAL:-CIPHER-ALL:+AES-128-GCM";
+            let keys = json!({ "qom-type": "tls-creds-psk", "id": end, "dir": lab.folder(), "endpoint": end, "priority": priority });
+            vm.qmp.execute("object-add", keys)?;
+            vm.qmp.execute("migrate-set-parameters", json!({ "tls-creds": end }))?;
+        }
+        Ok(())
     }
 
     pub fn start(&mut self, port: u16) -> Result<()> {
@@ -109,47 +124,77 @@ pub fn median(mut all: Vec<u64>) -> u64 {
     all.get(all.len() / 2).copied().unwrap_or_default()
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Way {
+    Stock,
+    StockWithTls,
+    Carried,
+}
+
+const WAYS: [(Way, &str); 3] =
+    [(Way::Stock, "stock"), (Way::StockWithTls, "stock with TLS"), (Way::Carried, "carried")];
+
+/// Also returns time and downtime in milliseconds, and the kilobytes on the core link.
+fn measure(lab: &Lab, vm: Vm, to: &Host, way: Way, limit_ms: u32) -> Result<(Vm, [u64; 3])> {
+    let mut both = Move::prepare(lab, vm, to, &["return-path"])?;
+    if way == Way::StockWithTls {
+        both.encrypt(lab)?;
+    }
+    both.source.qmp.execute("migrate-set-parameters", json!({ "downtime-limit": limit_ms }))?;
+    let before = lab.core().bytes()?;
+    let began = Instant::now();
+    both.start(if way == Way::Carried { DIVERTED } else { STOCK })?;
+    both.reaches("completed")?;
+    let time = began.elapsed().as_millis() as u64;
+    let vm = both.finish(lab)?;
+    let downtime = downtime_ms(lab, &vm.def.name, &vm.def)?;
+    Ok((vm, [time, downtime, (lab.core().bytes()? - before).total() / 1000]))
+}
+
 /// The hardest case for the downtime: the target has most pages of a guest, which writes new ones at
 /// a tenth of the link's rate, 8 MiB/s at most.
-pub fn compare(rate: Rate, limit_ms: u32, rounds: usize) -> Result<()> {
+pub fn compare(rate: Rate, memory_mib: u32, limits_ms: &[u32], rounds: usize) -> Result<()> {
     let lab = Lab::up(&Topology::of(1))?;
-    let site = Site::up(&lab, Settings::with_carriers())?;
+    let mut site = Site::up(&lab, Settings::with_carriers())?;
     let (a, b) = (lab.host("a", 1), lab.host("b", 1));
-    let mut def = VmDef::named("busy").memory_mib(160).profile(Profile::Busy);
+    let mut def = VmDef::named("busy").memory_mib(memory_mib).profile(Profile::Busy);
     def.guest.rate_kib = (rate.0 / 8 / 1024 / 10).min(8192) as u32;
     let twin = VmDef { name: "twin".into(), ..def.clone() };
     let mut vms = lab.boot(&[(a.clone(), def.clone()), (a.clone(), twin)], 2, LIMIT)?;
-    let migrate = |vm, to, port, limit_ms: u32| {
-        let mut both = Move::prepare(&lab, vm, to, &["return-path"])?;
-        both.source.qmp.execute("migrate-set-parameters", json!({ "downtime-limit": limit_ms }))?;
-        let (began, before) = (Instant::now(), lab.core().bytes()?);
-        both.start(port)?;
-        let vm = both.finish(&lab)?;
-        let figures = [
-            downtime_ms(&lab, &vm.def.name, &def)?,
-            began.elapsed().as_millis() as u64,
-            (lab.core().bytes()? - before).total() / 1000,
-        ];
-        anyhow::Ok((vm, figures))
-    };
     wait_diverting(&lab);
-    let mut twin = migrate(vms.remove(1), b, DIVERTED, 300)?.0;
+    let mut twin = measure(&lab, vms.remove(1), b, Way::Carried, 50)?.0;
     twin.qmp.execute("stop", json!({}))?;
-    let (mut vm, mut measured) = (vms.remove(0), [Vec::new(), Vec::new()]);
-    for (kind, port) in [(0, STOCK), (1, DIVERTED)].repeat(rounds) {
-        lab.core().shape(rate)?;
-        let (moved, figures) = migrate(vm, b, port, limit_ms)?;
-        measured[kind].push(figures);
-        lab.core().unshape()?;
-        vm = migrate(moved, a, STOCK, 300)?.0;
-    }
-    for (kind, all) in ["stock", "carried"].into_iter().zip(measured) {
-        let [pauses, times, bytes] =
-            [0, 1, 2].map(|at| all.iter().map(|one| one[at]).collect::<Vec<_>>());
-        let (pause, time, bytes) = (median(pauses.clone()), median(times), median(bytes));
-        println!(
-            "{rate} {kind:7}  downtime {pause:4} ms of {pauses:?}, time {time} ms, core {bytes} kB"
-        );
+    // The twin was hashed on its way. All that is measured has default settings.
+    wait_until("the twin has moved", || {
+        site.cli_json(&["migration", "list", "--all"])
+            .is_ok_and(|it| it["migrations"][0]["phase"] == "done")
+    });
+    site.set_agents(Settings::with_default_carriers().agent);
+    site.kill_agent("a-1")?;
+    wait_until("its rules are gone", || !diverts(a, b));
+    site.start_agent("a-1")?;
+    wait_diverting(&lab);
+    let mut vm = vms.remove(0);
+    for &limit_ms in limits_ms {
+        let mut measured = WAYS.map(|_| Vec::new());
+        for (way, _) in WAYS.repeat(rounds) {
+            lab.core().shape(rate)?;
+            let (moved, figures) = measure(&lab, vm, b, way, limit_ms)?;
+            measured[way as usize].push(figures);
+            lab.core().unshape()?;
+            vm = measure(&lab, moved, a, Way::Stock, 300)?.0;
+        }
+        let stock = median(measured[0].iter().map(|one| one[0]).collect());
+        for ((_, way), all) in WAYS.into_iter().zip(measured) {
+            let columns = [0, 1, 2].map(|at| all.iter().map(|one| one[at]).collect::<Vec<_>>());
+            let [time, pause, bytes] = columns.clone().map(median);
+            let [times, pauses, _] = columns;
+            let ratio = time as f64 / stock as f64;
+            println!(
+                "{rate}, limit {limit_ms:3} ms, {way:14}  time {time:5} ms ({ratio:.2}) of {times:?}, \
+                 downtime {pause:3} ms of {pauses:?}, core {bytes} kB"
+            );
+        }
     }
     lab.heartbeats().check(&[&def.name], LIMIT)?;
     drop((vm, twin, site));

@@ -100,14 +100,21 @@ fn strike(site: &mut Site, vm: Vm, (agent, signal, when): (&str, Signal, When)) 
 }
 
 fn strike_all(lab: &Lab, qemu: Qemu, faults: &[(&str, Signal, When)]) {
-    let mut site = Site::up(lab, Settings::with_carriers()).unwrap();
+    let mut site = Site::up(lab, Settings::with_default_carriers()).unwrap();
     let vm = faults.iter().fold(boot(lab, qemu), |vm, fault| strike(&mut site, vm, *fault));
     wait_diverting(lab);
     let mut both = start(lab, vm, &["return-path"]);
     both.reaches("completed").unwrap();
     for host in lab.hosts() {
         site.kill_agent(&host.name()).unwrap();
-        wait_until("no rule is left", || !nft(host, "list ruleset").unwrap().contains("tcp"));
+        let only_notes = |rule: &str| rule.contains("jump note_") || rule.contains("add @");
+        wait_until("no rule is left that changes a packet's way", || {
+            nft(host, "list ruleset")
+                .unwrap()
+                .lines()
+                .filter(|it| it.contains("tcp"))
+                .all(only_notes)
+        });
     }
     let _back = start(lab, both.finish(lab).unwrap(), &["return-path"]).finish(lab).unwrap();
     lab.heartbeats().check(&["web"], LIMIT).unwrap();

@@ -24,15 +24,6 @@ fn set(both: &mut Move, parameters: &Value) {
     }
 }
 
-fn encrypt(lab: &Lab, both: &mut Move) {
-    fs::write(lab.folder().join("keys.psk"), format!("qemu:{}\n", "5a".repeat(32))).unwrap();
-    for (vm, endpoint) in [(&mut both.source, "client"), (&mut both.target, "server")] {
-        let keys = json!({ "qom-type": "tls-creds-psk", "id": "keys", "dir": lab.folder(), "endpoint": endpoint });
-        vm.qmp.execute("object-add", keys).unwrap();
-    }
-    set(both, &json!({ "tls-creds": "keys" }));
-}
-
 /// Mirrors a file by NBD, as libvirt does with disks.
 fn copy_disk(lab: &Lab, Move { source, target }: &mut Move) {
     let [from, to] = ["from", "to"].map(|name| lab.folder().join(name));
@@ -84,7 +75,13 @@ fn copy_disk(lab: &Lab, Move { source, target }: &mut Move) {
 fn every_kind(lab: &Lab, qemu: Qemu) {
     let site = Site::up(
         lab,
-        Settings { agent: ["carrier = { divert = \"all\" }"; 2], ..Settings::default() },
+        Settings {
+            agent: [
+                "carrier = { divert = \"all\" }",
+                "carrier = { divert = \"all\", prefer = \"bytes\" }",
+            ],
+            ..Settings::default()
+        },
     )
     .unwrap();
     let (mut vm, mut connections) = (boot(lab, qemu), 0);
@@ -96,7 +93,7 @@ fn every_kind(lab: &Lab, qemu: Qemu) {
         let mut both = Move::prepare(lab, vm, to, &["return-path", own]).unwrap();
         match kind {
             "nbd" => copy_disk(lab, &mut both),
-            "tls" => encrypt(lab, &mut both),
+            "tls" => both.encrypt(lab).unwrap(),
             "xbzrle" | "postcopy-ram" => {
                 set(&mut both, &json!({ "downtime-limit": 1, "max-bandwidth": 30 << 20 }))
             }

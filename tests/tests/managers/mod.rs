@@ -2,6 +2,7 @@
 
 mod failures;
 mod kinds;
+mod links;
 mod nova;
 mod virsh;
 

@@ -18,6 +18,8 @@ use crate::test;
 pub enum Bench {
     /// Evacuate Debian guests with services and data, beside `virsh migrate` and beside forecasts.
     Real(crate::bench_real::Arguments),
+    /// Compare time and downtime of a manager's migration: carried, stock, and stock with TLS.
+    Carrier(crate::bench_carrier::Arguments),
     /// Copy a local disk of noise, beside `virsh migrate` with TLS.
     Disk(crate::bench_disk::Arguments),
     /// Compare evacuations by Rackferry and by stock QEMU, with the same synthetic VMs and links.
@@ -147,6 +149,7 @@ pub struct Evacuate {
 pub fn run(bench: &Bench) -> Result<()> {
     match bench {
         Bench::Real(arguments) => crate::bench_real::run(arguments),
+        Bench::Carrier(arguments) => crate::bench_carrier::run(arguments),
         Bench::Disk(arguments) => crate::bench_disk::run(arguments),
         Bench::Evacuate(arguments) => evacuate(arguments),
         Bench::Pages(arguments) => pages(arguments),

@@ -1,6 +1,7 @@
 //! `cargo xtask`: the tasks of developers and build machines.
 
 mod bench;
+mod bench_carrier;
 mod bench_disk;
 mod bench_forecast;
 mod bench_libvirt;
@@ -11,7 +12,6 @@ mod bench_protect;
 mod bench_real;
 mod bench_stream;
 mod bench_trace;
-mod carrier;
 mod demo;
 mod fabric;
 mod faults;
@@ -60,8 +60,8 @@ enum Command {
     /// Run a benchmark.
     #[command(subcommand)]
     Bench(bench::Bench),
-    /// Compare the downtime of carried migrations with that of stock QEMU.
-    Carrier(carrier::Arguments),
+    /// The same as `bench carrier`.
+    Carrier(bench_carrier::Arguments),
     /// Measure what a VM sends with and without another tenant's VM of the same content.
     Tenants(tenants::Arguments),
     /// Inject faults while guests move, and check that no VM is lost or runs twice. Needs
@@ -112,7 +112,7 @@ fn main() -> Result<()> {
         Command::Test(arguments) => test::run(&arguments),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Bench(bench) => bench::run(&bench),
-        Command::Carrier(arguments) => carrier::run(&arguments),
+        Command::Carrier(arguments) => bench_carrier::run(&arguments),
         Command::Tenants(arguments) => tenants::run(&arguments),
         Command::Faults(arguments) => faults::run(arguments),
         Command::Fabric(arguments) => fabric::run(arguments),

@@ -21,8 +21,8 @@ const PER_HOST: usize = 128;
 
 #[derive(Debug)]
 struct Heard {
-    /// The stream and session for which its carrier was answered.
-    answered: Option<(Connection, u64)>,
+    /// The stream and session for which its carrier was answered, and whether it was alone.
+    answered: Option<(Connection, u64, bool)>,
     at: Moment,
 }
 
@@ -58,13 +58,14 @@ impl Carriers {
             let has_changed = std::mem::replace(&mut live.session, session) != session;
             (live.progress, live.arrived) = (vm.progress, vm.outcome == Some(Outcome::Moved));
             live.reason = Some(vm.reason.clone()).filter(|why| !why.is_empty());
-            let answered = Some((connection, vm.session));
+            let is_alone = is_alone(state, &record);
+            let answered = Some((connection, vm.session, is_alone));
             if self
                 .heard
                 .insert(id, Heard { answered, at: state.now })
                 .is_none_or(|it| it.answered != answered)
             {
-                admit(state, scheduling, &record, vm.session);
+                admit(state, scheduling, &record, vm.session, is_alone);
             }
             if has_changed {
                 state.raise(Signal::ActivityChanged);
@@ -178,7 +179,26 @@ fn peers(state: &State) -> Vec<CarrierPeer> {
     peers.collect()
 }
 
-fn admit(state: &mut State, scheduling: &mut Scheduling, record: &MigrationRecord, session: u64) {
+/// No other migration leaves its source's rack or enters its target's, or is part of its evacuation.
+fn is_alone(state: &State, record: &MigrationRecord) -> bool {
+    let racks = |one: &MigrationRecord| (state.rack_of(&one.source), state.rack_of(&one.target));
+    let (from, to) = racks(record);
+    let has_ended =
+        |id: &MigrationId| state.live.get(id).is_some_and(|it| it.session == Session::Ended);
+    let others = state.store.index().begun().filter(|id| *id != record.id && !has_ended(id));
+    let mut others = others.filter_map(|id| state.store.migration(id)).map(racks);
+    let evacuation = record.evacuation.and_then(|id| state.store.evacuation(id));
+    evacuation.is_none_or(|it| it.vms.len() == 1)
+        && !others.any(|(source, target)| source != target && (source == from || target == to))
+}
+
+fn admit(
+    state: &mut State,
+    scheduling: &mut Scheduling,
+    record: &MigrationRecord,
+    session: u64,
+    is_alone: bool,
+) {
     if let Some(live) = state.live.get_mut(&record.id) {
         // From now on it has a share of its links.
         live.told = Some(Told { rate: None, since: state.now });
@@ -193,6 +213,7 @@ fn admit(state: &mut State, scheduling: &mut Scheduling, record: &MigrationRecor
             crossing: record.crossing,
             options,
             rate,
+            is_alone,
         }),
     );
 }

@@ -40,6 +40,10 @@ fn carrier_problems(state: &State) -> Vec<Problem> {
     for (host, carrier) in
         state.reports.agents.iter().filter_map(|(host, it)| Some((host, it.carrier.as_ref()?)))
     {
+        if !carrier.in_clear.is_empty() {
+            let fix = "check that both hosts had running carriers, and that carrier.ports and carrier.addresses cover it; carrier.undiverted = \"reject\" refuses such migrations. This is shown for a day, or until the agent restarts";
+            found.push(about(ProblemCode::Carrier, host, carrier.in_clear.clone(), fix.to_owned()));
+        }
         let cause = match carrier.trouble.as_str() {
             "" if carrier.addresses.is_empty() => "no migration is diverted to it: its agent is stopping, or it has none of carrier.addresses".to_owned(),
             "" if carrier.omitted_addresses > 0 => {

@@ -80,3 +80,20 @@ fn addresses_that_are_not_diverted_are_a_problem() {
     let problems = format!("{:?}", desk.fleet.problems(""));
     assert!(problems.contains("9 of its addresses are not carried"), "{problems}");
 }
+
+#[test]
+fn a_migration_is_alone_only_while_no_other_needs_its_links() {
+    let Cloud { mut desk, .. } = Cloud::new(2, WORKS);
+    let mut told = |vms: Vec<CarriedVm>| {
+        desk.say(Connection(1), carrier(&[], vms));
+        desk.told().iter().find_map(|(_, order)| match order {
+            Order::Carry(order) if order.session == 7 => Some(order.is_alone),
+            _ => None,
+        })
+    };
+    let other = |vm| CarriedVm { session: 8, name: "v1".into(), uuid: "u1".into(), ..vm };
+    assert_eq!(told(vec![carried(None, None)]), Some(true));
+    assert_eq!(told(vec![other(carried(None, None)), carried(Some(1), None)]), Some(false));
+    let moved = other(carried(Some(2), Some(Outcome::Moved)));
+    assert_eq!(told(vec![moved, carried(Some(1), None)]), Some(true));
+}

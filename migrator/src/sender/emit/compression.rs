@@ -45,7 +45,7 @@ impl Compression {
         }
         let is_forced = self.mode == Compress::Always || reading.has_time();
         match self.shortage.effort(cores, flow.target_waits()) {
-            _ if !self.is_on() => None,
+            _ if !self.is_on() || reading.is_bypassed() => None,
             _ if !is_forced && reading.is_straight() && flow.bulk_rate() > FAST_LINK => None,
             None | Some(Effort::Fast) if is_forced => Some(Effort::Normal),
             Some(Effort::High | Effort::Highest) if reading.is_straight() => Some(Effort::Normal),

@@ -211,6 +211,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         // A stopped VM waits for no content of another.
         let is_worth_it = !self.reading.is_straight()
             && !self.reading.is_disk()
+            && !digests.is_empty()
             && self.compression.known.is_likely()
             && self.effort().is_some();
         let mut bases = match &mut similar {

@@ -1,0 +1,132 @@
+//! Whether the pages of a lone migration bypass hashing and compression (decision 72).
+//!
+//! They do while it has credit. Bytes that the link delivers fast earn credit, and slow ones cost
+//! it. So a slow link is known within a megabyte, and a fast one is forgiven a hiccup.
+
+use std::collections::VecDeque;
+
+/// Bytes per second from which a link carries pages about as fast as agents deduplicate them.
+const FREE: f64 = 400e6;
+const FIRST_CREDIT: f64 = 512e3;
+/// The burst of a slow link's shaper does not earn so much.
+const PROVEN: f64 = 1e6;
+const MOST_CREDIT: f64 = 32e6;
+/// Credit for one byte, at most and at least.
+const EARNED: f64 = 0.25;
+const SPENT: f64 = -3.0;
+/// A slow link is tried again after so many bytes of QEMU, and then whenever they have doubled.
+const TRIED_AFTER: u64 = 256 << 20;
+const SAMPLES: usize = 15;
+
+/// What each socket may hold while the link is free: a few milliseconds, and few wake-ups.
+pub const FREE_UNSENT_BYTES: u32 = 1 << 20;
+
+/// What the link has done for one connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    /// Since the last sample.
+    pub bytes: u64,
+    /// Bytes per second.
+    pub rate: f64,
+    pub is_app_limited: bool,
+    pub is_first: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Bypass {
+    credit: f64,
+    /// Those that have had samples. They share the link.
+    connections: u32,
+    /// The latest rates below [`FREE`].
+    rates: VecDeque<f64>,
+    read: u64,
+    next_try: u64,
+}
+
+impl Default for Bypass {
+    fn default() -> Self {
+        let rates = VecDeque::new();
+        Self { credit: FIRST_CREDIT, connections: 0, rates, read: 0, next_try: TRIED_AFTER }
+    }
+}
+
+impl Bypass {
+    /// The bytes that a connection may have under way; none if pages are to be deduplicated.
+    pub fn window(&self) -> Option<usize> {
+        let part = if self.is_proven() { 1.0 } else { 0.4 };
+        (self.credit > 0.0).then_some((self.credit * part) as usize)
+    }
+
+    pub fn is_proven(&self) -> bool {
+        self.credit >= PROVEN
+    }
+
+    /// Bytes per second of a link that is not free.
+    pub fn link_rate(&self) -> Option<f64> {
+        let mut rates = Vec::from(self.rates.clone());
+        rates.sort_by(f64::total_cmp);
+        rates.get(rates.len().saturating_sub(1) / 2).copied()
+    }
+
+    pub fn read(&mut self, bytes: usize) {
+        self.read += bytes as u64;
+        if self.read >= self.next_try {
+            self.next_try = 2 * self.read;
+            self.credit = self.credit.max(FIRST_CREDIT);
+        }
+    }
+
+    pub fn delivered(&mut self, sample: Sample) {
+        self.connections += u32::from(sample.is_first);
+        let rate = sample.rate.max(1.0) * f64::from(self.connections);
+        let is_on = self.credit > 0.0;
+        if rate < FREE && (is_on || !sample.is_app_limited) {
+            self.rates.truncate(SAMPLES - 1);
+            self.rates.push_front(rate);
+        }
+        // References leave any link idle, and then a shaper lets them through at once.
+        if is_on {
+            let worth = (1.0 - FREE / rate).clamp(SPENT, EARNED);
+            self.credit = (self.credit + sample.bytes as f64 * worth).min(MOST_CREDIT);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP: u64 = 100_000;
+
+    /// Returns how many of these bytes were not deduplicated.
+    fn send(bypass: &mut Bypass, bytes: u64, rate: f64) -> u64 {
+        let step = |_| {
+            let is_on = bypass.window().is_some();
+            let is_first = bypass.connections == 0;
+            bypass.read(STEP as usize);
+            bypass.delivered(Sample { bytes: STEP, rate, is_app_limited: !is_on, is_first });
+            STEP * u64::from(is_on)
+        };
+        (0..bytes / STEP).map(step).sum()
+    }
+
+    #[test]
+    fn a_slow_link_gets_few_whole_pages_despite_its_burst() {
+        for rate in [2.5e6, 12.5e6, 125e6] {
+            let mut bypass = Bypass::default();
+            send(&mut bypass, 300_000, 3e9);
+            assert!(!bypass.is_proven());
+            assert!(send(&mut bypass, 16 << 30, rate) < 2_500_000);
+            assert_eq!(bypass.link_rate(), Some(rate));
+        }
+    }
+
+    #[test]
+    fn it_follows_a_link_that_fills_and_empties() {
+        let mut bypass = Bypass::default();
+        assert_eq!(send(&mut bypass, 100_000_000, 1.2e9), 100_000_000);
+        assert_eq!(send(&mut bypass, 2_000_000, 1e6), 2_000_000, "a hiccup");
+        assert!(send(&mut bypass, 100_000_000, 100e6) < 11_000_000);
+        assert!(send(&mut bypass, 1_000_000_000, 1.2e9) > 900_000_000);
+    }
+}

@@ -1,0 +1,45 @@
+//! Samples the link under a connection. The kernel's figures do not depend on when the agents and
+//! QEMUs get a core.
+
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+
+use socket2::SockRef;
+
+use super::bypass::{FREE_UNSENT_BYTES, Sample};
+use crate::conn::UNSENT_MAX;
+use crate::tcp_diag::{Delivery, TcpDiag};
+
+/// Fewer bytes show the link's delay, not its rate.
+const SAMPLE_BYTES: u64 = 32 << 10;
+
+pub(super) struct Gauge {
+    socket: TcpStream,
+    ends: (SocketAddr, SocketAddr),
+    diag: TcpDiag,
+    acked_bytes: u64,
+    is_free: bool,
+}
+
+impl Gauge {
+    pub fn new(socket: TcpStream) -> io::Result<Self> {
+        let ends = (socket.local_addr()?, socket.peer_addr()?);
+        Ok(Self { socket, ends, diag: TcpDiag::open()?, acked_bytes: 0, is_free: false })
+    }
+
+    /// Also sizes the socket's queue for a link that `is_free`, or not.
+    pub fn sample(&mut self, is_free: bool) -> io::Result<Option<Sample>> {
+        if std::mem::replace(&mut self.is_free, is_free) != is_free {
+            let unsent = if is_free { FREE_UNSENT_BYTES } else { UNSENT_MAX };
+            SockRef::from(&self.socket).set_tcp_notsent_lowat(unsent)?;
+        }
+        let Delivery { acked_bytes, rate, is_app_limited } =
+            self.diag.delivery(self.ends.0, self.ends.1)?;
+        let bytes = acked_bytes.saturating_sub(self.acked_bytes);
+        if bytes < SAMPLE_BYTES {
+            return Ok(None);
+        }
+        let is_first = std::mem::replace(&mut self.acked_bytes, acked_bytes) == 0;
+        Ok(Some(Sample { bytes, rate, is_app_limited, is_first }))
+    }
+}
