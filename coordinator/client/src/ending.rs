@@ -19,7 +19,7 @@ pub fn is_stuck(evacuation: &Evacuation) -> bool {
         && left.all(|one| is_stuck_one(one) || awaits_resume(one))
 }
 
-/// Whether a migration's evacuation is on hold, and tries none by itself because VMs were lost.
+/// Whether a migration's evacuation is on hold, and tries none by itself because VMs were harmed.
 pub fn awaits_resume(migration: &Migration) -> bool {
     let wait = migration.wait_reason.as_ref();
     wait.is_some_and(|wait| wait.code == WaitCode::EvacuationOnHold && wait.limit > 0)

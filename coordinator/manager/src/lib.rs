@@ -50,6 +50,7 @@ pub fn call(manager: &dyn Manager, call: &ManagerCall) -> Result<ManagerAnswer> 
     answer.map_err(|error| match error {
         ManagerError::Refused(why) => ManagerError::Refused(line(&why)),
         ManagerError::Unmovable(why) => ManagerError::Unmovable(line(&why)),
+        ManagerError::Unavailable(why) => ManagerError::Unavailable(line(&why)),
         ManagerError::Unknown(why) => ManagerError::Unknown(line(&why)),
     })
 }

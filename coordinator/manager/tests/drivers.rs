@@ -176,6 +176,7 @@ fn a_refusal_is_lasting_only_if_the_server_is_its_cause() {
         let stub = Stub::new(move |_| http::json(status, &json!({ "it": { "message": message } })));
         let error = start(&stub.nova(&[("clouds.yaml", CLOUDS)], "")).unwrap_err();
         assert_eq!(matches!(error, ManagerError::Unmovable(_)), is_lasting, "{error:?}");
+        assert_eq!(matches!(error, ManagerError::Unavailable(_)), status == 503, "{error:?}");
     }
 }
 

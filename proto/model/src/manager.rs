@@ -14,7 +14,7 @@ pub enum ManagerCall {
         host: HostName,
         disabled: bool,
     },
-    /// Never repeated for one attempt.
+    /// Repeated for one attempt only after [`ManagerError::Unavailable`].
     Start {
         uuid: String,
         source: HostName,
@@ -42,13 +42,18 @@ pub enum ManagerError {
     Refused(String),
     /// Nothing was done, and another request to migrate this VM would be refused, too.
     Unmovable(String),
+    /// The call was turned away before the manager, as far as its driver can tell.
+    Unavailable(String),
     /// The call may have been done.
     Unknown(String),
 }
 
 impl ManagerError {
     pub fn text(&self) -> &str {
-        let (Self::Refused(text) | Self::Unmovable(text) | Self::Unknown(text)) = self;
+        let (Self::Refused(text)
+        | Self::Unmovable(text)
+        | Self::Unavailable(text)
+        | Self::Unknown(text)) = self;
         text
     }
 }

@@ -414,6 +414,9 @@ pub fn wait(reason: &WaitReason) -> String {
         WaitCode::SourceBusy => {
             format!("{detail}: {used} of {} running", counted(limit, "outgoing migration"))
         }
+        WaitCode::FleetBusy if !detail.is_empty() => {
+            format!("{detail}: {used} of {} running", counted(limit, "migration"))
+        }
         WaitCode::FleetBusy => format!("{used} of {} running", counted(limit, "migration")),
         WaitCode::TargetBusy => {
             format!("{detail}: {used} of {} running", counted(limit, "incoming migration"))

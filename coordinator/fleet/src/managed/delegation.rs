@@ -13,7 +13,7 @@ use super::{Answer, SECOND_NS, under_way};
 use crate::limits::WAIT_LIMIT_NS;
 use crate::ownership::reconcile::end_migration;
 use crate::records::{Before, Delegation, MigrationRecord, Moment, Stage};
-use crate::scheduling::managed::vm_gone;
+use crate::scheduling::{harm, managed::vm_gone};
 use crate::state::{Session, Setback, State, Wait};
 
 const ASK_EVERY_NS: u64 = SECOND_NS / 2;
@@ -31,6 +31,8 @@ const LAG_NS: u64 = 20 * SECOND_NS;
 #[derive(Debug, Default)]
 struct Followed {
     is_calling: bool,
+    /// The start call was turned away. It is repeated if the next status shows no trace of it.
+    is_turned_away: bool,
     /// When the last status call was made.
     status_asked: Moment,
     /// Until then a migration that has failed may be somebody else's, with ours still to show.
@@ -83,15 +85,7 @@ impl Delegations {
         let (Some(followed), Some((record, _))) = (self.0.get_mut(&id), state.active(id)) else {
             return;
         };
-        (followed.is_calling, followed.answered) = (false, Some(state.now));
-        followed.silent = answer.is_err().then(|| followed.silent.unwrap_or(state.now));
-        if matches!(call, ManagerCall::Cancel { .. }) && answer.is_ok() {
-            followed.cancelled = Some(state.now);
-        }
-        if matches!(call, ManagerCall::Start { .. }) && answer.is_ok() {
-            let is_prompt = state.now.since(followed.status_asked) <= PROMPT_NS;
-            followed.shows_by = Some(Moment(state.now.0 + if is_prompt { 0 } else { LAG_NS }));
-        }
+        followed.note_answer(state.now, call, &answer);
         state.show_wait(id, answer.as_ref().err().map(|error| wait(error.text())));
         let end = match (call, answer, &record.stage) {
             (ManagerCall::Start { .. }, Err(ManagerError::Refused(why)), _) => {
@@ -104,10 +98,7 @@ impl Delegations {
                 ))
             }
             (ManagerCall::Start { .. }, Err(_), _) if planted!(state, AsksManagerAgain) => {
-                state
-                    .store
-                    .change_migration(id, |record| record.stage = Stage::Managed(Delegation::Due));
-                None
+                ask_again(state, &record)
             }
             (
                 _,
@@ -118,7 +109,12 @@ impl Delegations {
                     !known.contains(&it.id) || planted!(state, OldManagerRecordCounts)
                 };
                 let new: Vec<_> = status.migrations.iter().filter(is_new).collect();
-                followed.follow(state, &record, *before, &new)
+                let is_untouched = new.is_empty() && is_idle(state, &record);
+                if std::mem::take(&mut followed.is_turned_away) && is_untouched {
+                    ask_again(state, &record)
+                } else {
+                    followed.follow(state, &record, *before, &new)
+                }
             }
             (_, Ok(ManagerAnswer::Status(status)), _) => {
                 followed.ready = is_ready(state, &record)
@@ -153,6 +149,34 @@ fn wait(why: &str) -> Wait {
     Wait::new(WaitCode::Manager, why)
 }
 
+fn ask_again(state: &mut State, record: &MigrationRecord) -> Option<Verdict> {
+    if record.cancelled {
+        return Some(Verdict::stays(Setback::Failure, "its manager was not reached".to_owned()));
+    }
+    state.store.change_migration(record.id, |it| it.stage = Stage::Managed(Delegation::Due));
+    None
+}
+
+/// Other VMs may have been harmed since a migration got its turn. It then waits, or ends.
+fn may_ask(state: &mut State, record: &MigrationRecord) -> bool {
+    if harm::has_stopped_batch(state, record) {
+        let why = "its manager has harmed other VMs of its batch (rackferry doctor)";
+        end_migration(state, record.id, End::RolledBack, why.to_owned());
+        return false;
+    }
+    let Some(wait) = harm::caution(state, record) else { return true };
+    state.show_wait(record.id, Some(wait));
+    false
+}
+
+fn is_idle(state: &State, record: &MigrationRecord) -> bool {
+    let vm = record.managed.as_ref().and_then(|uuid| state.manager.by_uuid(uuid));
+    vm.is_some_and(|vm| {
+        vm.host == record.source
+            && matches!(vm.state, ManagedVmState::Running | ManagedVmState::Paused)
+    })
+}
+
 /// The manager would take the call: it is not working on the VM, and has lifted the target's cordon.
 fn is_ready(state: &State, record: &MigrationRecord) -> bool {
     let is_lifting = state.store.host(&record.target).is_some_and(|host| !host.cordoned)
@@ -161,13 +185,8 @@ fn is_ready(state: &State, record: &MigrationRecord) -> bool {
             .hosts
             .get(&record.target)
             .is_some_and(|it| it.state == ManagedHostState::Cordoned && it.failure.is_none());
-    let vm = record.managed.as_ref().and_then(|uuid| state.manager.by_uuid(uuid));
-    let is_idle = vm.is_some_and(|vm| {
-        vm.host == record.source
-            && matches!(vm.state, ManagedVmState::Running | ManagedVmState::Paused)
-    });
     let evacuation = record.evacuation.and_then(|id| state.store.evacuation(id));
-    is_idle && !is_lifting && !evacuation.is_some_and(|it| it.paused)
+    is_idle(state, record) && !is_lifting && !evacuation.is_some_and(|it| it.paused)
 }
 
 /// Between two status calls.
@@ -183,6 +202,22 @@ fn pause(state: &State, record: &MigrationRecord) -> u64 {
 }
 
 impl Followed {
+    fn note_answer(&mut self, now: Moment, call: &ManagerCall, answer: &Answer) {
+        (self.is_calling, self.answered) = (false, Some(now));
+        self.silent = answer.is_err().then(|| self.silent.unwrap_or(now));
+        match (call, answer) {
+            (ManagerCall::Cancel { .. }, Ok(_)) => self.cancelled = Some(now),
+            (ManagerCall::Start { .. }, Ok(_)) => {
+                let is_prompt = now.since(self.status_asked) <= PROMPT_NS;
+                self.shows_by = Some(now.after(if is_prompt { 0 } else { LAG_NS }));
+            }
+            (ManagerCall::Start { .. }, Err(ManagerError::Unavailable(_))) => {
+                self.is_turned_away = true
+            }
+            _ => {}
+        }
+    }
+
     fn call(&mut self, state: &mut State, record: &MigrationRecord) -> Option<ManagerCall> {
         let id = record.id;
         let uuid = record.managed.clone().filter(|_| !self.is_calling)?;
@@ -202,6 +237,10 @@ impl Followed {
         if let Some(why) = state.manager.silence().filter(|_| state.manager.hosts.is_empty()) {
             state.show_wait(id, Some(wait(why)));
             self.silent.get_or_insert(now);
+            return None;
+        }
+        if record.stage == Stage::Managed(Delegation::Due) && !may_ask(state, record) {
+            self.ready = None;
             return None;
         }
         if let Some(known) = self.ready.take() {

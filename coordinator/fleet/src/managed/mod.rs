@@ -2,7 +2,7 @@
 //! intention, and the fleet follows what the manager and the agents report.
 //!
 //! Invariants:
-//! 1. One attempt makes at most one start call, whichever coordinator leads.
+//! 1. At most one start call of an attempt reaches the manager, whichever coordinator leads.
 //! 2. An attempt ends as moved only if the manager has its VM at the target, and the source's agent,
 //!    if it is connected, sees no QEMU of it.
 //! 3. A VM that has left its source and is not well ends as lost, never as moved.

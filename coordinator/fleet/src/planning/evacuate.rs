@@ -139,6 +139,8 @@ impl Planning {
             deadline: (deadline_ms > 0).then(|| state.now.after_ms(deadline_ms)),
             cancelled: false,
             paused: false,
+            harmed: Default::default(),
+            held: None,
             created: state.now,
             ended: None,
             vms: BTreeMap::new(),

@@ -3,7 +3,7 @@
 //! A record is written before anything that depends on it leaves the fleet. A replicated log
 //! carries the same [`Change`]s.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rackferry_model::{
@@ -413,6 +413,12 @@ pub struct EvacuationRecord {
     /// No move of it starts for now.
     #[serde(default)]
     pub paused: bool,
+    /// The VMs that its manager has harmed, also those that were mended since.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub harmed: BTreeSet<VmName>,
+    /// Since when it waits to be resumed because of those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<Moment>,
     /// When it was asked for.
     pub created: Moment,
     /// When its last migration ended.

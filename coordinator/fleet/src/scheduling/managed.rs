@@ -2,7 +2,7 @@
 
 use rackferry_model::{End, HostName, WaitCode, manager::ManagedVmState};
 
-use super::{Scheduling, queue::Blocker};
+use super::{Scheduling, harm, queue::Blocker};
 use crate::{
     hosts::capacity,
     records::MigrationRecord,
@@ -39,7 +39,7 @@ pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<()
             Blocker::Manager(source.clone()),
         ));
     }
-    Ok(())
+    harm::caution(state, migration).map_or(Ok(()), |wait| Err((wait, Blocker::SlowStart)))
 }
 
 /// Why the manager is not to be asked any more.

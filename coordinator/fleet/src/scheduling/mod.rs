@@ -7,6 +7,7 @@ mod cordon;
 mod dispatch;
 pub mod fair;
 pub(crate) mod force;
+pub(crate) mod harm;
 pub(crate) mod jobs;
 pub(crate) mod links;
 pub(crate) mod managed;
@@ -26,7 +27,7 @@ use rackferry_model::{BatchPriority, Connection, EvacuationId, MigrationId, Rack
 
 use self::{
     jobs::Jobs,
-    outage::{Harmed, Outages},
+    outage::Outages,
     queue::{Blocker, Class, Queue},
     slots::Slots,
     wait_limits::WaitLimits,
@@ -58,7 +59,6 @@ pub(crate) struct Scheduling {
     overdue: BTreeSet<EvacuationId>,
     /// Evacuations of which every move fails.
     outages: Outages,
-    harmed: Harmed,
     /// Moves that wait for what Rackferry cannot bring about.
     wait_limits: WaitLimits,
     /// What the site's program is asked about jobs.
@@ -136,6 +136,5 @@ impl Scheduling {
     /// An evacuation has ended.
     pub(crate) fn forget_evacuation(&mut self, id: EvacuationId) {
         self.outages.remove(&id);
-        self.harmed.remove(&id);
     }
 }

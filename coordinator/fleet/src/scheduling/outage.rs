@@ -1,20 +1,17 @@
 //! Outages: if every migration of an evacuation fails, a link or the targets are to blame. The
 //! evacuation then tries one migration at a time instead of using up the attempts of all VMs. The
 //! first success ends that; a new leader forgets it.
-//!
-//! An evacuation also holds if its manager harms VMs, whatever succeeds in between. If they are
-//! lost, it tries no further one by itself. A new leader finds that in the manager's first list.
 
 use std::collections::BTreeMap;
 
-use rackferry_model::{End, EvacuationId, Generation, MigrationId, VmName, WaitCode};
+use rackferry_model::{End, EvacuationId, Generation, MigrationId, WaitCode};
 
-use super::{Scheduling, retry::PAUSE_MAX_NS};
+use super::{Scheduling, harm, retry::PAUSE_MAX_NS};
 use crate::{
     hosts::capacity,
     limits::WAIT_LIMIT_NS,
-    records::{MigrationRecord, Moment, Stage, shorten},
-    state::{HARMED, Harm, State, Wait},
+    records::{MigrationRecord, Moment, Stage},
+    state::{State, Wait},
 };
 
 /// The attempt of a VM whose failure makes the evacuation hold, if no other VM has moved meanwhile.
@@ -27,20 +24,12 @@ const LONGER: u64 = 4;
 /// Evacuations of which no move has succeeded since one has failed.
 pub(crate) type Outages = BTreeMap<EvacuationId, Outage>;
 
-/// The VMs of each evacuation that its manager has harmed.
-pub(crate) type Harmed = BTreeMap<EvacuationId, BTreeMap<VmName, Harm>>;
-
 /// What failed of an evacuation since its last success.
 #[derive(Debug, Default)]
 pub(crate) struct Outage {
     /// When it began to hold.
     since: Moment,
     holds: u32,
-    /// Only an operator ends it.
-    awaits_resume: bool,
-    /// Moves with generations up to this one began before the last harm: their success does not
-    /// show that its cause is gone.
-    before_harm: Option<Generation>,
     /// Moves that began with generations up to this one tell nothing new.
     known: Generation,
     /// No move begins before.
@@ -61,18 +50,12 @@ impl Scheduling {
             return;
         };
         match end {
-            End::Moved => {
-                let holds =
-                    |it: &Outage| it.awaits_resume || Some(ended.generation) <= it.before_harm;
-                if !self.outages.get(&id).is_some_and(holds) {
-                    self.end_outage(state, id);
-                }
-            }
+            End::Moved => self.end_outage(state, id),
             // A VM that writes too fast or is vetoed fails by itself, and one that never began
             // tells nothing.
             End::RolledBack if ended.started.is_some() && !is_its_own => {
                 let outage = self.outages.entry(id).or_default();
-                let is_news = ended.generation > outage.known && !outage.awaits_resume;
+                let is_news = ended.generation > outage.known;
                 if is_news && (outage.holds > 0 || ended.attempt >= ATTEMPT) {
                     self.hold(state, id, reason.clone());
                     state.note(
@@ -82,40 +65,6 @@ impl Scheduling {
                 }
             }
             _ => {}
-        }
-    }
-
-    /// A VM has changed, or its migration has ended. A manager may show harm before or after that.
-    pub(super) fn watch_harm(&mut self, state: &mut State, vm: &VmName) {
-        let begun = |id| state.store.migration(id).filter(|one| one.started.is_some());
-        let Some(last) = state.store.index().attempts_of_vm(vm).rev().find_map(begun) else {
-            return;
-        };
-        let is_running =
-            |id: &_| state.store.evacuations().get(id).is_some_and(|it| it.ended.is_none());
-        let Some((id, harm)) = last.evacuation.filter(is_running).zip(state.harm(last)) else {
-            return;
-        };
-        let harmed = self.harmed.entry(id).or_default();
-        if harmed.get(vm) >= Some(&harm) {
-            return;
-        }
-        harmed.insert(vm.clone(), harm);
-        if harmed.len() < HARMED {
-            return;
-        }
-        let names = shorten(&Vec::from_iter(harmed.keys()));
-        let reason =
-            format!("its manager has harmed {} VMs (rackferry doctor): {names}", harmed.len());
-        let outage = self.outages.entry(id).or_default();
-        outage.awaits_resume |= harm == Harm::Lost;
-        outage.before_harm = Some(state.store.last_generation());
-        outage.reason.clone_from(&reason);
-        if outage.holds == 0 || last.generation > outage.known {
-            state.note(true, format!("{id} is on hold: {reason}"));
-            self.hold(state, id, reason);
-        } else {
-            self.look_at_evacuation(state, id);
         }
     }
 
@@ -156,33 +105,29 @@ impl Scheduling {
         state: &State,
         id: EvacuationId,
     ) -> Option<(Wait, Moment)> {
-        let outage = self.outages.get(&id).filter(|it| it.awaits_resume || state.now < it.until)?;
-        let detail = format!("{id} is on hold: {}", outage.reason);
-        let wait = Wait::new(WaitCode::EvacuationOnHold, detail);
-        if outage.awaits_resume {
-            let used = self.harmed.get(&id).map_or(0, BTreeMap::len) as u32;
-            // The migration is looked at now and then, to be given up after an hour.
-            let again = state.now.after(PAUSE_MAX_NS);
-            return Some((Wait { limit: HARMED as u32, used, ..wait }, again));
-        }
-        Some((wait, outage.until))
+        harm::awaits_resume(state, id).or_else(|| {
+            let outage = self.outages.get(&id).filter(|it| state.now < it.until)?;
+            let detail = format!("{id} is on hold: {}", outage.reason);
+            Some((Wait::new(WaitCode::EvacuationOnHold, detail), outage.until))
+        })
     }
 
     /// No move of an evacuation has succeeded for so long that its other VMs are not tried any
     /// more. Large VMs take hours: as long as one is under way, not every move has failed.
     pub(super) fn is_hopeless(&self, state: &State, id: EvacuationId) -> Option<String> {
-        let outage = self.outages.get(&id).filter(|outage| outage.holds > 0)?;
+        let (since, why) = if let Some((since, why)) = harm::hold(state, id) {
+            (since, format!("{id} was not resumed for an hour: {why}"))
+        } else {
+            let Outage { since, reason, .. } = self.outages.get(&id).filter(|it| it.holds > 0)?;
+            (*since, format!("all migrations of {id} have failed for an hour: {reason}"))
+        };
         let is_of_it = |one: &MigrationId| {
             state.store.migrations().get(one).is_some_and(|one| one.evacuation == Some(id))
         };
         let goes_on = || {
             state.store.index().begun().any(|one| is_of_it(&one) && capacity::counts(state, one))
         };
-        let why = || match outage.awaits_resume {
-            true => format!("{id} was not resumed for an hour: {}", outage.reason),
-            false => format!("all migrations of {id} have failed for an hour: {}", outage.reason),
-        };
-        (state.now.since(outage.since) > WAIT_LIMIT_NS && !goes_on()).then(why)
+        (state.now.since(since) > WAIT_LIMIT_NS && !goes_on()).then_some(why)
     }
 
     /// Queued moves of an evacuation are looked at again.

@@ -21,12 +21,16 @@ impl Scheduling {
         if record.ended.is_some() {
             return Err(Refusal::Ended(id));
         }
-        if record.paused == paused && (paused || !self.outages.contains_key(&id)) {
+        let holds = record.held.is_some() || self.outages.contains_key(&id);
+        if record.paused == paused && (paused || !holds) {
             return Ok(());
         }
         // Who resumes it says that it is worth another try.
         self.end_outage(state, id);
-        state.store.change_evacuation(id, |record| record.paused = paused);
+        state.store.change_evacuation(id, |record| {
+            record.paused = paused;
+            record.held = record.held.filter(|_| paused);
+        });
         self.look_at_evacuation(state, id);
         Ok(())
     }

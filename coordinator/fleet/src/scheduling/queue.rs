@@ -41,6 +41,8 @@ pub(crate) enum Blocker {
     Leaving(HostName),
     /// As many moves leave this host as its manager makes at a time.
     Manager(HostName),
+    /// Its manager has as many requests as its successes allow.
+    SlowStart,
     /// As many moves reach a host as may.
     Reaching(HostName),
     /// The one host it may go to takes no VM, or not this one.

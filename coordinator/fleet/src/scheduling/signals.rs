@@ -49,6 +49,7 @@ impl Scheduling {
                 self.wait_limits.forget(migration.id);
                 self.free_ends(state, &migration.source, &migration.target);
                 self.watch_harm(state, &migration.vm);
+                self.watch_success(state, migration);
                 self.watch_outage(state, migration, *not_converged || *setback != Setback::Failure);
             }
         }

@@ -56,6 +56,7 @@ fn is_up_to_others(blocker: &Blocker) -> bool {
         | Blocker::Fleet
         | Blocker::Leaving(_)
         | Blocker::Manager(_)
+        | Blocker::SlowStart
         | Blocker::Reaching(_)
         | Blocker::Corridor(..) => false,
     }

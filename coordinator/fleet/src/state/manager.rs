@@ -8,7 +8,7 @@ use rackferry_model::{
     manager::{ManagedHostState, ManagedVm, ManagedVmState},
 };
 
-use super::{Signal, State};
+use super::{Signal, State, Trust, Work};
 use crate::records::{EvacuationRecord, MigrationRecord, Moment, Stage, VmRecord};
 
 #[derive(Debug, Default)]
@@ -27,6 +27,7 @@ pub(crate) struct Manager {
     pub(crate) without_agent: Vec<HostName>,
     /// Of migrations that it began by itself, each with the end of the last one.
     pub(crate) crossings: BTreeMap<Crossing, Moment>,
+    pub(crate) trust: BTreeMap<Work, Trust>,
     /// With the names of their hosts' agents.
     vms: BTreeMap<VmName, ManagedVm>,
     names: BTreeMap<String, VmName>,
@@ -43,11 +44,11 @@ pub(crate) struct KnownHost {
     pub(crate) failure: Option<String>,
 }
 
-/// A manager that harms so many VMs of an evacuation or a batch gets no further request at once.
+/// A manager that harms so many VMs of an evacuation or a batch gets no further request.
 pub(crate) const HARMED: usize = 2;
 
-/// What a manager's migration has done to its VM. The worse is the greater.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// What a manager's migration has done to its VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harm {
     /// The VM needs an operator, though its guest may run as before.
     Blocked,

@@ -9,6 +9,7 @@ mod lookup;
 mod manager;
 mod reports;
 mod signal;
+mod trust;
 mod unpublished;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,6 +30,7 @@ pub(crate) use live::{Live, Session, Setback, Told};
 pub(crate) use manager::{HARMED, Harm, KnownHost, Manager};
 pub(crate) use reports::Agent;
 pub(crate) use signal::Signal;
+pub(crate) use trust::{Trust, Work};
 pub(crate) use unpublished::Unpublished;
 
 #[derive(Default)]

@@ -27,6 +27,21 @@ fn a_veto_of_somebody_elses_request_does_not_end_an_attempt() {
 }
 
 #[test]
+fn a_start_call_that_was_turned_away_is_repeated_unless_it_shows() {
+    for (state, starts) in [(Vm::Running, 2), (Vm::Busy, 1)] {
+        let mut cloud = Cloud::new(1, WORKS);
+        cloud.refuses = |_| Some(ManagerError::Unavailable("503".into()));
+        let id = cloud.evacuate(5);
+        assert_eq!(cloud.starts, 1);
+        cloud.refuses = |_| None;
+        cloud.vms[0].state = state;
+        cloud.pass(20);
+        assert_eq!((cloud.starts, cloud.has_ended(id)), (starts, starts == 2));
+        assert_eq!(cloud.desk.fleet.migrations().count(), 1, "it costs no attempt");
+    }
+}
+
+#[test]
 fn an_evacuation_whose_migrations_all_fail_goes_on_hold() {
     let mut cloud = Cloud::new(3, (Its::Failed, Vm::Running));
     cloud.evacuate(600);

@@ -1,16 +1,46 @@
 //! A manager that breaks or loses VMs.
 
-use rackferry_fleet::{
-    Checked, Connection, EvacuationRequest, EvacuationState, Said, Strangers, log_version,
-};
-use rackferry_model::manager::{ManagedMigrationState as Its, ManagedVmState as Vm};
+use rackferry_fleet::{Checked, Connection, EvacuationState, Said, Strangers, log_version};
+use rackferry_model::manager::{ManagedHost, ManagedMigrationState as Its, ManagedVmState as Vm};
 
 use super::{Cloud, WORKS};
 use crate::balance::{wanted, wish};
-use crate::common::{request, unmanaged};
+use crate::common::unmanaged;
 
 const BREAKS_ON_TARGET: Option<(Its, Vm, bool)> = Some((Its::Failed, Vm::Blocked, true));
 const BREAKS_BEFORE_START: Option<(Its, Vm, bool)> = Some((Its::Vetoed, Vm::Blocked, false));
+
+impl Cloud {
+    fn of_six_sources(result: (Its, Vm)) -> Self {
+        let mut cloud = Self::new(18, result);
+        let name = |n: usize| format!("a{}", 1 + n % 6);
+        for host in (1..6).map(name) {
+            cloud.hosts.push(ManagedHost { name: host.as_str().into(), ..cloud.hosts[0].clone() });
+        }
+        for (n, vm) in cloud.vms.iter_mut().enumerate() {
+            vm.host = name(n).as_str().into();
+        }
+        cloud.restart();
+        cloud.pass(11);
+        cloud
+    }
+
+    fn restart(&mut self) {
+        self.desk.restart();
+        self.desk.fleet.set_log_version(log_version::MANAGERS);
+        for host in self.hosts.iter().map(|it| it.name.as_str()) {
+            self.desk.connect(host, &host[..1], "boot", vec![]);
+        }
+    }
+
+    /// A VM that migrates arrives in this state.
+    fn end_one(&mut self, state: Vm) {
+        let vm = self.vms.iter_mut().find(|vm| vm.state == Vm::Busy).unwrap();
+        let ours = self.desk.fleet.migrations().find(|it| it.record.vm == vm.name).unwrap();
+        (vm.host, vm.state) = (ours.record.target.clone(), state);
+        self.migrations.get_mut(&vm.uuid).unwrap()[0].state = Its::Completed;
+    }
+}
 
 #[test]
 fn a_broken_link_does_not_put_every_server_in_error() {
@@ -26,11 +56,7 @@ fn vms_that_break_on_their_targets_have_not_moved_and_hold_the_rest_until_it_is_
     assert_eq!((cloud.starts, cloud.outcome(id)), (2, (EvacuationState::Running, [0, 0, 2])));
     assert!(cloud.desk.reason(1).contains("mend it"), "{}", cloud.desk.reason(1));
 
-    cloud.desk.restart();
-    cloud.desk.fleet.set_log_version(log_version::MANAGERS);
-    for host in ["a1", "b1", "b2", "b3"] {
-        cloud.desk.connect(host, &host[..1], "boot", vec![]);
-    }
+    cloud.restart();
     cloud.pass(900);
     assert_eq!(cloud.starts, 2, "a new leader holds, too");
 
@@ -65,30 +91,80 @@ fn vms_that_break_before_their_start_are_no_vetoes() {
         "{}",
         cloud.desk.reason(1)
     );
-    // Their guests run, so the evacuation tries again by itself.
     cloud.mishap = |_| None;
+    cloud.desk.pause(id, false).unwrap();
     cloud.pass(120);
     assert_eq!(cloud.outcome(id), (EvacuationState::Incomplete, [4, 2, 0]));
 }
 
 #[test]
-fn a_migration_from_before_the_harm_does_not_end_its_hold() {
-    let mut cloud = Cloud::new(6, WORKS);
-    cloud.vms[0].host = "b3".into();
-    cloud.pass(11);
-    cloud.mishap = |start| {
-        if start <= 2 { Some((Its::Running, Vm::Busy, false)) } else { BREAKS_BEFORE_START }
-    };
-    let request =
-        EvacuationRequest { sources: vec!["a".into(), "b3".into()], ..request("a", "b1") };
-    let id = cloud.desk.try_evacuate(&request).unwrap();
-    for vm in [1, 0] {
-        cloud.pass(20);
-        (cloud.vms[vm].host, cloud.vms[vm].state) = ("b1".into(), Vm::Running);
-        cloud.migrations.get_mut(&format!("u{vm}")).unwrap()[0].state = Its::Completed;
+fn many_sources_a_long_hold_and_new_leaders_harm_no_third_vm() {
+    let mishaps: [fn(usize) -> _; 2] = [|_| BREAKS_BEFORE_START, |_| BREAKS_ON_TARGET];
+    for (mishap, seconds) in mishaps.into_iter().flat_map(|it| (0..8).map(move |n| (it, n))) {
+        let mut cloud = Cloud { mishap, ..Cloud::of_six_sources(WORKS) };
+        let id = cloud.evacuate(seconds);
+        cloud.restart();
+        cloud.pass(30);
+        // Resetting them does not remove the cause.
+        cloud.vms.iter_mut().for_each(|vm| vm.state = Vm::Running);
+        cloud.restart();
+        cloud.pass(if seconds == 0 { 1300 } else { 30 });
+        assert_eq!(cloud.starts, 2, "a new leader after {seconds} s");
+        cloud.desk.pause(id, false).unwrap();
+        cloud.pass(30);
+        assert_eq!(cloud.starts, 3, "a resume risks one VM");
     }
-    cloud.pass(40);
-    assert_eq!((cloud.starts, cloud.outcome(id).1), (4, [2, 2, 0]));
+}
+
+#[test]
+fn a_new_leader_knows_that_a_hold_was_resumed() {
+    let mut cloud = Cloud { mishap: |_| BREAKS_ON_TARGET, ..Cloud::new(6, WORKS) };
+    let id = cloud.evacuate(30);
+    cloud.mishap = |_| None;
+    cloud.desk.pause(id, false).unwrap();
+    cloud.restart();
+    cloud.pass(120);
+    assert_eq!(cloud.outcome(id), (EvacuationState::Incomplete, [4, 0, 2]));
+}
+
+#[test]
+fn successes_allow_more_requests_unless_they_began_before_a_harm() {
+    let mut cloud = Cloud::of_six_sources((Its::Running, Vm::Busy));
+    cloud.evacuate(10);
+    assert_eq!(cloud.starts, 2);
+    let (well, broken) = (Vm::Running, Vm::Blocked);
+    let steps = [
+        (well, 4),
+        (well, 6),
+        (broken, 6),
+        (well, 6),
+        (well, 6),
+        (well, 7),
+        (well, 9),
+        (broken, 9),
+        (well, 9),
+    ];
+    for (step, (state, starts)) in steps.into_iter().enumerate() {
+        cloud.end_one(state);
+        cloud.pass(10);
+        assert_eq!(cloud.starts, starts, "step {step}");
+    }
+}
+
+#[test]
+fn migrations_that_have_their_turn_are_not_asked_for_after_a_harm() {
+    let mut cloud = Cloud::of_six_sources((Its::Running, Vm::Busy));
+    cloud.evacuate(10);
+    for _ in 0..2 {
+        cloud.end_one(Vm::Running);
+        cloud.pass(10);
+    }
+    cloud.end_one(Vm::Running);
+    cloud.pass(1);
+    cloud.end_one(Vm::Blocked);
+    cloud.end_one(Vm::Blocked);
+    cloud.pass(60);
+    assert_eq!(cloud.starts, 6);
 }
 
 #[test]
@@ -156,7 +232,7 @@ fn a_vm_that_is_deleted_on_its_way_has_not_moved() {
 
 #[test]
 fn a_batch_stops_when_its_manager_harms_vms() {
-    let mut cloud = Cloud { mishap: |_| BREAKS_BEFORE_START, ..Cloud::new(6, WORKS) };
+    let mut cloud = Cloud { mishap: |_| BREAKS_BEFORE_START, ..Cloud::of_six_sources(WORKS) };
     let request = wanted("balancer", (0..6).map(|n| wish(&format!("v{n}"), &["b1"])).collect());
     let passed = cloud.vms.iter().map(|vm| (vm.name.clone(), "b1".into())).collect();
     let checked = Checked { passed, ..Checked::default() };

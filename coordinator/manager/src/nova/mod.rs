@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rackferry_model::HostName;
-use rackferry_model::manager::ManagerError::{Refused, Unknown, Unmovable};
+use rackferry_model::manager::ManagerError::{Refused, Unavailable, Unknown, Unmovable};
 use rackferry_model::manager::{
     Listing, ManagedHostState, ManagedMigration, ManagedMigrationState, VmStatus,
 };
@@ -133,7 +133,12 @@ fn accepted(method: &str, path: &str, answer: Response<Value>) -> Result<Value> 
         path.split('?').next().unwrap_or(path),
         message(&answer)
     );
-    Err(if answer.status().is_client_error() { Refused(why) } else { Unknown(why) })
+    Err(match answer.status().as_u16() {
+        // From the token check, a rate limit or a proxy.
+        429 | 503 => Unavailable(why),
+        400..500 => Refused(why),
+        _ => Unknown(why),
+    })
 }
 
 fn part<T: DeserializeOwned>(body: &mut Value, key: &str) -> Result<T> {
@@ -173,7 +178,11 @@ impl Manager for Nova {
     fn start(&self, uuid: &str, _source: &HostName, target: &HostName) -> Result<()> {
         let body = json!({ "os-migrateLive": { "host": target, "block_migration": "auto" } });
         let path = format!("/servers/{uuid}/action");
-        let answer = self.exchange("POST", &path, Some(&body))?;
+        let answer = self.exchange("POST", &path, Some(&body)).map_err(|error| match error {
+            // A failed login is no veto of the target.
+            Refused(why) => Unavailable(why),
+            other => other,
+        })?;
         let is_lasting = is_lasting_refusal(answer.status().as_u16(), &message(&answer), target);
         match accepted("POST", &path, answer) {
             Err(Refused(why)) if is_lasting => Err(Unmovable(why)),
