@@ -1,14 +1,16 @@
 //! Real Keystone, Placement and Nova in the lab, with a compute service on every host.
 
+mod ports;
 mod settings;
 mod stubs;
+mod tenancy;
 
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -20,6 +22,8 @@ use crate::lab::{netns, site::Settings, vm::VmDef};
 use crate::libvirt::{self, Libvirts};
 use crate::procs::Process;
 use crate::{Host, Lab, image};
+pub use ports::Ports;
+pub use tenancy::{Project, Wishes};
 
 const KEYSTONE: &str = "5000/v3";
 const PLACEMENT: &str = "8778";
@@ -42,6 +46,21 @@ pub fn wait(what: &str, holds: impl FnMut() -> Result<bool>) -> Result<()> {
     Wait::within(WAIT).every_ms(500).try_until(what, holds)
 }
 
+/// Refuses connections from a namespace of the lab to a port, while the work lasts.
+pub fn without_port<T>(namespace: &str, port: u16, work: impl FnOnce() -> T) -> Result<T> {
+    let nft = |line: &str| -> Result<()> {
+        let status = netns::inside(namespace, || Command::new("nft").arg(line).status())??;
+        ensure!(status.success(), "nft {line}: {status}");
+        Ok(())
+    };
+    nft(&format!(
+        "add table ip fault; add chain ip fault out {{ type filter hook output priority 0; }}; \
+         add rule ip fault out tcp dport {port} reject with tcp reset"
+    ))?;
+    let result = work();
+    nft("delete table ip fault").map(|()| result)
+}
+
 fn text(value: &Value) -> Result<String> {
     value.as_str().map(str::to_owned).with_context(|| format!("{value} is no text"))
 }
@@ -52,7 +71,8 @@ pub struct Cloud<'a> {
     folder: PathBuf,
     services: Vec<Process>,
     libvirts: Libvirts<'a>,
-    token: String,
+    admin: Project,
+    ports: Arc<Mutex<Ports>>,
     command_line: Arc<Mutex<String>>,
 }
 
@@ -74,8 +94,10 @@ impl<'a> Cloud<'a> {
             netns::inside(&network, || TcpListener::bind((MANAGEMENT, 9292)))??,
             command_line.clone(),
         );
+        let ports = Arc::<Mutex<Ports>>::default();
+        let served = ports.clone();
         http::serve(listener, move |request| {
-            stubs::answer(&request, &line.lock().expect("no panic").clone())
+            stubs::answer(&request, &line.lock().expect("no panic").clone(), &served)
         });
         lab.hosts()
             .iter()
@@ -95,7 +117,8 @@ impl<'a> Cloud<'a> {
             folder,
             services: vec![control],
             libvirts,
-            token: String::new(),
+            admin: Project::default(),
+            ports,
             command_line,
         };
         cloud.register()?;
@@ -106,13 +129,9 @@ impl<'a> Cloud<'a> {
         Ok(cloud)
     }
 
-    /// Logs in, enters Nova in the catalog, and makes the credential as the manual does.
+    /// Logs in, fills the catalog, and makes the credential as the manual does.
     fn register(&mut self) -> Result<()> {
-        let admin = json!({ "name": "admin", "domain": { "id": "default" }, "password": "lab" });
-        let auth = json!({ "identity": { "methods": ["password"], "password": { "user": admin } }, "scope": { "project": admin } });
-        let (token, login) =
-            self.exchange(KEYSTONE, "POST /auth/tokens", &json!({ "auth": auth }))?;
-        self.token = token;
+        self.admin = self.log_in("admin")?;
         let add = |path: &str, kind: &str, what| {
             text(
                 &self
@@ -120,19 +139,17 @@ impl<'a> Cloud<'a> {
                     .1[kind]["id"],
             )
         };
-        let service = add("", "service", json!({ "type": "compute", "name": "nova" }))?;
-        let url = format!("http://{MANAGEMENT}:{NOVA}");
-        add(
-            "",
-            "endpoint",
-            json!({ "service_id": service, "interface": "public", "region_id": "lab", "url": url }),
-        )?;
+        for (kind, place) in [("compute", NOVA), ("placement", PLACEMENT), ("image", "9292/image")]
+        {
+            let service = add("", "service", json!({ "type": kind, "name": kind }))?;
+            let endpoint = json!({
+                "service_id": service, "interface": "public", "region_id": "lab",
+                "url": format!("http://{MANAGEMENT}:{place}"),
+            });
+            add("", "endpoint", endpoint)?;
+        }
         let credential = json!({ "name": "rackferry", "secret": SECRET, "access_rules": serde_json::from_str::<Value>(ACCESS_RULES)? });
-        let id = add(
-            &format!("/users/{}", text(&login["token"]["user"]["id"])?),
-            "application_credential",
-            credential,
-        )?;
+        let id = add(&format!("/users/{}", self.admin.user), "application_credential", credential)?;
         let clouds = format!(
             "clouds:\n  openstack:\n    auth_type: v3applicationcredential\n    auth:\n      auth_url: http://{MANAGEMENT}:5000\n      \
              application_credential_id: {id}\n      application_credential_secret: {SECRET}\n"
@@ -196,6 +213,16 @@ impl<'a> Cloud<'a> {
 
     /// The token in the answer's header, and its body.
     fn exchange(&self, service: &str, line: &str, body: &Value) -> Result<(String, Value)> {
+        self.exchange_as(&self.admin, service, line, body)
+    }
+
+    fn exchange_as(
+        &self,
+        project: &Project,
+        service: &str,
+        line: &str,
+        body: &Value,
+    ) -> Result<(String, Value)> {
         let (method, path) = line.split_once(' ').context("no method")?;
         let mut curl = Command::new("curl");
         curl.args([
@@ -211,11 +238,11 @@ impl<'a> Cloud<'a> {
             "--write-out",
             "\n%header{X-Subject-Token}",
             "--header",
-            "OpenStack-API-Version: compute 2.84",
+            "OpenStack-API-Version: compute 2.84,placement 1.39",
         ]);
         curl.args([
             "--header",
-            &format!("X-Auth-Token: {}", self.token),
+            &format!("X-Auth-Token: {}", project.token),
             &format!("http://{MANAGEMENT}:{service}{path}"),
         ]);
         if !body.is_null() {
@@ -244,21 +271,19 @@ impl<'a> Cloud<'a> {
         Settings { coordinator: manager.leak(), ..Settings::with_default_carriers() }
     }
 
-    /// Makes a server with this guest, perhaps in a server group. Returns its id, by which the lab
-    /// hears it.
+    /// Makes a server of the administrator's project, without a network.
     pub fn create(&self, host: &Host, def: &VmDef, group: Option<&str>) -> Result<String> {
-        *self.command_line.lock().expect("no panic") = def.kernel_arguments();
-        let flavor = json!({ "id": def.name, "name": def.name, "ram": def.memory_mib, "vcpus": 1, "disk": 0 });
-        self.nova("POST /flavors", &json!({ "flavor": flavor }))?;
-        let host = format!("{}.lab", host.name());
-        let server = json!({ "name": def.name, "imageRef": stubs::DISK, "flavorRef": def.name, "networks": "none", "host": host });
-        let hints = group.map_or(json!({}), |group| json!({ "group": group }));
-        let id = text(
-            &self
-                .nova("POST /servers", &json!({ "server": server, "os:scheduler_hints": hints }))?
-                ["server"]["id"],
-        )?;
-        self.settle(&id).map(|()| id)
+        self.create_in(&self.admin, host, def, Wishes { group, ..Wishes::default() })
+    }
+
+    pub fn ports(&self) -> MutexGuard<'_, Ports> {
+        self.ports.lock().expect("no panic")
+    }
+
+    /// As `openstack server set --state active`.
+    pub fn reset(&self, id: &str) -> Result<()> {
+        let request = json!({ "os-resetState": { "state": "active" } });
+        self.nova(&format!("POST /servers/{id}/action"), &request).map(drop)
     }
 
     /// Asks Nova itself for a migration.

@@ -7,6 +7,9 @@ use crate::Host;
 use crate::lab::topology::MANAGEMENT;
 
 pub(super) const STATE: &str = "/var/lib/libvirt/nova";
+/// Nova's default, and the one for aggregates.
+const FILTERS: &str = "ComputeFilter,ComputeCapabilitiesFilter,ImagePropertiesFilter,\
+    ServerGroupAntiAffinityFilter,ServerGroupAffinityFilter,AggregateInstanceExtraSpecsFilter";
 
 fn database(section: &str, name: &str) -> String {
     format!("[{section}]\nconnection = mysql+pymysql://root@{MANAGEMENT}/{name}\n")
@@ -47,19 +50,21 @@ pub(super) fn control(folder: &Path) -> [(&'static str, String); 3] {
         database("api_database", "api"),
         database("database", "cell1"),
         "[api]\nmax_limit = 3\n[conductor]\nworkers = 1\n[scheduler]\nworkers = 1\n".into(),
+        format!("[filter_scheduler]\nenabled_filters = {FILTERS}\n"),
     ];
     [
         ("keystone.conf", database("database", "keystone") + &keys.concat() + keystone),
         (
             "placement.conf",
-            database("placement_database", "placement") + &client("keystone_authtoken", ""),
+            database("placement_database", "placement")
+                + &client("keystone_authtoken", "service_type = placement"),
         ),
         ("nova.conf", nova.concat()),
     ]
 }
 
 /// Nova knows the host with its domain, as at most sites. Its inspection of images takes the
-/// guests' kernel for a disk with a broken partition table.
+/// guests' kernel for a disk with a broken partition table. The lab's Neutron sends no events.
 pub(super) fn compute(host: &Host, file: &Path, native_tls: bool) -> String {
     let own = format!(
         "my_ip = {}\nhost = {}.lab\ncompute_driver = libvirt.LibvirtDriver",
@@ -69,6 +74,7 @@ pub(super) fn compute(host: &Host, file: &Path, native_tls: bool) -> String {
     format!(
         "{}[libvirt]\nvirt_type = qemu\ncpu_mode = none\nlive_migration_inbound_addr = {}\n\
          live_migration_with_native_tls = {native_tls}\n\
+         [compute]\nlive_migration_wait_for_vif_plug = false\n\
          [workarounds]\ndisable_deep_image_inspection = true\n\
          [nova_sys_admin]\nhelper_command = {}/venv/bin/privsep-helper --config-file {}\n",
         common(STATE, &own),

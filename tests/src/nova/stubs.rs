@@ -1,10 +1,12 @@
-//! Stands in for Glance, which has the lab's guest, and for a Neutron without networks.
+//! Stands in for Glance, which has the lab's guest, and for Neutron.
 
 use std::path::PathBuf;
+use std::sync::Mutex;
 
 use rackferry_test_support::http::{Answer, Request, json};
 use serde_json::{Value, json};
 
+use super::Ports;
 use crate::image;
 use crate::lab::topology::MANAGEMENT;
 
@@ -33,7 +35,7 @@ fn record(id: &str, command_line: &str) -> Value {
 }
 
 /// `command_line` is that of the next server: it gives each its own private data.
-pub(super) fn answer(request: &Request, command_line: &str) -> Answer {
+pub(super) fn answer(request: &Request, command_line: &str, ports: &Mutex<Ports>) -> Answer {
     let path = request.line.split([' ', '?']).nth(1).unwrap_or_default();
     let versions = |id, at| {
         let link = json!({ "rel": "self", "href": format!("http://{MANAGEMENT}:9292/{at}/") });
@@ -42,7 +44,9 @@ pub(super) fn answer(request: &Request, command_line: &str) -> Answer {
     let body = match path.trim_matches('/').split('/').collect::<Vec<_>>()[..] {
         ["image"] => versions("v2.9", "image/v2"),
         ["network"] => versions("v2.0", "network/v2.0"),
-        ["network", .., list] => json!({ list.trim_end_matches(".json").replace('-', "_"): [] }),
+        ["network", _, ref rest @ ..] => {
+            return ports.lock().expect("no panic").answer(request, rest);
+        }
         [.., "schemas", _] => {
             let known = "id name status visibility owner disk_format container_format size checksum min_ram min_disk created_at updated_at";
             let known: serde_json::Map<_, _> =

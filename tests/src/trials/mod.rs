@@ -1,6 +1,7 @@
 //! Long trials: guest memory under writes, VMs under faults, migrations during upgrades.
 
 pub mod carrier;
+pub mod cloud;
 pub mod connections;
 pub mod dashboard;
 pub mod fabric;

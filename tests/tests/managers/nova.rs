@@ -1,13 +1,12 @@
 //! Real Nova.
 
-use std::process::Command;
-
 use rackferry_test_support::wait_until;
 use rackferry_tests::bench::limit;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::lab::{netns, topology};
-use rackferry_tests::nova::{Cloud, SECRET, wait};
+use rackferry_tests::lab::topology;
+use rackferry_tests::nova::{Cloud, SECRET, wait, without_port};
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
+use rackferry_tests::{runs_here, trials};
 use serde_json::{Value, json};
 
 use super::{in_lab, printed, small};
@@ -27,11 +26,6 @@ fn disabled(cloud: &Cloud) -> usize {
 
 fn rack(cloud: &Cloud, id: &str) -> &'static str {
     cloud.host_of(id).unwrap().rack
-}
-
-fn reset(cloud: &Cloud, id: &str) {
-    let request = json!({ "os-resetState": { "state": "active" } });
-    cloud.nova(&format!("POST /servers/{id}/action"), &request).unwrap();
 }
 
 fn plan(site: &Site) -> String {
@@ -98,7 +92,7 @@ fn break_off(site: &mut Site, cloud: &Cloud, web: &str, how: impl FnOnce(&mut Si
         assert!(show(site).to_string().contains(&advice), "{:#}", show(site));
         assert!(printed(site, &["doctor"]).contains("agents see its QEMU on a-1"));
         assert!(printed(site, &["evacuate", "a", "--to", "b", "--yes"]).contains(&advice));
-        reset(cloud, web);
+        cloud.reset(web).unwrap();
     }
     wait_until("it can move", || site.cli_code(&["check", web]).unwrap() == Some(0));
 }
@@ -167,18 +161,12 @@ fn nova_evacuates_vetoes_fails_and_migrates_by_itself() {
     });
 }
 
-/// Refuses connections from a namespace of the lab to a port, while the work lasts.
-fn without_port(namespace: &str, port: u16, work: impl FnOnce()) {
-    let nft = |line: &str| {
-        let status = netns::inside(namespace, || Command::new("nft").arg(line).status());
-        assert!(status.unwrap().unwrap().success(), "{line}");
-    };
-    nft(&format!(
-        "add table ip fault; add chain ip fault out {{ type filter hook output priority 0; }}; \
-         add rule ip fault out tcp dport {port} reject with tcp reset"
-    ));
-    work();
-    nft("delete table ip fault");
+#[test]
+#[ignore = "needs OpenStack, and takes minutes"]
+fn a_cloud_with_zones_gets_no_vain_request_and_its_faults_harm_two_servers() {
+    if runs_here("managers") {
+        trials::cloud::run(Settings::default().programs).unwrap();
+    }
 }
 
 fn status(site: &Site, id: &str) -> Value {
@@ -208,10 +196,11 @@ fn evacuate_without_placement(site: &Site, cloud: &Cloud, ids: &[String]) {
         println!("{shown}");
         assert!(shown.contains("on hold") && !shown.contains("did not accept"), "{shown}");
         site.cli(&["cancel", "evac-1"]).unwrap();
-    });
+    })
+    .unwrap();
     let broken = in_error(cloud, ids);
     assert!(broken.len() == 2 && broken.iter().all(|(_, host)| host == "a-1.lab"), "{broken:?}");
-    broken.iter().for_each(|(id, _)| reset(cloud, id));
+    broken.iter().for_each(|(id, _)| cloud.reset(id).unwrap());
     wait("they can move", || Ok(site.cli_code(&["check", "a"])? == Some(0))).unwrap();
 }
 
@@ -234,7 +223,8 @@ fn evacuate_without_neutron(site: &Site, cloud: &Cloud, ids: &[String]) {
         without_port(&site.lab().host("b", 1).namespace, 9292, || {
             order(&["limit", "set", "core0=off"]);
             wait_for_vms(site, "evac-2", harmed, |vm| vm["phase"] == "failed");
-        });
+        })
+        .unwrap();
     }
     let held = site.cli(&["status", "--watch", "evac-2"]).unwrap();
     let shown = String::from_utf8(held.stdout).unwrap();

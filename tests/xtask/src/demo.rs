@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::bench::evacuate::demo;
 use rackferry_tests::lab::rate::Rate;
-use rackferry_tests::trials::{dashboard, nova, protect};
+use rackferry_tests::trials::{cloud, dashboard, nova, protect};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::run::{cargo, step, target};
@@ -44,6 +44,9 @@ pub struct Arguments {
     /// With --nova: the rates of the link between the racks.
     #[arg(long, value_delimiter = ',', default_value = "100mbit", requires = "nova")]
     core: Vec<Rate>,
+    /// With --nova: try zones, projects and faults of the cloud instead.
+    #[arg(long, requires = "nova", conflicts_with = "core")]
+    trials: bool,
 }
 
 /// Shows one evacuation beside what stock QEMU does. Daemons are built while packages are
@@ -60,6 +63,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     step("building the daemons", || building.map_or(Ok(()), finish))?;
     let programs = given.unwrap_or_else(|| target().join("debug"));
+    if arguments.trials {
+        return step("the trials", || cloud::run(programs));
+    }
     if arguments.nova {
         return step("the demo", || nova::compare(programs, &arguments.core));
     }
