@@ -1,5 +1,5 @@
-//! What the kernel knows of TCP sockets, by `sock_diag(7)`. Unlike `/proc/net/tcp`, it finds one
-//! connection or the listeners without a walk through all connections.
+//! What the kernel knows of TCP sockets, by `sock_diag(7)`. Reading `/proc/net/tcp` takes
+//! milliseconds, even if it is empty.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +9,9 @@ use socket2::{Domain, Socket, Type};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_INFO: u16 = 2;
-const TCP_LISTEN: u32 = 10;
+/// Sets of states.
+const LISTENING: u32 = 1 << 10;
+const CONNECTED: u32 = 0xfff & !LISTENING;
 /// Of `nlmsghdr`.
 const HEADER: usize = 16;
 /// Of `inet_diag_msg`, which attributes follow.
@@ -25,6 +27,21 @@ pub struct Delivery {
     pub rate: f64,
     /// The sender had too little to fill the link.
     pub is_app_limited: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TcpSocket {
+    pub local: IpAddr,
+    pub peer: IpAddr,
+    pub uid: u32,
+    /// 0 if it was closed.
+    pub inode: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Port {
+    ListeningOn(u16),
+    ConnectedTo(u16),
 }
 
 #[derive(Debug)]
@@ -54,22 +71,30 @@ impl TcpDiag {
         })
     }
 
-    /// Address and inode of each socket that listens on this port.
-    pub fn listeners(&self, port: u16) -> io::Result<Vec<(IpAddr, u64)>> {
+    pub fn sockets(&self, port: Port) -> io::Result<Vec<TcpSocket>> {
+        let (states, ports) = match port {
+            Port::ListeningOn(port) => (LISTENING, [port, 0]),
+            Port::ConnectedTo(port) => (CONNECTED, [0, port]),
+        };
         let mut found = Vec::new();
         let mut datagram = [0; DATAGRAM];
         'families: for any in [IpAddr::from([0_u8; 4]), IpAddr::from([0_u8; 16])] {
-            self.ask(libc::NLM_F_DUMP, 1 << TCP_LISTEN, [(any, port).into(), (any, 0).into()])?;
+            self.ask(libc::NLM_F_DUMP, states, ports.map(|port| SocketAddr::new(any, port)))?;
             loop {
                 let len = (&self.0).read(&mut datagram)?;
                 let mut rest = &datagram[..len];
                 while !rest.is_empty() {
                     let Some((one, more)) = message(rest)? else { continue 'families };
-                    let address = match any {
-                        IpAddr::V4(_) => IpAddr::from(field::<4>(one, 8)?),
-                        IpAddr::V6(_) => IpAddr::from(field::<16>(one, 8)?),
+                    let address = |at| match any {
+                        IpAddr::V4(_) => field::<4>(one, at).map(IpAddr::from),
+                        IpAddr::V6(_) => field::<16>(one, at).map(IpAddr::from),
                     };
-                    found.push((address, u64::from(u32::from_ne_bytes(field(one, 68)?))));
+                    found.push(TcpSocket {
+                        local: address(8)?,
+                        peer: address(24)?,
+                        uid: u32::from_ne_bytes(field(one, 64)?),
+                        inode: u32::from_ne_bytes(field(one, 68)?).into(),
+                    });
                     rest = more;
                 }
             }
@@ -131,10 +156,16 @@ mod tests {
         for listener in [old].into_iter().chain(TcpListener::bind("[::1]:0")) {
             let to = listener.local_addr().unwrap();
             let inode = rustix::fs::fstat(&listener).unwrap().st_ino;
-            assert!(diag.listeners(to.port()).unwrap().contains(&(to.ip(), inode)));
-            assert!(diag.listeners(1).unwrap().is_empty());
+            let listeners = diag.sockets(Port::ListeningOn(to.port())).unwrap();
+            assert!(listeners.iter().any(|it| it.local == to.ip() && it.inode == inode));
+            assert_eq!(diag.sockets(Port::ListeningOn(1)).unwrap(), []);
             let mut near = TcpStream::connect(to).unwrap();
             let mut far = listener.accept().unwrap().0;
+            let inode = rustix::fs::fstat(&near).unwrap().st_ino;
+            let uid = rustix::process::geteuid().as_raw();
+            let caller = TcpSocket { local: to.ip(), peer: to.ip(), uid, inode };
+            assert!(diag.sockets(Port::ConnectedTo(to.port())).unwrap().contains(&caller));
+            assert_eq!(diag.sockets(Port::ConnectedTo(1)).unwrap(), []);
             near.write_all(&[0; 999]).unwrap();
             far.read_exact(&mut [0; 999]).unwrap();
             far.write_all(&[0]).unwrap();

@@ -1,7 +1,7 @@
 //! QEMUs that a manager runs in this host's network, found by their sockets. All of it blocks.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use procfs::net::{TcpNetEntry, TcpState};
 use procfs::process::{FDTarget, Process, all_processes};
 use procfs::{ProcError, ProcResult};
 use rackferry_migrator::memory::{GuestMemory, ProcessMemory};
-use rackferry_migrator::tcp_diag::TcpDiag;
+use rackferry_migrator::tcp_diag::{Port, TcpDiag, TcpSocket};
 use rackferry_model::name::is_received_name;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use uuid::Uuid;
@@ -84,8 +84,10 @@ impl ForeignQemu {
 
     /// The target of a migration that listens at this address.
     pub fn listening(at: SocketAddr) -> ProcResult<Option<Self>> {
-        let listens = |(ip, _): &(IpAddr, u64)| ip.is_unspecified() || ip.to_canonical() == at.ip();
-        let inodes = listeners(at.port())?.into_iter().filter(listens).map(|it| it.1).collect();
+        let listens =
+            |it: &TcpSocket| it.local.is_unspecified() || it.local.to_canonical() == at.ip();
+        let sockets = sockets(Port::ListeningOn(at.port()))?;
+        let inodes = sockets.into_iter().filter(listens).map(|it| it.inode).collect();
         Ok(Self::all()?
             .into_iter()
             .find(|qemu| qemu.was_incoming && !qemu.descriptors(&inodes).is_empty()))
@@ -143,8 +145,8 @@ pub struct Callers {
 
 impl Callers {
     pub fn to(address: SocketAddr) -> ProcResult<Self> {
-        let mut sockets = sockets()?;
-        sockets.retain(|it| it.inode != 0 && is_same(it.remote_address, address));
+        let mut sockets = sockets(Port::ConnectedTo(address.port()))?;
+        sockets.retain(|it| it.inode != 0 && it.peer.to_canonical() == address.ip());
         let unprivileged = sockets.iter().filter(|it| it.uid != 0).map(|it| it.inode).collect();
         Ok(Self { all: sockets.iter().map(|it| it.inode).collect(), unprivileged })
     }
@@ -165,24 +167,25 @@ impl Callers {
     }
 }
 
-fn is_same(one: SocketAddr, other: SocketAddr) -> bool {
-    one.port() == other.port() && one.ip().to_canonical() == other.ip()
-}
-
-/// With their inodes. A kernel without `tcp_diag` gives the same answer more slowly.
-fn listeners(port: u16) -> ProcResult<Vec<(IpAddr, u64)>> {
-    TcpDiag::open().and_then(|diag| diag.listeners(port)).or_else(|_| {
-        let mut all = sockets()?;
-        all.retain(|it| it.state == TcpState::Listen && it.local_address.port() == port);
-        Ok(all.iter().map(|it| (it.local_address.ip(), it.inode)).collect())
-    })
-}
-
-fn sockets() -> ProcResult<Vec<TcpNetEntry>> {
+fn sockets(port: Port) -> ProcResult<Vec<TcpSocket>> {
+    // A kernel without `tcp_diag` gives the same answer more slowly. The carrier reports that lack.
+    if let Ok(all) = TcpDiag::open().and_then(|diag| diag.sockets(port)) {
+        return Ok(all);
+    }
     let mut all = procfs::net::tcp()?;
     match procfs::net::tcp6() {
         Err(ProcError::NotFound(_)) => {}
         more => all.extend(more?),
     }
-    Ok(all)
+    all.retain(|it| match port {
+        Port::ListeningOn(port) => it.state == TcpState::Listen && it.local_address.port() == port,
+        Port::ConnectedTo(port) => it.remote_address.port() == port,
+    });
+    let socket = |it: &TcpNetEntry| TcpSocket {
+        local: it.local_address.ip(),
+        peer: it.remote_address.ip(),
+        uid: it.uid,
+        inode: it.inode,
+    };
+    Ok(all.iter().map(socket).collect())
 }

@@ -112,6 +112,10 @@ fn by_nova(programs: PathBuf, rates: &[Rate]) -> Result<Vec<[Figures; 2]>> {
             Ok(!cloud.nova("GET /os-services", &().into())?.to_string().contains("cordoned"))
         })?;
         lab.hosts().iter().try_for_each(|host| site.kill_agent(&host.name()))?;
+        // It would count these migrations as fallbacks.
+        for host in lab.hosts() {
+            super::carrier::nft(host, "delete table inet rackferry")?;
+        }
         let alone = measure(
             &lab,
             &ids,
