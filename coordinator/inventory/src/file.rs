@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter, budget, options};
 
 use crate::{SIZE_LIMIT, mistake::Mistake};
@@ -103,6 +103,7 @@ pub(crate) struct Policy {
     pub(crate) priority: Option<Spanned<u32>>,
     pub(crate) post_copy: Option<Spanned<bool>>,
     pub(crate) disruption: Option<Text>,
+    #[serde(default, deserialize_with = "even_if_empty")]
     pub(crate) protect: Option<Text>,
     pub(crate) budget: Option<Text>,
 }
@@ -113,6 +114,12 @@ pub(crate) struct Vm {
     pub(crate) name: Text,
     #[serde(default)]
     pub(crate) labels: BTreeMap<String, String>,
+}
+
+/// A key without a value would count as absent.
+fn even_if_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Text>, D::Error> {
+    let read = Spanned::<Option<String>>::deserialize(from)?;
+    Ok(Some(Spanned::new(read.value.unwrap_or_default(), read.referenced, read.defined)))
 }
 
 /// Reads YAML.

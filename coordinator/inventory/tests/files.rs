@@ -231,3 +231,16 @@ fn a_no_break_space_is_named() {
         assert!(error.contains("a no-break space (U+00A0)"), "{error}");
     }
 }
+
+#[test]
+fn a_policy_needs_a_value_for_protect_and_a_budget_that_is_allowed() {
+    let of =
+        |keys: &str| mistakes(&format!("version: 1\npolicies:\n  - name: vital\n    {keys}\n"));
+    for keys in ["protect:", "protect: ~", "protect:\n    priority: 1"] {
+        assert!(of(keys).contains("use standby, full or none"), "{}", of(keys));
+    }
+    for budget in ["20", "0%", "51%", "200%"] {
+        let found = of(&format!("protect: full\n    budget: {budget}"));
+        assert!(found.contains("1% to 50%") && !found.contains("100%"), "{found}");
+    }
+}

@@ -325,7 +325,14 @@ impl Check {
     }
 
     fn budget(&mut self, text: &Text, mode: Option<ProtectionMode>) -> Option<u32> {
-        let percent = self.read(text, unit::percent).map(u32::from)?;
+        let Ok(percent) = unit::percent(&text.value).map(u32::from) else {
+            self.found(
+                text,
+                format!("{:?} is not a budget", text.value),
+                "use 1% to 50%, with the % sign",
+            );
+            return None;
+        };
         if !BUDGET_PERCENT.contains(&percent) {
             self.found(text, format!("budget {percent}% is out of range"), "use 1% to 50%");
         } else if mode.is_none() {
