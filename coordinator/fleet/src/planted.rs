@@ -106,6 +106,10 @@ pub enum PlantedBug {
     OwnerOfCopyNotFenced,
     /// A VM boots from shared images that its replaced primary still writes.
     BootsBesidePrimary,
+    /// Restored coordinators release a primary without its backup's report.
+    OrphanReleased,
+    /// Restored coordinators let a VM start while its backup takes over.
+    StartsBesideOrphan,
     /// A host is declared dead although its fence program has failed.
     FailedFenceCounts,
     /// A restart that gets no answer is tried on another host.

@@ -226,6 +226,18 @@ fn a_refused_vm_backs_off_and_migrates_once_its_agent_has_cleaned_up() {
 }
 
 #[test]
+fn a_migration_fails_if_an_agent_never_ends_the_last_pair() {
+    let (mut desk, a1, _) = protected_by("b1");
+    for _ in 0..2 {
+        say(&mut desk, a1, Failed, 0);
+        desk.pass(2 * SECOND);
+    }
+    let id = desk.migrate("db", "b1").unwrap();
+    (0..400).for_each(|_| desk.pass(SECOND));
+    assert_eq!(desk.phase(id.0), rackferry_fleet::Phase::RolledBack);
+}
+
+#[test]
 fn a_migration_to_the_host_of_a_kept_copy_fences_nobody() {
     let (mut desk, a1, b1) = protected_by("b1");
     for _ in 0..2 {

@@ -9,7 +9,7 @@ use rackferry_fleet::{
 use rackferry_model::protection::{
     DISK_ERROR, Duty,
     ProtectionMode::{self, Full, Standby},
-    ReplicaReport,
+    ProtectionState, ReplicaReport,
     ReplicaState::{self, Died, Done, Failed, HandedOver, Hung, Loaded, Ready},
 };
 
@@ -55,6 +55,7 @@ fn say_of(desk: &mut Desk, by: Connection, session: MigrationId, state: ReplicaS
         age_ms,
         figures,
         has_devices: false,
+        origin: None,
     };
     desk.say(by, Said::Replicas(vec![report]));
 }
@@ -392,6 +393,7 @@ fn a_vm_that_a_disk_error_has_paused_fails_over() {
             age_ms: 0,
             figures,
             has_devices: false,
+            origin: None,
         };
         desk.say(a1, Said::Replicas(vec![report]));
         assert_eq!(problems(&desk), [ProblemCode::Halted]);
@@ -414,6 +416,7 @@ fn block_devices_wait_for_the_end_of_their_writer_and_of_their_rollback() {
         session,
         state: Ready,
         has_devices: true,
+        origin: None,
         reason,
         age_ms,
         figures,
@@ -447,4 +450,13 @@ fn a_backup_that_is_lost_while_it_loads_can_be_given_up() {
     assert!(all.iter().any(|one| one.fix.contains("unprotect --force db")), "{all:#?}");
     unprotect(&mut desk, true).unwrap();
     assert_eq!(pair(&desk), None);
+}
+
+#[test]
+fn a_vm_is_not_shown_as_seeding_while_its_host_is_silent() {
+    let (mut desk, a1, _) = site();
+    protect(&mut desk, Full, &[]).unwrap();
+    desk.pass(SECOND);
+    desk.handle(Event::Disconnected(a1));
+    assert_eq!(desk.fleet.protections(None)[0].state.0, Some(ProtectionState::Unknown));
 }

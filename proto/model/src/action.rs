@@ -84,7 +84,7 @@ words! {
         Carried = "carried",
         /// An evacuation has ended.
         EvacuationEnded = "evacuation-ended",
-        /// A VM's QEMU died in its migration, or its manager has broken it after it left its source.
+        /// A VM's QEMU died in its migration or despite protection, or its manager broke it after it left its source.
         VmLost = "vm-lost",
         /// Source and target of a migration report contradictory states.
         OwnerUncertain = "owner-uncertain",

@@ -1,6 +1,6 @@
 //! Protected VMs: what coordinators, agents and clients exchange about them.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::control::Member;
 use crate::view::Received;
@@ -80,6 +80,16 @@ words! {
         Gone = "gone",
     }
 
+    #[serde(rename_all = "snake_case")]
+    ReplicaRole {
+        /// It had the VM when the pair began.
+        Primary = "primary",
+        /// It has got no order to run.
+        Backup = "backup",
+        /// A backup that has got the order to run.
+        Successor = "successor",
+    }
+
     /// What an agent reports of one copy.
     ReplicaState {
         /// The replica has no checkpoint that its mode can rely on.
@@ -131,6 +141,17 @@ pub struct Duty {
     /// For a backup that is seeded.
     pub spec_toml: String,
     pub cpu_properties: Vec<String>,
+    /// Of the cluster. None from an older coordinator.
+    pub incarnation: Option<u64>,
+}
+
+/// What restored coordinators need to know of a copy, as their log lacks its pair.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaOrigin {
+    /// Of the cluster that has made the pair.
+    pub incarnation: u64,
+    pub peer: HostName,
+    pub role: ReplicaRole,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,6 +161,8 @@ pub struct ReplicaReport {
     pub state: ReplicaState,
     /// Of a backup: it shares block devices with its primary.
     pub has_devices: bool,
+    /// None if an older program has begun the pair, or the VM was started anew.
+    pub origin: Option<ReplicaOrigin>,
     /// Why it has failed.
     pub reason: String,
     /// Since the last checkpoint.

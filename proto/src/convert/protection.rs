@@ -1,6 +1,8 @@
 //! Conversion of duties, reports and views of protected VMs.
 
-use rackferry_model::protection::{Duty, Protection, Recovery, ReplicaReport, Restart};
+use rackferry_model::protection::{
+    Duty, Protection, Recovery, ReplicaOrigin, ReplicaReport, Restart,
+};
 use rackferry_model::view::Received;
 use rackferry_model::{Crossing, Generation, HostName, MigrationId, VmName};
 
@@ -42,6 +44,7 @@ impl From<Duty> for v1::Duty {
                 .unwrap_or_default()
                 .into(),
             generation: duty.generation.0,
+            incarnation: duty.incarnation,
             spec_toml: duty.spec_toml,
             cpu_properties: duty.cpu_properties,
         }
@@ -62,6 +65,7 @@ impl TryFrom<v1::Duty> for Duty {
             crossing: Crossing(duty.crossing),
             device_writer: word(duty.device_writer),
             generation: Generation(duty.generation),
+            incarnation: duty.incarnation,
             spec_toml: duty.spec_toml,
             cpu_properties: duty.cpu_properties,
         })
@@ -77,6 +81,7 @@ impl From<ReplicaReport> for v1::Replica {
             reason: report.reason,
             age_ms: report.age_ms,
             has_devices: report.has_devices,
+            origin: report.origin.map(Into::into),
             figures: Some(report.figures.into()),
         }
     }
@@ -93,7 +98,26 @@ impl TryFrom<v1::Replica> for ReplicaReport {
             reason: readable(report.reason.replace('\n', " "), REASON_LIMIT),
             age_ms: report.age_ms,
             has_devices: report.has_devices,
+            origin: report.origin.map(TryInto::try_into).transpose()?,
             figures: report.figures.unwrap_or_default().into(),
+        })
+    }
+}
+
+impl From<ReplicaOrigin> for v1::ReplicaOrigin {
+    fn from(ReplicaOrigin { incarnation, peer, role }: ReplicaOrigin) -> Self {
+        Self { incarnation, peer: peer.to_string(), role: v1::ReplicaRole::from(role).into() }
+    }
+}
+
+impl TryFrom<v1::ReplicaOrigin> for ReplicaOrigin {
+    type Error = Invalid;
+
+    fn try_from(origin: v1::ReplicaOrigin) -> Result<Self, Invalid> {
+        Ok(Self {
+            incarnation: origin.incarnation,
+            peer: HostName::new(name(origin.peer, "peer")?),
+            role: word(origin.role).ok_or(Invalid("role"))?,
         })
     }
 }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::owners::Owners;
-use super::{FILES_WITHIN, Libvirt, pid, variables};
+use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
 use crate::host::files::read_json;
 use crate::host::storage::Storage;
 use crate::metrics::Fallback;
@@ -65,6 +65,9 @@ struct Held {
     /// else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     defined: Option<SystemTime>,
+    /// The definition may have a [`bar`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    barred: bool,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,6 +122,7 @@ impl<'a> Definitions<'a> {
     /// Keeps a domain that is to leave from starting with this host. Gives whether it did. To be
     /// done before its migration locks it.
     pub async fn hold(&self, name: &str, domain: &Domain) -> Result<bool> {
+        self.set_barred(name, false).await?;
         let client = self.libvirt.connect().await?;
         let is_defined = client.call(call::is_persistent(domain)).await?;
         let is_on = is_defined && client.call(call::autostart(domain)).await?;
@@ -131,6 +135,29 @@ impl<'a> Definitions<'a> {
             set_autostart(&client, domain, false).await.context("cannot turn its autostart off")?;
         }
         Ok(autostart)
+    }
+
+    /// Sets whether libvirt refuses to start a held domain. Durable when this returns.
+    pub(crate) async fn set_barred(&self, name: &str, is_barred: bool) -> Result<()> {
+        let Some(mut held) = self.read(name)?.filter(|held| is_barred || held.barred) else {
+            return Ok(());
+        };
+        let domain = held.domain.domain()?;
+        let client = self.libvirt.connect().await?;
+        if client.state(&domain).await?.is_none()
+            || !client.call(call::is_persistent(&domain)).await?
+        {
+            return Ok(());
+        }
+        let xml = client.call(call::definition(&domain)).await?;
+        if bar::is_in(&xml) == is_barred {
+            return Ok(());
+        }
+        if !std::mem::replace(&mut held.barred, true) {
+            self.write(name, &held).await?;
+        }
+        client.call(call::define(&bar::set(&xml, is_barred))).await.context("cannot define it")?;
+        sync_definitions().await
     }
 
     /// Holds the definition of a domain whose migration an agent of an earlier version has begun.
@@ -188,7 +215,7 @@ impl<'a> Definitions<'a> {
             },
         };
         self.keep_copy(name, &xml).await?;
-        let held = Held::new(domain, autostart, leaves)?;
+        let held = Held { barred: bar::is_in(&xml), ..Held::new(domain, autostart, leaves)? };
         self.write(name, &held).await?;
         client.call(call::define(&xml)).await.context("cannot define it")?;
         set_autostart(&client, domain, false).await?;
@@ -241,6 +268,7 @@ impl<'a> Definitions<'a> {
     /// The VM belongs here: gives its domain its autostart. If this host has booted without that,
     /// the domain is started now.
     pub(crate) async fn restore(&self, name: &str) -> Result<()> {
+        self.set_barred(name, false).await?;
         let Some(held) = self.read(name)? else { return Ok(()) };
         let domain = held.domain.domain()?;
         if held.autostart || matches!(held.leaves, Leaves::Earlier { autostart: true, .. }) {
@@ -289,7 +317,7 @@ impl<'a> Definitions<'a> {
 
     /// Saves a copy of a definition that leaves or comes.
     pub(crate) async fn keep_copy(&self, name: &str, xml: &str) -> Result<()> {
-        self.save(format!("{name}.xml"), xml.into()).await
+        self.save(format!("{name}.xml"), bar::set(xml, false).into()).await
     }
 
     /// Removes a definition for good; `is`: libvirt still knows it.
@@ -363,6 +391,7 @@ impl Held {
             leaves,
             owners: Owners::default(),
             defined: None,
+            barred: false,
         })
     }
 

@@ -187,7 +187,9 @@ fn has_ended(vms: &VmManager, vm: &Vm) -> bool {
     let standing = vm.status().standing;
     // Of one in doubt the coordinator must know: its source may have the only copy.
     let is_noted = standing.mark.is_some() || standing.destroyed || vm.is_in_doubt();
-    vm.spec().is_domain() && vm.is_dead() && !is_noted && !vms.is_paired(vm.name())
+    // `doctor` reports this, and the protection continues after the next start.
+    let is_missed = || !vm.powered_off() && !vm.has_quit() && vm.dir().was_protected();
+    vm.spec().is_domain() && vm.is_dead() && !is_noted && !vms.is_paired(vm.name()) && !is_missed()
 }
 
 /// Whether a domain of this name cannot be managed: there is such a VM, or what is left of one.

@@ -10,6 +10,7 @@
 //! | `preflight`, `migration`, `protection`, `recovery` | the `Backend` of that layer |
 
 pub mod assess;
+mod bar;
 mod copied;
 mod definitions;
 pub mod discovery;

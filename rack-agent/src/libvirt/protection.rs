@@ -21,7 +21,7 @@ use super::migration::{read_handover, send_handover};
 use super::preflight::domain::{refused, shared_tpm};
 use super::shared_devices::{self, Devices};
 use super::{
-    CopiedDisk, Domains, Handover, Libvirt, disk_socket, displays, shared_files, sockets, tpm,
+    CopiedDisk, Domains, Handover, Libvirt, bar, disk_socket, displays, shared_files, sockets, tpm,
     unfit,
 };
 use crate::migration::moves;
@@ -280,6 +280,7 @@ async fn prepare(
         offered.iter().cloned().partition(|it| DiskKind::of(it) == DiskKind::SharedFile);
     // Finish is part of loading, and must not let it run.
     handover.offer = Offer { paused: true, ..handover.offer };
+    handover.definition.iter_mut().for_each(|it| it.xml = bar::set(&it.xml, true));
     let is_blank = handover.copied.iter().all(|disk| disk.base.is_none() && disk.luks.is_none());
     let vms = &session.context.vms;
     let libvirt = domains.libvirt()?;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_proto::v1;
@@ -35,8 +34,6 @@ impl Backend for Domains {
         definition.xml = passwords::withhold(&definition.xml);
         let has_cookies = passwords::has_cookies(&definition.xml);
         ensure!(!has_cookies, obstacle("the cookies of its disk are on its host alone"));
-        let described = Description::read(&definition.xml)?;
-        ensure!(!described.has_tpm, obstacle("the state of its TPM is on its host alone"));
         definition.transient = !client.call(call::is_persistent(domain)).await?;
         drop(client);
         definition.autostart |= libvirt.definitions(vms.supervisor()).has_autostart(vm.name())?;

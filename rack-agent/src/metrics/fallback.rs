@@ -61,6 +61,7 @@ kinds! {
     OpenFilesUnknown = "open_files_unknown",
     OwnerNotChecked = "owner_not_checked",
     OwnerNotNoted = "owner_not_noted",
+    GuardMissing = "guard_missing",
     PacketsDropped = "packets_dropped",
     RanTwice = "ran_twice",
     ReplicaStepRepeated = "replica_step_repeated",

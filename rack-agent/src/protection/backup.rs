@@ -9,7 +9,7 @@ use rackferry_migrator::receiver::Receiver;
 use rackferry_migrator::replication;
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::Generation;
-use rackferry_model::protection::{Duty, ReplicaFigures, ReplicaState};
+use rackferry_model::protection::{Duty, ReplicaFigures, ReplicaRole, ReplicaState};
 use rackferry_text::causes;
 use tokio::time::timeout;
 use tracing::info;
@@ -68,7 +68,11 @@ async fn interrupted(session: &Session, effect: Effect) -> Event {
 
 async fn examine(session: &Session) -> Result<Event> {
     let vm = session.context.vms.summary(session.vm.as_str()).await;
-    let is_loaded = vm.is_some_and(|vm| vm.run_state == VmState::Loaded);
+    // The last agent may have resumed it already.
+    let may_run = session.report().origin.is_some_and(|it| it.role == ReplicaRole::Successor);
+    let is_loaded = vm.is_some_and(|vm| {
+        vm.run_state == VmState::Loaded || may_run && vm.run_state != VmState::Dead
+    });
     if !is_loaded {
         session.recall_checkpoint()?;
     }
@@ -87,6 +91,10 @@ async fn watch(session: &Session) -> Result<Event> {
 async fn take_over(session: &Session, generation: Generation) -> Event {
     let vms = &session.context.vms;
     let name = session.vm.as_str();
+    // A full disk must not keep the VM down.
+    if let Err(error) = session.change_note(|note| note.origin = session.report().origin).await {
+        Fallback::GuardMissing.report(name, format!("{error:#}"));
+    }
     session.retry_until_done(|| devices::roll_back(session)).await;
     if let Ok(vm) = vms.get(name)
         && vm.status().standing.is_backup()
@@ -115,6 +123,7 @@ async fn stand_by(
     };
     let mut call = context.peers.accept(framed).await?;
     let (vm, disks) = offer::take(session, duty, &mut call).await?;
+    session.note_protected().await;
     let rack = session.rack()?;
     context.memories.watch_memory(&vm);
     let first_copy = tokio::select! {

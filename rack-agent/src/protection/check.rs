@@ -48,6 +48,7 @@ pub async fn primary(context: ProtectionContext, order: v1::CheckSource) -> v1::
     for disk in &mut report.disks {
         errors.extend(describe(vms, disk).await.err());
     }
+    errors.dedup_by_key(|error| format!("{error:#}"));
     report.findings = errors.iter().map(|error| finding(FindingCode::VmState, error)).collect();
     report
 }

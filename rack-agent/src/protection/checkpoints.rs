@@ -147,6 +147,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     };
     session.set_note(Some(note)).await?;
     vms.note_complete(vm.name()).await?;
+    session.note_protected().await;
     let pid = process.id().pid;
     let pidfd = process.pidfd()?;
     let settings = Settings { first_copy, ..Settings::default() };

@@ -4,7 +4,7 @@
 //! that is gone, and before its own guest runs.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -128,7 +128,7 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
     session.change_note(|note| note.rollback = Some(RollbackStage::Writing)).await?;
     // An operator's start of the VM takes the note away, but is refused from now on.
     ensure!(session.note()?.is_some(), "the VM was started anew");
-    let apply = move || plans.into_iter().map(Rollback::apply).sum::<io::Result<usize>>();
+    let apply = move || Rollback::apply_all(&plans);
     let bytes = spawn_blocking(apply).await?.context("cannot roll its block devices back")?;
     info!(vm = name, bytes, "its block devices are rolled back");
     // Another rollback would undo the guest's writes.
@@ -144,13 +144,17 @@ async fn is_due(session: &Session) -> Result<bool> {
     })
 }
 
-/// Precedes a backup's removal: restored coordinators know no pair. A host that was off must not
-/// write, as the VM may have booted elsewhere. A QEMU that lives proves that it was not.
+/// Precedes a backup's removal. The VM may have booted elsewhere while this host was off, unless its
+/// devices are still sealed. A QEMU that lives proves that the host was not off.
 pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     if !session.note()?.is_some_and(|note| note.session == session.id && note.is_torn()) {
         return Ok(());
     }
-    if session.wanted().task.is_none() && backup_lives(session).await {
+    let is_sealed = are_sealed(session).await.unwrap_or_else(|error| {
+        session.step_failed(&error);
+        false
+    });
+    if is_sealed || session.wanted().task.is_none() && backup_lives(session).await {
         return roll_back(session).await;
     }
     warn!(
@@ -159,6 +163,17 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
          STATE/devices/NAME.kept-N to them before it boots"
     );
     Ok(())
+}
+
+async fn are_sealed(session: &Session) -> Result<bool> {
+    let mut seals = Vec::new();
+    for (index, device) in noted(session)?.iter().enumerate() {
+        let file = open(session, device).await?;
+        let copy = session.context.vms.device_copy(session.vm.as_str(), index);
+        seals
+            .extend(spawn_blocking(move || Rollback::is_sealed(&File::open(copy)?, &file)).await??);
+    }
+    Ok(!seals.is_empty() && !seals.contains(&false))
 }
 
 async fn backup_lives(session: &Session) -> bool {

@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_agent_core::protection::{Wanted, is_of_backup};
+use rackferry_agent_core::protection::{Wanted, is_of_backup, origin};
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_model::control::Said;
-use rackferry_model::protection::{Duty, ReplicaState};
+use rackferry_model::protection::{Duty, ReplicaOrigin, ReplicaState};
 use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -90,7 +90,7 @@ impl Protector {
             changed: Arc::default(),
         };
         for (vm, note) in context.vms.replica_notes()? {
-            sessions.start(VmName::new(vm), note.session, note.is_backup, None);
+            sessions.start(VmName::new(vm), note.session, note.is_backup, note.origin, None);
         }
         // The last agent may have died after a primary's note was removed.
         tokio::spawn(async {
@@ -184,7 +184,13 @@ impl Sessions {
         let Some(duties) = &orders.duties else { return };
         for duty in duties {
             if !self.by_vm.contains_key(&duty.vm) {
-                self.start(duty.vm.clone(), duty.session, is_of_backup(duty.task), Some(duty));
+                self.start(
+                    duty.vm.clone(),
+                    duty.session,
+                    is_of_backup(duty.task),
+                    origin(duty),
+                    Some(duty),
+                );
             }
         }
         for session in self.by_vm.values() {
@@ -194,10 +200,18 @@ impl Sessions {
     }
 
     /// `duty` is `None` after the agent's restart.
-    fn start(&mut self, vm: VmName, id: MigrationId, is_backup: bool, duty: Option<&Duty>) {
+    fn start(
+        &mut self,
+        vm: VmName,
+        id: MigrationId,
+        is_backup: bool,
+        origin: Option<ReplicaOrigin>,
+        duty: Option<&Duty>,
+    ) {
         let context = self.context.clone();
         let changed = self.changed.clone();
         let session = Arc::new(Session::new(context, vm.clone(), id, is_backup, changed));
+        session.set_origin(origin);
         if let Some(duty) = duty {
             session.set_wanted(duty.into());
         }

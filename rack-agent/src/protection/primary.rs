@@ -72,6 +72,19 @@ async fn examine(session: &Session) -> Findings {
         session.step_failed(&error);
         vm = Some(VmState::Unknown);
     }
+    match session.note() {
+        Ok(None) => session.set_origin(None),
+        // Its backup is about to roll those disks back, or to replace them.
+        Ok(Some(note))
+            if vm == Some(VmState::Dead)
+                && (!note.shared.is_empty() || !note.devices.is_empty()) =>
+        {
+            if let Err(error) = vms.bar_start(session.vm.as_str()).await {
+                Fallback::GuardMissing.report(session.vm.as_str(), format!("{error:#}"));
+            }
+        }
+        _ => {}
+    }
     Findings {
         vm,
         monitor: match run_state(session).await {

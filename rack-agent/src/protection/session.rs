@@ -10,7 +10,9 @@ use rackferry_agent_core::protection::{Report, Wanted};
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::rack::Rack;
-use rackferry_model::protection::{ReplicaFigures, ReplicaReport, ReplicaState, ReplicaTask};
+use rackferry_model::protection::{
+    ReplicaFigures, ReplicaOrigin, ReplicaReport, ReplicaState, ReplicaTask,
+};
 use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::sleep;
@@ -50,6 +52,7 @@ impl Session {
             session: id,
             state: ReplicaState::Seeding,
             has_devices: false,
+            origin: None,
             reason: String::new(),
             age_ms: 0,
             figures: ReplicaFigures::default(),
@@ -70,7 +73,21 @@ impl Session {
     }
 
     pub fn set_wanted(&self, wanted: Wanted) {
+        self.report.send_modify(|(report, _)| wanted.mark(&mut report.origin));
         self.wanted.send_replace(wanted);
+    }
+
+    pub fn set_origin(&self, origin: Option<ReplicaOrigin>) {
+        self.report.send_modify(|(report, _)| report.origin = origin);
+    }
+
+    /// From now on a crash of the VM is a problem, also between two pairs.
+    pub async fn note_protected(&self) {
+        if let Ok(vm) = self.context.vms.get(self.vm.as_str())
+            && let Err(error) = vm.dir().note_protected().await
+        {
+            Fallback::GuardMissing.report(vm.name(), rackferry_text::causes(&error));
+        }
     }
 
     pub fn wanted(&self) -> Wanted {
@@ -147,6 +164,7 @@ impl Session {
     }
 
     pub async fn set_note(&self, new: Option<ReplicaNote>) -> Result<()> {
+        let new = new.map(|note| ReplicaNote { origin: self.report().origin, ..note });
         Ok(self.context.vms.change_replica_note(self.vm.as_str(), |note| *note = new).await?)
     }
 

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::{StreamExt, stream};
 use prost::Message;
-use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_model::protection::PACKED_BYTES;
 use rackferry_proto::v1::{Definition, DiskUsage, SavedDefinition};
 use tokio::time::sleep;
@@ -24,6 +24,9 @@ const READ_FOR: Duration = Duration::from_secs(20);
 const ANSWER_BYTES: usize = 2 << 20;
 const AT_A_TIME: usize = 4;
 const UNPACKED_BYTES: usize = 4 << 20;
+/// Begins a definition that needs the state of its TPM from a kept copy. Older agents cannot read
+/// it, so they boot it with no other TPM.
+pub const WITH_TPM: &str = "tpm:";
 
 /// The definitions that have other digests than these.
 pub async fn changed(
@@ -53,8 +56,15 @@ async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
     if !vm.is_dead() {
         match read(recovery, vm).await.and_then(|definition| Ok((pack(&definition)?, definition))) {
             Ok((packed, definition)) => {
-                saved.packed = packed;
-                saved.shared = is_shared(&definition) && !has_own_disk(recovery, vm).await?;
+                let shared = is_shared(&definition) && !has_own_disk(recovery, vm).await?;
+                if !definition.xml.is_empty() && Description::read(&definition.xml)?.has_tpm {
+                    saved.obstacle = "the state of its TPM is on its host alone".to_owned();
+                    if shared {
+                        saved.packed = format!("{WITH_TPM}{packed}");
+                    }
+                } else {
+                    (saved.packed, saved.shared) = (packed, shared);
+                }
             }
             Err(error) => {
                 let obstacle: Obstacle = error.downcast()?;
@@ -99,7 +109,10 @@ async fn has_own_disk(recovery: &Recovery, vm: &Vm) -> Result<bool> {
 
 fn pack(definition: &Definition) -> Result<String> {
     let packed = BASE64_STANDARD.encode(zstd::bulk::compress(&definition.encode_to_vec(), 0)?);
-    ensure!(packed.len() <= PACKED_BYTES, obstacle("its definition is too large to be saved"));
+    ensure!(
+        WITH_TPM.len() + packed.len() <= PACKED_BYTES,
+        obstacle("its definition is too large to be saved")
+    );
     Ok(packed)
 }
 

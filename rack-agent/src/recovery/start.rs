@@ -10,7 +10,7 @@ use tracing::info;
 use uuid::Uuid;
 
 use super::Recovery;
-use super::saved::unpack;
+use super::saved::{WITH_TPM, unpack};
 use crate::host::storage::StorageError;
 use crate::host::storage::disk_identity;
 use crate::migration::preflight;
@@ -69,6 +69,11 @@ pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Resul
         Err(_) if runs => return Ok(()),
         note => note?,
     };
+    if let Some(packed) = order.packed.strip_prefix(WITH_TPM) {
+        // Its disks are shared, and may be newer than the definition in the note.
+        let order = v1::RecoveryOrder { packed: packed.to_owned(), ..order.clone() };
+        return Box::pin(start(recovery, &order)).await;
+    }
     let started = async {
         let definition = match note.domain.clone() {
             Some(NotedDomain { xml, autostart, transient }) => {

@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 79] = [
+const BUGS: [(Bug, u64); 81] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -87,6 +87,8 @@ const BUGS: [(Bug, u64); 79] = [
     (Bug::InAgent(Agent::SwapUnmarked), 5),
     (Bug::InAgent(Agent::CopyNotRevoked), 193),
     (Bug::InFleet(Fleet::BootsBesidePrimary), 3121),
+    (Bug::InFleet(Fleet::OrphanReleased), 0),
+    (Bug::InFleet(Fleet::StartsBesideOrphan), 0),
     (Bug::InFleet(Fleet::FailedFenceCounts), 2),
     (Bug::InFleet(Fleet::SilenceIsRefusal), 18),
     (Bug::InFleet(Fleet::AsksManagerAgain), 0),

@@ -36,6 +36,18 @@ impl Log {
         all
     }
 
+    /// Keeps what a restore of the coordinators does.
+    pub fn restore(&mut self) {
+        self.0.retain(|_, record| !matches!(record, Record::Vm(_) | Record::Protection(_)));
+        for record in self.0.values_mut() {
+            match record {
+                Record::Numbers(numbers) => numbers.jump(numbers.incarnation + 1),
+                Record::Host(host) => host.recovery = None,
+                _ => {}
+            }
+        }
+    }
+
     /// The fleet of a new leader.
     #[cfg_attr(
         not(feature = "planted-bugs"),

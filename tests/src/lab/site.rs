@@ -226,6 +226,18 @@ impl<'a> Site<'a> {
         self.coordinators.kill_all();
     }
 
+    /// Has the only coordinator begin anew, as after a restore. It knows no VM then.
+    pub fn restore_coordinator(&mut self) -> Result<()> {
+        self.kill_coordinators();
+        let name = self.coordinators.names().next().context("there is no coordinator")?;
+        let mut command = self.settings.program("rackferry-coordinator");
+        command.arg("--config").arg(self.lab.folder().join(name).join("coordinator.toml"));
+        let output = command.args(["recover", "--force-single", "--yes"]).output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        self.start_coordinators()?;
+        self.leader().map(drop)
+    }
+
     fn index(&self, host: &str) -> Result<usize> {
         self.agents.iter().position(|(h, _)| h.name() == host).context("no such host in the lab")
     }

@@ -10,6 +10,7 @@ mod defaults;
 mod disk_faults;
 mod disks;
 mod files;
+mod guards;
 mod hook;
 mod kinds;
 mod last_copy;

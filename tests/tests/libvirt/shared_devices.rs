@@ -118,6 +118,25 @@ fn fails_over(site: &mut Site<'_>, volume: &Volume) {
 }
 
 fn survives_faults(site: &mut Site<'_>, volume: &Volume) {
+    interrupt_rollback(site, volume);
+    HOSTS.iter().for_each(|host| site.start_agent(host).unwrap());
+    volume.counts_on(site, 1);
+}
+
+fn survives_a_restore(site: &mut Site<'_>, volume: &Volume) {
+    interrupt_rollback(site, volume);
+    site.restore_coordinator().unwrap();
+    site.start_agent(HOSTS[0]).unwrap();
+    wait_for(|| {
+        site.cli_outcome(&["doctor"]).unwrap().to_string().contains("may have failed over")
+    });
+    site.start_agent(HOSTS[1]).unwrap();
+    wait_for(|| site.cli_json(&["protect", NAME]).is_ok());
+    volume.counts_on(site, 1);
+}
+
+/// Leaves both agents dead.
+fn interrupt_rollback(site: &mut Site<'_>, volume: &Volume) {
     fails_over(site, volume);
     let lab = site.lab();
     let ports = [lab.host("a", 1).port()];
@@ -138,10 +157,9 @@ fn survives_faults(site: &mut Site<'_>, volume: &Volume) {
     Wait::within(CHECK).every_ms(1).until("the rollback", || volume.word(512) != u16::MAX);
     site.kill_agent(HOSTS[1]).unwrap();
     assert!(volume.late_writes() > 0, "the rollback was not interrupted");
+    assert_ne!(volume.word(510), 0xaa55, "half a rollback would boot");
     lab.core().heal().unwrap();
     lab.management().join(&ports).unwrap();
-    HOSTS.iter().for_each(|host| site.start_agent(host).unwrap());
-    volume.counts_on(site, 1);
 }
 
 fn with_own_vm(trial: fn(&mut Site<'_>, &Volume)) {
@@ -177,6 +195,12 @@ fn a_device_is_rolled_back_after_a_crash_only() {
 #[ignore = "waits for a silent host, and races with a rollback"]
 fn a_vm_waits_for_its_silent_primary_and_finishes_its_rollback() {
     with_own_vm(survives_faults);
+}
+
+#[test]
+#[ignore = "waits for a silent host, and races with a rollback"]
+fn restored_coordinators_let_a_rollback_finish() {
+    with_own_vm(survives_a_restore);
 }
 
 #[test]

@@ -52,7 +52,10 @@ fn a_protected_domain_survives_crashes_but_not_its_operator() {
     assert!(site.detach_vm(lab.host("a", 1), NAME).is_err());
     hosts[0].virsh(&["desc", NAME, "--config", "--title", "changed"]).unwrap();
     let changed = definition(&hosts[0]);
-    wait_for(|| definition(&hosts[1]) == changed && is_protected_on(&site, "a-1"));
+    let without_bar = |xml: String| {
+        Vec::from_iter(xml.lines().filter(|it| !it.contains("must not start"))).join("\n")
+    };
+    wait_for(|| definition(&hosts[1]).map(without_bar) == changed && is_protected_on(&site, "a-1"));
 
     cut_power(&mut site, &mut hosts[0]);
     wait_for(|| running(&hosts)[1] && autostarts(&hosts[1]));

@@ -75,7 +75,12 @@ async fn wait_while(
     loop {
         let gone = || refused(format!("VM {vm} was unprotected or removed meanwhile"));
         let view = context.client.protections(vm).await?.pop().ok_or_else(gone)?;
-        if follow.detach || view.state.0 != Some(state) || !view.reason.is_empty() {
+        // A seeding whose primary is silent continues, or fails soon.
+        let is_stalled = state == ProtectionState::Seeding
+            && view.state.0 == Some(ProtectionState::Unknown)
+            && !view.reason.is_empty();
+        let view = if is_stalled { Protection { reason: String::new(), ..view } } else { view };
+        if follow.detach || !is_stalled && view.state.0 != Some(state) || !view.reason.is_empty() {
             return Ok((view, Code::Done));
         }
         if follow.timeout.is_some_and(|limit| began.elapsed() >= limit) {

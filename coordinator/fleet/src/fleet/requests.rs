@@ -114,6 +114,7 @@ impl Fleet {
     ) -> Option<OwnedElsewhere> {
         self.request(now, out, |fleet| {
             crate::protection::shared::refuse_start(&fleet.state, name, host)
+                .or_else(|| crate::protection::orphans::refuse_start(&fleet.state, name))
                 .or_else(|| fleet.ownership.begin_start(&mut fleet.state, name, host))
         })
     }

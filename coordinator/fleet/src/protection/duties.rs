@@ -9,7 +9,7 @@ use rackferry_model::{
 };
 
 use crate::{
-    records::{PairStage, ProtectionRecord},
+    records::{OrphanStage, PairStage, ProtectionRecord},
     state::{Signal, State},
 };
 
@@ -58,11 +58,23 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
         generation: vm.map(|vm| vm.generation).unwrap_or_default(),
         spec_toml: String::new(),
         cpu_properties: Vec::new(),
+        incarnation: Some(state.store.incarnation()),
     };
     if let Some(&session) = record.fenced.get(host) {
         return Some(duty(session, ReplicaTask::Remove, host, Crossing::default()));
     }
-    let pair = record.pair.as_ref()?;
+    for orphan in record.open_orphans() {
+        let has_copy = state.replica(host, &record.vm, orphan.session).is_some();
+        let (task, peer) = match orphan.stage {
+            _ if !has_copy || planted!(state, OrphanReleased) => continue,
+            // This keeps it as it is, also if it is paused.
+            _ if *host == orphan.primary => (ReplicaTask::Replicate, &orphan.backup),
+            OrphanStage::TakingOver(Some(task)) => (task, &orphan.primary),
+            _ => continue,
+        };
+        return Some(duty(orphan.session, task, peer, Crossing::default()));
+    }
+    let pair = record.pair.as_ref().filter(|it| [&it.primary, &it.backup].contains(&host))?;
     if *host == pair.primary {
         let task = match pair.stage {
             PairStage::Seeding | PairStage::Protected => ReplicaTask::Replicate,

@@ -81,7 +81,11 @@ pub(crate) fn usable<'a>(state: &'a State, vm: &VmName) -> Option<&'a KeptCopy> 
     state.store.host(&kept.host).is_some_and(|host| !host.declared_dead).then_some(kept)
 }
 
-pub(crate) fn describe(state: &State, kept: &KeptCopy) -> String {
+pub(crate) fn describe(state: &State, vm: &VmName, kept: &KeptCopy) -> String {
+    let saved = state.store.vm(vm).and_then(|vm| vm.saved.as_ref());
+    if saved.is_some_and(|it| !it.packed.is_empty() && !it.obstacle.is_empty()) {
+        return format!("its shared disks with the earlier state of its TPM on {}", kept.host);
+    }
     let age = match state.now.since(kept.at) / MS_NS / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),

@@ -6,9 +6,11 @@
 
 pub(crate) mod check;
 pub(crate) mod devices;
+mod down;
 mod duties;
 pub(crate) mod kept;
 pub(crate) mod moves;
+pub(crate) mod orphans;
 mod place;
 pub(crate) mod policy;
 mod requests;
@@ -52,12 +54,27 @@ pub(crate) struct Protector {
 
 impl Protector {
     pub(crate) fn reported(&mut self, state: &mut State, host: &HostName, all: Vec<ReplicaReport>) {
+        let orphan =
+            |it: &ReplicaReport| Some((it.vm.clone(), orphans::of_report(state, host, it)?));
+        let found: Vec<_> = all.iter().filter_map(orphan).collect();
         let Some(agent) = state.reports.agents.get_mut(host) else { return };
         let vms: Vec<_> = all.iter().map(|one| one.vm.clone()).collect();
         let all = all.into_iter().map(|one| (one.vm.clone(), one)).collect();
         if agent.replicas.replace((all, state.now)).is_none() {
             self.outdated.insert(host.clone());
+            let all = state.store.protections().values();
+            self.due.extend(all.filter(|it| !it.orphans.is_empty()).map(|it| it.vm.clone()));
             vms.iter().for_each(|vm| shared::fence_returned(state, vm, host));
+        }
+        for (vm, orphan) in found {
+            // The earlier cluster may have had as many as this one.
+            let has_room = state.store.protections().len() < 2 * PROTECTED_VMS;
+            let new = || has_room.then(|| ProtectionRecord::new(vm.clone()));
+            if let Some(mut record) = policy::record(state, &vm).or_else(new) {
+                orphans::learn(state, &mut record, orphan);
+                orphans::settle(state, &mut record);
+                self.save(state, record);
+            }
         }
         self.due.extend(vms);
     }
@@ -107,6 +124,8 @@ impl Protector {
                 let replica = state.replica(host, &vm, *session);
                 replica.is_none_or(|one| one.state != ReplicaState::Done)
             });
+            orphans::settle(state, &mut record);
+            down::watch(state, &mut record);
             devices::learn(state, &mut record);
             match record.pair.clone() {
                 Some(pair) => {
@@ -142,6 +161,7 @@ impl Protector {
         if old == Some(&record) {
             return;
         }
+        let is_stored = old.is_some();
         let hosts = old.into_iter().chain([&record]).flat_map(ProtectionRecord::hosts);
         for host in hosts.cloned().collect::<BTreeSet<_>>() {
             state.raise(Signal::RackChanged(host.clone()));
@@ -150,10 +170,11 @@ impl Protector {
         if record.is_wanted
             || record.policy.is_some()
             || record.kept.is_some()
+            || !record.orphans.is_empty()
             || record.hosts().next().is_some()
         {
             state.store.put(Record::Protection(Box::new(record)));
-        } else {
+        } else if is_stored {
             state.store.remove_protection(&record.vm);
         }
     }
@@ -184,6 +205,10 @@ fn apply(state: &mut State, record: &mut ProtectionRecord, pair: Pair, verdict: 
             state.note(true, format!("{subject} has no backup: {why}"));
             if pair.stage != PairStage::Seeding {
                 state.happened(Action::BackupLost, subject, &why);
+            }
+            let primary = state.replica(&pair.primary, &record.vm, pair.session);
+            if primary.is_some_and(|it| it.state == ReplicaState::Died) {
+                down::report(state, record, &pair.primary);
             }
             let has_lasted =
                 pair.stage != PairStage::Seeding && state.now.since(pair.since) > LASTED_NS;

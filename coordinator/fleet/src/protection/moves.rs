@@ -3,13 +3,16 @@
 
 use rackferry_model::{Action, End, HostName, VmName, protection::ReplicaState};
 
-use super::{kept, place, verdict::Side};
+use super::{kept, orphans, place, verdict::Side};
 use crate::{
     hosts::cordoned,
     ownership::reconcile::end_migration,
     records::{MINUTE_NS, MigrationRecord, Pair, PairStage, ProtectionRecord, Stage},
     state::State,
 };
+
+/// An agent ends a pair within this, unless its QEMU or its storage hangs.
+const CLEANUP_NS: u64 = 5 * MINUTE_NS;
 
 fn queued<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord> {
     state.store.migration(state.move_of(vm)?).filter(|it| it.stage == Stage::Queued)
@@ -26,14 +29,13 @@ pub(crate) fn is_under_way(state: &State, migration: &MigrationRecord) -> bool {
         || state.store.vm(&migration.vm).is_some_and(|vm| vm.owner != migration.source)
 }
 
-/// The ordinary migration of a policy's VM waits until its hosts have ended its last pair.
+/// The ordinary migration of a policy's VM waits until its hosts have ended its last pair. So
+/// does that of any VM whose pair is older than the cluster.
 pub(crate) fn awaits_cleanup(state: &State, migration: &MigrationRecord) -> bool {
-    let has_replica = |host: &HostName| {
-        let reported = state.reports.agents.get(host).and_then(|agent| agent.replicas.as_ref());
-        reported.is_some_and(|(all, _)| all.contains_key(&migration.vm))
-    };
+    let has_replica = |host| state.has_replica(host, &migration.vm);
     state.store.protections().get(&migration.vm).is_some_and(|it| it.policy.is_some())
         && (has_replica(&migration.source) || has_replica(&migration.target))
+        || orphans::open(state, &migration.vm).is_some()
 }
 
 /// The planned one first.
@@ -74,6 +76,19 @@ pub(super) fn steer(state: &mut State, record: &mut ProtectionRecord) {
                 kept::give_up(state, record);
             }
             fail(state, record, &why);
+        }
+    } else if has_turn(state, &migration) && awaits_cleanup(state, &migration) {
+        let started = migration.started.unwrap_or(now);
+        let since = record.failure.as_ref().map_or(started, |it| it.at.max(started));
+        if migration.started.is_none() {
+            state.store.change_migration(*id, |migration| migration.started = Some(now));
+        } else if now.since(since) > CLEANUP_NS {
+            let why = format!(
+                "its last protection has not ended on {source} or {}; see rackferry doctor, and the \
+                 logs of their agents",
+                migration.target
+            );
+            end_migration(state, *id, End::RolledBack, why);
         }
     }
 }

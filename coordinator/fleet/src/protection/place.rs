@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use rackferry_model::{HostName, RunState, VmName};
 
-use super::{DOUBLINGS, duties::can_protect};
+use super::{DOUBLINGS, duties::can_protect, orphans};
 use crate::{
     hosts::{anti_affinity, capacity, cordoned, places, reserve::Reserve},
     ownership::spec,
@@ -27,6 +27,9 @@ pub(super) fn protectable<'a>(state: &'a State, name: &VmName) -> Result<&'a VmR
     }
     if !can_protect(state, &vm.owner) || state.mixes_dedup_domains(&vm.owner) {
         return Err(away(&vm.owner));
+    }
+    if let Some(held) = orphans::refuse_start(state, name) {
+        return Err(held.advice);
     }
     let has_begun =
         |id: &_| state.store.migrations().get(id).is_some_and(|it| it.stage != Stage::Queued);

@@ -5,7 +5,9 @@ use rackferry_model::{
     protection::{DISK_ERROR, ProtectionMode, ReplicaState},
 };
 
-use super::{PROTECTED_VMS, Protector, devices, kept, place, policy, shared, verdict::Side};
+use super::{
+    PROTECTED_VMS, Protector, devices, kept, orphans, place, policy, shared, verdict::Side,
+};
 use crate::{
     hosts::places,
     records::{ByPolicy, Pair, PairStage, ProtectionRecord, log_version},
@@ -57,6 +59,16 @@ impl Protector {
         vm: &VmName,
         force: bool,
     ) -> Result<(), Refusal> {
+        if let Some(orphan) = orphans::open(state, vm) {
+            let refused = |why| Refusal::Protection(vm.clone(), format!("is held: {why}"));
+            if !force {
+                return Err(refused(orphans::explain(state, vm, orphan).join("; ")));
+            }
+            let mut record = state.store.protections()[vm].clone();
+            orphans::give_up(state, &mut record).map_err(refused)?;
+            self.save(state, record);
+            return Ok(());
+        }
         let Some(mut record) = record_of(state, vm)? else { return Ok(()) };
         record.is_wanted = false;
         record.policy = policy::of(state, vm).map(|_| ByPolicy::default());
@@ -70,7 +82,7 @@ impl Protector {
         {
             let why = format!(
                 "may have no more than {}; {}; to give it up: rackferry unprotect --force {vm}",
-                kept::describe(state, kept),
+                kept::describe(state, vm, kept),
                 kept::advice(kept)
             );
             return Err(Refusal::Protection(vm.clone(), why));
@@ -100,7 +112,11 @@ impl Protector {
         let not_ready = || {
             let advice =
                 kept::usable(state, vm).map_or("see rackferry protection list".into(), |it| {
-                    format!("it can boot from {}: {}", kept::describe(state, it), kept::advice(it))
+                    format!(
+                        "it can boot from {}: {}",
+                        kept::describe(state, vm, it),
+                        kept::advice(it)
+                    )
                 });
             refused(format!("has no backup that is ready; {advice}"))
         };

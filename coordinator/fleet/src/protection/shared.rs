@@ -12,7 +12,7 @@ use crate::{
     state::State,
 };
 
-pub(super) fn has_only_shared_files(state: &State, vm: &VmName) -> bool {
+pub(crate) fn has_only_shared_files(state: &State, vm: &VmName) -> bool {
     state.store.vm(vm).and_then(|vm| vm.saved.as_ref()).is_some_and(|saved| saved.is_shared)
 }
 

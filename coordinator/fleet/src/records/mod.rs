@@ -29,7 +29,8 @@ pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
 pub use host::{CordonNote, HostRecord};
 pub use name::{Moment, shorten};
 pub use protection::{
-    ByPolicy, KeptCopy, Pair, PairFailure, PairStage, ProtectPolicy, ProtectionRecord,
+    ByPolicy, KeptCopy, Orphan, OrphanStage, Pair, PairFailure, PairStage, ProtectPolicy,
+    ProtectionRecord,
 };
 pub use recent::{RecentMove, RecentRecord};
 pub use record::{

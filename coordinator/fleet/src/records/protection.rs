@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_model::{
     Crossing, HostName, Installation, MigrationId, VmName,
-    protection::{DeviceWriter, ProtectionMode},
+    protection::{DeviceWriter, ProtectionMode, ReplicaTask},
 };
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +32,33 @@ pub struct ProtectionRecord {
     pub failure: Option<PairFailure>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<KeptCopy>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub orphans: Vec<Orphan>,
+    /// An event says that its QEMU has died without a failover.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_down: bool,
+}
+
+/// A pair from before a restore of the coordinators, as its agents have reported it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Orphan {
+    pub session: MigrationId,
+    pub primary: HostName,
+    pub backup: HostName,
+    pub stage: OrphanStage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OrphanStage {
+    /// The backup may have run.
+    Unknown,
+    /// The backup was ordered to run, and may still change the disks. It has this task.
+    TakingOver(Option<ReplicaTask>),
+    /// Its agent has finished with that.
+    TakenOver,
+    /// The backup never runs, so the primary may continue.
+    Released,
 }
 
 /// What a policy of the inventory asks for a VM.
@@ -132,6 +159,8 @@ impl ProtectionRecord {
             fenced: BTreeMap::new(),
             failure: None,
             kept: None,
+            orphans: Vec::new(),
+            is_down: false,
         }
     }
 
@@ -146,8 +175,15 @@ impl ProtectionRecord {
         self.pair.is_some() || self.is_wanted && self.policy.is_none_or(|by| by.is_proven)
     }
 
+    /// While there is one, the VM is neither started, moved nor protected.
+    pub(crate) fn open_orphans(&self) -> impl Iterator<Item = &Orphan> {
+        self.orphans.iter().filter(|it| it.stage != OrphanStage::Released)
+    }
+
     /// Hosts that have a duty for it.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = &HostName> {
-        self.pair.iter().flat_map(|pair| [&pair.primary, &pair.backup]).chain(self.fenced.keys())
+        let of_pair = self.pair.iter().flat_map(|pair| [&pair.primary, &pair.backup]);
+        let of_orphans = self.open_orphans().flat_map(|it| [&it.primary, &it.backup]);
+        of_pair.chain(of_orphans).chain(self.fenced.keys())
     }
 }

@@ -268,7 +268,9 @@ impl VmRecord {
 
     /// Another host could boot it, if that has its disks.
     pub(crate) fn is_restartable(&self) -> bool {
-        self.saved.as_ref().is_some_and(|saved| !saved.packed.is_empty())
+        self.saved
+            .as_ref()
+            .is_some_and(|saved| !saved.packed.is_empty() && saved.obstacle.is_empty())
     }
 
     /// Whether it is a domain of libvirt.

@@ -14,7 +14,8 @@ pub struct SavedDefinition {
     pub digest: String,
     /// Only agents read it.
     pub packed: String,
-    /// Why there is none. Without both, the VM is powered off.
+    /// Why there is none. Without both, the VM is powered off. With both, its disks are shared, but
+    /// it needs the state of its TPM from a kept copy.
     pub obstacle: String,
     /// All disks that it writes are files on shared storage.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -233,6 +233,10 @@ impl Store {
         self.hosts.get(host).is_some_and(|record| generation <= record.lost_up_to)
     }
 
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.numbers.incarnation
+    }
+
     /// The last generation that was given.
     pub(crate) fn last_generation(&self) -> Generation {
         self.numbers.generation

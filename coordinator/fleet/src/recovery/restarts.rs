@@ -16,7 +16,7 @@ use super::{
 use crate::{
     hosts::{capacity, cordoned, places},
     ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
-    protection::{Protector, can_protect, devices, kept, shared},
+    protection::{Protector, can_protect, devices, kept, orphans, shared},
     records::{
         KeptCopy, MINUTE_NS, MigrationRecord, PairStage, Recovery, Restart, VmRecord, shorten,
     },
@@ -128,11 +128,14 @@ impl Recoverer {
         recovery: &Recovery,
         round: &mut Round,
     ) -> Result<(), String> {
+        if let Some(held) = orphans::refuse_start(state, &vm.name) {
+            return Err(held.advice);
+        }
         let host = match kept::usable(state, &vm.name) {
             Some(kept) => self.host_of_copy(state, vm, kept, restart, recovery)?,
             None => {
                 let saved = vm.saved.as_ref().ok_or("its agent had not saved its definition")?;
-                if saved.packed.is_empty() {
+                if !vm.is_restartable() {
                     return Err(format!("on {}: {}", vm.owner, saved.obstacle));
                 }
                 match shared::writer(state, &vm.name) {
@@ -169,7 +172,7 @@ impl Recoverer {
             return Err(format!("on {}: {}", other.host, other.advice));
         }
         self.start(state, vm, &vm.owner, &host, false);
-        let from = kept::usable(state, &vm.name).map(|it| kept::describe(state, it));
+        let from = kept::usable(state, &vm.name).map(|it| kept::describe(state, &vm.name, it));
         update(state, &vm.owner, &vm.name, |it| {
             (it.state, it.host) = (Starting, Some(host));
             it.copy = from;
@@ -187,7 +190,7 @@ impl Recoverer {
         recovery: &Recovery,
     ) -> Result<Option<HostName>, String> {
         let host = &kept.host;
-        let copy = kept::describe(state, kept);
+        let copy = kept::describe(state, &vm.name, kept);
         if restart.refused_by.contains(host) {
             return Err(restart.reason.clone());
         } else if is_gone(state, host) {
@@ -195,7 +198,7 @@ impl Recoverer {
         } else if recovery.is_automatic && !is_recent(state, kept) {
             let dead = &vm.owner;
             return Err(format!(
-                "its disks on {dead} are newer than {copy}; to boot from that: rackferry recover {dead}"
+                "what it has on {dead} is newer than {copy}; to boot from that: rackferry recover {dead}"
             ));
         }
         let is_fenced = state.store.is_fenced(host, &vm.name);

@@ -43,6 +43,12 @@ impl State {
         replicas.get(vm).filter(|replica| replica.session == session)
     }
 
+    /// Whether a host last reported a side of any pair of this VM.
+    pub(crate) fn has_replica(&self, host: &HostName, vm: &VmName) -> bool {
+        let reported = self.reports.agents.get(host).and_then(|agent| agent.replicas.as_ref());
+        reported.is_some_and(|(all, _)| all.contains_key(vm))
+    }
+
     pub(crate) fn is_declared_dead(&self, host: &HostName) -> bool {
         self.store.host(host).is_some_and(|record| record.declared_dead)
     }

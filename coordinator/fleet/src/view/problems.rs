@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     ownership::{adopt, astray, dead, installation, leftovers, reconcile, spec, unmanaged},
-    protection::kept,
+    protection::{kept, orphans},
     records::{MigrationRecord, OwnerState, VmRecord, shorten},
     recovery,
     state::{Agent, Source, State},
@@ -287,7 +287,13 @@ pub(crate) fn copy_problem(state: &State, host: &HostName, vm: &VmReport) -> Opt
     if matches!(vm.run_state, RunState::Running | RunState::Paused) {
         return None;
     }
-    let has_backup = vm.run_state == RunState::Dead && state.store.pair(&vm.name).is_some();
+    // A domain cannot be started before its agent has ended the pair.
+    let is_paired = state.store.pair(&vm.name).is_some()
+        || orphans::open(state, &vm.name).is_some()
+        || vm.is_domain()
+            && state.store.is_protected(&vm.name)
+            && state.has_replica(host, &vm.name);
+    let has_backup = vm.run_state == RunState::Dead && is_paired;
     if unrecorded::takes_part(state, host, &vm.name)
         || has_backup
         || state.store.is_fenced(host, &vm.name)

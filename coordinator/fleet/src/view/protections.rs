@@ -6,10 +6,11 @@ use rackferry_model::{
     view::Received,
 };
 
-use super::problems::{Problem, about};
+use super::problems::{Problem, about, copy_problem};
 use crate::{
+    ownership::reconcile::may_return,
     protection::{
-        devices, kept, policy,
+        devices, kept, orphans, policy, shared,
         verdict::{OUTDATED_MS, Side, is_silent},
     },
     records::{KeptCopy, Pair, PairStage, ProtectionRecord, shorten},
@@ -41,6 +42,10 @@ pub(crate) fn view(state: &State, record: &ProtectionRecord) -> Option<Protectio
     let [primary, backup] = Side::both(state, &vm.name, pair);
     let is_ready = |side: &Side| side.state == Some(ReplicaState::Ready);
     view.state.0 = Some(match pair.stage {
+        PairStage::Seeding if is_silent(state, &vm.owner) && !may_return(state, &vm.owner) => {
+            view.reason = format!("{} does not report", vm.owner);
+            ProtectionState::Unknown
+        }
         PairStage::Seeding => ProtectionState::Seeding,
         PairStage::Protected if is_ready(&primary) && is_ready(&backup) => {
             ProtectionState::Protected
@@ -58,7 +63,13 @@ pub(crate) fn view(state: &State, record: &ProtectionRecord) -> Option<Protectio
 }
 
 pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Problem> {
+    if let Some(orphan) = record.open_orphans().next() {
+        let [cause, fix] = orphans::explain(state, &record.vm, orphan);
+        let problem = about(ProblemCode::OwnerUncertain, &orphan.primary, cause, fix);
+        return Some(Problem { vm: Some(record.vm.clone()), ..problem });
+    }
     let Protection { vm, host, reason, .. } = view(state, record)?;
+    let of_copy = state.listed_vm(&host, &vm).and_then(|it| copy_problem(state, &host, it));
     let (code, cause, fix) = match record.pair.as_ref().filter(|it| it.stage != PairStage::Seeding)
     {
         Some(pair) => {
@@ -80,6 +91,7 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
             ),
             format!("stop the agent of {host}, then: rackferry recover {host} --force"),
         ),
+        None if of_copy.is_some_and(|it| it.kind == ProblemCode::VmDown) => return None,
         None if reason.is_empty() => (
             ProblemCode::Unprotected,
             "its backup is not ready yet".into(),
@@ -150,9 +162,14 @@ fn without_primary(state: &State, vm: &VmName, host: &HostName) -> (ProblemCode,
             ),
             format!("mend that, then: rackferry recover {host}; or bring {host} back"),
         ),
-        Some(it) => {
-            (format!("{cause}; it can boot from {}", kept::describe(state, it)), kept::advice(it))
-        }
+        Some(it) => (
+            format!("{cause}; it can boot from {}", kept::describe(state, vm, it)),
+            kept::advice(it),
+        ),
+        None if shared::has_only_shared_files(state, vm) => (
+            format!("{cause}; it can boot from its shared disks"),
+            format!("if {host} is lost, power it off, then: rackferry recover {host} --force"),
+        ),
         None => (format!("{cause}; its only disks are there"), super::advice::start_agent(host)),
     };
     (ProblemCode::Unprotected, cause, fix)

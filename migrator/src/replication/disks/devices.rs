@@ -78,15 +78,51 @@ impl Rollback {
         Ok(Self { copy, device, extents })
     }
 
-    /// Returns the bytes that it has written, durably. After an interruption, plan again.
-    pub fn apply(self) -> io::Result<usize> {
+    /// Returns the bytes that differed, and are durable now. After an interruption, plan again.
+    ///
+    /// Meanwhile all devices of the VM are sealed, so that no guest boots from them (decision 103).
+    pub fn apply_all(all: &[Self]) -> io::Result<usize> {
+        let bytes = all.iter().flat_map(|it| &it.extents).map(|(_, length)| length).sum();
+        if bytes > 0 {
+            all.iter().try_for_each(|it| it.write_head(seal))?;
+            all.iter().try_for_each(Self::write_rest)?;
+            all.iter().rev().try_for_each(|it| it.write_head(|_| ()))?;
+        }
+        // An earlier agent may have ended before its last flush.
+        all.iter().try_for_each(|it| it.device.sync_data()).map(|()| bytes)
+    }
+
+    /// Whether an interrupted rollback has left this device sealed, so that no guest has used it
+    /// since. None if a seal would not show.
+    pub fn is_sealed(copy: &File, device: &File) -> io::Result<Option<bool>> {
+        let (mut wanted, mut found) = (Buffer::new(), Buffer::new());
+        let wanted = wanted.head(copy)?;
+        let found = found.read(device, 0, wanted.len())?;
+        let is_open = found == wanted;
+        seal(wanted);
+        Ok(Some(found == wanted).filter(|is_sealed| !(*is_sealed && is_open)))
+    }
+
+    fn write_head(&self, change: fn(&mut [u8])) -> io::Result<()> {
         let mut buffer = Buffer::new();
-        for &(offset, length) in &self.extents {
+        let head = buffer.head(&self.copy)?;
+        change(head);
+        self.device.write_all_at(head, 0)?;
+        self.device.sync_data()
+    }
+
+    fn write_rest(&self) -> io::Result<()> {
+        let mut buffer = Buffer::new();
+        for &(offset, length) in self.extents.iter().filter(|(offset, _)| *offset > 0) {
             self.device.write_all_at(buffer.read(&self.copy, offset, length)?, offset)?;
         }
-        self.device.sync_data()?;
-        Ok(self.extents.iter().map(|(_, length)| length).sum())
+        self.device.sync_data()
     }
+}
+
+/// Hides partition tables and superblocks, but loses nothing: `dd conv=swab` undoes it.
+fn seal(head: &mut [u8]) {
+    head.as_chunks_mut::<2>().0.iter_mut().for_each(|pair| pair.swap(0, 1));
 }
 
 /// Holds one extent, aligned.
@@ -97,7 +133,11 @@ impl Buffer {
         Self(vec![0; EXTENT_BYTES + ALIGNMENT])
     }
 
-    fn read(&mut self, file: &File, offset: u64, length: usize) -> io::Result<&[u8]> {
+    fn head(&mut self, file: &File) -> io::Result<&mut [u8]> {
+        self.read(file, 0, size(file)?.min(EXTENT_BYTES as u64) as usize)
+    }
+
+    fn read(&mut self, file: &File, offset: u64, length: usize) -> io::Result<&mut [u8]> {
         let start = self.0.as_ptr().align_offset(ALIGNMENT);
         let extent = &mut self.0[start..start + length];
         file.read_exact_at(extent, offset)?;
@@ -117,6 +157,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_interrupted_rollback_leaves_no_boot_signature_and_is_recognized() {
+        let [copy, device] = [7, 9].map(|byte| {
+            let file = tempfile().unwrap();
+            file.write_all_at(&[0x55, 0xaa], 510).unwrap();
+            file.write_all_at(&[byte], EXTENT_BYTES as u64).unwrap();
+            file
+        });
+        let plan = || Rollback::plan(copy.try_clone()?, device.try_clone()?);
+        let state = || {
+            let signature = Buffer::new().read(&device, 510, 2).unwrap().to_vec();
+            (signature, Rollback::is_sealed(&copy, &device).unwrap())
+        };
+        let mut failing = plan().unwrap();
+        failing.extents.push((9 << 20, 1));
+        Rollback::apply_all(&[failing]).unwrap_err();
+        assert_eq!(state(), (vec![0xaa, 0x55], Some(true)));
+        Rollback::apply_all(&[plan().unwrap()]).unwrap();
+        assert_eq!(state(), (vec![0x55, 0xaa], Some(false)));
+    }
+
+    #[test]
     fn a_rollback_writes_only_what_differs_from_the_copy() {
         let bytes = 2 * EXTENT_BYTES + 512;
         let device = tempfile().unwrap();
@@ -128,8 +189,8 @@ mod tests {
         copy.write(bytes as u64, &DiskData::Bytes(vec![1])).unwrap_err();
         let plan = || Rollback::plan(copy.file.try_clone()?, device.try_clone()?);
         drop(plan().unwrap());
-        assert_eq!(plan().unwrap().apply().unwrap(), EXTENT_BYTES + 512);
-        assert_eq!(plan().unwrap().apply().unwrap(), 0);
+        assert_eq!(Rollback::apply_all(&[plan().unwrap()]).unwrap(), EXTENT_BYTES + 512);
+        assert_eq!(Rollback::apply_all(&[plan().unwrap()]).unwrap(), 0);
         assert_eq!(Buffer::new().read(&device, 0, 5).unwrap(), [7, 0, 0, 7, 0]);
     }
 }

@@ -8,7 +8,9 @@ pub mod checkpoints;
 pub mod primary;
 pub mod swap;
 
-use rackferry_model::protection::{DeviceWriter, Duty, ReplicaState, ReplicaTask};
+use rackferry_model::protection::{
+    DeviceWriter, Duty, ReplicaOrigin, ReplicaRole, ReplicaState, ReplicaTask,
+};
 use rackferry_model::{Generation, MigrationId, VmName};
 
 /// Why a replication has failed that an earlier agent began.
@@ -45,6 +47,13 @@ impl Wanted {
         Self { task: (!planted!(NoListIsEmpty)).then_some(task), ..Self::default() }
     }
 
+    /// A backup that has got the order to run says so from then on.
+    pub fn mark(self, origin: &mut Option<ReplicaOrigin>) {
+        if let Some(origin) = origin.as_mut().filter(|_| self.task == Some(ReplicaTask::Run)) {
+            origin.role = ReplicaRole::Successor;
+        }
+    }
+
     /// What a list of duties wants of this pair's copy.
     pub fn of(duties: &[Duty], vm: &VmName, session: MigrationId) -> Self {
         // A host that was dead may not know the last pair of a VM that has booted elsewhere.
@@ -63,4 +72,15 @@ impl From<&Duty> for Wanted {
 
 pub fn is_of_backup(task: ReplicaTask) -> bool {
     matches!(task, ReplicaTask::StandBy | ReplicaTask::Load | ReplicaTask::Run)
+}
+
+/// Of the copy that this duty begins.
+pub fn origin(duty: &Duty) -> Option<ReplicaOrigin> {
+    let role = match duty.task {
+        ReplicaTask::Replicate | ReplicaTask::HandOver => ReplicaRole::Primary,
+        ReplicaTask::StandBy | ReplicaTask::Load => ReplicaRole::Backup,
+        ReplicaTask::Run => ReplicaRole::Successor,
+        ReplicaTask::Remove => return None,
+    };
+    Some(ReplicaOrigin { incarnation: duty.incarnation?, peer: duty.peer.host.clone(), role })
 }

@@ -99,6 +99,15 @@ impl Toolstack for Libvirt {
         self.definitions(supervisor).restore(name).await
     }
 
+    async fn set_barred(
+        &self,
+        supervisor: &Supervisor,
+        name: &str,
+        is_barred: bool,
+    ) -> anyhow::Result<()> {
+        self.definitions(supervisor).set_barred(name, is_barred).await
+    }
+
     async fn restore_definitions(&self, supervisor: &Supervisor) {
         self.hold_adopted(supervisor).await;
         for name in self.definitions(supervisor).held() {

@@ -178,6 +178,14 @@ pub(crate) trait Toolstack: Backend {
     /// Restores the autostart that a migration or a pair holds under this name.
     async fn restore_definition(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()>;
 
+    /// Sets whether the definition that a pair holds under this name refuses to start.
+    async fn set_barred(
+        &self,
+        supervisor: &Supervisor,
+        name: &str,
+        is_barred: bool,
+    ) -> anyhow::Result<()>;
+
     /// Restores autostart wherever that is overdue: libvirt was down, or an agent was killed.
     async fn restore_definitions(&self, supervisor: &Supervisor);
 

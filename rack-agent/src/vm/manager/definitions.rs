@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::Context;
 use rackferry_agent_core::definition;
 use tokio::time::timeout;
 use tracing::warn;
@@ -11,6 +12,8 @@ use crate::vm::{Supervisor, VmError, VmManager};
 
 /// The end of a migration waits so long for autostart. After that it is restored in the background.
 const RESTORED_WITHIN: Duration = Duration::from_secs(5);
+/// A failover waits no longer for the libvirt of a dead primary.
+const BARRED_WITHIN: Duration = Duration::from_secs(5);
 /// libvirt does some things step by step: a name that cannot be looked up costs seconds each time.
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -18,11 +21,33 @@ impl VmManager {
     /// Gives the VM of a pair that has ended its autostart back, if that was held.
     pub(crate) async fn restore_autostart(&self, name: &str) -> anyhow::Result<()> {
         let Some(toolstack) = &self.supervisor.toolstack else { return Ok(()) };
+        // A bar may be under way.
+        let _taken = self.supervisor.table.take(name).await;
         toolstack.restore_definition(&self.supervisor, name).await
+    }
+
+    /// Keeps a dead primary from being started until its pair has ended. Cancel safe.
+    pub(crate) async fn bar_start(&self, name: &str) -> anyhow::Result<()> {
+        let name = name.to_owned();
+        let bar = async {
+            let Some((busy, _)) = self.supervisor.table.take(&name).await else { return Ok(()) };
+            self.detached(async move |supervisor| {
+                let _busy = busy;
+                supervisor.set_barred(&name, true).await
+            })
+            .await
+        };
+        Ok(timeout(BARRED_WITHIN, bar).await.context("libvirt does not answer")??)
     }
 }
 
 impl Supervisor {
+    /// Called with the name taken.
+    pub(super) async fn set_barred(&self, name: &str, is_barred: bool) -> Result<(), VmError> {
+        let Some(toolstack) = &self.toolstack else { return Ok(()) };
+        toolstack.set_barred(self, name, is_barred).await.map_err(of_domain(name))
+    }
+
     /// Gives a domain its autostart back, if it belongs here and a migration has held that. Called
     /// with the name taken.
     pub(crate) async fn restore_definition(&self, name: &str) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rackferry_agent_core::{Step, Writing};
 use rackferry_migrator::replication::{Files, Image};
+use rackferry_model::protection::ReplicaOrigin;
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +39,8 @@ pub(super) const IMAGE_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) struct ReplicaNote {
     pub session: MigrationId,
     pub is_backup: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<ReplicaOrigin>,
     /// This copy's writable disks that are local files.
     pub images: Vec<PathBuf>,
     /// Apart from `images`, which older agents rename and delete.
@@ -271,6 +274,7 @@ impl VmManager {
                 supervisor.step_of(&taken, Step::Cont).await?;
                 supervisor.step_of(&taken, Step::Announce).await?;
             }
+            supervisor.set_barred(name, false).await?;
             supervisor.step_of(&taken, Step::Write(Writing::Owned(generation))).await?;
         }
         supervisor.set_elsewhere(name, false).await;

@@ -52,6 +52,9 @@ impl VmManager {
     pub(crate) async fn disk_kind(&self, path: &Path) -> Result<(DiskKind, v1::DiskPlace)> {
         let shown = || path.display().to_string();
         let place = self.storage().place(path).await.with_context(shown)?;
+        if !place.is_device {
+            self.on_storage(path, shared::ensure_room_for_suffix).await?;
+        }
         let is_shared = place.is_shared() && !self.is_own_disk(path).await.with_context(shown)?;
         let mut place = place.of(&shown());
         if is_shared {

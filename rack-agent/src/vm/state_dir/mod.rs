@@ -27,6 +27,8 @@ use installation::Installation;
 /// The folder of the definitions that migrations hold.
 pub(crate) const DEFINITIONS: &str = "definitions";
 
+/// An empty file in the folder of a VM that has been in a pair since it was started.
+const PROTECTED: &str = "protected";
 /// Longest path of a unix socket.
 const SOCKET_PATH_MAX: usize = 107;
 /// Begin of the names of folders that are being made or removed.
@@ -288,6 +290,14 @@ impl VmDir {
     /// Replaces the spec's text, durably.
     pub async fn save_spec(&self, spec: &VmSpec) -> Result<(), VmError> {
         self.save("spec.toml", spec.text().into()).await
+    }
+
+    pub(crate) async fn note_protected(&self) -> Result<(), VmError> {
+        if self.was_protected() { Ok(()) } else { self.save(PROTECTED, Vec::new()).await }
+    }
+
+    pub(crate) fn was_protected(&self) -> bool {
+        self.path.join(PROTECTED).exists()
     }
 
     pub fn read_status(&self) -> Result<Status, VmError> {

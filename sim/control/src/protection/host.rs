@@ -3,7 +3,7 @@
 use rackferry_fleet::{
     Connection, HostName, MigrationId, Moment, RecoveryAnswer, RunState, Said, VmReport,
 };
-use rackferry_model::protection::{Duty, ProtectionMode};
+use rackferry_model::protection::{Duty, ProtectionMode, ReplicaOrigin};
 
 use super::device::Rollback;
 use super::session::Session;
@@ -80,6 +80,8 @@ pub struct Host {
     pub vm: Option<Vm>,
     pub standby: Option<Standby>,
     pub note: Option<Note>,
+    /// Part of the note.
+    pub origin: Option<ReplicaOrigin>,
     pub session: Option<Session>,
     kept: Option<Disks>,
     /// It is fenced, and stays off until its recovery is over.
@@ -119,6 +121,7 @@ impl Host {
             vm: None,
             standby: None,
             note: None,
+            origin: None,
             session: None,
             kept: None,
             is_off: false,
@@ -137,6 +140,7 @@ impl Host {
         if !self.has_agent && !self.is_off {
             self.has_agent = true;
             self.session = self.note.map(|it| Session::new(it.session, it.is_backup, None, now));
+            self.session.iter_mut().for_each(|it| it.recall(self.origin.clone()));
         }
     }
 
@@ -249,6 +253,7 @@ impl Host {
     }
 
     pub fn report(&mut self, now: Moment) {
+        self.session.iter_mut().zip(&self.duties).for_each(|(it, duties)| it.obey(duties));
         let replicas = self.session.iter().map(|session| session.report(now, self.has_device));
         self.say(Said::Replicas(replicas.collect()));
         self.send_list();

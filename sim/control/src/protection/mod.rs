@@ -8,6 +8,7 @@ mod files;
 mod host;
 mod policy;
 mod recovery;
+mod restore;
 mod session;
 
 use rackferry_fleet::{
@@ -104,7 +105,7 @@ fn play_on(
             world.view().is_some_and(|it| it.state.0 == Some(ProtectionState::Protected));
         let copies = world.hosts.iter().filter(|host| host.vm.is_some()).count();
         if is_protected && world.is_placed() && copies == 1 && world.clients.answers > answers {
-            return Ok(());
+            return if seed.is_multiple_of(3) { world.restore_in_failover(bug) } else { Ok(()) };
         }
     }
     Err(Violation { invariant: "protected again", what: format!("{:?}", world.view()) })

@@ -4,9 +4,9 @@
 
 use rackferry_agent_core::protection::backup::{self, Backup};
 use rackferry_agent_core::protection::primary::{self, Findings, Monitor, Primary};
-use rackferry_agent_core::protection::{Report, Wanted, checkpoints, is_of_backup};
+use rackferry_agent_core::protection::{Report, Wanted, checkpoints, is_of_backup, origin};
 use rackferry_fleet::{HostName, MigrationId, Moment};
-use rackferry_model::protection::{Duty, ReplicaReport, ReplicaState};
+use rackferry_model::protection::{Duty, ReplicaOrigin, ReplicaReport, ReplicaState};
 
 use super::World;
 use super::device::Rollback;
@@ -33,6 +33,7 @@ struct Pair {
     id: MigrationId,
     /// None after the agent's restart.
     peer: Option<HostName>,
+    origin: Option<ReplicaOrigin>,
     wanted: Wanted,
     report: Report,
     checkpointed: Moment,
@@ -49,6 +50,7 @@ impl Session {
         let pair = Pair {
             id,
             peer: duty.map(|duty| duty.peer.host.clone()),
+            origin: duty.and_then(origin),
             wanted: Wanted::before_first_list(is_backup),
             report: Report::new(ReplicaState::Seeding, ""),
             checkpointed: now,
@@ -63,10 +65,21 @@ impl Session {
             session: self.pair.id,
             state: self.pair.report.state,
             has_devices,
+            origin: self.pair.origin.clone(),
             reason: self.pair.report.reason.clone(),
             age_ms: now.since(self.pair.checkpointed) / 1_000_000,
             figures: Default::default(),
         }
+    }
+
+    pub fn recall(&mut self, origin: Option<ReplicaOrigin>) {
+        self.pair.origin = origin;
+    }
+
+    /// An agent takes a list in before it reports again.
+    pub fn obey(&mut self, duties: &[Duty]) {
+        self.pair.wanted = Wanted::of(duties, &VM.into(), self.pair.id);
+        self.pair.wanted.mark(&mut self.pair.origin);
     }
 
     fn stands_by(&self, id: MigrationId) -> bool {
@@ -91,11 +104,10 @@ impl World<'_> {
             host.missed_autostart &= host.note.is_some();
             let start =
                 |it: &Duty| Session::new(it.session, is_of_backup(it.task), Some(it), self.now);
-            let session = host.session.take().or_else(|| host.duties.as_ref()?.first().map(start));
+            let mut session =
+                host.session.take().or_else(|| host.duties.as_ref()?.first().map(start));
+            session.iter_mut().zip(&host.duties).for_each(|(it, duties)| it.obey(duties));
             let Some(Session { mut role, mut pair }) = session else { break };
-            if let Some(duties) = &host.duties {
-                pair.wanted = Wanted::of(duties, &VM.into(), pair.id);
-            }
             let is_over = match &mut role {
                 Role::Primary(primary) => {
                     if let Some(event) = self.as_primary(at, primary.effect(), &mut pair) {
@@ -142,6 +154,7 @@ impl World<'_> {
                 return None;
             }
             Effect::Examine => {
+                pair.origin.take_if(|_| host.note.is_none());
                 return Some(Event::Examined(Findings {
                     vm: host.vm.as_ref().map(Vm::run_state),
                     monitor: if is_dead || is_hung { Monitor::Silent } else { Monitor::Healthy },
@@ -197,6 +210,8 @@ impl World<'_> {
         let peer = self.reach_backup(at, pair).filter(|peer| peer.vm.is_none())?;
         peer.note = Some(Note { is_backup: true, ..note });
         peer.standby = Some(Standby::default());
+        peer.origin = peer.session.as_ref()?.pair.origin.clone();
+        self.hosts[at].origin.clone_from(&pair.origin);
         self.hosts[at].note = Some(note);
         pair.checkpoints = Some(checkpoints::Effect::default());
         Some(())
@@ -227,6 +242,9 @@ impl World<'_> {
         pair: &Pair,
     ) -> Result<Option<backup::Event>, Violation> {
         use backup::{Effect, Event};
+        if matches!(effect, Effect::Run(_)) {
+            self.hosts[at].origin.clone_from(&pair.origin);
+        }
         if matches!(effect, Effect::Run(_)) && !(self.roll_back(at)? && self.swap(at, pair.id)) {
             return Ok(None);
         }

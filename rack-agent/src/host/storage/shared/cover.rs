@@ -27,7 +27,7 @@ impl SharedFile {
     /// backup's. This waits for the swap, which would drop an earlier mount.
     pub fn cover_with_stale(&self, daemon: u32, until: Instant) -> io::Result<()> {
         self.uncover(Some(daemon))?;
-        while self.is_in_place()? {
+        while self.in_folder(|folder| folder.inode(IMAGE))?.is_none_or(|it| it == self.inode) {
             if Instant::now() > until {
                 return Ok(());
             }

@@ -128,6 +128,18 @@ impl SharedFile {
         self.in_folder(|folder| folder.rename(&self.numbered(COPY), &self.numbered(MARKED)))
     }
 
+    /// Takes the image's name away, so that nothing boots it beside the copy of another disk.
+    fn vacate(&self) -> io::Result<()> {
+        self.in_folder(|folder| {
+            if folder.inode(IMAGE)?.is_none() {
+                return Ok(());
+            }
+            // A rename between two names of one file does nothing.
+            folder.remove(OF_PRIMARY)?;
+            folder.rename(IMAGE, OF_PRIMARY)
+        })
+    }
+
     /// NFS cannot exchange two names, so the image gets its second name before it loses the first.
     fn place(&self, from: CopyName) -> io::Result<()> {
         let from = self.numbered(if from == CopyName::Marked { MARKED } else { COPY });
@@ -183,6 +195,19 @@ fn update(mut image: &File, mut copy: &File) -> io::Result<()> {
     copy.sync_all()
 }
 
+/// Refuses an image, local or shared, beside which a pair cannot name its files.
+pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
+    /// Of 255, the rest is for `.rackferry-journal-N`.
+    const NAME_BYTES: usize = 225;
+    let real = permitted(|| fs::canonicalize(path))?;
+    if [path, &real].iter().filter_map(|it| it.file_name()).all(|it| it.len() <= NAME_BYTES) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "the names of its copies would be too long; give it a name of at most {NAME_BYTES} bytes"
+    )))
+}
+
 /// Gives a backup's copies the names of their images. May be repeated.
 pub fn put_in_place(files: &[SharedFile]) -> io::Result<()> {
     while swap_once(files)? {}
@@ -196,7 +221,15 @@ fn swap_once(files: &[SharedFile]) -> io::Result<bool> {
     let names = files.iter().map(|file| file.copy_name()).collect::<io::Result<Vec<_>>>()?;
     match swap::swap(&names) {
         Swap::Mark(disk) => files[disk].mark()?,
-        Swap::Place(disk) => files[disk].place(names[disk])?,
+        Swap::Place(disk) => {
+            // libvirt would make new UEFI variables.
+            let is_disk = |at: &usize| !files[*at].is_unmirrored;
+            let later = (disk + 1..files.len()).filter(|at| is_disk(&disk) && is_disk(at));
+            later
+                .filter(|at| names[*at] == CopyName::Marked)
+                .try_for_each(|at| files[at].vacate())?;
+            files[disk].place(names[disk])?;
+        }
         // An earlier agent may have ended between a rename and its flush.
         Swap::Run => {
             return files.iter().try_for_each(|it| it.in_folder(Folder::sync)).and(Ok(false));
@@ -226,6 +259,7 @@ pub fn give_up(files: &[SharedFile], are_wanted: bool) -> io::Result<bool> {
 pub fn revoke_copies(paths: &[PathBuf]) -> io::Result<()> {
     let mut copies = Vec::new();
     for path in paths {
+        ensure_named(path)?;
         // No pair can have had such a file, and the boot says what is wrong with it.
         let file = match SharedFile::find(path, 0) {
             Err(error) if folder::is_unfit(&error) => continue,

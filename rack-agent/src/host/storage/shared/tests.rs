@@ -37,6 +37,8 @@ fn half_a_swap_is_never_booted_nor_given_up_and_can_be_completed() {
         (0..steps).for_each(|_| assert!(swap_once(&files).unwrap()));
         assert!(boot(&files).unwrap_err().to_string().contains("PATH.rackferry-next-7"));
         assert!(give_up(&files, false).unwrap());
+        let [first, second] = [0, 1].map(|at| fs::read(&files[at].path).ok());
+        assert!(first == second || second.is_none(), "libvirt would boot disks of two moments");
         put_in_place(&files).unwrap();
         put_in_place(&files).unwrap();
         boot(&files).unwrap();
@@ -128,4 +130,16 @@ fn an_image_that_has_lost_its_name_in_a_swap_is_explained() {
     put_in_place(&files).unwrap();
     ensure_named(&files[0].path).unwrap();
     assert_eq!(contents(&files, OF_PRIMARY), ["primary"]);
+}
+
+#[test]
+fn a_name_without_room_for_a_suffix_is_refused_also_behind_a_link() {
+    let folder = tempfile::tempdir().unwrap();
+    for (length, fits) in [(225, true), (226, false)] {
+        let [real, link] =
+            ["x".repeat(length), length.to_string()].map(|it| folder.path().join(it));
+        fs::write(&real, "").unwrap();
+        symlink(&real, &link).unwrap();
+        assert_eq!([real, link].map(|it| ensure_room_for_suffix(&it).is_ok()), [fits; 2]);
+    }
 }

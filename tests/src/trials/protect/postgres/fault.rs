@@ -57,14 +57,9 @@ impl Trial<'_> {
             QemuPrimary | QemuBackup => self.kill_qemus(victims),
             QemuBoth => {
                 self.kill_qemus(victims)?;
-                // Like any crashed domain, it may be forgotten, with its protection.
-                wait_until("the pair has ended", || {
-                    let list = self.site.cli_json(&["protection", "list"])?;
-                    Ok(list["protections"][0]["backup_host"].is_null())
-                })?;
+                self.advised("virsh start")?;
                 self.servers[primary].libvirt.virsh(&["start", NAME])?;
-                self.reopen()?;
-                self.protect()
+                self.reopen()
             }
             AgentPrimary | AgentBackup | AgentBoth => {
                 victims

@@ -1,0 +1,32 @@
+//! The event of a protected VM that has died without a failover.
+
+use rackferry_model::{Action, HostName, RunState};
+
+use crate::{records::ProtectionRecord, state::State};
+
+/// Within this an agent stops listing a domain that was shut down, and lists a dead one as such.
+const LISTED_WITHIN_NS: u64 = 5_000_000_000;
+
+pub(super) fn report(state: &mut State, record: &mut ProtectionRecord, host: &HostName) {
+    if !std::mem::replace(&mut record.is_down, true) {
+        let subject = format!("VM {}", record.vm);
+        let detail = format!("died on {host}, and no backup took over; see rackferry doctor");
+        state.note(true, format!("{subject} {detail}"));
+        state.happened(Action::VmLost, subject, &detail);
+    }
+}
+
+/// Also finds a death between two pairs.
+pub(super) fn watch(state: &mut State, record: &mut ProtectionRecord) {
+    let Some(host) = state.store.vm(&record.vm).map(|vm| vm.owner.clone()) else { return };
+    let Some(agent) = state.reports.agents.get(&host) else { return };
+    let Some(vm) = agent.vms.get(&record.vm) else { return };
+    let ended = record.failure.as_ref().map(|it| it.at).unwrap_or_default();
+    let has_lasted = state.now.since(agent.state_since(&record.vm).max(ended)) > LISTED_WITHIN_NS;
+    let has_crashed = vm.run_state == RunState::Dead && !vm.powered_off && !vm.destroyed;
+    if vm.run_state == RunState::Running && (has_lasted || agent.state_since(&record.vm) > ended) {
+        record.is_down = false;
+    } else if has_crashed && has_lasted && record.is_wanted && record.pair.is_none() {
+        report(state, record, &host);
+    }
+}

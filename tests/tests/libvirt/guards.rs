@@ -1,0 +1,119 @@
+//! A protected domain on a shared file: which copies `virsh start` boots, and what `doctor` advises.
+
+use std::fs;
+
+use rackferry_test_support::Wait;
+use rackferry_tests::lab::mounts;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::{self, Libvirt};
+use rustix::process::{Signal, kill_process};
+
+use super::power::{NAME, running, xml};
+use super::tpm_guest::{self, shows, store};
+use super::{CHECK, wait_for};
+use crate::common::{libvirt_lab, two_libvirts};
+
+fn with_domain(devices: &str, test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2])) {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [stored, shared] = ["stored", "shared"].map(|name| lab.folder().join(name));
+    fs::create_dir(&stored).unwrap();
+    fs::write(stored.join("web.img"), tpm_guest::disk()).unwrap();
+    let server = mounts::share(&lab, &stored, &shared).unwrap();
+    let mut hosts = two_libvirts(&lab);
+    let domain = xml(&lab).replace(libvirt::DISKS, shared.to_str().unwrap());
+    hosts[0]
+        .start_xml(NAME, &domain.replace("</devices>", &format!("{devices}</devices>")))
+        .unwrap();
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    site.wait_listed(&[NAME]).unwrap();
+    test(&mut site, &mut hosts);
+    drop((site, hosts, server));
+    lab.down().unwrap();
+}
+
+fn protect(site: &Site<'_>) {
+    Wait::within(CHECK).retry(|| site.cli_json(&["protect", NAME, "--mode", "full"])).unwrap();
+}
+
+#[track_caller]
+fn prints(site: &Site<'_>, command: &[&str], words: &str) {
+    let has_them = || {
+        let text = site.cli_outcome(command)?.to_string();
+        anyhow::ensure!(text.contains(words), "{words} is not in {text}");
+        Ok(())
+    };
+    Wait::within(CHECK).retry(has_them).unwrap();
+}
+
+fn crash(host: &Libvirt<'_>) {
+    kill_process(host.pid_of(NAME).unwrap(), Signal::KILL).unwrap();
+}
+
+fn definition(host: &Libvirt<'_>) -> String {
+    host.virsh(&["dumpxml", "--inactive", NAME]).unwrap()
+}
+
+#[test]
+fn no_dead_copy_starts_before_the_pair_has_ended_and_the_loss_of_both_is_reported() {
+    with_domain("", |site, hosts| {
+        let defined = definition(&hosts[0]);
+        protect(site);
+        site.kill_coordinators();
+        for host in hosts.iter().rev() {
+            crash(host);
+            wait_for(|| host.state_of(NAME).is_some_and(|it| it.starts_with("shut")));
+            wait_for(|| definition(host) != defined);
+            let why = format!("{:#}", host.virsh(&["start", NAME]).unwrap_err());
+            assert!(why.contains("must not start"), "{why}");
+        }
+        site.start_coordinators().unwrap();
+        prints(site, &["doctor"], "virsh start");
+        assert_eq!(definition(&hosts[0]), defined);
+        prints(site, &["events"], "vm-lost");
+        hosts[0].virsh(&["start", NAME]).unwrap();
+        prints(site, &["protection", "list"], "\"protected\"");
+        hosts[0].virsh(&["destroy", NAME]).unwrap();
+        prints(site, &["protection", "list"], "\"protections\":[]");
+        assert_eq!(site.lab().fallbacks(), [""; 0]);
+    });
+}
+
+#[test]
+#[ignore = "takes a minute: two restores, and a silent host"]
+fn restored_coordinators_release_a_primary_unless_it_was_replaced() {
+    with_domain("", |site, hosts| {
+        protect(site);
+        site.restore_coordinator().unwrap();
+        wait_for(|| hosts[1].state_of(NAME).is_none());
+        protect(site);
+        site.kill_agent("a-1").unwrap();
+        prints(site, &["protection", "list"], "\"unprotected\"");
+        assert!(running(hosts)[1]);
+        site.kill_agent("b-1").unwrap();
+        site.restore_coordinator().unwrap();
+        site.start_agent("a-1").unwrap();
+        prints(site, &["doctor"], "may have failed over");
+        site.start_agent("b-1").unwrap();
+        wait_for(|| hosts[0].state_of(NAME).is_none());
+        protect(site);
+        prints(site, &["protection", "list"], "\"host\":\"b-1\"");
+    });
+}
+
+#[test]
+#[ignore = "takes a minute: both hosts lose power"]
+fn a_domain_with_a_tpm_is_recovered_as_doctor_says() {
+    with_domain(tpm_guest::DEVICE, |site, hosts| {
+        store(&hosts[0], NAME, 3);
+        protect(site);
+        for host in hosts.iter_mut().rev() {
+            site.kill_agent(&host.host.name()).unwrap();
+        }
+        hosts.iter_mut().for_each(|host| host.cut_power().unwrap());
+        hosts[1].boot_again().unwrap();
+        site.start_agent("b-1").unwrap();
+        prints(site, &["doctor"], "state of its TPM on b-1");
+        site.cli_json(&["recover", "a-1", "--force"]).unwrap();
+        wait_for(|| shows(&hosts[1], NAME, 3));
+    });
+}
