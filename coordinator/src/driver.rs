@@ -192,6 +192,11 @@ impl Handle {
         self.turn(Fleet::want_listing).await
     }
 
+    /// Has the manager's placement rules for these VMs read anew. Cancel safe.
+    pub async fn want_rules(&self, vms: Vec<VmName>) -> Result<(), Away> {
+        self.turn(move |fleet, _, _| fleet.want_rules(&vms)).await
+    }
+
     /// Has refusals written down; `others` are only counted. Cancel safe: written or not written.
     pub async fn write_refusals(&self, refused: Vec<Refused>, others: u64) -> Result<(), Away> {
         self.turn(move |fleet, now, out| fleet.refused(refused, others, now, out)).await

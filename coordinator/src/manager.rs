@@ -9,7 +9,7 @@ use rackferry_fleet::{Fleet, ManagerTask};
 use rackferry_manager::nova::{Nova, Sources};
 use rackferry_manager::{Manager, Program};
 use rackferry_model::dedup_domain::Sharing;
-use rackferry_model::manager::{ManagerAnswer, ManagerError};
+use rackferry_model::manager::{ManagerAnswer, ManagerCall, ManagerError};
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 
@@ -80,7 +80,18 @@ async fn carry_out(
     let call = task.call.clone();
     let answer = spawn_blocking(move || rackferry_manager::call(&*manager, &call)).await;
     let answer = answer.unwrap_or_else(|error| Err(ManagerError::Unknown(error.to_string())));
+    match (&task.call, &answer) {
+        (_, Ok(ManagerAnswer::Rules(book))) => book.gaps.iter().for_each(|gap| rules_unread(gap)),
+        (ManagerCall::Rules { .. }, Err(error)) => rules_unread(error.text()),
+        _ => {}
+    }
     answer.inspect_err(|error| {
         tracing::warn!(call = ?task.call, error = error.text(), "a call to the manager has failed");
     })
+}
+
+/// Targets are chosen without some of the manager's placement rules.
+pub fn rules_unread(why: &str) {
+    tracing::warn!(why, "the manager's placement rules are not all known");
+    crate::metrics::rules_unread(1);
 }

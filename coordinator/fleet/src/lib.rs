@@ -75,6 +75,7 @@ pub use planning::{
     movable::OTHER_SPEC,
     policy::Manner,
     restore::{Restore, RestoreRequest},
+    ruling::Ruling,
     survey::{Leaving, Survey, Surveying},
 };
 #[cfg(feature = "planted-bugs")]

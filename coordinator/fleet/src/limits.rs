@@ -76,6 +76,8 @@ pub struct Limits {
     pub jobs: bool,
     /// Migrations that the site's manager makes at a time from one host; 0: there is no manager.
     pub manager_per_host: u32,
+    /// Its driver reads where it lets VMs go.
+    pub manager_has_rules: bool,
     /// Which of its VMs share content; none: all, though no operator has said so.
     pub sharing: Option<Sharing>,
     pub recovery: RecoveryLimits,
@@ -103,6 +105,7 @@ impl Default for Limits {
             groups: GroupLimits::default(),
             jobs: false,
             manager_per_host: 0,
+            manager_has_rules: false,
             sharing: None,
             recovery: RecoveryLimits::default(),
             balance: BalanceLimits::default(),

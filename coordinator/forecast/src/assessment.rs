@@ -123,6 +123,7 @@ impl Assessment {
                 group: None,
                 avoid: Default::default(),
                 devices: Default::default(),
+                rules: Default::default(),
             },
             disk_bytes: vm.disk_bytes,
             source: vm.host.clone(),
@@ -139,6 +140,7 @@ impl Assessment {
             free_bytes,
             groups: BTreeMap::new(),
             devices: Default::default(),
+            placed: Default::default(),
         };
         let lane = LinkDirection { link: "core".into(), forward: true };
         Survey {

@@ -1,4 +1,4 @@
-//! Drivers for the managers of a site's VMs. They translate five calls, and decide nothing.
+//! Drivers for the managers of a site's VMs. They translate calls, and decide nothing.
 
 pub mod nova;
 mod program;
@@ -10,6 +10,7 @@ use rackferry_model::manager::{
     Listing, ManagedVm, ManagerAnswer, ManagerCall, ManagerError, VmStatus,
 };
 use rackferry_model::name::is_received_name;
+use rackferry_model::rules::RuleBook;
 
 pub use program::Program;
 
@@ -31,6 +32,22 @@ pub trait Manager: Send + Sync {
     fn start(&self, uuid: &str, source: &HostName, target: &HostName) -> Result<()>;
     fn status(&self, uuid: &str) -> Result<VmStatus>;
     fn cancel(&self, uuid: &str, migration: &str) -> Result<()>;
+
+    /// Where the VMs of these hosts may go.
+    fn rules(&self, _hosts: &[HostName]) -> Result<RuleBook> {
+        Ok(RuleBook::default())
+    }
+
+    /// Like `start`, but the manager chooses the target. None, and no request, if it could choose
+    /// one that is not among `hosts`.
+    fn start_among(
+        &self,
+        _uuid: &str,
+        _source: &HostName,
+        _hosts: &[HostName],
+    ) -> Option<Result<()>> {
+        None
+    }
 }
 
 /// Makes a call, and checks its answer.
@@ -39,9 +56,13 @@ pub fn call(manager: &dyn Manager, call: &ManagerCall) -> Result<ManagerAnswer> 
     let answer = match call {
         ManagerCall::List => manager.list().and_then(checked_listing),
         ManagerCall::Disable { host, disabled } => manager.disable(host, *disabled).map(done),
-        ManagerCall::Start { uuid, source, target } => {
-            manager.start(uuid, source, target).map(done)
+        ManagerCall::Start { uuid, source, target, or_any_of } => {
+            match or_any_of.first().and_then(|_| manager.start_among(uuid, source, or_any_of)) {
+                Some(answer) => answer.map(|()| ManagerAnswer::Chooses),
+                None => manager.start(uuid, source, target).map(done),
+            }
         }
+        ManagerCall::Rules { hosts } => manager.rules(hosts).map(ManagerAnswer::Rules),
         ManagerCall::Status { uuid } => {
             manager.status(uuid).and_then(|status| checked_status(uuid, status))
         }
@@ -51,6 +72,7 @@ pub fn call(manager: &dyn Manager, call: &ManagerCall) -> Result<ManagerAnswer> 
         ManagerError::Refused(why) => ManagerError::Refused(line(&why)),
         ManagerError::Unmovable(why) => ManagerError::Unmovable(line(&why)),
         ManagerError::Unavailable(why) => ManagerError::Unavailable(line(&why)),
+        ManagerError::Apart(why) => ManagerError::Apart(line(&why)),
         ManagerError::Unknown(why) => ManagerError::Unknown(line(&why)),
     })
 }

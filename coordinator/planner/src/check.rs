@@ -42,7 +42,7 @@ pub enum Fault {
     },
     /// A host has not the devices of this kind.
     Devices(HostName, String),
-    /// Two VMs of a group share a host.
+    /// More VMs of a group share a host than may.
     Together(HostName, String),
     /// A VM has no turn, or two.
     Turns(VmName),
@@ -109,7 +109,8 @@ fn hosts(problem: &Problem, solution: &Solution) -> Vec<Fault> {
     let mut coming: BTreeMap<&HostName, Vec<&Demand>> = BTreeMap::new();
     let mut faults = Vec::new();
     for (vm, host) in problem.vms.iter().zip(&solution.hosts) {
-        if rooms.contains_key(host) && !vm.demand.avoid.contains(host) {
+        let is_barred = vm.demand.avoid.contains(host) || vm.demand.rules.barred.contains_key(host);
+        if rooms.contains_key(host) && !is_barred {
             coming.entry(host).or_default().push(&vm.demand);
         } else {
             faults.push(Fault::NoTarget(vm.demand.vm.clone(), host.clone()));
@@ -128,6 +129,15 @@ fn hosts(problem: &Problem, solution: &Solution) -> Vec<Fault> {
         let few = |(kind, needed): &(&String, u32)| rooms[host].devices.get(*kind) < Some(needed);
         let few = devices.into_iter().filter(few);
         faults.extend(few.map(|(kind, _)| Fault::Devices(host.clone(), kind.clone())));
+        let mut members: BTreeMap<&str, u32> = BTreeMap::new();
+        for quota in demands.iter().filter_map(|demand| demand.rules.quota.as_ref()) {
+            let there = quota.taken.get(host).copied().unwrap_or(0);
+            let count = members.entry(&quota.group).or_insert(there);
+            *count += 1;
+            if *count > quota.per_host {
+                faults.push(Fault::Together(host.clone(), quota.group.to_string()));
+            }
+        }
         let mut groups: BTreeSet<&String> = rooms[host].groups.keys().collect();
         for group in demands.iter().filter_map(|demand| demand.group.as_ref()) {
             if !groups.insert(group) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_fleet::{
-    Devices,
+    Devices, HostName,
     placement::{Demand, lacking, take_devices},
 };
 
@@ -16,6 +16,8 @@ pub(crate) struct Rooms {
     free_bytes: Vec<u64>,
     /// Numbers of groups that have a VM on each host.
     groups: Vec<BTreeSet<u32>>,
+    /// How many more VMs of each group with a quota each host takes.
+    quotas: Vec<Vec<u32>>,
     /// The hosts of each rack: from, to.
     racks: Vec<(usize, usize)>,
     /// What each VM needs.
@@ -38,17 +40,27 @@ struct Need {
     bytes: u64,
     work_bytes: u64,
     group: Option<u32>,
+    quota: Option<u32>,
 }
 
 impl Rooms {
     pub(crate) fn new(problem: &Problem) -> Self {
         let mut numbers: BTreeMap<&str, u32> = BTreeMap::new();
+        let mut limited: BTreeMap<&str, u32> = BTreeMap::new();
+        let mut quotas: Vec<Vec<u32>> = Vec::new();
         let needs = problem.vms.iter().map(|vm| {
             let group = vm.demand.group.as_deref().map(|group| {
                 let next = numbers.len() as u32;
                 *numbers.entry(group).or_insert(next)
             });
-            Need { bytes: vm.demand.memory_bytes, work_bytes: vm.work_bytes(), group }
+            let quota = vm.demand.rules.quota.as_ref().map(|quota| {
+                *limited.entry(&quota.group).or_insert_with(|| {
+                    let rooms = problem.racks.iter().flat_map(|rack| &rack.rooms);
+                    quotas.push(rooms.map(|room| quota.left(&room.host)).collect());
+                    quotas.len() as u32 - 1
+                })
+            });
+            Need { bytes: vm.demand.memory_bytes, work_bytes: vm.work_bytes(), group, quota }
         });
         let needs = needs.collect();
         let mut free_bytes = Vec::new();
@@ -73,6 +85,7 @@ impl Rooms {
         Self {
             free_bytes,
             groups,
+            quotas,
             racks,
             needs,
             avoided,
@@ -91,6 +104,7 @@ impl Rooms {
         let need = self.needs[vm];
         // Most VMs may go anywhere, and this is where plans spend their time.
         let anywhere = need.group.is_none()
+            && need.quota.is_none()
             && self.avoided[vm].is_empty()
             && self.devices[vm].is_empty()
             && self.deadline == f64::INFINITY;
@@ -116,6 +130,7 @@ impl Rooms {
     /// A host can run a VM, has its devices, none of its group, and time for it.
     fn admits(&self, host: usize, vm: usize) -> bool {
         self.needs[vm].group.is_none_or(|group| !self.groups[host].contains(&group))
+            && self.needs[vm].quota.is_none_or(|quota| self.quotas[quota as usize][host] > 0)
             && self.avoided[vm].binary_search(&host).is_err()
             && lacking(&self.free_devices[host], &self.devices[vm]).is_none()
             && (self.deadline == f64::INFINITY
@@ -129,6 +144,9 @@ impl Rooms {
         let need = self.needs[vm];
         self.free_bytes[host] -= need.bytes;
         self.groups[host].extend(need.group);
+        if let Some(quota) = need.quota {
+            self.quotas[quota as usize][host] -= 1;
+        }
         take_devices(&mut self.free_devices[host], &self.devices[vm]);
         self.coming[host] = self.coming[host].with(need.work_bytes);
     }
@@ -141,6 +159,9 @@ impl Rooms {
         self.coming[host].bytes -= need.work_bytes;
         if let Some(group) = need.group {
             self.groups[host].remove(&group);
+        }
+        if let Some(quota) = need.quota {
+            self.quotas[quota as usize][host] += 1;
         }
         for (kind, count) in &self.devices[vm] {
             *self.free_devices[host].entry(kind.clone()).or_default() += count;
@@ -181,9 +202,11 @@ impl Rooms {
 
 /// Numbers of the hosts that cannot run a VM.
 fn avoided(problem: &Problem, demand: &Demand) -> Vec<usize> {
-    if demand.avoid.is_empty() {
+    if demand.avoid.is_empty() && demand.rules.barred.is_empty() {
         return Vec::new();
     }
     let rooms = problem.racks.iter().flat_map(|rack| &rack.rooms).enumerate();
-    rooms.filter(|(_, room)| demand.avoid.contains(&room.host)).map(|(number, _)| number).collect()
+    let is_out =
+        |host: &HostName| demand.avoid.contains(host) || demand.rules.barred.contains_key(host);
+    rooms.filter(|(_, room)| is_out(&room.host)).map(|(number, _)| number).collect()
 }

@@ -114,7 +114,11 @@ pub(crate) fn even_out(problem: &Problem, state: &mut State<'_>) {
         let mut vms: Vec<usize> = state.members(rack).iter().map(|&vm| vm as usize).collect();
         vms.sort_unstable_by_key(|&vm| {
             let demand = &problem.vms[vm].demand;
-            (demand.group.is_none(), Reverse(demand.memory_bytes), vm)
+            (
+                demand.group.is_none() && demand.rules.quota.is_none(),
+                Reverse(demand.memory_bytes),
+                vm,
+            )
         });
         let mut deadline = f64::INFINITY;
         if problem.pace.is_known() {

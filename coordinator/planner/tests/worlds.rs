@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey, VmContent};
 use rackferry_fleet::{
     Leaving, Limits, LinkDirection, Manner, MoveOptions, Survey, USUAL_PRIORITY, VmName,
-    placement::{Demand, Room},
+    placement::{Demand, Quota, Room},
 };
 use rackferry_planner::{Load, Memories, Pace, Problem, Rack, Solution, Vm, assess, check, plan};
 
@@ -39,6 +39,7 @@ fn vm(number: u64, content: Option<Arc<VmContent>>) -> Vm {
         group: None,
         avoid: Default::default(),
         devices: Default::default(),
+        rules: Default::default(),
     };
     Vm {
         demand,
@@ -58,6 +59,7 @@ fn rack(name: &str, free_gib: &[u64], served: Vec<Arc<VmContent>>) -> Rack {
         free_bytes: free * GIB,
         groups: BTreeMap::new(),
         devices: Default::default(),
+        placed: Default::default(),
     };
     Rack { name: name.into(), rooms: free_gib.iter().enumerate().map(room).collect(), served }
 }
@@ -215,6 +217,7 @@ fn disks_take_the_fast_link() {
             group: None,
             avoid: Default::default(),
             devices: Default::default(),
+            rules: Default::default(),
         },
         disk_bytes: 100 * GIB,
         source: "s-0".into(),
@@ -258,4 +261,24 @@ fn a_vm_that_would_end_last_starts_before_those_that_bring_contents() {
     assert_ne!(plan(&problem).unwrap().order[0], 3);
     problem.pace.vm_rates = vec![4e8; 4];
     assert_eq!(plan(&problem).unwrap().order[0], 3);
+}
+
+/// Their contents would have them all in one rack.
+#[test]
+fn a_managers_rules_go_before_contents() {
+    let mut vms = of_one_image();
+    for vm in &mut vms {
+        let taken = [("a-0".into(), 3)].into();
+        vm.demand.rules.quota = Some(Quota { group: "db".into(), per_host: 5, taken });
+        vm.demand.rules.barred.insert("a-1".into(), "its zone".into());
+    }
+    let racks = vec![rack("a", &[512, 512, 64], vec![]), rack("b", &[64], vec![])];
+    let problem = problem(vms, racks, &[1e9, 1e9]);
+    let mut solution = plan(&problem).unwrap();
+    assert_eq!(["a-0", "a-1", "a-2", "b"].map(|host| coming(&solution, host)), [2, 0, 5, 5]);
+    assert_eq!(check(&problem, &solution), []);
+    for (host, fault) in [("a-0", "Together"), ("a-1", "NoTarget")] {
+        solution.hosts[..3].fill(host.into());
+        assert!(format!("{:?}", check(&problem, &solution)).contains(fault));
+    }
 }

@@ -223,6 +223,8 @@ struct LimitSettings {
     #[serde(skip)]
     manager_per_host: u32,
     #[serde(skip)]
+    manager_has_rules: bool,
+    #[serde(skip)]
     sharing: Option<rackferry_model::dedup_domain::Sharing>,
     #[serde(skip)]
     recovery: RecoveryLimits,
@@ -270,6 +272,7 @@ impl Config {
             balance: self.balance,
             groups: self.groups,
             jobs: self.jobs.is_some(),
+            manager_has_rules: matches!(self.manager, Some(manager::Settings::Nova { .. })),
             manager_per_host: self
                 .manager
                 .as_ref()

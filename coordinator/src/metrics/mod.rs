@@ -42,10 +42,11 @@ const LINK_RESERVED: &str = "rackferry_coordinator_link_reserved_bytes_per_secon
 const LINK_SENT: &str = "rackferry_coordinator_link_sent_bytes_per_second";
 
 const VERDICTS: &str = "rackferry_coordinator_move_verdicts_total";
+const RULES_UNREAD: &str = "rackferry_coordinator_manager_rules_unread_total";
 const FORECAST_ERROR: &str = "rackferry_forecast_error_ratio";
 
 /// Every metric.
-const METRICS: [Metric; 23] = [
+const METRICS: [Metric; 24] = [
     Metric::histogram(TURN_SECONDS, "Duration of a leader's turn in seconds, including its commit"),
     Metric::histogram(COMMIT_SECONDS, "Time to commit and apply the changes of a turn, in seconds"),
     Metric::gauge(QUEUE_DEPTH, "Waiting entries by queue"),
@@ -73,6 +74,7 @@ const METRICS: [Metric; 23] = [
     ),
     Metric::gauge(LINK_SENT, "Measured traffic of migrations over a link, bytes per second"),
     Metric::counter(VERDICTS, "Moves requested by load balancers, by verdict"),
+    Metric::counter(RULES_UNREAD, "Failed reads of the manager's placement rules"),
     Metric::histogram(
         FORECAST_ERROR,
         "Measured divided by forecast value of migrations and evacuations",
@@ -159,6 +161,11 @@ fn no_verdicts() {
             _ => verdicts(verdict, None, 0),
         }
     }
+}
+
+/// Placement rules of the manager could not be read.
+pub fn rules_unread(count: u64) {
+    ::metrics::counter!(RULES_UNREAD).increment(count);
 }
 
 /// Migrations have ended so, and that is committed.

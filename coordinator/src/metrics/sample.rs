@@ -91,6 +91,7 @@ impl Shown {
             ::metrics::counter!(ENDED, "outcome" => end.as_str()).increment(0);
         }
         super::no_verdicts();
+        super::rules_unread(0);
         for (state, word) in [
             (HostState::Connected, "connected"),
             (HostState::Away, "away"),

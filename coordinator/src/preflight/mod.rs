@@ -1,6 +1,7 @@
 //! Preflight checks: questions to the agents of VMs and of their targets, all at once.
 
 pub mod protection;
+pub mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -55,9 +56,10 @@ pub async fn all(handle: &Handle, wishes: Vec<Wish>) -> Vec<VmCheck> {
     // Without a leader nothing is known of the VMs' agents either.
     let addresses = handle.ask(addresses).await.unwrap_or_default();
     let addresses = &addresses;
+    let rulings = &rules::of(handle, &wishes).await;
     let checks = wishes.into_iter().map(|wish| async move {
         if let Some(managed) = &wish.candidate.managed {
-            of_manager(&wish, managed)
+            rules::applied(of_manager(&wish, managed), rulings.get(&wish.candidate.vm))
         } else if wish.candidate.is_protected {
             protected(&wish.candidate)
         } else {

@@ -8,7 +8,7 @@ use rackferry_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Reply, Services, agents_back, answer, listed_anew};
+use super::{Reply, Services, agents_back, answer, listed_anew, rules_read};
 use crate::{
     convert, definitions,
     preflight::{self, Wish},
@@ -56,6 +56,8 @@ impl CheckService for Services {
         if protect {
             return self.check_protection(places, targets, mode).await;
         }
+        let named = places.clone();
+        rules_read(&self.handle, move |fleet| fleet.candidate_names(&named).ok()).await?;
         let wishes = self.handle.ask(move |fleet, _| {
             let targets = answer(fleet.places(&targets))?;
             let names = answer(fleet.candidate_names(&places))?;

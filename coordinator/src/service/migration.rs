@@ -70,6 +70,8 @@ impl MigrationService for Services {
         recorded(&self.handle, request, |message, act| async move {
             let request = convert::migration_request(message)?;
             agents_back(&self.handle).await?;
+            let vm = request.vm.clone();
+            super::rules_read(&self.handle, |_| Some(vec![vm])).await?;
             let target = vec![request.target.to_string()];
             let start = planned_anew(|| self.begin_migration(request.clone(), act.clone()));
             let (migration, uncordoned_hosts) = reopening(&self.handle, target, start).await?;

@@ -24,7 +24,7 @@ mod watch;
 
 use std::time::Duration;
 
-use rackferry_fleet::Refusal;
+use rackferry_fleet::{Fleet, Refusal, VmName};
 use rackferry_proto::{
     FILE_DESCRIPTOR_SET, Reason, reason_of, refuse, refuse_not_leader,
     v1::{
@@ -198,6 +198,8 @@ fn answer<T>(answer: Result<T, Refusal>) -> Result<T, Status> {
 const AGENTS_RETURN: Duration = Duration::from_secs(5);
 /// How often the coordinator looks whether the agents are back.
 const RETURN_LOOK: Duration = Duration::from_millis(100);
+/// A plan waits so long for the placement rules of the manager.
+const RULES_WITHIN: Duration = Duration::from_secs(20);
 /// A plan waits so long for a new list of the manager.
 const LISTED_WITHIN: Duration = Duration::from_secs(8);
 
@@ -220,6 +222,26 @@ async fn listed_anew(handle: &Handle) -> Result<(), Away> {
             tracing::warn!(
                 "the manager has not listed its VMs in time; the plan uses its last list"
             );
+            break;
+        }
+        tokio::time::sleep(RETURN_LOOK).await;
+    }
+    Ok(())
+}
+
+/// Waits until the manager's placement rules for some VMs are read. If they come too late, the
+/// preflight check warns, and each migration still waits for them. Cancel safe.
+async fn rules_read(
+    handle: &Handle,
+    vms: impl FnOnce(&Fleet) -> Option<Vec<VmName>> + Send + 'static,
+) -> Result<(), Away> {
+    let vms = handle.ask(|fleet, _| fleet.manager_has_rules().then(|| vms(fleet))?).await?;
+    let Some(vms) = vms else { return Ok(()) };
+    let deadline = tokio::time::Instant::now() + RULES_WITHIN;
+    handle.want_rules(vms).await?;
+    while handle.ask(|fleet, _| fleet.awaits_rules()).await? {
+        if tokio::time::Instant::now() > deadline {
+            crate::manager::rules_unread("they were not read in time");
             break;
         }
         tokio::time::sleep(RETURN_LOOK).await;

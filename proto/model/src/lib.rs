@@ -43,6 +43,7 @@ pub mod outcome;
 pub mod protection;
 pub mod reason;
 pub mod result;
+pub mod rules;
 pub mod sample;
 pub mod session;
 pub mod simulation;

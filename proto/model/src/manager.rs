@@ -3,7 +3,7 @@
 
 use serde::Deserialize;
 
-use crate::{HostName, VmName};
+use crate::{HostName, VmName, rules::RuleBook};
 
 /// Hosts have the manager's names for them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +19,12 @@ pub enum ManagerCall {
         uuid: String,
         source: HostName,
         target: HostName,
+        /// The manager may choose the target itself, if it can choose none but these.
+        or_any_of: Vec<HostName>,
+    },
+    /// Where the VMs of these hosts may go.
+    Rules {
+        hosts: Vec<HostName>,
     },
     Status {
         uuid: String,
@@ -33,6 +39,9 @@ pub enum ManagerCall {
 pub enum ManagerAnswer {
     Listing(Listing),
     Status(VmStatus),
+    Rules(RuleBook),
+    /// It has taken a request to migrate, and chooses the target.
+    Chooses,
     Done,
 }
 
@@ -44,6 +53,8 @@ pub enum ManagerError {
     Unmovable(String),
     /// The call was turned away before the manager, as far as its driver can tell.
     Unavailable(String),
+    /// Nothing was done, and no VM can migrate from this source to this target.
+    Apart(String),
     /// The call may have been done.
     Unknown(String),
 }
@@ -53,6 +64,7 @@ impl ManagerError {
         let (Self::Refused(text)
         | Self::Unmovable(text)
         | Self::Unavailable(text)
+        | Self::Apart(text)
         | Self::Unknown(text)) = self;
         text
     }

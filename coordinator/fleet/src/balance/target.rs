@@ -1,6 +1,6 @@
 //! Obstacles between a VM of a batch and a host.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, sync::Arc};
 
 use rackferry_model::{HostName, RejectionReason as Reason, VmName, control::Devices};
 
@@ -35,8 +35,9 @@ pub(super) struct Leaving<'a> {
 
 /// What a way costs, the cheapest first. A host that was looked at stays the cheapest while it
 /// takes the VM: free memory changes all the time, and the batch would never start if its targets
-/// did, too. Then come bytes between racks, then hosts with little memory left.
-pub(super) type Price = (bool, u64, Reverse<u64>);
+/// did, too. Then come bytes between racks, then hosts with little memory left. A manager's doubt
+/// goes before all that.
+pub(super) type Price = (u64, bool, u64, Reverse<u64>);
 
 /// What has left a host when a move comes to its turn.
 #[derive(Default)]
@@ -61,7 +62,7 @@ impl Objection<'_> {
         match self {
             Self::Closed(_) => 0,
             Self::Left(..) => 1,
-            Self::NotAdmitted(Obstacle::KeptApart { .. }) => 2,
+            Self::NotAdmitted(Obstacle::KeptApart { .. } | Obstacle::Rule(_)) => 2,
             Self::NotAdmitted(_) => 3,
             Self::Over(_) => 4,
             Self::Blocked(_) => 5,
@@ -90,7 +91,12 @@ impl<'a> BatchCheck<'a> {
         let passed = self.checked.passed.range(from..).take_while(|(of, _)| of == name);
         Leaving {
             vm,
-            demand: capacity::demand(state, name, vm.memory_bytes),
+            demand: capacity::demand_among(
+                state,
+                name,
+                vm.memory_bytes,
+                state.manager.hosts.keys(),
+            ),
             core_bytes: self.ends.racks().iter().map(|rack| bytes(*rack)).collect(),
             recent: state.store.recent().get(name).filter(|_| is_balance),
 
@@ -103,7 +109,8 @@ impl<'a> BatchCheck<'a> {
 
     pub(super) fn price(&self, one: &Leaving<'_>, host: usize) -> Price {
         let end = self.ends.get(host);
-        (!one.passed.contains(&end.name), one.core_bytes[end.rack], Reverse(end.room()))
+        let doubt = one.demand.rules.doubt(end.name);
+        (doubt, !one.passed.contains(&end.name), one.core_bytes[end.rack], Reverse(end.room()))
     }
 
     /// What keeps a VM from a host that others have left by then.
@@ -144,7 +151,16 @@ impl<'a> BatchCheck<'a> {
             free_bytes: bytes.saturating_sub(end.coming),
             groups: mate.into_iter().collect(),
             devices: if has_devices { self.spare_devices(end, freed) } else { Devices::new() },
+            placed: self.placed(one, end).into_iter().collect(),
         }
+    }
+
+    /// The group that a VM's manager has it in, and how many others of it the batch brings to a host.
+    fn placed(&self, one: &Leaving<'a>, end: &End<'a>) -> Option<(Arc<str>, u32)> {
+        let group = self.state.manager.rules.read.get(&one.vm.name)?.rules.group.as_ref()?;
+        let arriving = end.arriving.iter().map(|&at| &self.request.wishes[at].vm);
+        let mates = arriving.filter(|vm| **vm != one.vm.name && group.members.contains(*vm));
+        Some((group.name.clone(), mates.count() as u32))
     }
 
     /// The free devices of a host when others have left it, and the batch has brought its VMs.
@@ -213,6 +229,9 @@ impl<'a> BatchCheck<'a> {
             }
             Objection::NotAdmitted(obstacle @ Obstacle::KeptApart { mate, .. }) => {
                 Rejected::new(Reason::KeptApart, obstacle.explain(host)).by(mate)
+            }
+            Objection::NotAdmitted(rule @ Obstacle::Rule(_)) => {
+                Rejected::new(Reason::VmNotMovable, rule.explain(host)).by(host)
             }
             Objection::NotAdmitted(obstacle) => {
                 let why = self.ends.reserve.explain(self.state, obstacle, host);

@@ -30,6 +30,7 @@ use crate::{
         left_out::Plan,
         planned, remains,
         restore::{self, Restore, RestoreRequest},
+        ruling::{self, Ruling},
         survey::{self, Survey, Surveying},
     },
     protection::{
@@ -219,6 +220,14 @@ impl Fleet {
 
     pub fn candidate(&self, name: &VmName) -> Option<Candidate> {
         candidate::candidate(&self.state, name)
+    }
+
+    pub const fn manager_has_rules(&self) -> bool {
+        self.state.limits.manager_has_rules
+    }
+
+    pub fn ruling(&self, vm: &VmName, targets: &[HostName]) -> Ruling {
+        ruling::ruling(&self.state, vm, targets)
     }
 
     pub fn places(&self, names: &[String]) -> Result<Vec<(HostName, Option<Connection>)>, Refusal> {

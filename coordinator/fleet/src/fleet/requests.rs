@@ -197,6 +197,15 @@ impl Fleet {
         self.managed.awaits_listing()
     }
 
+    /// Has the manager's placement rules for these VMs read anew, for a plan.
+    pub fn want_rules(&mut self, vms: &[VmName]) {
+        self.managed.want_rules(&self.state, vms);
+    }
+
+    pub fn awaits_rules(&self) -> bool {
+        self.managed.awaits_rules()
+    }
+
     /// The calls that are due. They may be made only when `out` is committed.
     pub fn manager_tasks(&mut self, now: Moment, out: &mut Vec<Effect>) -> Vec<ManagerTask> {
         self.request(now, out, |it| it.managed.tasks(&mut it.state))

@@ -2,7 +2,7 @@
 
 use rackferry_model::{BatchPriority, HostName, MigrationId, VmName, control::Devices};
 
-use super::{anti_affinity, claims, cordoned, reserve::Reserve};
+use super::{anti_affinity, claims, cordoned, reserve::Reserve, rules};
 use crate::{
     placement::{Demand, Placer, Room, Spread, take_devices},
     records::{MigrationRecord, Stage},
@@ -109,10 +109,9 @@ pub(crate) fn rooms(state: &State, hosts: &[HostName]) -> Vec<Room> {
     let mut groups = anti_affinity::groups_at_hosts(state);
     connected
         .map(|host| Room {
-            host: host.clone(),
-            free_bytes: anti_affinity::room_bytes(state, host, None),
             groups: groups.remove(host).unwrap_or_default(),
             devices: free_devices(state, host, None),
+            ..Room::new(host.clone(), anti_affinity::room_bytes(state, host, None))
         })
         .collect()
 }
@@ -130,26 +129,33 @@ pub(crate) fn room_for(
     let devices =
         if demand.devices.is_empty() { Devices::new() } else { free_devices(state, host, own) };
     let groups = anti_affinity::mate_on(state, &demand.vm, host, of_kind).into_iter().collect();
-    Room {
-        host: host.clone(),
-        free_bytes: anti_affinity::room_bytes(state, host, own),
-        groups,
-        devices,
-    }
+    Room { groups, devices, ..Room::new(host.clone(), anti_affinity::room_bytes(state, host, own)) }
 }
 
-/// What a VM needs of a host.
+/// What a VM needs of a host, without its manager's rules.
 pub(crate) fn demand(state: &State, vm: &VmName, memory_bytes: u64) -> Demand {
     let group = anti_affinity::group_of(state, vm).cloned();
     let devices = devices_of(state, vm);
     let avoid =
         if state.store.is_managed(vm) { state.manager.closed.clone() } else { Default::default() };
-    Demand { vm: vm.clone(), memory_bytes, group, avoid, devices }
+    Demand { group, avoid, devices, ..Demand::new(vm.clone(), memory_bytes) }
+}
+
+/// The same with those rules for some hosts.
+pub(crate) fn demand_among<'a>(
+    state: &State,
+    vm: &VmName,
+    memory_bytes: u64,
+    hosts: impl IntoIterator<Item = &'a HostName>,
+) -> Demand {
+    let rules = rules::of(state, vm, hosts, MigrationRecord::is_active);
+    Demand { rules, ..demand(state, vm, memory_bytes) }
 }
 
 /// The same of one host, where its backup may have its memory already.
 pub(crate) fn demand_at(state: &State, vm: &VmName, memory_bytes: u64, host: &HostName) -> Demand {
-    demand(state, vm, if state.store.has_backup_on(vm, host) { 0 } else { memory_bytes })
+    let need = if state.store.has_backup_on(vm, host) { 0 } else { memory_bytes };
+    demand_among(state, vm, need, [host])
 }
 
 /// A place for one VM among hosts, if there is one.
@@ -159,8 +165,7 @@ pub(crate) fn place_one(
     need: u64,
     hosts: &[HostName],
 ) -> Option<HostName> {
-    let demand = demand(state, vm, need);
-
+    let demand = demand_among(state, vm, need, hosts);
     let open = hosts.iter().filter(|host| state.is_connected(host));
     let rooms: Vec<Room> = open
         .filter(|host| !cordoned::is_cordoned(state, host))

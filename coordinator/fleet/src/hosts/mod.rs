@@ -7,3 +7,4 @@ pub(crate) mod claims;
 pub(crate) mod cordoned;
 pub(crate) mod places;
 pub(crate) mod reserve;
+pub(crate) mod rules;

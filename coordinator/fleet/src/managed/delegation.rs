@@ -9,7 +9,7 @@ use rackferry_model::manager::{
 use rackferry_model::{End, MigrationId, WaitCode};
 
 use super::verdict::{SHOWS_WITHIN_NS, Seen, Shown, Verdict};
-use super::{Answer, SECOND_NS, under_way};
+use super::{Answer, SECOND_NS, under_way, vetoes};
 use crate::limits::WAIT_LIMIT_NS;
 use crate::ownership::reconcile::end_migration;
 use crate::records::{Before, Delegation, MigrationRecord, Moment, Stage};
@@ -88,9 +88,11 @@ impl Delegations {
         followed.note_answer(state.now, call, &answer);
         state.show_wait(id, answer.as_ref().err().map(|error| wait(error.text())));
         let end = match (call, answer, &record.stage) {
-            (ManagerCall::Start { .. }, Err(ManagerError::Refused(why)), _) => {
-                Some(Verdict::stays(Setback::Veto, format!("its manager refused: {why}")))
-            }
+            (
+                ManagerCall::Start { .. },
+                Err(ManagerError::Refused(why) | ManagerError::Apart(why)),
+                _,
+            ) => Some(Verdict::stays(Setback::Veto, format!("its manager refused: {why}"))),
             (ManagerCall::Start { .. }, Err(ManagerError::Unmovable(why)), _) => {
                 Some(Verdict::stays(
                     Setback::Lasting,
@@ -132,6 +134,9 @@ impl Delegations {
             return;
         };
         live.setback = setback;
+        if setback == Setback::Veto && matches!(call, ManagerCall::Status { .. }) {
+            vetoes::learn(state, &record);
+        }
         if end == End::RolledBack && record.cancelled {
             end_migration(state, id, End::Cancelled, format!("cancelled; {why}"));
         } else {
@@ -258,7 +263,8 @@ impl Followed {
             state.store.change_migration(id, |record| {
                 record.stage = Stage::Managed(Delegation::Asked { known, before })
             });
-            return Some(ManagerCall::Start { uuid, source, target });
+            let or_any_of = vetoes::offer(state, record);
+            return Some(ManagerCall::Start { uuid, source, target, or_any_of });
         }
         let is_due = self.cancelled.is_none_or(|at| now.since(at) >= CANCEL_EVERY_NS);
         if let Some(migration) = self.cancellable.take_if(|_| record.cancelled && is_due) {

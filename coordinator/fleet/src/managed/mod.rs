@@ -10,13 +10,15 @@
 mod carriers;
 mod delegation;
 mod listing;
+mod rules;
 mod verdict;
+mod vetoes;
 
 use rackferry_model::carrier::CarrierReport;
 use rackferry_model::manager::{ManagerAnswer, ManagerCall, ManagerError};
-use rackferry_model::{HostName, MigrationId};
+use rackferry_model::{HostName, MigrationId, VmName};
 
-use self::{carriers::Carriers, delegation::Delegations, listing::Lister};
+use self::{carriers::Carriers, delegation::Delegations, listing::Lister, rules::RuleReader};
 use crate::records::{Delegation, MigrationRecord, Stage, Store, log_version};
 use crate::scheduling::Scheduling;
 use crate::state::State;
@@ -40,6 +42,7 @@ pub(crate) struct Managed {
     /// manager's VMs are listed long before there is such a record.
     is_readable: bool,
     lister: Lister,
+    rules: RuleReader,
     delegations: Delegations,
     carriers: Carriers,
 }
@@ -64,6 +67,14 @@ impl Managed {
         self.lister.wanted.is_some()
     }
 
+    pub(crate) fn want_rules(&mut self, state: &State, vms: &[VmName]) {
+        self.rules.want(state, vms);
+    }
+
+    pub(crate) fn awaits_rules(&self) -> bool {
+        self.rules.is_awaited()
+    }
+
     pub(crate) fn tasks(&mut self, state: &mut State) -> Vec<ManagerTask> {
         if !self.is_readable {
             let why = "a coordinator is of an earlier version, or does not answer";
@@ -73,6 +84,11 @@ impl Managed {
         let leader = state.reports.began;
         let mut tasks = Vec::new();
         tasks.extend(self.lister.calls(state).into_iter().map(|call| ManagerTask {
+            call,
+            migration: None,
+            leader,
+        }));
+        tasks.extend(self.rules.call(state).map(|call| ManagerTask {
             call,
             migration: None,
             leader,
@@ -91,7 +107,11 @@ impl Managed {
                 {
                     self.lister.see_vm(state, uuid, status.vm.clone());
                 }
+                vetoes::hear(state, id, &task.call, &answer);
                 self.delegations.answered(state, id, &task.call, answer);
+            }
+            None if matches!(task.call, ManagerCall::Rules { .. }) => {
+                self.rules.answered(state, answer)
             }
             None => {
                 self.lister.answered(state, &task.call, answer);
@@ -109,6 +129,11 @@ impl Managed {
     ) {
         if !self.is_readable {
             report.vms.clear();
+        }
+        for vm in report.vms.iter().filter(|vm| vm.migration.is_none() && vm.outcome.is_none()) {
+            if state.manager.by_uuid(&vm.uuid).is_some_and(|it| it.host == *host) {
+                vetoes::follow_choice(state, &vm.uuid, &vm.target);
+            }
         }
         if self.carriers.reported(state, scheduling, host, report) {
             self.lister.hurry();

@@ -1,9 +1,14 @@
 //! The one rule for "may this VM go to that host?". Dispatch, placement, plan files, restores and
 //! batches differ only in what they count as promised to others, and in how they name an obstacle.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use rackferry_model::{HostName, VmName, control::Devices};
+
+use super::Rules;
 
 /// A VM that needs a place.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,12 +22,21 @@ pub struct Demand {
     pub avoid: BTreeSet<HostName>,
     /// Devices of its host that it has.
     pub devices: Devices,
+    /// Those of its manager.
+    pub rules: Rules,
 }
 
 impl Demand {
     /// A VM that needs nothing but memory.
     pub fn new(vm: VmName, memory_bytes: u64) -> Self {
-        Self { vm, memory_bytes, group: None, avoid: BTreeSet::new(), devices: Devices::new() }
+        Self {
+            vm,
+            memory_bytes,
+            group: None,
+            avoid: BTreeSet::new(),
+            devices: Devices::new(),
+            rules: Rules::default(),
+        }
     }
 }
 
@@ -36,6 +50,8 @@ pub struct Room {
     pub groups: BTreeMap<String, VmName>,
     /// Devices that no VM has, nor one on its way to it.
     pub devices: Devices,
+    /// How many VMs of each group with a quota the plan at hand has placed there.
+    pub placed: BTreeMap<Arc<str>, u32>,
 }
 
 /// A kind of which there are not as many free as are needed.
@@ -49,6 +65,8 @@ pub fn lacking<'a>(free: &Devices, needed: &'a Devices) -> Option<&'a String> {
 pub(crate) enum Obstacle {
     /// The host is among those that cannot run it.
     Unfit,
+    /// This rule of its manager.
+    Rule(Arc<str>),
     /// Another VM of its anti-affinity group is there, or comes there.
     KeptApart { group: String, mate: VmName },
     /// In bytes.
@@ -61,6 +79,7 @@ impl Obstacle {
     pub(crate) fn explain(&self, host: &HostName) -> String {
         match self {
             Self::Unfit => format!("{host} cannot run it"),
+            Self::Rule(why) => format!("its manager would refuse {host}: {why}"),
             Self::KeptApart { group, mate } => {
                 format!("anti-affinity group {group}: VM {mate} is on {host}")
             }
@@ -91,13 +110,23 @@ pub fn take_devices(free: &mut Devices, needed: &Devices) {
 impl Room {
     /// A host without devices or VMs of anti-affinity groups.
     pub fn new(host: HostName, free_bytes: u64) -> Self {
-        Self { host, free_bytes, groups: BTreeMap::new(), devices: Devices::new() }
+        Self {
+            host,
+            free_bytes,
+            groups: BTreeMap::new(),
+            devices: Devices::new(),
+            placed: BTreeMap::new(),
+        }
     }
 
     /// Whether the host takes a VM beside all that is reserved there.
     pub(crate) fn admit(&self, demand: &Demand) -> Result<(), Obstacle> {
         if demand.avoid.contains(&self.host) {
             return Err(Obstacle::Unfit);
+        }
+        let placed = demand.rules.quota.as_ref().and_then(|quota| self.placed.get(&quota.group));
+        if let Some(why) = demand.rules.against(&self.host, placed.copied().unwrap_or(0)) {
+            return Err(Obstacle::Rule(why));
         }
         if let Some(group) = &demand.group
             && let Some(mate) = self.groups.get(group).filter(|mate| **mate != demand.vm)
@@ -115,6 +144,9 @@ impl Room {
     pub(crate) fn reserve(&mut self, demand: &Demand) {
         self.free_bytes = self.free_bytes.saturating_sub(demand.memory_bytes);
         take_devices(&mut self.devices, &demand.devices);
+        if let Some(quota) = &demand.rules.quota {
+            *self.placed.entry(quota.group.clone()).or_default() += 1;
+        }
         if let Some(group) = &demand.group {
             self.groups.entry(group.clone()).or_insert_with(|| demand.vm.clone());
         }
@@ -128,14 +160,14 @@ mod tests {
     #[test]
     fn what_is_reserved_is_not_promised_again() {
         let gpu = || Devices::from([("gpu".to_owned(), 1)]);
-        let mut room =
-            Room { host: "h".into(), free_bytes: 3, groups: BTreeMap::new(), devices: gpu() };
+        let mut room = Room { devices: gpu(), ..Room::new("h".into(), 3) };
         let mut demand = Demand {
             vm: "a".into(),
             memory_bytes: 2,
             group: Some("db".into()),
             avoid: BTreeSet::new(),
             devices: gpu(),
+            rules: Rules::default(),
         };
         assert_eq!(room.admit(&demand), Ok(()));
         room.reserve(&demand);

@@ -1,6 +1,7 @@
 //! Placement of VMs; [`Spread`] spreads them by free memory, other planners implement [`Placer`].
 
 mod admission;
+mod rules;
 
 use std::{
     cmp::Reverse,
@@ -11,8 +12,10 @@ use rackferry_model::{HostName, VmName, counted_as};
 use thiserror::Error;
 
 pub use admission::{Demand, Room, lacking, take_devices};
+pub use rules::{Doubt, NO_TARGET, Quota, Rules};
 
 pub(crate) use admission::{Obstacle, add_devices};
+pub(crate) use rules::no_target;
 
 /// There is no place for every VM.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -26,6 +29,9 @@ pub enum Unplaceable {
     /// Hosts have the memory, and none has a device that is free.
     #[error(transparent)]
     NoDevice(#[from] NoDevice),
+    /// Hosts have the memory, and the rules of its manager keep this VM from them.
+    #[error("VM {0}: {1}")]
+    Ruled(VmName, String),
 }
 
 /// A VM needs a device, and no host has one that is free.
@@ -107,16 +113,21 @@ pub trait Placer: Send {
 }
 
 /// The largest VM first, each to the host with the most memory left. If that leaves no place for
-/// one of a group, those of groups first: others can share what is left.
+/// one of a group, those of groups first: others can share what is left. VMs that their manager keeps
+/// from hosts go before others, each to one of its least doubted hosts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Spread;
 
 impl Placer for Spread {
     fn place(&self, demands: &[Demand], rooms: &[Room]) -> Result<Vec<HostName>, Unplaceable> {
         let mut order: Vec<&Demand> = demands.iter().collect();
-        order.sort_by_key(|demand| (std::cmp::Reverse(demand.memory_bytes), &demand.vm));
+        let limits = |it: &Demand| it.rules.barred.len() + it.rules.doubted.len();
+        order.sort_by_key(|demand| (Reverse((limits(demand), demand.memory_bytes)), &demand.vm));
         let packed = pack(demands, rooms, &order).or_else(|refused| {
-            order.sort_by_key(|demand| demand.group.is_none());
+            order.sort_by_key(|it| {
+                let is_single = it.group.is_none() && it.rules.quota.is_none();
+                (Reverse(it.rules.barred.len()), is_single, Reverse(it.memory_bytes))
+            });
             pack(demands, rooms, &order).map_err(|_| refused)
         })?;
         Ok(demands.iter().map(|demand| packed[&demand.vm].clone()).collect())
@@ -138,7 +149,11 @@ fn pack<'a>(
     for demand in order {
         let with_memory = roomiest.range((demand.memory_bytes, Reverse(usize::MAX))..).rev();
         let mut fitting = with_memory.filter(|(_, Reverse(n))| left[*n].admit(demand).is_ok());
-        let Some(&found) = fitting.next() else {
+        let best = match demand.rules.doubted.is_empty() {
+            true => fitting.next(),
+            false => fitting.min_by_key(|(_, Reverse(n))| demand.rules.doubt(&left[*n].host)),
+        };
+        let Some(&found) = best else {
             return Err(refuse(demands, rooms, demand, &left));
         };
         let (_, Reverse(n)) = found;
@@ -166,6 +181,13 @@ fn refuse(demands: &[Demand], rooms: &[Room], first: &Demand, left: &[Room]) -> 
         return KeptApart { group, vm: first.vm.clone(), others }.into();
     }
     let roomy = left.iter().filter(|room| room.free_bytes >= first.memory_bytes);
+    let rules = roomy.clone().filter_map(|room| match room.admit(first) {
+        Err(Obstacle::Rule(why)) => Some(why),
+        _ => None,
+    });
+    if let Some(why) = no_target(rules.collect()) {
+        return Unplaceable::Ruled(first.vm.clone(), why);
+    }
     let mut lacks = roomy.map(|room| lacking(&room.devices, &first.devices));
     if let Some(Some(kind)) = lacks.next()
         && lacks.all(|lack| lack.is_some())
@@ -186,16 +208,9 @@ fn refuse(demands: &[Demand], rooms: &[Room], first: &Demand, left: &[Room]) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Devices;
 
     fn demand(vm: &str, memory_bytes: u64) -> Demand {
-        Demand {
-            vm: vm.into(),
-            memory_bytes,
-            group: None,
-            avoid: BTreeSet::new(),
-            devices: Devices::new(),
-        }
+        Demand::new(vm.into(), memory_bytes)
     }
 
     fn of(group: &str, vm: &str, memory_bytes: u64) -> Demand {
@@ -203,7 +218,7 @@ mod tests {
     }
 
     fn room(host: &str, free_bytes: u64) -> Room {
-        Room { host: host.into(), free_bytes, groups: BTreeMap::new(), devices: Devices::new() }
+        Room::new(host.into(), free_bytes)
     }
 
     #[test]

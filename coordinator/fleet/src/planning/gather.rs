@@ -5,23 +5,22 @@ use std::collections::BTreeMap;
 use rackferry_model::{HostName, RackName};
 
 use super::survey::Survey;
+use crate::placement::Demand;
 
 impl Survey {
     /// Lets VMs that leave the same host go to the same host: there each finds what the others have
     /// brought, and of pages that resemble theirs only what differs crosses. `hosts` has one for
     /// each VM that moves. VMs swap hosts only with those of equal memory on their way to the same
-    /// rack, and those of anti-affinity groups, with devices, or that some host cannot run, not at
-    /// all.
+    /// rack that the same hosts can run; those of groups, or with devices, not at all.
     pub fn gather(&self, hosts: &mut [HostName]) {
         let racks: BTreeMap<&HostName, &RackName> =
             self.rooms.iter().map(|(rack, room)| (&room.host, rack)).collect();
         let mut alike: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (number, one) in self.leaving.iter().enumerate() {
-            if one.demand.group.is_none()
-                && one.demand.avoid.is_empty()
-                && one.demand.devices.is_empty()
-            {
-                let kind = (racks.get(&hosts[number]), one.demand.memory_bytes);
+            let Demand { group, devices, avoid, rules, memory_bytes, .. } = &one.demand;
+            if group.is_none() && rules.quota.is_none() && devices.is_empty() {
+                let barred = Vec::from_iter(rules.barred.keys());
+                let kind = (racks.get(&hosts[number]), memory_bytes, avoid, barred);
                 alike.entry(kind).or_default().push(number);
             }
         }
@@ -52,6 +51,7 @@ mod tests {
                 group: group.map(str::to_owned),
                 avoid: Default::default(),
                 devices: Default::default(),
+                rules: Default::default(),
             },
             source: (*source).into(),
             rack: "a".into(),
@@ -66,6 +66,7 @@ mod tests {
             free_bytes: 99,
             groups: BTreeMap::new(),
             devices: BTreeMap::new(),
+            placed: Default::default(),
         };
         let rooms = [("b", "b1"), ("b", "b2"), ("c", "c1")];
         Survey {

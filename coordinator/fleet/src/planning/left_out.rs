@@ -13,7 +13,12 @@ use super::{
     yielding,
 };
 use crate::{
-    hosts::capacity, ownership::unmanaged, records::StayingVm, refusal::Refusal, state::State,
+    hosts::{capacity, rules},
+    ownership::unmanaged,
+    placement::Room,
+    records::StayingVm,
+    refusal::Refusal,
+    state::State,
 };
 
 /// What an evacuation would do.
@@ -88,6 +93,7 @@ pub(super) fn sort_out(
     state: &State,
     request: &EvacuationRequest,
     source_hosts: &[HostName],
+    rooms: &[Room],
     sorted: &mut Sorted,
 ) {
     let options = &request.evacuation_options;
@@ -100,11 +106,18 @@ pub(super) fn sort_out(
             stays(why.to_owned());
             continue;
         }
-        match movable(state, &vm.name) {
+        let targets = || rooms.iter().map(|room| &room.host);
+        let demand = capacity::demand_among(state, &vm.name, vm.memory_bytes, targets());
+        let verdict =
+            match (movable(state, &vm.name), rules::against_all(state, &demand.rules, targets())) {
+                (Ok(None), Some(why)) => Err(Refusal::NotMovable(vec![(vm.name.clone(), why)])),
+                (verdict, _) => verdict,
+            };
+        match verdict {
             Ok(None) => {
                 let leaving = Leaving {
                     disk_bytes: survey::disk_bytes(state, vm),
-                    demand: capacity::demand(state, &vm.name, vm.memory_bytes),
+                    demand,
                     source: vm.owner.clone(),
                     rack: state.rack_of(&vm.owner),
                     manner: policy::manner(state, &vm.name, request.options),

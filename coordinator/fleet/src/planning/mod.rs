@@ -13,6 +13,7 @@ pub(crate) mod prune;
 pub(crate) mod remains;
 pub(crate) mod repair;
 pub(crate) mod restore;
+pub(crate) mod ruling;
 mod selection;
 pub(crate) mod survey;
 pub(crate) mod yielding;

@@ -177,6 +177,7 @@ fn not_admitted(state: &State, mut room: Room, steps: &[&Move]) -> Vec<Differenc
         let host = step.target.clone();
         Some(match obstacle? {
             Obstacle::Unfit => Difference::NoTarget(host),
+            rule @ Obstacle::Rule(_) => Difference::Stuck(vm, rule.explain(&host)),
             Obstacle::KeptApart { group, mate } => {
                 Difference::Together { vm, host, other: mate, group }
             }

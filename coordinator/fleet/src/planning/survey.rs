@@ -142,7 +142,7 @@ impl Surveying {
             self.seen += 1;
         }
         let hosts = &self.source_hosts[begin..self.seen];
-        left_out::sort_out(state, &self.request, hosts, &mut self.sorted);
+        left_out::sort_out(state, &self.request, hosts, &self.rooms, &mut self.sorted);
         Ok(ControlFlow::Continue(self))
     }
 }

@@ -181,6 +181,7 @@ impl From<Unplaceable> for Refusal {
             Unplaceable::DoesNotFit(why) => Self::DoesNotFit(why),
             Unplaceable::KeptApart(why) => Self::KeptApart(why),
             Unplaceable::NoDevice(why) => Self::NoDevice(why),
+            Unplaceable::Ruled(vm, why) => Self::NotMovable(vec![(vm, why)]),
         }
     }
 }

@@ -5,7 +5,7 @@ use rackferry_model::{End, HostName, MigrationId, RunState, VmName, WaitCode};
 
 use super::{Scheduling, batch_order, links::Loads, managed, pause, queue::Blocker, retry};
 use crate::{
-    hosts::{anti_affinity, capacity, cordoned},
+    hosts::{anti_affinity, capacity, cordoned, rules},
     ownership::{
         can_leave, dead,
         reconcile::{self, POWERED_OFF},
@@ -203,10 +203,15 @@ impl Scheduling {
             return Err((wait, soon(state)));
         }
         let target = &migration.target;
-        let Err(wait) = self.may_reach(state, migration, target, pass) else {
-            return Ok(Start::Towards(target.clone()));
+        let target = match self.may_reach(state, migration, target, pass) {
+            Ok(()) => target.clone(),
+            Err(wait) => self.another_target(state, migration, wait, towards, pass)?,
         };
-        self.another_target(state, migration, wait, towards, pass).map(Start::Towards)
+        let Some((id, better)) = managed::less_doubted(state, migration, &target) else {
+            return Ok(Start::Towards(target));
+        };
+        let reached = self.may_reach(state, migration, &better, pass);
+        reached.map(|()| Start::Towards(better)).map_err(|wait| (wait, Blocker::Targets(id)))
     }
 
     fn may_reach(
@@ -229,8 +234,9 @@ impl Scheduling {
         if left.is_some_and(|vm| vm.run_state != RunState::Dead) {
             return Err(Wait::new(WaitCode::TargetDiscard, target));
         }
-        let demand = capacity::demand(state, &migration.vm, migration.memory_bytes);
+        let mut demand = capacity::demand(state, &migration.vm, migration.memory_bytes);
         // Of two queued moves of one group the first may begin.
+        demand.rules = rules::of(state, &migration.vm, [target], MigrationRecord::is_ordered);
         let room = capacity::room_for(
             state,
             &demand,
@@ -267,6 +273,7 @@ impl Scheduling {
         let (patient, blocker) = match wait.code {
             WaitCode::NoRoom
             | WaitCode::NoDevice
+            | WaitCode::Manager
             | WaitCode::TargetCordoned
             | WaitCode::AntiAffinity => (false, Blocker::Room(target.clone())),
             WaitCode::TargetDisconnected => {
@@ -488,6 +495,7 @@ fn wait_for(obstacle: Obstacle, host: &HostName) -> Wait {
             (WaitCode::AntiAffinity, format!("{group}: {mate} is on {host}"))
         }
         Obstacle::Memory { .. } => (WaitCode::NoRoom, host.to_string()),
+        Obstacle::Rule(why) => (WaitCode::Manager, format!("it would refuse {host}: {why}")),
         Obstacle::Unfit => (WaitCode::TargetCordoned, format!("{host} (by its manager)")),
         Obstacle::Devices(kind) => (WaitCode::NoDevice, format!("{kind} on {host}")),
     };

@@ -1,10 +1,10 @@
 //! When a migration that a manager makes may begin.
 
-use rackferry_model::{End, HostName, WaitCode, manager::ManagedVmState};
+use rackferry_model::{End, EvacuationId, HostName, WaitCode, manager::ManagedVmState};
 
 use super::{Scheduling, harm, queue::Blocker};
 use crate::{
-    hosts::capacity,
+    hosts::{capacity, rules},
     records::MigrationRecord,
     state::{State, Wait},
 };
@@ -21,7 +21,10 @@ pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<()
     let vm = state.manager.vms().get(&migration.vm);
     let busy = vm.filter(|vm| vm.state == ManagedVmState::Busy).map(|_| "it is working on the VM");
     let down = state.manager.down.get(source).map(|_| "it reports the source as down");
-    if let Some(why) = state.manager.silence().or(down).or(busy) {
+    let is_unread =
+        state.limits.manager_has_rules && !state.manager.rules.read.contains_key(&migration.vm);
+    let unread = is_unread.then_some("its placement rules are being read");
+    if let Some(why) = state.manager.silence().or(down).or(busy).or(unread) {
         let wait = Wait::new(WaitCode::Manager, why);
         return Err((wait, Blocker::Host(source.clone())));
     }
@@ -40,6 +43,20 @@ pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<()
         ));
     }
     harm::caution(state, migration).map_or(Ok(()), |wait| Err((wait, Blocker::SlowStart)))
+}
+
+/// Another target of its evacuation that has room, and that the manager is less likely to veto.
+pub(super) fn less_doubted(
+    state: &State,
+    migration: &MigrationRecord,
+    target: &HostName,
+) -> Option<(EvacuationId, HostName)> {
+    let MigrationRecord { vm, memory_bytes, .. } = migration;
+    let doubt = |host: &HostName| rules::at(state, vm, host).doubt(host);
+    let its = Some(doubt(target)).filter(|its| *its > 0)?;
+    let evacuation = state.store.evacuation(migration.placed_by()?)?;
+    let best = capacity::place_one(state, vm, *memory_bytes, &evacuation.target_hosts)?;
+    (doubt(&best) < its).then_some((evacuation.id, best))
 }
 
 /// Why the manager is not to be asked any more.

@@ -29,7 +29,7 @@ impl Scheduling {
         let hangs = unanswered::unanswered(state, failed).is_some();
         let in_vain =
             failed.started.is_none() && !hangs || reconcile::is_given_up(state, &failed.source);
-        if record.cancelled || failed.attempt >= state.limits.attempts || in_vain {
+        if record.cancelled || in_vain {
             return;
         }
         let mut others = record.target_hosts.clone();
@@ -43,7 +43,15 @@ impl Scheduling {
             attempts.filter_map(|id| Some(&state.store.migrations().get(id)?.target)).collect();
         let (tried, untried): (Vec<_>, Vec<_>) =
             others.into_iter().partition(|host| tried.contains(&host));
-        let target = place(&untried).or_else(|| place(&tried));
+        let untried = place(&untried);
+        // A veto has not touched the VM, and the next host may take it.
+        let has_vetoed = |host: &_| state.manager.rules.has_vetoed(&failed.vm, host);
+        let searches =
+            has_vetoed(&failed.target) && untried.as_ref().is_some_and(|it| !has_vetoed(it));
+        if failed.attempt >= state.limits.attempts.saturating_pow(if searches { 2 } else { 1 }) {
+            return;
+        }
+        let target = untried.or_else(|| place(&tried));
         // A balancer's migration that was taken over may have gone elsewhere.
         let same = record.target_hosts.iter().find(|host| **host == failed.target);
         let same = same.or(record.target_hosts.first());
@@ -56,7 +64,8 @@ impl Scheduling {
             self.drain_job(state, evacuation, job);
         }
         let crossing = begin::crossing(state, Some(evacuation), &failed.source, &target);
-        let pause = pause_after(state, failed.attempt, not_converged || hangs);
+        let failures = if searches { 1 } else { failed.attempt };
+        let pause = pause_after(state, failures, not_converged || hangs);
         let id: MigrationId = state.store.next();
         let again = MigrationRecord {
             id,
@@ -95,7 +104,7 @@ pub(super) fn backs_off(state: &State, migration: &MigrationRecord) -> Option<(W
         return None;
     }
     let until = migration.not_before.filter(|&until| state.now < until)?;
-    let limit = state.limits.attempts;
+    let limit = state.limits.attempts.max(migration.attempt);
     let used = migration.attempt.saturating_sub(1);
     let detail = last_failure(state, migration).unwrap_or_default().to_owned();
     Some((Wait { code: WaitCode::RetryBackoff, detail, limit, used }, until))

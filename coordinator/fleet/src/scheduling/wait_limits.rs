@@ -8,9 +8,10 @@ use rackferry_model::{End, HostName, MigrationId, WaitCode};
 
 use super::{Scheduling, pause, queue::Blocker};
 use crate::{
-    hosts::cordoned,
+    hosts::{cordoned, rules},
     limits::WAIT_LIMIT_NS,
     ownership::reconcile,
+    placement::Obstacle,
     records::{MigrationRecord, Moment},
     state::{State, Wait},
 };
@@ -113,10 +114,14 @@ impl Scheduling {
 
 /// Why no host will ever take the VM of a move.
 fn has_no_target(state: &State, migration: &MigrationRecord) -> Option<String> {
-    let why = takes_none(state, &migration.target)?;
+    let against = |host: &HostName| {
+        let barred = || rules::at(state, &migration.vm, host).barred.remove(host);
+        takes_none(state, host).or_else(|| Some(Obstacle::Rule(barred()?).explain(host)))
+    };
+    let why = against(&migration.target)?;
     let evacuation = migration.placed_by().and_then(|id| state.store.evacuation(id));
     let mut others = evacuation.into_iter().flat_map(|record| &record.target_hosts);
-    others.all(|host| takes_none(state, host).is_some()).then_some(why)
+    others.all(|host| against(host).is_some()).then_some(why)
 }
 
 /// Why a host will take no VM, unless an operator changes that.

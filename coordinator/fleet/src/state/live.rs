@@ -26,6 +26,8 @@ pub(crate) struct Live {
     /// The source gave up because the VM does not converge.
     pub(crate) not_converged: bool,
     pub(crate) setback: Setback,
+    /// Its manager was asked without a target.
+    pub(crate) manager_chooses: bool,
     /// Its manager has the VM on another host, where it is not known to be well.
     pub(crate) is_suspect: bool,
     /// A list has shown that the source's session is over, before its last message has come.

@@ -8,7 +8,7 @@ use rackferry_model::{
     manager::{ManagedHostState, ManagedVm, ManagedVmState},
 };
 
-use super::{Signal, State, Trust, Work};
+use super::{Signal, State, Trust, Work, rules::KnownRules};
 use crate::records::{EvacuationRecord, MigrationRecord, Moment, Stage, VmRecord};
 
 #[derive(Debug, Default)]
@@ -28,6 +28,7 @@ pub(crate) struct Manager {
     /// Of migrations that it began by itself, each with the end of the last one.
     pub(crate) crossings: BTreeMap<Crossing, Moment>,
     pub(crate) trust: BTreeMap<Work, Trust>,
+    pub(crate) rules: KnownRules,
     /// With the names of their hosts' agents.
     vms: BTreeMap<VmName, ManagedVm>,
     names: BTreeMap<String, VmName>,

@@ -5,14 +5,16 @@ mod carriers;
 mod dedup_domains;
 mod harm;
 mod hosts;
+mod rules;
 
 use std::collections::BTreeMap;
 
-use rackferry_fleet::{EvacuationId, EvacuationState, Limits, log_version};
+use rackferry_fleet::{EvacuationId, EvacuationState, HostName, Limits, log_version};
 use rackferry_model::manager::{
     Listing, ManagedHost, ManagedHostState, ManagedMigration, ManagedMigrationState as Its,
     ManagedVm, ManagedVmState as Vm, ManagerAnswer, ManagerCall, ManagerError, VmStatus,
 };
+use rackferry_model::rules::{RuleBook, VmRules};
 
 use crate::common::{Desk, MIB, SECOND, request};
 
@@ -30,13 +32,24 @@ struct Cloud {
     /// In the place of `result`, for a start call with this number; whether its VM leaves.
     mishap: fn(usize) -> Option<(Its, Vm, bool)>,
     refuses: fn(&str) -> Option<ManagerError>,
+    /// Of every VM.
+    rules: VmRules,
+    /// The hosts that it does not accept are in another cell.
+    has_cells: bool,
+    /// It takes the last host that it is offered.
+    chooses: bool,
+    offered: Vec<HostName>,
     starts: usize,
     cancels: usize,
 }
 
 impl Cloud {
     fn new(vms: usize, result: (Its, Vm)) -> Self {
-        let mut desk = Desk::with(Limits { manager_per_host: 1, ..Limits::default() });
+        Self::with(Limits { manager_per_host: 1, ..Limits::default() }, vms, result)
+    }
+
+    fn with(limits: Limits, vms: usize, result: (Its, Vm)) -> Self {
+        let mut desk = Desk::with(limits);
         desk.fleet.set_log_version(log_version::MANAGERS);
         let hosts = ["a1", "b1", "b2", "b3"].map(|host| {
             desk.connect(host, &host[..1], "boot", vec![]);
@@ -66,6 +79,10 @@ impl Cloud {
             accepted: "",
             mishap: |_| None,
             refuses: |_| None,
+            rules: VmRules::default(),
+            has_cells: false,
+            chooses: false,
+            offered: vec![],
             starts: 0,
             cancels: 0,
         };
@@ -100,8 +117,18 @@ impl Cloud {
                 self.hosts.iter_mut().find(|it| it.name == *host).unwrap().state =
                     if *disabled { ManagedHostState::Cordoned } else { ManagedHostState::Enabled };
             }
-            ManagerCall::Start { uuid, target, .. } => {
+            ManagerCall::Rules { .. } => {
+                let vms = self.vms.iter().map(|vm| (vm.name.clone(), self.rules.clone())).collect();
+                return Ok(ManagerAnswer::Rules(RuleBook { vms, gaps: vec![] }));
+            }
+            ManagerCall::Start { uuid, target, or_any_of, .. } => {
                 self.starts += 1;
+                self.offered.clone_from(or_any_of);
+                let chosen = or_any_of.last().filter(|_| self.chooses);
+                let target = chosen.unwrap_or(target);
+                if self.has_cells && !target.as_str().starts_with(self.accepted) {
+                    return Err(ManagerError::Apart("no such host".into()));
+                }
                 (self.refuses)(uuid).map_or(Ok(()), Err)?;
                 let vm = self.vms.iter_mut().find(|vm| vm.uuid == *uuid).unwrap();
                 let (id, state) = (
@@ -120,6 +147,9 @@ impl Cloud {
                 }
                 let its = ManagedMigration { id, state, reason: String::new() };
                 self.migrations.entry(uuid.clone()).or_default().push(its);
+                if chosen.is_some() {
+                    return Ok(ManagerAnswer::Chooses);
+                }
             }
             ManagerCall::Cancel { .. } => self.cancels += 1,
         }

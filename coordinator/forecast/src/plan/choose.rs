@@ -26,6 +26,7 @@ impl<M: Measurements> Planning<'_, M> {
         prefer_bytes: bool,
     ) -> Result<(Plan, PlanForecast), Refusal> {
         count_cores(&mut survey, self.memories);
+        survey.settle_doubts();
         let problem = Problem { prefer_bytes, ..problem(&survey, self.memories) };
         // Where contents are not looked for in the whole rack, it does not matter which VMs come to
         // it.

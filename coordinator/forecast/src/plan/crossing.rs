@@ -73,6 +73,7 @@ pub(super) mod tests {
             free_bytes: 1 << 40,
             groups: BTreeMap::new(),
             devices: BTreeMap::new(),
+            placed: Default::default(),
         };
         let demand = Demand {
             vm: "web".into(),
@@ -80,6 +81,7 @@ pub(super) mod tests {
             group: None,
             avoid: Default::default(),
             devices: Default::default(),
+            rules: Default::default(),
         };
         let manner =
             Manner { policies: vec![], priority: USUAL_PRIORITY, options: MoveOptions::default() };

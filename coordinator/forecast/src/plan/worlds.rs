@@ -62,6 +62,7 @@ fn world(seed: u64) -> (Contents, Survey) {
             group: None,
             avoid: Default::default(),
             devices: Default::default(),
+            rules: Default::default(),
         };
         Leaving {
             demand,
@@ -88,6 +89,7 @@ fn world(seed: u64) -> (Contents, Survey) {
                 free_bytes: all + random.below(4) * all,
                 groups: BTreeMap::new(),
                 devices: Default::default(),
+                placed: Default::default(),
             };
             rooms.push((rack.into(), room));
         }

@@ -95,6 +95,7 @@ impl Fleet {
                     .then(|| ("gpu".to_owned(), 1))
                     .into_iter()
                     .collect(),
+                rules: Default::default(),
             };
             // And every 16th takes a disk along.
             let disk_bytes = if random >> 56 & 15 == 0 { GIB } else { 0 };
@@ -121,6 +122,7 @@ impl Fleet {
                 free_bytes,
                 groups: BTreeMap::new(),
                 devices: BTreeMap::from([("gpu".to_owned(), self.vms as u32)]),
+                placed: Default::default(),
             };
             Rack {
                 name: format!("t{rack}").as_str().into(),

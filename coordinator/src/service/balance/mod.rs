@@ -185,6 +185,8 @@ impl Batches {
         let validate_only = message.validate_only;
         let request = convert::batch_request(message)?;
         agents_back(&self.handle).await?;
+        let vms = request.wishes.iter().map(|wish| wish.vm.clone()).collect();
+        super::rules_read(&self.handle, |_| Some(vms)).await?;
         if validate_only {
             return Ok(planned_anew(|| self.weigh(&request)).await?.batch);
         }

@@ -131,6 +131,8 @@ impl Evacuations {
         if planned.moves.is_empty() {
             super::listed_anew(&self.handle).await?;
         }
+        let sources = request.sources.clone();
+        super::rules_read(&self.handle, move |fleet| fleet.candidate_names(&sources).ok()).await?;
         if validate_only {
             let uncordoned_hosts = reopened_as(&self.handle, request.targets.clone()).await?;
             let plan = self.plan(request, planned).await?;
@@ -162,6 +164,11 @@ impl Evacuations {
         let RestoreEvacuationRequest { id: text, options, request_id, validate_only } = message;
         let request = convert::restore_request(id(&text)?, options, request_id)?;
         agents_back(&self.handle).await?;
+        let ended = request.evacuation;
+        let moved = move |fleet: &Fleet| {
+            Some(fleet.evacuation(ended)?.record.vms.keys().cloned().collect())
+        };
+        super::rules_read(&self.handle, moved).await?;
         if validate_only {
             let wanted = request.clone();
             let restore = self.handle.ask(move |fleet, _| fleet.new_restore(&wanted)).await?;

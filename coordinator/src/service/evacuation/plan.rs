@@ -126,7 +126,7 @@ impl Evacuations {
                 avoid.entry(vm).or_default().insert(host);
             }
             for one in &mut survey.leaving {
-                one.demand.avoid = avoid.get(&one.demand.vm).cloned().unwrap_or_default();
+                one.demand.avoid.extend(avoid.get(&one.demand.vm).into_iter().flatten().cloned());
             }
             // No other target has room, or can run it.
             let Ok((plan, forecast)) = self.forecaster.plan(survey, request).await else {
@@ -274,7 +274,8 @@ impl Evacuations {
         };
         let stuck = plan.left_out.iter().filter(|one| !one.is_unwanted());
         let stuck = stuck.map(|one| one.vm.clone()).collect();
-        let stuck = preflight::stuck(&self.handle, stuck).await?;
+        let mut stuck = preflight::stuck(&self.handle, stuck).await?;
+        preflight::rules::add_reasons(&mut stuck, &plan.left_out);
         let mut checked = self.check(&others, plan, forecast).await?;
         checked.plan.left_out.retain(StayingVm::is_unwanted);
         checked.blocked.splice(..0, stuck);

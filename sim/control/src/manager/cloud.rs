@@ -180,6 +180,7 @@ impl Cloud {
                     return Err(ManagerError::Refused("409".into()));
                 }
             }
+            ManagerCall::Rules { .. } => {}
             ManagerCall::Cancel { uuid, migration } => {
                 let request = &mut self.server(uuid).requests
                     [migration.parse::<usize>().expect("its own id")];

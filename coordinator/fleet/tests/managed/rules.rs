@@ -1,0 +1,165 @@
+//! A manager's placement rules, and what its vetoes teach.
+
+use std::sync::Arc;
+
+use rackferry_fleet::{EvacuationState::Done, HostName, Limits};
+use rackferry_model::manager::{ManagedMigrationState as Its, ManagedVmState as Vm, ManagerCall};
+use rackferry_model::rules::{Group, GroupPolicy, Rule};
+
+use super::{Cloud, WORKS};
+use crate::common::{MIB, request};
+
+fn cloud(vms: usize) -> Cloud {
+    let limits =
+        Limits { manager_per_host: 1, manager_has_rules: true, attempts: 2, ..Limits::default() };
+    Cloud::with(limits, vms, WORKS)
+}
+
+impl Cloud {
+    fn exclude(&mut self, hosts: &[&str], is_firm: bool) {
+        let excluded = hosts.iter().map(|host| (*host).into()).collect();
+        self.rules.rules.push(Arc::new(Rule { why: "its zone".into(), excluded, is_firm }));
+    }
+
+    fn group(&mut self, policy: GroupPolicy) {
+        let members = self.vms.iter().map(|vm| vm.name.clone()).collect();
+        self.rules.group = Some(Arc::new(Group { name: "group db".into(), members, policy }));
+    }
+
+    /// As before a plan.
+    fn read(&mut self) {
+        self.pass(15);
+        self.desk.fleet.want_rules(&["v0".into()]);
+        assert!(self.desk.fleet.awaits_rules());
+        self.pass(1);
+        assert!(!self.desk.fleet.awaits_rules());
+    }
+
+    /// Where the VMs are after an evacuation, and how many requests that took.
+    fn emptied(&mut self) -> (String, usize) {
+        let id = self.evacuate(100);
+        assert_eq!(self.desk.state(id), Done, "{:?}", self.migrations);
+        let mut hosts: Vec<_> = self.vms.iter().map(|vm| vm.host.as_str()).collect();
+        hosts.sort_unstable();
+        (hosts.join(" "), self.starts)
+    }
+
+    fn refusal(&mut self) -> String {
+        self.read();
+        self.desk.try_evacuate(&request("a", "b")).unwrap_err().to_string()
+    }
+}
+
+#[test]
+fn no_request_is_vain_even_if_the_plan_has_not_known_the_rules() {
+    for (is_firm, is_read) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut cloud = cloud(3);
+        cloud.exclude(&["b1", "b2"], is_firm);
+        if is_read {
+            cloud.read();
+        }
+        assert_eq!(cloud.emptied(), ("b3 b3 b3".into(), 3));
+    }
+}
+
+#[test]
+fn a_doubt_keeps_no_vm_from_moving() {
+    let mut cloud = cloud(3);
+    cloud.vms.iter_mut().for_each(|vm| vm.memory_bytes = 400 * MIB);
+    cloud.exclude(&["b1", "b2"], false);
+    cloud.read();
+    let mut survey = cloud.desk.fleet.new_survey(&request("a", "b")).unwrap().unwrap();
+    survey.settle_doubts();
+    assert_eq!(Vec::from_iter(survey.leaving.iter().map(|it| it.demand.avoid.len())), [2, 2, 0]);
+    assert_eq!(cloud.emptied(), ("b1 b3 b3".into(), 3));
+}
+
+#[test]
+fn a_firm_rule_is_named_and_the_manager_not_asked() {
+    let mut cloud = cloud(1);
+    cloud.exclude(&["b1", "b2", "b3"], true);
+    let id = cloud.evacuate(30);
+    assert!(cloud.has_ended(id) && cloud.starts == 0);
+    cloud.desk.fleet.want_rules(&["v0".into()]);
+    cloud.pass(1);
+    assert!(cloud.desk.fleet.ruling(&"v0".into(), &[]).nowhere.unwrap().contains("its zone"));
+}
+
+#[test]
+fn a_host_gets_no_more_of_a_group_than_it_may() {
+    for (vms, is_read) in [(4, true), (4, false), (5, true)] {
+        let mut cloud = cloud(vms);
+        cloud.vms[1].host = "b2".into();
+        cloud.exclude(&["b1"], true);
+        cloud.group(GroupPolicy::PerHost(2));
+        if is_read {
+            cloud.read()
+        } else {
+            cloud.pass(15)
+        }
+        match vms {
+            4 => assert_eq!(cloud.emptied(), ("b2 b2 b3 b3".into(), 3)),
+            _ => assert!(cloud.refusal().contains("its group db allows 2 per host")),
+        }
+    }
+}
+
+#[test]
+fn members_on_their_way_count() {
+    let limits = Limits { manager_per_host: 3, manager_has_rules: true, ..Limits::default() };
+    let mut cloud = Cloud::with(limits, 3, (Its::Running, Vm::Busy));
+    // Somebody else is moving one.
+    cloud.vms[2].host = "b1".into();
+    cloud.hosts[2].arriving.push("v2".into());
+    cloud.group(GroupPolicy::PerHost(1));
+    cloud.pass(15);
+    cloud.evacuate(30);
+    assert_eq!(cloud.starts, 1);
+}
+
+#[test]
+fn a_member_of_an_affinity_group_only_joins_another() {
+    let mut cloud = cloud(2);
+    cloud.group(GroupPolicy::Together);
+    assert!(cloud.refusal().contains("its group db has no member there"));
+    cloud.vms[1].host = "b2".into();
+    cloud.read();
+    assert_eq!(cloud.emptied(), ("b2 b2".into(), 1));
+}
+
+#[test]
+fn a_host_refuses_vms_of_one_kind_or_cell_only_once() {
+    for has_cells in [false, true] {
+        let mut cloud = Cloud { accepted: "b3", has_cells, ..cloud(4) };
+        cloud.rules.kind = (!has_cells).then_some(1);
+        assert_eq!(cloud.emptied(), ("b3 b3 b3 b3".into(), 6));
+    }
+}
+
+#[test]
+fn unread_rules_are_a_gap_and_vetoes_leave_attempts_for_other_hosts() {
+    let fails = |call: &ManagerCall| matches!(call, ManagerCall::Rules { .. });
+    let mut cloud = Cloud { accepted: "b3", fails, ..cloud(1) };
+    assert_eq!(cloud.emptied(), ("b3".into(), 3));
+    assert_eq!(cloud.desk.fleet.ruling(&"v0".into(), &[]).gaps, ["timed out"]);
+}
+
+#[test]
+fn after_a_veto_the_manager_chooses_among_the_targets() {
+    let mut cloud = Cloud { accepted: "b3", chooses: true, ..cloud(1) };
+    assert_eq!(cloud.emptied(), ("b3".into(), 2));
+    assert_eq!(cloud.offered, ["b1", "b2", "b3"].map(HostName::new));
+    let record = cloud.desk.migration(rackferry_fleet::MigrationId(2)).record;
+    assert_eq!(record.target.as_str(), "b3");
+}
+
+#[test]
+fn an_idle_site_reads_no_rules() {
+    let mut cloud = cloud(2);
+    cloud.emptied();
+    cloud.fails = |call| {
+        assert!(!matches!(call, ManagerCall::Rules { .. }));
+        false
+    };
+    cloud.pass(1000);
+}

@@ -1,0 +1,72 @@
+//! Findings that name the placement rules of a manager.
+
+use std::collections::BTreeMap;
+
+use rackferry_fleet::{Fleet, HostName, Ruling, StayingVm, VmName, placement::NO_TARGET};
+use rackferry_proto::v1::{FindingCode::Policy, VmCheck};
+
+use super::{A_TURN, Wish, blocker, is_blocked, warning};
+use crate::driver::Handle;
+
+const FIX: &str = "name other targets, change that in its manager, or leave the VM out";
+
+/// For those VMs that a manager migrates. Cancel safe.
+pub(super) async fn of(handle: &Handle, wishes: &[Wish]) -> BTreeMap<VmName, Ruling> {
+    let mut all = BTreeMap::new();
+    for some in wishes.chunks(A_TURN) {
+        let asked: Vec<_> = some.iter().filter_map(question).collect();
+        if asked.is_empty() {
+            continue;
+        }
+        let rulings = move |fleet: &Fleet, _| -> Vec<_> {
+            asked.iter().map(|(vm, hosts)| (vm.clone(), fleet.ruling(vm, hosts))).collect()
+        };
+        all.extend(handle.ask(rulings).await.unwrap_or_default());
+    }
+    all
+}
+
+fn question(wish: &Wish) -> Option<(VmName, Vec<HostName>)> {
+    wish.candidate.managed.as_ref()?;
+    Some((wish.candidate.vm.clone(), wish.targets.iter().map(|(host, _)| host.clone()).collect()))
+}
+
+/// There is no ruling if this coordinator has stopped leading.
+pub(super) fn applied(mut check: VmCheck, ruling: Option<&Ruling>) -> VmCheck {
+    let unknown = |why: &str| {
+        let cause = format!("its manager's placement rules are not all known: {why}");
+        warning(Policy, &cause, "correct that, or expect vetoes, after which other hosts are tried")
+    };
+    let Some(Ruling { rules, nowhere, gaps }) = ruling else {
+        check.findings.push(unknown("the leader has changed"));
+        return check;
+    };
+    check.findings.extend(nowhere.iter().map(|why| blocker(Policy, why, FIX)));
+    check.findings.extend((!gaps.is_empty()).then(|| unknown(&gaps.join("; "))));
+    for target in &mut check.targets {
+        let host = HostName::from(target.host.as_str());
+        if let Some(why) = rules.against(&host, 0) {
+            let cause = format!("its manager would refuse this target: {why}");
+            target.findings.push(blocker(Policy, &cause, FIX));
+        } else if let Some(doubt) = rules.doubted.get(&host) {
+            let cause = format!("its manager may refuse this target: {}", doubt.why);
+            let fix = "an evacuation prefers other targets, so name one that fits";
+            target.findings.push(warning(Policy, &cause, fix));
+        }
+    }
+    check.can_move &= nowhere.is_none()
+        && (check.targets.is_empty() || check.targets.iter().any(|it| !is_blocked(&it.findings)));
+    check
+}
+
+/// Checks without targets do not find what has kept VMs from the targets of a plan.
+pub fn add_reasons(checks: &mut [VmCheck], left_out: &[StayingVm]) {
+    for check in checks.iter_mut().filter(|check| check.can_move) {
+        let is_it =
+            |one: &&StayingVm| one.vm.as_str() == check.vm && one.why.starts_with(NO_TARGET);
+        if let Some(one) = left_out.iter().find(is_it) {
+            check.findings.insert(0, blocker(Policy, &one.why, FIX));
+            check.can_move = false;
+        }
+    }
+}
