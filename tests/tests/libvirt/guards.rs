@@ -8,7 +8,7 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rustix::process::{Signal, kill_process};
 
-use super::power::{NAME, running, xml};
+use super::power::{NAME, xml};
 use super::tpm_guest::{self, shows, store};
 use super::{CHECK, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
@@ -88,7 +88,7 @@ fn restored_coordinators_release_a_primary_unless_it_was_replaced() {
         protect(site);
         site.kill_agent("a-1").unwrap();
         prints(site, &["protection", "list"], "\"unprotected\"");
-        assert!(running(hosts)[1]);
+        assert_eq!(hosts[1].state_of(NAME).unwrap(), "running");
         site.kill_agent("b-1").unwrap();
         site.restore_coordinator().unwrap();
         site.start_agent("a-1").unwrap();
