@@ -11,7 +11,7 @@
 use blake3::IncrementCounter;
 use blake3::platform::Platform;
 
-use crate::{Digest, DomainKey, PAGE_SIZE, Page};
+use crate::{Digest, DomainId, DomainKey, PAGE_SIZE, Page};
 
 /// Pages hashed side by side: the widest SIMD that blake3 knows (AVX-512).
 const LANES: usize = 16;
@@ -34,9 +34,11 @@ const KEYED_HASH: u8 = 1 << 4;
 const BLOCK_LEN: usize = 64;
 
 const TOKEN_CONTEXT: &str = "rackferry 2026 dedup-index claim token v1";
+const DOMAIN_CONTEXT: &str = "rackferry 2026 dedup-index digest in a domain v1";
 const DIGEST_LIST_CONTEXT: &str = "rackferry 2026 dedup-index digest of digests v1";
 
-/// Computes digests under the key of one dedup domain.
+/// Computes digests under the site's key. They are those of [`DomainId::SITE`] until they are
+/// [renamed](Self::rename).
 #[derive(Clone)]
 pub struct PageHasher {
     platform: Platform,
@@ -44,6 +46,7 @@ pub struct PageHasher {
     key_words: [u32; 8],
     list_key: [u8; 32],
     token_key_words: [u32; 8],
+    domain_key_words: [u32; 8],
 }
 
 impl std::fmt::Debug for PageHasher {
@@ -53,7 +56,7 @@ impl std::fmt::Debug for PageHasher {
 }
 
 impl PageHasher {
-    /// A hasher for the domain of `key`, with the best instructions of this machine.
+    /// A hasher for the site of `key`, with the best instructions of this machine.
     pub fn new(key: &DomainKey) -> Self {
         Self::with_platform(key, Platform::detect())
     }
@@ -64,6 +67,7 @@ impl PageHasher {
             key: key.0,
             key_words: words(&key.0),
             list_key: blake3::derive_key(DIGEST_LIST_CONTEXT, &key.0),
+            domain_key_words: words(&blake3::derive_key(DOMAIN_CONTEXT, &key.0)),
             token_key_words: words(&blake3::derive_key(TOKEN_CONTEXT, &key.0)),
         }
     }
@@ -111,27 +115,62 @@ impl PageHasher {
     pub fn tokens(&self, digests: &[Digest]) -> Vec<Digest> {
         let mut tokens = Vec::with_capacity(digests.len());
         for group in digests.chunks(LANES) {
-            let mut blocks = [[0u8; BLOCK_LEN]; LANES];
-            for (block, digest) in blocks.iter_mut().zip(group) {
-                block[..Digest::LEN].copy_from_slice(&digest.0);
-            }
-            // Idle lanes are filled, as with pages.
-            let lanes = group.len().next_power_of_two();
-            let inputs: [&[u8; BLOCK_LEN]; LANES] = std::array::from_fn(|lane| &blocks[lane]);
-            let mut hashes = [[0; CV_LEN]; LANES];
-            self.platform.hash_many(
-                &inputs[..lanes],
-                &self.token_key_words,
-                0,
-                IncrementCounter::No,
-                KEYED_HASH,
-                CHUNK_START,
-                CHUNK_END | ROOT,
-                hashes.as_flattened_mut(),
-            );
+            let hashes = self.derive(&self.token_key_words, DomainId::SITE, group);
             tokens.extend(hashes[..group.len()].iter().map(truncate));
         }
         tokens
+    }
+
+    /// Turns the site's digests into those of `domain`, but for the public ones. It costs as much
+    /// as their tokens, and allocates nothing.
+    pub fn rename(
+        &self,
+        domain: DomainId,
+        digests: &mut [Digest],
+        is_public: impl Fn(usize, Digest) -> bool,
+    ) {
+        if domain == DomainId::SITE {
+            return;
+        }
+        for (number, group) in digests.chunks_mut(LANES).enumerate() {
+            let hashes = self.derive(&self.domain_key_words, domain, group);
+            for (lane, digest) in group.iter_mut().enumerate() {
+                if !is_public(number * LANES + lane, *digest) {
+                    *digest = truncate(&hashes[lane]);
+                }
+            }
+        }
+    }
+
+    /// Whether a page has this digest, in `domain` or as public content.
+    pub fn matches(&self, domain: DomainId, page: &Page, digest: Digest) -> bool {
+        let mut actual = [self.digest(page)];
+        self.rename(domain, &mut actual, |_, it| it == digest);
+        actual == [digest]
+    }
+
+    /// Keyed BLAKE3 of up to `LANES` blocks, each of a digest, the domain and zeros.
+    fn derive(&self, key: &[u32; 8], domain: DomainId, group: &[Digest]) -> [[u8; CV_LEN]; LANES] {
+        let mut blocks = [[0u8; BLOCK_LEN]; LANES];
+        for (block, digest) in blocks.iter_mut().zip(group) {
+            block[..Digest::LEN].copy_from_slice(&digest.0);
+            block[Digest::LEN..][..domain.0.len()].copy_from_slice(&domain.0);
+        }
+        // Idle lanes are filled, as with pages.
+        let lanes = group.len().next_power_of_two();
+        let inputs: [&[u8; BLOCK_LEN]; LANES] = std::array::from_fn(|lane| &blocks[lane]);
+        let mut hashes = [[0; CV_LEN]; LANES];
+        self.platform.hash_many(
+            &inputs[..lanes],
+            key,
+            0,
+            IncrementCounter::No,
+            KEYED_HASH,
+            CHUNK_START,
+            CHUNK_END | ROOT,
+            hashes.as_flattened_mut(),
+        );
+        hashes
     }
 
     pub fn fingerprints(&self, digests: &[Digest]) -> Vec<crate::Fingerprint> {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 
-/// Secret key of a dedup domain. Equal pages of different domains have unrelated digests.
+/// The site's secret key, for the digests of all its [dedup domains](crate::DomainId).
 #[derive(Clone, PartialEq, Eq)]
 pub struct DomainKey(pub [u8; 32]);
 
@@ -15,7 +15,7 @@ impl fmt::Debug for DomainKey {
 
 /// Identity of a page's content: the first 16 bytes of its keyed BLAKE3.
 ///
-/// Digests are uniformly random to a guest that lacks the domain's key, so tables use their bits as
+/// Digests are uniformly random to a guest that lacks the site's key, so tables use their bits as
 /// they are.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Digest(pub [u8; 16]);

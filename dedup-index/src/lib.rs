@@ -2,6 +2,7 @@
 //!
 //! * [`PageHasher`] gives pages their identity, many pages side by side; [`is_zero`] spots the
 //!   commonest page.
+//! * [`DomainId`] makes that identity differ between tenants, but for [`PublicContents`].
 //! * [`Rendezvous`] says which live agent of a rack keeps the index entry of a [`Digest`].
 //! * [`IndexShard`] is that agent's part of the index: which session sends which content over a
 //!   crossing.
@@ -20,6 +21,7 @@ mod blocks;
 mod content;
 mod digest;
 pub mod disks;
+mod domain;
 mod estimate;
 mod owners;
 mod present;
@@ -35,6 +37,7 @@ pub use batch::PageHasher;
 pub use blocks::{Block, BlockIndex, Fingerprint, SEGMENT_BLOCKS};
 pub use content::{ContentMap, Location};
 pub use digest::{Digest, DigestBuildHasher, DigestHasher, DomainKey};
+pub use domain::{DomainId, PublicContents};
 pub use estimate::{Estimate, Tally};
 pub use present::PresentIndex;
 pub use rendezvous::Rendezvous;

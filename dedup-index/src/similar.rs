@@ -5,7 +5,7 @@
 //! can be sent as what differs from another was shown by Difference Engine (Gupta and others,
 //! 2008).
 
-use crate::Page;
+use crate::{DomainId, Page};
 
 const FEATURES: usize = 4;
 /// Values of the kernel's tables and pointers that differ from guest to guest have 8 bytes: one
@@ -34,6 +34,13 @@ impl Features {
             }
         }
         Self(features)
+    }
+
+    /// Pages of different domains neither find nor displace each other by their content.
+    #[must_use]
+    pub fn within(self, domain: DomainId) -> Self {
+        let salt = u128::from_le_bytes(domain.0) as u64 >> 2;
+        Self(self.0.map(|hash| if hash == u64::MAX { hash } else { hash ^ salt }))
     }
 
     /// Slots of a table with so many, a power of two, and what tells features apart there.

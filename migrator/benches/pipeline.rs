@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use criterion::measurement::{Measurement, ValueFormatter, WallTime};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use rackferry_dedup_index::{Digest, DomainKey, PAGE_SIZE, Page};
+use rackferry_dedup_index::{Digest, DomainId, DomainKey, PAGE_SIZE, Page};
 use rackferry_migrator::conn::{FrameReader, FrameWriter};
 use rackferry_migrator::memory::{GuestMemory, MemoryFile, Preallocate};
 use rackferry_migrator::rack::{Rack, Scope};
@@ -169,7 +169,13 @@ fn source(criterion: &mut Criterion<CpuTime>) {
     rack.claim_here(CROSSING, FIRST, &rack.hasher.tokens(&digests(&rack, &pages)));
     let claiming = |crossing| {
         let rack = rack.clone();
-        Some(Claiming { rack, scope: Scope::Rack, crossing, claimant: SECOND })
+        Some(Claiming {
+            rack,
+            domain: DomainId::SITE,
+            scope: Scope::Rack,
+            crossing,
+            claimant: SECOND,
+        })
     };
     let mut group = criterion.benchmark_group("source");
     group.throughput(Throughput::Bytes(BYTES)).sample_size(20);
@@ -258,10 +264,16 @@ fn target(criterion: &mut Criterion<CpuTime>) {
     }
     let other_id = rack.store.add_memory(other);
     let noted: Vec<(Digest, u32)> = digests.iter().copied().zip(0..).collect();
-    rack.store.insert(other_id, &noted);
+    rack.store.insert(other_id, DomainId::SITE, &noted);
     let claiming = |crossing| {
         let rack = rack.clone();
-        Some(Claiming { rack, scope: Scope::Rack, crossing, claimant: SECOND })
+        Some(Claiming {
+            rack,
+            domain: DomainId::SITE,
+            scope: Scope::Rack,
+            crossing,
+            claimant: SECOND,
+        })
     };
     let references = runtime.block_on(frames(&stream, claiming(CROSSING)));
     let contents = runtime.block_on(frames(&stream, claiming(CROSSING + 1)));

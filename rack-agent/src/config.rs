@@ -185,6 +185,9 @@ pub struct Scan {
     /// Folders of images that arriving VMs may take blocks from, beside `libvirt.local_disks`.
     #[serde(deserialize_with = "folders")]
     pub images: Vec<PathBuf>,
+    /// Paths or patterns of images whose blocks all dedup domains share.
+    #[serde(deserialize_with = "patterns")]
+    pub public_images: Vec<PathBuf>,
     /// Ceiling of the index of their blocks, MiB; 0: no image is used.
     #[serde(deserialize_with = "setting::mib")]
     pub images_index_mib: usize,
@@ -200,6 +203,7 @@ impl Default for Scan {
             index_mib: default_index_mib(),
             left_mib: 0,
             images: Vec::new(),
+            public_images: Vec::new(),
             images_index_mib: 128,
             images_read_mib: 50,
         }
@@ -309,7 +313,9 @@ impl Config {
 
     /// Whether it has some without the storage of the inventory.
     pub fn has_images(&self) -> bool {
-        self.carrier.is_some() || !self.image_folders().is_empty()
+        self.carrier.is_some()
+            || !self.image_folders().is_empty()
+            || !self.scan.public_images.is_empty()
     }
 
     /// 0 if this host must use no images.
@@ -370,6 +376,17 @@ fn patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Str
 fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     let is_wrong = |label: &str| label.contains(',') || label.split_whitespace().ne([label]);
     checked_list(deserializer, is_wrong, "write one word for each label").map(Some)
+}
+
+fn patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
+    let is_wrong =
+        |it: &str| !it.starts_with('/') || it.ends_with('/') || glob::Pattern::new(it).is_err();
+    let all = checked_list(
+        deserializer,
+        is_wrong,
+        "write the whole path of a file; it may have *, ? or [...]",
+    )?;
+    Ok(all.into_iter().map(PathBuf::from).collect())
 }
 
 fn folders<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt, once};
-use rackferry_dedup_index::DomainKey;
+use rackferry_dedup_index::{DomainId, DomainKey};
 use rackferry_migrator::conn;
 use rackferry_migrator::dscp::Dscp;
 use rackferry_migrator::memory::{GuestMemory, MemoryFile};
@@ -155,6 +155,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
     let pace = Arc::new(Pace::default());
     pace.set(load.limit * 125_000);
     let spec = SourceSpec {
+        domain: Some(DomainId::SITE),
         has_devices: false,
         free_pages: Default::default(),
         session: SESSION,

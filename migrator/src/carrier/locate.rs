@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rackferry_dedup_index::{Digest, PAGE_SIZE};
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE};
 use rackferry_migrator_protocol::carried::Piece;
 
 use crate::memory::GuestMemory;
@@ -41,27 +41,27 @@ impl Locator {
         Self { rack, placed, blocks: HashMap::new(), probed: Instant::now() }
     }
 
-    pub fn delivered(&mut self, piece: &Piece) {
+    pub fn delivered(&mut self, domain: DomainId, piece: &Piece) {
         for (id, digest) in piece.new_contents() {
             let block = self.blocks.entry(id.block).or_default();
             if block.pages.len() < WAITING {
                 block.pages.push((digest, id.page));
             }
         }
-        self.enter(self.probed.elapsed() >= PROBE_EVERY);
+        self.enter(domain, self.probed.elapsed() >= PROBE_EVERY);
     }
 
-    pub fn enter(&mut self, may_probe: bool) {
+    pub fn enter(&mut self, domain: DomainId, may_probe: bool) {
         for block in self.blocks.values_mut().filter(|block| !block.pages.is_empty()) {
             if may_probe && block.start.is_none() && block.probes < PROBES {
                 let sample = block.pages[block.probes * 61 % block.pages.len()];
-                block.start = only_mapping_with(&self.rack, &self.placed.memory, sample);
+                block.start = only_mapping_with(&self.rack, domain, &self.placed.memory, sample);
                 block.probes += 1;
                 self.probed = Instant::now();
             }
             let Some(start) = block.start else { continue };
             block.pages.iter_mut().for_each(|(_, page)| *page = page.saturating_add(start));
-            self.rack.store.insert(self.placed.id, &block.pages);
+            self.rack.store.insert(self.placed.id, domain, &block.pages);
             block.pages.clear();
         }
     }
@@ -74,6 +74,7 @@ impl Locator {
 
 fn only_mapping_with(
     rack: &Rack,
+    domain: DomainId,
     memory: &GuestMemory,
     (digest, page): (Digest, u32),
 ) -> Option<u32> {
@@ -83,7 +84,7 @@ fn only_mapping_with(
         let at = pages.start + u64::from(page);
         at < pages.end
             && memory.read_present(at, &mut content).is_ok()
-            && rack.hasher.digest(&content) == digest
+            && rack.hasher.matches(domain, &content, digest)
     });
     found.next().filter(|_| found.next().is_none()).map(|pages| pages.start as u32)
 }

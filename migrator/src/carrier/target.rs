@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_dedup_index::Digest;
+use rackferry_dedup_index::{Digest, DomainId};
 use rackferry_migrator_protocol::carried::{Piece, Reassembly};
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use rackferry_migrator_protocol::nbd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, split};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::CarryError::{self, Packing, Peer, Qemu};
@@ -37,7 +37,7 @@ pub enum Copied {
     /// The disk's name at QEMU's NBD server.
     Export(String),
     /// With their numbers on the disk.
-    Blocks(Vec<(u32, Digest)>),
+    Blocks(DomainId, Vec<(u32, Digest)>),
     /// The queue is full, and blocks are left out: the copy must not wait for it.
     Overrun,
 }
@@ -74,6 +74,11 @@ impl Inbound {
         queue
     }
 
+    /// See [`Receiver::watch_dedup`].
+    pub fn watch_dedup(&mut self) -> oneshot::Receiver<bool> {
+        self.receiver.watch_dedup()
+    }
+
     pub fn counters(&self) -> Arc<Counters> {
         self.receiver.counters.clone()
     }
@@ -87,7 +92,9 @@ impl Inbound {
     pub async fn run(&mut self, mut qemu: impl Duplex) -> Result<u64, CarryError> {
         let delivery = Delivery::new(&mut self.receiver, &mut self.locator);
         let result = Delivery { copied: self.copied.take(), ..delivery }.carry(&mut qemu).await;
-        self.locator.iter_mut().for_each(|locator| locator.enter(true));
+        self.locator
+            .iter_mut()
+            .for_each(|locator| locator.enter(self.receiver.applier.domain, true));
         drop(qemu);
         if let Err(error) = &result {
             self.receiver.send(&FromTarget::Abort(error.to_string())).await;
@@ -206,7 +213,9 @@ impl<'a> Delivery<'a> {
         });
         let Some((piece, _)) = whole else { return };
         self.confirm().await;
-        self.locator.iter_mut().for_each(|locator| locator.delivered(&piece));
+        self.locator
+            .iter_mut()
+            .for_each(|locator| locator.delivered(self.receiver.applier.domain, &piece));
         if let Some(copied) = self.of_disk(&piece)
             && let Some(watcher) = &self.copied
         {
@@ -221,7 +230,8 @@ impl<'a> Delivery<'a> {
         if self.is_disk {
             // The index has the first 16 TiB of a disk.
             let blocks = piece.labelled().filter(|(id, _)| id.block == 0);
-            return Some(Copied::Blocks(blocks.map(|(id, digest)| (id.page, digest)).collect()));
+            let blocks = blocks.map(|(id, digest)| (id.page, digest)).collect();
+            return Some(Copied::Blocks(self.receiver.applier.domain, blocks));
         }
         self.handshake.extend(piece.bytes.iter().take(HANDSHAKE_BYTES - self.handshake.len()));
         let export = nbd::export(&self.handshake)?.to_owned();

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use rackferry_dedup_index::{Holder, PAGE_SIZE};
+use rackferry_dedup_index::{DomainId, Holder, PAGE_SIZE};
 use rackferry_migrator_protocol::nbd::{self, Request};
 use rackferry_model::Compress;
 use tokio::io::{AsyncReadExt, duplex};
@@ -47,8 +47,13 @@ async fn carry_as(
     let (near, far) = connection().await;
     let rack = rack(11);
     let claimant = Holder { host: target.own_host, session: 3 };
-    let claiming =
-        Some(Claiming { rack: rack.clone(), scope: Scope::Rack, crossing: CROSSING, claimant });
+    let claiming = Some(Claiming {
+        rack: rack.clone(),
+        domain: DomainId::SITE,
+        scope: Scope::Rack,
+        crossing: CROSSING,
+        claimant,
+    });
     let pace = Arc::default();
     let route =
         Route { rack, pace, claiming, compress: Compress::Off, asks: true, similar: None, lane };

@@ -3,6 +3,7 @@
 mod arena;
 mod bases;
 mod breaker;
+mod domains;
 pub mod images;
 mod link;
 mod present;
@@ -21,7 +22,8 @@ use dashmap::DashSet;
 use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use rackferry_dedup_index::{
-    ClaimAnswer, Digest, DomainKey, IndexShard, PageHasher, PresentIndex, Rendezvous,
+    ClaimAnswer, Digest, DomainId, DomainKey, IndexShard, PageHasher, PresentIndex, PublicContents,
+    Rendezvous,
 };
 use rackferry_migrator_protocol::frame::{
     ClaimReply, ClaimRequest, FetchRequest, Forget, HoldBack, Holder, Kind, Revoke,
@@ -56,8 +58,12 @@ pub struct Rack {
     /// What page connections are made with; none if TLS is off.
     pub tls: Option<Tls>,
     key: DomainKey,
-    /// Hashes pages with the dedup domain's key.
+    /// Hashes pages with the site's key.
     pub hasher: PageHasher,
+    /// With its version.
+    public: RwLock<(Arc<PublicContents>, u64)>,
+    /// See [`Rack::bar`].
+    barred: DashSet<u64>,
     /// This host's shard of the content index.
     pub shard: IndexShard,
     /// This host's shard of what the rack has already.
@@ -129,6 +135,8 @@ impl Rack {
             tls,
             key: key.clone(),
             hasher: PageHasher::new(key),
+            public: RwLock::default(),
+            barred: DashSet::new(),
             shard: IndexShard::with_ceiling(index_bytes),
             present: PresentIndex::with_ceiling(0),
             arriving: PresentIndex::with_ceiling(ARRIVING_INDEX_BYTES),
@@ -383,14 +391,19 @@ impl Rack {
 
     /// Gets contents of a neighbour by the way beside its link, if there is one; takes them out of
     /// `wanted`.
-    pub async fn read(&self, host: u32, wanted: &mut Vec<(Digest, u64)>) -> Fetched {
+    pub async fn read(
+        &self,
+        host: u32,
+        domain: DomainId,
+        wanted: &mut Vec<(Digest, u64)>,
+    ) -> Fetched {
         let Some(reads) = self.reads.get() else { return Fetched::default() };
         let holder = {
             let view = self.view.read();
             view.members.get(&host).map(|(member, _)| member.clone())
         };
         match holder {
-            Some(holder) => reads.read(self, &holder, wanted).await,
+            Some(holder) => reads.read(self, &holder, domain, wanted).await,
             None => Fetched::default(),
         }
     }

@@ -66,6 +66,9 @@ impl Rack {
         session: u64,
         digests: &[Digest],
     ) -> Vec<Option<Holder>> {
+        if self.is_barred(session) {
+            return vec![None; digests.len()];
+        }
         let here = Holder { host: self.own_host, session: SCANNED };
         let known = self.store.knows(digests);
         let mut holders: Vec<Option<Holder>> = known.iter().map(|k| k.then_some(here)).collect();

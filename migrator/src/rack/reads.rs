@@ -3,7 +3,7 @@
 use std::fmt;
 
 use futures::future::BoxFuture;
-use rackferry_dedup_index::{Digest, PAGE_SIZE};
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{FETCH_ABSENT, FETCH_PRESENT, FetchReplyView};
 
 use super::{Member, Rack};
@@ -43,6 +43,7 @@ pub trait Reads: fmt::Debug + Send + Sync {
         &'a self,
         rack: &'a Rack,
         holder: &'a Member,
+        domain: DomainId,
         wanted: &'a mut Vec<(Digest, u64)>,
     ) -> BoxFuture<'a, Fetched>;
 }
@@ -54,17 +55,24 @@ impl Rack {
         &self,
         counters: &Counters,
         host: u32,
+        domain: DomainId,
         mut wanted: Vec<(Digest, u64)>,
     ) -> Fetched {
-        let mut fetched = self.read(host, &mut wanted).await;
+        let mut fetched = self.read(host, domain, &mut wanted).await;
         if !wanted.is_empty() {
-            fetched.append(self.ask(counters, host, wanted).await);
+            fetched.append(self.ask(counters, host, domain, wanted).await);
         }
         fetched
     }
 
     /// Asks a neighbour over its link and verifies what comes.
-    async fn ask(&self, counters: &Counters, host: u32, wanted: Vec<(Digest, u64)>) -> Fetched {
+    async fn ask(
+        &self,
+        counters: &Counters,
+        host: u32,
+        domain: DomainId,
+        wanted: Vec<(Digest, u64)>,
+    ) -> Fetched {
         let digests: Vec<Digest> = wanted.iter().map(|w| w.0).collect();
         let nothing = || Fetched {
             wanted: digests.clone(),
@@ -80,6 +88,11 @@ impl Rack {
         let refs: Vec<&[u8; PAGE_SIZE]> = pages.iter().collect();
         let mut actual = Vec::with_capacity(refs.len());
         self.hasher.digest_batch(&refs, &mut actual);
+        let answered = view.states.iter().zip(&digests);
+        let sent: Vec<_> = answered.filter(|(state, _)| **state == FETCH_PRESENT).collect();
+        self.hasher.rename(domain, &mut actual, |at, it| {
+            sent.get(at).is_some_and(|(_, wanted)| **wanted == it)
+        });
         let mut states = view.states.to_vec();
         let mut matching = Vec::with_capacity(view.pages.len());
         let present = states.iter_mut().zip(&digests).filter(|(s, _)| **s == FETCH_PRESENT);

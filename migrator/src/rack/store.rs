@@ -1,11 +1,11 @@
 //! Locations of page contents in the guest memories of this host.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::RwLock;
-use rackferry_dedup_index::{ContentMap, Digest, Location, PAGE_SIZE, PageHasher};
+use rackferry_dedup_index::{ContentMap, Digest, DomainId, Location, PAGE_SIZE, PageHasher};
 
 use super::arena::{ARENA, Arena, KEPT, Open};
 use super::images::ImageStore;
@@ -34,6 +34,8 @@ struct Known {
     memory: Arc<GuestMemory>,
     /// Its VM runs: no session brings it contents any more.
     runs: bool,
+    /// That of its first contents. Those of other domains are not noted.
+    domain: OnceLock<DomainId>,
 }
 
 impl std::fmt::Debug for ContentStore {
@@ -131,7 +133,7 @@ impl ContentStore {
     /// Makes a guest's memory a place where content can lie.
     pub fn add_memory(&self, memory: Arc<GuestMemory>) -> u32 {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let known = Known { memory, runs: false };
+        let known = Known { memory, runs: false, domain: OnceLock::new() };
         self.memories.write().insert(id, known);
         id
     }
@@ -161,6 +163,26 @@ impl ContentStore {
         self.forget_scanned(id);
     }
 
+    /// The dedup domain that a memory offers its contents to; none before it has any.
+    pub fn domain(&self, id: u32) -> Option<DomainId> {
+        self.memories.read().get(&id)?.domain.get().copied()
+    }
+
+    /// Gives a memory another domain, and forgets all that lies in it. Takes as long as
+    /// [`ContentStore::remove_memory`].
+    pub fn change_domain(&self, id: u32, domain: DomainId) {
+        self.memories.write().entry(id).and_modify(|known| known.domain = domain.into());
+        self.map.remove_memory(id);
+        self.forget_scanned(id);
+    }
+
+    /// Those of all memories and images.
+    pub(super) fn domains(&self) -> HashSet<DomainId> {
+        let mut domains = self.images.domains();
+        domains.extend(self.memories.read().values().filter_map(|known| known.domain.get()));
+        domains
+    }
+
     /// Forgets what scans have found in a memory.
     pub fn forget_scanned(&self, id: u32) {
         if !self.scanned.is_empty() {
@@ -169,9 +191,9 @@ impl ContentStore {
     }
 
     /// Notes contents that a scan has found in a memory. False if there was no room for some.
-    pub fn insert_scanned(&self, memory: u32, entries: &[(Digest, u32)]) -> bool {
+    pub fn insert_scanned(&self, memory: u32, domain: DomainId, entries: &[(Digest, u32)]) -> bool {
         let refused = self.scanned.refused();
-        self.insert_into(&self.scanned, memory, entries);
+        self.insert_into(&self.scanned, memory, domain, entries);
         self.scanned.refused() == refused
     }
 
@@ -204,14 +226,21 @@ impl ContentStore {
     }
 
     /// Notes contents of a memory.
-    pub fn insert(&self, memory: u32, entries: &[(Digest, u32)]) {
-        self.insert_into(&self.map, memory, entries);
+    pub fn insert(&self, memory: u32, domain: DomainId, entries: &[(Digest, u32)]) {
+        self.insert_into(&self.map, memory, domain, entries);
     }
 
     /// Nothing is noted of a memory that was removed meanwhile: nothing would take it out again.
-    fn insert_into(&self, map: &ContentMap, memory: u32, entries: &[(Digest, u32)]) {
+    fn insert_into(
+        &self,
+        map: &ContentMap,
+        memory: u32,
+        domain: DomainId,
+        entries: &[(Digest, u32)],
+    ) {
         let memories = self.memories.read();
-        if memories.contains_key(&memory) {
+        if memories.get(&memory).is_some_and(|known| *known.domain.get_or_init(|| domain) == domain)
+        {
             map.insert_batch(memory, entries);
         }
     }
@@ -268,6 +297,16 @@ impl ContentStore {
         let views: Vec<&[u8; PAGE_SIZE]> = hashed.map(|(_, page)| page).collect();
         digests.clear();
         hasher.digest_batch(&views, digests);
+        let hashed: Vec<_> = found.iter().copied().filter(|i| !is_verified(*i)).collect();
+        let memory = |i: usize| locations[i].map(|place| place.memory);
+        let mut first = 0;
+        for run in hashed.chunk_by(|one, next| memory(*one) == memory(*next)) {
+            if let Some(domain) = memory(run[0]).and_then(|id| self.domain(id)) {
+                let digests = &mut digests[first..][..run.len()];
+                hasher.rename(domain, digests, |at, it| it == wanted[run[at]]);
+            }
+            first += run.len();
+        }
         let mut digests = digests.iter();
         let mut good = 0;
         for at in 0..found.len() {

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use rackferry_migrator_protocol::frame::{Ack, FromSource, FromTarget, Present};
 use rackferry_model::session;
+use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -96,6 +97,13 @@ impl Receiver {
             frames,
             writer,
         }
+    }
+
+    /// Whether the source deduplicates, as its first content shows.
+    pub fn watch_dedup(&mut self) -> oneshot::Receiver<bool> {
+        let (watcher, answer) = oneshot::channel();
+        self.applier.dedup_watcher = Some(watcher);
+        answer
     }
 
     /// Its pages are the blocks of a disk.

@@ -62,6 +62,7 @@ impl Contents {
         let pages: Vec<&[u8; PAGE_SIZE]> = data.as_chunks().0[..view.raw_pages].iter().collect();
         self.digests.clear();
         hasher.digest_batch(&pages, &mut self.digests);
+        hasher.rename(view.domain, &mut self.digests, |at, _| view.is_public(at));
         let ours = hasher.digest_of_digests(&self.digests);
         lap(&counters.hash_ns, start);
         if ours == root { Ok(()) } else { Err(ReceiveError::Digest { seq: view.seq }) }

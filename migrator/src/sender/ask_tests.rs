@@ -1,6 +1,6 @@
 //! Migrations to a rack that already has some contents. Real sockets, the session's own tasks.
 
-use rackferry_dedup_index::{Digest, PAGE_SIZE};
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::Holder;
 
 use super::similar::Departing;
@@ -28,7 +28,7 @@ fn running(rack: &Rack, pages: std::ops::Range<u32>) -> Arc<GuestMemory> {
             (rack.hasher.digest(&page(number)), number)
         })
         .collect();
-    assert!(rack.store.insert_scanned(id, &entries));
+    assert!(rack.store.insert_scanned(id, DomainId::SITE, &entries));
     memory
 }
 
@@ -57,8 +57,13 @@ pub(super) async fn carry(
     let (inputs, _inputs_queue) = mpsc::channel::<Heard>(SESSION_EVENTS);
     tokio::spawn(acks::run(near.0, flow.clone(), questions.clone(), orders.clone(), inputs));
     let claimant = Holder { host: target.own_host, session: SESSION };
-    let claiming =
-        Some(Claiming { rack: source.clone(), scope: Scope::Rack, crossing: CROSSING, claimant });
+    let claiming = Some(Claiming {
+        rack: source.clone(),
+        domain: DomainId::SITE,
+        scope: Scope::Rack,
+        crossing: CROSSING,
+        claimant,
+    });
     let counters = Arc::<Counters>::default();
     let reading = Arc::<Reading>::default();
     let bytes = std::io::Cursor::new(stream);

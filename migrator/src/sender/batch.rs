@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rackferry_dedup_index::{Digest, PAGE_SIZE, PageHasher};
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, PageHasher};
 use rackferry_migrator_protocol::frame::{BatchHead, Digests, Holder, MAX_BATCH_PAGES};
 use rackferry_migrator_protocol::session::shortage::Effort;
 
@@ -103,6 +103,10 @@ impl Batch {
         self.zeros
     }
 
+    pub fn set_domain(&mut self, domain: DomainId) {
+        self.head.set_domain(domain);
+    }
+
     /// Adds a page of zeros.
     pub fn zero(&mut self, block: u16, page: u32) {
         self.zeros += 1;
@@ -142,8 +146,16 @@ impl Batch {
     }
 
     /// Adds a page as content.
-    pub fn content(&mut self, (block, page): (u16, u32), (at, digest): (u32, Option<Digest>)) {
-        self.head.raw(block, page);
+    pub fn content(
+        &mut self,
+        (block, page): (u16, u32),
+        (at, digest): (u32, Option<Digest>),
+        is_public: bool,
+    ) {
+        match is_public {
+            true => self.head.public(block, page),
+            false => self.head.raw(block, page),
+        }
         self.raw.push(at);
         self.raw_digests.extend(digest);
     }

@@ -31,6 +31,7 @@ impl BatchBuilder {
         (at, content): (usize, &[u8; PAGE_SIZE]),
         claim: Option<(Digest, Option<Holder>)>,
         base: Option<Base<'_>>,
+        is_public: bool,
     ) {
         let at = at as u32;
         let digest = claim.map(|(digest, _)| digest);
@@ -45,7 +46,7 @@ impl BatchBuilder {
         {
             return;
         }
-        self.batch.content(id, (at, digest));
+        self.batch.content(id, (at, digest), is_public);
     }
 
     /// The batch at hand; the next one begins.

@@ -16,6 +16,8 @@ mod batch;
 mod batch_builder;
 #[cfg(test)]
 mod brake_tests;
+#[cfg(test)]
+mod domain_tests;
 pub mod emit;
 pub mod flow;
 pub mod lane;
@@ -33,6 +35,7 @@ pub(crate) mod stop_tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rackferry_dedup_index::DomainId;
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget, Holder, Lost};
 use rackferry_migrator_protocol::session::open::Hurry;
 use rackferry_model::{Compress, Dedup, MoveOptions};
@@ -78,19 +81,21 @@ pub struct Route {
 }
 
 impl Route {
-    /// By TCP, and without similar pages.
+    /// By TCP, and without similar pages. Without a `domain` nothing is deduplicated.
     pub fn new(
         rack: Arc<Rack>,
         pace: Arc<Pace>,
         options: &MoveOptions,
+        domain: Option<DomainId>,
         crossing: u64,
         claimant: Holder,
     ) -> Self {
-        let claiming = |scope| Claiming { rack: rack.clone(), scope, crossing, claimant };
+        let claiming =
+            |(scope, domain)| Claiming { rack: rack.clone(), domain, scope, crossing, claimant };
         Self {
-            claiming: Scope::of(options.dedup).map(claiming),
+            claiming: Scope::of(options.dedup).zip(domain).map(claiming),
             compress: options.compress,
-            asks: options.dedup == Dedup::Rack && rack.present.ceiling() > 0,
+            asks: domain.is_some() && options.dedup == Dedup::Rack && rack.present.ceiling() > 0,
             similar: None,
             lane: None,
             rack,

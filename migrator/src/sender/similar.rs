@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use rackferry_dedup_index::{Digest, Features, PAGE_SIZE};
+use rackferry_dedup_index::{Digest, DomainId, Features, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{Holder, SEED_BLOCK};
 use rackferry_migrator_protocol::stream::Item;
 use tokio::time::sleep;
@@ -103,6 +103,7 @@ impl Similar {
     /// block `ram`, if the VM has that. Later VMs find the others.
     pub fn bases(
         &mut self,
+        domain: DomainId,
         buf: &PageBuf,
         (ram, items): (Option<u16>, &[Item]),
         digests: &[Digest],
@@ -120,7 +121,7 @@ impl Similar {
         for (number, ((block, page, at), digest)) in pages.zip(digests).enumerate() {
             if is_ram(block) && answers.get(number).is_none_or(Option::is_none) {
                 numbers.push(number);
-                features.push(Features::of(buf.page(at)));
+                features.push(Features::of(buf.page(at)).within(domain));
                 sent.push((page, *digest, buf.page(at)));
             }
         }
@@ -141,6 +142,7 @@ impl Similar {
         let contents: Vec<&[u8; PAGE_SIZE]> = self.contents[..found.len()].iter().collect();
         self.digests.clear();
         self.rack.hasher.digest_batch(&contents, &mut self.digests);
+        self.rack.name(domain, &mut self.digests);
         let mut bases = vec![None; digests.len()];
         for (((number, found), content), digest) in found.iter().zip(contents).zip(&self.digests) {
             if found.is_still(digest) {

@@ -1,7 +1,7 @@
 //! VMs that follow a similar VM. Real sockets, the session's own tasks.
 
 use proptest::prelude::*;
-use rackferry_dedup_index::{Features, PAGE_SIZE};
+use rackferry_dedup_index::{DomainId, Features, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::Holder;
 use rackferry_migrator_protocol::stream::StreamWriter;
 
@@ -41,7 +41,7 @@ impl Before {
         let [source, target] = &racks;
         let digests: Vec<_> =
             pages.iter().map(|page| source.hasher.digest(page)).zip(0..).collect();
-        target.store.insert(target.store.add_memory(memories[1].clone()), &digests);
+        target.store.insert(target.store.add_memory(memories[1].clone()), DomainId::SITE, &digests);
         let holder = Holder { host: target.own_host, session: 99 };
         let vm = source.bases.begin(memories[0].clone(), holder);
         let features: Vec<_> = pages.iter().map(Features::of).collect();

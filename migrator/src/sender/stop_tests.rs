@@ -1,6 +1,6 @@
 //! A pause while a holder is silent. Real sockets, virtual time.
 
-use rackferry_dedup_index::{Digest, DomainKey, PAGE_SIZE};
+use rackferry_dedup_index::{Digest, DomainId, DomainKey, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{Hello, Holder, Role};
 use rackferry_migrator_protocol::stream::StreamWriter;
 use rackferry_tls::Admission;
@@ -97,8 +97,13 @@ async fn end_of_memory(stops: bool) -> Duration {
     let (inputs, _inputs_queue) = mpsc::channel::<Heard>(SESSION_EVENTS);
     tokio::spawn(acks::run(near.0, flow.clone(), Arc::default(), orders.clone(), inputs));
     let claimant = Holder { host: 1, session: SESSION };
-    let claiming =
-        Some(Claiming { rack: source, scope: Scope::Host, crossing: CROSSING, claimant });
+    let claiming = Some(Claiming {
+        rack: source,
+        domain: DomainId::SITE,
+        scope: Scope::Host,
+        crossing: CROSSING,
+        claimant,
+    });
     let stream = stream(PAGES);
     let reading = Arc::<Reading>::default();
     let counters = Arc::default();

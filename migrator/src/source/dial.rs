@@ -26,8 +26,9 @@ pub(super) async fn dial(
 ) -> Result<((conn::Framed, Marks), Greeting), conn::ConnError> {
     let options = &spec.options;
     let tls = rack.tls.as_ref();
-    let similar = options.dedup != Dedup::Off && options.compress != Compress::Off && has_memory;
-    let asks = options.dedup == Dedup::Rack && rack.present.ceiling() > 0;
+    let dedup = spec.domain.map_or(Dedup::Off, |_| options.dedup);
+    let similar = dedup != Dedup::Off && options.compress != Compress::Off && has_memory;
+    let asks = dedup == Dedup::Rack && rack.present.ceiling() > 0;
     let mut greeting = Greeting { asks, similar };
     loop {
         let Greeting { asks, similar } = greeting;
@@ -83,6 +84,7 @@ mod tests {
             greetings
         });
         let spec = SourceSpec {
+            domain: Some(rackferry_dedup_index::DomainId::SITE),
             has_devices: false,
             free_pages: Default::default(),
             session: 1,

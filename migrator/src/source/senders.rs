@@ -42,7 +42,8 @@ impl Senders {
         let rack = &parts.rack;
         let crossing = spec.crossing;
         let claimant = Holder { host: spec.target_host, session: spec.session };
-        let claiming = |scope| Claiming { rack: rack.clone(), scope, crossing, claimant };
+        let claiming =
+            |(scope, domain)| Claiming { rack: rack.clone(), domain, scope, crossing, claimant };
         let departing = parts.memory.clone().filter(|_| similar).and_then(|memory| {
             Departing::new(rack.clone(), memory, claimant)
                 .inspect_err(|error| warn!(id = %spec.migration_id, %error, "no similar pages"))
@@ -51,7 +52,7 @@ impl Senders {
         let route = |lane| Route {
             rack: rack.clone(),
             pace: parts.pace.clone(),
-            claiming: Scope::of(spec.options.dedup).map(claiming),
+            claiming: Scope::of(spec.options.dedup).zip(spec.domain).map(claiming),
             compress: spec.options.compress,
             asks,
             similar: departing.as_ref().map(|departing| Similar::new(departing, claimant.host)),

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use rackferry_dedup_index::DomainId;
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::MoveOptions;
 
@@ -39,6 +40,8 @@ pub struct SourceSpec {
     pub target_addr: String,
     /// How the VM is moved.
     pub options: MoveOptions,
+    /// The VM's dedup domain. Without one nothing is deduplicated.
+    pub domain: Option<DomainId>,
     /// Marks of its packets.
     pub dscp: Dscp,
     /// Devices migrate with the VM: it is not stopped before the target's QEMU has loaded their

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rackferry_dedup_index::{DomainKey, Holder};
+use rackferry_dedup_index::{DomainId, DomainKey, Holder};
 use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::memory::{GuestMemory, ProcessMemory};
 use rackferry_migrator::pace::Pace;
@@ -53,8 +53,13 @@ impl Hosts {
         let session = 1 + self.sessions.fetch_add(1, Ordering::Relaxed);
         let standby = self.stand_by(backup, far, session).await;
         let (claimant, pace) = (Holder { host: 2, session }, self.pace.clone());
-        let claiming =
-            Some(Claiming { rack: rack.clone(), scope: Scope::Rack, crossing: 1, claimant });
+        let claiming = Some(Claiming {
+            rack: rack.clone(),
+            domain: DomainId::SITE,
+            scope: Scope::Rack,
+            crossing: 1,
+            claimant,
+        });
         let (compress, similar, lane) = (Compress::Off, None, None);
         let route = Route { rack, pace, claiming, compress, asks: false, similar, lane };
         let socket = StreamSocket { uid: Some(NOBODY), ..StreamSocket::shared(vm.path("mirror")) };

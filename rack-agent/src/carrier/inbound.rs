@@ -45,6 +45,7 @@ pub(super) async fn receive(
     let mut meter = Meter::new(Side::Target);
     let memory = placed.as_ref().map(|placed| placed.id);
     let mut inbound = Inbound::start(call.into_framed(), rack.clone(), session, placed);
+    shared.peers.tenancy().arrives(&vm, inbound.watch_dedup());
     let arrival = Arrival { rack: rack.clone(), vm: vm.clone(), pid, session };
     shared.images.follow(arrival, &mut inbound, sockets::connect(to));
     let result = inbound.run(stream).await;

@@ -25,6 +25,7 @@ use crate::host::storage::Storage;
 use crate::metrics::{self, Fallback, Meter};
 use crate::migration::convert;
 use crate::migration::disks::race::LAP;
+use crate::rack::{Guest, Tenancy};
 use crate::vm::foreign::ForeignQemu;
 
 /// A migration waits so long for its rate and options.
@@ -108,7 +109,7 @@ impl CarriedMigration {
     }
 
     /// How the pages of a connection travel, once the coordinator has answered.
-    pub async fn route(&self, session: u64) -> Route {
+    pub async fn route(&self, session: u64, tenancy: &Arc<Tenancy>) -> Route {
         let mut order = self.order.subscribe();
         let left = ADMISSION.saturating_sub(self.began.elapsed());
         if timeout(left, order.wait_for(Option::is_some)).await.is_err() {
@@ -119,8 +120,20 @@ impl CarriedMigration {
         let (crossing, options) = order.borrow().map_or(usual, |it| (it.crossing, it.options));
         let host = self.peer.member.id.0;
         let claimant = Holder { host, session };
-        let route =
-            Route::new(self.rack.clone(), self.pace.clone(), &options, crossing.0, claimant);
+        let guest = Guest::foreign(&self.listener.name, &self.listener.uuid);
+        let is_ordered = order.borrow().is_some();
+        let domain = match is_ordered {
+            true => tenancy.leaves(&guest, options.dedup).await,
+            false => tenancy.of(&guest),
+        };
+        let route = Route::new(
+            self.rack.clone(),
+            self.pace.clone(),
+            &options,
+            domain,
+            crossing.0,
+            claimant,
+        );
         let similar = self.state.lock().departing.as_ref().map(|vm| Similar::new(vm, host));
         let is_used = route.claiming.is_some() && options.compress != Compress::Off;
         Route { similar: similar.filter(|_| is_used), ..route }

@@ -32,7 +32,7 @@ use crate::protection::Protector;
 use crate::rack::contents::Contents;
 use crate::rack::images::{Folders, Images};
 use crate::rack::rdma::Rdma;
-use crate::rack::{Memories, Peers, scan};
+use crate::rack::{Memories, Peers, Tenancy, scan};
 use crate::recovery::Recovery;
 use crate::vm::{Backends, Direct, VmManager};
 
@@ -82,7 +82,7 @@ impl Agent {
         let list = |tls: &Tls| ExpelledList::open(tls.clone(), &config.state_dir);
         let expelled = tls.as_ref().map(list).transpose()?;
         let config = Arc::new(config);
-        let peers = Peers::new(tls.clone(), config.dscp);
+        let peers = Peers::new(tls.clone(), config.dscp, Tenancy::open(&config.state_dir)?);
         let hooks = Arc::new(Hooks::open(config.hooks.as_ref(), &config.state_dir));
         let ports = Arc::new(Ports::new(vms.clone(), inputs.clone()));
         let preflight = Preflight::new(
@@ -98,8 +98,13 @@ impl Agent {
         let left_ceiling =
             if config.scan.cpu_percent > 0.0 { config.scan.left_mib << 20 } else { 0 };
         let memories = Memories::new(vms.clone(), peers.clone(), left_ceiling);
-        let images =
-            Images::new(&config.state_dir, config.images_index_bytes() > 0, config.has_images());
+        let images = Images::new(
+            &config.state_dir,
+            config.images_index_bytes() > 0,
+            config.has_images(),
+            peers.tenancy().clone(),
+            vms.clone(),
+        )?;
         let pipelines = Arc::default();
         let context = AgentContext {
             config,
@@ -161,11 +166,13 @@ impl Agent {
         tokio::spawn(keep_images(self.clone(), self.domains.0.clone()));
         let folders = Folders {
             paths: config.image_folders(),
+            public: config.scan.public_images.clone(),
             read_mib: config.scan.images_read_mib,
             policy: vms.supervisor().config.policy.clone(),
         };
         tokio::spawn(images.clone().report(vms, memories.clone(), self.contents.clone()));
         tokio::spawn(images.watch(folders, peers.clone(), memories.clone()));
+        tokio::spawn(memories.clone().keep_separate());
         scan::start(config.scan.cpu_percent, peers, memories, self.contents.clone())
     }
 
@@ -230,7 +237,7 @@ impl Agent {
             page_addr: config.page_addr().to_string(),
             memory_bytes: config.guest_memory_mib * MIB as u64,
             agent_version: crate::VERSION.to_owned(),
-            dedup_domains: false,
+            dedup_domains: true,
             boot: BootId::new(self.boot_id.as_str()),
             installation: Some(Installation::new(self.vms().installation())),
             vms: self.vm_reports().await,
@@ -278,6 +285,9 @@ impl Agent {
         let tls = self.peers().tls().cloned();
         // A host that does not scan asks no target either: one setting turns all of it off.
         let known = if config.scan.cpu_percent > 0.0 { config.scan.index_mib * MIB } else { 0 };
+        if !welcome.dedup_domains {
+            self.peers().tenancy().expect_no_table();
+        }
         let rack = self.peers().join(|| {
             let rack = Rack::new(welcome.host_id, &DomainKey(key), index, content, tls)
                 .with_arena(config.rdma.arena_pages())

@@ -263,6 +263,9 @@ impl Task {
                     }
                     (Ok(order), _)
                         if self.agent.carrier.as_ref().is_some_and(|it| it.obey(&order)) => {}
+                    (Ok(Order::DedupDomains(table)), _) => {
+                        self.agent.peers().tenancy().set_table(table);
+                    }
                     (Ok(Order::Duties(all)), _) => self.agent.protector.set_duties(all),
                     (Ok(Order::SetRate(id, rate)), _)
                         if self.agent.protector.set_rate(id, rate) => {}

@@ -132,7 +132,8 @@ async fn stand_by(
     };
     let placed = context.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
     let lane = context.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();
-    let receiver = Receiver::start(call.into_framed(), lane, rack, id.0, Some(placed));
+    let mut receiver = Receiver::start(call.into_framed(), lane, rack, id.0, Some(placed));
+    context.peers.tenancy().arrives(vm.name(), receiver.watch_dedup());
     let arriving = vm.arriving()?;
     let receive = async {
         let mut backup =

@@ -31,6 +31,7 @@ use super::{ProtectionContext, devices, offer};
 use crate::host::watchdog;
 use crate::metrics::{self, Fallback};
 use crate::peer::Address;
+use crate::rack::Guest;
 use crate::vm::{ReplicaNote, Vm};
 
 /// Longest that clients wait for a backup that makes no progress: in full mode, and in a planned
@@ -60,8 +61,26 @@ pub async fn send(
     tokio::select! {
         ended = replicate(session, duty, &vm, gate) => ended,
         failed = watchdog::guard() => failed,
+        failed = follow_domain(session) => failed,
         () = vm.died() => Err(anyhow!("its QEMU ended")),
     }
+}
+
+/// A VM that leaves its dedup domain stays protected, without dedup.
+async fn follow_domain(session: &Session) -> Result<Infallible> {
+    let tenancy = session.context.peers.tenancy();
+    let guest = Guest::own(session.vm.as_str());
+    let mut first = None;
+    let has_left = |_: &()| {
+        let now = tenancy.of(&guest);
+        first = first.or(now);
+        now != first
+    };
+    tenancy.changes().wait_for(has_left).await?;
+    info!(vm = guest.name, "it has left its dedup domain; this session shares no more");
+    let (rack, id) = (session.rack()?, session.id.0);
+    spawn_blocking(move || rack.bar(id)).await?;
+    pending().await
 }
 
 async fn replicate(
@@ -131,9 +150,16 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let framed = call.into_framed();
     let claimant = Holder { host: duty.peer.id.0, session: id.0 };
     let crossing = duty.crossing.0;
-    let claiming = Some(Claiming { rack: rack.clone(), scope: Scope::Rack, crossing, claimant });
+    let domain = peers.tenancy().of(&Guest::own(vm.name()));
+    let claiming = domain.map(|domain| Claiming {
+        rack: rack.clone(),
+        domain,
+        scope: Scope::Rack,
+        crossing,
+        claimant,
+    });
     let pace = session.pace.clone();
-    let asks = rack.present.ceiling() > 0;
+    let asks = domain.is_some() && rack.present.ceiling() > 0;
     let route = Route { rack, pace, claiming, compress: Compress::Zstd, asks, similar: None, lane };
     let note = ReplicaNote {
         session: id,

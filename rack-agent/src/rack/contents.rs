@@ -44,9 +44,21 @@ impl Hashed {
         hasher: &PageHasher,
         collector: Option<&mut Collector>,
     ) -> Result<(), MemoryError> {
+        self.read_named(memory, piece, hasher, |_| {}, collector)
+    }
+
+    /// The same, with digests that `name` turns into those of a dedup domain.
+    pub fn read_named(
+        &mut self,
+        memory: &GuestMemory,
+        piece: Range<u64>,
+        hasher: &PageHasher,
+        name: impl FnOnce(&mut [Digest]),
+        collector: Option<&mut Collector>,
+    ) -> Result<(), MemoryError> {
         self.buffer.resize((piece.end - piece.start) as usize, [0; PAGE_SIZE]);
         memory.read_stored(piece.start, self.buffer.as_flattened_mut())?;
-        self.hash(hasher, collector);
+        self.hash(hasher, name, collector);
         Ok(())
     }
 
@@ -62,17 +74,23 @@ impl Hashed {
         let mut numbers = Vec::new();
         let next = image.allocated(first, SEGMENT_BLOCKS as usize, &mut numbers)?;
         self.buffer = image.read(&numbers)?;
-        self.hash(hasher, Some(collector));
+        self.hash(hasher, |_| {}, Some(collector));
         Ok(next)
     }
 
-    fn hash(&mut self, hasher: &PageHasher, collector: Option<&mut Collector>) {
+    fn hash(
+        &mut self,
+        hasher: &PageHasher,
+        name: impl FnOnce(&mut [Digest]),
+        collector: Option<&mut Collector>,
+    ) {
         let Self { buffer, filled, digests } = self;
         filled.clear();
         filled.extend((0..buffer.len()).filter(|at| !is_zero(&buffer[*at])));
         let pages: Vec<&Page> = filled.iter().map(|at| &buffer[*at]).collect();
         digests.clear();
         hasher.digest_batch(&pages, digests);
+        name(digests);
         if let Some(collector) = collector {
             collector.add(buffer.len() - pages.len(), digests, &pages);
         }

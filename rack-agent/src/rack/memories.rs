@@ -1,5 +1,6 @@
 //! Guest memories of this host in which contents are looked up: running, arriving and departed VMs.
 
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -7,20 +8,26 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use parking_lot::Mutex;
+use rackferry_dedup_index::DomainId;
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::rack::{Rack, SCANNED};
 use rackferry_migrator::receiver::Placed;
 use rackferry_text::causes;
 use tokio::task::spawn_blocking;
-use tracing::{debug, info};
+use tokio::time::timeout;
+use tracing::{debug, error, info};
 
-use super::Peers;
+use super::tenancy::solitary;
+use super::{Guest, Peers};
 use crate::metrics::Fallback;
 use crate::vm::foreign::ForeignQemu;
 use crate::vm::{QemuProcess, Role, Vm, VmManager, VmState};
 
 /// A VM that has not come back after so long is not expected any more.
 const LEFT_LIMIT: Duration = Duration::from_secs(24 * 3600);
+
+/// A session may bring contents under a dedup domain that its VM has just left.
+const SEPARATE_EVERY: Duration = Duration::from_secs(1);
 
 /// The memories that this host's content store has.
 #[derive(Debug)]
@@ -34,6 +41,8 @@ pub struct Memories {
     /// Of QEMUs that a manager runs, by process.
     foreign: DashMap<u32, Foreign>,
     left: Mutex<Vec<Left>>,
+    /// Memories whose VMs had a dedup domain at the last look. Locked during a look.
+    listed: Mutex<HashSet<u32>>,
     /// Sessions under way.
     moving: AtomicUsize,
 }
@@ -49,7 +58,7 @@ struct Known {
 
 #[derive(Debug)]
 struct Foreign {
-    vm: String,
+    vm: Guest,
     /// None if it cannot be read.
     placed: Option<Placed>,
     /// Those that brought its contents.
@@ -63,6 +72,7 @@ struct Left {
     id: u32,
     memory: Arc<GuestMemory>,
     since: Instant,
+    domain: Option<DomainId>,
 }
 
 /// A session is under way as long as this is held.
@@ -86,11 +96,19 @@ pub struct Offered {
     pub pages: u64,
     /// The VM runs here; else it has moved away.
     pub runs: bool,
+    /// None: it is only sketched.
+    pub domain: Option<DomainId>,
 }
 
 impl Offered {
-    fn of(id: u32, vm: String, memory: &Arc<GuestMemory>, runs: bool) -> Self {
-        Self { id, vm, memory: Arc::downgrade(memory), pages: memory.pages(), runs }
+    fn of(
+        id: u32,
+        vm: String,
+        memory: &Arc<GuestMemory>,
+        runs: bool,
+        domain: Option<DomainId>,
+    ) -> Self {
+        Self { id, vm, memory: Arc::downgrade(memory), pages: memory.pages(), runs, domain }
     }
 }
 
@@ -103,6 +121,7 @@ impl Memories {
             known: DashMap::new(),
             foreign: DashMap::new(),
             left: Mutex::default(),
+            listed: Mutex::default(),
             moving: AtomicUsize::new(0),
         })
     }
@@ -121,6 +140,7 @@ impl Memories {
         let memories = self.clone();
         let mut entry = self.foreign.entry(qemu.pid()).or_insert_with(|| {
             let vm = qemu.name.clone();
+            let guest = Guest::foreign(&vm, &qemu.uuid);
             let memory = qemu
                 .memory()
                 .inspect_err(|why| Fallback::CarriedMemoryUnread.report(&vm, format!("{why:#}")));
@@ -137,7 +157,7 @@ impl Memories {
                     gone.sessions.into_iter().for_each(|session| rack.revoke(session));
                 });
             });
-            Foreign { vm, placed, sessions: Vec::new() }
+            Foreign { vm: guest, placed, sessions: Vec::new() }
         });
         entry.sessions.extend(session);
         entry.placed.clone()
@@ -205,13 +225,14 @@ impl Memories {
     pub fn readable(&self) -> Vec<String> {
         let own = self.running().filter(|vm| vm.memory().is_some()).map(|vm| vm.name().to_owned());
         let foreign = self.foreign.iter().filter(|it| it.placed.is_some());
-        own.chain(foreign.map(|it| it.vm.clone())).collect()
+        own.chain(foreign.map(|it| it.vm.name.clone())).collect()
     }
 
     /// Puts the memories of guests that run here into the content store. All that are there to be
     /// scanned, and the names of VMs whose memory this agent cannot read. Must be called inside a
     /// tokio runtime.
     pub fn offer_memories(self: &Arc<Self>, rack: &Rack) -> (Vec<Offered>, Vec<String>) {
+        let tenancy = self.peers.tenancy();
         let mut offered = Vec::new();
         let mut hidden = Vec::new();
         for vm in self.running() {
@@ -229,21 +250,71 @@ impl Memories {
                     id
                 }
             };
-            offered.push(Offered::of(id, name, &memory, true));
+            let domain = tenancy.of(&Guest::own(&name));
+            offered.push(Offered::of(id, name, &memory, true, domain));
         }
-        for it in self.foreign.iter().filter(|it| !self.known.contains_key(&it.vm)) {
+        for it in self.foreign.iter().filter(|it| !self.known.contains_key(&it.vm.name)) {
             match &it.placed {
-                Some(Placed { id, memory }) => {
-                    offered.push(Offered::of(*id, it.vm.clone(), memory, true))
-                }
-                None => hidden.push(it.vm.clone()),
+                Some(Placed { id, memory }) => offered.push(Offered::of(
+                    *id,
+                    it.vm.name.clone(),
+                    memory,
+                    true,
+                    tenancy.of(&it.vm),
+                )),
+                None => hidden.push(it.vm.name.clone()),
             }
         }
         self.drop_left(|left| left.since.elapsed() >= LEFT_LIMIT);
+        self.separate(rack);
         let left = self.left.lock();
-        let offer = |left: &Left| Offered::of(left.id, left.vm.clone(), &left.memory, false);
+        let offer =
+            |left: &Left| Offered::of(left.id, left.vm.clone(), &left.memory, false, left.domain);
         offered.extend(left.iter().map(offer));
         (offered, hidden)
+    }
+
+    /// Follows the dedup domains of VMs, also while scans rest, until the agent ends.
+    pub async fn keep_separate(self: Arc<Self>) {
+        let mut changes = self.peers.tenancy().changes();
+        loop {
+            let _ = timeout(SEPARATE_EVERY, changes.changed()).await;
+            let Some(rack) = self.peers.rack().cloned() else { continue };
+            let memories = self.clone();
+            if let Err(error) = spawn_blocking(move || memories.separate(&rack)).await {
+                error!(%error, "cannot withdraw contents from dedup domains");
+            }
+        }
+    }
+
+    /// Withdraws what memories offer to a domain that is not their VM's. Blocks.
+    fn separate(&self, rack: &Rack) {
+        let tenancy = self.peers.tenancy();
+        self.drop_left(|left| tenancy.of_remains(&left.vm, left.domain) != left.domain);
+        let mut listed = self.listed.lock();
+        let before = std::mem::take(&mut *listed);
+        let mut all: Vec<_> =
+            self.known.iter().map(|it| (it.id, Guest::own(it.key()), vec![it.session])).collect();
+        all.extend(
+            self.foreign.iter().filter_map(|it| {
+                Some((it.placed.as_ref()?.id, it.vm.clone(), it.sessions.clone()))
+            }),
+        );
+        for (id, guest, sessions) in all {
+            let offered = rack.store.domain(id);
+            let domain = tenancy.of(&guest);
+            listed.extend(domain.map(|_| id));
+            // A manager's VM arrives before the table has it. Until then its source's word holds.
+            let unlisted =
+                || tenancy.of_remains(&guest.name, offered.filter(|_| !before.contains(&id)));
+            let domain = domain.or_else(unlisted).unwrap_or_else(|| solitary(&guest.name));
+            if offered.is_some_and(|offered| offered != domain) {
+                rack.store.change_domain(id, domain);
+                rack.withdraw(id);
+                sessions.into_iter().filter(|it| *it != SCANNED).for_each(|it| rack.bar(it));
+                info!(vm = guest.name, "its contents are withdrawn from its last dedup domain");
+            }
+        }
     }
 
     /// The memory of a VM that is about to be released, if it is to be kept. Ordinary memory ends
@@ -273,13 +344,21 @@ impl Memories {
     /// Keeps the memory of a VM that has moved away, if the settings allow it.
     pub fn keep_left(&self, vm: &str, memory: Arc<GuestMemory>) {
         let Some(rack) = self.peers.rack() else { return };
-        if !self.may_keep(&memory) {
+        let tenancy = self.peers.tenancy();
+        let domain = tenancy.of_remains(vm, tenancy.take_left(vm));
+        if domain.is_none() || !self.may_keep(&memory) {
             return;
         }
         // A new number: what it holds has changed since it was scanned, and is scanned next.
         let id = rack.store.add_memory(memory.clone());
         debug!(vm, "its memory is kept in case it returns");
-        self.left.lock().push(Left { vm: vm.to_owned(), id, memory, since: Instant::now() });
+        self.left.lock().push(Left {
+            vm: vm.to_owned(),
+            id,
+            memory,
+            since: Instant::now(),
+            domain,
+        });
         self.make_room(0);
     }
 
@@ -344,6 +423,33 @@ mod tests {
 
     fn memory(bytes: u64) -> Arc<GuestMemory> {
         Arc::new(GuestMemory::create("rackferry-left", bytes, None).unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_memory_offers_only_to_the_present_domain_of_its_vm() {
+        let folder = tempfile::tempdir().unwrap();
+        let memories = memories(&folder).await;
+        let (rack, tenancy) = (memories.peers.rack().unwrap(), memories.peers.tenancy());
+        let id = rack.store.add_memory(memory(ROOM));
+        memories.memory_added("web", id, 3);
+        let offers = |domain: &str| {
+            let domain = DomainId::named(domain);
+            let digest = rackferry_dedup_index::Digest(domain.0);
+            rack.store.insert(id, domain, &[(digest, 0)]);
+            memories.separate(rack);
+            rack.store.knows(&[digest])[0]
+        };
+        memories.keep_left("old", memory(ROOM));
+        tenancy.separate(&[]);
+        assert!(offers("a"), "as its source has said");
+        assert_eq!(memories.left_bytes(), 0, "its tenant is unknown");
+        tenancy.separate(&[("web", "b")]);
+        assert_eq!(["a", "b", "a"].map(offers), [false, true, false]);
+        tenancy.leaves(&Guest::own("web"), rackferry_model::Dedup::Rack).await;
+        tenancy.separate(&[]);
+        assert_eq!(["b", "b"].map(offers), [false; 2]);
+        memories.keep_left("web", memory(ROOM));
+        assert_eq!(memories.offer_memories(rack).0[0].domain, Some(DomainId::named("b")));
     }
 
     /// VMs move for hours while a rack is emptied, and scans rest as long.

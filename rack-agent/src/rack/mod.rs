@@ -7,6 +7,8 @@ mod peers;
 pub mod rdma;
 pub(crate) mod sample;
 pub(crate) mod scan;
+mod tenancy;
 
 pub(crate) use memories::Memories;
 pub(crate) use peers::Peers;
+pub(crate) use tenancy::{Guest, Tenancy};

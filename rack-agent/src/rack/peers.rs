@@ -11,6 +11,7 @@ use rackferry_migrator_protocol::frame::{DISK_LANES, Role};
 use rackferry_model::MigrationId;
 use rackferry_tls::Tls;
 
+use super::Tenancy;
 use super::rdma::Rdma;
 use crate::peer::{Address, Call, CallError, Dialer, ExpectedCalls};
 
@@ -21,13 +22,20 @@ pub struct Peers {
     dscp: Dscp,
     joined: Arc<OnceLock<Joined>>,
     expected: Arc<ExpectedCalls>,
+    tenancy: Arc<Tenancy>,
 }
 
 type Joined = (Arc<Rack>, Option<Arc<Rdma>>);
 
 impl Peers {
-    pub fn new(tls: Option<Tls>, dscp: Dscp) -> Self {
-        Self { tls, dscp, joined: Arc::default(), expected: Arc::default() }
+    pub fn new(tls: Option<Tls>, dscp: Dscp, tenancy: Tenancy) -> Self {
+        Self {
+            tls,
+            dscp,
+            joined: Arc::default(),
+            expected: Arc::default(),
+            tenancy: tenancy.into(),
+        }
     }
 
     /// Calls another agent. Cancel safe.
@@ -42,6 +50,10 @@ impl Peers {
 
     pub fn expected(&self) -> &ExpectedCalls {
         &self.expected
+    }
+
+    pub fn tenancy(&self) -> &Arc<Tenancy> {
+        &self.tenancy
     }
 
     fn own_host(&self) -> Result<u32, CallError> {
@@ -91,7 +103,8 @@ impl Peers {
     /// Those of host 1, in a rack without TLS and RDMA.
     #[cfg(test)]
     pub fn welcomed() -> Self {
-        let peers = Self::new(None, Dscp::default());
+        let peers = Self::new(None, Dscp::default(), Tenancy::default());
+        peers.tenancy.expect_no_table();
         let key = rackferry_dedup_index::DomainKey([7; 32]);
         peers.join(|| (Arc::new(Rack::new(1, &key, 1 << 20, 1 << 20, None)), None));
         peers

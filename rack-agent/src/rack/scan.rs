@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use rackferry_agent_core::Moment;
 use rackferry_agent_core::scan::{Budget, Pass, Piece, Rota, Share, Turn, ZERO};
-use rackferry_dedup_index::{Digest, PAGE_SIZE};
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE};
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::stats::CpuMoment;
@@ -24,6 +24,7 @@ use tracing::{debug, info, warn};
 use super::contents::{Collector, Contents, Hashed};
 use super::memories::Offered;
 use super::sample::Sampling;
+use super::tenancy::solitary;
 use super::{Memories, Peers};
 use crate::metrics::{self, Fallback};
 
@@ -60,6 +61,7 @@ pub fn start(
         sample_pause: share.rest_after(SAMPLE_PER),
         sampled: Instant::now(),
         rota: Rota::default(),
+        public_version: 0,
         memories: Vec::new(),
         skipped: HashSet::new(),
         began: Instant::now(),
@@ -129,6 +131,7 @@ struct Scanner {
     sample_pause: Duration,
     sampled: Instant,
     rota: Rota,
+    public_version: u64,
     memories: Vec<(Offered, Known)>,
     /// VMs whose memory cannot be read, which was said.
     skipped: HashSet<String>,
@@ -177,6 +180,14 @@ impl Scanner {
         }
         self.skipped.retain(|vm| hidden.contains(vm));
         metrics::unscanned(self.skipped.len());
+        // A memory whose contents have other digests now is scanned like a new one.
+        let public = rack.public_version();
+        let is_public_same = std::mem::replace(&mut self.public_version, public) == public;
+        self.memories.retain(|(old, _)| {
+            offered.iter().any(|new| (new.id, new.domain) == (old.id, old.domain))
+                && (is_public_same || old.domain.is_none_or(|it| it == DomainId::SITE))
+        });
+        self.set_rota();
         let mut known: HashMap<u32, Known> =
             self.memories.drain(..).map(|(memory, known)| (memory.id, known)).collect();
         let with_known = |memory: Offered| {
@@ -189,6 +200,10 @@ impl Scanner {
             self.memories.iter().any(|(memory, known)| known.samples > 0 && memory.vm == vm)
         };
         self.contents.retain(runs);
+        self.set_rota();
+    }
+
+    fn set_rota(&mut self) {
         let size = |memory: &Offered| (memory.id, memory.pages as u32);
         let sizes: Vec<_> = self.memories.iter().map(|(memory, _)| size(memory)).collect();
         self.rota.set(&sizes);
@@ -282,7 +297,13 @@ impl Scanner {
         }
         let Scratch { hashed, prints, worth, entries } = &mut self.scratch;
         let pages = piece.first.into()..u64::from(piece.first + piece.pages);
-        if let Err(error) = hashed.read(&guest, pages, &rack.hasher, known.collector.as_mut()) {
+        let name = |digests: &mut [Digest]| match memory.domain {
+            Some(domain) => drop(rack.name(domain, digests)),
+            None => rack.hasher.rename(solitary(&memory.vm), digests, |_, _| false),
+        };
+        if let Err(error) =
+            hashed.read_named(&guest, pages, &rack.hasher, name, known.collector.as_mut())
+        {
             debug!(vm = memory.vm, error = %causes(&error), "not scanned");
             return;
         }
@@ -291,16 +312,21 @@ impl Scanner {
         prints.resize(piece.pages as usize, ZERO);
         filled.iter().zip(&*digests).for_each(|(at, digest)| prints[*at] = print(digest));
         self.rota.scanned(piece, prints, worth);
+        metrics::scanned(piece.pages as usize * PAGE_SIZE);
+        let Some(domain) = memory.domain else { return };
         let contents = filled.iter().zip(&*digests).filter(|(at, _)| worth[**at]);
         entries.clear();
         entries.extend(contents.map(|(at, digest)| (*digest, piece.first + *at as u32)));
-        known.refused |= !rack.store.insert_scanned(memory.id, entries);
+        known.refused |= !rack.store.insert_scanned(memory.id, domain, entries);
+        // It may have changed since the last look.
+        if rack.store.domain(memory.id) != Some(domain) {
+            return;
+        }
         digests.clear();
         digests.extend(entries.iter().map(|(digest, _)| *digest));
         for some in digests.chunks(MAX_CLAIM_DIGESTS) {
             self.handle.block_on(rack.announce(memory.id, some));
         }
-        metrics::scanned(piece.pages as usize * PAGE_SIZE);
     }
 
     fn over(&mut self, pass: &Pass) {
@@ -308,7 +334,9 @@ impl Scanner {
         let Some((memory, known)) = found.filter(|(m, _)| m.memory.strong_count() > 0) else {
             return;
         };
-        if pass.number == 1 {
+        if pass.number == 1 && memory.domain.is_none() && !self.peers.tenancy().is_off(&memory.vm) {
+            info!(vm = memory.vm, "only sketched: it has no dedup domain");
+        } else if pass.number == 1 {
             info!(vm = memory.vm, pages = pass.seen, "scanned for contents");
         } else {
             debug!(vm = memory.vm, ?pass, "scanned for contents again");

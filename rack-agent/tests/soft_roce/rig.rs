@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rackferry_agent::daemon::server;
 use rackferry_agent::rack::rdma::{Fabric, Rdma, Settings};
-use rackferry_dedup_index::{Digest, DomainKey, PAGE_SIZE};
+use rackferry_dedup_index::{Digest, DomainId, DomainKey, PAGE_SIZE};
 use rackferry_migrator::conn::{self, ConnError};
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::rack::{Fetched, Member, Rack};
@@ -115,7 +115,7 @@ impl Host {
             memory.write_page(at as u64, &page).unwrap();
             entries.push((self.rack.hasher.digest(&page), at as u32));
         }
-        self.rack.store.insert(id, &entries);
+        self.rack.store.insert(id, DomainId::SITE, &entries);
         memory
     }
 
@@ -127,7 +127,8 @@ impl Host {
     /// Gets pages of another host the way a session does; how many have come, each compared.
     pub async fn fetch(&self, holder: &Self, numbers: Range<u32>) -> u32 {
         let wanted = self.wanted(numbers.clone());
-        let fetched = self.rack.contents(&Default::default(), holder.number, wanted).await;
+        let fetched =
+            self.rack.contents(&Default::default(), holder.number, DomainId::SITE, wanted).await;
         assert_eq!(fetched.wanted.len(), numbers.len(), "each has an answer");
         self.compare(&fetched)
     }
@@ -135,7 +136,7 @@ impl Host {
     /// Reads pages of another host by RDMA alone; how many have come, each compared.
     pub async fn read(&self, holder: &Self, numbers: Range<u32>) -> u32 {
         let mut wanted = self.wanted(numbers);
-        self.compare(&self.rack.read(holder.number, &mut wanted).await)
+        self.compare(&self.rack.read(holder.number, DomainId::SITE, &mut wanted).await)
     }
 
     fn compare(&self, fetched: &Fetched) -> u32 {

@@ -3,7 +3,7 @@
 //! | offset | size | field |
 //! |---|---|---|
 //! | 0 | 8 | number of the batch in its session, rising by one |
-//! | 8 | 1 | flags: 1 = data is one zstd frame, 2 = root is valid, 4 = digests of the raw pages are there |
+//! | 8 | 1 | flags: 1 = data is one zstd frame, 2 = root is valid, 4 = digests of the raw pages are there, 8 = a dedup domain is named |
 //! | 9 | 3 | zero |
 //! | 12 | 4 | runs |
 //! | 16 | 4 | raw pages, at most [`MAX_BATCH_PAGES`] with the references |
@@ -11,13 +11,16 @@
 //! | 24 | 4 | holders, at most 256 |
 //! | 28 | 4 | bytes of data on the wire |
 //! | 32 | 16 | root: digest of the digests of the raw pages, in order |
-//! | 48 | 12 each | holders: host `u32`, session `u64` |
+//! | 48 | 48 | with flag 8: the dedup domain, 16 bytes; then one bit for each raw page, set if it is public |
+//! | | 12 each | holders: host `u32`, session `u64` |
 //! | | 12 each | runs: block `u16`, kind `u8`, zero `u8`, first page `u32`, pages `u32` |
 //! | | 16 each | digests of the references, in order |
 //! | | 1 each | which holder each reference names |
 //! | | 16 each | digests of the similar pages, in order |
 //! | | 16 each | digests of the raw pages, in order, if the flags say so: only between agents that have agreed upon it |
 //! | | | data: the raw pages, in order; then what differs in the similar ones |
+
+use rackferry_dedup_index::DomainId;
 
 use super::{Digest, FrameError, Holder, Put, Reader};
 
@@ -33,6 +36,10 @@ const RUN_LEN: usize = 12;
 const FLAG_ZSTD: u8 = 1;
 const FLAG_ROOT: u8 = 2;
 const FLAG_DIGESTS: u8 = 4;
+const FLAG_DOMAIN: u8 = 8;
+/// In the place of a root: the VM shares content, although these pages were not hashed.
+const UNHASHED: Digest = Digest([0xff; Digest::LEN]);
+const PUBLIC_LEN: usize = MAX_BATCH_PAGES / 8;
 
 /// What the pages of a run are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +93,9 @@ pub struct BatchHead {
     holder_of: Vec<u8>,
     similar: Vec<Digest>,
     raw: u32,
+    /// None without dedup.
+    domain: Option<DomainId>,
+    public: [u8; PUBLIC_LEN],
 }
 
 impl BatchHead {
@@ -97,6 +107,18 @@ impl BatchHead {
         self.holder_of.clear();
         self.similar.clear();
         self.raw = 0;
+        self.public = [0; PUBLIC_LEN];
+    }
+
+    /// The dedup domain of its digests.
+    pub fn set_domain(&mut self, domain: DomainId) {
+        self.domain = Some(domain);
+    }
+
+    /// As [`BatchHead::raw`], for public content.
+    pub fn public(&mut self, block: u16, page: u32) {
+        self.public[self.raw as usize / 8] |= 1 << (self.raw % 8);
+        self.raw(block, page);
     }
 
     /// No page at all.
@@ -202,11 +224,14 @@ impl BatchHead {
         assert!(self.raw_pages() + self.references() <= MAX_BATCH_PAGES, "a batch is too large");
         assert!(self.runs.len() <= MAX_RUNS, "a batch has too many runs");
         let (flag, root, sent) = match digests {
+            Digests::None if self.domain.is_some() && self.raw > 0 => (0, UNHASHED.0, &[][..]),
             Digests::None => (0, [0; Digest::LEN], &[][..]),
             Digests::Root(root) => (FLAG_ROOT, root.0, &[][..]),
             Digests::Sent(sent) => (FLAG_DIGESTS, [0; Digest::LEN], sent),
         };
-        let flags = flag | if zstd { FLAG_ZSTD } else { 0 };
+        // Older agents know only the site's domain.
+        let domain = self.domain.filter(|it| *it != DomainId::SITE);
+        let flags = flag | domain.map_or(0, |_| FLAG_DOMAIN) | if zstd { FLAG_ZSTD } else { 0 };
         out.put_u64(seq);
         out.extend_from_slice(&[flags, 0, 0, 0]);
         out.put_u32(self.runs.len() as u32);
@@ -215,6 +240,10 @@ impl BatchHead {
         out.put_u32(self.holders.len() as u32);
         out.put_u32(data_len as u32);
         out.extend_from_slice(&root);
+        if let Some(domain) = domain {
+            out.extend_from_slice(&domain.0);
+            out.extend_from_slice(&self.public);
+        }
         for h in &self.holders {
             out.put_holder(*h);
         }
@@ -239,12 +268,16 @@ pub struct BatchView<'a> {
     pub zstd: bool,
     /// Digest of the raw pages' digests.
     pub root: Option<Digest>,
+    /// Of all its digests that are not public.
+    pub domain: DomainId,
     pub raw_pages: usize,
     /// Those of them that came as deltas: they are whole once the target's own pages are added.
     pub deltas: usize,
     pub similar_pages: usize,
     /// The raw pages, and what differs in the similar ones; compressed or not.
     pub data: &'a [u8],
+    public: &'a [u8],
+    is_unhashed: bool,
     holders: &'a [u8],
     runs: &'a [u8],
     digests: &'a [u8],
@@ -260,7 +293,7 @@ impl<'a> BatchView<'a> {
         let mut r = Reader::new(payload);
         let seq = r.u64()?;
         let flags = r.u8()?;
-        let is_known = flags & !(FLAG_ZSTD | FLAG_ROOT | FLAG_DIGESTS) == 0;
+        let is_known = flags & !(FLAG_ZSTD | FLAG_ROOT | FLAG_DIGESTS | FLAG_DOMAIN) == 0;
         if !is_known || flags & FLAG_ROOT != 0 && flags & FLAG_DIGESTS != 0 || r.bytes(3)? != [0; 3]
         {
             return Err(FrameError::Value { field: "batch flags", value: flags.into() });
@@ -271,6 +304,10 @@ impl<'a> BatchView<'a> {
         let holders = limited(r.u32()?, MAX_HOLDERS)?;
         let data_len = r.u32()? as usize;
         let root = r.digest()?;
+        let (domain, public) = match flags & FLAG_DOMAIN {
+            0 => (DomainId::SITE, &[][..]),
+            _ => (DomainId(r.digest()?.0), r.bytes(PUBLIC_LEN)?),
+        };
         let holders_read = r.bytes(holders * HOLDER_LEN)?;
         let runs = r.bytes(runs * RUN_LEN)?;
         let pages = Pages::of(runs)?;
@@ -282,6 +319,9 @@ impl<'a> BatchView<'a> {
             raw_pages,
             deltas: pages.deltas as usize,
             similar_pages,
+            domain,
+            public,
+            is_unhashed: root == UNHASHED,
             holders: holders_read,
             runs,
             digests: r.bytes(refs * Digest::LEN)?,
@@ -318,6 +358,17 @@ impl<'a> BatchView<'a> {
             return Err(FrameError::Value { field: "references in runs", value: references });
         }
         Ok(())
+    }
+
+    /// Whether the source takes this raw page for public content.
+    pub fn is_public(&self, raw: usize) -> bool {
+        self.public.get(raw / 8).is_some_and(|bits| bits & (1 << (raw % 8)) != 0)
+    }
+
+    /// Whether the source's VM shares content. A batch of zeros does not show that.
+    pub fn has_dedup(&self) -> Option<bool> {
+        let has_some = self.root.is_some() || self.raw_digests.is_some() || self.references() > 0;
+        (has_some || self.raw_pages > 0).then_some(has_some || self.is_unhashed)
     }
 
     /// The runs, in order.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::{RwLock, RwLockReadGuard};
-use rackferry_dedup_index::{Digest, PAGE_SIZE, PageHasher};
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, PageHasher};
 
 pub use book::LeaseId;
 use book::{Book, Place};
@@ -255,13 +255,19 @@ impl ContentStore {
 
     /// Those of the contents whose slot has something else in it.
     fn damaged(&self, hasher: &PageHasher, suspects: &[Digest]) -> Vec<Digest> {
+        if suspects.is_empty() {
+            return Vec::new();
+        }
+        // A slot does not record its domain.
+        let mut domains = self.domains();
+        domains.insert(DomainId::SITE);
         let open = self.arena.read();
         let Some(arena) = &*open else { return Vec::new() };
         let is_damaged = |digest: &&Digest| {
             let Place::Slot(slot) = arena.book.find(digest) else { return false };
             let mut page = [0; PAGE_SIZE];
             let read = arena.memory.read_present(slot.into(), &mut page);
-            read.is_err() || hasher.digest(&page) != **digest
+            read.is_err() || !domains.iter().any(|domain| hasher.matches(*domain, &page, **digest))
         };
         suspects.iter().filter(is_damaged).copied().collect()
     }

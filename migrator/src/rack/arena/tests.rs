@@ -89,7 +89,7 @@ fn a_guests_content_is_leased_as_a_copy_that_the_guest_does_not_change() {
     let mut host = Host::new();
     let (guest, memory) = host.guest(0..16);
     let entries: Vec<_> = (0..16).map(|number| (host.digest(number), number)).collect();
-    host.store.insert(memory, &entries);
+    host.store.insert(memory, DomainId::SITE, &entries);
     guest.write_page(5, &page(99)).unwrap();
     // A kept one among them: answers are in the order of the request.
     host.keep(30..31);
@@ -133,7 +133,7 @@ fn an_arena_without_a_free_slot_leases_nothing_more() {
     host.keep(0..2);
     host.lease(ID, &[0, 1]);
     let (_guest, memory) = host.guest(7..8);
-    host.store.insert(memory, &[(host.digest(7), 0)]);
+    host.store.insert(memory, DomainId::SITE, &[(host.digest(7), 0)]);
     let other = LeaseId { request: 2, ..ID };
     assert_eq!(host.lease(other, &[7, 0]), [Leased::Full, Leased::Slot(0)]);
     host.store.lease_ended(&host.hasher, ID, &[]);
@@ -162,8 +162,8 @@ fn what_a_running_guest_has_overwritten_hides_no_other_copy() {
     let (guest, arrived) = host.guest(0..2);
     let (_other, scanned) = host.guest(0..2);
     let [one, two] = [0, 1].map(|number| (host.digest(number), number));
-    host.store.insert(arrived, &[one, two]);
-    host.store.insert_scanned(scanned, &[one]);
+    host.store.insert(arrived, DomainId::SITE, &[one, two]);
+    host.store.insert_scanned(scanned, DomainId::SITE, &[one]);
     guest.write_pages(0, &[page(8), page(9)]).unwrap();
     assert_eq!(host.find([0, 1]), [Found::Gone; 2], "nothing waits for what has come and gone");
     assert_eq!(host.find([0, 1]), [Found::Gone; 2]);
@@ -178,8 +178,8 @@ fn nothing_is_noted_of_a_memory_that_is_gone() {
     let host = Host::new();
     let (_guest, memory) = host.guest(0..1);
     host.store.remove_memory(memory);
-    host.store.insert(memory, &[(host.digest(0), 0)]);
-    host.store.insert_scanned(memory, &[(host.digest(0), 0)]);
+    host.store.insert(memory, DomainId::SITE, &[(host.digest(0), 0)]);
+    host.store.insert_scanned(memory, DomainId::SITE, &[(host.digest(0), 0)]);
     assert_eq!((host.store.len(), host.store.scanned()), (0, 0));
 }
 

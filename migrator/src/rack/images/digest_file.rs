@@ -43,10 +43,7 @@ impl DigestFile {
         Ok(entries.filter_map(|(entry, number)| Some((number, print(entry)?))).collect())
     }
 
-    pub(super) fn each_segment(
-        &self,
-        mut visit: impl FnMut(&[(u32, Fingerprint)]),
-    ) -> io::Result<()> {
+    pub fn each_segment(&self, mut visit: impl FnMut(&[(u32, Fingerprint)])) -> io::Result<()> {
         let mut at = 0;
         loop {
             at = match seek(&self.0, SeekFrom::Data(at)) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::BoxFuture;
-use rackferry_dedup_index::{Block, Digest, Fingerprint, Page};
+use rackferry_dedup_index::{Block, Digest, DomainId, Fingerprint, Page};
 use tokio::sync::mpsc;
 use tracing::warn;
 
@@ -49,7 +49,10 @@ pub(super) async fn run(
         }
         blocks.sort_unstable_by_key(|block| block.number);
         state.lock().images.entry(id).and_modify(|image| image.waiting_since = Some(since));
-        let digests = keep(&rack, &*reader, &blocks).await.unwrap_or_else(|error| {
+        let Some(domain) = state.lock().images.get(&id).and_then(|image| image.domain) else {
+            return;
+        };
+        let digests = keep(&rack, domain, &*reader, &blocks).await.unwrap_or_else(|error| {
             if !std::mem::replace(&mut has_warned, true) {
                 warn!(%error, "cannot read an image; sources send its blocks instead");
             }
@@ -75,10 +78,16 @@ pub(super) async fn run(
 }
 
 /// Keeps each block under the digest that it has now, so a changed one passes for nothing else.
-async fn keep(rack: &Rack, reader: &dyn BlockReader, wanted: &[Wanted]) -> io::Result<Vec<Digest>> {
+async fn keep(
+    rack: &Rack,
+    domain: DomainId,
+    reader: &dyn BlockReader,
+    wanted: &[Wanted],
+) -> io::Result<Vec<Digest>> {
     let blocks = reader.read(wanted.iter().map(|block| block.number).collect()).await?;
     let mut digests = Vec::with_capacity(blocks.len());
     rack.hasher.digest_batch(&blocks.iter().collect::<Vec<_>>(), &mut digests);
+    rack.hasher.rename(domain, &mut digests, |at, it| it == wanted[at].digest);
     rack.store.keep(&digests, &blocks).map_err(io::Error::other)?;
     Ok(digests)
 }

@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use rackferry_dedup_index::{
-    Block, BlockIndex, Digest, DigestBuildHasher, Fingerprint, PageHasher,
+    Block, BlockIndex, Digest, DigestBuildHasher, DomainId, Fingerprint, PageHasher,
 };
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
@@ -44,6 +44,8 @@ struct State {
 }
 
 struct Image {
+    /// None until it has blocks.
+    domain: Option<DomainId>,
     digests: Arc<DigestFile>,
     loads: mpsc::Sender<Load>,
     loading: HashSet<Digest, DigestBuildHasher>,
@@ -84,6 +86,7 @@ impl StoredImage {
         let id = state.last_image;
         let loader = tokio::spawn(loader::run(rack.clone(), id, reader, queue));
         let image = Image {
+            domain: None,
             digests: digests.clone(),
             loads,
             loading: HashSet::default(),
@@ -96,12 +99,23 @@ impl StoredImage {
     }
 
     /// Enters its digest file in the index. Blocks.
-    pub fn enter(&self) -> io::Result<()> {
+    pub fn enter(&self, domain: DomainId) -> io::Result<()> {
+        self.set_domain(domain);
         self.rack.store.images.enter(self.id, &self.digests)
     }
 
+    fn set_domain(&self, domain: DomainId) {
+        let images = &mut self.rack.store.images.0.lock().images;
+        images.entry(self.id).and_modify(|image| image.domain = Some(domain));
+    }
+
+    pub fn digests(&self) -> Arc<DigestFile> {
+        self.digests.clone()
+    }
+
     /// Notes blocks that were just written to it. Blocks.
-    pub fn add(&self, blocks: &[(u32, Fingerprint)]) -> io::Result<()> {
+    pub fn add(&self, domain: DomainId, blocks: &[(u32, Fingerprint)]) -> io::Result<()> {
+        self.set_domain(domain);
         let mut state = self.rack.store.images.0.lock();
         for &(number, print) in blocks {
             let block = Block { image: self.id, number };
@@ -130,6 +144,10 @@ impl ImageStore {
 
     pub fn count(&self) -> usize {
         self.0.lock().images.len()
+    }
+
+    pub(super) fn domains(&self) -> HashSet<DomainId> {
+        self.0.lock().images.values().filter_map(|image| image.domain).collect()
     }
 
     pub fn figures(&self) -> ImageFigures {

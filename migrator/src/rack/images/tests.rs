@@ -45,7 +45,7 @@ impl Host {
         let prints = self.0.hasher.fingerprints(&self.digests(0..blocks));
         file.write(&(0..).zip(prints).collect::<Vec<_>>()).unwrap();
         let image = StoredImage::new(self.0.clone(), file.into(), disk.clone());
-        image.enter().unwrap();
+        image.enter(DomainId::SITE).unwrap();
         (image, disk)
     }
 

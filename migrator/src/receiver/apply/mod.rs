@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_dedup_index::{Digest, PAGE_SIZE, xor};
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, xor};
 use rackferry_migrator_protocol::frame::{
     BatchView, FrameError, FromSource, Holder, Kind, Lost, RunKind,
 };
@@ -17,6 +17,7 @@ use rackferry_migrator_protocol::session::outstanding::{Outstanding, PageId, Ref
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::OwnedWriteHalf;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::changes::Changes;
@@ -83,6 +84,10 @@ type Reference = (PageId, ReferenceId, Digest, Holder);
 /// Applies frames in their order.
 pub struct Applier {
     session: u64,
+    /// The dedup domain that the source names in its batches.
+    pub(crate) domain: DomainId,
+    /// Is told once whether the source deduplicates.
+    pub(super) dedup_watcher: Option<oneshot::Sender<bool>>,
     pub(crate) placer: Placer,
     rack: Arc<Rack>,
     counters: Arc<Counters>,
@@ -126,6 +131,8 @@ impl Applier {
     ) -> Self {
         Self {
             session,
+            domain: DomainId::SITE,
+            dedup_watcher: None,
             interval: 0,
             refused: rack.store.refused(),
             placer: Placer::new(placed),
@@ -238,6 +245,13 @@ impl Applier {
             return Err(ReceiveError::Order { got: view.seq, expected: self.next_seq });
         }
         self.next_seq += 1;
+        self.domain = view.domain;
+        if let Some(has_dedup) = view.has_dedup()
+            && let Some(watcher) = self.dedup_watcher.take()
+        {
+            // The agent may be ending.
+            let _ = watcher.send(has_dedup);
+        }
         self.placer.interval = self.interval;
         self.ack_due = true;
         add(&self.counters.batches, 1);
@@ -367,6 +381,7 @@ impl Applier {
     ) -> Result<(), ReceiveError> {
         let mut ours = Vec::with_capacity(pages.len());
         self.rack.hasher.digest_batch(&pages.iter().collect::<Vec<_>>(), &mut ours);
+        self.rack.hasher.rename(self.domain, &mut ours, |at, it| it == digests[at]);
         if ours == digests { Ok(()) } else { Err(ReceiveError::Digest { seq }) }
     }
 
@@ -375,7 +390,7 @@ impl Applier {
         let start = CpuMoment::now();
         for (memory, entries) in &mut self.entries {
             if !entries.is_empty() {
-                self.rack.store.insert(*memory, entries);
+                self.rack.store.insert(*memory, self.domain, entries);
                 entries.clear();
             }
         }

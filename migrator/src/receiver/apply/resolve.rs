@@ -57,17 +57,22 @@ impl Applier {
         for first in (0..references.len()).step_by(PART) {
             let part = first..references.len().min(first + PART);
             let mut asked = [false; PART];
+            let mut wanted = [Digest::default(); PART];
             let mut read = 0;
-            for ((page, _, _, holder), asked) in references[part.clone()].iter().zip(&mut asked) {
+            for ((page, _, digest, holder), asked) in
+                references[part.clone()].iter().zip(&mut asked)
+            {
                 *asked = holder.session == self.session && self.placer.location(*page).is_some();
                 if *asked {
                     self.placer.read(*page, &mut self.in_place[read])?;
+                    wanted[read] = *digest;
                     read += 1;
                 }
             }
             let pages: [_; PART] = std::array::from_fn(|at| &self.in_place[at]);
             self.digests.clear();
             self.rack.hasher.digest_batch(&pages[..read], &mut self.digests);
+            self.rack.hasher.rename(self.domain, &mut self.digests, |at, it| it == wanted[at]);
             let mut next = 0;
             for (at, asked) in part.zip(asked) {
                 let (page, reference, digest, _) = references[at];
@@ -133,6 +138,7 @@ impl Applier {
         let contents: Vec<&[u8; PAGE_SIZE]> = changed.iter().map(|page| page.3).collect();
         self.digests.clear();
         self.rack.hasher.digest_batch(&contents, &mut self.digests);
+        self.rack.hasher.rename(self.domain, &mut self.digests, |at, it| it == changed[at].2);
         for (at, (page, reference, digest, content)) in changed.into_iter().enumerate() {
             if self.digests[at] != digest {
                 return Err(ReceiveError::Digest { seq: reference.seq });
@@ -152,7 +158,8 @@ impl Applier {
         mut content: [u8; PAGE_SIZE],
     ) -> Result<(), ReceiveError> {
         let digest = self.changes.take(&reference, &mut content);
-        let Some(digest) = digest.filter(|digest| self.rack.hasher.digest(&content) == *digest)
+        let Some(digest) =
+            digest.filter(|digest| self.rack.hasher.matches(self.domain, &content, *digest))
         else {
             return Err(ReceiveError::Digest { seq: reference.seq });
         };
@@ -251,7 +258,7 @@ impl Applier {
         for (lost, content) in view.entries().zip(pages) {
             let reference = ReferenceId { seq: lost.seq, index: lost.index };
             let Some((digest, _)) = self.open.get(&reference).copied() else { continue };
-            if self.rack.hasher.digest(content) != digest {
+            if !self.rack.hasher.matches(self.domain, content, digest) {
                 return Err(ReceiveError::Digest { seq: lost.seq });
             }
             self.settle_all(digest, content)?;
@@ -320,7 +327,7 @@ impl Applier {
             }
             for (host, wanted) in by_host {
                 for some in wanted.chunks(MAX_FETCH_DIGESTS) {
-                    if !fetches.begin(host, some) {
+                    if !fetches.begin(host, self.domain, some) {
                         some.iter().for_each(|(d, _)| self.wanted.postpone(d));
                     }
                 }

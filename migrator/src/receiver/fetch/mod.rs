@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use rackferry_dedup_index::Digest;
+use rackferry_dedup_index::{Digest, DomainId};
 use tokio::task::JoinSet;
 
 use crate::rack::{Fetched, Rack};
@@ -38,7 +38,7 @@ impl Fetches {
     }
 
     /// Asks a holder for contents in the background, if it has room: else gives false.
-    pub fn begin(&mut self, host: u32, wanted: &[(Digest, u64)]) -> bool {
+    pub fn begin(&mut self, host: u32, domain: DomainId, wanted: &[(Digest, u64)]) -> bool {
         if !self.has_room(host) {
             return false;
         }
@@ -46,7 +46,8 @@ impl Fetches {
         let rack = self.rack.clone();
         let counters = self.counters.clone();
         let wanted = wanted.to_vec();
-        self.tasks.spawn(async move { (host, rack.contents(&counters, host, wanted).await) });
+        self.tasks
+            .spawn(async move { (host, rack.contents(&counters, host, domain, wanted).await) });
         true
     }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use rackferry_dedup_index::{DomainKey, PAGE_SIZE};
+use rackferry_dedup_index::{DomainId, DomainKey, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{
     BatchHead, Digests, FETCH_ABSENT, FETCH_PRESENT, FromSource, Holder, Kind, Lost,
     MAX_BATCH_PAGES, encode_supply,
@@ -128,7 +128,7 @@ async fn references_that_a_neighbour_refuses_are_supplied_by_the_source() {
 async fn a_holder_alone_has_half_of_the_places_and_leaves_room_to_each_other() {
     let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
     let mut fetches = Fetches::new(rack, Arc::default());
-    let mut begun = |host| (0..).take_while(|_| fetches.begin(host, &[])).count();
+    let mut begun = |host| (0..).take_while(|_| fetches.begin(host, DomainId::SITE, &[])).count();
     assert_eq!([2, 3, 4, 5, 6].map(&mut begun), [8, 4, 2, 1, 1]);
     assert_eq!(begun(7), 0);
     while fetches.next().await.is_some() {}
@@ -164,6 +164,7 @@ impl Reads for Half {
         &'a self,
         rack: &'a Rack,
         holder: &'a Member,
+        _: DomainId,
         wanted: &'a mut Vec<(Digest, u64)>,
     ) -> BoxFuture<'a, Fetched> {
         assert_eq!(holder.id.0, HOST);

@@ -197,7 +197,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         parsed: Parsed,
         orders: &mut mpsc::Receiver<Order>,
     ) -> Result<(), ConnError> {
-        let Parsed { buf, items, digests, claims, asked, ram } = parsed;
+        let Parsed { buf, items, digests, public, claims, asked, ram } = parsed;
         let mut answers = match claims {
             // All of it is sent, and nothing waits for a shard or a holder.
             Some(_) if self.reading.is_straight() => Vec::new(),
@@ -214,10 +214,10 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             && !digests.is_empty()
             && self.compression.known.is_likely()
             && self.effort().is_some();
-        let mut bases = match &mut similar {
-            Some(similar) if is_worth_it => {
+        let mut bases = match (&mut similar, &self.claiming) {
+            (Some(similar), Some(Claiming { domain, .. })) if is_worth_it => {
                 let start = CpuMoment::now();
-                let bases = similar.bases(&buf, (ram, &items), &digests, &answers);
+                let bases = similar.bases(*domain, &buf, (ram, &items), &digests, &answers);
                 lap(&self.counters.similar_ns, start);
                 bases
             }
@@ -235,10 +235,11 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                 Item::Page { block, page, at } => {
                     let holder = answers.get(next).copied().flatten();
                     let claim = digests.get(next).map(|digest| (*digest, holder));
+                    let is_public = public.get(next) == Some(&true);
                     next += 1;
                     let base = bases.next().flatten();
                     let s = &mut self.scratch;
-                    s.page((block, page), (at, buf.page(at)), claim, base);
+                    s.page((block, page), (at, buf.page(at)), claim, base, is_public);
                     if s.batch.is_full() {
                         self.flush(&buf).await?;
                     }
@@ -367,6 +368,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             return Ok(());
         }
         let mut batch = self.scratch.take();
+        self.claiming.iter().for_each(|claiming| batch.set_domain(claiming.domain));
         let buf = buf.clone();
         let counters = self.counters.clone();
         add(&counters.raw_bytes, batch.sent() * PAGE_SIZE);

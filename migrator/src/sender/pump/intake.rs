@@ -110,8 +110,15 @@ impl Intake {
     /// Hashes the pages of a piece.
     pub(super) fn hash(&self, buf: Arc<PageBuf>, items: Vec<Item>) -> Parsed {
         self.flow.take(items.iter().filter_map(Item::page).count());
-        let mut parsed =
-            Parsed { buf, items, digests: Vec::new(), claims: None, asked: None, ram: None };
+        let mut parsed = Parsed {
+            buf,
+            items,
+            digests: Vec::new(),
+            public: Vec::new(),
+            claims: None,
+            asked: None,
+            ram: None,
+        };
         if let Some(claiming) = &self.claiming {
             let start = CpuMoment::now();
             let pages: Vec<&[u8; PAGE_SIZE]> = parsed
@@ -129,6 +136,10 @@ impl Intake {
         if let Some(recorder) = &self.recording {
             recorder.record(&parsed.buf, &parsed.items, &parsed.digests);
         }
+        // After the recorder: verify mode compares the site's digests.
+        if let Some(Claiming { rack, domain, .. }) = &self.claiming {
+            parsed.public = rack.name(*domain, &mut parsed.digests);
+        }
         parsed
     }
 
@@ -136,8 +147,11 @@ impl Intake {
     /// handed on in the order of their claims: the target treats content of this session as lost if
     /// its reference comes first.
     pub(super) async fn claim(&self, parsed: &mut Parsed) {
-        let Some(Claiming { rack, scope, crossing, claimant }) = &self.claiming else { return };
-        if !parsed.digests.is_empty() && !self.reading.is_straight() {
+        let Some(Claiming { rack, scope, crossing, claimant, .. }) = &self.claiming else { return };
+        if !parsed.digests.is_empty()
+            && !self.reading.is_straight()
+            && !rack.is_barred(claimant.session)
+        {
             let claim = rack.claim(*scope, *crossing, *claimant, &parsed.digests);
             parsed.claims = Some(timed(&self.counters.claim_ns, claim).await);
         }

@@ -7,7 +7,7 @@ mod position;
 
 use std::sync::Arc;
 
-use rackferry_dedup_index::Digest;
+use rackferry_dedup_index::{Digest, DomainId};
 use rackferry_migrator_protocol::frame::Holder;
 use rackferry_migrator_protocol::stream::{
     Blocks, ChannelParser, Item, MAX_LOOKAHEAD, StreamError, StreamParser,
@@ -39,6 +39,8 @@ pub struct Parsed {
     pub items: Vec<Item>,
     /// Digests of the `Page` items, in order; empty without dedup.
     pub digests: Vec<Digest>,
+    /// Which of them are of public content; may be empty.
+    pub public: Vec<bool>,
     /// Claims of those digests that are not zero pages, in order; none if all pages are to be sent.
     pub claims: Option<PendingClaims>,
     /// What the target was asked about them, if its answer is waited for.
@@ -52,7 +54,15 @@ impl Parsed {
     pub fn split_off(&mut self, at: usize) -> Self {
         let buf = self.buf.clone();
         let items = self.items.split_off(at);
-        Self { buf, items, digests: Vec::new(), claims: None, asked: None, ram: self.ram }
+        Self {
+            buf,
+            items,
+            digests: Vec::new(),
+            public: Vec::new(),
+            claims: None,
+            asked: None,
+            ram: self.ram,
+        }
     }
 }
 
@@ -89,6 +99,8 @@ impl PumpError {
 pub struct Claiming {
     /// The rack whose shards answer.
     pub rack: Arc<Rack>,
+    /// The VM's dedup domain.
+    pub domain: DomainId,
     /// Which shards.
     pub scope: Scope,
     /// The crossing of this evacuation.

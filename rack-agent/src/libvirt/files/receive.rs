@@ -33,6 +33,7 @@ use crate::migration::moves::AgentContext;
 use crate::migration::preflight::disks::bases;
 use crate::peer::{CallError, not_expected};
 use crate::policy;
+use crate::rack::Guest;
 use crate::vm::copies::{in_the_way, not_own};
 use crate::vm::{MigrationId, VmManager};
 
@@ -76,7 +77,8 @@ pub async fn receive_file(
     let _moving = memories.begins_to_move();
     let mut inbound = Box::new(Inbound::start(call.into_framed(), rack.clone(), session, None));
     let open = Arc::downgrade(&copy.file.lock().file);
-    images.follow_file(rack.clone(), session, &mut inbound, open, copy.path.clone());
+    let owner = (Guest::own(&offer.permit.vm), !offer.disk.sendable);
+    images.follow_file(rack.clone(), session, &mut inbound, open, copy.path.clone(), owner);
     let (near, far) = duplex(2 * PIECE_BYTES);
     // The source ends a permit only after its files are confirmed, and their connections closed.
     let carried = offer.ended.run_until_cancelled(Box::pin(inbound.run(near)));

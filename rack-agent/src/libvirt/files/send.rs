@@ -23,6 +23,7 @@ use crate::libvirt::Libvirt;
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::DiskCounters;
 use crate::peer::Address;
+use crate::rack::Guest;
 
 /// Writes that are not confirmed yet. The carrier bounds their bytes.
 const WRITES: usize = 64;
@@ -74,7 +75,9 @@ impl FileRoute<'_> {
         info!(%vm, path = file.path, bytes = original.header.takes, "a file is being copied");
         let _moving = self.context.memories.begins_to_move();
         let claimant = Holder { host: target.id.0, session };
-        let route = Route::new(rack.clone(), self.pace.clone(), options, crossing.0, claimant);
+        let domain = peers.tenancy().leaves(&Guest::own(vm.as_str()), options.dedup).await;
+        let route =
+            Route::new(rack.clone(), self.pace.clone(), options, domain, crossing.0, claimant);
         let outbound = Outbound::start(call.into_framed(), route).without_guest();
         let counters = outbound.counters();
         self.counters.add(counters.clone());

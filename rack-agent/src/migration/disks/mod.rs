@@ -46,6 +46,7 @@ use crate::migration::inputs::put_back;
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::{DiskCounters, MirroredDisks};
 use crate::peer::{Address, CallError, Purpose, not_expected};
+use crate::rack::Guest;
 use crate::rack::images::Arrival;
 use crate::vm::Vm;
 use answers::Answers;
@@ -232,7 +233,9 @@ impl DiskRoute {
         };
         let marks = call.take_marks();
         let claimant = Holder { host: target.id.0, session: session::of_disk(migration.0, number) };
-        let route = Route::new(rack.clone(), self.pace.clone(), options, crossing.0, claimant);
+        let domain = peers.tenancy().of(&Guest::own(self.order.vm.as_str()));
+        let route =
+            Route::new(rack.clone(), self.pace.clone(), options, domain, crossing.0, claimant);
         let outbound = Outbound::start(call.into_framed(), Route { lane, ..route });
         let counters = outbound.counters();
         let answers = Answers::default();

@@ -10,6 +10,7 @@ use rackferry_agent_core::{Act, Event, Preparation, Refusal, TargetEnd, What, pr
 use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::precedence::Precedence;
 use rackferry_migrator::target::{self, TargetOutcome, TargetParts, TargetSpec};
+use rackferry_model::Dedup;
 use rackferry_model::control::PrepareTarget;
 use rackferry_text::causes;
 use tokio::sync::mpsc;
@@ -61,6 +62,7 @@ pub async fn prepare(context: &AgentContext, order: &PrepareTarget) -> Event {
 
 async fn prepare_vm(context: &AgentContext, order: &PrepareTarget) -> anyhow::Result<()> {
     let spec = VmSpec::parse(&order.spec_toml)?;
+    context.peers.tenancy().set_off(order.vm.as_str(), order.options.dedup == Dedup::Off).await;
     if let Ok(vm) = context.vms.get(order.vm.as_str())
         && preparation(Some(&vm.facts().await), order.migration) == Preparation::Ready
     {

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use rackferry_agent_core::{Event, Mark, MigrationId, SourceWord};
+use rackferry_dedup_index::DomainId;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::sender::lane::Lane;
 use rackferry_migrator::sender::recorder::FreePages;
@@ -28,7 +29,7 @@ use crate::migration::hooks::{Begun, Note};
 use crate::migration::inputs::{Inputs, SESSION_QUEUE, put_back};
 use crate::migration::{console, convert, preflight};
 use crate::peer::Address;
-use crate::rack::Peers;
+use crate::rack::{Guest, Peers};
 use crate::spec::VmSpec;
 use crate::vm::{Side, Vm, VmManager, VmState};
 
@@ -246,7 +247,7 @@ fn seed(
 /// Moves a VM away: a source session, from its call to its last frame.
 pub async fn send(
     context: &AgentContext,
-    order: StartSource,
+    mut order: StartSource,
     pace: Arc<Pace>,
     suspended: Arc<Notify>,
     mut queue: mpsc::Receiver<source::Command>,
@@ -259,6 +260,9 @@ pub async fn send(
             return Event::SourceOver(id, Outcome::RolledBack(why_not(context, id, &why)).into());
         }
     };
+    let domain = context.peers.tenancy().leaves(&Guest::own(vm.name()), order.options.dedup).await;
+    // Only references can use seeded pages.
+    order.hold.iter_mut().for_each(|hold| hold.seed &= domain.is_some());
     let target = Address::from(&order.target);
     let release = release(context.clone(), id, vm.clone(), order.hold.map(|_| suspended));
     let (first, seed) = match is_seeded(context, &order, vm.spec()) {
@@ -275,7 +279,7 @@ pub async fn send(
                 return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
             }
         };
-    let spec = source_spec(context, &order, &vm, free_pages);
+    let spec = source_spec(context, &order, &vm, domain, free_pages);
     let _moving = context.memories.begins_to_move();
     let precedence = precedence(&vm);
     let lane = open_lanes(&context.peers, id, target, &mut pipelines).await;
@@ -323,6 +327,7 @@ fn source_spec(
     context: &AgentContext,
     order: &StartSource,
     vm: &Vm,
+    domain: Option<DomainId>,
     free_pages: FreePages,
 ) -> SourceSpec {
     let id = order.migration;
@@ -335,6 +340,7 @@ fn source_spec(
         target_name: order.target.host.to_string(),
         target_addr: order.target.page_addr.clone(),
         options: order.options,
+        domain,
         dscp: context.config.dscp,
         has_devices: vm.spec().migrating_devices() > 0,
         free_pages,

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use anyhow::{Result, bail};
 use futures::future::BoxFuture;
-use rackferry_dedup_index::{Digest, Page};
+use rackferry_dedup_index::{Digest, DomainId, Page};
 use rackferry_migrator::carrier::{Copied, Inbound};
 use rackferry_migrator::nbd::Client;
 use rackferry_migrator::rack::Rack;
@@ -19,7 +19,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use super::{ImageFile, Images, Known, READ_WITHIN};
+use super::owners::Audience;
+use super::{ImageFile, Images, Known, READ_WITHIN, identity};
 use crate::host::files::unless_missing;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::open_files::{self, OpenFile};
@@ -114,52 +115,70 @@ impl Images {
         let (digests, unfinished) = spawn_blocking(move || images.create()).await??;
         let reader = Arc::new(Arriving(Mutex::new(Source::Qemu(client))));
         let stored = StoredImage::new(arrival.rack.clone(), digests, reader.clone());
-        let (stored, samples) = index_blocks(&arrival.rack, stored, copied).await?;
+        let Indexed { stored, samples, domain } =
+            index_blocks(&arrival.rack, stored, copied).await?;
         let mut source = reader.0.lock().await;
         *source = Source::Closed;
-        let found = self.ask_about(arrival, move |it| file_with(it, &samples));
+        let found = self.ask_about(arrival, move |it| {
+            domain.map_or(Ok(None), |domain| file_with(it, domain, &samples))
+        });
         // A copy that was rolled back has none.
-        let Some((path, about)) = found.await? else {
+        let Some(((path, about), domain)) = found.await?.zip(domain) else {
             info!(vm = arrival.vm, "no file has the blocks of a copied disk");
             return Ok(());
         };
         *source = Source::File(ImageFile { storage: self.storage.clone(), path: path.clone() });
         drop(source);
+        let image = identity(&arrival.rack, &path, &about);
+        self.owners.lock().arrived(image, arrival.vm.clone(), Some(domain), true);
+        let audience = Audience::Domain(domain);
         let known = Known {
             stored: Some(stored),
             content: None,
-            digest_file: self.digest_file(&arrival.rack, &path, &about),
+            digest_file: self.digest_file(&arrival.rack, &path, &about, audience),
             modified: about.modified()?,
             since: Instant::now(),
+            audience: Some(audience),
+            about,
         };
         let images = self.clone();
         Ok(spawn_blocking(move || images.publish(path, known, unfinished)).await??)
     }
 }
 
-/// Indexes blocks until their copy ends. Also gives a sample of them.
+pub(super) struct Indexed {
+    stored: StoredImage,
+    samples: Vec<(u32, Digest)>,
+    /// None if no block came with a digest.
+    pub domain: Option<DomainId>,
+}
+
+/// Indexes blocks until their copy ends.
 pub(super) async fn index_blocks(
     rack: &Rack,
     mut stored: StoredImage,
     copied: &mut mpsc::Receiver<Copied>,
-) -> Result<(StoredImage, Vec<(u32, Digest)>)> {
+) -> Result<Indexed> {
+    let mut domain = None;
     let mut samples = Vec::new();
     let mut pieces = Vec::new();
     while copied.recv_many(&mut pieces, PIECES).await > 0 {
         let mut blocks = Vec::new();
         for piece in pieces.drain(..) {
-            let Copied::Blocks(more) = piece else { bail!("state_dir is too slow") };
+            let Copied::Blocks(named, more) = piece else { bail!("state_dir is too slow") };
+            domain = domain.or(more.first().map(|_| named));
             blocks.extend(more);
         }
+        let Some(domain) = domain else { continue };
         let (numbers, digests): (Vec<_>, Vec<_>) = blocks.iter().copied().unzip();
         let prints: Vec<_> = numbers.into_iter().zip(rack.hasher.fingerprints(&digests)).collect();
-        stored = spawn_blocking(move || stored.add(&prints).map(|()| stored)).await??;
+        stored = spawn_blocking(move || stored.add(domain, &prints).map(|()| stored)).await??;
         // Digests are random, so the smallest are spread over the disk.
         samples.extend(blocks.into_iter().min_by_key(|(_, digest)| digest.0));
         samples.sort_unstable_by_key(|(_, digest)| digest.0);
         samples.truncate(SAMPLES);
     }
-    Ok((stored, samples))
+    Ok(Indexed { stored, samples, domain })
 }
 
 /// Decrypted blocks must leave no trace on storage. libvirt names all disks of an incoming QEMU in
@@ -175,6 +194,7 @@ fn decrypts_disks(pid: u32) -> io::Result<bool> {
 /// The file that QEMU writes, and that has most of these blocks. Blocks.
 fn file_with(
     arrival: &Arrival,
+    domain: DomainId,
     samples: &[(u32, Digest)],
 ) -> io::Result<Option<(PathBuf, fs::Metadata)>> {
     let numbers: Vec<_> = samples.iter().map(|(number, _)| *number).collect();
@@ -184,8 +204,9 @@ fn file_with(
     for OpenFile { name, .. } in files.into_iter().filter(|file| file.is_written) {
         match Blocks::open(&name).and_then(|image| image.read(&numbers)) {
             Ok(blocks) => {
-                let digests = blocks.iter().map(|block| arrival.rack.hasher.digest(block));
-                let count = digests.zip(samples).filter(|(is, (_, was))| is == was).count();
+                let hasher = &arrival.rack.hasher;
+                let pairs = blocks.iter().zip(samples);
+                let count = pairs.filter(|(is, (_, was))| hasher.matches(domain, is, *was)).count();
                 best = best.max((count > 0).then_some((count, name)));
             }
             // QEMU also has devices and deleted files open.

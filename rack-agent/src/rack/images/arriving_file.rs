@@ -17,9 +17,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::arrival::index_blocks;
-use super::{Images, READ_WITHIN};
+use super::{Images, READ_WITHIN, identity};
 use crate::host::storage::{Storage, image};
 use crate::metrics::Fallback;
+use crate::rack::Guest;
 
 /// Longer than an evacuation takes.
 const SERVED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
@@ -51,18 +52,20 @@ impl BlockReader for ArrivingFile {
 
 impl ArrivingFile {
     /// Returns when the file is out of reach, has changed, or has served for long enough.
-    async fn outdated(&self) {
+    async fn outdated(&self, is_shared: impl Fn() -> bool) {
         let until = Instant::now() + SERVED_FOR;
         let look = async || self.storage.identity(&self.path).await.ok();
         let arrived = look().await;
-        while arrived.is_some() && Instant::now() < until && look().await == arrived {
+        while arrived.is_some() && is_shared() && Instant::now() < until && look().await == arrived
+        {
             sleep(LOOK_EVERY).await;
         }
     }
 }
 
 impl Images {
-    /// Indexes the file that `inbound` copies, and that is to get this path.
+    /// Indexes the file that `inbound` copies, and that is to get this path. It is a disk of the
+    /// VM, or else a base.
     pub fn follow_file(
         self: &Arc<Self>,
         rack: Arc<Rack>,
@@ -70,8 +73,10 @@ impl Images {
         inbound: &mut Inbound,
         open: Weak<File>,
         path: PathBuf,
+        (vm, is_disk): (Guest, bool),
     ) {
         let images = self.clone();
+        self.tenancy.arrives(&vm.name, inbound.watch_dedup());
         let file = Arc::new(ArrivingFile { storage: self.storage.clone(), open, path });
         let mut copied = inbound.watch_disk();
         tokio::spawn(async move {
@@ -81,6 +86,7 @@ impl Images {
                     return anyhow::Ok(None);
                 }
                 // Without a name: a later agent would take its numbers for those of the guest.
+                let images = images.clone();
                 let (digests, _) = spawn_blocking(move || images.create()).await??;
                 let stored = StoredImage::new(rack.clone(), digests, file.clone());
                 Ok(Some(index_blocks(&rack, stored, &mut copied).await?))
@@ -91,9 +97,18 @@ impl Images {
             });
             rack.session_closed(session);
             while copied.recv().await.is_some() {}
-            spawn_blocking(move || rack.revoke(session));
-            if let Some(_stored) = stored {
-                file.outdated().await;
+            let revoking = rack.clone();
+            spawn_blocking(move || revoking.revoke(session));
+            let domain = stored.as_ref().and_then(|it| it.domain);
+            // A failed copy has no file.
+            if let Ok(Some(path)) = images.storage.real(&file.path).await
+                && let Ok(about) = images.storage.metadata(&path).await
+            {
+                let image = identity(&rack, &path, &about);
+                images.owners.lock().arrived(image, vm.name.clone(), domain, is_disk);
+            }
+            if domain.is_some() {
+                file.outdated(|| images.tenancy.of(&vm) == domain).await;
             }
         });
     }

@@ -3,7 +3,9 @@
 
 mod arrival;
 mod arriving_file;
+mod owners;
 mod scan;
+mod sharing;
 mod sketches;
 
 use std::collections::HashMap;
@@ -16,21 +18,28 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, SystemTime};
 
+use anyhow::Context;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use rackferry_dedup_index::{PAGE_SIZE, Page, VmContent};
+use rackferry_dedup_index::{DomainId, PAGE_SIZE, Page, VmContent};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::rack::images::{BlockReader, DigestFile, StoredImage};
 use tempfile::TempPath;
 use tokio::time::Instant;
 
+use super::Tenancy;
+use crate::host::files::read_json;
 use crate::host::storage::Storage;
 use crate::host::storage::blocks::Blocks;
+use crate::vm::VmManager;
 pub use arrival::Arrival;
+use owners::{Audience, Owners};
 pub use scan::Folders;
 
 /// Some MiB of an image are read within this, or its storage counts as hung.
 const READ_WITHIN: Duration = Duration::from_secs(30);
+
+const OWNERS_FILE: &str = "image-owners.json";
 
 pub struct Images {
     /// Of the digest files.
@@ -44,12 +53,21 @@ pub struct Images {
     storage: Storage,
     /// Held for look-ups only.
     known: Mutex<HashMap<PathBuf, Known>>,
+    /// Locked after `known`.
+    owners: Mutex<Owners>,
+    /// From which the rack's public contents were read. Locked while that is done.
+    public: tokio::sync::Mutex<Vec<Arc<DigestFile>>>,
+    tenancy: Arc<Tenancy>,
+    vms: VmManager,
 }
 
 struct Known {
     /// None if it could not be read.
     stored: Option<StoredImage>,
     digest_file: PathBuf,
+    /// For which it was indexed; none once it has another.
+    audience: Option<Audience>,
+    about: Metadata,
     /// None until the scanner has read it.
     content: Option<Arc<VmContent>>,
     /// Of the image, before it was read.
@@ -64,16 +82,31 @@ impl std::fmt::Debug for Images {
 }
 
 impl Images {
-    pub fn new(state_dir: &Path, is_on: bool, has_some: bool) -> Arc<Self> {
+    pub fn new(
+        state_dir: &Path,
+        is_on: bool,
+        has_some: bool,
+        tenancy: Arc<Tenancy>,
+        vms: VmManager,
+    ) -> anyhow::Result<Arc<Self>> {
+        let file = state_dir.join(OWNERS_FILE);
+        let records = read_json(&file).with_context(|| {
+            format!("cannot read {}; delete it to forget who has used images", file.display())
+        })?;
+        let owners = Owners { records: records.unwrap_or_default(), ..Owners::default() };
         let folder = state_dir.join("digests");
-        Arc::new(Self {
+        Ok(Arc::new(Self {
             folder,
             is_on,
             is_quick: (is_on && has_some).into(),
             shared: Mutex::default(),
             storage: Storage::default(),
             known: Mutex::default(),
-        })
+            owners: owners.into(),
+            public: Default::default(),
+            tenancy,
+            vms,
+        }))
     }
 
     /// Takes the folders on shared storage that the rack reaches without the core (decision 94).
@@ -82,17 +115,19 @@ impl Images {
         *self.shared.lock() = Some(folders);
     }
 
-    /// Another file or dedup key gives another name. An image that is renamed in its folder keeps it.
-    fn digest_file(&self, rack: &Rack, image: &Path, about: &Metadata) -> PathBuf {
-        let mut name = blake3::Hasher::new();
-        name.update(&rack.hasher.digest(&[1; PAGE_SIZE]).0);
-        name.update(&about.ino().to_le_bytes());
-        // Numbers of inodes are used again.
-        let born =
-            about.created().ok().and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
-        name.update(&born.unwrap_or_default().as_nanos().to_le_bytes());
-        name.update(image.parent().unwrap_or(image).as_os_str().as_bytes());
-        self.folder.join(&name.finalize().to_hex()[..32])
+    fn digest_file(
+        &self,
+        rack: &Rack,
+        image: &Path,
+        about: &Metadata,
+        audience: Audience,
+    ) -> PathBuf {
+        let image = identity(rack, image, about);
+        self.folder.join(match audience {
+            Audience::Public => format!("{image}-public"),
+            Audience::Domain(DomainId::SITE) => image,
+            other => format!("{image}-{:032x}", u128::from_be_bytes(other.domain().0)),
+        })
     }
 
     /// A digest file that is deleted unless [`Self::publish`] gets it. Blocks.
@@ -129,6 +164,18 @@ impl Images {
         }
         Ok(())
     }
+}
+
+/// Another file or dedup key gives another name. An image that is renamed in its folder keeps it.
+fn identity(rack: &Rack, image: &Path, about: &Metadata) -> String {
+    let mut name = blake3::Hasher::new();
+    name.update(&rack.hasher.digest(&[1; PAGE_SIZE]).0);
+    name.update(&about.ino().to_le_bytes());
+    // Numbers of inodes are used again.
+    let born = about.created().ok().and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+    name.update(&born.unwrap_or_default().as_nanos().to_le_bytes());
+    name.update(image.parent().unwrap_or(image).as_os_str().as_bytes());
+    name.finalize().to_hex()[..32].to_owned()
 }
 
 /// Opened for each read, so that it can be deleted and its storage unmounted.

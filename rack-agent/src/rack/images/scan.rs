@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 use walkdir::WalkDir;
 
-use super::{ImageFile, Images, Known, READ_WITHIN, sketches};
+use super::owners::Audience;
+use super::{ImageFile, Images, Known, READ_WITHIN, identity, sharing, sketches};
 use crate::host::files::unless_missing;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::users::permitted;
@@ -48,6 +49,8 @@ const EXPANSION_MAX: u64 = 256;
 
 pub struct Folders {
     pub paths: Vec<PathBuf>,
+    /// Patterns of public images.
+    pub public: Vec<PathBuf>,
     /// Per second.
     pub read_mib: u64,
     /// Judges the folders of the inventory.
@@ -64,13 +67,15 @@ impl Images {
     ) {
         let start = SystemTime::now();
         let rack = loop {
-            // Without the shared folders, their digest files would be swept.
-            match peers.rack().filter(|_| self.shared.lock().is_some()) {
+            // Without the shared folders and the dedup domains, digest files would be swept.
+            match peers.rack().filter(|_| self.shared.lock().is_some() && self.tenancy.has_table())
+            {
                 Some(rack) => break rack.clone(),
                 None => sleep(MOMENT).await,
             }
         };
         folders.paths.retain(|_| self.is_on);
+        folders.public.retain(|_| self.is_on);
         let now = Instant::now();
         let mut scanner = Scanner {
             images: self.clone(),
@@ -78,6 +83,7 @@ impl Images {
             memories,
             folders,
             failed: HashSet::new(),
+            overlays: HashSet::new(),
             origins: HashMap::new(),
             paid_until: now,
             again_from: now,
@@ -89,6 +95,7 @@ impl Images {
             warn!(%error, "cannot delete unused digest files");
         }
         if scanner.images.is_on {
+            tokio::spawn(scanner.images.clone().keep_separate(scanner.rack.clone()));
             tokio::join!(tidy(scanner.rack.clone(), scanner.memories.clone()), scanner.run());
         }
     }
@@ -117,6 +124,8 @@ struct Scanner {
     folders: Folders,
     /// Paths whose failure was reported.
     failed: HashSet<PathBuf>,
+    /// Those that were refused as public.
+    overlays: HashSet<PathBuf>,
     /// The folder of the inventory in which an image was found.
     origins: HashMap<PathBuf, PathBuf>,
     /// When all reads so far would have ended at the rate.
@@ -133,9 +142,10 @@ impl Scanner {
                 sleep(LOOK_EVERY).await;
                 continue;
             };
-            let read = self.read(&path, &about).await;
+            let audience = self.images.audience(&self.rack, &path, &about);
+            let read = self.read(&path, &about, audience).await;
             if self.checked(&path, read).is_none() {
-                let known = self.known(&path, &about, None);
+                let known = self.known(&path, &about, audience, None);
                 let failed = Known { modified: SystemTime::UNIX_EPOCH, ..known };
                 self.images.known.lock().entry(path).or_insert(failed).since = Instant::now();
             }
@@ -166,7 +176,7 @@ impl Scanner {
 
     /// Lists the images, forgets those that are gone, and takes up digest files of earlier agents.
     async fn look(&mut self) -> HashMap<PathBuf, Metadata> {
-        let mut listed = HashMap::new();
+        let mut listed = self.list_public().await;
         for folder in self.folders.paths.clone() {
             let found = self.ask(&folder, |folder| permitted(|| list(folder))).await;
             listed.extend(self.checked(&folder, found).flatten().unwrap_or_default());
@@ -179,12 +189,12 @@ impl Scanner {
                 listed.insert(path, about);
             }
         }
+        let users = self.images.find_users().await;
+        let knows_users = self.checked("/proc".as_ref(), users).is_some();
         let mut paths: Vec<_> = self.images.known.lock().keys().cloned().collect();
         paths.retain(|path| !listed.contains_key(path));
-        let used: HashSet<_> = listed
-            .iter()
-            .map(|(path, about)| self.images.digest_file(&self.rack, path, about))
-            .collect();
+        let used: HashSet<_> =
+            listed.iter().map(|(path, about)| self.digest_file(path, about).1).collect();
         // A renamed image leaves the index before it is entered again.
         paths.extend(listed.keys().cloned());
         for path in paths {
@@ -195,9 +205,36 @@ impl Scanner {
                 self.checked::<()>(&path, Err(why));
             }
         }
+        self.images.owners.lock().forget_unseen();
         let known = self.images.known.lock();
         self.origins.retain(|path, _| listed.contains_key(path) || known.contains_key(path));
+        listed.retain(|_, _| knows_users);
         listed
+    }
+
+    async fn list_public(&mut self) -> HashMap<PathBuf, Metadata> {
+        let mut listed = HashMap::new();
+        for pattern in self.folders.public.clone() {
+            let found = self.ask(&pattern, |it| permitted(|| sharing::declared(it))).await;
+            for (path, about, is_overlay) in
+                self.checked(&pattern, found).flatten().unwrap_or_default()
+            {
+                if !is_overlay {
+                    listed.insert(path, about);
+                } else if self.overlays.insert(path.clone()) {
+                    let why = format!("{} is an overlay, and may be a VM's disk", path.display());
+                    Fallback::ImageNotPublic.report("", why);
+                }
+            }
+        }
+        let declared = listed.iter().map(|(path, about)| identity(&self.rack, path, about));
+        self.images.owners.lock().declared = declared.collect();
+        listed
+    }
+
+    fn digest_file(&self, path: &Path, about: &Metadata) -> (Audience, PathBuf) {
+        let audience = self.images.audience(&self.rack, path, about);
+        (audience, self.images.digest_file(&self.rack, path, about, audience))
     }
 
     async fn list_shared(&self, folder: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
@@ -218,29 +255,35 @@ impl Scanner {
         if about.is_none() && !is_withdrawn {
             about = self.ask(path, |path| permitted(|| fs::metadata(path))).await?;
         }
-        let name = about.as_ref().map(|about| self.images.digest_file(&self.rack, path, about));
-        if self.images.known.lock().get(path).map(|known| &known.digest_file) == name.as_ref() {
+        let (audience, name) = about.as_ref().map(|about| self.digest_file(path, about)).unzip();
+        if let Some(known) = self.images.known.lock().get_mut(path)
+            && (known.audience, Some(&known.digest_file)) == (audience, name.as_ref())
+            && let Some(about) = &about
+        {
+            known.about = about.clone();
             return Ok(());
         }
         let gone = self.images.known.lock().remove(path);
-        if let Some(Known { stored: Some(_), digest_file, .. }) = gone
+        if let Some(Known { digest_file, .. }) = gone
+            && name.as_ref() != Some(&digest_file)
             && !used.contains(&digest_file)
         {
             self.ask(&digest_file, |file| fs::remove_file(file)).await?;
             self.ask(&sketches::path(&digest_file), |file| fs::remove_file(file)).await?;
         }
-        let Some((about, name)) = about.zip(name) else { return Ok(()) };
+        let Some(((about, name), audience)) = about.zip(name).zip(audience) else { return Ok(()) };
         let Some(file) = self.ask(&name, |name| File::open(name)).await? else { return Ok(()) };
         let modified = file.metadata()?.modified()?;
-        let stored = self.enter(path, Arc::new(DigestFile(file))).await?;
+        let stored = self.enter(path, audience, Arc::new(DigestFile(file))).await?;
         let content = self.ask(&sketches::path(&name), sketches::load).await?.flatten();
-        let known = Known { modified, content, ..self.known(path, &about, Some(stored)) };
+        let known = Known { modified, content, ..self.known(path, &about, audience, Some(stored)) };
         self.images.known.lock().insert(path.to_owned(), known);
-        info!(image = %path.display(), "indexed");
+        log_indexed(path, audience);
         Ok(())
     }
 
-    /// A new image, or else the one that has been outdated for longest.
+    /// A new image, or else the one that has been outdated for longest. Public ones come first: the
+    /// digests of others depend on them.
     fn next(&self, listed: HashMap<PathBuf, Metadata>) -> Option<(PathBuf, Metadata)> {
         if self.folders.read_mib == 0 || self.memories.is_moving() {
             return None;
@@ -254,10 +297,13 @@ impl Scanner {
             })
         };
         let due = listed.into_iter().filter(is_due);
-        due.min_by_key(|(path, about)| (known.get(path).map(|known| known.since), about.blocks()))
+        due.min_by_key(|(path, about)| {
+            let is_private = self.images.audience(&self.rack, path, about) != Audience::Public;
+            (known.get(path).map(|known| known.since), is_private, about.blocks())
+        })
     }
 
-    async fn read(&mut self, path: &Path, about: &Metadata) -> Result<()> {
+    async fn read(&mut self, path: &Path, about: &Metadata, audience: Audience) -> Result<()> {
         let is_repeated = self.images.known.lock().contains_key(path);
         self.images.is_quick.store(!is_repeated, Relaxed);
         let pages = about.blocks() * 512 / PAGE_SIZE as u64;
@@ -273,7 +319,7 @@ impl Scanner {
             let rack = self.rack.clone();
             let file = digests.clone();
             let step = move |path: &Path| {
-                Ok((hash_segment(&rack, path, cursor, &file, &mut collector)?, collector))
+                Ok((hash_segment(&rack, audience, path, cursor, &file, &mut collector)?, collector))
             };
             let Some(((bytes, then), collected)) = self.ask(path, step).await? else {
                 return Ok(());
@@ -285,17 +331,28 @@ impl Scanner {
             metrics::image_scanned(bytes);
             self.rest_after(bytes, is_repeated).await;
         }
-        let known = self.known(path, about, Some(self.enter(path, digests).await?));
+        // A VM may have begun to write to it, or it was replaced.
+        self.images.find_users().await?;
+        let now = self.ask(path, |path| permitted(|| fs::metadata(path))).await?;
+        let name = self.images.digest_file(&self.rack, path, about, audience);
+        if now.is_none_or(|now| self.digest_file(path, &now).1 != name) {
+            return Ok(());
+        }
+        let known =
+            self.known(path, about, audience, Some(self.enter(path, audience, digests).await?));
         let content = Arc::new(collector.finish_image(true));
         let known = Known { content: Some(content.clone()), ..known };
         let file = sketches::path(&known.digest_file);
         spawn_blocking(move || sketches::store(&file, &content)).await??;
-        if !is_repeated {
-            info!(image = %path.display(), "indexed");
-        }
+
         let images = self.images.clone();
-        let path = path.to_owned();
-        Ok(spawn_blocking(move || images.publish(path, known, unfinished)).await??)
+        let image = path.to_owned();
+        spawn_blocking(move || images.publish(image, known, unfinished)).await??;
+        self.images.separate(&self.rack).await;
+        if !is_repeated {
+            log_indexed(path, audience);
+        }
+        Ok(())
     }
 
     async fn rest_after(&mut self, bytes: u64, is_repeated: bool) {
@@ -313,20 +370,42 @@ impl Scanner {
         }
     }
 
-    async fn enter(&self, path: &Path, digests: Arc<DigestFile>) -> io::Result<StoredImage> {
+    async fn enter(
+        &self,
+        path: &Path,
+        audience: Audience,
+        digests: Arc<DigestFile>,
+    ) -> io::Result<StoredImage> {
         let reader = ImageFile { storage: self.images.storage.clone(), path: path.to_owned() };
         let stored = StoredImage::new(self.rack.clone(), digests, Arc::new(reader));
-        spawn_blocking(move || stored.enter().map(|()| stored)).await?
+        spawn_blocking(move || stored.enter(audience.domain()).map(|()| stored)).await?
     }
 
-    fn known(&self, path: &Path, about: &Metadata, stored: Option<StoredImage>) -> Known {
+    fn known(
+        &self,
+        path: &Path,
+        about: &Metadata,
+        audience: Audience,
+        stored: Option<StoredImage>,
+    ) -> Known {
         Known {
             stored,
             content: None,
-            digest_file: self.images.digest_file(&self.rack, path, about),
+            digest_file: self.images.digest_file(&self.rack, path, about, audience),
+            audience: Some(audience),
+            about: about.clone(),
             modified: about.modified().unwrap_or(SystemTime::UNIX_EPOCH),
             since: Instant::now(),
         }
+    }
+}
+
+fn log_indexed(image: &Path, audience: Audience) {
+    match audience {
+        Audience::Nobody(_) => {
+            info!(image = %image.display(), "only sketched: it has no dedup domain")
+        }
+        _ => info!(image = %image.display(), "indexed"),
     }
 }
 
@@ -381,6 +460,7 @@ impl Cursor {
 /// Returns the bytes that were read, and where to go on. Blocks, in a thread of its own.
 fn hash_segment(
     rack: &Rack,
+    audience: Audience,
     path: &Path,
     cursor: Cursor,
     file: &DigestFile,
@@ -394,6 +474,10 @@ fn hash_segment(
     let (numbers, filled): (Vec<_>, Vec<_>) = filled.unzip();
     let mut digests = Vec::new();
     rack.hasher.digest_batch(&filled, &mut digests);
+    match audience {
+        Audience::Nobody(domain) => rack.hasher.rename(domain, &mut digests, |_, _| false),
+        _ => drop(rack.name(audience.domain(), &mut digests)),
+    }
     if !cursor.is_in_file(&image) {
         collector.add(blocks.len() - filled.len(), &digests, &filled);
     }

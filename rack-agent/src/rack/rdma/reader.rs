@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rackferry_dedup_index::{Digest, PAGE_SIZE};
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE};
 use rackferry_migrator::rack::{Fetched, Link, Member, Rack};
 use rackferry_migrator_protocol::frame::{
     ArenaRegion, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchRequest, Kind, LeaseAnswer,
@@ -105,6 +105,7 @@ impl Reader {
         &self,
         opened: &Opened,
         rack: &Rack,
+        domain: DomainId,
         wanted: &mut Vec<(Digest, u64)>,
     ) -> Result<Fetched, Fallback> {
         let fetching = self.connected(opened, rack).await?;
@@ -125,7 +126,7 @@ impl Reader {
         };
         let ended = LeaseEnd { request: leased.request, mismatches: Vec::new() };
         let pages = pages.inspect_err(|_| self.end(&ended))?;
-        let (fetched, mismatches) = take(rack, wanted, &leased.answers, &places, &pages);
+        let (fetched, mismatches) = take(rack, domain, wanted, &leased.answers, &places, &pages);
         // Contents are copied: the pages are free for the next READs.
         drop(pages);
         self.end(&LeaseEnd { mismatches, ..ended });
@@ -240,6 +241,7 @@ impl Reader {
 /// not match stay there, and are returned for the holder.
 fn take(
     rack: &Rack,
+    domain: DomainId,
     wanted: &mut Vec<(Digest, u64)>,
     answers: &[LeaseAnswer],
     places: &[(usize, RemoteSlot)],
@@ -248,6 +250,7 @@ fn take(
     let contents: Vec<&[u8; PAGE_SIZE]> = pages.iter().map(Slot::bytes).collect();
     let mut digests = Vec::with_capacity(contents.len());
     rack.hasher.digest_batch(&contents, &mut digests);
+    rack.hasher.rename(domain, &mut digests, |at, it| it == wanted[places[at].0].0);
     let mut states: Vec<Option<u8>> = answers
         .iter()
         .map(|answer| match answer {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use rackferry_agent_core::MigrationId;
-use rackferry_dedup_index::Digest;
+use rackferry_dedup_index::{Digest, DomainId};
 use rackferry_migrator::conn::{ConnError, Framed};
 use rackferry_migrator::rack::{Fetched, Member, Rack, Reads};
 use rackferry_migrator::receiver::lane::Awaited;
@@ -146,6 +146,7 @@ impl Reads for Rdma {
         &'a self,
         rack: &'a Rack,
         holder: &'a Member,
+        domain: DomainId,
         wanted: &'a mut Vec<(Digest, u64)>,
     ) -> BoxFuture<'a, Fetched> {
         Box::pin(async move {
@@ -154,7 +155,7 @@ impl Reads for Rdma {
                 return Fetched::default();
             };
             let reader = opened.reader(rack, holder);
-            reader.read(&opened, rack, wanted).await.unwrap_or_else(|why| {
+            reader.read(&opened, rack, domain, wanted).await.unwrap_or_else(|why| {
                 debug!(host = %holder.host, %why, "contents are fetched over the link");
                 metrics::rdma_fallback(why.label());
                 Fetched::default()
