@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use rackferry_model::HostName;
 use rackferry_model::manager::{
-    Listing, ManagedVm, ManagerAnswer, ManagerCall, ManagerError, VmStatus,
+    ListScope, Listing, ManagedVm, ManagerAnswer, ManagerCall, ManagerError, VmStatus,
 };
 use rackferry_model::name::is_received_name;
 use rackferry_model::rules::RuleBook;
@@ -26,7 +26,7 @@ pub type Result<T> = std::result::Result<T, ManagerError>;
 
 /// All calls block, and have a time limit.
 pub trait Manager: Send + Sync {
-    fn list(&self) -> Result<Listing>;
+    fn list(&self, scope: &ListScope) -> Result<Listing>;
     fn disable(&self, host: &HostName, disabled: bool) -> Result<()>;
     /// Returns once the manager has taken the request.
     fn start(&self, uuid: &str, source: &HostName, target: &HostName) -> Result<()>;
@@ -54,7 +54,7 @@ pub trait Manager: Send + Sync {
 pub fn call(manager: &dyn Manager, call: &ManagerCall) -> Result<ManagerAnswer> {
     let done = |()| ManagerAnswer::Done;
     let answer = match call {
-        ManagerCall::List => manager.list().and_then(checked_listing),
+        ManagerCall::List(scope) => manager.list(scope).and_then(checked_listing),
         ManagerCall::Disable { host, disabled } => manager.disable(host, *disabled).map(done),
         ManagerCall::Start { uuid, source, target, or_any_of } => {
             match or_any_of.first().and_then(|_| manager.start_among(uuid, source, or_any_of)) {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use rackferry_hook::Call;
 use rackferry_model::HostName;
 use rackferry_model::manager::ManagerError::{Refused, Unknown, Unmovable};
-use rackferry_model::manager::{Listing, VmStatus};
+use rackferry_model::manager::{ListScope, Listing, VmStatus};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -69,7 +69,7 @@ impl Program {
 }
 
 impl Manager for Program {
-    fn list(&self) -> Result<Listing> {
+    fn list(&self, _: &ListScope) -> Result<Listing> {
         self.ask("list", &json!({}))
     }
 

@@ -104,7 +104,10 @@ fn a_credential_is_found_however_it_is_given() {
         ),
         usual
     );
-    assert!(login(&[("clouds.yaml", CLOUDS)], "OS_REGION_NAME=west").1.contains("/public/west/"));
+    assert_eq!(login(&[("clouds.yaml", CLOUDS)], "OS_REGION_NAME=east"), usual);
+    let stub = Stub::new(|_| http::json(202, &""));
+    let error = start(&stub.nova(&[("clouds.yaml", CLOUDS)], "OS_REGION_NAME=west")).unwrap_err();
+    assert!(error.text().contains("OS_REGION_NAME is west"), "{error:?}");
 }
 
 #[test]
@@ -202,7 +205,8 @@ fn a_program_is_believed_only_if_its_answer_is_whole() {
     let (folder, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
     let program = Program { path: folder.path().join("driver"), runtime: runtime.handle().clone() };
     let vm = r#"{"name": "a", "uuid": "U", "host": "h", "memory_bytes": 1, "state": "running"}"#;
-    let (list, status) = (ManagerCall::List, ManagerCall::Status { uuid: "u".into() });
+    let (list, status) =
+        (ManagerCall::List(Default::default()), ManagerCall::Status { uuid: "u".into() });
     let cases = [
         (
             &status,

@@ -1,6 +1,9 @@
 //! Calls to the manager of a site's VMs, and its answers. The serde form is the JSON of a driver
 //! that is a program.
 
+use std::collections::BTreeSet;
+use std::fmt;
+
 use serde::Deserialize;
 
 use crate::{HostName, VmName, rules::RuleBook};
@@ -8,7 +11,7 @@ use crate::{HostName, VmName, rules::RuleBook};
 /// Hosts have the manager's names for them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ManagerCall {
-    List,
+    List(ListScope),
     /// Keeps new VMs off a host, or ends that.
     Disable {
         host: HostName,
@@ -33,6 +36,26 @@ pub enum ManagerCall {
         uuid: String,
         migration: String,
     },
+}
+
+/// What a list must have; a driver may list more. These hosts have the names of their agents.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct ListScope {
+    /// The hosts whose VMs are wanted.
+    pub hosts: BTreeSet<HostName>,
+    /// Those that this list may show to be empty, so that nothing remembered of them counts.
+    pub sources: BTreeSet<HostName>,
+    /// Work depends on this list. Otherwise a driver may spare its manager.
+    pub is_thorough: bool,
+    /// Only the hosts' names and states are wanted, perhaps beside another list.
+    pub is_without_vms: bool,
+}
+
+/// Logs name the call that has failed.
+impl fmt::Debug for ListScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} hosts", self.hosts.len())
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

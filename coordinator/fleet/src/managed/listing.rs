@@ -3,76 +3,127 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::manager::{
-    Listing, ManagedHost, ManagedHostState, ManagedVm, ManagerAnswer, ManagerCall,
+    ListScope, Listing, ManagedHost, ManagedHostState, ManagedVm, ManagerAnswer, ManagerCall,
 };
 use rackferry_model::{HostName, VmName};
 
-use super::{Answer, SECOND_NS};
+use super::Answer;
+use super::pace::{Pace, QUICK_NS};
 use crate::records::Moment;
 use crate::state::{KnownHost, Signal, State};
 
-const LIST_EVERY_NS: u64 = 10 * SECOND_NS;
-/// The pause after a list is so many times as long as the list took, up to a limit.
-const REST: u64 = 10;
-const REST_MAX_NS: u64 = 300 * SECOND_NS;
-/// No plan waits for a list that takes longer.
-const QUICK_NS: u64 = 4 * SECOND_NS;
 /// Hosts that are disabled or enabled at a time.
 const SWITCHED: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Lister {
-    due: Option<Moment>,
+    pace: Pace,
     /// Of the list that is under way.
     asked: Option<Moment>,
     /// Since when a plan waits for a list.
     pub(super) wanted: Option<Moment>,
-    /// The last list came within [`QUICK_NS`].
-    is_quick: bool,
     /// VMs, by UUID, of which something newer than that list is known.
     newer: BTreeSet<String>,
-    /// Hosts whose calls are under way. No list is: it could be older than their answers.
+    /// Hosts whose calls are under way. No list begins meanwhile.
     switching: BTreeSet<HostName>,
+    /// Those that got a call beside the list that is under way. It may be older than their answers.
+    switched: BTreeSet<HostName>,
+    /// While no list has come, the hosts alone are asked for, once for each list: these are those
+    /// still enabled, by the manager's names and the agents'.
+    enabled: Option<BTreeMap<HostName, HostName>>,
     /// Those that get no further call before the next list.
     tried: BTreeSet<HostName>,
     /// The agents' names of the manager's hosts.
     names: BTreeMap<HostName, HostName>,
     /// Hosts with agents at the last list.
-    hosts: usize,
+    hosts: BTreeSet<HostName>,
 }
 
 impl Lister {
     /// Something has changed without Rackferry.
     pub(super) fn hurry(&mut self) {
-        self.due = self.due.map(|due| Moment(due.0.saturating_sub(LIST_EVERY_NS)));
+        self.pace.hurry();
     }
 
     pub(super) fn want(&mut self, now: Moment) {
-        self.wanted = self.is_quick.then_some(now);
+        self.wanted = self.pace.would_be_quick(now).then_some(now);
     }
 
     pub(super) fn calls(&mut self, state: &State) -> Vec<ManagerCall> {
-        if self.asked.is_some() || !self.switching.is_empty() {
+        if !self.switching.is_empty() {
             return Vec::new();
         }
-        let wrong = state.manager.hosts.iter().filter(|(_, it)| !self.tried.contains(&it.name));
-        let wrong =
-            wrong.filter_map(|(host, it)| Some((it.name.clone(), switch(state, host, it.state)?)));
-        let wrong: Vec<_> =
-            wrong.take(if state.manager.silence().is_none() { SWITCHED } else { 0 }).collect();
-        let has_new_host = self.hosts != state.store.hosts().len();
-        let is_needed = self.wanted.is_some()
-            || state.store.evacuations().values().any(|it| state.needs_newer_list(it));
-        if wrong.is_empty() && (is_needed || has_new_host || self.due <= Some(state.now)) {
-            (self.asked, self.hosts) = (Some(state.now), state.store.hosts().len());
-            self.newer.clear();
-            return vec![ManagerCall::List];
+        let wrong = self.wrong_hosts(state);
+        if wrong.is_empty() {
+            let scope = self.next_list(state).or_else(|| self.hosts_alone(state));
+            return scope.map(ManagerCall::List).into_iter().collect();
         }
         self.switching.extend(wrong.iter().map(|(host, _)| host.clone()));
+        self.switched.extend(self.switching.iter().cloned());
+        self.enabled.iter_mut().for_each(|all| all.retain(|it, _| !self.switching.contains(it)));
         wrong.into_iter().map(|(host, disabled)| ManagerCall::Disable { host, disabled }).collect()
     }
 
+    /// The next hosts to disable or enable. Cordons wait neither for a list nor for its success.
+    fn wrong_hosts(&self, state: &State) -> Vec<(HostName, bool)> {
+        let known = state.manager.hosts.iter().map(|(ours, it)| (&it.name, ours, it.state));
+        let enabled = self.enabled.iter().flatten();
+        known
+            .chain(enabled.map(|(name, ours)| (name, ours, ManagedHostState::Enabled)))
+            .filter(|(name, ..)| !self.tried.contains(*name))
+            .filter_map(|(name, ours, is)| switch(state, ours, is).map(|to| (name.clone(), to)))
+            .filter(|(_, disabled)| *disabled || state.manager.silence().is_none())
+            .take(SWITCHED)
+            .collect()
+    }
+
+    fn next_list(&mut self, state: &State) -> Option<ListScope> {
+        if self.asked.is_some() {
+            return None;
+        }
+        let open = || state.store.evacuations().values().filter(|it| it.ended.is_none());
+        let is_needed = self.wanted.is_some()
+            || !self.hosts.iter().eq(state.store.hosts().keys())
+            || open().any(|it| state.needs_newer_list(it));
+        if !self.pace.is_due(state.now, is_needed) {
+            return None;
+        }
+        (self.asked, self.hosts) = (Some(state.now), state.store.hosts().keys().cloned().collect());
+        self.newer.clear();
+        self.switched.clear();
+        let is_silent = state.manager.silence().is_some();
+        let waiting = open().filter(|it| is_silent || state.needs_newer_list(it));
+        Some(ListScope {
+            hosts: self.hosts.clone(),
+            sources: waiting.flat_map(|it| it.source_hosts.iter().cloned()).collect(),
+            is_thorough: is_needed || open().next().is_some(),
+            is_without_vms: false,
+        })
+    }
+
+    /// A leader's first list may take minutes, or fail, and a cordon needs the manager's names.
+    fn hosts_alone(&mut self, state: &State) -> Option<ListScope> {
+        let is_needed = self.enabled.is_none()
+            && self.names.is_empty()
+            && state.manager.silence().is_some()
+            && self.asked.is_none_or(|asked| state.now.since(asked) > QUICK_NS)
+            && state.store.hosts().values().any(|it| it.cordoned);
+        is_needed.then(|| {
+            self.enabled = Some(BTreeMap::new());
+            ListScope { is_without_vms: true, ..ListScope::default() }
+        })
+    }
+
     pub(super) fn answered(&mut self, state: &mut State, call: &ManagerCall, answer: Answer) {
+        if let ManagerCall::List(ListScope { is_without_vms: true, .. }) = call {
+            if let (Ok(ManagerAnswer::Listing(all)), Some(enabled)) = (answer, &mut self.enabled) {
+                *enabled = pair(all.hosts.iter().map(|it| &it.name), state.store.hosts().keys());
+                for host in all.hosts.iter().filter(|it| it.state != ManagedHostState::Enabled) {
+                    enabled.remove(&host.name);
+                }
+            }
+            return;
+        }
         if let ManagerCall::Disable { host, disabled } = call {
             self.switching.remove(host);
             let Some(known) = self.names.get(host).and_then(|it| state.manager.hosts.get_mut(it))
@@ -94,12 +145,12 @@ impl Lister {
             }
             return;
         }
-        state.manager.listed_at = self.asked;
-        self.wanted.take_if(|since| Some(*since) <= self.asked);
-        let took =
-            self.asked.take().filter(|_| answer.is_ok()).map_or(0, |asked| state.now.since(asked));
-        self.is_quick = answer.is_ok() && took <= QUICK_NS;
-        self.due = Some(Moment(state.now.0 + (took * REST).clamp(LIST_EVERY_NS, REST_MAX_NS)));
+        state.manager.listed_at = self.asked.filter(|_| self.switched.is_empty());
+        self.wanted.take_if(|since| answer.is_err() || Some(*since) <= self.asked);
+        let took = self.asked.take().map_or(0, |asked| state.now.since(asked));
+        self.pace.answered(state.now, took, answer.is_err());
+        self.tried.clear();
+        self.enabled = None;
         let down = state.manager.down.clone();
         let listed = match answer {
             Ok(ManagerAnswer::Listing(listing)) => {
@@ -127,7 +178,6 @@ impl Lister {
     }
 
     fn take(&mut self, state: &mut State, Listing { hosts, vms }: Listing) {
-        self.tried.clear();
         self.take_hosts(state, hosts);
         state.store.hosts().keys().for_each(|host| state.unpublished.host(host));
         state.outbox.publish = true;
@@ -145,7 +195,9 @@ impl Lister {
     }
 
     fn take_hosts(&mut self, state: &mut State, hosts: Vec<ManagedHost>) {
-        self.names = pair(hosts.iter().map(|host| &host.name), state.store.hosts().keys());
+        // The list may lack the VMs of a host that has joined since.
+        let asked = state.store.hosts().keys().filter(|host| self.hosts.contains(*host));
+        self.names = pair(hosts.iter().map(|host| &host.name), asked);
         let mut before = std::mem::take(&mut state.manager.hosts);
         state.manager.without_agent.clear();
         for ManagedHost { name, state: its, arriving, leaving } in hosts {
@@ -153,6 +205,8 @@ impl Lister {
                 state.manager.without_agent.push(name);
                 continue;
             };
+            let is_outdated = self.switched.contains(&name) && its != ManagedHostState::Down;
+            let its = before.get(ours).filter(|_| is_outdated).map_or(its, |known| known.state);
             let failure = switch(state, ours, its).and_then(|_| before.remove(ours)?.failure);
             state
                 .manager

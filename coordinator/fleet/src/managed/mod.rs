@@ -10,6 +10,7 @@
 mod carriers;
 mod delegation;
 mod listing;
+mod pace;
 mod rules;
 mod verdict;
 mod vetoes;

@@ -156,3 +156,33 @@ fn a_check_names_what_it_cannot_know() {
     cloud.desk.handle(Event::Disconnected(Connection(1)));
     assert_eq!(unknown(&cloud), 1, "the agent's list");
 }
+
+#[test]
+fn a_cordon_overtakes_a_list_which_then_neither_undoes_it_nor_ends_the_evacuation() {
+    let mut cloud = Cloud::new(0, WORKS);
+    cloud.desk.fleet.want_listing(cloud.desk.now, &mut Vec::new());
+    let list = cloud.desk.ask(|fleet, now, out| fleet.manager_tasks(now, out)).remove(0);
+    let old = cloud.answer(&list.call);
+    let id = cloud.evacuate(2);
+    assert_eq!(cloud.hosts[0].state, ManagedHostState::Cordoned);
+    cloud.desk.ask(|fleet, now, out| fleet.manager_answered(&list, old, now, out));
+    let next = cloud.desk.ask(|fleet, now, out| fleet.manager_tasks(now, out));
+    let reads_source = |call: &_| matches!(call, ManagerCall::List(it) if it.sources.len() == 1);
+    assert!(next.iter().any(|it| reads_source(&it.call)) && !cloud.has_ended(id), "{next:?}");
+}
+
+#[test]
+fn a_cordon_needs_no_list_of_vms() {
+    for knows_hosts in [true, false] {
+        let mut cloud = Cloud::new(1, WORKS);
+        let hosts = cloud.hosts.clone();
+        cloud.hosts.retain(|_| knows_hosts);
+        cloud.pass(11);
+        cloud.hosts = hosts;
+        cloud.fails = |call| matches!(call, ManagerCall::List(it) if !it.is_without_vms);
+        cloud.pass(11);
+        cloud.desk.cordon("a", true);
+        cloud.pass(2);
+        assert_eq!(cloud.hosts[0].state, ManagedHostState::Cordoned);
+    }
+}

@@ -104,7 +104,7 @@ impl Cloud {
     fn answer(&mut self, call: &ManagerCall) -> Result<ManagerAnswer, ManagerError> {
         match call {
             _ if (self.fails)(call) => return Err(ManagerError::Unknown("timed out".into())),
-            ManagerCall::List => {
+            ManagerCall::List(_) => {
                 let (hosts, vms) = (self.hosts.clone(), self.vms.clone());
                 return Ok(ManagerAnswer::Listing(Listing { hosts, vms }));
             }

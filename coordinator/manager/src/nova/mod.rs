@@ -1,17 +1,20 @@
 //! OpenStack Nova as the manager. A server's id is its VM's name: display names are not unique.
 
 mod cloud;
+mod login;
+mod mirror;
+mod pages;
 mod records;
 mod session;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use rackferry_model::HostName;
 use rackferry_model::manager::ManagerError::{Refused, Unavailable, Unknown, Unmovable};
 use rackferry_model::manager::{
-    Listing, ManagedHostState, ManagedMigration, ManagedMigrationState, VmStatus,
+    ListScope, Listing, ManagedHostState, ManagedMigration, ManagedMigrationState, VmStatus,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -19,34 +22,44 @@ use ureq::http::Response;
 
 use crate::{MIGRATIONS, Manager, Result};
 pub use cloud::Sources;
+use login::Login;
+use mirror::{Mirror, Outdated};
 use records::{CORDONED, Migration, Server, Service, is_lasting_refusal};
 use session::{Session, message};
 
 pub struct Nova {
     sources: Sources,
-    session: Mutex<Option<Arc<Session>>>,
+    clock: Box<dyn Fn() -> Instant + Send + Sync>,
+    login: Mutex<Login>,
+    /// Only lists wait for it.
+    mirror: Mutex<Mirror>,
+    outdated: Mutex<Outdated>,
 }
 
 impl Nova {
     /// The files are read at each login, so a new credential needs no restart.
     pub fn new(sources: Sources) -> Self {
-        Self { sources, session: Mutex::default() }
+        Self::with_clock(sources, Instant::now)
+    }
+
+    pub fn with_clock(
+        sources: Sources,
+        clock: impl Fn() -> Instant + Send + Sync + 'static,
+    ) -> Self {
+        let (login, mirror, outdated) = Default::default();
+        Self { sources, clock: Box::new(clock), login, mirror, outdated }
+    }
+
+    fn now(&self) -> Instant {
+        (self.clock)()
     }
 
     fn session(&self, expired: Option<&Arc<Session>>) -> Result<Arc<Session>> {
-        let mut known = self.session.lock();
-        let session =
-            match known.take().filter(|it| expired.is_none_or(|expired| !Arc::ptr_eq(it, expired)))
-            {
-                Some(session) => session,
-                None => self
-                    .sources
-                    .cloud()
-                    .and_then(|cloud| Session::log_in(&cloud))
-                    .map_err(Refused)?
-                    .into(),
-            };
-        Ok(known.insert(session).clone())
+        let mut login = self.login.lock();
+        if let Some(expired) = expired {
+            login.end(expired);
+        }
+        login.session(&self.sources, self.now()).map_err(Refused)
     }
 
     /// Nova has not seen a request that is answered with 401, so that alone is repeated.
@@ -60,9 +73,9 @@ impl Nova {
         };
         if answer.as_ref().map_or(true, |it| it.status() == 403) {
             // The endpoint or the credential may have been corrected.
-            self.session.lock().take();
+            self.login.lock().end(&session);
         }
-        answer.map_err(Unknown)
+        answer
     }
 
     fn request(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
@@ -73,30 +86,19 @@ impl Nova {
         part(&mut self.request("GET", path, None)?, key)
     }
 
-    fn services(&self) -> Result<Vec<Service>> {
-        self.get("/os-services?binary=nova-compute", "services")
+    fn services(&self, host: Option<&str>) -> Result<Vec<Service>> {
+        let only = host.map(|host| format!("&host={}", pages::escaped(host))).unwrap_or_default();
+        self.get(&format!("/os-services?binary=nova-compute{only}"), "services")
     }
 
-    /// Nova's links may name an address behind a proxy, so pages are asked for by marker.
-    fn servers(&self) -> Result<BTreeMap<String, Server>> {
-        let mut all = BTreeMap::new();
-        let mut marker = String::new();
-        loop {
-            // Those that can be restored still have their disks on their hosts.
-            let path = format!("/servers/detail?all_tenants=1&soft_deleted=1{marker}");
-            let mut page = self.request("GET", &path, None)?;
-            let servers = part::<Vec<Server>>(&mut page, "servers")?;
-            let before = all.len();
-            let last = servers.last().map(|last| last.id.clone());
-            all.extend(servers.into_iter().map(|server| (server.id.clone(), server)));
-            match last.filter(|_| page["servers_links"][0].is_object()) {
-                None => return Ok(all),
-                Some(_) if all.len() == before => {
-                    return Err(Unknown("Nova repeats a page of its servers".into()));
-                }
-                Some(last) => marker = format!("&marker={last}"),
-            }
+    /// None if Nova says that it is gone.
+    fn server(&self, uuid: &str) -> Result<Option<Server>> {
+        let path = format!("/servers/{uuid}");
+        let answer = self.exchange("GET", &path, None)?;
+        if answer.status() == 404 && answer.body().get("itemNotFound").is_some() {
+            return Ok(None);
         }
+        part(&mut accepted("GET", &path, answer)?, "server").map(Some)
     }
 
     /// The reason is in no field of the migration, but in an event of the request.
@@ -148,31 +150,30 @@ fn part<T: DeserializeOwned>(body: &mut Value, key: &str) -> Result<T> {
 }
 
 impl Manager for Nova {
-    fn list(&self) -> Result<Listing> {
-        let mut hosts: Vec<_> = self.services()?.iter().map(Service::host).collect();
-        let servers = self.servers()?;
-        for server in servers.values().filter(|it| it.may_have_two_hosts()) {
-            let path = format!("/os-migrations?instance_uuid={}&limit=1", server.id);
-            let latest: Vec<Migration> = self.get(&path, "migrations")?;
-            for migration in latest {
-                migration.occupy(server, &mut hosts);
-            }
+    fn list(&self, scope: &ListScope) -> Result<Listing> {
+        if scope.is_without_vms {
+            let hosts = self.services(None)?.iter().map(Service::host).collect();
+            return Ok(Listing { hosts, vms: Vec::new() });
         }
-        Ok(Listing { hosts, vms: servers.into_values().filter_map(Server::vm).collect() })
+        self.mirror.lock().list(self, scope)
     }
 
     fn disable(&self, host: &HostName, disabled: bool) -> Result<()> {
-        let service = self.services()?.into_iter().find(|it| it.host == host.as_str());
+        let service =
+            self.services(Some(host.as_str()))?.into_iter().find(|it| it.host == host.as_str());
         let service =
             service.ok_or_else(|| Refused(format!("Nova has no compute service on {host}")))?;
         let body = match (service.state(), disabled) {
+            _ if service.is_hidden() => return Err(Refused("its cell is down".into())),
             (ManagedHostState::Disabled, _) => {
                 return Err(Refused("an operator has disabled it in Nova".into()));
             }
             (_, true) => json!({ "status": "disabled", "disabled_reason": CORDONED }),
             (_, false) => json!({ "status": "enabled" }),
         };
-        self.request("PUT", &format!("/os-services/{}", service.id), Some(&body)).map(drop)
+        let answer = self.request("PUT", &format!("/os-services/{}", service.id), Some(&body));
+        self.outdated.lock().services = true;
+        answer.map(drop)
     }
 
     fn start(&self, uuid: &str, _source: &HostName, target: &HostName) -> Result<()> {
@@ -198,12 +199,10 @@ impl Manager for Nova {
         migrations.sort_by_key(|migration| migration.id);
         let mut migrations: Vec<ManagedMigration> =
             migrations.into_iter().map(Into::into).collect();
-        let path = format!("/servers/{uuid}");
-        let answer = self.exchange("GET", &path, None)?;
-        if answer.status() == 404 && answer.body().get("itemNotFound").is_some() {
-            return Ok(VmStatus { vm: None, migrations });
-        }
-        let server: Server = part(&mut accepted("GET", &path, answer)?, "server")?;
+        let server = self.server(uuid)?;
+        // No later list may be older than this answer.
+        self.outdated.lock().servers.insert(uuid.to_owned());
+        let Some(server) = server else { return Ok(VmStatus { vm: None, migrations }) };
         if server.is_hidden() {
             return Err(Unknown(format!(
                 "Nova does not show the host of {uuid}: is its cell down?"

@@ -19,9 +19,20 @@ pub(super) struct Service {
     status: String,
     state: Option<String>,
     disabled_reason: Option<String>,
+    /// Of its last heartbeat.
+    pub updated_at: Option<String>,
 }
 
 impl Service {
+    /// Its cell is down.
+    pub fn is_hidden(&self) -> bool {
+        self.status == "UNKNOWN"
+    }
+
+    pub fn is_up(&self) -> bool {
+        self.state.as_deref() == Some("up")
+    }
+
     pub fn state(&self) -> ManagedHostState {
         match (self.status.as_str(), self.state.as_deref()) {
             ("disabled", _) if self.disabled_reason.as_deref() == Some(CORDONED) => {
@@ -43,12 +54,12 @@ impl Service {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(super) struct Server {
     pub id: String,
     status: String,
     #[serde(rename = "OS-EXT-SRV-ATTR:host")]
-    host: Option<String>,
+    pub host: Option<String>,
     #[serde(rename = "OS-EXT-STS:task_state")]
     task: Option<String>,
     /// What libvirt showed last.
@@ -59,7 +70,7 @@ pub(super) struct Server {
     tenant_id: Option<String>,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 struct Flavor {
     /// MiB.
     ram: Option<u32>,
@@ -73,6 +84,10 @@ mod power {
 }
 
 impl Server {
+    pub fn is_deleted(&self) -> bool {
+        self.status == "DELETED"
+    }
+
     /// The server runs somewhere, and Nova does not show where: its cell is down, or a policy hides
     /// that.
     pub fn is_hidden(&self) -> bool {
@@ -152,9 +167,27 @@ pub(super) fn is_lasting_refusal(status: u16, message: &str, target: &HostName) 
     }
 }
 
+/// The statuses of a migration that has not ended, in the order in which it takes them.
+pub(super) const OPEN: [&str; 10] = [
+    "accepted",
+    "queued",
+    "preparing",
+    "pre-migrating",
+    "running",
+    "migrating",
+    "post-migrating",
+    "finished",
+    "confirming",
+    "reverting",
+];
+
 #[derive(Deserialize)]
 pub(super) struct Migration {
+    /// Unique only in its cell.
     pub id: u64,
+    pub uuid: Option<String>,
+    #[serde(default)]
+    pub instance_uuid: String,
     status: String,
     source_compute: Option<String>,
     dest_node: Option<String>,
@@ -177,10 +210,17 @@ impl Migration {
         }
     }
 
+    pub fn is_open(&self) -> bool {
+        matches!(self.state(), ManagedMigrationState::Waiting | ManagedMigrationState::Running)
+    }
+
+    pub fn ends(&self) -> impl Iterator<Item = &String> {
+        self.source_compute.iter().chain(&self.dest_compute)
+    }
+
     /// Until it has ended, its server needs the hosts at both ends.
     pub fn occupy(&self, server: &Server, hosts: &mut [ManagedHost]) {
-        if !matches!(self.state(), ManagedMigrationState::Waiting | ManagedMigrationState::Running)
-        {
+        if !self.is_open() {
             return;
         }
         for host in hosts {

@@ -1,8 +1,10 @@
 //! A token of Keystone, and requests to Nova with it.
 
+use std::io::ErrorKind::ConnectionRefused;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rackferry_model::manager::ManagerError::{self, Unavailable, Unknown};
 use serde_json::Value;
 use ureq::http::{Request, Response};
 use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
@@ -20,15 +22,35 @@ pub(super) struct Session {
     agent: ureq::Agent,
     token: String,
     compute: String,
+    cloud: Cloud,
+    /// What Keystone says of the token, with its catalog.
+    issued: Value,
 }
 
+/// Why there is no session.
+pub(super) enum Denied {
+    /// Keystone has refused it.
+    Credential(String),
+    Otherwise(String),
+}
+
+impl From<String> for Denied {
+    fn from(why: String) -> Self {
+        Self::Otherwise(why)
+    }
+}
+
+/// An extension of every response.
+#[derive(Clone)]
+pub(super) struct BodyBytes(pub usize);
+
 impl Session {
-    pub fn log_in(cloud: &Cloud) -> Result<Self, String> {
+    pub fn log_in(cloud: Cloud) -> Result<Self, Denied> {
         // A redirect would take the token to another server.
         let config = ureq::Agent::config_builder().http_status_as_error(false).max_redirects(0);
         let config = config.timeout_global(Some(ANSWER)).timeout_connect(Some(CONNECT));
         // A start call cannot be repeated, so it must not meet a connection that was closed.
-        let agent = config.max_idle_connections(0).tls_config(tls(cloud)?).build().new_agent();
+        let agent = config.max_idle_connections(0).tls_config(tls(&cloud)?).build().new_agent();
         let root = cloud
             .need("auth_url")?
             .trim_end_matches('/')
@@ -45,11 +67,29 @@ impl Session {
                 cloud.without_secrets(&message(&answer))
             )
         };
-        Ok(Self {
-            token: token.ok_or_else(refusal)?.to_owned(),
-            compute: endpoint(cloud, answer.body())?,
-            agent,
-        })
+        if answer.status() == 401 {
+            return Err(Denied::Credential(refusal()));
+        }
+        let (token, issued) =
+            (token.ok_or_else(refusal)?.to_owned(), answer.body()["token"].clone());
+        Ok(Self { compute: cloud.endpoint("compute", &issued)?, agent, token, cloud, issued })
+    }
+
+    /// Asks any service of the catalog. `version` may be empty.
+    #[allow(dead_code)]
+    pub fn get_from(
+        &self,
+        service: &str,
+        version: &str,
+        path: &str,
+    ) -> Result<Response<Value>, String> {
+        let root = self.cloud.endpoint(service, &self.issued)?;
+        let mut request = Request::get(format!("{root}{path}")).header("X-Auth-Token", &self.token);
+        if !version.is_empty() {
+            request = request.header("OpenStack-API-Version", version);
+        }
+        send(&self.agent, request, None)
+            .map_err(|error| format!("{service} at {root}: {}", with_advice(&error)))
     }
 
     pub fn request(
@@ -57,13 +97,23 @@ impl Session {
         method: &str,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Response<Value>, String> {
+    ) -> Result<Response<Value>, ManagerError> {
         let request = Request::builder().method(method).uri(format!("{}{path}", self.compute));
         let request = request
             .header("X-Auth-Token", &self.token)
             .header("OpenStack-API-Version", MICROVERSION);
-        send(&self.agent, request, body)
-            .map_err(|error| format!("Nova at {}: {}", self.compute, with_advice(&error)))
+        send(&self.agent, request, body).map_err(|error| {
+            let why = format!("Nova at {}: {}", self.compute, with_advice(&error));
+            match error {
+                // No connection was made.
+                ureq::Error::HostNotFound
+                | ureq::Error::Timeout(ureq::Timeout::Resolve | ureq::Timeout::Connect) => {
+                    Unavailable(why)
+                }
+                ureq::Error::Io(error) if error.kind() == ConnectionRefused => Unavailable(why),
+                _ => Unknown(why),
+            }
+        })
     }
 }
 
@@ -99,6 +149,7 @@ fn send(
         None => agent.run(request.body(())?),
     }?;
     let bytes = answer.body_mut().with_config().limit(ANSWER_BYTES).read_to_vec()?;
+    answer.extensions_mut().insert(BodyBytes(bytes.len()));
     Ok(answer.map(|_| serde_json::from_slice(&bytes).unwrap_or_default()))
 }
 
@@ -109,31 +160,6 @@ pub(super) fn message(answer: &Response<Value>) -> String {
         .as_object()
         .and_then(|all| all.values().find_map(|it| it["message"].as_str()));
     text.map_or_else(|| answer.status().to_string(), |text| format!("{}: {text}", answer.status()))
-}
-
-fn endpoint(cloud: &Cloud, answer: &Value) -> Result<String, String> {
-    let interface = cloud
-        .get("compute_interface interface endpoint_type")
-        .unwrap_or("public")
-        .trim_end_matches("URL");
-    let region = cloud.get("region_name regions");
-    let services = answer["token"]["catalog"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|it| it["type"] == "compute");
-    let mut all = services.filter_map(|it| it["endpoints"].as_array()).flatten();
-    let listed = all.find(|it| {
-        it["interface"] == interface
-            && region.is_none_or(|name| it["region_id"] == name || it["region"] == name)
-    });
-    let url = cloud.get("compute_endpoint_override").or_else(|| listed?["url"].as_str()).ok_or_else(|| {
-        let region = region.unwrap_or("any region");
-        format!("Keystone's catalog has no {interface} compute endpoint in {region}; check interface and region_name")
-    })?;
-    // Catalogs may name no version, or the old API, which ignores microversions.
-    let url = format!("{}/", url.trim_end_matches('/')).replace("/v2/", "/v2.1/");
-    Ok(if url.contains("/v2.1/") { url.trim_end_matches('/').to_owned() } else { url + "v2.1" })
 }
 
 fn tls(cloud: &Cloud) -> Result<TlsConfig, String> {

@@ -146,7 +146,7 @@ impl Cloud {
         attempt: Option<MigrationId>,
     ) -> Result<ManagerAnswer, ManagerError> {
         match call {
-            ManagerCall::List => {
+            ManagerCall::List(_) => {
                 let hosts = HOSTS.map(HostName::new).map(|name| {
                     let state = if self.disabled.contains(&name) {
                         ManagedHostState::Cordoned
