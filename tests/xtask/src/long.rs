@@ -33,7 +33,7 @@ const IGNORED: [(Part, &str); 6] = [
     (Part::Emulated, "test(/in_an_emulated_machine|under_kvm|_nfs|^lab_b::/)"),
     (Part::Packages, "package(xtask)"),
     (Part::Libvirt, "test(/^libvirt::/)"),
-    (Part::Managers, "test(/^managers::/)"),
+    (Part::Managers, "test(/^managers::|openstacksdk/)"),
     (Part::Rest, "all()"),
 ];
 

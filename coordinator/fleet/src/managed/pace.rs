@@ -42,7 +42,8 @@ impl Pace {
     pub(super) fn answered(&mut self, now: Moment, took_ns: u64, has_failed: bool) {
         let usual_ns = if has_failed {
             self.back_off_ns = (2 * self.back_off_ns).clamp(EVERY_NS, BACK_OFF_MAX_NS);
-            took_ns.max(self.usual_ns.unwrap_or(0))
+            // One timeout does not stop all migrations for the longest pause.
+            took_ns.min(self.back_off_ns / 2).max(self.usual_ns.unwrap_or(0))
         } else {
             self.back_off_ns = 0;
             // One long list says little: a driver's first reads everything.
@@ -71,7 +72,7 @@ mod tests {
     #[test]
     fn failures_lengthen_the_pause_and_one_long_list_does_not() {
         assert_eq!(pauses([90, 1, -1, -1, -1, -1, 1], false), [10, 10, 10, 20, 40, 60, 10]);
-        assert_eq!(pauses([5, 5, -1, -60, 1], false), [10, 50, 50, 300, 10]);
+        assert_eq!(pauses([9, 9, -1, -60, -60, -60], false), [10, 90, 90, 100, 200, 300]);
         assert_eq!(pauses([1, -1, -1, -5], true), [0, 10, 10, 50]);
     }
 }

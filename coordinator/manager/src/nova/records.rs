@@ -54,7 +54,7 @@ impl Service {
     }
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 pub(super) struct Server {
     pub id: String,
     status: String,
@@ -84,6 +84,10 @@ mod power {
 }
 
 impl Server {
+    pub fn unknown(id: &str) -> Self {
+        Self { id: id.to_owned(), status: "UNKNOWN".into(), ..Self::default() }
+    }
+
     pub fn is_deleted(&self) -> bool {
         self.status == "DELETED"
     }

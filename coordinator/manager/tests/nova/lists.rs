@@ -140,6 +140,9 @@ fn only_migrations_that_touch_our_hosts_cost_a_request_and_only_once() {
         });
         site.cloud().migrations.push(record);
     }
+    site.cloud().before = Some(|_, line| line.ends_with("/12").then_some(500));
+    assert_eq!(site.lists(1).hosts[0].arriving.len(), 2, "what Nova does not show may arrive");
+    site.cloud().before = None;
     let host = site.lists(1).hosts.remove(0);
     assert_eq!((&host.leaving, &host.arriving), (&vec!["10".into()], &vec!["11".into()]));
     assert_eq!(site.cloud().count("/servers/2"), 0);

@@ -30,6 +30,8 @@ const AUDIT_AGE: Duration = Duration::from_secs(120);
 const KEPT: Duration = Duration::from_secs(600);
 /// Hosts that are read at a time.
 const READERS: usize = 4;
+/// A list outlasts so many servers that Nova fails to show.
+const FAILURES: usize = 2;
 
 /// What other calls have learned or changed since the last list began.
 #[derive(Default)]
@@ -213,15 +215,27 @@ impl Mirror {
     }
 
     fn settle_doubts(&mut self, nova: &Nova) -> Result<()> {
+        let mut failures = 0;
         while let Some(id) = self.doubted.pop_first() {
             if self.servers.get(&id).is_some_and(|it| !is_on(&self.read, it)) {
                 continue;
             }
-            if let Some(server) = nova.server(&id).inspect_err(|_| self.lose(&id))? {
-                self.put(server);
-            } else {
-                self.servers.remove(&id);
-                self.moves.iter_mut().for_each(|all| all.retain(|_, it| it.instance_uuid != id));
+            match nova.server(&id).inspect_err(|_| self.lose(&id)) {
+                Ok(Some(server)) => self.put(server),
+                Ok(None) => {
+                    self.servers.remove(&id);
+                    self.moves
+                        .iter_mut()
+                        .for_each(|all| all.retain(|_, it| it.instance_uuid != id));
+                }
+                Err(error) if failures == FAILURES => return Err(error),
+                Err(error) => {
+                    failures += 1;
+                    tracing::warn!(
+                        error = error.text(),
+                        "a server's hosts are not known to be empty"
+                    );
+                }
             }
         }
         Ok(())
@@ -236,8 +250,10 @@ impl Mirror {
             }
         }
         for (id, migration) in self.our_moves() {
-            if let Some(server) = self.servers.get(id).filter(|it| it.may_have_two_hosts()) {
-                migration.occupy(server, &mut hosts);
+            match self.servers.get(id) {
+                Some(server) if server.may_have_two_hosts() => migration.occupy(server, &mut hosts),
+                Some(_) => {}
+                None => migration.occupy(&Server::unknown(id), &mut hosts),
             }
         }
         let servers = self.servers.values().filter(|it| is_on(&self.read, it));
