@@ -13,7 +13,7 @@ use rackferry_text::unit::show_size;
 use rackferry_userfault::set_mergeable;
 use tokio::time::sleep;
 
-use super::error::ReplicationError::Refused;
+use super::error::ReplicationError::{Changed, Refused};
 use super::error::{Result, cannot};
 use super::qemu::blocking;
 use crate::memory::ram_addresses;
@@ -28,13 +28,44 @@ const RESPITE: Duration = Duration::from_millis(1);
 
 /// Refuses a VM whose pages the host has no memory to unmerge. Changes nothing.
 pub(super) fn check(pid: u32) -> Result<()> {
-    let read = |path: String| match fs::read_to_string(path) {
+    let [merged, stat] = counters(pid)?;
+    check_room(&merged, &stat, &read("/proc/meminfo")?)
+}
+
+fn counters(pid: u32) -> Result<[String; 2]> {
+    Ok([read(&format!("/proc/{pid}/ksm_merging_pages"))?, read(&format!("/proc/{pid}/ksm_stat"))?])
+}
+
+fn read(path: &str) -> Result<String> {
+    match fs::read_to_string(path) {
         // A kernel without KSM.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         read => read.map_err(cannot("count the pages that KSM has merged")),
-    };
-    let merged = read(format!("/proc/{pid}/ksm_merging_pages"))?;
-    check_room(&merged, &read(format!("/proc/{pid}/ksm_stat"))?, &read("/proc/meminfo".into())?)
+    }
+}
+
+/// Detects that another monitor has made memory mergeable again. Reading the mappings walks all
+/// page tables, so that waits until KSM's counters change.
+#[derive(Debug)]
+pub(super) struct Watch {
+    pid: u32,
+    counters: [String; 2],
+}
+
+impl Watch {
+    pub fn new(pid: u32) -> Self {
+        Self { pid, counters: Default::default() }
+    }
+
+    /// An error if KSM may have merged a page since the last call.
+    pub async fn check(&mut self) -> Result<()> {
+        let now = counters(self.pid)?;
+        if now != self.counters && blocks(self.pid).await?.iter().any(|(_, merges)| *merges) {
+            return Err(Changed("setting for KSM"));
+        }
+        self.counters = now;
+        Ok(())
+    }
 }
 
 fn check_room(merged: &str, stat: &str, meminfo: &str) -> Result<()> {

@@ -8,7 +8,6 @@ use rackferry_dedup_index::PAGE_SIZE;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::brake;
 use super::disks::{FirstCopy, Mirrors};
 use super::error::ReplicationError::{self, Refused};
 use super::error::Result;
@@ -19,6 +18,7 @@ use super::progress::Progress;
 use super::qemu::{Hardware, StateFile, blocking, can_pause, closing, may_save, paused};
 use super::quick_pause::{QuickPause, Saved};
 use super::tracker::Tracker;
+use super::{brake, ksm};
 use crate::conn::Framed;
 use crate::limits::HOT_BYTES;
 use crate::qmp::{Qmp, QmpError};
@@ -94,6 +94,7 @@ pub struct Primary {
     qmp: Qmp,
     settings: Settings,
     hardware: Hardware,
+    ksm: ksm::Watch,
     devices: StateFile,
     link: Link,
     /// None after an epoch that failed or was dropped: no later one would be complete.
@@ -148,6 +149,7 @@ impl Primary {
             hot_bytes: if hardware.has_huge_pages() { HOT_BYTES } else { 0 },
             compared: None,
             hardware,
+            ksm: ksm::Watch::new(pid),
             devices,
             link,
             watched: None,
@@ -339,7 +341,7 @@ impl Primary {
             self.hardware.is_unchanged(&self.qmp).await?;
             self.compared = Some((Instant::now(), sizes));
         }
-        Ok(())
+        self.ksm.check().await
     }
 
     /// Waits for at most `length`: less if the guest has written enough for a checkpoint. Cancel

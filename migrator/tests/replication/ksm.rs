@@ -48,6 +48,17 @@ pub async fn stays_away(machine: Machine) {
     assert!(!vm.human("qom-list /objects").await.contains("rackferry"));
     fill().await;
     until(|| merged() >= 256).await;
+
+    drop(standby);
+    let (mut primary, standby) = Hosts::new().protect(&vm, &machine).await.unwrap();
+    until(|| merged() == 0).await;
+    checkpoint(&mut primary, &vm, &standby).await;
+    for merges in [false, true] {
+        assert_eq!(vm.human(&format!("qom-set /objects/pc.ram merge {merges}")).await, "");
+    }
+    until(|| merged() >= 256).await;
+    let error = primary.epoch(async {}).await.unwrap_err().to_string();
+    assert!(error.contains("KSM"), "{error}");
 }
 
 async fn until(is_so: impl Fn() -> bool) {
