@@ -112,8 +112,9 @@ pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Resul
 /// Whether the error is a lock on a disk, which a dead host may hold until its lease ends, or a
 /// backup until its QEMU is gone.
 pub fn is_locked(error: &anyhow::Error) -> bool {
-    /// Of QEMU, virtlockd and sanlock.
-    const WORDS: [&str; 4] = [
+    /// Of the agent, QEMU, virtlockd and sanlock.
+    const WORDS: [&str; 5] = [
+        "is locked by another QEMU",
         "Is another process using the image",
         "Failed to lock byte",
         "Lockspace resource",

@@ -14,6 +14,7 @@ mod local;
 pub(crate) mod open_files;
 pub(crate) mod shared;
 pub(crate) mod users;
+pub(crate) mod writer;
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;

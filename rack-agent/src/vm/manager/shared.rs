@@ -15,7 +15,7 @@ use rackferry_text::causes;
 use super::replicas::{IMAGE_LIMIT, ReplicaNote};
 use crate::host::files::unless_missing;
 use crate::host::storage::shared::{self, OF_BACKUP, OF_PRIMARY, SharedFile};
-use crate::host::storage::{StorageError, disk_identity, open_files};
+use crate::host::storage::{StorageError, disk_identity, open_files, writer};
 use crate::metrics::Fallback;
 use crate::vm::{MigrationId, Supervisor, Vm, VmError, VmManager};
 
@@ -174,7 +174,13 @@ impl VmManager {
                 paths.push(path);
             }
         }
-        Ok(self.supervisor.claim_images(name, paths).await?)
+        self.supervisor.claim_images(name, paths.clone()).await?;
+        for path in paths {
+            let is_used = self.storage().ask(&path, writer::has_writer).await;
+            let path = path.display();
+            ensure!(!is_used.context(path.to_string())?, "{path} is locked by another QEMU");
+        }
+        Ok(())
     }
 
     /// Precedes a boot from a kept copy. Its local disks fit only its own shared ones.

@@ -35,6 +35,7 @@ const SCRIPTS: &[&str] = &[
     "tests/selinux/trial.sh",
     "tests/src/libvirt/certify.sh",
     "tests/support/isolated.sh",
+    "tests/tests/recover/nfs3.sh",
     "tests/xtask/debian/no-vms",
     "tests/xtask/debian/postinst",
     "tests/xtask/debian/postrm",
