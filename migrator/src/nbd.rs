@@ -169,6 +169,28 @@ impl Client {
         }
     }
 
+    /// Writes only the blocks that differ, so that an overlay gets nothing that its base has.
+    pub async fn amend(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut old = vec![0; bytes.len()];
+        self.read_at(offset, &mut old).await?;
+        let blocks = old.chunks(PAGE_SIZE).zip(bytes.chunks(PAGE_SIZE));
+        let differ = Vec::from_iter(blocks.map(|(old, new)| old != new));
+        let mut start = 0;
+        for run in differ.chunk_by(bool::eq) {
+            let part = &bytes[start..bytes.len().min(start + run.len() * PAGE_SIZE)];
+            if run[0] {
+                self.request(WRITE, offset + start as u64, part.len() as u32, part).await?;
+            }
+            start += part.len();
+        }
+        Ok(())
+    }
+
+    pub async fn read_at(&mut self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        self.request(READ, offset, bytes.len() as u32, &[]).await?;
+        self.0.read_exact(bytes).await.map(drop)
+    }
+
     /// Sends a write that overlaps no other. Each needs a call of [`Self::confirmed`].
     pub async fn write_ahead(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.send(WRITE, offset, bytes.len() as u32, bytes).await

@@ -65,6 +65,12 @@ impl Qmp {
         self.save_devices_as(format!("/proc/self/fd/{}", to.fd)).await
     }
 
+    /// Has a paused VM close its images as at the end of a migration. `cont` opens them again.
+    pub async fn give_up_disks(&self, scratch: LentFile) -> Result<(), QmpError> {
+        let filename = format!("/dev/fdset/{}", scratch.set);
+        self.execute("xen-save-devices-state", json!({"filename": filename, "live": true})).await
+    }
+
     async fn save_devices_as(&self, filename: String) -> Result<(), QmpError> {
         // `live` would make QEMU give up its disks.
         self.execute("xen-save-devices-state", json!({"filename": filename, "live": false})).await

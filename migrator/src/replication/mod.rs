@@ -28,7 +28,10 @@ mod quick_pause;
 mod tracker;
 
 pub use backup::Backup;
-pub use disks::{DeviceCopy, Files, FirstCopy, Image, Replicas, Rollback, check_room, redo};
+pub use disks::{
+    Device, DeviceCopy, Files, FirstCopy, Image, Replicas, Rollback, check_image_tool, check_room,
+    redo,
+};
 pub use error::ReplicationError;
 pub use ledger::Spoiled;
 pub use output::OutputGate;

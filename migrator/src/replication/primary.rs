@@ -236,6 +236,14 @@ impl Primary {
         self.end_epoch(async {}, Pause::Last).await
     }
 
+    /// Follows the last epoch if the backup continues on the same disks. Otherwise this QEMU would
+    /// keep its locks, and write bitmaps to a qcow2 image when it ends.
+    pub async fn give_up_disks(&mut self) -> Result<()> {
+        self.watched = None;
+        self.qmp.end_mirrors().await?;
+        Ok(self.qmp.give_up_disks(self.devices.lent).await?)
+    }
+
     async fn end_epoch(
         &mut self,
         in_pause: impl Future<Output = ()>,

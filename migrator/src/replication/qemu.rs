@@ -239,7 +239,7 @@ pub(super) struct StateFile {
     reader: File,
     /// Shares its position with QEMU's descriptor.
     writer: File,
-    lent: LentFile,
+    pub lent: LentFile,
 }
 
 impl StateFile {

@@ -231,9 +231,19 @@ impl<'a> Definitions<'a> {
     /// Saves who owns the files of a held domain that has a QEMU here, except for those that are
     /// `copied`.
     pub async fn save_owners(&self, name: &str, copied: Vec<PathBuf>) -> Result<()> {
+        self.save_owners_of(name, copied, false).await
+    }
+
+    /// The same, also for a backup.
+    pub async fn save_owners_of(
+        &self,
+        name: &str,
+        copied: Vec<PathBuf>,
+        is_backup: bool,
+    ) -> Result<()> {
         let mut held = self.read(name)?.context("its definition is not held")?;
         let pid = pid(&held.domain.domain()?).context("libvirt names no process of it")?;
-        let listed = Owners::of(pid, copied, self.storage).await;
+        let listed = Owners::of(pid, copied, is_backup, self.storage).await;
         held.owners = listed.context("cannot list the files of its QEMU")?;
         if held.owners.is_empty() { Ok(()) } else { self.write(name, &held).await }
     }

@@ -10,14 +10,9 @@ use crate::metrics::Fallback;
 pub const MOVED: &str =
     "its display listens at an address that this host lacks, and will listen at 127.0.0.1 here";
 
-/// Also changes the definition, or the domain could not start here again.
+/// The definition stays as it is, as with `virsh migrate --xml`.
 pub fn adapt(vm: &str, handover: &mut Handover) {
-    let definition = handover.definition.iter_mut().map(|definition| &mut definition.xml);
-    let mut is_changed = false;
-    for xml in definition.chain([&mut handover.offer.xml]) {
-        is_changed |= to_loopback(xml);
-    }
-    if is_changed {
+    if to_loopback(&mut handover.offer.xml) {
         Fallback::DisplayOnLoopback.report(vm, MOVED);
     }
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::FILES_WITHIN;
+use crate::host::storage::disk_identity::place;
 use crate::host::storage::users::permitted;
 use crate::host::storage::{Storage, StorageError, real};
 use crate::metrics::Fallback;
@@ -22,16 +23,21 @@ pub struct Owners(Vec<Owner>);
 
 impl Owners {
     /// Of the files that a QEMU has open and owns, without `copied` ones: those are not shared.
+    /// Nor are a backup's local files, such as its console log: a storage server keeps no backups
+    /// for its clients.
     pub(super) async fn of(
         pid: u32,
         copied: Vec<PathBuf>,
+        is_backup: bool,
         storage: &Storage,
     ) -> Result<Self, StorageError> {
         let folder = PathBuf::from(format!("/proc/{pid}"));
-        storage
-            .ask_within(FILES_WITHIN, &folder, move |folder| of_process(folder, &copied))
-            .await
-            .map(Self)
+        let list = move |folder: &Path| {
+            let mut owners = of_process(folder, &copied)?;
+            owners.retain(|it| !(is_backup && place(&it.path).is_ok_and(|at| !at.is_shared())));
+            Ok(Self(owners))
+        };
+        storage.ask_within(FILES_WITHIN, &folder, list).await
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -59,8 +59,18 @@ impl Backend for Domains {
         vms: &VmManager,
         _spec: &VmSpec,
         order: &mut v1::CheckTarget,
-        _created: &mut Vec<String>,
+        created: &mut Vec<String>,
     ) -> Vec<v1::Finding> {
+        // A backup also copies local disks that are not in `local_disks`.
+        for disk in std::mem::take(&mut order.disks) {
+            let is_unlisted = disk.usage() == v1::DiskUsage::Copied
+                && matches!(vms.is_own_disk(disk.path.as_ref()).await, Ok(false));
+            if !is_unlisted {
+                order.disks.push(disk);
+            } else if !vms.sees_local(&disk).await {
+                created.push(disk.path);
+            }
+        }
         let has_tpm = Description::read(&order.domain_xml).is_ok_and(|it| it.has_tpm);
         let mut findings = Vec::from_iter(shared_tpm(vms.storage(), has_tpm).await);
         if displays::to_loopback(&mut order.domain_xml) {
@@ -186,24 +196,20 @@ async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<(Vec<Copie
             continue;
         }
         match vms.disk_kind(&disk.path).await?.0 {
-            DiskKind::SharedFile => {
+            DiskKind::Device => {}
+            DiskKind::Local if disk.is_own => {}
+            DiskKind::Local | DiskKind::SharedFile => {
                 shared_files::check(disk)?;
                 // It is copied like one.
                 disk.is_own = true;
             }
-            DiskKind::Device => {}
-            DiskKind::Local => ensure!(
-                disk.is_own,
-                "{} is no file on shared storage, and not in libvirt.local_disks; add its folder there",
-                disk.path.display()
-            ),
         }
         // The image is renamed or rolled back after a failover.
         if let Some(breach) = vms.breach_of_disk(&disk.path).await? {
             bail!("{breach}: {}", breach.fix());
         }
     }
-    let devices = Devices::of(vms.storage(), &survey).await?;
+    let devices = Devices::of(vms, &survey).await?;
     Ok((survey.copied(vms, libvirt, vm).await?, devices))
 }
 
@@ -258,7 +264,8 @@ async fn hold(
 
 /// What a copy needs to boot the domain later.
 fn noted(Handover { offer, autostart, definition, .. }: &Handover) -> NotedDomain {
-    let xml = definition.as_ref().map_or(&offer.xml, |definition| &definition.xml).clone();
+    let mut xml = definition.as_ref().map_or(&offer.xml, |definition| &definition.xml).clone();
+    displays::to_loopback(&mut xml);
     NotedDomain { xml, autostart: *autostart, transient: definition.is_none() }
 }
 
@@ -302,8 +309,7 @@ async fn prepare(
     let client = libvirt.connect().await?;
     let drives = drives(&super::xml::live(&client, domain).await?)?;
     let on_devices = shared_devices::of_backup(&client, &drives, &exports).await?;
-    devices::prepare(session, &mut disks, on_devices).await?;
-    let mut images = Vec::new();
+    let mut images = devices::prepare(session, &mut disks, on_devices).await?;
     let mut paths = paths.into_iter();
     for copy in &copied {
         let path = copy.shared_copy.clone().or_else(|| paths.next());

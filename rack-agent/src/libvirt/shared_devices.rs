@@ -1,32 +1,35 @@
 //! The block devices of a protected domain (decision 98). Its offer marks their exports, which
 //! libvirt does not make, so older agents refuse them.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::Drive;
 use rackferry_proto::v1::DiskPlace;
 
-use super::copied::Survey;
+use super::copied::{Located, Survey};
 use super::protection::export;
-use crate::host::storage::Storage;
 use crate::protection::devices;
-use crate::vm::SharedDevice;
+use crate::spec::DiskFormat;
+use crate::vm::{SharedDevice, VmManager};
 
 /// A primary's devices, with the names of their exports.
 pub(super) struct Devices(Vec<(Option<String>, SharedDevice)>);
 
 impl Devices {
-    pub(super) async fn of(storage: &Storage, survey: &Survey) -> Result<Self> {
-        let (mut names, mut disks) = (Vec::new(), Vec::new());
-        for disk in survey.disks.iter().filter(|it| !it.drive.readonly && !it.is_detached) {
-            let drive = &disk.drive;
-            let is_special =
-                drive.shareable || drive.encrypted || drive.is_slice || drive.is_direct;
-            names.push(export_of(drive));
-            disks.push((disk.path.clone(), drive.format == "raw" && !is_special));
+    pub(super) async fn of(vms: &VmManager, survey: &Survey) -> Result<Self> {
+        let written =
+            Vec::from_iter(survey.disks.iter().filter(|it| !it.drive.readonly && !it.is_detached));
+        let disks = written.iter().map(|it| (it.path.clone(), format(&it.drive))).collect();
+        let devices = devices::among(vms, disks).await?;
+        let mut named = Vec::new();
+        for disk in written {
+            let Some(device) = devices.iter().find(|it| it.path == disk.path) else { continue };
+            if device.is_qcow2() && disk.drive.bases.is_some() {
+                check_bases(vms, disk).await?;
+            }
+            named.push((export_of(&disk.drive), device.clone()));
         }
-        let devices = devices::among(storage, disks).await?;
-        Ok(Self(names.into_iter().zip(devices).collect()))
+        Ok(Self(named))
     }
 
     /// The entry of the offer for a writable disk of any kind.
@@ -62,6 +65,31 @@ pub(super) async fn of_backup(
         }
     }
     Ok(devices)
+}
+
+fn format(drive: &Drive) -> Option<DiskFormat> {
+    match &*drive.format {
+        _ if drive.shareable || drive.encrypted || drive.is_slice || drive.is_direct => None,
+        "raw" => Some(DiskFormat::Raw),
+        "qcow2" => Some(DiskFormat::Qcow2),
+        _ => None,
+    }
+}
+
+/// A rollback finds the bases by the image's header, and the domain by its XML.
+async fn check_bases(vms: &VmManager, disk: &Located) -> Result<()> {
+    let storage = vms.storage();
+    let named = storage.chain(&disk.path).await?.images;
+    let mut are_same = named.len() == disk.drive.bases.as_ref().map_or(0, Vec::len);
+    for (named, (_, used)) in named.iter().zip(&disk.bases) {
+        are_same &= storage.place(named).await? == storage.place(used).await?;
+    }
+    ensure!(
+        are_same,
+        "the header of {} names other bases than the domain; shut it down: qemu-img rebase -u",
+        disk.path.display()
+    );
+    Ok(())
 }
 
 fn export_of(drive: &Drive) -> Option<String> {

@@ -11,7 +11,7 @@ use rackferry_proto::v1;
 
 use super::copied::Located;
 use super::{CopiedDisk, Handover, Libvirt, note_user, variables};
-use crate::host::storage::blank;
+use crate::host::storage::{blank, disk_identity};
 use crate::vm::{DiskKind, VmManager};
 
 /// Refuses a disk whose image no copy may replace.
@@ -23,19 +23,22 @@ pub fn check(disk: &Located) -> Result<()> {
     );
     ensure!(
         matches!(&*disk.drive.format, "raw" | "qcow2") && !disk.drive.is_slice,
-        "{path} is on shared storage, and no whole raw or qcow2 image; convert it: qemu-img convert"
+        "{path} is not in libvirt.local_disks, and no whole raw or qcow2 image; convert it: qemu-img convert"
     );
     Ok(())
 }
 
-/// Those of a primary's disks and UEFI variables that are shared. In its offer they follow the
-/// exports. Older agents refuse them as unknown exports.
+/// Those of a primary's disks and UEFI variables that may be shared. In its offer they follow
+/// the exports. Older agents refuse them as unknown exports.
 pub async fn list(vms: &VmManager, handover: &Handover) -> Result<Vec<v1::DiskPlace>> {
     let mut paths = Vec::from_iter(handover.copied.iter().map(|disk| disk.path.clone()));
     paths.extend(nvram(&handover.offer.xml));
     let mut listed = Vec::new();
     for path in paths {
-        if let (DiskKind::SharedFile, place) = vms.disk_kind(&path).await? {
+        let (kind, mut place) = vms.disk_kind(&path).await?;
+        let is_disk = handover.copied.iter().any(|disk| disk.path == path);
+        if kind == DiskKind::SharedFile || is_disk && !vms.is_own_disk(&path).await? {
+            place.set_usage(v1::DiskUsage::Written);
             listed.push(place);
         }
     }
@@ -58,6 +61,9 @@ pub async fn create_copies(
     let drives = drives(xml)?;
     for disk in &mut handover.copied {
         let Some(there) = find(&disk.path) else { continue };
+        if !disk_identity::is_shared(there) && !vms.sees_local(there).await {
+            continue;
+        }
         let drive = drives.iter().find(|drive| drive.name == disk.name && !drive.readonly);
         let drive = drive.with_context(|| format!("the domain has no disk {}", disk.name))?;
         disk.path = allowed(vms, drive.source.path(&libvirt.connect().await?).await?).await?;

@@ -118,7 +118,7 @@ impl Backend for Direct {
         if let Some(process) = vm.process().filter(|_| mode == ProtectionMode::Full) {
             all.extend(OutputGate::check(&qmp, process.id().pid).await.err().map(Error::from));
         }
-        all.extend(devices::of_spec(vms.storage(), vm.spec()).await.err());
+        all.extend(devices::of_spec(vms, vm.spec()).await.err());
         all.extend(writable_disks(vms, vm, &qmp).await.err());
         all
     }
@@ -144,8 +144,13 @@ impl Backend for Direct {
     async fn offer(&self, session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Offered> {
         let ProtectionContext { vms, peers, .. } = &session.context;
         offer::check_qemu(vm, qmp, duty.mode).await?;
-        let devices = devices::of_spec(vms.storage(), vm.spec()).await?;
-        let disks = writable_disks(vms, vm, qmp).await?;
+        let devices = devices::of_spec(vms, vm.spec()).await?;
+        let mut disks = writable_disks(vms, vm, qmp).await?;
+        for disk in &mut disks {
+            if let Some(device) = devices.iter().find(|it| it.path == Path::new(&disk.path)) {
+                disk.place.clone_from(&device.volume);
+            }
+        }
         let [images, shared] =
             [DiskKind::Local, DiskKind::SharedFile].map(|kind| kind.paths(&disks));
         let socket = vm.departure_socket();
@@ -195,11 +200,11 @@ impl Backend for Direct {
         }
         let inactive = Vec::from_iter(on_devices.iter().map(|(disk, _)| *disk));
         let mut disks = Replicas::export_except(qmp, &socket, &inactive).await?;
-        devices::prepare(session, &mut disks, on_devices).await?;
+        let copies = devices::prepare(session, &mut disks, on_devices).await?;
         if is_blank {
             disks.assume_blank();
         }
-        offer::guard(session, &mut disks, images, false).await?;
+        offer::guard(session, &mut disks, [copies, images].concat(), false).await?;
         Ok((vm, disks))
     }
 }

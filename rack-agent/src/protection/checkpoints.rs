@@ -343,6 +343,9 @@ impl Stream<'_> {
         let last =
             progress.watch(HOLD_LIMIT, self.primary.last_epoch()).await.ok_or_else(too_slow)??;
         ensure!(matches!(last, Outcome::Checkpoint(_)), "its last checkpoint is not complete");
+        if self.session.note()?.is_some_and(|note| !note.devices.is_empty()) {
+            self.primary.give_up_disks().await?;
+        }
         devices::flush(self.session).await?;
         // Before the coordinator learns of it: the next agent must not resume the VM.
         self.session.change_note(|note| note.is_handed_over = true).await?;

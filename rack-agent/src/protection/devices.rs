@@ -2,77 +2,96 @@
 //!
 //! **Invariant:** a backup writes to the devices only after ownership has passed from a primary
 //! that is gone, and before its own guest runs.
+//!
+//! **Invariant:** a guest gets devices and files of one moment.
 
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use rackferry_migrator::replication::{Replicas, Rollback};
+use rackferry_migrator::replication::{Device, Image, Replicas, Rollback, check_image_tool};
 use rackferry_model::protection::DeviceWriter;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 use super::offer::READ_WITHIN;
 use super::session::Session;
-use crate::host::storage::{Storage, StorageError};
+use crate::host::files::with_suffix;
+use crate::host::storage::StorageError;
 use crate::spec::{DiskFormat, VmSpec};
-use crate::vm::{RollbackStage, SharedDevice, VmState};
+use crate::vm::{RollbackStage, SharedDevice, VmManager, VmState};
 
-/// The block devices among a VM's writable disks: all or none. With each disk comes whether the
-/// guest sees its plain bytes, and has them for itself.
+/// The block devices among a VM's writable disks. With each disk comes its format, unless it is
+/// encrypted, sliced or shareable.
 pub(crate) async fn among(
-    storage: &Storage,
-    disks: Vec<(PathBuf, bool)>,
+    vms: &VmManager,
+    disks: Vec<(PathBuf, Option<DiskFormat>)>,
 ) -> Result<Vec<SharedDevice>> {
-    let mut devices = Vec::new();
-    for (path, is_plain) in &disks {
+    let mut found = Vec::new();
+    for (path, format) in &disks {
         let shown = path.display().to_string();
-        let place = storage.place(path).await.with_context(|| shown.clone())?;
+        let place = vms.storage().place(path).await.with_context(|| shown.clone())?;
         if !place.is_device {
             continue;
         }
         ensure!(
-            *is_plain,
-            "the block device {shown} must be a raw disk, and not encrypted, sliced or shareable"
+            format.is_some(),
+            "the block device {shown} must be raw or qcow2, and not encrypted, sliced or shareable"
         );
         ensure!(
             !place.name.is_empty() && !place.is_shared(),
             "the block device {shown} has no WWID or UUID; use a whole LUN or a logical volume"
         );
-        devices.push(SharedDevice { path: path.clone(), volume: place.name });
+        found.push((path, place.name, *format == Some(DiskFormat::Qcow2)));
     }
-    ensure!(
-        devices.is_empty() || devices.len() == disks.len(),
-        "it writes to both block devices and files; move its disks to one kind of storage"
-    );
+    let is_mixed = found.len() < disks.len();
+    let mut devices = Vec::new();
+    for (path, name, is_qcow2) in found {
+        let device = SharedDevice::new(path, &name, is_qcow2, is_mixed);
+        vms.examine_device(&device).await?;
+        devices.push(device);
+    }
     Ok(devices)
 }
 
-pub(super) async fn of_spec(storage: &Storage, spec: &VmSpec) -> Result<Vec<SharedDevice>> {
+pub(super) async fn of_spec(vms: &VmManager, spec: &VmSpec) -> Result<Vec<SharedDevice>> {
     let written = spec.disks().iter().filter(|disk| !disk.readonly);
-    let written = written.map(|it| (it.path.clone(), it.format() == DiskFormat::Raw)).collect();
-    among(storage, written).await
+    let written = written.map(|it| (it.path.clone(), Some(it.format()))).collect();
+    among(vms, written).await
 }
 
-/// Gives a backup a copy of each device, by the number of its disk.
+/// Gives a backup a copy of each device, by the number of its disk. Returns those that must be as
+/// durable as its local images, with their sizes.
 pub(crate) async fn prepare(
     session: &Session,
     disks: &mut Replicas,
     devices: Vec<(u16, SharedDevice)>,
-) -> Result<()> {
+) -> Result<Vec<(Image, u64)>> {
+    let local = session.note()?.and_then(|note| note.images.into_iter().next());
+    let mut images = Vec::new();
     let vms = &session.context.vms;
-    for (index, (disk, device)) in devices.into_iter().enumerate() {
+    for (index, (disk, mut device)) in devices.into_iter().enumerate() {
         ensure!(
             session.wanted().device_writer.is_some(),
             "the coordinator is too old for block devices; update it"
         );
-        let file = open(session, &device).await?;
+        let (_, bytes) = open(session, &device).await?;
+        if device.is_qcow2() {
+            check_image_tool().await?;
+        }
+        if let Some(local) = local.as_ref().filter(|_| device.is_mixed()) {
+            let path = with_suffix(local, &format!(".rackferry-device-{index}"));
+            session.change_note(|note| note.images.push(path.clone())).await?;
+            device.copy = Some(path.clone());
+            images.push((Image { disk, path, format: "raw".to_owned() }, bytes));
+        }
         session.change_note(|note| note.devices.push(device.clone())).await?;
-        disks.set_copy(disk, vms.create_device_copy(session.vm.as_str(), index, file).await?);
+        let copy = vms.create_device_copy(session.vm.as_str(), index, &device, bytes).await?;
+        disks.set_copy(disk, copy);
         session.set_has_devices();
     }
-    Ok(())
+    Ok(images)
 }
 
 /// Leaves no write of a primary in its host's page cache, from where it could reach a device later.
@@ -102,8 +121,8 @@ pub(super) async fn note_rollback(session: &Session) -> Result<()> {
     }
     for (index, device) in devices.iter().enumerate() {
         open(session, device).await?;
-        let copy = session.context.vms.device_copy(session.vm.as_str(), index);
-        let flushed = spawn_blocking(move || File::open(copy)?.sync_all()).await?;
+        let copy = open_copy(session, index, device).await?;
+        let flushed = spawn_blocking(move || copy.sync_all()).await?;
         flushed.with_context(|| format!("cannot flush the copy of {}", device.path.display()))?;
     }
     session.change_note(|note| note.rollback = Some(RollbackStage::Due)).await
@@ -117,9 +136,8 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
         if !is_due(session).await? {
             return Ok(());
         }
-        let file = open(session, device).await?;
-        let copy = session.context.vms.device_copy(name, index);
-        let plan = spawn_blocking(move || Rollback::plan(File::open(copy)?, file)).await?;
+        let (copy, disk) = open_both(session, index, device, true).await?;
+        let plan = spawn_blocking(move || Rollback::plan(copy, disk)).await?;
         plans.push(plan.with_context(|| format!("cannot compare {}", device.path.display()))?);
     }
     if !is_due(session).await? {
@@ -128,18 +146,34 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
     session.change_note(|note| note.rollback = Some(RollbackStage::Writing)).await?;
     // An operator's start of the VM takes the note away, but is refused from now on.
     ensure!(session.note()?.is_some(), "the VM was started anew");
-    let apply = move || Rollback::apply_all(&plans);
+    let apply = move || Rollback::apply_all(plans);
     let bytes = spawn_blocking(apply).await?.context("cannot roll its block devices back")?;
     info!(vm = name, bytes, "its block devices are rolled back");
+    session.context.vms.swap_files(name).await?;
     // Another rollback would undo the guest's writes.
     session.change_note(|note| note.rollback = None).await
 }
 
-/// Without the backup's memory, untouched devices are the better disks.
+/// Without the backup's memory, untouched devices are the better disks, unless the VM's files
+/// go back to the checkpoint.
 async fn is_due(session: &Session) -> Result<bool> {
-    Ok(match session.note()?.and_then(|note| note.rollback) {
+    let note = session.note()?.unwrap_or_default();
+    Ok(match note.rollback {
         None => false,
         Some(RollbackStage::Writing) => true,
+        Some(RollbackStage::Due) if note.is_mixed() => {
+            let mut are_there = true;
+            for file in &note.shared {
+                are_there &= session.context.vms.has_copy(file).await?;
+                ensure!(
+                    are_there || note.is_destroyed,
+                    "{} was deleted, so the backup cannot run; end it with rackferry-agent vm \
+                     destroy --force",
+                    file.copy_path().display()
+                );
+            }
+            are_there
+        }
         Some(RollbackStage::Due) => backup_lives(session).await,
     })
 }
@@ -168,10 +202,8 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
 async fn are_sealed(session: &Session) -> Result<bool> {
     let mut seals = Vec::new();
     for (index, device) in noted(session)?.iter().enumerate() {
-        let file = open(session, device).await?;
-        let copy = session.context.vms.device_copy(session.vm.as_str(), index);
-        seals
-            .extend(spawn_blocking(move || Rollback::is_sealed(&File::open(copy)?, &file)).await??);
+        let (copy, disk) = open_both(session, index, device, false).await?;
+        seals.extend(spawn_blocking(move || Rollback::is_sealed(&copy, disk)).await??);
     }
     Ok(!seals.is_empty() && !seals.contains(&false))
 }
@@ -185,6 +217,36 @@ fn noted(session: &Session) -> Result<Vec<SharedDevice>> {
     Ok(session.note()?.map(|note| note.devices).unwrap_or_default())
 }
 
-async fn open(session: &Session, device: &SharedDevice) -> Result<File> {
-    session.context.vms.open_device(device).await.with_context(|| device.path.display().to_string())
+/// With the size of its disk.
+async fn open(session: &Session, device: &SharedDevice) -> Result<(File, u64)> {
+    let vms = &session.context.vms;
+    let file = vms.open_device(device).await.with_context(|| device.path.display().to_string())?;
+    Ok((file, vms.examine_device(device).await?))
+}
+
+/// A device's copy, and its disk.
+async fn open_both(
+    session: &Session,
+    index: usize,
+    device: &SharedDevice,
+    is_written: bool,
+) -> Result<(File, Device)> {
+    let (file, _) = open(session, device).await?;
+    let copy = open_copy(session, index, device).await?;
+    if !device.is_qcow2() {
+        return Ok((copy, Device::Raw(file)));
+    }
+    let socket = session.context.vms.rollback_socket(session.id.0, index);
+    let path = device.path.clone();
+    let disk = spawn_blocking(move || Device::qcow2(&path, &socket, is_written)).await?;
+    Ok((copy, disk.with_context(|| device.path.display().to_string())?))
+}
+
+async fn open_copy(session: &Session, index: usize, device: &SharedDevice) -> Result<File> {
+    let (vms, name) = (&session.context.vms, session.vm.as_str());
+    let path = vms.device_copy(name, index, device);
+    match device.copy {
+        Some(_) => Ok(vms.open_image(name, &path).await?),
+        None => File::open(&path).with_context(|| path.display().to_string()),
+    }
 }

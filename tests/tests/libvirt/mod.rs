@@ -15,6 +15,7 @@ mod hook;
 mod kinds;
 mod last_copy;
 mod luks;
+mod mixed_disks;
 mod off;
 mod overlays;
 mod power;

@@ -84,7 +84,7 @@ impl Volume {
 }
 
 /// Makes a loop device with this node. It ends with its last descriptor.
-fn attach(file: &Path, node: &Path) -> File {
+pub(super) fn attach(file: &Path, node: &Path) -> File {
     let run = |command: &mut Command| {
         let output = command.output().unwrap();
         assert!(output.status.success(), "{output:?}");
@@ -97,7 +97,7 @@ fn attach(file: &Path, node: &Path) -> File {
     device.unwrap()
 }
 
-fn listed(site: &Site<'_>) -> Value {
+pub(super) fn listed(site: &Site<'_>) -> Value {
     site.cli_json(&["protection", "list"]).unwrap()["protections"][0].take()
 }
 

@@ -24,7 +24,7 @@ use crate::common::{libvirt_lab, two_libvirts};
 
 /// Counts in the second sector of two disks, and stops if one has another count than it wrote.
 #[rustfmt::skip]
-const GUEST: &[u8] = &[
+pub(super) const GUEST: &[u8] = &[
     0x31, 0xf6,         // 0: xor si,si
     0x8e, 0xde,         // 2: mov ds,si
     0x8e, 0xc6,         // 4: mov es,si
@@ -92,8 +92,7 @@ impl<'a> Pair<'a> {
         boot.write_all_at(&[0x55, 0xaa], 510).unwrap();
         boot.set_permissions(Permissions::from_mode(0o640)).unwrap();
         symlink("real", stored.join("web.img")).unwrap();
-        let overlay =
-            r#"cd "$0"; truncate -s 1M base; qemu-img create -f qcow2 -F raw -b base top"#;
+        let overlay = r#"cd "$0"; truncate -s 64K base; yes | head -c 960K >>base; qemu-img create -f qcow2 -F raw -b base top"#;
         shell(overlay, &[&stored]).unwrap();
         let _server = mounts::share(lab, &stored, &shared).unwrap();
         let hosts = two_libvirts(lab);
@@ -274,6 +273,12 @@ impl<'a> Pair<'a> {
         assert_eq!((image.is_symlink(), about.uid(), about.mode() & 0o777), (true, owner, 0o640));
         shell(r#"qemu-img info -U "$0/top" | grep 'backing file: base '"#, &[&self.stored])
             .unwrap();
+        // The guest writes only to the first cluster.
+        shell(
+            r#"qemu-img map -U "$0/top" | grep -E '0xf0000 .*base$|0x100000 .*base$'"#,
+            &[&self.stored],
+        )
+        .unwrap();
         for qemu in qemus(self.site.lab()).unwrap() {
             let mounts = fs::read_to_string(format!("/proc/{}/mounts", qemu.pid.as_raw_nonzero()));
             assert!(!mounts.unwrap().contains("/shared/real"));

@@ -3,14 +3,16 @@
 //! The copy is a raw file as of the last checkpoint. All calls block.
 
 use std::fs::File;
-use std::io::{self, Seek, SeekFrom};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rackferry_migrator_protocol::frame::DiskData;
 use rustix::fs::{FallocateFlags, fallocate};
+use tokio::runtime::Handle;
 
 use super::files::check_room;
+use super::served::Served;
 
 /// Compared and written at a time.
 const EXTENT_BYTES: usize = 1 << 20;
@@ -24,9 +26,8 @@ pub struct DeviceCopy {
 }
 
 impl DeviceCopy {
-    /// Gives the empty `file` at `path` the size of the device, if there is room for all of that.
-    pub fn new(path: &Path, file: File, device: &File) -> io::Result<Self> {
-        let bytes = size(device)?;
+    /// Gives the empty `file` at `path` the size of the disk, if there is room for all of that.
+    pub fn new(path: &Path, file: File, bytes: u64) -> io::Result<Self> {
         check_room(path, &file, bytes)?;
         file.set_len(bytes)?;
         Ok(Self { path: path.to_owned(), file, bytes })
@@ -56,22 +57,23 @@ impl DeviceCopy {
 /// meanwhile leaves the device whole.
 pub struct Rollback {
     copy: File,
-    device: File,
+    device: Device,
     /// Offsets and lengths of what differs.
     extents: Vec<(u64, usize)>,
 }
 
 impl Rollback {
-    /// Another host has written to `device`, so it must be open with `O_DIRECT`.
-    pub fn plan(copy: File, device: File) -> io::Result<Self> {
-        let bytes = size(&copy)?;
+    pub fn plan(copy: File, mut device: Device) -> io::Result<Self> {
+        let bytes = copy.metadata()?.len();
         let mut wanted = vec![0; EXTENT_BYTES];
         let mut buffer = Buffer::new();
         let mut extents = Vec::new();
         for offset in (0..bytes).step_by(EXTENT_BYTES) {
             let length = (bytes - offset).min(EXTENT_BYTES as u64) as usize;
             copy.read_exact_at(&mut wanted[..length], offset)?;
-            if *buffer.read(&device, offset, length)? != wanted[..length] {
+            let found = buffer.part(length);
+            device.read_exact_at(found, offset)?;
+            if *found != wanted[..length] {
                 extents.push((offset, length));
             }
         }
@@ -81,29 +83,31 @@ impl Rollback {
     /// Returns the bytes that differed, and are durable now. After an interruption, plan again.
     ///
     /// Meanwhile all devices of the VM are sealed, so that no guest boots from them (decision 103).
-    pub fn apply_all(all: &[Self]) -> io::Result<usize> {
+    pub fn apply_all(mut all: Vec<Self>) -> io::Result<usize> {
         let bytes = all.iter().flat_map(|it| &it.extents).map(|(_, length)| length).sum();
         if bytes > 0 {
-            all.iter().try_for_each(|it| it.write_head(seal))?;
-            all.iter().try_for_each(Self::write_rest)?;
-            all.iter().rev().try_for_each(|it| it.write_head(|_| ()))?;
+            all.iter_mut().try_for_each(|it| it.write_head(seal))?;
+            all.iter_mut().try_for_each(Self::write_rest)?;
+            all.iter_mut().rev().try_for_each(|it| it.write_head(|_| ()))?;
         }
         // An earlier agent may have ended before its last flush.
-        all.iter().try_for_each(|it| it.device.sync_data()).map(|()| bytes)
+        all.into_iter().try_for_each(|it| it.device.close()).map(|()| bytes)
     }
 
     /// Whether an interrupted rollback has left this device sealed, so that no guest has used it
     /// since. None if a seal would not show.
-    pub fn is_sealed(copy: &File, device: &File) -> io::Result<Option<bool>> {
+    pub fn is_sealed(copy: &File, mut device: Device) -> io::Result<Option<bool>> {
         let (mut wanted, mut found) = (Buffer::new(), Buffer::new());
         let wanted = wanted.head(copy)?;
-        let found = found.read(device, 0, wanted.len())?;
+        let found = found.part(wanted.len());
+        device.read_exact_at(found, 0)?;
+        device.close()?;
         let is_open = found == wanted;
         seal(wanted);
         Ok(Some(found == wanted).filter(|is_sealed| !(*is_sealed && is_open)))
     }
 
-    fn write_head(&self, change: fn(&mut [u8])) -> io::Result<()> {
+    fn write_head(&mut self, change: fn(&mut [u8])) -> io::Result<()> {
         let mut buffer = Buffer::new();
         let head = buffer.head(&self.copy)?;
         change(head);
@@ -111,7 +115,7 @@ impl Rollback {
         self.device.sync_data()
     }
 
-    fn write_rest(&self) -> io::Result<()> {
+    fn write_rest(&mut self) -> io::Result<()> {
         let mut buffer = Buffer::new();
         for &(offset, length) in self.extents.iter().filter(|(offset, _)| *offset > 0) {
             self.device.write_all_at(buffer.read(&self.copy, offset, length)?, offset)?;
@@ -125,6 +129,56 @@ fn seal(head: &mut [u8]) {
     head.as_chunks_mut::<2>().0.iter_mut().for_each(|pair| pair.swap(0, 1));
 }
 
+/// A device as its guest sees it.
+pub enum Device {
+    /// Another host has written to it, so it must be open with `O_DIRECT`.
+    Raw(File),
+    Qcow2(Box<Served>),
+}
+
+impl Device {
+    /// For blocking threads of tokio. `socket` is a path in a folder that only the caller can enter.
+    /// Even opening an image for writing can change it.
+    pub fn qcow2(path: &Path, socket: &Path, is_written: bool) -> io::Result<Self> {
+        let mut options = vec!["--format=qcow2", "--cache=none"];
+        options.extend((!is_written).then_some("--read-only"));
+        Ok(Self::Qcow2(Box::new(wait(Served::open(path, &options, socket, None))?)))
+    }
+
+    fn read_exact_at(&mut self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        match self {
+            Self::Raw(file) => file.read_exact_at(bytes, offset),
+            Self::Qcow2(served) => wait(served.client.read_at(offset, bytes)),
+        }
+    }
+
+    fn write_all_at(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        match self {
+            Self::Raw(file) => file.write_all_at(bytes, offset),
+            // A thin volume may have no room for further clusters.
+            Self::Qcow2(served) => wait(served.client.amend(offset, bytes)),
+        }
+    }
+
+    fn sync_data(&mut self) -> io::Result<()> {
+        match self {
+            Self::Raw(file) => file.sync_data(),
+            Self::Qcow2(served) => wait(served.client.flush()),
+        }
+    }
+
+    fn close(self) -> io::Result<()> {
+        match self {
+            Self::Raw(file) => file.sync_data(),
+            Self::Qcow2(served) => wait(served.close()),
+        }
+    }
+}
+
+fn wait<T>(work: impl Future<Output = T>) -> T {
+    Handle::current().block_on(work)
+}
+
 /// Holds one extent, aligned.
 struct Buffer(Vec<u8>);
 
@@ -134,20 +188,19 @@ impl Buffer {
     }
 
     fn head(&mut self, file: &File) -> io::Result<&mut [u8]> {
-        self.read(file, 0, size(file)?.min(EXTENT_BYTES as u64) as usize)
+        self.read(file, 0, file.metadata()?.len().min(EXTENT_BYTES as u64) as usize)
+    }
+
+    fn part(&mut self, length: usize) -> &mut [u8] {
+        let start = self.0.as_ptr().align_offset(ALIGNMENT);
+        &mut self.0[start..start + length]
     }
 
     fn read(&mut self, file: &File, offset: u64, length: usize) -> io::Result<&mut [u8]> {
-        let start = self.0.as_ptr().align_offset(ALIGNMENT);
-        let extent = &mut self.0[start..start + length];
+        let extent = self.part(length);
         file.read_exact_at(extent, offset)?;
         Ok(extent)
     }
-}
-
-/// The metadata of a device has none.
-fn size(mut file: &File) -> io::Result<u64> {
-    file.seek(SeekFrom::End(0))
 }
 
 #[cfg(test)]
@@ -164,16 +217,19 @@ mod tests {
             file.write_all_at(&[byte], EXTENT_BYTES as u64).unwrap();
             file
         });
-        let plan = || Rollback::plan(copy.try_clone()?, device.try_clone()?);
+        let plan = || Rollback::plan(copy.try_clone()?, Device::Raw(device.try_clone()?));
         let state = || {
             let signature = Buffer::new().read(&device, 510, 2).unwrap().to_vec();
-            (signature, Rollback::is_sealed(&copy, &device).unwrap())
+            (
+                signature,
+                Rollback::is_sealed(&copy, Device::Raw(device.try_clone().unwrap())).unwrap(),
+            )
         };
         let mut failing = plan().unwrap();
         failing.extents.push((9 << 20, 1));
-        Rollback::apply_all(&[failing]).unwrap_err();
+        Rollback::apply_all(vec![failing]).unwrap_err();
         assert_eq!(state(), (vec![0xaa, 0x55], Some(true)));
-        Rollback::apply_all(&[plan().unwrap()]).unwrap();
+        Rollback::apply_all(vec![plan().unwrap()]).unwrap();
         assert_eq!(state(), (vec![0x55, 0xaa], Some(false)));
     }
 
@@ -182,15 +238,15 @@ mod tests {
         let bytes = 2 * EXTENT_BYTES + 512;
         let device = tempfile().unwrap();
         device.write_all_at(&[9], bytes as u64 - 1).unwrap();
-        let copy = DeviceCopy::new("copy".as_ref(), tempfile().unwrap(), &device).unwrap();
+        let copy = DeviceCopy::new("copy".as_ref(), tempfile().unwrap(), bytes as u64).unwrap();
         copy.write(0, &DiskData::Bytes(vec![7; 4])).unwrap();
         copy.write(1, &DiskData::Zeros(1)).unwrap();
         copy.write(2, &DiskData::Bytes(vec![0])).unwrap();
         copy.write(bytes as u64, &DiskData::Bytes(vec![1])).unwrap_err();
-        let plan = || Rollback::plan(copy.file.try_clone()?, device.try_clone()?);
+        let plan = || Rollback::plan(copy.file.try_clone()?, Device::Raw(device.try_clone()?));
         drop(plan().unwrap());
-        assert_eq!(Rollback::apply_all(&[plan().unwrap()]).unwrap(), EXTENT_BYTES + 512);
-        assert_eq!(Rollback::apply_all(&[plan().unwrap()]).unwrap(), 0);
+        assert_eq!(Rollback::apply_all(vec![plan().unwrap()]).unwrap(), EXTENT_BYTES + 512);
+        assert_eq!(Rollback::apply_all(vec![plan().unwrap()]).unwrap(), 0);
         assert_eq!(Buffer::new().read(&device, 0, 5).unwrap(), [7, 0, 0, 7, 0]);
     }
 }

@@ -9,27 +9,19 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Seek, SeekFrom, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Buf;
 use rackferry_migrator_protocol::frame::{DiskData, DiskWrite};
 use serde::{Deserialize, Serialize};
-use tokio::net::UnixStream;
-use tokio::process::Command;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
 use super::STEP_BYTES;
-use crate::nbd::Client;
+use super::served::Served;
 
 const HEADER_BYTES: usize = blake3::OUT_LEN + size_of::<u64>();
-/// Writes images of every format.
-const TOOL: &str = "qemu-nbd";
-const TOOL_POLL: Duration = Duration::from_millis(10);
 
 /// The file of a backup's disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,50 +140,21 @@ async fn write_to(
     socket: &Path,
     user: Option<(u32, u32)>,
 ) -> io::Result<()> {
-    let (folder, name) = socket.parent().zip(socket.file_name()).ok_or(ErrorKind::InvalidInput)?;
-    let opened = File::open(folder)?;
-    // The path of a socket has at most 107 bytes.
-    let short = |folder: &str| Path::new("/proc/self").join(folder).join(name);
-    let mut command = Command::new(TOOL);
-    command.current_dir(folder);
-    if let Some((uid, gid)) = user {
-        // It may not enter the folders above.
-        command.uid(uid).gid(gid).current_dir(format!("/proc/self/fd/{}", opened.as_raw_fd()));
-    }
-    let mut server = command
-        .args(["--format", &image.format, "--socket"])
-        .args([&short("cwd"), Path::new("--"), &image.path])
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(|error| io::Error::other(format!("cannot run {TOOL}; install it: {error}")))?;
     let written = async {
-        let stream = loop {
-            match UnixStream::connect(short(&format!("fd/{}", opened.as_raw_fd()))).await {
-                Ok(stream) => break stream,
-                Err(error) if server.try_wait()?.is_some() => return Err(error),
-                Err(_) => sleep(TOOL_POLL).await,
-            }
-        };
-        if user.is_some() && stream.peer_cred()?.pid().map(i32::cast_unsigned) != server.id() {
-            return Err(io::Error::other("another process has replaced its socket"));
-        }
-        let (mut client, _) = Client::open(stream, "").await?;
+        let mut served =
+            Served::open(&image.path, &["--format", &image.format], socket, user).await?;
         for write in writes {
-            client.write(write.offset, &write.data).await?;
+            served.client.write(write.offset, &write.data).await?;
         }
-        client.flush().await
-    }
-    .await;
-    // It ends with its client, and has then released the image.
-    let output = server.wait_with_output().await?;
-    let printed = String::from_utf8_lossy(&output.stderr);
-    let explain = |error| format!("{}: {error}; {}", image.path.display(), printed.trim());
-    written.map_err(|error| io::Error::other(explain(error)))
+        served.close().await
+    };
+    written.await.map_err(|error| io::Error::other(format!("{}: {error}", image.path.display())))
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::process::Command;
+
     use super::*;
 
     fn writes() -> Vec<DiskWrite> {

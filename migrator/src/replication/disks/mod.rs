@@ -10,14 +10,16 @@ mod first_copy;
 mod journal;
 mod mirrors;
 mod replicas;
+mod served;
 
-pub use devices::{DeviceCopy, Rollback};
+pub use devices::{Device, DeviceCopy, Rollback};
 pub use files::{Files, check_room};
 pub use first_copy::FirstCopy;
 pub(super) use first_copy::{CopyReader, CopyWriter};
 pub use journal::{Image, redo};
 pub(super) use mirrors::Mirrors;
 pub use replicas::Replicas;
+pub use served::check_image_tool;
 
 /// Its writes, and the first copy with them, overwrite no checkpoint: the backup need not keep them.
 const FIRST_EPOCH: u64 = 1;

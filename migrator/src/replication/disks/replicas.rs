@@ -196,7 +196,13 @@ impl Replicas {
                 let (offset, data) = (write.offset, write.data.clone());
                 in_time(async { spawn_blocking(move || copy.write(offset, &data)).await? }).await?;
             }
-            (None, Some((client, _))) => in_time(client.write(write.offset, &write.data)).await?,
+            (None, Some((client, _))) => match &write.data {
+                // The mirror of an overlay also sends what its base has.
+                DiskData::Bytes(bytes) if write.epoch == FIRST_EPOCH && self.filled.is_empty() => {
+                    in_time(client.amend(write.offset, bytes)).await?;
+                }
+                data => in_time(client.write(write.offset, data)).await?,
+            },
             (None, None) => return Ok(()),
         }
         self.unflushed += write.data.cost();

@@ -22,9 +22,11 @@ impl Launcher<'_> {
         name: &str,
         xml: &str,
         copied: Vec<CopiedDisk>,
+        is_backup: bool,
     ) -> Result<Vec<PathBuf>> {
         let drives = drives(xml)?;
         let client = self.libvirt.connect().await?;
+        let mut folders = self.libvirt.local_disks().to_vec();
         let mut files = Vec::new();
         let (shared, copied): (Vec<_>, Vec<_>) =
             copied.into_iter().partition(|disk| disk.shared_copy.is_some());
@@ -32,12 +34,20 @@ impl Launcher<'_> {
             let drive = drives.iter().find(|drive| drive.name == disk.name);
             let drive = drive.with_context(|| format!("the domain has no disk {}", disk.name))?;
             let file = self.new_file(&client, drive, disk).await?;
-            let is_own = self.libvirt.is_own(&self.supervisor.storage, &file.path).await;
-            ensure!(is_own.with_context(|| file.path.display().to_string())?, not_own(&file.path));
+            let storage = &self.supervisor.storage;
+            let shown = || file.path.display().to_string();
+            if !self.libvirt.is_own(storage, &file.path).await.with_context(shown)? {
+                // A backup's copy may be wherever the policy allows, on a local file system.
+                ensure!(is_backup, not_own(&file.path));
+                let mut folder = self.allowed(file.path.clone()).await?;
+                folder.pop();
+                let place = storage.place(&folder).await.with_context(shown)?;
+                ensure!(!place.is_shared(), not_own(&file.path));
+                folders.push(folder);
+            }
             files.push(file);
         }
         let state = Arc::clone(&self.supervisor.state);
-        let folders = self.libvirt.local_disks().to_vec();
         let name = name.to_owned();
         let made = files.iter().map(|file| file.path.clone());
         let made = made.chain(shared.into_iter().map(|disk| disk.path)).collect();

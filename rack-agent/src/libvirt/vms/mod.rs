@@ -229,7 +229,7 @@ impl Launcher<'_> {
         };
         let dir = self.supervisor.state.vm(name);
         let spec = self.expected(name, &handover.offer)?;
-        let prepared = self.prepare(&spec, &dir, handover).await;
+        let prepared = self.prepare(&spec, &dir, handover, standing.is_backup()).await;
         let (driver, cookie) = prepared.map_err(failed)?;
         let status = Status::new(standing, true);
         // Without its driver libvirt kills it.
@@ -247,6 +247,7 @@ impl Launcher<'_> {
         spec: &VmSpec,
         dir: &VmDir,
         Handover { mut offer, autostart, copied, definition, .. }: Handover,
+        is_backup: bool,
     ) -> anyhow::Result<(Arc<DomainDriver>, Cookie)> {
         let name = spec.name();
         let domain = rackferry_libvirt::identity::domain(&offer.xml)?;
@@ -257,12 +258,12 @@ impl Launcher<'_> {
         note::make(dir)?;
         identity::write(dir, &domain).await?;
         let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain)).arriving();
-        let own = self.make_disks(name, &offer.xml, copied).await?;
+        let own = self.make_disks(name, &offer.xml, copied, is_backup).await?;
         offer.persistent &= definition.is_none();
         definitions.accept(name, &domain, &offer.xml, autostart, definition).await?;
         let client = libvirt.connect().await?;
         let (arrival, cookie) = Arrival::prepare(client, &domain, &offer, &socket, &disks).await?;
-        definitions.save_owners(name, own).await?;
+        definitions.save_owners_of(name, own, is_backup).await?;
         let driver =
             DomainDriver::new(libvirt, libvirt.connect().await?, domain, spec, dir).await?;
         driver.arrives(arrival, libvirt::optional_media(&offer.xml, Startup::Requisite));

@@ -101,7 +101,7 @@ impl Supervisor {
         if status.standing.role == Role::Run {
             // An unreadable note must not keep a VM from starting.
             if let Ok(Some(note)) = self.replica_note(&name) {
-                if note.is_torn() {
+                if note.is_torn() || note.is_mixed() && note.rollback.is_some() {
                     return Err(VmError::RollingBack { name });
                 }
                 self.leave_shared(&name, &note).await?;

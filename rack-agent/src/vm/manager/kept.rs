@@ -76,7 +76,9 @@ impl VmManager {
             };
             self.supervisor.in_folder(name, path, rename).await?;
         }
-        self.supervisor.complete_checkpoint(name, &note.in_place()).await
+        self.supervisor.complete_checkpoint(name, &note.in_place()).await?;
+        self.put_aside(name, &note.device_images()).await?;
+        self.ensure_devices_fit(name, note).await
     }
 
     /// Undoes [`VmManager::bring_back`] for a VM that has not started. Not cancel safe.
@@ -214,7 +216,7 @@ impl Supervisor {
 }
 
 impl ReplicaNote {
-    fn suffix(&self) -> String {
+    pub(super) fn suffix(&self) -> String {
         let role = if self.is_backup { OF_BACKUP } else { OF_PRIMARY };
         self.kept_for.as_ref().map_or_else(|| role.to_owned(), |vm| format!("{role}.{vm}"))
     }

@@ -224,6 +224,7 @@ impl VmManager {
         };
         if note.is_backup && supervisor.table.standing(name).is_some_and(|it| !it.is_backup()) {
             // The backup has become the VM.
+            supervisor.remove_device_images(name).await?;
             return supervisor.remove_replica_note(name).await;
         }
         supervisor.set_elsewhere(name, true).await;
@@ -278,6 +279,7 @@ impl VmManager {
             supervisor.step_of(&taken, Step::Write(Writing::Owned(generation))).await?;
         }
         supervisor.set_elsewhere(name, false).await;
+        supervisor.remove_device_images(name).await?;
         supervisor.remove_replica_note(name).await?;
         if let Some(toolstack) = &supervisor.toolstack {
             toolstack.restore_definitions(supervisor).await;

@@ -73,9 +73,13 @@ impl VmManager {
         let mut files = Vec::new();
         for path in paths {
             let file = self.on_storage(path, move |it| SharedFile::find(it, session.0)).await?;
-            let asked = file.clone();
+            let has_copy = self.has_copy(&file).await?;
+            if !has_copy && self.disk_kind(path).await?.0 == DiskKind::Local {
+                // The backup's host does not see this file, and has made its own.
+                continue;
+            }
             ensure!(
-                self.on_storage(path, move |_| asked.has_copy()).await?,
+                has_copy,
                 "the backup's host has made no copy beside {}; mount that storage there under the \
                  same path, and update its agent",
                 path.display()
@@ -83,6 +87,27 @@ impl VmManager {
             files.push(file);
         }
         Ok(files)
+    }
+
+    pub(crate) async fn has_copy(&self, file: &SharedFile) -> Result<bool> {
+        let asked = file.clone();
+        self.on_storage(&file.path, move |_| asked.has_copy()).await
+    }
+
+    /// Whether this host sees the very file that is local `there`: hosts may be containers of one
+    /// machine.
+    pub(crate) async fn sees_local(&self, there: &v1::DiskPlace) -> bool {
+        let here = self.storage().place(there.path.as_ref()).await;
+        here.is_ok_and(|here| !here.is_shared() && here.name == there.place)
+    }
+
+    /// Part of a rollback, if the VM has shared files too. May be repeated. Not cancel safe.
+    pub(crate) async fn swap_files(&self, name: &str) -> Result<(), VmError> {
+        let _taken = self.supervisor.table.take(name).await;
+        match self.replica_note(name)?.filter(ReplicaNote::is_mixed) {
+            Some(note) => self.supervisor.put_in_place(name, &note).await,
+            None => Ok(()),
+        }
     }
 
     /// Creates a backup's copy of the image that its primary has `there`. Not cancel safe.
@@ -102,7 +127,8 @@ impl VmManager {
         let found = self.on_storage(path, move |it| SharedFile::find(it, session)).await;
         let mut file = found.with_context(other)?;
         let (kind, here) = self.disk_kind(path).await?;
-        ensure!(kind == DiskKind::SharedFile && disk_identity::is_same(&here, there), other());
+        let is_shared = kind == DiskKind::SharedFile || self.sees_local(there).await;
+        ensure!(is_shared && disk_identity::is_same(&here, there), other());
         (file.inode, file.is_unmirrored) = (0, is_unmirrored);
         self.note_shared(name, &file).await?;
         let new = file.clone();
@@ -193,6 +219,11 @@ impl VmManager {
              the base of a snapshot; check its disks, copy the newest /var/lib/libvirt/swtpm/\
              UUID.rackferry-* to UUID if it has a TPM, then define and start it here with virsh"
         );
+        ensure!(
+            note.is_backup || note.images.is_empty() || !note.is_mixed(),
+            "its block devices may have changed since a failover replaced its local disks here; \
+             bring its host back, or rename PATH{OF_PRIMARY} to PATH and check the guest's data"
+        );
         for file in if note.images.is_empty() { Vec::new() } else { note.shared.clone() } {
             let path = file.real.clone();
             let suffix = if note.is_backup { OF_BACKUP } else { OF_PRIMARY };
@@ -265,7 +296,8 @@ impl Supervisor {
         self.uncover(name, note).await?;
         if note.is_backup {
             // The images are newer, but fit no kept copy of local disks.
-            let are_wanted = note.is_complete && !note.images.is_empty();
+            let are_wanted =
+                note.is_complete && !note.images.is_empty() || note.is_mixed() && note.is_torn();
             let give_up = move |files: &[SharedFile]| {
                 // Their folder may be gone.
                 Ok(unless_missing(shared::give_up(files, are_wanted))? == Some(true))

@@ -7,12 +7,10 @@ use rackferry_tests::libvirt::{self, Release};
 use rackferry_tests::{Lab, Topology};
 
 use super::list::{Boot, Kind};
-use super::{GROUP, Stage, chosen, files, named, own, seen, wait_for};
+use super::{GROUP, Stage, chosen, files, named, own, wait_for};
 
 /// Kinds that cannot be protected, with words of the reason.
-const REFUSED: [(&str, &str); 6] = [
-    ("block", "both block devices and files"),
-    ("own-disk", "local_disks"),
+const REFUSED: [(&str, &str); 4] = [
     ("no-bridge", "br-here"),
     ("folder", "folder of its host"),
     ("shmem", "ivshmem"),
@@ -79,8 +77,7 @@ fn fail_over(kinds: &[Kind]) -> Vec<String> {
 /// An error if it is refused; then it is as it was.
 fn evacuate(stage: &Stage<'_>, site: &Site<'_>, kind: &Kind, vm: &str) -> Result<(), String> {
     let ([from, to], name) = (&stage.hosts, kind.name);
-    let mut was = own(from, kind);
-    let definition = seen::definition(from, name);
+    let was = own(from, kind);
     if let Err(refusal) = site.cli_json(&["protect", vm]) {
         wait_for(|| own(from, kind) == was && to.state_of(name).is_none());
         return Err(refusal.to_string());
@@ -91,9 +88,6 @@ fn evacuate(stage: &Stage<'_>, site: &Site<'_>, kind: &Kind, vm: &str) -> Result
     site.cli_json(&["uncordon", "a"]).unwrap();
     assert_eq!([from.state_of(name), to.state_of(name)], [None, Some("running".into())], "{name}");
     wait_for(|| own(to, kind).1 == was.1);
-    // Only a display has the address of its host.
-    let definition = definition.replace(&format!("'{}'", from.host.address), "'127.0.0.1'");
-    was.0 = blake3::hash(definition.as_bytes()).to_string();
     assert_eq!(own(to, kind), was, "{name}");
     if kind.boot != Boot::LocalOverlay {
         let mut stale = stage.files.disk(kind, from).into_os_string();

@@ -20,7 +20,7 @@ use tracing::info;
 use super::judge::{self, Verdict};
 use super::{add_digest, describe_all, is_nameless, nameless, not_open, of_spec};
 use crate::host::storage::open_files::FileKey;
-use crate::host::storage::{READ_WITHIN, Storage};
+use crate::host::storage::{READ_WITHIN, Storage, disk_identity};
 use crate::metrics::Fallback;
 use crate::migration::preflight::{Preflight, blocks, files};
 use crate::peer::{Address, Call, CallError, Purpose};
@@ -220,15 +220,20 @@ pub async fn answer(
 
 /// In the place of a disk that is copied there must be the file that was made for it.
 async fn verdict(vms: &VmManager, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
+    let mut is_copied = disk.usage() == DiskUsage::Copied;
     // A backup has compared a shared image before it mounted its copy there.
     if disk.usage() == DiskUsage::Written
         && vm.status().standing.is_backup()
         && let Ok(path) = judge::locate(vms, disk).await
-        && vms.replica_note(vm.name()).is_ok_and(|note| note.is_some_and(|it| it.is_shared(&path)))
+        && let Ok(Some(note)) = vms.replica_note(vm.name())
     {
-        return Verdict::Same;
+        if note.is_shared(&path) {
+            return Verdict::Same;
+        }
+        // It copies all local disks.
+        is_copied = !disk.device && !disk.detached && !disk_identity::is_shared(disk);
     }
-    if disk.usage() != DiskUsage::Copied {
+    if !is_copied {
         let optional = vm.driver().optional_media();
         return judge::verdict(vms, disk, optional, READ_WITHIN).await;
     }
