@@ -220,5 +220,6 @@ pub fn name_of(order: &Down) -> &'static str {
         Down::Carriers(_) => "carriers",
         Down::Carry(_) => "carry",
         Down::GroupSuspended(_) => "group suspended",
+        Down::DedupDomains(_) => "dedup domains",
     }
 }
