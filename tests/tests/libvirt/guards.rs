@@ -81,7 +81,8 @@ fn no_dead_copy_starts_before_the_pair_has_ended_and_the_loss_of_both_is_reporte
 #[test]
 #[ignore = "takes a minute: two restores, and a silent host"]
 fn restored_coordinators_release_a_primary_unless_it_was_replaced() {
-    with_domain("", |site, hosts| {
+    // libvirt wants a model in each of several labels, and the backup gets a second one.
+    with_domain("</devices><seclabel type='none'/><devices>", |site, hosts| {
         protect(site);
         site.restore_coordinator().unwrap();
         wait_for(|| hosts[1].state_of(NAME).is_none());
