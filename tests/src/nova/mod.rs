@@ -272,8 +272,8 @@ impl<'a> Cloud<'a> {
     }
 
     /// Makes a server of the administrator's project, without a network.
-    pub fn create(&self, host: &Host, def: &VmDef, group: Option<&str>) -> Result<String> {
-        self.create_in(&self.admin, host, def, Wishes { group, ..Wishes::default() })
+    pub fn create(&self, host: &Host, def: &VmDef) -> Result<String> {
+        self.create_in(&self.admin, host, def, Wishes::default())
     }
 
     pub fn ports(&self) -> MutexGuard<'_, Ports> {

@@ -135,6 +135,11 @@ impl<'a> Trial<'a> {
             }
         }
         ensure!(wrong.is_empty(), "check is wrong about {wrong:?}");
+        for vm in items(&self.site.cli_json(&["vm", "list"])?["vms"]) {
+            let server = self.cloud.server(vm["name"].as_str().context("no name")?)?;
+            let project = server["tenant_id"].as_str().context("no project")?;
+            ensure!(vm["dedup_domain"] == format!("project:{project}"), "not of {project}: {vm}");
+        }
         ensure!(self.show("doctor")?.0 == 0, "doctor finds problems");
         Ok(())
     }
@@ -215,7 +220,7 @@ impl<'a> Trial<'a> {
     /// Within a rack no carrier sees a migration, so only Nova's lists tell of it.
     fn notice(&self) -> Result<()> {
         let lab = self.site.lab();
-        let id = self.cloud.create(lab.host("b", 1), &guest("late"), None)?;
+        let id = self.cloud.create(lab.host("b", 1), &guest("late"))?;
         let is_listed_on = |what: &str, host: Option<&str>| {
             SOON.try_until(what, || {
                 let list = self.site.cli_json(&["vm", "list"])?;

@@ -93,7 +93,7 @@ fn by_nova(programs: PathBuf, rates: &[Rate]) -> Result<Vec<[Figures; 2]>> {
     let cloud = Cloud::up(&lab, None)?;
     let ids = guests(&lab)
         .iter()
-        .map(|(host, def)| cloud.create(host, def, None))
+        .map(|(host, def)| cloud.create(host, def))
         .collect::<Result<Vec<_>>>()?;
     let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
     lab.heartbeats().wait_ready(&ids, LIMIT)?;

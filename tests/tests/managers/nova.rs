@@ -4,7 +4,7 @@ use rackferry_test_support::wait_until;
 use rackferry_tests::bench::limit;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::topology;
-use rackferry_tests::nova::{Cloud, SECRET, wait, without_port};
+use rackferry_tests::nova::{Cloud, SECRET, Wishes, wait, without_port};
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
 use rackferry_tests::{runs_here, trials};
 use serde_json::{Value, json};
@@ -102,23 +102,22 @@ fn break_off(site: &mut Site, cloud: &Cloud, web: &str, how: impl FnOnce(&mut Si
 fn nova_evacuates_vetoes_fails_and_migrates_by_itself() {
     in_lab(2, |lab| {
         let cloud = Cloud::up(lab, Some("b-2")).unwrap();
-        let group = cloud
-            .nova(
-                "POST /os-server-groups",
-                &json!({ "server_group": { "name": "db", "policy": "anti-affinity" } }),
-            )
-            .unwrap();
-        let group = group["server_group"]["id"].as_str();
+        let project = cloud.add_project("red").unwrap();
+        let group = cloud.add_anti_affinity_group(&project).unwrap();
+        let any = Wishes::default();
+        let apart = Wishes { group: Some(&group), ..any };
+        // Only the scheduler knows what this means.
+        let extra_spec = Some(("capabilities:host", "s!= a-1.lab"));
         let servers = [
-            ("web", "a", 1, None),
-            ("db-1", "a", 2, group),
-            ("db-2", "b", 2, group),
-            ("own", "b", 1, None),
+            ("web", "a", 1, any),
+            ("db-1", "a", 2, apart),
+            ("db-2", "b", 2, Wishes { extra_spec, ..apart }),
+            ("own", "b", 1, any),
         ];
-        let ids = servers.map(|(name, rack, host, group)| {
-            cloud.create(lab.host(rack, host), &small(name), group).unwrap()
+        let ids = servers.map(|(name, rack, host, wishes)| {
+            cloud.create_in(&project, lab.host(rack, host), &small(name), wishes).unwrap()
         });
-        let ids @ [web, db, _, own] = ids.each_ref().map(String::as_str);
+        let ids @ [web, db, mate, own] = ids.each_ref().map(String::as_str);
         lab.heartbeats().wait_ready(&ids, LIMIT).unwrap();
         let mut site = Site::up(
             lab,
@@ -131,9 +130,11 @@ fn nova_evacuates_vetoes_fails_and_migrates_by_itself() {
         site.wait_listed(&ids).unwrap();
         wait_diverting(lab);
 
-        let vetoed = printed(&site, &["migrate", db, "--to", "b-2"]);
+        let refused = printed(&site, &["migrate", db, "--to", "b-2"]);
+        assert!(refused.contains("group") && requests(&cloud, db) == 0, "{refused}");
+        let vetoed = printed(&site, &["migrate", mate, "--to", "a-1"]);
         assert!(
-            vetoed.contains("did not accept b-2") && vetoed.contains("No valid host"),
+            vetoed.contains("did not accept a-1") && vetoed.contains("No valid host"),
             "{vetoed}"
         );
         evacuate_and_restore(&mut site, &cloud, ids);
@@ -243,7 +244,7 @@ fn servers_that_nova_puts_into_error_have_not_moved_and_hold_the_rest() {
     in_lab(1, |lab| {
         let cloud = Cloud::up(lab, None).unwrap();
         let ids = ["one", "two", "three"]
-            .map(|name| cloud.create(lab.host("a", 1), &small(name), None).unwrap());
+            .map(|name| cloud.create(lab.host("a", 1), &small(name)).unwrap());
         let site = Site::up(lab, cloud.settings()).unwrap();
         site.wait_listed(&ids.each_ref().map(String::as_str)).unwrap();
         wait_diverting(lab);
