@@ -186,7 +186,7 @@ pub struct Scan {
     #[serde(deserialize_with = "folders")]
     pub images: Vec<PathBuf>,
     /// Paths or patterns of images whose blocks all dedup domains share.
-    #[serde(deserialize_with = "patterns")]
+    #[serde(deserialize_with = "file_patterns")]
     pub public_images: Vec<PathBuf>,
     /// Ceiling of the index of their blocks, MiB; 0: no image is used.
     #[serde(deserialize_with = "setting::mib")]
@@ -378,7 +378,7 @@ fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String
     checked_list(deserializer, is_wrong, "write one word for each label").map(Some)
 }
 
-fn patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
+fn file_patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
     let is_wrong =
         |it: &str| !it.starts_with('/') || it.ends_with('/') || glob::Pattern::new(it).is_err();
     let all = checked_list(

@@ -28,7 +28,7 @@ use tempfile::TempPath;
 use tokio::time::Instant;
 
 use super::Tenancy;
-use crate::host::files::read_json;
+use crate::host::files::{names_in, read_json};
 use crate::host::storage::Storage;
 use crate::host::storage::blocks::Blocks;
 use crate::vm::VmManager;
@@ -154,8 +154,14 @@ impl Images {
         }
         for entry in fs::read_dir(&self.folder)? {
             let path = entry?.path();
-            let name = path.with_extension("");
-            let is_known = self.known.lock().values().any(|known| known.digest_file == name);
+            let image = described_by(&path);
+            let has_owner = self.owners.lock().records.contains_key(image);
+            let is_known = has_owner
+                || self
+                    .known
+                    .lock()
+                    .values()
+                    .any(|known| described_by(&known.digest_file) == image);
             if !is_known
                 && fs::metadata(&path).and_then(|it| it.modified()).is_ok_and(|at| at < start)
             {
@@ -176,6 +182,18 @@ fn identity(rack: &Rack, image: &Path, about: &Metadata) -> String {
     name.update(&born.unwrap_or_default().as_nanos().to_le_bytes());
     name.update(image.parent().unwrap_or(image).as_os_str().as_bytes());
     name.finalize().to_hex()[..32].to_owned()
+}
+
+/// The [`identity`] in the name of a digest file or a sketch.
+fn described_by(file: &Path) -> &str {
+    file.file_stem().and_then(|name| name.to_str()?.split('-').next()).unwrap_or_default()
+}
+
+/// Deletes an image's digest files and sketches. It has some for each audience that it has had,
+/// because a VM may lack its dedup domain for only a moment. Blocks.
+fn remove_digests(folder: &Path, image: &str) -> io::Result<()> {
+    let mut names = names_in(folder)?.into_iter().filter(|it| described_by(it.as_ref()) == image);
+    names.try_for_each(|name| fs::remove_file(folder.join(name)))
 }
 
 /// Opened for each read, so that it can be deleted and its storage unmounted.

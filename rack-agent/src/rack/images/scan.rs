@@ -20,7 +20,10 @@ use tracing::{info, warn};
 use walkdir::WalkDir;
 
 use super::owners::Audience;
-use super::{ImageFile, Images, Known, READ_WITHIN, identity, sharing, sketches};
+use super::{
+    ImageFile, Images, Known, READ_WITHIN, described_by, identity, remove_digests, sharing,
+    sketches,
+};
 use crate::host::files::unless_missing;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::users::permitted;
@@ -194,7 +197,7 @@ impl Scanner {
         let mut paths: Vec<_> = self.images.known.lock().keys().cloned().collect();
         paths.retain(|path| !listed.contains_key(path));
         let used: HashSet<_> =
-            listed.iter().map(|(path, about)| self.digest_file(path, about).1).collect();
+            listed.iter().map(|(path, about)| identity(&self.rack, path, about)).collect();
         // A renamed image leaves the index before it is entered again.
         paths.extend(listed.keys().cloned());
         for path in paths {
@@ -250,7 +253,7 @@ impl Scanner {
         path: &Path,
         mut about: Option<Metadata>,
         is_withdrawn: bool,
-        used: &HashSet<PathBuf>,
+        used: &HashSet<String>,
     ) -> Result<()> {
         if about.is_none() && !is_withdrawn {
             about = self.ask(path, |path| permitted(|| fs::metadata(path))).await?;
@@ -264,12 +267,12 @@ impl Scanner {
             return Ok(());
         }
         let gone = self.images.known.lock().remove(path);
-        if let Some(Known { digest_file, .. }) = gone
-            && name.as_ref() != Some(&digest_file)
-            && !used.contains(&digest_file)
+        let is_same_file = gone.as_ref().map(|known| &known.digest_file) == name.as_ref();
+        if let Some(image) = gone.map(|known| described_by(&known.digest_file).to_owned())
+            && !used.contains(&image)
+            && !is_same_file
         {
-            self.ask(&digest_file, |file| fs::remove_file(file)).await?;
-            self.ask(&sketches::path(&digest_file), |file| fs::remove_file(file)).await?;
+            self.ask(&self.images.folder, move |folder| remove_digests(folder, &image)).await?;
         }
         let Some(((about, name), audience)) = about.zip(name).zip(audience) else { return Ok(()) };
         let Some(file) = self.ask(&name, |name| File::open(name)).await? else { return Ok(()) };
@@ -315,6 +318,9 @@ impl Scanner {
         while let Some(cursor) = next {
             while self.memories.is_moving() {
                 sleep(MOMENT).await;
+            }
+            if self.images.audience(&self.rack, path, about) != audience {
+                return Ok(());
             }
             let rack = self.rack.clone();
             let file = digests.clone();
