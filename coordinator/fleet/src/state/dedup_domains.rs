@@ -47,7 +47,7 @@ impl State {
     }
 
     pub(crate) fn dedup_domain_of_managed(&self, vm: &ManagedVm) -> Option<DedupDomain> {
-        if let Some(value) = self.dedup_label(&vm.uuid.as_str().into()) {
+        if let Some(value) = self.dedup_label_of_uuid(&vm.uuid) {
             return labelled(value);
         }
         match (self.dedup_label(&vm.name), vm.project.as_deref()) {
@@ -64,11 +64,16 @@ impl State {
         if self.limits.manager_per_host > 0 {
             return self.dedup_domain_of_managed(self.manager.by_uuid(uuid)?);
         }
-        match self.dedup_label(&uuid.into()) {
+        match self.dedup_label_of_uuid(uuid) {
             Some(value) => labelled(value),
             // It may be the labelled VM, or have taken its name.
             None => self.dedup_label(&name.into()).is_none().then(DedupDomain::rest),
         }
+    }
+
+    fn dedup_label_of_uuid(&self, uuid: &str) -> Option<&str> {
+        self.dedup_label(&uuid.into())
+            .or_else(|| self.dedup_label(&VmName::new(uuid.to_ascii_uppercase())))
     }
 
     fn dedup_label(&self, vm: &VmName) -> Option<&str> {

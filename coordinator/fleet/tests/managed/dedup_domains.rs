@@ -73,7 +73,7 @@ fn a_vm_whose_project_is_not_known_shares_nothing() {
 #[test]
 fn only_a_label_of_a_uuid_leads_out_of_a_project() {
     let Cloud { mut desk, .. } = cloud(Some(Sharing::Project), &["p", "q", "r", "s", "t"]);
-    let labels = [("u0", "x"), ("u1", "x"), ("v2", "x"), ("u3", "project:p"), ("v4", "none")];
+    let labels = [("u0", "x"), ("U1", "x"), ("v2", "x"), ("u3", "project:p"), ("v4", "none")];
     label(&mut desk, &labels);
     assert_eq!(foreign(&desk), ["u0 label:x", "u1 label:x", "u2 label:x@r", "u3 label:project:p"]);
     assert_eq!(desk.vm("v2").dedup_domain.unwrap().as_str(), "label:x@r");

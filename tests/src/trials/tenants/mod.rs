@@ -144,6 +144,12 @@ fn measure(site: &Site<'_>, mode: Mode, place: Place, first: usize) -> Result<[(
     if place == Place::Departed {
         vms.iter_mut().skip(1).step_by(2).try_for_each(|vm| vm.depart(lab.host("a", 2)))?;
     }
+    if (mode, place) == (Mode::Rack, Place::Rack) {
+        vms.iter().try_for_each(Vm::wait_sketched)?;
+        let [foreign, own] = [planned(site, tenants[2])?, planned(site, tenants[4])?];
+        let half = CONTENT_BYTES as f64 / 2.0;
+        ensure!(own < half && half < foreign, "plans expect {foreign} and {own} bytes");
+    }
     let mut sent = [(0, 0.0); 3];
     for (sent, [vm, partner]) in sent.iter_mut().zip(vms.as_chunks_mut::<2>().0) {
         if place == Place::Ahead {
@@ -164,4 +170,12 @@ fn measure(site: &Site<'_>, mode: Mode, place: Place, first: usize) -> Result<[(
     }
     vms.into_iter().try_for_each(Vm::remove)?;
     Ok(sent)
+}
+
+/// The bytes that a plan expects of a tenant's VM.
+fn planned(site: &Site<'_>, tenant: usize) -> Result<f64> {
+    let selector = format!("--selector=dedup_domain=tenant-{tenant}");
+    let out = format!("--out={}/plan-{tenant}.json", site.lab().folder().display());
+    let plan = site.cli_outcome(&["plan", "a", "--to", "b-1", &selector, &out])?;
+    plan["forecast"]["core_bytes"]["expected"].as_f64().with_context(|| plan.to_string())
 }

@@ -97,6 +97,12 @@ impl<'a> Vm<'a> {
         self.wait_read(self.host, 0)
     }
 
+    /// Waits until the coordinator knows its content.
+    pub fn wait_sketched(&self) -> Result<()> {
+        let is_known = || Ok(self.site.cli_json(&["vm", "show", self.name])?["memory"].is_object());
+        Wait::within(LIMIT).try_until(&format!("{} has a sketch", self.name), is_known)
+    }
+
     /// How often a host has begun to offer its content.
     fn reads(&self, host: &Host) -> usize {
         let mark = if self.mode == Mode::Disk { " indexed " } else { "scanned for contents vm=" };
