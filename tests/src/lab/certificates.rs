@@ -61,6 +61,10 @@ fn for_qemu(lab: &Lab) -> Result<PathBuf> {
         // QEMUs of agents have users of their own.
         fs::set_permissions(dir.join(name), Permissions::from_mode(0o644))?;
     }
+    // Else each QEMU generates its own, within the measured time.
+    let parameters =
+        r#"umask 022; openssl genpkey -genparam -algorithm DH -pkeyopt group:ffdhe2048 >"$0""#;
+    crate::procs::shell(parameters, &[&dir.join("dh-params.pem")])?;
     fs::set_permissions(&dir, Permissions::from_mode(0o755))?;
     Ok(dir)
 }
