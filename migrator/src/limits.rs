@@ -27,6 +27,9 @@ pub const SIMILAR_PAGES: usize = 1 << 18;
 /// of them.
 pub const SIMILAR_WORDS: usize = 256;
 
+/// Last versions of pages that all sessions of a source host keep for deltas.
+pub const VERSION_BYTES: usize = 256 << 20;
+
 /// Pages that a VM with ordinary memory has sent, and that are copied for that comparison: 256 MiB.
 pub const COPIED_BASES: u32 = 1 << 16;
 

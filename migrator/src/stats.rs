@@ -83,9 +83,7 @@ impl Totals {
 
     /// Bytes by kind: what is counted in bytes, under its name without the unit.
     pub fn bytes(&self) -> Vec<(&'static str, u64)> {
-        // Dashboards of earlier versions ask for deltas, which no source sends any more.
-        let mut bytes =
-            vec![("logical", self.logical_bytes()), ("delta", 0), ("stock", self.stock_bytes())];
+        let mut bytes = vec![("logical", self.logical_bytes()), ("stock", self.stock_bytes())];
         bytes.extend(self.counted_in("_bytes"));
         bytes
     }
@@ -113,6 +111,8 @@ counters! {
     raw_bytes,
     /// Of them: sent as what differs from a similar content of another VM, bytes of whole pages.
     similar_bytes,
+    /// Of them: sent as what differs from their own last versions, bytes of whole pages.
+    delta_bytes,
     /// Read from guest memory and sent before QEMU's stream, bytes. Counted as raw or duplicate,
     /// too.
     seeded_bytes,
@@ -129,6 +129,8 @@ counters! {
     /// The length in QEMU's stream of what was written, seeded pages included. Unlike pages by
     /// kind, it does not run ahead of a slow link.
     as_stream,
+    /// Bytes of the pages that were written as content or as deltas after the first pass.
+    repeated_contents,
     /// Copied disks as QEMU has sent them, bytes.
     disk_data_bytes,
     /// Bytes of pages and blocks that the target's rack has offered from its images.

@@ -210,9 +210,15 @@ impl GuestMemory {
     /// # Errors
     /// Outside of the memory, the host is out of it, or its process has ended.
     pub fn write_pages(&self, first: u64, content: &[[u8; PAGE_BYTES]]) -> Result<(), MemoryError> {
-        match self {
-            Self::File(file) => file.write_pages(first, content),
-            Self::Process(process) => process.write_pages(first, content),
+        self.write_runs(&[(first, content)])
+    }
+
+    /// The same for several runs, in their order.
+    pub fn write_runs(&self, runs: &[(u64, &[[u8; PAGE_BYTES]])]) -> Result<(), MemoryError> {
+        match (self, runs) {
+            (Self::File(file), _) => runs.iter().try_for_each(|run| file.write_pages(run.0, run.1)),
+            (Self::Process(process), [(first, content)]) => process.write_pages(*first, content),
+            (Self::Process(process), _) => process.write_runs(runs),
         }
     }
 

@@ -23,6 +23,8 @@ use super::{MemoryError, PAGE_BYTES, filled_runs};
 const PAGE: u64 = PAGE_BYTES as u64;
 /// Entries of the page map that are read at a time.
 const ENTRIES: usize = 512;
+/// The kernel takes 1,024 ranges, and a run may span mappings.
+const RUNS_PER_CALL: usize = 512;
 /// Pages that are read at a time to see whether they are zero.
 const COMPARED: usize = 16;
 static ZEROS: [[u8; PAGE_BYTES]; COMPARED] = [[0; PAGE_BYTES]; COMPARED];
@@ -198,6 +200,38 @@ impl ProcessMemory {
         Ok(())
     }
 
+    pub(super) fn write_runs(
+        &self,
+        runs: &[(u64, &[[u8; PAGE_BYTES]])],
+    ) -> Result<(), MemoryError> {
+        for runs in runs.chunks(RUNS_PER_CALL) {
+            let mut remote = Vec::with_capacity(runs.len());
+            for (first, content) in runs {
+                remote.extend(self.ranges(*first, content.len())?);
+            }
+            let local = Vec::from_iter(runs.iter().map(|run| IoSlice::new(run.1.as_flattened())));
+            self.lives().map_err(inaccessible(runs[0].0))?;
+            if process_vm_writev(self.pid, &local, &remote)
+                != Ok(remote.iter().map(|it| it.len).sum())
+            {
+                // This names the page that cannot be written.
+                runs.iter().try_for_each(|(first, content)| self.write_pages(*first, content))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn ranges(
+        &self,
+        first: u64,
+        count: usize,
+    ) -> Result<impl Iterator<Item = RemoteIoVec>, MemoryError> {
+        Ok(self.parts(first, count as u64)?.map(|(region, pages)| RemoteIoVec {
+            base: region.address_of(pages.start) as usize,
+            len: (pages.end - pages.start) as usize * PAGE_BYTES,
+        }))
+    }
+
     pub(super) fn zero_pages(&self, pages: Range<u64>) -> Result<(), MemoryError> {
         let mut buffer: Option<[[u8; PAGE_BYTES]; COMPARED]> = None;
         self.runs(pages.start, pages.end.saturating_sub(pages.start), |region, run, state| {
@@ -232,12 +266,7 @@ impl ProcessMemory {
     pub(crate) fn gather(&self, runs: &[Range<u32>], into: &mut [u8]) -> Result<(), MemoryError> {
         let mut remote = Vec::with_capacity(runs.len());
         for run in runs {
-            remote.extend(self.parts(run.start.into(), run.len() as u64)?.map(
-                |(region, pages)| {
-                    let len = (pages.end - pages.start) as usize * PAGE_BYTES;
-                    RemoteIoVec { base: region.address_of(pages.start) as usize, len }
-                },
-            ));
+            remote.extend(self.ranges(run.start.into(), run.len())?);
         }
         let mut read = || match process_vm_readv(self.pid, &mut [IoSliceMut::new(into)], &remote)? {
             bytes if bytes < into.len() => Err(io::ErrorKind::UnexpectedEof.into()),

@@ -31,6 +31,7 @@ use rackferry_migrator_protocol::frame::{
 pub use rackferry_model::control::Member;
 use rackferry_model::{Dedup, HostId, HostName};
 use rackferry_tls::Tls;
+use tokio::sync::Semaphore;
 
 pub use arena::{ArenaUse, LeaseId, Leased};
 pub use bases::{Base, Bases, Candidate};
@@ -41,8 +42,8 @@ pub use reads::{Fetched, Reads};
 pub use store::{ContentStore, Found, StoreReader};
 
 use crate::cores::Cores;
-use crate::limits::{ARRIVING_INDEX_BYTES, CLAIM_TIMEOUT, FETCH_TIMEOUT};
-use crate::memory::{GuestMemory, HASH_THREADS, MemoryError};
+use crate::limits::{ARRIVING_INDEX_BYTES, CLAIM_TIMEOUT, FETCH_TIMEOUT, VERSION_BYTES};
+use crate::memory::{GuestMemory, HASH_THREADS, MemoryError, PAGE_BYTES};
 use crate::uplink::Uplink;
 
 #[derive(Debug)]
@@ -76,6 +77,8 @@ pub struct Rack {
     pub store: ContentStore,
     /// What VMs of this host have sent, for what others differ in.
     pub bases: Bases,
+    /// Pages that sessions may still keep the last versions of.
+    pub version_room: Arc<Semaphore>,
     /// For work on batches that sessions need not do themselves.
     pub cores: Cores,
     /// Stopped VMs that the way to other racks is left to.
@@ -142,6 +145,7 @@ impl Rack {
             arriving: PresentIndex::with_ceiling(ARRIVING_INDEX_BYTES),
             search: None,
             store: ContentStore::with_ceiling(content_bytes),
+            version_room: Arc::new(Semaphore::new(VERSION_BYTES / PAGE_BYTES)),
             bases: Bases::default(),
             cores: Cores::default(),
             uplink: Arc::default(),

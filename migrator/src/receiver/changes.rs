@@ -40,10 +40,21 @@ impl Changes {
         reference: &ReferenceId,
         content: &mut [u8; PAGE_SIZE],
     ) -> Option<Digest> {
-        let Change { digest, at } = self.waiting.remove(reference)?;
-        xor(content, &self.pages[at]);
-        self.free.push(at);
-        Some(digest)
+        let digest = self.apply(reference, content);
+        self.remove(reference);
+        digest
+    }
+
+    /// The same, but the change goes on waiting.
+    pub fn apply(&self, reference: &ReferenceId, content: &mut [u8; PAGE_SIZE]) -> Option<Digest> {
+        let Change { digest, at } = self.waiting.get(reference)?;
+        xor(content, &self.pages[*at]);
+        Some(*digest)
+    }
+
+    /// False if the reference has no change.
+    pub fn remove(&mut self, reference: &ReferenceId) -> bool {
+        self.waiting.remove(reference).map(|change| self.free.push(change.at)).is_some()
     }
 
     /// The content of a reference is only similar to its page.

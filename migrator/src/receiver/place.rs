@@ -322,6 +322,20 @@ impl Placer {
         })
     }
 
+    /// The same for several runs, in their order and with few system calls.
+    pub fn runs(&mut self, runs: &[(PageId, &[[u8; PAGE_SIZE]])]) -> Result<(), PlaceError> {
+        // A junction locks each run against other pipelines, and a journal saves it first.
+        let is_plain = self.junction.is_none() && self.journal.is_none();
+        let mut direct = Vec::with_capacity(runs.len());
+        for &(first, contents) in runs {
+            match self.way(first, contents.len() as u32)? {
+                Way::Direct(page) if is_plain => direct.push((u64::from(page), contents)),
+                _ => self.pages(first, contents)?,
+            }
+        }
+        Ok(self.placed.iter().try_for_each(|placed| placed.memory.write_runs(&direct))?)
+    }
+
     fn write_pages(
         &mut self,
         first: PageId,

@@ -11,7 +11,6 @@ use rackferry_migrator_protocol::session::shortage::Effort;
 use super::flow::{Kept, KeptPage};
 use super::pump::PageBuf;
 use crate::compress::{compress, is_worth_it};
-use crate::rack::Base;
 use crate::stats::CpuMoment;
 
 /// Whether the contents of a batch are to be compressed.
@@ -49,6 +48,8 @@ pub struct Batch {
     kept: Vec<KeptPage>,
     /// What differs in similar pages.
     changes: Vec<[u8; PAGE_SIZE]>,
+    /// Those of them whose base is their own last version.
+    pub deltas: usize,
     /// Pages of zeros.
     zeros: usize,
     /// The head as it is sent.
@@ -68,6 +69,7 @@ impl Batch {
         self.raw_digests.clear();
         self.kept.clear();
         self.changes.clear();
+        self.deltas = 0;
         self.zeros = 0;
         self.meta.clear();
         self.packed.clear();
@@ -127,15 +129,14 @@ impl Batch {
         is_added
     }
 
-    /// Adds a page as what differs from a similar `base`; false if it cannot be.
+    /// Adds a page as what differs from a similar content; false if it cannot be.
     pub fn change(
         &mut self,
         (block, page): (u16, u32),
         (at, of): (u32, Digest),
-        base: &Base<'_>,
+        (digest, holder): (Digest, Holder),
         change: &[u8; PAGE_SIZE],
     ) -> bool {
-        let Base { digest, holder, .. } = *base;
         let is_added = self.head.similar(block, page, of, (digest, holder));
         if is_added {
             let number = self.changes.len() as u32;

@@ -4,6 +4,7 @@ use rackferry_dedup_index::{Digest, PAGE_SIZE, difference};
 use rackferry_migrator_protocol::frame::Holder;
 
 use super::batch::Batch;
+use super::versions::Delta;
 use crate::limits::SIMILAR_WORDS;
 use crate::rack::Base;
 
@@ -42,11 +43,24 @@ impl BatchBuilder {
         }
         if let (Some(base), Some(digest)) = (base, digest)
             && let Some(change) = difference(content, base.content, SIMILAR_WORDS)
-            && self.batch.change(id, (at, digest), &base, &change)
+            && self.batch.change(id, (at, digest), (base.digest, base.holder), &change)
         {
             return;
         }
         self.batch.content(id, (at, digest), is_public);
+    }
+
+    /// Adds a page as a delta against what its `own` session has sent; false if it cannot be.
+    pub fn delta(
+        &mut self,
+        id: (u16, u32),
+        page: (u32, Digest),
+        own: Holder,
+        delta: &Delta,
+    ) -> bool {
+        let is_added = self.batch.change(id, page, (delta.base, own), &delta.change);
+        self.batch.deltas += usize::from(is_added);
+        is_added
     }
 
     /// The batch at hand; the next one begins.

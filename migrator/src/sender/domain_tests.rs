@@ -10,7 +10,7 @@ use crate::memory::GuestMemory;
 use crate::receiver::apply::tests::head;
 use crate::receiver::{Placed, Receiver};
 
-fn noise() -> Vec<Page> {
+pub(super) fn noise() -> Vec<Page> {
     let mut pages = vec![[0; PAGE_SIZE]; PAGES as usize];
     blake3::Hasher::new().finalize_xof().fill(pages.as_flattened_mut());
     pages

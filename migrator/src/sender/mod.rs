@@ -17,6 +17,8 @@ mod batch_builder;
 #[cfg(test)]
 mod brake_tests;
 #[cfg(test)]
+mod delta_tests;
+#[cfg(test)]
 mod domain_tests;
 pub mod emit;
 pub mod flow;
@@ -31,6 +33,7 @@ pub mod similar;
 mod similar_tests;
 #[cfg(test)]
 pub(crate) mod stop_tests;
+pub mod versions;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rackferry_dedup_index::{Digest, DomainId, Features, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{Holder, SEED_BLOCK};
 use rackferry_migrator_protocol::stream::Item;
@@ -12,6 +13,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::pump::PageBuf;
+use super::versions::Versions;
 use crate::limits::{COPIED_BASES, MEMORIES_LINGER};
 use crate::memory::{GuestMemory, MemoryError};
 use crate::rack::{Base, Candidate, Rack};
@@ -87,6 +89,7 @@ pub struct Similar {
     copies: Option<Copies>,
     contents: Vec<[u8; PAGE_SIZE]>,
     digests: Vec<Digest>,
+    pub(super) versions: Option<Arc<Mutex<Versions>>>,
 }
 
 impl Similar {
@@ -95,7 +98,12 @@ impl Similar {
         let copies = vm.copies.clone();
         let rack = vm.rack.clone();
         let vm = vm.vm;
-        Self { rack, vm, host, copies, contents: Vec::new(), digests: Vec::new() }
+        Self { rack, vm, host, copies, contents: Vec::new(), digests: Vec::new(), versions: None }
+    }
+
+    /// A page's own last version is a base too.
+    pub fn with_versions(self, versions: Arc<Mutex<Versions>>) -> Self {
+        Self { versions: Some(versions), ..self }
     }
 
     /// For each page of a piece, a content that the target host has and that may be similar; none

@@ -102,6 +102,8 @@ struct Session {
     stop: Stop,
     /// The part of the limit that the last pages may take.
     share: Share,
+    /// The bytes that QEMU was last allowed to leave for the downtime.
+    allowed_bytes: u64,
     began: Instant,
     notices: mpsc::Sender<Notice>,
     inputs: mpsc::Sender<Input>,
@@ -150,6 +152,7 @@ pub async fn run(
     let mut session = Session {
         machine: Source::new(spec.options.verify),
         share: Share::default(),
+        allowed_bytes: 0,
         stop: Stop::new(spec.options.disruption, spec.options.max_downtime_ms),
         began: Instant::now(),
         valve_open: false,

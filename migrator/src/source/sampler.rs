@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_migrator_protocol::session::predict::{self, Sample};
+use rackferry_migrator_protocol::session::predict::{self, Repeated, Sample};
 use rackferry_migrator_protocol::session::source::Event;
 use tokio::sync::mpsc;
 
@@ -69,6 +69,7 @@ struct Trend {
     peak_wire_rate: f64,
     wire_ratio: f64,
     local_rate: f64,
+    repeated: Repeated,
     pass1_ratio: f64,
 }
 
@@ -82,6 +83,7 @@ impl Sampler {
             peak_wire_rate: 0.0,
             wire_ratio: 1.0,
             local_rate: LOCAL_RATE_START,
+            repeated: Repeated::default(),
             pass1_ratio: 0.0,
         };
         loop {
@@ -125,7 +127,8 @@ impl Sampler {
             // Pipelines that take turns each measure the whole link.
             link_rate: self.pace.held(fastest.min(link_rate)),
             local_rate: trend.local_rate,
-        };
+        }
+        .with_deltas(&trend.repeated);
         Progress {
             pass1_ratio: trend.pass1_ratio,
             round: pages.pass,
@@ -155,6 +158,11 @@ impl Trend {
             self.wire_ratio += ((wire / guest).min(1.0) - self.wire_ratio) * SMOOTHING;
             self.local_rate = self.local_rate.max(guest / seconds);
         }
+        self.repeated.add(Repeated {
+            contents: (totals.repeated_contents - self.totals.repeated_contents) as f64,
+            deltas: (totals.delta_bytes - self.totals.delta_bytes) as f64,
+            wire: (totals.repeated_bytes - self.totals.repeated_bytes) as f64,
+        });
         self.totals = totals;
         self.at = Instant::now();
     }

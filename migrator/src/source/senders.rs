@@ -1,7 +1,9 @@
 //! The senders of a session: that of QEMU's main stream, and those of its pipelines.
 
 use std::iter::once;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rackferry_migrator_protocol::frame::{FromTarget, Holder};
 use rackferry_migrator_protocol::session::source::Event;
 use tokio::sync::mpsc;
@@ -16,6 +18,7 @@ use crate::limits::SESSION_EVENTS;
 use crate::rack::Scope;
 use crate::sender::pump::{Claiming, Parsed};
 use crate::sender::similar::{Departing, Similar};
+use crate::sender::versions::Versions;
 use crate::sender::{Heard, READER_FIRST, Route, Sender};
 
 pub(super) struct Senders {
@@ -49,13 +52,15 @@ impl Senders {
                 .inspect_err(|error| warn!(id = %spec.migration_id, %error, "no similar pages"))
                 .ok()
         });
+        let versions = Arc::new(Mutex::new(Versions::new(rack.version_room.clone())));
+        let similar = |vm| Similar::new(vm, claimant.host).with_versions(versions.clone());
         let route = |lane| Route {
             rack: rack.clone(),
             pace: parts.pace.clone(),
             claiming: Scope::of(spec.options.dedup).zip(spec.domain).map(claiming),
             compress: spec.options.compress,
             asks,
-            similar: departing.as_ref().map(|departing| Similar::new(departing, claimant.host)),
+            similar: departing.as_ref().map(similar),
             lane,
         };
         let (main, queue) = Sender::start(framed, route(parts.lane.take()), inputs.clone());

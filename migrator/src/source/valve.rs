@@ -33,6 +33,8 @@ impl Session {
         let Verdict { event, raised } = self.stop.look(&sight, self.machine.phase());
         if raised {
             self.limit_raised();
+        } else if !sight.stopped && *self.machine.phase() == Phase::Switching {
+            self.follow_rate();
         }
         progress.switching = self.machine.is_switching();
         progress.limit_ms = self.stop.limit_ms();
@@ -80,9 +82,21 @@ impl Session {
         if self.valve_open {
             let vm = self.parts.vm.clone();
             let left = self.last_left();
+            self.allowed_bytes = left.bytes;
             self.tasks.spawn(async move {
                 let _ = vm.allow_stop(left).await;
             });
+        }
+    }
+
+    /// A busy VM runs on for many passes, in which deltas and other VMs change its rate.
+    fn follow_rate(&mut self) {
+        let bytes = self.stop.rest_bytes(self.share, self.memory_bytes);
+        let is_busy = matches!(self.share, Share::Quarter | Share::Half);
+        // Other QEMUs get a time, and measure the rate themselves.
+        if is_busy && self.awaits_ack && bytes.abs_diff(self.allowed_bytes) > self.allowed_bytes / 4
+        {
+            self.let_qemu_know();
         }
     }
 

@@ -31,6 +31,9 @@ const WIRE_RATIO_FLOOR: f64 = 0.3;
 /// What is assumed of a host that was not measured, guest bytes per second.
 const LOCAL_RATE_LEAST: f64 = 1e6;
 
+/// Guest bytes per second that busy hosts turn into deltas and back.
+const DELTA_RATE: f64 = 150e6;
+
 /// Milliseconds the VM would be stopped.
 pub fn stop_ms(s: &Sample) -> u32 {
     if s.link_rate <= 0.0 {
@@ -49,7 +52,44 @@ pub fn last_pass_rate(s: &Sample) -> u64 {
     s.link_rate.max(0.0).min(s.local_rate.max(LOCAL_RATE_LEAST)) as u64
 }
 
+/// What recent pages after the first pass have cost, in bytes. References are left out, as the
+/// last pass has none.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Repeated {
+    pub contents: f64,
+    /// Of the contents.
+    pub deltas: f64,
+    pub wire: f64,
+}
+
+impl Repeated {
+    /// Earlier pages lose most of their weight over so many bytes.
+    const MEMORY: f64 = 16e6;
+
+    pub fn add(&mut self, more: Self) {
+        let weight = (-more.contents / Self::MEMORY).exp();
+        self.contents = self.contents * weight + more.contents;
+        self.deltas = self.deltas * weight + more.deltas;
+        self.wire = self.wire * weight + more.wire;
+    }
+}
+
 impl Sample {
+    /// If most pages cross as deltas, the link counts as faster by what they save.
+    #[must_use]
+    pub fn with_deltas(self, recent: &Repeated) -> Self {
+        if recent.deltas <= recent.contents / 2.0 || self.link_rate <= 0.0 {
+            return self;
+        }
+        let gain = (recent.contents / recent.wire).min(DELTA_RATE / self.link_rate).max(1.0);
+        Self {
+            link_rate: self.link_rate * gain,
+            in_flight_bytes: (self.in_flight_bytes as f64 * gain) as u64,
+            wire_ratio: (self.wire_ratio * gain).min(1.0),
+            ..self
+        }
+    }
+
     fn last_wire_ratio(&self) -> f64 {
         self.wire_ratio.max(WIRE_RATIO_FLOOR)
     }
@@ -91,6 +131,16 @@ mod tests {
         assert_eq!(last_pass_rate(&Sample { wire_ratio: 0.5, ..IDLE }), 10_000_000);
         assert_eq!(last_pass_rate(&Sample { local_rate: 5e6, ..IDLE }), 5_000_000);
         assert_eq!(last_pass_rate(&Sample { link_rate: 0.0, ..IDLE }), 0);
+    }
+
+    #[test]
+    fn deltas_speed_the_last_pass_up_while_they_last() {
+        let mut recent = Repeated::default();
+        let mut after = |deltas, wire| {
+            recent.add(Repeated { contents: 1e9, deltas, wire });
+            last_pass_rate(&IDLE.with_deltas(&recent)) / 1_000_000
+        };
+        assert_eq!([after(9e8, 25e7), after(1e9, 1e6), after(0.0, 25e7)], [40, 150, 10]);
     }
 
     #[test]

@@ -305,9 +305,17 @@ impl Applier {
         self.references.clear();
         self.similar.clear();
         self.outstanding.open_batch(view.seq, view.references() as u32);
+        let mut runs = Vec::new();
+        let mut end = (0, 0);
         for run in view.runs() {
             let first = PageId { block: run.block, page: run.first };
             self.placer.check(first, run.count)?;
+            // A new pass may name a page whose earlier version is not placed yet.
+            if std::mem::replace(&mut end, (run.block, run.first + run.count))
+                > (run.block, run.first)
+            {
+                self.placer.runs(&std::mem::take(&mut runs))?;
+            }
             let count = run.count as usize;
             match run.kind {
                 RunKind::Zero => {
@@ -316,7 +324,10 @@ impl Applier {
                 }
                 RunKind::Raw | RunKind::Delta => {
                     self.outstanding.overtake(first, run.count);
-                    self.placer.pages(first, &pages[raw..raw + count])?;
+                    match self.placer.location(first) {
+                        Some(_) => runs.push((first, &pages[raw..raw + count])),
+                        None => self.placer.pages(first, &pages[raw..raw + count])?,
+                    }
                     if let Some(digests) = digests.get(raw..raw + count) {
                         if let Some((memory, page)) = self.placer.location(first) {
                             let entries = self.entries.entry(memory).or_default();
@@ -353,6 +364,7 @@ impl Applier {
                 }
             }
         }
+        self.placer.runs(&runs)?;
         lap(&self.counters.place_ns, start);
         self.note_contents();
         Ok(())

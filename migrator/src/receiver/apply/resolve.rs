@@ -31,9 +31,10 @@ impl Applier {
         let start = CpuMoment::now();
         let mut references = std::mem::take(&mut self.references);
         if self.is_seeded {
-            self.keep_seeded(&mut references)?;
+            self.resolve_in_place(&mut references)?;
         }
-        let similar = std::mem::take(&mut self.similar);
+        let mut similar = std::mem::take(&mut self.similar);
+        self.resolve_in_place(&mut similar)?;
         let mut reader = std::mem::take(&mut self.reader);
         for part in similar.chunks(PART) {
             self.resolve_part(part, &mut reader)?;
@@ -49,9 +50,9 @@ impl Applier {
         Ok(())
     }
 
-    /// Settles, and takes out, the references to this session whose pages have their contents since
-    /// the seeding.
-    fn keep_seeded(&mut self, references: &mut Vec<Reference>) -> Result<(), ReceiveError> {
+    /// Settles, and takes out, the references to this session whose pages have their contents: since
+    /// the seeding, or as the base of a delta. The map of contents may be too small to know them.
+    fn resolve_in_place(&mut self, references: &mut Vec<Reference>) -> Result<(), ReceiveError> {
         self.in_place.resize(PART, [0; PAGE_SIZE]);
         let mut kept = 0;
         for first in (0..references.len()).step_by(PART) {
@@ -59,13 +60,14 @@ impl Applier {
             let mut asked = [false; PART];
             let mut wanted = [Digest::default(); PART];
             let mut read = 0;
-            for ((page, _, digest, holder), asked) in
+            for ((page, reference, digest, holder), asked) in
                 references[part.clone()].iter().zip(&mut asked)
             {
                 *asked = holder.session == self.session && self.placer.location(*page).is_some();
                 if *asked {
                     self.placer.read(*page, &mut self.in_place[read])?;
-                    wanted[read] = *digest;
+                    let changed = self.changes.apply(reference, &mut self.in_place[read]);
+                    wanted[read] = changed.unwrap_or(*digest);
                     read += 1;
                 }
             }
@@ -74,14 +76,27 @@ impl Applier {
             self.rack.hasher.digest_batch(&pages[..read], &mut self.digests);
             self.rack.hasher.rename(self.domain, &mut self.digests, |at, it| it == wanted[at]);
             let mut next = 0;
+            let mut changed = Vec::new();
             for (at, asked) in part.zip(asked) {
-                let (page, reference, digest, _) = references[at];
+                let (page, reference, ..) = references[at];
                 next += usize::from(asked);
-                if asked && self.digests[next - 1] == digest {
+                if asked && self.digests[next - 1] == wanted[next - 1] {
+                    if self.changes.remove(&reference)
+                        && self.outstanding.is_newest(page, reference)
+                    {
+                        changed.push((page, next - 1));
+                    }
                     self.settle(page, reference);
                 } else {
                     references[kept] = references[at];
                     kept += 1;
+                }
+            }
+            let runs = changed.iter().map(|&(page, at)| (page, &self.in_place[at..=at]));
+            self.placer.runs(&Vec::from_iter(runs))?;
+            for (page, at) in changed {
+                if let Some((memory, page)) = self.placer.location(page) {
+                    self.entries.entry(memory).or_default().push((wanted[at], page));
                 }
             }
         }
@@ -193,6 +208,7 @@ impl Applier {
         contents: &[[u8; PAGE_SIZE]],
     ) -> Result<(), ReceiveError> {
         let mut at = 0;
+        let mut runs = Vec::new();
         while at < found.len() {
             let newest = |at: usize| {
                 let (page, reference, ..) = references[*found.get(at)?];
@@ -208,10 +224,10 @@ impl Applier {
                 })
             };
             let count = 1 + (1..).take_while(follows).count();
-            self.placer.pages(first, &contents[at..at + count])?;
+            runs.push((first, &contents[at..at + count]));
             at += count;
         }
-        Ok(())
+        Ok(self.placer.runs(&runs)?)
     }
 
     /// The content of a reference is in place, or a newer record of its page.

@@ -1,12 +1,14 @@
 //! Emitter: turns claimed batches into frames on the core link.
 
 mod compression;
+mod deltas;
 mod supply;
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::{FromSource, Holder, Kind, Lost};
 use rackferry_migrator_protocol::session::shortage::Effort;
@@ -24,6 +26,7 @@ use super::lane::Posting;
 use super::pump::{Claiming, PageBuf, Parsed};
 use super::seeded::Seeded;
 use super::similar::Similar;
+use super::versions::Versions;
 use crate::conn::{ConnError, FrameWriter};
 use crate::cores::{Cores, InOrder, Work};
 use crate::limits::{PACKED_BATCHES, READ_BYTES, WORTH_A_CORE};
@@ -67,6 +70,7 @@ pub struct Emitter<W> {
     /// Batches on their way to the link.
     packed: InOrder<io::Result<Packed>>,
     similar: Option<Similar>,
+    versions: Option<Arc<Mutex<Versions>>>,
     seeded: Seeded,
     lane: Option<Posting>,
 }
@@ -108,6 +112,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             scratch,
             packed: InOrder::default(),
             similar,
+            versions: None,
             seeded: Seeded::default(),
             lane: None,
         }
@@ -129,7 +134,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
     /// Of pages that are similar to what other VMs have sent to the target it sends what differs.
     /// The target must know that.
     pub fn with_similar(self, similar: Similar) -> Self {
-        Self { similar: Some(similar), ..self }
+        Self { versions: similar.versions.clone(), similar: Some(similar), ..self }
     }
 
     /// The target READs the data of batches.
@@ -227,7 +232,12 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let mut next = 0;
         let mut interval = self.interval;
         let mut zeros = 0;
+        let mut deltas = self.deltas();
         for item in items {
+            let id = item.page().map(|id| (id.block, id.page));
+            if deltas.as_mut().zip(id).is_some_and(|(deltas, id)| deltas.begins_pass(id)) {
+                self.flush(&buf).await?;
+            }
             if interval != self.interval && item.page().is_some() {
                 self.begin_interval(interval, &buf).await?;
             }
@@ -239,13 +249,18 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                     next += 1;
                     let base = bases.next().flatten();
                     let s = &mut self.scratch;
-                    s.page((block, page), (at, buf.page(at)), claim, base, is_public);
+                    let (id, content) = ((block, page), (at, buf.page(at)));
+                    let delta = deltas.as_ref().zip(claim);
+                    if !delta.is_some_and(|(deltas, claim)| deltas.page(id, content, claim, s)) {
+                        s.page(id, content, claim, base, is_public);
+                    }
                     if s.batch.is_full() {
                         self.flush(&buf).await?;
                     }
                 }
                 Item::Zero { block, page } => {
                     zeros += 1;
+                    deltas.iter().for_each(|deltas| deltas.zero((block, page)));
                     self.scratch.zero(block, page);
                 }
                 Item::Interval(next) => interval = next,
@@ -372,7 +387,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let buf = buf.clone();
         let counters = self.counters.clone();
         add(&counters.raw_bytes, batch.sent() * PAGE_SIZE);
-        add(&counters.similar_bytes, batch.similar() * PAGE_SIZE);
+        add(&counters.similar_bytes, (batch.similar() - batch.deltas) * PAGE_SIZE);
         add(&counters.duplicate_bytes, batch.references() * PAGE_SIZE);
         let effort = self.effort();
         let packing = self.compression.packing(&batch, effort);
@@ -415,7 +430,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let forgone = self.compression.packed(&batch, packing);
         // Before `kept` takes the similar pages out of the batch.
         let pages = batch.sent() + batch.references();
-        let own = batch.sent() - batch.similar();
+        let own = batch.sent() - batch.similar() + batch.deltas;
+        let contents = batch.sent() * PAGE_SIZE;
         let compressed = (own * PAGE_SIZE).saturating_sub(batch.content_bytes());
         let referred = (pages * PAGE_SIZE).saturating_sub(batch.content_bytes() + compressed);
         let (seq, kept) = batch.kept(&buf);
@@ -425,6 +441,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             add(&self.counters.forgone_bytes, forgone);
         } else {
             add(&self.counters.repeated_bytes, bytes);
+            add(&self.counters.repeated_contents, contents);
+            add(&self.counters.delta_bytes, batch.deltas * PAGE_SIZE);
         }
         self.flow.sent(seq, bytes, (batch.sent() + batch.references(), batch.zeros()), kept);
         let before = self.writer.get_ref().waited();

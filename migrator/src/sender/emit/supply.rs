@@ -34,6 +34,9 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         }
         if let (true, Some(claiming)) = (stale, &self.claiming) {
             let similar = kept.iter().filter(|(_, _, page)| page.change.is_some());
+            let own =
+                similar.clone().filter(|(_, _, page)| page.holder == claiming.claimant).count();
+            self.versions.iter().for_each(|versions| versions.lock().missed(own));
             claiming.rack.bases.lost(similar.map(|(_, _, page)| page.holder));
             let stale: Vec<(Digest, Holder)> =
                 kept.iter().map(|(_, _, p)| (p.digest, p.holder)).collect();
