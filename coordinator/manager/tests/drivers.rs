@@ -180,6 +180,32 @@ fn a_refusal_is_lasting_only_if_the_server_is_its_cause() {
         let error = start(&stub.nova(&[("clouds.yaml", CLOUDS)], "")).unwrap_err();
         assert_eq!(matches!(error, ManagerError::Unmovable(_)), is_lasting, "{error:?}");
         assert_eq!(matches!(error, ManagerError::Unavailable(_)), status == 503, "{error:?}");
+        assert_eq!(
+            matches!(error, ManagerError::Apart(_)),
+            message.contains("host b"),
+            "{error:?}"
+        );
+    }
+}
+
+#[test]
+fn nova_chooses_only_if_it_has_no_host_beside_the_offered() {
+    for (status, host) in [("disabled", None), ("enabled", Some("b")), ("UNKNOWN", Some("b"))] {
+        let all = [("a", "enabled"), ("b", "enabled"), ("c", "enabled"), ("other", status)];
+        let all =
+            all.map(|(host, status)| json!({ "host": host, "status": status, "state": "down" }));
+        let stub = Stub::new(move |_| http::json(200, &json!({ "services": all })));
+        let or_any_of = vec!["b".into(), "c".into()];
+        let start = ManagerCall::Start {
+            uuid: "u".into(),
+            source: "a".into(),
+            target: "b".into(),
+            or_any_of,
+        };
+        call(&stub.nova(&[("clouds.yaml", CLOUDS)], ""), &start).unwrap();
+        let body = stub.requests.lock().unwrap().pop().unwrap().body;
+        let body: Value = serde_json::from_str(&body).unwrap();
+        assert_eq!(body["os-migrateLive"].get("host"), Some(&json!(host)));
     }
 }
 

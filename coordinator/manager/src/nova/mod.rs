@@ -5,6 +5,7 @@ mod login;
 mod mirror;
 mod pages;
 mod records;
+mod rules;
 mod session;
 
 use std::sync::Arc;
@@ -12,10 +13,11 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use rackferry_model::HostName;
-use rackferry_model::manager::ManagerError::{Refused, Unavailable, Unknown, Unmovable};
+use rackferry_model::manager::ManagerError::{Apart, Refused, Unavailable, Unknown, Unmovable};
 use rackferry_model::manager::{
     ListScope, Listing, ManagedHostState, ManagedMigration, ManagedMigrationState, VmStatus,
 };
+use rackferry_model::rules::RuleBook;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use ureq::http::Response;
@@ -101,6 +103,26 @@ impl Nova {
         part(&mut accepted("GET", &path, answer)?, "server").map(Some)
     }
 
+    /// Without a target Nova's scheduler chooses one.
+    fn migrate(&self, uuid: &str, target: Option<&HostName>) -> Result<()> {
+        let body = json!({ "os-migrateLive": { "host": target, "block_migration": "auto" } });
+        let path = format!("/servers/{uuid}/action");
+        let answer = self.exchange("POST", &path, Some(&body)).map_err(|error| match error {
+            // A failed login is no veto of the target.
+            Refused(why) => Unavailable(why),
+            other => other,
+        })?;
+        let (status, text) = (answer.status().as_u16(), message(&answer));
+        // Nova does not find a host of another cell.
+        let is_apart =
+            status == 400 && target.is_some_and(|it| text.contains(&format!("host {it}")));
+        match accepted("POST", &path, answer) {
+            Err(Refused(why)) if is_apart => Err(Apart(why)),
+            Err(Refused(why)) if is_lasting_refusal(status, &text) => Err(Unmovable(why)),
+            answer => answer.map(drop),
+        }
+    }
+
     /// The reason is in no field of the migration, but in an event of the request.
     fn failure(&self, uuid: &str) -> Result<String> {
         let path = format!("/servers/{uuid}/os-instance-actions");
@@ -177,18 +199,15 @@ impl Manager for Nova {
     }
 
     fn start(&self, uuid: &str, _source: &HostName, target: &HostName) -> Result<()> {
-        let body = json!({ "os-migrateLive": { "host": target, "block_migration": "auto" } });
-        let path = format!("/servers/{uuid}/action");
-        let answer = self.exchange("POST", &path, Some(&body)).map_err(|error| match error {
-            // A failed login is no veto of the target.
-            Refused(why) => Unavailable(why),
-            other => other,
-        })?;
-        let is_lasting = is_lasting_refusal(answer.status().as_u16(), &message(&answer), target);
-        match accepted("POST", &path, answer) {
-            Err(Refused(why)) if is_lasting => Err(Unmovable(why)),
-            answer => answer.map(drop),
-        }
+        self.migrate(uuid, Some(target))
+    }
+
+    fn start_among(&self, uuid: &str, source: &HostName, hosts: &[HostName]) -> Option<Result<()>> {
+        self.is_confined(source, hosts).then(|| self.migrate(uuid, None))
+    }
+
+    fn rules(&self, hosts: &[HostName]) -> Result<RuleBook> {
+        self.read_rules(hosts)
     }
 
     fn status(&self, uuid: &str) -> Result<VmStatus> {

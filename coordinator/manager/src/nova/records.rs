@@ -1,6 +1,5 @@
 //! Nova's records, and what they mean.
 
-use rackferry_model::HostName;
 use rackferry_model::manager::{
     ManagedHost, ManagedHostState, ManagedMigration, ManagedMigrationState, ManagedVm,
     ManagedVmState,
@@ -162,10 +161,9 @@ fn after_error(id: &str, host: &str) -> String {
 
 /// Whether Nova would refuse every live migration of a server, as for SEV, a vTPM, accelerators or
 /// shares (the decorators of `live_migrate` in `nova/compute/api.py`).
-pub(super) fn is_lasting_refusal(status: u16, message: &str, target: &HostName) -> bool {
+pub(super) fn is_lasting_refusal(status: u16, message: &str) -> bool {
     match status {
-        // Nova does not find a host of another cell.
-        400 => !message.contains(&format!("host {target}")),
+        400 => true,
         403 | 409 => message.contains("not supported") || message.contains("accelerators"),
         _ => false,
     }

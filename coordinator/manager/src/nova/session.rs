@@ -84,6 +84,8 @@ impl Session {
         path: &str,
     ) -> Result<Response<Value>, String> {
         let root = self.cloud.endpoint(service, &self.issued)?;
+        // The paths of Glance begin with its version, and some catalogs name that, too.
+        let root = root.trim_end_matches("/v2");
         let mut request = Request::get(format!("{root}{path}")).header("X-Auth-Token", &self.token);
         if !version.is_empty() {
             request = request.header("OpenStack-API-Version", version);
