@@ -40,8 +40,7 @@ pub(crate) fn of<'a>(
     let its = &reading.rules;
     let apart = known.apart.get(&vm.host);
     let alike = its.kind.and_then(|it| known.vetoes_of_kind.get(&(it, state.rack_of(&vm.host))));
-    let vetoed = known.vetoes.get(name).into_iter().chain(apart).flat_map(BTreeMap::keys);
-    let racks: Vec<RackName> = vetoed.map(|host| state.rack_of(host)).collect();
+    let racks = refusing_racks(state, name, &vm.host);
     let group = its.group.as_deref().map(|group| (group, mates(state, name, group, of_kind)));
     for host in hosts {
         let Some(there) = state.manager.hosts.get(host) else { continue };
@@ -61,8 +60,8 @@ pub(crate) fn of<'a>(
         if alike.is_some_and(|hosts| hosts.contains_key(host)) {
             doubt(VETOED_FOR_KIND, "a VM with the same needs was refused there".into());
         }
-        if let count @ 1.. = racks.iter().filter(|rack| **rack == state.rack_of(host)).count() {
-            doubt(count as u64, "other hosts of that rack were refused".into());
+        if let Some(count) = racks.get(&state.rack_of(host)) {
+            doubt(*count, "hosts of that rack were refused".into());
         }
         if apart.is_some_and(|hosts| hosts.contains_key(host)) {
             bar =
@@ -87,6 +86,17 @@ pub(crate) fn of<'a>(
         found.barred.extend(bar.map(|why| (host.clone(), why)));
     }
     found
+}
+
+/// How often hosts of each rack were refused for a VM, or were out of reach from its rack.
+fn refusing_racks(state: &State, vm: &VmName, home: &HostName) -> BTreeMap<RackName, u64> {
+    let known = &state.manager.rules;
+    let near = known.apart.iter().filter(|(host, _)| state.rack_of(host) == state.rack_of(home));
+    let mut racks = BTreeMap::new();
+    for host in near.map(|(_, hosts)| hosts).chain(known.vetoes.get(vm)).flat_map(BTreeMap::keys) {
+        *racks.entry(state.rack_of(host)).or_default() += 1;
+    }
+    racks
 }
 
 /// The other members on each host. Against a quota, one that migrates counts at both ends.

@@ -27,6 +27,8 @@ use crate::{
 
 /// More than all VMs of a batch need. The sum of a site's hosts is still a number.
 const ANY_ROOM: u64 = 1 << 48;
+/// VMs times targets to which one step applies a manager's rules.
+const PAIRS: usize = 50_000;
 
 /// What there is to plan.
 #[derive(Clone, Debug)]
@@ -135,6 +137,9 @@ impl Surveying {
         if self.seen == self.source_hosts.len() {
             return end_survey(state, self).map(ControlFlow::Break);
         }
+        let most =
+            if state.limits.manager_has_rules { PAIRS / self.rooms.len().max(1) } else { vms };
+        let vms = vms.min(most.max(1));
         let begin = self.seen;
         let mut count = 0;
         while self.seen < self.source_hosts.len() && count < vms {
