@@ -27,6 +27,7 @@ mod protect;
 mod recover;
 mod released;
 mod seeding;
+mod sharing;
 mod slurm;
 mod tenants;
 mod time_left;

@@ -51,7 +51,7 @@ impl Hosts {
     pub async fn protect(&self, vm: &Qemu, backup: &Machine) -> Result<(Primary, Standby), String> {
         let ((near, far), rack) = (connection().await, self.racks[0].clone());
         let session = 1 + self.sessions.fetch_add(1, Ordering::Relaxed);
-        let standby = self.stand_by(backup, far, session).await;
+        let standby = Box::pin(self.stand_by(backup, far, session)).await;
         let (claimant, pace) = (Holder { host: 2, session }, self.pace.clone());
         let claiming = Some(Claiming {
             rack: rack.clone(),

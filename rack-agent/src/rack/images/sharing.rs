@@ -122,6 +122,11 @@ fn read_public(rack: &Rack, files: &[Arc<DigestFile>]) -> Result<()> {
 
 /// The files that a pattern names, and whether each is an overlay. Blocks.
 pub(super) fn declared(pattern: &Path) -> io::Result<Vec<(PathBuf, Metadata, bool)>> {
+    if pattern.is_dir() {
+        return Err(io::Error::other(
+            "scan.public_images takes files; append /* for all of a folder",
+        ));
+    }
     // Unfinished copies are hidden files.
     let options =
         glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
