@@ -7,7 +7,7 @@ use rackferry_tests::lab::topology;
 use rackferry_tests::nova::{Cloud, SECRET, Wishes, wait, without_port};
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
 use rackferry_tests::{runs_here, trials};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{in_lab, printed, small};
 
