@@ -36,7 +36,7 @@ impl Ports {
 
     /// `path` is the part after the version.
     pub(super) fn answer(&mut self, request: &Request, path: &[&str]) -> Answer {
-        let network = json!({ "id": NETWORK, "name": "lab", "tenant_id": "lab", "subnets": [] });
+        let network = json!({ "id": NETWORK, "name": "lab", "tenant_id": "lab", "port_security_enabled": false });
         let body = match path {
             ["extensions"] => json!({ "extensions": [{ "alias": "binding-extended" }] }),
             ["networks"] => json!({ "networks": [network] }),
