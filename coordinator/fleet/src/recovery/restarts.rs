@@ -198,7 +198,7 @@ impl Recoverer {
         } else if recovery.is_automatic && !is_recent(state, kept) {
             let dead = &vm.owner;
             return Err(format!(
-                "what it has on {dead} is newer than {copy}; to boot from that: rackferry recover {dead}"
+                "its data on {dead} are newer than {copy}; to boot from that: rackferry recover {dead}"
             ));
         }
         let is_fenced = state.store.is_fenced(host, &vm.name);
