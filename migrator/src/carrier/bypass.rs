@@ -11,9 +11,10 @@ const FIRST_CREDIT: f64 = 512e3;
 /// The burst of a slow link's shaper does not earn so much.
 const PROVEN: f64 = 1e6;
 const MOST_CREDIT: f64 = 32e6;
-/// Credit for one byte, at most and at least.
-const EARNED: f64 = 0.25;
-const SPENT: f64 = -3.0;
+/// Credit for one byte, at most: on a proven link, and where a burst or a late receiver may deceive.
+const EARNED: f64 = 1.0;
+const IN_DOUBT: f64 = 0.25;
+const SPENT: f64 = 3.0;
 /// A slow link is tried again after so many bytes of QEMU, and then whenever they have doubled.
 const TRIED_AFTER: u64 = 256 << 20;
 const SAMPLES: usize = 15;
@@ -29,6 +30,8 @@ pub(super) struct Sample {
     /// Bytes per second.
     pub rate: f64,
     pub is_app_limited: bool,
+    /// The rate is new, and near the one before.
+    pub is_steady: bool,
     pub is_first: bool,
 }
 
@@ -86,7 +89,9 @@ impl Bypass {
         }
         // References leave any link idle, and then a shaper lets them through at once.
         if is_on {
-            let worth = (1.0 - FREE / rate).clamp(SPENT, EARNED);
+            let spent = if sample.is_steady { SPENT } else { IN_DOUBT };
+            let earned = if self.is_proven() { EARNED } else { IN_DOUBT };
+            let worth = (1.0 - FREE / rate).clamp(-spent, earned);
             self.credit = (self.credit + sample.bytes as f64 * worth).min(MOST_CREDIT);
         }
     }
@@ -104,7 +109,13 @@ mod tests {
             let is_on = bypass.window().is_some();
             let is_first = bypass.connections == 0;
             bypass.read(STEP as usize);
-            bypass.delivered(Sample { bytes: STEP, rate, is_app_limited: !is_on, is_first });
+            bypass.delivered(Sample {
+                bytes: STEP,
+                rate,
+                is_app_limited: !is_on,
+                is_steady: true,
+                is_first,
+            });
             STEP * u64::from(is_on)
         };
         (0..bytes / STEP).map(step).sum()
@@ -119,6 +130,22 @@ mod tests {
             assert!(send(&mut bypass, 16 << 30, rate) < 2_500_000);
             assert_eq!(bypass.link_rate(), Some(rate));
         }
+    }
+
+    #[test]
+    fn scattered_rates_end_it_only_if_they_last() {
+        let mut bypass = Bypass::default();
+        let late = Sample {
+            bytes: 1_500_000,
+            rate: 5e6,
+            is_app_limited: false,
+            is_steady: false,
+            is_first: true,
+        };
+        bypass.delivered(late);
+        assert!(bypass.window().is_some());
+        bypass.delivered(late);
+        assert_eq!(bypass.window(), None);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 /// Seconds. Covers downtime limits up to 500 ms, as QEMU's rate is about 150 ms old.
-const HORIZON: f64 = 0.65;
+pub(super) const HORIZON: f64 = 0.65;
 /// After so many seconds QEMU has measured anew.
 const MEASURED: f64 = 0.25;
 /// Time that a late reader may make up for.
@@ -66,7 +66,11 @@ mod tests {
     fn qemu_never_pauses_by_the_rate_of_known_pages() {
         for link_rate in [2.5e6, 12.5e6, 125e6, 1.25e9] {
             let steps = pass(16 << 30, STEP as usize, link_rate);
-            let left_at = |time| steps[steps.partition_point(|(at, _)| *at < time)].1 as f64;
+            let left_at = |time: f64| {
+                let next = steps.partition_point(|(at, _)| *at < time).max(1);
+                let ((before, _), (at, left)) = (steps[next - 1], steps[next]);
+                left as f64 + STEP as f64 * (at - time) / (at - before)
+            };
             let pauses = |(at, left): &&(f64, u64)| {
                 (left_at(at - 0.2) - left_at(at - 0.1)) / 0.1 * 0.5 > *left as f64
             };

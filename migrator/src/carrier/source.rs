@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::CarryError::{self, Aborted, Packing, Peer, Qemu, Refused};
 use super::course::{Position, StreamProgress};
 use super::gauge::Gauge;
+use super::pacing::HORIZON;
 use super::packing::Packer;
 use super::patience::patience;
 use super::queue::Queue;
@@ -43,6 +44,9 @@ const GATHER_BRIEFLY: Duration = Duration::from_millis(1);
 const RACE: Duration = Duration::from_millis(20);
 /// In the first pass the queue may have this part of what remains.
 const QUEUED_PART: u64 = 8;
+/// A paced piece has at most this part of it, or QEMU's measurements would scatter.
+const PACED_PART: u64 = 64;
+const PACED_BYTES_MIN: u64 = 32 << 10;
 /// Bytes per second that a link is taken to have at least.
 const SLOWEST: f64 = 1e6;
 /// Above so many bytes per second, compression would slow down what has no pages.
@@ -370,7 +374,10 @@ impl Reader<'_> {
                 None => (changes.borrow_and_update().room(allowed), gather),
             };
             if let Some(room) = room {
-                return (room, gather);
+                let paced = (seen.remaining_bytes / PACED_PART).max(PACED_BYTES_MIN) as usize;
+                let is_tapered =
+                    is_early && seen.remaining_bytes as f64 > self.shared.link_rate() * HORIZON;
+                return (if is_tapered { room.min(paced) } else { room }, gather);
             }
             let is_late = timeout(HOLD, changes.changed()).await.is_err();
             // The guest may be paused already, and must not wait for a neighbour of its target.

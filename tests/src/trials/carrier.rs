@@ -155,7 +155,8 @@ fn measure(lab: &Lab, vm: Vm, to: &Host, way: Way, limit_ms: u32) -> Result<(Vm,
 /// a tenth of the link's rate, 8 MiB/s at most.
 pub fn compare(rate: Rate, memory_mib: u32, limits_ms: &[u32], rounds: usize) -> Result<()> {
     let lab = Lab::up(&Topology::of(1))?;
-    let mut site = Site::up(&lab, Settings::with_carriers())?;
+    let log = std::env::var("RACKFERRY_LOG").unwrap_or_else(|_| "info".to_owned());
+    let mut site = Site::up(&lab, Settings { log, ..Settings::with_carriers() })?;
     let (a, b) = (lab.host("a", 1), lab.host("b", 1));
     let mut def = VmDef::named("busy").memory_mib(memory_mib).profile(Profile::Busy);
     def.guest.rate_kib = (rate.0 / 8 / 1024 / 10).min(8192) as u32;
