@@ -94,7 +94,7 @@ pub struct Primary {
     qmp: Qmp,
     settings: Settings,
     hardware: Hardware,
-    ksm: ksm::Watch,
+    ksm: Box<ksm::Watch>,
     devices: StateFile,
     link: Link,
     /// None after an epoch that failed or was dropped: no later one would be complete.
@@ -149,7 +149,7 @@ impl Primary {
             hot_bytes: if hardware.has_huge_pages() { HOT_BYTES } else { 0 },
             compared: None,
             hardware,
-            ksm: ksm::Watch::new(pid),
+            ksm: Box::new(ksm::Watch::new(pid)),
             devices,
             link,
             watched: None,
