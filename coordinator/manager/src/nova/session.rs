@@ -76,7 +76,6 @@ impl Session {
     }
 
     /// Asks any service of the catalog. `version` may be empty.
-    #[allow(dead_code)]
     pub fn get_from(
         &self,
         service: &str,

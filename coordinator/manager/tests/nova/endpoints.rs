@@ -172,7 +172,7 @@ fn combinations() -> Vec<Layers> {
 }
 
 #[test]
-#[ignore = "needs the openstacksdk of the lab's Nova, and a minute"]
+#[ignore = "needs the openstacksdk of the lab's Nova, and minutes"]
 fn openstacksdk_reaches_the_same_endpoints() {
     let cache = std::env::var("RACKFERRY_CACHE").unwrap_or_else(|_| "/var/cache/rackferry".into());
     let (root, all, file) = (serve(), combinations(), tempfile::NamedTempFile::new().unwrap());
