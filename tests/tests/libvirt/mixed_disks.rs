@@ -5,6 +5,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -153,6 +154,39 @@ impl Pair<'_> {
         assert_eq!(self.site.lab().fallbacks(), [""; 0]);
     }
 
+    fn wait_for_log(&self, host: usize, words: &str, times: usize) {
+        let log = format!("agent-{}", HOSTS[host]);
+        self.wait(words, || self.site.lab().printed(&log).matches(words).count() >= times);
+    }
+
+    /// The primary has given its disks up, and must take them again.
+    fn lose_backup_in_hand_over(&self) {
+        let lab = self.site.lab();
+        let ports = [lab.host("b", 1).port()];
+        lab.management().part(&ports).unwrap();
+        self.site.cli_json(&["failover", NAME, "--detach"]).unwrap();
+        self.wait_for_log(0, "state=handed_over", 2);
+        self.signal(1, Signal::KILL);
+        lab.management().join(&ports).unwrap();
+        self.is_protected_on(0);
+    }
+
+    /// The backup's QEMU dies while a lock holds its rollback up.
+    fn lose_backup_before_rollback(&self) {
+        let device = self.hosts[1].disks().unwrap().join("device");
+        let mut lock = Command::new("qemu-io");
+        let mut lock = lock.args(["-f", "raw"]).arg(device).stdin(Stdio::piped()).spawn().unwrap();
+        self.write_late(0);
+        self.signal(0, Signal::KILL);
+        self.wait_for_log(1, "Is another process using the image", 1);
+        self.signal(1, Signal::KILL);
+        self.wait_for_log(1, "Is another process using the image", 2);
+        lock.wait().unwrap();
+        self.wait_for_log(1, "is_backup=true state=done", 2);
+        self.run("qemu-img convert -U volume seen");
+        assert_fit([self.folders[1].join("web.img"), self.site.lab().folder().join("seen")]);
+    }
+
     /// Both hosts lose power, and only the backup's returns.
     fn boot_kept_copy(&mut self) {
         HOSTS.iter().for_each(|host| self.site.kill_agent(host).unwrap());
@@ -166,8 +200,7 @@ impl Pair<'_> {
         let kept = ["web.img", "web.img.rackferry-device-0"]
             .map(|name| self.folders[1].join(format!("{name}.rackferry-backup")));
         self.wait("kept", || kept[1].exists());
-        let [file, device] = kept.map(|path| count(&File::open(path).unwrap()));
-        assert!(device > 0 && (device..=device + 1).contains(&file), "{file} {device}");
+        assert_fit(kept);
 
         let recover = || self.site.cli_outcome(&["recover", HOSTS[0], "--force"]).unwrap();
         let refused = recover();
@@ -176,12 +209,18 @@ impl Pair<'_> {
         let unlisted = self.site.lab().folder().join("unlisted");
         // The whole disk needs more room.
         self.run("truncate -s 64M volume");
-        run_in(&self.folders[1], "losetup --set-capacity ./device");
+        run_in(&self.folders[1], "losetup --set-capacity $PWD/device");
         run_in(&self.folders[1], &fix.replace(unlisted.to_str().unwrap(), ".").replace(DISKS, "."));
         let started = recover();
         assert_eq!(started["restarts"][0]["state"], "started", "{started:#}");
         self.counts_on(1);
     }
+}
+
+/// The guest writes the file first.
+fn assert_fit(disks: [PathBuf; 2]) {
+    let [file, device] = disks.map(|path| count(&File::open(path).unwrap()));
+    assert!(device > 0 && (device..=device + 1).contains(&file), "{file} {device}");
 }
 
 fn count(disk: &File) -> u16 {
@@ -193,6 +232,15 @@ fn count(disk: &File) -> u16 {
 #[test]
 fn a_domain_fails_over_with_a_local_file() {
     with_pair(true, "unlisted", |pair| pair.unprotect());
+}
+
+#[test]
+#[ignore = "races with the coordinator's patience"]
+fn the_disks_fit_if_the_backup_dies_in_a_failover() {
+    with_pair(true, "shared", |pair| {
+        pair.lose_backup_in_hand_over();
+        pair.lose_backup_before_rollback();
+    });
 }
 
 #[test]
