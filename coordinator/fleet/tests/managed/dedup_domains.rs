@@ -20,6 +20,7 @@ fn cloud(sharing: Option<Sharing>, projects: &[&str]) -> Cloud {
     cloud.desk.limits.sharing = sharing;
     cloud.desk.dedup_domains = true;
     cloud.desk.restart();
+    cloud.desk.fleet.set_log_version(log_version::LATEST);
     cloud.desk.connect("a1", "a", "boot", vec![]);
     cloud.pass(2);
     cloud
@@ -82,6 +83,7 @@ fn only_a_label_of_a_uuid_leads_out_of_a_project() {
 /// A labelled VM begins to move between agents that know dedup domains, or do not.
 fn moving(knows: [bool; 2]) -> (Desk, [Connection; 2]) {
     let mut desk = Desk::new();
+    desk.fleet.set_log_version(log_version::LATEST);
     desk.dedup_domains = knows[0];
     let vms = ["db", "web"].map(|name| vm(name, RunState::Running));
     let source = desk.connect("a1", "a", "boot", vms.into());
