@@ -143,6 +143,7 @@ fn what_is_ambiguous_or_endless_is_refused() {
     let cases = [
         ("compute_interface: admin;compute_endpoint_type: public", "remove one"),
         ("endpoint-type: admin", "write endpoint_type"),
+        ("region_name: A;region-name: B", "remove one"),
         ("profile: other", "the profile other is not"),
         ("regions: [{values: {}}]", "name and values"),
         ("password: !vault abc", "line 5"),
@@ -182,14 +183,13 @@ fn openstacksdk_reaches_the_same_endpoints() {
     let mut python = Command::new(format!("{cache}/nova/venv/bin/python"));
     let output = python.args(["-c", include_str!("endpoints.py")]).arg(file.path()).output();
     let printed = String::from_utf8(output.expect("the lab's Nova is installed").stdout).unwrap();
+    let ambiguous = ["OS_REGION_NAME is", "remove one", "openstacksdk ignores"];
     let (mut same, mut refused, mut wrong) = (0, 0, Vec::new());
     for ((layers, case), line) in all.iter().zip(&cases).zip(printed.lines()) {
         let Ok(theirs) = endpoint(&root, line) else { continue };
         match case.reached(&root) {
             Ok(ours) if ours == theirs => same += 1,
-            Err(why) if why.contains("OS_REGION_NAME is") || why.contains("remove one") => {
-                refused += 1
-            }
+            Err(why) if ambiguous.iter().any(|it| why.contains(it)) => refused += 1,
             ours => wrong.push(format!("{layers:?}: {ours:?}, not {theirs}")),
         }
     }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use serde_json::{Map, Value, json};
 
-use super::{Cloud, SECRETS, yaml};
+use super::{Cloud, SECRETS, normalized, yaml};
 
 const FILE_BYTES: u64 = 1 << 20;
 /// Each file's name, and the variable that names another.
@@ -103,7 +103,11 @@ impl Sources {
     /// Lays a cloud over its profile, and the values of its first region over both.
     fn complete(&self, own: &Value) -> Result<Cloud, String> {
         let mut all = self.profile(own)?;
-        let region = first_region(own).or_else(|| first_region(&all)).unwrap_or(json!(""));
+        let region = first_region(&normalized(own)?.into()).or_else(|| first_region(&all));
+        if region.is_none() && !all["region-name"].is_null() {
+            return Err("openstacksdk ignores region-name in a profile: write region_name".into());
+        }
+        let region = region.unwrap_or(json!(""));
         merge(&mut all, own);
         let values = entries(&region["values"]).filter(|(_, value)| !value.is_null());
         merge(&mut all, &values.map(|(key, value)| (key.clone(), value.clone())).collect());
@@ -151,7 +155,7 @@ fn merge(old: &mut Value, new: &Value) {
 }
 
 fn first_region(cloud: &Value) -> Option<Value> {
-    ["regions", "region_name", "region-name"].iter().find_map(|key| match &cloud[key] {
+    ["regions", "region_name"].iter().find_map(|key| match &cloud[key] {
         Value::Null => None,
         Value::String(names) => Some(json!(names.split(',').next())),
         Value::Array(all) => Some(all.first().cloned().unwrap_or(json!(""))),
