@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_migrator::replication::{Device, Image, Replicas, Rollback, check_image_tool};
 use rackferry_model::protection::DeviceWriter;
+use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
@@ -146,10 +147,11 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
     session.change_note(|note| note.rollback = Some(RollbackStage::Writing)).await?;
     // An operator's start of the VM takes the note away, but is refused from now on.
     ensure!(session.note()?.is_some(), "the VM was started anew");
-    let apply = move || Rollback::apply_all(plans);
+    let (vms, vm, runtime) = (session.context.vms.clone(), name.to_owned(), Handle::current());
+    let swap = move || runtime.block_on(vms.swap_files(&vm)).map_err(std::io::Error::other);
+    let apply = move || Rollback::apply_all(plans, swap);
     let bytes = spawn_blocking(apply).await?.context("cannot roll its block devices back")?;
     info!(vm = name, bytes, "its block devices are rolled back");
-    session.context.vms.swap_files(name).await?;
     // Another rollback would undo the guest's writes.
     session.change_note(|note| note.rollback = None).await
 }

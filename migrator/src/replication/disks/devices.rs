@@ -83,11 +83,18 @@ impl Rollback {
     /// Returns the bytes that differed, and are durable now. After an interruption, plan again.
     ///
     /// Meanwhile all devices of the VM are sealed, so that no guest boots from them (decision 103).
-    pub fn apply_all(mut all: Vec<Self>) -> io::Result<usize> {
+    /// `with_files` takes its other disks back, before the seals go.
+    pub fn apply_all(
+        mut all: Vec<Self>,
+        with_files: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<usize> {
         let bytes = all.iter().flat_map(|it| &it.extents).map(|(_, length)| length).sum();
         if bytes > 0 {
             all.iter_mut().try_for_each(|it| it.write_head(seal))?;
             all.iter_mut().try_for_each(Self::write_rest)?;
+        }
+        with_files()?;
+        if bytes > 0 {
             all.iter_mut().rev().try_for_each(|it| it.write_head(|_| ()))?;
         }
         // An earlier agent may have ended before its last flush.
@@ -227,9 +234,12 @@ mod tests {
         };
         let mut failing = plan().unwrap();
         failing.extents.push((9 << 20, 1));
-        Rollback::apply_all(vec![failing]).unwrap_err();
+        Rollback::apply_all(vec![failing], || Ok(())).unwrap_err();
         assert_eq!(state(), (vec![0xaa, 0x55], Some(true)));
-        Rollback::apply_all(vec![plan().unwrap()]).unwrap();
+        Rollback::apply_all(vec![plan().unwrap()], || Err(io::Error::other("no swap")))
+            .unwrap_err();
+        assert_eq!(state(), (vec![0xaa, 0x55], Some(true)));
+        Rollback::apply_all(vec![plan().unwrap()], || Ok(())).unwrap();
         assert_eq!(state(), (vec![0x55, 0xaa], Some(false)));
     }
 
@@ -245,8 +255,11 @@ mod tests {
         copy.write(bytes as u64, &DiskData::Bytes(vec![1])).unwrap_err();
         let plan = || Rollback::plan(copy.file.try_clone()?, Device::Raw(device.try_clone()?));
         drop(plan().unwrap());
-        assert_eq!(Rollback::apply_all(vec![plan().unwrap()]).unwrap(), EXTENT_BYTES + 512);
-        assert_eq!(Rollback::apply_all(vec![plan().unwrap()]).unwrap(), 0);
+        assert_eq!(
+            Rollback::apply_all(vec![plan().unwrap()], || Ok(())).unwrap(),
+            EXTENT_BYTES + 512
+        );
+        assert_eq!(Rollback::apply_all(vec![plan().unwrap()], || Ok(())).unwrap(), 0);
         assert_eq!(Buffer::new().read(&device, 0, 5).unwrap(), [7, 0, 0, 7, 0]);
     }
 }
