@@ -55,7 +55,7 @@ fn wait_logged(site: &Site<'_>, host: &str, words: [&str; 2], times: usize) {
         )
     };
     let waited = Wait::within(Duration::from_secs(120)).try_until(&words.join(" "), is_logged);
-    waited.inspect_err(|_| site.show_logs()).unwrap();
+    waited.unwrap();
 }
 
 fn settings(lab: &Lab, scan: [&'static str; 2]) -> Settings {
