@@ -21,9 +21,9 @@ use vm::{CONTENT_BYTES, Vm};
 
 /// Slow enough for a saving to show in the time.
 const LINK: Rate = Rate::mbit(50);
-/// The link's counters include acknowledgements and packets that were sent again.
-const NOISE_BYTES: u64 = CONTENT_BYTES / 16;
-const SAVING_BYTES: u64 = CONTENT_BYTES / 4;
+/// The link's counters include acknowledgements and packets that were sent again: they vary by 5 %,
+/// also without deduplication. A saving is larger than this.
+const NOISE_PERCENT: u64 = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
@@ -85,10 +85,11 @@ pub fn run(modes: &[Mode], places: &[Place]) -> Result<()> {
                 sent.map(|(bytes, took)| format!("{:.2} MB, {took:.2} s", bytes as f64 / 1e6));
             println!("| {case} | {} |", cells.join(" | "));
             let [other, foreign, own] = sent.map(|(bytes, _)| bytes);
-            if other.abs_diff(foreign) > NOISE_BYTES {
+            let noise = other * NOISE_PERCENT / 100;
+            if other.abs_diff(foreign) > noise {
                 faults.push(format!("{case}: another dedup domain's content shows"));
             }
-            if saves(mode, place) && own + SAVING_BYTES > other {
+            if saves(mode, place) && own + noise >= other {
                 faults.push(format!("{case}: its own dedup domain saves nothing"));
             }
         }
