@@ -169,7 +169,7 @@ impl<'a> Cloud<'a> {
 
     fn start_compute(&mut self, host: &Host, native_tls: bool) -> Result<()> {
         // Nova looks for the host's taps in /sys.
-        fs::write(self.libvirts.of(host)?.folder().join("cards"), "")?;
+        libvirt::show_cards(self.lab, host)?;
         // Else the first migration to each host would wait for the image.
         let images = self.libvirts.of(host)?.folder().join("lib/nova/instances/_base");
         fs::create_dir_all(&images)?;
