@@ -30,7 +30,7 @@ pub(super) struct Sample {
     /// Bytes per second.
     pub rate: f64,
     pub is_app_limited: bool,
-    /// The rate is new, and near the one before.
+    /// The rate is the link's, new, and near the one before.
     pub is_steady: bool,
     pub is_first: bool,
 }
@@ -92,7 +92,10 @@ impl Bypass {
             let spent = if sample.is_steady { SPENT } else { IN_DOUBT };
             let earned = if self.is_proven() { EARNED } else { IN_DOUBT };
             let worth = (1.0 - FREE / rate).clamp(-spent, earned);
-            self.credit = (self.credit + sample.bytes as f64 * worth).min(MOST_CREDIT);
+            // No single sample decides.
+            let most_spent = (self.credit / 3.0).max(FIRST_CREDIT / 2.0);
+            let change = (sample.bytes as f64 * worth).max(-most_spent);
+            self.credit = (self.credit + change).min(MOST_CREDIT);
         }
     }
 }

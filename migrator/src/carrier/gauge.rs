@@ -38,18 +38,21 @@ impl Gauge {
             let unsent = if is_free { FREE_UNSENT_BYTES } else { UNSENT_MAX };
             SockRef::from(&self.socket).set_tcp_notsent_lowat(unsent)?;
         }
-        let Delivery { acked_bytes, unacked_bytes, round_trip, mut rate, is_app_limited } =
+        let Delivery { acked_bytes, unacked_bytes, round_trip, mut rate, mut is_app_limited } =
             self.diag.delivery(self.ends.0, self.ends.1)?;
         let bytes = acked_bytes.saturating_sub(self.acked_bytes);
         if bytes < SAMPLE_BYTES {
             return Ok(None);
         }
-        // The kernel then keeps its highest rate, even if the link has filled since.
-        if is_app_limited && unacked_bytes >= BACKLOG_BYTES {
-            rate = rate.min(f64::from(unacked_bytes) / round_trip.as_secs_f64());
+        // While the sender limits it, the kernel keeps its highest rate, even if the link has filled.
+        let of_backlog = f64::from(unacked_bytes) / round_trip.as_secs_f64();
+        if is_app_limited && unacked_bytes >= BACKLOG_BYTES && of_backlog < rate {
+            rate = of_backlog;
+            is_app_limited = false;
         }
         let before = std::mem::replace(&mut self.rate, rate);
-        let is_steady = rate != before && (before / STEADY..before * STEADY).contains(&rate);
+        let is_steady =
+            !is_app_limited && rate != before && (before / STEADY..before * STEADY).contains(&rate);
         let is_first = std::mem::replace(&mut self.acked_bytes, acked_bytes) == 0;
         Ok(Some(Sample { bytes, rate, is_app_limited, is_steady, is_first }))
     }
