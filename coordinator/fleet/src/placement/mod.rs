@@ -186,6 +186,7 @@ fn refuse(demands: &[Demand], rooms: &[Room], first: &Demand, left: &[Room]) -> 
         _ => None,
     });
     if let Some(why) = no_target(rules.collect()) {
+        let why = format!("{why}; name other targets, or leave it out: --exclude");
         return Unplaceable::Ruled(first.vm.clone(), why);
     }
     let mut lacks = roomy.map(|room| lacking(&room.devices, &first.devices));
