@@ -16,7 +16,7 @@ use crate::runs_here;
 #[ignore = "turns KSM on for the whole machine"]
 async fn ksm_merges_before_and_after_but_not_during_a_replication() {
     if runs_here() {
-        stays_away(Machine::default()).await;
+        Box::pin(stays_away(Machine::default())).await;
     }
 }
 

@@ -192,7 +192,8 @@ async fn a_thousand_checkpoints_are_equal() {
 async fn checkpoints_are_equal_under_kvm() {
     if let Ok(wanted) = std::env::var(INSIDE) {
         replicate(Machine { accel: "kvm", ..Machine::default() }, 1, wanted.parse().unwrap()).await;
-        return crate::ksm::stays_away(Machine { accel: "kvm", ..Machine::default() }).await;
+        return Box::pin(crate::ksm::stays_away(Machine { accel: "kvm", ..Machine::default() }))
+            .await;
     }
     if !lab_b::is_set_up() {
         return rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");

@@ -26,7 +26,7 @@ async fn quickened(machine: &Machine) -> (Qemu, Primary, Standby) {
 
 async fn patches(machine: Machine) {
     const VIDEO: u64 = 0xfd00_0000 / PAGE + 1024;
-    let (vm, mut primary, standby) = quickened(&machine.with("-device VGA")).await;
+    let (vm, mut primary, standby) = Box::pin(quickened(&machine.with("-device VGA"))).await;
     let mut contents = Contents::default();
     let mut least = u64::MAX;
     // The rounds between let the pages turn cold.
@@ -88,7 +88,7 @@ async fn a_quick_pause_lasts_until_it_is_dropped_and_resumes_no_vm_of_others() {
     if !runs_here() {
         return;
     }
-    let (vm, mut primary, _standby) = quickened(&Machine::default()).await;
+    let (vm, mut primary, _standby) = Box::pin(quickened(&Machine::default())).await;
     vm.qmp.stop().await.unwrap();
     complete(primary.quick_epoch(async {}).await);
     assert_eq!(vm.qmp.run_state().await.unwrap(), RunState::Paused);
@@ -119,7 +119,7 @@ async fn no_quick_checkpoint_follows_a_change_of_hardware() {
         ("device_add nvme,serial=1,bus=slot1", "nvme"),
         ("object_add memory-backend-ram,id=m,size=128M\ndevice_add pc-dimm,memdev=m", "changed"),
     ] {
-        let (vm, mut primary, _standby) = quickened(&machine).await;
+        let (vm, mut primary, _standby) = Box::pin(quickened(&machine)).await;
         for command in commands.lines() {
             assert_eq!(vm.human(command).await, "");
         }
@@ -162,7 +162,7 @@ async fn a_guest_that_suspends_before_a_quick_pause_can_wake() {
     if !runs_here() {
         return;
     }
-    let (vm, mut primary, _standby) = quickened(&Machine::default()).await;
+    let (vm, mut primary, _standby) = Box::pin(quickened(&Machine::default())).await;
     // S3, by ACPI's control register.
     vm.qtest(["outw 0x604 0x2400".to_owned()]).await;
     vm.qmp.wait_run_state(LIMIT, |state| *state == RunState::Suspended).await.unwrap();
@@ -176,7 +176,7 @@ async fn a_quick_pause_spares_the_file_that_has_the_number_of_its_pipe() {
     if !runs_here() {
         return;
     }
-    let (vm, mut primary, _standby) = quickened(&Machine::default()).await;
+    let (vm, mut primary, _standby) = Box::pin(quickened(&Machine::default())).await;
     let path = vm.path("image");
     fs::write(&path, "data").unwrap();
     fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
