@@ -70,11 +70,9 @@ impl RuleReader {
         self.is_awaited = false;
         for vm in self.asked.take().into_iter().flatten() {
             let read = &mut state.manager.rules.read;
-            // What could not be read again stays as it was.
-            let old = read.remove(&vm).filter(|_| !gaps.is_empty());
-            let old = old.map(|reading| reading.rules).unwrap_or_default();
-            let mut rules = vms.remove(&vm).unwrap_or_else(|| old.clone());
-            rules.group = rules.group.or(old.group);
+            // A gap can last, so any new rules replace all old ones.
+            let old = read.remove(&vm).filter(|_| !gaps.is_empty()).map(|reading| reading.rules);
+            let rules = vms.remove(&vm).or(old).unwrap_or_default();
             read.insert(vm.clone(), Reading { at: state.now, rules, gaps: gaps.clone() });
             if state.move_of(&vm).is_some() {
                 state.raise(Signal::VmChanged(vm));

@@ -34,6 +34,7 @@ struct Cloud {
     refuses: fn(&str) -> Option<ManagerError>,
     /// Of every VM.
     rules: VmRules,
+    gaps: Vec<String>,
     /// The hosts that it does not accept are in another cell.
     has_cells: bool,
     /// It takes the last host that it is offered.
@@ -80,6 +81,7 @@ impl Cloud {
             mishap: |_| None,
             refuses: |_| None,
             rules: VmRules::default(),
+            gaps: vec![],
             has_cells: false,
             chooses: false,
             offered: vec![],
@@ -119,7 +121,7 @@ impl Cloud {
             }
             ManagerCall::Rules { .. } => {
                 let vms = self.vms.iter().map(|vm| (vm.name.clone(), self.rules.clone())).collect();
-                return Ok(ManagerAnswer::Rules(RuleBook { vms, gaps: vec![] }));
+                return Ok(ManagerAnswer::Rules(RuleBook { vms, gaps: self.gaps.clone() }));
             }
             ManagerCall::Start { uuid, target, or_any_of, .. } => {
                 self.starts += 1;

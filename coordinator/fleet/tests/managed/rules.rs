@@ -128,6 +128,16 @@ fn a_member_of_an_affinity_group_only_joins_another() {
 }
 
 #[test]
+fn a_deleted_group_bars_nothing_although_other_rules_are_never_shown() {
+    let mut cloud = Cloud { gaps: vec!["pinned zones".into()], ..cloud(2) };
+    cloud.group(GroupPolicy::Together);
+    assert!(cloud.refusal().contains("its group db has no member there"));
+    cloud.rules.group = None;
+    cloud.read();
+    assert_eq!(cloud.emptied().1, 2);
+}
+
+#[test]
 fn a_host_refuses_vms_of_one_kind_or_cell_only_once() {
     for has_cells in [false, true] {
         let mut cloud = Cloud { accepted: "b3", has_cells, ..cloud(4) };
