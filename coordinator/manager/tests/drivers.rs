@@ -104,10 +104,7 @@ fn a_credential_is_found_however_it_is_given() {
         ),
         usual
     );
-    assert_eq!(login(&[("clouds.yaml", CLOUDS)], "OS_REGION_NAME=east"), usual);
-    let stub = Stub::new(|_| http::json(202, &""));
-    let error = start(&stub.nova(&[("clouds.yaml", CLOUDS)], "OS_REGION_NAME=west")).unwrap_err();
-    assert!(error.text().contains("OS_REGION_NAME is west"), "{error:?}");
+    assert!(login(&[("clouds.yaml", CLOUDS)], "OS_REGION_NAME=west").1.contains("/public/west/"));
 }
 
 #[test]

@@ -136,6 +136,20 @@ fn each_setting_leads_to_its_endpoint() {
 }
 
 #[test]
+fn the_variable_chooses_the_region_of_a_files_cloud() {
+    let root = serve();
+    for (lines, expected) in [
+        ("region_name: A", "B/public"),
+        ("profile: other", "B/public"),
+        ("regions: [A, {name: B, values: {interface: admin}}]", "B/admin"),
+        ("regions: [{name: A, values: {interface: admin}}, B]", "B/public"),
+    ] {
+        let reached = Case::new(&root, [lines, "", "", "region_name: B"]).reached(&root);
+        assert_eq!(reached.as_deref(), Ok(expected), "{lines}");
+    }
+}
+
+#[test]
 fn what_is_ambiguous_or_endless_is_refused() {
     let root = serve();
     let doubling: Vec<_> = (0..25).map(|n| format!("a: &a{} [*a{n}, *a{n}]", n + 1)).collect();
@@ -183,13 +197,16 @@ fn openstacksdk_reaches_the_same_endpoints() {
     let mut python = Command::new(format!("{cache}/nova/venv/bin/python"));
     let output = python.args(["-c", include_str!("endpoints.py")]).arg(file.path()).output();
     let printed = String::from_utf8(output.expect("the lab's Nova is installed").stdout).unwrap();
-    let ambiguous = ["OS_REGION_NAME is", "remove one", "openstacksdk ignores"];
+    let ambiguous = ["remove one", "openstacksdk ignores"];
     let (mut same, mut refused, mut wrong) = (0, 0, Vec::new());
     for ((layers, case), line) in all.iter().zip(&cases).zip(printed.lines()) {
         let Ok(theirs) = endpoint(&root, line) else { continue };
         match case.reached(&root) {
             Ok(ours) if ours == theirs => same += 1,
             Err(why) if ambiguous.iter().any(|it| why.contains(it)) => refused += 1,
+            // Beside a file's cloud the variable counts, as for the command `openstack`.
+            _ if !layers[0].is_empty()
+                && case.variables.get("OS_REGION_NAME").is_some_and(|it| !it.is_empty()) => {}
             ours => wrong.push(format!("{layers:?}: {ours:?}, not {theirs}")),
         }
     }

@@ -92,6 +92,21 @@ fn a_cell_that_fails_within_a_list_empties_no_host() {
 }
 
 #[test]
+fn a_role_that_may_not_filter_by_host_does_not_read_the_cloud_for_each() {
+    let site = Site::new(20, 12, 2);
+    site.cloud().ignores_host = true;
+    site.assert_right_after(1);
+    assert_eq!(site.cloud().count("1&host="), 4);
+    site.cloud().servers.remove(&0);
+    site.assert_right_after(13);
+    site.cloud().requests.clear();
+    site.cloud().before =
+        Some(|_, line| (line.contains("aggregates") || line.contains("groups")).then_some(403));
+    let book = site.nova.rules(&[1, 2, 3].map(|host| name(host).as_str().into())).unwrap();
+    assert_eq!((book.vms.len(), site.cloud().count("1&host=")), (6, 1));
+}
+
+#[test]
 fn a_marker_may_vanish() {
     let site = Site::new(1, 1, 120);
     site.cloud().before = Some(|cloud, line| {

@@ -31,6 +31,8 @@ pub struct Cloud {
     pub silent: BTreeSet<usize>,
     /// Runs before each request, and may give it the status of an error.
     pub before: Option<fn(&mut Self, &str) -> Option<u16>>,
+    /// The credential lacks the policy `servers:allow_all_filters`.
+    pub ignores_host: bool,
     pub requests: Vec<String>,
     pub bytes: usize,
     disabled: BTreeSet<usize>,
@@ -82,7 +84,7 @@ impl Cloud {
         let host = query.get("host").map(|it| (0..self.hosts).find(|host| name(*host) == *it));
         let limit = query.get("limit").map_or(1000, |it| it.parse().unwrap());
         let all = self.servers.range(..marker.unwrap_or(usize::MAX)).rev().filter(|(_, it)| {
-            host.is_none_or(|host| host == Some(it.host))
+            host.is_none_or(|host| self.ignores_host || host == Some(it.host))
                 && since.map_or(it.status != "DELETED", |since| it.updated >= since)
                 && !self.silent.contains(&it.host)
         });

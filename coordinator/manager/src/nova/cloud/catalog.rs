@@ -60,14 +60,7 @@ impl Cloud {
                 region.unwrap_or("any region")
             )
         })?;
-        match &self.expected_region {
-            Some(expected) if own.is_none() && !is_in(found, expected) => Err(format!(
-                "OS_REGION_NAME is {expected}, but clouds.yaml leads to another region, and \
-                 OpenStack's clients differ in which counts: name only {expected} there as \
-                 region_name, or unset the variable"
-            )),
-            _ => Ok(text(&found["url"]).unwrap_or_default().to_owned()),
-        }
+        Ok(text(&found["url"]).unwrap_or_default().to_owned())
     }
 }
 

@@ -15,9 +15,6 @@ const SECRETS: [&str; 2] = ["password", "application_credential_secret"];
 pub(super) struct Cloud {
     /// With those of `auth`.
     settings: Map<String, Value>,
-    /// `OS_REGION_NAME` beside a cloud of a file. The command `openstack` follows it, and
-    /// openstacksdk does not.
-    expected_region: Option<String>,
 }
 
 /// Keys may have hyphens.
@@ -37,7 +34,7 @@ fn normalized(map: &Value) -> Result<Map<String, Value>, String> {
 
 impl Cloud {
     fn new(all: &Value) -> Result<Self, String> {
-        let mut cloud = Self { settings: normalized(all)?, expected_region: None };
+        let mut cloud = Self { settings: normalized(all)? };
         // A setting may name others, as in `https://{region_name}.example.org`.
         let named = cloud.settings.clone();
         for (key, value) in normalized(&all["auth"])? {

@@ -76,7 +76,7 @@ impl Sources {
         if has_address && name.is_none_or(|name| name == of_variables) {
             // There the default comes before a profile's value.
             variables.entry("interface").or_insert(json!("public"));
-            let cloud = self.complete(&variables.into())?;
+            let cloud = self.complete(&variables.into(), None)?;
             return cloud.login().map(|_| cloud).map_err(|why| {
                 format!("{why}; with OS_AUTH_URL, clouds.yaml counts only if manager.cloud is set")
             });
@@ -86,29 +86,37 @@ impl Sources {
         let names: Vec<&str> = entries(&all["clouds"]).map(|(name, _)| name.as_str()).collect();
         let name = name.or(names.first().copied().filter(|_| names.len() == 1));
         let chosen = name.and_then(|name| all["clouds"].get(name));
-        let mut cloud = self.complete(chosen.ok_or_else(|| match names.join(", ") {
+        let chosen = chosen.ok_or_else(|| match names.join(", ") {
             none if none.is_empty() => "no cloud is known: write /etc/openstack/clouds.yaml, or set OS_AUTH_URL and a credential".to_owned(),
             names => format!("set manager.cloud to one of the clouds in clouds.yaml: {names}"),
-        })?)?;
+        })?;
+        let mut cloud = self.complete(chosen, self.variable("OS_REGION_NAME"))?;
         // Variables may belong to another cloud. Only these complete a named one.
         for key in SECRETS.into_iter().chain(["cacert"]) {
             if cloud.get(key).is_none() {
                 cloud.settings.extend(variables.remove_entry(key));
             }
         }
-        cloud.expected_region = self.variable("OS_REGION_NAME").map(str::to_owned);
         Ok(cloud)
     }
 
-    /// Lays a cloud over its profile, and the values of its first region over both.
-    fn complete(&self, own: &Value) -> Result<Cloud, String> {
+    /// Lays a cloud over its profile, and the values of the wanted or first region over both.
+    fn complete(&self, own: &Value, wanted: Option<&str>) -> Result<Cloud, String> {
         let mut all = self.profile(own)?;
         let region = first_region(&normalized(own)?.into()).or_else(|| first_region(&all));
-        if region.is_none() && !all["region-name"].is_null() {
+        if region.is_none() && wanted.is_none() && !all["region-name"].is_null() {
             return Err("openstacksdk ignores region-name in a profile: write region_name".into());
         }
-        let region = region.unwrap_or(json!(""));
+        let mut region = region.unwrap_or(json!(""));
         merge(&mut all, own);
+        if let Some(wanted) = wanted.filter(|it| region != *it && region["name"] != *it) {
+            tracing::warn!(
+                "OS_REGION_NAME replaces the region of clouds.yaml by {wanted}, as for the command \
+                 openstack but not for openstacksdk: write it there as region_name"
+            );
+            let mut listed = all["regions"].as_array().into_iter().flatten();
+            region = listed.find(|it| it["name"] == wanted).cloned().unwrap_or(json!(wanted));
+        }
         let values = entries(&region["values"]).filter(|(_, value)| !value.is_null());
         merge(&mut all, &values.map(|(key, value)| (key.clone(), value.clone())).collect());
         let name = region.get("name").unwrap_or(&region);
@@ -130,7 +138,8 @@ impl Sources {
         // openstacksdk has some built in, and fetches others.
         let why =
             format!("the profile {name} is not among the public-clouds of clouds-public.yaml");
-        if name.contains("//") || own["auth"]["auth_url"].is_null() || first_region(own).is_none() {
+        let has_region = first_region(own).is_some() || self.variable("OS_REGION_NAME").is_some();
+        if name.contains("//") || own["auth"]["auth_url"].is_null() || !has_region {
             return Err(format!("{why}: add it there, or replace it by auth_url and region_name"));
         }
         tracing::warn!("{why}; only the cloud's own settings count");

@@ -55,6 +55,8 @@ pub(super) struct Mirror {
     marks: Option<(Mark, Mark)>,
     /// Hosts of cells that are down.
     hidden: BTreeSet<String>,
+    /// Nova ignores the filter by host, as it does without an admin's policy.
+    is_unfiltered: bool,
     next_audit: Option<Instant>,
     used: Option<Instant>,
 }
@@ -117,13 +119,20 @@ impl Mirror {
     fn read_missing_hosts(&mut self, nova: &Nova, scope: &ListScope) -> Result<()> {
         let missing = self.follow_services(scope);
         for hosts in missing.chunks(READERS) {
+            if self.is_unfiltered {
+                let all: Vec<Server> = nova.pages(&SERVERS, "deleted=false", usize::MAX)?.items;
+                missing.iter().try_for_each(|host| self.put_host(host, &all, nova.now()))?;
+                break;
+            }
             let answers: Vec<_> = std::thread::scope(|threads| {
-                let readers: Vec<_> =
-                    hosts.iter().map(|host| threads.spawn(move || nova.servers_of(host))).collect();
+                let readers: Vec<_> = hosts
+                    .iter()
+                    .map(|host| threads.spawn(move || nova.servers_of::<Server>(host)))
+                    .collect();
                 readers.into_iter().map(|it| it.join().expect("a reader does not panic")).collect()
             });
             for (host, answer) in hosts.iter().zip(answers) {
-                self.put_host(host, answer?.items, nova.now())?;
+                self.put_host(host, &answer?.items, nova.now())?;
             }
         }
         if !missing.is_empty() {
@@ -142,27 +151,32 @@ impl Mirror {
             Some(**at) < thorough || now >= **at + AUDIT_AGE && Some(now) >= self.next_audit
         });
         let Some(host) = due.map(|(host, _)| host.clone()) else { return Ok(()) };
-        let pages = nova.servers_of(&host)?;
+        let pages = nova.servers_of::<Server>(&host)?;
         let rest = Duration::from_secs((pages.bytes / AUDIT_BYTES_PER_SECOND) as u64);
         self.next_audit = Some(now + rest);
-        self.put_host(&host, pages.items, now)
+        self.put_host(&host, &pages.items, now)
     }
 
-    fn put_host(&mut self, host: &str, servers: Vec<Server>, now: Instant) -> Result<()> {
-        if servers
-            .iter()
-            .any(|it| it.host.as_ref().is_none_or(|its| !its.eq_ignore_ascii_case(host)))
-        {
+    fn put_host(&mut self, host: &str, servers: &[Server], now: Instant) -> Result<()> {
+        if !servers.is_empty() && servers.iter().all(|it| it.host.is_none()) {
             return Err(Refused(format!(
-                "Nova's list of the servers on {host} has some that it does not show there; the \
-                 credential needs the admin role, or the policies servers:allow_all_filters and \
-                 os-extended-server-attributes"
+                "Nova's list of the servers on {host} does not show their host; the credential \
+                 needs the admin role, or the policy os-extended-server-attributes"
             )));
+        }
+        let is_here =
+            |it: &Server| it.host.as_ref().is_some_and(|its| its.eq_ignore_ascii_case(host));
+        if !self.is_unfiltered && !servers.iter().all(is_here) {
+            self.is_unfiltered = true;
+            tracing::warn!(
+                "Nova ignores the filter by host, so the whole cloud is read; give the credential \
+                 the admin role, or the policy servers:allow_all_filters"
+            );
         }
         let known = self.servers.values().filter(|it| it.host.as_deref() == Some(host));
         self.doubted.extend(known.map(|it| it.id.clone()));
         self.read.insert(host.to_owned(), now);
-        servers.into_iter().for_each(|server| self.put(server));
+        servers.iter().filter(|it| is_here(it)).for_each(|server| self.put(server.clone()));
         Ok(())
     }
 

@@ -34,17 +34,24 @@ type Result<T> = std::result::Result<T, Failure>;
 pub(super) type Get<'a> = dyn Fn(&str, &str) -> Result<Value> + Sync + 'a;
 
 pub(super) fn facts(get: &Get<'_>, services: Vec<Service>, hosts: &[HostName]) -> Result<Facts> {
-    let servers = |api: &str| {
+    let servers = |api: &str| -> Result<Vec<Server>> {
         let path = |host: &HostName| {
             format!("/servers/detail?all_tenants=1&host={}&", escaped(host.as_str()))
         };
-        each(hosts, |host| pages::<Server>(get, api, &path(host), "servers"))
+        let read = |host: &HostName| pages::<Server>(get, api, &path(host), "servers");
+        let Some((first, others)) = hosts.split_first() else { return Ok(Vec::new()) };
+        let mut all = read(first)?;
+        // Otherwise Nova has ignored the filter, and these are all of the cloud.
+        if all.iter().all(|it| it.host.as_ref() == Some(first)) {
+            all.extend(each(others, read)?.into_iter().flatten());
+        }
+        all.retain(|it| it.host.as_ref().is_some_and(|host| hosts.contains(host)));
+        Ok(all)
     };
     let servers = match servers(COMPUTE_WITH_PINS) {
         Err(Failure { status: 406, .. }) => servers(COMPUTE),
         found => found,
-    };
-    let servers = servers?.into_iter().flatten().collect();
+    }?;
     let mut facts = Facts { services, servers, ..Facts::default() };
     let aggregates = get(COMPUTE, "/os-aggregates").and_then(|it| part(&it, "aggregates"));
     facts.aggregates = or_gap(aggregates, "aggregates", &mut facts.gaps);
