@@ -21,7 +21,12 @@ pub fn of_checks(vms: &[view::VmCheck], unmanaged: &[view::VmCheck]) -> Code {
 pub fn of_problems(problems: &[view::Problem]) -> Code {
     // A problem of a later version is one, too.
     let code = |problem: &view::Problem| problem.code.0.unwrap_or(ProblemCode::Leftover);
-    ProblemCode::result(problems.iter().map(code))
+    ProblemCode::result(problems.iter().filter(|it| !is_warning(it)).map(code))
+}
+
+/// It changes no exit code: a site may keep its one dedup domain.
+pub fn is_warning(problem: &view::Problem) -> bool {
+    problem.code.0 == Some(ProblemCode::DedupDomain) && problem.host.is_none()
 }
 
 /// Whether a VM is stopped, or it is uncertain which host may run it.
@@ -212,6 +217,10 @@ mod tests {
         let leftover = of(v1::ProblemCode::Leftover.into());
         let later = of(1000);
         assert_eq!(of_problems(&[]), Code::Done);
+        let shared = of(v1::ProblemCode::DedupDomain.into());
+        let old_agent = view::Problem { host: Some("a1".to_owned()), ..shared.clone() };
+        assert_eq!(of_problems(&[shared]), Code::Done);
+        assert_eq!(of_problems(&[old_agent]), Code::Incomplete);
         assert_eq!(of_problems(&[leftover.clone(), later]), Code::Incomplete);
         let halted = of(v1::ProblemCode::Halted.into());
         assert!(needs_operator(&halted) && !needs_operator(&leftover));

@@ -2,7 +2,7 @@
 
 use rackferry_model::{counted, view::Problem};
 
-use crate::exit::needs_operator;
+use crate::exit::{is_warning, needs_operator};
 
 /// What was removed, then a paragraph for each problem, then how many there are.
 pub fn problems(problems: &[Problem], repaired: &[Problem]) -> String {
@@ -27,8 +27,9 @@ pub fn list(problems: &[Problem]) -> String {
     let mut text = String::new();
     for one in problems {
         let urgent = if needs_operator(one) { "OPERATOR NEEDED: " } else { "" };
+        let level = if is_warning(one) { "warning: " } else { urgent };
         let Problem { code, cause, fix, .. } = one;
-        text += &format!("{urgent}{code}: {}: {cause}\n  fix: {fix}\n", place(one));
+        text += &format!("{level}{code}: {}: {cause}\n  fix: {fix}\n", place(one));
     }
     text
 }
