@@ -12,6 +12,14 @@ impl Rack {
         self.public().name(&self.hasher, domain, digests)
     }
 
+    /// For the features of similar pages. A tenant that knew two domains' salts could craft pages
+    /// that the other's displace.
+    pub(crate) fn salt(&self, domain: DomainId) -> DomainId {
+        let mut salt = [Digest::default()];
+        self.hasher.rename(domain, &mut salt, |_, _| false);
+        DomainId(salt[0].0)
+    }
+
     fn public(&self) -> Arc<PublicContents> {
         self.public.read().0.clone()
     }

@@ -1,6 +1,6 @@
 //! What a VM sends does not depend on VMs of other dedup domains. Real sockets and tasks.
 
-use rackferry_dedup_index::{PAGE_SIZE, Page, PublicContents};
+use rackferry_dedup_index::{Features, PAGE_SIZE, Page, PublicContents};
 use rackferry_migrator_protocol::stream::StreamWriter;
 
 use super::similar::Departing;
@@ -166,4 +166,17 @@ async fn a_vm_that_has_left_a_domain_neither_serves_nor_uses_it() {
     }
     assert_eq!(hosts.moves(Some("a"), &pages).await, NOTHING);
     assert_eq!(hosts.moves(Some("a"), &pages).await, ALL);
+}
+
+#[tokio::test]
+async fn the_name_of_a_domain_does_not_give_the_features_of_its_pages() {
+    let pages = noise();
+    let mut hosts = Hosts::new(Dedup::Rack, Compress::Always);
+    hosts.moves(Some("a"), &pages).await;
+    let finds = |salt| {
+        let features: Vec<_> = pages.iter().map(|page| Features::of(page).within(salt)).collect();
+        hosts.source.bases.find(1, &features).iter().any(Option::is_some)
+    };
+    let domain = DomainId::named("a");
+    assert_eq!([domain, hosts.source.salt(domain)].map(finds), [false, true]);
 }

@@ -122,6 +122,7 @@ impl Similar {
             _ => None,
         });
         let mut numbers = Vec::new();
+        let salt = self.rack.salt(domain);
         let mut features = Vec::new();
         let mut sent = Vec::new();
         let is_copied = self.copies.is_some();
@@ -129,7 +130,7 @@ impl Similar {
         for (number, ((block, page, at), digest)) in pages.zip(digests).enumerate() {
             if is_ram(block) && answers.get(number).is_none_or(Option::is_none) {
                 numbers.push(number);
-                features.push(Features::of(buf.page(at)).within(domain));
+                features.push(Features::of(buf.page(at)).within(salt));
                 sent.push((page, *digest, buf.page(at)));
             }
         }
