@@ -86,7 +86,7 @@ impl Images {
             memories,
             folders,
             failed: HashSet::new(),
-            overlays: HashSet::new(),
+            private: HashSet::new(),
             origins: HashMap::new(),
             paid_until: now,
             again_from: now,
@@ -128,7 +128,7 @@ struct Scanner {
     /// Paths whose failure was reported.
     failed: HashSet<PathBuf>,
     /// Those that were refused as public.
-    overlays: HashSet<PathBuf>,
+    private: HashSet<PathBuf>,
     /// The folder of the inventory in which an image was found.
     origins: HashMap<PathBuf, PathBuf>,
     /// When all reads so far would have ended at the rate.
@@ -219,13 +219,13 @@ impl Scanner {
         let mut listed = HashMap::new();
         for pattern in self.folders.public.clone() {
             let found = self.ask(&pattern, |it| permitted(|| sharing::declared(it))).await;
-            for (path, about, is_overlay) in
+            for (path, about, is_private) in
                 self.checked(&pattern, found).flatten().unwrap_or_default()
             {
-                if !is_overlay {
+                if !is_private {
                     listed.insert(path, about);
-                } else if self.overlays.insert(path.clone()) {
-                    let why = format!("{} is an overlay, and may be a VM's disk", path.display());
+                } else if self.private.insert(path.clone()) {
+                    let why = format!("{} is an overlay, or a copy of a VM's disk", path.display());
                     Fallback::ImageNotPublic.report("", why);
                 }
             }

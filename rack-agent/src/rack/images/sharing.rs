@@ -120,7 +120,8 @@ fn read_public(rack: &Rack, files: &[Arc<DigestFile>]) -> Result<()> {
     read.context("cannot read a digest file")
 }
 
-/// The files that a pattern names, and whether each is an overlay. Blocks.
+/// The files that a pattern names, and whether each is an overlay or an agent's copy of a disk.
+/// Blocks.
 pub(super) fn declared(pattern: &Path) -> io::Result<Vec<(PathBuf, Metadata, bool)>> {
     if pattern.is_dir() {
         return Err(io::Error::other(
@@ -137,7 +138,10 @@ pub(super) fn declared(pattern: &Path) -> io::Result<Vec<(PathBuf, Metadata, boo
             return Ok(None);
         }
         let is_overlay = !matches!(image::sole_base(&image::open(&path)?, &path), Ok(None));
-        Ok(Some((path, about, is_overlay)))
+        // No QEMU has these open.
+        let is_copy =
+            path.file_name().is_some_and(|it| it.to_string_lossy().contains(".rackferry-"));
+        Ok(Some((path, about, is_overlay || is_copy)))
     };
     let mut files = Vec::new();
     for path in glob::glob_with(&pattern.to_string_lossy(), options).map_err(io::Error::other)? {
@@ -179,4 +183,20 @@ fn users_of(vms: &VmManager) -> io::Result<Users> {
         }
     }
     Ok(users)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_of_disks_are_never_public() {
+        let folder = tempfile::tempdir().unwrap();
+        for name in ["debian", "web.rackferry-backup", "web.rackferry-left-7"] {
+            fs::write(folder.path().join(name), [1; 4096]).unwrap();
+        }
+        let files = declared(&folder.path().join("*")).unwrap();
+        let private: Vec<_> = files.iter().map(|(_, _, is_private)| *is_private).collect();
+        assert_eq!(private, [false, true, true]);
+    }
 }
