@@ -305,14 +305,12 @@ impl<'a> Definitions<'a> {
         let standing = ended(&client, &domain).await?;
         if !matches!(standing, None | Some(DomainState::Off(_))) {
             // The coordinator finds the second copy when this one is listed.
-            Fallback::DefinitionStays.report(name, "somebody has started the domain here");
-            return self.release(name).await;
+            return self.leave(name, "somebody has started the domain here").await;
         }
         held.owners.restore(name, self.storage).await;
         if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now) {
             // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
-            Fallback::DefinitionStays.report(name, "somebody has defined the domain here");
-            return self.release(name).await;
+            return self.leave(name, "somebody has defined the domain here").await;
         }
         match held.leaves {
             Leaves::AsItIs => {}
@@ -322,6 +320,13 @@ impl<'a> Definitions<'a> {
                 set_autostart(&client, &domain, autostart).await?;
             }
         }
+        self.release(name).await
+    }
+
+    /// Nothing would lift the bar of a definition that is no longer held.
+    async fn leave(&self, name: &str, why: &str) -> Result<()> {
+        self.set_barred(name, false).await?;
+        Fallback::DefinitionStays.report(name, why);
         self.release(name).await
     }
 

@@ -11,7 +11,7 @@ use rackferry_proto::v1;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::{Domains, Libvirt, off, preflight, tpm};
+use super::{Domains, Libvirt, bar, off, preflight, tpm};
 use crate::metrics::Fallback;
 use crate::recovery::{Backend, MayRun, Recovery, claim_disks, obstacle, passes};
 use crate::vm::error::of_domain;
@@ -31,7 +31,7 @@ impl Backend for Domains {
         let mut definition = off::read(&client, vms.storage(), domain).await?;
         // Secrets do not belong in the log.
         definition.tpm_files.clear();
-        definition.xml = passwords::withhold(&definition.xml);
+        definition.xml = for_log(&definition.xml);
         let has_cookies = passwords::has_cookies(&definition.xml);
         ensure!(!has_cookies, obstacle("the cookies of its disk are on its host alone"));
         definition.transient = !client.call(call::is_persistent(domain)).await?;
@@ -74,6 +74,11 @@ impl Backend for Domains {
         }
         Ok(())
     }
+}
+
+/// A backup owns its VM before it loses its bar, which would stop every restart.
+fn for_log(xml: &str) -> String {
+    passwords::withhold(&bar::set(xml, false))
 }
 
 async fn start_domain(
@@ -208,4 +213,17 @@ async fn remove_domain(
     definitions.remove(name).await?;
     anyhow::ensure!(client.state(&domain).await?.is_none(), "it was started again");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_saved_definition_has_no_bar() {
+        let xml = "<domain>\n</domain>\n";
+        let barred = bar::set(xml, true);
+        assert!(bar::is_in(&barred));
+        assert_eq!(for_log(&barred), xml);
+    }
 }
