@@ -137,7 +137,7 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
         if !is_due(session).await? {
             return Ok(());
         }
-        let (copy, disk) = open_both(session, index, device, true).await?;
+        let (copy, disk) = open_both(session, index, device).await?;
         let plan = spawn_blocking(move || Rollback::plan(copy, disk)).await?;
         plans.push(plan.with_context(|| format!("cannot compare {}", device.path.display()))?);
     }
@@ -195,8 +195,8 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     }
     warn!(
         vm = %session.vm,
-        "its block devices were rolled back in part; unless it has run since, write the copies in \
-         STATE/devices/NAME.kept-N to them before it boots"
+        "its block devices were rolled back in part; unless it has run since, write their copies \
+         to them before it boots, as decision 103 says"
     );
     Ok(())
 }
@@ -204,7 +204,10 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
 async fn are_sealed(session: &Session) -> Result<bool> {
     let mut seals = Vec::new();
     for (index, device) in noted(session)?.iter().enumerate() {
-        let (copy, disk) = open_both(session, index, device, false).await?;
+        if !device.is_idle_while_sealed() {
+            return Ok(false);
+        }
+        let (copy, disk) = open_both(session, index, device).await?;
         seals.extend(spawn_blocking(move || Rollback::is_sealed(&copy, disk)).await??);
     }
     Ok(!seals.is_empty() && !seals.contains(&false))
@@ -231,7 +234,6 @@ async fn open_both(
     session: &Session,
     index: usize,
     device: &SharedDevice,
-    is_written: bool,
 ) -> Result<(File, Device)> {
     let (file, _) = open(session, device).await?;
     let copy = open_copy(session, index, device).await?;
@@ -240,7 +242,7 @@ async fn open_both(
     }
     let socket = session.context.vms.rollback_socket(session.id.0, index);
     let path = device.path.clone();
-    let disk = spawn_blocking(move || Device::qcow2(&path, &socket, is_written)).await?;
+    let disk = spawn_blocking(move || Device::qcow2(&path, &socket)).await?;
     Ok((copy, disk.with_context(|| device.path.display().to_string())?))
 }
 

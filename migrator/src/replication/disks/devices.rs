@@ -146,9 +146,8 @@ pub enum Device {
 impl Device {
     /// For blocking threads of tokio. `socket` is a path in a folder that only the caller can enter.
     /// Even opening an image for writing can change it.
-    pub fn qcow2(path: &Path, socket: &Path, is_written: bool) -> io::Result<Self> {
-        let mut options = vec!["--format=qcow2", "--cache=none"];
-        options.extend((!is_written).then_some("--read-only"));
+    pub fn qcow2(path: &Path, socket: &Path) -> io::Result<Self> {
+        let options = ["--format=qcow2", "--cache=none"];
         Ok(Self::Qcow2(Box::new(wait(Served::open(path, &options, socket, None))?)))
     }
 

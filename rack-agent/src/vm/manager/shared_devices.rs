@@ -54,6 +54,11 @@ impl SharedDevice {
         self.volume.starts_with(MIXED)
     }
 
+    /// Else a QEMU elsewhere may run its guest from a file, or have cached the image's tables.
+    pub(crate) fn is_idle_while_sealed(&self) -> bool {
+        !self.is_mixed() && !self.is_qcow2()
+    }
+
     pub(crate) fn is_qcow2(&self) -> bool {
         self.volume.trim_start_matches(MIXED).starts_with(QCOW2)
     }
