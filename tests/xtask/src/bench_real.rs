@@ -45,7 +45,9 @@ pub struct Arguments {
 
 pub fn run(arguments: &Arguments) -> Result<()> {
     if !arguments.common.as_is {
-        setup::for_real_guests()?;
+        setup::for_first_real_guests(
+            arguments.forecasts.map_or(arguments.guests.into(), |_| GUESTS.len()),
+        )?;
         test::build_daemons()?;
     }
     let all = match arguments.forecasts {

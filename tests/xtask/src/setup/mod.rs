@@ -78,9 +78,13 @@ pub fn for_tests() -> Result<()> {
 
 /// Builds and saves all real guests.
 pub fn for_real_guests() -> Result<()> {
+    for_first_real_guests(REAL_GUESTS.len())
+}
+
+pub fn for_first_real_guests(count: usize) -> Result<()> {
     for_hosts()?;
     libraries()?;
-    real::build(&REAL_GUESTS)
+    real::build(&REAL_GUESTS[..count])
 }
 
 /// Installs a fence agent and a simulated BMC, against which the example for fencing is tested.
