@@ -454,3 +454,40 @@ fn unopened(path: PathBuf) -> impl FnOnce(io::Error) -> MemoryError {
 fn inaccessible(page: u64) -> impl FnOnce(io::Error) -> MemoryError {
     move |source| MemoryError::Access { offset: page * PAGE, source }
 }
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::{PidfdFlags, getpid, pidfd_open};
+
+    use super::*;
+
+    #[test]
+    fn runs_are_written_in_order_across_mappings_and_calls() {
+        const BYTES: usize = 301 * PAGE_BYTES;
+        let maps = [(); 2].map(|()| {
+            let map = memmap2::MmapMut::map_anon(BYTES + PAGE_BYTES).unwrap();
+            map.advise_range(memmap2::Advice::DontFork, 0, BYTES).unwrap();
+            map
+        });
+        let blocks = maps.each_ref().map(|map| map.as_ptr() as u64).map(|at| at..at + BYTES as u64);
+        let pidfd = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
+        let memory = ProcessMemory::open_blocks(std::process::id(), pidfd, &blocks).unwrap();
+        let pages = Vec::from_iter((1..=255).map(|byte| [byte; PAGE_BYTES]));
+        let run = |n: usize| (n as u64 * 7 % 600, &pages[n % 251..][..3]);
+        let runs = Vec::from_iter((0..2 * RUNS_PER_CALL + 9).map(run));
+        let mut expected = vec![[0; PAGE_BYTES]; 602];
+        for (first, content) in &runs {
+            expected[*first as usize..][..3].copy_from_slice(content);
+        }
+        memory.write_runs(&runs).unwrap();
+        assert!([&maps[0][..BYTES], &maps[1][..BYTES]].concat() == expected.as_flattened());
+
+        let with = |first| memory.write_runs(&[run(0), (first, &pages[..2])]);
+        assert!(matches!(with(601), Err(MemoryError::OutOfRange { .. })));
+        let [_first, second] = maps;
+        let _second = second.make_read_only().unwrap();
+        assert!(
+            matches!(with(300), Err(MemoryError::Access { offset, .. }) if offset == 301 * PAGE)
+        );
+    }
+}

@@ -62,8 +62,9 @@ impl Changes {
         self.waiting.contains_key(reference)
     }
 
-    /// A page with this digest waits for another content.
-    pub fn will_make(&self, digest: &Digest) -> bool {
-        self.waiting.values().any(|change| change.digest == *digest)
+    /// A page with this digest waits for another content. The delta of an unchanged page makes its
+    /// own base, so the `asker` does not count.
+    pub fn will_make(&self, digest: &Digest, asker: &ReferenceId) -> bool {
+        self.waiting.iter().any(|(id, change)| change.digest == *digest && id != asker)
     }
 }

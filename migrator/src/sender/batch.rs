@@ -37,7 +37,7 @@ impl Packing {
 /// ones.
 #[derive(Default)]
 pub struct Batch {
-    seq: u64,
+    pub seq: u64,
     /// What is sent before the contents.
     head: BatchHead,
     /// Where pages are in the buffer that are sent as content.
@@ -61,9 +61,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Begins anew, as number `seq`.
-    pub fn clear(&mut self, seq: u64) {
-        self.seq = seq;
+    pub fn clear(&mut self) {
         self.head.clear();
         self.raw.clear();
         self.raw_digests.clear();

@@ -12,7 +12,9 @@ use crate::rack::Base;
 #[derive(Default)]
 pub struct BatchBuilder {
     /// What it has so far.
-    pub batch: Batch,
+    batch: Batch,
+    /// Kept apart: near the pause, one open reference has all bases of its batch supplied.
+    deltas: Batch,
     seq: u64,
     /// Batches that were sent, for their memory.
     sent: Vec<Batch>,
@@ -58,21 +60,43 @@ impl BatchBuilder {
         own: Holder,
         delta: &Delta,
     ) -> bool {
-        let is_added = self.batch.change(id, page, (delta.base, own), &delta.change);
-        self.batch.deltas += usize::from(is_added);
+        let is_added = self.deltas.change(id, page, (delta.base, own), &delta.change);
+        self.deltas.deltas += usize::from(is_added);
         is_added
     }
 
-    /// The batch at hand; the next one begins.
-    pub fn take(&mut self) -> Batch {
+    pub fn is_full(&self) -> bool {
+        self.batch.is_full() || self.deltas.is_full()
+    }
+
+    /// The next batch with pages. Deltas go first, as references may name their results.
+    pub fn take(&mut self) -> Option<Batch> {
+        let batch = [&mut self.deltas, &mut self.batch].into_iter().find(|it| !it.is_empty())?;
+        batch.seq = self.seq;
         self.seq += 1;
         let mut next = self.sent.pop().unwrap_or_default();
-        next.clear(self.seq);
-        std::mem::replace(&mut self.batch, next)
+        next.clear();
+        Some(std::mem::replace(batch, next))
     }
 
     /// A batch was sent: its memory serves a later one.
     pub fn give_back(&mut self, batch: Batch) {
         self.sent.push(batch);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deltas_share_no_batch_with_references() {
+        let (digest, holder) = (Digest::default(), Holder { host: 1, session: 1 });
+        let delta = Delta { base: digest, change: [0; PAGE_SIZE] };
+        let mut builder = BatchBuilder::default();
+        builder.page((0, 0), (0, &[1; PAGE_SIZE]), Some((digest, Some(holder))), None, false);
+        assert!(builder.delta((0, 1), (0, digest), holder, &delta));
+        let taken = [(); 3].map(|()| builder.take().map(|it| (it.seq, it.deltas, it.references())));
+        assert_eq!(taken, [Some((0, 1, 0)), Some((1, 0, 1)), None]);
     }
 }

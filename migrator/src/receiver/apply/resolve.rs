@@ -19,6 +19,9 @@ use crate::stats::{CpuMoment, add, lap};
 /// reading to placing.
 const PART: usize = 64;
 
+/// What a change has made of its base.
+type Made = (Digest, [u8; PAGE_SIZE]);
+
 impl Applier {
     /// Resolves what this host has; the rest is waited for.
     pub(super) fn resolve_here(&mut self, seq: u64) -> Result<(), ReceiveError> {
@@ -129,7 +132,9 @@ impl Applier {
             // reference that waits still: else it is gone.
             let gone = *state == Found::Gone && holder.host == self.rack.own_host;
             let is_own = holder.session == self.session && !waited_for && !may_follow;
-            if gone || (is_own && *state != Found::Coming && !self.changes.will_make(digest)) {
+            if gone
+                || (is_own && *state != Found::Coming && !self.changes.will_make(digest, reference))
+            {
                 self.ask_source(*digest);
             }
         }
@@ -165,13 +170,13 @@ impl Applier {
         Ok(())
     }
 
-    /// Places a similar page, of which the other content has come.
+    /// Places a similar page, of which the other content has come. Returns that page.
     fn place_similar(
         &mut self,
         page: PageId,
         reference: ReferenceId,
         mut content: [u8; PAGE_SIZE],
-    ) -> Result<(), ReceiveError> {
+    ) -> Result<Made, ReceiveError> {
         let digest = self.changes.take(&reference, &mut content);
         let Some(digest) =
             digest.filter(|digest| self.rack.hasher.matches(self.domain, &content, *digest))
@@ -182,7 +187,7 @@ impl Applier {
             self.placer.pages(page, std::slice::from_ref(&content))?;
             self.note(page, digest, &content)?;
         }
-        Ok(())
+        Ok((digest, content))
     }
 
     /// Notes where a content lies from now on, so that references to it are resolved on this host.
@@ -244,13 +249,28 @@ impl Applier {
         digest: Digest,
         content: &[u8; PAGE_SIZE],
     ) -> Result<(), ReceiveError> {
+        // A page's next delta waits for a version that is outdated by then, and never placed.
+        let mut made = Vec::new();
+        self.settle_waiting(digest, content, &mut made)?;
+        while let Some((digest, content)) = made.pop() {
+            self.settle_waiting(digest, &content, &mut made)?;
+        }
+        Ok(())
+    }
+
+    fn settle_waiting(
+        &mut self,
+        digest: Digest,
+        content: &[u8; PAGE_SIZE],
+        made: &mut Vec<Made>,
+    ) -> Result<(), ReceiveError> {
         let mut is_noted = false;
         for (page, reference) in self.wanted.take(&digest) {
             if let Some((_, interval)) = self.open.remove(&reference) {
                 self.placer.interval = interval;
             }
             if self.changes.has(&reference) {
-                self.place_similar(page, reference, *content)?;
+                made.push(self.place_similar(page, reference, *content)?);
             } else if self.outstanding.is_newest(page, reference) {
                 self.placer.pages(page, std::slice::from_ref(content))?;
                 // Once is enough for the next reference to it to be resolved on this host.

@@ -111,6 +111,35 @@ async fn a_delta_makes_a_whole_page() {
     }
 }
 
+/// A batch that changes the byte that fills page 5.
+async fn change(applier: &mut Applier, from: u8, to: u8) {
+    let [base, whole] = [from, to].map(|byte| applier.rack.hasher.digest(&[byte; PAGE_SIZE]));
+    let (mut head, mut payload, mut packed) = (BatchHead::default(), Vec::new(), Vec::new());
+    assert!(head.similar(0, 5, whole, (base, Holder { host: 1, session: 1 })));
+    compress([&[from ^ to; PAGE_SIZE]].into_iter(), Effort::Normal, &mut packed).unwrap();
+    head.encode(applier.next_seq, true, Digests::None, packed.len(), &mut payload);
+    payload.extend_from_slice(&packed);
+    applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn one_missing_base_is_asked_for_and_resolves_all_later_deltas() {
+    for versions in [[1, 2, 3, 4], [1, 1, 2, 3], [1, 2, 1, 3]] {
+        let (mut applier, _qemu) = receiving().await;
+        for pair in versions.windows(2) {
+            change(&mut applier, pair[0], pair[1]).await;
+        }
+        assert_eq!(applier.lost.len(), 1, "{versions:?}");
+        let wanted = vec![applier.rack.hasher.digest(&[1; PAGE_SIZE])];
+        let base = Fetched { wanted, states: vec![FETCH_PRESENT], pages: vec![1; PAGE_SIZE] };
+        applier.fetched(&base).await.unwrap();
+        applier.all_resolved().unwrap();
+        let mut there = [0; PAGE_SIZE];
+        applier.placer.read(PageId { block: 0, page: 5 }, &mut there).unwrap();
+        assert!(there == [versions[3]; PAGE_SIZE], "{versions:?}");
+    }
+}
+
 /// A batch without contents.
 async fn batch_in(interval: u32, applier: &mut Applier, fill: impl FnOnce(&mut BatchHead)) {
     take(applier, FromSource::Interval(interval)).await;

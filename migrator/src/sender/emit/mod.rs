@@ -254,7 +254,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                     if !delta.is_some_and(|(deltas, claim)| deltas.page(id, content, claim, s)) {
                         s.page(id, content, claim, base, is_public);
                     }
-                    if s.batch.is_full() {
+                    if s.is_full() {
                         self.flush(&buf).await?;
                     }
                 }
@@ -376,13 +376,19 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         }
     }
 
-    /// Has the batch at hand packed, on another core if there is enough to do; it is sent in its
-    /// turn.
     async fn flush(&mut self, buf: &Arc<PageBuf>) -> Result<(), ConnError> {
-        if self.scratch.batch.is_empty() {
-            return Ok(());
+        while let Some(batch) = self.scratch.take() {
+            self.pack(batch, buf);
         }
-        let mut batch = self.scratch.take();
+        while self.packed.is_next_done() {
+            let packed = self.packed.next().await?;
+            self.write_packed(packed).await?;
+        }
+        Ok(())
+    }
+
+    /// Has a batch packed, on another core if there is enough to do; it is sent in its turn.
+    fn pack(&mut self, mut batch: Batch, buf: &Arc<PageBuf>) {
         self.claiming.iter().for_each(|claiming| batch.set_domain(claiming.domain));
         let buf = buf.clone();
         let counters = self.counters.clone();
@@ -404,11 +410,6 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             packed.map(|()| Packed { batch, buf, packing })
         };
         self.packed.push(if is_much { self.cores.begin(pack) } else { Work::Done(pack()) });
-        while self.packed.is_next_done() {
-            let packed = self.packed.next().await?;
-            self.write_packed(packed).await?;
-        }
-        Ok(())
     }
 
     fn effort(&mut self) -> Option<Effort> {
