@@ -422,11 +422,12 @@ fn a_vm_boots_from_its_replaced_primary_if_its_new_host_dies_in_the_failover() {
 
 #[test]
 fn shared_disks_are_booted_unless_their_checkpoint_is_fresh() {
-    for (age_ms, boots) in [(4000, false), (16_000, true)] {
+    for (age_ms, obstacle) in [(4000, ""), (16_000, ""), (4000, "TPM"), (16_000, "TPM")] {
+        let (boots, is_shared) = (age_ms > 15_000, obstacle.is_empty());
         let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
         let save = desk.ask(Fleet::recovery_tasks).pop().expect("its definition is asked for");
-        let saved =
-            SavedDefinition { packed: "disks".into(), is_shared: true, ..Default::default() };
+        let (packed, obstacle) = ("disks".into(), obstacle.into());
+        let saved = SavedDefinition { packed, obstacle, is_shared, ..Default::default() };
         answer(&mut desk, &save, Saved([("db".into(), saved)].into()));
         say(&mut desk, b1, ReplicaState::Ready, age_ms);
         if boots {
@@ -437,7 +438,10 @@ fn shared_disks_are_booted_unless_their_checkpoint_is_fresh() {
         recover(&mut desk, true).unwrap();
         desk.pass(SECOND);
         let step = task(&mut desk).or_else(|| task(&mut desk)).map(|task| task.step);
-        assert_eq!(matches!(step, Some(RecoveryStep::Start { copy: None, .. })), boots);
+        assert_eq!(
+            matches!(step, Some(RecoveryStep::Start { copy, .. }) if copy.is_none() == is_shared),
+            boots
+        );
         assert_eq!(pair(&desk).is_none(), boots);
     }
 }

@@ -82,8 +82,7 @@ pub(crate) fn usable<'a>(state: &'a State, vm: &VmName) -> Option<&'a KeptCopy> 
 }
 
 pub(crate) fn describe(state: &State, vm: &VmName, kept: &KeptCopy) -> String {
-    let saved = state.store.vm(vm).and_then(|vm| vm.saved.as_ref());
-    if saved.is_some_and(|it| !it.packed.is_empty() && !it.obstacle.is_empty()) {
+    if shared::needs_only_tpm(state, vm) {
         return format!("its shared disks with the earlier state of its TPM on {}", kept.host);
     }
     let age = match state.now.since(kept.at) / MS_NS / 1000 {

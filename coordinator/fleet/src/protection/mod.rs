@@ -141,9 +141,9 @@ impl Protector {
         duties::send(state, std::mem::take(&mut self.outdated));
     }
 
-    /// Gives up the backup of a dead host's VM, if any host can boot that from its disks.
+    /// Gives up the backup of a dead host's VM, if another host can boot that from its disks.
     pub(crate) fn prefer_disks(&mut self, state: &mut State, vm: &VmName) -> Result<(), String> {
-        if !shared::has_only_shared_files(state, vm) {
+        if !shared::boots_from_shared(state, vm) {
             return Err(format!("it {}", shared::explain_ahead(vm)));
         }
         if let Some(mut record) = policy::record(state, vm)

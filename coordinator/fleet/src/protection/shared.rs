@@ -16,6 +16,16 @@ pub(crate) fn has_only_shared_files(state: &State, vm: &VmName) -> bool {
     state.store.vm(vm).and_then(|vm| vm.saved.as_ref()).is_some_and(|saved| saved.is_shared)
 }
 
+/// Its disks are shared too, but it boots only on the host of a kept copy, which has its TPM.
+pub(super) fn needs_only_tpm(state: &State, vm: &VmName) -> bool {
+    let saved = state.store.vm(vm).and_then(|vm| vm.saved.as_ref());
+    saved.is_some_and(|it| !it.packed.is_empty() && !it.obstacle.is_empty())
+}
+
+pub(super) fn boots_from_shared(state: &State, vm: &VmName) -> bool {
+    has_only_shared_files(state, vm) || needs_only_tpm(state, vm)
+}
+
 /// Whether a failover would take shared disks further back than an automatic one may.
 pub(crate) fn is_ahead_of_backup(state: &State, vm: &VmName) -> bool {
     let Some(record) = state.store.protections().get(vm) else { return false };
@@ -23,7 +33,7 @@ pub(crate) fn is_ahead_of_backup(state: &State, vm: &VmName) -> bool {
     let [_, backup] = Side::both(state, vm, pair);
     record.mode == ProtectionMode::Standby
         && matches!(pair.stage, PairStage::Protected | PairStage::HandingOver)
-        && (pair.device_writer.is_some() || has_only_shared_files(state, vm))
+        && (pair.device_writer.is_some() || boots_from_shared(state, vm))
         && backup.age_ms > OUTDATED_MS
 }
 
