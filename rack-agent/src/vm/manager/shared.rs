@@ -200,6 +200,10 @@ impl VmManager {
                 paths.push(path);
             }
         }
+        self.claim_unlocked(name, paths).await
+    }
+
+    async fn claim_unlocked(&self, name: &str, paths: Vec<PathBuf>) -> Result<()> {
         self.supervisor.claim_images(name, paths.clone()).await?;
         for path in paths {
             let is_used = self.storage().ask(&path, writer::has_writer).await;
@@ -235,7 +239,7 @@ impl VmManager {
             );
         }
         let paths = note.shared.iter().map(|file| file.path.clone()).collect();
-        Ok(self.supervisor.claim_images(name, paths).await?)
+        self.claim_unlocked(name, paths).await
     }
 
     async fn on_storage<T: Send + 'static>(
