@@ -3,7 +3,6 @@
 
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use nix::libc;
 use socket2::{Domain, Socket, Type};
@@ -24,8 +23,6 @@ const DATAGRAM: usize = 8 << 10;
 #[derive(Clone, Copy, Debug)]
 pub struct Delivery {
     pub acked_bytes: u64,
-    pub unacked_bytes: u32,
-    pub round_trip: Duration,
     /// Bytes per second, by the latest acknowledgements.
     pub rate: f64,
     /// The sender had too little to fill the link.
@@ -69,8 +66,6 @@ impl TcpDiag {
         let info = &message[at + 4..];
         Ok(Delivery {
             acked_bytes: u64::from_ne_bytes(field(info, 120)?),
-            unacked_bytes: u32::from_ne_bytes(field(message, 60)?),
-            round_trip: Duration::from_micros(u32::from_ne_bytes(field(info, 68)?).into()),
             rate: u64::from_ne_bytes(field(info, 160)?) as f64,
             is_app_limited: info[7] & 1 == 1,
         })

@@ -68,13 +68,15 @@ fn both_ends_count_each_stream_in_clear_whatever_its_cause() {
 }
 
 #[test]
-#[ignore = "a further lab, whose unshaped link must be fast"]
+#[ignore = "a further lab; its free link needs release builds and an idle machine"]
 fn only_a_free_link_gets_whole_pages() {
     in_lab(1, |lab| {
         let site = Site::up(lab, Settings::with_default_carriers()).unwrap();
         let mut vm = boot(lab, Qemu::V10_0);
         wait_diverting(lab);
         let cases = [("events", true), ("multifd", true), ("events", false), ("multifd", false)];
+        // Debug builds sustain too little to show that a link is free.
+        let cases = cases.into_iter().filter(|(_, is_free)| !is_free || !cfg!(debug_assertions));
         for (number, (capability, is_free)) in (1..).zip(cases) {
             if !is_free {
                 lab.core().shape(Rate(300_000_000)).unwrap();
