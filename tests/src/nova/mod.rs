@@ -46,17 +46,19 @@ pub fn wait(what: &str, holds: impl FnMut() -> Result<bool>) -> Result<()> {
     Wait::within(WAIT).every_ms(500).try_until(what, holds)
 }
 
-/// Refuses connections from a namespace of the lab to a port, while the work lasts.
+/// Refuses connections to a port, from a namespace of the lab and into it, while the work lasts.
 pub fn without_port<T>(namespace: &str, port: u16, work: impl FnOnce() -> T) -> Result<T> {
     let nft = |line: &str| -> Result<()> {
         let status = netns::inside(namespace, || Command::new("nft").arg(line).status())??;
         ensure!(status.success(), "nft {line}: {status}");
         Ok(())
     };
-    nft(&format!(
-        "add table ip fault; add chain ip fault out {{ type filter hook output priority 0; }}; \
-         add rule ip fault out tcp dport {port} reject with tcp reset"
-    ))?;
+    for hook in ["input", "output"] {
+        nft(&format!(
+            "add table ip fault; add chain ip fault {hook} {{ type filter hook {hook} priority 0; }}; \
+             add rule ip fault {hook} tcp dport {port} reject with tcp reset"
+        ))?;
+    }
     let result = work();
     nft("delete table ip fault").map(|()| result)
 }
