@@ -87,13 +87,13 @@ const BUGS: [(Bug, u64); 81] = [
     (Bug::InAgent(Agent::SwapUnmarked), 5),
     (Bug::InAgent(Agent::CopyNotRevoked), 193),
     (Bug::InFleet(Fleet::BootsBesidePrimary), 3121),
-    (Bug::InFleet(Fleet::OrphanReleased), 0),
-    (Bug::InFleet(Fleet::StartsBesideOrphan), 0),
+    (Bug::InFleet(Fleet::OrphanReleased), 87),
+    (Bug::InFleet(Fleet::StartsBesideOrphan), 213),
     (Bug::InFleet(Fleet::FailedFenceCounts), 2),
     (Bug::InFleet(Fleet::SilenceIsRefusal), 18),
     (Bug::InFleet(Fleet::AsksManagerAgain), 0),
     (Bug::InFleet(Fleet::OldManagerRecordCounts), 24),
-    (Bug::InFleet(Fleet::ManagerBelieved), 8),
+    (Bug::InFleet(Fleet::ManagerBelieved), 24),
     (Bug::InFleet(Fleet::ManagerLimitOverlooked), 0),
 ];
 
