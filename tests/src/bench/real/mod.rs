@@ -80,14 +80,10 @@ pub fn run(case: &Case, disks: Disks, method: Method) -> Result<Figures> {
     Ok(Figures { assessment, bound_bytes, ..figures })
 }
 
-/// Moves the guests of so many tenants, whose base images are public. One has the site to itself.
+/// Moves the guests of so many tenants, whose base images are public.
 pub fn of_tenants(case: &Case, disks: Disks, tenants: usize) -> Result<Figures> {
     let lab = Lab::up(&Topology::of(HOSTS))?;
     let hosts = Hosts::start(&lab, disks)?;
-    if tenants == 1 {
-        let site = hosts.site(&case.guests)?;
-        return Running::start(&hosts, case)?.evacuate(&site);
-    }
     let site = hosts.public_site(&case.guests)?;
     let vms: Vec<_> = case.names().into_iter().zip((0..tenants).cycle()).collect();
     limit::import_dedup_domains(&site, case.core, &vms)?;
