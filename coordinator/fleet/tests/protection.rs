@@ -274,6 +274,45 @@ fn a_replaced_primary_is_not_released_when_its_forgotten_host_returns() {
 }
 
 #[test]
+fn a_domain_is_down_in_whichever_order_both_deaths_are_reported() {
+    for order in ["pbl", "plb", "bpl", "blp", "lpb", "lbp"] {
+        let listed = |state| vec![crate::common::domain("db", "uuid-1", state)];
+        let mut desk = Desk::new();
+        let a1 = join(&mut desk, "a1", listed(RunState::Running));
+        let b1 = join(&mut desk, "b1", vec![]);
+        protect(&mut desk, Full, &[]).unwrap();
+        say(&mut desk, a1, Ready, 0);
+        say(&mut desk, b1, Ready, 0);
+        let session = pair(&desk).unwrap().session;
+        for step in order.chars() {
+            match step {
+                'p' => say_of(&mut desk, a1, session, Died, 0),
+                'b' => say_of(&mut desk, b1, session, Failed, 0),
+                _ => desk.report(a1, listed(RunState::Dead)),
+            }
+        }
+        assert_eq!(problems(&desk), [ProblemCode::VmDown], "{order}");
+        desk.say(a1, Said::Replicas(vec![]));
+        assert_eq!(problems(&desk), [ProblemCode::VmDown], "{order}");
+    }
+}
+
+#[test]
+fn a_new_start_ends_a_long_pause() {
+    let (mut desk, a1, b1) = protected(Standby);
+    for seconds in [2, 4, 1] {
+        say(&mut desk, b1, Failed, 0);
+        desk.pass(seconds * SECOND);
+    }
+    assert_eq!(pair(&desk), None);
+    for state in [RunState::Dead, RunState::Running] {
+        desk.report(a1, db(state));
+        desk.pass(SECOND);
+    }
+    assert!(pair(&desk).is_some());
+}
+
+#[test]
 fn the_pause_doubles_also_when_each_seeding_fails_late() {
     let (mut desk, _, b1) = site();
     protect(&mut desk, Standby, &[]).unwrap();

@@ -2,7 +2,7 @@
 
 use rackferry_model::{Action, HostName, RunState};
 
-use crate::{records::ProtectionRecord, state::State};
+use crate::{VmReport, records::ProtectionRecord, state::State};
 
 /// Within this an agent stops listing a domain that was shut down, and lists a dead one as such.
 const LISTED_WITHIN_NS: u64 = 5_000_000_000;
@@ -16,17 +16,29 @@ pub(super) fn report(state: &mut State, record: &mut ProtectionRecord, host: &Ho
     }
 }
 
+pub(crate) fn has_crashed(vm: &VmReport) -> bool {
+    vm.run_state == RunState::Dead && !vm.powered_off && !vm.destroyed
+}
+
 /// Also finds a death between two pairs.
 pub(super) fn watch(state: &mut State, record: &mut ProtectionRecord) {
     let Some(host) = state.store.vm(&record.vm).map(|vm| vm.owner.clone()) else { return };
     let Some(agent) = state.reports.agents.get(&host) else { return };
-    let Some(vm) = agent.vms.get(&record.vm) else { return };
+    let listed = agent.vms.get(&record.vm);
+    let is_off = agent.replicas.is_some() && listed.is_none_or(|it| it.run_state == RunState::Dead);
+    if let Some(failure) = &mut record.failure
+        && is_off
+        && record.pair.is_none()
+    {
+        // Its next start gets a backup after the shortest pause.
+        failure.hosts.truncate(1);
+    }
+    let Some(vm) = listed else { return };
     let ended = record.failure.as_ref().map(|it| it.at).unwrap_or_default();
     let has_lasted = state.now.since(agent.state_since(&record.vm).max(ended)) > LISTED_WITHIN_NS;
-    let has_crashed = vm.run_state == RunState::Dead && !vm.powered_off && !vm.destroyed;
     if vm.run_state == RunState::Running && (has_lasted || agent.state_since(&record.vm) > ended) {
         record.is_down = false;
-    } else if has_crashed && has_lasted && record.is_wanted && record.pair.is_none() {
+    } else if has_crashed(vm) && has_lasted && record.is_wanted && record.pair.is_none() {
         report(state, record, &host);
     }
 }

@@ -6,7 +6,7 @@
 
 pub(crate) mod check;
 pub(crate) mod devices;
-mod down;
+pub(crate) mod down;
 mod duties;
 pub(crate) mod kept;
 pub(crate) mod moves;

@@ -10,7 +10,7 @@ use super::problems::{Problem, about, copy_problem};
 use crate::{
     ownership::reconcile::may_return,
     protection::{
-        devices, kept, orphans, policy, shared,
+        devices, down, kept, orphans, policy, shared,
         verdict::{OUTDATED_MS, Side, is_silent},
     },
     records::{KeptCopy, Pair, PairStage, ProtectionRecord, shorten},
@@ -92,6 +92,13 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
             format!("stop the agent of {host}, then: rackferry recover {host} --force"),
         ),
         None if of_copy.is_some_and(|it| it.kind == ProblemCode::VmDown) => return None,
+        None if state.has_replica(&host, &vm)
+            && state.listed_vm(&host, &vm).is_some_and(down::has_crashed) =>
+        {
+            let cause = "its QEMU died, no backup took over, and its agent still ends the pair";
+            let fix = format!("wait; if this lasts, check libvirt, disk and agent's log on {host}");
+            (ProblemCode::VmDown, cause.into(), fix)
+        }
         None if reason.is_empty() => (
             ProblemCode::Unprotected,
             "its backup is not ready yet".into(),
