@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use rackferry_fleet::{Fleet, HostName, Ruling, StayingVm, VmName, placement::NO_TARGET};
+use rackferry_fleet::{
+    Fleet, HostName, Ruling, StayingVm, VmName,
+    placement::{Member, NO_TARGET, surplus},
+};
 use rackferry_proto::v1::{FindingCode::Policy, VmCheck};
 
 use super::{A_TURN, Wish, blocker, is_blocked, warning};
@@ -57,6 +60,41 @@ pub(super) fn applied(mut check: VmCheck, ruling: Option<&Ruling>) -> VmCheck {
     check.can_move &= nowhere.is_none()
         && (check.targets.is_empty() || check.targets.iter().any(|it| !is_blocked(&it.findings)));
     check
+}
+
+/// Blocks the members of groups that do not fit if all of these VMs move to `targets`.
+pub async fn block_surplus(
+    handle: &Handle,
+    checks: &mut [VmCheck],
+    targets: &[HostName],
+) -> Result<(), tonic::Status> {
+    let leaves = |it: &&VmCheck| it.can_move && targets.iter().all(|to| to.as_str() != it.host);
+    let open = |check: &VmCheck| -> (VmName, Vec<HostName>) {
+        let free = check.targets.iter().filter(|it| !is_blocked(&it.findings));
+        (check.vm.as_str().into(), free.map(|it| HostName::from(it.host.as_str())).collect())
+    };
+    let mut asked: Vec<_> = checks.iter().filter(leaves).map(open).collect();
+    asked.retain(|(_, hosts)| !hosts.is_empty());
+    let mut members: Vec<Member> = Vec::new();
+    while !asked.is_empty() {
+        let some = asked.split_off(asked.len().saturating_sub(A_TURN));
+        let find = move |fleet: &Fleet, _| -> Vec<Member> {
+            let member = |(vm, hosts): (VmName, Vec<HostName>)| {
+                let quota = fleet.ruling(&vm, &hosts).rules.quota?;
+                Some(Member { vm, quota, hosts })
+            };
+            some.into_iter().filter_map(member).collect()
+        };
+        members.extend(handle.ask(find).await?);
+    }
+    let staying = surplus(members);
+    for check in checks {
+        if let Some(why) = staying.get(&VmName::from(check.vm.as_str())) {
+            check.findings.insert(0, blocker(Policy, why, FIX));
+            check.can_move = false;
+        }
+    }
+    Ok(())
 }
 
 /// Checks without targets do not find what has kept VMs from the targets of a plan.

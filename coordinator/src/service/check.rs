@@ -68,17 +68,18 @@ impl CheckService for Services {
             let wishes = all.map(|candidate| Wish { candidate, targets: targets.clone(), verify });
             let hosts: Vec<_> = targets.iter().map(|(host, _)| host.clone()).collect();
             let off = fleet.definition_tasks(fleet.definitions_at(&places), &hosts);
-            Ok((wishes.collect(), off, fleet.strangers_on(&places), !hosts.is_empty()))
+            Ok((wishes.collect(), off, fleet.strangers_on(&places), hosts))
         });
-        let (wishes, off, strangers, has_targets) = wishes.await??;
+        let (wishes, off, strangers, hosts) = wishes.await??;
         let mut vms = preflight::all(&self.handle, wishes).await;
+        preflight::rules::block_surplus(&self.handle, &mut vms, &hosts).await?;
         let names = vms.iter().map(|check| check.vm.as_str().into()).collect();
         self.jobs.warn(&self.handle, names, 0, &mut vms).await?;
         let mut unmanaged: Vec<_> = strangers.into_iter().map(preflight::stranger).collect();
         for mut check in definitions::check(&self.handle, off).await {
             let is_it = |one: &VmCheck| one.vm == check.vm && one.host == check.host;
             let Some(at) = unmanaged.iter().position(is_it) else { continue };
-            check.can_move |= !has_targets && preflight::against(&check).is_none();
+            check.can_move |= hosts.is_empty() && preflight::against(&check).is_none();
             if check.can_move {
                 unmanaged.remove(at);
                 vms.push(check);

@@ -79,7 +79,9 @@ fn held_line(evacuation: &Evacuation) -> String {
     let Some(why) = hold(evacuation) else { return String::new() };
     let id = &evacuation.id;
     if evacuation.vms.iter().any(awaits_resume) {
-        return format!("  {why}; remove the cause within an hour, then: rackferry resume {id}\n");
+        return format!(
+            "  {why}; remove the cause within an hour, then: rackferry resume {id}\n  That moves only the queued VMs. Repair the harmed ones, and evacuate again afterwards.\n"
+        );
     }
     format!("  {why}; it tries again within 10 minutes, or at once: rackferry resume {id}\n")
 }

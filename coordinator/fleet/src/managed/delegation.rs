@@ -331,7 +331,7 @@ impl Followed {
         let verdict = seen.verdict();
         let is_suspect = is_away && seen.ailment().is_some();
         let reason = its.map(|it| it.reason.clone());
-        let advice = state.manager.why_stuck(vm);
+        let advice = state.manager.why_stuck(vm).map(|why| format!("at that time, {why}"));
         let live = state.live.get_mut(id)?;
         live.is_suspect = is_suspect;
         let mut verdict = verdict.filter(|it| it.end != End::RolledBack || !may_yet_begin)?;

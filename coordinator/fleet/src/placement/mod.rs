@@ -2,6 +2,7 @@
 
 mod admission;
 mod rules;
+mod surplus;
 
 use std::{
     cmp::Reverse,
@@ -13,6 +14,7 @@ use thiserror::Error;
 
 pub use admission::{Demand, Room, lacking, take_devices};
 pub use rules::{Doubt, NO_TARGET, Quota, Rules};
+pub use surplus::{Member, surplus};
 
 pub(crate) use admission::{Obstacle, add_devices};
 pub(crate) use rules::no_target;
@@ -186,7 +188,7 @@ fn refuse(demands: &[Demand], rooms: &[Room], first: &Demand, left: &[Room]) -> 
         _ => None,
     });
     if let Some(why) = no_target(rules.collect()) {
-        let why = format!("{why}; name other targets, or leave it out: --exclude");
+        let why = format!("{why}; name other targets, or leave it where it is");
         return Unplaceable::Ruled(first.vm.clone(), why);
     }
     let mut lacks = roomy.map(|room| lacking(&room.devices, &first.devices));

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     hosts::{capacity, rules},
     ownership::unmanaged,
-    placement::Room,
+    placement::{Member, Room, surplus},
     records::StayingVm,
     refusal::Refusal,
     state::State,
@@ -66,6 +66,25 @@ pub(crate) struct Sorted {
 }
 
 impl Sorted {
+    /// Takes out the members for which their groups leave no target.
+    pub(super) fn drop_surplus(&mut self, rooms: &[Room], skip_blocked: bool) {
+        let member = |Leaving { demand, .. }: &Leaving| {
+            let quota = demand.rules.quota.clone()?;
+            let fitting = rooms.iter().filter(|room| room.admit(demand).is_ok());
+            let hosts = fitting.map(|room| room.host.clone()).collect();
+            Some(Member { vm: demand.vm.clone(), quota, hosts })
+        };
+        let members = self.leaving.values().filter_map(member).collect();
+        for (vm, why) in surplus(members) {
+            let host = self.leaving.remove(&vm).map(|one| one.source);
+            if skip_blocked {
+                self.left_out.insert(vm.clone(), StayingVm { vm, host, why });
+            } else {
+                self.blocked.insert(vm.clone(), Refusal::NotMovable(vec![(vm, why)]));
+            }
+        }
+    }
+
     /// Refuses VMs that cannot move and are not left out: by what one cause says, if it keeps all
     /// of them.
     pub(crate) fn refuse(&self) -> Result<(), Refusal> {

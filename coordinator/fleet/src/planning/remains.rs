@@ -71,7 +71,15 @@ pub(super) fn remains_of(state: &State, evacuation: &EvacuationRecord) -> Remain
         match last.map(|last| &last.stage) {
             Some(Stage::Ended { end: End::Moved | End::Ended, .. }) => {}
             Some(Stage::Ended { reason, .. }) => {
-                whys.insert(vm, format!("it was not moved: {reason}"));
+                let managed = state.manager.vms().get(vm);
+                let is_well = managed.is_some_and(|it| state.manager.obstacle(it).is_none());
+                let why = match reason.split_once("; at that time, ").filter(|_| is_well) {
+                    Some((cause, _)) => {
+                        format!("it was not moved: {cause}; it can move now: evacuate again")
+                    }
+                    None => format!("it was not moved: {reason}"),
+                };
+                whys.insert(vm, why);
             }
             _ => {}
         }

@@ -177,7 +177,8 @@ pub(super) fn survey(state: &State, request: &EvacuationRequest) -> Result<Surve
 }
 
 fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
-    let Surveying { request, source_hosts, target_hosts, rooms, sorted, .. } = surveying;
+    let Surveying { request, source_hosts, target_hosts, rooms, mut sorted, .. } = surveying;
+    sorted.drop_surplus(&rooms, request.evacuation_options.skip_blocked);
     sorted.refuse()?;
     let Sorted { leaving, racks, left_out, .. } = sorted;
     let left_out: Vec<StayingVm> = left_out.into_values().collect();

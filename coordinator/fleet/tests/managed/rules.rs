@@ -105,6 +105,19 @@ fn a_host_gets_no_more_of_a_group_than_it_may() {
 }
 
 #[test]
+fn members_that_do_not_fit_can_be_skipped() {
+    let mut cloud = cloud(5);
+    cloud.group(GroupPolicy::PerHost(1));
+    let refusal = cloud.refusal();
+    assert!(refusal.contains("v3") && refusal.contains("v4"), "{refusal}");
+    let mut skipping = request("a", "b");
+    skipping.evacuation_options.skip_blocked = true;
+    cloud.desk.try_evacuate(&skipping).unwrap();
+    cloud.pass(100);
+    assert_eq!(cloud.starts, 3);
+}
+
+#[test]
 fn members_on_their_way_count() {
     let limits = Limits { manager_per_host: 3, manager_has_rules: true, ..Limits::default() };
     let mut cloud = Cloud::with(limits, 3, (Its::Running, Vm::Busy));

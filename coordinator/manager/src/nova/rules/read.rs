@@ -2,6 +2,7 @@
 //! part leaves a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::{panic::resume_unwind, thread};
 
 use rackferry_model::HostName;
@@ -56,7 +57,7 @@ pub(super) fn facts(get: &Get<'_>, services: Vec<Service>, hosts: &[HostName]) -
     let aggregates = get(COMPUTE, "/os-aggregates").and_then(|it| part(&it, "aggregates"));
     facts.aggregates = or_gap(aggregates, "aggregates", &mut facts.gaps);
     facts.groups = or_gap(groups(get), "server groups", &mut facts.gaps).unwrap_or_default();
-    let images = images(get, &facts.servers);
+    let images = images(get, &facts.servers, &mut facts.gaps);
     facts.images = or_gap(images, "traits of images", &mut facts.gaps).unwrap_or_default();
     let of_flavors = facts.servers.iter().flat_map(|it| it.flavor.traits()).map(|(name, _)| name);
     let mut seen = BTreeSet::new();
@@ -126,7 +127,10 @@ fn groups(get: &Get<'_>) -> Result<Vec<ServerGroup>> {
     let mut all = BTreeMap::new();
     loop {
         let offset = all.len();
-        let page = get(COMPUTE, &format!("/os-server-groups?all_projects=1&offset={offset}"))?;
+        let page = get(
+            COMPUTE,
+            &format!("/os-server-groups?all_projects=1&limit={PAGE}&offset={offset}"),
+        )?;
         let groups: Vec<ServerGroup> = part(&page, "server_groups")?;
         all.extend(groups.into_iter().map(|group| (group.id.clone(), group)));
         if all.len() == offset {
@@ -136,10 +140,14 @@ fn groups(get: &Get<'_>) -> Result<Vec<ServerGroup>> {
 }
 
 /// Nova shows a server's image properties from 2.98 on, but not the traits among them.
-fn images(get: &Get<'_>, servers: &[Server]) -> Result<BTreeMap<String, BTreeSet<String>>> {
+fn images(
+    get: &Get<'_>,
+    servers: &[Server],
+    gaps: &mut Vec<String>,
+) -> Result<BTreeMap<String, BTreeSet<String>>> {
     let ids: BTreeSet<_> =
         servers.iter().filter_map(Server::image).filter(|id| is_plain(id)).collect();
-    let found = each(&Vec::from_iter(ids), |id| {
+    let read = |id: &str| -> Result<(String, BTreeSet<String>)> {
         let image = match get(IMAGE, &format!("/v2/images/{id}")) {
             // Servers outlive their images.
             Err(Failure { status: 404, .. }) => Value::Null,
@@ -147,9 +155,20 @@ fn images(get: &Get<'_>, servers: &[Server]) -> Result<BTreeMap<String, BTreeSet
         };
         let required = image.as_object().into_iter().flatten().filter(|(_, it)| **it == "required");
         let names = required.filter_map(|(key, _)| Some(key.strip_prefix("trait:")?.to_owned()));
-        Ok((id.to_string(), names.collect::<BTreeSet<_>>()))
-    });
-    found.map(BTreeMap::from_iter)
+        Ok((id.to_owned(), names.collect::<BTreeSet<_>>()))
+    };
+    // A Glance that is down must not cost a timeout for each image.
+    let outages = AtomicUsize::new(0);
+    let found = each(&Vec::from_iter(ids), |id| {
+        let image = (outages.load(Relaxed) < THREADS).then(|| read(id));
+        if matches!(image, Some(Err(Failure { status: 0 | 401 | 502..=504, .. }))) {
+            outages.fetch_add(1, Relaxed);
+        }
+        Ok(image)
+    })?;
+    let failure = found.iter().flatten().find_map(|it| it.as_ref().err());
+    gaps.extend(failure.map(|it| format!("traits of images: {}", it.why)));
+    Ok(found.into_iter().flatten().flatten().collect())
 }
 
 #[derive(Deserialize)]

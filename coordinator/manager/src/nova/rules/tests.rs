@@ -123,6 +123,24 @@ fn older_novas_and_credentials_leave_gaps_and_bar_no_host() {
 }
 
 #[test]
+fn an_unreadable_image_hides_no_other() {
+    let server = |id: &str| json!({ "id": id, "OS-EXT-SRV-ATTR:host": "a", "tenant_id": "p", "image": { "id": id } });
+    let get = |_: &str, path: &str| {
+        assert!(!path.starts_with("/os-server-groups") || path.contains("limit="));
+        match path {
+            "/v2/images/h" => Err(Failure { status: 403, why: "no".into() }),
+            _ if path.starts_with("/servers") => {
+                Ok(json!({ "servers": [server("h"), server("i")] }))
+            }
+            _ => Ok(cloud(path)),
+        }
+    };
+    let Ok(facts) = read::facts(&get, Vec::new(), &["a".into()]) else { panic!("no servers") };
+    assert!(facts.images["i"].contains("FAST"));
+    assert_eq!(facts.gaps, ["traits of images: no"]);
+}
+
+#[test]
 fn extra_specs_have_operators() {
     for wanted in
         ["12", "= 9", ">= 12", "<= 12", "== 12.0", "!= 1", "s< 9", "<in> 2", "<all-in> 2 1"]
