@@ -244,3 +244,20 @@ fn a_policy_needs_a_value_for_protect_and_a_budget_that_is_allowed() {
         assert!(found.contains("1% to 50%") && !found.contains("100%"), "{found}");
     }
 }
+
+#[test]
+fn no_slip_in_a_dedup_domain_is_silent() {
+    let warnings = |key: &str, value: &str| {
+        let text = format!("version: 1\nvms: [{{name: web, labels: {{{key}: {value}}}}}]");
+        read("site.yaml", &text).ok().map(|site| site.warnings.len())
+    };
+    for value in ["None", "OFF", "no", "false", "null", "~", "", "''", "no-dedup", "project"] {
+        assert_eq!(warnings("dedup_domain", value), None, "{value}");
+    }
+    for value in ["none", "project-7"] {
+        assert_eq!(warnings("dedup_domain", value), Some(0), "{value}");
+    }
+    for key in ["dedup-domain", "dedup_domains", "Dedup_Domain", "de-dup_domain"] {
+        assert_eq!(warnings(key, "none"), Some(1), "{key}");
+    }
+}

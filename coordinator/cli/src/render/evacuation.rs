@@ -238,9 +238,24 @@ pub fn outcome_cells(one: &Migration) -> Vec<String> {
         outcome_of(one),
         time(one),
         if moved { downtime(one.figures.blackout_ms) } else { "-".to_owned() },
-        bytes(one.counters.wire),
+        if is_uncounted(one) { "not known".to_owned() } else { bytes(one.counters.wire) },
         one.reason.clone(),
     ]
+}
+
+/// Its manager has moved it, and no carrier has reported bytes.
+fn is_uncounted(one: &Migration) -> bool {
+    one.managed && has_moved(one) && one.counters.wire == 0
+}
+
+/// [`transfer`], with a note if the counters omit some of these moves.
+pub fn transfer_of(counters: &Counters, moves: &[Migration]) -> String {
+    let note = "  not counted: what the manager sent without a carrier";
+    match (moves.iter().any(is_uncounted), counters.wire) {
+        (false, _) => transfer(counters),
+        (true, 0) => note.to_owned(),
+        (true, _) => format!("{}\n{note}", transfer(counters)),
+    }
 }
 
 /// What follows that table.
@@ -255,7 +270,7 @@ pub fn result(evacuation: &Evacuation) -> String {
         moved(evacuation),
         millis(duration),
         besides_moved(evacuation),
-        transfer(&totals.counters),
+        transfer_of(&totals.counters, &evacuation.vms),
         definitions(evacuation) + &left_out(evacuation),
         remaining(evacuation),
         sources_stay_cordoned(evacuation),

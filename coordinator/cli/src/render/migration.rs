@@ -133,7 +133,7 @@ fn expected_downtime(one: &Migration) -> String {
 
 /// A move at its end.
 pub fn outcome(one: &Migration) -> String {
-    let transfer = evacuation::transfer(&one.counters);
+    let transfer = evacuation::transfer_of(&one.counters, std::slice::from_ref(one));
     match one.phase.0 {
         Some(Phase::Done) if one.end != Some(End::Ended) => format!(
             "{}: VM {} moved from {} to {} in {}, downtime {}\n{transfer}",

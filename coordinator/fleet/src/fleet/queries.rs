@@ -169,6 +169,10 @@ impl Fleet {
             .filter(|_| empties && matches!(self.begun(request), Ok(None)))
     }
 
+    pub fn carrier_warning(&self, id: EvacuationId) -> Option<String> {
+        self.state.carrier_warning(self.state.store.evacuation(id)?)
+    }
+
     pub fn problems_behind(
         &self,
         last: Option<&HostName>,

@@ -69,11 +69,7 @@ fn managed(state: &State, name: &VmName) -> Option<ManagedCandidate> {
             "start the manager's service there".to_owned(),
         )
     });
-    let idle = state.reports.agents.iter().filter(|(host, agent)| {
-        agent.carrier.as_ref().is_none_or(|it| {
-            if **host == vm.host { !it.trouble.is_empty() } else { it.addresses.is_empty() }
-        })
-    });
+    let idle = state.reports.agents.keys().filter(|host| state.lacks_carrier(host, &vm.host));
     Some(ManagedCandidate {
         obstacle: state.manager.obstacle(vm).map(|why| (why.to_owned(), advice())).or(down),
         closed: state
@@ -82,7 +78,7 @@ fn managed(state: &State, name: &VmName) -> Option<ManagedCandidate> {
             .iter()
             .filter_map(|host| Some((host.clone(), closure(state, host)?)))
             .collect(),
-        uncarried: idle.map(|(host, _)| host.clone()).collect(),
+        uncarried: idle.cloned().collect(),
     })
 }
 

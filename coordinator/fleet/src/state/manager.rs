@@ -113,6 +113,31 @@ impl State {
                 || is_idle() && self.last_attempts(evacuation).any(has_ended_since))
     }
 
+    /// `host` cannot carry its end of a migration from `source`.
+    pub(crate) fn lacks_carrier(&self, host: &HostName, source: &HostName) -> bool {
+        let carrier = self.reports.agents.get(host).and_then(|it| it.carrier.as_ref());
+        carrier.is_none_or(|it| {
+            if host == source { !it.trouble.is_empty() } else { it.addresses.is_empty() }
+        })
+    }
+
+    pub(crate) fn carrier_warning(&self, evacuation: &EvacuationRecord) -> Option<String> {
+        let mut hosts = BTreeSet::new();
+        for one in self.last_attempts(evacuation).filter(|it| self.store.is_managed(&it.vm)) {
+            let ends = [&one.source, &one.target].into_iter();
+            hosts.extend(
+                ends.filter(|it| self.lacks_carrier(it, &one.source)).map(HostName::as_str),
+            );
+        }
+        let hosts = Vec::from_iter(hosts).join(", ");
+        (!hosts.is_empty()).then(|| {
+            format!(
+                "no carrier works on {hosts}: VMs migrate without dedup, limit or Rackferry's TLS, \
+                 and their bytes are not counted; add [carrier] to agent.toml"
+            )
+        })
+    }
+
     fn last_attempts<'a>(
         &'a self,
         evacuation: &'a EvacuationRecord,

@@ -1,8 +1,8 @@
 //! Problems of dedup domains.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::{DedupDomain, HostName, ProblemCode};
+use rackferry_model::{DedupDomain, HostName, ProblemCode, VmName};
 
 use super::problems::{Problem, about};
 use crate::state::State;
@@ -14,7 +14,10 @@ pub(super) fn problems(state: &State) -> impl Iterator<Item = Problem> {
                      deduplicated nor carried, and it takes part in no new protection";
         about(ProblemCode::DedupDomain, host, cause.into(), "upgrade its agent".into())
     });
-    old.chain(shared_unasked(state)).chain(without_project(state))
+    old.chain(shared_unasked(state))
+        .chain(without_project(state))
+        .chain(joined(state))
+        .chain(unmatched(state))
 }
 
 fn of_site(cause: String, fix: &str) -> Problem {
@@ -45,4 +48,52 @@ fn without_project(state: &State) -> Option<Problem> {
         vm.name
     );
     Some(of_site(cause, "let its program report the key project for each VM"))
+}
+
+fn joined(state: &State) -> Vec<Problem> {
+    if !state.separates() {
+        return Vec::new();
+    }
+    let mut projects: BTreeMap<DedupDomain, BTreeSet<&str>> = BTreeMap::new();
+    for vm in state.manager.vms().values() {
+        if let Some((its, project)) = state.dedup_domain_of_managed(vm).zip(vm.project.as_deref()) {
+            projects.entry(its).or_default().insert(project);
+        }
+    }
+    projects.remove(&DedupDomain::rest());
+    let fix = "unless they trust each other, give each its own label; none shares nothing";
+    let shared = projects.iter().filter(|(_, all)| all.len() > 1);
+    shared.map(|(its, all)| of_site(format!("{its} joins {} projects", all.len()), fix)).collect()
+}
+
+fn unmatched(state: &State) -> Option<Problem> {
+    let labels = &state.topology()?.dedup_domains;
+    let has_manager = state.limits.manager_per_host > 0;
+    if labels.is_empty() || (has_manager && state.manager.silence().is_some()) {
+        return None;
+    }
+    let unknown = labels.keys().filter(|vm| !state.store.vms().contains_key(*vm));
+    let mut unknown: BTreeSet<&str> = unknown.map(VmName::as_str).collect();
+    let mut matches = |name: &str, uuid: &str| {
+        unknown.remove(name);
+        unknown.remove(uuid.to_ascii_lowercase().as_str());
+        unknown.remove(uuid.to_ascii_uppercase().as_str());
+    };
+    for vm in state.manager.vms().values() {
+        matches(vm.name.as_str(), &vm.uuid);
+    }
+    for strangers in state.reports.agents.values().filter_map(|it| it.strangers.as_ref()) {
+        for name in &strangers.off {
+            matches(name.as_str(), "");
+        }
+        for (name, uuid) in strangers.uuids.iter().filter(|_| !has_manager) {
+            matches(name.as_str(), uuid.as_str());
+        }
+    }
+    let cause = format!(
+        "the label dedup_domain has no effect on names that match no VM, such as {} ({} in all)",
+        unknown.first()?,
+        unknown.len()
+    );
+    Some(of_site(cause, "in the inventory, write the names that rackferry vm list shows"))
 }

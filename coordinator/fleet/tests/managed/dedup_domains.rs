@@ -140,3 +140,22 @@ fn labels_wait_for_all_coordinators() {
     fleet.set_log_version(log_version::DEDUP_DOMAINS - 1);
     assert_eq!(fleet.may_import(&topology), Err(Refusal::OlderCoordinator));
 }
+
+#[test]
+fn labels_that_join_projects_or_match_no_vm_get_a_warning() {
+    let Cloud { mut desk, .. } = cloud(Some(Sharing::Project), &["p", "p", "q"]);
+    label(&mut desk, &[("u0", "x"), ("U1", "x"), ("v2", "x")]);
+    assert_eq!(problems(&desk), "");
+    let Cloud { mut desk, .. } = cloud(Some(Sharing::Project), &["p", "q"]);
+    label(&mut desk, &[("u0", "x"), ("u1", "x"), ("web", "none")]);
+    let found = problems(&desk);
+    assert!(found.contains("label:x joins 2") && found.contains("web (1 in all)"), "{found}");
+}
+
+#[test]
+fn an_evacuation_names_its_hosts_without_a_carrier() {
+    let Cloud { mut desk, .. } = Cloud::new(1, WORKS);
+    desk.say(desk.agent("a1"), Said::Carrier(CarrierReport::default()));
+    let id = desk.evacuate("a", "b2");
+    assert!(desk.fleet.carrier_warning(id).unwrap().starts_with("no carrier works on b2:"));
+}

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rackferry_model::control::GROUP_VMS_MAX;
-use rackferry_model::dedup_domain::LABEL as DEDUP_DOMAIN;
+use rackferry_model::dedup_domain::{LABEL as DEDUP_DOMAIN, NONE};
 use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_written_name};
 use rackferry_model::protection::{BUDGET_PERCENT, ProtectionMode};
 use rackferry_text::{
@@ -27,6 +27,11 @@ const VERSION: u32 = 1;
 const COST_LIMIT: u32 = 1_000_000;
 /// The most hosts, and the most labelled VMs, of a site.
 const COUNT_LIMIT: usize = 100_000;
+/// Values of `dedup_domain` that read as an instruction, in lower case and without punctuation.
+const DEDUP_KEYWORDS: &str = "none off no n false 0 null nil na nothing nobody never empty unset \
+    disable disabled deny exclude excluded skip optout nodedup dedupoff noshare nosharing unshared \
+    private isolate isolated separate dedicated exclusive alone solo self own unique vm pervm \
+    site default project perproject tenant pertenant auto inherit on yes true enable enabled";
 
 /// The file's meaning, or everything that is wrong with it.
 pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
@@ -115,11 +120,22 @@ impl Check {
     /// A slip here would let a VM share content unnoticed.
     fn dedup_domain(&mut self, place: &Text, labels: &Labels) {
         if let Some(name) = labels.get(DEDUP_DOMAIN).filter(|name| !is_written_name(name)) {
-            let advice = "use 1 to 63 of a-z A-Z 0-9 - _ . : and begin with a letter or a digit";
+            let advice = "use 1 to 63 of a-z A-Z 0-9 - _ . : and begin with a letter or a digit; \
+                          none shares nothing";
             self.found(place, format!("{DEDUP_DOMAIN}: {name:?} is not a name"), advice);
         }
+        let bare = |text: &str| text.to_ascii_lowercase().replace(['-', '_', '.', ':'], "");
+        if let Some(name) = labels.get(DEDUP_DOMAIN)
+            && name != NONE
+            && DEDUP_KEYWORDS.split(' ').any(|word| bare(name) == word)
+        {
+            let what = format!("{DEDUP_DOMAIN}: all VMs labelled {name:?} would share content");
+            let advice = "write none to share nothing, remove the label for the usual dedup \
+                          domain, or choose another name";
+            self.found(place, what, advice);
+        }
         for key in labels.keys() {
-            if key != DEDUP_DOMAIN && key.to_ascii_lowercase().starts_with("dedup") {
+            if key != DEDUP_DOMAIN && bare(key).contains("dedup") {
                 let what = format!("the label {key} does not separate VMs");
                 self.warnings.push(Mistake::of(place, what, format!("write {DEDUP_DOMAIN}")));
             }

@@ -90,6 +90,12 @@ impl Evacuations {
         match Box::pin(self.plan_or_start(request, planned, validate_only, act)).await {
             Ok(answer) => {
                 warnings.extend(short);
+                // A plan has no id, and warns of this for each VM.
+                if let Some(begun) = answer.evacuation.as_ref().and_then(|it| id(&it.id).ok()) {
+                    let asked = self.handle.ask(move |fleet, _| fleet.carrier_warning(begun)).await;
+                    // It has begun, even if this coordinator leads no more.
+                    warnings.extend(asked.unwrap_or_default());
+                }
                 Ok(CreateEvacuationResponse { warnings, ..answer })
             }
             // They may be why no VM would move.

@@ -148,6 +148,9 @@ pub(super) fn declared(pattern: &Path) -> io::Result<Vec<(PathBuf, Metadata, boo
         let path = path.map_err(|why| io::Error::new(why.error().kind(), why));
         files.extend(unless_missing(path.and_then(look))?.flatten());
     }
+    if files.is_empty() {
+        return Err(io::Error::other("this entry of scan.public_images matches no file"));
+    }
     Ok(files)
 }
 
@@ -188,6 +191,13 @@ fn users_of(vms: &VmManager) -> io::Result<Users> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pattern_must_match_a_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let why = unless_missing(declared(&folder.path().join("*"))).unwrap_err();
+        assert!(why.to_string().contains("matches no file"), "{why}");
+    }
 
     #[test]
     fn copies_of_disks_are_never_public() {

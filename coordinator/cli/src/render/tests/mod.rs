@@ -221,3 +221,11 @@ fn a_loss_is_shown_unless_no_pages_were_sent() {
     assert!(!text(80, 900).contains('%'));
     assert!(text(2 * GIB, 3 * GIB).contains("-50.0 %"));
 }
+
+#[test]
+fn a_move_without_a_carrier_is_not_said_to_have_sent_nothing() {
+    let mut one: rackferry_model::view::Migration = view(&v1::Migration::default());
+    (one.managed, one.phase.0) = (true, Some(rackferry_model::Phase::Done));
+    let text = super::migration::outcome(&one) + &super::evacuation::outcome_cells(&one).concat();
+    assert!(text.contains("not counted") && !text.contains("0 B"), "{text}");
+}
