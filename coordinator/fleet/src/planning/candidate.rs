@@ -69,7 +69,12 @@ fn managed(state: &State, name: &VmName) -> Option<ManagedCandidate> {
             "start the manager's service there".to_owned(),
         )
     });
-    let idle = state.reports.agents.keys().filter(|host| state.lacks_carrier(host, &vm.host));
+    let idle = state
+        .reports
+        .agents
+        .iter()
+        .map(|(host, _)| host)
+        .filter(|host| state.lacks_carrier(host, &vm.host));
     Some(ManagedCandidate {
         obstacle: state.manager.obstacle(vm).map(|why| (why.to_owned(), advice())).or(down),
         closed: state

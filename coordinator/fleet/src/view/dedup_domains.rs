@@ -82,7 +82,7 @@ fn unmatched(state: &State) -> Option<Problem> {
     for vm in state.manager.vms().values() {
         matches(vm.name.as_str(), &vm.uuid);
     }
-    for strangers in state.reports.agents.values().filter_map(|it| it.strangers.as_ref()) {
+    for strangers in state.reports.agents.iter().filter_map(|(_, it)| it.strangers.as_ref()) {
         for name in &strangers.off {
             matches(name.as_str(), "");
         }
