@@ -169,8 +169,8 @@ impl Sender {
         let waiting = flow.clone();
         let counted = counters.clone();
         let emitter = AbortOnDropHandle::new(tokio::spawn(async move {
-            if let Err(error) = timed(&counted.output_task, emitter.run(queue, orders_queue)).await
-            {
+            let running = Box::pin(emitter.run(queue, orders_queue));
+            if let Err(error) = timed(&counted.output_task, running).await {
                 waiting.break_off();
                 sleep(READER_FIRST).await;
                 let _ = heard.send(Heard::Lost(error.to_string()).into()).await;
