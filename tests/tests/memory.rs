@@ -10,6 +10,7 @@ use rackferry_tests::lab::ram::{self, Ram};
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::procs::{MARK, Process};
+use rackferry_tests::real::Downtimes;
 use rackferry_tests::trials::faults::strike::qemus;
 use serde_json::{Value, json};
 
@@ -38,10 +39,26 @@ fn pid_on(lab: &Lab, host: &str) -> u32 {
     qemu.pid.as_raw_nonzero().get().cast_unsigned()
 }
 
+/// The rest of the last line in an agent's log that has this text.
+fn last_logged(lab: &Lab, host: &str, text: &str) -> String {
+    let log = lab.printed(&format!("agent-{host}"));
+    log.lines().rev().find_map(|line| line.split_once(text)).expect(text).1.to_owned()
+}
+
+/// Of the timestamp of a QEMU's event. Every pause here lasts from the source's STOP to the
+/// target's RESUME.
+fn milliseconds(at: &Value) -> f64 {
+    at["seconds"].as_f64().unwrap() * 1e3 + at["microseconds"].as_f64().unwrap() / 1e3
+}
+
 /// Starts a VM that uses little, and moves it three times. Gives the resident bytes and the pause
 /// in milliseconds of each move.
-fn three_moves(lab: &Lab, mib: u64, more: &[&str]) -> [(u64, u64); 3] {
-    let settings = Settings { guest_memory_mib: mib, ..Settings::default() };
+fn three_moves(lab: &Lab, mib: u64, more: &[&str]) -> [(u64, f64); 3] {
+    let settings = Settings {
+        guest_memory_mib: mib,
+        log: "info,rackferry_migrator::qmp=debug".into(),
+        ..Settings::default()
+    };
     let site = Site::up(lab, settings).unwrap();
     let spec = format!("name = 'idle'\nmemory = '{mib}MiB'\nserial = 'none'");
     site.start_spec(lab.host("a", 1), "idle", &spec).unwrap();
@@ -49,7 +66,12 @@ fn three_moves(lab: &Lab, mib: u64, more: &[&str]) -> [(u64, u64); 3] {
     use_some(&Ram::of(pid_on(lab, "a-1"), mib << 20).unwrap(), "idle");
     let mut from = "a-1";
     let moves = ["b-1", "a-1", "b-1"].map(|to| {
-        let pause = migrate(&site, "idle", to, more)["blackout_ms"].as_u64().unwrap();
+        migrate(&site, "idle", to, more);
+        let [stop, resume] = [(from, "Stop"), (to, "Resume")].map(|(host, event)| {
+            milliseconds(&last_logged(lab, host, &format!("event={event} at=")).parse().unwrap())
+        });
+        let pause = resume - stop;
+        println!("{pause:.1} ms: {}", last_logged(lab, from, " stop="));
         let pid = pid_on(lab, to);
         let mappings = ram::mappings(pid).unwrap();
         let memory = mappings.iter().find(|mapping| mapping.bytes == mib << 20).unwrap();
@@ -91,11 +113,13 @@ fn a_large_domain_beside_virsh() {
     const MIB: u64 = 16 << 10;
     let Some(lab) = libvirt_lab(1) else { return };
     let [a, b] = two_libvirts(&lab);
-    let three = |name: &str, pause: &dyn Fn(&Libvirt<'_>, &Libvirt<'_>) -> u64| {
+    let downtimes = Downtimes::of(&lab, [&a, &b]).unwrap();
+    let three = |name: &str, move_it: &dyn Fn(&Libvirt<'_>, &Libvirt<'_>)| {
         a.start_xml(name, &domain(&lab, (name, MIB, "", ""))).unwrap();
         use_some(&Ram::of(pid_of(&a, name), MIB << 20).unwrap(), name);
         let moves = [(&a, &b), (&b, &a), (&a, &b)].map(|(from, to)| {
-            let pause = pause(from, to);
+            move_it(from, to);
+            let pause = downtimes.last_ms(name).unwrap();
             (ram::resident(pid_of(to, name)).unwrap(), pause)
         });
         b.virsh(&["destroy", name]).unwrap();
@@ -105,34 +129,29 @@ fn a_large_domain_beside_virsh() {
         let (uri, stream) = (to.uri(), format!("tcp://{}", to.host.address));
         let order = ["migrate", "--live", "--persistent", "--undefinesource", "stock"];
         from.virsh(&[&order[..], &[&uri, "--migrateuri", &stream]].concat()).unwrap();
-        // The target's figure lasts until the guest runs there.
-        let job = to.virsh(&["domjobinfo", "--completed", "stock"]).unwrap();
-        let pause = job.lines().find_map(|line| line.strip_prefix("Total downtime:")).unwrap();
-        pause.split_whitespace().next().unwrap().parse().unwrap()
     });
     let settings = Settings { guest_memory_mib: MIB, ..Settings::with_libvirt() };
     let site = Site::up(&lab, settings).unwrap();
     let ours = three("idle", &|_, to| {
         site.wait_listed(&["idle"]).unwrap();
-        migrate(&site, "idle", &to.host.name(), &[])["blackout_ms"].as_u64().unwrap()
+        migrate(&site, "idle", &to.host.name(), &[]);
     });
     compare("virsh", stock, ours);
-    drop(site);
+    drop((site, downtimes));
     drop((a, b));
     lab.down().unwrap();
 }
 
-fn compare(peer: &str, stock: [(u64, u64); 3], ours: [(u64, u64); 3]) {
+fn compare(peer: &str, stock: [(u64, f64); 3], ours: [(u64, f64); 3]) {
     println!("move | resident MiB: {peer}, Rackferry | pause ms: {peer}, Rackferry");
     for (n, (stock, ours)) in (1..).zip(stock.into_iter().zip(ours)) {
-        println!("{n} | {}, {} | {}, {}", stock.0 >> 20, ours.0 >> 20, stock.1, ours.1);
+        println!("{n} | {}, {} | {:.1}, {:.1}", stock.0 >> 20, ours.0 >> 20, stock.1, ours.1);
         assert!(ours.0 <= stock.0 + stock.0 / 10, "{ours:?} beside {stock:?}");
     }
 }
 
-/// As [`three_moves`], from QEMU to QEMU. The pause lasts from the source's STOP to the target's
-/// RESUME.
-fn three_stock_moves(lab: &Lab, mib: u64) -> [(u64, u64); 3] {
+/// As [`three_moves`], from QEMU to QEMU.
+fn three_stock_moves(lab: &Lab, mib: u64) -> [(u64, f64); 3] {
     let mut source = stock_qemu(lab, "a", mib, 0);
     use_some(&Ram::of(source.0.id(), mib << 20).unwrap(), "idle");
     [("b", 1), ("a", 2), ("b", 3)].map(|(rack, number)| {
@@ -145,7 +164,7 @@ fn three_stock_moves(lab: &Lab, mib: u64) -> [(u64, u64); 3] {
         let [stop, resume] =
             [(&mut source.1, "STOP"), (&mut target.1, "RESUME")].map(|(qmp, name)| {
                 let at = &qmp.event(LIMIT, |event| event["event"] == name).unwrap()["timestamp"];
-                at["seconds"].as_u64().unwrap() * 1000 + at["microseconds"].as_u64().unwrap() / 1000
+                milliseconds(at)
             });
         source = target;
         (ram::resident(source.0.id()).unwrap(), resume - stop)

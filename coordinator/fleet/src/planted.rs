@@ -78,6 +78,8 @@ pub enum PlantedBug {
     LostGoesOn,
     /// A commit is granted though its move is cancelled, or its target has no copy.
     CommitsInDoubt,
+    /// A committed copy is waited for, although nothing can complete its load.
+    UnloadedAwaited,
     /// A QEMU that no agent manages counts as no copy of the VM whose name it has.
     StrangersOverlooked,
     /// The source of a lost domain gets it back, though its target may start it, too.

@@ -228,7 +228,9 @@ fn a_stopped_source_runs_again_when_the_target_lost_its_copy() {
 #[test]
 fn a_source_that_stops_after_the_commit_was_undone_runs_again() {
     let (mut desk, a, b) = committed();
+    desk.handle(Event::Disconnected(a));
     desk.say(b, Said::TargetDiscarded(M1));
+    let a = desk.connect("a1", "a", "boot-a", list(RunState::Running));
     desk.told();
     desk.say(a, Said::SourceStopped(M1));
     let told = desk.move_orders();
@@ -253,6 +255,28 @@ fn a_target_that_did_not_want_to_run_is_told_again() {
     desk.say(b, Said::Ended(M1, ended(Outcome::Stopped)));
     assert_eq!(desk.move_orders(), [Order::ResumeTarget(M1, desk.generation(M1))]);
     assert_eq!(desk.vm("web").owner.as_str(), "b1");
+}
+
+#[test]
+fn a_load_that_fails_after_the_commit_ends_with_the_sources_last_message() {
+    let (mut desk, a, b) = committed();
+    desk.say(b, Said::TargetDiscarded(M1));
+    desk.report(a, vec![vm("web", RunState::Running)]);
+    assert!(matches!(&desk.move_orders()[..], [Order::Cancel(M1, _)]));
+    desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
+    assert_stays(&desk);
+}
+
+#[test]
+fn a_committed_copy_that_can_never_load_is_given_up() {
+    for (copy, phase, owner) in
+        [(RunState::Incoming, Phase::Failed, "a1"), (RunState::Loaded, Phase::OwnerUnknown, "b1")]
+    {
+        let (mut desk, a, _) = committed();
+        desk.say(a, Said::Ended(M1, ended(Outcome::VmLost)));
+        desk.connect("b1", "b", "boot-b2", list(copy));
+        assert_eq!((desk.phase(1), desk.vm("web").owner.as_str()), (phase, owner));
+    }
 }
 
 #[test]

@@ -213,6 +213,7 @@ pub async fn target(folder: PathBuf, load: Load) -> Figures {
     let (_, _peer, (reader, mut writer)) = greeted.expect("a source");
     conn::accept(&mut writer, 2).await.expect("it listens");
     let spec = TargetSpec {
+        notes_early: true,
         has_devices: false,
         session: SESSION,
         migration_id: "m-2".into(),

@@ -53,6 +53,11 @@ impl ArrivingVm for ArrivingQemu {
 
     /// What is loaded may run only if it ran at its source.
     async fn loaded(&self) -> Result<(), String> {
+        // One question usually tells: QEMU leaves `inmigrate` only after a load that has succeeded,
+        // and before it sends SHUT.
+        if matches!(self.qmp.run_state().await, Ok(RunState::Paused)) {
+            return Ok(());
+        }
         match self.qmp.wait_loaded(LOADED_LIMIT).await {
             Ok(state) if state == RunState::Paused || state.is_live() => Ok(()),
             Ok(RunState::Prelaunch) if self.is_off => Ok(()),

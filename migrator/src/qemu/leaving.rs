@@ -11,6 +11,7 @@ use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_text::causes;
 use tokio::net::UnixStream;
 use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{Mutex, broadcast};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -32,6 +33,8 @@ const ROLLBACK_LIMIT: Duration = Duration::from_secs(5);
 const ROLLBACK_TRIES_END: Duration = Duration::from_secs(30);
 /// A QEMU that sends answers within this, except while it stops its VM.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// Questions that events usually make needless wait so long: they would lengthen a short pause.
+const ASKED_AFTER: Duration = Duration::from_millis(20);
 const RESUMED: &str = "the VM was resumed during its migration";
 
 /// A QEMU that sends its VM.
@@ -46,6 +49,8 @@ pub struct LeavingQemu {
     pub is_paused: Arc<AtomicBool>,
     /// What it has said of itself and of the VM when it was to begin.
     facts: OnceLock<SourceFacts>,
+    /// Its events since the migration began.
+    events: Mutex<Option<broadcast::Receiver<Event>>>,
     /// True from the start of a rollback until the VM is resumed or its next migration begins. QEMU
     /// may be in `postmigrate` meanwhile, and the VM must not be reported as moved out: its target
     /// would be resumed, too.
@@ -67,6 +72,7 @@ impl LeavingQemu {
             is_off: false,
             is_paused: Arc::default(),
             facts: OnceLock::new(),
+            events: Mutex::default(),
             rolls_back: Arc::default(),
             on_channels: |_| (),
             on_throttle_error: drop,
@@ -94,6 +100,7 @@ impl LeavingQemu {
             auto_converge: how.slows_down && facts.accelerator == Accelerator::Kvm,
         };
         self.qmp.prepare_source(caps).await?;
+        *self.events.lock().await = Some(self.qmp.events());
         let (main, channels) = self.connect(how.channels).await?;
         (self.on_channels)(&channels);
         Ok(Performing {
@@ -125,6 +132,20 @@ impl LeavingQemu {
         let connected = timeout(CONNECT_LIMIT, all).await;
         socket.remove();
         connected.unwrap_or_else(|late| Err(late.into())).map_err(failed)
+    }
+
+    /// Whether the event that ends this migration says that it has completed. Only `postmigrate`
+    /// follows that. False if events were lost.
+    async fn hears_completion(&self) -> bool {
+        let Some(mut events) = self.events.lock().await.take() else { return false };
+        while let Ok(event) = events.recv().await {
+            if let Event::Migration(status) = event
+                && status.is_final()
+            {
+                return status == MigrationStatus::Completed;
+            }
+        }
+        false
     }
 
     /// Waits until the VM does again what it did before its migration. One that others have stopped
@@ -210,6 +231,9 @@ impl LeavingVm for LeavingQemu {
     }
 
     async fn moved_out(&self) -> Result<(), String> {
+        if timeout(ASKED_AFTER, self.hears_completion()).await == Ok(true) {
+            return Ok(());
+        }
         loop {
             match self.qmp.wait_moved_out(Duration::from_secs(60)).await {
                 Ok(()) => return Ok(()),
@@ -270,6 +294,7 @@ fn pages(info: &MigrationInfo) -> Pages {
 
 /// The run state of a VM that was stopped, if that was not the last pass of its migration.
 async fn stopped_by_others(qmp: &Qmp) -> Option<RunState> {
+    sleep(ASKED_AFTER).await;
     let (migration, state) = tokio::try_join!(qmp.migration_status(), qmp.run_state()).ok()?;
     let copies = migration.status() == MigrationStatus::Active;
     (copies && !state.is_migration()).then_some(state)

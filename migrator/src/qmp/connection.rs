@@ -193,7 +193,7 @@ impl Task {
         let Some(event) = Event::parse(name, &value["data"]) else {
             return trace!(name, "QEMU event ignored");
         };
-        debug!(?event, "QEMU event");
+        debug!(?event, at = %value["timestamp"], "QEMU event");
         // No receiver is fine: no task waits for events at the moment.
         let _ = self.events.send(event);
     }

@@ -232,7 +232,11 @@ impl Qmp {
         fd: Option<OwnedFd>,
     ) -> Result<Value, QmpError> {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
-        let message = json!({"execute": command, "arguments": arguments, "id": id});
+        let mut message = json!({"execute": command, "id": id});
+        // QEMU takes a turn of its event loop for each byte, and a stopped VM may wait.
+        if arguments != json!({}) {
+            message["arguments"] = arguments;
+        }
         let line = format!("{message}\n").into_bytes();
         let (reply, answer) = oneshot::channel();
         let request = Request { id, line, fd, reply };

@@ -55,7 +55,7 @@ impl Monitor {
     async fn arguments(&mut self, command: &str) -> serde_json::Value {
         let value = self.command(command).await;
         self.say(&format!(r#"{{"return": {{}}, "id": {}}}"#, value["id"])).await;
-        value["arguments"].clone()
+        value.get("arguments").cloned().unwrap_or_else(|| serde_json::json!({}))
     }
 
     pub(crate) async fn answer(&mut self, command: &str, value: &str) {

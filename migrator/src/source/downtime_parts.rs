@@ -29,7 +29,13 @@ impl StopParts {
             }
             Phase::Verifying { .. } | Phase::Differing => self.end("verification", now),
             Phase::Committing { .. } => self.end("commit", now),
-            Phase::Stopping { .. } => self.end("source's end", now),
+            Phase::Stopping { .. } => {
+                // The commit was granted before the load had ended.
+                if matches!(self.over.last(), Some(("devices", _))) {
+                    self.over.push(("commit", Duration::ZERO));
+                }
+                self.end("source's end", now);
+            }
             Phase::Handed { .. } => self.end("start", now),
             _ => {}
         }

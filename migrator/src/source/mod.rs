@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::try_join_all;
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use rackferry_migrator_protocol::session::convergence::UNBOUNDED_MS;
 use rackferry_migrator_protocol::session::source::{Effect, Event, Outcome, Phase, Source};
 use rackferry_migrator_protocol::session::stop::{DECISION_TIMEOUT, Share, Stop};
 use tokio::net::unix::OwnedWriteHalf;
@@ -234,6 +235,10 @@ impl Session {
                 let looks = try_join_all(looks.map(|LastLook(look)| look()).collect::<Vec<_>>());
                 looks.await.map_or_else(Event::Cancel, |_| event)
             }
+            Input::Event(Event::VmStopped) if self.commits_early() => {
+                self.event(Event::VmStopped).await;
+                Event::ShortLastPass
+            }
             Input::Event(event) => event,
             Input::Begin => {
                 self.began = Instant::now();
@@ -280,6 +285,15 @@ impl Session {
             }
         };
         self.event(event).await
+    }
+
+    /// Whether a stop at this moment begins a last pass that the commit may overlap. A pause without
+    /// a limit stays open to a cancel, mirrors of disks end after the load, and a QEMU that is held
+    /// was stopped by others.
+    fn commits_early(&self) -> bool {
+        self.stop.limit_ms() != UNBOUNDED_MS
+            && self.parts.finish_disks.is_none()
+            && (self.valve_open || !self.awaits_ack)
     }
 
     async fn event(&mut self, event: Event) -> Option<Outcome> {
@@ -338,10 +352,11 @@ impl Session {
                     let _ = self.notices.send(Notice::AskSlot).await;
                 }
             }
-            Effect::OpenValve => self.prepare_stop().await?,
+            Effect::OpenValve => self.prepare_stop().await,
             Effect::HashMemory => self.hash_memory(),
             Effect::FindUnsent => self.find_unsent(),
             Effect::AskCommit => {
+                debug!(id = %self.spec.migration_id, "requesting the commit");
                 let _ = self.notices.send(Notice::AskCommit).await;
                 self.later(DECISION_TIMEOUT, Input::Event(Event::DecisionOverdue));
             }

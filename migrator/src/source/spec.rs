@@ -51,8 +51,8 @@ pub struct SourceSpec {
     pub free_pages: FreePages,
 }
 
-/// A check before the VM may be paused, and again before the request for the commit: an error rolls
-/// the migration back.
+/// A check before the VM may be paused, and again before the handover: an error rolls the
+/// migration back.
 pub struct LastLook(pub Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>);
 
 impl std::fmt::Debug for LastLook {

@@ -7,7 +7,7 @@ use rackferry_migrator_protocol::session::open::{Hurry, SETTLE_LIMIT};
 use rackferry_migrator_protocol::session::source::{Event, Phase};
 use rackferry_migrator_protocol::session::stop::{Share, Sight, Verdict};
 use rackferry_model::Disruption;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{Input, Notice, Progress, Session};
 use crate::vm::Left;
@@ -109,7 +109,7 @@ impl Session {
 
     /// Lets QEMU stop the VM, once no reference has been open for long: what is, is supplied at
     /// once, and its arrival waited for, but not for ever.
-    pub(super) async fn prepare_stop(&mut self) -> Result<(), String> {
+    pub(super) async fn prepare_stop(&mut self) {
         self.senders.main.priority.prepare();
         let flows: Vec<_> = self.senders.all().map(|sender| sender.flow.clone()).collect();
         flows.iter().for_each(|flow| flow.hurry(Hurry::StopsSoon));
@@ -126,7 +126,6 @@ impl Session {
             let _ = tokio::time::timeout(SETTLE_LIMIT, settled).await;
             Input::Settled
         });
-        Ok(())
     }
 
     /// What was open at the slot has been resolved, or waited for long enough.
@@ -134,13 +133,10 @@ impl Session {
         if !matches!(self.machine.phase(), Phase::Switching) || self.stopped_at.is_some() {
             return;
         }
-        if let Err(error) = self.open_valve().await {
-            warn!(id = %self.spec.migration_id, error, "source QEMU");
-            let _ = self.inputs.try_send(Input::Trouble(error));
-        }
+        self.open_valve().await;
     }
 
-    pub(super) async fn open_valve(&mut self) -> Result<(), String> {
+    pub(super) async fn open_valve(&mut self) {
         self.valve_open = true;
         // Before the stop: QEMU needs a CPU to report that.
         self.parts.precedence.begin();
@@ -150,7 +146,15 @@ impl Session {
             self.write_return_path(&SWITCHOVER_ACK).await;
         }
         self.expect_stop();
-        self.parts.vm.allow_stop(self.last_left()).await
+        // Not awaited: a QEMU that stops its VM at once answers only after the last pass.
+        let vm = self.parts.vm.clone();
+        let left = self.last_left();
+        let inputs = self.inputs.clone();
+        self.tasks.spawn(async move {
+            if let Err(error) = vm.allow_stop(left).await {
+                let _ = inputs.send(Input::Trouble(error)).await;
+            }
+        });
     }
 
     /// The VM runs on, though it may be stopped: it may have more left by now.

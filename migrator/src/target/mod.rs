@@ -46,6 +46,8 @@ pub struct TargetSpec {
     pub placed: Option<Placed>,
     /// Devices migrate with the VM: its source waits until QEMU has loaded their first data.
     pub has_devices: bool,
+    /// That the guest may run is written down while QEMU loads its devices, instead of afterwards.
+    pub notes_early: bool,
 }
 
 /// The parts a session works with.
@@ -120,8 +122,8 @@ struct Session {
 
 /// Receives a VM. Ends when it runs here, must be discarded, or is left for the coordinator to
 /// decide. `died` completes when the target QEMU's process is known to be gone. `about_to_run` is
-/// polled once everything is loaded: it writes down, durably, that the guest may run here from now
-/// on.
+/// polled as [`TargetSpec::notes_early`] says: it writes down, durably, that the guest may run here
+/// from now on.
 ///
 /// Not cancel safe: a dropped session leaves a QEMU that waits for its stream.
 pub async fn run(
@@ -141,7 +143,7 @@ pub async fn run(
     let mut receiver = start((framed, lane));
     let pipelines = Pipelines::new(&mut receiver, parts.pipelines.drain(..).map(start).collect());
     let mut session = Session {
-        machine: Target::new(spec.verify),
+        machine: Target::new(spec.verify).noting_early(spec.notes_early),
         spec,
         parts,
         inputs,

@@ -142,7 +142,10 @@ impl Core {
                 self.tell_source(migration, SourceCommand::ForceSwitchover, out);
             }
             Order::SwitchoverGrant(migration) => {
-                self.stream.answered(migration);
+                // A late grant does not answer the request to commit.
+                if matches!(self.questions().get(&migration), Some(Said::SwitchoverRequest(_))) {
+                    self.stream.answered(migration);
+                }
                 self.tell_source(migration, SourceCommand::SlotGranted, out);
             }
             Order::CommitDecision { migration, refusal, .. } => {

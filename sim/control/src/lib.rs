@@ -54,6 +54,8 @@ pub enum Bug {
     DefinedByCookie,
     /// A target compares disks in the first attempt only.
     DisksComparedOnce,
+    /// A source hands its VM over without the answer to its request to commit.
+    RequestIsGrant,
     /// One in the fleet, or in the turns of its leader.
     #[cfg(feature = "planted-bugs")]
     InFleet(rackferry_fleet::PlantedBug),
@@ -74,7 +76,9 @@ impl Bug {
     pub fn name(self) -> String {
         match self {
             Self::InLog => "AcknowledgesUnwritten".to_owned(),
-            Self::DefinedByCookie | Self::DisksComparedOnce => format!("{self:?}"),
+            Self::DefinedByCookie | Self::DisksComparedOnce | Self::RequestIsGrant => {
+                format!("{self:?}")
+            }
             Self::InFleet(bug) => format!("{bug:?}"),
             Self::InAgent(bug) => format!("{bug:?}"),
             Self::InLibvirt(bug) => format!("{bug:?}"),

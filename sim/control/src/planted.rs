@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 81] = [
+const BUGS: [(Bug, u64); 83] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -61,6 +61,8 @@ const BUGS: [(Bug, u64); 81] = [
     (Bug::InLibvirt(Libvirt::OffNeverRan), 6265),
     (Bug::DefinedByCookie, 15),
     (Bug::DisksComparedOnce, 855),
+    (Bug::RequestIsGrant, 0),
+    (Bug::InFleet(Fleet::UnloadedAwaited), 0),
     (Bug::InAgent(Agent::AutostartInMoves), 7),
     (Bug::InAgent(Agent::DefinitionStays), 7),
     (Bug::InAgent(Agent::DestroyUndefines), 23),

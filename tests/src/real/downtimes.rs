@@ -7,6 +7,7 @@ use anyhow::Result;
 
 use super::Hosts;
 use crate::lab::Lab;
+use crate::libvirt::Libvirt;
 use crate::procs::Process;
 
 const LOG: &str = "qemu-events";
@@ -20,13 +21,18 @@ pub struct Downtimes<'a> {
 impl<'a> Downtimes<'a> {
     pub fn listen(hosts: &Hosts<'a>) -> Result<Self> {
         let lab = hosts.lab();
-        let listen = |host| {
+        let libvirts = lab.hosts().iter().map(|host| hosts.libvirts().of(host));
+        Self::of(lab, libvirts.collect::<Result<Vec<_>>>()?)
+    }
+
+    pub fn of<'b>(lab: &'a Lab, all: impl IntoIterator<Item = &'b Libvirt<'b>>) -> Result<Self> {
+        let listen = |libvirt: &Libvirt<'_>| {
             let mut virsh = Command::new("stdbuf");
-            virsh.args(["--output=L", "virsh", "--connect", &hosts.libvirts().of(host)?.uri()]);
+            virsh.args(["--output=L", "virsh", "--connect", &libvirt.uri()]);
             virsh.args(["qemu-monitor-event", "--loop", "--regex", "--event=^(STOP|RESUME)$"]);
-            lab.spawn(host, LOG, virsh.env("LC_ALL", "C"))
+            lab.spawn(libvirt.host, LOG, virsh.env("LC_ALL", "C"))
         };
-        Ok(Self { lab, _listeners: lab.hosts().iter().map(listen).collect::<Result<_>>()? })
+        Ok(Self { lab, _listeners: all.into_iter().map(listen).collect::<Result<_>>()? })
     }
 
     /// From the last time that a domain stopped until it ran again.

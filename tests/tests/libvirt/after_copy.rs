@@ -17,7 +17,7 @@ use crate::common::{libvirt_lab, two_libvirts};
 /// What the source's agent logs when its session comes to each of these phases: everything is
 /// loaded and the commit is asked for; QEMU is told that it is stopped for good; the target may
 /// run.
-const PHASES: [&str; 3] = ["to=Committing", "to=Stopping", "to=Handed"];
+const PHASES: [&str; 3] = ["from=Switching", "to=Stopping", "to=Handed"];
 
 /// What is killed; agents and daemons are started again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -20,7 +20,7 @@ use crate::common::two_libvirts;
 pub(super) const NAME: &str = "web";
 /// What the source's agent logs as its session comes to each phase.
 const COPYING: &str = "to=Copying";
-const COMMITTING: &str = "to=Committing";
+const COMMITTING: &str = "requesting the commit";
 const STOPPING: &str = "to=Stopping";
 const HANDED: &str = "to=Handed";
 const SOURCE: usize = 0;

@@ -35,7 +35,8 @@ pub(super) fn forget_words(state: &mut State, host: &HostName) {
 pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hello: bool) {
     let died_is_gone = planted!(state, DiedIsGone);
     let early_counts = planted!(state, EarlyListsCount);
-    let is_uncommitted = reconcile::passed(state, id) == Some(Passed::Copying);
+    let may_roll_back =
+        matches!(reconcile::passed(state, id), Some(Passed::Copying | Passed::Committed));
     let Some(migration) = state.store.migration(id) else { return };
     let Some(agent) = state.reports.agents.get(host) else { return };
     let lost = state.store.lost(host, migration.generation);
@@ -62,7 +63,7 @@ pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hel
             // The session's last message follows on this stream, and its cause decides about
             // the retry. If it does not come, the next list ends the migration.
             Some(Source::Runs)
-                if is_uncommitted && live.source == Source::Moving && !live.end_is_due =>
+                if may_roll_back && live.source == Source::Moving && !live.end_is_due =>
             {
                 live.end_is_due = true;
             }

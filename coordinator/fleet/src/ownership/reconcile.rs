@@ -32,7 +32,8 @@ pub(crate) fn reconcile(state: &mut State, id: MigrationId) {
     }
     while let Some(passed) = passed(state, id) {
         let Some(live) = state.live.get(&id) else { return };
-        match decide(passed, live.source, live.target) {
+        let target = if never_loads(state, id, live) { Target::Gone } else { live.target };
+        match decide(passed, live.source, target) {
             Verdict::Wait if passed == Passed::Preparing => {
                 return state.raise(Signal::SourceMayStart(id));
             }
@@ -60,6 +61,18 @@ pub(crate) fn reconcile(state: &mut State, id: MigrationId) {
             Verdict::Conflict => return conflict(state, id),
         }
     }
+}
+
+/// A commit may precede the load. A copy that has lost both its source and its agent before the
+/// end of that can never run, but its QEMU may live on.
+fn never_loads(state: &State, id: MigrationId, live: &Live) -> bool {
+    let Some(migration) = state.store.migration(id) else { return false };
+    let Stage::Started { target_boot, .. } = &migration.stage else { return false };
+    let is_incoming = |copy: &VmReport| copy.run_state == RunState::Incoming;
+    matches!((live.source, live.target), (Source::Gone | Source::Died, Target::Orphaned))
+        && state.boot_of(&migration.target).as_ref() != Some(target_boot)
+        && state.listed_vm(&migration.target, &migration.vm).is_some_and(is_incoming)
+        && !planted!(state, UnloadedAwaited)
 }
 
 pub(super) fn passed(state: &State, id: MigrationId) -> Option<Passed> {
@@ -251,7 +264,6 @@ fn lose(state: &mut State, id: MigrationId) {
     let Some((migration, live)) = state.active(id) else { return };
     let died = live.target == Target::Died;
     let source_gone = live.source == Source::Gone;
-    let ran_on = live.source == Source::Died;
     let powered_off = live.powered_off;
     let reason = match (&live.reason, died) {
         _ if powered_off => POWERED_OFF.to_owned(),
@@ -263,8 +275,8 @@ fn lose(state: &mut State, id: MigrationId) {
     };
     let owner = state.store.vm(&migration.vm).map(|vm| vm.owner.clone());
     let mut owner = owner.unwrap_or_else(|| migration.source.clone());
-    if ran_on && !died && owner != migration.source {
-        // What died last is what is left of it: the commit is undone.
+    if !died && owner != migration.source {
+        // It has never run on the target: the commit is undone.
         owner.clone_from(&migration.source);
         let generation = state.store.next();
         state.store.change_vm(&migration.vm, |vm| vm.generation = generation);

@@ -38,12 +38,12 @@
 //! and it need not be heard, because it was never told: the move is given up only for an
 //! `Orphaned`, `Gone` or `Died` target, and then at once.
 //!
-//! Committed, source not known to be stopped:
+//! Committed, source not known to be stopped (the target may still be loading):
 //!
 //! | source \ target | Unknown | Paused | Orphaned | Runs | Gone | Died |
 //! |---|---|---|---|---|---|---|
 //! | Unknown | wait | wait | wait | settle | abort | wait |
-//! | Moving  | wait | wait | wait | settle | abort | wait |
+//! | Moving  | wait | wait | wait | settle | call off | wait |
 //! | Runs    | abort | abort | abort | conflict | abort | abort |
 //! | Stopped | stopped | stopped | stopped | settle | abort | stopped |
 //! | Gone    | stopped | stopped | stopped | settle | lost | lost |
@@ -163,6 +163,8 @@ fn committed(source: Source, target: Target) -> Verdict {
         (Source::Runs, Target::Runs) => Verdict::Conflict,
         (_, Target::Runs) => Verdict::Settle,
         (Source::Gone | Source::Died, Target::Gone | Target::Died) => Verdict::Lost,
+        // Its session knows the cause, such as a failed load.
+        (Source::Moving, Target::Gone) => Verdict::CallOff,
         (Source::Runs, _) | (_, Target::Gone) => Verdict::Abort,
         (Source::Unknown | Source::Moving | Source::Died, _) => Verdict::Wait,
         (Source::Stopped | Source::Gone, _) => Verdict::MarkStopped,
@@ -289,7 +291,12 @@ mod tests {
             for target in TARGETS {
                 for passed in [Passed::Committed, Passed::Stopped] {
                     let back = decide(passed, source, target) == Verdict::Abort;
-                    assert_eq!(back, target == Target::Gone, "{passed:?} {source:?} {target:?}");
+                    let asks_first = (passed, source) == (Passed::Committed, Source::Moving);
+                    assert_eq!(
+                        back,
+                        target == Target::Gone && !asks_first,
+                        "{passed:?} {source:?} {target:?}"
+                    );
                 }
             }
         }

@@ -7,7 +7,7 @@
 //!
 //! Before it lets the guest run it writes that down, durably: a copy that is found dead later
 //! either never ran, and its source may go on, or may have run, and its source's memory is old. The
-//! write begins as soon as everything is loaded, so that it is usually done when Go comes.
+//! write overlaps the load of the devices, so that it is usually done when Go comes.
 //!
 //! Verify mode hashes guest memory before QEMU gets the state of devices: loading that writes to
 //! guest memory (KVM puts the wall clock there when its register is set), and the two sides would
@@ -92,12 +92,28 @@ pub struct Target {
     digest: Option<[u8; 32]>,
     /// A note on disk says that the guest may run.
     written: bool,
+    /// The note is begun when the pages are in place, instead of after the load.
+    notes_early: bool,
+    is_writing: bool,
 }
 
 impl Target {
     /// A session whose QEMU waits for the stream.
     pub fn new(verify: bool) -> Self {
-        Self { phase: Phase::Receiving, verify, digest: None, written: false }
+        Self {
+            phase: Phase::Receiving,
+            verify,
+            digest: None,
+            written: false,
+            notes_early: false,
+            is_writing: false,
+        }
+    }
+
+    /// Lets [`Effect::WriteAboutToRun`] overlap the load of the devices.
+    #[must_use]
+    pub fn noting_early(self, notes_early: bool) -> Self {
+        Self { notes_early, ..self }
     }
 
     /// Where the session is.
@@ -120,6 +136,9 @@ impl Target {
             }
             (Phase::Receiving, Event::Placed) => {
                 out.push(Effect::PassOn);
+                if self.notes_early {
+                    self.write_note(out);
+                }
                 Phase::Receiving
             }
             (Phase::Hashing, Event::Hashed(digest)) => {
@@ -136,9 +155,9 @@ impl Target {
                 self.digest = Some(digest);
                 self.loaded(out)
             }
-            (Phase::Loaded, Event::AboutToRun) => {
+            (phase @ (Phase::Receiving | Phase::Loaded), Event::AboutToRun) if self.is_writing => {
                 self.written = true;
-                Phase::Loaded
+                phase
             }
             (Phase::Loaded, Event::Go) if !self.written => Phase::Going,
             (Phase::Loaded, Event::Go) | (Phase::Going, Event::AboutToRun) => {
@@ -175,6 +194,9 @@ impl Target {
                 let why = format!("cannot write down that the VM may run here: {why}");
                 out.extend([Effect::SendAbort(why), Effect::Finish]);
             }
+            Event::NotWritten(why) if receiving => {
+                discard(format!("cannot write down that the VM may run here: {why}"), out);
+            }
             Event::PeerAbort(why) | Event::Discard(why) if receiving || phase == Phase::Loaded => {
                 discard(why, out);
             }
@@ -184,8 +206,15 @@ impl Target {
         Phase::Ended
     }
 
-    fn loaded(&self, out: &mut Vec<Effect>) -> Phase {
-        out.extend([Effect::WriteAboutToRun, Effect::SendLoaded(self.digest)]);
+    fn write_note(&mut self, out: &mut Vec<Effect>) {
+        if !std::mem::replace(&mut self.is_writing, true) {
+            out.push(Effect::WriteAboutToRun);
+        }
+    }
+
+    fn loaded(&mut self, out: &mut Vec<Effect>) -> Phase {
+        self.write_note(out);
+        out.push(Effect::SendLoaded(self.digest));
         Phase::Loaded
     }
 }
@@ -292,6 +321,17 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_note_overlaps_the_load() {
+        let (mut target, mut out) = (Target::new(false).noting_early(true), Vec::new());
+        for event in [Event::Placed, Event::AboutToRun, Event::Go, Event::QemuLoaded] {
+            target.handle(event, &mut out);
+        }
+        assert_eq!(out, [Effect::PassOn, Effect::WriteAboutToRun, Effect::SendLoaded(None)]);
+        target.handle(Event::Go, &mut out);
+        assert_eq!(out[3..], [Effect::Resume]);
+    }
+
     fn any_event() -> impl Strategy<Value = Event> {
         prop_oneof![
             Just(Event::Placed),
@@ -310,16 +350,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_runs_only_after_loaded_and_go(events in prop::collection::vec(any_event(), 0..20), verify: bool) {
-            let mut target = Target::new(verify);
+        fn it_runs_only_after_loaded_and_go(events in prop::collection::vec(any_event(), 0..20), verify: bool, early: bool) {
+            let mut target = Target::new(verify).noting_early(early);
+            let mut writing = false;
             let (mut loaded, mut went, mut written, mut ends) = (false, false, false, 0);
             for event in events {
                 went |= event == Event::Go;
-                written |= loaded && event == Event::AboutToRun;
+                written |= writing && event == Event::AboutToRun;
                 let mut out = Vec::new();
                 target.handle(event, &mut out);
                 for effect in out {
                     match effect {
+                        Effect::WriteAboutToRun => writing = true,
                         Effect::SendLoaded(_) => loaded = true,
                         Effect::Resume => prop_assert!(loaded && went && written),
                         Effect::Finish => ends += 1,

@@ -176,6 +176,9 @@ pub async fn receive(
         verify: order.options.verify,
         placed: context.memories.placed(&rack, &vm, session),
         has_devices: vm.spec().migrating_devices() > 0,
+        // A VM that boots here is reset after its load. Copies of disks are kept once it may have
+        // run.
+        notes_early: !vm.spec().moves_off() && crate::vm::copies::made(vm.dir()).is_empty(),
     };
     // Its source may call as soon as the VM runs.
     context.peers.expected().insert(Purpose::Console, id, vm.name(), order.source);
@@ -189,7 +192,6 @@ pub async fn receive(
     let written = vm.clone();
     let host = context.clone();
     let about_to_run = async move {
-        written.note(VmState::Loaded);
         let failed = |error: VmError| here(&host, &causes(&error));
         written.ready_to_boot().await.map_err(failed)?;
         written.write(Writing::AboutToRun).await.map_err(failed)

@@ -54,7 +54,7 @@ impl World {
             self.close(conn, 1);
             return self.later(host, MS, Chore::TargetOver(id, TargetEnd::NotBegun));
         }
-        let machine = Target::new(self.plan.verify);
+        let machine = Target::new(self.plan.verify).noting_early(!id.is_multiple_of(5));
         let session = TargetSession { machine, vm, conn, ending: Ending::LeftLoaded };
         if let Some(agent) = &mut self.hosts[host].agent {
             agent.targets.insert(id, session);
@@ -178,10 +178,7 @@ impl World {
     pub(super) fn write_about_to_run(&mut self, host: usize, id: u64, vm: usize, serial: u64) {
         let full = self.hosts[host].full;
         let copy = self.hosts[host].copies[vm].as_mut().filter(|copy| copy.serial == serial);
-        let written = copy.is_some_and(|copy| {
-            copy.note(VmState::Loaded);
-            copy.write(Writing::AboutToRun, full)
-        });
+        let written = copy.is_some_and(|copy| copy.write(Writing::AboutToRun, full));
         let event = match written {
             true => Event::AboutToRun,
             false => Event::NotWritten("no disk".to_owned()),

@@ -12,6 +12,10 @@
 //! [`Event::QemuDied`] after a granted commit. The source resumes only by [`Effect::CloseStream`].
 //! After `ForwardShut` that needs [`Event::QemuFailed`], and no session emits both it and
 //! `AttestStopped`. The four ways to lose a message or a process between the two are tests below.
+//!
+//! # The commit overlaps the last pass
+//! `ForwardShut` needs both [`Event::Loaded`] and a granted commit, in either order. A commit alone
+//! lets nothing run, and is undone when the session reports its rollback.
 
 use rackferry_model as model;
 use rackferry_model::control::SessionEnd;
@@ -27,6 +31,9 @@ pub enum Event {
     SlotGranted,
     /// QEMU stopped the VM for the last pass.
     VmStopped,
+    /// The last pass has begun, and its commit need not wait for the load: the pause has a limit,
+    /// and a target that has loaded lacks nothing.
+    ShortLastPass,
     /// The target QEMU has loaded everything and is paused.
     Loaded {
         /// Digest of the target's memory, in verify mode.
@@ -176,7 +183,7 @@ pub enum Phase {
     },
     /// Verify mode: the digests differ, and the reason is looked for before the move is taken back.
     Differing,
-    /// The coordinator was asked.
+    /// The target has loaded, and the coordinator's answer is awaited.
     Committing {
         /// The source QEMU's process is known to be dead.
         dead: bool,
@@ -197,18 +204,27 @@ pub enum Phase {
     Ended,
 }
 
+/// A commit that is requested before the target has loaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EarlyCommit {
+    Unasked,
+    Asked,
+    Granted,
+}
+
 /// The source's state machine.
 #[derive(Debug)]
 pub struct Source {
     phase: Phase,
     verify: bool,
+    commit: EarlyCommit,
 }
 
 impl Source {
     /// A session that has not connected yet. With `verify` the whole memory is compared before the
     /// commit.
     pub fn new(verify: bool) -> Self {
-        Self { phase: Phase::Connecting, verify }
+        Self { phase: Phase::Connecting, verify, commit: EarlyCommit::Unasked }
     }
 
     /// Where the session is.
@@ -229,7 +245,22 @@ impl Source {
     /// Advances the session; the consequences are appended to `out`, nothing happens here. An event
     /// that has no meaning in the present phase (late, repeated) changes nothing.
     pub fn handle(&mut self, event: Event, out: &mut Vec<Effect>) {
+        let is_switching = self.phase == Phase::Switching;
+        let has_asked_early = is_switching && self.commit == EarlyCommit::Asked;
         match event {
+            // After a commit the target runs if the source is gone, so verification comes first.
+            Event::ShortLastPass => {
+                if is_switching && !self.verify && self.commit == EarlyCommit::Unasked {
+                    self.commit = EarlyCommit::Asked;
+                    out.push(Effect::AskCommit);
+                }
+            }
+            Event::Decision { granted: true, .. } if has_asked_early => {
+                self.commit = EarlyCommit::Granted;
+            }
+            Event::Decision { reason, .. } if has_asked_early => {
+                self.decided(false, false, reason, out);
+            }
             Event::QemuDied => self.qemu_died(out),
             Event::QemuFailed(why) => self.qemu_failed(why, out),
             Event::PeerLost(why) => {
@@ -238,12 +269,12 @@ impl Source {
             Event::PeerAbort(why) => self.lost(format!("the target failed: {why}"), out),
             Event::Cancel(why) => self.failed(why, out),
             Event::LoadOverdue => {
-                if matches!(self.phase, Phase::Switching) {
+                if is_switching {
                     self.failed("the target did not load the paused VM in time".into(), out);
                 }
             }
             Event::DecisionOverdue => {
-                if matches!(self.phase, Phase::Committing { dead: false }) {
+                if has_asked_early || matches!(self.phase, Phase::Committing { dead: false }) {
                     self.failed("the coordinator did not answer the request to commit".into(), out);
                 }
             }
@@ -284,19 +315,13 @@ impl Source {
                     self.phase = Phase::Switching;
                     return self.failed("the target did not send its memory digest".into(), out);
                 }
-                _ => {
-                    out.push(Effect::AskCommit);
-                    Phase::Committing { dead: false }
-                }
+                _ => return self.loaded(out),
             },
             (Phase::Verifying { theirs }, Event::Hashed(ours)) if ours != theirs => {
                 out.push(Effect::FindUnsent);
                 Phase::Differing
             }
-            (Phase::Verifying { .. }, Event::Hashed(_)) => {
-                out.push(Effect::AskCommit);
-                Phase::Committing { dead: false }
-            }
+            (Phase::Verifying { .. }, Event::Hashed(_)) => return self.loaded(out),
             (Phase::Differing, Event::Recorded(unsent)) => {
                 self.phase = Phase::Differing;
                 return self.failed(difference(&unsent), out);
@@ -318,6 +343,16 @@ impl Source {
             }
             (phase, _) => phase,
         };
+    }
+
+    /// Only the commit may be missing for the handover.
+    fn loaded(&mut self, out: &mut Vec<Effect>) {
+        self.phase = Phase::Committing { dead: false };
+        match self.commit {
+            EarlyCommit::Unasked => out.push(Effect::AskCommit),
+            EarlyCommit::Asked => {}
+            EarlyCommit::Granted => self.decided(true, false, String::new(), out),
+        }
     }
 
     fn decided(&mut self, granted: bool, dead: bool, reason: String, out: &mut Vec<Effect>) {

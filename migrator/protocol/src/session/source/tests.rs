@@ -147,12 +147,50 @@ fn a_slot_is_asked_for_until_it_is_there() {
     assert_eq!(out, [Effect::StartMigrate, asked.clone(), asked, Effect::OpenValve]);
 }
 
+fn after_early_request(events: &[Event]) -> Vec<Effect> {
+    let (_, out) = drive(false, &[&until_loaded()[..4], &[Event::ShortLastPass], events].concat());
+    assert_eq!(out[3], Effect::AskCommit);
+    out[4..].to_vec()
+}
+
+#[test]
+fn the_handover_needs_the_commit_and_the_load_in_either_order() {
+    let loaded = || Event::Loaded { digest: None };
+    for both in [[granted(), loaded()], [loaded(), granted()]] {
+        assert_eq!(after_early_request(&both[..1]), []);
+        assert_eq!(after_early_request(&both), [Effect::ForwardShut]);
+    }
+    let slow_load = [granted(), Event::DecisionOverdue, loaded()];
+    assert_eq!(after_early_request(&slow_load), [Effect::ForwardShut]);
+}
+
+#[test]
+fn an_early_commit_leaves_every_way_back_open() {
+    for events in [
+        [granted(), Event::PeerAbort("it could not load the VM".into())],
+        [granted(), Event::LoadOverdue],
+        [granted(), Event::Cancel("x".into())],
+        [Event::DecisionOverdue, granted()],
+        [Event::Decision { granted: false, reason: "no".into() }, granted()],
+    ] {
+        let out = after_early_request(&[&events[..], &[Event::Loaded { digest: None }]].concat());
+        assert!(matches!(out[..], [Effect::CloseStream, Effect::SendAbort(_)]), "{events:?}");
+    }
+}
+
+#[test]
+fn unverified_memory_is_not_committed_early() {
+    let (_, out) = drive(true, &[Event::Accepted, Event::VmStopped, Event::ShortLastPass]);
+    assert_eq!(out, [Effect::StartMigrate]);
+}
+
 fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         Just(Event::Accepted),
         Just(Event::Ready),
         Just(Event::SlotGranted),
         Just(Event::VmStopped),
+        Just(Event::ShortLastPass),
         Just(Event::Loaded { digest: None }),
         Just(granted()),
         Just(Event::Decision { granted: false, reason: "no".into() }),
@@ -182,23 +220,28 @@ proptest! {
         events in prop::collection::vec(any_event(), 0..40),
         in_order in any::<bool>(),
         verify in any::<bool>(),
+        early in any::<bool>(),
     ) {
         let mut all = if in_order { until_loaded() } else { Vec::new() };
+        if in_order && early {
+            all[4] = Event::ShortLastPass;
+        }
         all.extend(events);
         let mut source = Source::new(verify);
         let (mut shut, mut attested, mut stopped, mut grants, mut ends) = (false, false, false, false, 0);
-        let mut closed = false;
+        let (mut closed, mut asked, mut loaded) = (false, false, false);
         for event in all {
             let has_failed = matches!(event, Event::QemuFailed(_));
-            let was_committing = matches!(source.phase(), Phase::Committing { .. });
-            grants |= was_committing && event == granted();
+            loaded |= matches!(event, Event::Loaded { .. });
+            grants |= asked && !closed && event == granted();
             stopped |= event == Event::QemuDied || (event == Event::Postmigrate && shut);
             let mut out = Vec::new();
             source.handle(event, &mut out);
             for effect in out {
                 match effect {
-                    Effect::ForwardShut => { prop_assert!(grants && !shut); shut = true; }
-                    Effect::AttestStopped => { prop_assert!(grants && stopped && !closed); attested = true; }
+                    Effect::AskCommit => asked = true,
+                    Effect::ForwardShut => { prop_assert!(grants && loaded && !shut); shut = true; }
+                    Effect::AttestStopped => { prop_assert!(grants && loaded && stopped && !closed); attested = true; }
                     Effect::SendGo => prop_assert!(attested),
                     Effect::CloseStream => { prop_assert!(!attested && (!shut || has_failed)); closed = true; }
                     Effect::QuitQemu => prop_assert!(attested),
