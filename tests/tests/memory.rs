@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use rackferry_tests::Lab;
+use rackferry_tests::bench::evacuate::Spread;
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::qmp::Qmp;
 use rackferry_tests::lab::ram::{self, Ram};
@@ -148,6 +149,9 @@ fn compare(peer: &str, stock: [(u64, f64); 3], ours: [(u64, f64); 3]) {
         println!("{n} | {}, {} | {:.1}, {:.1}", stock.0 >> 20, ours.0 >> 20, stock.1, ours.1);
         assert!(ours.0 <= stock.0 + stock.0 / 10, "{ours:?} beside {stock:?}");
     }
+    let [ours, stock] =
+        [ours, stock].map(|moves| Spread::of(moves.into_iter().map(|(_, ms)| ms as f64)).median);
+    println!("median pause over that of {peer}: {ours} / {stock} = {:.2}", ours / stock);
 }
 
 /// As [`three_moves`], from QEMU to QEMU.

@@ -27,6 +27,8 @@ const FIGURES_WAIT: Duration = Duration::from_secs(5);
 pub enum Stock {
     /// Plain precopy over one connection.
     Precopy,
+    /// Post-copy after one pass, with a connection of its own for faults.
+    Postcopy,
     /// Precopy over several connections, pages compressed by zstd.
     MultifdZstd {
         /// Connections beside the main one.
@@ -149,6 +151,7 @@ struct Move {
     source: Vm,
     target: Vm,
     uri: String,
+    stock: Stock,
     cpu_before: Duration,
 }
 
@@ -167,12 +170,16 @@ impl Move {
         }
         target.qmp.execute("migrate-incoming", json!({ "uri": uri }))?;
         let cpu_before = overhead(&mut source)? + overhead(&mut target)?;
-        Ok(Self { source, target, uri, cpu_before })
+        Ok(Self { source, target, uri, stock: options.stock, cpu_before })
     }
 
     fn run(mut self) -> Result<(Vm, VmMove)> {
         let name = self.source.def.name.clone();
         self.source.qmp.execute("migrate", json!({ "uri": self.uri }))?;
+        if self.stock == Stock::Postcopy {
+            self.source.qmp.event(MOVE_WAIT, |event| event["data"]["pass"] == 2 || ended(event))?;
+            self.source.qmp.execute("migrate-start-postcopy", json!({}))?;
+        }
         self.source.qmp.event(MOVE_WAIT, ended).with_context(|| format!("{name} does not end"))?;
         let info = figures(&mut self.source)?;
         let status = info["status"].as_str().unwrap_or("unknown").to_string();
@@ -236,6 +243,9 @@ fn configure(vm: &mut Vm, options: Options) -> Result<()> {
         capabilities.push("multifd");
         parameters["multifd-channels"] = channels.into();
         parameters["multifd-compression"] = "zstd".into();
+    }
+    if options.stock == Stock::Postcopy {
+        capabilities.extend(["postcopy-ram", "postcopy-preempt"]);
     }
     vm.qmp.capabilities(&capabilities)?;
     vm.qmp.execute("migrate-set-parameters", parameters).map(drop)

@@ -11,6 +11,7 @@ pub mod limit;
 pub mod placement;
 pub mod present;
 pub mod protect;
+mod ratios;
 pub mod real;
 mod scans;
 pub mod stream;

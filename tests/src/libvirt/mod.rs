@@ -113,6 +113,8 @@ const PARTS: [(&str, &str); 2] =
 /// Hidden where QEMU's user cannot open it: else libvirt finds it as root, misses it as that user,
 /// and asks QEMU anew what it can do at each call.
 const KVM: (&str, &str) = ("kvm", "/dev/kvm");
+/// See [`allow_postcopy`].
+const USERFAULT: (&str, &str) = ("userfaultfd", "/dev/userfaultfd");
 /// A host has its own once it has booted again.
 const BOOT_ID: (&str, &str) = ("boot_id", "/proc/sys/kernel/random/boot_id");
 /// Unless a test names another. Not 7.2: under emulation that one loses writes of guests whose
@@ -452,6 +454,16 @@ pub fn show_cards(lab: &Lab, host: &Host) -> Result<()> {
     Ok(fs::write(folder(lab, host).join("cards"), "")?)
 }
 
+/// Gives a host's QEMUs the device for their own post-copy, as libvirt does where it has mount
+/// namespaces. To be done before its daemon starts.
+pub(crate) fn allow_postcopy(lab: &Lab, host: &Host) -> Result<()> {
+    fs::create_dir_all(folder(lab, host))?;
+    let node = folder(lab, host).join(USERFAULT.0);
+    let status = Command::new("cp").args(["--archive", USERFAULT.1]).arg(&node).status()?;
+    ensure!(status.success(), "stock post-copy needs {}", USERFAULT.1);
+    Ok(chown(node, Some(QEMU_USER), None)?)
+}
+
 /// Prepares a host for a manager, before its daemon starts: that then listens on TCP, and its default
 /// QEMU is started by `wrapper`.
 pub(crate) fn open_to_manager(lab: &Lab, host: &Host, wrapper: &Path) -> Result<()> {
@@ -500,7 +512,7 @@ pub(crate) fn inside(lab: &Lab, host: &Host, command: &Command) -> Command {
     let is_here = |(own, usual): &(&str, &str)| {
         Path::new(usual).exists() && folder(lab, host).join(own).exists()
     };
-    let here = [KVM, TPM, BOOT_ID].into_iter().filter(is_here);
+    let here = [KVM, USERFAULT, TPM, BOOT_ID].into_iter().filter(is_here);
     for (own, usual) in FOLDERS.into_iter().chain(FILES).chain(here) {
         wrapped.args([own, usual]);
     }

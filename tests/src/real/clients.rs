@@ -16,6 +16,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use serde::Serialize;
 
 use super::data::{Data, FILES, ORDERS, Random, SESSIONS};
+use super::pace::{CLIENTS, Pace};
 use super::{Guest, Role};
 use crate::lab::{Lab, netns, topology};
 use crate::procs::Process;
@@ -226,6 +227,11 @@ pub struct Clients<'a> {
 
 impl<'a> Clients<'a> {
     pub fn start(lab: &'a Lab, guests: &[Guest], load: Load) -> Result<Self> {
+        Self::paced(lab, guests, load, None)
+    }
+
+    /// A pace replaces the small rates of [`Load::Loaded`].
+    pub fn paced(lab: &'a Lab, guests: &[Guest], load: Load, pace: Option<&Pace>) -> Result<Self> {
         let answers = Answers { longest_waits_ms: vec![0.0; guests.len()], ..Answers::default() };
         let mut clients = Self {
             lab,
@@ -237,21 +243,45 @@ impl<'a> Clients<'a> {
         for (index, guest) in guests.iter().enumerate() {
             // First: each connection raises the guest's counter.
             if load == Load::Loaded {
-                clients.repeat(Client::connect(lab, guest)?, None, Client::load);
-            }
-            if load == Load::Loaded && guest.role == Role::Postgres {
-                let name = format!("pgbench-{}", guest.name);
-                let mut command = postgres(guest, "pgbench");
-                command.args(["--no-vacuum", "--time=86400", "--protocol=prepared", TRANSACTIONS]);
-                let namespace = topology::management(lab.prefix());
-                let process = lab.spawn_in(&namespace, &name, &mut command)?;
-                clients.pgbench.push((name, process));
+                clients.load(guest, pace)?;
             }
             let pause = if load == Load::Frequent { PAUSE / 20 } else { PAUSE };
             let request = move |client: &mut Client| client.small_request().map(|()| pause);
             clients.repeat(Client::connect(lab, guest)?, Some(index), request);
         }
         Ok(clients)
+    }
+
+    fn load(&mut self, guest: &Guest, pace: Option<&Pace>) -> Result<()> {
+        let client = Client::connect(self.lab, guest)?;
+        match (pace.cloned(), guest.role) {
+            (None, _) => self.repeat(client, None, Client::load),
+            // The sums would be much of the load, so only the first and the last request check them.
+            (Some(_), Role::Postgres) => {
+                self.repeat(client, None, |client| client.load().map(|_| Duration::MAX))
+            }
+            (Some(pace), _) => {
+                self.repeat(client, None, move |client| client.load().map(|_| pace.count()))
+            }
+        }
+        if guest.role != Role::Postgres {
+            return Ok(());
+        }
+        let name = format!("pgbench-{}", guest.name);
+        let namespace = topology::management(self.lab.prefix());
+        let mut command = postgres(guest, "pgbench");
+        command.args(["--no-vacuum", "--time=86400", "--protocol=prepared"]);
+        match pace.map(|pace| pace.relay(&namespace, guest)).transpose()? {
+            Some(port) => command.args([
+                "--host=127.0.0.1",
+                &format!("--port={port}"),
+                &format!("--client={CLIENTS}"),
+            ]),
+            None => command.arg(TRANSACTIONS),
+        };
+        let process = self.lab.spawn_in(&namespace, &name, &mut command)?;
+        self.pgbench.push((name, process));
+        Ok(())
     }
 
     /// `timed`: where its waits are recorded.

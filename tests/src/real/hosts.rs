@@ -13,7 +13,7 @@ use super::{Guest, MEMORY_MIB, Role};
 use crate::image::text;
 use crate::lab::site::{Settings, Site};
 use crate::lab::topology::{self, Host};
-use crate::lab::vm::MACHINE;
+use crate::lab::vm::{MACHINE, VmDef};
 use crate::lab::{Lab, netns};
 use crate::libvirt::{self, Libvirt, Libvirts, Release};
 use crate::procs::MARK;
@@ -38,11 +38,34 @@ impl Disks {
     }
 }
 
-/// How `virsh migrate --parallel` sends memory, over two connections.
+/// How `virsh migrate` sends memory. All but the first use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Virsh {
+    /// Over two connections.
     Plain,
+    /// The same with zstd.
     ZstdTls,
+    /// The same with throttling.
+    AutoConverge,
+    /// With a cache for all memory.
+    Xbzrle,
+    /// Once `virsh migrate-postcopy` asks for it.
+    Postcopy,
+}
+
+impl Virsh {
+    fn options(self) -> String {
+        match self {
+            Self::Plain => "--parallel --parallel-connections=2".into(),
+            Self::ZstdTls => Self::Plain.options() + " --compressed --comp-methods=zstd --tls",
+            Self::AutoConverge => Self::ZstdTls.options() + " --auto-converge",
+            Self::Xbzrle => format!(
+                "--compressed --comp-methods=xbzrle --comp-xbzrle-cache={} --tls",
+                MEMORY_MIB << 20
+            ),
+            Self::Postcopy => "--postcopy --tls".into(),
+        }
+    }
 }
 
 /// All hosts of a lab.
@@ -51,6 +74,7 @@ pub struct Hosts<'a> {
     lab: &'a Lab,
     libvirts: Libvirts<'a>,
     disks: Disks,
+    has_monitors: bool,
 }
 
 impl<'a> Hosts<'a> {
@@ -72,7 +96,13 @@ impl<'a> Hosts<'a> {
             netns::ip(Some(&host.namespace), &link)?;
             netns::ip(Some(&clients), &format!("link set {port} master guests up\n"))?;
         }
-        Ok(Self { lab, libvirts, disks })
+        Ok(Self { lab, libvirts, disks, has_monitors: false })
+    }
+
+    /// Guests get a monitor for [`Lab::monitor`].
+    #[must_use]
+    pub fn with_monitors(self) -> Self {
+        Self { has_monitors: true, ..self }
     }
 
     pub fn lab(&self) -> &'a Lab {
@@ -247,10 +277,8 @@ impl<'a> Hosts<'a> {
 
     /// Migrates a guest without Rackferry.
     pub fn migrate(&self, guest: &Guest, from: &Host, to: &Host, how: Virsh) -> Result<()> {
-        let mut options = vec!["--parallel", "--parallel-connections=2"];
-        if how == Virsh::ZstdTls {
-            options.extend(["--compressed", "--comp-methods=zstd", "--tls"]);
-        }
+        let options = how.options();
+        let mut options: Vec<_> = options.split(' ').collect();
         if self.disks.are_local() {
             let [system, data] =
                 DISKS.map(|(_, disk)| self.image(self.libvirts.of(to)?, guest, disk));
@@ -273,6 +301,9 @@ impl<'a> Hosts<'a> {
 
     fn xml(&self, guest: &Guest, path_of: impl Fn(&str) -> PathBuf) -> String {
         let Guest { name, number, role, level } = guest;
+        let monitor =
+            VmDef::named(name).monitor_arguments().map(|it| format!("<qemu:arg value='{it}'/>"));
+        let monitor = if self.has_monitors { monitor.concat() } else { String::new() };
         let disks = DISKS.map(|(device, disk)| {
             format!(
                 "<disk type='file'><driver type='qcow2'/><source file='{}'/><target dev='{device}'/></disk>",
@@ -301,7 +332,7 @@ ip={address}:::255.255.255.0:{name}:eth0:off systemd.wants={unit}</cmdline>
     <serial type='file'><source path='/var/log/libvirt/{name}.console'/></serial>
     <controller type='usb' model='none'/>
   </devices>
-  <qemu:commandline><qemu:env name='{MARK}' value='{prefix}'/></qemu:commandline>
+  <qemu:commandline>{monitor}<qemu:env name='{MARK}' value='{prefix}'/></qemu:commandline>
 </domain>
 ",
             boot = level.folder().display(),

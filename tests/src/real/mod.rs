@@ -8,6 +8,7 @@ pub mod data;
 mod downtimes;
 mod hosts;
 pub mod lean;
+mod pace;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ use std::path::PathBuf;
 pub use clients::{Answers, Clients, Load};
 pub use downtimes::Downtimes;
 pub use hosts::{Disks, Hosts, Virsh};
+pub use pace::Pace;
 
 use crate::image;
 
@@ -95,6 +97,15 @@ impl Guest {
 
     fn address(&self) -> Ipv4Addr {
         Ipv4Addr::new(172, 16, 0, self.number)
+    }
+}
+
+impl std::str::FromStr for Guest {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        let found = GUESTS.into_iter().find(|guest| guest.name == name);
+        found.ok_or_else(|| format!("take one of {}", GUESTS.map(|guest| guest.name).join(", ")))
     }
 }
 

@@ -18,6 +18,8 @@ use crate::test;
 pub enum Bench {
     /// Evacuate Debian guests with services and data, beside `virsh migrate` and beside forecasts.
     Real(crate::bench_real::Arguments),
+    /// Move one such guest under heavy load: the highest rate that converges, and post-copy's waits.
+    Busy(crate::bench_busy::Arguments),
     /// Compare time and downtime of a manager's migration: carried, stock, and stock with TLS.
     Carrier(crate::bench_carrier::Arguments),
     /// Copy a local disk of noise, beside `virsh migrate` with TLS.
@@ -132,9 +134,13 @@ pub struct Evacuate {
     #[arg(long, default_value = "10.0")]
     qemu: Qemu,
     /// Run only these methods: rack, host, off (Rackferry by dedup mode), bytes (--prefer bytes), oc,
-    /// multifd (stock QEMU), oc-tls, multifd-tls (the same over TLS). A method may be repeated.
+    /// multifd (stock QEMU), oc-tls, multifd-tls (the same over TLS), postcopy (Rackferry),
+    /// postcopy-tls (stock QEMU). A method may be repeated.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Method>,
+    /// Run the methods so many times; ratios are of medians.
+    #[arg(long, default_value_t = 1)]
+    rounds: usize,
     /// Write the figures as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -149,6 +155,7 @@ pub struct Evacuate {
 pub fn run(bench: &Bench) -> Result<()> {
     match bench {
         Bench::Real(arguments) => crate::bench_real::run(arguments),
+        Bench::Busy(arguments) => crate::bench_busy::run(arguments),
         Bench::Carrier(arguments) => crate::bench_carrier::run(arguments),
         Bench::Disk(arguments) => crate::bench_disk::run(arguments),
         Bench::Evacuate(arguments) => evacuate(arguments),
@@ -198,14 +205,14 @@ fn evacuate(arguments: &Evacuate) -> Result<()> {
         switchovers: arguments.switchovers,
         qemu: arguments.qemu,
         methods: if arguments.only.is_empty() {
-            Method::ALL.into()
+            Method::ALL.repeat(arguments.rounds)
         } else {
-            arguments.only.clone()
+            arguments.only.repeat(arguments.rounds)
         },
     };
     let write = |report: &Report| write(arguments, report);
     let report = evacuate::run(&plan, |what| eprintln!("bench: {what}"), write)?;
-    println!("{report}");
+    print!("{report}{}", report.ratios());
     let failures: usize = report.methods.iter().map(evacuate::Figures::failures).sum();
     ensure!(failures == 0, "{failures} moves failed");
     Ok(())

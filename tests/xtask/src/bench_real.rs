@@ -26,15 +26,18 @@ pub struct Arguments {
     /// Methods to run; one may be repeated.
     #[arg(long, value_delimiter = ',', default_value = "rackferry,multifd,parallel")]
     only: Vec<Method>,
+    /// Run the methods so many times; ratios are of medians.
+    #[arg(long, default_value_t = 1)]
+    rounds: usize,
     /// Also measure the way back to a rack that has kept its images, after so many seconds.
     #[arg(long, value_name = "SECONDS", requires = "disks")]
     back: Option<u64>,
     /// Instead, compare one dedup domain with those of so many projects, whose images are public.
-    #[arg(long, value_name = "COUNT", conflicts_with_all = ["only", "back", "forecasts"])]
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["only", "rounds", "back", "forecasts"])]
     #[arg(value_parser = clap::value_parser!(u8).range(2..=8))]
     projects: Option<u8>,
     /// Instead, compare plans with so many evacuations of differing guests, links and loads.
-    #[arg(long, value_name = "COUNT", conflicts_with_all = ["guests", "core", "load", "disks", "only"])]
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["guests", "core", "load", "disks", "only", "rounds"])]
     forecasts: Option<u64>,
     /// Seed of the first of these.
     #[arg(long, default_value_t = 1, requires = "forecasts")]
@@ -79,7 +82,8 @@ fn compare(arguments: &Arguments) -> Result<Vec<Figures>> {
             continue;
         }
         let run = |method: &Method| real::run(&case, disks, *method).inspect(progress);
-        let methods = arguments.only.iter().map(run).collect::<Result<Vec<_>>>()?;
+        let methods =
+            arguments.only.repeat(arguments.rounds).iter().map(run).collect::<Result<Vec<_>>>()?;
         show(arguments, &format!("\n{}\n{}", title.to_lowercase(), real::comparison(&methods)));
         if let Some(seconds) = arguments.back {
             let bytes = real::way_back(&case, Duration::from_secs(seconds))?;

@@ -1,6 +1,7 @@
 //! `cargo xtask`: the tasks of developers and build machines.
 
 mod bench;
+mod bench_busy;
 mod bench_carrier;
 mod bench_disk;
 mod bench_forecast;

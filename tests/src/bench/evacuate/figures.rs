@@ -123,7 +123,8 @@ pub struct VmFigures {
     pub qemu_downtime_ms: f64,
     /// Written to the connection of its migration; none of stock QEMU.
     pub wire_bytes: Option<u64>,
-    /// From its stop until its target said that it runs, by Rackferry's own clock.
+    /// From its stop until its target said that it runs, by Rackferry's own clock or by stock
+    /// QEMU's events.
     pub stop_ms: Option<f64>,
     /// Why it did not move.
     pub failure: Option<String>,

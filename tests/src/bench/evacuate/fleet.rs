@@ -5,10 +5,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rackferry_test_support::Wait;
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
-use super::figures::{Figures, Pauses, Transfer, VmFigures};
+use super::figures::{Figures, Pauses, Spread, Transfer, VmFigures};
 use super::measure::{Cpu, Sampler};
 use super::oracle::{self, Bound};
 use super::plan::{Method, Plan};
@@ -57,6 +58,7 @@ struct Plain {
     vm: String,
     seconds: f64,
     downtime_ms: f64,
+    stop_ms: Option<f64>,
     failure: Option<String>,
 }
 
@@ -145,15 +147,37 @@ impl<'a> Fleet<'a> {
         self.bound(self.monitors()?.iter_mut().map(|(pid, qmp)| (*pid, qmp)))
     }
 
+    /// Bytes per second that the first VM changes, by samples of QEMU 8.2 or later. A page counts once
+    /// in 100 ms, so the guest writes more.
+    pub(super) fn dirty_rate(&self) -> Result<f64> {
+        let vm = self.names()[0];
+        let (_, mut qmp) = self.lab.monitor(self.host_of(vm)?, vm)?;
+        let mut rates = Vec::new();
+        for _ in 0..9 {
+            let how =
+                json!({ "calc-time": 100, "calc-time-unit": "millisecond", "sample-pages": 4096 });
+            qmp.execute("calc-dirty-rate", how)?;
+            let rate =
+                || qmp.execute("query-dirty-rate", json!({})).map(|it| it["dirty-rate"].as_f64());
+            rates
+                .push(Wait::within(BEAT_WAIT).try_find(rate)?.context("QEMU gives no dirty rate")?);
+        }
+        Ok(Spread::of(rates.into_iter()).median * f64::from(1 << 20))
+    }
+
     /// Moves all VMs to the other rack with Rackferry.
     pub fn rackferry(&self, site: &Site, method: Method, call: Call) -> Result<Figures> {
         let bound = self.counted_together()?;
         self.settle()?;
         let (from, to) = self.racks()?;
         let dedup = method.dedup().context("not a method of Rackferry's")?;
-        let prefer = if method == Method::Bytes { "--prefer=bytes" } else { "--prefer=time" };
-        let order =
-            ["evacuate", from, "--to", to, "--no-cordon", "--dedup", dedup, prefer, "--yes"];
+        let how: &[&str] = match method {
+            Method::Bytes => &["--prefer=bytes"],
+            Method::Postcopy => &["--post-copy", "--disruption=none"],
+            _ => &["--prefer=time"],
+        };
+        let order = ["evacuate", from, "--to", to, "--no-cordon", "--dedup", dedup, "--yes"];
+        let order = [&order[..], how].concat();
         let marks = stops::marks(self.lab);
         let sampler = Sampler::start(self.lab.prefix())?;
         let (before, start) = (self.lab.core().bytes()?, Instant::now());
@@ -203,6 +227,7 @@ impl<'a> Fleet<'a> {
             let moves = outcome.moves.into_iter().map(|one| Plain {
                 seconds: one.total_ms as f64 / 1e3,
                 downtime_ms: one.downtime_ms as f64,
+                stop_ms: Some(one.paused_ms),
                 failure: (one.status != "completed").then_some(one.status),
                 vm: one.vm,
             });
@@ -225,6 +250,7 @@ impl<'a> Fleet<'a> {
                     vm: vm.to_owned(),
                     seconds: begin.elapsed().as_secs_f64(),
                     downtime_ms: *moved.as_ref().unwrap_or(&0) as f64,
+                    stop_ms: None,
                     failure: moved.err().map(|error| format!("{error:#}")),
                 }
             });
@@ -254,7 +280,7 @@ impl<'a> Fleet<'a> {
             blackout_ms: self.blackout_ms(&one.vm, start),
             qemu_downtime_ms: one.downtime_ms,
             wire_bytes: None,
-            stop_ms: None,
+            stop_ms: one.stop_ms,
             failure: one.failure,
             vm: one.vm,
         };

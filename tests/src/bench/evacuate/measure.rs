@@ -203,7 +203,7 @@ fn kind(name: &str) -> Kind {
 }
 
 /// The `stat` files of the threads that QEMU calls `CPU n/...`.
-fn vcpus(pid: i32) -> Vec<String> {
+pub fn vcpus(pid: i32) -> Vec<String> {
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
     let is_vcpu = |task: &fs::DirEntry| {
         fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name.starts_with("CPU "))

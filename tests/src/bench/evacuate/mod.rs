@@ -22,7 +22,7 @@ mod table;
 pub use figures::{Figures, Pauses, Report, Spread, Transfer, VmFigures};
 pub use fleet::{Call, Fleet};
 pub use measure::Cpu;
-pub(super) use measure::Sampler;
+pub(super) use measure::{Sampler, vcpus};
 pub use oracle::Bound;
 pub use plan::{BUSY_KIB, MOVES, Method, Plan, SWITCHOVERS};
 pub use stops::StopPart;
@@ -30,6 +30,7 @@ pub use table::bytes;
 
 use anyhow::Result;
 
+use crate::image::Qemu;
 use crate::lab::Lab;
 use crate::lab::site::Site;
 use crate::lab::topology::Topology;
@@ -43,7 +44,12 @@ pub fn run(
     mut report: impl FnMut(&Report) -> Result<()>,
 ) -> Result<Report> {
     let lab = Lab::up(&Topology::of(plan.hosts))?;
-    lab.core().shape(plan.core)?;
+    // Precopy may never warm such guests up over the plan's link.
+    let has_postcopy =
+        plan.methods.iter().any(|it| matches!(it, Method::Postcopy | Method::PostcopyTls));
+    if !has_postcopy {
+        lab.core().shape(plan.core)?;
+    }
     let libvirt = plan.has_domains().then(|| Libvirts::start(&lab)).transpose()?;
     let mut site = Site::up(&lab, plan.settings())?;
     let fleet = Fleet::new(&lab, plan).of_domains(libvirt);
@@ -51,10 +57,19 @@ pub fn run(
     fleet.boot(&site)?;
     progress("moving them to and fro, unmeasured");
     fleet.warm_up(&site)?;
+    if has_postcopy {
+        lab.core().shape(plan.core)?;
+    }
+    if has_postcopy && plan.qemu == Qemu::V10_0 {
+        let times = fleet.dirty_rate()? * 8.0 / plan.core.0 as f64;
+        progress(&format!("a guest rewrites its memory at {times:.1} times the link's rate"));
+    }
     let mut figures = Report::new(plan);
     for method in plan.methods.iter().filter(|method| method.dedup().is_some()) {
         progress(&format!("{method}: looking into the VMs' memory, then moving them"));
-        figures.methods.push(fleet.rackferry(&site, *method, Call::Json)?);
+        let one = fleet.rackferry(&site, *method, Call::Json)?;
+        progress(&one.to_string());
+        figures.methods.push(one);
         report(&figures)?;
     }
     let mut stock = plan.methods.iter().filter(|method| method.dedup().is_none()).peekable();
@@ -70,6 +85,7 @@ pub fn run(
                 vms = moved;
                 one
             };
+            progress(&one.to_string());
             figures.methods.push(one);
             report(&figures)?;
         }

@@ -35,6 +35,8 @@ pub enum Method {
     Rack,
     /// The same with `--prefer bytes`.
     Bytes,
+    /// As `Rack`, with post-copy as soon as precopy stalls.
+    Postcopy,
     /// Rackferry, each content once per host.
     Host,
     /// Rackferry without dedup, compressed.
@@ -49,6 +51,9 @@ pub enum Method {
     /// As `Multifd`, over TLS as Rackferry.
     #[serde(rename = "multifd-tls")]
     MultifdTls,
+    /// Stock QEMU, post-copy over TLS.
+    #[serde(rename = "postcopy-tls")]
+    PostcopyTls,
     /// libvirt's own migration of its domains.
     Virsh,
 }
@@ -61,10 +66,15 @@ impl Method {
     /// Rackferry's dedup mode, if it is Rackferry.
     pub fn dedup(self) -> Option<&'static str> {
         match self {
-            Self::Rack | Self::Bytes => Some("rack"),
+            Self::Rack | Self::Bytes | Self::Postcopy => Some("rack"),
             Self::Host => Some("host"),
             Self::Off => Some("off"),
-            Self::Oc | Self::OcTls | Self::Multifd | Self::MultifdTls | Self::Virsh => None,
+            Self::Oc
+            | Self::OcTls
+            | Self::Multifd
+            | Self::MultifdTls
+            | Self::PostcopyTls
+            | Self::Virsh => None,
         }
     }
 
@@ -75,7 +85,10 @@ impl Method {
             Self::Multifd | Self::MultifdTls => {
                 Some(Stock::MultifdZstd { channels: MULTIFD_CHANNELS })
             }
-            Self::Rack | Self::Bytes | Self::Host | Self::Off | Self::Virsh => None,
+            Self::PostcopyTls => Some(Stock::Postcopy),
+            Self::Rack | Self::Bytes | Self::Postcopy | Self::Host | Self::Off | Self::Virsh => {
+                None
+            }
         }
     }
 
@@ -90,12 +103,14 @@ impl fmt::Display for Method {
         f.pad(match self {
             Self::Rack => "Rackferry rack",
             Self::Bytes => "Rackferry, bytes first",
+            Self::Postcopy => "Rackferry post-copy",
             Self::Host => "Rackferry host",
             Self::Off => "Rackferry no dedup",
             Self::Oc => "stock precopy",
             Self::Multifd => "stock multifd zstd",
             Self::OcTls => "stock precopy, TLS",
             Self::MultifdTls => "stock multifd zstd, TLS",
+            Self::PostcopyTls => "stock post-copy, TLS",
             Self::Virsh => "virsh migrate --live",
         })
     }
@@ -114,8 +129,10 @@ impl FromStr for Method {
             "multifd" => Self::Multifd,
             "oc-tls" => Self::OcTls,
             "multifd-tls" => Self::MultifdTls,
+            "postcopy" => Self::Postcopy,
+            "postcopy-tls" => Self::PostcopyTls,
             _ => anyhow::bail!(
-                "unknown method {name}: take rack, bytes, host, off, oc, oc-tls, multifd or multifd-tls"
+                "unknown method {name}: take rack, bytes, host, off, oc, oc-tls, multifd, multifd-tls, postcopy or postcopy-tls"
             ),
         })
     }

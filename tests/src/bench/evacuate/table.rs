@@ -4,8 +4,36 @@ use std::fmt;
 
 use comfy_table::{Cell, CellAlignment, ContentArrangement, Table, presets};
 
-use super::figures::{Figures, Report, Spread};
+use super::figures::{Figures, Report, Spread, VmFigures};
 use super::plan::Method;
+use crate::bench::ratios::{self, Measure};
+
+const MEASURES: [Measure<Figures>; 5] = [
+    ("time, s", |one| (one.failures() == 0).then_some(one.seconds)),
+    ("core link, MB", |one| (one.failures() == 0).then_some(one.core_bytes() as f64 / 1e6)),
+    ("median downtime by QEMU, ms", |one| of_vms(one, |vm| Some(vm.qemu_downtime_ms))),
+    ("median downtime until the target runs, ms", |one| of_vms(one, |vm| vm.stop_ms)),
+    ("median pause from outside, ms", |one| of_vms(one, |vm| vm.blackout_ms)),
+];
+
+fn of_vms(one: &Figures, figure: fn(&VmFigures) -> Option<f64>) -> Option<f64> {
+    ratios::median(&Vec::from_iter(&one.vms), figure).filter(|_| one.failures() == 0)
+}
+
+impl fmt::Display for Figures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}: {} of {} moved",
+            self.method,
+            self.vms.len() - self.failures(),
+            self.vms.len()
+        )?;
+        let mut known =
+            MEASURES.into_iter().filter_map(|(name, figure)| Some((name, figure(self)?)));
+        known.try_for_each(|(name, value)| write!(f, "; {name}: {value:.1}"))
+    }
+}
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -36,6 +64,12 @@ coordinator and QEMUs on both sides, target start included, the guests' own not;
 compressed, and 16 bytes for each copy; told by code of the bench's own.";
 
 impl Report {
+    /// Rackferry's medians over stock QEMU's.
+    pub fn ratios(&self) -> String {
+        let methods = ratios::by_method(&self.methods, |one| one.method);
+        ratios::describe(&methods, |method| method.dedup().is_none(), &MEASURES)
+    }
+
     fn table(&self) -> Table {
         let mut table = Table::new();
         table.load_preset(presets::UTF8_FULL_CONDENSED);

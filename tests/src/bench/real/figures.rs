@@ -1,5 +1,7 @@
 //! Results of one evacuation of real guests.
 
+use std::fmt;
+
 use serde::Serialize;
 use serde_json::Value;
 
@@ -14,6 +16,16 @@ pub enum Method {
     Multifd,
     /// `virsh migrate --parallel` in plain text.
     Parallel,
+}
+
+impl fmt::Display for Method {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Rackferry => "Rackferry",
+            Self::Multifd => "multifd, zstd, TLS",
+            Self::Parallel => "virsh --parallel",
+        })
+    }
 }
 
 #[derive(Clone, Debug, Serialize)]

@@ -1,6 +1,7 @@
 //! Evacuations of [real guests](crate::real): beside `virsh migrate`, and beside their forecasts.
 
 mod bound;
+pub mod busy;
 mod figures;
 mod table;
 
@@ -22,7 +23,7 @@ use crate::image::text;
 use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::real::data::Random;
-use crate::real::{Clients, Disks, Downtimes, GUESTS, Guest, Hosts, Load, Virsh};
+use crate::real::{Clients, Disks, Downtimes, GUESTS, Guest, Hosts, Load, Pace, Virsh};
 use crate::{Host, Lab, Topology};
 
 /// In each rack.
@@ -150,11 +151,16 @@ pub fn series(cases: &[Case], progress: impl Fn(&Figures)) -> Result<Vec<Figures
         let figures = Running::start(&hosts, case)?.evacuate(&site)?;
         progress(&figures);
         case.guests.iter().try_for_each(|guest| hosts.remove(guest))?;
-        let is_empty = || Ok(!site.cli_json(&["vm", "list"])?["vms"][0].is_object());
-        Wait::within(FORGOTTEN_WAIT).every_ms(200).try_until("no domain is listed", is_empty)?;
+        wait_forgotten(&site, 0)?;
         Ok(figures)
     };
     cases.iter().map(one).collect()
+}
+
+/// Waits until the site lists only so many domains.
+fn wait_forgotten(site: &Site<'_>, left: usize) -> Result<()> {
+    let are_gone = || Ok(!site.cli_json(&["vm", "list"])?["vms"][left].is_object());
+    Wait::within(FORGOTTEN_WAIT).every_ms(200).try_until("removed domains are forgotten", are_gone)
 }
 
 /// Guests that serve their clients in rack `a`.
@@ -167,12 +173,16 @@ struct Running<'a> {
 
 impl<'a> Running<'a> {
     fn start(hosts: &'a Hosts<'a>, case: &'a Case) -> Result<Self> {
+        Self::paced(hosts, case, None)
+    }
+
+    fn paced(hosts: &'a Hosts<'a>, case: &'a Case, pace: Option<&Pace>) -> Result<Self> {
         let lab = hosts.lab();
         lab.core().shape(case.core)?;
         let downtimes = Downtimes::listen(hosts)?;
         let restore = |(guest, host)| hosts.restore(host, &guest);
         at_a_time(case.places(lab), HOSTS.into(), restore).into_iter().collect::<Result<()>>()?;
-        let clients = Clients::start(lab, &case.guests, case.load)?;
+        let clients = Clients::paced(lab, &case.guests, case.load, pace)?;
         thread::sleep(SETTLE);
         Ok(Self { hosts, case, clients, downtimes })
     }

@@ -4,18 +4,21 @@ use comfy_table::{Table, presets};
 
 use super::{Figures, Method};
 use crate::bench::evacuate::{Spread, bytes};
+use crate::bench::ratios::{self, Measure};
+
+const MEASURES: [Measure<Figures>; 3] = [
+    ("time, s", |one| Some(one.seconds)),
+    ("core link, MB", |one| Some(one.core_bytes as f64 / 1e6)),
+    ("median downtime, ms", |one| Some(Spread::of(one.downtimes_ms.iter().copied()).median)),
+];
 
 /// The methods of one case side by side.
 pub fn comparison(all: &[Figures]) -> String {
     let mut table = Table::new();
-    let name = |one: &Figures| match one.method {
-        Method::Rackferry => "Rackferry",
-        Method::Multifd => "multifd, zstd, TLS",
-        Method::Parallel => "virsh --parallel",
-    };
+    let name = |one: &Figures| one.method.to_string();
     table
         .load_preset(presets::ASCII_MARKDOWN)
-        .set_header([""].into_iter().chain(all.iter().map(name)));
+        .set_header([String::new()].into_iter().chain(all.iter().map(name)));
     let mut row = |name: &str, cell: &dyn Fn(&Figures) -> String| {
         table.add_row([name.to_owned()].into_iter().chain(all.iter().map(cell)));
     };
@@ -40,7 +43,8 @@ pub fn comparison(all: &[Figures]) -> String {
     row("assess: bytes over those sent", &|one| ratio(one.assessed_over_sent()));
     row("plan: bytes over those sent", &|one| ratio(one.planned_over_sent()));
     row("plan: time", &planned_time);
-    table.to_string()
+    let methods = ratios::by_method(all, |one| one.method);
+    format!("{table}\n{}", ratios::describe(&methods, |it| it != Method::Rackferry, &MEASURES))
 }
 
 /// The guests in one dedup domain, and in so many.

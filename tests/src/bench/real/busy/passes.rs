@@ -1,0 +1,97 @@
+//! Follows a migration's passes on the source QEMU's own monitor, for every method alike.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use serde_json::json;
+
+use crate::lab::qmp::Qmp;
+use crate::lab::rate::Rate;
+use crate::lab::shape::Core;
+
+const EVERY: Duration = Duration::from_millis(40);
+/// A pass makes progress if it begins with at most this share of the best one's pages.
+const BETTER: f64 = 0.9;
+
+/// A look at QEMU during precopy.
+#[derive(Clone, Copy)]
+pub struct Look {
+    pub pass: u64,
+    pub remaining_bytes: u64,
+}
+
+/// Ends with the migration, or with the source QEMU.
+pub fn looks(mut qmp: Qmp, is_over: impl Fn() -> bool) -> impl Iterator<Item = Look> {
+    let answers = std::iter::from_fn(move || {
+        thread::sleep(EVERY);
+        qmp.execute("query-migrate", json!({})).ok().filter(|_| !is_over())
+    });
+    answers.filter(|answer| answer["status"] == "active").filter_map(|answer| {
+        let figure = |name: &str| answer["ram"][name].as_u64();
+        Some(Look { pass: figure("dirty-sync-count")?, remaining_bytes: figure("remaining")? })
+    })
+}
+
+/// Slows the link during the first pass, so that the rest of the pass would always take a second:
+/// the pass is short, and yet no method can switch over by a rate that will not last. Returns
+/// the bytes that the second pass begins with.
+pub fn first(looks: impl Iterator<Item = Look>, core: &Core, last: Rate) -> Result<u64> {
+    let mut rate = Rate(u64::MAX);
+    for look in looks {
+        if look.pass > 1 {
+            return core.shape(last).map(|()| look.remaining_bytes);
+        }
+        let wanted = Rate(look.remaining_bytes * 8).max(last);
+        if wanted.0 < rate.0 / 4 * 3 {
+            rate = wanted;
+            core.shape(rate)?;
+        }
+    }
+    Ok(0)
+}
+
+/// Notices passes that no longer shrink.
+pub struct Progress {
+    pass: u64,
+    best_bytes: f64,
+    since: Instant,
+}
+
+impl Progress {
+    pub fn since(since: Instant) -> Self {
+        Self { pass: 0, best_bytes: f64::INFINITY, since }
+    }
+
+    /// Whether a pass begins, and none has made progress for so long. Counting then begins anew.
+    pub fn has_stalled(&mut self, look: Look, now: Instant, patience: Duration) -> bool {
+        if std::mem::replace(&mut self.pass, look.pass) == look.pass {
+            return false;
+        }
+        let bytes = look.remaining_bytes as f64;
+        let is_better = bytes < self.best_bytes * BETTER;
+        let has_stalled = !is_better && now - self.since >= patience;
+        if is_better || has_stalled {
+            self.best_bytes = self.best_bytes.min(bytes);
+            self.since = now;
+        }
+        has_stalled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_passes_that_shrink_are_no_stall() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let mut progress = Progress::since(start);
+        let looks =
+            [(0, 2, 900), (9, 2, 1), (10, 3, 500), (15, 4, 490), (16, 5, 490), (18, 6, 490)];
+        let stalls = looks.map(|(at, pass, remaining_bytes)| {
+            progress.has_stalled(Look { pass, remaining_bytes }, start + second * at, second * 3)
+        });
+        assert_eq!(stalls, [false, false, false, true, false, true]);
+    }
+}
