@@ -30,7 +30,7 @@ impl<'a> Downtimes<'a> {
             let mut virsh = Command::new("stdbuf");
             virsh.args(["--output=L", "virsh", "--connect", &libvirt.uri()]);
             virsh.args(["qemu-monitor-event", "--loop", "--regex", "--event=^(STOP|RESUME)$"]);
-            lab.spawn(libvirt.host, LOG, virsh.env("LC_ALL", "C"))
+            lab.spawn(&libvirt.host, LOG, virsh.env("LC_ALL", "C"))
         };
         Ok(Self { lab, _listeners: all.into_iter().map(listen).collect::<Result<_>>()? })
     }

@@ -10,7 +10,8 @@ use crate::{
     ownership::dead,
     protection::kept,
     records::{
-        HostRecord, KeptCopy, MINUTE_NS, Moment, Recovery, RecoveryStage, Restart, VmRecord,
+        HostRecord, KeptCopy, MINUTE_NS, Moment, OwnerState, Recovery, RecoveryStage, Restart,
+        VmRecord,
     },
     refusal::Refusal,
     state::State,
@@ -60,9 +61,21 @@ fn running<'a>(state: &'a State, host: &'a HostName) -> impl Iterator<Item = &'a
     })
 }
 
+/// VMs that are committed to leave it. Their targets may not have got their last pages.
+pub(super) fn leaving<'a>(
+    state: &'a State,
+    host: &'a HostName,
+) -> impl Iterator<Item = &'a VmRecord> {
+    let migrations = state.store.index().begun_from(host);
+    let vms = migrations.filter_map(|id| state.store.vm(&state.store.migration(id)?.vm));
+    vms.filter(|vm| matches!(vm.standing, OwnerState::Committed { .. }))
+}
+
 fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
     dead::declare_dead(state, host, None)?;
-    let vms: Vec<_> = running(state, host).map(|vm| (vm.name.clone(), vm.uuid.clone())).collect();
+    let may_return = leaving(state, host).filter(|vm| state.is_connected(&vm.owner));
+    let vms = running(state, host).chain(may_return);
+    let vms: Vec<_> = vms.map(|vm| (vm.name.clone(), vm.uuid.clone())).collect();
     change(state, host, |recovery| {
         recovery.stage = RecoveryStage::Fenced;
         for (vm, uuid) in vms {

@@ -79,6 +79,8 @@ impl Recoverer {
                     self.take_turn(state, name, recovery, &mut round);
                     self.start(state, &vm, dead, host, true);
                 }
+            } else if super::fencing::leaving(state, dead).any(|it| it.name == *name) {
+                explain(state, dead, name, format!("its migration to {} has not ended", vm.owner));
             } else if vm.owner != *dead {
                 end(state, dead, name, Ok(vm.owner));
             } else if let Some(pair) =
