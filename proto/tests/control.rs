@@ -58,6 +58,7 @@ fn vm() -> VmReport {
         copied_disk_bytes: 7,
         migrating_devices: 1,
         moves_paused: true,
+        post_copy: Some(rackferry_model::PostCopyPart::Waits),
         may_have_run: true,
         destroyed: true,
         powered_off: true,
@@ -94,6 +95,8 @@ fn orders_come_back() {
     let orders = [
         Order::Welcome(HostId(4)),
         Order::KeepDead(ID, GENERATION),
+        Order::EndLoan(ID),
+        Order::AbandonTarget(ID, GENERATION),
         Order::ForgetVm("web".into()),
         Order::RackView {
             epoch: 8,
@@ -135,7 +138,12 @@ fn reports_come_back() {
     };
     let end = SessionEnd {
         counters: Counters { wire: 6, ..Counters::default() },
-        figures: SessionFigures { qemu_downtime_ms: 20, blackout_ms: 30 },
+        figures: SessionFigures {
+            qemu_downtime_ms: 20,
+            blackout_ms: 30,
+            post_copy_pages: 40,
+            post_copy_wait_ms: 50,
+        },
         memory_digest: "ff".to_owned(),
         not_converged: true,
         powered_off: true,

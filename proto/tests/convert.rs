@@ -55,10 +55,19 @@ fn words_cross_both_ways() {
 
 fn options() -> impl Strategy<Value = MoveOptions> {
     let words = (select(Dedup::ALL), select(Compress::ALL), select(Disruption::ALL));
-    (words, 1..=u32::MAX, any::<bool>()).prop_map(|(words, max_downtime_ms, verify)| {
-        let (dedup, compress, disruption) = words;
-        MoveOptions { dedup, compress, max_downtime_ms, verify, disruption }
-    })
+    (words, 1..=u32::MAX, any::<[bool; 2]>()).prop_map(
+        |(words, max_downtime_ms, [verify, post_copy])| {
+            let (dedup, compress, disruption) = words;
+            MoveOptions {
+                dedup,
+                compress,
+                max_downtime_ms,
+                verify,
+                disruption,
+                post_copy: post_copy && !verify,
+            }
+        },
+    )
 }
 
 fn asked_options() -> impl Strategy<Value = AskedOptions> {

@@ -178,7 +178,7 @@ export function cancelMigration(id, vm) {
   ask(`Cancel ${id} of ${vm}?`, [h("p", {}, effect)], "Cancel the migration", async () => {
     /** @type {Schemas["Migration"]} */
     const { phase, target_host } = await post(`/migrations/${id}/cancel`);
-    if (["switching", "announcing", "done"].includes(phase)) notify(`Too late: the migration of ${vm} to ${target_host} is ${phase}.`);
+    if (["switching", "post_copy", "post_copy_paused", "announcing", "done"].includes(phase)) notify(`Too late: the migration of ${vm} to ${target_host} is ${phase}.`);
   });
 }
 

@@ -10,9 +10,9 @@ import { naturally, note, sorted, table } from "./table.js";
 
 const KINDS = {
   good: ["done", "moved", "protected", "connected", "live", "started"],
-  busy: ["running", "preparing", "copying", "verifying", "switching", "announcing", "seeding", "failing_over", "starting"],
+  busy: ["running", "preparing", "copying", "verifying", "switching", "post_copy", "announcing", "seeding", "failing_over", "starting"],
   held: ["paused", "cancelling", "cancelled", "cordoned", "unknown", "waiting"],
-  bad: ["incomplete", "rolled_back", "failed", "paused_recoverable", "owner_unknown", "dead", "away", "unprotected", "refused"],
+  bad: ["incomplete", "rolled_back", "failed", "paused_recoverable", "post_copy_paused", "owner_unknown", "dead", "away", "unprotected", "refused"],
 };
 
 /** @param {string} word @param {string} text */

@@ -180,6 +180,7 @@ mod tests {
             max_downtime_ms: Some(250),
             verify: true,
             disruption: Some(Disruption::Allow),
+            post_copy: None,
         }
     }
 

@@ -87,11 +87,11 @@ pub use records::{
     Checked, Clocks, CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation,
     Digests, EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage,
     KeptCopy, Key, LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult,
-    Moment, MovePolicy, Numbers, Orphan, OrphanStage, OwnerState, Pair, PairFailure, PairStage,
-    PlannedFigures, ProtectPolicy, ProtectionRecord, RecentMove, RecentRecord, Record, Recovery,
-    RecoveryStage, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage,
-    StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY, Verdict,
-    VmRecord, WallClock, Way, Wish, log_version, shorten,
+    Moment, MovePolicy, Numbers, Orphan, OrphanStage, OwnerState, Pages, Pair, PairFailure,
+    PairStage, PlannedFigures, ProtectPolicy, ProtectionRecord, RecentMove, RecentRecord, Record,
+    Recovery, RecoveryStage, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, SavedDefinition,
+    Stage, StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY,
+    Verdict, VmRecord, WallClock, Way, Wish, log_version, shorten,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal};

@@ -124,4 +124,10 @@ pub enum PlantedBug {
     ManagerBelieved,
     /// A manager is asked for more migrations than it makes at a time.
     ManagerLimitOverlooked,
+    /// A post-copy whose connection has ended counts as complete.
+    PauseIsEnd,
+    /// A post-copy is given up because its source is silent.
+    SilentLenderIsGone,
+    /// A post-copy ends by the time-outs of other migrations.
+    PostCopyTimesOut,
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE};
 use rackferry_migrator_protocol::session::{
-    convergence::{Advice, Convergence, Look},
+    convergence::{Advice, Convergence, Look, UNBOUNDED_MS},
     predict::{self, Sample},
 };
 use rackferry_model::{Compress, MoveOptions};
@@ -55,6 +55,7 @@ pub enum Ending {
     /// Its stop fits into its limit.
     Converges,
     /// Its limit is raised first, to so many milliseconds; `u32::MAX`: to as long as it takes.
+    /// Or post-copy keeps its limit.
     Disrupts(u32),
     /// The guest writes faster than is sent, and the migration is given up.
     GivesUp {
@@ -150,6 +151,14 @@ fn run(
         let at = Duration::from_secs_f64(seconds.min(SECONDS_MAX));
         let fits = rule.fits(stop_ms, true);
         let advice = if fits { Advice::GoOn } else { rule.look(&Look { at, round, stop_ms }) };
+        if options.post_copy
+            && (matches!(advice, Advice::GiveUp(_)) || rule.limit_ms() == UNBOUNDED_MS)
+        {
+            // The pause only reads the rest from QEMU; it crosses the link afterwards.
+            let stop_ms = (dirty * page / rates.host * 1e3).min(limit_ms.into()) + HANDOVER_MS;
+            let ending = Ending::Disrupts(limit_ms);
+            return Run { bytes: bytes + last, seconds: seconds + pass, stop_ms, ending };
+        }
         if fits || matches!(advice, Advice::GiveUp(_)) {
             let ending = match advice {
                 Advice::GiveUp(_) => Ending::GivesUp { needs_rate: None },
@@ -230,6 +239,8 @@ mod tests {
         assert!((112e6..1e9).contains(&rate), "{rate}");
         let enough = Rates { link: rate * 1.01, ..RATES };
         assert_eq!(forecast(&busy, enough, &with(Disruption::Brief)).ending, Ending::Converges);
+        let post_copy = MoveOptions { post_copy: true, ..with(Disruption::Allow) };
+        assert_eq!(forecast(&busy, RATES, &post_copy).ending, Ending::Disrupts(300));
         let stopped = forecast(&busy, RATES, &with(Disruption::Allow));
         assert_eq!(stopped.ending, Ending::Disrupts(u32::MAX));
         assert!(stopped.stop_ms.expected > 1000.0);

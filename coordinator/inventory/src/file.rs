@@ -101,7 +101,7 @@ pub(crate) struct Policy {
     pub(crate) matches: BTreeMap<String, String>,
     pub(crate) max_downtime: Option<Text>,
     pub(crate) priority: Option<Spanned<u32>>,
-    pub(crate) post_copy: Option<Spanned<bool>>,
+    pub(crate) post_copy: Option<bool>,
     pub(crate) disruption: Option<Text>,
     #[serde(default, deserialize_with = "even_if_empty")]
     pub(crate) protect: Option<Text>,

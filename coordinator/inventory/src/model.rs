@@ -110,6 +110,7 @@ pub struct Policy {
     pub priority: Option<u8>,
     /// What a VM that does not converge may be subjected to.
     pub disruption: Option<Disruption>,
+    pub post_copy: Option<bool>,
     /// `Some(None)` exempts its VMs from later policies.
     pub protect: Option<Option<ProtectionMode>>,
     pub budget_percent: Option<u32>,

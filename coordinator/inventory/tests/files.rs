@@ -61,12 +61,11 @@ fn a_rack_names_its_storage_by_absolute_paths() {
 }
 
 #[test]
-fn post_copy_is_accepted_with_a_warning() {
+fn a_policy_allows_post_copy_forbids_it_or_leaves_it_open() {
     let site = read("site.yaml", &SITE.replace("post_copy: false", "post_copy: true")).unwrap();
-    let warnings = Mistakes::new("site.yaml", site.warnings).to_string();
-    assert!(warnings.starts_with("site.yaml:17:92: policy databases asks for"), "{warnings}");
-    assert_eq!(site.policies, self::site().policies);
-    assert!(self::site().warnings.is_empty());
+    assert_eq!([0, 1].map(|n| site.policies[n].post_copy), [Some(true), None]);
+    assert_eq!(self::site().policies[0].post_copy, Some(false));
+    assert!(site.warnings.is_empty());
 }
 
 /// The good file with one thing changed: the mistake is told with its line and column, what it is,

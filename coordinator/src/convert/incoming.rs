@@ -39,6 +39,8 @@ pub fn check_report(mut report: v1::CheckReport) -> v1::CheckReport {
     }
     let paused = std::mem::take(&mut report.disk_errors).into_iter().take(DISKS_LIMIT);
     report.disk_errors = paused.map(|vm| readable(vm, TEXT_LIMIT)).collect();
+    report.post_copy_obstacle =
+        report.post_copy_obstacle.take().map(|why| readable(why, TEXT_LIMIT));
     report.disks.truncate(DISKS_LIMIT);
     report.targets.truncate(TARGETS_LIMIT);
     if report.domain_xml.len() > DOMAIN_LIMIT {

@@ -117,6 +117,7 @@ fn policy(policy: &Policy, vms: &[VmLabels]) -> MovePolicy {
         priority: policy.priority,
         max_downtime_ms: policy.max_downtime_ms,
         disruption: policy.disruption,
+        post_copy: policy.post_copy,
     }
 }
 
@@ -226,6 +227,7 @@ policies:
             priority: Some(10),
             max_downtime_ms: Some(100),
             disruption: None,
+            post_copy: None,
         };
         assert_eq!(topology.policies[0], databases);
         assert!(topology.policies[1].vms.is_empty(), "web has one of two labels");

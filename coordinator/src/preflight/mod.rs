@@ -1,5 +1,6 @@
 //! Preflight checks: questions to the agents of VMs and of their targets, all at once.
 
+mod post_copy;
 pub mod protection;
 pub mod rules;
 
@@ -43,6 +44,8 @@ pub struct Wish {
     pub targets: Vec<(HostName, Option<Connection>)>,
     /// The VM moves in verify mode.
     pub verify: bool,
+    /// None: as its policies say.
+    pub post_copy: Option<bool>,
 }
 
 /// Checks every VM against its targets. Cancel safe.
@@ -58,13 +61,17 @@ pub async fn all(handle: &Handle, wishes: Vec<Wish>) -> Vec<VmCheck> {
     let addresses = &addresses;
     let rulings = &rules::of(handle, &wishes).await;
     let checks = wishes.into_iter().map(|wish| async move {
-        if let Some(managed) = &wish.candidate.managed {
+        let wanted = wish.post_copy.unwrap_or(wish.candidate.post_copy);
+        let excluded = post_copy::excluded(&wish).filter(|_| wanted);
+        let mut check = if let Some(managed) = &wish.candidate.managed {
             rules::applied(of_manager(&wish, managed), rulings.get(&wish.candidate.vm))
         } else if wish.candidate.is_protected {
             protected(&wish.candidate)
         } else {
-            one(handle, wish, addresses).await
-        }
+            one(handle, wish, addresses, wanted && excluded.is_none()).await
+        };
+        check.findings.extend(excluded);
+        check
     });
     stream::iter(checks).buffered(VMS).collect().await
 }
@@ -112,7 +119,7 @@ pub async fn of_moves(
     moves: Vec<Move>,
     options: &AskedOptions,
 ) -> Result<Found, Status> {
-    let verify = options.verify;
+    let AskedOptions { verify, post_copy, .. } = *options;
     let mut found = Found::default();
     let mut moves = moves.into_iter().peekable();
     while moves.peek().is_some() {
@@ -121,7 +128,7 @@ pub async fn of_moves(
             let wish = |step: &Move| {
                 let candidate = fleet.candidate(&step.vm)?;
                 let target = (step.target.clone(), fleet.connection_of(&step.target));
-                Some(Wish { candidate, targets: vec![target], verify })
+                Some(Wish { candidate, targets: vec![target], verify, post_copy })
             };
             some.iter().filter_map(wish).collect()
         };
@@ -141,11 +148,11 @@ pub async fn everywhere(
     hosts: Vec<HostName>,
     options: &AskedOptions,
 ) -> Result<Vec<VmCheck>, Status> {
-    let verify = options.verify;
+    let AskedOptions { verify, post_copy, .. } = *options;
     let wishes = move |fleet: &Fleet, _| -> Vec<Wish> {
         let targets = hosts.into_iter().map(|host| (host.clone(), fleet.connection_of(&host)));
         let targets: Vec<_> = targets.collect();
-        let wish = |candidate| Wish { candidate, targets: targets.clone(), verify };
+        let wish = |candidate| Wish { candidate, targets: targets.clone(), verify, post_copy };
         vms.iter().filter_map(|vm| fleet.candidate(vm)).map(wish).collect()
     };
     Ok(all(handle, handle.ask(wishes).await?).await)
@@ -236,7 +243,7 @@ fn protected(candidate: &Candidate) -> VmCheck {
 
 /// A manager checks CPUs, disks and networks itself, when it is asked.
 fn of_manager(wish: &Wish, managed: &ManagedCandidate) -> VmCheck {
-    let Wish { candidate, targets, verify } = wish;
+    let Wish { candidate, targets, verify, .. } = wish;
     let blocks = |cause: &str, fix: &str| blocker(FindingCode::VmState, cause, fix);
     let uncarried = |host| {
         let cause = "no carrier works here: it migrates without dedup, limit or Rackferry's TLS";
@@ -272,8 +279,8 @@ fn of_manager(wish: &Wish, managed: &ManagedCandidate) -> VmCheck {
     }
 }
 
-async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
-    let Wish { candidate, mut targets, verify } = wish;
+async fn one(handle: &Handle, wish: Wish, addresses: &Addresses, post_copy: bool) -> VmCheck {
+    let Wish { candidate, mut targets, verify, .. } = wish;
     targets.retain(|(host, _)| *host != candidate.host);
     let mut findings = Vec::new();
     let reached = targets.iter().filter_map(|(host, _)| {
@@ -291,6 +298,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
         Ok(report) => {
             findings.extend(report.findings.iter().cloned());
             findings.extend(clock(report));
+            findings.extend(post_copy.then(|| post_copy::of_source(report)));
         }
         Err(silent) => findings.push(silent.clone()),
     }
@@ -308,7 +316,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
     let report = report.unwrap_or_default();
     let checks = targets.into_iter().map(|(host, connection)| {
         let question = Question::Target(target_question(&candidate, &report));
-        target(handle, host, connection, question, report.page_protocol_version)
+        target(handle, host, connection, question, report.page_protocol_version, post_copy)
     });
     let mut targets: Vec<TargetCheck> = stream::iter(checks).buffered(TARGETS).collect().await;
     for TargetCheck { host, findings } in report.targets {
@@ -421,6 +429,7 @@ async fn target(
     connection: Option<Connection>,
     question: Question,
     protocol: u32,
+    post_copy: bool,
 ) -> TargetCheck {
     let findings = match ask(handle, connection, question).await {
         Ok(report) => {
@@ -434,7 +443,8 @@ async fn target(
                 blocker(FindingCode::Protocol, &cause, fix)
             });
             let clock = clock(&report);
-            report.findings.into_iter().chain(differs).chain(clock).collect()
+            let obstacle = post_copy::obstacle(&report).filter(|_| post_copy);
+            report.findings.into_iter().chain(differs).chain(clock).chain(obstacle).collect()
         }
         Err(silent) => vec![silent],
     };

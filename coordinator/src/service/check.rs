@@ -65,7 +65,12 @@ impl CheckService for Services {
                 return Err(too_many(names.len(), targets.len()));
             }
             let all = names.iter().filter_map(|name| fleet.candidate(name));
-            let wishes = all.map(|candidate| Wish { candidate, targets: targets.clone(), verify });
+            let wishes = all.map(|candidate| Wish {
+                candidate,
+                targets: targets.clone(),
+                verify,
+                post_copy: None,
+            });
             let hosts: Vec<_> = targets.iter().map(|(host, _)| host.clone()).collect();
             let off = fleet.definition_tasks(fleet.definitions_at(&places), &hosts);
             Ok((wishes.collect(), off, fleet.strangers_on(&places), hosts))

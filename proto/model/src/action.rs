@@ -22,6 +22,10 @@ words! {
         Resume = "resume",
         /// A VM is paused until it has moved, however long that takes.
         ForceSwitchover = "force-switchover",
+        /// A VM runs on its target and lacks pages.
+        PostCopy = "post-copy",
+        /// A post-copy is interrupted.
+        PostCopyPaused = "post-copy-paused",
         /// A VM is protected by a backup.
         Protect = "protect",
         /// The protection of a VM is removed.

@@ -73,6 +73,6 @@ pub use reason::Reason;
 pub use result::ResultCode;
 pub use state::{
     Condition, CopyRole, EvacuationState, EventOutcome, Listed, NodeRole, Ownership, Phase,
-    RunState, Side, WaitCode,
+    PostCopyPart, RunState, Side, WaitCode,
 };
 pub use word::{UnknownWord, Word};

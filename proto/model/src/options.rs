@@ -65,6 +65,9 @@ pub struct MoveOptions {
     /// What a VM that does not converge may be subjected to.
     #[serde(default)]
     pub disruption: Disruption,
+    /// A VM that does not converge may run on its target before all its pages are there.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub post_copy: bool,
 }
 
 impl MoveOptions {
@@ -124,6 +127,9 @@ pub struct AskedOptions {
     /// What a VM that does not converge may be subjected to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disruption: Option<Disruption>,
+    /// Whether a VM that does not converge may move by post-copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub post_copy: Option<bool>,
 }
 
 impl AskedOptions {
@@ -138,6 +144,8 @@ impl AskedOptions {
             max_downtime_ms: max_downtime_ms.unwrap_or(DEFAULT_MAX_DOWNTIME_MS),
             verify,
             disruption: self.disruption.or(disruption).unwrap_or_default(),
+            // Verify mode compares whole memories before the commit.
+            post_copy: self.post_copy == Some(true) && !verify,
         }
     }
 
@@ -149,17 +157,27 @@ impl AskedOptions {
 
     /// Whether a VM that was moved with these options may have been asked for so.
     pub fn may_be(self, moved: MoveOptions) -> bool {
-        self.or(Some(moved.max_downtime_ms), Some(moved.disruption)) == moved
+        // Some VMs do not get the post-copy that was asked for.
+        let post_copy = Some(moved.post_copy && self.post_copy != Some(false));
+        Self { post_copy, ..self }.or(Some(moved.max_downtime_ms), Some(moved.disruption)) == moved
     }
 }
 
 impl From<MoveOptions> for AskedOptions {
-    /// Nothing is left open.
+    /// Nothing is left open but post-copy that is off, which older versions do not name.
     fn from(options: MoveOptions) -> Self {
-        let MoveOptions { dedup, compress, max_downtime_ms, verify, disruption } = options;
+        let MoveOptions { dedup, compress, max_downtime_ms, verify, disruption, post_copy } =
+            options;
         let max_downtime_ms = Some(max_downtime_ms);
         let disruption = Some(disruption);
-        Self { dedup, compress, max_downtime_ms, verify, disruption }
+        Self {
+            dedup,
+            compress,
+            max_downtime_ms,
+            verify,
+            disruption,
+            post_copy: post_copy.then_some(true),
+        }
     }
 }
 
@@ -281,6 +299,7 @@ mod tests {
             max_downtime_ms: 250,
             verify: true,
             disruption: Disruption::Allow,
+            post_copy: false,
         };
         let text = r#"{"dedup":"Host","compress":"Off","max_downtime_ms":250,"verify":true,"disruption":"Allow"}"#;
         assert_eq!(serde_json::to_string(&options).unwrap(), text);

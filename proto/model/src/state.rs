@@ -22,6 +22,17 @@ words! {
         Unknown = "unknown",
     }
 
+    /// The part of a living QEMU in an unfinished post-copy.
+    #[serde(rename_all = "snake_case")]
+    PostCopyPart {
+        /// The source has pages that its target may lack.
+        Lends = "lends",
+        /// The target lacks pages, and is connected to its source.
+        Pulls = "pulls",
+        /// The target lacks pages, and is not connected to its source.
+        Waits = "waits",
+    }
+
     /// A side of a migration.
     #[serde(rename_all = "snake_case")]
     Side {
@@ -58,6 +69,10 @@ words! {
         PausedRecoverable = "paused_recoverable",
         /// The commit stands and the source is silent, or a host did what no order told it.
         OwnerUnknown = "owner_unknown",
+        /// The guest runs at the target, which still fetches pages from the source.
+        PostCopy = "post_copy",
+        /// No pages are known to arrive: the guest hangs as soon as it needs one.
+        PostCopyPaused = "post_copy_paused",
     }
 
     /// How far an evacuation is.
@@ -199,6 +214,12 @@ words! {
     }
 }
 
+impl PostCopyPart {
+    pub const fn lacks_pages(self) -> bool {
+        !matches!(self, Self::Lends)
+    }
+}
+
 impl Phase {
     /// Whether the migration is over.
     pub const fn is_over(self) -> bool {
@@ -208,7 +229,7 @@ impl Phase {
     /// Whether the migration waits for a silent agent, with its VM stopped or its owner uncertain:
     /// an operator may have to bring that agent back.
     pub const fn is_stuck(self) -> bool {
-        matches!(self, Self::PausedRecoverable | Self::OwnerUnknown)
+        matches!(self, Self::PausedRecoverable | Self::OwnerUnknown | Self::PostCopyPaused)
     }
 
     /// The exit code of a single migration in this phase, which ended like this if it is over.
@@ -217,7 +238,7 @@ impl Phase {
             Self::Done => ResultCode::Done,
             Self::RolledBack if end == Some(End::Cancelled) => ResultCode::Cancelled,
             Self::RolledBack => ResultCode::Incomplete,
-            Self::Failed | Self::PausedRecoverable | Self::OwnerUnknown => {
+            Self::Failed | Self::PausedRecoverable | Self::OwnerUnknown | Self::PostCopyPaused => {
                 ResultCode::OperatorNeeded
             }
             _ => ResultCode::StillRunning,

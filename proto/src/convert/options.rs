@@ -23,12 +23,14 @@ impl TryFrom<v1::MigrationOptions> for MoveOptions {
 
 impl From<AskedOptions> for v1::MigrationOptions {
     fn from(options: AskedOptions) -> Self {
-        let AskedOptions { dedup, compress, max_downtime_ms, verify, disruption } = options;
+        let AskedOptions { dedup, compress, max_downtime_ms, verify, disruption, post_copy } =
+            options;
         Self {
             dedup: v1::DedupMode::from(dedup).into(),
             compress: v1::CompressMode::from(compress).into(),
             max_downtime_ms: max_downtime_ms.unwrap_or(0),
             verify,
+            post_copy,
             disruption: disruption.map_or(0, |disruption| v1::Disruption::from(disruption).into()),
         }
     }
@@ -38,13 +40,21 @@ impl TryFrom<v1::MigrationOptions> for AskedOptions {
     type Error = Invalid;
 
     fn try_from(message: v1::MigrationOptions) -> Result<Self, Invalid> {
-        let v1::MigrationOptions { dedup, compress, max_downtime_ms, verify, disruption } = message;
+        let v1::MigrationOptions {
+            dedup,
+            compress,
+            max_downtime_ms,
+            verify,
+            disruption,
+            post_copy,
+        } = message;
         let named = |disruption| chosen(disruption, "options.disruption");
         Ok(Self {
             dedup: chosen(dedup, "options.dedup")?,
             compress: chosen(compress, "options.compress")?,
             max_downtime_ms: (max_downtime_ms > 0).then_some(max_downtime_ms),
             verify,
+            post_copy,
             disruption: (disruption != 0).then(|| named(disruption)).transpose()?,
         })
     }

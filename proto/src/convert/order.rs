@@ -60,6 +60,10 @@ impl From<Order> for Message {
                 let generation = generation.0;
                 Self::ReleaseSource(v1::ReleaseSource { migration_id, generation, resume })
             }
+            Order::EndLoan(id) => Self::EndLoan(v1::EndLoan { migration_id: id.to_string() }),
+            Order::AbandonTarget(id, Generation(generation)) => {
+                Self::AbandonTarget(v1::AbandonTarget { migration_id: id.to_string(), generation })
+            }
             Order::Carriers(all) => {
                 Self::Carriers(v1::Carriers { peers: all.iter().map(Into::into).collect() })
             }
@@ -114,6 +118,10 @@ impl TryFrom<Message> for Order {
                 generation: Generation(o.generation),
                 resume: o.resume,
             },
+            Message::EndLoan(o) => Self::EndLoan(migration(&o.migration_id)?),
+            Message::AbandonTarget(o) => {
+                Self::AbandonTarget(migration(&o.migration_id)?, Generation(o.generation))
+            }
             Message::Carriers(o) => Self::Carriers(
                 o.peers.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             ),

@@ -84,6 +84,7 @@ impl From<VmReport> for v1::VmState {
             devices: vm.devices.into_iter().collect(),
             migrating_devices: vm.migrating_devices,
             uuid: vm.uuid.unwrap_or_default(),
+            post_copy: vm.post_copy.map_or(0, |part| v1::PostCopyPart::from(part).into()),
             moves_paused: vm.moves_paused,
         }
     }
@@ -114,6 +115,7 @@ impl TryFrom<v1::VmState> for VmReport {
             devices: devices(&vm.devices),
             migrating_devices: vm.migrating_devices,
             uuid: uuid(&vm.uuid),
+            post_copy: word(vm.post_copy),
             moves_paused: vm.moves_paused,
         })
     }
@@ -371,15 +373,17 @@ macro_rules! session_figures {
         impl v1::$message {
             /// The figures of the source session.
             pub fn session_figures(&self) -> SessionFigures {
-                let Self { qemu_downtime_ms, blackout_ms, .. } = *self;
-                SessionFigures { qemu_downtime_ms, blackout_ms }
+                let Self { qemu_downtime_ms, blackout_ms, post_copy_pages, post_copy_wait_ms, .. } =
+                    *self;
+                SessionFigures { qemu_downtime_ms, blackout_ms, post_copy_pages, post_copy_wait_ms }
             }
 
             /// The message with these figures.
             #[must_use]
             pub fn with_session_figures(self, figures: SessionFigures) -> Self {
-                let SessionFigures { qemu_downtime_ms, blackout_ms } = figures;
-                Self { qemu_downtime_ms, blackout_ms, ..self }
+                let SessionFigures { qemu_downtime_ms, blackout_ms, post_copy_pages, post_copy_wait_ms } =
+                    figures;
+                Self { qemu_downtime_ms, blackout_ms, post_copy_pages, post_copy_wait_ms, ..self }
             }
         }
     )*};

@@ -33,8 +33,9 @@ words! {
     model::RunState = v1::RunState { Running Paused Incoming Loaded MovedOut Dead Unknown }
     model::Phase = v1::Phase {
         Queued Preparing Copying Verifying Switching Announcing Done Cancelling RolledBack Failed PausedRecoverable
-        OwnerUnknown
+        OwnerUnknown PostCopy PostCopyPaused
     }
+    model::PostCopyPart = v1::PostCopyPart { Lends Pulls Waits }
     model::EvacuationState = v1::EvacuationState {
         Running Paused Cancelling Done Incomplete Cancelled
     }

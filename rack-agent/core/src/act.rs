@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{Facts, LocalRole, Mark, MigrationId, Role, Side, VmState};
+use crate::{Facts, LocalRole, Mark, MigrationId, PostCopyPart, Role, Side, VmState};
 
 /// Something to do to the VM of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +35,10 @@ pub enum What {
     Release,
     /// The log says that what has left runs here again, with this generation.
     TakeBack(u64),
+    /// The target of its post-copy needs no more pages.
+    EndLoan,
+    /// The pages will never come that the VM lacks which arrived for this generation.
+    Abandon(u64),
 }
 
 /// One step, done by the shell. If one fails those after it are left out.
@@ -50,6 +54,10 @@ pub enum Step {
     Quit,
     /// Kill QEMU, and forget the VM.
     Kill,
+    /// Serve no more pages of this QEMU.
+    EndLoan,
+    /// Kill QEMU, and keep the VM as one that died.
+    Crash,
 }
 
 /// A change of what is written down.
@@ -103,6 +111,9 @@ pub enum Refusal {
     /// The VM belongs to something else by now.
     #[error("VM {0} no longer belongs to {1}")]
     OtherMigration(String, MigrationId),
+    /// Both QEMUs of a post-copy stay until the target has all pages.
+    #[error("the post-copy of VM {0} is not complete: cannot {1}")]
+    InPostCopy(String, What),
     /// Not in this state.
     #[error("VM {vm} is {state}: cannot {what}")]
     WrongState {
@@ -125,6 +136,8 @@ impl fmt::Display for What {
             Self::Discard => "discard it",
             Self::Release => "release it",
             Self::TakeBack(_) => "take it back",
+            Self::EndLoan => "stop serving its pages",
+            Self::Abandon(_) => "give it up",
         })
     }
 }
@@ -134,11 +147,15 @@ impl Act {
     pub fn concerns(&self, name: &str, standing: &LocalRole) -> bool {
         let side = match &self.what {
             What::Leave { vm, .. } => return vm == name,
-            What::Stay | What::Release | What::TakeBack(_) => Side::Source,
+            What::Stay | What::Release | What::TakeBack(_) | What::EndLoan => Side::Source,
+            // A VM that runs has no mark any more. No other has its generation.
+            &What::Abandon(generation) if standing.mark.is_none() => {
+                return standing.generation == generation;
+            }
             What::KeepDead(_) => {
                 return standing.mark.is_some_and(|mark| mark.migration == self.migration);
             }
-            What::Own(_) | What::Resume(_) | What::Discard => Side::Target,
+            What::Own(_) | What::Resume(_) | What::Discard | What::Abandon(_) => Side::Target,
         };
         let ours = |mark: Mark| mark.migration == self.migration && mark.side == side;
         standing.mark.is_some_and(ours)
@@ -146,7 +163,7 @@ impl Act {
 
     /// Does the verdict depend on what the VM does? Else its QEMU need not be asked.
     pub fn looks(&self) -> bool {
-        !matches!(self.what, What::Stay | What::Own(_))
+        !matches!(self.what, What::Stay | What::Own(_) | What::EndLoan | What::Abandon(_))
     }
 
     /// What is to be done to this VM as it is now. Asked when it is certain that nothing else
@@ -162,6 +179,23 @@ impl Act {
                 _ => Err(Refusal::Unreachable(vm.name.clone())),
             };
         }
+        let lends = vm.post_copy == Some(PostCopyPart::Lends);
+        let lacks_pages = vm.post_copy.is_some_and(PostCopyPart::lacks_pages);
+        let refused = || Err(Refusal::InPostCopy(vm.name.clone(), self.what.clone()));
+        match self.what {
+            What::Release if lends => refused(),
+            What::Leave { .. } if lacks_pages => refused(),
+            What::EndLoan => Ok(vec![Step::EndLoan]),
+            // The last pages may have come since the report that led to the order.
+            What::Abandon(_) => Ok(Vec::from_iter(lacks_pages.then_some(Step::Crash))),
+            What::TakeBack(_) if lends && !planted!(RunsAndLends) => {
+                Ok([vec![Step::EndLoan], self.steps(vm)?].concat())
+            }
+            _ => self.steps(vm),
+        }
+    }
+
+    fn steps(&self, vm: &Facts) -> Result<Vec<Step>, Refusal> {
         let steps = match (&self.what, vm.standing.role, vm.state) {
             // What an earlier move has stopped is decided by that: its mark must stay until then.
             (&What::Leave { generation, .. }, Role::Run, state) if !stopped_by_a_move(state) => {

@@ -176,6 +176,10 @@ impl Core {
             Order::KeepDead(migration, Generation(generation)) => {
                 self.act(migration, What::KeepDead(generation), out);
             }
+            Order::EndLoan(migration) => self.act(migration, What::EndLoan, out),
+            Order::AbandonTarget(migration, Generation(generation)) => {
+                self.act(migration, What::Abandon(generation), out);
+            }
             Order::ForgetVm(vm) => out.push(Effect::Forget(vm)),
             Order::ReleaseSource { migration, resume: false, .. } => {
                 self.act(migration, What::Release, out);
@@ -347,6 +351,7 @@ impl Core {
                 }
             }
             (What::Resume(_) | What::KeepDead(_) | What::TakeBack(_), _) => {}
+            (What::EndLoan | What::Abandon(_), _) => {}
         }
     }
 

@@ -56,7 +56,7 @@ pub use event::{Effect, Event, SourceWord, TargetCommand, TargetEnd};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{PlantedBug, plant};
 pub use rackferry_migrator_protocol::session::source::Command as SourceCommand;
-pub use rackferry_model::{HostName, MigrationId, Outcome, Side};
+pub use rackferry_model::{HostName, MigrationId, Outcome, PostCopyPart, Side};
 pub use stream::OUTBOX;
 pub use time::Moment;
 pub use vm::{Facts, LocalRole, Mark, Role};

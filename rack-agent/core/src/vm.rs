@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{MigrationId, Side, VmState};
+use crate::{MigrationId, PostCopyPart, Side, VmState};
 
 /// Which of its lives a VM has on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +84,8 @@ pub struct Facts {
     pub state: VmState,
     /// Its guest may have run on this host.
     pub may_have_run: bool,
+    /// Known without an answer of its QEMU.
+    pub post_copy: Option<PostCopyPart>,
 }
 
 /// A migration is written down as the coordinator names it, `mig-7`.

@@ -14,6 +14,8 @@ pub fn source_end(report: SourceReport) -> SessionEnd {
     SessionEnd {
         counters: counters(&report.totals),
         figures: SessionFigures {
+            post_copy_pages: 0,
+            post_copy_wait_ms: 0,
             qemu_downtime_ms: report.qemu_downtime_ms.unwrap_or_default() as u32,
             blackout_ms: report.blackout.map_or(0, |b| b.as_millis() as u32),
         },
@@ -74,6 +76,7 @@ pub fn vm_report(vm: VmSummary, cpu_properties: &[String], copied_disk_bytes: u6
         migrating_devices: vm.migrating_devices,
         uuid: vm.uuid,
         moves_paused: vm.moves_paused,
+        post_copy: None,
     }
 }
 

@@ -95,5 +95,6 @@ pub fn vm_report(name: VmName, run_state: RunState) -> VmReport {
         migrating_devices: 0,
         uuid: None,
         moves_paused: false,
+        post_copy: None,
     }
 }

@@ -29,14 +29,20 @@ pub struct How {
     /// inventory, else brief.
     #[arg(long, value_parser = word::<Disruption>())]
     pub disruption: Option<Disruption>,
+    /// Instead of a rollback or a downtime without limit, run such a VM on its target before all
+    /// its pages are there; the death of either QEMU or host then loses it; default: from the
+    /// policies in the inventory, else false.
+    #[arg(long, value_name = "BOOL", conflicts_with = "verify")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub post_copy: Option<bool>,
 }
 
 impl How {
     /// As the model has it.
     pub fn options(self) -> AskedOptions {
-        let Self { dedup, compress, verify, max_downtime, disruption } = self;
+        let Self { dedup, compress, verify, max_downtime, disruption, post_copy } = self;
         let max_downtime_ms = max_downtime.map(|Millis(ms)| ms);
-        AskedOptions { dedup, compress, max_downtime_ms, verify, disruption }
+        AskedOptions { dedup, compress, max_downtime_ms, verify, disruption, post_copy }
     }
 }
 

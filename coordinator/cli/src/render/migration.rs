@@ -65,6 +65,7 @@ pub fn detail(one: &Migration, now_unix_ms: u64) -> String {
         ("pass", pass(one)),
         ("rate", rates(one)),
         ("downtime", expected_downtime(one)),
+        ("post-copy", post_copy(one).unwrap_or_default()),
         ("waits", one.wait_reason.as_ref().map(evacuation::wait).unwrap_or_default()),
         ("reason", one.reason.clone()),
     ]);
@@ -131,18 +132,25 @@ fn expected_downtime(one: &Migration) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
+/// What post-copy has cost, if it was used.
+fn post_copy(one: &Migration) -> Option<String> {
+    let (pages, waited) = (one.figures.post_copy_pages, millis(one.figures.post_copy_wait_ms));
+    (pages > 0).then(|| format!("{pages} pages, for which the guest waited {waited}"))
+}
+
 /// A move at its end.
 pub fn outcome(one: &Migration) -> String {
     let transfer = evacuation::transfer_of(&one.counters, std::slice::from_ref(one));
     match one.phase.0 {
         Some(Phase::Done) if one.end != Some(End::Ended) => format!(
-            "{}: VM {} moved from {} to {} in {}, downtime {}\n{transfer}",
+            "{}: VM {} moved from {} to {} in {}, downtime {}{}\n{transfer}",
             one.id,
             one.vm,
             one.source_host,
             one.target_host,
             evacuation::time(one),
             downtime(one.figures.blackout_ms),
+            post_copy(one).map(|cost| format!("; post-copy of {cost}")).unwrap_or_default(),
         ),
         _ => format!("{}: VM {} {}: {}", one.id, one.vm, evacuation::outcome_of(one), one.reason),
     }
@@ -174,7 +182,7 @@ pub fn forced(one: &Migration) -> String {
 pub fn cancelled(one: &Migration) -> String {
     let phase = one.phase;
     match one.phase.0 {
-        Some(Phase::Switching | Phase::Announcing) => {
+        Some(Phase::Switching | Phase::PostCopy | Phase::PostCopyPaused | Phase::Announcing) => {
             format!("{}: VM {} is {phase} and continues to {}", one.id, one.vm, one.target_host)
         }
         _ => format!("{}: VM {} {phase}", one.id, one.vm),

@@ -265,7 +265,7 @@ impl Site {
         say(self, "target running", to, Said::TargetRunning(id));
         let end = SessionEnd {
             counters: Counters { logical: GIB, wire: GIB / 2, ..Counters::default() },
-            figures: SessionFigures { qemu_downtime_ms: 20, blackout_ms: 30 },
+            figures: SessionFigures { qemu_downtime_ms: 20, blackout_ms: 30, ..Default::default() },
             ..SessionEnd::new(Outcome::Moved, "")
         };
         say(self, "end of a move", from, Said::Ended(id, end));
@@ -351,6 +351,7 @@ fn report(name: VmName, memory_bytes: u64) -> VmReport {
         copied_disk_bytes: 0,
         migrating_devices: 0,
         moves_paused: false,
+        post_copy: None,
         may_have_run: false,
         destroyed: false,
         powered_off: false,

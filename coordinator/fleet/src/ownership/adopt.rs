@@ -5,7 +5,7 @@ use rackferry_model::{
     control::{Order, VmReport},
 };
 
-use super::{Ownership, astray, forgotten, leftovers, reconcile, spec, unmanaged};
+use super::{Ownership, astray, forgotten, leftovers, post_copy, reconcile, spec, unmanaged};
 use crate::{
     records::{MigrationRecord, OwnerState, Stage, VmRecord, shorten},
     state::{Signal, State},
@@ -43,6 +43,7 @@ impl Ownership {
         // An agent that manages a VM is its owner, whoever else lists it.
         state.drop_managed(&vm.name);
         let moved_by = migration_of(state, host, vm);
+        post_copy::sweep(state, host, vm, moved_by.as_ref());
         match vm.run_state {
             // Its duty removes it.
             _ if state.store.is_fenced(host, &vm.name) => {}

@@ -8,7 +8,9 @@ use rackferry_model::{
     view::Card,
 };
 
-use super::{Ownership, attested, dead, installation, prepare, reconcile, unanswered, unmanaged};
+use super::{
+    Ownership, attested, dead, installation, post_copy, prepare, reconcile, unanswered, unmanaged,
+};
 use crate::{
     records::{HostRecord, Record},
     state::{Agent, Signal, State, Target},
@@ -152,6 +154,7 @@ impl Ownership {
             attested::hear_list(state, id, host, hello);
             attested::notice_restart(state, id, host);
             reconcile::reconcile(state, id);
+            post_copy::hear_list(state, id, host);
         }
         self.sweep(state, host, hello);
         state.unpublished.host(host);

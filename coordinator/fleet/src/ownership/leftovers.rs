@@ -23,7 +23,9 @@ pub(crate) fn is_superseded(state: &State, migration: &MigrationRecord, copy: &V
             Some(record) => dead::is_lost_with_its_host(state, record),
             None => state.store.lost(&migration.target, migration.generation),
         };
-    record.is_some_and(runs_elsewhere) || migration.has_moved() && !definition_lost
+    // A VM that was lost in post-copy has run on its target, too.
+    let has_run_there = migration.has_moved() || migration.result.pages.is_some();
+    record.is_some_and(runs_elsewhere) || has_run_there && !definition_lost
 }
 
 /// A migration has just ended that leaves nothing of its VM on a host: what the agent still

@@ -10,6 +10,7 @@ mod first_seen;
 mod forgotten;
 pub(crate) mod installation;
 pub(crate) mod leftovers;
+pub(crate) mod post_copy;
 pub(crate) mod prepare;
 pub(crate) mod racks;
 pub(crate) mod reconcile;

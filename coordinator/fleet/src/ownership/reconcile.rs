@@ -6,13 +6,13 @@ use rackferry_model::{
 };
 
 use super::{
-    astray,
+    astray, post_copy,
     table::{Passed, Verdict, decide},
     unanswered, unmanaged,
 };
 use crate::{
     limits::WAIT_LIMIT_NS,
-    records::{MigrationRecord, Moment, OwnerState, Stage, VmRecord},
+    records::{MigrationRecord, Moment, OwnerState, Pages, Stage, VmRecord},
     state::{Live, Session, Signal, Source, State, Target},
 };
 
@@ -205,6 +205,7 @@ fn settle(state: &mut State, id: MigrationId) {
     stand_stable(state, &migration, &migration.target.clone());
     state.store.change_vm(&migration.vm, |vm| vm.generation = migration.generation);
     state.store.change_migration(id, |record| record.stage = Stage::Settling);
+    post_copy::learn(state, id, Pages::Unknown);
     state.raise(Signal::Settled(Box::new(migration)));
     reconcile_settling(state, id);
 }
@@ -213,6 +214,9 @@ fn settle(state: &mut State, id: MigrationId) {
 /// the VM migrate again.
 fn reconcile_settling(state: &mut State, id: MigrationId) {
     let Some((migration, live)) = state.active(id) else { return };
+    if migration.awaits_pages() {
+        return post_copy::watch(state, id);
+    }
     let source = live.source;
     match source {
         Source::Moving => {}
@@ -257,7 +261,9 @@ fn awaits_target(state: &State, migration: &MigrationRecord) -> bool {
     let has_finished = live.arrived
         || matches!(live.target, Target::Gone | Target::Died)
         || state.listed_vm(&migration.target, &migration.vm).is_some_and(is_own);
+    let listed = state.listed_vm(&migration.target, &migration.vm);
     state.is_connected(&migration.target) && !has_finished
+        || listed.is_some_and(VmReport::lacks_pages)
 }
 
 fn lose(state: &mut State, id: MigrationId) {
@@ -358,6 +364,10 @@ pub(super) fn release(
     if resume && astray::alive_beside(state, &migration.vm, &[host]).is_some() {
         return;
     }
+    // Its agent would refuse.
+    if !resume && state.listed_vm(host, &migration.vm).is_some_and(VmReport::lends_pages) {
+        return;
+    }
     let vm = state.store.vm(&migration.vm);
     let generation = vm.map_or(migration.generation, |vm| vm.generation);
     let order = Order::ReleaseSource { migration: migration.id, generation, resume };
@@ -430,6 +440,9 @@ pub(super) fn give_up_silent(state: &mut State, id: MigrationId) {
             if let Some(passed) = passed(state, id) {
                 go_on_cancelling(state, id, passed);
             }
+        }
+        Stage::Settling if migration.awaits_pages() && !planted!(state, PostCopyTimesOut) => {
+            post_copy::watch(state, id);
         }
         // What is left of its source is removed whenever that answers.
         Stage::Settling

@@ -6,11 +6,11 @@ use rackferry_model::{
 };
 
 use super::{
-    astray,
+    astray, post_copy,
     reconcile::{self, ends_by_report},
 };
 use crate::{
-    records::{MigrationRecord, OwnerState, Stage},
+    records::{MigrationRecord, OwnerState, Pages, Stage},
     state::{Session, Signal, Source, State, Target},
 };
 
@@ -36,7 +36,7 @@ pub(crate) fn target_ready(state: &mut State, host: &HostName, id: MigrationId) 
 
 pub(crate) fn progressed(state: &mut State, host: &HostName, id: MigrationId, progress: Progress) {
     let Some(migration) = as_source(state, host, id) else { return };
-    if !matches!(migration.stage, Stage::Started { .. }) {
+    if !matches!(migration.stage, Stage::Started { .. }) && !migration.awaits_pages() {
         return;
     }
     let Some(live) = state.live.get_mut(&id) else { return };
@@ -50,7 +50,7 @@ pub(crate) fn progressed(state: &mut State, host: &HostName, id: MigrationId, pr
     if activity != progress.activity {
         state.raise(Signal::ActivityChanged);
     }
-    if progress.activity == Activity::Switching {
+    if progress.activity == Activity::Switching && !migration.awaits_pages() {
         state.raise(Signal::Switching(id));
     }
     state.touch(id);
@@ -249,6 +249,9 @@ fn source_ended(
         Outcome::RolledBack => Source::Runs,
         Outcome::Stopped => Source::Stopped,
     };
+    if outcome == Outcome::Moved {
+        post_copy::learn(state, id, Pages::Complete);
+    }
     let copy = state.listed_vm(&migration.source, &migration.vm);
     if outcome == Outcome::Moved && copy.is_some_and(|copy| !ends_by_report(copy)) {
         // The copy is released before the source says so: its memory takes the next VM, or the same

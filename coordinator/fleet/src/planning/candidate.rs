@@ -38,6 +38,8 @@ pub struct Candidate {
     pub copied_disk_bytes: u64,
     /// The group that is suspended when it moves.
     pub suspend_group: Option<String>,
+    /// Its policies allow post-copy.
+    pub post_copy: bool,
     /// Why that cannot be done now.
     pub group_obstacle: Option<String>,
     /// Another copy of it runs, or may: its agent, which knows only one, cannot give advice.
@@ -131,6 +133,7 @@ pub(crate) fn candidate(state: &State, name: &VmName) -> Option<Candidate> {
         spec_toml: listed.map(|vm| spec::spec_for_target(state, vm)).unwrap_or_default(),
         copied_disk_bytes: survey::disk_bytes(state, vm),
         suspend_group: groups::suspend_group_of(state, name).cloned(),
+        post_copy: super::policy::allows_post_copy(state, name),
         group_obstacle: groups::group_obstacle(state, name),
     })
 }

@@ -66,6 +66,9 @@ fn why_immovable(state: &State, name: &VmName) -> Result<Option<&'static str>, R
     let Some(listed) = state.listed_vm(&vm.owner, name) else {
         return Ok(Some(DEAD));
     };
+    if listed.lacks_pages() {
+        return Ok(Some("its post-copy is not complete"));
+    }
     // A paused VM gets no last checkpoint.
     let leaves = can_leave(listed) && !state.store.is_protected(name);
     let run_state = if leaves { RunState::Running } else { listed.run_state };

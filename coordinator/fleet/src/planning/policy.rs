@@ -4,6 +4,7 @@ use rackferry_model::{AskedOptions, MoveOptions, VmName};
 
 use super::survey::Leaving;
 use crate::{
+    groups,
     records::{MovePolicy, USUAL_PRIORITY},
     state::State,
 };
@@ -33,9 +34,21 @@ pub(super) fn manner(state: &State, vm: &VmName, asked: AskedOptions) -> Manner 
     let policies: Vec<&MovePolicy> = known.filter(|policy| policy.vms.contains(vm)).collect();
     let max_downtime_ms = policies.iter().find_map(|policy| policy.max_downtime_ms);
     let disruption = policies.iter().find_map(|policy| policy.disruption);
+    // A group stays suspended until its VMs run, and their devices need all their pages.
+    let post_copy = asked.post_copy.unwrap_or_else(|| allows_post_copy(state, vm))
+        && groups::suspend_group_of(state, vm).is_none()
+        && !state.store.is_managed(vm);
+    let asked = AskedOptions { post_copy: Some(post_copy), ..asked };
     Manner {
         policies: policies.iter().map(|policy| policy.name.clone()).collect(),
         priority: state.topology().map_or(USUAL_PRIORITY, |it| it.priority_of(vm)),
         options: asked.or(max_downtime_ms, disruption),
     }
+}
+
+/// Whether the policies allow post-copy for a VM.
+pub(super) fn allows_post_copy(state: &State, vm: &VmName) -> bool {
+    let known = state.topology().into_iter().flat_map(|known| &known.policies);
+    let mut policies = known.filter(|policy| policy.vms.contains(vm));
+    policies.find_map(|policy| policy.post_copy) == Some(true)
 }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     hosts::{cordoned, places},
     ownership::{installation, unmanaged},
-    records::{EvacuationRecord, MigrationRecord, OwnerState, Remains, Stage, StayingVm},
+    records::{EvacuationRecord, MigrationRecord, OwnerState, Pages, Remains, Stage, StayingVm},
     state::State,
     view::{
         unrecorded::{self, Stranger},
@@ -232,6 +232,9 @@ fn is_on(state: &State, host: &HostName, vm: &VmReport) -> Option<String> {
         vm.is_domain() && vm.migration.is_some() && !unrecorded::takes_part(state, host, &vm.name);
     let why = match vm.run_state {
         RunState::Unknown => "its QEMU does not answer",
+        RunState::MovedOut if vm.lends_pages() && !has_all_pages(state, vm) => {
+            return Some("its target may still need its pages".to_owned());
+        }
         _ if is_left && !is_owner => {
             return Some("a migration has left its definition here".to_owned());
         }
@@ -250,6 +253,12 @@ fn is_on(state: &State, host: &HostName, vm: &VmReport) -> Option<String> {
     };
     let migration = state.move_of(&vm.name);
     Some(migration.map_or_else(|| why.to_owned(), |id| format!("it takes part in {id}")))
+}
+
+/// The target of this copy is complete; the source's list may be older.
+fn has_all_pages(state: &State, copy: &VmReport) -> bool {
+    let migration = copy.migration.and_then(|id| state.store.migration(id));
+    migration.is_some_and(|one| one.result.pages == Some(Pages::Complete))
 }
 
 /// The list is older than the end of the move that took the VM away.

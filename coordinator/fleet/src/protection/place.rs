@@ -38,6 +38,9 @@ pub(super) fn protectable<'a>(state: &'a State, name: &VmName) -> Result<&'a VmR
     }
     let listed = state.listed_vm(&vm.owner, name).filter(|it| it.run_state == RunState::Running);
     let listed = listed.ok_or("it is not running; start or resume it")?;
+    if listed.lacks_pages() {
+        return Err("its post-copy is not complete".into());
+    }
     if !listed.devices.is_empty() {
         return Err("checkpoints do not cover the devices of its host".into());
     }

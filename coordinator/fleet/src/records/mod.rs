@@ -35,7 +35,7 @@ pub use protection::{
 pub use recent::{RecentMove, RecentRecord};
 pub use record::{
     Change, EvacuationRecord, ExpelledRecord, InventoryRecord, JobStage, Key, LimitRecord,
-    MigrationRecord, MigrationResult, Numbers, OwnerState, PlannedFigures, Record, Stage,
+    MigrationRecord, MigrationResult, Numbers, OwnerState, Pages, PlannedFigures, Record, Stage,
     TokenRecord, VmRecord,
 };
 pub use recovery::{Recovery, RecoveryStage, Restart, SavedDefinition};

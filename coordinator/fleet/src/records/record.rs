@@ -386,6 +386,18 @@ pub struct MigrationResult {
     pub source_digest: String,
     /// Digest of the whole guest memory at the target (verify mode).
     pub target_digest: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pages: Option<Pages>,
+}
+
+/// What is known of the memory of a VM that has run on its target, if post-copy was allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Pages {
+    /// Some may be missing.
+    Unknown,
+    /// The target has reported that some are missing.
+    Missing,
+    Complete,
 }
 
 /// Racks or hosts being emptied.
@@ -551,6 +563,12 @@ impl MigrationRecord {
     /// An agent or a manager was told of it, and ownership is not yet stable.
     pub const fn is_ordered(&self) -> bool {
         matches!(self.stage, Stage::Preparing { .. } | Stage::Started { .. } | Stage::Managed(_))
+    }
+
+    /// The VM runs on its target, and may still need pages of its source.
+    pub const fn awaits_pages(&self) -> bool {
+        matches!(self.stage, Stage::Settling)
+            && matches!(self.result.pages, Some(Pages::Unknown | Pages::Missing))
     }
 
     /// Its target has reported that the VM runs there.

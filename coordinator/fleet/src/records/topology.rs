@@ -195,6 +195,8 @@ pub struct MovePolicy {
     pub max_downtime_ms: Option<u32>,
     /// What a VM that does not converge may be subjected to.
     pub disruption: Option<Disruption>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub post_copy: Option<bool>,
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use rackferry_model::{Action, HostName, protection::RestartState};
 use super::{RecoveryAnswer, change, of};
 use crate::{
     hosts::{cordoned, places},
-    ownership::dead,
+    ownership::{dead, post_copy},
     protection::kept,
     records::{
         HostRecord, KeptCopy, MINUTE_NS, Moment, OwnerState, Recovery, RecoveryStage, Restart,
@@ -159,6 +159,8 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
     };
     let is_due = |host: &&HostRecord| {
         is_past(*outage)
+// It may only be cut off, and has part of the memory of a VM that runs elsewhere.
+&& !post_copy::is_lender(state, &host.name)
             && state.silent_for(&host.name) > Some(limits.after_ns)
             && running(state, &host.name).any(gains)
             && host.recovery.as_ref().is_none_or(|it| it.is_over() && is_past(it.since))

@@ -360,7 +360,10 @@ impl Scheduling {
                     .live
                     .get(&id)
                     .is_some_and(|live| live.session != Session::Ended && live.told.is_some());
-            if is_carried || matches!(migration.stage, Stage::Started { .. }) {
+            if is_carried
+                || migration.awaits_pages()
+                || matches!(migration.stage, Stage::Started { .. })
+            {
                 let racks = (state.rack_of(&migration.source), state.rack_of(&migration.target));
                 let evacuation = migration.evacuation;
                 self.learn_route(state, &racks.0, &racks.1);
@@ -419,13 +422,14 @@ impl Scheduling {
 
     /// The most a source has a use for, if it is known to need less than its share. Not while it
     /// switches or wants to: its VM would be stopped for longer than was forecast. Nor while its
-    /// group is suspended.
+    /// group is suspended, or its guest waits for pages.
     fn use_of(&self, state: &State, id: MigrationId, fair: u64) -> Option<u64> {
         let live = state.live.get(&id)?;
         let told = live.told?;
         let rate = told.rate?;
         let switching = self.slots.holds(id) || self.slots.waiting().any(|waiting| waiting == id);
         if switching
+            || state.store.migration(id).is_some_and(MigrationRecord::awaits_pages)
             || moves::keeps_suspended(state, id)
             || live.progress.activity != Activity::Copying
         {
@@ -466,7 +470,9 @@ fn budget(state: &State, owner: Owner, link: &LinkName) -> Option<u64> {
 /// for ever.
 fn crossing_links(state: &State) -> impl Iterator<Item = &MigrationRecord> {
     let begun = state.store.index().begun().filter_map(|id| state.store.migration(id));
-    begun.filter(|one| one.is_ordered() && !state.is_written_off(&one.source))
+    begun.filter(|one| {
+        (one.is_ordered() || one.awaits_pages()) && !state.is_written_off(&one.source)
+    })
 }
 
 /// The shut-off domains whose disks are being sent.

@@ -46,6 +46,10 @@ pub(crate) struct Live {
     /// Since then the VM has moved and its old copy is gone, but the last message of an agent is
     /// missing.
     pub(crate) awaits_last_message: Option<Moment>,
+    /// Its post-copy is known to be paused.
+    pub(crate) post_copy_paused: bool,
+    /// Since then its target has waited for pages of a source that is gone.
+    pub(crate) starving: Option<Moment>,
 }
 
 /// Why a manager has not moved a VM.

@@ -7,7 +7,7 @@ use rackferry_model::{
 
 use super::{
     advice::{self, Kind},
-    protections,
+    post_copy, protections,
     reserve::Rehearsal,
     unrecorded,
     views::{self, Listed, MigrationView},
@@ -77,7 +77,10 @@ pub(super) fn problems_of_agent<'a>(
         let cause = format!("its agent is {}, the coordinator {version}", agent.version);
         about(ProblemCode::AgentVersion, host, cause, advice::other_version(host))
     });
-    let of_vm = |vm: &VmReport| [copy_problem(state, host, vm), spec_problem(state, host, vm)];
+    let of_vm = |vm: &VmReport| {
+        let of_copy = if vm.post_copy.is_some() { post_copy::unrecorded } else { copy_problem };
+        [of_copy(state, host, vm), spec_problem(state, host, vm)]
+    };
     let strangers = unrecorded::stranger_problems(state, host, agent);
     let strangers = strangers.into_iter().chain(protections::unmanaged(state, host, agent));
     let listed = agent.vms.values().flat_map(of_vm).flatten();
@@ -177,6 +180,10 @@ fn uncertain(state: &State) -> Vec<Problem> {
                     advice::start_agent(source) + "; do not start the VM by hand"
                 },
             ),
+            Phase::PostCopyPaused => {
+                let (cause, fix) = post_copy::paused(state, view.record);
+                (ProblemCode::Halted, cause, fix)
+            }
             Phase::PausedRecoverable if state.is_connected(target) => (
                 ProblemCode::Halted,
                 format!("{id}: it is paused, and its QEMU on {target} does not answer"),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rackferry_model::{
     BootId, Condition, Connection, Counters, DedupDomain, End, EvacuationId, EvacuationState,
-    Generation, HostId, HostName, Installation, MigrationId, Phase, RackName, RunState, VmName,
-    WaitCode,
+    Generation, HostId, HostName, Installation, MigrationId, Phase, PostCopyPart, RackName,
+    RunState, VmName, WaitCode,
     control::{Activity, Progress},
     label::Labels,
     view::{Card, Cordon, Totals},
@@ -13,7 +13,7 @@ use rackferry_model::{
 
 use crate::{
     hosts::capacity,
-    ownership::{dead, unanswered},
+    ownership::{dead, post_copy, unanswered},
     records::{EvacuationRecord, HostRecord, MigrationRecord, Moment, OwnerState, Stage},
     state::{Session, Source, State, Target, Wait},
 };
@@ -167,7 +167,7 @@ fn counted(state: &State, record: &MigrationRecord, wait: Wait) -> Wait {
 
 /// A move under way waits for a silent agent.
 fn silence(state: &State, record: &MigrationRecord) -> Option<Wait> {
-    if !record.is_ordered() || record.managed.is_some() {
+    if !(record.is_ordered() || record.awaits_pages()) || record.managed.is_some() {
         return None;
     }
     if !state.is_connected(&record.source) {
@@ -191,10 +191,14 @@ fn phase(state: &State, record: &MigrationRecord) -> Phase {
     let standing = state.store.vm(&record.vm).map(|vm| vm.standing);
     match (&record.stage, standing) {
         (Stage::Queued, _) => Phase::Queued,
+        _ if record.awaits_pages() => post_copy::phase(state, record),
         (Stage::Settling | Stage::Ended { .. }, _) => Phase::Announcing,
         (_, Some(OwnerState::Committed { source_stopped: true, .. })) => {
             let away = live.target == Target::Unknown && !state.is_connected(&record.target);
-            if away || unanswered::is_unanswered(state, &record.target, &record.vm) {
+            let listed = state.listed_vm(&record.target, &record.vm);
+            if listed.is_some_and(|copy| copy.post_copy == Some(PostCopyPart::Waits)) {
+                Phase::PostCopyPaused
+            } else if away || unanswered::is_unanswered(state, &record.target, &record.vm) {
                 Phase::PausedRecoverable
             } else {
                 Phase::Switching
@@ -357,14 +361,16 @@ fn count(totals: &mut Totals, view: &MigrationView<'_>) {
         Phase::Preparing | Phase::Copying | Phase::Verifying | Phase::Cancelling => {
             &mut totals.copying
         }
-        Phase::Switching | Phase::Announcing => &mut totals.switching,
+        Phase::Switching | Phase::PostCopy | Phase::Announcing => &mut totals.switching,
         Phase::Done if !view.record.has_moved() => &mut totals.ended,
         Phase::Done => {
             totals.memory_done_bytes += view.record.memory_bytes;
             &mut totals.done
         }
         Phase::RolledBack => &mut totals.failed,
-        Phase::Failed | Phase::PausedRecoverable | Phase::OwnerUnknown => &mut totals.uncertain,
+        Phase::Failed | Phase::PausedRecoverable | Phase::OwnerUnknown | Phase::PostCopyPaused => {
+            &mut totals.uncertain
+        }
     };
     *of_its_kind += 1;
 }

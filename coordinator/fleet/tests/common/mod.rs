@@ -323,6 +323,7 @@ pub fn vm(name: &str, run_state: RunState) -> VmReport {
         copied_disk_bytes: 0,
         migrating_devices: 0,
         moves_paused: false,
+        post_copy: None,
         may_have_run: false,
         destroyed: false,
         powered_off: false,
@@ -343,7 +344,7 @@ pub fn moving(name: &str, run_state: RunState, migration: u64) -> VmReport {
 pub fn ended(outcome: Outcome) -> SessionEnd {
     SessionEnd {
         counters: Counters { logical: 100 * MIB, wire: MIB, ..Counters::default() },
-        figures: SessionFigures { qemu_downtime_ms: 20, blackout_ms: 30 },
+        figures: SessionFigures { qemu_downtime_ms: 20, blackout_ms: 30, ..Default::default() },
         ..SessionEnd::new(outcome, "")
     }
 }

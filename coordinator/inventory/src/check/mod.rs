@@ -303,13 +303,6 @@ impl Check {
             }
             read
         });
-        if let Some(post_copy) = policy.post_copy.as_ref().filter(|wanted| wanted.value) {
-            let what = format!(
-                "policy {} asks for post-copy, which is not supported: its VMs move by pre-copy",
-                policy.name.value
-            );
-            self.warnings.push(Mistake::of(post_copy, what, "remove post_copy"));
-        }
         let priority = policy.priority.as_ref();
         let protect = policy.protect.as_ref().map(|text| self.protect(text));
         let read = Policy {
@@ -318,6 +311,7 @@ impl Check {
             max_downtime_ms: self.read_some(policy.max_downtime.as_ref(), unit::duration_ms),
             priority: priority.map(|number| self.within(number, 0, 100, "priority") as u8),
             disruption,
+            post_copy: policy.post_copy,
             protect,
             budget_percent: policy
                 .budget

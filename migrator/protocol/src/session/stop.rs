@@ -156,6 +156,12 @@ impl Stop {
         self.convergence.force_switchover()
     }
 
+    /// Whether post-copy begins, in place of the latest verdict: pre-copy would give up, or stop the VM
+    /// without a limit. If the target refuses, later looks come to that verdict again.
+    pub fn turns_to_post_copy(&mut self) -> bool {
+        std::mem::take(&mut self.gave_up) || self.limit_ms() == UNBOUNDED_MS
+    }
+
     /// How long the VM may be stopped now, milliseconds; [`UNBOUNDED_MS`]: as long as it takes.
     pub fn limit_ms(&self) -> u32 {
         self.convergence.limit_ms()

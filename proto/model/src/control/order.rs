@@ -62,6 +62,10 @@ pub enum Order {
         /// Run it again.
         resume: bool,
     },
+    /// The target of a post-copy needs no more pages.
+    EndLoan(MigrationId),
+    /// The pages that a target lacks will never come: kill its QEMU, unless it has them all.
+    AbandonTarget(MigrationId, Generation),
     /// Pass this on to a guest of a group.
     Guest(GuestOrder),
     /// The VM's group is suspended: its devices may be detached, and it may move.

@@ -7,7 +7,10 @@ use super::{GuestReport, Progress, SessionEnd, SpecText};
 use crate::carrier::CarrierReport;
 use crate::protection::ReplicaReport;
 use crate::view::Card;
-use crate::{BootId, Generation, HostName, Installation, MigrationId, RackName, RunState, VmName};
+use crate::{
+    BootId, Generation, HostName, Installation, MigrationId, PostCopyPart, RackName, RunState,
+    VmName,
+};
 
 /// An agent introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,9 +73,20 @@ pub struct VmReport {
     pub uuid: Option<String>,
     /// The VM is paused, and can move so.
     pub moves_paused: bool,
+    pub post_copy: Option<PostCopyPart>,
 }
 
 impl VmReport {
+    /// It has arrived by post-copy, and is not complete yet.
+    pub fn lacks_pages(&self) -> bool {
+        self.post_copy.is_some_and(PostCopyPart::lacks_pages)
+    }
+
+    /// Its target may still need its pages.
+    pub fn lends_pages(&self) -> bool {
+        self.post_copy == Some(PostCopyPart::Lends)
+    }
+
     /// Whether it is a domain of libvirt: its host can start it by its definition, without an
     /// order.
     pub fn is_domain(&self) -> bool {

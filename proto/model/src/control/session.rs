@@ -96,4 +96,10 @@ pub struct SessionFigures {
     pub qemu_downtime_ms: u32,
     /// From the stop at the source until the target answers that the VM runs.
     pub blackout_ms: u32,
+    /// Pages that were left to post-copy.
+    #[serde(skip_serializing_if = "crate::options::is_default")]
+    pub post_copy_pages: u64,
+    /// How long the guest has waited for them, in all.
+    #[serde(skip_serializing_if = "crate::options::is_default")]
+    pub post_copy_wait_ms: u64,
 }

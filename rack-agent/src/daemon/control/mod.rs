@@ -209,6 +209,8 @@ pub fn name_of(order: &Down) -> &'static str {
         Down::ForceSwitchover(_) => "force switchover",
         Down::ForgetVm(_) => "forget VM",
         Down::KeepDead(_) => "keep dead VM",
+        Down::EndLoan(_) => "end loan",
+        Down::AbandonTarget(_) => "abandon target",
         Down::Expelled(_) => "expelled certificates",
         Down::Coordinators(_) => "coordinators",
         Down::CheckSource(_) => "check source",

@@ -423,7 +423,7 @@ impl Vm {
         let state = if self.is_dead() { VmState::Dead } else { self.known.lock().last() };
         let name = self.name().to_owned();
         let standing = self.status().standing;
-        Facts { name, standing, state, may_have_run: self.may_have_run() }
+        Facts { name, standing, state, may_have_run: self.may_have_run(), post_copy: None }
     }
 
     /// Notes what a session or an act knows of its QEMU, which may not answer any more.

@@ -69,6 +69,7 @@ impl Supervisor {
                 vm.doubt(false);
                 vm.give_settings_back().await;
             }
+            Step::EndLoan | Step::Crash => {}
             Step::Announce => {
                 if let Err(error) = vm.driver.announce().await {
                     warn!(vm = vm.name(), %error, "its addresses are not announced");

@@ -12,7 +12,13 @@ use crate::vm::{Supervisor, VmError, VmState, VmSummary};
 pub(crate) fn facts(left: &VmSummary) -> Facts {
     let name = left.name.clone();
     let standing = left.standing;
-    Facts { name, standing, state: left.run_state, may_have_run: left.may_have_run }
+    Facts {
+        name,
+        standing,
+        state: left.run_state,
+        may_have_run: left.may_have_run,
+        post_copy: None,
+    }
 }
 
 impl Supervisor {
@@ -71,7 +77,7 @@ impl Supervisor {
                 self.forget(&left.name).await
             }
             Step::Write(writing) => self.write_left(&left.name, writing).await,
-            Step::Announce => Ok(()),
+            Step::Announce | Step::EndLoan | Step::Crash => Ok(()),
             Step::Cont => Err(VmError::Unknown { name: left.name.clone() }),
         }
     }

@@ -37,7 +37,13 @@ mod tests {
 
     fn wants(standing: LocalRole, state: VmState) -> Result<bool, VmError> {
         let may_have_run = standing.may_have_run(true);
-        wants_cont(&Facts { name: "web".to_owned(), standing, state, may_have_run })
+        wants_cont(&Facts {
+            name: "web".to_owned(),
+            standing,
+            state,
+            may_have_run,
+            post_copy: None,
+        })
     }
 
     #[test]

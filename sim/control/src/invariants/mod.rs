@@ -295,6 +295,8 @@ fn order_name(order: &Order) -> &'static str {
         Order::Welcome(_) => "Welcome",
         Order::ForgetVm(_) => "ForgetVm",
         Order::KeepDead(..) => "KeepDead",
+        Order::EndLoan(_) => "EndLoan",
+        Order::AbandonTarget(..) => "AbandonTarget",
         Order::RackView { .. } => "RackView",
         Order::PrepareTarget { .. } => "PrepareTarget",
         Order::StartSource { .. } => "StartSource",

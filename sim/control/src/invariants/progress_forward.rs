@@ -39,12 +39,13 @@ fn rank(phase: Phase) -> Option<u32> {
         Phase::Copying => Some(2),
         Phase::Verifying => Some(3),
         Phase::Switching => Some(4),
-        Phase::Announcing => Some(5),
+        Phase::PostCopy | Phase::Announcing => Some(5),
         Phase::Done => Some(6),
         Phase::Cancelling
         | Phase::RolledBack
         | Phase::Failed
         | Phase::PausedRecoverable
+        | Phase::PostCopyPaused
         | Phase::OwnerUnknown => None,
     }
 }

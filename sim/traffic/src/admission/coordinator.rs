@@ -328,6 +328,7 @@ fn report(name: VmName, memory_bytes: u64) -> VmReport {
         copied_disk_bytes: 0,
         migrating_devices: 0,
         moves_paused: false,
+        post_copy: None,
         may_have_run: false,
         destroyed: false,
         powered_off: false,
