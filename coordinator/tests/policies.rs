@@ -75,11 +75,22 @@ async fn an_option_of_the_command_wins() {
 }
 
 #[tokio::test]
-async fn an_inventory_that_asks_for_post_copy_is_imported() {
+async fn a_policy_allows_post_copy_and_a_plan_says_that_old_agents_have_none() {
     let dir = tempfile::tempdir().unwrap();
-    let coordinator = Coordinator::start(dir.path(), free_port()).await;
-    let text = INVENTORY.replace("priority: 10", "post_copy: true");
+    let (coordinator, [_source, mut target]) = site(&dir).await;
+    let text = INVENTORY.replace("disruption: none", "post_copy: true");
     import(&coordinator, &text).await.unwrap();
+    let mut client = EvacuationServiceClient::new(coordinator.channel().await);
+    for (post_copy, warns) in [(None, true), (Some(false), false)] {
+        let options = Some(MigrationOptions { post_copy, ..Default::default() });
+        let ask = CreateEvacuationRequest { validate_only: true, options, ..request("p") };
+        let plan = format!("{:?}", client.create_evacuation(ask).await.unwrap());
+        assert_eq!(plan.contains("post-copy is not available: an agent is too old"), warns);
+    }
+    create(&coordinator, request("r")).await;
+    for post_copy in [Some(true), None] {
+        assert_eq!(prepared(&mut target).await.options.unwrap().post_copy, post_copy);
+    }
 }
 
 #[tokio::test]

@@ -125,5 +125,5 @@ pub use rackferry_model::{
     Condition, Connection, CopyRole, Counters, Crossing, Dedup, Disruption, End, EvacuationId,
     EvacuationOptions, EvacuationState, EventId, EventOutcome, Generation, HostId, HostName,
     Installation, LinkLimit, LinkName, MigrationId, MoveOptions, MoveOutcome, OnFailure, Outcome,
-    Phase, ProblemCode, RackName, RejectionReason, RunState, VmName, WaitCode,
+    Phase, PostCopyPart, ProblemCode, RackName, RejectionReason, RunState, VmName, WaitCode,
 };

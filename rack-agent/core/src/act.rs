@@ -188,9 +188,7 @@ impl Act {
             What::EndLoan => Ok(vec![Step::EndLoan]),
             // The last pages may have come since the report that led to the order.
             What::Abandon(_) => Ok(Vec::from_iter(lacks_pages.then_some(Step::Crash))),
-            What::TakeBack(_) if lends && !planted!(RunsAndLends) => {
-                Ok([vec![Step::EndLoan], self.steps(vm)?].concat())
-            }
+            What::TakeBack(_) if lends => Ok([vec![Step::EndLoan], self.steps(vm)?].concat()),
             _ => self.steps(vm),
         }
     }

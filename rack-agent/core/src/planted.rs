@@ -55,8 +55,6 @@ pub enum PlantedBug {
     SwapUnmarked,
     /// A VM boots from shared images that a backup can still replace.
     CopyNotRevoked,
-    /// A source that is resumed still serves its pages.
-    RunsAndLends,
 }
 
 thread_local! {

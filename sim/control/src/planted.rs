@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 83] = [
+const BUGS: [(Bug, u64); 86] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -68,6 +68,9 @@ const BUGS: [(Bug, u64); 83] = [
     (Bug::InAgent(Agent::DestroyUndefines), 23),
     (Bug::InFleet(Fleet::LostSourceKept), 119),
     (Bug::InFleet(Fleet::StrangersOverlooked), 2007),
+    (Bug::InFleet(Fleet::PauseIsEnd), 0),
+    (Bug::InFleet(Fleet::SilentLenderIsGone), 0),
+    (Bug::InFleet(Fleet::PostCopyTimesOut), 0),
     (Bug::InFleet(Fleet::StandbyTrustsSilence), 21),
     (Bug::InFleet(Fleet::DeviceTrustsSilence), 3),
     (Bug::InFleet(Fleet::RollbackSkipped), 111),

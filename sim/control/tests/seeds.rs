@@ -66,9 +66,16 @@ fn worlds_reach_every_phase() {
     assert!(sum.commits > 100 && sum.moved > 100, "{sum}");
     assert!(sum.aborts > 0 && sum.refused > 0 && sum.rolled_back > 0, "{sum}");
     assert!(sum.elections > 200 && sum.deposed > 0, "{sum}");
-    for phase in
-        ["suspend", "reopen", "awaiting slot", "switching", "committing", "stopping", "handed over"]
-    {
+    for phase in [
+        "suspend",
+        "reopen",
+        "awaiting slot",
+        "switching",
+        "committing",
+        "stopping",
+        "handed over",
+        "post-copy",
+    ] {
         assert!(sum.phases.get(phase).is_some_and(|count| *count > 20), "{phase}: {sum}");
     }
 }

@@ -169,7 +169,7 @@ pub enum Command {
     /// Complete a migration whatever the VM's downtime.
     ///
     /// The VM is paused as soon as all its memory has been copied once; what has changed since
-    /// follows during the downtime.
+    /// follows during the downtime, or by post-copy if the migration allows that.
     ForceSwitchover(ForceSwitchover),
     /// Pause an evacuation: running migrations finish, no new ones start.
     Pause(Evacuation),

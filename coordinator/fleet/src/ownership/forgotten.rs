@@ -35,8 +35,10 @@ pub(super) fn sweep_forgotten(state: &mut State, host: &HostName, vm: &VmReport)
         state.tell(host, Order::DiscardTarget(id, "it is over".to_owned()));
     }
     // Stopped memory is of no use any more once the VM runs where it belongs.
-    let outrun =
-        stable && vm.run_state == RunState::MovedOut && adopt::runs_at_owner(state, &vm.name);
+    let outrun = stable
+        && vm.run_state == RunState::MovedOut
+        && !vm.lends_pages()
+        && adopt::runs_at_owner(state, &vm.name);
     // Until then a dead domain may have the only definition.
     let is_dead = vm.run_state == RunState::Dead;
     if !owns && (outrun || is_dead && (!vm.is_domain() || adopt::runs_at_owner(state, &vm.name))) {

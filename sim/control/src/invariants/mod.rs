@@ -15,6 +15,7 @@ mod links_kept;
 mod no_vm_lost;
 mod nothing_left;
 mod one_running_copy;
+pub(crate) mod pages_kept;
 mod progress_forward;
 mod retries_wait;
 mod specs_registered;
@@ -214,7 +215,7 @@ enum When {
 }
 
 /// All of them.
-const INVARIANTS: [(&str, When); 26] = [
+const INVARIANTS: [(&str, When); 28] = [
     ("one running copy", When::Always(one_running_copy::check)),
     ("gone is gone", When::Always(gone_is_gone::check)),
     ("no VM lost", When::Always(no_vm_lost::check)),
@@ -239,6 +240,8 @@ const INVARIANTS: [(&str, When); 26] = [
     ("limits kept", When::Decided(limits_kept::check)),
     ("told by the log", When::Leaving(told_by_the_log::leaves)),
     ("progress goes forward", When::Shown(progress_forward::check)),
+    ("pages kept", When::Changed(|world, change| pages_kept::ends(world, change))),
+    ("pages kept", When::AtRest(pages_kept::at_rest)),
     ("intents reached", When::AtRest(intents_reached::check)),
     ("nothing left over", When::AtRest(nothing_left::check)),
     ("definitions kept", When::AtRest(definitions_kept::at_rest)),

@@ -189,7 +189,8 @@ impl World {
             _ => Disruption::Allow,
         };
         let disruption = Some(disruption);
-        AskedOptions { verify: self.plan.verify, disruption, ..AskedOptions::default() }
+        let post_copy = self.plan.post_copy.then_some(true);
+        AskedOptions { verify: self.plan.verify, disruption, post_copy, ..AskedOptions::default() }
     }
 
     /// Empties one of the two racks into the other.

@@ -1,0 +1,106 @@
+//! Migrations whose VM runs on its target before all its pages are there.
+
+use crate::common::{Desk, M1, SECOND, ended, moving, request, running, two_hosts, vm};
+use rackferry_fleet::PostCopyPart::{self, Lends, Pulls, Waits};
+use rackferry_fleet::{
+    Connection, EvacuationId, EvacuationState, Event, Order, Outcome, Phase, RunState, Said,
+    VmReport,
+};
+
+fn lender() -> Vec<VmReport> {
+    vec![VmReport { post_copy: Some(Lends), ..moving("web", RunState::MovedOut, 1) }]
+}
+
+fn arrived(run_state: RunState, post_copy: Option<PostCopyPart>) -> Vec<VmReport> {
+    vec![VmReport { post_copy, may_have_run: true, ..vm("web", run_state) }]
+}
+
+fn pulling() -> (Desk, Connection, Connection) {
+    let (mut desk, a, b) = two_hosts(running(&["web"]));
+    let mut asked = request("a", "b");
+    asked.options.post_copy = Some(true);
+    desk.try_evacuate(&asked).expect("it is possible");
+    desk.say(b, Said::TargetReady(M1));
+    desk.report(b, vec![moving("web", RunState::Incoming, 1)]);
+    desk.request_commit(a, M1);
+    desk.say(a, Said::SourceStopped(M1));
+    desk.told();
+    // The list before says nothing of missing pages.
+    desk.say(b, Said::TargetRunning(M1));
+    desk.report(a, lender());
+    desk.report(b, arrived(RunState::Running, Some(Pulls)));
+    assert_eq!((desk.phase(1), desk.move_orders()), (Phase::PostCopy, vec![]));
+    (desk, a, b)
+}
+
+fn is_released(desk: &mut Desk, a: Connection) {
+    desk.report(a, lender());
+    assert_eq!(desk.move_orders(), [Order::EndLoan(M1)]);
+    desk.report(a, vec![moving("web", RunState::MovedOut, 1)]);
+    let told = desk.move_orders();
+    assert!(matches!(told[..], [Order::ReleaseSource { resume: false, .. }, ..]), "{told:?}");
+}
+
+#[test]
+fn silence_a_cancel_and_a_new_leader_only_pause_it() {
+    let (mut desk, a, b) = pulling();
+    desk.handle(Event::Disconnected(a));
+    desk.cancel(EvacuationId(1));
+    for _ in 0..2 {
+        desk.report(b, arrived(RunState::Running, Some(Waits)));
+        desk.pass(7200 * SECOND);
+    }
+    assert_eq!((desk.phase(1), desk.move_orders()), (Phase::PostCopyPaused, vec![]));
+    desk.restart();
+    let a = desk.connect("a1", "a", "again", lender());
+    desk.pass(7200 * SECOND);
+    assert_eq!((desk.phase(1), desk.move_orders()), (Phase::PostCopyPaused, vec![]));
+    desk.connect("b1", "b", "again", arrived(RunState::Running, None));
+    is_released(&mut desk, a);
+}
+
+#[test]
+fn it_is_done_when_both_agents_have_reported_the_last_page() {
+    let (mut desk, a, b) = pulling();
+    desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Running);
+    desk.report(b, arrived(RunState::Running, None));
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Done);
+}
+
+#[test]
+fn a_dead_source_loses_the_vm_which_can_then_be_started() {
+    let (mut desk, a, b) = pulling();
+    desk.handle(Event::Disconnected(a));
+    desk.declare_dead("a1").unwrap();
+    for orders in [vec![], vec![Order::AbandonTarget(M1, desk.generation(M1))]] {
+        desk.report(b, arrived(RunState::Unknown, Some(Waits)));
+        assert_eq!(desk.move_orders(), orders);
+        desk.pass(11 * SECOND);
+    }
+    desk.report(b, arrived(RunState::Dead, None));
+    assert_eq!(desk.phase(1), Phase::Failed);
+    assert!(desk.reason(1).starts_with("its QEMU on a1 died"), "{}", desk.reason(1));
+    assert_eq!(desk.start(&"web".into(), &"b1".into()), None);
+}
+
+#[test]
+fn the_source_of_a_dead_target_is_removed_and_not_resumed() {
+    let (mut desk, a, b) = pulling();
+    desk.report(b, arrived(RunState::Dead, None));
+    assert_eq!(desk.phase(1), Phase::Failed);
+    is_released(&mut desk, a);
+}
+
+#[test]
+fn coordinators_without_its_record_wait_for_the_target_too() {
+    let (mut desk, a, b) = two_hosts(lender());
+    desk.report(b, arrived(RunState::Running, Some(Waits)));
+    desk.pass(7200 * SECOND);
+    desk.report(a, lender());
+    assert_eq!(desk.move_orders(), []);
+    desk.connect("b2", "b", "boot", vec![]);
+    assert!(desk.migrate("web", "b2").is_err());
+    desk.report(b, arrived(RunState::Running, None));
+    is_released(&mut desk, a);
+}
