@@ -16,6 +16,13 @@ groups:
         annotations:
           summary: "A VM was lost in a migration"
           description: "rackferry migration list --all names it with the reason; start it again from its disks."
+      - alert: RackferryPostCopyPaused
+        expr: sum(rackferry_coordinator_migrations{phase="post_copy_paused"}) > 0
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} VM(s) wait for pages of their sources"
+          description: "rackferry doctor names the agent or link to restore. Ending either QEMU, or rebooting either host, loses the VM."
       - alert: RackferryMigrationsRollBack
         expr: sum(increase(rackferry_coordinator_migrations_ended_total{outcome="rolled_back"}[15m])) > 5
         labels: { severity: warning }

@@ -62,6 +62,9 @@ pub(super) fn watch(state: &mut State, id: MigrationId) {
         let source_is_gone = matches!(live.source, Source::Gone | Source::Died);
         return lose(state, &migration, source_is_gone);
     }
+    if live.source == Source::Runs {
+        return reconcile::conflict(state, id);
+    }
     let MigrationRecord { vm, source, target, .. } = &migration;
     let tell = |state: &mut State, action| {
         state.happened(action, format!("VM {vm} in {id}"), &format!("from {source} to {target}"));

@@ -316,7 +316,7 @@ fn was_removed(state: &State, migration: &MigrationRecord) -> bool {
         && generation.is_some_and(|generation| !state.store.lost(source, generation))
 }
 
-fn conflict(state: &mut State, id: MigrationId) {
+pub(super) fn conflict(state: &mut State, id: MigrationId) {
     let Some((migration, live)) = state.active(id) else { return };
     if std::mem::replace(&mut live.conflict, true) {
         return;
