@@ -16,6 +16,7 @@ pub mod limits;
 pub mod memory;
 pub mod nbd;
 pub mod pace;
+pub mod postcopy;
 pub mod precedence;
 pub mod qemu;
 pub mod qmp;

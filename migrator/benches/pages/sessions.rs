@@ -175,6 +175,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
     let parts = SourceParts {
         pipelines: Vec::new(),
         seed: None,
+        lender: None,
         last_look: None,
         finish_disks: None,
         vm: Arc::new(Leaving { folder, bytes: load.bytes() }),
@@ -192,7 +193,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
             let command = match notice {
                 Notice::AskSlot => Command::SlotGranted,
                 Notice::AskCommit => Command::Decision { granted: true, reason: String::new() },
-                Notice::SourceStopped | Notice::Progress(_) => continue,
+                _ => continue,
             };
             let _ = commands.send(command).await;
         }
@@ -222,6 +223,7 @@ pub async fn target(folder: PathBuf, load: Load) -> Figures {
     };
     let vm = Arc::new(Arriving { folder });
     let parts = TargetParts {
+        puller: None,
         vm,
         rack,
         precedence: Precedence::default(),

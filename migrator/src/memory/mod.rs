@@ -8,6 +8,7 @@
 mod blocks;
 mod digest;
 mod file;
+mod mapped;
 mod maps;
 mod process;
 
@@ -22,6 +23,7 @@ pub(crate) use blocks::guest_blocks;
 pub(crate) use digest::HASH_THREADS;
 pub use digest::MemoryDigest;
 pub use file::{HugePages, MemoryFile, Preallocate};
+pub(crate) use mapped::Mapped;
 pub(crate) use maps::ram_addresses;
 pub use process::ProcessMemory;
 

@@ -175,6 +175,10 @@ impl ProcessMemory {
         self.regions.last().map_or(0, |last| last.pages.end)
     }
 
+    pub(super) fn address_of(&self, page: u64) -> Option<u64> {
+        self.regions.iter().find(|it| it.pages.contains(&page)).map(|it| it.address_of(page))
+    }
+
     pub(super) fn guest_bytes(&self) -> u64 {
         self.guest_bytes
     }

@@ -223,6 +223,10 @@ impl Placer {
         Ok(())
     }
 
+    pub fn has_blocks(&self) -> bool {
+        !self.blocks.is_empty()
+    }
+
     /// QEMU has markers to load.
     pub fn awaits_markers(&self) -> bool {
         !self.markers.is_empty()

@@ -93,7 +93,7 @@ fn search(mut heap: impl Read, blocks: &mut [RamBlock]) -> io::Result<()> {
 
 /// Numbers the pages of all blocks, one block behind the other.
 #[derive(Debug)]
-pub(super) struct Layout(Vec<Span>);
+pub(crate) struct Layout(Vec<Span>);
 
 #[derive(Debug)]
 struct Span {

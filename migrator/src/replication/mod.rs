@@ -17,7 +17,7 @@ mod disks;
 mod error;
 mod hot;
 pub mod ksm;
-mod layout;
+pub(crate) mod layout;
 mod ledger;
 mod link;
 mod output;

@@ -240,7 +240,7 @@ impl Shared {
         let ledger = &mut state.ledger;
         for event in faults.events().map_err(cannot(TRACK))? {
             match event {
-                Event::Write(at) => waiting.extend(self.layout.pages_at(at..at + 1).flatten()),
+                Event::Fault(at) => waiting.extend(self.layout.pages_at(at..at + 1).flatten()),
                 Event::Discard(at) => self.layout.pages_at(at).for_each(|run| ledger.discard(run)),
                 Event::Unmap => return Err(ReplicationError::Changed("memory")),
             }

@@ -15,6 +15,7 @@ mod downtime_parts;
 #[cfg(test)]
 mod pipeline_tests;
 mod pipelines;
+mod postcopy;
 mod sampler;
 mod seed;
 mod senders;
@@ -101,6 +102,7 @@ struct Session {
     /// QEMU is no longer held.
     valve_open: bool,
     stop: Stop,
+    postcopy: postcopy::Postcopy,
     /// The part of the limit that the last pages may take.
     share: Share,
     /// The bytes that QEMU was last allowed to leave for the downtime.
@@ -157,6 +159,7 @@ pub async fn run(
         stop: Stop::new(spec.options.disruption, spec.options.max_downtime_ms),
         began: Instant::now(),
         valve_open: false,
+        postcopy: Default::default(),
         spec,
         parts,
         senders,
@@ -249,7 +252,8 @@ impl Session {
                 self.pass_back(&bytes).await;
                 return None;
             }
-            Input::Progress(progress) => {
+            Input::Progress(mut progress) => {
+                self.follow_skimmer(&mut progress).await;
                 // With the valve open a VM that does not converge runs on for long: each reference
                 // would cross twice.
                 if !self.valve_open || self.stopped_at.is_some() {

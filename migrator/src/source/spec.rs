@@ -14,6 +14,7 @@ use super::{Pipeline, Progress};
 use crate::dscp::Dscp;
 use crate::memory::GuestMemory;
 use crate::pace::Pace;
+use crate::postcopy::Lender;
 use crate::precedence::Precedence;
 use crate::rack::Rack;
 use crate::sender::lane::Lane;
@@ -70,6 +71,10 @@ pub enum Notice {
     AskCommit,
     /// The source QEMU cannot run any more.
     SourceStopped,
+    /// The migration has turned to post-copy.
+    Postcopy,
+    /// Why it cannot; it goes on by pre-copy.
+    NoPostcopy(String),
     /// How far it is.
     Progress(Box<Progress>),
 }
@@ -117,6 +122,8 @@ pub struct SourceParts {
     pub last_look: Option<LastLook>,
     /// Ends the mirrors of disks. Called once, when the target has loaded the stopped VM.
     pub finish_disks: Option<LastLook>,
+    /// If post-copy is allowed. Not with pipelines.
+    pub lender: Option<Arc<Lender>>,
 }
 
 impl SourceReport {

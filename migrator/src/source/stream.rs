@@ -5,6 +5,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 
 use super::pipelines::Pumps;
+use crate::postcopy::Skimmer;
 use crate::qmp::RunState;
 use crate::sender::pump::{Parsed, Pump, PumpError};
 
@@ -17,16 +18,27 @@ pub(super) async fn carry(
     out: mpsc::Sender<Parsed>,
     pipelines: &mut Pumps,
     must_run: bool,
+    mut skimmer: Option<Skimmer>,
 ) -> Result<Option<RunState>, PumpError> {
     let mut stored = None;
     loop {
+        if let Some(skimmer) = &mut skimmer {
+            skimmer.before_piece().await;
+        }
+        let next = pump.next_sifted(|blocks, buf, items| {
+            skimmer.as_mut().is_some_and(|it| it.sift(blocks, buf, items))
+        });
         let piece = tokio::select! {
-            piece = pump.next() => piece?,
+            piece = next => piece?,
             error = pipelines.failure() => return Err(error),
         };
         let Some(mut piece) = piece else { return Ok(None) };
         if must_run && let Some(state) = stopped_state(&mut stored, &piece) {
             return Ok(Some(state));
+        }
+        if let Some(skimmer) = &mut skimmer {
+            let told = skimmer.after_piece(&piece.items).await;
+            told.map_err(|error| PumpError::Postcopy(error.to_string()))?;
         }
         if !pipelines.is_empty() {
             if !pump.blocks().is_empty() {
@@ -85,7 +97,7 @@ mod tests {
             let stream = [stream(2), section].concat();
             let pump = Pump::new(&stream[..], Arc::default(), None, Arc::default(), Arc::default());
             let (out, _queue) = mpsc::channel(8);
-            let ended = carry(pump, out, &mut Pumps::default(), true).await.unwrap();
+            let ended = carry(pump, out, &mut Pumps::default(), true, None).await.unwrap();
             assert_eq!(ended.as_ref().map(RunState::name), (!ran).then_some(state));
         }
     }

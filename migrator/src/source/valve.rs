@@ -25,12 +25,17 @@ impl Session {
         let sight = Sight {
             at: self.began.elapsed(),
             round: progress.round,
-            first_pass_done: progress.first_pass_done && !awaits_devices,
+            first_pass_done: progress.first_pass_done && !awaits_devices && !self.postcopy.holds(),
             stopped: self.stopped_at.is_some(),
             stop_ms: progress.predicted_stop_ms,
             last_pass_rate: progress.last_pass_rate,
         };
         let Verdict { event, raised } = self.stop.look(&sight, self.machine.phase());
+        let may_turn = self.postcopy.is_possible() && sight.first_pass_done && !sight.stopped;
+        if may_turn && self.stop.turns_to_post_copy() {
+            self.begin_postcopy();
+            return None;
+        }
         if raised {
             self.limit_raised();
         } else if !sight.stopped && *self.machine.phase() == Phase::Switching {
@@ -60,12 +65,12 @@ impl Session {
 
     /// The VM is to be stopped soon, however long. It still waits for its slot.
     pub(super) fn force_switchover(&mut self) {
-        if self.stop.force_switchover() {
+        if !self.postcopy.takes_force(&mut self.stop) && self.stop.force_switchover() {
             self.limit_raised();
         }
     }
 
-    fn limit_raised(&mut self) {
+    pub(super) fn limit_raised(&mut self) {
         let limit_ms = self.stop.limit_ms();
         let forecast_ms = self.stop.forecast_ms();
         info!(id = %self.spec.migration_id, limit_ms, forecast_ms, "longer stop");

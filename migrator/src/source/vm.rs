@@ -56,10 +56,11 @@ impl Session {
         for (channel, (sender, out)) in channels.into_iter().zip(pipelines) {
             pumps.add(channel, sender, out, self.recording.clone());
         }
+        let skimmer = self.skimmer();
         let asked = vm.clone();
         let stays_stopped = self.stays_stopped.clone();
         self.pump = Some(self.spawn(async move {
-            let carried = stream::carry(pump, out, &mut pumps, !is_stopped);
+            let carried = Box::pin(stream::carry(pump, out, &mut pumps, !is_stopped, skimmer));
             match timed(&counters.input_task, carried).await {
                 // Not dropped yet: the channels' keepers would start programs during the downtime.
                 Ok(None) => std::future::pending().await,
@@ -129,6 +130,7 @@ impl Session {
 
     /// Closes QEMU's migration socket and waits until the VM does again what it did before.
     pub(super) fn close_stream(&mut self) {
+        self.parts.lender.iter().for_each(|lender| lender.end());
         if let Some(pump) = self.pump.take() {
             pump.abort();
         }

@@ -21,10 +21,12 @@ use rackferry_migrator_protocol::session::target::{Effect, Event, Target};
 use rackferry_text::causes;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, info};
 
 use crate::conn::Framed;
 use crate::limits::SESSION_EVENTS;
+use crate::postcopy::{Offer, Puller};
 use crate::precedence::Precedence;
 use crate::rack::Rack;
 use crate::receiver::apply::ReceiveError;
@@ -61,6 +63,8 @@ pub struct TargetParts {
     pub lane: lane::Awaited,
     /// Those that the source has opened.
     pub pipelines: Vec<(Framed, lane::Awaited)>,
+    /// If the source may turn to post-copy.
+    pub puller: Option<Arc<Puller>>,
 }
 
 /// What the coordinator tells a session.
@@ -118,6 +122,8 @@ struct Session {
     verifies_by_page: bool,
     outcome: Option<TargetOutcome>,
     over: bool,
+    /// See [`Offer::loaded`].
+    loading: Option<DropGuard>,
 }
 
 /// Receives a VM. Ends when it runs here, must be discarded, or is left for the coordinator to
@@ -154,6 +160,7 @@ pub async fn run(
         verifies_by_page,
         outcome: None,
         over: false,
+        loading: None,
     };
     let vm = session.parts.vm.clone();
     session.spawn(died.map(move |()| vm::failed("its process ended", &*vm)));
@@ -173,6 +180,7 @@ pub async fn run(
             ready = session.receiver.ready(!session.machine.holds_back()) => {
                 timed(&counters.output_task, session.receive(ready)).await;
                 session.pipelines.follow(&session.receiver);
+                session.offer_postcopy();
             }
             () = session.pipelines.recorded() => {
                 let passed = session.pass_records().await;
@@ -203,6 +211,17 @@ impl Session {
         let inputs = self.inputs.clone();
         self.tasks.spawn(vm::return_path(read, vm, self.spec.has_devices, inputs));
         Ok(())
+    }
+
+    /// Once the RAM blocks are known.
+    fn offer_postcopy(&mut self) {
+        let placer = &self.receiver.applier.placer;
+        if let Some(puller) = self.parts.puller.take_if(|_| placer.has_blocks()) {
+            let blocks = placer.main_memory().map(|(_, blocks)| blocks);
+            let loaded = CancellationToken::new();
+            self.loading = Some(loaded.clone().drop_guard());
+            puller.offer(Offer { vm: Arc::downgrade(&self.parts.vm), blocks, loaded });
+        }
     }
 
     async fn pass_records(&mut self) -> Result<(), ReceiveError> {
@@ -264,7 +283,10 @@ impl Session {
             }
             Effect::WriteAboutToRun => self.write_about_to_run(),
             Effect::SendLoaded(digest) => self.receiver.send(&FromTarget::Loaded(digest)).await,
-            Effect::Resume => self.resume(),
+            Effect::Resume => {
+                self.resume();
+                self.loading = None;
+            }
             Effect::SendRunning => {
                 self.receiver.send(&FromTarget::Running).await;
                 self.parts.precedence.end_soon();

@@ -7,6 +7,7 @@ mod gate;
 mod ksm;
 mod linux;
 mod pair;
+mod postcopy;
 mod qemu;
 mod quick;
 

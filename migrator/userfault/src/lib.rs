@@ -1,8 +1,9 @@
-//! Write protection of another process's memory.
+//! Write protection and missing pages of another process's memory.
 //!
 //! A userfaultfd belongs to the address space of the process that creates it, but any holder may
 //! use it. The protection ends when the last holder closes it, or dies.
 
+mod missing;
 #[cfg(target_arch = "x86_64")]
 mod remote;
 
@@ -11,7 +12,9 @@ use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use rustix::io::Errno;
-use rustix::ioctl::opcode;
+use rustix::ioctl::{Direction, opcode};
+
+pub use missing::{close, discard};
 
 /// A descriptor of this file lets a process without privileges create a userfaultfd. Linux 6.1 has it.
 pub const DEVICE: &str = "/dev/userfaultfd";
@@ -36,8 +39,8 @@ const EVENTS: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A thread waits to write at this address.
-    Write(u64),
+    /// A thread waits at this address.
+    Fault(u64),
     /// The process discards these addresses. They become zero, and lose their protection.
     Discard(Range<u64>),
     /// Registered memory was unmapped.
@@ -60,7 +63,7 @@ impl Userfault {
         #[cfg(not(target_arch = "x86_64"))]
         let fd: OwnedFd = return Err(io::Error::other("only x86-64 hosts are supported"));
         #[cfg(target_arch = "x86_64")]
-        let fd = remote::create(pid, pidfd, device)?;
+        let (fd, _) = remote::create(pid, pidfd, device, false)?;
         let needed = FEATURE_PAGEFAULT_FLAG_WP
             | FEATURE_EVENT_REMOVE
             | FEATURE_EVENT_UNMAP
@@ -102,7 +105,7 @@ impl Userfault {
         };
         let count = bytes / size_of_val(&messages[0]);
         Ok(messages.into_iter().take(count).map(|[kind, first, second, _]| match kind[0] {
-            EVENT_PAGEFAULT => Event::Write(u64::from_ne_bytes(second)),
+            EVENT_PAGEFAULT => Event::Fault(u64::from_ne_bytes(second)),
             EVENT_REMOVE => Event::Discard(u64::from_ne_bytes(first)..u64::from_ne_bytes(second)),
             _ => Event::Unmap,
         }))
@@ -117,20 +120,33 @@ impl AsFd for Userfault {
 
 /// Has a process allow KSM to merge these addresses, or unmerge them and forbid it. Its main thread
 /// must run a `ppoll` loop. Blocks for up to 5 s.
-#[cfg_attr(not(target_arch = "x86_64"), expect(unused))]
 pub fn set_mergeable(pid: u32, pidfd: BorrowedFd<'_>, at: Range<u64>, on: bool) -> io::Result<()> {
     let advice = if on { libc::MADV_MERGEABLE } else { libc::MADV_UNMERGEABLE };
+    call(pid, pidfd, libc::SYS_madvise, &[[at.start, at.end - at.start, advice as u64]])
+}
+
+#[cfg_attr(not(target_arch = "x86_64"), expect(unused))]
+fn call(pid: u32, pidfd: BorrowedFd<'_>, number: i64, calls: &[[u64; 3]]) -> io::Result<()> {
     #[cfg(not(target_arch = "x86_64"))]
     return Err(io::Error::other("only x86-64 hosts are supported"));
     #[cfg(target_arch = "x86_64")]
-    remote::advise(pid, pidfd, [at.start, at.end - at.start, advice as u64])
+    remote::call(pid, pidfd, number, calls)
+}
+
+fn control<const N: usize>(fd: &OwnedFd, command: u8, mut fields: [u64; N]) -> io::Result<()> {
+    ioctl(fd, Direction::ReadWrite, command, &mut fields)
 }
 
 #[expect(unsafe_code)]
-fn control<const N: usize>(fd: &OwnedFd, command: u8, mut fields: [u64; N]) -> io::Result<()> {
-    let request = opcode::read_write::<[u64; N]>(UFFDIO, command);
+fn ioctl<const N: usize>(
+    fd: &OwnedFd,
+    direction: Direction,
+    command: u8,
+    fields: &mut [u64; N],
+) -> io::Result<()> {
+    let request = opcode::from_components(direction, UFFDIO, command, size_of::<[u64; N]>());
     // SAFETY: the request encodes the size of `fields`, and the kernel refuses a size that is not
-    // its structure's. The addresses in them are those of the other process.
+    // its structure's. The addresses in them are those of the other process, or are only read.
     let result = unsafe { libc::ioctl(fd.as_raw_fd(), request.into(), fields.as_mut_ptr()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -17,7 +17,13 @@ const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 const LIMIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_micros(50);
 
-pub fn create(pid: u32, pidfd: BorrowedFd<'_>, device: Option<RawFd>) -> io::Result<OwnedFd> {
+/// Also returns its number in the process, which closes it unless it `keeps` it.
+pub fn create(
+    pid: u32,
+    pidfd: BorrowedFd<'_>,
+    device: Option<RawFd>,
+    keeps: bool,
+) -> io::Result<(OwnedFd, RawFd)> {
     let copy = |fd| pidfd_getfd(pidfd, fd, PidfdGetfdFlags::empty());
     let trace = || {
         let tracee = Tracee::seize(Pid::from_raw(pid.cast_signed()))?;
@@ -30,29 +36,33 @@ pub fn create(pid: u32, pidfd: BorrowedFd<'_>, device: Option<RawFd>) -> io::Res
         };
         let ours = copy(theirs as RawFd);
         // Its own copy would keep the protection after the holder has died.
-        tracee.call(libc::SYS_close, [theirs, 0, 0])?;
+        if !keeps || ours.is_err() {
+            tracee.call(libc::SYS_close, [theirs, 0, 0])?;
+        }
         ptrace::detach(tracee.pid, None)?;
-        io::Result::Ok(ours?)
+        io::Result::Ok((ours?, theirs as RawFd))
     };
-    let fd = on_own_thread(trace)?;
+    let (fd, number) = on_own_thread(trace)?;
     let kind = fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd()))?;
     if kind.as_os_str() != "anon_inode:[userfaultfd]" {
         return Err(io::Error::other("the process returned another kind of descriptor"));
     }
-    Ok(fd)
+    Ok((fd, number))
 }
 
-/// Calls `madvise`.
-pub fn advise(pid: u32, pidfd: BorrowedFd<'_>, arguments: [u64; 3]) -> io::Result<()> {
+/// Makes a system call once with each set of arguments.
+pub fn call(pid: u32, pidfd: BorrowedFd<'_>, number: i64, calls: &[[u64; 3]]) -> io::Result<()> {
     /// The kernel's own error number for a call that a signal has interrupted.
     const ERESTARTSYS: i32 = 512;
     on_own_thread(|| {
         let tracee = Tracee::seize(Pid::from_raw(pid.cast_signed()))?;
         // Proves that the process lives, so that no other one has got its id.
         pidfd_getfd(pidfd, libc::STDERR_FILENO, PidfdGetfdFlags::empty())?;
-        while let Err(error) = tracee.call(libc::SYS_madvise, arguments) {
-            if error.raw_os_error() != Some(ERESTARTSYS) {
-                return Err(error);
+        for arguments in calls {
+            while let Err(error) = tracee.call(number, *arguments) {
+                if error.raw_os_error() != Some(ERESTARTSYS) {
+                    return Err(error);
+                }
             }
         }
         Ok(ptrace::detach(tracee.pid, None)?)
@@ -110,11 +120,14 @@ impl Tracee {
     fn wait(&self) -> io::Result<bool> {
         // An exit is left for the parent to reap.
         let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        let began = Instant::now();
         while Instant::now() < self.deadline {
             match waitid(Id::Pid(self.pid), flags)? {
                 WaitStatus::PtraceSyscall(_) => return Ok(true),
                 WaitStatus::PtraceEvent(_, signal, 0) => ptrace::syscall(self.pid, signal)?,
                 WaitStatus::PtraceEvent(..) => return Ok(false),
+                // Most stops come sooner than a sleep ends.
+                _ if began.elapsed() < POLL => std::hint::spin_loop(),
                 _ => thread::sleep(POLL),
             }
         }

@@ -86,6 +86,8 @@ pub enum Role {
     /// An image file for the migration or the move of a definition that has the number `copy`.
     /// `session` names the connection in index entries. Only for agents that have asked for it.
     File { copy: u64, session: u64 },
+    /// The post-copy of a session: the caller is its source. Older agents refuse it.
+    Postcopy { session: u64 },
     /// The answer of the called side: come in.
     Accepted,
 }
@@ -138,6 +140,10 @@ impl Hello {
             Role::File { copy, session } => {
                 out.put_u8(20);
                 out.put_u64(*copy);
+                out.put_u64(*session);
+            }
+            Role::Postcopy { session } => {
+                out.put_u8(24);
                 out.put_u64(*session);
             }
             Role::Neighbour => out.put_u8(2),
@@ -211,6 +217,7 @@ impl Hello {
             19 => Role::Blocks { migration: r.u64()?, number: r.u8()? },
             20 => Role::File { copy: r.u64()?, session: r.u64()? },
             23 => Role::DiskOffer { migration: r.u64()? },
+            24 => Role::Postcopy { session: r.u64()? },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

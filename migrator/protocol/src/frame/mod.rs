@@ -21,6 +21,7 @@ mod hello;
 mod lane;
 mod neighbour;
 mod patch;
+mod postcopy;
 mod reads;
 mod session;
 mod supply;
@@ -36,6 +37,7 @@ pub use neighbour::{
     FetchReplyView, FetchRequest, Forget, HoldBack, MAX_CLAIM_DIGESTS, MAX_FETCH_DIGESTS, Revoke,
 };
 pub use patch::{DEVICES_BLOCK, Patch};
+pub use postcopy::{Postcopy, Want};
 pub use reads::{
     ArenaRegion, LeaseAnswer, LeaseEnd, LeaseReply, MAX_REGIONS, RdmaEnd, RdmaOffer, RdmaReady,
 };
@@ -231,6 +233,8 @@ kinds! {
     Patches = 65,
     /// Backup: the blocks that it can patch.
     Patchable = 66,
+    /// Either: a message of a post-copy connection.
+    Postcopy = 67,
 }
 
 /// What frames say of their payloads, agreed upon for a connection.

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 
+use parking_lot::RwLock;
 use rustix::fs::{
     FallocateFlags, MemfdFlags, SealFlags, SeekFrom, fallocate, fcntl_add_seals, fcntl_get_seals,
     fstat, fstatfs, memfd_create, seek,
@@ -81,6 +82,8 @@ pub struct MemoryFile {
     views: Box<[OnceLock<MmapRegion>]>,
     /// One bit per page: set if it may hold something else than zeros.
     touched: Box<[AtomicU64]>,
+    /// Read-locked by whatever could fill a hole.
+    keeps_holes: RwLock<bool>,
 }
 
 impl MemoryFile {
@@ -149,6 +152,7 @@ impl MemoryFile {
             name: name.to_owned(),
             bytes,
             huge,
+            keeps_holes: RwLock::new(false),
             chunk_bytes,
             chunks: (0..chunks).map(|_| OnceLock::new()).collect(),
             views: (0..chunks).map(|_| OnceLock::new()).collect(),
@@ -230,6 +234,11 @@ impl MemoryFile {
         fallocate(self.file(), hole, offset, rest).map_err(inaccessible)
     }
 
+    /// Meanwhile no read and no reservation fills a hole, which would hide a missing page.
+    pub(crate) fn keep_holes(&self, on: bool) {
+        *self.keeps_holes.write() = on;
+    }
+
     /// Reads a whole page. Costs no memory, also where the guest never wrote.
     pub fn read_page(&self, page: u64, into: &mut [u8; PAGE_BYTES]) -> Result<(), MemoryError> {
         self.read_pages(page, into)
@@ -237,6 +246,10 @@ impl MemoryFile {
 
     /// Reads bytes from the start of page `first` on; `into` may end inside of a page.
     pub fn read_pages(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
+        let keeps_holes = self.keeps_holes.read();
+        if *keeps_holes {
+            return self.read_stored(first, into);
+        }
         let offset = self.check(first, into.len())?;
         self.in_chunks(offset, into.len(), |at, range| self.read_at(at, &mut into[range]))
     }
@@ -251,6 +264,10 @@ impl MemoryFile {
     /// As [`MemoryFile::read_pages`], faster, for pages that have been written: one that has not
     /// would take memory from then on.
     pub fn read_present(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
+        let keeps_holes = self.keeps_holes.read();
+        if *keeps_holes {
+            return self.read_stored(first, into);
+        }
         let offset = self.check(first, into.len())?;
         self.in_chunks(offset, into.len(), |at, range| {
             let chunk = (at / self.chunk_bytes) as usize;
@@ -305,7 +322,10 @@ impl MemoryFile {
         thread::spawn(move || {
             for chunk in 0..chunks {
                 let Some(memory) = memory.upgrade() else { break };
-                memory.preallocate_chunk(chunk, how)?;
+                let keeps_holes = memory.keeps_holes.read();
+                if !*keeps_holes {
+                    memory.preallocate_chunk(chunk, how)?;
+                }
             }
             Ok(())
         })

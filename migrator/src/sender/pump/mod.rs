@@ -78,6 +78,8 @@ pub enum PumpError {
     /// The rest of the stream could only be passed on as it is.
     #[error("QEMU's migration stream cannot be carried by several connections: {0}")]
     Opaque(String),
+    #[error("post-copy: {0}")]
+    Postcopy(String),
     /// The session's sender is gone.
     #[error("the session ended")]
     Ended,
@@ -209,11 +211,19 @@ impl<R: AsyncRead + Unpin> Pump<R> {
 
     /// The next piece of the stream, its digests claimed; none at the end. Not cancel safe.
     pub async fn next(&mut self) -> Result<Option<Parsed>, PumpError> {
+        self.next_sifted(|_, _, _| false).await
+    }
+
+    /// The same, but `sift` may take items out first. If it returns true, the piece may be empty.
+    pub async fn next_sifted(
+        &mut self,
+        mut sift: impl FnMut(&Blocks, &PageBuf, &mut Vec<Item>) -> bool,
+    ) -> Result<Option<Parsed>, PumpError> {
         loop {
-            let Some((buf, items)) = self.read().await? else { return Ok(None) };
+            let Some((buf, mut items)) = self.read().await? else { return Ok(None) };
             items.iter().for_each(|item| self.note(item));
-            let is_empty =
-                items.iter().all(|item| matches!(item, Item::SectionEnd | Item::Interval(_)));
+            let is_empty = !sift(self.blocks(), &buf, &mut items)
+                && items.iter().all(|item| matches!(item, Item::SectionEnd | Item::Interval(_)));
             if self.position.has_wrapped {
                 self.intake.flow.end_first_pass();
             }

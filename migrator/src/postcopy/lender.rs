@@ -1,0 +1,252 @@
+//! The source of a post-copy: a stateless server of the stopped VM's memory.
+
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, is_zero};
+use rackferry_migrator_protocol::frame::{HEADER_LEN, Hello, Postcopy, Role, Want};
+use rackferry_migrator_protocol::session::shortage::Effort;
+use rackferry_text::causes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{SetOnce, mpsc};
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
+
+use super::link::{Link, QUEUE, unexpected};
+use super::{Figures, has_note, layout, read, remove_note, write_note};
+use crate::compress::{Compressibility, compress, is_worth_it};
+use crate::conn;
+use crate::dscp::Dscp;
+use crate::memory::GuestMemory;
+use crate::pace::{Pace, Paced};
+use crate::rack::Rack;
+use crate::stats::Counters;
+use crate::uplink::Priority;
+
+const REDIAL: Duration = Duration::from_millis(200);
+/// Other sessions of the rack hold back until no fault has come for so long.
+const CALM: Duration = Duration::from_millis(20);
+
+/// All that a lender needs after a restart.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Loan {
+    pub session: u64,
+    pub target_name: String,
+    pub target_addr: String,
+    pub dscp: u8,
+    /// The dedup domain, if the target's rack is to be searched.
+    pub domain: Option<[u8; 16]>,
+    pub compresses: bool,
+    /// Where the blocks of main memory lie in the guest's memory.
+    pub blocks: Vec<Range<u64>>,
+}
+
+/// Dropping it stops its tasks, and changes nothing else.
+#[derive(Debug)]
+pub struct Lender {
+    pub(super) store: Arc<Store>,
+    pub(super) pid: u32,
+    task: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Store {
+    note: PathBuf,
+    rack: Arc<Rack>,
+    pace: Arc<Pace>,
+    pub memory: Arc<GuestMemory>,
+    counters: Arc<Counters>,
+    complete: SetOnce<Figures>,
+    has_ended: Mutex<bool>,
+}
+
+impl Lender {
+    /// For one migration of the QEMU with this `pid`. Does nothing yet.
+    pub fn new(
+        note: PathBuf,
+        rack: Arc<Rack>,
+        pace: Arc<Pace>,
+        memory: Arc<GuestMemory>,
+        pid: u32,
+    ) -> Arc<Self> {
+        let (counters, complete, has_ended) = Default::default();
+        let store = Arc::new(Store { note, rack, pace, memory, counters, complete, has_ended });
+        Arc::new(Self { store, pid, task: Mutex::default() })
+    }
+
+    /// Continues what an earlier agent has left, if anything. The VM must not have run since.
+    pub fn resume(&self) -> io::Result<()> {
+        if self.lends() {
+            self.serve(serde_json::from_slice(&std::fs::read(&self.store.note)?)?, None);
+        }
+        Ok(())
+    }
+
+    /// The target may need this QEMU's memory.
+    pub fn lends(&self) -> bool {
+        has_note(&self.store.note)
+    }
+
+    /// Waits until the target reports that it has every page. That report may be lost.
+    pub async fn complete(&self) -> Figures {
+        *self.store.complete.wait().await
+    }
+
+    pub fn core_bytes(&self) -> u64 {
+        self.store.counters.wire_bytes.load(Relaxed)
+    }
+
+    /// Serves no more: the VM runs here again, or its QEMU ends.
+    pub fn end(&self) {
+        *self.store.has_ended.lock() = true;
+        self.task.lock().take();
+        remove_note(&self.store.note);
+    }
+
+    pub(super) fn begin(&self, loan: &Loan) -> io::Result<()> {
+        let has_ended = self.store.has_ended.lock();
+        if *has_ended {
+            return Err(ended());
+        }
+        write_note(&self.store.note, &serde_json::to_vec(loan)?)
+    }
+
+    /// The VM is stopped.
+    pub(super) fn serve(&self, loan: Loan, link: Option<Link>) {
+        let task = tokio::spawn(self.store.clone().run(loan, link));
+        *self.task.lock() = Some(AbortOnDropHandle::new(task));
+    }
+}
+
+impl Store {
+    pub async fn dial(&self, loan: &Loan, settled: Arc<AtomicBool>) -> io::Result<Link> {
+        let Loan { session, target_name: name, target_addr: addr, dscp, .. } = loan;
+        let hello =
+            Hello { host_id: self.rack.own_host, role: Role::Postcopy { session: *session } };
+        let dscp = Dscp { pages: *dscp, stopped: *dscp };
+        match conn::dial_marked(addr, name, &hello, self.rack.tls.as_ref(), dscp).await {
+            Ok((framed, _)) => Ok(Link::new(framed, settled)),
+            Err(error) if error.is_hang_up() => Err(io::Error::other(format!(
+                "the agent of {name} is too old for post-copy, or does not expect it"
+            ))),
+            Err(error) => Err(io::Error::other(format!("cannot reach {name} at {addr}: {error}"))),
+        }
+    }
+
+    async fn run(self: Arc<Self>, loan: Loan, mut link: Option<Link>) {
+        let mut said = String::new();
+        while !*self.has_ended.lock() {
+            match self.connection(&loan, link.take()).await.map_err(|error| causes(&error)) {
+                Ok(figures) => {
+                    remove_note(&self.note);
+                    let _ = self.complete.set(figures);
+                    return;
+                }
+                Err(error) if error != said => {
+                    warn!(
+                        loan.session,
+                        error, "post-copy is interrupted; calling the target again"
+                    );
+                    said = error;
+                }
+                Err(_) => {}
+            }
+            sleep(REDIAL).await;
+        }
+    }
+
+    async fn connection(self: &Arc<Self>, loan: &Loan, link: Option<Link>) -> io::Result<Figures> {
+        let mut link = match link {
+            Some(link) => link,
+            None => self.dial(loan, Arc::default()).await?,
+        };
+        let mut workers = JoinSet::new();
+        let queues = [Want::Fault, Want::Digests, Want::Pages].map(|want| {
+            let (queue, requests) = mpsc::channel(QUEUE);
+            workers.spawn(self.clone().answer(loan.clone(), want, requests, link.out.clone()));
+            queue
+        });
+        loop {
+            tokio::select! {
+                message = link.next() => match message? {
+                    // A worker that has ended reports why.
+                    Postcopy::Want(want, pages) => drop(queues[want as usize].send(pages).await),
+                    Postcopy::Complete(figures) => return Ok(serde_json::from_str(&figures)?),
+                    _ => return Err(unexpected()),
+                },
+                Some(ended) = workers.join_next() => ended??,
+            }
+        }
+    }
+
+    /// Answers one kind of request. All share the link limit, which admits small answers first.
+    async fn answer(
+        self: Arc<Self>,
+        loan: Loan,
+        want: Want,
+        mut requests: mpsc::Receiver<Vec<u32>>,
+        out: mpsc::Sender<Postcopy>,
+    ) -> io::Result<()> {
+        let layout = layout(&loan.blocks);
+        let mut paced = Paced::new((), self.pace.clone(), self.counters.clone());
+        let priority = Priority::new(self.rack.clone());
+        let mut known = Compressibility::default();
+        let is_fault = want == Want::Fault;
+        loop {
+            let Ok(request) = timeout(CALM, requests.recv()).await else {
+                priority.end();
+                continue;
+            };
+            let Some(pages) = request else { return Ok(()) };
+            if is_fault && !priority.is_held() {
+                priority.begin();
+            }
+            let data = read(&self.memory, &layout, &pages)?;
+            // The VM may have run during the read.
+            if *self.has_ended.lock() {
+                return Err(ended());
+            }
+            let head = HEADER_LEN + size_of_val(&pages[..]);
+            let (bytes, answer) = if want == Want::Digests {
+                let digests = self.digests(DomainId(loan.domain.ok_or_else(unexpected)?), &data);
+                (
+                    size_of_val(&digests[..]),
+                    Postcopy::Digests(pages.into_iter().zip(digests).collect()),
+                )
+            } else {
+                let (mut zstd, mut packed) = (false, Vec::new());
+                if loan.compresses && known.is_tried() {
+                    compress(data.as_chunks().0.iter(), Effort::Normal, &mut packed)?;
+                    zstd = is_worth_it(packed.len(), pages.len());
+                    known.note(zstd);
+                }
+                let data = if zstd { packed } else { data };
+                (data.len(), Postcopy::Pages { is_fault, zstd, pages, data })
+            };
+            paced.admit(head + bytes).await;
+            // The link reports its failure.
+            let _ = out.send(answer).await;
+            yield_now().await;
+        }
+    }
+
+    fn digests(&self, domain: DomainId, data: &[u8]) -> Vec<Digest> {
+        let pages = Vec::from_iter(data.as_chunks::<PAGE_SIZE>().0);
+        let mut digests = Vec::with_capacity(pages.len());
+        self.rack.hasher.digest_batch(&pages, &mut digests);
+        self.rack.name(domain, &mut digests);
+        let named = digests.into_iter().zip(pages);
+        named.map(|(digest, page)| if is_zero(page) { Digest::default() } else { digest }).collect()
+    }
+}
+
+fn ended() -> io::Error {
+    io::Error::other("the migration has ended")
+}

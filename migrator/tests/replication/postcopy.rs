@@ -1,0 +1,368 @@
+//! Post-copy, which shares the userfaultfd and these QEMUs with replication.
+
+use std::future::pending;
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rackferry_dedup_index::{DomainId, DomainKey};
+use rackferry_migrator::conn;
+use rackferry_migrator::memory::{GuestMemory, MemoryFile, ProcessMemory};
+use rackferry_migrator::pace::Pace;
+use rackferry_migrator::postcopy::{Figures, Lender, Puller};
+use rackferry_migrator::qemu::{ArrivingQemu, LeavingQemu};
+use rackferry_migrator::rack::Rack;
+use rackferry_migrator::receiver::Placed;
+use rackferry_migrator::socket::StreamSocket;
+use rackferry_migrator::source::{self, Command, Notice, SourceParts, SourceSpec};
+use rackferry_migrator::target::{self, TargetParts, TargetSpec};
+use rackferry_migrator_protocol::frame::Role;
+use rackferry_migrator_protocol::session::source::Outcome;
+use rackferry_model::{Compress, MoveOptions};
+use rackferry_tests::image;
+use rackferry_tls::Admission;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use crate::qemu::{Contents, MIB, Machine, PAGE, Qemu};
+
+const SESSION: u64 = 2;
+const DOMAIN: DomainId = DomainId([3; 16]);
+const HOT: Range<u64> = 4096..10_240;
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// With gaps of many lengths.
+fn rewritten() -> impl Iterator<Item = u64> {
+    HOT.filter(|page| page % 7 != 3 && page % 200 >= page / 200)
+}
+
+struct Host {
+    qemu: Qemu,
+    rack: Arc<Rack>,
+    memory: Arc<GuestMemory>,
+}
+
+impl Host {
+    async fn start(machine: &Machine, id: u32) -> Self {
+        let qemu = machine.start().await;
+        let (pid, pidfd) = qemu.process();
+        let memory = match MemoryFile::open_of_process(pid, "memory-backend-memfd", qemu.bytes) {
+            Ok(file) => file.into(),
+            Err(_) => GuestMemory::Process(ProcessMemory::open(pid, pidfd, qemu.bytes).unwrap()),
+        };
+        let rack = Rack::new(id, &DomainKey([7; 32]), 8 << 20, 8 << 20, None);
+        Self { qemu, rack: Arc::new(rack.with_scans(8 << 20, 8 << 20)), memory: Arc::new(memory) }
+    }
+
+    fn placed(&self) -> Placed {
+        Placed { memory: self.memory.clone(), id: self.rack.store.add_memory(self.memory.clone()) }
+    }
+
+    fn puller(&self) -> Arc<Puller> {
+        let (pid, pidfd) = self.qemu.process();
+        Puller::new(self.qemu.path("note"), self.rack.clone(), self.placed(), SESSION, pid, pidfd)
+    }
+
+    fn lender(&self, pace: Arc<Pace>) -> Arc<Lender> {
+        let pid = self.qemu.process().0;
+        Lender::new(self.qemu.path("note"), self.rack.clone(), pace, self.memory.clone(), pid)
+    }
+}
+
+struct Pair {
+    source: Host,
+    target: Host,
+    addr: String,
+    /// The lender's. It lets nothing through at first.
+    pace: Arc<Pace>,
+    lender: Arc<Lender>,
+    /// Without one, the target hangs up like an older agent.
+    puller: Arc<Mutex<Option<Arc<Puller>>>>,
+}
+
+impl Pair {
+    async fn start(machine: Machine) -> Self {
+        let machine = Machine { accel: "qtest", ..machine };
+        let source = Host::start(&machine, 1).await;
+        let target = Host::start(&machine.with("-S -incoming defer"), 2).await;
+        source.qemu.write(HOT, 1).await;
+        let (qmp, socket) = (target.qemu.qmp.clone(), StreamSocket::shared(target.qemu.path("in")));
+        qmp.prepare_target().await.unwrap();
+        qmp.incoming(&socket.path).await.unwrap();
+        let (log, let_run, is_off, is_paused) = Default::default();
+        let vm = Arc::new(ArrivingQemu { qmp, socket, log, let_run, is_off, is_paused });
+        let spec = TargetSpec {
+            session: SESSION,
+            migration_id: "m-2".into(),
+            verify: false,
+            placed: Some(target.placed()),
+            has_devices: false,
+            notes_early: true,
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let puller = Arc::new(Mutex::new(Some(target.puller())));
+        let (current, rack) = (puller.clone(), target.rack.clone());
+        tokio::spawn(async move {
+            loop {
+                let (stream, _, ticket) = Admission::default().accept(&listener).await;
+                let Ok((hello, _, mut framed)) = conn::greeting(stream, None, ticket).await else {
+                    continue;
+                };
+                let puller = current.lock().clone();
+                if matches!(hello.role, Role::Session { .. }) {
+                    conn::accept(&mut framed.1, 2).await.unwrap();
+                    let (precedence, lane, pipelines) = Default::default();
+                    let parts = TargetParts {
+                        vm: vm.clone(),
+                        rack: rack.clone(),
+                        precedence,
+                        lane,
+                        pipelines,
+                        puller,
+                    };
+                    tokio::spawn(target::run(
+                        spec.clone(),
+                        parts,
+                        framed,
+                        pending(),
+                        async { Ok(()) },
+                        mpsc::channel(1).1,
+                    ));
+                } else if let Some(puller) = puller
+                    && conn::accept(&mut framed.1, 2).await.is_ok()
+                {
+                    puller.connected(framed);
+                }
+            }
+        });
+        let pace = Arc::<Pace>::default();
+        pace.set(1);
+        Self { lender: source.lender(pace.clone()), source, target, addr, pace, puller }
+    }
+
+    /// Forces the switchover. `on` hears the session before it gets its answer.
+    async fn migrate(&self, pace: Arc<Pace>, mut on: impl AsyncFnMut(&Notice)) -> Outcome {
+        let spec = SourceSpec {
+            session: SESSION,
+            migration_id: "m-2".into(),
+            generation: 1,
+            crossing: 1,
+            target_host: 2,
+            target_name: "target".into(),
+            target_addr: self.addr.clone(),
+            options: MoveOptions {
+                compress: if pace.get().is_some() { Compress::Off } else { Compress::Zstd },
+                ..MoveOptions::default()
+            },
+            domain: Some(DOMAIN),
+            dscp: Default::default(),
+            has_devices: false,
+            free_pages: Default::default(),
+        };
+        let parts = SourceParts {
+            vm: Arc::new(LeavingQemu::new(self.source.qemu.qmp.clone(), None)),
+            memory: Some(self.source.memory.clone()),
+            rack: self.source.rack.clone(),
+            pace,
+            precedence: Default::default(),
+            shut: Arc::default(),
+            lane: None,
+            seed: None,
+            pipelines: Vec::new(),
+            last_look: None,
+            finish_disks: None,
+            lender: Some(self.lender.clone()),
+        };
+        let (commands, queue) = mpsc::channel(64);
+        let (notices, mut heard) = mpsc::channel(4096);
+        commands.send(Command::ForceSwitchover).await.unwrap();
+        let session =
+            tokio::spawn(timeout(LIMIT, source::run(spec, parts, pending(), queue, notices)));
+        while let Some(notice) = heard.recv().await {
+            on(&notice).await;
+            let _ = commands.try_send(match notice {
+                Notice::AskSlot => Command::SlotGranted,
+                Notice::AskCommit => Command::Decision { granted: true, reason: String::new() },
+                _ => continue,
+            });
+        }
+        let report = session.await.unwrap().unwrap();
+        println!("downtime {:?}", report.blackout);
+        report.outcome
+    }
+
+    async fn rewrite(&self) {
+        self.source.qemu.write(rewritten(), 2).await;
+        self.source.qemu.qtest([format!("memset {} {} 0", HOT.start * PAGE, 40 * PAGE)]).await;
+    }
+
+    async fn switch(&self) {
+        let on = async |notice: &Notice| match notice {
+            Notice::Postcopy => self.rewrite().await,
+            Notice::NoPostcopy(why) => panic!("{why}"),
+            _ => {}
+        };
+        assert_eq!(self.migrate(Arc::default(), on).await, Outcome::Moved);
+    }
+
+    /// QEMU's main thread waits for a page while both agents are gone.
+    async fn restart_during_a_fault(&mut self) {
+        assert!(self.lender.lends() && self.target.puller().is_incomplete());
+        let page = rewritten().last().unwrap();
+        let mut read = pin!(self.target.qemu.qtest([format!("readq {}", page * PAGE)]));
+        for _ in 0..2 {
+            assert!(timeout(Duration::from_millis(100), &mut read).await.is_err());
+            self.puller.lock().take();
+            self.lender = self.source.lender(self.pace.clone());
+        }
+        self.pace.set(4 * MIB);
+        self.lender.resume().unwrap();
+        for _ in 0..2 {
+            self.puller.lock().insert(self.target.puller()).resume().unwrap();
+            sleep(Duration::from_millis(10)).await;
+        }
+        let read = timeout(LIMIT, read).await.unwrap();
+        assert_eq!(read.trim(), format!("OK {:#018x}", 2 << 32 | page));
+    }
+
+    async fn complete(&self) -> Figures {
+        self.pace.set(0);
+        let figures = timeout(LIMIT, self.lender.complete()).await.unwrap();
+        println!("{figures:?}");
+        self.assert_whole().await;
+        figures
+    }
+
+    async fn assert_whole(&self) {
+        assert!(!self.lender.lends() && !self.target.puller().is_incomplete());
+        let mut contents = Contents::default();
+        self.source.qemu.copy(&mut contents).await;
+        assert_eq!(self.target.qemu.differences(&contents).await, (0, 0));
+        for fd in std::fs::read_dir(self.target.qemu.proc("fd")).unwrap() {
+            let file = std::fs::read_link(fd.unwrap().path()).unwrap_or_default();
+            assert!(!file.to_string_lossy().contains("userfaultfd"), "QEMU keeps {file:?}");
+        }
+    }
+}
+
+async fn survives_restarts(machine: Machine) {
+    if crate::runs_here() {
+        let mut pair = Pair::start(machine).await;
+        pair.switch().await;
+        // As the content store does, for a neighbour.
+        pair.target.memory.read_present(HOT.start, &mut vec![0; 8 << 20]).unwrap();
+        pair.restart_during_a_fault().await;
+        assert!(pair.complete().await.pages_source > 0);
+    }
+}
+
+/// Video memory has the size of main memory.
+#[tokio::test]
+async fn a_fault_waits_for_the_next_agents() {
+    survives_restarts(Machine::default().with("-device VGA,vgamem_mb=64")).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn reading_shared_memory_hides_no_missing_page() {
+    survives_restarts(Machine { backend: "memfd", ..Machine::default() }).await;
+}
+
+#[tokio::test]
+#[ignore = "needs 64 free huge pages"]
+async fn huge_pages_are_filled_whole() {
+    survives_restarts(Machine { backend: "memfd,hugetlb=on", ..Machine::default() }).await;
+}
+
+#[tokio::test]
+async fn the_target_host_serves_pages_of_the_same_dedup_domain_only() {
+    if !crate::runs_here() {
+        return;
+    }
+    let pair = Pair::start(Machine::default()).await;
+    pair.switch().await;
+    let Host { rack, .. } = &pair.target;
+    let pages = Vec::from_iter(rewritten().skip(100));
+    for (some, domain) in pages.chunks(2000).zip([DOMAIN, DomainId([4; 16])]) {
+        let twin = rack.store.add_memory(pair.source.memory.clone());
+        for page in some {
+            let mut content = [0; PAGE as usize];
+            pair.source.memory.read_page(*page, &mut content).unwrap();
+            let mut digest = [rack.hasher.digest(&content)];
+            rack.name(domain, &mut digest);
+            assert!(rack.store.insert_scanned(twin, domain, &[(digest[0], *page as u32)]));
+        }
+    }
+    let figures = pair.complete().await;
+    assert!(figures.pages_host >= 2000 && figures.pages_source >= pages.len() as u64 - 2000);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_refusal_leaves_a_pre_copy() {
+    for (more, reason) in [("", "too old"), ("-overcommit mem-lock=on", "locked")] {
+        // Only root may lock so much.
+        let all = rustix::process::Rlimit { current: None, maximum: None };
+        if !more.is_empty()
+            && rustix::process::setrlimit(rustix::process::Resource::Memlock, all).is_err()
+        {
+            return rackferry_test_support::skip("QEMU may not lock its memory");
+        }
+        let pair = Pair::start(Machine::default().with(more)).await;
+        pair.puller.lock().take_if(|_| more.is_empty());
+        let mut said = String::new();
+        let on = async |notice: &Notice| {
+            if let Notice::NoPostcopy(why) = notice {
+                said.clone_from(why);
+                pair.rewrite().await;
+            }
+        };
+        assert_eq!(pair.migrate(Arc::default(), on).await, Outcome::Moved);
+        assert!(said.contains(reason), "{said}");
+        pair.assert_whole().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_target_that_cannot_discard_never_loads() {
+    let pair = Pair::start(Machine::default()).await;
+    let on = async |notice: &Notice| {
+        if *notice == Notice::Postcopy {
+            pair.puller.lock().take();
+            pair.rewrite().await;
+        }
+    };
+    let outcome = pair.migrate(Arc::default(), on).await;
+    assert!(
+        matches!(&outcome, Outcome::RolledBack(why) if why.contains("post-copy")),
+        "{outcome:?}"
+    );
+    assert!(pair.source.qemu.qmp.run_state().await.unwrap().is_live() && !pair.lender.lends());
+}
+
+/// It stops as soon as nothing is dirty, so the pages are rewritten in a slow first pass.
+#[tokio::test]
+#[ignore = "slow"]
+async fn qemu_7_2_needs_no_support() {
+    let mut pair = Pair::start(Machine { qemu: image::Qemu::V7_2, ..Machine::default() }).await;
+    let pace = Arc::<Pace>::default();
+    pace.set(6 * MIB);
+    let mut is_due = true;
+    let on = async |notice: &Notice| {
+        if matches!(notice, Notice::Progress(it) if it.totals.raw_bytes > 12 * MIB)
+            && std::mem::take(&mut is_due)
+        {
+            pace.set(1);
+            pair.rewrite().await;
+            pace.set(6 * MIB);
+        }
+    };
+    assert_eq!(pair.migrate(pace.clone(), on).await, Outcome::Moved);
+    pair.restart_during_a_fault().await;
+    pair.complete().await;
+}
