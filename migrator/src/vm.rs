@@ -5,7 +5,6 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::os::fd::RawFd;
 use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
@@ -68,15 +67,6 @@ pub trait ArrivingVm: Debug + Send + Sync {
 
     /// What has failed, with what its QEMU has said last.
     fn explain(&self, what: &str) -> String;
-
-    /// Gives its QEMU `/dev/userfaultfd` for post-copy; the descriptor's number there. None: QEMU
-    /// has to use the system call.
-    async fn userfault_device(&self) -> Result<Option<RawFd>, String> {
-        Ok(None)
-    }
-
-    /// Takes that back.
-    async fn close_userfault_device(&self) {}
 }
 
 /// How a VM is sent.

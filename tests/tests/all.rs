@@ -22,6 +22,7 @@ mod managers;
 mod memory;
 mod pipelines;
 mod plans;
+mod post_copy;
 mod present;
 mod protect;
 mod recover;

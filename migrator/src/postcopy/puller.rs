@@ -4,8 +4,8 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -28,14 +28,12 @@ use crate::conn::Framed;
 use crate::memory::Mapped;
 use crate::rack::Rack;
 use crate::receiver::Placed;
-use crate::vm::ArrivingVm;
 
 const RETRY: Duration = Duration::from_secs(1);
 
 /// What the target's session knows.
 #[derive(Debug)]
 pub(crate) struct Offer {
-    pub vm: Weak<dyn ArrivingVm>,
     /// Where the blocks of main memory lie in the guest's memory, or why that is not known.
     pub blocks: Result<Vec<Range<u64>>, String>,
     /// Cancelled when the switchover no longer needs the link.
@@ -192,7 +190,7 @@ impl Guest {
             ));
         }
         let own = layout(&blocks);
-        let mut holes = self.open(offer.vm.upgrade().ok_or_else(unexpected)?, blocks).await?;
+        let mut holes = self.open(blocks).await?;
         let begun = async {
             let unfit = |error| {
                 io::Error::other(format!("userfaultfd does not cover this memory: {error}"))
@@ -213,23 +211,14 @@ impl Guest {
         Ok((holes, domain.map(|domain| Lookup { guest: self.clone(), domain, own: Arc::new(own) })))
     }
 
-    async fn open(
-        self: &Arc<Self>,
-        vm: Arc<dyn ArrivingVm>,
-        blocks: Vec<Range<u64>>,
-    ) -> io::Result<Holes> {
+    async fn open(self: &Arc<Self>, blocks: Vec<Range<u64>>) -> io::Result<Holes> {
         let it = self.clone();
         let mapped =
             spawn_blocking(move || Mapped::of(it.pid, &it.placed.memory, &blocks)).await??;
-        let device = vm.userfault_device().await.map_err(io::Error::other)?;
         let it = self.clone();
-        let kept =
-            spawn_blocking(move || Userfault::kept_by(it.pid, it.pidfd.as_fd(), device)).await;
-        vm.close_userfault_device().await;
-        let hint =
-            if device.is_none() { " (set sysctl vm.unprivileged_userfaultfd=1)" } else { "" };
+        let kept = spawn_blocking(move || Userfault::kept_by(it.pid, it.pidfd.as_fd())).await;
         let failed =
-            |error| io::Error::other(format!("cannot create a userfaultfd in QEMU{hint}: {error}"));
+            |error| io::Error::other(format!("cannot create a userfaultfd in QEMU: {error}"));
         Holes::new(self.clone(), kept?.map_err(failed)?, mapped)
     }
 

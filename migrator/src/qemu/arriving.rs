@@ -1,7 +1,6 @@
 //! A QEMU that reads the stream of a VM that arrives.
 
 use std::io;
-use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,11 +53,6 @@ impl ArrivingVm for ArrivingQemu {
 
     /// What is loaded may run only if it ran at its source.
     async fn loaded(&self) -> Result<(), String> {
-        // One question usually tells: QEMU leaves `inmigrate` only after a load that has succeeded,
-        // and before it sends SHUT.
-        if matches!(self.qmp.run_state().await, Ok(RunState::Paused)) {
-            return Ok(());
-        }
         match self.qmp.wait_loaded(LOADED_LIMIT).await {
             Ok(state) if state == RunState::Paused || state.is_live() => Ok(()),
             Ok(RunState::Prelaunch) if self.is_off => Ok(()),
@@ -91,21 +85,6 @@ impl ArrivingVm for ArrivingQemu {
 
     async fn ends(&self) {
         let _ = timeout(LAST_WORDS, self.qmp.closed()).await;
-    }
-
-    async fn userfault_device(&self) -> Result<Option<RawFd>, String> {
-        // Linux has it from 6.1 on.
-        let Ok(device) = std::fs::File::open(rackferry_userfault::DEVICE) else { return Ok(None) };
-        match self.qmp.lend(device.into()).await {
-            Err(QmpError::Refused { .. }) => Ok(None),
-            lent => lent.map(|it| Some(it.fd)).map_err(|error| causes(&error)),
-        }
-    }
-
-    async fn close_userfault_device(&self) {
-        if let Err(error) = self.qmp.take_all_back().await {
-            warn!(qmp = %self.qmp.path().display(), %error, "QEMU keeps /dev/userfaultfd");
-        }
     }
 
     /// QEMU tells the reason in its log alone: the last lines as one, for tables.

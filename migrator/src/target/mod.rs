@@ -220,7 +220,7 @@ impl Session {
             let blocks = placer.main_memory().map(|(_, blocks)| blocks);
             let loaded = CancellationToken::new();
             self.loading = Some(loaded.clone().drop_guard());
-            puller.offer(Offer { vm: Arc::downgrade(&self.parts.vm), blocks, loaded });
+            puller.offer(Offer { blocks, loaded });
         }
     }
 

@@ -18,16 +18,13 @@ const REGISTER_MODE_MISSING: u64 = 1;
 
 impl Userfault {
     /// As [`Userfault::of_process`], but the process keeps it, under the number that is returned.
+    /// It gets the device for that moment.
     #[cfg_attr(not(target_arch = "x86_64"), expect(unused, clippy::diverging_sub_expression))]
-    pub fn kept_by(
-        pid: u32,
-        pidfd: BorrowedFd<'_>,
-        device: Option<RawFd>,
-    ) -> io::Result<(Self, RawFd)> {
+    pub fn kept_by(pid: u32, pidfd: BorrowedFd<'_>) -> io::Result<(Self, RawFd)> {
         #[cfg(not(target_arch = "x86_64"))]
         let (fd, number) = return Err(io::Error::other("only x86-64 hosts are supported"));
         #[cfg(target_arch = "x86_64")]
-        let (fd, number) = super::remote::create(pid, pidfd, device, true)?;
+        let (fd, number) = super::remote::create_kept(pid, pidfd)?;
         control(&fd, API, [API_VERSION, FEATURE_EVENT_REMOVE, 0])?;
         Ok((Self { fd, protects_untouched: false }, number))
     }

@@ -3,7 +3,9 @@
 //! Each replaces one `ppoll` of the main thread, which then sees `EINTR`. No code and no
 //! instruction pointer is changed: if the tracer dies halfway, that `ppoll` merely wakes up early.
 
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+mod give;
+
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -50,14 +52,26 @@ pub fn create(
     Ok((fd, number))
 }
 
+/// Creates one that the process keeps, by a device that it has only meanwhile.
+pub fn create_kept(pid: u32, pidfd: BorrowedFd<'_>) -> io::Result<(OwnedFd, RawFd)> {
+    let file = fs::File::open(crate::DEVICE);
+    match file.and_then(|file| give::give(pid, pidfd, file.as_fd())) {
+        Ok(device) => {
+            let created = create(pid, pidfd, Some(device), true);
+            crate::close(pid, pidfd, device).and(created)
+        }
+        Err(why) => create(pid, pidfd, None, true).map_err(|error| {
+            let fix = "set sysctl vm.unprivileged_userfaultfd=1";
+            io::Error::other(format!("{error}, and it gets no {}: {why}; {fix}", crate::DEVICE))
+        }),
+    }
+}
+
 /// Makes a system call once with each set of arguments.
 pub fn call(pid: u32, pidfd: BorrowedFd<'_>, number: i64, calls: &[[u64; 3]]) -> io::Result<()> {
     /// The kernel's own error number for a call that a signal has interrupted.
     const ERESTARTSYS: i32 = 512;
-    on_own_thread(|| {
-        let tracee = Tracee::seize(Pid::from_raw(pid.cast_signed()))?;
-        // Proves that the process lives, so that no other one has got its id.
-        pidfd_getfd(pidfd, libc::STDERR_FILENO, PidfdGetfdFlags::empty())?;
+    traced(pid, pidfd, |tracee| {
         for arguments in calls {
             while let Err(error) = tracee.call(number, *arguments) {
                 if error.raw_os_error() != Some(ERESTARTSYS) {
@@ -65,7 +79,22 @@ pub fn call(pid: u32, pidfd: BorrowedFd<'_>, number: i64, calls: &[[u64; 3]]) ->
                 }
             }
         }
-        Ok(ptrace::detach(tracee.pid, None)?)
+        Ok(())
+    })
+}
+
+fn traced<T: Send>(
+    pid: u32,
+    pidfd: BorrowedFd<'_>,
+    work: impl FnOnce(&Tracee) -> io::Result<T> + Send,
+) -> io::Result<T> {
+    on_own_thread(|| {
+        let tracee = Tracee::seize(Pid::from_raw(pid.cast_signed()))?;
+        // Proves that the process lives, so that no other one has got its id.
+        pidfd_getfd(pidfd, libc::STDERR_FILENO, PidfdGetfdFlags::empty())?;
+        let result = work(&tracee)?;
+        ptrace::detach(tracee.pid, None)?;
+        Ok(result)
     })
 }
 
@@ -73,6 +102,10 @@ pub fn call(pid: u32, pidfd: BorrowedFd<'_>, number: i64, calls: &[[u64; 3]]) ->
 fn on_own_thread<T: Send>(trace: impl FnOnce() -> T + Send) -> T {
     let traced = thread::scope(|scope| scope.spawn(trace).join());
     traced.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn error(number: i32) -> u64 {
+    i64::from(-number).cast_unsigned()
 }
 
 /// A thread that is stopped between the calls of these methods.
@@ -91,16 +124,31 @@ impl Tracee {
     }
 
     fn call(&self, number: i64, [rdi, rsi, rdx]: [u64; 3]) -> io::Result<u64> {
-        let error = |number: i32| i64::from(-number).cast_unsigned();
-        let original = loop {
+        self.replace(self.next_poll()?, number, [rdi, rsi, rdx, 0])
+    }
+
+    /// Runs until it enters `ppoll`.
+    fn next_poll(&self) -> io::Result<libc::user_regs_struct> {
+        loop {
             let registers = self.next_boundary()?;
             let enters = registers.rax == error(libc::ENOSYS);
             if enters && registers.orig_rax == libc::SYS_ppoll.cast_unsigned() {
-                break registers;
+                return Ok(registers);
             }
-        };
+        }
+    }
+
+    fn replace(
+        &self,
+        original: libc::user_regs_struct,
+        number: i64,
+        [rdi, rsi, rdx, r10]: [u64; 4],
+    ) -> io::Result<u64> {
         let orig_rax = number.cast_unsigned();
-        ptrace::setregs(self.pid, libc::user_regs_struct { orig_rax, rdi, rsi, rdx, ..original })?;
+        ptrace::setregs(
+            self.pid,
+            libc::user_regs_struct { orig_rax, rdi, rsi, rdx, r10, ..original },
+        )?;
         let result = self.next_boundary()?.rax.cast_signed();
         ptrace::setregs(self.pid, libc::user_regs_struct { rax: error(libc::EINTR), ..original })?;
         u64::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result as i32))

@@ -26,7 +26,7 @@ use crate::migration::convert;
 use crate::migration::group::Ports;
 use crate::migration::hooks::Hooks;
 use crate::migration::inputs::{Input, Inputs};
-use crate::migration::moves::AgentContext;
+use crate::migration::moves::{AgentContext, post_copy};
 use crate::migration::preflight::Preflight;
 use crate::protection::Protector;
 use crate::rack::contents::Contents;
@@ -256,7 +256,9 @@ impl Agent {
             .zip(disks)
             .map(|(vm, disks)| {
                 let known = self.context.preflight.known_properties(&vm);
-                convert::vm_report(vm, known.as_ref().map_or(&[], |known| &known.features), disks)
+                let post_copy = self.vms().supervisor().post_copy(&vm.name, vm.run_state);
+                let features = known.as_ref().map_or(&[][..], |known| &known.features);
+                VmReport { post_copy, ..convert::vm_report(vm, features, disks) }
             })
             .collect()
     }
@@ -295,6 +297,7 @@ impl Agent {
                 .with_images(config.images_index_bytes());
             let rack = Arc::new(rack);
             let rdma = Rdma::begin(&config.rdma, config.page_addr().ip(), &rack);
+            post_copy::resume_all(&self.context, &rack);
             (rack, rdma)
         });
         if rack.own_host != welcome.host_id {

@@ -55,6 +55,7 @@ kinds! {
     MemoryNotKept = "memory_not_kept",
     MemoryUnreachable = "memory_unreachable",
     NoDedupDomain = "no_dedup_domain",
+    NoPostCopy = "no_post_copy",
     NoScope = "no_scope",
     NotCarried = "not_carried",
     NotDiverting = "not_diverting",

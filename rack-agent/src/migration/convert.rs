@@ -1,6 +1,7 @@
 //! Conversion of what sessions and VMs report to what the rules take and the coordinator is told.
 
 use rackferry_agent_core::{SourceWord, TargetCommand, TargetEnd};
+use rackferry_migrator::postcopy::Figures;
 use rackferry_migrator::source::{Notice, Progress, SourceReport};
 use rackferry_migrator::stats::Totals;
 use rackferry_migrator::target::{self, TargetOutcome};
@@ -10,12 +11,12 @@ use rackferry_model::{Counters, Saving, VmName};
 use crate::vm::VmSummary;
 
 /// The end of a source session.
-pub fn source_end(report: SourceReport) -> SessionEnd {
+pub fn source_end(report: SourceReport, post_copy: Figures) -> SessionEnd {
     SessionEnd {
         counters: counters(&report.totals),
         figures: SessionFigures {
-            post_copy_pages: 0,
-            post_copy_wait_ms: 0,
+            post_copy_pages: post_copy.missing_pages,
+            post_copy_wait_ms: post_copy.waited_us / 1000,
             qemu_downtime_ms: report.qemu_downtime_ms.unwrap_or_default() as u32,
             blackout_ms: report.blackout.map_or(0, |b| b.as_millis() as u32),
         },
@@ -29,13 +30,14 @@ pub fn source_end(report: SourceReport) -> SessionEnd {
 }
 
 /// What a source session tells, as the agent's rules take it.
-pub fn notice(notice: Notice) -> SourceWord {
-    match notice {
+pub fn notice(notice: Notice) -> Option<SourceWord> {
+    Some(match notice {
         Notice::AskSlot => SourceWord::AskSlot,
         Notice::AskCommit => SourceWord::AskCommit,
         Notice::SourceStopped => SourceWord::Stopped,
         Notice::Progress(p) => SourceWord::Progress(progress(&p)),
-    }
+        Notice::Postcopy | Notice::NoPostcopy(_) => return None,
+    })
 }
 
 /// The command of the rules, as a target session takes it.

@@ -39,12 +39,15 @@ struct Expected {
 
 impl Expected {
     fn comes_from(&self, caller: &Peer) -> bool {
-        match caller {
-            Peer::Known(peer) => {
-                self.source.as_ref().is_some_and(|source| source.as_str() == peer.name)
-            }
-            Peer::Unnamed(_) => true,
-        }
+        is_host(caller, self.source.as_ref())
+    }
+}
+
+/// Whether the caller is this host. Without TLS every caller is.
+pub fn is_host(caller: &Peer, host: Option<&HostName>) -> bool {
+    match caller {
+        Peer::Known(peer) => host.is_some_and(|host| host.as_str() == peer.name),
+        Peer::Unnamed(_) => true,
     }
 }
 

@@ -6,4 +6,4 @@ mod call;
 mod expected;
 
 pub use call::{Address, Call, CallError, Dialer, not_expected};
-pub use expected::{ExpectedCalls, Purpose};
+pub use expected::{ExpectedCalls, Purpose, is_host};

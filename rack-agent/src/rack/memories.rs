@@ -128,10 +128,14 @@ impl Memories {
 
     /// The memory that a session places the pages of an arriving VM in.
     pub fn placed(&self, rack: &Rack, vm: &Vm, session: u64) -> Option<Placed> {
-        let memory = vm.memory()?;
+        Some(self.place(rack, vm.name(), vm.memory()?, session))
+    }
+
+    /// The same for a VM that may not be adopted yet.
+    pub fn place(&self, rack: &Rack, vm: &str, memory: Arc<GuestMemory>, session: u64) -> Placed {
         let id = rack.store.add_memory(memory.clone());
-        self.memory_added(vm.name(), id, session);
-        Some(Placed { memory, id })
+        self.memory_added(vm, id, session);
+        Placed { memory, id }
     }
 
     /// Has the memory of a manager's QEMU in the content store until that ends. Blocks.
@@ -217,7 +221,10 @@ impl Memories {
     fn running(&self) -> impl Iterator<Item = Arc<Vm>> {
         self.vms.all().into_iter().filter(|vm| {
             let facts = vm.last_facts();
-            facts.standing.role == Role::Run && facts.state == VmState::Running
+            // Whoever reads a missing page waits for it.
+            facts.standing.role == Role::Run
+                && facts.state == VmState::Running
+                && facts.post_copy.is_none()
         })
     }
 

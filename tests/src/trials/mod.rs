@@ -13,6 +13,7 @@ pub mod memory;
 pub mod nova;
 pub mod packages;
 pub mod pauses;
+pub mod post_copy;
 pub mod protect;
 pub mod silence;
 mod silent;

@@ -22,6 +22,7 @@ mod lab_b;
 mod long;
 mod package;
 mod pauses;
+mod post_copy;
 mod protect;
 mod quick;
 mod released;
@@ -68,6 +69,8 @@ enum Command {
     /// Inject faults while guests move, and check that no VM is lost or runs twice. Needs
     /// root.
     Faults(faults::Arguments),
+    /// The same at each step of post-copy. Needs root.
+    PostCopy(post_copy::Arguments),
     /// Evacuate a rack to hosts with RDMA, and check how much they read by it; in Lab B. Needs
     /// root.
     Fabric(fabric::Arguments),
@@ -115,6 +118,7 @@ fn main() -> Result<()> {
         Command::Bench(bench) => bench::run(&bench),
         Command::Carrier(arguments) => bench_carrier::run(&arguments),
         Command::Tenants(arguments) => tenants::run(&arguments),
+        Command::PostCopy(arguments) => post_copy::run(arguments),
         Command::Faults(arguments) => faults::run(arguments),
         Command::Fabric(arguments) => fabric::run(arguments),
         Command::Functions(arguments) => functions::run(&arguments),

@@ -26,7 +26,7 @@ use crate::libvirt::files::receive_file;
 use crate::libvirt::migration::receive_offer;
 use crate::migration::disks::{direct, receive_disk};
 use crate::migration::inputs::Input;
-use crate::migration::moves::AgentContext;
+use crate::migration::moves::{AgentContext, post_copy};
 use crate::migration::{console, preflight};
 use crate::peer::{CallError, Purpose, not_expected};
 
@@ -120,6 +120,9 @@ async fn connection(
             welcome_member(&rack, hello.host_id, &peer, &mut framed.1).await?;
             let serving = rdma.serve(rack, hello.host_id, framed);
             Ok(timeout(age_limit, serving).await.unwrap_or(Ok(()))?)
+        }
+        Role::Postcopy { session } => {
+            post_copy::called(&agent.context, session, &peer, framed).await
         }
         Role::Console { migration_id } => {
             console::receive(vms, peers, id(migration_id)?, &peer, framed).await

@@ -2,6 +2,7 @@
 //! result.
 
 pub mod backend;
+pub mod post_copy;
 mod send;
 
 use std::sync::Arc;
@@ -180,13 +181,14 @@ pub async fn receive(
         // run.
         notes_early: !vm.spec().moves_off() && crate::vm::copies::made(vm.dir()).is_empty(),
     };
+    let puller = post_copy::puller(context, &order, &vm, spec.placed.clone()).await;
     // Its source may call as soon as the VM runs.
     context.peers.expected().insert(Purpose::Console, id, vm.name(), order.source);
     let precedence = precedence(&vm);
     let lane =
         |number| context.peers.rdma().map(|rdma| rdma.take_lane((id, number))).unwrap_or_default();
     let pipelines = pipelines.into_iter().map(|(number, framed)| (framed, lane(number))).collect();
-    let parts = TargetParts { vm: arriving, rack, precedence, lane: lane(0), pipelines };
+    let parts = TargetParts { vm: arriving, rack, precedence, lane: lane(0), pipelines, puller };
     let watched = vm.clone();
     let died = async move { watched.died().await };
     let written = vm.clone();

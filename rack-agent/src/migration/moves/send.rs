@@ -8,6 +8,7 @@ use std::time::Duration;
 use rackferry_agent_core::{Event, Mark, MigrationId, SourceWord};
 use rackferry_dedup_index::DomainId;
 use rackferry_migrator::pace::Pace;
+use rackferry_migrator::postcopy::Lender;
 use rackferry_migrator::sender::lane::Lane;
 use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_migrator::source::{self, LastLook, Notice, Pipeline, Seed, SourceParts, SourceSpec};
@@ -23,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::backend::MirroredDisks;
-use super::{AgentContext, here, precedence};
+use super::{AgentContext, here, post_copy, precedence};
 use crate::metrics::{self, Fallback, Meter};
 use crate::migration::hooks::{Begun, Note};
 use crate::migration::inputs::{Inputs, SESSION_QUEUE, put_back};
@@ -77,6 +78,7 @@ struct Ready {
     cores: Option<OwnedSemaphorePermit>,
     last_look: LastLook,
     free_pages: FreePages,
+    lender: Option<Arc<Lender>>,
 }
 
 async fn open_pipelines(
@@ -148,7 +150,11 @@ async fn get_ready(
     let last_look =
         await_cancellable(&context.inputs, order.migration, vm, compared, queue).await?;
     let free_pages = free_pages(order, vm).await?;
-    let (pipelines, cores) = open_pipelines(context, order, vm).await;
+    let lender = post_copy::lender(context, order, vm, pace);
+    let (pipelines, cores) = match lender {
+        Some(_) => Default::default(),
+        None => open_pipelines(context, order, vm).await,
+    };
     let channels = pipelines.len() as u8;
     let leaving = vm.leaving()?;
     let mut disks = None;
@@ -157,7 +163,16 @@ async fn get_ready(
         vm.note_channels_failed(channels > 0 && copied.is_err());
         disks = Some(copied?);
     }
-    Ok(Ready { vm: leaving, shut: offered.shut, disks, pipelines, cores, last_look, free_pages })
+    Ok(Ready {
+        vm: leaving,
+        shut: offered.shut,
+        disks,
+        pipelines,
+        cores,
+        last_look,
+        free_pages,
+        lender,
+    })
 }
 
 /// What verify mode must know of the guest's free pages.
@@ -270,32 +285,32 @@ pub async fn send(
         false => (Some(release), None),
     };
     let ready = get_ready(context, &order, &vm, &pace, first, &mut queue).await;
-    let Ready { vm: leaving, shut, mut disks, mut pipelines, cores: _cores, last_look, free_pages } =
-        match ready {
-            Ok(ready) => ready,
-            Err(error) => {
-                undo_departure(&vm).await;
-                let why = why_not(context, id, &format!("{error:#}"));
-                return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
-            }
-        };
-    let spec = source_spec(context, &order, &vm, domain, free_pages);
+    let ready = match ready {
+        Ok(ready) => ready,
+        Err(error) => {
+            undo_departure(&vm).await;
+            let why = why_not(context, id, &format!("{error:#}"));
+            return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
+        }
+    };
+    let Ready { mut disks, mut pipelines, cores: _cores, lender, .. } = ready;
+    let spec = source_spec(context, &order, &vm, domain, ready.free_pages);
     let _moving = context.memories.begins_to_move();
     let precedence = precedence(&vm);
     let lane = open_lanes(&context.peers, id, target, &mut pipelines).await;
     let channels = pipelines.len();
-    let memory = vm.memory();
     let parts = SourceParts {
-        vm: leaving,
-        memory,
+        vm: ready.vm,
+        memory: vm.memory(),
+        lender: lender.clone(),
         rack,
         pace,
         precedence,
-        shut,
+        shut: ready.shut,
         lane,
         seed,
         pipelines,
-        last_look: Some(last_look),
+        last_look: Some(ready.last_look),
         finish_disks: disks.as_mut().and_then(|disks| disks.finish.take()),
     };
     let (notices, notice_queue) = mpsc::channel(SESSION_QUEUE);
@@ -303,7 +318,7 @@ pub async fn send(
     let session = source::run(spec, parts, async move { watched.died().await }, queue, notices);
     // In one task: a session that cannot be heard any more must not wait for answers. What it has
     // said comes before its end.
-    let (mut report, mut meter) =
+    let (mut report, mut heard) =
         tokio::join!(session, pass_notices(&context.inputs, id, &vm, disks.as_ref(), notice_queue));
     // Nothing keeps them equal from here on: a QEMU that stops its domain waits for them, and
     // libvirt for that.
@@ -315,12 +330,14 @@ pub async fn send(
     if matches!(report.outcome, Outcome::RolledBack(_)) {
         undo_departure(&vm).await;
     }
+    let lender = lender.filter(|lender| heard.is_post_copy || post_copy::was_used(lender));
+    let figures = post_copy::complete(context, id, &vm, lender, &mut report, heard.last).await;
     vm.note_channels_failed(report.channels_failed);
     report.outcome = explained(report.outcome, &vm).await;
-    meter.read(&report.totals);
+    heard.meter.read(&report.totals);
     metrics::migration_ended(Side::Source, source_word(&report.outcome));
     info!(%id, channels, busiest_ns = report.busiest_task.as_nanos(), figures = ?report.totals.fields(), "sent");
-    source_over(id, &vm, convert::source_end(report))
+    source_over(id, &vm, convert::source_end(report, figures.unwrap_or_default()))
 }
 
 fn source_spec(
@@ -400,6 +417,13 @@ fn source_word(outcome: &Outcome) -> &'static str {
     }
 }
 
+/// What a source session has told.
+struct Heard {
+    meter: Meter,
+    last: Option<Progress>,
+    is_post_copy: bool,
+}
+
 /// What a source session wants the coordinator to know. Its figures go to the metrics as well.
 async fn pass_notices(
     inputs: &Inputs,
@@ -407,20 +431,28 @@ async fn pass_notices(
     vm: &Vm,
     disks: Option<&MirroredDisks>,
     mut notices: mpsc::Receiver<Notice>,
-) -> Meter {
-    let mut meter = Meter::new(Side::Source);
+) -> Heard {
+    let mut heard = Heard { meter: Meter::new(Side::Source), last: None, is_post_copy: false };
     while let Some(mut notice) = notices.recv().await {
         match &mut notice {
             Notice::Progress(progress) => {
                 if let Some(disks) = disks {
                     disks.add_to(progress);
                 }
-                meter.read(&progress.totals);
+                heard.meter.read(&progress.totals);
             }
             Notice::SourceStopped => vm.note(VmState::MovedOut),
+            Notice::Postcopy => {
+                heard.is_post_copy = true;
+            }
+            Notice::NoPostcopy(why) => Fallback::NoPostCopy.report(vm.name(), &*why),
             Notice::AskSlot | Notice::AskCommit => {}
         }
-        inputs.happened(Event::SourceSaid(id, convert::notice(notice))).await;
+        let Some(word) = convert::notice(notice) else { continue };
+        if let SourceWord::Progress(progress) = &word {
+            heard.last = Some(*progress);
+        }
+        inputs.happened(Event::SourceSaid(id, word)).await;
     }
-    meter
+    heard
 }

@@ -11,6 +11,7 @@ pub(crate) mod hook;
 pub(crate) mod host;
 mod local;
 pub(crate) mod network;
+pub(crate) mod post_copy;
 mod reach;
 mod source;
 pub(crate) mod target;
@@ -137,7 +138,9 @@ pub async fn check_source(preflight: Arc<Preflight>, order: v1::CheckSource) -> 
 /// Answers whether a VM could run here.
 pub async fn check_target(preflight: Arc<Preflight>, order: v1::CheckTarget) -> v1::CheckReport {
     let findings = target::findings(&preflight, &order).await;
-    answer(order.check, v1::CheckReport { findings, ..Default::default() })
+    let obstacle = post_copy::target_obstacle(&order.domain_xml);
+    let post_copy_obstacle = Some(obstacle.unwrap_or_default().to_owned());
+    answer(order.check, v1::CheckReport { findings, post_copy_obstacle, ..Default::default() })
 }
 
 /// Looks again while the result is a state that usually passes in a moment; the last result.

@@ -5,8 +5,8 @@ use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    Advice, Preflight, SourceCheck, blocks, devices, free_space, hook, host, network, settled,
-    unless_late, warns,
+    Advice, Preflight, SourceCheck, blocks, devices, free_space, hook, host, network, post_copy,
+    settled, unless_late, warns,
 };
 use crate::spec::VmSpec;
 use crate::vm::{DriverError, Vm, VmState};
@@ -93,6 +93,7 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
         disks,
         domain_xml,
         memory_unreadable: vm.memory().is_none() && state != VmState::Dead,
+        post_copy_obstacle: Some(post_copy::source_obstacle(&vm).unwrap_or_default().to_owned()),
         device_models: devices::models(&vm).await,
         ..Default::default()
     }

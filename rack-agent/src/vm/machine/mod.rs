@@ -423,7 +423,8 @@ impl Vm {
         let state = if self.is_dead() { VmState::Dead } else { self.known.lock().last() };
         let name = self.name().to_owned();
         let standing = self.status().standing;
-        Facts { name, standing, state, may_have_run: self.may_have_run(), post_copy: None }
+        let post_copy = self.dir.post_copy(state);
+        Facts { name, standing, state, may_have_run: self.may_have_run(), post_copy }
     }
 
     /// Notes what a session or an act knows of its QEMU, which may not answer any more.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use rackferry_agent_core::{Act, Step, What, Writing, definition};
+use rackferry_agent_core::{Act, Facts, Step, What, Writing, definition};
 use rackferry_text::causes;
 use tracing::warn;
 
@@ -21,7 +21,10 @@ impl Supervisor {
         let facts = match &taken {
             Taken::Vm(vm) if act.looks() => vm.facts().await,
             Taken::Vm(vm) => vm.last_facts(),
-            Taken::Left(left) => super::left::facts(left),
+            Taken::Left(left) => Facts {
+                post_copy: self.post_copy(&name, left.run_state),
+                ..super::left::facts(left)
+            },
         };
         let steps = act.verdict(&facts).map_err(VmError::Refused)?;
         let is_owned = steps.iter().any(|step| matches!(step, Step::Write(Writing::Owned(_))));
@@ -69,7 +72,8 @@ impl Supervisor {
                 vm.doubt(false);
                 vm.give_settings_back().await;
             }
-            Step::EndLoan | Step::Crash => {}
+            Step::EndLoan => self.end_loan(vm.name())?,
+            Step::Crash => self.crash(vm.name()).await?,
             Step::Announce => {
                 if let Err(error) = vm.driver.announce().await {
                     warn!(vm = vm.name(), %error, "its addresses are not announced");
@@ -96,6 +100,7 @@ impl Supervisor {
         }
         if matches!(step, Step::Write(Writing::Owned(_) | Writing::Unmarked)) {
             vm.has_devices_again();
+            self.end_loan(vm.name())?;
         }
         Ok(())
     }

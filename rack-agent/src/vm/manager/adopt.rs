@@ -1,11 +1,12 @@
 //! Finds the VMs that an earlier agent left.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::future::join_all;
 use rackferry_agent_core::adopt::{Adoption as Next, Guest, adoption};
 use rackferry_text::causes;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::backend::Connected;
@@ -16,7 +17,7 @@ use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT};
 use crate::vm::error::{Named, blocking};
 use crate::vm::machine::devices::Given;
 use crate::vm::machine::memory::Memory;
-use crate::vm::machine::{Parts, gone, paused, saved_settings};
+use crate::vm::machine::{OBSERVE_LIMIT, Parts, gone, paused, saved_settings};
 use crate::vm::state_dir::find_process;
 use crate::vm::{
     LocalRole, QemuProcess, Status, Supervisor, Vm, VmDir, VmError, VmState, VmSummary, Writing,
@@ -53,7 +54,8 @@ pub(super) async fn adopt_all(supervisor: &Arc<Supervisor>) -> Result<Adoption, 
     precedence::end_of_daemons();
     let state = Arc::clone(&supervisor.state);
     let dirs = blocking(move || state.all()).await?;
-    let found = join_all(dirs.iter().map(|(name, dir)| adopt(supervisor, name, dir))).await;
+    let found =
+        join_all(dirs.iter().map(|(name, dir)| adopt_at_start(supervisor, name, dir))).await;
     let mut adoption = Adoption::default();
     for ((name, dir), found) in dirs.into_iter().zip(found) {
         match found {
@@ -84,6 +86,17 @@ pub(super) async fn adopt_all(supervisor: &Arc<Supervisor>) -> Result<Adoption, 
         }
     }
     Ok(adoption)
+}
+
+/// The monitor of a VM that lacks pages may wait for one, which comes only after the agent's start.
+async fn adopt_at_start(
+    supervisor: &Supervisor,
+    name: &str,
+    dir: &VmDir,
+) -> Result<Found, VmError> {
+    let limit = if dir.lacks_pages() { OBSERVE_LIMIT } else { Duration::MAX };
+    let found = timeout(limit, adopt(supervisor, name, dir)).await;
+    found.unwrap_or_else(|_| Err(VmError::Unreachable { name: name.to_owned() }))
 }
 
 /// Of a VM whose status cannot be read.
@@ -160,6 +173,7 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
     let state = settle(&*driver, &spec, dir, &mut status).await?;
     let memory = Memory::find(&spec, memfd.as_deref(), process.as_ref()).await?;
     if matches!(state, VmState::Running | VmState::Paused) {
+        supervisor.end_loan(name)?;
         let given = saved_settings::give_back(&*driver, name, dir).await;
         given.unwrap_or_else(|error| warn!(vm = name, %error, "migration settings not given back"));
     }

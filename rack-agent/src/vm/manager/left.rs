@@ -77,7 +77,9 @@ impl Supervisor {
                 self.forget(&left.name).await
             }
             Step::Write(writing) => self.write_left(&left.name, writing).await,
-            Step::Announce | Step::EndLoan | Step::Crash => Ok(()),
+            Step::Announce => Ok(()),
+            Step::EndLoan => self.end_loan(&left.name),
+            Step::Crash => self.crash(&left.name).await,
             Step::Cont => Err(VmError::Unknown { name: left.name.clone() }),
         }
     }

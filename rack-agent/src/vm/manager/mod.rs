@@ -18,6 +18,7 @@ mod kept;
 pub(crate) mod left;
 mod local_disks;
 mod moving_images;
+pub(crate) mod post_copy;
 mod replace;
 mod replicas;
 pub(crate) mod restarted;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::ManagerConfig;
 use super::disk_sizes::Sizes;
+use super::post_copy::PostCopies;
 use super::table::{Entry, Table};
 use super::unmanaged::{Managed, Unmanaged};
 use crate::host::programs::Programs;
@@ -27,6 +28,7 @@ pub(crate) struct Supervisor {
     pub(super) programs: Programs,
     pub(super) unmanaged: Unmanaged,
     pub(super) disk_sizes: Sizes,
+    pub(super) post_copies: PostCopies,
     /// `None` without `[libvirt]` in the settings.
     pub(super) toolstack: Option<Arc<dyn Toolstack>>,
     /// Folders whose disks are copied along with VMs that are no domains.
@@ -49,6 +51,7 @@ impl Supervisor {
             table: Table::default(),
             unmanaged: Unmanaged::default(),
             disk_sizes: Sizes::default(),
+            post_copies: PostCopies::default(),
             toolstack,
             local_disks,
             left_images: left_images::Shared::default(),

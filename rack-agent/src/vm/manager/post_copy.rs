@@ -1,0 +1,262 @@
+//! The VMs of this host that are in post-copy (decision 110).
+//!
+//! Notes in a VM's folder say whether it lends or lacks pages, so that is known without QEMU's
+//! monitor, which may itself wait for a page. Lenders and pullers outlast their sessions.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use parking_lot::Mutex;
+use rackferry_agent_core::HostName;
+use rackferry_migrator::memory::GuestMemory;
+use rackferry_migrator::pace::Pace;
+use rackferry_migrator::postcopy::{Lender, Puller};
+use rackferry_migrator::rack::Rack;
+use rackferry_migrator::receiver::Placed;
+use rackferry_model::PostCopyPart;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::spec::VmSpec;
+use crate::vm::machine::memory::Memory;
+use crate::vm::state_dir::{at, find_process, remove_if_there};
+use crate::vm::{QemuProcess, Supervisor, Vm, VmDir, VmError, VmManager, VmState};
+
+/// The lender's note.
+const LENDS: &str = "post-copy-lends";
+/// The puller's note.
+const LACKS: &str = "post-copy-lacks";
+/// An [`Origin`].
+const ORIGIN: &str = "post-copy-origin.json";
+/// Between two looks at a puller's connection.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// Who may bring the pages that a VM lacks. The VM's status forgets its migration once it runs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub session: u64,
+    pub host: Option<HostName>,
+}
+
+/// By VM. The locks are held for look-ups only.
+#[derive(Debug, Default)]
+pub(super) struct PostCopies {
+    lenders: Mutex<HashMap<String, Arc<Lender>>>,
+    pullers: Mutex<HashMap<String, (Origin, Arc<Puller>)>>,
+}
+
+/// A note that cannot be looked up may be there.
+fn may_exist(note: &Path) -> bool {
+    note.try_exists().unwrap_or(true)
+}
+
+impl VmDir {
+    /// The VM's part by its notes, which know of no connection.
+    pub(crate) fn post_copy(&self, state: VmState) -> Option<PostCopyPart> {
+        match state {
+            VmState::Dead => None,
+            _ if self.lacks_pages() => Some(PostCopyPart::Waits),
+            _ => may_exist(&self.path().join(LENDS)).then_some(PostCopyPart::Lends),
+        }
+    }
+
+    pub(crate) fn lacks_pages(&self) -> bool {
+        may_exist(&self.path().join(LACKS))
+    }
+
+    fn process(&self) -> Result<Option<QemuProcess>, VmError> {
+        find_process(self, &self.read_status()?)
+    }
+}
+
+impl Supervisor {
+    /// The VM's part in a post-copy now. `state` must have been read before.
+    pub(crate) fn post_copy(&self, name: &str, state: VmState) -> Option<PostCopyPart> {
+        let is_connected =
+            self.post_copies.pullers.lock().get(name).is_some_and(|(_, it)| it.is_connected());
+        match self.state.vm(name).post_copy(state)? {
+            PostCopyPart::Waits if is_connected => Some(PostCopyPart::Pulls),
+            part => Some(part),
+        }
+    }
+
+    /// No page of the VM is served after this.
+    pub(crate) fn end_loan(&self, name: &str) -> Result<(), VmError> {
+        let lender = self.post_copies.lenders.lock().remove(name);
+        if let Some(lender) = lender {
+            lender.end();
+        }
+        let note = self.state.vm(name).path().join(LENDS);
+        // A read-only file system refuses to remove even what is not there.
+        if may_exist(&note) {
+            remove_if_there(&note).map_err(at(&note))?;
+        }
+        self.table.changed();
+        Ok(())
+    }
+
+    /// Kills the QEMU of a VM whose missing pages are gone. Its folder stays, as after a crash.
+    pub(super) async fn crash(&self, name: &str) -> Result<(), VmError> {
+        let Some(process) = self.state.vm(name).process()? else { return Ok(()) };
+        warn!(vm = name, "its QEMU is killed: the source of its missing pages is gone");
+        process.kill().await
+    }
+}
+
+impl VmManager {
+    /// Makes the lender of a VM, and keeps it until [`Supervisor::end_loan`] or QEMU's end.
+    pub(crate) fn lender(
+        &self,
+        vm: &Arc<Vm>,
+        rack: Arc<Rack>,
+        pace: Arc<Pace>,
+    ) -> Result<Arc<Lender>> {
+        let (memory, process) =
+            vm.memory().zip(vm.process()).context("the agent cannot read its memory")?;
+        let lender = Lender::new(vm.dir().path().join(LENDS), rack, pace, memory, process.id().pid);
+        self.supervisor.post_copies.lenders.lock().insert(vm.name().to_owned(), lender.clone());
+        tokio::spawn(self.clone().keep_lender(vm.clone(), lender.clone()));
+        Ok(lender)
+    }
+
+    async fn keep_lender(self, vm: Arc<Vm>, lender: Arc<Lender>) {
+        let lenders = &self.supervisor.post_copies.lenders;
+        let is_ended = |_: &u64| !lenders.lock().values().any(|it| Arc::ptr_eq(it, &lender));
+        let mut changes = self.changes();
+        tokio::select! {
+            _ = lender.complete() => {}
+            () = vm.died() => {}
+            _ = changes.wait_for(is_ended) => {}
+        }
+        lenders.lock().retain(|_, it| !Arc::ptr_eq(it, &lender));
+        self.supervisor.table.changed();
+    }
+
+    /// Goes on with a loan of an earlier agent. False if that must wait for the VM's adoption: only
+    /// then is it known that the guest has not run again.
+    pub(crate) async fn lend_again(&self, name: &str, rack: Arc<Rack>) -> Result<bool> {
+        let Some(_taken) = self.supervisor.table.take(name).await else { return Ok(true) };
+        let Ok(vm) = self.get(name) else {
+            return Ok(self.supervisor.state.vm(name).process()?.is_none());
+        };
+        let facts = vm.last_facts();
+        let has_lender = self.supervisor.post_copies.lenders.lock().contains_key(name);
+        let lends = facts.post_copy == Some(PostCopyPart::Lends);
+        if lends && facts.state == VmState::MovedOut && !has_lender {
+            let resumed = self.lender(&vm, rack, Arc::default())?.resume();
+            resumed
+                .inspect_err(|_| drop(self.supervisor.post_copies.lenders.lock().remove(name)))?;
+        }
+        Ok(true)
+    }
+
+    /// Makes the puller of an arriving VM.
+    pub(crate) async fn puller(
+        &self,
+        vm: &Vm,
+        origin: Origin,
+        rack: Arc<Rack>,
+        placed: Placed,
+    ) -> Result<Arc<Puller>> {
+        vm.dir().save(ORIGIN, serde_json::to_vec(&origin)?).await?;
+        let process = vm.dir().process()?.context("its QEMU has ended")?;
+        let puller = new_puller(vm.dir(), &origin, rack, placed, &process)?;
+        self.keep_puller(vm.name(), origin, puller.clone(), process);
+        Ok(puller)
+    }
+
+    /// Goes on with a pull of an earlier agent, whether the VM is adopted or not. `place` puts its
+    /// memory into the content store for a session. Gives its QEMU, unless that has ended.
+    pub(crate) async fn pull_again(
+        &self,
+        name: &str,
+        rack: Arc<Rack>,
+        place: impl FnOnce(Arc<GuestMemory>, u64) -> Placed,
+    ) -> Result<Option<QemuProcess>> {
+        let dir = self.supervisor.state.vm(name);
+        if !dir.lacks_pages() || self.supervisor.post_copies.pullers.lock().contains_key(name) {
+            return Ok(None);
+        }
+        let Some((process, watched)) = dir.process()?.zip(dir.process()?) else { return Ok(None) };
+        let file = dir.path().join(ORIGIN);
+        let origin: Origin = serde_json::from_slice(&fs::read(&file).map_err(at(&file))?)?;
+        let spec = VmSpec::parse(&dir.read_spec()?)?;
+        let memfd = dir.read_status()?.memfd;
+        let memory = Memory::find(&spec, memfd.as_deref(), Some(&process)).await?.get();
+        let placed = place(memory.context("the agent cannot reach its memory")?, origin.session);
+        let puller = new_puller(&dir, &origin, rack, placed, &process)?;
+        puller.resume()?;
+        self.keep_puller(name, origin, puller, watched);
+        Ok(Some(process))
+    }
+
+    /// Keeps a puller until QEMU ends: its lender may not have heard that it is complete.
+    fn keep_puller(&self, name: &str, origin: Origin, puller: Arc<Puller>, process: QemuProcess) {
+        let supervisor = self.supervisor.clone();
+        let name = name.to_owned();
+        supervisor.post_copies.pullers.lock().insert(name.clone(), (origin, puller.clone()));
+        tokio::spawn(async move {
+            let watch = async {
+                report_changes(&supervisor, &name, &puller).await;
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                Ok(()) = process.gone() => {}
+                () = watch => {}
+            }
+            supervisor.post_copies.pullers.lock().retain(|_, (_, it)| !Arc::ptr_eq(it, &puller));
+        });
+    }
+
+    /// The puller of a session, and the host that may call it.
+    pub(crate) fn puller_of(&self, session: u64) -> Option<(Origin, Arc<Puller>)> {
+        let pullers = self.supervisor.post_copies.pullers.lock();
+        let found = pullers.values().filter(|(origin, _)| origin.session == session);
+        // Coordinators that began anew may repeat a number.
+        found.max_by_key(|(_, puller)| puller.is_incomplete()).cloned()
+    }
+
+    /// The VMs that have notes of a post-copy.
+    pub(crate) fn in_post_copy(&self) -> Vec<(String, PostCopyPart)> {
+        let names: Vec<String> = self.supervisor.table.lock().keys().cloned().collect();
+        let part = |name: String| {
+            self.supervisor.post_copy(&name, VmState::Unknown).map(|part| (name, part))
+        };
+        names.into_iter().filter_map(part).collect()
+    }
+}
+
+fn new_puller(
+    dir: &VmDir,
+    origin: &Origin,
+    rack: Arc<Rack>,
+    placed: Placed,
+    process: &QemuProcess,
+) -> Result<Arc<Puller>> {
+    let note = dir.path().join(LACKS);
+    Ok(Puller::new(note, rack, placed, origin.session, process.id().pid, process.pidfd()?))
+}
+
+/// Has each change of a VM's part reported, until it has all pages.
+async fn report_changes(supervisor: &Supervisor, vm: &str, puller: &Puller) {
+    let mut reported = supervisor.post_copy(vm, VmState::Unknown);
+    loop {
+        tokio::select! {
+            _ = puller.complete() => return supervisor.table.changed(),
+            () = sleep(LOOK_EVERY) => {}
+        }
+        let arrives = supervisor.table.standing(vm).is_some_and(|it| it.mark.is_some());
+        let part = supervisor.post_copy(vm, VmState::Unknown);
+        if std::mem::replace(&mut reported, part) != part {
+            supervisor.table.changed();
+        } else if part.is_none() && !arrives {
+            // It has come by pre-copy.
+            return;
+        }
+    }
+}

@@ -1,0 +1,375 @@
+//! Post-copy under faults: never two copies, no VM lost, and memory that its guest finds right.
+//!
+//! Each round moves all guests to the other rack at once. It strikes when an agent logs a certain
+//! step for the first of them, so the others are hit at earlier steps. One idle guest stays in each
+//! rack, and has much of their content.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{Read, Seek, SeekFrom};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::ValueEnum;
+use rackferry_test_support::Wait;
+use rustix::process::{Signal, kill_process};
+
+use super::carrier::nft;
+use super::faults::check::{check, settled, vm_list};
+use super::faults::strike::qemus;
+use crate::image::Qemu;
+use crate::lab::rate::Rate;
+use crate::lab::site::{Settings, Site};
+use crate::lab::vm::{Profile, VmDef};
+use crate::libvirt::{self, Libvirt, Release};
+use crate::{Host, Lab, Topology};
+
+const BOOT: Duration = Duration::from_secs(240);
+/// An evacuation ends within this, or is stuck.
+const END: Duration = Duration::from_secs(90);
+const OUTAGE: Duration = Duration::from_millis(500);
+const CUT: Duration = Duration::from_secs(4);
+const COMPLETE: &str = "post-copy is complete";
+
+/// What breaks. All but the last two must lose nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Fault {
+    TargetAgent,
+    SourceAgent,
+    /// The core link drops everything for 4 s.
+    Cut,
+    BothAgents,
+    /// All connections between the two agents are reset.
+    Reset,
+    Coordinator,
+    /// libvirt's daemons on both hosts.
+    Libvirtd,
+    #[value(skip)]
+    SourceQemu,
+    #[value(skip)]
+    TargetQemu,
+}
+
+/// When it breaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Step {
+    /// The guest runs on its target, and lacks pages.
+    Running,
+    /// The source has begun to leave pages out.
+    Skimming,
+    /// The target has loaded the devices.
+    Loaded,
+    /// The source has the commit.
+    Committed,
+    /// The target resumes the guest.
+    Resuming,
+    /// The last page has arrived.
+    Complete,
+}
+
+impl Step {
+    /// Who logs it, 0 for the source and 1 for the target, and how.
+    fn line(self) -> (usize, &'static str) {
+        match self {
+            Self::Skimming => (0, "post-copy begins"),
+            Self::Loaded => (1, "to=Loaded"),
+            Self::Committed => (0, "to=Stopping"),
+            Self::Resuming => (1, "to=Resuming"),
+            Self::Running => (1, "outcome=Running"),
+            Self::Complete => (1, COMPLETE),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The rounds. They are repeated until there were `moves` migrations by post-copy. The death of
+    /// a QEMU ends the trial.
+    pub rounds: Vec<(Fault, Step)>,
+    pub moves: usize,
+    /// Guests that move in each round.
+    pub vms: usize,
+    pub qemu: Qemu,
+    /// With this the guests are domains.
+    pub libvirt: Option<Release>,
+    /// Where the daemons' logs go.
+    pub logs: PathBuf,
+}
+
+/// Gives the number of migrations that were completed by post-copy.
+pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<usize> {
+    let lab = Lab::up(&Topology::of(1))?;
+    let result = Trial::begin(&lab, options).and_then(|mut trial| trial.rounds(options, say));
+    fs::create_dir_all(&options.logs)?;
+    for log in fs::read_dir(lab.folder().join("logs"))?.flatten() {
+        fs::copy(log.path(), options.logs.join(log.file_name()))?;
+    }
+    let moves = result.with_context(|| format!("logs in {}", options.logs.display()))?;
+    lab.down()?;
+    Ok(moves)
+}
+
+struct Trial<'a> {
+    site: Site<'a>,
+    libvirts: Vec<Libvirt<'a>>,
+    /// Source and target of the next round.
+    hosts: [&'a Host; 2],
+    moving: Vec<String>,
+    all: BTreeSet<String>,
+}
+
+fn guest(name: &str, qemu: Qemu, rate_kib: u32) -> VmDef {
+    let mut def = VmDef::named(name).memory_mib(96).profile(Profile::Hot);
+    (def.guest.fill_mib, def.guest.rate_kib) = (4, rate_kib);
+    def.guest.wss_mib = if rate_kib == 0 { 0 } else { 4 };
+    if qemu == Qemu::V7_2 { def.uneven() } else { def }
+}
+
+impl<'a> Trial<'a> {
+    fn begin(lab: &'a Lab, options: &Options) -> Result<Self> {
+        let hosts = ["a", "b"].map(|rack| lab.host(rack, 1));
+        let start = |host| Some(Libvirt::start_with(lab, host, options.libvirt?, libvirt::QEMU));
+        let libvirts = hosts.into_iter().filter_map(start).collect::<Result<Vec<_>>>()?;
+        let at_once = options.vms as u32;
+        let settings = Settings {
+            log: "info,rackferry_migrator=debug,rackferry_fleet=debug".into(),
+            libvirt: options.libvirt.is_some(),
+            qemu: [options.qemu; 2],
+            outgoing_per_host: at_once,
+            incoming_per_host: at_once,
+            switchovers_per_host: at_once,
+            switchovers_total: at_once,
+            ..Settings::default()
+        };
+        let site = Site::up(lab, settings)?;
+        let moving: Vec<_> = (1..=options.vms).map(|number| format!("busy-{number}")).collect();
+        let busy = moving.iter().map(|name| (hosts[0].clone(), guest(name, options.qemu, 4096)));
+        let idle =
+            |host: &Host| (host.clone(), guest(&format!("idle-{}", host.rack), options.qemu, 0));
+        // A single guest is for short tests.
+        let idle = hosts.map(idle).into_iter().filter(|_| options.vms > 1);
+        let places: Vec<_> = idle.chain(busy).collect();
+        site.boot_by(&places, 4, BOOT, |host, def| {
+            match libvirts.iter().find(|libvirt| libvirt.host == *host) {
+                Some(libvirt) => libvirt.start_domain(def),
+                None => site.start_vm(host, def),
+            }
+        })?;
+        site.wait_listed(&Vec::from_iter(places.iter().map(|(_, def)| def.name.as_str())))?;
+        lab.core().shape(Rate::mbit(100))?;
+        let all = places.into_iter().map(|(_, def)| def.name).collect();
+        Ok(Self { site, libvirts, hosts, moving, all })
+    }
+
+    fn rounds(&mut self, options: &Options, say: &mut dyn FnMut(String)) -> Result<usize> {
+        let mut moves = 0;
+        for (done, &(fault, step)) in options.rounds.iter().cycle().enumerate() {
+            if done >= options.rounds.len() && moves >= options.moves {
+                break;
+            }
+            let round = format!("{fault:?} at {step:?}");
+            let mut log = Tail::of(self.site.lab(), self.hosts[1])?;
+            let incomplete = self.disturbed(fault, step).context(round.clone())?;
+            if matches!(fault, Fault::SourceQemu | Fault::TargetQemu) {
+                return self.check_lost().context(round).map(|()| moves);
+            }
+            self.settle().context(round.clone())?;
+            let completed = log.read()?.matches(COMPLETE).count();
+            moves += completed;
+            say(format!(
+                "{round}: {incomplete} lacked pages, {completed} moved by post-copy, {moves} in all"
+            ));
+            self.hosts.reverse();
+        }
+        Ok(moves)
+    }
+
+    /// Starts an evacuation of the busy guests.
+    fn start(&self) -> Result<String> {
+        let [from, to] = self.hosts.map(|host| host.rack);
+        let idle = format!("idle-{from}");
+        let mut order =
+            vec!["evacuate", from, "--to", to, "--post-copy", "--no-cordon", "--detach"];
+        if self.all.contains(&idle) {
+            order.extend(["--exclude", &idle]);
+        }
+        let started = self.site.cli_outcome(&order)?;
+        Ok(started["id"].as_str().context("an evacuation has no id")?.to_owned())
+    }
+
+    /// Moves the VMs with a fault. Gives how many of them lacked pages at that moment.
+    fn disturbed(&mut self, fault: Fault, step: Step) -> Result<usize> {
+        let (side, line) = step.line();
+        let mut log = Tail::of(self.site.lab(), self.hosts[side])?;
+        let id = self.start()?;
+        let is_struck = AtomicBool::new(false);
+        let Self { site, libvirts, hosts, moving, .. } = self;
+        let (site, hosts) = (&*site, *hosts);
+        let folder = site.lab().folder().join(hosts[1].name()).join("state/vms");
+        let lacks = |vm: &&String| folder.join(vm).join("post-copy-lacks").exists();
+        let incomplete = thread::scope(|scope| {
+            let forcing = scope.spawn(|| force(site, &id, &is_struck));
+            let struck = log.wait_for(line, || forcing.is_finished());
+            is_struck.store(true, Ordering::Relaxed);
+            let struck = struck.and_then(|()| strike(site, libvirts, hosts, fault));
+            let incomplete = moving.iter().filter(lacks).count();
+            forcing.join().map_err(|_| anyhow!("a thread has panicked"))??;
+            struck.map(|()| incomplete)
+        })?;
+        self.repair(fault)?;
+        force(&self.site, &id, &AtomicBool::new(false))?;
+        Ok(incomplete)
+    }
+
+    fn repair(&mut self, fault: Fault) -> Result<()> {
+        if fault == Fault::Coordinator {
+            self.site.kill_coordinators();
+        }
+        thread::sleep(if fault == Fault::Cut { CUT } else { OUTAGE });
+        self.site.lab().core().heal()?;
+        for host in self.hosts.iter().filter(|_| fault == Fault::Reset) {
+            nft(host, "delete table ip fault")?;
+        }
+        for host in killed_agents(&self.hosts, fault) {
+            self.site.kill_agent(&host.name())?;
+            self.site.start_agent(&host.name())?;
+        }
+        self.libvirts.iter_mut().try_for_each(Libvirt::start_daemon)?;
+        self.site.start_coordinators()?;
+        self.site.wait_connected(2)
+    }
+
+    /// Moves what was rolled back, and checks everything.
+    fn settle(&self) -> Result<()> {
+        let stayed = || {
+            let listed = settled(&self.site, END)?;
+            let target = self.hosts[1].name();
+            let stayed = |vm: &&String| listed.get(*vm).is_none_or(|vm| vm.host != target);
+            anyhow::Ok(self.moving.iter().filter(stayed).cloned().collect::<Vec<_>>())
+        };
+        let mut left = stayed()?;
+        if !left.is_empty() {
+            force(&self.site, &self.start()?, &AtomicBool::new(false))?;
+            left = stayed()?;
+        }
+        ensure!(left.is_empty(), "{left:?} did not move without a fault");
+        check(&self.site, &self.all)
+    }
+
+    /// The only guest is reported as dead, does not hang on its target, and has not gone on with
+    /// older memory.
+    fn check_lost(&self) -> Result<()> {
+        Wait::within(END).retry(|| {
+            let listed = vm_list(&self.site)?;
+            ensure!(listed.values().any(|vm| vm.condition == "dead"), "{listed:?}");
+            let left = qemus(self.site.lab())?;
+            ensure!(left.iter().all(|qemu| qemu.host != self.hosts[1].name()), "{left:?}");
+            Ok(())
+        })?;
+        let heartbeats = self.site.lab().heartbeats();
+        ensure!(heartbeats.wait_beat(&self.moving[0], OUTAGE).is_err(), "the guest runs again");
+        heartbeats.assert_healthy()
+    }
+}
+
+fn killed_agents<'a, 'b>(hosts: &'a [&'b Host; 2], fault: Fault) -> &'a [&'b Host] {
+    match fault {
+        Fault::SourceAgent => &hosts[..1],
+        Fault::TargetAgent => &hosts[1..],
+        Fault::BothAgents => hosts,
+        _ => &[],
+    }
+}
+
+fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault) -> Result<()> {
+    for host in killed_agents(&hosts, fault) {
+        site.agent(&host.name())?.signal(Signal::KILL)?;
+    }
+    match fault {
+        Fault::Cut => site.lab().core().cut()?,
+        Fault::Reset => {
+            for [host, other] in [hosts, [hosts[1], hosts[0]]] {
+                let rule = format!(
+                    "ip saddr {} tcp flags & rst == 0 reject with tcp reset",
+                    other.address
+                );
+                let chain =
+                    format!("chain resets {{ type filter hook input priority 0; {rule}; }}");
+                nft(host, &format!("table ip fault {{ {chain}; }}"))?;
+            }
+        }
+        Fault::Coordinator => {
+            site.coordinators().process(1).context("no coordinator runs")?.signal(Signal::KILL)?
+        }
+        Fault::Libvirtd => libvirts.iter_mut().for_each(Libvirt::kill_daemon),
+        Fault::SourceQemu | Fault::TargetQemu => {
+            // No page arrives while the process is looked for.
+            site.lab().core().cut()?;
+            let host = hosts[usize::from(fault == Fault::TargetQemu)].name();
+            for qemu in qemus(site.lab())?.iter().filter(|qemu| qemu.host == host) {
+                kill_process(qemu.pid, Signal::KILL)?;
+            }
+        }
+        Fault::SourceAgent | Fault::TargetAgent | Fault::BothAgents => {}
+    }
+    Ok(())
+}
+
+/// Has each migration turn to post-copy after its first pass, until the evacuation ends or `stop`.
+fn force(site: &Site, id: &str, stop: &AtomicBool) -> Result<()> {
+    let began = Instant::now();
+    let mut forced = BTreeSet::new();
+    while !stop.load(Ordering::Relaxed) {
+        let status = match site.cli_outcome(&["status", id]) {
+            Err(_) if stop.load(Ordering::Relaxed) => break,
+            status => status?,
+        };
+        if status["state"] != "running" {
+            break;
+        }
+        ensure!(began.elapsed() < END, "{id} is stuck: {}", status["vms"]);
+        let all = status["vms"].as_array().into_iter().flatten();
+        for one in all
+            .filter(|one| ["queued", "preparing", "copying"].iter().any(|it| one["phase"] == *it))
+        {
+            let id = one["id"].as_str().context("a migration has no id")?;
+            // The coordinator may have been killed meanwhile.
+            if !stop.load(Ordering::Relaxed) && forced.insert(id.to_owned()) {
+                site.cli(&["force-switchover", id])?;
+            }
+        }
+        thread::sleep(Duration::from_millis(150));
+    }
+    Ok(())
+}
+
+/// What the agents of a host log from now on.
+struct Tail(File, Vec<u8>);
+
+impl Tail {
+    fn of(lab: &Lab, host: &Host) -> Result<Self> {
+        let mut file = File::open(lab.log_path(&format!("agent-{}", host.name())))?;
+        file.seek(SeekFrom::End(0))?;
+        Ok(Self(file, Vec::new()))
+    }
+
+    fn read(&mut self) -> Result<std::borrow::Cow<'_, str>> {
+        self.0.read_to_end(&mut self.1)?;
+        Ok(String::from_utf8_lossy(&self.1))
+    }
+
+    fn wait_for(&mut self, text: &str, is_over: impl Fn() -> bool) -> Result<()> {
+        loop {
+            let was_over = is_over();
+            if self.read()?.contains(text) {
+                return Ok(());
+            }
+            ensure!(!was_over, "no agent has logged `{text}`");
+            self.1.drain(..self.1.len().saturating_sub(text.len()));
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
