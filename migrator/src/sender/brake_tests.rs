@@ -52,6 +52,26 @@ async fn small_passes_are_few_and_large_ones_are_not_held_up() {
     assert_eq!(large, PASSES, "passes of 500 pages");
 }
 
+#[tokio::test(start_paused = true)]
+async fn little_is_read_ahead_between_the_first_pass_and_the_pause() {
+    let (flow, reading) = <(Arc<Flow>, Arc<Reading>)>::default();
+    let stream = stop_tests::stream(1000);
+    let mut pump = Pump::new(&stream[..], flow.clone(), None, Arc::default(), reading.clone());
+    let mut queued = async || {
+        let all = async { while let Ok(Some(_)) = pump.next().await {} };
+        let _ = timeout(Duration::from_secs(1), all).await;
+        flow.queued()
+    };
+    flow.steer(flow::Steering { queue_bytes: 90 * PAGE_SIZE as u64, outruns_link: false });
+    assert_eq!(flow.queue_room().await, crate::limits::READ_BYTES);
+    flow.end_first_pass();
+    assert!((80..=91).contains(&queued().await));
+    flow.sent(0, 100, (60, 0), None);
+    assert!((80..=91).contains(&queued().await));
+    reading.go_straight();
+    assert_eq!(queued().await, 940);
+}
+
 /// How long it takes to read the end of memory after so many last pages, if this happens to the
 /// reading after 3 ms.
 async fn until_read(pages: u32, reading: Arc<Reading>, change: fn(&Reading)) -> Duration {

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::pump::PageBuf;
-use crate::limits::{SOURCE_BUFFERS, ZEROS_AHEAD};
+use crate::limits::{READ_BYTES, SOURCE_BUFFERS, ZEROS_AHEAD};
 
 /// A reference whose content is kept: where it lies in the buffer, and what the index said.
 #[derive(Debug, Clone, Copy)]
@@ -51,8 +51,18 @@ impl Kept {
     }
 }
 
+/// What the forecast of a VM's pause relies on, after the first pass.
+#[derive(Debug, Clone, Copy)]
+pub struct Steering {
+    /// Guest bytes that may be read and not sent.
+    pub queue_bytes: u64,
+    /// Pages cross faster than they would without compression.
+    pub outruns_link: bool,
+}
+
 #[derive(Debug, Default)]
 struct State {
+    steering: Option<Steering>,
     window: Window,
     /// Batches, each with its bytes and its pages of zeros.
     unreceived: VecDeque<(u64, usize, usize, Instant)>,
@@ -72,6 +82,14 @@ struct State {
 }
 
 impl State {
+    fn steering(&self) -> Option<Steering> {
+        self.first_pass.and(self.steering)
+    }
+
+    fn queued(&self) -> u64 {
+        self.taken.saturating_sub(self.pages)
+    }
+
     fn has_room(&self) -> bool {
         self.window.is_open()
             && self.unresolved.len() < SOURCE_BUFFERS
@@ -117,7 +135,30 @@ impl Flow {
 
     /// Pages that were read, and are not sent yet.
     pub fn queued(&self) -> u64 {
-        self.with(|s| s.taken.saturating_sub(s.pages))
+        self.with(|s| s.queued())
+    }
+
+    pub fn steer(&self, steering: Steering) {
+        self.with(|s| s.steering = Some(steering));
+    }
+
+    pub fn steering(&self) -> Option<Steering> {
+        self.with(|s| s.steering())
+    }
+
+    /// Waits until a third of the queue is free, and returns its bytes. Cancel safe.
+    pub async fn queue_room(&self) -> usize {
+        let Some(Steering { queue_bytes, .. }) = self.steering() else { return READ_BYTES };
+        let room = READ_BYTES.min(queue_bytes as usize / 3);
+        // A read may complete a page of the one before.
+        let pages = (queue_bytes as usize - room) / PAGE_SIZE + 1;
+        self.until(|s| s.queued() <= pages as u64).await;
+        room
+    }
+
+    /// See [`Window::round_trip`].
+    pub fn round_trip(&self) -> Duration {
+        self.with(|s| s.window.round_trip())
     }
 
     /// Pages that are read from now on were sent before.
@@ -178,6 +219,7 @@ impl Flow {
             }
             s.unresolved.insert(seq, kept);
         });
+        self.changed.notify_waiters();
     }
 
     /// The target has received and resolved batches.

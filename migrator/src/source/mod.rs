@@ -105,8 +105,8 @@ struct Session {
     postcopy: postcopy::Postcopy,
     /// The part of the limit that the last pages may take.
     share: Share,
-    /// The bytes that QEMU was last allowed to leave for the downtime.
-    allowed_bytes: u64,
+    /// The bytes and milliseconds that QEMU was last allowed to leave for the downtime.
+    allowed: [u64; 2],
     began: Instant,
     notices: mpsc::Sender<Notice>,
     inputs: mpsc::Sender<Input>,
@@ -155,7 +155,7 @@ pub async fn run(
     let mut session = Session {
         machine: Source::new(spec.options.verify),
         share: Share::default(),
-        allowed_bytes: 0,
+        allowed: [0; 2],
         stop: Stop::new(spec.options.disruption, spec.options.max_downtime_ms),
         began: Instant::now(),
         valve_open: false,

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_migrator_protocol::session::predict::{self, Repeated, Sample};
+use rackferry_migrator_protocol::session::predict::{self, Sample};
 use rackferry_migrator_protocol::session::source::Event;
 use tokio::sync::mpsc;
 
 use super::Input;
 use crate::pace::Pace;
-use crate::sender::flow::Flow;
+use crate::sender::flow::{Flow, Steering};
 use crate::stats::{Counters, Totals};
 use crate::vm::{LeavingVm, Pages, Sent};
 
@@ -20,6 +20,9 @@ const INTERVAL: Duration = Duration::from_millis(60);
 
 /// Rates are taken over about this time.
 const SMOOTHING: f64 = 0.3;
+
+/// Seconds over which the rate of rewritten pages is taken: about as long as a pause.
+const MEASURED_OVER: f64 = 0.25;
 
 /// What this host gets through before anything was measured, guest bytes per second.
 const LOCAL_RATE_START: f64 = 300e6;
@@ -41,6 +44,10 @@ pub struct Progress {
     pub predicted_stop_ms: u32,
     /// Guest bytes per second at which the last pass would go; 0 if that is not known.
     pub last_pass_rate: u64,
+    /// Guest bytes per second at which rewritten pages have crossed lately.
+    pub measured_rate: u64,
+    /// How long it takes to deliver what QEMU has sent already, milliseconds.
+    pub queue_ms: u32,
     /// How long it may be stopped, milliseconds; `u32::MAX`: as long as it takes.
     pub limit_ms: u32,
     /// The first full pass is over.
@@ -57,6 +64,7 @@ pub(super) struct Sampler {
     pub flows: Vec<Arc<Flow>>,
     pub counters: Vec<Arc<Counters>>,
     pub pace: Arc<Pace>,
+    pub limit_ms: u32,
     pub inputs: mpsc::Sender<Input>,
 }
 
@@ -69,7 +77,9 @@ struct Trend {
     peak_wire_rate: f64,
     wire_ratio: f64,
     local_rate: f64,
-    repeated: Repeated,
+    /// Without references, as the last pass has none.
+    measured_rate: f64,
+    queue_ms: f64,
     pass1_ratio: f64,
 }
 
@@ -83,7 +93,8 @@ impl Sampler {
             peak_wire_rate: 0.0,
             wire_ratio: 1.0,
             local_rate: LOCAL_RATE_START,
-            repeated: Repeated::default(),
+            measured_rate: 0.0,
+            queue_ms: 0.0,
             pass1_ratio: 0.0,
         };
         loop {
@@ -115,7 +126,20 @@ impl Sampler {
         let fastest = links.clone().map(|(.., rate)| rate).fold(trend.peak_wire_rate, f64::max);
         let (in_flight, link_rate) =
             links.fold((0, 0.0), |sum, (bytes, _, rate)| (sum.0 + bytes, sum.1 + rate));
+        // Pipelines that take turns each measure the whole link.
+        let link_rate = self.pace.held(fastest.min(link_rate));
+        let rate = link_rate.max(trend.measured_rate);
+        let main = &self.flows[0];
+        let queue_bytes =
+            predict::queue_bytes(pages.left_bytes, rate, self.limit_ms, main.round_trip());
+        let steering = Steering { queue_bytes, outruns_link: rate > link_rate };
+        self.flows.iter().for_each(|flow| flow.steer(steering));
         let queued: u64 = self.flows[1..].iter().map(|flow| flow.queued()).sum();
+        if link_rate > 0.0 {
+            let unsent = (queued + main.queued()) as f64 * PAGE_SIZE as f64;
+            trend.queue_ms =
+                trend.queue_ms.midpoint((unsent / rate + in_flight as f64 / link_rate) * 1e3);
+        }
         let first_pass_done = pages.pass > 1;
         let sent = pages.sent_bytes as f64 / pages.total_bytes.max(1) as f64;
         let ratio = if first_pass_done { 1.0 } else { sent };
@@ -124,18 +148,18 @@ impl Sampler {
             remaining_bytes: pages.left_bytes + queued * PAGE_SIZE as u64,
             in_flight_bytes: in_flight as u64,
             wire_ratio: trend.wire_ratio,
-            // Pipelines that take turns each measure the whole link.
-            link_rate: self.pace.held(fastest.min(link_rate)),
+            link_rate,
             local_rate: trend.local_rate,
-        }
-        .with_deltas(&trend.repeated);
+        };
         Progress {
             pass1_ratio: trend.pass1_ratio,
             round: pages.pass,
             remaining_bytes: pages.left_bytes,
             dirty_rate: pages.dirty_rate,
             send_rate: trend.wire_rate as u64,
-            predicted_stop_ms: predict::stop_ms(&sample),
+            predicted_stop_ms: predict::stop_ms(&sample.with_measured(trend.measured_rate)),
+            measured_rate: trend.measured_rate as u64,
+            queue_ms: trend.queue_ms as u32,
             last_pass_rate: predict::last_pass_rate(&sample),
             first_pass_done,
             // These two are the session's to say.
@@ -158,11 +182,11 @@ impl Trend {
             self.wire_ratio += ((wire / guest).min(1.0) - self.wire_ratio) * SMOOTHING;
             self.local_rate = self.local_rate.max(guest / seconds);
         }
-        self.repeated.add(Repeated {
-            contents: (totals.repeated_contents - self.totals.repeated_contents) as f64,
-            deltas: (totals.delta_bytes - self.totals.delta_bytes) as f64,
-            wire: (totals.repeated_bytes - self.totals.repeated_bytes) as f64,
-        });
+        if totals.repeated_contents > 0 {
+            let again = |t: &Totals| t.repeated_contents + t.supplied_bytes;
+            let rate = (again(&totals) - again(&self.totals)) as f64 / seconds;
+            self.measured_rate += (rate - self.measured_rate) * (seconds / MEASURED_OVER).min(1.0);
+        }
         self.totals = totals;
         self.at = Instant::now();
     }

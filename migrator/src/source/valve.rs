@@ -7,7 +7,7 @@ use rackferry_migrator_protocol::session::open::{Hurry, SETTLE_LIMIT};
 use rackferry_migrator_protocol::session::source::{Event, Phase};
 use rackferry_migrator_protocol::session::stop::{Share, Sight, Verdict};
 use rackferry_model::Disruption;
-use tracing::info;
+use tracing::{info, trace};
 
 use super::{Input, Notice, Progress, Session};
 use crate::vm::Left;
@@ -29,7 +29,10 @@ impl Session {
             stopped: self.stopped_at.is_some(),
             stop_ms: progress.predicted_stop_ms,
             last_pass_rate: progress.last_pass_rate,
+            measured_rate: progress.measured_rate,
+            queue_ms: progress.queue_ms,
         };
+        trace!(id = %self.spec.migration_id, share = ?self.share, allowed = ?self.allowed, ?progress, "look");
         let Verdict { event, raised } = self.stop.look(&sight, self.machine.phase());
         let may_turn = self.postcopy.is_possible() && sight.first_pass_done && !sight.stopped;
         if may_turn && self.stop.turns_to_post_copy() {
@@ -87,7 +90,7 @@ impl Session {
         if self.valve_open {
             let vm = self.parts.vm.clone();
             let left = self.last_left();
-            self.allowed_bytes = left.bytes;
+            self.allowed = [left.bytes, left.ms];
             self.tasks.spawn(async move {
                 let _ = vm.allow_stop(left).await;
             });
@@ -96,11 +99,12 @@ impl Session {
 
     /// A busy VM runs on for many passes, in which deltas and other VMs change its rate.
     fn follow_rate(&mut self) {
-        let bytes = self.stop.rest_bytes(self.share, self.memory_bytes);
+        let Left { bytes, ms } = self.last_left();
         let is_busy = matches!(self.share, Share::Quarter | Share::Half);
-        // Other QEMUs get a time, and measure the rate themselves.
-        if is_busy && self.awaits_ack && bytes.abs_diff(self.allowed_bytes) > self.allowed_bytes / 4
-        {
+        let differs = |(new, old): (u64, u64)| new.abs_diff(old) > old / 8;
+        if self.share == Share::Quarter && self.stop.gains_nothing() {
+            self.larger_share();
+        } else if is_busy && [bytes, ms].into_iter().zip(self.allowed).any(differs) {
             self.let_qemu_know();
         }
     }

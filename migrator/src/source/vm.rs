@@ -78,6 +78,7 @@ impl Session {
             flows: self.senders.all().map(|sender| sender.flow.clone()).collect(),
             counters: self.senders.all().map(|sender| sender.counters.clone()).collect(),
             pace: self.parts.pace.clone(),
+            limit_ms: self.stop.limit_ms(),
             inputs: self.inputs.clone(),
         };
         self.tasks.spawn(sampler.run());

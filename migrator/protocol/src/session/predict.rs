@@ -6,6 +6,8 @@
 //! what the link carries for this session, plus the device state and the messages of the
 //! switchover.
 
+use std::time::Duration;
+
 /// Everything the forecast needs, from QEMU and from the session's counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Sample {
@@ -31,8 +33,14 @@ const WIRE_RATIO_FLOOR: f64 = 0.3;
 /// What is assumed of a host that was not measured, guest bytes per second.
 const LOCAL_RATE_LEAST: f64 = 1e6;
 
-/// Guest bytes per second that busy hosts turn into deltas and back.
-const DELTA_RATE: f64 = 150e6;
+/// The longest that pages wait between QEMU and the link when the VM may be about to stop.
+const QUEUE_MS: u32 = 20;
+
+/// Fewer bytes than that in this queue would give batches that compress badly.
+const QUEUE_LEAST: f64 = 384e3;
+
+/// QEMU does not end its pass before the next look if it has pages for so long.
+const FAR_SECONDS: f64 = 0.15;
 
 /// Milliseconds the VM would be stopped.
 pub fn stop_ms(s: &Sample) -> u32 {
@@ -52,36 +60,23 @@ pub fn last_pass_rate(s: &Sample) -> u64 {
     s.link_rate.max(0.0).min(s.local_rate.max(LOCAL_RATE_LEAST)) as u64
 }
 
-/// What recent pages after the first pass have cost, in bytes. References are left out, as the
-/// last pass has none.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Repeated {
-    pub contents: f64,
-    /// Of the contents.
-    pub deltas: f64,
-    pub wire: f64,
-}
-
-impl Repeated {
-    /// Earlier pages lose most of their weight over so many bytes.
-    const MEMORY: f64 = 16e6;
-
-    pub fn add(&mut self, more: Self) {
-        let weight = (-more.contents / Self::MEMORY).exp();
-        self.contents = self.contents * weight + more.contents;
-        self.deltas = self.deltas * weight + more.deltas;
-        self.wire = self.wire * weight + more.wire;
-    }
+/// Guest bytes that may be read ahead of the link after the first pass. QEMU takes them for sent,
+/// but a paused VM waits for them. They cover the `round_trip` of a question to the target.
+pub fn queue_bytes(left_bytes: u64, rate: f64, limit_ms: u32, round_trip: Duration) -> u64 {
+    let seconds = f64::from((limit_ms / 15).min(QUEUE_MS)) / 1e3 + 2.0 * round_trip.as_secs_f64();
+    let far = left_bytes as f64 - rate * FAR_SECONDS;
+    (rate * seconds).max(far / 2.0).max(QUEUE_LEAST) as u64
 }
 
 impl Sample {
-    /// If most pages cross as deltas, the link counts as faster by what they save.
+    /// Rewritten pages cross at `rate` guest bytes per second. The link counts as that fast, if
+    /// compression and deltas make it more than its own.
     #[must_use]
-    pub fn with_deltas(self, recent: &Repeated) -> Self {
-        if recent.deltas <= recent.contents / 2.0 || self.link_rate <= 0.0 {
+    pub fn with_measured(self, rate: f64) -> Self {
+        if self.link_rate <= 0.0 {
             return self;
         }
-        let gain = (recent.contents / recent.wire).min(DELTA_RATE / self.link_rate).max(1.0);
+        let gain = (rate / self.link_rate).max(1.0);
         Self {
             link_rate: self.link_rate * gain,
             in_flight_bytes: (self.in_flight_bytes as f64 * gain) as u64,
@@ -134,13 +129,22 @@ mod tests {
     }
 
     #[test]
-    fn deltas_speed_the_last_pass_up_while_they_last() {
-        let mut recent = Repeated::default();
-        let mut after = |deltas, wire| {
-            recent.add(Repeated { contents: 1e9, deltas, wire });
-            last_pass_rate(&IDLE.with_deltas(&recent)) / 1_000_000
+    fn deltas_shorten_the_rest_but_not_what_is_on_the_link() {
+        let busy = Sample { remaining_bytes: 10_000_000, in_flight_bytes: 500_000, ..IDLE };
+        let stops = [0.0, 5e6, 100e6].map(|rate| stop_ms(&busy.with_measured(rate)) / 10);
+        assert_eq!(stops, [35, 35, 15]);
+    }
+
+    #[test]
+    fn the_queue_is_short_near_the_end_of_a_pass_and_covers_a_long_link() {
+        let megabytes = |left, limit_ms, round_trip| {
+            (queue_bytes(left, 1e9, limit_ms, Duration::from_millis(round_trip)) + 1) / 1_000_000
         };
-        assert_eq!([after(9e8, 25e7), after(1e9, 1e6), after(0.0, 25e7)], [40, 150, 10]);
+        assert_eq!(
+            [megabytes(0, 300, 0), megabytes(0, 30, 0), megabytes(0, 300, 40)],
+            [20, 2, 100]
+        );
+        assert!(megabytes(1 << 30, 300, 0) > 400);
     }
 
     #[test]

@@ -37,6 +37,8 @@ const SHARE: f64 = 0.25;
 const LOW_CREDIT: f64 = 0.25;
 /// A link that takes so many times as long as compression leaves time for higher levels.
 const VERY_SHORT: f64 = 3.0;
+/// Cores are free if compression runs for this part of its elapsed time.
+const UNDISTURBED: f64 = 0.85;
 
 /// How hard a batch is compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +80,8 @@ pub struct Shortage {
     waiting: f64,
     /// CPU seconds left for compression that the link does not ask for.
     credit: f64,
+    /// Part of its elapsed time in which compression had a CPU.
+    running: f64,
     /// Measurements of the link.
     measured: u32,
     /// Since the last one.
@@ -91,6 +95,7 @@ impl Default for Shortage {
             packing: PACKING,
             waiting: 0.0,
             credit: CREDIT,
+            running: 1.0,
             measured: 0,
             sent: 0,
             waited: Duration::ZERO,
@@ -109,12 +114,19 @@ impl Shortage {
         self.credit = (self.credit - cpu.as_secs_f64()).max(-LOW_CREDIT);
     }
 
+    /// A batch has needed so much `cpu`, and `took` longer if guests or others wanted its core.
+    pub fn ran(&mut self, cpu: Duration, took: Duration) {
+        self.running += (cpu.div_duration_f64(took).min(1.0) - self.running) * SMOOTHING;
+    }
+
     /// None: the next batch is sent as it is.
     pub fn effort(&self, cores: usize, target_waits: Option<f64>) -> Option<Effort> {
-        let has_time = self.measured > FIRST && self.waiting >= self.packing * VERY_SHORT;
+        let has_time = self.measured > FIRST
+            && self.waiting >= self.packing * VERY_SHORT
+            && self.running >= UNDISTURBED;
         match (self.is_short(cores, target_waits), cores) {
             (true, 4..) if has_time => Some(Effort::Highest),
-            (true, 2..) if has_time => Some(Effort::High),
+            (true, 1..) if has_time => Some(Effort::High),
             (true, _) => Some(Effort::Normal),
             _ if self.credit > LOW_CREDIT => Some(Effort::Normal),
             _ => (self.credit > 0.0).then_some(Effort::Fast),
@@ -299,7 +311,9 @@ mod tests {
     fn idle_cores_compress_harder_for_a_slow_link() {
         let mut shortage = Shortage::default();
         (0..50).for_each(|_| shortage.sent(BATCH * 4096, Duration::from_millis(100)));
-        let efforts = [0, 2, 8].map(|cores| shortage.effort(cores, None));
+        let efforts = [0, 1, 8].map(|cores| shortage.effort(cores, None));
         assert_eq!(efforts, [Effort::Normal, Effort::High, Effort::Highest].map(Some));
+        (0..9).for_each(|_| shortage.ran(Duration::from_millis(5), Duration::from_millis(9)));
+        assert_eq!(shortage.effort(8, None), Some(Effort::Normal), "guests need the cores");
     }
 }

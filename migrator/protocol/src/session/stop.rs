@@ -36,8 +36,11 @@ pub const LOAD_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// A rest that is never worth another pass, bytes.
 pub const REST_LEAST: u64 = 64 << 10;
 
-/// The part of the VM's limit that its last pages may take. Never all of it: commit, load and start
-/// need theirs. A limit that was raised is given to the pages alone.
+/// What is kept of a raised limit for device state and start, milliseconds.
+const RESERVE_MS: u64 = 100;
+
+/// The part of the VM's limit that its last pages may take, with those that are on their way. Never
+/// all of it: load and start need theirs.
 ///
 /// It begins small and grows while the VM runs on: one more pass leaves an idle guest next to
 /// nothing to send while it is stopped, and a busy one is not stopped later for it than its clients
@@ -51,6 +54,7 @@ pub enum Share {
     Little,
     /// A quarter: device state and messages usually take more.
     Quarter,
+    /// Half for what QEMU has left, and two thirds in all.
     Half,
 }
 
@@ -71,7 +75,7 @@ impl Share {
             Self::Least => limit_ms / 64,
             Self::Little => limit_ms / 16,
             Self::Quarter => limit_ms / 4,
-            Self::Half => limit_ms / 2,
+            Self::Half => limit_ms * 2 / 3,
         }
     }
 }
@@ -91,6 +95,10 @@ pub struct Sight {
     pub stop_ms: u32,
     /// Guest bytes per second at which the last pass goes; 0 if that is not known.
     pub last_pass_rate: u64,
+    /// Guest bytes per second at which rewritten pages have crossed lately.
+    pub measured_rate: u64,
+    /// How long it takes to deliver what QEMU has sent already, milliseconds.
+    pub queue_ms: u32,
 }
 
 /// What follows from a look.
@@ -110,6 +118,10 @@ pub struct Stop {
     forecast_ms: u32,
     longest_ms: u32,
     last_pass_rate: u64,
+    queue_ms: u32,
+    /// The present pass, and when it began.
+    pass: (u32, Duration),
+    previous_pass: Duration,
     gave_up: bool,
 }
 
@@ -122,6 +134,9 @@ impl Stop {
             forecast_ms: 0,
             longest_ms: 0,
             last_pass_rate: 0,
+            queue_ms: 0,
+            pass: (1, Duration::ZERO),
+            previous_pass: Duration::MAX,
             gave_up: false,
         }
     }
@@ -130,7 +145,7 @@ impl Stop {
     pub fn look(&mut self, sight: &Sight, phase: &Phase) -> Verdict {
         let &Sight { at, round, stop_ms, .. } = sight;
         self.forecast_ms = stop_ms;
-        self.last_pass_rate = sight.last_pass_rate;
+        self.measure(sight);
         if sight.first_pass_done && stop_ms != u32::MAX {
             self.longest_ms = self.longest_ms.max(stop_ms);
         }
@@ -149,6 +164,24 @@ impl Stop {
         let ready = self.convergence.fits(stop_ms, sight.first_pass_done)
             && (copies || *phase == Phase::AwaitingSlot);
         Verdict { event: ready.then_some(Event::Ready), raised }
+    }
+
+    /// Compression and deltas count only while whole passes fit into the limit. The pages of a
+    /// longer one may be unlike those that are left in the end.
+    fn measure(&mut self, sight: &Sight) {
+        let age = sight.at.saturating_sub(self.pass.1);
+        if sight.round != self.pass.0 {
+            (self.pass, self.previous_pass) = ((sight.round, sight.at), age);
+        }
+        let is_short = age.max(self.previous_pass).as_millis() <= u128::from(self.limit_ms());
+        let measured = if is_short { sight.measured_rate } else { 0 };
+        self.last_pass_rate = sight.last_pass_rate.max(measured);
+        self.queue_ms = sight.queue_ms;
+    }
+
+    /// Further passes would not shorten the pause.
+    pub fn gains_nothing(&self) -> bool {
+        self.convergence.gains_nothing()
     }
 
     /// The VM is to be stopped soon, however long. True if that changes the limit.
@@ -177,10 +210,16 @@ impl Stop {
         self.gave_up
     }
 
-    /// What the last pages may take, milliseconds.
+    /// What the pages that QEMU has left may take, milliseconds. A queue that never gets short
+    /// takes at most three quarters of their time, so that it keeps no VM from moving.
     pub fn rest_ms(&self, share: Share) -> u64 {
         let limit = u64::from(self.limit_ms());
-        if self.limit_ms() > self.wanted_ms { limit } else { share.of(limit).max(1) }
+        let (all, most) = match self.limit_ms() {
+            UNBOUNDED_MS => return limit,
+            raised if raised > self.wanted_ms => (limit.saturating_sub(RESERVE_MS), limit),
+            _ => (share.of(limit), limit / 2),
+        };
+        all.saturating_sub(self.queue_ms.into()).max(all / 4).min(most).max(1)
     }
 
     /// What may be left to send when the VM is stopped, bytes of its memory, by the rate of the
@@ -217,7 +256,48 @@ mod tests {
     fn sight(at_ms: u64, stop_ms: u32) -> Sight {
         let at = Duration::from_millis(at_ms);
         let (round, last_pass_rate) = (at_ms as u32 / 500 + 2, 10_000_000);
-        Sight { at, round, first_pass_done: true, stopped: false, stop_ms, last_pass_rate }
+        Sight {
+            at,
+            round,
+            first_pass_done: true,
+            stopped: false,
+            stop_ms,
+            last_pass_rate,
+            measured_rate: 0,
+            queue_ms: 0,
+        }
+    }
+
+    #[test]
+    fn what_is_on_its_way_counts_against_the_limit() {
+        let mut stop = Stop::new(Disruption::Brief, 300);
+        let rests = [0, 40, 120, 900].map(|queue_ms| {
+            stop.look(&Sight { queue_ms, ..sight(0, 100) }, &Phase::Switching);
+            [Share::Quarter, Share::Half].map(|share| stop.rest_ms(share))
+        });
+        assert_eq!(rests, [[75, 150], [35, 150], [18, 80], [18, 50]]);
+    }
+
+    #[test]
+    fn deltas_count_only_while_whole_passes_fit_into_the_limit() {
+        let mut stop = Stop::new(Disruption::Brief, 300);
+        let looks = [(5000, 2), (6000, 3), (6100, 3), (6200, 4), (6400, 4), (6600, 4)];
+        let rests = looks.map(|(at, round)| {
+            let sight = Sight { round, measured_rate: 100_000_000, ..sight(at, 100) };
+            stop.look(&sight, &Phase::Switching);
+            stop.rest_bytes(Share::Half, MEMORY) / 1_500_000
+        });
+        assert_eq!(rests, [1, 1, 1, 10, 10, 1]);
+    }
+
+    #[test]
+    fn two_passes_without_gain_are_enough() {
+        let mut stop = Stop::new(Disruption::None, 300);
+        let found = (0..).zip([400, 200, 120, 118, 121, 119, 120]).position(|(pass, stop_ms)| {
+            stop.look(&sight(pass * 500, stop_ms), &Phase::Switching);
+            stop.gains_nothing()
+        });
+        assert_eq!(found, Some(5));
     }
 
     #[test]

@@ -5,6 +5,8 @@
 //! kept at about [`DELAY_GOAL_US`] of what the link really carries for this session: the window
 //! grows while batches arrive sooner than that and shrinks when they arrive later.
 
+use std::time::Duration;
+
 /// Smallest window: two small batches, so that the pipeline never runs dry.
 pub const MIN_BYTES: usize = 128 << 10;
 
@@ -25,11 +27,12 @@ pub struct Window {
     rate: f64,
     /// Sums of bytes, and of rates weighted by them; both fade.
     weighted: (f64, f64),
+    least_delay_us: Option<u64>,
 }
 
 impl Default for Window {
     fn default() -> Self {
-        Self { limit: 1 << 20, in_flight: 0, rate: 0.0, weighted: (0.0, 0.0) }
+        Self { limit: 1 << 20, in_flight: 0, rate: 0.0, weighted: (0.0, 0.0), least_delay_us: None }
     }
 }
 
@@ -59,6 +62,11 @@ impl Window {
         self.weighted.1 / self.weighted.0.max(1.0)
     }
 
+    /// The shortest time in which a batch was acknowledged.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.least_delay_us.unwrap_or(0))
+    }
+
     /// `bytes` were handed to the connection.
     pub fn sent(&mut self, bytes: usize) {
         self.in_flight += bytes;
@@ -66,6 +74,7 @@ impl Window {
 
     /// A batch of `bytes` was received `delay_us` after it was handed over.
     pub fn received(&mut self, bytes: usize, delay_us: u64) {
+        self.least_delay_us = Some(self.least_delay_us.unwrap_or(delay_us).min(delay_us));
         let queued = self.in_flight.max(bytes);
         self.in_flight = self.in_flight.saturating_sub(bytes);
         // Everything that was in front of the batch, and the batch, took the delay.

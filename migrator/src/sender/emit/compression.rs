@@ -44,10 +44,16 @@ impl Compression {
             self.shortage.earn(passed, cores);
         }
         let is_forced = self.mode == Compress::Always || reading.has_time();
-        match self.shortage.effort(cores, flow.target_waits()) {
+        let is_relied_on = flow.steering().is_some_and(|steering| steering.outruns_link);
+        // Deltas keep a target busy, but whole pages would take longer still.
+        let target_waits = flow.target_waits().filter(|_| !is_relied_on);
+        match self.shortage.effort(cores, target_waits) {
             _ if !self.is_on() || reading.is_bypassed() => None,
             _ if !is_forced && reading.is_straight() && flow.bulk_rate() > FAST_LINK => None,
             None | Some(Effort::Fast) if is_forced => Some(Effort::Normal),
+            None | Some(Effort::Fast) if is_relied_on && reading.is_straight() => {
+                Some(Effort::Normal)
+            }
             Some(Effort::High | Effort::Highest) if reading.is_straight() => Some(Effort::Normal),
             effort => effort,
         }
@@ -55,6 +61,10 @@ impl Compression {
 
     pub fn packing(&mut self, batch: &Batch, effort: Option<Effort>) -> Packing {
         match effort {
+            // Deltas leave the link no time for more.
+            Some(Effort::High | Effort::Highest) if batch.deltas > 0 => {
+                Packing::Always(Effort::Normal)
+            }
             // What differs in similar pages is mostly zeros, and not sent otherwise.
             _ if batch.similar() > 0 => Packing::Always(effort.unwrap_or(Effort::Fast)),
             Some(effort) if batch.sent() > 0 && self.known.is_tried() => {
@@ -72,6 +82,7 @@ impl Compression {
         };
         self.shortage.packed(batch.sent(), took.div_f64(effort.cost()));
         self.shortage.spend(cpu);
+        self.shortage.ran(cpu, took);
         self.saving += (1.0 - batch.content_bytes() as f64 / whole - self.saving) * SMOOTHING;
         if packing == Packing::Worthwhile(effort) {
             self.known.note(batch.is_packed());

@@ -291,6 +291,11 @@ impl<R: AsyncRead + Unpin> Pump<R> {
             return READ_BYTES.min(self.intake.flow.link().1);
         }
         let reading = &self.intake.reading;
+        let room = tokio::select! {
+            biased;
+            () = reading.straight() => READ_BYTES,
+            room = self.intake.flow.queue_room() => room,
+        };
         if reading.is_braked() {
             if std::mem::take(&mut self.idle) {
                 reading.pause().await;
@@ -301,6 +306,6 @@ impl<R: AsyncRead + Unpin> Pump<R> {
                 return SMALL_READ;
             }
         }
-        READ_BYTES
+        room
     }
 }

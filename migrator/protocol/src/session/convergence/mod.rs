@@ -100,6 +100,11 @@ impl Convergence {
         first_pass_done && predict::fits(stop_ms, self.limit_ms)
     }
 
+    /// The latest passes were no better than earlier ones.
+    pub fn gains_nothing(&self) -> bool {
+        self.passes >= 2
+    }
+
     /// Takes the limit off the stop: the migration shall end now, however long the VM is stopped.
     /// True if that is new.
     pub fn force_switchover(&mut self) -> bool {
