@@ -268,7 +268,8 @@ impl Task {
                     }
                     (Ok(Order::Duties(all)), _) => self.agent.protector.set_duties(all),
                     (Ok(Order::SetRate(id, rate)), _)
-                        if self.agent.protector.set_rate(id, rate) => {}
+                        if self.agent.protector.set_rate(id, rate)
+                            || self.agent.vms().set_loan_rate(id, rate) => {}
                     (Ok(Order::Guest(order)), _) => self.agent.ports.order(order),
                     (Ok(Order::GroupSuspended(id)), _) => {
                         self.sources.get(&id).inspect(|source| source.suspended.notify_one());

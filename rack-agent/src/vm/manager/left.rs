@@ -59,6 +59,7 @@ impl Supervisor {
     pub(crate) async fn forget(&self, name: &str) -> Result<(), VmError> {
         self.set_images_aside(name, false).await?;
         self.remove_dir(name).await?;
+        self.end_loan(name)?;
         self.table.lock().remove(name);
         self.table.changed();
         Ok(())

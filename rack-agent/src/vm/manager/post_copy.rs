@@ -25,7 +25,9 @@ use tracing::warn;
 use crate::spec::VmSpec;
 use crate::vm::machine::memory::Memory;
 use crate::vm::state_dir::{at, find_process, remove_if_there};
-use crate::vm::{QemuProcess, Supervisor, Vm, VmDir, VmError, VmManager, VmState};
+use crate::vm::{
+    Act, MigrationId, QemuProcess, Supervisor, Vm, VmDir, VmError, VmManager, VmState, What,
+};
 
 /// The lender's note.
 const LENDS: &str = "post-copy-lends";
@@ -47,6 +49,8 @@ pub(crate) struct Origin {
 #[derive(Debug, Default)]
 pub(super) struct PostCopies {
     lenders: Mutex<HashMap<String, Arc<Lender>>>,
+    /// Their link limits. One may come before its lender is taken over.
+    paces: Mutex<HashMap<String, Arc<Pace>>>,
     pullers: Mutex<HashMap<String, (Origin, Arc<Puller>)>>,
 }
 
@@ -87,6 +91,7 @@ impl Supervisor {
 
     /// No page of the VM is served after this.
     pub(crate) fn end_loan(&self, name: &str) -> Result<(), VmError> {
+        self.post_copies.paces.lock().remove(name);
         let lender = self.post_copies.lenders.lock().remove(name);
         if let Some(lender) = lender {
             lender.end();
@@ -118,10 +123,22 @@ impl VmManager {
     ) -> Result<Arc<Lender>> {
         let (memory, process) =
             vm.memory().zip(vm.process()).context("the agent cannot read its memory")?;
+        self.supervisor.post_copies.paces.lock().insert(vm.name().to_owned(), pace.clone());
         let lender = Lender::new(vm.dir().path().join(LENDS), rack, pace, memory, process.id().pid);
         self.supervisor.post_copies.lenders.lock().insert(vm.name().to_owned(), lender.clone());
         tokio::spawn(self.clone().keep_lender(vm.clone(), lender.clone()));
         Ok(lender)
+    }
+
+    fn pace(&self, name: &str) -> Arc<Pace> {
+        self.supervisor.post_copies.paces.lock().entry(name.to_owned()).or_default().clone()
+    }
+
+    /// Limits a loan, which may have no session any more. False if the migration has none.
+    pub(crate) fn set_loan_rate(&self, migration: MigrationId, rate: Option<u64>) -> bool {
+        let name = self.concerned(&Act { migration, what: What::EndLoan });
+        let name = name.filter(|name| self.supervisor.post_copy(name, VmState::Unknown).is_some());
+        name.inspect(|name| self.pace(name).set(rate.unwrap_or(0))).is_some()
     }
 
     async fn keep_lender(self, vm: Arc<Vm>, lender: Arc<Lender>) {
@@ -148,7 +165,7 @@ impl VmManager {
         let has_lender = self.supervisor.post_copies.lenders.lock().contains_key(name);
         let lends = facts.post_copy == Some(PostCopyPart::Lends);
         if lends && facts.state == VmState::MovedOut && !has_lender {
-            let resumed = self.lender(&vm, rack, Arc::default())?.resume();
+            let resumed = self.lender(&vm, rack, self.pace(name))?.resume();
             resumed
                 .inspect_err(|_| drop(self.supervisor.post_copies.lenders.lock().remove(name)))?;
         }
