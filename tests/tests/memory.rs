@@ -150,8 +150,8 @@ fn compare(peer: &str, stock: [(u64, f64); 3], ours: [(u64, f64); 3]) {
         assert!(ours.0 <= stock.0 + stock.0 / 10, "{ours:?} beside {stock:?}");
     }
     let [ours, stock] =
-        [ours, stock].map(|moves| Spread::of(moves.into_iter().map(|(_, ms)| ms as f64)).median);
-    println!("median pause over that of {peer}: {ours} / {stock} = {:.2}", ours / stock);
+        [ours, stock].map(|moves| Spread::of(moves.into_iter().map(|(_, ms)| ms)).median);
+    println!("median pause over that of {peer}: {ours:.1} / {stock:.1} = {:.2}", ours / stock);
 }
 
 /// As [`three_moves`], from QEMU to QEMU.

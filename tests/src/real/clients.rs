@@ -26,6 +26,10 @@ const ANSWER_WAIT: Duration = Duration::from_secs(180);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Transactions per second of pgbench. All loads are small: eight emulated guests share two CPUs.
 const TRANSACTIONS: &str = "--rate=10";
+/// Updates a row in each block, as minutes of load would: the first update after a checkpoint logs
+/// the whole block.
+const WARM_UP: &str = "update pgbench_accounts set abalance = abalance where aid = any (array(\
+    select generate_series(1, 200000, 61))); select true;";
 /// True unless a transaction of pgbench was lost in part.
 const BALANCED: &str = "select (select sum(bbalance) from pgbench_branches) = all (select \
     sum(tbalance) from pgbench_tellers union select coalesce(sum(delta), 0) from pgbench_history);";
@@ -253,7 +257,10 @@ impl<'a> Clients<'a> {
     }
 
     fn load(&mut self, guest: &Guest, pace: Option<&Pace>) -> Result<()> {
-        let client = Client::connect(self.lab, guest)?;
+        let mut client = Client::connect(self.lab, guest)?;
+        if pace.is_some() && guest.role == Role::Postgres {
+            same(client.ask(WARM_UP)?.as_str(), "t")?;
+        }
         match (pace.cloned(), guest.role) {
             (None, _) => self.repeat(client, None, Client::load),
             // The sums would be much of the load, so only the first and the last request check them.

@@ -5,6 +5,7 @@ mod figures;
 mod passes;
 mod waits;
 
+use std::fs;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,6 +17,7 @@ pub use figures::{Figures, Method, comparison};
 use super::{Case, Running, wait_forgotten};
 use crate::bench::evacuate::bytes;
 use crate::bench::scans;
+use crate::lab::netns;
 use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::real::{Disks, Guest, Hosts, Load, Pace};
@@ -24,10 +26,12 @@ use passes::{Look, Progress};
 
 /// Rates are measured over this time, and lowered after so long without progress.
 const STEP: Duration = Duration::from_secs(3);
-/// What each step keeps of the achieved rate.
+/// What each step keeps of the highest rate achieved in the last one.
 const LOWER: f64 = 0.7;
 /// Transactions per second at which the search ends.
 const LOWEST: f64 = 2.0;
+/// Send buffers grow on the fast link, and would add seconds to a downtime on the slow one.
+const UNSENT: (&str, &str) = ("/proc/sys/net/ipv4/tcp_notsent_lowat", "65536");
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
@@ -68,6 +72,7 @@ pub fn run(options: &Options) -> Result<Vec<Figures>> {
     if options.only.contains(&Method::Postcopy) {
         libvirt::allow_postcopy(&lab, lab.host("b", 1))?;
     }
+    netns::inside(&lab.host("a", 1).namespace, || fs::write(UNSENT.0, UNSENT.1))??;
     let hosts = Hosts::start(&lab, Disks::Shared)?.with_monitors();
     options.beside.iter().try_for_each(|guest| hosts.restore(lab.host("b", 2), guest))?;
     let mut methods = options.only.repeat(options.rounds);
@@ -138,7 +143,8 @@ impl Trial<'_> {
         let (left_bytes, start, before, waited, has_moved) = thread::scope(|scope| -> Result<_> {
             let migration = scope.spawn(|| self.migrate());
             let is_over = || migration.is_finished();
-            let mut looks = passes::looks(qmp, is_over);
+            let mut looks =
+                passes::looks(qmp, is_over).enumerate().inspect(|it| self.show(it)).map(|it| it.1);
             let left_bytes = passes::first(&mut looks, &lab.core(), self.options.core)?;
             let (start, before) = (Instant::now(), lab.core().bytes()?);
             let waited = if self.method.is_postcopy() && !is_over() {
@@ -166,6 +172,17 @@ impl Trial<'_> {
             page_wait_ms: waited.map(|waited| waited.as_secs_f64() * 1e3),
             longest_client_wait_ms: answers.longest_waits_ms[0],
         })
+    }
+
+    fn show(&self, (number, look): &(usize, Look)) {
+        if self.options.verbose && number.is_multiple_of(25) {
+            let rate = self.pace.achieved(Duration::from_secs(1), SystemTime::now());
+            eprintln!(
+                "bench: pass {}, {} left, {rate:.0}/s",
+                look.pass,
+                bytes(look.remaining_bytes)
+            );
+        }
     }
 
     fn host(&self, rack: &str) -> &Host {
@@ -199,13 +216,10 @@ impl Trial<'_> {
     /// Lowers the load until the guest moves, unless the method slows the guest itself.
     fn precopy(&self, looks: impl Iterator<Item = Look>) -> Result<()> {
         let start = Instant::now();
+        let mut peak = 0.0;
         let mut progress = Progress::since(start);
-        for (number, look) in looks.enumerate() {
-            let rate = self.pace.achieved(STEP, SystemTime::now());
-            if self.options.verbose && number.is_multiple_of(25) {
-                let (at, left) = (start.elapsed(), bytes(look.remaining_bytes));
-                eprintln!("bench: {at:.0?}: pass {}, {left} left, {rate:.0}/s", look.pass);
-            }
+        for look in looks {
+            peak = self.pace.achieved(STEP, SystemTime::now()).max(peak);
             let has_stalled =
                 self.method.spares_guest() && progress.has_stalled(look, Instant::now(), STEP);
             let is_hopeless = has_stalled && self.pace.offered() <= LOWEST;
@@ -213,7 +227,7 @@ impl Trial<'_> {
                 return self.order("cancel", "domjobabort");
             }
             if has_stalled {
-                self.pace.offer(LOWEST.max(rate * LOWER));
+                self.pace.offer(LOWEST.max(std::mem::take(&mut peak) * LOWER));
             }
         }
         Ok(())

@@ -11,6 +11,11 @@ use crate::lab::rate::Rate;
 use crate::lab::shape::Core;
 
 const EVERY: Duration = Duration::from_millis(40);
+/// The end of the first pass has the slow link for so long, less what compression saves: the guest
+/// regains its CPU, and the sender learns the rate.
+const TAIL_MS: u64 = 9000;
+/// Deltas may pay only from the third pass on, which this one shows.
+const FIRST_JUDGED: u64 = 4;
 /// A pass makes progress if it begins with at most this share of the best one's pages.
 const BETTER: f64 = 0.9;
 
@@ -33,7 +38,7 @@ pub fn looks(mut qmp: Qmp, is_over: impl Fn() -> bool) -> impl Iterator<Item = L
     })
 }
 
-/// Slows the link during the first pass, so that the rest of the pass would always take a second:
+/// Slows the link during the first pass, so that the rest before its tail would always take a second:
 /// the pass is short, and yet no method can switch over by a rate that will not last. Returns
 /// the bytes that the second pass begins with.
 pub fn first(looks: impl Iterator<Item = Look>, core: &Core, last: Rate) -> Result<u64> {
@@ -42,8 +47,9 @@ pub fn first(looks: impl Iterator<Item = Look>, core: &Core, last: Rate) -> Resu
         if look.pass > 1 {
             return core.shape(last).map(|()| look.remaining_bytes);
         }
-        let wanted = Rate(look.remaining_bytes * 8).max(last);
-        if wanted.0 < rate.0 / 4 * 3 {
+        let wanted =
+            Rate(look.remaining_bytes.saturating_sub(last.bytes_in_ms(TAIL_MS)) * 8).max(last);
+        if wanted.0 < rate.0 / 4 * 3 || (wanted == last && rate != last) {
             rate = wanted;
             core.shape(rate)?;
         }
@@ -69,7 +75,7 @@ impl Progress {
             return false;
         }
         let bytes = look.remaining_bytes as f64;
-        let is_better = bytes < self.best_bytes * BETTER;
+        let is_better = look.pass < FIRST_JUDGED || bytes < self.best_bytes * BETTER;
         let has_stalled = !is_better && now - self.since >= patience;
         if is_better || has_stalled {
             self.best_bytes = self.best_bytes.min(bytes);
@@ -88,7 +94,7 @@ mod tests {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let mut progress = Progress::since(start);
         let looks =
-            [(0, 2, 900), (9, 2, 1), (10, 3, 500), (15, 4, 490), (16, 5, 490), (18, 6, 490)];
+            [(0, 2, 900), (9, 2, 1), (10, 4, 500), (15, 5, 490), (16, 6, 490), (18, 7, 490)];
         let stalls = looks.map(|(at, pass, remaining_bytes)| {
             progress.has_stalled(Look { pass, remaining_bytes }, start + second * at, second * 3)
         });
