@@ -1,6 +1,7 @@
 //! Post-copy with a few faults; `cargo xtask post-copy` has each at each step.
 
 use std::path::Path;
+use std::time::Duration;
 
 use rackferry_tests::libvirt::{self, Release};
 use rackferry_tests::trials::post_copy::{self, Fault, Options, Step};
@@ -9,14 +10,22 @@ use rackferry_tests::trials::post_copy::{self, Fault, Options, Step};
 fn run(fault: Fault, libvirt: Option<Release>) -> usize {
     let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("post-copy-{fault:?}"));
     let rounds = vec![(fault, Step::Running)];
-    let options = Options { rounds, moves: 0, vms: 1, qemu: libvirt::QEMU, libvirt, logs };
+    let options = Options {
+        rounds,
+        moves: 0,
+        vms: 1,
+        cut: Duration::ZERO,
+        qemu: libvirt::QEMU,
+        libvirt,
+        logs,
+    };
     post_copy::run(&options, &mut |line| println!("{line}")).unwrap()
 }
 
 #[test]
-fn a_domain_that_lacks_pages_outlives_both_agents() {
+fn a_domain_that_lacks_pages_outlives_its_agent() {
     if libvirt::is_here("post-copy") {
-        assert_eq!(run(Fault::BothAgents, Some(Release::default())), 1);
+        assert_eq!(run(Fault::TargetAgent, Some(Release::default())), 1);
     }
 }
 

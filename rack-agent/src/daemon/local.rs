@@ -197,7 +197,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
         }
         Order::Destroy { name, force } => {
             let ended = agent.vms().destroy(&name, force).await;
-            if !matches!(ended, Err(VmError::InMigration { .. })) {
+            if !matches!(ended, Err(VmError::InMigration { .. } | VmError::InPostCopy { .. })) {
                 agent.context.memories.memory_gone(&name);
             }
             ended.map_err(|error| causes(&error))?;

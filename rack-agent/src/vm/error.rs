@@ -102,6 +102,9 @@ pub enum VmError {
         name: String,
         migration: MigrationId,
     },
+    /// It lends or lacks pages.
+    #[error("VM {name} is in post-copy, and is lost if either QEMU ends: wait for its migration")]
+    InPostCopy { name: String },
     /// The agent's rules do not allow what was asked of the VM.
     #[error(transparent)]
     Refused(Refusal),

@@ -31,7 +31,7 @@ const BOOT: Duration = Duration::from_secs(240);
 /// An evacuation ends within this, or is stuck.
 const END: Duration = Duration::from_secs(90);
 const OUTAGE: Duration = Duration::from_millis(500);
-const CUT: Duration = Duration::from_secs(4);
+const LINK: Rate = Rate(250_000_000);
 const COMPLETE: &str = "post-copy is complete";
 
 /// What breaks. All but the last two must lose nothing.
@@ -39,7 +39,7 @@ const COMPLETE: &str = "post-copy is complete";
 pub enum Fault {
     TargetAgent,
     SourceAgent,
-    /// The core link drops everything for 4 s.
+    /// The core link drops everything.
     Cut,
     BothAgents,
     /// All connections between the two agents are reset.
@@ -92,6 +92,8 @@ pub struct Options {
     pub moves: usize,
     /// Guests that move in each round.
     pub vms: usize,
+    /// How long the link stays cut.
+    pub cut: Duration,
     pub qemu: Qemu,
     /// With this the guests are domains.
     pub libvirt: Option<Release>,
@@ -119,6 +121,7 @@ struct Trial<'a> {
     hosts: [&'a Host; 2],
     moving: Vec<String>,
     all: BTreeSet<String>,
+    cut: Duration,
 }
 
 fn guest(name: &str, qemu: Qemu, rate_kib: u32) -> VmDef {
@@ -133,6 +136,7 @@ impl<'a> Trial<'a> {
         let hosts = ["a", "b"].map(|rack| lab.host(rack, 1));
         let start = |host| Some(Libvirt::start_with(lab, host, options.libvirt?, libvirt::QEMU));
         let libvirts = hosts.into_iter().filter_map(start).collect::<Result<Vec<_>>>()?;
+        libvirts.iter().try_for_each(|libvirt| libvirt.disks().map(drop))?;
         let at_once = options.vms as u32;
         let settings = Settings {
             log: "info,rackferry_migrator=debug,rackferry_fleet=debug".into(),
@@ -146,7 +150,7 @@ impl<'a> Trial<'a> {
         };
         let site = Site::up(lab, settings)?;
         let moving: Vec<_> = (1..=options.vms).map(|number| format!("busy-{number}")).collect();
-        let busy = moving.iter().map(|name| (hosts[0].clone(), guest(name, options.qemu, 4096)));
+        let busy = moving.iter().map(|name| (hosts[0].clone(), guest(name, options.qemu, 2048)));
         let idle =
             |host: &Host| (host.clone(), guest(&format!("idle-{}", host.rack), options.qemu, 0));
         // A single guest is for short tests.
@@ -154,14 +158,17 @@ impl<'a> Trial<'a> {
         let places: Vec<_> = idle.chain(busy).collect();
         site.boot_by(&places, 4, BOOT, |host, def| {
             match libvirts.iter().find(|libvirt| libvirt.host == *host) {
+                Some(libvirt) if def.name == "busy-2" => {
+                    libvirt.start_domain_with(def, &local_disk(libvirt)?)
+                }
                 Some(libvirt) => libvirt.start_domain(def),
                 None => site.start_vm(host, def),
             }
         })?;
         site.wait_listed(&Vec::from_iter(places.iter().map(|(_, def)| def.name.as_str())))?;
-        lab.core().shape(Rate::mbit(100))?;
+        lab.core().shape(LINK)?;
         let all = places.into_iter().map(|(_, def)| def.name).collect();
-        Ok(Self { site, libvirts, hosts, moving, all })
+        Ok(Self { site, libvirts, hosts, moving, all, cut: options.cut })
     }
 
     fn rounds(&mut self, options: &Options, say: &mut dyn FnMut(String)) -> Result<usize> {
@@ -170,14 +177,23 @@ impl<'a> Trial<'a> {
             if done >= options.rounds.len() && moves >= options.moves {
                 break;
             }
+            ensure!(moves * 2 + 2 >= done, "too few migrations turn to post-copy");
             let round = format!("{fault:?} at {step:?}");
             let mut log = Tail::of(self.site.lab(), self.hosts[1])?;
-            let incomplete = self.disturbed(fault, step).context(round.clone())?;
+            let (lab, vms, target) = (self.site.lab(), self.moving.clone(), self.hosts[1].name());
+            let is_over = AtomicBool::new(false);
+            let disturbed = thread::scope(|scope| {
+                scope.spawn(|| check_on_arrival(lab, vms, &target, &is_over));
+                let disturbed = self.disturbed(fault, step);
+                is_over.store(true, Ordering::Relaxed);
+                disturbed
+            });
+            let (id, incomplete) = disturbed.context(round.clone())?;
             if matches!(fault, Fault::SourceQemu | Fault::TargetQemu) {
                 return self.check_lost().context(round).map(|()| moves);
             }
             self.settle().context(round.clone())?;
-            let completed = log.read()?.matches(COMPLETE).count();
+            let completed = self.completed(&id, &log.read()?)?;
             moves += completed;
             say(format!(
                 "{round}: {incomplete} lacked pages, {completed} moved by post-copy, {moves} in all"
@@ -200,10 +216,11 @@ impl<'a> Trial<'a> {
         Ok(started["id"].as_str().context("an evacuation has no id")?.to_owned())
     }
 
-    /// Moves the VMs with a fault. Gives how many of them lacked pages at that moment.
-    fn disturbed(&mut self, fault: Fault, step: Step) -> Result<usize> {
+    /// Moves the VMs with a fault. Gives the evacuation, and how many VMs lacked pages then.
+    fn disturbed(&mut self, fault: Fault, step: Step) -> Result<(String, usize)> {
         let (side, line) = step.line();
         let mut log = Tail::of(self.site.lab(), self.hosts[side])?;
+        let mut source_log = Tail::of(self.site.lab(), self.hosts[0])?;
         let id = self.start()?;
         let is_struck = AtomicBool::new(false);
         let Self { site, libvirts, hosts, moving, .. } = self;
@@ -212,7 +229,15 @@ impl<'a> Trial<'a> {
         let lacks = |vm: &&String| folder.join(vm).join("post-copy-lacks").exists();
         let incomplete = thread::scope(|scope| {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
-            let struck = log.wait_for(line, || forcing.is_finished());
+            let mut wait = || {
+                if step == Step::Running {
+                    // Else the last page might come before the fault.
+                    source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?;
+                    site.lab().core().shape(Rate(8_000_000 * moving.len() as u64))?;
+                }
+                log.wait_for(line, || forcing.is_finished())
+            };
+            let struck = wait();
             is_struck.store(true, Ordering::Relaxed);
             let struck = struck.and_then(|()| strike(site, libvirts, hosts, fault));
             let incomplete = moving.iter().filter(lacks).count();
@@ -221,15 +246,27 @@ impl<'a> Trial<'a> {
         })?;
         self.repair(fault)?;
         force(&self.site, &id, &AtomicBool::new(false))?;
-        Ok(incomplete)
+        Ok((id, incomplete))
+    }
+
+    /// Counts the migrations that have ended by post-copy. A target may also be complete, and then
+    /// rolled back.
+    fn completed(&self, evacuation: &str, log: &str) -> Result<usize> {
+        let status = self.site.cli_outcome(&["status", evacuation])?;
+        let done =
+            status["vms"].as_array().into_iter().flatten().filter(|it| it["phase"] == "done");
+        let numbers = done.filter_map(|it| it["id"].as_str()?.strip_prefix("mig-"));
+        let lines: String = log.lines().filter(|line| line.contains(COMPLETE)).collect();
+        Ok(numbers.filter(|number| lines.contains(&format!("session={number} "))).count())
     }
 
     fn repair(&mut self, fault: Fault) -> Result<()> {
         if fault == Fault::Coordinator {
             self.site.kill_coordinators();
         }
-        thread::sleep(if fault == Fault::Cut { CUT } else { OUTAGE });
+        thread::sleep(if fault == Fault::Cut { self.cut } else { OUTAGE });
         self.site.lab().core().heal()?;
+        self.site.lab().core().shape(LINK)?;
         for host in self.hosts.iter().filter(|_| fault == Fault::Reset) {
             nft(host, "delete table ip fault")?;
         }
@@ -273,6 +310,25 @@ impl<'a> Trial<'a> {
         ensure!(heartbeats.wait_beat(&self.moving[0], OUTAGE).is_err(), "the guest runs again");
         heartbeats.assert_healthy()
     }
+}
+
+/// Has each guest check its memory as soon as it runs on its target: soon it would have rewritten a
+/// wrong page.
+fn check_on_arrival(lab: &Lab, mut vms: Vec<String>, target: &str, is_over: &AtomicBool) {
+    let guests = lab.heartbeats();
+    while !is_over.load(Ordering::Relaxed) {
+        vms.retain(|vm| {
+            guests.host_of(vm).as_deref() != Some(target) || guests.say(vm, "check\n").is_err()
+        });
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// A local disk, which is copied along.
+fn local_disk(libvirt: &Libvirt) -> Result<String> {
+    fs::write(libvirt.disks()?.join("local.img"), vec![1; 1 << 20])?;
+    let source = format!("file='{}/local.img'", libvirt::DISKS);
+    Ok(libvirt::bare::disk("vdb", "type='raw'", &source, ""))
 }
 
 fn killed_agents<'a, 'b>(hosts: &'a [&'b Host; 2], fault: Fault) -> &'a [&'b Host] {

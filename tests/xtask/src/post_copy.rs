@@ -1,6 +1,6 @@
 //! `cargo xtask post-copy`.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
@@ -26,6 +26,9 @@ pub struct Arguments {
     /// Only at these steps.
     #[arg(long, value_delimiter = ',')]
     at: Vec<Step>,
+    /// Seconds of each cut.
+    #[arg(long, default_value_t = 4)]
+    cut: u64,
     /// QEMU version: 7.2 or 10.0.
     #[arg(long, default_value = "10.0", conflicts_with = "libvirt")]
     qemu: Qemu,
@@ -35,7 +38,7 @@ pub struct Arguments {
 }
 
 /// An error if a VM ran twice, was lost, or found its memory wrong.
-pub fn run(Arguments { moves, vms, only, at, qemu, libvirt }: Arguments) -> Result<()> {
+pub fn run(Arguments { moves, vms, only, at, cut, qemu, libvirt }: Arguments) -> Result<()> {
     ensure!(runs_here("post-copy"), "this machine cannot run the lab");
     if std::env::var_os("RACKFERRY_BIN").is_none() {
         build_daemons()?;
@@ -46,7 +49,15 @@ pub fn run(Arguments { moves, vms, only, at, qemu, libvirt }: Arguments) -> Resu
     let steps = if at.is_empty() { Step::value_variants() } else { &at };
     let rounds = steps.iter().flat_map(|step| faults.iter().map(|fault| (*fault, *step))).collect();
     let libvirt = libvirt.then(Release::default);
-    let options = Options { rounds, moves, vms, qemu, libvirt, logs: target().join("post-copy") };
+    let options = Options {
+        rounds,
+        moves,
+        vms,
+        cut: Duration::from_secs(cut),
+        qemu,
+        libvirt,
+        logs: target().join("post-copy"),
+    };
     let start = Instant::now();
     let mut say = |line| println!("[{:>4} s] {line}", start.elapsed().as_secs());
     let moves = post_copy::run(&options, &mut say)?;

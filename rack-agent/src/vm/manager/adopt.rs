@@ -96,7 +96,7 @@ async fn adopt_at_start(
 ) -> Result<Found, VmError> {
     let limit = if dir.lacks_pages() { OBSERVE_LIMIT } else { Duration::MAX };
     let found = timeout(limit, adopt(supervisor, name, dir)).await;
-    found.unwrap_or_else(|_| Err(VmError::Unreachable { name: name.to_owned() }))
+    found.unwrap_or_else(|_| Err(VmError::InPostCopy { name: name.to_owned() }))
 }
 
 /// Of a VM whose status cannot be read.

@@ -77,13 +77,10 @@ impl Supervisor {
             _ => return Err(VmError::Unknown { name: name.to_owned() }),
         };
         let facts = vm.facts().await;
+        self.outside_post_copy(&facts)?;
         may_destroy(name, &facts.standing, false)?;
         if !vm.status().attached {
             return Err(VmError::Ours { name: name.to_owned() });
-        }
-        if facts.post_copy.is_some() {
-            let why = "its post-copy is not complete: wait for the end of its migration".to_owned();
-            return Err(VmError::Domain { name: name.to_owned(), why });
         }
         if self.is_paired(name) {
             let why = format!("it is protected; first: rackferry unprotect {name}");

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
-use rackferry_agent_core::HostName;
+use rackferry_agent_core::{Facts, HostName};
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::postcopy::{Lender, Puller};
@@ -86,6 +86,13 @@ impl Supervisor {
         match self.state.vm(name).post_copy(state)? {
             PostCopyPart::Waits if is_connected => Some(PostCopyPart::Pulls),
             part => Some(part),
+        }
+    }
+
+    pub(super) fn outside_post_copy(&self, vm: &Facts) -> Result<(), VmError> {
+        match self.post_copy(&vm.name, vm.state) {
+            Some(_) => Err(VmError::InPostCopy { name: vm.name.clone() }),
+            None => Ok(()),
         }
     }
 
