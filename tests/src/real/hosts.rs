@@ -251,6 +251,9 @@ impl<'a> Hosts<'a> {
         };
         let xml = self.lab.folder().join(format!("{}.xml", guest.name));
         fs::write(&xml, self.xml(guest, |disk| folder.join(format!("{}-{disk}", guest.name))))?;
+        // The guest remembers the clients' MAC address in another lab, until they ask for its own.
+        let forget = format!("neigh flush to {}\n", guest.address());
+        netns::ip(Some(&topology::management(self.lab.prefix())), &forget)?;
         libvirt.virsh(&["define", &text(&xml)])?;
         libvirt.virsh(&["restore", &text(&guest.state()), "--xml", &text(&xml)]).map(drop)
     }
