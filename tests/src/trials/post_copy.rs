@@ -190,7 +190,7 @@ impl<'a> Trial<'a> {
             });
             let (id, incomplete) = disturbed.context(round.clone())?;
             if matches!(fault, Fault::SourceQemu | Fault::TargetQemu) {
-                return self.check_lost().context(round).map(|()| moves);
+                return self.check_lost(&id).context(round).map(|()| moves);
             }
             self.settle().context(round.clone())?;
             let completed = self.completed(&id, &log.read()?)?;
@@ -296,12 +296,15 @@ impl<'a> Trial<'a> {
         check(&self.site, &self.all)
     }
 
-    /// The only guest is reported as dead, does not hang on its target, and has not gone on with
+    /// The only guest is reported as lost, does not hang on its target, and has not gone on with
     /// older memory.
-    fn check_lost(&self) -> Result<()> {
+    fn check_lost(&self, evacuation: &str) -> Result<()> {
+        let status = self.site.cli_outcome(&["status", evacuation])?;
+        ensure!(status["vms"][0]["phase"] == "failed", "{status}");
         Wait::within(END).retry(|| {
+            // A domain that is off leaves the list.
             let listed = vm_list(&self.site)?;
-            ensure!(listed.values().any(|vm| vm.condition == "dead"), "{listed:?}");
+            ensure!(listed.values().all(|vm| vm.condition == "dead"), "{listed:?}");
             let left = qemus(self.site.lab())?;
             ensure!(left.iter().all(|qemu| qemu.host != self.hosts[1].name()), "{left:?}");
             Ok(())

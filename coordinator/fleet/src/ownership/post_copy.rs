@@ -101,7 +101,10 @@ fn lose(state: &mut State, migration: &MigrationRecord, source_is_gone: bool) {
     let (end, reason) = match state.listed_vm(target, vm) {
         Some(copy) if copy.powered_off => (End::Ended, reconcile::POWERED_OFF.to_owned()),
         _ if source_is_gone => died(source),
-        Some(copy) if copy.destroyed => (End::Ended, format!("it was ended on {target}")),
+        // An agent also reports a domain that has crashed as destroyed.
+        Some(copy) if copy.destroyed && !copy.is_domain() => {
+            (End::Ended, format!("it was ended on {target}"))
+        }
         _ => died(target),
     };
     let what = if end == End::Lost { "is lost" } else { "has ended" };

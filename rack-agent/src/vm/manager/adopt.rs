@@ -94,6 +94,7 @@ async fn adopt_at_start(
     name: &str,
     dir: &VmDir,
 ) -> Result<Found, VmError> {
+    supervisor.end_unsealed(name).await?;
     let limit = if dir.lacks_pages() { OBSERVE_LIMIT } else { Duration::MAX };
     let found = timeout(limit, adopt(supervisor, name, dir)).await;
     found.unwrap_or_else(|_| Err(VmError::InPostCopy { name: name.to_owned() }))

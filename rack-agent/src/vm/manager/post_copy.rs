@@ -23,10 +23,11 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::spec::VmSpec;
+use crate::vm::error::blocking;
 use crate::vm::machine::memory::Memory;
 use crate::vm::state_dir::{at, find_process, remove_if_there};
 use crate::vm::{
-    Act, MigrationId, QemuProcess, Supervisor, Vm, VmDir, VmError, VmManager, VmState, What,
+    Act, MigrationId, QemuProcess, Role, Supervisor, Vm, VmDir, VmError, VmManager, VmState, What,
 };
 
 /// The lender's note.
@@ -112,10 +113,31 @@ impl Supervisor {
         Ok(())
     }
 
+    /// Kills an arriving QEMU whose agent died while it discarded pages. That has no device state,
+    /// and may wait for ever on its userfaultfd instead of ending with its stream.
+    pub(super) async fn end_unsealed(&self, name: &str) -> Result<(), VmError> {
+        let dir = self.state.vm(name);
+        if !dir.path().join(ORIGIN).exists()
+            || dir.lacks_pages()
+            || dir.read_status()?.standing.role != Role::Incoming
+        {
+            return Ok(());
+        }
+        let Some(process) = dir.process()? else { return Ok(()) };
+        // A complete VM loses its note only after its memory is unregistered.
+        let maps = Path::new("/proc").join(process.id().pid.to_string()).join("smaps");
+        let maps = blocking(move || fs::read(&maps).map_err(at(&maps))).await?;
+        let is_registered = |line: &str| line.starts_with("VmFlags:") && line.contains(" um ");
+        if String::from_utf8_lossy(&maps).lines().any(is_registered) {
+            self.crash(name).await?;
+        }
+        Ok(())
+    }
+
     /// Kills the QEMU of a VM whose missing pages are gone. Its folder stays, as after a crash.
     pub(super) async fn crash(&self, name: &str) -> Result<(), VmError> {
         let Some(process) = self.state.vm(name).process()? else { return Ok(()) };
-        warn!(vm = name, "its QEMU is killed: the source of its missing pages is gone");
+        warn!(vm = name, "its QEMU is killed: its missing pages can never come");
         process.kill().await
     }
 }
