@@ -121,5 +121,13 @@ pub fn comparison(all: &[Figures]) -> String {
             ours / stock
         );
     }
+    for (method, runs) in methods.iter().filter(|(it, _)| it.spares_guest()) {
+        if let Some(ms) = ratios::median(runs, |one| one.downtime_ms).filter(|ms| *ms > 300.0) {
+            text += &format!("  {method} has MISSED the limit of 300 ms: {ms:.0} ms\n");
+        }
+        if runs.iter().any(|one| !one.lowered && one.downtime_ms.is_some()) {
+            text += &format!("  {method} has moved at full load: its rate is a lower bound\n");
+        }
+    }
     text
 }

@@ -42,7 +42,7 @@ pub struct Options {
     #[arg(long, value_delimiter = ',')]
     pub beside: Vec<Guest>,
     /// Rate of the core link after the first pass.
-    #[arg(long, default_value = "30mbit")]
+    #[arg(long, default_value = "15mbit")]
     core: Rate,
     /// Transactions per second that are offered at first.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
