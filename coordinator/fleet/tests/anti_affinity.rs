@@ -107,3 +107,19 @@ fn a_vm_of_a_group_stays_if_another_has_its_home() {
     assert_eq!(plan.moves.len(), 1);
     assert_eq!(plan.staying[0].why, "a1 has db1 of its anti-affinity group db, or gets it back");
 }
+
+/// Its load may still fail.
+#[test]
+fn a_committed_vm_keeps_its_group_off_its_source_until_it_runs() {
+    let mut desk = site(&["db1"]);
+    let (a, b) = (Connection(1), Connection(2));
+    desk.report(Connection(3), vec![vm("db2", RunState::Running)]);
+    import(&mut desk, &[], &["db1", "db2"]);
+    let id = migrate(&mut desk, "db1", "b1").unwrap();
+    desk.say(b, Said::TargetReady(id));
+    desk.request_commit(a, id);
+    assert!(matches!(migrate(&mut desk, "db2", "a1"), Err(Refusal::KeptApart(_))));
+    desk.say(a, Said::SourceStopped(id));
+    desk.say(b, Said::TargetRunning(id));
+    migrate(&mut desk, "db2", "a1").unwrap();
+}

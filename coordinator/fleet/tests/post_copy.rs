@@ -15,7 +15,7 @@ fn arrived(run_state: RunState, post_copy: Option<PostCopyPart>) -> Vec<VmReport
     vec![VmReport { post_copy, may_have_run: true, ..vm("web", run_state) }]
 }
 
-fn pulling() -> (Desk, Connection, Connection) {
+fn committed() -> (Desk, Connection, Connection) {
     let (mut desk, a, b) = two_hosts(running(&["web"]));
     let mut asked = request("a", "b");
     asked.options.post_copy = Some(true);
@@ -23,6 +23,11 @@ fn pulling() -> (Desk, Connection, Connection) {
     desk.say(b, Said::TargetReady(M1));
     desk.report(b, vec![moving("web", RunState::Incoming, 1)]);
     desk.request_commit(a, M1);
+    (desk, a, b)
+}
+
+fn pulling() -> (Desk, Connection, Connection) {
+    let (mut desk, a, b) = committed();
     desk.say(a, Said::SourceStopped(M1));
     desk.told();
     // The list before says nothing of missing pages.
@@ -103,4 +108,25 @@ fn coordinators_without_its_record_wait_for_the_target_too() {
     assert!(desk.migrate("web", "b2").is_err());
     desk.report(b, arrived(RunState::Running, None));
     is_released(&mut desk, a);
+}
+
+#[test]
+fn it_counts_against_the_limits_of_its_hosts_until_it_is_complete() {
+    let (mut desk, _, b) = pulling();
+    desk.connect("c1", "c", "boot", running(&["db", "mail"]));
+    let [_, third] = ["db", "mail"].map(|vm| desk.migrate(vm, "b1").unwrap());
+    assert_eq!(desk.phase(third.0), Phase::Queued, "two reach a host at a time");
+    desk.report(b, arrived(RunState::Running, None));
+    assert_eq!(desk.phase(third.0), Phase::Preparing);
+}
+
+#[test]
+fn doctor_does_not_advise_to_end_a_source_that_hangs_with_pages() {
+    let (mut desk, a, b) = committed();
+    desk.report(a, vec![moving("web", RunState::Unknown, 1)]);
+    desk.report(b, vec![VmReport { post_copy: Some(Pulls), ..moving("web", RunState::Loaded, 1) }]);
+    desk.pass(31 * SECOND);
+    let problems = desk.fleet.problems("0.1.0");
+    assert!(problems.iter().any(|it| it.fix.contains("ending it loses the VM")), "{problems:?}");
+    assert!(problems.iter().all(|it| !it.fix.contains("destroy")), "{problems:?}");
 }

@@ -48,16 +48,20 @@ pub(crate) fn mates_with_hosts(state: &State, vm: &VmName) -> Vec<(VmName, Vec<H
     mates.map(|mate| (mate.clone(), hosts_of_vm(state, mate, |_| true))).collect()
 }
 
-/// The owner of a VM, and the targets of its moves that are of a kind.
+/// The owner of a VM, the source that it may yet return to, and the targets of its moves that are
+/// of a kind.
 fn hosts_of_vm(
     state: &State,
     vm: &VmName,
     of_kind: impl Fn(&MigrationRecord) -> bool,
 ) -> Vec<HostName> {
-    let owner = state.store.vm(vm).map(|vm| vm.owner.clone());
+    let record = state.store.vm(vm);
+    let owner = record.map(|vm| vm.owner.clone());
+    let moving = record.and_then(|vm| state.store.migration(vm.standing.migration()?));
+    let source = moving.map(|one| one.source.clone()).filter(|host| Some(host) != owner.as_ref());
     let moves = state.store.attempts(vm);
     let targets = moves.filter(|one| one.is_active() && of_kind(one));
-    owner.into_iter().chain(targets.map(|one| one.target.clone())).collect()
+    owner.into_iter().chain(source).chain(targets.map(|one| one.target.clone())).collect()
 }
 
 /// The group of a VM and another VM of it that is on a host, or comes by a move of a kind.

@@ -27,7 +27,7 @@ pub(crate) fn busy_to(state: &State, host: &HostName) -> u32 {
 
 pub(crate) fn counts(state: &State, id: MigrationId) -> bool {
     let migration = state.store.migration(id);
-    migration.is_some_and(|one| one.is_ordered() && state.is_connected(&one.source))
+    migration.is_some_and(|one| one.may_send() && state.is_connected(&one.source))
 }
 
 /// Memory a host can still take. Moves on their way to it are off, `except` one.

@@ -16,7 +16,7 @@ use rackferry_model::{
 use super::{reconcile, unmanaged};
 use crate::{
     records::{MigrationRecord, Pages},
-    state::{Source, State, Target},
+    state::{Signal, Source, State, Target},
 };
 
 /// A target without a source gets so long for the pages that its rack has.
@@ -24,9 +24,11 @@ const STARVES_AFTER_NS: u64 = 10_000_000_000;
 
 /// Records what is known of the target's memory, if that is more than before.
 pub(super) fn learn(state: &mut State, id: MigrationId, pages: Pages) {
-    let is_news = |one: &MigrationRecord| one.options.post_copy && one.result.pages < Some(pages);
-    if state.store.migration(id).is_some_and(is_news) {
-        state.store.change_migration(id, |record| record.result.pages = Some(pages));
+    let is_news = |one: &&MigrationRecord| one.options.post_copy && one.result.pages < Some(pages);
+    let Some(migration) = state.store.migration(id).filter(is_news).cloned() else { return };
+    state.store.change_migration(id, |record| record.result.pages = Some(pages));
+    if pages == Pages::Complete && migration.awaits_pages() {
+        state.raise(Signal::Settled(Box::new(migration)));
     }
 }
 

@@ -335,6 +335,9 @@ fn stand_stable(state: &mut State, migration: &MigrationRecord, owner: &HostName
         vm.owner = owner.clone();
         vm.standing = OwnerState::Stable;
     });
+    if *owner != migration.source {
+        state.raise(Signal::RoomFreed(migration.source.clone()));
+    }
 }
 
 /// A host owns a VM, and no commit says that it leaves. It may be moving once more: a copy that

@@ -571,6 +571,11 @@ impl MigrationRecord {
             && matches!(self.result.pages, Some(Pages::Unknown | Pages::Missing))
     }
 
+    /// It counts against the limits of hosts and links.
+    pub(crate) const fn may_send(&self) -> bool {
+        self.is_ordered() || self.awaits_pages()
+    }
+
     /// Its target has reported that the VM runs there.
     pub(crate) const fn has_moved(&self) -> bool {
         matches!(self.stage, Stage::Settling | Stage::Ended { end: End::Moved, .. })

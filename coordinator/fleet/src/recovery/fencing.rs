@@ -159,8 +159,8 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
     };
     let is_due = |host: &&HostRecord| {
         is_past(*outage)
-// It may only be cut off, and has part of the memory of a VM that runs elsewhere.
-&& !post_copy::is_lender(state, &host.name)
+            // It may only be cut off, and has part of the memory of a VM that runs elsewhere.
+            && !post_copy::is_lender(state, &host.name)
             && state.silent_for(&host.name) > Some(limits.after_ns)
             && running(state, &host.name).any(gains)
             && host.recovery.as_ref().is_none_or(|it| it.is_over() && is_past(it.since))

@@ -470,9 +470,7 @@ fn budget(state: &State, owner: Owner, link: &LinkName) -> Option<u64> {
 /// for ever.
 fn crossing_links(state: &State) -> impl Iterator<Item = &MigrationRecord> {
     let begun = state.store.index().begun().filter_map(|id| state.store.migration(id));
-    begun.filter(|one| {
-        (one.is_ordered() || one.awaits_pages()) && !state.is_written_off(&one.source)
-    })
+    begun.filter(|one| one.may_send() && !state.is_written_off(&one.source))
 }
 
 /// The shut-off domains whose disks are being sent.

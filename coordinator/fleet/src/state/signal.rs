@@ -40,7 +40,7 @@ pub(crate) enum Signal {
     Switching(MigrationId),
     /// Ownership has passed; the VM is paused.
     Committed(MigrationId),
-    /// The VM runs at its target.
+    /// The VM runs at its target. Raised again when its post-copy is complete.
     Settled(Box<MigrationRecord>),
     Ended {
         migration: Box<MigrationRecord>,

@@ -28,6 +28,14 @@ pub(super) fn paused(state: &State, migration: &MigrationRecord) -> (String, Str
     (format!("{id}: its post-copy is paused: it hangs when it needs a page from {source}"), fix)
 }
 
+/// The fix for a source that hangs at the handover.
+pub(super) fn hung_lender(MigrationRecord { source, target, .. }: &MigrationRecord) -> String {
+    format!(
+        "wait until its QEMU on {source} answers, and start libvirt there if that is down; ending \
+         it loses the VM, because {target} lacks pages"
+    )
+}
+
 /// Of a copy in a post-copy without a migration on record, as after a restore.
 pub(super) fn unrecorded(state: &State, host: &HostName, copy: &VmReport) -> Option<Problem> {
     let vm = &copy.name;

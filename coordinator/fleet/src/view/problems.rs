@@ -174,10 +174,12 @@ fn uncertain(state: &State) -> Vec<Problem> {
                 format!(
                     "{id}: it is switching to {target}, but {source} does not report that it has stopped"
                 ),
-                if state.is_connected(source) {
-                    advice::hung_source(vm, source, target)
-                } else {
+                if !state.is_connected(source) {
                     advice::start_agent(source) + "; do not start the VM by hand"
+                } else if state.listed_vm(target, vm).is_some_and(VmReport::lacks_pages) {
+                    post_copy::hung_lender(view.record)
+                } else {
+                    advice::hung_source(vm, source, target)
                 },
             ),
             Phase::PostCopyPaused => {

@@ -167,7 +167,7 @@ fn counted(state: &State, record: &MigrationRecord, wait: Wait) -> Wait {
 
 /// A move under way waits for a silent agent.
 fn silence(state: &State, record: &MigrationRecord) -> Option<Wait> {
-    if !(record.is_ordered() || record.awaits_pages()) || record.managed.is_some() {
+    if !record.may_send() || record.managed.is_some() {
         return None;
     }
     if !state.is_connected(&record.source) {
