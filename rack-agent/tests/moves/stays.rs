@@ -8,9 +8,10 @@ use rackferry_migrator::qmp::{MigrationStatus, Qmp, RunState};
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{copy, sink};
 
-use super::{begin, ended, hosts, id, listed, prepared};
+use super::{begin, ended, hosts, id, listed, prepare, prepared, start};
 use crate::qemus::qemus;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -47,6 +48,42 @@ async fn a_vm_that_others_stop_does_not_move_and_stays_stopped() {
         assert!(end.reason.contains("stopped, not by its migration"), "{end:?}");
         assert_eq!(qmp.run_state().await.unwrap(), RunState::Paused);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_vm_whose_load_fails_after_its_commit_runs_on() {
+    let Some((_, qemu)) = qemus().into_iter().find(|(it, _)| *it == "10.0") else { return };
+    let (source, target, mut from, mut to) = hosts(&qemu).await;
+    let spec = VmSpec::parse("name = 'mover'\nmemory = '64MiB'\n").unwrap();
+    let vm = source.agent.vms().start(spec, 1).await.unwrap();
+    let unverified = |mut order| {
+        if let Down::PrepareTarget(v1::PrepareTarget { options, .. })
+        | Down::StartSource(v1::StartSource { options, .. }) = &mut order
+        {
+            *options = Some(v1::MigrationOptions::default());
+        }
+        order
+    };
+    to.order(unverified(prepare(vm.spec().text()))).await;
+    to.hears(|up| matches!(up, Up::TargetReady(_))).await;
+    from.order(unverified(start(&target))).await;
+    from.hears(|up| matches!(up, Up::SwitchoverRequest(_))).await;
+
+    let copy = target.agent.vms().get("mover").unwrap();
+    let pid = Pid::from_raw(copy.process().unwrap().id().pid.cast_signed()).unwrap();
+    kill_process(pid, Signal::STOP).unwrap();
+    from.order(Down::SwitchoverGrant(v1::SwitchoverGrant { migration_id: id() })).await;
+    from.hears(|up| matches!(up, Up::CommitRequest(_))).await;
+    let granted = v1::CommitDecision {
+        migration_id: id(),
+        generation: 2,
+        granted: true,
+        ..Default::default()
+    };
+    from.order(Down::CommitDecision(granted)).await;
+    kill_process(pid, Signal::KILL).unwrap();
+    assert_eq!(ended(&mut from).await.outcome(), v1::Outcome::RolledBack);
+    assert_eq!(vm.monitor().run_state().await.unwrap(), RunState::Running);
 }
 
 /// Also when its move is taken back after its last pass.

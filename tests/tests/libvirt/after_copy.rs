@@ -17,7 +17,9 @@ use crate::common::{libvirt_lab, two_libvirts};
 /// What the source's agent logs when its session comes to each of these phases: everything is
 /// loaded and the commit is asked for; QEMU is told that it is stopped for good; the target may
 /// run.
-const PHASES: [&str; 3] = ["from=Switching", "to=Stopping", "to=Handed"];
+const PHASES: [&str; 3] = ["to=Committing", "to=Stopping", "to=Handed"];
+/// The same for the start of the last pass.
+const LAST_PASS: &str = "requesting the commit";
 
 /// What is killed; agents and daemons are started again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +41,10 @@ impl Victim {
         Self::SourceQemu,
         Self::TargetQemu,
     ];
+
+    fn ends_target(self) -> bool {
+        matches!(self, Self::TargetQemu | Self::TargetLibvirt)
+    }
 }
 
 /// A daemon of libvirt is started again after this: meanwhile its agent is told to let the domain
@@ -57,10 +63,11 @@ fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
     hosts[0].start_domain(&def).unwrap();
     lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();
     site.wait_listed(&[GUEST]).unwrap();
-    for phase in PHASES {
+    for phase in [LAST_PASS].into_iter().chain(PHASES) {
         for victim in Victim::ALL {
             // It runs there, and nowhere else, or is about to. `in_doubt` has the other one.
-            if phase == PHASES[2] && matches!(victim, Victim::TargetQemu | Victim::TargetLibvirt) {
+            let may_be_late = [LAST_PASS, PHASES[2]].contains(&phase) && victim.ends_target();
+            if may_be_late || (phase, victim) == (LAST_PASS, Victim::SourceQemu) {
                 continue;
             }
             let witness = Witness::of(GUEST);
@@ -125,8 +132,12 @@ fn strike(
     let before = lab.printed(&log).len();
     // It may end by itself, and another process may get its number.
     let source = pidfd_open(from.pid_of(GUEST).unwrap(), PidfdFlags::empty()).unwrap();
-    let order =
-        ["evacuate", from.host.rack, "--to", to.host.rack, "--no-cordon", "--yes", "--detach"];
+    // A process can take longer to die than this phase lasts, unless the target's agent waits.
+    let holds = phase == PHASES[1] && victim.ends_target();
+    let mut order =
+        vec!["evacuate", from.host.rack, "--to", to.host.rack, "--no-cordon", "--yes", "--detach"];
+    // Else the commit is usually there before the load.
+    order.extend((phase == PHASES[0] || holds).then_some("--verify"));
     let id = site.cli_json(&order).unwrap()["id"].as_str().unwrap().to_owned();
     let deadline = Instant::now() + CHECK;
     // Known before the phase comes: it lasts for some milliseconds, and then this would be the only
@@ -141,8 +152,6 @@ fn strike(
             std::thread::sleep(Duration::from_millis(1));
         }
     };
-    // A process can take longer to die than this phase lasts, unless the target's agent waits.
-    let holds = phase == PHASES[1] && matches!(victim, Victim::TargetQemu | Victim::TargetLibvirt);
     if holds {
         reach(PHASES[0]);
         site.agent(&to.host.name()).unwrap().signal(Signal::STOP).unwrap();
