@@ -10,6 +10,9 @@ use zstd::bulk;
 
 const LEVEL: i32 = Effort::Normal.level();
 
+/// The largest content of a zstd frame.
+pub const FRAME_BYTES: usize = MAX_BATCH_PAGES * PAGE_SIZE;
+
 /// Data that shrinks by less than this is sent as it is: decompressing it would cost more than it
 /// saves.
 const WORTH_PERCENT: usize = 97;
@@ -61,7 +64,7 @@ impl Compressor {
         let mut zstd = bulk::Compressor::new(LEVEL)?;
         zstd.include_checksum(false)?;
         zstd.include_contentsize(false)?;
-        Ok(Self { zstd, input: Vec::with_capacity(MAX_BATCH_PAGES * PAGE_SIZE) })
+        Ok(Self { zstd, input: Vec::with_capacity(FRAME_BYTES) })
     }
 }
 
@@ -77,6 +80,15 @@ pub fn compress<'a>(
     effort: Effort,
     output: &mut Vec<u8>,
 ) -> io::Result<()> {
+    compress_parts(pages.map(|page| &page[..]), effort, output)
+}
+
+/// The same for any bytes.
+pub fn compress_parts<'a>(
+    parts: impl Iterator<Item = &'a [u8]>,
+    effort: Effort,
+    output: &mut Vec<u8>,
+) -> io::Result<()> {
     COMPRESSOR.with_borrow_mut(|compressor| {
         let Compressor { zstd, input } = match compressor {
             Some(compressor) => compressor,
@@ -84,7 +96,7 @@ pub fn compress<'a>(
         };
         zstd.set_parameter(zstd::zstd_safe::CParameter::CompressionLevel(effort.level()))?;
         input.clear();
-        pages.for_each(|page| input.extend_from_slice(page));
+        parts.for_each(|part| input.extend_from_slice(part));
         output.clear();
         output.reserve(zstd::zstd_safe::compress_bound(input.len()));
         zstd.compress_to_buffer(input.as_slice(), output)?;
@@ -165,20 +177,24 @@ impl Sizes {
 
 /// Makes `output` exactly `pages` pages, out of one zstd frame.
 pub fn decompress(frame: &[u8], pages: usize, output: &mut Vec<u8>) -> io::Result<()> {
+    let (held, wanted) = (expand(frame, output)?, pages * PAGE_SIZE);
+    if held != wanted {
+        let what = format!("a compressed batch holds {held} bytes, its header says {wanted}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+    }
+    Ok(())
+}
+
+/// Makes `output` the content of one zstd frame of at most [`FRAME_BYTES`], and returns its length.
+pub fn expand(frame: &[u8], output: &mut Vec<u8>) -> io::Result<usize> {
     DECOMPRESSOR.with_borrow_mut(|decompressor| {
         let zstd = match decompressor {
             Some(zstd) => zstd,
             None => decompressor.insert(bulk::Decompressor::new()?),
         };
         output.clear();
-        output.reserve(MAX_BATCH_PAGES * PAGE_SIZE);
-        let held = zstd.decompress_to_buffer(frame, output)?;
-        let wanted = pages * PAGE_SIZE;
-        if held != wanted {
-            let what = format!("a compressed batch holds {held} bytes, its header says {wanted}");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
-        }
-        Ok(())
+        output.reserve(FRAME_BYTES);
+        zstd.decompress_to_buffer(frame, output)
     })
 }
 

@@ -129,7 +129,7 @@ pub struct FrameWriter<W> {
     checksums: Checksums,
     is_direct: bool,
     /// Of the protocol; not known without TLS.
-    version: Option<usize>,
+    pub(crate) version: Option<usize>,
     /// Another descriptor of the socket, at the source of a manager's connection.
     pub(crate) socket: Option<std::net::TcpStream>,
 }
@@ -176,6 +176,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// An older carrier would take the blocks of a disk for memory.
     pub fn takes_blocks(&self) -> bool {
         self.version.is_none_or(|version| version >= 6)
+    }
+
+    /// The peer knows [`Kind::PackedStream`].
+    pub fn takes_packed_streams(&self) -> bool {
+        self.version >= Some(7)
     }
 
     /// Sends one frame whose payload is the concatenation of `parts`; returns the bytes written.

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use super::lane::Awaited;
 use super::unpack::Contents;
+use crate::compress::expand;
 use crate::conn::{ConnError, FrameReader, PageRead};
 use crate::cores::{InOrder, Work};
 use crate::cpu_wait::Turns;
@@ -128,6 +129,10 @@ async fn read(
         let next = async {
             match reader.next(&mut payload).await? {
                 Kind::Posted => lane.complete(&mut payload).await.map(|()| Kind::Batch),
+                Kind::PackedStream => {
+                    expand(&payload.split_off(0), &mut payload)?;
+                    Ok(Kind::Stream)
+                }
                 kind => Ok(kind),
             }
         };

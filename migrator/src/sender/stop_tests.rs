@@ -189,3 +189,23 @@ async fn others_hold_back_until_nothing_follows_the_end_of_memory() {
     tokio::time::sleep(ALL_SENT).await;
     assert!(!other.holds_back(false) && !priority.is_held());
 }
+
+#[tokio::test]
+async fn device_state_is_compressed_for_targets_that_know_that() {
+    let devices = Vec::from_iter((0..70).flat_map(page));
+    for (version, shrinks) in [(None, false), (Some(6), false), (Some(7), true)] {
+        let (mut near, far) = connection().await;
+        near.1.version = version;
+        let route = Route::new(rack(11), Arc::default(), &MoveOptions::default(), None, 5, HOLDER);
+        let (heard, _heard) = mpsc::channel::<Heard>(SESSION_EVENTS);
+        let (sender, pieces) = Sender::start(near, route, heard);
+        let all = [stream(0), devices.clone()].concat();
+        tokio::spawn(sender.pump(std::io::Cursor::new(all)).run(pieces));
+        let mut receiver = Receiver::start(far, Default::default(), rack(1), SESSION, None);
+        while !receiver.applier.placer.out.ends_with(&devices) {
+            let ready = timeout(Duration::from_secs(30), receiver.ready(true)).await.unwrap();
+            receiver.handle(ready).await.unwrap();
+        }
+        assert_eq!(sender.counters.totals().wire_bytes < 10_000, shrinks, "{version:?}");
+    }
+}

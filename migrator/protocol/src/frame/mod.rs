@@ -235,6 +235,8 @@ kinds! {
     Patchable = 66,
     /// Either: a message of a post-copy connection.
     Postcopy = 67,
+    /// Source: the payload of a [`Kind::Stream`], as one zstd frame.
+    PackedStream = 68,
 }
 
 /// What frames say of their payloads, agreed upon for a connection.

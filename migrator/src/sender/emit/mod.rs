@@ -2,6 +2,7 @@
 
 mod compression;
 mod deltas;
+mod stream;
 mod supply;
 
 use std::io;
@@ -333,12 +334,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         orders: &mut mpsc::Receiver<Order>,
     ) -> Result<(), ConnError> {
         match item {
-            Item::Bytes { range, boundary } => {
-                let parts: [&[u8]; 2] = [&[boundary.into()], &buf.bytes()[range]];
-                self.write(Kind::Stream, &parts).await?;
-                add(&self.counters.as_stream, parts[1].len());
-                Ok(())
-            }
+            Item::Bytes { range, boundary } => self.stream(&buf.bytes()[range], boundary).await,
             Item::RamStart { head, .. } => self.write(Kind::RamStart, &[&buf.bytes()[head]]).await,
             Item::RamEnd => {
                 // Device state goes out only when every page is in place at the target. Supplies
@@ -346,6 +342,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                 self.drain(orders).await?;
                 self.flow.memory_ends();
                 self.memory_ended = true;
+                // Device state may shrink although the pages did not.
+                self.compression.known = Default::default();
                 self.write(Kind::RamEnd, &[]).await
             }
             Item::Fallback { last, .. } => {
