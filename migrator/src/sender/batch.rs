@@ -226,6 +226,7 @@ impl Batch {
             buf: buf.clone(),
             changes: std::mem::take(&mut self.changes).into(),
             pages: self.kept.as_slice().into(),
+            supplied: Arc::default(),
         });
         (self.seq, kept)
     }

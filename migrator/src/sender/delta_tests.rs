@@ -48,6 +48,7 @@ async fn moves(
     let route = Route::new(source, Arc::default(), &options, Some(DomainId::named("a")), 5, holder);
     let (heard, _heard) = mpsc::channel::<Heard>(SESSION_EVENTS);
     let (sender, pieces) = Sender::start(near, Route { similar, ..route }, heard);
+    sender.flow.hurry(Hurry::Stopped);
     tokio::spawn(sender.pump(std::io::Cursor::new(stream)).run(pieces));
     loop {
         let ready = receiver.ready(true).await;
@@ -86,4 +87,29 @@ async fn deltas_mix_with_zeros_copies_and_unchanged_pages() {
         _ => stamp(page, all, step),
     };
     assert!(moves((0..40).cycle().take(2000), write).await.delta_bytes > 0);
+}
+
+fn invert(page: &mut Page) {
+    page.iter_mut().for_each(|byte| *byte = !*byte);
+}
+
+#[tokio::test]
+async fn pages_that_return_to_earlier_contents_need_no_supplies() {
+    let again = (0..PAGES).cycle().take(8 * PAGES as usize);
+    let totals = moves(again, |page, _, _| invert(page)).await;
+    assert!(totals.supplied_bytes < BYTES, "{totals:?}");
+}
+
+#[tokio::test]
+async fn a_content_that_is_both_missing_and_due_is_supplied_once() {
+    // The last page gets the content that the first one had.
+    let write = |page: &mut Page, all: &[Page], step: usize| {
+        if [PAGES, 2 * PAGES - 1].contains(&(step as u32)) {
+            *page = all[0];
+            invert(page);
+        } else {
+            stamp(page, all, step);
+        }
+    };
+    assert_eq!(moves(0..PAGES, write).await.supplied_bytes, PAGE_SIZE as u64);
 }

@@ -1,7 +1,7 @@
 //! Flow control of a source session: the window on the link, and the buffers that references still
 //! need.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +38,8 @@ pub struct Kept {
     pub changes: Arc<Vec<[u8; PAGE_SIZE]>>,
     /// In the order of the batch's references.
     pub pages: Arc<[KeptPage]>,
+    /// Those that were supplied, by their positions.
+    pub supplied: Arc<Mutex<BTreeSet<u32>>>,
 }
 
 impl Kept {

@@ -61,8 +61,7 @@ impl Versions {
         (digest, page): (Digest, &Page),
         admits: bool,
     ) -> Option<Delta> {
-        // The target cannot read its guest's memory, or is older and has a full map of contents.
-        if self.missed > CHUNK + self.deltas / 4 {
+        if self.has_ended() {
             return None;
         }
         self.clock += 1;
@@ -81,6 +80,15 @@ impl Versions {
             self.deltas += 1;
         }
         delta
+    }
+
+    /// The target cannot read its guest's memory, or is older and has a full map of contents.
+    fn has_ended(&self) -> bool {
+        self.missed > CHUNK + self.deltas / 4
+    }
+
+    pub fn has(&self, id: Id) -> bool {
+        !self.has_ended() && self.places.contains_key(&id)
     }
 
     pub fn zero(&mut self, id: Id) {

@@ -40,6 +40,12 @@ impl Deltas {
         self.previous.replace(id) >= Some(id) && self.compresses
     }
 
+    /// Whether a reference is likely to name an earlier version of its own page, which the target
+    /// has overwritten.
+    pub fn distrusts(&self, id: (u16, u32), holder: Holder) -> bool {
+        self.compresses && holder == self.own && self.versions.lock().has(id)
+    }
+
     pub fn zero(&self, id: (u16, u32)) {
         self.versions.lock().zero(id);
     }

@@ -244,13 +244,14 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             }
             match item {
                 Item::Page { block, page, at } => {
-                    let holder = answers.get(next).copied().flatten();
+                    let (id, content) = ((block, page), (at, buf.page(at)));
+                    let is_good = |it: &Holder| !deltas.iter().any(|d| d.distrusts(id, *it));
+                    let holder = answers.get(next).copied().flatten().filter(is_good);
                     let claim = digests.get(next).map(|digest| (*digest, holder));
                     let is_public = public.get(next) == Some(&true);
                     next += 1;
                     let base = bases.next().flatten();
                     let s = &mut self.scratch;
-                    let (id, content) = ((block, page), (at, buf.page(at)));
                     let delta = deltas.as_ref().zip(claim);
                     if !delta.is_some_and(|(deltas, claim)| deltas.page(id, content, claim, s)) {
                         s.page(id, content, claim, base, is_public);

@@ -21,7 +21,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
 
     /// Sends contents of references that are kept still. `stale`: their claims are to be forgotten.
     async fn supply(&mut self, lost: &[Lost], stale: bool) -> Result<(), ConnError> {
-        let kept: Vec<(Lost, Kept, KeptPage)> = lost
+        let mut kept: Vec<(Lost, Kept, KeptPage)> = lost
             .iter()
             .filter_map(|l| {
                 let kept = self.flow.kept(l.seq)?;
@@ -29,10 +29,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                 Some((*l, kept, page))
             })
             .collect();
-        if kept.is_empty() {
-            return Ok(());
-        }
-        if let (true, Some(claiming)) = (stale, &self.claiming) {
+        if let (true, Some(claiming)) = (stale && !kept.is_empty(), &self.claiming) {
             let similar = kept.iter().filter(|(_, _, page)| page.change.is_some());
             let own =
                 similar.clone().filter(|(_, _, page)| page.holder == claiming.claimant).count();
@@ -41,6 +38,11 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             let stale: Vec<(Digest, Holder)> =
                 kept.iter().map(|(_, _, p)| (p.digest, p.holder)).collect();
             claiming.rack.forget(claiming.scope, claiming.crossing, &stale);
+        }
+        // A batch stays open while a supply is on its way, and so falls due near the pause.
+        kept.retain(|(lost, kept, _)| kept.supplied.lock().insert(lost.index));
+        if kept.is_empty() {
+            return Ok(());
         }
         let pages: Vec<[u8; PAGE_SIZE]> = kept.iter().map(|(_, k, p)| k.content(p)).collect();
         let mut packed = Vec::new();
