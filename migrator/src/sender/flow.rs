@@ -141,7 +141,12 @@ impl Flow {
     }
 
     pub fn steer(&self, steering: Steering) {
-        self.with(|s| s.steering = Some(steering));
+        self.with(|s| {
+            s.steering = Some(steering);
+            if s.first_pass.is_some() {
+                s.window.expect_stop();
+            }
+        });
     }
 
     pub fn steering(&self) -> Option<Steering> {

@@ -24,6 +24,12 @@ const SMOOTHING: f64 = 0.3;
 /// Seconds over which the rate of rewritten pages is taken: about as long as a pause.
 const MEASURED_OVER: f64 = 0.25;
 
+/// Pages that keep more of their bytes outrun the link only by an error of measurement.
+const SHRUNK: f64 = 0.8;
+
+/// What QEMU's socket holds while QEMU has more to send: Linux's default send buffer.
+const SOCKET_BYTES: u64 = 208 << 10;
+
 /// What this host gets through before anything was measured, guest bytes per second.
 const LOCAL_RATE_START: f64 = 300e6;
 
@@ -132,11 +138,13 @@ impl Sampler {
         let main = &self.flows[0];
         let queue_bytes =
             predict::queue_bytes(pages.left_bytes, rate, self.limit_ms, main.round_trip());
-        let steering = Steering { queue_bytes, outruns_link: rate > link_rate };
+        let outruns_link = rate > link_rate && trend.wire_ratio < SHRUNK;
+        let steering = Steering { queue_bytes, outruns_link };
         self.flows.iter().for_each(|flow| flow.steer(steering));
         let queued: u64 = self.flows[1..].iter().map(|flow| flow.queued()).sum();
         if link_rate > 0.0 {
-            let unsent = (queued + main.queued()) as f64 * PAGE_SIZE as f64;
+            let unread = pages.left_bytes.min(SOCKET_BYTES);
+            let unsent = ((queued + main.queued()) * PAGE_SIZE as u64 + unread) as f64;
             trend.queue_ms =
                 trend.queue_ms.midpoint((unsent / rate + in_flight as f64 / link_rate) * 1e3);
         }

@@ -31,6 +31,7 @@ impl Session {
             last_pass_rate: progress.last_pass_rate,
             measured_rate: progress.measured_rate,
             queue_ms: progress.queue_ms,
+            sent_bytes: progress.totals.repeated_contents,
         };
         trace!(id = %self.spec.migration_id, share = ?self.share, allowed = ?self.allowed, ?progress, "look");
         let Verdict { event, raised } = self.stop.look(&sight, self.machine.phase());
@@ -113,7 +114,7 @@ impl Session {
     /// takes that.
     fn last_left(&self) -> Left {
         let bytes = self.stop.rest_bytes(self.share, self.memory_bytes);
-        Left { bytes, ms: self.stop.rest_ms(self.share) }
+        Left { bytes, ms: self.stop.qemu_ms(self.share) }
     }
 
     /// Lets QEMU stop the VM, once no reference has been open for long: what is, is supplied at

@@ -37,7 +37,7 @@ const LOCAL_RATE_LEAST: f64 = 1e6;
 const QUEUE_MS: u32 = 20;
 
 /// Fewer bytes than that in this queue would give batches that compress badly.
-const QUEUE_LEAST: f64 = 384e3;
+const QUEUE_LEAST: f64 = 192e3;
 
 /// QEMU does not end its pass before the next look if it has pages for so long.
 const FAR_SECONDS: f64 = 0.15;

@@ -4,6 +4,7 @@
 //! [`Convergence`] judges; the verdict is an event for the [`Source`](super::source::Source)
 //! machine, and what QEMU is to be told.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::convergence::{Advice, Convergence, Disruption, Look, UNBOUNDED_MS};
@@ -38,6 +39,9 @@ pub const REST_LEAST: u64 = 64 << 10;
 
 /// What is kept of a raised limit for device state and start, milliseconds.
 const RESERVE_MS: u64 = 100;
+
+/// Looks among which QEMU's highest rate is sought: about a second.
+const LOOKS: usize = 16;
 
 /// The part of the VM's limit that its last pages may take, with those that are on their way. Never
 /// all of it: load and start need theirs.
@@ -99,6 +103,8 @@ pub struct Sight {
     pub measured_rate: u64,
     /// How long it takes to deliver what QEMU has sent already, milliseconds.
     pub queue_ms: u32,
+    /// Guest bytes of all rewritten pages that have crossed so far.
+    pub sent_bytes: u64,
 }
 
 /// What follows from a look.
@@ -110,7 +116,7 @@ pub struct Verdict {
     pub raised: bool,
 }
 
-/// Decides about one VM. Bounded: it keeps the latest look and the longest forecast.
+/// Decides about one VM. Bounded: it keeps the latest looks and the longest forecast.
 #[derive(Debug)]
 pub struct Stop {
     convergence: Convergence,
@@ -119,6 +125,8 @@ pub struct Stop {
     longest_ms: u32,
     last_pass_rate: u64,
     queue_ms: u32,
+    /// The times and sent bytes of the latest looks.
+    sent: VecDeque<(Duration, u64)>,
     /// The present pass, and when it began.
     pass: (u32, Duration),
     previous_pass: Duration,
@@ -135,6 +143,7 @@ impl Stop {
             longest_ms: 0,
             last_pass_rate: 0,
             queue_ms: 0,
+            sent: VecDeque::new(),
             pass: (1, Duration::ZERO),
             previous_pass: Duration::MAX,
             gave_up: false,
@@ -177,6 +186,8 @@ impl Stop {
         let measured = if is_short { sight.measured_rate } else { 0 };
         self.last_pass_rate = sight.last_pass_rate.max(measured);
         self.queue_ms = sight.queue_ms;
+        self.sent.truncate(LOOKS);
+        self.sent.push_front((sight.at, sight.sent_bytes));
     }
 
     /// Further passes would not shorten the pause.
@@ -212,7 +223,7 @@ impl Stop {
 
     /// What the pages that QEMU has left may take, milliseconds. A queue that never gets short
     /// takes at most three quarters of their time, so that it keeps no VM from moving.
-    pub fn rest_ms(&self, share: Share) -> u64 {
+    fn rest_ms(&self, share: Share) -> u64 {
         let limit = u64::from(self.limit_ms());
         let (all, most) = match self.limit_ms() {
             UNBOUNDED_MS => return limit,
@@ -230,6 +241,17 @@ impl Stop {
         }
         let bytes = self.rest_ms(share).saturating_mul(self.last_pass_rate / 1000);
         bytes.clamp(REST_LEAST, memory_bytes.max(REST_LEAST))
+    }
+
+    /// The same for a QEMU that takes only milliseconds. It multiplies them by its rate of the last
+    /// 100 ms, or two looks, and so would stop the VM after any burst of cheap pages.
+    pub fn qemu_ms(&self, share: Share) -> u64 {
+        let spans = self.sent.iter().zip(self.sent.iter().skip(2));
+        let per_ms = spans.filter_map(|(new, old)| {
+            new.1.saturating_sub(old.1).checked_div(new.0.saturating_sub(old.0).as_millis() as u64)
+        });
+        let peak = per_ms.max().unwrap_or(0).max(1);
+        (self.rest_bytes(share, u64::MAX) / peak).clamp(1, self.rest_ms(share))
     }
 
     /// How long a VM that is stopped now may take to be loaded, if the target hashes so many bytes
@@ -264,6 +286,7 @@ mod tests {
             stop_ms,
             last_pass_rate,
             measured_rate: 0,
+            sent_bytes: 0,
             queue_ms: 0,
         }
     }
@@ -288,6 +311,17 @@ mod tests {
             stop.rest_bytes(Share::Half, MEMORY) / 1_500_000
         });
         assert_eq!(rests, [1, 1, 1, 10, 10, 1]);
+    }
+
+    #[test]
+    fn a_burst_of_cheap_pages_lets_qemu_leave_no_more() {
+        let mut stop = Stop::new(Disruption::Brief, 300);
+        let limits = Vec::from_iter((0..30).map(|look| {
+            let sent_bytes = look * 500_000 + if look < 5 { 0 } else { 4_000_000 };
+            stop.look(&Sight { sent_bytes, ..sight(look * 50, 100) }, &Phase::Switching);
+            stop.qemu_ms(Share::Half)
+        }));
+        assert_eq!([0, 4, 5, 15, 29].map(|look| limits[look]), [150, 150, 30, 30, 150]);
     }
 
     #[test]

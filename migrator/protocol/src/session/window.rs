@@ -10,6 +10,9 @@ use std::time::Duration;
 /// Smallest window: two small batches, so that the pipeline never runs dry.
 pub const MIN_BYTES: usize = 128 << 10;
 
+/// The same on a short link, if a paused VM may soon have to wait for all of it.
+const NEAR_STOP_BYTES: usize = 32 << 10;
+
 /// Largest window: 25 Gbit/s x 10 ms, and the most a session may hold on the sender's side.
 pub const MAX_BYTES: usize = 32 << 20;
 
@@ -23,6 +26,7 @@ const FADING_BYTES: f64 = 2e6;
 #[derive(Debug)]
 pub struct Window {
     limit: usize,
+    least: usize,
     in_flight: usize,
     rate: f64,
     /// Sums of bytes, and of rates weighted by them; both fade.
@@ -32,7 +36,14 @@ pub struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        Self { limit: 1 << 20, in_flight: 0, rate: 0.0, weighted: (0.0, 0.0), least_delay_us: None }
+        Self {
+            limit: 1 << 20,
+            least: MIN_BYTES,
+            in_flight: 0,
+            rate: 0.0,
+            weighted: (0.0, 0.0),
+            least_delay_us: None,
+        }
     }
 }
 
@@ -67,6 +78,13 @@ impl Window {
         Duration::from_micros(self.least_delay_us.unwrap_or(0))
     }
 
+    /// The VM may stop soon. A long link keeps its window, as its delay is no queue.
+    pub fn expect_stop(&mut self) {
+        if self.least_delay_us.is_some_and(|delay| delay < DELAY_GOAL_US) {
+            self.least = NEAR_STOP_BYTES;
+        }
+    }
+
     /// `bytes` were handed to the connection.
     pub fn sent(&mut self, bytes: usize) {
         self.in_flight += bytes;
@@ -84,7 +102,7 @@ impl Window {
         let kept = (-(bytes as f64) / FADING_BYTES).exp();
         self.weighted = (self.weighted.0 * kept + weight, self.weighted.1 * kept + weight * sample);
         if delay_us > 2 * DELAY_GOAL_US {
-            self.limit = (self.limit - self.limit / 8).max(MIN_BYTES);
+            self.limit = (self.limit - self.limit / 8).max(self.least);
         } else if delay_us < DELAY_GOAL_US && queued * 2 > self.limit {
             self.limit = (self.limit + self.limit / 4).min(MAX_BYTES);
         }
@@ -113,6 +131,17 @@ mod tests {
         let w = run(5e6, 64 << 10, 2000);
         let delay = w.limit() as f64 / 5e6;
         assert!(delay < 0.12, "{delay} s of queue");
+    }
+
+    #[test]
+    fn near_the_stop_only_a_short_link_gets_a_smaller_window() {
+        for (round_trip_us, limit) in [(1000, NEAR_STOP_BYTES), (90_000, MIN_BYTES)] {
+            let mut window = Window::default();
+            window.received(100, round_trip_us);
+            window.expect_stop();
+            (0..50).for_each(|_| window.received(20_000, 100_000));
+            assert_eq!(window.limit(), limit);
+        }
     }
 
     #[test]

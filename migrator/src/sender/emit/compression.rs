@@ -45,11 +45,12 @@ impl Compression {
         }
         let is_forced = self.mode == Compress::Always || reading.has_time();
         let is_relied_on = flow.steering().is_some_and(|steering| steering.outruns_link);
+        let is_optional = !is_forced && !is_relied_on;
         // Deltas keep a target busy, but whole pages would take longer still.
         let target_waits = flow.target_waits().filter(|_| !is_relied_on);
         match self.shortage.effort(cores, target_waits) {
             _ if !self.is_on() || reading.is_bypassed() => None,
-            _ if !is_forced && reading.is_straight() && flow.bulk_rate() > FAST_LINK => None,
+            _ if is_optional && reading.is_straight() && flow.bulk_rate() > FAST_LINK => None,
             None | Some(Effort::Fast) if is_forced => Some(Effort::Normal),
             None | Some(Effort::Fast) if is_relied_on && reading.is_straight() => {
                 Some(Effort::Normal)

@@ -80,7 +80,7 @@ pub fn run(options: &Options) -> Result<Vec<Figures>> {
     let (mut site, mut all) = (None, Vec::new());
     for method in methods {
         if site.is_none() && method.stock().is_none() {
-            site = Some(start_site(&lab, &options.beside)?);
+            site = Some(start_site(&lab, options)?);
         }
         let pace = Pace::per_second(options.rate.into());
         let figures = Trial { options, hosts: &hosts, site: site.as_ref(), method, pace }.search();
@@ -91,9 +91,10 @@ pub fn run(options: &Options) -> Result<Vec<Figures>> {
     Ok(all)
 }
 
-fn start_site<'a>(lab: &'a Lab, beside: &[Guest]) -> Result<Site<'a>> {
+fn start_site<'a>(lab: &'a Lab, Options { beside, verbose, .. }: &Options) -> Result<Site<'a>> {
     let scan = ["", if beside.is_empty() { "" } else { "cpu_percent = 100" }];
-    let site = Site::up(lab, Settings { scan, ..Settings::with_libvirt() })?;
+    let log = if *verbose { "info,rackferry_migrator::source::valve=trace" } else { "info" }.into();
+    let site = Site::up(lab, Settings { scan, log, ..Settings::with_libvirt() })?;
     let names: Vec<_> = beside.iter().map(|guest| guest.name).collect();
     site.wait_listed(&names)?;
     scans::wait(&site, &names)?;
