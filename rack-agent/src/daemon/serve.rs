@@ -88,6 +88,12 @@ async fn end_on_signal(agent: &Agent) -> std::io::Result<()> {
     if let Some(carrier) = &agent.carrier {
         tokio::select! { () = carrier.drain() => {}, () = signalled() => {} }
     }
+    for (vm, _) in agent.vms().in_post_copy() {
+        warn!(
+            vm,
+            "its post-copy is paused until this agent runs again; do not shut this host down"
+        );
+    }
     info!("ending; the VMs keep running");
     Ok(())
 }

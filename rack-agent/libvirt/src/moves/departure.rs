@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use tracing::{debug, warn};
@@ -21,6 +22,8 @@ use crate::wire::{Domain, DomainState, Reason, Value};
 const AWAITS_ACK: &[u8] = b"<cap name='switchover-ack' ";
 /// QEMU's first step of slowing a guest down, and each further one, percent. libvirt takes no less.
 const THROTTLE_LEAST: i32 = 1;
+/// libvirt ends the job of a closed connection within this.
+const UNLOCKED_WITHIN: Duration = Duration::from_secs(2);
 
 /// A domain that leaves this host. Its connection to libvirt must have no other use.
 #[derive(Debug)]
@@ -155,6 +158,43 @@ impl Departure {
         performed
     }
 
+    /// Replaces the lock of a domain that will stay stopped for long, before [`Departure::settle`].
+    ///
+    /// A daemon that shuts down after Perform saves the migration as cancelled, and may then hang in
+    /// QEMU's monitor. The next daemon would resume the domain. A mere Begin ends without the monitor.
+    pub async fn renew_lock(&mut self) -> Result<(), Error> {
+        if self.rules.copy() != Copy::Stopped {
+            return Ok(());
+        }
+        let renewed = async {
+            // In this order, a restart of the daemon cannot go unnoticed.
+            let again = self.client.again().await;
+            self.client.call(call::close()).await?;
+            self.client = again?;
+            let began = Instant::now();
+            while self.client.call(call::job_statistics(&self.domain)).await?.0 != 0
+                && began.elapsed() < UNLOCKED_WITHIN
+            {
+                sleep(Duration::from_millis(1)).await;
+            }
+            self.lock().await
+        };
+        let renewed = renewed.await;
+        if renewed.is_err() {
+            // Another daemon may have resumed it.
+            self.rules = Source::default();
+            self.rules.handle(SourceEvent::Shut);
+            self.rules.handle(SourceEvent::Lost);
+        }
+        renewed
+    }
+
+    /// Locks a domain that is stopped after its stream.
+    async fn lock(&self) -> Result<(), Error> {
+        let flags = self.flags & !self.disks.flag() | UNSAFE;
+        self.client.call(call::begin(&self.domain, &[], flags)).await.map(drop)
+    }
+
     /// Unlocks a domain whose stream has not begun.
     pub async fn give_up(&mut self) -> Copy {
         self.rules.handle(SourceEvent::Failed);
@@ -237,8 +277,7 @@ impl Departure {
         if matches!(self.look().await, None | Some(DomainState::Off(_) | ENDING)) {
             return Err(Error::NotRunning { name: self.domain.name.clone() });
         }
-        let flags = self.flags & !self.disks.flag() | UNSAFE;
-        self.client.call(call::begin(&self.domain, &[], flags)).await?;
+        self.lock().await?;
         self.confirm(false).await
     }
 

@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::abort::abort_if_late;
 use super::link::Link;
@@ -297,6 +297,13 @@ async fn perform(
             error.to_string()
         }
     };
+    // libvirt resumes no domain that its operator has paused.
+    if dir.lends_pages()
+        && !is_paused
+        && let Err(error) = departure.renew_lock().await
+    {
+        warn!(vm = %dir.path().display(), %error, "the source of a post-copy is not locked");
+    }
     let copy = departure.settle().await;
     if copy != Copy::Stopped {
         stage.send_replace(Stage::Failed { why, has_ended: copy == Copy::Ended });

@@ -103,6 +103,8 @@ pub async fn act(context: &AgentContext, act: Act) -> Event {
     let mut leaves = None;
     if matches!(act.what, What::Discard | What::Release)
         && let Some(name) = vms.concerned(&act)
+        // A lender refuses, and each repeated order would copy its memory.
+        && !vms.supervisor().state.vm(&name).lends_pages()
     {
         context.memories.memory_gone(&name);
         if act.what == What::Release {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
 use futures::FutureExt;
 use rackferry_agent_core::{Event, MigrationId, SourceWord};
 use rackferry_migrator::conn::{Framed, Peer};
@@ -21,7 +21,7 @@ use tracing::{error, info};
 use super::AgentContext;
 use crate::metrics::Fallback;
 use crate::migration::convert;
-use crate::migration::preflight::post_copy::source_obstacle;
+use crate::migration::preflight::post_copy::vm_obstacle;
 use crate::peer::{CallError, is_host, not_expected};
 use crate::vm::Vm;
 use crate::vm::manager::post_copy::Origin;
@@ -37,11 +37,11 @@ pub(super) fn lender(
     pace: &Arc<Pace>,
 ) -> Option<Arc<Lender>> {
     let rack = context.peers.rack().filter(|_| order.options.post_copy)?;
-    let make = || match source_obstacle(vm) {
-        Some(obstacle) => bail!(obstacle),
+    let made = match vm_obstacle(vm) {
+        Some(obstacle) => Err(anyhow!(obstacle)),
         None => context.vms.lender(vm, rack.clone(), pace.clone()),
     };
-    or_pre_copy(vm, make())
+    or_pre_copy(vm, made)
 }
 
 /// The puller of such a VM.
@@ -53,7 +53,11 @@ pub(super) async fn puller(
 ) -> Option<Arc<Puller>> {
     let rack = context.peers.rack().filter(|_| order.options.post_copy)?;
     let origin = Origin { session: order.migration.0, host: order.source.clone() };
-    or_pre_copy(vm, context.vms.puller(vm, origin, rack.clone(), placed?).await)
+    let made = match vm_obstacle(vm) {
+        Some(obstacle) => Err(anyhow!(obstacle)),
+        None => context.vms.puller(vm, origin, rack.clone(), placed?).await,
+    };
+    or_pre_copy(vm, made)
 }
 
 fn or_pre_copy<T>(vm: &Vm, made: Result<T>) -> Option<T> {

@@ -14,7 +14,8 @@ const BYPASSES: [(&str, &str); 5] = [
     ("virtio-mem", "it has a virtio-mem device"),
 ];
 
-pub fn source_obstacle(vm: &Vm) -> Option<&'static str> {
+/// Only the target's QEMU has hot-plugged devices among its arguments, so both hosts ask.
+pub fn vm_obstacle(vm: &Vm) -> Option<&'static str> {
     // Also those that are detached for the move: the target attaches others as soon as the VM runs.
     if !vm.spec().device_kinds().is_empty() {
         return Some(BYPASSES[0].1);

@@ -93,7 +93,7 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
         disks,
         domain_xml,
         memory_unreadable: vm.memory().is_none() && state != VmState::Dead,
-        post_copy_obstacle: Some(post_copy::source_obstacle(&vm).unwrap_or_default().to_owned()),
+        post_copy_obstacle: Some(post_copy::vm_obstacle(&vm).unwrap_or_default().to_owned()),
         device_models: devices::models(&vm).await,
         ..Default::default()
     }

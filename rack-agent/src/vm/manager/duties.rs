@@ -17,7 +17,8 @@ pub fn duties(state_dir: &Path) -> Result<Vec<String>, VmError> {
     let mut found = Vec::new();
     for (vm, dir) in StateDir::peek(state_dir)? {
         let status = dir.read_status()?;
-        if status.standing.mark.is_some() {
+        let pulls = dir.lacks_pages() && find_process(&dir, &status)?.is_some();
+        if status.standing.mark.is_some() || pulls {
             found.push(migrates(&vm));
         } else if !status.attached && find_process(&dir, &status)?.is_some() {
             found.push(format!("{vm} runs here: migrate it, or rackferry-agent vm destroy {vm}"));
@@ -64,6 +65,7 @@ mod tests {
         for (vm, standing, attached, process) in [
             ("own", LocalRole::owned(1), false, alive.clone()),
             ("dead", LocalRole::owned(1), false, None),
+            ("pulling", LocalRole::owned(1), true, alive.clone()),
             ("domain", LocalRole::owned(1), true, alive),
             ("arriving", LocalRole::incoming(mark), true, None),
         ] {
@@ -71,6 +73,8 @@ mod tests {
             state.create(vm, "", &status).unwrap();
         }
         for file in [
+            "vms/pulling/post-copy-lacks",
+            "vms/dead/post-copy-lacks",
             "definitions/held.json",
             "definitions/left.xml",
             "replicas/paired.json",
@@ -86,7 +90,7 @@ mod tests {
         }
         let found = duties(path).unwrap();
         let vms: Vec<_> = found.iter().filter_map(|line| line.split(' ').next()).collect();
-        assert_eq!(vms, ["arriving", "copied", "held", "own", "paired"]);
+        assert_eq!(vms, ["arriving", "copied", "held", "own", "paired", "pulling"]);
         fs::write(path.join("vms/domain/status.json"), "damaged").unwrap();
         assert!(duties(path).is_err());
     }

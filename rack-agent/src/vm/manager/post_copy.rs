@@ -36,7 +36,7 @@ const LENDS: &str = "post-copy-lends";
 const LACKS: &str = "post-copy-lacks";
 /// An [`Origin`].
 const ORIGIN: &str = "post-copy-origin.json";
-/// Between two looks at a puller's connection.
+/// Between two looks at a puller's connection, or at a lender's guest.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Who may bring the pages that a VM lacks. The VM's status forgets its migration once it runs.
@@ -66,8 +66,12 @@ impl VmDir {
         match state {
             VmState::Dead => None,
             _ if self.lacks_pages() => Some(PostCopyPart::Waits),
-            _ => may_exist(&self.path().join(LENDS)).then_some(PostCopyPart::Lends),
+            _ => self.lends_pages().then_some(PostCopyPart::Lends),
         }
+    }
+
+    pub(crate) fn lends_pages(&self) -> bool {
+        may_exist(&self.path().join(LENDS))
     }
 
     pub(crate) fn lacks_pages(&self) -> bool {
@@ -177,6 +181,10 @@ impl VmManager {
         tokio::select! {
             _ = lender.complete() => {}
             () = vm.died() => {}
+            () = runs_again(&vm) => {
+                warn!(vm = vm.name(), "it runs here again, so its target gets no more pages");
+                lender.end();
+            }
             _ = changes.wait_for(is_ended) => {}
         }
         lenders.lock().retain(|_, it| !Arc::ptr_eq(it, &lender));
@@ -267,13 +275,25 @@ impl VmManager {
         found.max_by_key(|(_, puller)| puller.is_incomplete()).cloned()
     }
 
-    /// The VMs that have notes of a post-copy.
+    /// The living VMs that have notes of a post-copy.
     pub(crate) fn in_post_copy(&self) -> Vec<(String, PostCopyPart)> {
         let names: Vec<String> = self.supervisor.table.lock().keys().cloned().collect();
         let part = |name: String| {
-            self.supervisor.post_copy(&name, VmState::Unknown).map(|part| (name, part))
+            let part = self.supervisor.post_copy(&name, VmState::Unknown)?;
+            let is_dead = matches!(self.supervisor.state.vm(&name).process(), Ok(None));
+            (!is_dead).then_some((name, part))
         };
         names.into_iter().filter_map(part).collect()
+    }
+}
+
+/// Waits until somebody resumes a VM that has moved out. Its pages would corrupt the other copy.
+async fn runs_again(vm: &Vm) {
+    while vm.last_facts().state != VmState::MovedOut || !vm.dir().lends_pages() {
+        sleep(LOOK_EVERY).await;
+    }
+    while vm.run_state().await != VmState::Running {
+        sleep(LOOK_EVERY).await;
     }
 }
 
