@@ -6,36 +6,72 @@ use std::time::Duration;
 use rackferry_tests::libvirt::{self, Release};
 use rackferry_tests::trials::post_copy::{self, Fault, Options, Step};
 
-/// Strikes while the only guest runs on its target. Gives the migrations by post-copy.
-fn run(fault: Fault, libvirt: Option<Release>) -> usize {
-    let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("post-copy-{fault:?}"));
-    let rounds = vec![(fault, Step::Running)];
+/// Moves one guest with a local disk, once for each round. Gives a line for each that it survives.
+fn run(rounds: &[(Fault, Step)], libvirt: Option<Release>) -> Vec<String> {
     let options = Options {
-        rounds,
+        rounds: rounds.to_vec(),
         moves: 0,
         vms: 1,
-        cut: Duration::ZERO,
+        // Longer than every limit for an answer of QEMU, libvirt or a peer.
+        cut: Duration::from_secs(70),
         qemu: libvirt::QEMU,
+        local_disk: true,
         libvirt,
-        logs,
+        logs: Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("post-copy-{:?}", rounds[0].0)),
     };
-    post_copy::run(&options, &mut |line| println!("{line}")).unwrap()
+    let mut lines = Vec::new();
+    post_copy::run(&options, &mut |line| lines.push(line)).unwrap();
+    lines
+}
+
+/// Each fault must find pages missing, and must not roll the migration back.
+fn survives(rounds: &[(Fault, Step)], libvirt: Option<Release>) {
+    for line in run(rounds, libvirt) {
+        assert!(line.contains("1 lacked pages, 1 moved by post-copy"), "{line}");
+    }
+}
+
+/// An own VM and a domain, if this machine can run them.
+fn kinds() -> impl Iterator<Item = Option<Release>> {
+    [None, Some(Release::default())].into_iter().filter(|_| libvirt::is_here("post-copy"))
 }
 
 #[test]
 fn a_domain_that_lacks_pages_outlives_its_agent() {
     if libvirt::is_here("post-copy") {
-        assert_eq!(run(Fault::TargetAgent, Some(Release::default())), 1);
+        let lines = run(&[(Fault::TargetAgent, Step::Running)], Some(Release::default()));
+        // On a loaded machine the fault may come after the last page.
+        assert!(lines[0].contains("1 moved by post-copy"), "{lines:?}");
+    }
+}
+
+#[test]
+#[ignore = "restarts all daemons twice"]
+fn an_upgrade_does_not_resume_the_source() {
+    if libvirt::is_here("post-copy") {
+        survives(&[(Fault::Upgrade, Step::Running); 2], Some(Release::default()));
+    }
+}
+
+#[test]
+#[ignore = "cuts the link twice for 70 s"]
+fn a_long_cut_only_pauses() {
+    kinds().for_each(|libvirt| survives(&[(Fault::Cut, Step::Resuming)], libvirt));
+}
+
+#[test]
+#[ignore = "boots a guest"]
+fn a_source_that_is_resumed_by_hand_serves_no_more_pages() {
+    if rackferry_tests::runs_here("post-copy") {
+        run(&[(Fault::SourceResumed, Step::Running)], None);
     }
 }
 
 #[test]
 #[ignore = "boots four guests, one after the other"]
-fn the_death_of_either_qemu_is_reported_as_a_loss() {
-    if libvirt::is_here("post-copy") {
-        for libvirt in [None, Some(Release::default())] {
-            run(Fault::SourceQemu, libvirt);
-            run(Fault::TargetQemu, libvirt);
-        }
+fn a_vm_is_lost_with_either_qemu_and_can_be_started_again() {
+    for libvirt in kinds() {
+        run(&[(Fault::SourceQemu, Step::Running)], libvirt);
+        run(&[(Fault::TargetQemu, Step::Running)], libvirt);
     }
 }

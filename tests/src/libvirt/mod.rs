@@ -320,6 +320,17 @@ impl<'a> Libvirt<'a> {
         }
     }
 
+    /// Stops the daemon as systemd does: it is killed only if it does not end by itself.
+    pub fn stop_daemon(&mut self) -> Result<()> {
+        let Some(mut daemon) = self.daemon.take() else {
+            return self.machine()?.run("systemctl stop libvirtd").map(drop);
+        };
+        daemon.signal(Signal::TERM)?;
+        rackferry_test_support::Wait::within(Duration::from_secs(5)).try_find(|| daemon.ended())?;
+        daemon.kill();
+        Ok(())
+    }
+
     /// Kills the daemon and its domains at once, as a power cut would. The host's agent is the
     /// caller's to kill.
     pub fn cut_power(&mut self) -> Result<()> {

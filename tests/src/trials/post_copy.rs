@@ -33,8 +33,10 @@ const END: Duration = Duration::from_secs(90);
 const OUTAGE: Duration = Duration::from_millis(500);
 const LINK: Rate = Rate(250_000_000);
 const COMPLETE: &str = "post-copy is complete";
+const DISK: &str = "local.img";
+const DISK_BYTES: usize = 1 << 20;
 
-/// What breaks. All but the last two must lose nothing.
+/// What breaks. All but the last three must lose nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
     TargetAgent,
@@ -47,6 +49,11 @@ pub enum Fault {
     Coordinator,
     /// libvirt's daemons on both hosts.
     Libvirtd,
+    /// libvirt's daemons and then the agents are stopped in order, while the link is cut.
+    Upgrade,
+    /// An operator resumes the source's copy of an own VM, while the link is cut.
+    #[value(skip)]
+    SourceResumed,
     #[value(skip)]
     SourceQemu,
     #[value(skip)]
@@ -95,6 +102,8 @@ pub struct Options {
     /// How long the link stays cut.
     pub cut: Duration,
     pub qemu: Qemu,
+    /// The last guest has a disk that is copied along.
+    pub local_disk: bool,
     /// With this the guests are domains.
     pub libvirt: Option<Release>,
     /// Where the daemons' logs go.
@@ -104,7 +113,7 @@ pub struct Options {
 /// Gives the number of migrations that were completed by post-copy.
 pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<usize> {
     let lab = Lab::up(&Topology::of(1))?;
-    let result = Trial::begin(&lab, options).and_then(|mut trial| trial.rounds(options, say));
+    let result = Trial::begin(&lab, options).and_then(|mut trial| trial.rounds(say));
     fs::create_dir_all(&options.logs)?;
     for log in fs::read_dir(lab.folder().join("logs"))?.flatten() {
         fs::copy(log.path(), options.logs.join(log.file_name()))?;
@@ -121,7 +130,7 @@ struct Trial<'a> {
     hosts: [&'a Host; 2],
     moving: Vec<String>,
     all: BTreeSet<String>,
-    cut: Duration,
+    options: &'a Options,
 }
 
 fn guest(name: &str, qemu: Qemu, rate_kib: u32) -> VmDef {
@@ -132,13 +141,17 @@ fn guest(name: &str, qemu: Qemu, rate_kib: u32) -> VmDef {
 }
 
 impl<'a> Trial<'a> {
-    fn begin(lab: &'a Lab, options: &Options) -> Result<Self> {
+    fn begin(lab: &'a Lab, options: &'a Options) -> Result<Self> {
         let hosts = ["a", "b"].map(|rack| lab.host(rack, 1));
         let start = |host| Some(Libvirt::start_with(lab, host, options.libvirt?, libvirt::QEMU));
         let libvirts = hosts.into_iter().filter_map(start).collect::<Result<Vec<_>>>()?;
         libvirts.iter().try_for_each(|libvirt| libvirt.disks().map(drop))?;
         let at_once = options.vms as u32;
+        let local_disks = options.local_disk && libvirts.is_empty();
+        let lines = format!("local_disks = [{:?}]\n", lab.folder().join("local"));
         let settings = Settings {
+            local_disks,
+            agent: [if local_disks { &*lines.leak() } else { "" }; 2],
             log: "info,rackferry_migrator=debug,rackferry_fleet=debug".into(),
             libvirt: options.libvirt.is_some(),
             qemu: [options.qemu; 2],
@@ -156,22 +169,39 @@ impl<'a> Trial<'a> {
         // A single guest is for short tests.
         let idle = hosts.map(idle).into_iter().filter(|_| options.vms > 1);
         let places: Vec<_> = idle.chain(busy).collect();
-        site.boot_by(&places, 4, BOOT, |host, def| {
-            match libvirts.iter().find(|libvirt| libvirt.host == *host) {
-                Some(libvirt) if def.name == "busy-2" => {
-                    libvirt.start_domain_with(def, &local_disk(libvirt)?)
-                }
-                Some(libvirt) => libvirt.start_domain(def),
-                None => site.start_vm(host, def),
-            }
-        })?;
-        site.wait_listed(&Vec::from_iter(places.iter().map(|(_, def)| def.name.as_str())))?;
+        let all = places.iter().map(|(_, def)| def.name.clone()).collect();
+        let trial = Self { site, libvirts, hosts, moving, all, options };
+        trial.site.boot_by(&places, 4, BOOT, |host, def| trial.boot(host, def))?;
+        trial.site.wait_listed(&Vec::from_iter(trial.all.iter().map(String::as_str)))?;
         lab.core().shape(LINK)?;
-        let all = places.into_iter().map(|(_, def)| def.name).collect();
-        Ok(Self { site, libvirts, hosts, moving, all, cut: options.cut })
+        Ok(trial)
     }
 
-    fn rounds(&mut self, options: &Options, say: &mut dyn FnMut(String)) -> Result<usize> {
+    fn libvirt(&self, host: &Host) -> Option<&Libvirt<'a>> {
+        self.libvirts.iter().find(|libvirt| libvirt.host == *host)
+    }
+
+    fn disk(&self, host: &Host) -> Result<PathBuf> {
+        let own = || self.site.disks_of(&host.name());
+        Ok(self.libvirt(host).map_or_else(own, Libvirt::disks)?.join(DISK))
+    }
+
+    fn boot(&self, host: &Host, def: &VmDef) -> Result<()> {
+        let (mut spec, mut devices) = (def.spec()?, String::new());
+        if self.options.local_disk && self.moving.last() == Some(&def.name) {
+            fs::write(self.disk(host)?, vec![1; DISK_BYTES])?;
+            spec = format!("{spec}[[disk]]\npath = {:?}", self.site.local_disks()?.join(DISK));
+            let source = format!("file='{}/{DISK}'", libvirt::DISKS);
+            devices = libvirt::bare::disk("vdb", "type='raw'", &source, "");
+        }
+        match self.libvirt(host) {
+            Some(libvirt) => libvirt.start_domain_with(def, &devices),
+            None => self.site.start_spec(host, &def.name, &spec),
+        }
+    }
+
+    fn rounds(&mut self, say: &mut dyn FnMut(String)) -> Result<usize> {
+        let options = self.options;
         let mut moves = 0;
         for (done, &(fault, step)) in options.rounds.iter().cycle().enumerate() {
             if done >= options.rounds.len() && moves >= options.moves {
@@ -189,6 +219,9 @@ impl<'a> Trial<'a> {
                 disturbed
             });
             let (id, incomplete) = disturbed.context(round.clone())?;
+            if fault == Fault::SourceResumed {
+                return Ok(moves);
+            }
             if matches!(fault, Fault::SourceQemu | Fault::TargetQemu) {
                 return self.check_lost(&id).context(round).map(|()| moves);
             }
@@ -225,12 +258,12 @@ impl<'a> Trial<'a> {
         let is_struck = AtomicBool::new(false);
         let Self { site, libvirts, hosts, moving, .. } = self;
         let (site, hosts) = (&*site, *hosts);
-        let folder = site.lab().folder().join(hosts[1].name()).join("state/vms");
+        let folder = folder(site, hosts[1]);
         let lacks = |vm: &&String| folder.join(vm).join("post-copy-lacks").exists();
         let incomplete = thread::scope(|scope| {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
             let mut wait = || {
-                if step == Step::Running {
+                if step == Step::Running || moving.len() == 1 {
                     // Else the last page might come before the fault.
                     source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?;
                     site.lab().core().shape(Rate(8_000_000 * moving.len() as u64))?;
@@ -244,8 +277,10 @@ impl<'a> Trial<'a> {
             forcing.join().map_err(|_| anyhow!("a thread has panicked"))??;
             struck.map(|()| incomplete)
         })?;
-        self.repair(fault)?;
-        force(&self.site, &id, &AtomicBool::new(false))?;
+        if fault != Fault::SourceResumed {
+            self.repair(fault)?;
+            force(&self.site, &id, &AtomicBool::new(false))?;
+        }
         Ok((id, incomplete))
     }
 
@@ -264,7 +299,11 @@ impl<'a> Trial<'a> {
         if fault == Fault::Coordinator {
             self.site.kill_coordinators();
         }
-        thread::sleep(if fault == Fault::Cut { self.cut } else { OUTAGE });
+        thread::sleep(if fault == Fault::Cut { self.options.cut } else { OUTAGE });
+        if fault == Fault::Upgrade {
+            self.libvirts.iter_mut().try_for_each(Libvirt::start_daemon)?;
+            self.hosts.into_iter().try_for_each(|host| self.site.restart_agent(&host.name()))?;
+        }
         self.site.lab().core().heal()?;
         self.site.lab().core().shape(LINK)?;
         for host in self.hosts.iter().filter(|_| fault == Fault::Reset) {
@@ -293,11 +332,21 @@ impl<'a> Trial<'a> {
             left = stayed()?;
         }
         ensure!(left.is_empty(), "{left:?} did not move without a fault");
+        self.check_disk()?;
         check(&self.site, &self.all)
     }
 
-    /// The only guest is reported as lost, does not hang on its target, and has not gone on with
-    /// older memory.
+    fn check_disk(&self) -> Result<()> {
+        if self.options.local_disk {
+            ensure!(
+                fs::read(self.disk(self.hosts[1])?)? == vec![1; DISK_BYTES],
+                "its disk differs"
+            );
+        }
+        Ok(())
+    }
+
+    /// The only guest is reported as lost, has no QEMU left, and can be started on its target.
     fn check_lost(&self, evacuation: &str) -> Result<()> {
         let status = self.site.cli_outcome(&["status", evacuation])?;
         ensure!(status["vms"][0]["phase"] == "failed", "{status}");
@@ -306,12 +355,29 @@ impl<'a> Trial<'a> {
             let listed = vm_list(&self.site)?;
             ensure!(listed.values().all(|vm| vm.condition == "dead"), "{listed:?}");
             let left = qemus(self.site.lab())?;
-            ensure!(left.iter().all(|qemu| qemu.host != self.hosts[1].name()), "{left:?}");
+            ensure!(left.is_empty(), "{left:?}");
             Ok(())
         })?;
         let heartbeats = self.site.lab().heartbeats();
         ensure!(heartbeats.wait_beat(&self.moving[0], OUTAGE).is_err(), "the guest runs again");
-        heartbeats.assert_healthy()
+        heartbeats.assert_healthy()?;
+        self.check_disk()?;
+        let (vm, target) = (&self.moving[0], self.hosts[1]);
+        let folder = folder(&self.site, target).join(vm);
+        match self.libvirt(target) {
+            Some(libvirt) => drop(libvirt.virsh(&["start", vm])?),
+            None => {
+                self.site.start_spec(target, vm, &fs::read_to_string(folder.join("spec.toml"))?)?;
+            }
+        }
+        Wait::within(END).retry(|| {
+            let listed = vm_list(&self.site)?;
+            let here = listed.get(vm).filter(|vm| vm.host == target.name());
+            ensure!(here.is_some_and(|vm| vm.condition == "running"), "{listed:?}");
+            Ok(())
+        })?;
+        ensure!(!folder.join("post-copy-lacks").exists(), "its new QEMU waits for pages");
+        Ok(())
     }
 }
 
@@ -327,11 +393,9 @@ fn check_on_arrival(lab: &Lab, mut vms: Vec<String>, target: &str, is_over: &Ato
     }
 }
 
-/// A local disk, which is copied along.
-fn local_disk(libvirt: &Libvirt) -> Result<String> {
-    fs::write(libvirt.disks()?.join("local.img"), vec![1; 1 << 20])?;
-    let source = format!("file='{}/local.img'", libvirt::DISKS);
-    Ok(libvirt::bare::disk("vdb", "type='raw'", &source, ""))
+/// Has the folders of a host's VMs.
+fn folder(site: &Site, host: &Host) -> PathBuf {
+    site.lab().folder().join(host.name()).join("state/vms")
 }
 
 fn killed_agents<'a, 'b>(hosts: &'a [&'b Host; 2], fault: Fault) -> &'a [&'b Host] {
@@ -364,6 +428,18 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
             site.coordinators().process(1).context("no coordinator runs")?.signal(Signal::KILL)?
         }
         Fault::Libvirtd => libvirts.iter_mut().for_each(Libvirt::kill_daemon),
+        Fault::Upgrade => {
+            site.lab().core().cut()?;
+            libvirts.iter_mut().try_for_each(Libvirt::stop_daemon)?;
+        }
+        Fault::SourceResumed => {
+            site.lab().core().cut()?;
+            let vm = folder(site, hosts[0]).join("busy-1");
+            let lends = || vm.join("post-copy-lends").exists();
+            ensure!(lends(), "the post-copy is over already");
+            site.lab().monitor(hosts[0], "busy-1")?.1.human("cont")?;
+            Wait::within(END).try_until("the source serves no more pages", || Ok(!lends()))?;
+        }
         Fault::SourceQemu | Fault::TargetQemu => {
             // No page arrives while the process is looked for.
             site.lab().core().cut()?;
