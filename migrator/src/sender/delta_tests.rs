@@ -16,6 +16,7 @@ use crate::stats::Totals;
 
 /// Sends all pages, and then these.
 async fn moves(
+    hurry: Hurry,
     again: impl Iterator<Item = u32>,
     write: impl Fn(&mut Page, &[Page], usize),
 ) -> Totals {
@@ -48,7 +49,7 @@ async fn moves(
     let route = Route::new(source, Arc::default(), &options, Some(DomainId::named("a")), 5, holder);
     let (heard, _heard) = mpsc::channel::<Heard>(SESSION_EVENTS);
     let (sender, pieces) = Sender::start(near, Route { similar, ..route }, heard);
-    sender.flow.hurry(Hurry::Stopped);
+    sender.flow.hurry(hurry);
     tokio::spawn(sender.pump(std::io::Cursor::new(stream)).run(pieces));
     loop {
         let ready = receiver.ready(true).await;
@@ -70,7 +71,8 @@ fn stamp(page: &mut Page, _: &[Page], step: usize) {
 #[tokio::test]
 async fn small_changes_cross_as_deltas_in_long_and_short_passes() {
     for written in [PAGES, 3] {
-        let totals = moves((0..written).cycle().take(10 * PAGES as usize), stamp).await;
+        let totals =
+            moves(Hurry::None, (0..written).cycle().take(10 * PAGES as usize), stamp).await;
         assert_eq!(totals.supplied_bytes, 0, "{totals:?}");
         assert!(totals.delta_bytes > 7 * BYTES && totals.wire_bytes < 4 * BYTES, "{totals:?}");
     }
@@ -86,7 +88,7 @@ async fn deltas_mix_with_zeros_copies_and_unchanged_pages() {
         [48..64, _] => {}
         _ => stamp(page, all, step),
     };
-    assert!(moves((0..40).cycle().take(2000), write).await.delta_bytes > 0);
+    assert!(moves(Hurry::None, (0..40).cycle().take(2000), write).await.delta_bytes > 0);
 }
 
 fn invert(page: &mut Page) {
@@ -96,20 +98,20 @@ fn invert(page: &mut Page) {
 #[tokio::test]
 async fn pages_that_return_to_earlier_contents_need_no_supplies() {
     let again = (0..PAGES).cycle().take(8 * PAGES as usize);
-    let totals = moves(again, |page, _, _| invert(page)).await;
+    let totals = moves(Hurry::None, again, |page, _, _| invert(page)).await;
     assert!(totals.supplied_bytes < BYTES, "{totals:?}");
 }
 
 #[tokio::test]
 async fn a_content_that_is_both_missing_and_due_is_supplied_once() {
-    // The last page gets the content that the first one had.
+    // A later page gets the content that the first one had.
     let write = |page: &mut Page, all: &[Page], step: usize| {
-        if [PAGES, 2 * PAGES - 1].contains(&(step as u32)) {
+        if [PAGES, PAGES + 400].contains(&(step as u32)) {
             *page = all[0];
             invert(page);
         } else {
             stamp(page, all, step);
         }
     };
-    assert_eq!(moves(0..PAGES, write).await.supplied_bytes, PAGE_SIZE as u64);
+    assert_eq!(moves(Hurry::Stopped, 0..PAGES, write).await.supplied_bytes, PAGE_SIZE as u64);
 }
