@@ -315,6 +315,9 @@ impl Session {
         if *self.machine.phase() != before {
             debug!(id = %self.spec.migration_id, from = ?before, to = ?self.machine.phase(), "source");
             self.stop_parts.left(&before, self.senders.main.flow.memory_ended());
+            if self.machine.awaits_decision() {
+                self.later(DECISION_TIMEOUT, Input::Event(Event::DecisionOverdue));
+            }
         }
         if !matches!(self.machine.phase(), Phase::AwaitingSlot) {
             self.senders.main.reading.brake(Duration::ZERO);
@@ -362,7 +365,6 @@ impl Session {
             Effect::AskCommit => {
                 debug!(id = %self.spec.migration_id, "requesting the commit");
                 let _ = self.notices.send(Notice::AskCommit).await;
-                self.later(DECISION_TIMEOUT, Input::Event(Event::DecisionOverdue));
             }
             Effect::ForwardShut => {
                 self.parts.shut.store(true, Ordering::SeqCst);

@@ -242,6 +242,12 @@ impl Source {
         matches!(self.phase, Phase::Stopping { .. } | Phase::Handed { .. })
     }
 
+    /// The stopped VM waits for the coordinator alone. The time until [`Event::DecisionOverdue`]
+    /// counts from then: the last pass may have starved an earlier request.
+    pub fn awaits_decision(&self) -> bool {
+        self.phase == Phase::Committing { dead: false }
+    }
+
     /// Advances the session; the consequences are appended to `out`, nothing happens here. An event
     /// that has no meaning in the present phase (late, repeated) changes nothing.
     pub fn handle(&mut self, event: Event, out: &mut Vec<Effect>) {
@@ -274,7 +280,7 @@ impl Source {
                 }
             }
             Event::DecisionOverdue => {
-                if has_asked_early || matches!(self.phase, Phase::Committing { dead: false }) {
+                if self.awaits_decision() {
                     self.failed("the coordinator did not answer the request to commit".into(), out);
                 }
             }

@@ -160,7 +160,7 @@ fn the_handover_needs_the_commit_and_the_load_in_either_order() {
         assert_eq!(after_early_request(&both[..1]), []);
         assert_eq!(after_early_request(&both), [Effect::ForwardShut]);
     }
-    let slow_load = [granted(), Event::DecisionOverdue, loaded()];
+    let slow_load = [Event::DecisionOverdue, granted(), loaded()];
     assert_eq!(after_early_request(&slow_load), [Effect::ForwardShut]);
 }
 
@@ -170,7 +170,7 @@ fn an_early_commit_leaves_every_way_back_open() {
         [granted(), Event::PeerAbort("it could not load the VM".into())],
         [granted(), Event::LoadOverdue],
         [granted(), Event::Cancel("x".into())],
-        [Event::DecisionOverdue, granted()],
+        [Event::Loaded { digest: None }, Event::DecisionOverdue],
         [Event::Decision { granted: false, reason: "no".into() }, granted()],
     ] {
         let out = after_early_request(&[&events[..], &[Event::Loaded { digest: None }]].concat());
