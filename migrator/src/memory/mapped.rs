@@ -30,6 +30,15 @@ impl Mapped {
             return refuse("the VM uses huge pages of 1 GiB; give it pages of 2 MiB");
         }
         let all = maps::ram_blocks(&smaps);
+        let has_changed = |pages: &Range<u64>| {
+            let bytes = (pages.end - pages.start) * PAGE_BYTES as u64;
+            all.iter().filter(|it| it.bytes() == bytes).count() != memory.mappings_of(bytes).len()
+        };
+        if memory.file().is_none() && blocks.iter().any(has_changed) {
+            return refuse(
+                "the VM's RAM blocks have changed since the agent found them; restart the agent",
+            );
+        }
         let inode =
             memory.file().map(|file| file.file().metadata()).transpose()?.map(|it| it.ino());
         let find = |pages: &Range<u64>| {
@@ -57,10 +66,36 @@ impl Mapped {
         if is_shared && let Some(other) = other_user(pid, &smaps, &found)? {
             return refuse(&format!("process {other} maps the VM's memory, too (vhost-user)"));
         }
+        if is_shared && !is_huge {
+            let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
+            if found.iter().any(|it| fills_holes(&release, &smaps, it.addresses.start)) {
+                return refuse("shared memory with transparent huge pages needs Linux 6.4");
+            }
+        }
         let page_bytes = if is_huge { HugePages::TwoMiB.bytes() } else { PAGE_BYTES as u64 };
         let addresses = found.iter().map(|it| it.addresses.clone()).collect();
         Ok(Self { addresses, page_bytes, is_shared })
     }
+}
+
+impl GuestMemory {
+    /// The pages of the block that QEMU maps at these addresses.
+    pub(crate) fn block_at(&self, at: &Range<u64>) -> io::Result<Range<u64>> {
+        let found = self.mappings_of(at.end - at.start).into_iter().find(|pages| match self {
+            Self::File(_) => true,
+            Self::Process(process) => process.address_of(pages.start) == Some(at.start),
+        });
+        found.ok_or_else(|| io::Error::other(format!("QEMU has no RAM block at {at:x?}")))
+    }
+}
+
+/// Whether khugepaged may put zeros in place of the missing pages of this shared mapping.
+fn fills_holes(release: &str, smaps: &str, address: u64) -> bool {
+    let version = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
+    let head = format!("{address:08x}-");
+    let mut fields = smaps.lines().skip_while(|line| !line.starts_with(&head));
+    let eligible = fields.find_map(|line| line.strip_prefix("THPeligible:"));
+    version.lt([6, 4]) && eligible.is_some_and(|it| it.trim() == "1")
 }
 
 fn text(pid: u32, name: &str) -> io::Result<String> {
@@ -100,4 +135,18 @@ fn other_user(pid: u32, smaps: &str, mappings: &[&Mapping]) -> io::Result<Option
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_older_kernels_fill_holes_for_huge_pages() {
+        let smaps =
+            "00001000-00002000 rw-s\nTHPeligible:  0\n00003000-00004000 rw-s\nTHPeligible:  1";
+        assert!(fills_holes("6.1.0-37-amd64", smaps, 0x3000));
+        assert!(!fills_holes("6.1.0-37-amd64", smaps, 0x1000));
+        assert!(!fills_holes("6.12.38+deb13-amd64", smaps, 0x3000));
+    }
 }

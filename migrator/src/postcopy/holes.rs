@@ -71,7 +71,7 @@ impl Holes {
         if let Err(error) = holes.save() {
             warn!(%error, "the progress of a post-copy is not recorded");
         }
-        holes.register(true)?;
+        holes.guest.placed.memory.file().iter().for_each(|file| file.keep_holes(true));
         Ok(Some(holes))
     }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, is_zero};
@@ -28,7 +28,7 @@ use crate::memory::GuestMemory;
 use crate::pace::{Pace, Paced};
 use crate::rack::Rack;
 use crate::stats::Counters;
-use crate::uplink::Priority;
+use crate::uplink::{Priority, STOP_MAX};
 
 const REDIAL: Duration = Duration::from_millis(200);
 /// Other sessions of the rack hold back until no fault has come for so long.
@@ -44,7 +44,7 @@ pub(crate) struct Loan {
     /// The dedup domain, if the target's rack is to be searched.
     pub domain: Option<[u8; 16]>,
     pub compresses: bool,
-    /// Where the blocks of main memory lie in the guest's memory.
+    /// QEMU's addresses of main memory. The next agent may number the pages differently.
     pub blocks: Vec<Range<u64>>,
 }
 
@@ -65,6 +65,8 @@ pub(super) struct Store {
     counters: Arc<Counters>,
     complete: SetOnce<Figures>,
     has_ended: Mutex<bool>,
+    /// Held while an answer waits for the link limit.
+    turn: tokio::sync::Mutex<()>,
 }
 
 impl Lender {
@@ -76,8 +78,9 @@ impl Lender {
         memory: Arc<GuestMemory>,
         pid: u32,
     ) -> Arc<Self> {
-        let (counters, complete, has_ended) = Default::default();
-        let store = Arc::new(Store { note, rack, pace, memory, counters, complete, has_ended });
+        let (counters, complete, has_ended, turn) = Default::default();
+        let store =
+            Arc::new(Store { note, rack, pace, memory, counters, complete, has_ended, turn });
         Arc::new(Self { store, pid, task: Mutex::default() })
     }
 
@@ -186,7 +189,7 @@ impl Store {
         }
     }
 
-    /// Answers one kind of request. All share the link limit, which admits small answers first.
+    /// Answers one kind of request.
     async fn answer(
         self: Arc<Self>,
         loan: Loan,
@@ -194,9 +197,12 @@ impl Store {
         mut requests: mpsc::Receiver<Vec<u32>>,
         out: mpsc::Sender<Postcopy>,
     ) -> io::Result<()> {
-        let layout = layout(&loan.blocks);
+        let blocks: io::Result<Vec<_>> =
+            loan.blocks.iter().map(|at| self.memory.block_at(at)).collect();
+        let layout = layout(&blocks?);
         let mut paced = Paced::new((), self.pace.clone(), self.counters.clone());
         let priority = Priority::new(self.rack.clone());
+        let mut announced = Instant::now();
         let mut known = Compressibility::default();
         let is_fault = want == Want::Fault;
         loop {
@@ -205,7 +211,8 @@ impl Store {
                 continue;
             };
             let Some(pages) = request else { return Ok(()) };
-            if is_fault && !priority.is_held() {
+            if is_fault && (!priority.is_held() || announced.elapsed() > STOP_MAX / 2) {
+                announced = Instant::now();
                 priority.begin();
             }
             let data = read(&self.memory, &layout, &pages)?;
@@ -230,10 +237,19 @@ impl Store {
                 let data = if zstd { packed } else { data };
                 (data.len(), Postcopy::Pages { is_fault, zstd, pages, data })
             };
-            paced.admit(head + bytes).await;
+            self.admit(&mut paced, head + bytes, is_fault).await;
             // The link reports its failure.
             let _ = out.send(answer).await;
             yield_now().await;
+        }
+    }
+
+    /// Under a link limit, a fault waits for at most one page of each other answer.
+    async fn admit(&self, paced: &mut Paced<()>, bytes: usize, is_fault: bool) {
+        let part = if is_fault || self.pace.get().is_none() { bytes } else { PAGE_SIZE };
+        for done in (0..bytes).step_by(part) {
+            let _turn = self.turn.lock().await;
+            paced.admit(part.min(bytes - done)).await;
         }
     }
 

@@ -10,7 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::conn::{ConnError, Framed};
 
-/// Messages to send: more than a target has requests open.
+/// Messages to send.
 pub(super) const QUEUE: usize = 1024;
 const READ_AHEAD: usize = 8;
 

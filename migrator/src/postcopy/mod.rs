@@ -17,6 +17,7 @@ mod lookup;
 mod pull;
 mod puller;
 mod skim;
+mod window;
 
 use std::ops::Range;
 use std::path::Path;

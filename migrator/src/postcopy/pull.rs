@@ -1,7 +1,7 @@
 //! Gets the missing pages. Each takes three steps: its digest, a search in the rack, and only then
 //! a request to the source. A fault skips the queues, and all three go on from its page.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::future::pending;
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,23 +16,20 @@ use tracing::warn;
 
 use super::Page;
 use super::holes::Holes;
-use super::link::{Link, unexpected};
+use super::link::{Link, QUEUE, unexpected};
 use super::lookup::{Found, Lookup, Origin};
+use super::window::Window;
 use crate::compress::decompress;
 
 /// Requests for digests, and searches, at a time.
 const AHEAD: usize = 8;
 /// Digests that are kept: those of 4 GiB.
 const DIGESTS_MAX: usize = 1 << 20;
-/// Pages of a request in the background, and for a fault.
-const REQUEST_PAGES: u32 = 32;
+/// Pages that a fault seeks in the rack, and asks the source for.
+const SOUGHT_PAGES: u32 = 32;
 const FAULT_PAGES: u32 = 4;
 /// A fault waits so long for the rack before the source is asked, too.
 const RACK_LIMIT: Duration = Duration::from_millis(5);
-/// Requests in the background may delay a fault by about this, within these bounds of their number.
-const QUEUE_DELAY: Duration = Duration::from_millis(3);
-const WINDOW_MIN: usize = 2;
-const WINDOW_MAX: usize = 64;
 
 struct Fault {
     since: Instant,
@@ -57,9 +54,7 @@ pub(super) struct Pull<'a> {
     /// The steps that are under way.
     hashing: usize,
     searches: JoinSet<(Vec<u32>, [Found; 2])>,
-    requests: VecDeque<Instant>,
-    window: usize,
-    fastest: Duration,
+    window: Window,
     faults: HashMap<u32, Fault>,
 }
 
@@ -83,9 +78,7 @@ impl<'a> Pull<'a> {
             searched: RoaringBitmap::new(),
             hashing: 0,
             searches: JoinSet::new(),
-            requests: VecDeque::new(),
-            window: WINDOW_MIN,
-            fastest: Duration::MAX,
+            window: Window::new(Instant::now()),
             faults: HashMap::new(),
         };
         pull.connect(link);
@@ -97,7 +90,7 @@ impl<'a> Pull<'a> {
         self.holes.guest.is_connected.store(link.is_some(), Relaxed);
         self.link = link;
         self.hashing = 0;
-        self.requests.clear();
+        self.window = Window::new(Instant::now());
         self.faults.values_mut().for_each(|fault| fault.is_asked = false);
         self.to_request = self.holes.missing.clone();
         if self.lookup.is_some() {
@@ -159,20 +152,23 @@ impl<'a> Pull<'a> {
             self.cursor = page;
             self.faults.entry(page).or_insert(Fault { since: now, is_asked: false });
             if self.to_search.contains(page) {
-                self.search(REQUEST_PAGES);
+                self.search(SOUGHT_PAGES);
             }
         }
+        // KVM may have thousands of faults open. The others are asked for as answers come.
+        let room = self.link.as_ref().map_or(0, |it| it.out.capacity().saturating_sub(QUEUE / 2));
         let (mut due, mut overdue) = (Vec::new(), Vec::new());
         for (page, fault) in self.faults.iter_mut().filter(|(_, fault)| !fault.is_asked) {
             let is_sought = self.digests.contains_key(page) && !self.searched.contains(*page);
             if is_sought && now < fault.since + RACK_LIMIT {
                 overdue.push(fault.since + RACK_LIMIT);
-            } else {
+            } else if due.len() < room {
                 fault.is_asked = true;
                 due.push(*page);
             }
         }
         for page in due {
+            self.window.last_fault = now;
             let count = self.holes.unit.max(FAULT_PAGES);
             if self.to_request.contains(page) {
                 let pages = take(&mut self.to_request, &self.holes.missing, page, count);
@@ -197,12 +193,10 @@ impl<'a> Pull<'a> {
             self.ask(Want::Digests, pages);
         }
         while self.loading.is_none()
-            && self.requests.len() < self.window
             && !self.to_request.is_empty()
+            && let Some(count) = self.window.open(self.holes.unit, Instant::now())
         {
-            let count = self.holes.unit.max(REQUEST_PAGES);
             let pages = take(&mut self.to_request, &self.holes.missing, self.cursor, count);
-            self.requests.push_back(Instant::now());
             self.ask(Want::Pages, pages);
         }
     }
@@ -239,14 +233,7 @@ impl<'a> Pull<'a> {
             Postcopy::Pages { is_fault, zstd, pages, mut data } => {
                 self.holes.guest.figures.lock().core_bytes += data.len() as u64;
                 if !is_fault {
-                    let took = self.requests.pop_front().ok_or_else(unexpected)?.elapsed();
-                    self.fastest = self.fastest.min(took);
-                    let window = if took < self.fastest + QUEUE_DELAY {
-                        self.window + 1
-                    } else {
-                        self.window - 1
-                    };
-                    self.window = window.clamp(WINDOW_MIN, WINDOW_MAX);
+                    self.window.close(Instant::now()).ok_or_else(unexpected)?;
                 }
                 if zstd {
                     let packed =

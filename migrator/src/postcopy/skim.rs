@@ -117,16 +117,17 @@ impl Skimmer {
         if is_twice || self.blocks.iter().any(|block| block.candidates.len() != 1) {
             return Err(io::Error::other("the agent cannot tell QEMU's RAM blocks apart"));
         }
-        self.loan.blocks = blocks.clone();
+        let sizes = sizes(&blocks);
         let (pid, memory) = (self.lender.pid, self.lender.store.memory.clone());
-        spawn_blocking(move || Mapped::of(pid, &memory, &blocks)).await??;
+        self.loan.blocks =
+            spawn_blocking(move || Mapped::of(pid, &memory, &blocks)).await??.addresses;
         let mut link = self.lender.store.dial(&self.loan, self.control.is_settled.clone()).await?;
         // A page that is placed later could fill a hole with outdated content.
         if !self.flow.all_placed().await {
             return Err(io::Error::other("the connection to the target was lost"));
         }
         let domain = self.loan.domain.map(DomainId);
-        link.call(Postcopy::Begin { blocks: sizes(&self.loan.blocks), domain }).await?;
+        link.call(Postcopy::Begin { blocks: sizes, domain }).await?;
         self.lender.begin(&self.loan)?;
         self.control.is_settled.store(true, Relaxed);
         self.link = Some(link);

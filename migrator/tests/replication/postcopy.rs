@@ -32,6 +32,7 @@ use crate::qemu::{Contents, MIB, Machine, PAGE, Qemu};
 const SESSION: u64 = 2;
 const DOMAIN: DomainId = DomainId([3; 16]);
 const HOT: Range<u64> = 4096..10_240;
+const DIMM: u64 = 8 * MIB;
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// With gaps of many lengths.
@@ -49,9 +50,11 @@ impl Host {
     async fn start(machine: &Machine, id: u32) -> Self {
         let qemu = machine.start().await;
         let (pid, pidfd) = qemu.process();
+        let dimms = machine.more.iter().filter(|it| it.starts_with("pc-dimm")).count() as u64;
+        let bytes = qemu.bytes + dimms * DIMM;
         let memory = match MemoryFile::open_of_process(pid, "memory-backend-memfd", qemu.bytes) {
             Ok(file) => file.into(),
-            Err(_) => GuestMemory::Process(ProcessMemory::open(pid, pidfd, qemu.bytes).unwrap()),
+            Err(_) => GuestMemory::Process(ProcessMemory::open(pid, pidfd, bytes).unwrap()),
         };
         let rack = Rack::new(id, &DomainKey([7; 32]), 8 << 20, 8 << 20, None);
         Self { qemu, rack: Arc::new(rack.with_scans(8 << 20, 8 << 20)), memory: Arc::new(memory) }
@@ -276,6 +279,35 @@ async fn reading_shared_memory_hides_no_missing_page() {
 #[ignore = "needs 64 free huge pages"]
 async fn huge_pages_are_filled_whole() {
     survives_restarts(Machine { backend: "memfd,hugetlb=on", ..Machine::default() }).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn equal_dimms_are_told_apart_by_an_agent_that_numbers_them_anew() {
+    let dimm =
+        |id| format!("-object memory-backend-ram,id={id},size={DIMM} -device pc-dimm,memdev={id}");
+    let machine =
+        Machine::default().with("-m 64,slots=2,maxmem=1G").with(&dimm("a")).with(&dimm("b"));
+    let mut pair = Pair::start(machine).await;
+    // They lie at 4 GiB.
+    let pages = || (0..2 * DIMM / PAGE).step_by(89).map(|page| (1 << 20) + page);
+    pair.source.qemu.write(pages(), 1).await;
+    let on = async |notice: &Notice| {
+        if *notice == Notice::Postcopy {
+            pair.source.qemu.write(pages(), 2).await;
+            pair.rewrite().await;
+        }
+    };
+    assert_eq!(pair.migrate(Arc::default(), on).await, Outcome::Moved);
+    let (pid, pidfd) = pair.source.qemu.process();
+    pair.source.memory =
+        Arc::new(GuestMemory::Process(ProcessMemory::open_all(pid, pidfd).unwrap()));
+    pair.restart_during_a_fault().await;
+    pair.complete().await;
+    for page in pages() {
+        let read = pair.target.qemu.qtest([format!("readq {}", page * PAGE)]).await;
+        assert_eq!(read.trim(), format!("OK {:#018x}", 2 << 32 | page));
+    }
 }
 
 #[tokio::test]

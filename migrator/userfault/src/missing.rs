@@ -47,7 +47,11 @@ impl Userfault {
 
     /// Such pages are zero again. Wakes those who wait.
     pub fn unregister(&self, Range { start, end }: Range<u64>) -> io::Result<()> {
-        ioctl(&self.fd, Direction::Read, UNREGISTER, &mut [start, end - start])
+        match ioctl(&self.fd, Direction::Read, UNREGISTER, &mut [start, end - start]) {
+            // The process has unmapped them.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            done => done,
+        }
     }
 
     /// Those who wait for these addresses try again.
@@ -75,6 +79,8 @@ impl Userfault {
                         }
                         done += page_bytes;
                     }
+                    // It is registered no more, as after the removal of a DIMM.
+                    io::ErrorKind::NotFound => break,
                     _ => return Err(error),
                 },
             }
@@ -84,15 +90,20 @@ impl Userfault {
 }
 
 /// Has a process discard these addresses. Its main thread must run a `ppoll` loop, and the events
-/// of its userfaultfd must be read meanwhile. Blocks for up to 5 s.
+/// of its userfaultfd must be read meanwhile. Blocks for up to 5 s for each range and GiB.
 pub fn discard(
     pid: u32,
     pidfd: BorrowedFd<'_>,
     at: &[Range<u64>],
     is_shared: bool,
 ) -> io::Result<()> {
+    const PART: u64 = 1 << 30;
     let advice = if is_shared { libc::MADV_REMOVE } else { libc::MADV_DONTNEED };
-    let calls = at.iter().map(|at| [at.start, at.end - at.start, advice as u64]);
+    let calls = at.iter().flat_map(|at| {
+        at.clone()
+            .step_by(PART as usize)
+            .map(move |start| [start, PART.min(at.end - start), advice as u64])
+    });
     super::call(pid, pidfd, libc::SYS_madvise, &Vec::from_iter(calls))
 }
 

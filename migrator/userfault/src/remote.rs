@@ -73,6 +73,7 @@ pub fn call(pid: u32, pidfd: BorrowedFd<'_>, number: i64, calls: &[[u64; 3]]) ->
     const ERESTARTSYS: i32 = 512;
     traced(pid, pidfd, |tracee| {
         for arguments in calls {
+            let tracee = Tracee { deadline: Instant::now() + LIMIT, ..*tracee };
             while let Err(error) = tracee.call(number, *arguments) {
                 if error.raw_os_error() != Some(ERESTARTSYS) {
                     return Err(error);

@@ -93,7 +93,12 @@ pub fn run(options: &Options) -> Result<Vec<Figures>> {
 
 fn start_site<'a>(lab: &'a Lab, Options { beside, verbose, .. }: &Options) -> Result<Site<'a>> {
     let scan = ["", if beside.is_empty() { "" } else { "cpu_percent = 100" }];
-    let log = if *verbose { "info,rackferry_migrator::source::valve=trace" } else { "info" }.into();
+    let log = if *verbose {
+        "info,rackferry_migrator::source::valve=trace,rackferry_migrator::postcopy=debug"
+    } else {
+        "info"
+    }
+    .into();
     let site = Site::up(lab, Settings { scan, log, ..Settings::with_libvirt() })?;
     let names: Vec<_> = beside.iter().map(|guest| guest.name).collect();
     site.wait_listed(&names)?;
