@@ -23,6 +23,8 @@ pub enum Method {
     /// Multifd with zstd, and throttling.
     AutoConverge,
     Postcopy,
+    /// Its background traffic is limited to half of the link, so that faults meet no queue.
+    PacedPostcopy,
 }
 
 impl Method {
@@ -32,12 +34,12 @@ impl Method {
             Self::Multifd => Some(Virsh::ZstdTls),
             Self::Xbzrle => Some(Virsh::Xbzrle),
             Self::AutoConverge => Some(Virsh::AutoConverge),
-            Self::Postcopy => Some(Virsh::Postcopy),
+            Self::Postcopy | Self::PacedPostcopy => Some(Virsh::Postcopy),
         }
     }
 
     pub(super) fn is_postcopy(self) -> bool {
-        matches!(self, Self::RackferryPostcopy | Self::Postcopy)
+        matches!(self, Self::RackferryPostcopy | Self::Postcopy | Self::PacedPostcopy)
     }
 
     /// Precopy without throttling.

@@ -69,7 +69,7 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<Vec<Figures>> {
     ensure!(!options.beside.contains(&options.guest), "--beside must name other guests");
     let lab = Lab::up(&Topology::of(if options.beside.is_empty() { 1 } else { 2 }))?;
-    if options.only.contains(&Method::Postcopy) {
+    if options.only.iter().any(|method| method.is_postcopy() && method.stock().is_some()) {
         libvirt::allow_postcopy(&lab, lab.host("b", 1))?;
     }
     netns::inside(&lab.host("a", 1).namespace, || fs::write(UNSENT.0, UNSENT.1))??;
@@ -143,6 +143,10 @@ impl Trial<'_> {
             site.wait_listed(&[guest.name])?;
         } else {
             let limit = json!({ "downtime-limit": self.options.stock_limit });
+            qmp.execute("migrate-set-parameters", limit)?;
+        }
+        if self.method == Method::PacedPostcopy {
+            let limit = json!({ "max-postcopy-bandwidth": self.options.core.bytes_in_ms(500) });
             qmp.execute("migrate-set-parameters", limit)?;
         }
         running.clients.begin();
