@@ -18,6 +18,9 @@ use crate::vm::{LeavingVm, Pages, Sent};
 /// Time between two looks: short beside a pass, long beside a query.
 const INTERVAL: Duration = Duration::from_millis(60);
 
+/// The same while the end of the first pass is far: queries cost QEMU and libvirt CPU time.
+const LONG_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Rates are taken over about this time.
 const SMOOTHING: f64 = 0.3;
 
@@ -103,8 +106,10 @@ impl Sampler {
             queue_ms: 0.0,
             pass1_ratio: 0.0,
         };
+        let began = Instant::now();
+        let mut interval = INTERVAL;
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(interval).await;
             let pages = match self.vm.sent().await {
                 Some(Sent::Pages(pages)) => pages,
                 Some(Sent::Failed(why)) => {
@@ -115,6 +120,10 @@ impl Sampler {
                 Some(Sent::Unknown) | None => continue,
             };
             let progress = self.look(&pages, &mut trend);
+            let left = if progress.first_pass_done { 0 } else { pages.left_bytes };
+            let soonest_end = Duration::from_secs_f64(left as f64 / trend.local_rate);
+            // Zeros go faster, so a short migration is sampled often throughout.
+            interval = soonest_end.min(began.elapsed() / 4).clamp(INTERVAL, LONG_INTERVAL);
             if self.inputs.send(Input::Progress(Box::new(progress))).await.is_err() {
                 return;
             }

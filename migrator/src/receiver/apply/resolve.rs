@@ -21,6 +21,7 @@ const PART: usize = 64;
 
 /// What a change has made of its base.
 type Made = (Digest, [u8; PAGE_SIZE]);
+type Arrived<'a> = (Digest, &'a [u8; PAGE_SIZE]);
 
 impl Applier {
     /// Resolves what this host has; the rest is waited for.
@@ -243,36 +244,49 @@ impl Applier {
         }
     }
 
-    /// A content arrived that any number of pages wait for.
-    fn settle_all(
-        &mut self,
-        digest: Digest,
-        content: &[u8; PAGE_SIZE],
-    ) -> Result<(), ReceiveError> {
+    /// Contents arrived that any number of pages wait for.
+    fn settle_all(&mut self, arrived: &[Arrived<'_>]) -> Result<(), ReceiveError> {
         // A page's next delta waits for a version that is outdated by then, and never placed.
-        let mut made = Vec::new();
-        self.settle_waiting(digest, content, &mut made)?;
-        while let Some((digest, content)) = made.pop() {
-            self.settle_waiting(digest, &content, &mut made)?;
+        let mut made = self.settle_some(arrived.iter().copied())?;
+        while !made.is_empty() {
+            made = self.settle_some(made.iter().map(|(digest, content)| (*digest, content)))?;
         }
         Ok(())
     }
 
-    fn settle_waiting(
+    /// Places these contents together. Returns the similar pages that were made of them.
+    fn settle_some<'a>(
         &mut self,
-        digest: Digest,
-        content: &[u8; PAGE_SIZE],
+        arrived: impl Iterator<Item = Arrived<'a>>,
+    ) -> Result<Vec<Made>, ReceiveError> {
+        let mut made = Vec::new();
+        let mut runs = Vec::new();
+        for content in arrived {
+            self.settle_waiting(content, &mut runs, &mut made)?;
+        }
+        self.placer.runs(&runs)?;
+        Ok(made)
+    }
+
+    fn settle_waiting<'a>(
+        &mut self,
+        (digest, content): Arrived<'a>,
+        runs: &mut Vec<(PageId, &'a [[u8; PAGE_SIZE]])>,
         made: &mut Vec<Made>,
     ) -> Result<(), ReceiveError> {
         let mut is_noted = false;
         for (page, reference) in self.wanted.take(&digest) {
-            if let Some((_, interval)) = self.open.remove(&reference) {
+            if let Some((_, interval)) = self.open.remove(&reference)
+                && interval != self.placer.interval
+            {
+                self.placer.runs(runs)?;
+                runs.clear();
                 self.placer.interval = interval;
             }
             if self.changes.has(&reference) {
                 made.push(self.place_similar(page, reference, *content)?);
             } else if self.outstanding.is_newest(page, reference) {
-                self.placer.pages(page, std::slice::from_ref(content))?;
+                runs.push((page, std::slice::from_ref(content)));
                 // Once is enough for the next reference to it to be resolved on this host.
                 if !std::mem::replace(&mut is_noted, true) {
                     self.note(page, digest, content)?;
@@ -291,14 +305,16 @@ impl Applier {
         }
         let data = if view.zstd { &unpacked } else { view.data };
         let (pages, _) = data.as_chunks::<PAGE_SIZE>();
+        let mut arrived = Vec::with_capacity(pages.len());
         for (lost, content) in view.entries().zip(pages) {
             let reference = ReferenceId { seq: lost.seq, index: lost.index };
             let Some((digest, _)) = self.open.get(&reference).copied() else { continue };
             if !self.rack.hasher.matches(self.domain, content, digest) {
                 return Err(ReceiveError::Digest { seq: lost.seq });
             }
-            self.settle_all(digest, content)?;
+            arrived.push((digest, content));
         }
+        self.settle_all(&arrived)?;
         self.note_contents();
         Ok(())
     }
@@ -306,16 +322,16 @@ impl Applier {
     /// A neighbour has answered.
     pub async fn fetched(&mut self, fetched: &Fetched) -> Result<(), ReceiveError> {
         let (pages, _) = fetched.pages.as_chunks::<PAGE_SIZE>();
-        let mut pages = pages.iter();
         let start = CpuMoment::now();
+        let answers = fetched.wanted.iter().zip(&fetched.states);
+        let present = answers.clone().filter(|(_, state)| **state == FETCH_PRESENT);
+        let arrived = Vec::from_iter(present.map(|(digest, _)| *digest).zip(pages));
+        add(&self.counters.fetched_bytes, arrived.len() * PAGE_SIZE);
+        self.settle_all(&arrived)?;
         let mut gone = Vec::new();
-        for (digest, state) in fetched.wanted.iter().zip(&fetched.states) {
+        for (digest, state) in answers {
             match *state {
-                FETCH_PRESENT => {
-                    let Some(content) = pages.next() else { break };
-                    add(&self.counters.fetched_bytes, PAGE_SIZE);
-                    self.settle_all(*digest, content)?;
-                }
+                FETCH_PRESENT => {}
                 FETCH_ABSENT => {
                     gone.extend(self.wanted.holder(digest).map(|holder| (*digest, holder)));
                     self.ask_source(*digest);
@@ -381,9 +397,8 @@ impl Applier {
         let mut reader = std::mem::take(&mut self.reader);
         self.rack.store.read(&self.rack.hasher, &digests, &mut reader);
         add(&self.counters.local_bytes, reader.pages().len() * PAGE_SIZE);
-        for (i, content) in reader.found().iter().zip(reader.pages()) {
-            self.settle_all(digests[*i], content)?;
-        }
+        let found = reader.found().iter().map(|at| digests[*at]);
+        self.settle_all(&Vec::from_iter(found.zip(reader.pages())))?;
         for ((digest, holder), state) in due.iter().zip(reader.states()) {
             let lost = match state {
                 Found::Here => false,
