@@ -41,7 +41,7 @@ pub(super) async fn receive(
                 return send(&mut call, &FromTarget::Abort(format!("{why:#}"))).await.and(Err(why));
             }
         };
-    let _moving = shared.memories.begins_to_move();
+    let _moving = shared.memories.traffic.begin();
     let mut meter = Meter::new(Side::Target);
     let memory = placed.as_ref().map(|placed| placed.id);
     let mut inbound = Inbound::start(call.into_framed(), rack.clone(), session, placed);

@@ -200,7 +200,7 @@ fn join(
     shared.changed.notify_one();
     let (shared, followed, busy) = (shared.clone(), migration.clone(), shared.connections.token());
     tokio::spawn(async move {
-        let moving = shared.memories.begins_to_move();
+        let moving = shared.memories.traffic.begin();
         followed.follow().await;
         shared.changed.notify_one();
         // The coordinator waits for a list without this QEMU.

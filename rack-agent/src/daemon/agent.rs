@@ -180,9 +180,9 @@ impl Agent {
         let watch = async {
             let mut meter = tokio::task::spawn_blocking(CpuMeter::start).await??;
             loop {
-                let was_moving = self.context.memories.is_moving();
+                let was_moving = self.context.memories.traffic.is_moving();
                 tokio::time::sleep(CPUS_EVERY).await;
-                let cpus = meter.read(was_moving || self.context.memories.is_moving())?;
+                let cpus = meter.read(was_moving || self.context.memories.traffic.is_moving())?;
                 self.contents.put_cpus(Some(cpus));
             }
         };

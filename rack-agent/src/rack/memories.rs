@@ -1,7 +1,6 @@
 //! Guest memories of this host in which contents are looked up: running, arriving and departed VMs.
 
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -18,6 +17,7 @@ use tokio::time::timeout;
 use tracing::{debug, error, info};
 
 use super::tenancy::solitary;
+use super::traffic::Traffic;
 use super::{Guest, Peers};
 use crate::metrics::Fallback;
 use crate::vm::foreign::ForeignQemu;
@@ -43,8 +43,7 @@ pub struct Memories {
     left: Mutex<Vec<Left>>,
     /// Memories whose VMs had a dedup domain at the last look. Locked during a look.
     listed: Mutex<HashSet<u32>>,
-    /// Sessions under way.
-    moving: AtomicUsize,
+    pub traffic: Arc<Traffic>,
 }
 
 /// A memory of a VM that runs here or arrives.
@@ -73,16 +72,6 @@ struct Left {
     memory: Arc<GuestMemory>,
     since: Instant,
     domain: Option<DomainId>,
-}
-
-/// A session is under way as long as this is held.
-#[derive(Debug)]
-pub struct Moving(Arc<Memories>);
-
-impl Drop for Moving {
-    fn drop(&mut self) {
-        self.0.moving.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 /// A memory in the store.
@@ -122,7 +111,7 @@ impl Memories {
             foreign: DashMap::new(),
             left: Mutex::default(),
             listed: Mutex::default(),
-            moving: AtomicUsize::new(0),
+            traffic: Arc::default(),
         })
     }
 
@@ -204,18 +193,6 @@ impl Memories {
             vm.died().await;
             memories.memory_gone(vm.name());
         });
-    }
-
-    /// Notes that a session begins.
-    #[must_use]
-    pub fn begins_to_move(self: &Arc<Self>) -> Moving {
-        self.moving.fetch_add(1, Ordering::Relaxed);
-        Moving(self.clone())
-    }
-
-    /// Whether a VM moves from or to this host.
-    pub fn is_moving(&self) -> bool {
-        self.moving.load(Ordering::Relaxed) > 0
     }
 
     fn running(&self) -> impl Iterator<Item = Arc<Vm>> {

@@ -8,6 +8,7 @@ pub mod rdma;
 pub(crate) mod sample;
 pub(crate) mod scan;
 mod tenancy;
+mod traffic;
 
 pub(crate) use memories::Memories;
 pub(crate) use peers::Peers;

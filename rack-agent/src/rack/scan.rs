@@ -156,10 +156,10 @@ impl Scanner {
         loop {
             let looked = Instant::now();
             let has_failed = self.memories.iter().any(|(_, known)| known.failure.is_some());
-            let may_hurry = !self.guests.is_moving() && self.budget.has_credit(self.now());
+            let may_hurry = !self.guests.traffic.is_moving() && self.budget.has_credit(self.now());
             self.contents.set_quick(may_hurry && !has_failed);
             if let Some(rack) = self.peers.rack().cloned()
-                && !self.guests.is_moving()
+                && self.guests.traffic.is_quiet()
             {
                 self.look(&rack);
                 self.work(&rack, looked + LOOK_EVERY);
@@ -215,7 +215,7 @@ impl Scanner {
 
     /// Samples and scans until the next look is due, within the budget, or until a VM moves.
     fn work(&mut self, rack: &Rack, until: Instant) {
-        while Instant::now() < until && !self.guests.is_moving() {
+        while Instant::now() < until && !self.guests.traffic.is_moving() {
             self.continue_samples();
             let is_urgent = self.rota.has_new();
             let rest = self.budget.rest(self.now(), is_urgent);

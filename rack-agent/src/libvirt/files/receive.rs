@@ -74,7 +74,7 @@ pub async fn receive_file(
     };
     call.send(Kind::Domain, SEND).await?;
 
-    let _moving = memories.begins_to_move();
+    let _moving = memories.traffic.begin();
     let mut inbound = Box::new(Inbound::start(call.into_framed(), rack.clone(), session, None));
     let open = Arc::downgrade(&copy.file.lock().file);
     let owner = (Guest::own(&offer.permit.vm), !offer.disk.sendable);

@@ -73,7 +73,7 @@ impl FileRoute<'_> {
         }
 
         info!(%vm, path = file.path, bytes = original.header.takes, "a file is being copied");
-        let _moving = self.context.memories.begins_to_move();
+        let _moving = self.context.memories.traffic.begin();
         let claimant = Holder { host: target.id.0, session };
         let domain = peers.tenancy().leaves(&Guest::own(vm.as_str()), options.dedup).await;
         let route =

@@ -87,7 +87,7 @@ impl DiskRoute {
         let route = Arc::new(self);
         let id = route.order.migration;
         let counters = route.counters.clone();
-        let _moving = route.context.memories.begins_to_move();
+        let _moving = route.context.memories.traffic.begin();
         let carried = AbortOnDropHandle::new(tokio::spawn(
             route.clone().carry_all(listener, stops, is_sparse),
         ));
@@ -316,7 +316,7 @@ pub async fn receive_disk(
     drop(vm);
     let qemu = UnixStream::connect(&socket).await.map_err(ConnError::Io)?;
     let (reader, writer) = peers.accept(framed).await?.into_framed();
-    let _moving = memories.begins_to_move();
+    let _moving = memories.traffic.begin();
     let Some(number) = number else {
         return Ok(raw::relay(qemu, reader, writer, &Counters::default()).await?);
     };

@@ -166,7 +166,7 @@ pub async fn receive(
             return Event::TargetOver(id, TargetEnd::NotBegun);
         }
     };
-    let _moving = context.memories.begins_to_move();
+    let _moving = context.memories.traffic.begin();
     let (reader, mut writer) = framed;
     rack.session_opened(session);
     if conn::accept(&mut writer, rack.own_host).await.is_err() {

@@ -295,7 +295,7 @@ pub async fn send(
     };
     let Ready { mut disks, mut pipelines, cores: _cores, lender, .. } = ready;
     let spec = source_spec(context, &order, &vm, domain, ready.free_pages);
-    let _moving = context.memories.begins_to_move();
+    let _moving = context.memories.traffic.begin();
     let precedence = precedence(&vm);
     let lane = open_lanes(&context.peers, id, target, &mut pipelines).await;
     let channels = pipelines.len();

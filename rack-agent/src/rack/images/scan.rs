@@ -109,7 +109,7 @@ async fn tidy(rack: Arc<Rack>, memories: Arc<Memories>) {
     loop {
         sleep(LOOK_EVERY).await;
         let rack = rack.clone();
-        if !memories.is_moving()
+        if !memories.traffic.is_moving()
             && let Err(error) = spawn_blocking(move || rack.store.images.tidy())
                 .await
                 .map_err(io::Error::from)
@@ -288,7 +288,7 @@ impl Scanner {
     /// A new image, or else the one that has been outdated for longest. Public ones come first: the
     /// digests of others depend on them.
     fn next(&self, listed: HashMap<PathBuf, Metadata>) -> Option<(PathBuf, Metadata)> {
-        if self.folders.read_mib == 0 || self.memories.is_moving() {
+        if self.folders.read_mib == 0 || self.memories.traffic.is_moving() {
             return None;
         }
         let known = self.images.known.lock();
@@ -316,7 +316,7 @@ impl Scanner {
         let mut next = Some(Cursor::default());
         let mut work = 0;
         while let Some(cursor) = next {
-            while self.memories.is_moving() {
+            while !self.memories.traffic.is_quiet() {
                 sleep(MOMENT).await;
             }
             if self.images.audience(&self.rack, path, about) != audience {

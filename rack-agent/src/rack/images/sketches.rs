@@ -64,7 +64,7 @@ impl Images {
         loop {
             resolved.retain(|_, (_, at)| at.elapsed() < RESOLVE_EVERY);
             // Before the sketches, so that no plan misses the last one.
-            let is_quick = self.is_quick.load(Relaxed) && !memories.is_moving();
+            let is_quick = self.is_quick.load(Relaxed) && !memories.traffic.is_moving();
             let mut before = std::mem::take(&mut of_vms);
             let mut unread: HashMap<(PathBuf, u64), Vec<String>> = HashMap::new();
             for (vm, copied) in vms.copied_disks() {

@@ -62,7 +62,7 @@ fn mirror(folder: &Path, case: Case, writes_early: bool) {
     command.args(["-blockdev", "throttle,throttle-group=g,file=f,node-name=slow"]);
     let mut qemu = Daemon::spawn(command.args(["-blockdev", "qcow2,file=slow,node-name=disk"]));
     let mut qmp = Qmp::connect(&monitor, READ_WITHIN).unwrap();
-    let mut ask = |command, arguments| qmp.execute(command, arguments).unwrap();
+    let mut ask = |command, arguments| qmp.execute(command, arguments).expect(command);
     let limit = |reads| json!({"path": "g", "property": "limits", "value": {"iops-read": reads}});
     let write = |at| json!({"command-line": format!("qemu-io top \"write -q -P 7 {at} 4k\"")});
     let target = json!({
