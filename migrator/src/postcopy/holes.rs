@@ -44,6 +44,7 @@ impl Holes {
         (userfault, number): (Userfault, RawFd),
         mapped: Mapped,
     ) -> io::Result<Self> {
+        #[allow(deprecated, reason = "an OwnedFd keeps what the new, unsafe constructor asks for")]
         let readable =
             AsyncFd::with_interest(userfault.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
         let layout = Layout::new(&mapped.addresses, std::iter::repeat(mapped.page_bytes));

@@ -27,7 +27,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::qemu::{Contents, MIB, Machine, PAGE, Qemu};
+use crate::qemu::{Contents, MIB, Machine, NOBODY, PAGE, Qemu};
 
 const SESSION: u64 = 2;
 const DOMAIN: DomainId = DomainId([3; 16]);
@@ -88,7 +88,11 @@ struct Pair {
 
 impl Pair {
     async fn start(machine: Machine) -> Self {
-        let machine = Machine { accel: "qtest", ..machine };
+        // Only `hlt`: no firmware writes to memory.
+        let bios = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&bios, vec![0xf4; 128 << 10]).unwrap();
+        std::os::unix::fs::chown(&bios, Some(NOBODY), None).unwrap();
+        let machine = machine.with(&format!("-bios {}", bios.path().display()));
         let source = Host::start(&machine, 1).await;
         let target = Host::start(&machine.with("-S -incoming defer"), 2).await;
         source.qemu.write(HOT, 1).await;
