@@ -54,6 +54,7 @@ async fn next(
         }
         FromTarget::Missing(lost) => {
             questions.missed(lost.len());
+            flow.missed(&lost);
             let _ = orders.send(Order::Supply(lost)).await;
             None
         }

@@ -55,7 +55,7 @@ async fn small_passes_are_few_and_large_ones_are_not_held_up() {
 #[tokio::test(start_paused = true)]
 async fn little_is_read_ahead_between_the_first_pass_and_the_pause() {
     let (flow, reading) = <(Arc<Flow>, Arc<Reading>)>::default();
-    let stream = stop_tests::stream(1000);
+    let stream = stop_tests::stream(600);
     let mut pump = Pump::new(&stream[..], flow.clone(), None, Arc::default(), reading.clone());
     let mut queued = async || {
         let all = async { while let Ok(Some(_)) = pump.next().await {} };
@@ -69,7 +69,7 @@ async fn little_is_read_ahead_between_the_first_pass_and_the_pause() {
     flow.sent(0, 100, (60, 0), None);
     assert!((80..=91).contains(&queued().await));
     reading.go_straight();
-    assert_eq!(queued().await, 940);
+    assert_eq!(queued().await, 540);
 }
 
 /// How long it takes to read the end of memory after so many last pages, if this happens to the

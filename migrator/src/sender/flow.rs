@@ -250,6 +250,11 @@ impl Flow {
         self.changed.notify_waiters();
     }
 
+    /// The target has asked for these contents.
+    pub fn missed(&self, lost: &[Lost]) {
+        self.with(|s| lost.iter().for_each(|lost| s.open.missed(lost.seq)));
+    }
+
     /// The target has passed on a piece of a carried connection, which counts as an acknowledgement.
     pub fn delivered(&self) {
         self.with(|s| s.acks += 1);

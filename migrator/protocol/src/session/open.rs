@@ -16,6 +16,10 @@ use std::time::Duration;
 /// several round trips in a rack, and a small part of any stop.
 pub const OPEN_LIMIT: Duration = Duration::from_millis(5);
 
+/// The same for a batch of which the target has asked for something: it probably waits only for
+/// that supply, which queues behind other batches.
+const ASKED_LIMIT: Duration = Duration::from_millis(250);
+
 /// So long the stop is put off for what was supplied to arrive. What is open then is waited for at
 /// the end of memory, as every reference is.
 pub const SETTLE_LIMIT: Duration = Duration::from_millis(500);
@@ -37,6 +41,7 @@ struct Batch {
     open_since: Option<Duration>,
     /// Its contents were supplied unasked.
     supplied: bool,
+    is_asked_for: bool,
 }
 
 /// The batches of one source session that have references and are not resolved; bounded by the
@@ -63,6 +68,11 @@ impl Open {
         }
     }
 
+    /// The target has asked for a content of this batch.
+    pub fn missed(&mut self, seq: u64) {
+        self.batches.entry(seq).and_modify(|batch| batch.is_asked_for = true);
+    }
+
     /// The VM's stop comes nearer; it never goes back.
     pub fn hurry(&mut self, hurry: Hurry) {
         self.hurry = self.hurry.max(hurry);
@@ -81,6 +91,8 @@ impl Open {
     /// The same by a limit of the caller's.
     pub fn take_open_for(&mut self, limit: Duration, at: Duration) -> Vec<u64> {
         let due = self.batches.iter_mut().filter(|(_, batch)| {
+            let is_patient = batch.is_asked_for && self.hurry == Hurry::StopsSoon;
+            let limit = if is_patient { limit.max(ASKED_LIMIT) } else { limit };
             let open = batch.open_since.is_some_and(|since| at.saturating_sub(since) >= limit);
             open && !batch.supplied
         });
@@ -127,6 +139,21 @@ mod tests {
         open.acked(3, &[], MS * 10);
         open.hurry(Hurry::None);
         assert_eq!(open.take_due(MS * 10), [2], "stopped stays stopped");
+    }
+
+    #[test]
+    fn one_missing_content_does_not_have_its_whole_batch_supplied_before_the_stop() {
+        let mut open = Open::default();
+        open.hurry(Hurry::StopsSoon);
+        for seq in 0..2 {
+            open.sent(seq);
+            open.missed(seq);
+            open.acked(seq + 1, &[], MS * 100 * seq as u32);
+        }
+        assert_eq!(open.take_due(MS * 200), [0; 0]);
+        assert_eq!(open.take_due(ASKED_LIMIT), [0]);
+        open.hurry(Hurry::Stopped);
+        assert_eq!(open.take_due(ASKED_LIMIT), [1]);
     }
 
     #[derive(Debug, Clone)]

@@ -97,7 +97,9 @@ impl Window {
         self.in_flight = self.in_flight.saturating_sub(bytes);
         // Everything that was in front of the batch, and the batch, took the delay.
         let sample = queued as f64 / (delay_us.max(50) as f64 / 1e6);
-        self.rate = if self.rate == 0.0 { sample } else { self.rate * 0.9 + sample * 0.1 };
+        // A link that has become slow gives few samples, so long ones weigh more.
+        let part = (0.1 * delay_us as f64 / DELAY_GOAL_US as f64).clamp(0.1, 0.5);
+        self.rate += (sample - self.rate) * if self.rate == 0.0 { 1.0 } else { part };
         let weight = bytes as f64;
         let kept = (-(bytes as f64) / FADING_BYTES).exp();
         self.weighted = (self.weighted.0 * kept + weight, self.weighted.1 * kept + weight * sample);
@@ -159,6 +161,13 @@ mod tests {
             assert!((MIN_BYTES..=MAX_BYTES).contains(&w.limit()));
         }
         assert_eq!(w.in_flight(), 0);
+    }
+
+    #[test]
+    fn the_rate_follows_a_link_that_slows_down_within_a_second() {
+        let mut window = run(10e6, 200_000, 100);
+        (0..5).for_each(|_| window.received(200_000, 200_000));
+        assert!(window.rate() < 2e6, "{window:?}");
     }
 
     #[test]
