@@ -250,9 +250,12 @@ impl Flow {
         self.changed.notify_waiters();
     }
 
-    /// The target has asked for these contents.
+    /// The target has asked for these contents. A carrier, which steers nothing, may not know
+    /// that its VM is paused, and so never waits longer for that.
     pub fn missed(&self, lost: &[Lost]) {
-        self.with(|s| lost.iter().for_each(|lost| s.open.missed(lost.seq)));
+        if self.steering().is_some() {
+            self.with(|s| lost.iter().for_each(|lost| s.open.missed(lost.seq)));
+        }
     }
 
     /// The target has passed on a piece of a carried connection, which counts as an acknowledgement.
