@@ -13,14 +13,17 @@ use rackferry_migrator::memory::{GuestMemory, MemoryFile, ProcessMemory};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::postcopy::{Figures, Lender, Puller};
 use rackferry_migrator::qemu::{ArrivingQemu, LeavingQemu};
-use rackferry_migrator::rack::Rack;
+use rackferry_migrator::rack::{Member, PRESENT, Rack, SCANNED, Scope, StoreReader};
 use rackferry_migrator::receiver::Placed;
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::source::{self, Command, Notice, SourceParts, SourceSpec};
 use rackferry_migrator::target::{self, TargetParts, TargetSpec};
-use rackferry_migrator_protocol::frame::Role;
+use rackferry_migrator_protocol::frame::{
+    ClaimReply, ClaimRequest, FETCH_ABSENT, FETCH_PRESENT, FetchReplyHead, FetchRequest, Holder,
+    Kind, Role,
+};
 use rackferry_migrator_protocol::session::source::Outcome;
-use rackferry_model::{Compress, MoveOptions};
+use rackferry_model::{Compress, HostId, MoveOptions};
 use rackferry_tests::image;
 use rackferry_tls::Admission;
 use tokio::net::TcpListener;
@@ -40,6 +43,11 @@ fn rewritten() -> impl Iterator<Item = u64> {
     HOT.filter(|page| page % 7 != 3 && page % 200 >= page / 200)
 }
 
+fn rack(host: u32) -> Arc<Rack> {
+    let rack = Rack::new(host, &DomainKey([7; 32]), 8 << 20, 8 << 20, None);
+    Arc::new(rack.with_scans(8 << 20, 8 << 20))
+}
+
 struct Host {
     qemu: Qemu,
     rack: Arc<Rack>,
@@ -56,8 +64,7 @@ impl Host {
             Ok(file) => file.into(),
             Err(_) => GuestMemory::Process(ProcessMemory::open(pid, pidfd, bytes).unwrap()),
         };
-        let rack = Rack::new(id, &DomainKey([7; 32]), 8 << 20, 8 << 20, None);
-        Self { qemu, rack: Arc::new(rack.with_scans(8 << 20, 8 << 20)), memory: Arc::new(memory) }
+        Self { qemu, rack: rack(id), memory: Arc::new(memory) }
     }
 
     fn placed(&self) -> Placed {
@@ -303,6 +310,8 @@ async fn equal_dimms_are_told_apart_by_an_agent_that_numbers_them_anew() {
         }
     };
     assert_eq!(pair.migrate(Arc::default(), on).await, Outcome::Moved);
+    let missing = pair.puller.lock().as_ref().unwrap().figures().missing_pages;
+    assert!(missing >= rewritten().chain(pages()).count() as u64, "{missing}");
     let (pid, pidfd) = pair.source.qemu.process();
     pair.source.memory =
         Arc::new(GuestMemory::Process(ProcessMemory::open_all(pid, pidfd).unwrap()));
@@ -314,16 +323,45 @@ async fn equal_dimms_are_told_apart_by_an_agent_that_numbers_them_anew() {
     }
 }
 
+/// Answers claims and fetches as an agent does.
+async fn neighbour(rack: Arc<Rack>, listener: TcpListener) {
+    let (stream, _, ticket) = Admission::default().accept(&listener).await;
+    let (_, _peer, (mut reader, mut writer)) = conn::greeting(stream, None, ticket).await.unwrap();
+    conn::accept(&mut writer, rack.own_host).await.unwrap();
+    let (mut payload, mut read) = (Vec::new(), StoreReader::default());
+    while let Ok(kind) = reader.next(&mut payload).await {
+        let mut out = Vec::new();
+        if kind == Kind::Claim {
+            let claim = ClaimRequest::decode(&payload).unwrap();
+            let answers = rack.claim_here(claim.crossing, claim.claimant, &claim.tokens);
+            ClaimReply { request: claim.request, answers }.encode(&mut out);
+            writer.send(Kind::ClaimReply, &[&out]).await.unwrap();
+        } else if kind == Kind::Fetch {
+            let FetchRequest { request, wanted } = FetchRequest::decode(&payload).unwrap();
+            rack.store.read(&rack.hasher, &Vec::from_iter(wanted.iter().map(|it| it.0)), &mut read);
+            let mut states = vec![FETCH_ABSENT; wanted.len()];
+            read.found().iter().for_each(|at| states[*at] = FETCH_PRESENT);
+            FetchReplyHead { request, states }.encode(&mut out);
+            writer.send(Kind::FetchReply, &[&out, read.pages().as_flattened()]).await.unwrap();
+        }
+    }
+}
+
 #[tokio::test]
-async fn the_target_host_serves_pages_of_the_same_dedup_domain_only() {
+async fn the_target_rack_serves_pages_of_the_same_dedup_domain_only() {
     if !crate::runs_here() {
         return;
     }
     let pair = Pair::start(Machine::default()).await;
     pair.switch().await;
-    let Host { rack, .. } = &pair.target;
+    let (own, other) = (&pair.target.rack, &rack(3));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let page_addr = listener.local_addr().unwrap().to_string();
+    tokio::spawn(neighbour(other.clone(), listener));
+    own.set_members(&[Member { id: HostId(3), host: "h3".into(), page_addr, receives: false }]);
+    let holders = [DOMAIN, DomainId([4; 16])].into_iter().flat_map(|it| [(own, it), (other, it)]);
     let pages = Vec::from_iter(rewritten().skip(100));
-    for (some, domain) in pages.chunks(2000).zip([DOMAIN, DomainId([4; 16])]) {
+    for (some, (rack, domain)) in pages.chunks(500).zip(holders) {
         let twin = rack.store.add_memory(pair.source.memory.clone());
         for page in some {
             let mut content = [0; PAGE as usize];
@@ -331,10 +369,13 @@ async fn the_target_host_serves_pages_of_the_same_dedup_domain_only() {
             let mut digest = [rack.hasher.digest(&content)];
             rack.name(domain, &mut digest);
             assert!(rack.store.insert_scanned(twin, domain, &[(digest[0], *page as u32)]));
+            let holder = Holder { host: rack.own_host, session: SCANNED };
+            own.claim(Scope::Rack, PRESENT, holder, &digest).await.finish().await;
         }
     }
     let figures = pair.complete().await;
-    assert!(figures.pages_host >= 2000 && figures.pages_source >= pages.len() as u64 - 2000);
+    assert!(figures.pages_host >= 500 && figures.pages_rack > 0);
+    assert!(figures.pages_source >= pages.len() as u64 - 1000);
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ impl fmt::Display for Figures {
     }
 }
 
-const MEASURES: [Measure<Figures>; 7] = [
+const MEASURES: [Measure<Figures>; 8] = [
     ("transactions/s", |one| one.downtime_ms.and(Some(one.rate))),
     ("dirty after pass 1, MB", |one| Some(one.left_bytes as f64 / 1e6)),
     ("time after pass 1, s", |one| one.downtime_ms.and(Some(one.seconds))),
@@ -101,6 +101,7 @@ const MEASURES: [Measure<Figures>; 7] = [
     ("downtime, ms", |one| one.downtime_ms),
     ("a client's longest wait, ms", |one| one.downtime_ms.and(Some(one.longest_client_wait_ms))),
     ("waiting for pages, ms", |one| one.page_wait_ms),
+    ("the same per dirty MB", |one| Some(one.page_wait_ms? / (one.left_bytes as f64 / 1e6))),
 ];
 
 /// Rackferry over each stock method, and over the best precopy.
