@@ -346,7 +346,7 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// The only guest is reported as lost, has no QEMU left, and can be started on its target.
+    /// The only guest is reported as lost, does not hang on its target, and can be started there.
     fn check_lost(&self, evacuation: &str) -> Result<()> {
         let status = self.site.cli_outcome(&["status", evacuation])?;
         ensure!(status["vms"][0]["phase"] == "failed", "{status}");
@@ -355,7 +355,7 @@ impl<'a> Trial<'a> {
             let listed = vm_list(&self.site)?;
             ensure!(listed.values().all(|vm| vm.condition == "dead"), "{listed:?}");
             let left = qemus(self.site.lab())?;
-            ensure!(left.is_empty(), "{left:?}");
+            ensure!(left.iter().all(|qemu| qemu.host != self.hosts[1].name()), "{left:?}");
             Ok(())
         })?;
         let heartbeats = self.site.lab().heartbeats();
@@ -374,6 +374,9 @@ impl<'a> Trial<'a> {
             let listed = vm_list(&self.site)?;
             let here = listed.get(vm).filter(|vm| vm.host == target.name());
             ensure!(here.is_some_and(|vm| vm.condition == "running"), "{listed:?}");
+            // A source stays until now if its target died before it was reported running.
+            let left = qemus(self.site.lab())?;
+            ensure!(left.len() == 1, "{left:?}");
             Ok(())
         })?;
         ensure!(!folder.join("post-copy-lacks").exists(), "its new QEMU waits for pages");
