@@ -175,14 +175,23 @@ pub fn forced(one: &Migration) -> String {
     if one.ended_unix_ms.is_some() {
         return format!("{id} is over: VM {vm} {}", evacuation::outcome_of(one));
     }
-    format!("{id}: VM {vm} will be paused once all its memory has been copied, until it has moved")
+    if matches!(one.phase.0, Some(Phase::PostCopy | Phase::PostCopyPaused)) {
+        return format!("{id}: VM {vm} has switched over already, and fetches its last pages");
+    }
+    format!(
+        "{id}: VM {vm} will be paused once all its memory has been copied, until it has moved; \
+         if its migration allows post-copy, that begins instead"
+    )
 }
 
 /// What becomes of a cancelled move.
 pub fn cancelled(one: &Migration) -> String {
     let phase = one.phase;
     match one.phase.0 {
-        Some(Phase::Switching | Phase::PostCopy | Phase::PostCopyPaused | Phase::Announcing) => {
+        Some(Phase::PostCopy | Phase::PostCopyPaused) => {
+            format!("{}: too late: VM {} is in post-copy on {}", one.id, one.vm, one.target_host)
+        }
+        Some(Phase::Switching | Phase::Announcing) => {
             format!("{}: VM {} is {phase} and continues to {}", one.id, one.vm, one.target_host)
         }
         _ => format!("{}: VM {} {phase}", one.id, one.vm),
