@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -20,14 +20,14 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::link::{Link, QUEUE, unexpected};
-use super::{Figures, has_note, layout, read, remove_note, write_note};
+use super::{Figures, PAGE, has_note, layout, read, remove_note, write_note};
 use crate::compress::{Compressibility, compress, is_worth_it};
 use crate::conn;
 use crate::dscp::Dscp;
 use crate::memory::GuestMemory;
 use crate::pace::{Pace, Paced};
 use crate::rack::Rack;
-use crate::stats::Counters;
+use crate::stats::{Counters, PAGE_RECORD, Totals, add};
 use crate::uplink::{Priority, STOP_MAX};
 
 const REDIAL: Duration = Duration::from_millis(200);
@@ -53,6 +53,8 @@ pub(crate) struct Loan {
 pub struct Lender {
     pub(super) store: Arc<Store>,
     pub(super) pid: u32,
+    /// Missing pages other than zeros, which stock QEMU would send. Not known after a restart.
+    pub(super) owed: AtomicU64,
     task: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
@@ -81,7 +83,7 @@ impl Lender {
         let (counters, complete, has_ended, turn) = Default::default();
         let store =
             Arc::new(Store { note, rack, pace, memory, counters, complete, has_ended, turn });
-        Arc::new(Self { store, pid, task: Mutex::default() })
+        Arc::new(Self { store, pid, owed: AtomicU64::new(0), task: Mutex::default() })
     }
 
     /// Continues what an earlier agent has left, if anything. The VM must not have run since.
@@ -102,8 +104,21 @@ impl Lender {
         *self.store.complete.wait().await
     }
 
-    pub fn core_bytes(&self) -> u64 {
-        self.store.counters.wire_bytes.load(Relaxed)
+    /// What it adds to its session's totals, and the bytes that are left at most: the target's rack
+    /// may have some.
+    pub fn totals(&self) -> (Totals, u64) {
+        let sent = self.store.counters.totals();
+        let owed = self.owed.load(Relaxed) * PAGE;
+        let unsent = owed.saturating_sub(sent.raw_bytes);
+        let left = if self.store.complete.initialized() { 0 } else { unsent };
+        let totals = Totals {
+            duplicate_bytes: unsent - left,
+            referred: unsent - left,
+            as_stream: (owed - left) / PAGE * PAGE_RECORD as u64,
+            repeated_bytes: sent.wire_bytes,
+            ..sent
+        };
+        (totals, left)
     }
 
     /// Serves no more: the VM runs here again, or its QEMU ends.
@@ -235,6 +250,8 @@ impl Store {
                     known.note(zstd);
                 }
                 let data = if zstd { packed } else { data };
+                add(&self.counters.raw_bytes, pages.len() * PAGE_SIZE);
+                add(&self.counters.compression_bytes, pages.len() * PAGE_SIZE - data.len());
                 (data.len(), Postcopy::Pages { is_fault, zstd, pages, data })
             };
             self.admit(&mut paced, head + bytes, is_fault).await;

@@ -72,6 +72,8 @@ pub(crate) struct Skimmer {
     /// While it skims.
     link: Option<Link>,
     dropped: RoaringBitmap,
+    /// Those whose last version is zero.
+    zeros: RoaringBitmap,
     /// Those that the target has not been told of.
     untold: Vec<u32>,
     is_too_late: bool,
@@ -80,7 +82,7 @@ pub(crate) struct Skimmer {
 impl Skimmer {
     /// It finds the blocks of the `loan` itself.
     pub fn new(lender: Arc<Lender>, loan: Loan, control: Arc<Control>, flow: Arc<Flow>) -> Self {
-        let (blocks, dropped, untold) = Default::default();
+        let (blocks, dropped, zeros, untold) = Default::default();
         Self {
             lender,
             loan,
@@ -89,6 +91,7 @@ impl Skimmer {
             blocks,
             link: None,
             dropped,
+            zeros,
             untold,
             is_too_late: false,
         }
@@ -153,9 +156,14 @@ impl Skimmer {
                 return true;
             };
             if self.link.is_some() {
-                if self.dropped.insert(block.first + id.page) {
-                    self.untold.push(block.first + id.page);
+                let page = block.first + id.page;
+                if self.dropped.insert(page) {
+                    self.untold.push(page);
                 }
+                match item {
+                    Item::Page { .. } => self.zeros.remove(page),
+                    _ => self.zeros.insert(page),
+                };
             } else if block.candidates.len() > 1
                 && let Item::Page { at, .. } = item
                 && !is_zero(buf.page(*at))
@@ -184,6 +192,7 @@ impl Skimmer {
             Some(Item::Fallback { reason, .. }) => return Err(io::Error::other(reason.clone())),
             Some(_) => {
                 link.call(Postcopy::Seal).await?;
+                self.lender.owed.store(self.dropped.len() - self.zeros.len(), Relaxed);
                 self.lender.serve(self.loan.clone(), self.link.take());
             }
             None => {}

@@ -376,6 +376,9 @@ async fn the_target_rack_serves_pages_of_the_same_dedup_domain_only() {
     let figures = pair.complete().await;
     assert!(figures.pages_host >= 500 && figures.pages_rack > 0);
     assert!(figures.pages_source >= pages.len() as u64 - 1000);
+    let (totals, left) = pair.lender.totals();
+    assert!(left == 0 && totals.deduplication_bytes() > 0, "{totals:?}");
+    assert!(totals.stock_bytes() > totals.wire_bytes, "{totals:?}");
 }
 
 #[tokio::test]

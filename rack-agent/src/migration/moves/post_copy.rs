@@ -94,7 +94,8 @@ pub(super) async fn complete(
     last: Option<Progress>,
 ) -> Option<Figures> {
     let lender = lender?;
-    let of_session = report.totals.wire_bytes;
+    let of_session = report.totals;
+    let mut sent = lender.totals().0.wire_bytes;
     let mut figures = None;
     while report.outcome == Outcome::Moved && figures.is_none() {
         let lends = lender.lends();
@@ -107,9 +108,18 @@ pub(super) async fn complete(
                 stop("the target has not confirmed that it has all pages");
             }
         }
-        report.totals.wire_bytes = of_session + lender.core_bytes();
+        let (lent, remaining_bytes) = lender.totals();
+        report.totals = [of_session, lent].into_iter().sum();
+        let more = lent.wire_bytes - std::mem::replace(&mut sent, lent.wire_bytes);
         if let Some(last) = &last {
-            let progress = Progress { counters: convert::counters(&report.totals), ..*last };
+            let progress = Progress {
+                counters: convert::counters(&report.totals),
+                remaining_bytes,
+                send_bytes_per_second: (more as f64 / EVERY.as_secs_f64()) as u64,
+                dirty_bytes_per_second: 0,
+                predicted_stop_ms: 0,
+                ..*last
+            };
             context.inputs.happened(Event::SourceSaid(id, SourceWord::Progress(progress))).await;
         }
     }

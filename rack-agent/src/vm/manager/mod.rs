@@ -269,7 +269,13 @@ impl VmManager {
                 return Err(VmError::HandedOver { name });
             }
             match &taken {
-                Some((_busy, Taken::Vm(vm))) => resume::resume(vm).await,
+                Some((_busy, Taken::Vm(vm))) => {
+                    let facts = vm.last_facts();
+                    if facts.standing.mark.is_some() {
+                        supervisor.outside_post_copy(&facts)?;
+                    }
+                    resume::resume(vm).await
+                }
                 Some((_, Taken::Left(left))) if left.run_state != VmState::Dead => {
                     Err(VmError::Unreachable { name })
                 }
