@@ -333,7 +333,12 @@ impl<'a> Trial<'a> {
         }
         ensure!(left.is_empty(), "{left:?} did not move without a fault");
         self.check_disk()?;
-        check(&self.site, &self.all)
+        check(&self.site, &self.all)?;
+        if self.options.local_disk && !self.libvirts.is_empty() {
+            // The old image of a domain would block its return.
+            fs::remove_file(self.disk(self.hosts[0])?)?;
+        }
+        Ok(())
     }
 
     fn check_disk(&self) -> Result<()> {
