@@ -163,7 +163,9 @@ impl<'a> Trial<'a> {
         };
         let site = Site::up(lab, settings)?;
         let moving: Vec<_> = (1..=options.vms).map(|number| format!("busy-{number}")).collect();
-        let busy = moving.iter().map(|name| (hosts[0].clone(), guest(name, options.qemu, 2048)));
+        // The first pass of a single guest is short, and must leave enough pages for the fault.
+        let rate = if options.vms == 1 { 16_384 } else { 2048 };
+        let busy = moving.iter().map(|name| (hosts[0].clone(), guest(name, options.qemu, rate)));
         let idle =
             |host: &Host| (host.clone(), guest(&format!("idle-{}", host.rack), options.qemu, 0));
         // A single guest is for short tests.
