@@ -28,6 +28,8 @@ enum Victim {
     TargetAgent,
     SourceLibvirt,
     TargetLibvirt,
+    /// By SIGTERM, while the target is silent.
+    WaitingLibvirt,
     SourceQemu,
     TargetQemu,
 }
@@ -51,18 +53,23 @@ impl Victim {
 /// run.
 const DOWN: Duration = Duration::from_millis(300);
 
+fn start(lab: &Lab) -> (Site<'_>, [Libvirt<'_>; 2]) {
+    let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
+    let hosts = two_libvirts(lab);
+    let settings =
+        Settings { log: "info,rackferry_migrator=debug".into(), ..Settings::with_libvirt() };
+    let site = Site::up(lab, settings).unwrap();
+    hosts[0].start_domain(&def).unwrap();
+    lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();
+    site.wait_listed(&[GUEST]).unwrap();
+    (site, hosts)
+}
+
 #[test]
 #[ignore = "takes minutes: kills each agent, QEMU and libvirtd at each step after the copy"]
 fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
-    let mut hosts = two_libvirts(&lab);
-    let settings =
-        Settings { log: "info,rackferry_migrator=debug".into(), ..Settings::with_libvirt() };
-    let mut site = Site::up(&lab, settings).unwrap();
-    hosts[0].start_domain(&def).unwrap();
-    lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();
-    site.wait_listed(&[GUEST]).unwrap();
+    let (mut site, mut hosts) = start(&lab);
     for phase in [LAST_PASS].into_iter().chain(PHASES) {
         for victim in Victim::ALL {
             // It runs there, and nowhere else, or is about to. `in_doubt` has the other one.
@@ -96,6 +103,18 @@ fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
         }
     }
     in_doubt(&mut site, &lab, &mut hosts);
+}
+
+#[test]
+#[ignore = "boots a guest"]
+fn a_restart_of_libvirt_does_not_resume_a_source_that_waits_for_its_target() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts) = start(&lab);
+    let witness = Witness::of(GUEST);
+    strike(&mut site, &lab, &mut hosts, (PHASES[1], Victim::WaitingLibvirt));
+    wait_for(|| is_settled(&site, "b-1") && hosts[0].state_of(GUEST).is_none());
+    lab.heartbeats().check(&[GUEST], CHECK).unwrap();
+    witness.end().unwrap();
 }
 
 /// libvirt's daemon dies as it lets the domain run, and may end the domain when it is back. Nobody
@@ -133,7 +152,7 @@ fn strike(
     // It may end by itself, and another process may get its number.
     let source = pidfd_open(from.pid_of(GUEST).unwrap(), PidfdFlags::empty()).unwrap();
     // A process can take longer to die than this phase lasts, unless the target's agent waits.
-    let holds = phase == PHASES[1] && victim.ends_target();
+    let holds = phase == PHASES[1] && (victim.ends_target() || victim == Victim::WaitingLibvirt);
     let mut order =
         vec!["evacuate", from.host.rack, "--to", to.host.rack, "--no-cordon", "--yes", "--detach"];
     // Else the commit is usually there before the load.
@@ -162,6 +181,13 @@ fn strike(
         Victim::SourceAgent => site.kill_agent(&from.host.name()).unwrap(),
         Victim::TargetAgent => site.kill_agent(&to.host.name()).unwrap(),
         Victim::SourceLibvirt => from.kill_daemon(),
+        Victim::WaitingLibvirt => {
+            reach("lock of a stopped source is renewed");
+            from.stop_daemon().unwrap();
+            from.start_daemon().unwrap();
+            std::thread::sleep(5 * DOWN);
+            assert_eq!(from.state_of(GUEST).as_deref(), Some("paused"));
+        }
         Victim::TargetLibvirt => to.kill_daemon(),
         Victim::SourceQemu => drop(pidfd_send_signal(&source, Signal::KILL)),
         Victim::TargetQemu => drop(pidfd_send_signal(target.unwrap(), Signal::KILL)),
@@ -178,7 +204,7 @@ fn strike(
             from.start_daemon().unwrap();
             to.start_daemon().unwrap();
         }
-        Victim::SourceQemu | Victim::TargetQemu => {}
+        Victim::WaitingLibvirt | Victim::SourceQemu | Victim::TargetQemu => {}
     }
     wait_for(|| {
         let status = site.cli(&["status", &id, "--output", "json"]).unwrap();

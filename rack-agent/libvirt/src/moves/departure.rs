@@ -158,7 +158,7 @@ impl Departure {
         performed
     }
 
-    /// Replaces the lock of a domain that will stay stopped for long, before [`Departure::settle`].
+    /// Replaces the lock of a domain that will stay stopped for long.
     ///
     /// A daemon that shuts down after Perform saves the migration as cancelled, and may then hang in
     /// QEMU's monitor. The next daemon would resume the domain. A mere Begin ends without the monitor.
@@ -181,12 +181,16 @@ impl Departure {
         };
         let renewed = renewed.await;
         if renewed.is_err() {
-            // Another daemon may have resumed it.
-            self.rules = Source::default();
-            self.rules.handle(SourceEvent::Shut);
             self.rules.handle(SourceEvent::Lost);
         }
         renewed
+    }
+
+    /// Another daemon may have resumed the domain: [`Departure::settle`] has to look.
+    pub fn doubt(&mut self) {
+        self.rules = Source::default();
+        self.rules.handle(SourceEvent::Shut);
+        self.rules.handle(SourceEvent::Lost);
     }
 
     /// Locks a domain that is stopped after its stream.

@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use super::abort::abort_if_late;
 use super::link::Link;
@@ -49,6 +49,8 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 const ROLLBACK_LIMIT: Duration = Duration::from_secs(30);
 /// The session learns within this from the process itself that QEMU has ended.
 const END_SEEN_WITHIN: Duration = Duration::from_secs(5);
+/// A Confirm that has not come by then may take long.
+const CONFIRMED_WITHIN: Duration = Duration::from_millis(500);
 
 const NOT_ENDED: &str = "libvirt has not ended the domain's migration: if virsh domjobinfo keeps \
                          showing it, restart libvirt's daemon";
@@ -114,7 +116,7 @@ struct Held {
     /// The task that keeps the disks equal.
     disks: Option<AbortHandle>,
     /// From [`Stage::Sent`] until Confirm.
-    stopped: Option<Departure>,
+    stopped: Arc<tokio::sync::Mutex<Option<Departure>>>,
 }
 
 impl std::fmt::Debug for Leaving {
@@ -171,8 +173,9 @@ impl Leaving {
     }
 
     /// Its migration, if that has stopped it for good.
-    pub(super) fn take_stopped(&self) -> Option<Departure> {
-        self.held.lock().stopped.take()
+    pub(super) async fn take_stopped(&self) -> Option<Departure> {
+        let stopped = self.held.lock().stopped.clone();
+        stopped.lock().await.take()
     }
 
     /// Begins Perform; the connections that QEMU sends memory by.
@@ -256,7 +259,7 @@ impl Leaving {
             // Before it runs: it must not be reported as moved out any more.
             let why = "it was rolled back".to_owned();
             self.stage.send_replace(Stage::Failed { why, has_ended: false });
-            if let Some(mut departure) = self.take_stopped() {
+            if let Some(mut departure) = self.take_stopped().await {
                 departure.stays().await;
             }
             Ok(false)
@@ -297,12 +300,10 @@ async fn perform(
             error.to_string()
         }
     };
+    let lends = dir.lends_pages();
     // libvirt resumes no domain that its operator has paused.
-    if dir.lends_pages()
-        && !is_paused
-        && let Err(error) = departure.renew_lock().await
-    {
-        warn!(vm = %dir.path().display(), %error, "the source of a post-copy is not locked");
+    if lends && !is_paused && !renew_lock(&mut departure, &dir).await {
+        departure.doubt();
     }
     let copy = departure.settle().await;
     if copy != Copy::Stopped {
@@ -311,9 +312,26 @@ async fn perform(
         departure.stays().await;
         stage.send_replace(Stage::Failed { why: format!("{error:#}"), has_ended: false });
     } else {
-        held.lock().stopped = Some(departure);
+        let stopped = held.lock().stopped.clone();
+        *stopped.lock().await = Some(departure);
         stage.send_replace(Stage::Sent);
+        if !lends && !is_paused {
+            sleep(CONFIRMED_WITHIN).await;
+            if let Some(departure) = &mut *stopped.lock().await {
+                renew_lock(departure, &dir).await;
+            }
+        }
     }
+}
+
+async fn renew_lock(departure: &mut Departure, dir: &VmDir) -> bool {
+    let vm = dir.path().display();
+    let renewed = departure.renew_lock().await;
+    match &renewed {
+        Ok(()) => info!(%vm, "libvirt's lock of a stopped source is renewed"),
+        Err(error) => warn!(%vm, %error, "a stopped source is not locked in libvirt"),
+    }
+    renewed.is_ok()
 }
 
 #[async_trait]

@@ -244,7 +244,7 @@ impl DomainDriver {
     /// Its migration, if that has stopped it for good.
     async fn stopped(&self) -> Result<Option<Departure>, DriverError> {
         if let Part::Leaves(leaving) = self.current()
-            && let Some(departure) = leaving.take_stopped()
+            && let Some(departure) = leaving.take_stopped().await
         {
             return Ok(Some(departure));
         }
