@@ -137,6 +137,7 @@ fn run(
     let mut pass = (bytes / rates.link).max(guest.pages * page / rates.host);
     let mut seconds = FIXED_SECONDS + pass;
     let mut rule = Convergence::new(options.disruption, options.max_downtime_ms);
+    rule.expect_post_copy(options.post_copy);
     let limit_ms = rule.limit_ms();
     for round in 2..PASSES_MAX {
         let dirty = writes.within(pass.max(PASS_SECONDS_MIN)).min(guest.pages);

@@ -76,6 +76,7 @@ impl Session {
             blocks: Vec::new(),
         };
         self.postcopy.stage = Stage::Possible;
+        self.stop.expect_post_copy(true);
         let flow = self.senders.main.flow.clone();
         Some(Skimmer::new(lender, loan, self.postcopy.control.clone(), flow))
     }
@@ -107,6 +108,7 @@ impl Session {
             (Stage::Asked(precopy), Some(Err(why))) => {
                 let _ = self.notices.send(Notice::NoPostcopy(why.clone())).await;
                 self.stop = *precopy;
+                self.stop.expect_post_copy(false);
                 self.limit_raised();
                 Stage::Impossible
             }

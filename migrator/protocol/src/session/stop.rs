@@ -200,6 +200,11 @@ impl Stop {
         self.convergence.force_switchover()
     }
 
+    /// See [`Convergence::expect_post_copy`].
+    pub fn expect_post_copy(&mut self, is_possible: bool) {
+        self.convergence.expect_post_copy(is_possible);
+    }
+
     /// Whether post-copy begins, in place of the latest verdict: pre-copy would give up, or stop the VM
     /// without a limit. If the target refuses, later looks come to that verdict again.
     pub fn turns_to_post_copy(&mut self) -> bool {

@@ -28,6 +28,8 @@ const BETTER: f64 = 0.1;
 /// So many full passes without progress are needed: a forecast swings by a factor of two with the
 /// link's rate, and a guest that is busy for a moment is busy for a few passes only.
 const PASSES: u32 = 8;
+/// The same if post-copy follows instead of a rollback. Deltas show their gain within two.
+const PASSES_BEFORE_POST_COPY: u32 = 3;
 
 /// And so much time, for a small VM makes eight passes in 50 ms. It is more than the 3 s after
 /// which QEMU may use the whole limit, and several of the periods, of a second each, after which
@@ -78,6 +80,8 @@ pub struct Convergence {
     /// Passes without progress, and since when there is none.
     passes: u32,
     since: Duration,
+    /// So many of those passes are a stall.
+    patience: u32,
 }
 
 impl Convergence {
@@ -85,7 +89,12 @@ impl Convergence {
     pub fn new(disruption: Disruption, limit_ms: u32) -> Self {
         let limit_ms = limit_ms.max(1);
         let since = Duration::ZERO;
-        Self { disruption, limit_ms, span: None, best_ms: None, passes: 0, since }
+        Self { disruption, limit_ms, span: None, best_ms: None, passes: 0, since, patience: PASSES }
+    }
+
+    /// With post-copy ahead, fewer passes are spent on each step.
+    pub fn expect_post_copy(&mut self, is_possible: bool) {
+        self.patience = if is_possible { PASSES_BEFORE_POST_COPY } else { PASSES };
     }
 
     /// How long the VM may be stopped now, milliseconds; [`UNBOUNDED_MS`]: as long as it takes. It
@@ -140,7 +149,7 @@ impl Convergence {
             return Advice::GoOn;
         }
         self.passes = self.passes.saturating_add(passes);
-        if self.passes < PASSES || look.at.saturating_sub(self.since) < LEAST {
+        if self.passes < self.patience || look.at.saturating_sub(self.since) < LEAST {
             return Advice::GoOn;
         }
         self.stalled(worst_ms, look.at)

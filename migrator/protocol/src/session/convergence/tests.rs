@@ -176,3 +176,14 @@ proptest! {
         prop_assert!(found);
     }
 }
+
+#[test]
+fn post_copy_follows_after_fewer_vain_passes_than_a_rollback() {
+    let last_pass = |post_copy| {
+        let mut rule = Convergence::new(Disruption::Brief, 300);
+        rule.expect_post_copy(post_copy);
+        let look = |round| Look { at: Duration::from_secs(30) * round, round, stop_ms: 30_000 };
+        (2..99).find(|round| matches!(rule.look(&look(*round)), Advice::GiveUp(_)))
+    };
+    assert_eq!([true, false].map(last_pass), [Some(12), Some(27)]);
+}
