@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -144,13 +144,13 @@ impl Lender {
 }
 
 impl Store {
-    pub async fn dial(&self, loan: &Loan, settled: Arc<AtomicBool>) -> io::Result<Link> {
+    pub async fn dial(&self, loan: &Loan) -> io::Result<Link> {
         let Loan { session, target_name: name, target_addr: addr, dscp, .. } = loan;
         let hello =
             Hello { host_id: self.rack.own_host, role: Role::Postcopy { session: *session } };
         let dscp = Dscp { pages: *dscp, stopped: *dscp };
         match conn::dial_marked(addr, name, &hello, self.rack.tls.as_ref(), dscp).await {
-            Ok((framed, _)) => Ok(Link::new(framed, settled)),
+            Ok((framed, _)) => Ok(Link::new(framed)),
             Err(error) if error.is_hang_up() => Err(io::Error::other(format!(
                 "the agent of {name} is too old for post-copy, or does not expect it"
             ))),
@@ -183,7 +183,7 @@ impl Store {
     async fn connection(self: &Arc<Self>, loan: &Loan, link: Option<Link>) -> io::Result<Figures> {
         let mut link = match link {
             Some(link) => link,
-            None => self.dial(loan, Arc::default()).await?,
+            None => self.dial(loan).await?,
         };
         let mut workers = JoinSet::new();
         let queues = [Want::Fault, Want::Digests, Want::Pages].map(|want| {

@@ -1,8 +1,6 @@
 //! A post-copy connection as two queues, which are cancel safe.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use rackferry_migrator_protocol::frame::{FrameError, Kind, Postcopy};
 use tokio::sync::mpsc;
@@ -22,8 +20,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// [`Postcopy::Settled`] only sets `settled`. Queued messages still leave after a drop.
-    pub fn new((mut reader, mut writer): Framed, settled: Arc<AtomicBool>) -> Self {
+    /// Queued messages still leave after a drop.
+    pub fn new((mut reader, mut writer): Framed) -> Self {
         let (out, mut outgoing) = mpsc::channel::<Postcopy>(QUEUE);
         let (heard, incoming) = mpsc::channel(READ_AHEAD);
         let failed = heard.clone();
@@ -46,9 +44,7 @@ impl Link {
                     got => Err(FrameError::Unexpected { got }.into()),
                 });
                 let is_last = message.is_err();
-                if matches!(message, Ok(Postcopy::Settled)) {
-                    settled.store(true, Relaxed);
-                } else if heard.send(message).await.is_err() || is_last {
+                if heard.send(message).await.is_err() || is_last {
                     return;
                 }
             }
@@ -73,7 +69,13 @@ impl Link {
     /// Sends a message, and waits until the target has carried it out.
     pub async fn call(&mut self, message: Postcopy) -> io::Result<()> {
         self.send(message).await;
-        if self.next().await? == Postcopy::Done { Ok(()) } else { Err(unexpected()) }
+        loop {
+            match self.next().await? {
+                Postcopy::Settled => {}
+                Postcopy::Done => return Ok(()),
+                _ => return Err(unexpected()),
+            }
+        }
     }
 }
 

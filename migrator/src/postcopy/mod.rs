@@ -9,6 +9,7 @@
 //! - An access to a missing page waits, with or without an agent.
 //! - A page that is there is never overwritten, so every step may be repeated.
 
+mod backlog;
 mod discard;
 mod holes;
 mod lender;

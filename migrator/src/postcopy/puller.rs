@@ -110,7 +110,7 @@ impl Puller {
     /// The source has called. This connection replaces earlier ones.
     pub fn connected(&self, framed: Framed) {
         if self.task.lock().as_ref().is_some_and(|task| !task.is_finished()) {
-            *self.guest.call.lock() = Some(Link::new(framed, Arc::default()));
+            *self.guest.call.lock() = Some(Link::new(framed));
             self.guest.called.notify_one();
         }
     }

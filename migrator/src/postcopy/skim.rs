@@ -14,15 +14,19 @@ use roaring::RoaringBitmap;
 use tokio::task::spawn_blocking;
 use tokio::time::{Duration, timeout};
 
+use super::backlog::Backlog;
 use super::link::{Link, unexpected};
 use super::{Lender, Loan, PAGE, Page, sizes};
 use crate::memory::{GuestMemory, Mapped, guest_blocks};
+use crate::reading::Reading;
+use crate::replication::layout::Layout;
+use crate::sender::Sender;
 use crate::sender::flow::Flow;
 use crate::sender::pump::PageBuf;
 
 /// So many pages in a row must be in one mapping, and in no other of the same size.
 const PROOFS: u32 = 16;
-const BEGIN_LIMIT: Duration = Duration::from_secs(30);
+const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
 /// Between a session and its skimmer.
 #[derive(Debug, Default)]
@@ -32,8 +36,8 @@ pub(crate) struct Control {
     pub begun: OnceLock<Result<(), String>>,
     /// Of dropped pages.
     pub bytes: AtomicU64,
-    /// The target has caught up with discarding.
-    pub is_settled: Arc<AtomicBool>,
+    /// QEMU's stream has waited for the target's discards.
+    pub has_waited: AtomicBool,
 }
 
 /// A block of main memory.
@@ -68,31 +72,38 @@ pub(crate) struct Skimmer {
     loan: Loan,
     control: Arc<Control>,
     flow: Arc<Flow>,
+    reading: Arc<Reading>,
+    limit_ms: u32,
     blocks: Vec<Block>,
     /// While it skims.
-    link: Option<Link>,
+    target: Option<(Link, Backlog)>,
     dropped: RoaringBitmap,
     /// Those whose last version is zero.
     zeros: RoaringBitmap,
-    /// Those that the target has not been told of.
-    untold: Vec<u32>,
     is_too_late: bool,
 }
 
 impl Skimmer {
     /// It finds the blocks of the `loan` itself.
-    pub fn new(lender: Arc<Lender>, loan: Loan, control: Arc<Control>, flow: Arc<Flow>) -> Self {
-        let (blocks, dropped, zeros, untold) = Default::default();
+    pub fn new(
+        lender: Arc<Lender>,
+        loan: Loan,
+        control: Arc<Control>,
+        sender: &Sender,
+        limit_ms: u32,
+    ) -> Self {
+        let (blocks, dropped, zeros) = Default::default();
         Self {
             lender,
             loan,
             control,
-            flow,
+            flow: sender.flow.clone(),
+            reading: sender.reading.clone(),
+            limit_ms,
             blocks,
-            link: None,
+            target: None,
             dropped,
             zeros,
-            untold,
             is_too_late: false,
         }
     }
@@ -100,9 +111,7 @@ impl Skimmer {
     /// Begins if the session wants that. The sender must have all pieces so far.
     pub async fn before_piece(&mut self) {
         if self.is_due() {
-            let begun = timeout(BEGIN_LIMIT, self.begin()).await;
-            let begun =
-                begun.unwrap_or_else(|_| Err(io::Error::other("the target does not answer")));
+            let begun = in_time(self.begin()).await;
             self.control.begun.get_or_init(|| begun.map_err(|error| causes(&error)));
         }
     }
@@ -122,9 +131,10 @@ impl Skimmer {
         }
         let sizes = sizes(&blocks);
         let (pid, memory) = (self.lender.pid, self.lender.store.memory.clone());
-        self.loan.blocks =
-            spawn_blocking(move || Mapped::of(pid, &memory, &blocks)).await??.addresses;
-        let mut link = self.lender.store.dial(&self.loan, self.control.is_settled.clone()).await?;
+        let mapped = spawn_blocking(move || Mapped::of(pid, &memory, &blocks)).await??;
+        let layout = Layout::new(&mapped.addresses, std::iter::repeat(mapped.page_bytes));
+        self.loan.blocks = mapped.addresses;
+        let mut link = self.lender.store.dial(&self.loan).await?;
         // A page that is placed later could fill a hole with outdated content.
         if !self.flow.all_placed().await {
             return Err(io::Error::other("the connection to the target was lost"));
@@ -132,8 +142,7 @@ impl Skimmer {
         let domain = self.loan.domain.map(DomainId);
         link.call(Postcopy::Begin { blocks: sizes, domain }).await?;
         self.lender.begin(&self.loan)?;
-        self.control.is_settled.store(true, Relaxed);
-        self.link = Some(link);
+        self.target = Some((link, Backlog::new(layout, self.limit_ms)));
         Ok(())
     }
 
@@ -155,10 +164,10 @@ impl Skimmer {
             let Some(block) = self.blocks.iter_mut().find(|it| it.index == id.block) else {
                 return true;
             };
-            if self.link.is_some() {
+            if let Some((_, backlog)) = &mut self.target {
                 let page = block.first + id.page;
                 if self.dropped.insert(page) {
-                    self.untold.push(page);
+                    backlog.push(page);
                 }
                 match item {
                     Item::Page { .. } => self.zeros.remove(page),
@@ -170,33 +179,49 @@ impl Skimmer {
             {
                 block.compare(memory, id.page, buf.page(*at));
             }
-            self.link.is_none()
+            self.target.is_none()
         });
         self.control.bytes.fetch_add((before - items.len()) as u64 * PAGE, Relaxed);
-        !self.untold.is_empty() || self.is_due()
+        self.target.as_ref().is_some_and(|(_, backlog)| !backlog.is_told()) || self.is_due()
     }
 
     /// Must succeed before the piece is sent: the end of memory waits until the target has sealed.
     pub async fn after_piece(&mut self, items: &[Item]) -> io::Result<()> {
         let end = items.iter().find(|item| matches!(item, Item::RamEnd | Item::Fallback { .. }));
         self.is_too_late |= end.is_some();
-        let Some(link) = &mut self.link else { return Ok(()) };
-        if let Some(early) = link.next().now_or_never() {
-            return Err(early.err().unwrap_or_else(unexpected));
-        }
-        if !self.untold.is_empty() {
-            self.control.is_settled.store(false, Relaxed);
-            link.send(Postcopy::Stale(std::mem::take(&mut self.untold))).await;
+        let Some((link, backlog)) = &mut self.target else { return Ok(()) };
+        loop {
+            if let Some(message) = backlog.message(end.is_some()) {
+                link.send(message).await;
+            }
+            let answer = match link.next().now_or_never() {
+                Some(answer) => answer?,
+                None if backlog.is_full() && end.is_none() => {
+                    self.control.has_waited.store(true, Relaxed);
+                    in_time(link.next()).await?
+                }
+                None => break,
+            };
+            if answer != Postcopy::Settled {
+                return Err(unexpected());
+            }
+            backlog.answered(self.reading.is_straight());
         }
         match end {
             Some(Item::Fallback { reason, .. }) => return Err(io::Error::other(reason.clone())),
             Some(_) => {
                 link.call(Postcopy::Seal).await?;
                 self.lender.owed.store(self.dropped.len() - self.zeros.len(), Relaxed);
-                self.lender.serve(self.loan.clone(), self.link.take());
+                self.lender.serve(self.loan.clone(), self.target.take().map(|(link, _)| link));
             }
             None => {}
         }
         Ok(())
     }
+}
+
+async fn in_time<T>(answer: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(ANSWER_LIMIT, answer)
+        .await
+        .map_err(|_| io::Error::other("the target does not answer"))?
 }

@@ -13,8 +13,8 @@ use tracing::info;
 use super::{Notice, Progress, Session};
 use crate::postcopy::{Control, Loan, Skimmer};
 
-/// The stop waits for a whole skimmed pass, and until the target has discarded its pages, but not
-/// longer than this.
+/// The stop waits for a whole skimmed pass that the target's discards have not held up, or for so
+/// long a time.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -77,8 +77,9 @@ impl Session {
         };
         self.postcopy.stage = Stage::Possible;
         self.stop.expect_post_copy(true);
-        let flow = self.senders.main.flow.clone();
-        Some(Skimmer::new(lender, loan, self.postcopy.control.clone(), flow))
+        let (control, limit_ms) =
+            (self.postcopy.control.clone(), self.spec.options.max_downtime_ms);
+        Some(Skimmer::new(lender, loan, control, &self.senders.main, limit_ms))
     }
 
     pub(super) fn begin_postcopy(&mut self) {
@@ -98,6 +99,15 @@ impl Session {
         let before = std::mem::replace(&mut self.postcopy.sample, now);
         let rate = (now.1 - before.1) as f64 / (now.0 - before.0).as_secs_f64().max(0.01);
         self.postcopy.rate = self.postcopy.rate.midpoint(rate as u64).max(1);
+        if matches!(self.postcopy.stage, Stage::Settling(..) | Stage::Skimming)
+            && control.has_waited.swap(false, Relaxed)
+        {
+            let was_held = self.postcopy.holds();
+            self.postcopy.stage = Stage::Settling(progress.round, Instant::now());
+            if !was_held {
+                self.let_qemu_know();
+            }
+        }
         self.postcopy.stage = match (std::mem::take(&mut self.postcopy.stage), control.begun.get())
         {
             (Stage::Asked(_), Some(Ok(()))) => {
@@ -113,8 +123,7 @@ impl Session {
                 Stage::Impossible
             }
             (Stage::Settling(round, since), _)
-                if progress.round > round + 1 && control.is_settled.load(Relaxed)
-                    || since.elapsed() > SETTLE_LIMIT =>
+                if progress.round > round + 1 || since.elapsed() > SETTLE_LIMIT =>
             {
                 if self.valve_open {
                     self.share = Share::default();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use rackferry_migrator_protocol::session::open::{Hurry, SETTLE_LIMIT};
 use rackferry_migrator_protocol::session::source::{Event, Phase};
-use rackferry_migrator_protocol::session::stop::{Share, Sight, Verdict};
+use rackferry_migrator_protocol::session::stop::{REST_LEAST, Share, Sight, Verdict};
 use rackferry_model::Disruption;
 use tracing::{info, trace};
 
@@ -113,6 +113,9 @@ impl Session {
     /// What QEMU may have left when it stops the VM now, by the session's own forecast where QEMU
     /// takes that.
     fn last_left(&self) -> Left {
+        if self.postcopy.holds() {
+            return Left { bytes: REST_LEAST, ms: 1 };
+        }
         let bytes = self.stop.rest_bytes(self.share, self.memory_bytes);
         Left { bytes, ms: self.stop.qemu_ms(self.share) }
     }

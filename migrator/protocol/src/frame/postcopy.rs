@@ -29,9 +29,13 @@ pub enum Postcopy {
     Done,
     /// Target: why not.
     Refused(String),
-    /// Source: the target's copies of these pages are outdated.
-    Stale(Vec<u32>),
-    /// Target: it has discarded all stale pages so far.
+    /// Source: the target's copies of these pages are outdated. It may discard the aligned `group`
+    /// of pages around each.
+    Stale {
+        pages: Vec<u32>,
+        group: u32,
+    },
+    /// Target: the answer to `Stale`.
     Settled,
     /// Source: the VM is stopped, and all stale pages were named.
     Seal,
@@ -67,7 +71,11 @@ impl Postcopy {
                 list(3, &[]);
                 out.put_text(why);
             }
-            Self::Stale(pages) => list(4, pages),
+            Self::Stale { pages, group: 1 } => list(4, pages),
+            Self::Stale { pages, group } => {
+                list(4, pages);
+                out.put_u32(*group);
+            }
             Self::Settled => list(5, &[]),
             Self::Seal => list(6, &[]),
             Self::Complete(figures) => {
@@ -96,7 +104,7 @@ impl Postcopy {
             1 => Self::Begin { blocks: pages, domain: Some(DomainId(r.digest()?.0)) },
             2 => Self::Done,
             3 => Self::Refused(r.text()?.to_owned()),
-            4 => Self::Stale(pages),
+            4 => Self::Stale { pages, group: if r.is_empty() { 1 } else { r.u32()? } },
             5 => Self::Settled,
             6 => Self::Seal,
             7 => Self::Complete(r.text()?.to_owned()),
