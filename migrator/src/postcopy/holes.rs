@@ -12,7 +12,6 @@ use std::sync::Arc;
 use rackferry_dedup_index::is_zero;
 use rackferry_userfault::{Event, Userfault};
 use roaring::RoaringBitmap;
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::{spawn_blocking, yield_now};
 use tracing::warn;
@@ -44,9 +43,7 @@ impl Holes {
         (userfault, number): (Userfault, RawFd),
         mapped: Mapped,
     ) -> io::Result<Self> {
-        #[allow(deprecated, reason = "an OwnedFd keeps what the new, unsafe constructor asks for")]
-        let readable =
-            AsyncFd::with_interest(userfault.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
+        let readable = crate::socket::readable(userfault.as_fd().try_clone_to_owned()?)?;
         let layout = Layout::new(&mapped.addresses, std::iter::repeat(mapped.page_bytes));
         let unit = (mapped.page_bytes / PAGE) as u32;
         let (missing, faults, note) = Default::default();

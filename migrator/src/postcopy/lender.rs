@@ -261,9 +261,10 @@ impl Store {
         }
     }
 
-    /// Under a link limit, a fault waits for at most one page of each other answer.
+    /// Under a link limit, a fault waits for at most one page or millisecond of each other answer.
     async fn admit(&self, paced: &mut Paced<()>, bytes: usize, is_fault: bool) {
-        let part = if is_fault || self.pace.get().is_none() { bytes } else { PAGE_SIZE };
+        let rate = self.pace.get().filter(|_| !is_fault);
+        let part = rate.map_or(bytes, |rate| PAGE_SIZE.max(rate as usize / 1000));
         for done in (0..bytes).step_by(part) {
             let _turn = self.turn.lock().await;
             paced.admit(part.min(bytes - done)).await;

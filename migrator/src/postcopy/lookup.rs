@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE};
-use rackferry_migrator_protocol::frame::FETCH_PRESENT;
 
 use super::puller::Guest;
 use super::{PAGE, Page};
@@ -58,12 +57,7 @@ impl Lookup {
 
         let mut here = HashMap::from([(Digest::default(), &[0; PAGE_SIZE])]);
         here.extend(reader.found().iter().map(|at| local[*at]).zip(reader.pages()));
-        let mut there = HashMap::new();
-        for answer in &fetched {
-            let present =
-                answer.wanted.iter().zip(&answer.states).filter(|it| *it.1 == FETCH_PRESENT);
-            there.extend(present.map(|it| *it.0).zip(answer.pages.as_chunks::<PAGE_SIZE>().0));
-        }
+        let there = fetched.iter().flat_map(|answer| answer.present()).collect();
         [(Origin::Host, here), (Origin::Rack, there)].map(|(origin, known)| {
             let (mut pages, mut contents) = (Vec::new(), Vec::with_capacity(known.len()));
             for (page, digest) in wanted {

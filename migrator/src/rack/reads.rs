@@ -21,6 +21,12 @@ pub struct Fetched {
 }
 
 impl Fetched {
+    /// The contents that have come.
+    pub fn present(&self) -> impl Iterator<Item = (Digest, &[u8; PAGE_SIZE])> {
+        let present = self.wanted.iter().zip(&self.states).filter(|it| *it.1 == FETCH_PRESENT);
+        present.map(|it| *it.0).zip(self.pages.as_chunks().0)
+    }
+
     /// Puts the answers to another request behind these.
     pub fn append(&mut self, mut other: Self) {
         if self.wanted.is_empty() {

@@ -321,15 +321,12 @@ impl Applier {
 
     /// A neighbour has answered.
     pub async fn fetched(&mut self, fetched: &Fetched) -> Result<(), ReceiveError> {
-        let (pages, _) = fetched.pages.as_chunks::<PAGE_SIZE>();
         let start = CpuMoment::now();
-        let answers = fetched.wanted.iter().zip(&fetched.states);
-        let present = answers.clone().filter(|(_, state)| **state == FETCH_PRESENT);
-        let arrived = Vec::from_iter(present.map(|(digest, _)| *digest).zip(pages));
+        let arrived = Vec::from_iter(fetched.present());
         add(&self.counters.fetched_bytes, arrived.len() * PAGE_SIZE);
         self.settle_all(&arrived)?;
         let mut gone = Vec::new();
-        for (digest, state) in answers {
+        for (digest, state) in fetched.wanted.iter().zip(&fetched.states) {
             match *state {
                 FETCH_PRESENT => {}
                 FETCH_ABSENT => {

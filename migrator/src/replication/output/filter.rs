@@ -9,12 +9,11 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::cards::{has_tap, unless_gone};
+use crate::socket::readable;
 
 /// Before all others, so that they see each packet once: when it is released.
 const FIRST: &str = "ingress pref 1 protocol all";
@@ -150,11 +149,6 @@ pub async fn watch(tap: String) -> io::Result<()> {
         changes.readable().await?.clear_ready();
         drain(changes.get_ref())?;
     }
-}
-
-#[allow(deprecated, reason = "an OwnedFd keeps what the new, unsafe constructor asks for")]
-pub fn readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
 fn drain(socket: &OwnedFd) -> io::Result<()> {

@@ -120,7 +120,8 @@ impl OutputGate {
 
     async fn divert(&mut self, tap: String, pid: u32) -> Result<()> {
         let name = tap.clone();
-        let own = change_taps(HOLD, move || filter::readable(detour::open(&name, pid)?)).await?;
+        let own =
+            change_taps(HOLD, move || crate::socket::readable(detour::open(&name, pid)?)).await?;
         let own = Arc::new(own);
         let from = stream::try_unfold((own.clone(), vec![0; PACKET_BYTES]), read_tap);
         let to = sink::unfold((own, self.marks.clone()), write_tap);
