@@ -6,6 +6,7 @@ use rackferry_fleet::{
     Connection, EvacuationId, EvacuationState, Event, Order, Outcome, Phase, RunState, Said,
     VmReport,
 };
+use rackferry_model::protection::RestartState::{Failed, Started, Waiting};
 
 fn lender() -> Vec<VmReport> {
     vec![VmReport { post_copy: Some(Lends), ..moving("web", RunState::MovedOut, 1) }]
@@ -87,6 +88,25 @@ fn a_dead_source_loses_the_vm_which_can_then_be_started() {
     assert_eq!(desk.phase(1), Phase::Failed);
     assert!(desk.reason(1).starts_with("its QEMU on a1 died"), "{}", desk.reason(1));
     assert_eq!(desk.start(&"web".into(), &"b1".into()), None);
+}
+
+#[test]
+fn the_recovery_of_its_source_tells_whether_the_vm_has_survived() {
+    for (run_state, end, words) in
+        [(RunState::Dead, Failed, "start it on b1"), (RunState::Running, Started, "")]
+    {
+        let (mut desk, a, b) = pulling();
+        desk.handle(Event::Disconnected(a));
+        desk.ask(|fleet, now, out| fleet.recover(&"a1".into(), vec![], true, now, out)).unwrap();
+        let restart = |desk: &mut Desk| {
+            assert_eq!(crate::recovery::task(desk), None);
+            desk.fleet.recovery(&"a1".into()).unwrap().restarts[&"web".into()].clone()
+        };
+        assert_eq!(restart(&mut desk).state, Waiting);
+        desk.report(b, arrived(run_state, None));
+        let restart = restart(&mut desk);
+        assert!(restart.state == end && restart.reason.contains(words), "{restart:?}");
+    }
 }
 
 #[test]

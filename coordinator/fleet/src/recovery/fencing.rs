@@ -67,8 +67,11 @@ pub(super) fn leaving<'a>(
     host: &'a HostName,
 ) -> impl Iterator<Item = &'a VmRecord> {
     let migrations = state.store.index().begun_from(host);
-    let vms = migrations.filter_map(|id| state.store.vm(&state.store.migration(id)?.vm));
-    vms.filter(|vm| matches!(vm.standing, OwnerState::Committed { .. }))
+    migrations.filter_map(|id| state.store.migration(id)).filter_map(|migration| {
+        let vm = state.store.vm(&migration.vm)?;
+        (matches!(vm.standing, OwnerState::Committed { .. }) || migration.awaits_pages())
+            .then_some(vm)
+    })
 }
 
 fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {

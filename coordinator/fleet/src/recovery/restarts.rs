@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, sync::Arc};
 
 use rackferry_model::{
-    Action, HostName, RunState, VmName,
+    Action, End, HostName, RunState, VmName,
     protection::RestartState::{Failed, Started, Starting, Waiting},
 };
 
@@ -18,7 +18,8 @@ use crate::{
     ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
     protection::{Protector, can_protect, devices, kept, orphans, shared},
     records::{
-        KeptCopy, MINUTE_NS, MigrationRecord, PairStage, Recovery, Restart, VmRecord, shorten,
+        KeptCopy, MINUTE_NS, MigrationRecord, PairStage, Recovery, Restart, Stage, VmRecord,
+        shorten,
     },
     state::State,
 };
@@ -57,6 +58,10 @@ impl Recoverer {
         open.sort_by_cached_key(|(vm, ..)| rank(state, vm));
         self.locked.retain(|locked, _| open.iter().any(|(vm, ..)| *vm == locked));
         for (name, restart, dead, recovery) in open {
+            if let Some(why) = lost_on_its_way(state, name, restart, dead, recovery) {
+                end(state, dead, name, Err(why));
+                continue;
+            }
             let Some(vm) = state.store.vm(name).cloned() else {
                 end(state, dead, name, Err("it was forgotten".into()));
                 continue;
@@ -305,7 +310,8 @@ impl Recoverer {
             // An agent leaves the copy of a pair to its duty, which may remove only a part of it.
             let is_fenced = state.store.is_fenced(host, name)
                 || kept::usable(state, name).is_some_and(|kept| kept.owner == *host);
-            if is_outdated && is_fenced {
+            let lends = super::fencing::leaving(state, host).any(|vm| vm.name == *name);
+            if is_outdated && (is_fenced || lends) {
                 continue;
             } else if is_outdated {
                 self.order(
@@ -334,6 +340,24 @@ impl Recoverer {
             change(state, host, |recovery| drop(recovery.restarts.remove(vm)));
         }
     }
+}
+
+/// A VM whose post-copy has failed with the dead host belongs to its target, which has its disks.
+fn lost_on_its_way(
+    state: &State,
+    vm: &VmName,
+    restart: &Restart,
+    dead: &HostName,
+    recovery: &Recovery,
+) -> Option<String> {
+    if restart.host.is_some() || state.store.vm(vm).is_some_and(|it| it.owner == *dead) {
+        return None;
+    }
+    let MigrationRecord { id, target, stage, options, .. } =
+        state.store.migrations().values().rfind(|it| it.vm == *vm && it.source == *dead)?;
+    let is_lost = matches!(stage, Stage::Ended { end: End::Lost, at, .. } if *at >= recovery.since);
+    (is_lost && options.post_copy)
+        .then(|| format!("it was lost in the post-copy of {id}: start it on {target}"))
 }
 
 fn is_alive(state: &State, host: &HostName) -> bool {
