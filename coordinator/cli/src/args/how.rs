@@ -32,7 +32,7 @@ pub struct How {
     /// Instead of a rollback or a downtime without limit, run such a VM on its target before all
     /// its pages are there; the death of either QEMU or host then loses it; default: from the
     /// policies in the inventory, else false.
-    #[arg(long, value_name = "BOOL", conflicts_with = "verify")]
+    #[arg(long, value_name = "BOOL")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub post_copy: Option<bool>,
 }
@@ -44,6 +44,15 @@ impl How {
         let max_downtime_ms = max_downtime.map(|Millis(ms)| ms);
         AskedOptions { dedup, compress, max_downtime_ms, verify, disruption, post_copy }
     }
+}
+
+/// clap has no conflict with one value of an option.
+pub(super) fn conflict(matches: &clap::ArgMatches) -> Option<String> {
+    let is_on = |id| matches!(matches.try_get_one::<bool>(id), Ok(Some(true)));
+    let why = "--verify compares whole memories, so it cannot be used with --post-copy";
+    (is_on("verify") && is_on("post_copy"))
+        .then(|| why.to_owned())
+        .or_else(|| conflict(matches.subcommand()?.1))
 }
 
 /// One of the words of the model, with what each means.
@@ -74,4 +83,14 @@ pub struct Follow {
     /// Stop waiting after this time; the work continues (exit code 6).
     #[arg(long, value_name = "DURATION", value_parser = unit::duration)]
     pub timeout: Option<Duration>,
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn verify_conflicts_only_with_post_copy_that_is_on() {
+        let read = |flag| crate::args::Args::read(["rackferry", "plan", "r1", "--verify", flag]);
+        assert!(read("--post-copy=false").is_ok());
+        assert!(read("--post-copy").unwrap_err().to_string().contains("cannot be used with"));
+    }
 }

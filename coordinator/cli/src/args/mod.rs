@@ -81,7 +81,8 @@ impl Args {
     ) -> Result<Self, clap::Error> {
         let mut command = help::grouped(Self::command());
         let matches = command.try_get_matches_from_mut(line)?;
-        match matches.subcommand().and_then(|(_, of_command)| behind::misplaced(of_command)) {
+        let misplaced = matches.subcommand().and_then(|(_, it)| behind::misplaced(it));
+        match misplaced.or_else(|| how::conflict(&matches)) {
             Some(why) => Err(command.error(ErrorKind::ArgumentConflict, why)),
             None => match too_many(&matches) {
                 Some(why) => Err(command.error(ErrorKind::TooManyValues, why)),

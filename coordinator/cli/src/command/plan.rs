@@ -46,8 +46,11 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
     };
     context.print(
         || {
-            let why =
-                if args.explain { render::forecast::explain(&evacuation) } else { String::new() };
+            let why = if args.explain {
+                render::forecast::explain(&evacuation, options.post_copy)
+            } else {
+                String::new()
+            };
             let simulated = simulated.as_ref().map(render::trace::simulated).unwrap_or_default();
             let others = render::plan::without_blocked(&evacuation, &blocked);
             let others =

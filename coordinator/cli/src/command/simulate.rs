@@ -32,7 +32,7 @@ pub async fn run(
     let of_links = inventory.links.iter().filter_map(|link| link.limit.clone());
     let link_limits =
         of_links.chain(request.link_limits.iter().cloned().map(Limit::from)).filter_map(limit);
-    simulate(&SimulatedPlan {
+    let mut simulated = simulate(&SimulatedPlan {
         sources: request.sources.clone(),
         targets: request.targets.clone(),
         moves: plan.vms.iter().map(planned).collect(),
@@ -44,7 +44,11 @@ pub async fn run(
         deadline_ms: request.deadline_ms,
         host_speed,
     })
-    .await
+    .await?;
+    if options.post_copy.unwrap_or_else(|| plan.vms.iter().any(|vm| vm.policies.is_some())) {
+        simulated.assumed.push("no VM moves by post-copy, even where that is allowed".to_owned());
+    }
+    Ok(simulated)
 }
 
 /// Passes the plan to the simulator and reads its answer.

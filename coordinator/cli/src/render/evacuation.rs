@@ -11,7 +11,7 @@ use super::{
     follow::goes_on,
     forecast,
     left::{besides_moved, definitions, left_out, remaining, sources_stay_cordoned},
-    migration::{COLUMNS, NUMBERS, cells, downtime, stuck as stuck_one},
+    migration::{COLUMNS, NUMBERS, cells, downtime, remark, stuck as stuck_one},
     table,
 };
 use crate::units::{bytes, millis, saved_percent};
@@ -239,7 +239,7 @@ pub fn outcome_cells(one: &Migration) -> Vec<String> {
         time(one),
         if moved { downtime(one.figures.blackout_ms) } else { "-".to_owned() },
         if is_uncounted(one) { "not known".to_owned() } else { bytes(one.counters.wire) },
-        one.reason.clone(),
+        remark(one),
     ]
 }
 

@@ -47,7 +47,7 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
             "VM writes faster than its",
             "VMs write faster than their",
         );
-        line("DIVERGING", format!("{vms} memory can be sent; see --disruption"));
+        line("DIVERGING", format!("{vms} memory can be sent; see --disruption and --post-copy"));
     }
     if forecast.vms_unknown > 0 {
         let vms = counted(forecast.vms_unknown, "VM");
@@ -94,8 +94,8 @@ fn jobs(forecast: &EvacuationForecast) -> Option<String> {
     (forecast.busy_jobs > 0).then(|| counted(forecast.busy_jobs, "job"))
 }
 
-/// What the planner has weighed, and why every VM goes where it goes.
-pub fn explain(plan: &Evacuation) -> String {
+/// What the planner has weighed, and why every VM goes where it goes. `post_copy` is as asked.
+pub fn explain(plan: &Evacuation, post_copy: Option<bool>) -> String {
     let weighed = if plan.evacuation_options.prefer_bytes {
         "bytes between racks first, then time"
     } else {
@@ -106,10 +106,22 @@ pub fn explain(plan: &Evacuation) -> String {
         let takes = seconds.map(|seconds| format!("; takes about {}", time(seconds.expected)));
         let why = why(one);
         let takes = takes.unwrap_or_default();
-        format!("\n  {} -> {}: {why}{takes}{}", one.vm, one.target_host, how(one))
+        let how = how(one) + &last_step(one, post_copy);
+        format!("\n  {} -> {}: {why}{takes}{how}", one.vm, one.target_host)
     };
     let lines: String = plan.vms.iter().map(line).collect();
     format!("\n  weighed: {weighed}{lines}")
+}
+
+/// Empty for a migration that is expected to converge.
+fn last_step(one: &Migration, post_copy: Option<bool>) -> String {
+    let step = match post_copy {
+        _ if !one.forecast.as_ref().is_some_and(|it| it.diverges) => return String::new(),
+        Some(true) => "its last step, unless a warning rules that out",
+        None if one.policies.is_some() => "its last step if its policies allow that",
+        _ => "off",
+    };
+    format!("\n    not expected to converge; post-copy is {step}")
 }
 
 /// What policies of the inventory make of a migration; empty if none is for its VM.

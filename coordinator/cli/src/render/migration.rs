@@ -138,6 +138,12 @@ fn post_copy(one: &Migration) -> Option<String> {
     (pages > 0).then(|| format!("{pages} pages, for which the guest waited {waited}"))
 }
 
+/// Why a move has failed, or what its post-copy has cost.
+pub fn remark(one: &Migration) -> String {
+    let cost = post_copy(one).filter(|_| one.reason.is_empty());
+    cost.map_or_else(|| one.reason.clone(), |cost| format!("post-copy of {cost}"))
+}
+
 /// A move at its end.
 pub fn outcome(one: &Migration) -> String {
     let transfer = evacuation::transfer_of(&one.counters, std::slice::from_ref(one));

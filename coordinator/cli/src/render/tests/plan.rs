@@ -140,8 +140,8 @@ fn forecast() -> v1::Evacuation {
 #[test]
 fn forecasts() {
     let plan = forecast();
-    let text =
-        plan::screen(&view(&plan), &[], &[]) + &crate::render::forecast::explain(&view(&plan));
+    let text = plan::screen(&view(&plan), &[], &[])
+        + &crate::render::forecast::explain(&view(&plan), None);
     assert_snapshot!("plan_forecast", text);
     assert_snapshot!(
         "json_plan_forecast",
@@ -159,6 +159,19 @@ fn forecasts() {
     let late = v1::Evacuation { forecast: Some(forecast), ..plan };
     let late = crate::render::evacuation::summary(&view(&late));
     assert!(late.contains("left    unknown: migrations are blocked"), "{late}");
+}
+
+#[test]
+fn plans_and_reports_name_post_copy() {
+    let mut plan = forecast();
+    let one = &mut plan.migrations[0];
+    one.forecast.as_mut().unwrap().diverges = true;
+    (one.post_copy_pages, one.post_copy_wait_ms) = (900, 12);
+    for (asked, words) in [(Some(true), "post-copy is its last step"), (None, "post-copy is off")] {
+        assert_eq!(crate::render::forecast::explain(&view(&plan), asked).matches(words).count(), 1);
+    }
+    let report = crate::render::report::html(&view(&plan), 0);
+    assert!(report.contains("post-copy of 900 pages"), "{report}");
 }
 
 #[test]
