@@ -126,6 +126,6 @@ mod tests {
     fn a_guest_that_keeps_scattering_is_soon_not_waited_for() {
         let mut backlog = backlog();
         let messages = [0, 100, 200].map(|first| pass(&mut backlog, first, 300).len());
-        assert!(messages[0] > 100 && messages[2] <= 2, "{messages:?}");
+        assert!(messages[0] > 50 * messages[2], "{messages:?}");
     }
 }

@@ -131,7 +131,7 @@ impl ForeignQemu {
     }
 
     pub async fn ended(&self) -> io::Result<()> {
-        super::process::watched(self.pidfd.try_clone()?)?.readable().await.map(drop)
+        rackferry_migrator::socket::readable(self.pidfd.try_clone()?)?.readable().await.map(drop)
     }
 }
 

@@ -109,7 +109,7 @@ impl QemuProcess {
         let boot_id = boot_id().map_err(failed)?;
         Ok(Some(Self {
             id: ProcessId { pid, start_time, boot_id },
-            pidfd: watched(pidfd).map_err(failed)?,
+            pidfd: rackferry_migrator::socket::readable(pidfd).map_err(failed)?,
         }))
     }
 
@@ -189,11 +189,6 @@ impl QemuProcess {
         }
         timeout(KILL_LIMIT, self.gone()).await.unwrap_or(Err(VmError::WillNotEnd { pid }))
     }
-}
-
-#[allow(deprecated, reason = "an OwnedFd keeps what the new, unsafe constructor asks for")]
-pub(super) fn watched(pidfd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::with_interest(pidfd, Interest::READABLE)
 }
 
 /// Start time of a process that is not dead.

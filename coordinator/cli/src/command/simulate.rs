@@ -46,7 +46,7 @@ pub async fn run(
     })
     .await?;
     if options.post_copy.unwrap_or_else(|| plan.vms.iter().any(|vm| vm.policies.is_some())) {
-        simulated.assumed.push("no VM moves by post-copy, even where that is allowed".to_owned());
+        simulated.assumed.push("No VM moves by post-copy, even where that is allowed.".to_owned());
     }
     Ok(simulated)
 }
