@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rackferry_test_support::wait_until;
+use rackferry_test_support::{Wait, wait_until};
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
@@ -74,6 +74,50 @@ fn nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little() {
     );
 
     lab.heartbeats().check(&all, CHECK).unwrap();
+    lab.heartbeats().assert_healthy().unwrap();
+    drop(site);
+    lab.down().unwrap();
+}
+
+/// A quarter of the busy guest's working set is as at its start, which its twin keeps.
+#[test]
+#[ignore = "copies a guest over a slow link"]
+fn another_host_of_the_rack_serves_the_missing_pages_of_a_post_copy() {
+    let Some(lab) = test_lab(2) else { return };
+    let scan = ["", "cpu_percent = 100"];
+    let mut site = Site::up(&lab, Settings { scan, ..Settings::default() }).unwrap();
+    let places = [("a", "busy", 32_768), ("b", "twin", 0)].map(|(rack, name, rate_kib)| {
+        let mut def = VmDef::named(name).memory_mib(128).profile(Profile::Busy);
+        let guest = &mut def.guest;
+        (guest.seed, guest.fill_mib, guest.wss_mib, guest.rate_kib) = (1, 4, 24, rate_kib);
+        (lab.host(rack, 2).clone(), def)
+    });
+    site.boot(&places, 2, BOOT).unwrap();
+    site.wait_listed(&["busy", "twin"]).unwrap();
+    let before = scans(&site, "b", "twin");
+    site.restart_agent("b-2").unwrap();
+    wait_until("a guest is scanned", || scans(&site, "b", "twin") > before);
+
+    lab.core().shape(Rate::mbit(30)).unwrap();
+    let order = ["migrate", "busy", "--to", "b-1", "--post-copy", "--compress", "off", "--detach"];
+    let started = site.cli_outcome(&order).unwrap();
+    site.cli_json(&["force-switchover", started["id"].as_str().unwrap()]).unwrap();
+    let bytes_at = |agent, words| {
+        Wait::within(CHECK).until(words, || lab.printed(agent).contains(words));
+        lab.core().bytes().unwrap().forward
+    };
+    let before = bytes_at("agent-a-2", "post-copy begins");
+    let crossed = bytes_at("agent-b-1", "post-copy is complete") - before;
+    let log = lab.printed("agent-b-1");
+    let figures = log.lines().find_map(|line| line.split_once("figures=")).unwrap().1;
+    println!("{crossed} bytes on the core link for {figures}");
+    let figures: serde_json::Value = serde_json::from_str(figures).unwrap();
+    let [rack, source] = ["pages_rack", "pages_source"].map(|it| figures[it].as_u64().unwrap());
+    assert!(rack * 5 > source, "the twin has more than that");
+    assert!(crossed < (rack + source) * 4096, "its pages have crossed, too");
+
+    lab.heartbeats().wait_on_host("busy", "b-1", CHECK).unwrap();
+    lab.heartbeats().check(&["busy"], CHECK).unwrap();
     lab.heartbeats().assert_healthy().unwrap();
     drop(site);
     lab.down().unwrap();

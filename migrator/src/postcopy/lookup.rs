@@ -35,20 +35,22 @@ impl Lookup {
     pub async fn find(&self, wanted: &[(u32, Digest)]) -> [Found; 2] {
         let rack = &self.guest.rack;
         let mut digests = Vec::from_iter(wanted.iter().map(|(_, digest)| *digest));
-        digests.retain(|digest| *digest != Digest::default());
+        let is_barred = rack.is_barred(self.guest.session);
+        digests.retain(|digest| !is_barred && *digest != Digest::default());
         digests.sort_unstable();
         digests.dedup();
-        let holders = rack.whereabouts(PRESENT, self.guest.session, &digests).await;
+        // Read first: the store also lists the contents of discarded pages.
+        let mut reader = StoreReader::default();
+        rack.store.read(&rack.hasher, &digests, &mut reader);
+        let mut known = vec![false; digests.len()];
+        reader.found().iter().for_each(|at| known[*at] = true);
+        let holders = rack.holders(PRESENT, self.guest.session, &digests, &known).await;
         let mut by_host = HashMap::<u32, Vec<(Digest, u64)>>::new();
-        for (digest, holder) in digests.into_iter().zip(holders) {
-            if let Some(holder) = holder {
+        for (digest, holder) in digests.iter().copied().zip(holders) {
+            if let Some(holder) = holder.filter(|it| it.host != rack.own_host) {
                 by_host.entry(holder.host).or_default().push((digest, holder.session));
             }
         }
-        let local =
-            Vec::from_iter(by_host.remove(&rack.own_host).into_iter().flatten().map(|it| it.0));
-        let mut reader = StoreReader::default();
-        rack.store.read(&rack.hasher, &local, &mut reader);
         let counters = Counters::default();
         let fetches = by_host
             .into_iter()
@@ -56,7 +58,7 @@ impl Lookup {
         let fetched = join_all(fetches).await;
 
         let mut here = HashMap::from([(Digest::default(), &[0; PAGE_SIZE])]);
-        here.extend(reader.found().iter().map(|at| local[*at]).zip(reader.pages()));
+        here.extend(reader.found().iter().map(|at| digests[*at]).zip(reader.pages()));
         let there = fetched.iter().flat_map(|answer| answer.present()).collect();
         [(Origin::Host, here), (Origin::Rack, there)].map(|(origin, known)| {
             let (mut pages, mut contents) = (Vec::new(), Vec::with_capacity(known.len()));

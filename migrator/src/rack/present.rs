@@ -69,8 +69,18 @@ impl Rack {
         if self.is_barred(session) {
             return vec![None; digests.len()];
         }
+        self.holders(index, session, digests, &self.store.knows(digests)).await
+    }
+
+    /// The same for a session that is not barred, if this host has just the `known` ones.
+    pub(crate) async fn holders(
+        self: &Arc<Self>,
+        index: u64,
+        session: u64,
+        digests: &[Digest],
+        known: &[bool],
+    ) -> Vec<Option<Holder>> {
         let here = Holder { host: self.own_host, session: SCANNED };
-        let known = self.store.knows(digests);
         let mut holders: Vec<Option<Holder>> = known.iter().map(|k| k.then_some(here)).collect();
         let open = |holder: &Option<Holder>| holder.is_none();
         let asked: Vec<Digest> =
