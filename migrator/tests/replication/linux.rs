@@ -17,9 +17,9 @@ use crate::qemu::{Contents, LIMIT, Machine, Qemu};
 use crate::runs_here;
 
 /// Set in the emulated machine, to the number of checkpoints.
-const INSIDE: &str = "RACKFERRY_REPLICATION_INSIDE";
+pub const INSIDE: &str = "RACKFERRY_REPLICATION_INSIDE";
 
-fn linux(machine: Machine, cpus: u32) -> Machine {
+pub fn linux(machine: Machine, cpus: u32) -> Machine {
     let [kernel, initrd, base] = [image::kernel(), image::initrd(), image::disk(0)];
     let netdev = match machine.accel {
         "kvm" => "tap,vhost=on,script=no,downscript=no",
@@ -41,7 +41,7 @@ fn linux(machine: Machine, cpus: u32) -> Machine {
 }
 
 /// Under KVM, in the emulated machine, vhost-net writes packets into the guest's memory.
-fn connect_taps(machine: &Machine) {
+pub fn connect_taps(machine: &Machine) {
     if machine.accel == "kvm" {
         sh("cd /sys/class/net; [ -e hub ] || ip link add hub up type bridge mcast_snooping 0
             for tap in tap*; do ip link set $tap master hub up; done");
@@ -195,6 +195,11 @@ async fn checkpoints_are_equal_under_kvm() {
         return Box::pin(crate::ksm::stays_away(Machine { accel: "kvm", ..Machine::default() }))
             .await;
     }
+    in_lab_b("checkpoints_are_equal_under_kvm");
+}
+
+/// Runs a test of this program in the emulated machine.
+pub fn in_lab_b(test: &str) {
     if !lab_b::is_set_up() {
         return rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
     }
@@ -202,7 +207,7 @@ async fn checkpoints_are_equal_under_kvm() {
     let modules = vec!["vhost_net".into()];
     let options = Options { modules, ..Options::of(results.path().to_path_buf(), LIMIT * 6) };
     let wanted = std::env::var("RACKFERRY_EPOCHS").unwrap_or_else(|_| "10".into());
-    let job = Job::own_tests(&["under_kvm", "--ignored"])
+    let job = Job::own_tests(&[test, "--ignored"])
         .unwrap()
         .variable(INSIDE, wanted)
         .variable("CI", "true");

@@ -1,9 +1,12 @@
 //! Post-copy, which shares the userfaultfd and these QEMUs with replication.
 
+mod guests;
+
 use std::future::pending;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -58,11 +61,12 @@ impl Host {
     async fn start(machine: &Machine, id: u32) -> Self {
         let qemu = machine.start().await;
         let (pid, pidfd) = qemu.process();
-        let dimms = machine.more.iter().filter(|it| it.starts_with("pc-dimm")).count() as u64;
+        let dimms =
+            machine.more.iter().filter(|it| it.starts_with("memory-backend")).count() as u64;
         let bytes = qemu.bytes + dimms * DIMM;
-        let memory = match MemoryFile::open_of_process(pid, "memory-backend-memfd", qemu.bytes) {
-            Ok(file) => file.into(),
-            Err(_) => GuestMemory::Process(ProcessMemory::open(pid, pidfd, bytes).unwrap()),
+        let memory = match MemoryFile::open_of_process(pid, "memory-backend-memfd", bytes) {
+            Ok(file) if !machine.backend.contains("share=off") => file.into(),
+            _ => GuestMemory::Process(ProcessMemory::open(pid, pidfd, bytes).unwrap()),
         };
         Self { qemu, rack: rack(id), memory: Arc::new(memory) }
     }
@@ -86,6 +90,7 @@ struct Pair {
     source: Host,
     target: Host,
     addr: String,
+    leaving: Arc<LeavingQemu>,
     /// The lender's. It lets nothing through at first.
     pace: Arc<Pace>,
     lender: Arc<Lender>,
@@ -96,17 +101,30 @@ struct Pair {
 impl Pair {
     async fn start(machine: Machine) -> Self {
         // Only `hlt`: no firmware writes to memory.
+        let pair = Self::with_firmware(machine, &[], false).await;
+        pair.source.qemu.write(HOT, 1).await;
+        pair
+    }
+
+    /// Its CPU runs these up to 48 bytes.
+    async fn with_firmware(machine: Machine, code: &[u8], is_paused: bool) -> Self {
+        let mut image = vec![0xf4; 128 << 10];
+        image[0x1_ffc0..][..code.len()].copy_from_slice(code);
+        image[0x1_fff0..][..2].copy_from_slice(&[0xeb, 0xce]);
         let bios = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&bios, vec![0xf4; 128 << 10]).unwrap();
+        std::fs::write(&bios, image).unwrap();
         std::os::unix::fs::chown(&bios, Some(NOBODY), None).unwrap();
-        let machine = machine.with(&format!("-bios {}", bios.path().display()));
+        Self::of(machine.with(&format!("-bios {}", bios.path().display())), is_paused).await
+    }
+
+    /// `is_paused`: the target does not resume the VM.
+    async fn of(machine: Machine, is_paused: bool) -> Self {
         let source = Host::start(&machine, 1).await;
         let target = Host::start(&machine.with("-S -incoming defer"), 2).await;
-        source.qemu.write(HOT, 1).await;
         let (qmp, socket) = (target.qemu.qmp.clone(), StreamSocket::shared(target.qemu.path("in")));
         qmp.prepare_target().await.unwrap();
         qmp.incoming(&socket.path).await.unwrap();
-        let (log, let_run, is_off, is_paused) = Default::default();
+        let (log, let_run, is_off) = Default::default();
         let vm = Arc::new(ArrivingQemu { qmp, socket, log, let_run, is_off, is_paused });
         let spec = TargetSpec {
             session: SESSION,
@@ -155,7 +173,8 @@ impl Pair {
         });
         let pace = Arc::<Pace>::default();
         pace.set(1);
-        Self { lender: source.lender(pace.clone()), source, target, addr, pace, puller }
+        let leaving = Arc::new(LeavingQemu::new(source.qemu.qmp.clone(), None));
+        Self { lender: source.lender(pace.clone()), source, target, addr, leaving, pace, puller }
     }
 
     /// Forces the switchover. `on` hears the session before it gets its answer.
@@ -178,7 +197,7 @@ impl Pair {
             free_pages: Default::default(),
         };
         let parts = SourceParts {
-            vm: Arc::new(LeavingQemu::new(self.source.qemu.qmp.clone(), None)),
+            vm: self.leaving.clone(),
             memory: Some(self.source.memory.clone()),
             rack: self.source.rack.clone(),
             pace,
@@ -194,8 +213,10 @@ impl Pair {
         let (commands, queue) = mpsc::channel(64);
         let (notices, mut heard) = mpsc::channel(4096);
         commands.send(Command::ForceSwitchover).await.unwrap();
-        let session =
-            tokio::spawn(timeout(LIMIT, source::run(spec, parts, pending(), queue, notices)));
+        let session = tokio::spawn(timeout(
+            crate::qemu::LIMIT,
+            source::run(spec, parts, pending(), queue, notices),
+        ));
         while let Some(notice) = heard.recv().await {
             on(&notice).await;
             let _ = commands.try_send(match notice {
@@ -289,7 +310,9 @@ async fn reading_shared_memory_hides_no_missing_page() {
 #[tokio::test]
 #[ignore = "needs 64 free huge pages"]
 async fn huge_pages_are_filled_whole() {
-    survives_restarts(Machine { backend: "memfd,hugetlb=on", ..Machine::default() }).await;
+    for backend in ["memfd,hugetlb=on", "memfd,hugetlb=on,share=off,prealloc=on"] {
+        survives_restarts(Machine { backend, ..Machine::default() }).await;
+    }
 }
 
 #[tokio::test]
@@ -299,9 +322,23 @@ async fn equal_dimms_are_told_apart_by_an_agent_that_numbers_them_anew() {
         |id| format!("-object memory-backend-ram,id={id},size={DIMM} -device pc-dimm,memdev={id}");
     let machine =
         Machine::default().with("-m 64,slots=2,maxmem=1G").with(&dimm("a")).with(&dimm("b"));
-    let mut pair = Pair::start(machine).await;
     // They lie at 4 GiB.
-    let pages = || (0..2 * DIMM / PAGE).step_by(89).map(|page| (1 << 20) + page);
+    further_blocks_move(machine, 1 << 20).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn numa_nodes_of_shared_memory_move() {
+    let node =
+        |id| format!("-object memory-backend-memfd,id={id},size={DIMM} -numa node,memdev={id}");
+    let machine =
+        Machine { backend: "memfd", ..Machine::default() }.with("-m 80 -numa node,memdev=pc.ram");
+    further_blocks_move(machine.with(&node("a")).with(&node("b")), 64 * MIB / PAGE).await;
+}
+
+async fn further_blocks_move(machine: Machine, first_page: u64) {
+    let mut pair = Pair::start(machine).await;
+    let pages = || (0..2 * DIMM / PAGE).step_by(89).map(|page| first_page + page);
     pair.source.qemu.write(pages(), 1).await;
     let on = async |notice: &Notice| {
         if *notice == Notice::Postcopy {
@@ -423,6 +460,36 @@ async fn a_target_that_cannot_discard_never_loads() {
         "{outcome:?}"
     );
     assert!(pair.source.qemu.qmp.run_state().await.unwrap().is_live() && !pair.lender.lends());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_paused_vm_moves_whole() {
+    let pair = Pair::with_firmware(Machine::default(), &[], true).await;
+    pair.source.qemu.write(HOT, 1).await;
+    pair.source.qemu.human("stop").await;
+    pair.leaving.is_paused.store(true, SeqCst);
+    pair.pace.set(0);
+    assert_eq!(pair.migrate(Arc::default(), async |_| {}).await, Outcome::Moved);
+    // QEMU usually ends its stream before the turn to post-copy.
+    if pair.lender.lends() {
+        pair.complete().await;
+    }
+    pair.assert_whole().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_vm_that_is_paused_while_its_pages_are_dropped_stays() {
+    let pair = Pair::start(Machine::default()).await;
+    let on = async |notice: &Notice| {
+        if *notice == Notice::Postcopy {
+            pair.rewrite().await;
+            pair.source.qemu.human("stop").await;
+        }
+    };
+    let outcome = pair.migrate(Arc::default(), on).await;
+    assert!(matches!(outcome, Outcome::RolledBack(_)) && !pair.lender.lends(), "{outcome:?}");
 }
 
 /// It stops as soon as nothing is dirty, so the pages are rewritten in a slow first pass.

@@ -29,6 +29,8 @@ pub struct Machine {
     pub accel: &'static str,
     pub mib: u64,
     pub disk_mib: u64,
+    /// Its disk has `O_DIRECT`.
+    pub is_direct: bool,
     /// `ram` or `memfd`.
     pub backend: &'static str,
     pub more: Vec<String>,
@@ -37,7 +39,7 @@ pub struct Machine {
 impl Default for Machine {
     fn default() -> Self {
         let (qemu, more) = (image::Qemu::V10_0, Vec::new());
-        Self { qemu, accel: "tcg", mib: 64, disk_mib: 4, backend: "ram", more }
+        Self { qemu, accel: "tcg", mib: 64, disk_mib: 4, is_direct: false, backend: "ram", more }
     }
 }
 
@@ -54,13 +56,16 @@ impl Machine {
         disk.set_len(self.disk_mib * MIB).unwrap();
         disk.set_permissions(Permissions::from_mode(0o666)).unwrap();
         std::os::unix::fs::chown(folder.path(), Some(NOBODY), None).unwrap();
+        let has_nodes = self.more.iter().any(|it| it == "-numa");
+        let main = if has_nodes { "" } else { ",memory-backend=pc.ram" };
+        let direct = if self.is_direct { ",cache.direct=on,file.aio=native" } else { "" };
         let arguments = format!(
-            "-machine pc-q35-7.2,memory-backend=pc.ram -accel {accel}
+            "-machine pc-q35-7.2{main} -accel {accel}
              -m {mib} -object memory-backend-{backend},id=pc.ram,size={mib}M
              -sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny
              -serial unix:serial,server=on,wait=off
              -qtest unix:qtest,server=on,wait=off -qtest-log none
-             -blockdev raw,node-name=data,file.driver=file,file.filename=disk
+             -blockdev raw,node-name=data,file.driver=file,file.filename=disk{direct}
              -device virtio-blk-pci,id=data,drive=data,addr=10"
         );
         let mut command = qemu.command("qmp".as_ref());
