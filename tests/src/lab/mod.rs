@@ -171,8 +171,18 @@ impl Lab {
         name: &str,
         command: &mut Command,
     ) -> Result<Process> {
+        self.spawn_with_input(namespace, name, command.stdin(Stdio::null()))
+    }
+
+    /// The same for a command that has its standard input.
+    pub(crate) fn spawn_with_input(
+        &self,
+        namespace: &str,
+        name: &str,
+        command: &mut Command,
+    ) -> Result<Process> {
         let log = File::options().create(true).append(true).open(self.log_path(name))?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        command.stdout(log.try_clone()?).stderr(log);
         Process::start(&self.prefix, namespace, name, command)
     }
 

@@ -26,10 +26,15 @@ const ANSWER_WAIT: Duration = Duration::from_secs(180);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Transactions per second of pgbench. All loads are small: eight emulated guests share two CPUs.
 const TRANSACTIONS: &str = "--rate=10";
-/// Updates a row in each block, as minutes of load would: the first update after a checkpoint logs
-/// the whole block.
-const WARM_UP: &str = "update pgbench_accounts set abalance = abalance where aid = any (array(\
-    select generate_series(1, 200000, 61))); select true;";
+/// Prepares the database for a paced load.
+const WARM_UP: &str = include_str!("../../real/tpcb.sql");
+/// pgbench's script of that load, at scale 2.
+const SCRIPT: &str = r"\set a random(1, 200000)
+\set b random(1, 2)
+\set t random(1, 20)
+\set d random(-5000, 5000)
+select tpcb(:a, :b, :t, :d);
+";
 /// True unless a transaction of pgbench was lost in part.
 const BALANCED: &str = "select (select sum(bbalance) from pgbench_branches) = all (select \
     sum(tbalance) from pgbench_tellers union select coalesce(sum(delta), 0) from pgbench_history);";
@@ -279,14 +284,17 @@ impl<'a> Clients<'a> {
         let mut command = postgres(guest, "pgbench");
         command.args(["--no-vacuum", "--time=86400", "--protocol=prepared"]);
         match pace.map(|pace| pace.relay(&namespace, guest)).transpose()? {
-            Some(port) => command.args([
+            Some(port) => command.env("PGOPTIONS", "-c synchronous_commit=off").args([
+                "--file=-",
                 "--host=127.0.0.1",
                 &format!("--port={port}"),
                 &format!("--client={CLIENTS}"),
             ]),
             None => command.arg(TRANSACTIONS),
         };
-        let process = self.lab.spawn_in(&namespace, &name, &mut command)?;
+        let (input, mut script) = std::io::pipe()?;
+        script.write_all(SCRIPT.as_bytes())?;
+        let process = self.lab.spawn_with_input(&namespace, &name, command.stdin(input))?;
         self.pgbench.push((name, process));
         Ok(())
     }

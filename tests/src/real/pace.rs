@@ -67,7 +67,7 @@ impl Pace {
             let port = listener.local_addr()?.port();
             // An error closes a connection, which pgbench reports.
             thread::spawn(move || -> io::Result<()> {
-                // Its first connection only reads the scale.
+                // Its first connection carries no load.
                 for client in listener.incoming().take(1 + CLIENTS) {
                     let (client, server) = (client?, TcpStream::connect(server)?);
                     forward(client.try_clone()?, server.try_clone()?, None);

@@ -9,6 +9,9 @@ use crate::bench::evacuate::bytes;
 use crate::bench::ratios::{self, Measure};
 use crate::real::Virsh;
 
+/// A migration with a longer downtime shows no rate.
+const LIMIT_MS: f64 = 300.0;
+
 /// All use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
@@ -62,6 +65,8 @@ pub struct Figures {
     pub rate: f64,
     /// The load was lowered for it.
     pub lowered: bool,
+    /// What stock QEMU's last pages were allowed to take.
+    pub pages_ms: Option<u32>,
     /// Dirty memory after the first pass.
     pub left_bytes: u64,
     /// After the first pass.
@@ -75,10 +80,24 @@ pub struct Figures {
     pub longest_client_wait_ms: f64,
 }
 
+impl Figures {
+    /// The guest has moved within the limit.
+    pub(super) fn counts(&self) -> bool {
+        self.downtime_ms.is_some_and(|ms| ms <= LIMIT_MS)
+    }
+
+    /// Stock QEMU keeps the rate at which it was cancelled, as it might have moved later.
+    fn shown_rate(&self) -> Option<f64> {
+        let was_cancelled = self.method.stock().is_some() && self.downtime_ms.is_none();
+        Some(if self.counts() || was_cancelled { self.rate } else { 0.0 })
+    }
+}
+
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { method, rate, seconds, longest_client_wait_ms, .. } = self;
-        let (load, sent) = (if self.lowered { "lowered" } else { "full" }, bytes(self.core_bytes));
+        let (load, sent) =
+            (if self.lowered { "lowered" } else { "initial" }, bytes(self.core_bytes));
         write!(
             f,
             "{method}: {rate:.1}/s ({load} load), pass 1 left {}, then {seconds:.1} s and {sent}, ",
@@ -108,29 +127,68 @@ const MEASURES: [Measure<Figures>; 8] = [
 pub fn comparison(all: &[Figures]) -> String {
     let methods = ratios::by_method(all, |one| one.method);
     let mut text = ratios::describe(&methods, |method| method.stock().is_some(), &MEASURES);
-    // A run that has failed counts against Rackferry on either side: stock keeps its last rate.
-    let rate = |one: &Figures| {
-        Some(if one.downtime_ms.is_some() || one.method.stock().is_some() { one.rate } else { 0.0 })
-    };
-    let best = |is_stock: bool| {
-        let precopy =
-            methods.iter().filter(|(it, _)| it.spares_guest() && it.stock().is_some() == is_stock);
-        let rates = precopy.filter_map(|(it, runs)| Some((*it, ratios::median(runs, rate)?)));
-        rates.max_by(|a, b| a.1.total_cmp(&b.1))
-    };
-    if let Some(((_, ours), (method, stock))) = best(false).zip(best(true)) {
+    let precopy = methods.iter().filter(|(it, _)| it.spares_guest());
+    let highest = Vec::from_iter(precopy.filter_map(|(method, runs)| {
+        let rate = ratios::median(runs, Figures::shown_rate)?;
+        let counted = runs.iter().filter(|it| it.counts());
+        // Only a round at or below the median could raise it.
+        let is_bound = counted.clone().any(|it| !it.lowered && it.rate <= rate);
         text += &format!(
-            "\nhighest rate, over stock's best precopy ({method}): {ours:.1} / {stock:.1} = {:.2}\n",
-            ours / stock
+            "\n{method}: {}{rate:.1}/s; {} of {} rounds within {LIMIT_MS} ms",
+            if is_bound { "at least " } else { "" },
+            counted.count(),
+            runs.len()
         );
+        Some((*method, rate, is_bound))
+    }));
+    let best = |is_stock: bool| {
+        let side = highest.iter().filter(|it| it.0.stock().is_some() == is_stock);
+        side.max_by(|a, b| a.1.total_cmp(&b.1))
+    };
+    if let Some((ours, stock)) = best(false).zip(best(true)) {
+        let ratio = ours.1 / stock.1;
+        let verdict = match (ours.2, stock.2) {
+            _ if stock.1 == 0.0 => "not shown, as stock misses the limit: raise --core".into(),
+            (true, true) => "not shown, as both move at their first load: lower --core".into(),
+            (true, false) => format!("at least {ratio:.2}"),
+            (false, true) => format!("at most {ratio:.2}"),
+            (false, false) => format!("{ratio:.2}"),
+        };
+        text += &format!("\nhighest rate, over stock's best precopy ({}): {verdict}", stock.0);
     }
-    for (method, runs) in methods.iter().filter(|(it, _)| it.spares_guest()) {
-        if let Some(ms) = ratios::median(runs, |one| one.downtime_ms).filter(|ms| *ms > 300.0) {
-            text += &format!("  {method} has MISSED the limit of 300 ms: {ms:.0} ms\n");
-        }
-        if runs.iter().any(|one| !one.lowered && one.downtime_ms.is_some()) {
-            text += &format!("  {method} has moved at full load: its rate is a lower bound\n");
+    text + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(method: Method, (rate, lowered, downtime_ms): (f64, bool, f64)) -> Figures {
+        Figures {
+            method,
+            rate,
+            lowered,
+            pages_ms: None,
+            left_bytes: 1,
+            seconds: 1.0,
+            core_bytes: 1,
+            downtime_ms: Some(downtime_ms),
+            page_wait_ms: None,
+            longest_client_wait_ms: 1.0,
         }
     }
-    text
+
+    #[test]
+    fn a_ratio_claims_only_what_the_migrations_show() {
+        for (ours, stock, verdict) in [
+            ((90.0, false, 100.0), (30.0, true, 300.0), "): at least 3.00"),
+            ((90.0, false, 301.0), (30.0, true, 300.0), "): 0.00"),
+            ((15.0, true, 100.0), (30.0, false, 300.0), "): at most 0.50"),
+            ((90.0, false, 100.0), (30.0, false, 300.0), "): not shown, as both"),
+            ((90.0, false, 100.0), (30.0, true, 301.0), "): not shown, as stock"),
+        ] {
+            let text = comparison(&[run(Method::Rackferry, ours), run(Method::Xbzrle, stock)]);
+            assert!(text.contains(verdict), "{text}");
+        }
+    }
 }

@@ -2,6 +2,7 @@
 //! docs/internals/measurements.md describes the method.
 
 mod figures;
+mod limit;
 mod passes;
 mod waits;
 
@@ -22,6 +23,7 @@ use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::real::{Disks, Guest, Hosts, Load, Pace};
 use crate::{Host, Lab, Topology, libvirt};
+use limit::Limit;
 use passes::{Look, Progress};
 
 /// Rates are measured over this time, and lowered after so long without progress.
@@ -30,7 +32,10 @@ const STEP: Duration = Duration::from_secs(3);
 const LOWER: f64 = 0.7;
 /// Transactions per second at which the search ends.
 const LOWEST: f64 = 2.0;
-/// Send buffers grow on the fast link, and would add seconds to a downtime on the slow one.
+/// Migrations in one round at most.
+const ATTEMPTS: usize = 3;
+/// Stock QEMU's send buffers grow on the fast link, and would add seconds to its downtime on the
+/// slow one. Agents limit theirs themselves.
 const UNSENT: (&str, &str) = ("/proc/sys/net/ipv4/tcp_notsent_lowat", "65536");
 
 #[derive(Clone, Debug, clap::Args)]
@@ -42,10 +47,10 @@ pub struct Options {
     #[arg(long, value_delimiter = ',')]
     pub beside: Vec<Guest>,
     /// Rate of the core link after the first pass.
-    #[arg(long, default_value = "15mbit")]
+    #[arg(long, default_value = "20mbit")]
     core: Rate,
     /// Transactions per second that are offered at first.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
     /// Methods to run; stock QEMU's come first.
     #[arg(long, value_delimiter = ',', default_value = "multifd,xbzrle,rackferry")]
@@ -56,9 +61,9 @@ pub struct Options {
     /// Cancel a precopy so long after its first pass.
     #[arg(long, value_name = "SECONDS", default_value_t = 90)]
     give_up: u64,
-    /// Stock QEMU's downtime limit. Its forecast ignores compression, so a higher limit may still
-    /// give 300 ms.
-    #[arg(long, value_name = "MS", default_value_t = 300)]
+    /// What stock QEMU's last pages may take at first, compressed. Its device state and its queues
+    /// need the rest of the 300 ms.
+    #[arg(long, value_name = "MS", default_value_t = 60)]
     stock_limit: u32,
     /// Print passes, and the daemons' logs.
     #[arg(long)]
@@ -77,13 +82,22 @@ pub fn run(options: &Options) -> Result<Vec<Figures>> {
     options.beside.iter().try_for_each(|guest| hosts.restore(lab.host("b", 2), guest))?;
     let mut methods = options.only.repeat(options.rounds);
     methods.sort_by_key(|method| method.stock().is_none());
-    let (mut site, mut all) = (None, Vec::new());
+    let (mut site, mut all) = (None, Vec::<Figures>::new());
     for method in methods {
         if site.is_none() && method.stock().is_none() {
             site = Some(start_site(&lab, options)?);
         }
-        let pace = Pace::per_second(options.rate.into());
-        let figures = Trial { options, hosts: &hosts, site: site.as_ref(), method, pace }.search();
+        // A later round searches near the result of the last one.
+        let last = all.iter().rfind(|it| it.method == method);
+        let full = f64::from(options.rate);
+        let near = last.filter(|it| it.lowered).map(|it| it.rate.max(LOWEST) / (LOWER * LOWER));
+        let first_rate = near.unwrap_or(full).min(full);
+        let pages_ms = method.stock().and(Some(options.stock_limit));
+        let pages_ms = last.map_or(pages_ms, |it| it.pages_ms);
+        let (hosts, pace) = (&hosts, Pace::per_second(first_rate));
+        let figures =
+            Trial { options, hosts, site: site.as_ref(), method, pace, first_rate, pages_ms }
+                .search();
         site.iter().filter(|_| options.verbose || figures.is_err()).for_each(Site::show_logs);
         all.push(figures?);
     }
@@ -113,25 +127,35 @@ struct Trial<'a> {
     site: Option<&'a Site<'a>>,
     method: Method,
     pace: Pace,
+    first_rate: f64,
+    /// For stock methods; see [`Limit`].
+    pages_ms: Option<u32>,
 }
 
 impl Trial<'_> {
-    /// Unlike QEMU, Rackferry gives up by itself. Its search then continues with a new migration.
-    fn search(&self) -> Result<Figures> {
-        loop {
-            let offered = self.pace.offered();
-            let figures = self.measure()?;
-            eprintln!("bench: {figures}");
-            self.hosts.remove(&self.options.guest)?;
-            let Some(site) = self.site else { return Ok(figures) };
-            wait_forgotten(site, self.options.beside.len())?;
-            let next = figures.rate.min(offered * LOWER);
+    /// Repeats a migration that does not count: stock QEMU's with a lower limit, and Rackferry's
+    /// with a lower load.
+    fn search(mut self) -> Result<Figures> {
+        for _ in 1..ATTEMPTS {
+            let figures = self.attempt()?;
             let is_late = figures.seconds >= self.options.give_up as f64;
-            if figures.downtime_ms.is_some() || is_late || next < LOWEST {
+            if figures.counts() || is_late || !self.method.spares_guest() {
                 return Ok(figures);
             }
-            self.pace.offer(next);
+            match &mut self.pages_ms {
+                Some(ms) => *ms = ms.div_ceil(3),
+                None => self.pace.offer(LOWEST.max(figures.rate * LOWER)),
+            }
         }
+        self.attempt()
+    }
+
+    fn attempt(&self) -> Result<Figures> {
+        let figures = self.measure()?;
+        eprintln!("bench: {figures}");
+        self.hosts.remove(&self.options.guest)?;
+        self.site.iter().try_for_each(|site| wait_forgotten(site, self.options.beside.len()))?;
+        Ok(figures)
     }
 
     fn measure(&self) -> Result<Figures> {
@@ -142,7 +166,7 @@ impl Trial<'_> {
         if let Some(site) = self.site {
             site.wait_listed(&[guest.name])?;
         } else {
-            let limit = json!({ "downtime-limit": self.options.stock_limit });
+            let limit = json!({ "downtime-limit": self.pages_ms });
             qmp.execute("migrate-set-parameters", limit)?;
         }
         if self.method == Method::PacedPostcopy {
@@ -153,8 +177,10 @@ impl Trial<'_> {
         let (left_bytes, start, before, waited, has_moved) = thread::scope(|scope| -> Result<_> {
             let migration = scope.spawn(|| self.migrate());
             let is_over = || migration.is_finished();
-            let mut looks =
-                passes::looks(qmp, is_over).enumerate().inspect(|it| self.show(it)).map(|it| it.1);
+            let mut looks = passes::looks(qmp, self.pages_ms.map(Limit::new), is_over)
+                .enumerate()
+                .inspect(|it| self.show(it))
+                .map(|it| it.1);
             let left_bytes = passes::first(&mut looks, &lab.core(), self.options.core)?;
             let (start, before) = (Instant::now(), lab.core().bytes()?);
             let waited = if self.method.is_postcopy() && !is_over() {
@@ -174,7 +200,8 @@ impl Trial<'_> {
         Ok(Figures {
             method: self.method,
             rate: self.pace.achieved(STEP, stop.unwrap_or(end)),
-            lowered: self.pace.offered() < f64::from(self.options.rate),
+            lowered: self.pace.offered() < self.first_rate,
+            pages_ms: self.pages_ms,
             left_bytes,
             seconds,
             core_bytes,
@@ -188,9 +215,10 @@ impl Trial<'_> {
         if self.options.verbose && number.is_multiple_of(25) {
             let rate = self.pace.achieved(Duration::from_secs(1), SystemTime::now());
             eprintln!(
-                "bench: pass {}, {} left, {rate:.0}/s",
+                "bench: pass {}, {} left, {} pages sent, {rate:.0}/s",
                 look.pass,
-                bytes(look.remaining_bytes)
+                bytes(look.remaining_bytes),
+                look.sent_pages
             );
         }
     }

@@ -4,8 +4,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::limit::Limit;
 use crate::lab::qmp::Qmp;
 use crate::lab::rate::Rate;
 use crate::lab::shape::Core;
@@ -20,22 +21,45 @@ const FIRST_JUDGED: u64 = 4;
 const BETTER: f64 = 0.9;
 
 /// A look at QEMU during precopy.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub struct Look {
     pub pass: u64,
     pub remaining_bytes: u64,
+    /// Without pages of zeros.
+    pub sent_pages: u64,
+    pub sent_bytes: u64,
+}
+
+impl Look {
+    fn of(answer: &Value) -> Option<Self> {
+        let figure = |name: &str| answer["ram"][name].as_u64();
+        Some(Self {
+            pass: figure("dirty-sync-count").filter(|_| answer["status"] == "active")?,
+            remaining_bytes: figure("remaining")?,
+            sent_pages: figure("normal")? + answer["xbzrle-cache"]["pages"].as_u64().unwrap_or(0),
+            sent_bytes: figure("transferred")?,
+        })
+    }
 }
 
 /// Ends with the migration, or with the source QEMU.
-pub fn looks(mut qmp: Qmp, is_over: impl Fn() -> bool) -> impl Iterator<Item = Look> {
-    let answers = std::iter::from_fn(move || {
+pub fn looks(
+    mut qmp: Qmp,
+    mut limit: Option<Limit>,
+    is_over: impl Fn() -> bool,
+) -> impl Iterator<Item = Look> {
+    let looks = std::iter::from_fn(move || {
         thread::sleep(EVERY);
-        qmp.execute("query-migrate", json!({})).ok().filter(|_| !is_over())
+        let look = Look::of(&qmp.execute("query-migrate", json!({})).ok().filter(|_| !is_over())?);
+        if let Some(ms) = look.and_then(|look| limit.as_mut()?.look(look, Instant::now()))
+            && let Err(error) =
+                qmp.execute("migrate-set-parameters", json!({ "downtime-limit": ms }))
+        {
+            eprintln!("bench: the downtime limit was not set: {error:#}");
+        }
+        Some(look)
     });
-    answers.filter(|answer| answer["status"] == "active").filter_map(|answer| {
-        let figure = |name: &str| answer["ram"][name].as_u64();
-        Some(Look { pass: figure("dirty-sync-count")?, remaining_bytes: figure("remaining")? })
-    })
+    looks.flatten()
 }
 
 /// Slows the link during the first pass, so that the rest before its tail would always take a second:
@@ -96,7 +120,11 @@ mod tests {
         let looks =
             [(0, 2, 900), (9, 2, 1), (10, 4, 500), (15, 5, 490), (16, 6, 490), (18, 7, 490)];
         let stalls = looks.map(|(at, pass, remaining_bytes)| {
-            progress.has_stalled(Look { pass, remaining_bytes }, start + second * at, second * 3)
+            progress.has_stalled(
+                Look { pass, remaining_bytes, ..Look::default() },
+                start + second * at,
+                second * 3,
+            )
         });
         assert_eq!(stalls, [false, false, false, true, false, true]);
     }
