@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::source::unix_uri;
-use super::{MigrationStatus, Qmp, QmpError, RunState};
+use super::{Qmp, QmpError, RunState};
 
 impl Qmp {
     /// Sets capabilities for an incoming migration. Cancel safe: may be repeated.
@@ -38,10 +38,16 @@ impl Qmp {
     /// Waits until everything is loaded and the VM is stopped, ready for [`Qmp::cont`]. Gives the
     /// run state: `paused` if the source was running, or was paused by command. Cancel safe.
     pub async fn wait_loaded(&self, limit: Duration) -> Result<RunState, QmpError> {
-        let started = tokio::time::Instant::now();
-        self.wait_migration(limit, |status| *status == MigrationStatus::Completed).await?;
-        let rest = limit.saturating_sub(started.elapsed());
-        self.wait_run_state(rest, |state| *state != RunState::InMigrate).await
+        self.wait_until("end of the load", limit, |qmp| async move {
+            // Only a complete load ends this state, so a paused VM waits for one command.
+            match qmp.run_state().await? {
+                RunState::InMigrate => {
+                    qmp.migration_status().await?.failure().map_or(Ok(None), Err)
+                }
+                state => Ok(Some(state)),
+            }
+        })
+        .await
     }
 
     /// Tells the network where the VM now is; to be called after [`Qmp::cont`], since what QEMU

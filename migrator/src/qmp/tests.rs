@@ -177,7 +177,7 @@ async fn loss_is_told_to_everybody() {
     let mut events = qmp.events();
     let waiting = qmp.wait_loaded(Duration::from_secs(60));
     let (waited, ()) = tokio::join!(waiting, async {
-        monitor.expect("query-migrate").await;
+        monitor.expect("query-status").await;
         drop(monitor);
     });
     assert!(matches!(waited, Err(QmpError::Closed { .. })), "{waited:?}");

@@ -1,7 +1,6 @@
 //! Deltas that wait for the contents they are based on.
 
-use std::collections::HashMap;
-
+use hashbrown::HashMap;
 use rackferry_dedup_index::{Digest, PAGE_SIZE, xor};
 use rackferry_migrator_protocol::session::outstanding::ReferenceId;
 

@@ -5,15 +5,19 @@ use std::collections::HashMap;
 use rackferry_dedup_index::{Digest, DigestBuildHasher};
 use rackferry_migrator_protocol::frame::Holder;
 use rackferry_migrator_protocol::session::outstanding::{PageId, ReferenceId};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::limits::{FETCH_TIMEOUT, PENDING_RETRY, PENDING_TIMEOUT};
+
+/// Seldom more than one.
+type Waiters = SmallVec<[(PageId, ReferenceId); 1]>;
 
 /// A content that is not here yet.
 #[derive(Debug)]
 struct Entry {
     holder: Holder,
-    waiters: Vec<(PageId, ReferenceId)>,
+    waiters: Waiters,
     since: Instant,
     state: State,
     /// The holder has said that it will have it.
@@ -51,13 +55,19 @@ pub struct Wanted {
 
 impl Wanted {
     /// A page waits for `digest`.
-    pub fn add(&mut self, digest: Digest, holder: Holder, page: PageId, reference: ReferenceId) {
-        let now = Instant::now();
+    pub fn add(
+        &mut self,
+        digest: Digest,
+        holder: Holder,
+        page: PageId,
+        reference: ReferenceId,
+        now: Instant,
+    ) {
         let entry = self.entries.entry(digest).or_insert_with(|| {
             self.due.push(digest);
             Entry {
                 holder,
-                waiters: Vec::with_capacity(1),
+                waiters: Waiters::new(),
                 since: now,
                 state: State::Due(now),
                 expected: false,
@@ -73,20 +83,20 @@ impl Wanted {
     }
 
     /// The content is here (or its pages were supplied): takes the pages that wait for it.
-    pub fn take(&mut self, digest: &Digest) -> Vec<(PageId, ReferenceId)> {
+    pub fn take(&mut self, digest: &Digest) -> Waiters {
         self.entries.remove(digest).map(|e| e.waiters).unwrap_or_default()
     }
 
     /// The holder is expecting it: look again soon. True if that has gone on for too long.
-    pub fn pending(&mut self, digest: &Digest) -> bool {
+    pub fn pending(&mut self, digest: &Digest, now: Instant) -> bool {
         let Some(entry) = self.entries.get_mut(digest) else { return false };
-        if entry.since.elapsed() > PENDING_TIMEOUT {
+        if now - entry.since > PENDING_TIMEOUT {
             return true;
         }
         entry.expected = true;
         // The longer it has taken, the less often it is looked for.
-        let pause = PENDING_RETRY.max(entry.since.elapsed() / 4);
-        entry.state = State::Due(Instant::now() + pause);
+        let pause = PENDING_RETRY.max((now - entry.since) / 4);
+        entry.state = State::Due(now + pause);
         self.due.push(*digest);
         false
     }

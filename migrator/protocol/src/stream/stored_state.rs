@@ -2,8 +2,6 @@
 
 /// Begins the section of that: its name with its length, instance 0, version 1.
 const HEAD: &[u8; 20] = b"\x0bglobalstate\0\0\0\0\0\0\0\x01";
-/// Bytes of the name and its length.
-const NAME: usize = 12;
 /// The text's length.
 const SIZE: usize = 4;
 /// The text, with zeros behind it.
@@ -37,14 +35,7 @@ impl StoredState {
 
 /// All complete sections in `bytes`.
 fn sections(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    // Devices may have much to say, and the VM is stopped: one byte in as many as the name has is
-    // looked at first.
-    let looked_at = (NAME - 1..bytes.len()).step_by(NAME);
-    let near = looked_at.filter(|at| HEAD[..NAME].contains(&bytes[*at]));
-    let begins = near.flat_map(|at| at + 1 - NAME..=at);
-    begins
-        .filter_map(|begin| bytes.get(begin..begin + SECTION))
-        .filter(|section| section.starts_with(HEAD))
+    memchr::memmem::find_iter(bytes, HEAD).filter_map(|begin| bytes.get(begin..begin + SECTION))
 }
 
 fn text(section: &[u8]) -> String {

@@ -4,11 +4,11 @@ mod resolve;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hashbrown::HashMap;
 use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, xor};
 use rackferry_migrator_protocol::frame::{
     BatchView, FrameError, FromSource, Holder, Kind, Lost, RunKind,
@@ -26,9 +26,6 @@ use super::unpack::Contents;
 use super::wanted::Wanted;
 use crate::rack::{Rack, StoreReader};
 use crate::stats::{Counters, CpuMoment, add, lap};
-
-/// Bytes for QEMU that are collected before they are written.
-const WRITE_BYTES: usize = 256 << 10;
 
 /// A QEMU that does not read for so long hangs.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
@@ -172,10 +169,7 @@ impl Applier {
             _ => match FromSource::decode(kind, payload)? {
                 frame if self.placer.pieces.is_some() => return Ok(Some(frame)),
                 FromSource::Interval(interval) => self.interval = interval,
-                FromSource::Stream { boundary, bytes } => {
-                    self.placer.forward(&bytes, boundary);
-                    self.flush().await?;
-                }
+                FromSource::Stream { boundary, bytes } => self.placer.forward(&bytes, boundary),
                 FromSource::RamStart(head) => {
                     self.all_resolved()?;
                     self.is_seeded = self.next_seq > 0;
@@ -194,9 +188,8 @@ impl Applier {
                 other => return Ok(Some(other)),
             },
         }
-        if self.placer.out.len() >= WRITE_BYTES {
-            self.flush().await?;
-        }
+        // Records that were kept back would be loaded during the pause.
+        self.flush().await?;
         Ok(None)
     }
 
@@ -399,13 +392,11 @@ impl Applier {
 
     /// Contents that were placed can be referred to from now on.
     fn note_contents(&mut self) {
-        let start = CpuMoment::now();
-        for (memory, entries) in &mut self.entries {
-            if !entries.is_empty() {
-                self.rack.store.insert(*memory, self.domain, entries);
-                entries.clear();
-            }
+        for (memory, entries) in self.entries.iter_mut().filter(|(_, it)| !it.is_empty()) {
+            let start = CpuMoment::now();
+            self.rack.store.insert(*memory, self.domain, entries);
+            entries.clear();
+            lap(&self.counters.note_ns, start);
         }
-        lap(&self.counters.note_ns, start);
     }
 }

@@ -7,8 +7,9 @@ use rackferry_migrator_protocol::frame::{
     FETCH_ABSENT, FETCH_PRESENT, Holder, Lost, MAX_FETCH_DIGESTS, SupplyView,
 };
 use rackferry_migrator_protocol::session::outstanding::{PageId, ReferenceId};
+use tokio::time::Instant;
 
-use super::{Applier, ReceiveError, Reference, WRITE_BYTES};
+use super::{Applier, ReceiveError, Reference};
 use crate::compress::decompress;
 use crate::rack::{Fetched, Found, StoreReader};
 use crate::receiver::fetch::Fetches;
@@ -121,13 +122,14 @@ impl Applier {
         self.place_found(references, reader.found(), reader.pages())?;
         // Another pipeline may yet bring a content; a full map would never show that.
         let may_follow = self.interval > 0 && self.rack.store.refused() == self.refused;
+        let now = Instant::now();
         for ((page, reference, digest, holder), state) in references.iter().zip(reader.states()) {
             if *state == Found::Here {
                 self.settle(*page, *reference);
                 continue;
             }
             let waited_for = self.wanted.holder(digest).is_some();
-            self.wanted.add(*digest, *holder, *page, *reference);
+            self.wanted.add(*digest, *holder, *page, *reference, now);
             self.open.insert(*reference, (*digest, self.interval));
             // What this session brought itself has come before its references, as content or as a
             // reference that waits still: else it is gone.
@@ -326,6 +328,7 @@ impl Applier {
         add(&self.counters.fetched_bytes, arrived.len() * PAGE_SIZE);
         self.settle_all(&arrived)?;
         let mut gone = Vec::new();
+        let now = Instant::now();
         for (digest, state) in fetched.wanted.iter().zip(&fetched.states) {
             match *state {
                 FETCH_PRESENT => {}
@@ -334,7 +337,7 @@ impl Applier {
                     self.ask_source(*digest);
                 }
                 _ => {
-                    if self.wanted.pending(digest) {
+                    if self.wanted.pending(digest, now) {
                         self.ask_source(*digest);
                     }
                 }
@@ -343,10 +346,7 @@ impl Applier {
         self.rack.gone(&gone);
         lap(&self.counters.place_ns, start);
         self.note_contents();
-        if self.placer.out.len() >= WRITE_BYTES {
-            self.flush().await?;
-        }
-        Ok(())
+        self.flush().await
     }
 
     fn ask_source(&mut self, digest: Digest) {
@@ -364,6 +364,7 @@ impl Applier {
             let here: Vec<_> =
                 due.iter().filter(|d| d.2 == Look::Here).map(|d| (d.0, d.1)).collect();
             self.look_here(&here)?;
+            self.flush().await?;
             let mut by_host: HashMap<u32, Vec<(Digest, u64)>> = HashMap::new();
             for (digest, holder, look) in due {
                 match look {
@@ -396,12 +397,15 @@ impl Applier {
         add(&self.counters.local_bytes, reader.pages().len() * PAGE_SIZE);
         let found = reader.found().iter().map(|at| digests[*at]);
         self.settle_all(&Vec::from_iter(found.zip(reader.pages())))?;
+        let now = Instant::now();
         for ((digest, holder), state) in due.iter().zip(reader.states()) {
             let lost = match state {
                 Found::Here => false,
-                Found::Coming => self.wanted.pending(digest),
+                Found::Coming => self.wanted.pending(digest, now),
                 Found::Gone => true,
-                Found::Unknown => !self.rack.expects(holder.session) || self.wanted.pending(digest),
+                Found::Unknown => {
+                    !self.rack.expects(holder.session) || self.wanted.pending(digest, now)
+                }
             };
             if lost {
                 self.ask_source(*digest);
