@@ -81,7 +81,7 @@ const READ_AHEAD: usize = 128 << 10;
 /// link.
 pub(crate) const UNSENT_MAX: u32 = 32 << 10;
 
-/// Bytes that TLS encrypts for one system call of a manager's connection.
+/// Bytes that TLS encrypts for one system call of a manager's connection, or of an answer to a fetch.
 const WRITTEN_AT_ONCE: usize = 256 << 10;
 
 /// How long a peer may take to greet.
@@ -302,6 +302,9 @@ async fn answer(
     let (mut stream, peer) = tls.accept(stream, Purpose::Pages).await?;
     if peer.role != Who::Agent {
         return Err(ConnError::Stranger(peer));
+    }
+    if let Secured::Server(server) = &mut stream {
+        server.get_mut().1.set_buffer_limit(Some(WRITTEN_AT_ONCE));
     }
     stream.get_mut().0.hold(ticket.known(&peer)?);
     Ok((Peer::Known(peer), secured(stream)))

@@ -12,7 +12,10 @@ pub const STREAMING: usize = 16 << 10;
 /// How long a batch may then wait to become a full one.
 pub const GATHER: Duration = Duration::from_millis(4);
 
-/// After so many zero pages in a row (8 MiB), a channel's batches always wait that long.
+/// The same in the first pass: on busy CPUs, QEMU needs several turns to fill a batch.
+pub const GATHER_FIRST: Duration = Duration::from_millis(20);
+
+/// After so many zero pages in a row (8 MiB), a channel's batches always wait for [`GATHER`].
 pub const EMPTY_MEMORY: usize = 2048;
 
 /// Buffers of a source session: what may be unresolved at the target. 32 MiB, so that 16 sessions

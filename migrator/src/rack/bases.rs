@@ -1,8 +1,9 @@
 //! Contents sent by VMs of this host, as bases for similar pages of other VMs.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use hashbrown::HashMap;
 use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::{Digest, Features, PAGE_SIZE, Place, SimilarPages};
 use rackferry_migrator_protocol::frame::Holder;

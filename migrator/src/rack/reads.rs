@@ -85,7 +85,7 @@ impl Rack {
             states: vec![FETCH_ABSENT; digests.len()],
             pages: Vec::new(),
         };
-        let Some(payload) = self.fetch(host, wanted).await else { return nothing() };
+        let Some(mut payload) = self.fetch(host, wanted).await else { return nothing() };
         let Ok(view) = FetchReplyView::decode(&payload) else { return nothing() };
         if view.states.len() != digests.len() {
             return nothing();
@@ -100,16 +100,19 @@ impl Rack {
             sent.get(at).is_some_and(|(_, wanted)| **wanted == it)
         });
         let mut states = view.states.to_vec();
-        let mut matching = Vec::with_capacity(view.pages.len());
+        let starts = (payload.len() - view.pages.len()..).step_by(PAGE_SIZE);
+        let mut matching = 0;
         let present = states.iter_mut().zip(&digests).filter(|(s, _)| **s == FETCH_PRESENT);
-        for (((state, wanted), page), actual) in present.zip(pages).zip(&actual) {
+        for (((state, wanted), start), actual) in present.zip(starts).zip(&actual) {
             if wanted == actual {
-                matching.extend_from_slice(page);
+                payload.copy_within(start..start + PAGE_SIZE, matching);
+                matching += PAGE_SIZE;
             } else {
                 add(&counters.verify_failures, 1);
                 *state = FETCH_ABSENT;
             }
         }
-        Fetched { wanted: digests, states, pages: matching }
+        payload.truncate(matching);
+        Fetched { wanted: digests, states, pages: payload }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rackferry_dedup_index::Digest;
 use rackferry_migrator_protocol::frame::{Ask, FromSource, Holder, Present};
-use rackferry_migrator_protocol::session::asking::{Asking, SAMPLE};
+use rackferry_migrator_protocol::session::asking::Asking;
 use tokio::sync::{mpsc, oneshot};
 
 use super::emit::Order;
@@ -87,15 +87,12 @@ impl Questions {
         let question = self.with(|open| {
             // For blocks, the question is also the claim.
             let pays = is_disk || open.asking.pays();
-            let step = if pays { 1 } else { SAMPLE };
-            let positions: Vec<u32> =
-                (0..digests.len()).filter(own).step_by(step).map(|i| i as u32).collect();
-            if positions.is_empty() {
+            let own = Vec::from_iter((0..digests.len()).filter(own));
+            let count = if is_disk { own.len() } else { open.asking.ask(own.len()) };
+            if count == 0 {
                 return None;
             }
-            if !is_disk {
-                open.asking.asked(positions.len());
-            }
+            let positions = Vec::from_iter((0..count).map(|n| own[n * own.len() / count] as u32));
             open.number = open.number.wrapping_add(1);
             let asked = positions.iter().map(|i| digests[*i as usize]).collect();
             let ask = Ask { number: open.number, digests: asked };

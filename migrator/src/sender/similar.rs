@@ -15,7 +15,7 @@ use tracing::warn;
 use super::pump::PageBuf;
 use super::versions::Versions;
 use crate::limits::{COPIED_BASES, MEMORIES_LINGER};
-use crate::memory::{GuestMemory, MemoryError};
+use crate::memory::{GuestMemory, MemoryError, MemoryFile};
 use crate::rack::{Base, Candidate, Rack};
 
 /// A VM whose pages are found by those that follow it. Dropped before it has moved, it takes them
@@ -30,7 +30,7 @@ pub struct Departing {
 }
 
 /// With the number of pages that it has.
-type Copies = (Arc<GuestMemory>, Arc<AtomicU32>);
+type Copies = (Arc<MemoryFile>, Arc<AtomicU32>);
 
 impl Departing {
     /// The VM of this memory goes to `holder`.
@@ -49,8 +49,8 @@ impl Departing {
     /// The same for a VM whose memory ends with its QEMU.
     pub fn copied(rack: Arc<Rack>, holder: Holder) -> Result<Self, MemoryError> {
         let bytes = u64::from(COPIED_BASES) * PAGE_SIZE as u64;
-        let copies = Arc::new(GuestMemory::create("rackferry.bases", bytes, None)?);
-        let vm = rack.bases.begin(copies.clone(), holder);
+        let copies = Arc::new(MemoryFile::create("rackferry.bases", bytes, None)?);
+        let vm = rack.bases.begin(GuestMemory::File(copies.clone()).into(), holder);
         Ok(Self { rack, vm, copies: Some((copies, Arc::default())), has_moved: false })
     }
 
@@ -163,14 +163,13 @@ impl Similar {
 
     /// Copies pages that are sent, if the VM needs that, and gives them the numbers of their
     /// copies. Those that find no room are taken out: they serve as no base.
-    fn copy(&mut self, sent: &mut Vec<(u32, Digest, &[u8; PAGE_SIZE])>) {
+    fn copy(&self, sent: &mut Vec<(u32, Digest, &[u8; PAGE_SIZE])>) {
         let Some((copies, used)) = &self.copies else { return };
         let more = |used: u32| Some(COPIED_BASES.min(used + sent.len() as u32));
         let first = used.fetch_update(Relaxed, Relaxed, more).unwrap_or(COPIED_BASES);
         sent.truncate((COPIED_BASES - first) as usize);
-        self.contents.clear();
-        self.contents.extend(sent.iter().map(|(_, _, content)| **content));
-        if let Err(error) = copies.write_pages(first.into(), &self.contents) {
+        let pages = Vec::from_iter(sent.iter().map(|(_, _, content)| *content));
+        if let Err(error) = copies.write_gathered(first.into(), &pages) {
             warn!(%error, "no more pages of a VM are kept for comparison with the next ones");
             used.store(COPIED_BASES, Relaxed);
             return sent.clear();

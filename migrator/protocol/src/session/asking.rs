@@ -6,7 +6,10 @@
 //! answers, which only say whether to ask about every page again.
 
 /// One page in so many is asked about while asking does not pay.
-pub const SAMPLE: usize = 16;
+const SAMPLE: usize = 16;
+
+/// Pages between two samples. Each costs messages to all hosts of the target rack, however small.
+const SAMPLE_EVERY: usize = 512;
 
 /// Pages asked about for nothing before a session goes over to samples: four batches.
 const START: i64 = 1024;
@@ -23,11 +26,13 @@ const CREDIT_MAX: i64 = 4096;
 #[derive(Debug)]
 pub struct Asking {
     credit: i64,
+    /// Pages since the last question.
+    unasked: usize,
 }
 
 impl Default for Asking {
     fn default() -> Self {
-        Self { credit: START }
+        Self { credit: START, unasked: 0 }
     }
 }
 
@@ -37,11 +42,17 @@ impl Asking {
         self.credit > 0
     }
 
-    /// So many pages are asked about.
-    pub fn asked(&mut self, pages: usize) {
+    /// How many pages of a batch are asked about.
+    pub fn ask(&mut self, pages: usize) -> usize {
         if self.pays() {
             self.credit -= pages as i64;
+            return pages;
         }
+        self.unasked += pages;
+        if self.unasked < SAMPLE_EVERY {
+            return 0;
+        }
+        pages.min(std::mem::take(&mut self.unasked) / SAMPLE)
     }
 
     /// So many contents that were said to be in the target rack are not: what was found is stale.
@@ -66,10 +77,11 @@ mod tests {
         let mut asking = Asking::default();
         let mut batches = 0;
         while asking.pays() {
-            asking.asked(256);
+            assert_eq!(asking.ask(256), 256);
             batches += 1;
         }
         assert_eq!(batches, 4);
+        assert_eq!([256, 256, 250, 250, 20].map(|pages| asking.ask(pages)), [0, 32, 0, 0, 20]);
         asking.found(1);
         assert!(asking.pays(), "one page of a sample that is there begins it anew");
         asking.found(256);
@@ -88,9 +100,8 @@ mod tests {
             let (mut beyond_samples, mut found) = (0, 0);
             for (pages, there) in batches {
                 let there = there.min(pages);
-                let asked = if asking.pays() { beyond_samples += pages; pages } else { pages.div_ceil(SAMPLE) };
-                asking.asked(asked);
-                let there = there.min(asked);
+                beyond_samples += if asking.pays() { pages } else { 0 };
+                let there = there.min(asking.ask(pages));
                 asking.found(there);
                 found += there;
                 prop_assert!(beyond_samples as i64 <= START + 256 + found as i64 * WORTH);

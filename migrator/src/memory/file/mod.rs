@@ -207,6 +207,20 @@ impl MemoryFile {
         self.in_chunks(offset, bytes.len(), |at, range| self.write_at(at, &bytes[range]))
     }
 
+    /// The same for pages that lie apart, with one system call. Not for huge pages.
+    pub fn write_gathered(
+        &self,
+        first: u64,
+        pages: &[&[u8; PAGE_BYTES]],
+    ) -> Result<(), MemoryError> {
+        let offset = self.check(first, pages.len() * PAGE_BYTES)?;
+        (first..).take(pages.len()).for_each(|page| self.mark(page));
+        let parts = Vec::from_iter(pages.iter().map(|page| io::IoSlice::new(*page)));
+        let written = rustix::io::pwritev(self.file(), &parts, offset).map_err(inaccessible)?;
+        let mut rest = (first..).zip(pages).skip(written / PAGE_BYTES);
+        rest.try_for_each(|(page, content)| self.write_page(page, content))
+    }
+
     /// Makes a page zero; free of cost if it is known to be.
     pub fn zero_page(&self, page: u64) -> Result<(), MemoryError> {
         const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];

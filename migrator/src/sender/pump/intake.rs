@@ -15,7 +15,7 @@ use tokio_util::io::poll_read_buf;
 
 use super::buf::{BufPool, PageBuf};
 use super::{Claiming, Parsed};
-use crate::limits::{GATHER, STREAMING};
+use crate::limits::{GATHER, GATHER_FIRST, STREAMING};
 use crate::reading::Reading;
 use crate::sender::flow::Flow;
 use crate::sender::recorder::Recording;
@@ -58,7 +58,8 @@ impl Intake {
         end: usize,
         before: usize,
     ) -> io::Result<()> {
-        let deadline = Instant::now() + GATHER;
+        let deadline =
+            Instant::now() + if self.flow.is_first_pass() { GATHER_FIRST } else { GATHER };
         let reading = self.reading.clone();
         let stopped = reading.straight();
         tokio::pin!(stopped);
