@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use rackferry_test_support::Wait;
 
 use super::clients::Client;
 use super::{Guest, MEMORY_MIB, Role};
@@ -134,6 +135,35 @@ impl<'a> Hosts<'a> {
             images.iter().try_for_each(|image| self.lab.wait_indexed(host, &text(image)))?;
         }
         Ok(site)
+    }
+
+    /// Has the target rack hash the guests' backing files now, instead of when the first guest has
+    /// arrived. Agents hash no file on shared storage, but the lab's is a local file system.
+    pub fn hash_backing_files(&self, guests: &[Guest]) -> Result<()> {
+        let saved = guests.iter().flat_map(|it| DISKS.map(|(_, disk)| it.folder().join(disk)));
+        let disks = String::from_iter(saved.zip('a'..).map(|(path, letter)| {
+            format!(
+                "<disk type='file'><driver type='qcow2'/><source file='{}'/><target dev='vd{letter}'/><readonly/></disk>",
+                path.display()
+            )
+        }));
+        let hash = |host: &Host| {
+            let (libvirt, name) = (self.libvirts.of(host)?, format!("reader-{}", host.number));
+            let xml = format!(
+                "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'><name>{name}</name>
+                 <memory unit='MiB'>16</memory><os><type machine='{MACHINE}'>hvm</type></os>
+                 <devices><emulator>{}</emulator>{disks}</devices>
+                 <qemu:commandline><qemu:env name='{MARK}' value='{}'/></qemu:commandline></domain>",
+                libvirt::QEMU.binary().display(),
+                self.lab.prefix()
+            );
+            libvirt.start_xml(&name, &xml)?;
+            let (agent, line) = (format!("agent-{}", host.name()), "its definition is saved");
+            Wait::within(BOOT_WAIT)
+                .try_until(line, || Ok(self.lab.printed(&agent).contains(line)))?;
+            ["undefine", "destroy"].iter().try_for_each(|it| libvirt.virsh(&[it, &name]).map(drop))
+        };
+        self.lab.rack("b").try_for_each(hash)
     }
 
     /// The images that the target rack has indexed.

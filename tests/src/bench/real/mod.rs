@@ -71,7 +71,14 @@ pub fn run(case: &Case, disks: Disks, method: Method) -> Result<Figures> {
     let running = Running::start(&hosts, case)?;
     let assessment = running.assess()?;
     let figures = match method {
-        Method::Rackferry => running.evacuate(&hosts.site(&case.guests)?),
+        Method::Rackferry => {
+            let site = hosts.site(&case.guests)?;
+            if disks == Disks::Shared {
+                hosts.hash_backing_files(&case.guests)?;
+                wait_forgotten(&site, case.guests.len())?;
+            }
+            running.evacuate(&site)
+        }
         Method::Multifd => running.virsh(method, Virsh::ZstdTls),
         Method::Parallel => running.virsh(method, Virsh::Plain),
     };
