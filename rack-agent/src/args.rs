@@ -52,6 +52,9 @@ pub enum Command {
         #[arg(long)]
         one_dedup_domain: bool,
     },
+    /// Started by the agent: guard QEMU's monitor against restarts of libvirt.
+    #[command(hide = true)]
+    KeepMonitor { folder: PathBuf, status: PathBuf },
     /// Completions and man pages.
     #[command(flatten)]
     Manual(Manual),

@@ -40,3 +40,5 @@ pub mod rack;
 mod recovery;
 pub mod spec;
 pub mod vm;
+
+pub use libvirt::keep_monitor;

@@ -18,7 +18,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rackferry_agent::config::Config;
 use rackferry_agent::daemon::control::enrol;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::{assess, daemon};
+use rackferry_agent::{assess, daemon, keep_monitor};
 use rackferry_text::{print, settings};
 
 /// Threads of the runtime on a small host: sessions compress and hash on them, and sockets must be
@@ -35,10 +35,12 @@ fn main() -> ExitCode {
         .with_writer(std::io::stderr)
         .init();
     let workers = available_parallelism().map_or(WORKERS_MIN, |cores| cores.get().max(WORKERS_MIN));
+    let args = rackferry_text::manual::or_exit(Args::try_parse());
+    let workers =
+        if matches!(args.command, Some(Command::KeepMonitor { .. })) { 1 } else { workers };
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build();
     let result = runtime.map_err(Into::into).and_then(|runtime| {
-        let args = rackferry_text::manual::or_exit(Args::try_parse());
         let config = || {
             Config::load(&args.config)
                 .map_err(|error| anyhow::Error::msg(settings::explain(&error)))
@@ -63,6 +65,9 @@ fn main() -> ExitCode {
                 runtime.shutdown_background();
                 let text = serde_json::to_string_pretty(&sample?)?;
                 writeln!(std::io::stdout(), "{text}").context("cannot write the sample")
+            }
+            Some(Command::KeepMonitor { folder, status }) => {
+                runtime.block_on(keep_monitor(folder, status))
             }
             Some(Command::Manual(manual)) => Ok(manual.show(Args::command(), "")?),
         }

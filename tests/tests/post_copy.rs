@@ -58,6 +58,14 @@ fn an_upgrade_does_not_resume_the_source() {
 }
 
 #[test]
+#[ignore = "restarts libvirt eight times"]
+fn no_daemon_of_libvirt_gets_the_answer_to_an_earlier_one() {
+    if libvirt::is_here("post-copy") {
+        survives(&[(Fault::OwedAnswer, Step::Running)], Some(Release::default()));
+    }
+}
+
+#[test]
 #[ignore = "cuts the link twice for 70 s"]
 fn a_long_cut_only_pauses() {
     kinds().for_each(|libvirt| survives(&[(Fault::Cut, Step::Resuming)], libvirt));

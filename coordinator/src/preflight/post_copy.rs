@@ -23,7 +23,7 @@ pub fn obstacle(report: &CheckReport) -> Option<Finding> {
 
 pub fn of_source(report: &CheckReport) -> Finding {
     let risk = "if post-copy begins, the death of either QEMU or host loses the VM until all \
-                its pages have arrived; restarting the target's libvirt then may kill a domain";
+                its pages have arrived";
     let fix = "accept that, or use --post-copy=false";
     obstacle(report).unwrap_or_else(|| warning(FindingCode::VmState, risk, fix))
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, is_zero};
 use rackferry_migrator_protocol::frame::{HEADER_LEN, Hello, Postcopy, Role, Want};
@@ -48,6 +49,13 @@ pub(crate) struct Loan {
     pub blocks: Vec<Range<u64>>,
 }
 
+/// Of a guest that somebody may resume by hand. Its changed pages would corrupt the target.
+#[async_trait]
+pub trait Standstill: std::fmt::Debug + Send + Sync {
+    /// True only if the guest has not run until this call.
+    async fn holds(&self) -> bool;
+}
+
 /// Dropping it stops its tasks, and changes nothing else.
 #[derive(Debug)]
 pub struct Lender {
@@ -64,6 +72,7 @@ pub(super) struct Store {
     rack: Arc<Rack>,
     pace: Arc<Pace>,
     pub memory: Arc<GuestMemory>,
+    standstill: Option<Box<dyn Standstill>>,
     counters: Arc<Counters>,
     complete: SetOnce<Figures>,
     has_ended: Mutex<bool>,
@@ -79,10 +88,20 @@ impl Lender {
         pace: Arc<Pace>,
         memory: Arc<GuestMemory>,
         pid: u32,
+        standstill: Option<Box<dyn Standstill>>,
     ) -> Arc<Self> {
         let (counters, complete, has_ended, turn) = Default::default();
-        let store =
-            Arc::new(Store { note, rack, pace, memory, counters, complete, has_ended, turn });
+        let store = Arc::new(Store {
+            note,
+            rack,
+            pace,
+            memory,
+            standstill,
+            counters,
+            complete,
+            has_ended,
+            turn,
+        });
         Arc::new(Self { store, pid, owed: AtomicU64::new(0), task: Mutex::default() })
     }
 
@@ -232,6 +251,11 @@ impl Store {
             }
             let data = read(&self.memory, &layout, &pages)?;
             // The VM may have run during the read.
+            if let Some(standstill) = &self.standstill
+                && !standstill.holds().await
+            {
+                return Err(io::Error::other("the guest may have run on its source again"));
+            }
             if *self.has_ended.lock() {
                 return Err(ended());
             }

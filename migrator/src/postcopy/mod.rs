@@ -31,8 +31,8 @@ use tracing::warn;
 use crate::memory::GuestMemory;
 use crate::replication::layout::Layout;
 
-pub use lender::Lender;
 pub(crate) use lender::Loan;
+pub use lender::{Lender, Standstill};
 pub(crate) use puller::Offer;
 pub use puller::Puller;
 pub(crate) use skim::{Control, Skimmer};

@@ -102,13 +102,21 @@ impl Connection {
         let (reader, writer) = stream.into_split();
         let codec = LinesCodec::new_with_max_length(LINE_BYTES_MAX);
         let mut lines = FramedRead::new(reader, codec);
-        let line = match lines.next().await {
-            Some(Ok(line)) => line,
-            Some(Err(error)) => return Err(QmpError::NotQmp { reason: error.to_string() }),
-            None => return Err(QmpError::Closed { reason: "closed before the greeting".into() }),
-        };
         let not_qmp = |error| QmpError::NotQmp { reason: format!("its greeting: {error}") };
-        let greeting: Value = serde_json::from_str(&line).map_err(not_qmp)?;
+        let greeting = loop {
+            let line = match lines.next().await {
+                Some(Ok(line)) => line,
+                Some(Err(error)) => return Err(QmpError::NotQmp { reason: error.to_string() }),
+                None => {
+                    return Err(QmpError::Closed { reason: "closed before the greeting".into() });
+                }
+            };
+            let message: Value = serde_json::from_str(&line).map_err(not_qmp)?;
+            // Those are meant for the client before.
+            if ["return", "error", "event"].iter().all(|key| message.get(key).is_none()) {
+                break message;
+            }
+        };
         let version = QemuVersion::deserialize(&greeting["QMP"]["version"]["qemu"]);
         Ok((Self { lines, writer }, version.map_err(not_qmp)?))
     }
@@ -199,6 +207,9 @@ impl Task {
     }
 
     fn handle_answer(&mut self, value: Value) {
+        if let Some(id) = value["id"].as_str() {
+            return warn!(id, "answer from QEMU to an earlier client");
+        }
         let answer: RawAnswer = match serde_json::from_value(value) {
             Ok(answer) => answer,
             Err(error) => return warn!(%error, "answer from QEMU not understood"),

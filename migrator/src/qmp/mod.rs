@@ -109,6 +109,19 @@ impl Qmp {
         Ok(qmp)
     }
 
+    /// Negotiates on a monitor that libvirt may have left in mid-command, which has ended when this
+    /// returns. Nothing has a time limit.
+    pub async fn take_over(stream: UnixStream, path: &Path) -> Result<Self, QmpError> {
+        let (connection, version) = Connection::greet(stream).await?;
+        let qmp =
+            Self::new(path.to_owned(), version, None, connection.spawn()).within(Duration::MAX);
+        match qmp.execute("qmp_capabilities", json!({})).await {
+            // That command may have been the same.
+            Ok(()) | Err(QmpError::Refused { .. }) => Ok(qmp),
+            Err(error) => Err(error),
+        }
+    }
+
     fn new(path: PathBuf, version: QemuVersion, peer_pid: Option<u32>, ends: Ends) -> Self {
         let shared = Arc::new(Shared { path, version, peer_pid, next_id: AtomicU64::new(0), ends });
         Self { shared, timeout: DEFAULT_TIMEOUT, files: FdSets::default() }

@@ -35,16 +35,14 @@ pub async fn for_vm(name: &str, pid: u32) {
 /// Takes the keepers of multifd channels out of the service, without delaying the migration.
 pub fn for_keepers(channels: &[Channel]) {
     for pid in channels.iter().filter_map(Channel::keeper) {
-        tokio::spawn(async move {
-            if let Err(error) = enter(&format!("rackferry-channel-{pid}.scope"), pid).await {
-                report(
-                    Fallback::NoScope,
-                    "",
-                    pid,
-                    &error.context("the keeper of a multifd channel"),
-                );
-            }
-        });
+        tokio::spawn(for_keeper("channel", pid));
+    }
+}
+
+/// Takes the keeper of a QEMU's channel or monitor out of the service.
+pub async fn for_keeper(of: &str, pid: u32) {
+    if let Err(error) = enter(&format!("rackferry-{of}-{pid}.scope"), pid).await {
+        report(Fallback::NoScope, "", pid, &error.context(format!("the keeper of a {of}")));
     }
 }
 

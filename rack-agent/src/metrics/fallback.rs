@@ -54,6 +54,7 @@ kinds! {
     MemoryAsRecords = "memory_as_records",
     MemoryNotKept = "memory_not_kept",
     MemoryUnreachable = "memory_unreachable",
+    MonitorNotKept = "monitor_not_kept",
     NoDedupDomain = "no_dedup_domain",
     NoPostCopy = "no_post_copy",
     NoScope = "no_scope",

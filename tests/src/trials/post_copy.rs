@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -49,8 +50,14 @@ pub enum Fault {
     Coordinator,
     /// libvirt's daemons on both hosts.
     Libvirtd,
+    /// The target's agent and its libvirt.
+    TargetDaemons,
     /// libvirt's daemons and then the agents are stopped in order, while the link is cut.
     Upgrade,
+    /// The target's libvirt restarts again and again while QEMU owes it an answer, in the end without
+    /// an agent.
+    #[value(skip)]
+    OwedAnswer,
     /// An operator resumes the source's copy of an own VM, while the link is cut.
     #[value(skip)]
     SourceResumed,
@@ -411,16 +418,18 @@ fn folder(site: &Site, host: &Host) -> PathBuf {
 fn killed_agents<'a, 'b>(hosts: &'a [&'b Host; 2], fault: Fault) -> &'a [&'b Host] {
     match fault {
         Fault::SourceAgent => &hosts[..1],
-        Fault::TargetAgent => &hosts[1..],
+        Fault::TargetAgent | Fault::TargetDaemons | Fault::OwedAnswer => &hosts[1..],
         Fault::BothAgents => hosts,
         _ => &[],
     }
 }
 
 fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault) -> Result<()> {
-    for host in killed_agents(&hosts, fault) {
-        site.agent(&host.name())?.signal(Signal::KILL)?;
-    }
+    let target = libvirts.iter_mut().find(|libvirt| libvirt.host == *hosts[1]);
+    let kill_agents = || {
+        let mut hosts = killed_agents(&hosts, fault).iter();
+        hosts.try_for_each(|host| site.agent(&host.name())?.signal(Signal::KILL))
+    };
     match fault {
         Fault::Cut => site.lab().core().cut()?,
         Fault::Reset => {
@@ -438,6 +447,25 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
             site.coordinators().process(1).context("no coordinator runs")?.signal(Signal::KILL)?
         }
         Fault::Libvirtd => libvirts.iter_mut().for_each(Libvirt::kill_daemon),
+        Fault::TargetDaemons => {
+            kill_agents()?;
+            target.context("no libvirt")?.kill_daemon();
+        }
+        Fault::OwedAnswer => {
+            let target = target.context("no libvirt")?;
+            // The first answer comes without a page, so that some are left for the second.
+            let pipe = target.disks()?.join("pipe");
+            ensure!(Command::new("mkfifo").arg("-m666").arg(&pipe).status()?.success(), "no pipe");
+            site.lab().core().shape(Rate(1_000_000))?;
+            restart_during(
+                target,
+                &format!("pmemsave 0 1 \"{}/pipe\"", libvirt::DISKS),
+                || Ok(()),
+            )?;
+            let _reader = File::options().read(true).write(true).open(pipe)?;
+            target.virsh(&["qemu-monitor-command", "busy-1", "--hmp", "info status"])?;
+            restart_during(target, "pmemsave 0 0x6000000 \"/dev/null\"", kill_agents)?;
+        }
         Fault::Upgrade => {
             site.lab().core().cut()?;
             libvirts.iter_mut().try_for_each(Libvirt::stop_daemon)?;
@@ -447,7 +475,18 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
             let vm = folder(site, hosts[0]).join("busy-1");
             let lends = || vm.join("post-copy-lends").exists();
             ensure!(lends(), "the post-copy is over already");
-            site.lab().monitor(hosts[0], "busy-1")?.1.human("cont")?;
+            let order = |command| site.lab().monitor(hosts[0], "busy-1")?.1.human(command);
+            // Too short for the agent to see it run.
+            order("cont")?;
+            order("stop")?;
+            let mut log = Tail::of(site.lab(), hosts[0])?;
+            site.lab().core().heal()?;
+            Wait::within(END).try_until("the source withholds its pages", || {
+                Ok(!lends() || log.read()?.contains("may have run on its source"))
+            })?;
+            let lacks = folder(site, hosts[1]).join("busy-1/post-copy-lacks").exists();
+            ensure!(lacks, "the target has got pages of a guest that ran again");
+            order("cont")?;
             Wait::within(END).try_until("the source serves no more pages", || Ok(!lends()))?;
         }
         Fault::SourceQemu | Fault::TargetQemu => {
@@ -458,9 +497,28 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
                 kill_process(qemu.pid, Signal::KILL)?;
             }
         }
-        Fault::SourceAgent | Fault::TargetAgent | Fault::BothAgents => {}
+        Fault::SourceAgent | Fault::TargetAgent | Fault::BothAgents => kill_agents()?,
     }
     Ok(())
+}
+
+/// Restarts libvirt while a command blocks QEMU, more often than the monitor's queue has places.
+fn restart_during(
+    libvirt: &mut Libvirt,
+    command: &str,
+    first: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let order = ["--connect", &libvirt.uri(), "qemu-monitor-command", "busy-1", "--hmp", command];
+    let mut virsh = Command::new("virsh").args(order).stderr(Stdio::null()).spawn()?;
+    thread::sleep(4 * OUTAGE);
+    ensure!(virsh.try_wait()?.is_none(), "`{command}` does not block QEMU");
+    first()?;
+    for _ in 0..4 {
+        libvirt.kill_daemon();
+        libvirt.start_daemon()?;
+        libvirt.virsh(&["list"])?;
+    }
+    Ok(virsh.wait().map(drop)?)
 }
 
 /// Has each migration turn to post-copy after its first pass, until the evacuation ends or `stop`.

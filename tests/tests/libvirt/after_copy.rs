@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use rackferry_tests::Lab;
+use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
 use rackferry_tests::libvirt::witness::Witness;
@@ -117,6 +118,33 @@ fn a_restart_of_libvirt_does_not_resume_a_source_that_waits_for_its_target() {
     witness.end().unwrap();
 }
 
+/// Such a command may get in between the source's two locks.
+#[test]
+#[ignore = "boots a guest"]
+fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (site, mut hosts) = start(&lab);
+    for command in [&["resume", GUEST][..], &["desc", GUEST, "--live", "changed"]] {
+        let [from, to] = &hosts;
+        let witness = Witness::of(GUEST);
+        let log = format!("agent-{}", from.host.name());
+        let before = lab.printed(&log).len();
+        lab.core().shape(Rate(50_000_000)).unwrap();
+        let racks = ["evacuate", from.host.rack, "--to", to.host.rack];
+        site.cli_json(&[&racks[..], &["--no-cordon", "--yes", "--detach"]].concat()).unwrap();
+        wait_for(|| to.pid_of(GUEST).is_ok());
+        let done = from.virsh(command);
+        println!("{command:?}: {done:?}");
+        wait_for(|| is_settled(&site, &to.host.name()) && from.state_of(GUEST).is_none());
+        assert_eq!(lab.printed(&log)[before..].contains("was resumed or changed"), done.is_ok());
+        lab.heartbeats().check(&[GUEST], CHECK).unwrap();
+        witness.end().unwrap();
+        let back = ["check", GUEST, "--to", from.host.rack];
+        wait_for(|| site.cli(&back).unwrap().status.success());
+        hosts.swap(0, 1);
+    }
+}
+
 /// libvirt's daemon dies as it lets the domain run, and may end the domain when it is back. Nobody
 /// can tell then whether that ran: the source's copy stays, and the coordinator goes on knowing the
 /// VM.
@@ -182,7 +210,7 @@ fn strike(
         Victim::TargetAgent => site.kill_agent(&to.host.name()).unwrap(),
         Victim::SourceLibvirt => from.kill_daemon(),
         Victim::WaitingLibvirt => {
-            reach("lock of a stopped source is renewed");
+            reach(PHASES[2]);
             from.stop_daemon().unwrap();
             from.start_daemon().unwrap();
             std::thread::sleep(5 * DOWN);

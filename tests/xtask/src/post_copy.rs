@@ -44,7 +44,9 @@ pub fn run(Arguments { moves, vms, only, at, cut, qemu, libvirt }: Arguments) ->
         build_daemons()?;
     }
     let mut faults = if only.is_empty() { Fault::value_variants().to_vec() } else { only };
-    faults.retain(|fault| libvirt || !matches!(fault, Fault::Libvirtd | Fault::Upgrade));
+    faults.retain(|fault| {
+        libvirt || !matches!(fault, Fault::Libvirtd | Fault::TargetDaemons | Fault::Upgrade)
+    });
     ensure!(!faults.is_empty(), "that fault needs --libvirt");
     let steps = if at.is_empty() { Step::value_variants() } else { &at };
     let rounds = steps.iter().flat_map(|step| faults.iter().map(|fault| (*fault, *step))).collect();

@@ -82,7 +82,7 @@ impl Host {
 
     fn lender(&self, pace: Arc<Pace>) -> Arc<Lender> {
         let pid = self.qemu.process().0;
-        Lender::new(self.qemu.path("note"), self.rack.clone(), pace, self.memory.clone(), pid)
+        Lender::new(self.qemu.path("note"), self.rack.clone(), pace, self.memory.clone(), pid, None)
     }
 }
 

@@ -34,6 +34,9 @@ pub enum Error {
     /// The domain's guest does not run: its operator, a fault or another migration has stopped it.
     #[error("domain {name} does not run")]
     NotRunning { name: String },
+    /// Another client has got in between two locks.
+    #[error("domain {name} was resumed or changed during its migration")]
+    Changed { name: String },
     /// libvirt runs one long job of a domain at a time.
     #[error("libvirt is busy with {job} of the domain {name}")]
     Busy { name: String, job: &'static str },

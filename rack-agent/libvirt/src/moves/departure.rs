@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use super::{
     AGAIN, AUTO_CONVERGE, Disks, ENDING, Offer, PARALLEL, PERSIST_DEST, UNDEFINE_SOURCE, UNSAFE,
@@ -24,12 +24,20 @@ const AWAITS_ACK: &[u8] = b"<cap name='switchover-ack' ";
 const THROTTLE_LEAST: i32 = 1;
 /// libvirt ends the job of a closed connection within this.
 const UNLOCKED_WITHIN: Duration = Duration::from_secs(2);
+/// In the cookie of a target that SPICE clients switch to, and their time for that.
+const SPICE: &[u8] = b"<graphics type='spice'";
+const SPICE_SWITCH: Duration = Duration::from_millis(500);
 
 /// A domain that leaves this host. Its connection to libvirt must have no other use.
 #[derive(Debug)]
 pub struct Departure {
     client: Client,
+    /// For the second lock: connecting would lengthen the downtime.
+    spare: Option<Client>,
     domain: Domain,
+    /// What its target was offered.
+    xml: String,
+    has_spice: bool,
     flags: u32,
     disks: Disks,
     channels: u8,
@@ -41,8 +49,14 @@ pub struct Departure {
     unconfirmed: Option<Error>,
 }
 
-fn awaits_ack(cookie: &[u8]) -> bool {
-    cookie.windows(AWAITS_ACK.len()).any(|part| part == AWAITS_ACK)
+fn has(cookie: &[u8], text: &[u8]) -> bool {
+    cookie.windows(text.len()).any(|part| part == text)
+}
+
+/// The lines of a domain's XML, without those that a running guest changes.
+fn fixed_lines(xml: &str) -> impl Iterator<Item = &str> {
+    let varies = |line: &str| ["<current", "<clock "].iter().any(|it| line.starts_with(it));
+    xml.lines().map(str::trim).filter(move |line| !varies(line))
 }
 
 impl Departure {
@@ -57,6 +71,7 @@ impl Departure {
         let persistent = client.call(call::is_persistent(domain)).await?;
         let named: Vec<_> = disks.named().collect();
         let flags = flags(persistent) | disks.flag() | if converges { AUTO_CONVERGE } else { 0 };
+        let spare = Some(client.again().await?);
         let (cookie, xml) = client.call(call::begin(domain, &named, flags)).await?;
         let paused = match client.call(call::state(domain)).await? {
             DomainState::Running => false,
@@ -65,7 +80,8 @@ impl Departure {
         };
         let domain = client.call(call::lookup_by_uuid(domain.uuid)).await?;
         let departure = Self::new(client, domain, flags, Source::default());
-        let departure = Self { disks, awaits_ack: awaits_ack(&cookie), ..departure };
+        let awaits_ack = has(&cookie, AWAITS_ACK);
+        let departure = Self { spare, xml: xml.clone(), disks, awaits_ack, ..departure };
         Ok((departure, Offer { xml, cookie, persistent, paused }))
     }
 
@@ -79,7 +95,10 @@ impl Departure {
     fn new(client: Client, domain: Domain, flags: u32, rules: Source) -> Self {
         Self {
             client,
+            spare: None,
             domain,
+            xml: String::new(),
+            has_spice: false,
             flags,
             disks: Disks::default(),
             channels: 0,
@@ -118,7 +137,7 @@ impl Departure {
     /// the target's libvirt.
     #[must_use]
     pub fn awaits_ack(&self, cookie: &[u8]) -> bool {
-        self.awaits_ack && awaits_ack(cookie)
+        self.awaits_ack && has(cookie, AWAITS_ACK)
     }
 
     /// Why the copy was destroyed, and not ended as migrated. libvirt has given the domain's files
@@ -145,6 +164,7 @@ impl Departure {
             flags |= PARALLEL;
             parameters.push(("parallel.connections".to_owned(), Value::Int(self.channels.into())));
         }
+        self.has_spice = has(cookie, SPICE);
         let call = call::perform(&self.domain, &parameters, cookie, flags);
         let performed = self.client.call(call).await;
         if self.shut.load(Ordering::SeqCst) {
@@ -158,45 +178,53 @@ impl Departure {
         performed
     }
 
-    /// Replaces the lock of a domain that will stay stopped for long.
+    /// Replaces the lock of a stopped domain, before its target may run. After an error that must not
+    /// run: the domain is resumed here, and [`Departure::settle`] finds out more.
     ///
     /// A daemon that shuts down after Perform saves the migration as cancelled, and may then hang in
     /// QEMU's monitor. The next daemon would resume the domain. A mere Begin ends without the monitor.
     pub async fn renew_lock(&mut self) -> Result<(), Error> {
-        if self.rules.copy() != Copy::Stopped {
-            return Ok(());
-        }
-        let renewed = async {
-            // In this order, a restart of the daemon cannot go unnoticed.
-            let again = self.client.again().await;
-            self.client.call(call::close()).await?;
-            self.client = again?;
-            let began = Instant::now();
-            while self.client.call(call::job_statistics(&self.domain)).await?.0 != 0
-                && began.elapsed() < UNLOCKED_WITHIN
-            {
-                sleep(Duration::from_millis(1)).await;
-            }
-            self.lock().await
-        };
-        let renewed = renewed.await;
+        let renewed = self.lock_anew().await;
         if renewed.is_err() {
-            self.rules.handle(SourceEvent::Lost);
+            // Refused if there is no lock.
+            let confirmed = self.confirm(true).await;
+            debug!(domain = self.domain.name, cancelled = true, ?confirmed, "confirmed");
+            self.complete(true).await;
         }
+        self.rules = Source::default();
+        self.rules.handle(if renewed.is_ok() { SourceEvent::Performed } else { SourceEvent::Lost });
         renewed
     }
 
-    /// Another daemon may have resumed the domain: [`Departure::settle`] has to look.
-    pub fn doubt(&mut self) {
-        self.rules = Source::default();
-        self.rules.handle(SourceEvent::Shut);
-        self.rules.handle(SourceEvent::Lost);
+    async fn lock_anew(&mut self) -> Result<(), Error> {
+        let began = Instant::now();
+        let next = match self.spare.take().filter(|spare| !spare.is_closed()) {
+            Some(spare) => spare,
+            None => self.client.again().await?,
+        };
+        std::mem::replace(&mut self.client, next).call(call::close()).await?;
+        while self.client.call(call::job_statistics(&self.domain)).await?.0 != 0
+            && began.elapsed() < UNLOCKED_WITHIN
+        {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let unlocked = began.elapsed();
+        let xml = self.lock().await?;
+        // A command that has waited for the first lock may have come before the second.
+        let state = self.client.call(call::state(&self.domain)).await?;
+        if state != DomainState::Paused(Reason::Migration)
+            || fixed_lines(&xml).ne(fixed_lines(&self.xml))
+        {
+            return Err(Error::Changed { name: self.domain.name.clone() });
+        }
+        info!(domain = self.domain.name, ?unlocked, took = ?began.elapsed(), "lock renewed");
+        Ok(())
     }
 
-    /// Locks a domain that is stopped after its stream.
-    async fn lock(&self) -> Result<(), Error> {
+    /// Locks a domain that is stopped after its stream. Gives its XML.
+    async fn lock(&self) -> Result<String, Error> {
         let flags = self.flags & !self.disks.flag() | UNSAFE;
-        self.client.call(call::begin(&self.domain, &[], flags)).await.map(drop)
+        Ok(self.client.call(call::begin(&self.domain, &[], flags)).await?.1)
     }
 
     /// Unlocks a domain whose stream has not begun.
@@ -252,6 +280,10 @@ impl Departure {
                 self.complete(true).await;
             }
             Some(Step::End) => {
+                // libvirt waits for them only under its first lock.
+                if self.has_spice {
+                    sleep(SPICE_SWITCH).await;
+                }
                 let confirmed = self.end_as_migrated().await;
                 debug!(domain = self.domain.name, cancelled = false, ?confirmed, "confirmed");
                 self.unconfirmed = confirmed.err();

@@ -20,6 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::warn;
 
+use super::keeper;
 use super::withdrawal::withdraw;
 use crate::libvirt::{has_died, pid, sockets, variables};
 use crate::metrics::Fallback;
@@ -62,6 +63,7 @@ struct Held {
     let_run: Arc<AtomicBool>,
     /// Finish was begun, though it may not be sent yet.
     is_finishing: bool,
+    has_keeper: bool,
 }
 
 impl Arriving {
@@ -81,6 +83,12 @@ impl Arriving {
     /// `let_run` is true from the moment in which the guest may have run here.
     pub(super) fn reports_to(&self, let_run: Arc<AtomicBool>) {
         self.held.lock().let_run = let_run;
+    }
+
+    pub(super) async fn keep_monitor(&self) -> anyhow::Result<()> {
+        keeper::start(&self.domain, &self.dir).await?;
+        self.held.lock().has_keeper = true;
+        Ok(())
     }
 
     pub(super) fn runs(&self) -> bool {
@@ -133,7 +141,7 @@ impl Arriving {
         let stage = self.stage.clone();
         let dir = self.dir.clone();
         let name = self.domain.name.clone();
-        let withdrawal = withdraw(self.domain.clone());
+        let (domain, has_keeper) = (self.domain.clone(), held.has_keeper);
         stage.send_replace(Stage::Ending);
         tokio::spawn(async move {
             let Some(mut arrival) = arrival else { return };
@@ -141,6 +149,12 @@ impl Arriving {
             if cookie.is_none() && !is_backup() {
                 Fallback::LastCookie.report(&name, "it has not come from the source");
             }
+            let withdrawal = async {
+                match has_keeper {
+                    true => keeper::has_withdrawn(&domain, &dir).await,
+                    false => withdraw(domain).await,
+                }
+            };
             let copy = arrival.finish(cookie, withdrawal).await;
             // Else its source would wait for a person, though nothing is newer than what it has.
             if copy == Copy::Gone && note::make(&dir).is_ok() {

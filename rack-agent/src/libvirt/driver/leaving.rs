@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use rackferry_dedup_index::PAGE_SIZE;
@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, info, warn};
+use tracing::debug;
 
 use super::abort::abort_if_late;
 use super::link::Link;
@@ -49,8 +49,6 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 const ROLLBACK_LIMIT: Duration = Duration::from_secs(30);
 /// The session learns within this from the process itself that QEMU has ended.
 const END_SEEN_WITHIN: Duration = Duration::from_secs(5);
-/// A Confirm that has not come by then may take long.
-const CONFIRMED_WITHIN: Duration = Duration::from_millis(500);
 
 const NOT_ENDED: &str = "libvirt has not ended the domain's migration: if virsh domjobinfo keeps \
                          showing it, restart libvirt's daemon";
@@ -116,7 +114,7 @@ struct Held {
     /// The task that keeps the disks equal.
     disks: Option<AbortHandle>,
     /// From [`Stage::Sent`] until Confirm.
-    stopped: Arc<tokio::sync::Mutex<Option<Departure>>>,
+    stopped: Option<Departure>,
 }
 
 impl std::fmt::Debug for Leaving {
@@ -173,9 +171,8 @@ impl Leaving {
     }
 
     /// Its migration, if that has stopped it for good.
-    pub(super) async fn take_stopped(&self) -> Option<Departure> {
-        let stopped = self.held.lock().stopped.clone();
-        stopped.lock().await.take()
+    pub(super) fn take_stopped(&self) -> Option<Departure> {
+        self.held.lock().stopped.take()
     }
 
     /// Begins Perform; the connections that QEMU sends memory by.
@@ -259,7 +256,7 @@ impl Leaving {
             // Before it runs: it must not be reported as moved out any more.
             let why = "it was rolled back".to_owned();
             self.stage.send_replace(Stage::Failed { why, has_ended: false });
-            if let Some(mut departure) = self.take_stopped().await {
+            if let Some(mut departure) = self.take_stopped() {
                 departure.stays().await;
             }
             Ok(false)
@@ -287,51 +284,36 @@ async fn perform(
     held: Arc<Mutex<Held>>,
     dir: VmDir,
 ) {
-    let why = match departure.perform(&socket, &cookie).await {
-        Ok(cookie) => {
-            hand(cookie).await;
-            String::new()
-        }
+    let (handed, mut why) = match departure.perform(&socket, &cookie).await {
+        Ok(cookie) => (Some(hand(cookie)), String::new()),
         Err(error) => {
             // A QEMU that knows of the target's success may have completed all the same.
             if !departure.shut().load(Ordering::SeqCst) {
                 stage.send_replace(Stage::Failing(error.to_string()));
             }
-            error.to_string()
+            (None, error.to_string())
         }
     };
-    let lends = dir.lends_pages();
-    // libvirt resumes no domain that its operator has paused.
-    if lends && !is_paused && !renew_lock(&mut departure, &dir).await {
-        departure.doubt();
-    }
-    let copy = departure.settle().await;
+    let settled = async {
+        // libvirt resumes no domain that its operator has paused.
+        if departure.settle().await == Copy::Stopped
+            && !is_paused
+            && let Err(error) = departure.renew_lock().await
+        {
+            why = format!("cannot lock the stopped domain for its handover: {error}");
+        }
+        departure.settle().await
+    };
+    let (_, copy) = tokio::join!(OptionFuture::from(handed), settled);
     if copy != Copy::Stopped {
         stage.send_replace(Stage::Failed { why, has_ended: copy == Copy::Ended });
     } else if is_paused && let Err(error) = note::send(&dir).await {
         departure.stays().await;
         stage.send_replace(Stage::Failed { why: format!("{error:#}"), has_ended: false });
     } else {
-        let stopped = held.lock().stopped.clone();
-        *stopped.lock().await = Some(departure);
+        held.lock().stopped = Some(departure);
         stage.send_replace(Stage::Sent);
-        if !lends && !is_paused {
-            sleep(CONFIRMED_WITHIN).await;
-            if let Some(departure) = &mut *stopped.lock().await {
-                renew_lock(departure, &dir).await;
-            }
-        }
     }
-}
-
-async fn renew_lock(departure: &mut Departure, dir: &VmDir) -> bool {
-    let vm = dir.path().display();
-    let renewed = departure.renew_lock().await;
-    match &renewed {
-        Ok(()) => info!(%vm, "libvirt's lock of a stopped source is renewed"),
-        Err(error) => warn!(%vm, %error, "a stopped source is not locked in libvirt"),
-    }
-    renewed.is_ok()
 }
 
 #[async_trait]

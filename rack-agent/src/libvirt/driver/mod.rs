@@ -2,6 +2,7 @@
 
 mod abort;
 mod arriving;
+pub mod keeper;
 pub mod leaving;
 mod link;
 mod withdrawal;
@@ -11,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use anyhow::Context;
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
@@ -244,7 +246,7 @@ impl DomainDriver {
     /// Its migration, if that has stopped it for good.
     async fn stopped(&self) -> Result<Option<Departure>, DriverError> {
         if let Part::Leaves(leaving) = self.current()
-            && let Some(departure) = leaving.take_stopped().await
+            && let Some(departure) = leaving.take_stopped()
         {
             return Ok(Some(departure));
         }
@@ -367,6 +369,28 @@ impl Driver for DomainDriver {
 
     async fn look(&self, limit: Duration) -> Result<Seen, DriverError> {
         within(limit, self.seen()).await
+    }
+
+    async fn is_stopped_by_move(&self) -> bool {
+        let state = within(SETTINGS_LIMIT, async {
+            // Waits for a `virsh resume` that is under way; its answer means nothing.
+            let _ = self.link.call(call::memory_statistics(&self.domain)).await;
+            Ok(self.link.call(call::state(&self.domain)).await?)
+        });
+        match state.await {
+            Ok(DomainState::Paused(Reason::Migration)) => true,
+            Ok(DomainState::Paused(Reason::Operator)) => {
+                self.saved().is_ok_and(|saved| note::is_sent(&self.dir, &saved))
+            }
+            _ => false,
+        }
+    }
+
+    async fn expect_missing_pages(&self) -> anyhow::Result<()> {
+        let Part::Arrives(arriving) = self.current() else {
+            anyhow::bail!("libvirt does not wait for the domain");
+        };
+        arriving.keep_monitor().await.context("cannot start the keeper of its monitor")
     }
 
     fn events(&self) -> BoxStream<'static, Event> {

@@ -4,6 +4,7 @@
 //! source's copy would have to stay paused. Until then QEMU's monitor is free. It serves one client
 //! at a time: nobody can resume the guest between the question and the end.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -29,15 +30,26 @@ pub(super) async fn withdraw(domain: Domain) -> bool {
 
 async fn end_if_paused(domain: &Domain) -> Result<bool> {
     let file = status_file(domain);
-    let status = || anyhow::Ok(Status::parse(&std::fs::read_to_string(&file)?)?);
-    let qemu = Qmp::connect(status()?.monitor()).await?;
-    // Nobody can pause a domain during libvirt's job. A guest that has run and stopped by itself has
-    // another state, such as `io-error`.
-    let is_paused = matches!(qemu.run_state().await?, RunState::Paused | RunState::InMigrate);
-    if !is_paused || !status()?.is_arriving() {
+    let qemu = Qmp::connect(status(&file)?.monitor()).await?;
+    if !never_ran(&qemu, &file).await? {
         return Ok(false);
     }
     qemu.quit().await?;
     qemu.closed().await;
     Ok(true)
+}
+
+/// Nobody can pause a domain during libvirt's job. A guest that has run and stopped by itself has
+/// another state, such as `io-error`.
+pub(super) async fn never_ran(qemu: &Qmp, file: &Path) -> Result<bool> {
+    let is_paused = matches!(qemu.run_state().await?, RunState::Paused | RunState::InMigrate);
+    Ok(is_paused && status(file)?.is_arriving())
+}
+
+pub(super) fn status(file: &Path) -> Result<Status> {
+    Ok(Status::parse(&std::fs::read_to_string(file)?)?)
+}
+
+pub(super) fn is_arriving(file: &Path) -> bool {
+    status(file).is_ok_and(|status| status.is_arriving())
 }

@@ -1,6 +1,7 @@
 //! Post-copy beside the sessions: its start, its connection, its end, and restarts of the agent.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
@@ -35,11 +36,12 @@ pub(super) fn lender(
     order: &StartSource,
     vm: &Arc<Vm>,
     pace: &Arc<Pace>,
+    shut: &Arc<AtomicBool>,
 ) -> Option<Arc<Lender>> {
     let rack = context.peers.rack().filter(|_| order.options.post_copy)?;
     let made = match vm_obstacle(vm) {
         Some(obstacle) => Err(anyhow!(obstacle)),
-        None => context.vms.lender(vm, rack.clone(), pace.clone()),
+        None => context.vms.lender(vm, rack.clone(), pace.clone(), shut.clone()),
     };
     or_pre_copy(vm, made)
 }

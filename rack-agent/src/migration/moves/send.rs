@@ -150,7 +150,7 @@ async fn get_ready(
     let last_look =
         await_cancellable(&context.inputs, order.migration, vm, compared, queue).await?;
     let free_pages = free_pages(order, vm).await?;
-    let lender = post_copy::lender(context, order, vm, pace);
+    let lender = post_copy::lender(context, order, vm, pace, &offered.shut);
     let (pipelines, cores) = match lender {
         Some(_) => Default::default(),
         None => open_pipelines(context, order, vm).await,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use rackferry_agent_core::adopt::Seen;
+use rackferry_agent_core::adopt::{Guest, Seen};
 use rackferry_libvirt::disks::Source;
 use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
 use rackferry_migrator::socket::StreamSocket;
@@ -56,6 +56,17 @@ pub(crate) trait Driver: Debug + Send + Sync {
 
     /// What the VM does now. An error if that is not known within `limit`.
     async fn look(&self, limit: Duration) -> Result<Seen, DriverError>;
+
+    /// Whether it is known that the guest has not run since its migration stopped it.
+    async fn is_stopped_by_move(&self) -> bool {
+        let seen = self.look(ANSWER_LIMIT).await;
+        seen.is_ok_and(|seen| matches!(seen.guest, Guest::FinishMigrate | Guest::PostMigrate))
+    }
+
+    /// Prepares an arriving VM for post-copy, in which its monitor may not answer for long.
+    async fn expect_missing_pages(&self) -> anyhow::Result<()> {
+        Ok(())
+    }
 
     /// What happens to the VM from now on. Never ends.
     fn events(&self) -> BoxStream<'static, Event>;

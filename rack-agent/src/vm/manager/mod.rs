@@ -25,6 +25,7 @@ pub(crate) mod restarted;
 mod resume;
 mod shared;
 mod shared_devices;
+mod standstill;
 mod supervisor;
 pub(crate) mod table;
 pub(super) mod unmanaged;

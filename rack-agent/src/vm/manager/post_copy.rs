@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::warn;
 
+use super::standstill::StoppedCpus;
 use crate::spec::VmSpec;
 use crate::vm::error::blocking;
 use crate::vm::machine::memory::Memory;
@@ -78,7 +80,7 @@ impl VmDir {
         may_exist(&self.path().join(LACKS))
     }
 
-    fn process(&self) -> Result<Option<QemuProcess>, VmError> {
+    pub(crate) fn process(&self) -> Result<Option<QemuProcess>, VmError> {
         find_process(self, &self.read_status()?)
     }
 }
@@ -153,11 +155,14 @@ impl VmManager {
         vm: &Arc<Vm>,
         rack: Arc<Rack>,
         pace: Arc<Pace>,
+        is_handed_over: Arc<AtomicBool>,
     ) -> Result<Arc<Lender>> {
         let (memory, process) =
             vm.memory().zip(vm.process()).context("the agent cannot read its memory")?;
+        let pid = process.id().pid;
+        let cpus = Box::new(StoppedCpus::new(vm, pid, is_handed_over)?);
         self.supervisor.post_copies.paces.lock().insert(vm.name().to_owned(), pace.clone());
-        let lender = Lender::new(vm.dir().path().join(LENDS), rack, pace, memory, process.id().pid);
+        let lender = Lender::new(vm.dir().path().join(LENDS), rack, pace, memory, pid, Some(cpus));
         self.supervisor.post_copies.lenders.lock().insert(vm.name().to_owned(), lender.clone());
         tokio::spawn(self.clone().keep_lender(vm.clone(), lender.clone()));
         Ok(lender)
@@ -202,7 +207,7 @@ impl VmManager {
         let has_lender = self.supervisor.post_copies.lenders.lock().contains_key(name);
         let lends = facts.post_copy == Some(PostCopyPart::Lends);
         if lends && facts.state == VmState::MovedOut && !has_lender {
-            let resumed = self.lender(&vm, rack, self.pace(name))?.resume();
+            let resumed = self.lender(&vm, rack, self.pace(name), Arc::new(true.into()))?.resume();
             resumed
                 .inspect_err(|_| drop(self.supervisor.post_copies.lenders.lock().remove(name)))?;
         }
@@ -217,6 +222,7 @@ impl VmManager {
         rack: Arc<Rack>,
         placed: Placed,
     ) -> Result<Arc<Puller>> {
+        vm.driver().expect_missing_pages().await?;
         vm.dir().save(ORIGIN, serde_json::to_vec(&origin)?).await?;
         let process = vm.dir().process()?.context("its QEMU has ended")?;
         let puller = new_puller(vm.dir(), &origin, rack, placed, &process)?;

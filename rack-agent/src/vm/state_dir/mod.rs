@@ -192,6 +192,11 @@ impl StateDir {
 }
 
 impl VmDir {
+    /// For a process beside the agent, which has opened the state directory.
+    pub(crate) fn at(path: PathBuf) -> Self {
+        Self { path }
+    }
+
     /// The folder.
     #[must_use]
     pub fn path(&self) -> &Path {
