@@ -183,6 +183,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.version >= Some(7)
     }
 
+    /// The peer knows [`Kind::ChainedBatch`].
+    pub fn takes_chained_batches(&self) -> bool {
+        self.version >= Some(8)
+    }
+
     /// Sends one frame whose payload is the concatenation of `parts`; returns the bytes written.
     /// Not cancel safe.
     pub async fn send(&mut self, kind: Kind, parts: &[&[u8]]) -> Result<usize, ConnError> {

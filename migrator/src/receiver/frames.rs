@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::lane::Awaited;
 use super::unpack::Contents;
-use crate::compress::expand;
+use crate::compress::{Unchain, expand};
 use crate::conn::{ConnError, FrameReader, PageRead};
 use crate::cores::{InOrder, Work};
 use crate::cpu_wait::Turns;
@@ -120,6 +120,7 @@ async fn read(
     frames: mpsc::Sender<Result<Work<Frame>, String>>,
     mut reuse: mpsc::Receiver<Frame>,
 ) {
+    let mut chain = Unchain::default();
     loop {
         let (mut payload, mut contents) =
             reuse.try_recv().map(|frame| (frame.payload, frame.contents)).unwrap_or_default();
@@ -132,6 +133,10 @@ async fn read(
                 Kind::PackedStream => {
                     expand(&payload.split_off(0), &mut payload)?;
                     Ok(Kind::Stream)
+                }
+                Kind::ChainedBatch => {
+                    payload = chain.unpack(&payload)?;
+                    Ok(Kind::Batch)
                 }
                 kind => Ok(kind),
             }

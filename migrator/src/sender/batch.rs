@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, PageHasher};
-use rackferry_migrator_protocol::frame::{BatchHead, Digests, Holder, MAX_BATCH_PAGES};
+use rackferry_migrator_protocol::frame::{BatchHead, Digests, Holder, Kind, MAX_BATCH_PAGES};
 use rackferry_migrator_protocol::session::shortage::Effort;
 
 use super::flow::{Kept, KeptPage};
 use super::pump::PageBuf;
-use crate::compress::{compress, is_worth_it};
+use crate::compress::{Chain, compress, is_worth_it};
 use crate::stats::CpuMoment;
 
 /// Whether the contents of a batch are to be compressed.
@@ -191,6 +191,18 @@ impl Batch {
         let bytes = self.content_bytes();
         self.head.encode(self.seq, self.is_packed(), digests, bytes, &mut self.meta);
         Ok(())
+    }
+
+    /// Compresses the whole payload, once it is packed with [`Packing::Off`].
+    pub(super) fn chain(&mut self, buf: &PageBuf, chain: &mut Chain) -> io::Result<()> {
+        self.packed = chain.pack(&self.payload(buf))?;
+        self.meta.clear();
+        Ok(())
+    }
+
+    /// Of its frame, once it is packed.
+    pub fn kind(&self) -> Kind {
+        if self.meta.is_empty() { Kind::ChainedBatch } else { Kind::Batch }
     }
 
     /// As they are sent.

@@ -1,5 +1,7 @@
 //! Pages that are sent again arrive as their last versions. Real sockets and tasks.
 
+use std::time::Duration;
+
 use parking_lot::Mutex;
 use rackferry_dedup_index::{DomainKey, PAGE_SIZE, Page};
 use rackferry_migrator_protocol::stream::StreamWriter;
@@ -20,6 +22,16 @@ async fn moves(
     again: impl Iterator<Item = u32>,
     write: impl Fn(&mut Page, &[Page], usize),
 ) -> Totals {
+    moves_by(None, hurry, again, write).await
+}
+
+/// The same over a slow link, if a `version` of the protocol is given.
+async fn moves_by(
+    version: Option<usize>,
+    hurry: Hurry,
+    again: impl Iterator<Item = u32>,
+    write: impl Fn(&mut Page, &[Page], usize),
+) -> Totals {
     let (mut pages, mut stream, mut writer) = (noise(), Vec::new(), StreamWriter::new());
     writer.forward(b"QEVM\0\0\0\x03\x07\0\0\0\x03q35", true, &mut stream);
     writer.ram_start(&head(BYTES), &mut stream).unwrap();
@@ -34,7 +46,8 @@ async fn moves(
     }
     writer.ram_end(&mut stream).unwrap();
 
-    let (near, far) = connection().await;
+    let (mut near, far) = connection().await;
+    near.1.version = version;
     // Its map of contents is too small for the VM.
     let target = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 10, None));
     let memory = Arc::new(GuestMemory::create("rackferry-test", BYTES, None).unwrap());
@@ -52,6 +65,9 @@ async fn moves(
     sender.flow.hurry(hurry);
     tokio::spawn(sender.pump(std::io::Cursor::new(stream)).run(pieces));
     loop {
+        if version.is_some() {
+            tokio::time::advance(Duration::from_millis(500)).await;
+        }
         let ready = receiver.ready(true).await;
         if receiver.handle(ready).await.unwrap() == Some(FromSource::RamEnd) {
             break;
@@ -76,6 +92,16 @@ async fn small_changes_cross_as_deltas_in_long_and_short_passes() {
         assert_eq!(totals.supplied_bytes, 0, "{totals:?}");
         assert!(totals.delta_bytes > 7 * BYTES && totals.wire_bytes < 4 * BYTES, "{totals:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_link_gets_smaller_batches_if_the_target_knows_chains() {
+    let bytes = async |version| {
+        let again = (0..40).step_by(2).cycle().take(6000);
+        moves_by(Some(version), Hurry::None, again, stamp).await.repeated_bytes
+    };
+    let (old, new) = (bytes(7).await, bytes(8).await);
+    assert!(new < old * 3 / 4, "{new} of {old}");
 }
 
 #[tokio::test]
@@ -103,12 +129,14 @@ async fn pages_that_return_to_earlier_contents_need_no_supplies() {
 }
 
 #[tokio::test]
-async fn a_content_that_is_both_missing_and_due_is_supplied_once() {
+async fn of_a_due_batch_only_the_missing_content_is_supplied_and_once() {
     // A later page gets the content that the first one had.
     let write = |page: &mut Page, all: &[Page], step: usize| {
         if [PAGES, PAGES + 400].contains(&(step as u32)) {
             *page = all[0];
             invert(page);
+        } else if step as u32 == PAGES + 401 {
+            *page = all[1];
         } else {
             stamp(page, all, step);
         }

@@ -341,12 +341,11 @@ impl<'a> BatchView<'a> {
         if let Some(bad) = self.holder_of.iter().find(|h| usize::from(**h) >= holders) {
             return Err(FrameError::Value { field: "holder", value: (*bad).into() });
         }
-        if !self.zstd && self.data.len() != self.raw_pages * 4096 {
+        if !self.zstd && self.data.len() != (self.raw_pages + self.similar_pages) * 4096 {
             return Err(FrameError::Value { field: "data length", value: self.data.len() as u64 });
         }
-        let is_whole = pages.deltas == 0 && pages.similar == 0;
         // What deltas make is compared with the root.
-        if !is_whole && !self.zstd || pages.deltas > 0 && self.root.is_none() {
+        if pages.deltas > 0 && (!self.zstd || self.root.is_none()) {
             return Err(FrameError::Delta);
         }
         let raw = pages.raw + pages.deltas;

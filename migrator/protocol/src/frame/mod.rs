@@ -237,6 +237,8 @@ kinds! {
     Postcopy = 67,
     /// Source: the payload of a [`Kind::Stream`], as one zstd frame.
     PackedStream = 68,
+    /// Source: the payload of a [`Kind::Batch`], as the next part of the connection's zstd stream.
+    ChainedBatch = 69,
 }
 
 /// What frames say of their payloads, agreed upon for a connection.

@@ -98,7 +98,7 @@ fn batch(payload: &[u8]) {
     for index in 0..view.references() {
         let _ = view.reference(index);
     }
-    assert!(view.zstd || view.data.len() == raw * 4096);
+    assert!(view.zstd || view.data.len() == (raw + similar) * 4096);
 }
 
 fn supply(payload: &[u8]) {

@@ -1,5 +1,6 @@
 //! Sends pages as deltas against their last versions.
 
+use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -8,8 +9,16 @@ use rackferry_migrator_protocol::frame::Holder;
 use tokio::io::AsyncWrite;
 
 use super::Emitter;
+use crate::compress::Chain;
+use crate::rack::Base;
+use crate::sender::batch::{Batch, Packing};
 use crate::sender::batch_builder::BatchBuilder;
+use crate::sender::pump::PageBuf;
 use crate::sender::versions::Versions;
+use crate::stats::{CpuMoment, lap};
+
+/// Bytes per second of a link that a single core fills with chained batches.
+const SLOW_LINK: f64 = 12.5e6;
 
 /// For one piece of the stream after the first pass.
 pub(super) struct Deltas {
@@ -31,6 +40,28 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             previous: None,
         })
     }
+
+    /// Whether the next batch joins the chain. One that began in the last pass would gain nothing.
+    pub(super) fn chains(&self) -> bool {
+        self.versions.is_some()
+            && self.lane.is_none()
+            && self.writer.takes_chained_batches()
+            && (self.chain.is_some() || !self.reading.is_straight())
+            && !self.flow.is_first_pass()
+            && self.flow.bulk_rate() < SLOW_LINK
+    }
+
+    pub(super) fn chain(&mut self, batch: &mut Batch, buf: &PageBuf) -> io::Result<()> {
+        let start = CpuMoment::now();
+        let chain = match &mut self.chain {
+            Some(chain) => chain,
+            None => self.chain.insert(Chain::new()?),
+        };
+        batch.pack(buf, self.claiming.as_ref().map(|it| &it.rack.hasher), Packing::Off, false)?;
+        batch.chain(buf, chain)?;
+        lap(&self.counters.zstd_ns, start);
+        Ok(())
+    }
 }
 
 impl Deltas {
@@ -40,28 +71,33 @@ impl Deltas {
         self.previous.replace(id) >= Some(id) && self.compresses
     }
 
-    /// Whether a reference is likely to name an earlier version of its own page, which the target
-    /// has overwritten.
-    pub fn distrusts(&self, id: (u16, u32), holder: Holder) -> bool {
-        self.compresses && holder == self.own && self.versions.lock().has(id)
-    }
-
     pub fn zero(&self, id: (u16, u32)) {
         self.versions.lock().zero(id);
     }
 
-    /// Records a page's version. True if that has added it to the batch.
+    /// Records a page's version, and adds it to the batch.
     pub fn page(
         &self,
         id: (u16, u32),
         (at, content): (usize, &Page),
         (digest, holder): (Digest, Option<Holder>),
+        base: Option<Base<'_>>,
+        is_public: bool,
         batch: &mut BatchBuilder,
-    ) -> bool {
+    ) {
         let admits = self.compresses && !self.is_last_pass;
-        let delta = self.versions.lock().update(id, (digest, content), admits);
+        let (is_kept, delta) = {
+            let mut versions = self.versions.lock();
+            (versions.has(id), versions.update(id, (digest, content), admits))
+        };
+        // That is usually an earlier version of this page, which the target has overwritten.
+        let is_stale = |holder: Holder| self.compresses && is_kept && holder == self.own;
+        let holder = holder.filter(|holder| !is_stale(*holder));
         // A reference is smaller still.
         let delta = delta.filter(|_| self.compresses && holder.is_none());
-        delta.is_some_and(|delta| batch.delta(id, (at as u32, digest), self.own, &delta))
+        if !delta.is_some_and(|delta| batch.delta(id, (at as u32, digest), self.own, &delta)) {
+            let base = base.filter(|base| !is_stale(base.holder));
+            batch.page(id, (at, content), Some((digest, holder)), base, is_public);
+        }
     }
 }

@@ -28,6 +28,7 @@ use super::pump::{Claiming, PageBuf, Parsed};
 use super::seeded::Seeded;
 use super::similar::Similar;
 use super::versions::Versions;
+use crate::compress::Chain;
 use crate::conn::{ConnError, FrameWriter};
 use crate::cores::{Cores, InOrder, Work};
 use crate::limits::{PACKED_BATCHES, READ_BYTES, WORTH_A_CORE};
@@ -72,6 +73,7 @@ pub struct Emitter<W> {
     packed: InOrder<io::Result<Packed>>,
     similar: Option<Similar>,
     versions: Option<Arc<Mutex<Versions>>>,
+    chain: Option<Chain>,
     seeded: Seeded,
     lane: Option<Posting>,
 }
@@ -114,6 +116,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             packed: InOrder::default(),
             similar,
             versions: None,
+            chain: None,
             seeded: Seeded::default(),
             lane: None,
         }
@@ -245,16 +248,17 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             match item {
                 Item::Page { block, page, at } => {
                     let (id, content) = ((block, page), (at, buf.page(at)));
-                    let is_good = |it: &Holder| !deltas.iter().any(|d| d.distrusts(id, *it));
-                    let holder = answers.get(next).copied().flatten().filter(is_good);
+                    let holder = answers.get(next).copied().flatten();
                     let claim = digests.get(next).map(|digest| (*digest, holder));
                     let is_public = public.get(next) == Some(&true);
                     next += 1;
                     let base = bases.next().flatten();
                     let s = &mut self.scratch;
-                    let delta = deltas.as_ref().zip(claim);
-                    if !delta.is_some_and(|(deltas, claim)| deltas.page(id, content, claim, s)) {
-                        s.page(id, content, claim, base, is_public);
+                    match deltas.as_ref().zip(claim) {
+                        Some((deltas, claim)) => {
+                            deltas.page(id, content, claim, base, is_public, s)
+                        }
+                        None => s.page(id, content, claim, base, is_public),
                     }
                     if s.is_full() {
                         self.flush(&buf).await?;
@@ -395,6 +399,12 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         add(&counters.similar_bytes, (batch.similar() - batch.deltas) * PAGE_SIZE);
         add(&counters.duplicate_bytes, batch.references() * PAGE_SIZE);
         let effort = self.effort();
+        if effort.is_some() && self.chains() {
+            let packed = self.chain(&mut batch, &buf);
+            let packed = packed.map(|()| Packed { batch, buf, packing: Packing::Off });
+            self.packed.push(Work::Done(packed));
+            return;
+        }
         let packing = self.compression.packing(&batch, effort);
         let rack = self.claiming.as_ref().map(|claiming| claiming.rack.clone());
         let is_much = packing != Packing::Off && batch.sent() >= WORTH_A_CORE;
@@ -449,7 +459,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let sending = async {
             match &mut self.lane {
                 Some(lane) => lane.send(&mut self.writer, &self.flow, seq, &parts).await,
-                None => self.writer.send(Kind::Batch, &parts).await,
+                None => self.writer.send(batch.kind(), &parts).await,
             }
         };
         timed(&self.counters.send_ns, sending).await?;

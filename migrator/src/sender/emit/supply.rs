@@ -39,6 +39,14 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                 kept.iter().map(|(_, _, p)| (p.digest, p.holder)).collect();
             claiming.rack.forget(claiming.scope, claiming.crossing, &stale);
         }
+        // Without pipelines, a target asks at once for what this session has sent and it lacks.
+        if let Some(claiming) = &self.claiming
+            && !stale
+            && self.interval == 0
+            && self.versions.is_some()
+        {
+            kept.retain(|(_, _, page)| page.holder != claiming.claimant);
+        }
         // A batch stays open while a supply is on its way, and so falls due near the pause.
         kept.retain(|(lost, kept, _)| kept.supplied.lock().insert(lost.index));
         if kept.is_empty() {

@@ -1,5 +1,7 @@
 //! zstd over the pages of a batch, skipped while it gains nothing.
 
+mod chain;
+
 use std::cell::RefCell;
 use std::io;
 
@@ -7,6 +9,8 @@ use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::MAX_BATCH_PAGES;
 use rackferry_migrator_protocol::session::shortage::Effort;
 use zstd::bulk;
+
+pub(crate) use chain::{Chain, Unchain};
 
 const LEVEL: i32 = Effort::Normal.level();
 
