@@ -456,7 +456,7 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
             // The first answer comes without a page, so that some are left for the second.
             let pipe = target.disks()?.join("pipe");
             ensure!(Command::new("mkfifo").arg("-m666").arg(&pipe).status()?.success(), "no pipe");
-            site.lab().core().shape(Rate(1_000_000))?;
+            site.lab().core().shape(Rate(200_000))?;
             restart_during(
                 target,
                 &format!("pmemsave 0 1 \"{}/pipe\"", libvirt::DISKS),
