@@ -5,14 +5,12 @@
 
 use std::io::{self, Write};
 
-use rackferry_migrator_protocol::frame::MAX_PAYLOAD;
+use rackferry_migrator_protocol::frame::{MAX_PAYLOAD, sparse};
 use zstd::stream::raw::{DParameter, Decoder, InBuffer, Operation, OutBuffer};
 use zstd::stream::write::Encoder;
 
 const LEVEL: i32 = 3;
 const WINDOW_LOG: u32 = 22;
-/// Bytes for which one byte of the third mask stands.
-const UNIT: usize = 512;
 
 /// The source's end.
 pub struct Chain(Encoder<'static, Vec<u8>>);
@@ -26,14 +24,7 @@ impl Chain {
 
     /// All results must reach the target, in order.
     pub fn pack(&mut self, parts: &[&[u8]]) -> io::Result<Vec<u8>> {
-        let length: usize = parts.iter().map(|part| part.len()).sum();
-        // Pages come last, and their masks repeat only if they are aligned.
-        let mut mask = vec![0; length.next_multiple_of(UNIT) - length];
-        parts.iter().for_each(|part| mask.extend_from_slice(part));
-        let levels = [(); 3].map(|()| squeeze(&mut mask));
-        self.0.write_all(&(length as u32).to_le_bytes())?;
-        self.0.write_all(&mask)?;
-        levels.iter().rev().try_for_each(|bytes| self.0.write_all(bytes))?;
+        self.0.write_all(&sparse::encode(parts))?;
         self.0.flush()?;
         Ok(std::mem::take(self.0.get_mut()))
     }
@@ -61,42 +52,10 @@ impl Unchain {
         self.squeezed.reserve(MAX_PAYLOAD + MAX_PAYLOAD / 4);
         let mut input = InBuffer::around(packed);
         zstd.run(&mut input, &mut OutBuffer::around(&mut self.squeezed))?;
-        let payload = restore(&self.squeezed).filter(|_| input.pos() == packed.len());
+        let payload = sparse::decode(&self.squeezed).filter(|_| input.pos() == packed.len());
         let what = "a chained batch does not match its length and masks";
         payload.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, what))
     }
-}
-
-/// Returns the bytes that are not zero, and replaces all bytes by the mask of those.
-fn squeeze(bytes: &mut Vec<u8>) -> Vec<u8> {
-    let (mut masks, mut kept) = (vec![0; bytes.len() / 8], Vec::new());
-    for (word, mask) in bytes.as_chunks::<8>().0.iter().zip(&mut masks) {
-        if *word != [0; 8] {
-            *mask = word.iter().rfold(0, |mask, byte| mask << 1 | u8::from(*byte != 0));
-            kept.extend(word.iter().filter(|byte| **byte != 0));
-        }
-    }
-    *bytes = masks;
-    kept
-}
-
-fn restore(squeezed: &[u8]) -> Option<Vec<u8>> {
-    let (length, rest) = squeezed.split_first_chunk::<4>()?;
-    let length = Some(u32::from_le_bytes(*length) as usize).filter(|it| *it <= MAX_PAYLOAD)?;
-    let (mask, rest) = rest.split_at_checked(length.div_ceil(UNIT))?;
-    let (mut bytes, mut kept) = (mask.to_vec(), rest.iter());
-    for _ in 0..3 {
-        let mut words = vec![[0; 8]; bytes.len()];
-        for (word, mut mask) in words.iter_mut().zip(bytes) {
-            while mask != 0 {
-                word[mask.trailing_zeros() as usize] = *kept.next()?;
-                mask &= mask - 1;
-            }
-        }
-        bytes = words.into_flattened();
-    }
-    bytes.drain(..bytes.len() - length);
-    kept.next().is_none().then_some(bytes)
 }
 
 #[cfg(test)]

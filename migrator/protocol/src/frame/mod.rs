@@ -24,6 +24,7 @@ mod patch;
 mod postcopy;
 mod reads;
 mod session;
+pub mod sparse;
 mod supply;
 mod wire;
 
