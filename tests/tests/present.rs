@@ -109,7 +109,11 @@ fn another_host_of_the_rack_serves_the_missing_pages_of_a_post_copy() {
     let before = bytes_at("agent-a-2", "post-copy begins");
     let crossed = bytes_at("agent-b-1", "post-copy is complete") - before;
     let log = lab.printed("agent-b-1");
-    let figures = log.lines().find_map(|line| line.split_once("figures=")).unwrap().1;
+    let figures = log
+        .lines()
+        .find_map(|line| line.split_once("post-copy is complete")?.1.split_once("figures="))
+        .unwrap()
+        .1;
     println!("{crossed} bytes on the core link for {figures}");
     let figures: serde_json::Value = serde_json::from_str(figures).unwrap();
     let [rack, source] = ["pages_rack", "pages_source"].map(|it| figures[it].as_u64().unwrap());

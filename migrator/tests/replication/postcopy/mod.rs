@@ -307,11 +307,13 @@ async fn reading_shared_memory_hides_no_missing_page() {
     survives_restarts(Machine { backend: "memfd", ..Machine::default() }).await;
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs 64 free huge pages"]
-async fn huge_pages_are_filled_whole() {
+fn huge_pages_are_filled_whole() {
     for backend in ["memfd,hugetlb=on", "memfd,hugetlb=on,share=off,prealloc=on"] {
-        survives_restarts(Machine { backend, ..Machine::default() }).await;
+        // Its end frees the huge pages.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(survives_restarts(Machine { backend, ..Machine::default() }));
     }
 }
 
