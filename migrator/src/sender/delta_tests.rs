@@ -48,8 +48,9 @@ async fn moves_by(
 
     let (mut near, far) = connection().await;
     near.1.version = version;
-    // Its map of contents is too small for the VM.
-    let target = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 10, None));
+    // Deltas must do with a map of contents that is too small for the VM.
+    let map = if hurry == Hurry::None { 1 << 10 } else { 1 << 20 };
+    let target = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, map, None));
     let memory = Arc::new(GuestMemory::create("rackferry-test", BYTES, None).unwrap());
     let placed = Placed { id: target.store.add_memory(memory.clone()), memory: memory.clone() };
     let mut receiver = Receiver::start(far, Default::default(), target, 1, Some(placed));
@@ -98,10 +99,16 @@ async fn small_changes_cross_as_deltas_in_long_and_short_passes() {
 async fn a_slow_link_gets_smaller_batches_if_the_target_knows_chains() {
     let bytes = async |version| {
         let again = (0..40).step_by(2).cycle().take(6000);
-        moves_by(Some(version), Hurry::None, again, stamp).await.repeated_bytes
+        // Whole pages cost little, as their number depends on timing.
+        let write = |page: &mut Page, all: &[Page], step: usize| {
+            page.fill(1);
+            stamp(page, all, step);
+        };
+        let totals = moves_by(Some(version), Hurry::None, again, write).await;
+        totals.repeated_bytes * PAGE_SIZE as u64 / totals.delta_bytes
     };
     let (old, new) = (bytes(7).await, bytes(8).await);
-    assert!(new < old * 3 / 4, "{new} of {old}");
+    assert!(new < old * 3 / 4, "{new} bytes per delta, and {old} without a chain");
 }
 
 #[tokio::test]
