@@ -15,8 +15,8 @@ const EVERY: Duration = Duration::from_millis(40);
 /// The end of the first pass has the slow link for so long, less what compression saves: the guest
 /// regains its CPU, and the sender learns the rate.
 const TAIL_MS: u64 = 9000;
-/// Deltas may pay only from the third pass on, which this one shows.
-const FIRST_JUDGED: u64 = 4;
+/// Earlier passes fill the cache of deltas, and may grow while the guest regains its CPU.
+const FIRST_JUDGED: u64 = 5;
 /// A pass makes progress if it begins with at most this share of the best one's pages.
 const BETTER: f64 = 0.9;
 
@@ -102,7 +102,7 @@ impl Progress {
         let is_better = look.pass < FIRST_JUDGED || bytes < self.best_bytes * BETTER;
         let has_stalled = !is_better && now - self.since >= patience;
         if is_better || has_stalled {
-            self.best_bytes = self.best_bytes.min(bytes);
+            self.best_bytes = if is_better { bytes } else { self.best_bytes.min(bytes) };
             self.since = now;
         }
         has_stalled
@@ -118,7 +118,7 @@ mod tests {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let mut progress = Progress::since(start);
         let looks =
-            [(0, 2, 900), (9, 2, 1), (10, 4, 500), (15, 5, 490), (16, 6, 490), (18, 7, 490)];
+            [(0, 2, 90), (5, 4, 900), (10, 5, 500), (15, 6, 490), (16, 7, 490), (18, 8, 490)];
         let stalls = looks.map(|(at, pass, remaining_bytes)| {
             progress.has_stalled(
                 Look { pass, remaining_bytes, ..Look::default() },
