@@ -1,6 +1,9 @@
 //! Contents that references wait for: one entry per digest, however many pages refer to it.
+//!
+//! Thousands may wait for a busy holder, so no call visits more of them than it returns.
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
 
 use rackferry_dedup_index::{Digest, DigestBuildHasher};
 use rackferry_migrator_protocol::frame::Holder;
@@ -19,38 +22,27 @@ struct Entry {
     holder: Holder,
     waiters: Waiters,
     since: Instant,
-    state: State,
-    /// The holder has said that it will have it.
-    expected: bool,
+    /// It waits in its holder's queue.
+    is_queued: bool,
     /// The source was asked.
     lost: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum State {
-    /// To be looked for, not before this time.
-    Due(Instant),
-    /// A neighbour or the source was asked.
-    Asked,
-}
-
-/// Where a due content is to be looked for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Look {
-    /// In this host's own memories: its session brings it here.
-    Here,
-    /// At a neighbour.
-    There(u32),
-    /// At the source: it has waited for its turn at a neighbour for as long as an answer is waited
-    /// for.
-    Source,
+/// What one host is to be asked for. Contents that have arrived meanwhile are skipped.
+#[derive(Debug, Default)]
+struct Queue {
+    /// Never asked for, each with the time at which it was added.
+    new: VecDeque<(Instant, Digest)>,
+    /// The host expects them: each with the time of the next attempt.
+    again: BinaryHeap<Reverse<(Instant, Digest)>>,
 }
 
 /// All contents one session waits for; bounded by the source's window.
 #[derive(Debug, Default)]
 pub struct Wanted {
     entries: HashMap<Digest, Entry, DigestBuildHasher>,
-    due: Vec<Digest>,
+    /// By host. None is empty.
+    queues: BTreeMap<u32, Queue>,
 }
 
 impl Wanted {
@@ -64,15 +56,8 @@ impl Wanted {
         now: Instant,
     ) {
         let entry = self.entries.entry(digest).or_insert_with(|| {
-            self.due.push(digest);
-            Entry {
-                holder,
-                waiters: Waiters::new(),
-                since: now,
-                state: State::Due(now),
-                expected: false,
-                lost: false,
-            }
+            self.queues.entry(holder.host).or_default().new.push_back((now, digest));
+            Entry { holder, waiters: Waiters::new(), since: now, is_queued: true, lost: false }
         });
         entry.waiters.push((page, reference));
     }
@@ -93,71 +78,87 @@ impl Wanted {
         if now - entry.since > PENDING_TIMEOUT {
             return true;
         }
-        entry.expected = true;
         // The longer it has taken, the less often it is looked for.
-        let pause = PENDING_RETRY.max((now - entry.since) / 4);
-        entry.state = State::Due(now + pause);
-        self.due.push(*digest);
+        let due = now + PENDING_RETRY.max((now - entry.since) / 4);
+        entry.is_queued = true;
+        self.queues.entry(entry.holder.host).or_default().again.push(Reverse((due, *digest)));
         false
-    }
-
-    /// There was no room to ask: look again at the next opportunity.
-    pub fn postpone(&mut self, digest: &Digest) {
-        if let Some(entry) = self.entries.get_mut(digest) {
-            entry.state = State::Due(Instant::now());
-            self.due.push(*digest);
-        }
     }
 
     /// The source is to be asked: which reference names the content?
     pub fn lost(&mut self, digest: &Digest) -> Option<ReferenceId> {
-        let entry = self.entries.get_mut(digest)?;
-        if entry.lost {
-            return None;
-        }
-        entry.lost = true;
-        entry.state = State::Asked;
+        let entry = self.entries.get_mut(digest).filter(|entry| !entry.lost)?;
+        (entry.lost, entry.is_queued) = (true, false);
         entry.waiters.first().map(|(_, reference)| *reference)
     }
 
-    /// Appends what is due now to `out`; it counts as asked from now on. What lies at a neighbour
-    /// that has no `room` for a request stays due.
-    pub fn take_due(
+    /// The hosts that are to be asked, now or later.
+    pub fn hosts(&self) -> Vec<u32> {
+        self.queues.keys().copied().collect()
+    }
+
+    /// At `most` so many contents that a host is to be asked for, each with its session there.
+    pub fn take_due(&mut self, host: u32, most: usize, now: Instant) -> Vec<(Digest, u64)> {
+        self.dequeue(host, most, |Queue { new, again }| match again.peek() {
+            Some(Reverse((due, _))) if *due <= now => again.pop().map(|Reverse(next)| next),
+            _ => new.pop_front(),
+        })
+    }
+
+    /// Those that have waited for their first turn for as long as an answer may take.
+    pub fn take_overdue(&mut self, host: u32, now: Instant) -> Vec<(Digest, u64)> {
+        self.dequeue(host, usize::MAX, |queue| {
+            queue.new.pop_front_if(|(since, _)| now - *since >= FETCH_TIMEOUT)
+        })
+    }
+
+    fn dequeue(
         &mut self,
-        own_host: u32,
-        room: impl Fn(u32) -> bool,
-        out: &mut Vec<(Digest, Holder, Look)>,
-    ) {
-        let now = Instant::now();
-        let Self { entries, due } = self;
-        due.retain(|digest| {
-            let Some(entry) = entries.get_mut(digest) else { return false };
-            match entry.state {
-                State::Due(at) if at <= now => {
-                    let holder = entry.holder;
-                    let since = entry.since;
-                    let expected = entry.expected;
-                    let look = if holder.host == own_host {
-                        Look::Here
-                    } else if !expected && now.duration_since(since) >= FETCH_TIMEOUT {
-                        Look::Source
-                    } else if room(holder.host) {
-                        Look::There(holder.host)
-                    } else {
-                        return true;
-                    };
-                    entry.state = State::Asked;
-                    out.push((*digest, holder, look));
-                    false
-                }
-                State::Due(_) => true,
-                State::Asked => false,
-            }
+        host: u32,
+        most: usize,
+        next: impl Fn(&mut Queue) -> Option<(Instant, Digest)>,
+    ) -> Vec<(Digest, u64)> {
+        let Some(queue) = self.queues.get_mut(&host) else { return Vec::new() };
+        let open = std::iter::from_fn(|| next(queue)).filter_map(|(_, digest)| {
+            let entry = self.entries.get_mut(&digest).filter(|entry| entry.holder.host == host)?;
+            std::mem::take(&mut entry.is_queued).then_some((digest, entry.holder.session))
         });
+        let taken = open.take(most).collect();
+        if queue.new.is_empty() && queue.again.is_empty() {
+            self.queues.remove(&host);
+        }
+        taken
     }
 
     /// Nothing has to be looked for, now or later.
     pub fn is_idle(&self) -> bool {
-        self.due.is_empty()
+        self.queues.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_open_content_is_asked_for_once_and_at_its_present_holder() {
+        let (mut wanted, now) = (Wanted::default(), Instant::now());
+        let [a, b, c, d] = [1, 2, 3, 4].map(|n| Digest([n; 16]));
+        let add = |wanted: &mut Wanted, digest, host| {
+            let (page, reference) =
+                (PageId { block: 0, page: 0 }, ReferenceId { seq: 0, index: 0 });
+            wanted.add(digest, Holder { host, session: 7 }, page, reference, now);
+        };
+        [a, a, b, c, d].into_iter().for_each(|digest| add(&mut wanted, digest, 1));
+        wanted.take(&b);
+        add(&mut wanted, b, 2);
+        assert_eq!(wanted.take_due(1, 2, now), [(a, 7), (c, 7)]);
+        assert!(!wanted.pending(&a, now));
+        assert_eq!(wanted.take_overdue(1, now), []);
+        assert_eq!(wanted.take_overdue(1, now + FETCH_TIMEOUT), [(d, 7)]);
+        assert_eq!(wanted.take_due(1, 2, now), []);
+        assert_eq!(wanted.take_due(1, 2, now + PENDING_RETRY), [(a, 7)]);
+        assert_eq!(wanted.take_due(2, 2, now), [(b, 7)]);
+        assert!(wanted.is_idle());
     }
 }

@@ -1,10 +1,8 @@
 //! Resolves references: from this host, then from neighbours, at last from the source.
 
-use std::collections::HashMap;
-
 use rackferry_dedup_index::{Digest, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{
-    FETCH_ABSENT, FETCH_PRESENT, Holder, Lost, MAX_FETCH_DIGESTS, SupplyView,
+    FETCH_ABSENT, FETCH_PRESENT, Lost, MAX_FETCH_DIGESTS, SupplyView,
 };
 use rackferry_migrator_protocol::session::outstanding::{PageId, ReferenceId};
 use tokio::time::Instant;
@@ -13,7 +11,6 @@ use super::{Applier, ReceiveError, Reference};
 use crate::compress::decompress;
 use crate::rack::{Fetched, Found, StoreReader};
 use crate::receiver::fetch::Fetches;
-use crate::receiver::wanted::Look;
 use crate::stats::{CpuMoment, add, lap};
 
 /// References resolved at a time: few enough that their contents stay in the core's cache from
@@ -358,35 +355,19 @@ impl Applier {
     /// Looks for due contents in this host's memories and asks neighbours for the rest; returns
     /// what must be asked of the source.
     pub async fn look(&mut self, fetches: &mut Fetches) -> Result<Vec<Lost>, ReceiveError> {
-        if !self.wanted.is_idle() {
-            let mut due = Vec::new();
-            self.wanted.take_due(self.rack.own_host, |host| fetches.has_room(host), &mut due);
-            let here: Vec<_> =
-                due.iter().filter(|d| d.2 == Look::Here).map(|d| (d.0, d.1)).collect();
-            self.look_here(&here)?;
-            self.flush().await?;
-            let mut by_host: HashMap<u32, Vec<(Digest, u64)>> = HashMap::new();
-            for (digest, holder, look) in due {
-                match look {
-                    Look::Here => {}
-                    Look::There(host) => {
-                        by_host.entry(host).or_default().push((digest, holder.session));
-                    }
-                    Look::Source => self.ask_source(digest),
-                }
+        let (own_host, now) = (self.rack.own_host, Instant::now());
+        let here = self.wanted.take_due(own_host, usize::MAX, now);
+        self.look_here(&here).await?;
+        for host in self.wanted.hosts().into_iter().filter(|host| *host != own_host) {
+            for (digest, _) in self.wanted.take_overdue(host, now) {
+                self.ask_source(digest);
             }
-            for (host, wanted) in by_host {
-                for some in wanted.chunks(MAX_FETCH_DIGESTS) {
-                    if !fetches.begin(host, self.domain, some) {
-                        some.iter().for_each(|(d, _)| self.wanted.postpone(d));
-                    }
-                }
-            }
+            fetches.begin(host, self.domain, || self.wanted.take_due(host, MAX_FETCH_DIGESTS, now));
         }
         Ok(std::mem::take(&mut self.lost))
     }
 
-    fn look_here(&mut self, due: &[(Digest, Holder)]) -> Result<(), ReceiveError> {
+    async fn look_here(&mut self, due: &[(Digest, u64)]) -> Result<(), ReceiveError> {
         if due.is_empty() {
             return Ok(());
         }
@@ -398,14 +379,12 @@ impl Applier {
         let found = reader.found().iter().map(|at| digests[*at]);
         self.settle_all(&Vec::from_iter(found.zip(reader.pages())))?;
         let now = Instant::now();
-        for ((digest, holder), state) in due.iter().zip(reader.states()) {
+        for ((digest, session), state) in due.iter().zip(reader.states()) {
             let lost = match state {
                 Found::Here => false,
                 Found::Coming => self.wanted.pending(digest, now),
                 Found::Gone => true,
-                Found::Unknown => {
-                    !self.rack.expects(holder.session) || self.wanted.pending(digest, now)
-                }
+                Found::Unknown => !self.rack.expects(*session) || self.wanted.pending(digest, now),
             };
             if lost {
                 self.ask_source(*digest);
@@ -414,6 +393,6 @@ impl Applier {
         self.reader = reader;
         lap(&self.counters.local_ns, start);
         self.note_contents();
-        Ok(())
+        self.flush().await
     }
 }

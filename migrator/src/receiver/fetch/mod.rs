@@ -32,23 +32,28 @@ impl Fetches {
     /// Whether a holder may be asked. It has no more requests under way than are left for others,
     /// so that holders that are slow leave room for the rest (the dynamic thresholds of Choudhury
     /// and Hahne, 1998).
-    pub fn has_room(&self, host: u32) -> bool {
+    fn has_room(&self, host: u32) -> bool {
         let left = FETCHES.saturating_sub(self.under_way.values().sum());
         self.under_way.get(&host).copied().unwrap_or_default() < left
     }
 
-    /// Asks a holder for contents in the background, if it has room: else gives false.
-    pub fn begin(&mut self, host: u32, domain: DomainId, wanted: &[(Digest, u64)]) -> bool {
-        if !self.has_room(host) {
-            return false;
+    /// Asks a holder for contents in the background, while it has room and `next` gives some.
+    pub fn begin(
+        &mut self,
+        host: u32,
+        domain: DomainId,
+        mut next: impl FnMut() -> Vec<(Digest, u64)>,
+    ) {
+        while self.has_room(host) {
+            let wanted = next();
+            if wanted.is_empty() {
+                return;
+            }
+            *self.under_way.entry(host).or_default() += 1;
+            let (rack, counters) = (self.rack.clone(), self.counters.clone());
+            self.tasks
+                .spawn(async move { (host, rack.contents(&counters, host, domain, wanted).await) });
         }
-        *self.under_way.entry(host).or_default() += 1;
-        let rack = self.rack.clone();
-        let counters = self.counters.clone();
-        let wanted = wanted.to_vec();
-        self.tasks
-            .spawn(async move { (host, rack.contents(&counters, host, domain, wanted).await) });
-        true
     }
 
     /// The next answer, whichever request it is of; none if no request is under way. Cancel safe.

@@ -128,7 +128,11 @@ async fn references_that_a_neighbour_refuses_are_supplied_by_the_source() {
 async fn a_holder_alone_has_half_of_the_places_and_leaves_room_to_each_other() {
     let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
     let mut fetches = Fetches::new(rack, Arc::default());
-    let mut begun = |host| (0..).take_while(|_| fetches.begin(host, DomainId::SITE, &[])).count();
+    let mut begun = |host| {
+        let before = fetches.tasks.len();
+        fetches.begin(host, DomainId::SITE, || vec![Default::default()]);
+        fetches.tasks.len() - before
+    };
     assert_eq!([2, 3, 4, 5, 6].map(&mut begun), [8, 4, 2, 1, 1]);
     assert_eq!(begun(7), 0);
     while fetches.next().await.is_some() {}
