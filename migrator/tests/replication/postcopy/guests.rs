@@ -30,7 +30,13 @@ async fn writes_all_over_a_large_memory_are_not_lost() {
     ];
     let machine = Machine { mib: 2048, ..Machine::default() };
     let pair = Pair::with_firmware(machine, &code.concat(), true).await;
-    assert_eq!(pair.migrate(Arc::default(), async |_| {}).await, Outcome::Moved);
+    // Else it may be stopped before it has written much.
+    let on = async |notice: &Notice| {
+        if *notice == Notice::Postcopy {
+            sleep(Duration::from_secs(3)).await;
+        }
+    };
+    assert_eq!(pair.migrate(Arc::default(), on).await, Outcome::Moved);
     assert!(pair.complete().await.missing_pages > 1000);
 }
 
