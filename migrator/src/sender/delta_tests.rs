@@ -99,7 +99,7 @@ async fn small_changes_cross_as_deltas_in_long_and_short_passes() {
 async fn a_slow_link_gets_smaller_batches_if_the_target_knows_chains() {
     let bytes = async |version| {
         let again = (0..40).step_by(2).cycle().take(6000);
-        // Whole pages cost little, as their number depends on timing.
+        // Whole pages cost little, so the bytes are those of deltas.
         let write = |page: &mut Page, all: &[Page], step: usize| {
             page.fill(1);
             stamp(page, all, step);

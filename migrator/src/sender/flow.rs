@@ -178,6 +178,11 @@ impl Flow {
         self.with(|s| s.first_pass.is_none_or(|end| s.pages < end))
     }
 
+    /// The first pass has at most so many pages.
+    pub fn first_pass_ends_by(&self, pages: u64) -> bool {
+        self.with(|s| s.first_pass.is_some_and(|end| end <= pages))
+    }
+
     /// Waits until all pages that were read are in place at the target. False if the connection has
     /// broken before.
     pub async fn all_placed(&self) -> bool {

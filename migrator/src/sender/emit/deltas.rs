@@ -33,7 +33,10 @@ pub(super) struct Deltas {
 impl<W: AsyncWrite + Unpin> Emitter<W> {
     pub(super) fn deltas(&mut self) -> Option<Deltas> {
         Some(Deltas {
-            versions: self.versions.clone().filter(|_| !self.flow.is_first_pass())?,
+            versions: self
+                .versions
+                .clone()
+                .filter(|_| self.flow.first_pass_ends_by(self.batched))?,
             own: self.claiming.as_ref()?.claimant,
             compresses: self.effort().is_some(),
             is_last_pass: self.reading.is_straight(),

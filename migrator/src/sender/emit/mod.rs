@@ -69,6 +69,8 @@ pub struct Emitter<W> {
     /// The end of memory was sent: what follows is device state.
     memory_ended: bool,
     scratch: BatchBuilder,
+    /// Pages of all batches, also of those that are still being packed.
+    batched: u64,
     /// Batches on their way to the link.
     packed: InOrder<io::Result<Packed>>,
     similar: Option<Similar>,
@@ -113,6 +115,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             priority,
             memory_ended,
             scratch,
+            batched: 0,
             packed: InOrder::default(),
             similar,
             versions: None,
@@ -395,6 +398,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         self.claiming.iter().for_each(|claiming| batch.set_domain(claiming.domain));
         let buf = buf.clone();
         let counters = self.counters.clone();
+        self.batched += (batch.sent() + batch.references() + batch.zeros()) as u64;
         add(&counters.raw_bytes, batch.sent() * PAGE_SIZE);
         add(&counters.similar_bytes, (batch.similar() - batch.deltas) * PAGE_SIZE);
         add(&counters.duplicate_bytes, batch.references() * PAGE_SIZE);
