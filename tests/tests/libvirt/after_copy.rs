@@ -55,12 +55,16 @@ impl Victim {
 const DOWN: Duration = Duration::from_millis(300);
 
 fn start(lab: &Lab) -> (Site<'_>, [Libvirt<'_>; 2]) {
+    start_with(lab, "")
+}
+
+fn start_with<'a>(lab: &'a Lab, devices: &str) -> (Site<'a>, [Libvirt<'a>; 2]) {
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
     let hosts = two_libvirts(lab);
     let settings =
         Settings { log: "info,rackferry_migrator=debug".into(), ..Settings::with_libvirt() };
     let site = Site::up(lab, settings).unwrap();
-    hosts[0].start_domain(&def).unwrap();
+    hosts[0].start_domain_with(&def, devices).unwrap();
     lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();
     site.wait_listed(&[GUEST]).unwrap();
     (site, hosts)
@@ -118,13 +122,30 @@ fn a_restart_of_libvirt_does_not_resume_a_source_that_waits_for_its_target() {
     witness.end().unwrap();
 }
 
+#[test]
+#[ignore = "boots a guest"]
+fn a_guest_that_stops_itself_during_its_migration_runs_on_its_target() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (site, [from, to]) = start_with(&lab, "<watchdog model='ib700' action='pause'/>");
+    lab.core().shape(Rate(50_000_000)).unwrap();
+    let racks = ["evacuate", from.host.rack, "--to", to.host.rack];
+    site.cli_json(&[&racks[..], &["--yes", "--detach"]].concat()).unwrap();
+    wait_for(|| from.virsh(&["domjobinfo", GUEST]).unwrap().contains("Memory processed"));
+    // Sets the watchdog to 0 s.
+    from.virsh(&["qemu-monitor-command", GUEST, "--hmp", "o /b 0x443 15"]).unwrap();
+    wait_for(|| from.virsh(&["domstate", GUEST, "--reason"]).unwrap().contains("watchdog"));
+    wait_for(|| is_settled(&site, &to.host.name()) && from.state_of(GUEST).is_none());
+    lab.heartbeats().check(&[GUEST], CHECK).unwrap();
+}
+
 /// Such a command may get in between the source's two locks.
 #[test]
 #[ignore = "boots a guest"]
 fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {
     let Some(lab) = libvirt_lab(1) else { return };
     let (site, mut hosts) = start(&lab);
-    for command in [&["resume", GUEST][..], &["desc", GUEST, "--live", "changed"]] {
+    let [live, saved] = ["--live", "--config"].map(|which| ["desc", GUEST, which, "changed"]);
+    for command in [&["resume", GUEST][..], &live, &saved] {
         let [from, to] = &hosts;
         let witness = Witness::of(GUEST);
         let log = format!("agent-{}", from.host.name());

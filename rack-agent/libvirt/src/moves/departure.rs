@@ -37,6 +37,8 @@ pub struct Departure {
     domain: Domain,
     /// What its target was offered.
     xml: String,
+    /// When it was locked; none if it is transient.
+    definition: Option<String>,
     has_spice: bool,
     flags: u32,
     disks: Disks,
@@ -53,10 +55,21 @@ fn has(cookie: &[u8], text: &[u8]) -> bool {
     cookie.windows(text.len()).any(|part| part == text)
 }
 
-/// The lines of a domain's XML, without those that a running guest changes.
-fn fixed_lines(xml: &str) -> impl Iterator<Item = &str> {
+/// The lines of a domain's XML, without what a running guest changes.
+fn fixed_lines(xml: &str) -> impl Iterator<Item = String> {
     let varies = |line: &str| ["<current", "<clock "].iter().any(|it| line.starts_with(it));
-    xml.lines().map(str::trim).filter(move |line| !varies(line))
+    xml.lines()
+        .map(str::trim)
+        .filter(move |line| !varies(line))
+        .map(|line| line.replace(" tray='open'", ""))
+}
+
+async fn definition(
+    client: &Client,
+    domain: &Domain,
+    has_one: bool,
+) -> Result<Option<String>, Error> {
+    Ok(if has_one { Some(client.call(call::definition(domain)).await?) } else { None })
 }
 
 impl Departure {
@@ -79,9 +92,11 @@ impl Departure {
             _ => return Err(Error::NotRunning { name: domain.name.clone() }),
         };
         let domain = client.call(call::lookup_by_uuid(domain.uuid)).await?;
+        let definition = definition(&client, &domain, persistent).await?;
         let departure = Self::new(client, domain, flags, Source::default());
         let awaits_ack = has(&cookie, AWAITS_ACK);
-        let departure = Self { spare, xml: xml.clone(), disks, awaits_ack, ..departure };
+        let departure =
+            Self { spare, xml: xml.clone(), definition, disks, awaits_ack, ..departure };
         Ok((departure, Offer { xml, cookie, persistent, paused }))
     }
 
@@ -98,6 +113,7 @@ impl Departure {
             spare: None,
             domain,
             xml: String::new(),
+            definition: None,
             has_spice: false,
             flags,
             disks: Disks::default(),
@@ -138,6 +154,12 @@ impl Departure {
     #[must_use]
     pub fn awaits_ack(&self, cookie: &[u8]) -> bool {
         self.awaits_ack && has(cookie, AWAITS_ACK)
+    }
+
+    /// Of a stopped domain: no other client can resume it.
+    #[must_use]
+    pub fn is_locked(&self) -> bool {
+        self.rules.is_held() && !self.client.is_closed()
     }
 
     /// Why the copy was destroyed, and not ended as migrated. libvirt has given the domain's files
@@ -198,6 +220,10 @@ impl Departure {
 
     async fn lock_anew(&mut self) -> Result<(), Error> {
         let began = Instant::now();
+        // No daemon resumes a guest that has stopped itself, as by a disk error or to sleep.
+        if self.is_locked() && self.client.call(call::state(&self.domain)).await?.is_by_guest() {
+            return Ok(());
+        }
         let next = match self.spare.take().filter(|spare| !spare.is_closed()) {
             Some(spare) => spare,
             None => self.client.again().await?,
@@ -211,8 +237,13 @@ impl Departure {
         let unlocked = began.elapsed();
         let xml = self.lock().await?;
         // A command that has waited for the first lock may have come before the second.
-        let state = self.client.call(call::state(&self.domain)).await?;
-        if state != DomainState::Paused(Reason::Migration)
+        let (state, definition) = tokio::join!(
+            self.client.call(call::state(&self.domain)),
+            definition(&self.client, &self.domain, self.definition.is_some()),
+        );
+        // So may libvirt's handling of a guest's panic.
+        if !matches!(state?, DomainState::Paused(Reason::Migration) | DomainState::Other(_))
+            || definition? != self.definition
             || fixed_lines(&xml).ne(fixed_lines(&self.xml))
         {
             return Err(Error::Changed { name: self.domain.name.clone() });
@@ -343,5 +374,17 @@ impl Departure {
 
     async fn look(&mut self) -> Option<DomainState> {
         look(&mut self.client, &self.domain).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::fixed_lines;
+
+    #[test]
+    fn a_guest_may_eject_a_medium_during_its_migration() {
+        let closed = || fixed_lines("<target dev='sda' bus='sata'/>");
+        assert!(closed().eq(fixed_lines("<target dev='sda' bus='sata' tray='open'/>")));
+        assert!(closed().ne(fixed_lines("<target dev='sdb' bus='sata'/>")));
     }
 }

@@ -135,6 +135,13 @@ pub enum Reason {
 }
 
 impl DomainState {
+    /// Its guest has stopped itself: it sleeps, has crashed, or has met a fault.
+    #[must_use]
+    pub fn is_by_guest(self) -> bool {
+        // Reason 0 is unknown.
+        matches!(self, Self::Paused(Reason::Other(1..)) | Self::Other(_))
+    }
+
     pub(super) fn of(state: i32, reason: i32) -> Self {
         match (state, reason) {
             // Running, or blocked on a resource.

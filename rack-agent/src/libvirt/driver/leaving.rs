@@ -175,6 +175,11 @@ impl Leaving {
         self.held.lock().stopped.take()
     }
 
+    /// It is stopped, and nobody else can have resumed it.
+    pub(super) fn is_locked(&self) -> bool {
+        self.held.lock().stopped.as_ref().is_some_and(Departure::is_locked)
+    }
+
     /// Begins Perform; the connections that QEMU sends memory by.
     async fn connect(&self, channels: u8) -> Result<(UnixStream, Vec<Channel>), String> {
         let socket = sockets::departure(&self.domain);

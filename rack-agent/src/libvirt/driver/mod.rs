@@ -382,6 +382,9 @@ impl Driver for DomainDriver {
             Ok(DomainState::Paused(Reason::Operator)) => {
                 self.saved().is_ok_and(|saved| note::is_sent(&self.dir, &saved))
             }
+            Ok(state) if state.is_by_guest() => {
+                matches!(self.current(), Part::Leaves(leaving) if leaving.is_locked())
+            }
             _ => false,
         }
     }
