@@ -4,6 +4,8 @@
 //! A guest may scatter its writes faster than they are discarded. Then ever larger groups of pages
 //! are discarded with each, until its writes meet only pages that are missing anyway.
 
+use std::time::{Duration, Instant};
+
 use rackferry_migrator_protocol::frame::Postcopy;
 use roaring::RoaringBitmap;
 
@@ -14,10 +16,11 @@ use crate::replication::layout::Layout;
 /// of about a millisecond.
 const SAVE: u64 = 8;
 const MS: u64 = 4096;
-/// Groups grow once the stream has waited for so much, and double after each tenth more.
-const PATIENCE: u64 = 5000 * MS;
+/// Groups grow once the stream has been held up for so long, and double after each step more.
+const PATIENCE: Duration = Duration::from_secs(5);
+const STEP: Duration = Duration::from_millis(500);
 /// Up to a transparent huge page.
-const DOUBLINGS: u64 = 9;
+const DOUBLINGS: u128 = 9;
 /// Fits into a frame.
 const MESSAGE_PAGES: usize = 1 << 16;
 
@@ -32,19 +35,20 @@ pub(super) struct Backlog {
     /// Of the one message that is not answered.
     open_cost: Option<u64>,
     most: u64,
-    waited: u64,
+    held: Duration,
+    last_wait: Option<Instant>,
 }
 
 impl Backlog {
     /// It gets a fifth of the downtime limit.
     pub fn new(layout: Layout, limit_ms: u32) -> Self {
         let most = u64::from(limit_ms / 5).clamp(5, 60) * MS;
-        let (covered, end, untold, untold_cost, open_cost, waited) = Default::default();
-        Self { layout, covered, end, untold, untold_cost, open_cost, most, waited }
+        let (covered, end, untold, untold_cost, open_cost, held, last_wait) = Default::default();
+        Self { layout, covered, end, untold, untold_cost, open_cost, most, held, last_wait }
     }
 
     fn group(&self) -> u32 {
-        1 << (self.waited.saturating_sub(PATIENCE) / (PATIENCE / 10)).min(DOUBLINGS)
+        1 << (self.held.saturating_sub(PATIENCE).as_millis() / STEP.as_millis()).min(DOUBLINGS)
     }
 
     pub fn push(&mut self, page: u32) {
@@ -74,12 +78,15 @@ impl Backlog {
         self.open_cost.is_some_and(|open| is_long || open + self.untold_cost > self.most)
     }
 
-    /// A stopped VM has no time for patience.
-    pub fn answered(&mut self, is_stopped: bool) {
-        match self.open_cost.filter(|_| self.is_full()) {
-            Some(_) if is_stopped => self.waited = self.waited.max(PATIENCE) + PATIENCE / 2,
-            open => self.waited += open.unwrap_or(0),
+    /// The stream waits. That puts the stop off, so the time since a recent wait counts, too.
+    pub fn waits(&mut self, now: Instant, is_stopped: bool) {
+        self.held += STEP.min(now - self.last_wait.replace(now).unwrap_or(now));
+        if is_stopped {
+            self.held = self.held.max(PATIENCE) + 5 * STEP;
         }
+    }
+
+    pub fn answered(&mut self) {
         self.open_cost = None;
     }
 }
@@ -101,7 +108,9 @@ mod tests {
         for page in (first..PAGES).step_by(step) {
             backlog.push(page);
             if backlog.is_full() {
-                backlog.answered(false);
+                let last = backlog.last_wait.unwrap_or_else(Instant::now);
+                backlog.waits(last + Duration::from_millis(30), false);
+                backlog.answered();
             }
             messages.extend(backlog.message(false));
         }

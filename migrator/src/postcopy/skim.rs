@@ -198,6 +198,7 @@ impl Skimmer {
                 Some(answer) => answer?,
                 None if backlog.is_full() && end.is_none() => {
                     self.control.has_waited.store(true, Relaxed);
+                    backlog.waits(std::time::Instant::now(), self.reading.is_straight());
                     in_time(link.next()).await?
                 }
                 None => break,
@@ -205,7 +206,7 @@ impl Skimmer {
             if answer != Postcopy::Settled {
                 return Err(unexpected());
             }
-            backlog.answered(self.reading.is_straight());
+            backlog.answered();
         }
         match end {
             Some(Item::Fallback { reason, .. }) => return Err(io::Error::other(reason.clone())),

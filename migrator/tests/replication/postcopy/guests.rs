@@ -30,11 +30,20 @@ async fn writes_all_over_a_large_memory_are_not_lost() {
     ];
     let machine = Machine { mib: 2048, ..Machine::default() };
     let pair = Pair::with_firmware(machine, &code.concat(), true).await;
-    // Else it may be stopped before it has written much.
-    let on = async |notice: &Notice| {
-        if *notice == Notice::Postcopy {
-            sleep(Duration::from_secs(3)).await;
+    let mut looks = 0;
+    let on = async |notice: &Notice| match notice {
+        // Else it may be stopped before it has written much.
+        Notice::Postcopy => sleep(Duration::from_secs(3)).await,
+        Notice::Progress(it) => {
+            looks += 1;
+            if looks % 32 == 0 {
+                println!(
+                    "pass {}: {} bytes left, forecast {} ms, limit {} ms",
+                    it.round, it.remaining_bytes, it.predicted_stop_ms, it.limit_ms
+                );
+            }
         }
+        _ => {}
     };
     assert_eq!(pair.migrate(Arc::default(), on).await, Outcome::Moved);
     assert!(pair.complete().await.missing_pages > 1000);
