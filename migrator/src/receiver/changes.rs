@@ -61,9 +61,9 @@ impl Changes {
         self.waiting.contains_key(reference)
     }
 
-    /// A page with this digest waits for another content. The delta of an unchanged page makes its
-    /// own base, so the `asker` does not count.
+    /// A page with this digest waits for another content. Only those before the `asker` count, or
+    /// deltas could wait for each other.
     pub fn will_make(&self, digest: &Digest, asker: &ReferenceId) -> bool {
-        self.waiting.iter().any(|(id, change)| change.digest == *digest && id != asker)
+        self.waiting.iter().any(|(id, change)| change.digest == *digest && id < asker)
     }
 }

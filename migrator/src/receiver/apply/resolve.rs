@@ -320,6 +320,10 @@ impl Applier {
 
     /// A neighbour has answered.
     pub async fn fetched(&mut self, fetched: &Fetched) -> Result<(), ReceiveError> {
+        // A supply was faster. The end of memory may be held back by now, and must not be flushed.
+        if self.outstanding.is_empty() {
+            return Ok(());
+        }
         let start = CpuMoment::now();
         let arrived = Vec::from_iter(fetched.present());
         add(&self.counters.fetched_bytes, arrived.len() * PAGE_SIZE);

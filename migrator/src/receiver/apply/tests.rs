@@ -70,6 +70,9 @@ async fn read_by(qemu: &mut UnixStream) -> Vec<u8> {
 async fn memory_ends_for_qemu_when_it_is_told_so() {
     let (mut applier, event, mut qemu) = received().await;
     assert_eq!(event, Some(FromSource::RamEnd));
+    let wanted = vec![Digest::default()];
+    let late = Fetched { wanted, states: vec![FETCH_PRESENT], pages: vec![1; PAGE_SIZE] };
+    applier.fetched(&late).await.unwrap();
     let before = read_by(&mut qemu).await;
     assert!(!has_end(&before), "{before:?}");
     applier.flush().await.unwrap();
@@ -137,6 +140,23 @@ async fn one_missing_base_is_asked_for_and_resolves_all_later_deltas() {
         let mut there = [0; PAGE_SIZE];
         applier.placer.read(PageId { block: 0, page: 5 }, &mut there).unwrap();
         assert!(there == [versions[3]; PAGE_SIZE], "{versions:?}");
+    }
+}
+
+/// The source supplies none of these unasked, even to a stopped VM.
+#[tokio::test]
+async fn deltas_that_make_each_others_bases_ask_for_one_at_once() {
+    for [a, b] in [[1_u8, 1], [1, 2]] {
+        let (mut applier, _qemu) = receiving().await;
+        let digests = [a, b].map(|byte| applier.rack.hasher.digest(&[byte; PAGE_SIZE]));
+        let (mut head, mut payload) = (BatchHead::default(), Vec::new());
+        let own = Holder { host: 1, session: 1 };
+        assert!(head.similar(0, 5, digests[1], (digests[0], own)));
+        assert!(head.similar(0, 6, digests[0], (digests[1], own)));
+        head.encode(0, false, Digests::None, 2 * PAGE_SIZE, &mut payload);
+        payload.extend_from_slice(&[a ^ b; 2 * PAGE_SIZE]);
+        applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
+        assert_eq!(applier.lost.len(), 1, "{a} and {b}");
     }
 }
 
