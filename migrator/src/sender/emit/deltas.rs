@@ -10,6 +10,7 @@ use tokio::io::AsyncWrite;
 
 use super::Emitter;
 use crate::compress::Chain;
+use crate::limits::WORTH_A_CORE;
 use crate::rack::Base;
 use crate::sender::batch::{Batch, Packing};
 use crate::sender::batch_builder::BatchBuilder;
@@ -44,13 +45,13 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         })
     }
 
-    /// Whether the next batch joins the chain. One that began in the last pass would gain nothing.
-    pub(super) fn chains(&self) -> bool {
-        self.versions.is_some()
+    /// Whether a batch joins the chain, which begins with deltas before the last pass. Many whole
+    /// pages would block this thread, and may not shrink at all.
+    pub(super) fn chains(&self, batch: &Batch) -> bool {
+        batch.sent() - batch.deltas < WORTH_A_CORE
             && self.lane.is_none()
             && self.writer.takes_chained_batches()
-            && (self.chain.is_some() || !self.reading.is_straight())
-            && !self.flow.is_first_pass()
+            && (self.chain.is_some() || batch.deltas > 0 && !self.reading.is_straight())
             && self.flow.bulk_rate() < SLOW_LINK
     }
 

@@ -403,7 +403,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         add(&counters.similar_bytes, (batch.similar() - batch.deltas) * PAGE_SIZE);
         add(&counters.duplicate_bytes, batch.references() * PAGE_SIZE);
         let effort = self.effort();
-        if effort.is_some() && self.chains() {
+        if effort.is_some() && self.chains(&batch) {
             let packed = self.chain(&mut batch, &buf);
             let packed = packed.map(|()| Packed { batch, buf, packing: Packing::Off });
             self.packed.push(Work::Done(packed));
