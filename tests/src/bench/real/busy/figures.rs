@@ -11,6 +11,7 @@ use crate::real::Virsh;
 
 /// A migration with a longer downtime shows no rate.
 const LIMIT_MS: f64 = 300.0;
+const MARGIN_MS: f64 = 20.0;
 
 /// All use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
@@ -86,10 +87,16 @@ impl Figures {
         self.downtime_ms.is_some_and(|ms| ms <= LIMIT_MS)
     }
 
-    /// Stock QEMU keeps the rate at which it was cancelled, as it might have moved later.
+    /// Stock QEMU always keeps its rate, so that no failure of it raises the ratio.
     fn shown_rate(&self) -> Option<f64> {
-        let was_cancelled = self.method.stock().is_some() && self.downtime_ms.is_none();
-        Some(if self.counts() || was_cancelled { self.rate } else { 0.0 })
+        Some(if self.counts() || self.method.stock().is_some() { self.rate } else { 0.0 })
+    }
+
+    /// For stock QEMU's next migration, so that its downtime is just within the limit.
+    pub(super) fn next_pages_ms(&self) -> Option<u32> {
+        let downtime = self.downtime_ms.filter(|_| !self.method.is_postcopy());
+        let spare = downtime.map_or(0.0, |ms| LIMIT_MS - MARGIN_MS - ms);
+        self.pages_ms.map(|ms| ms.saturating_add_signed(spare as i32).max(ms.div_ceil(3)))
     }
 }
 
@@ -130,13 +137,13 @@ pub fn comparison(all: &[Figures]) -> String {
     let precopy = methods.iter().filter(|(it, _)| it.spares_guest());
     let highest = Vec::from_iter(precopy.filter_map(|(method, runs)| {
         let rate = ratios::median(runs, Figures::shown_rate)?;
-        let counted = runs.iter().filter(|it| it.counts());
+        let mut moved = runs.iter().filter(|it| it.downtime_ms.is_some());
         // Only a round at or below the median could raise it.
-        let is_bound = counted.clone().any(|it| !it.lowered && it.rate <= rate);
+        let is_bound = moved.any(|it| !it.lowered && it.rate <= rate);
         text += &format!(
             "\n{method}: {}{rate:.1}/s; {} of {} rounds within {LIMIT_MS} ms",
             if is_bound { "at least " } else { "" },
-            counted.count(),
+            runs.iter().filter(|it| it.counts()).count(),
             runs.len()
         );
         Some((*method, rate, is_bound))
@@ -148,7 +155,6 @@ pub fn comparison(all: &[Figures]) -> String {
     if let Some((ours, stock)) = best(false).zip(best(true)) {
         let ratio = ours.1 / stock.1;
         let verdict = match (ours.2, stock.2) {
-            _ if stock.1 == 0.0 => "not shown, as stock misses the limit: raise --core".into(),
             (true, true) => "not shown, as both move at their first load: lower --core".into(),
             (true, false) => format!("at least {ratio:.2}"),
             (false, true) => format!("at most {ratio:.2}"),
@@ -179,15 +185,26 @@ mod tests {
     }
 
     #[test]
+    fn stock_gets_the_downtime_that_it_has_left_unused() {
+        let after = |ms| Figures { pages_ms: Some(60), ..run(Method::Xbzrle, (1.0, true, ms)) };
+        assert_eq!(
+            [200.0, 301.0, 900.0].map(|ms| after(ms).next_pages_ms()),
+            [140, 39, 20].map(Some)
+        );
+    }
+
+    #[test]
     fn a_ratio_claims_only_what_the_migrations_show() {
         for (ours, stock, verdict) in [
             ((90.0, false, 100.0), (30.0, true, 300.0), "): at least 3.00"),
             ((90.0, false, 301.0), (30.0, true, 300.0), "): 0.00"),
             ((15.0, true, 100.0), (30.0, false, 300.0), "): at most 0.50"),
             ((90.0, false, 100.0), (30.0, false, 300.0), "): not shown, as both"),
-            ((90.0, false, 100.0), (30.0, true, 301.0), "): not shown, as stock"),
+            ((90.0, false, 100.0), (30.0, true, 301.0), "(xbzrle): at least 3.00"),
         ] {
-            let text = comparison(&[run(Method::Rackferry, ours), run(Method::Xbzrle, stock)]);
+            let weak = run(Method::Multifd, (3.0, true, 200.0));
+            let text =
+                comparison(&[run(Method::Rackferry, ours), run(Method::Xbzrle, stock), weak]);
             assert!(text.contains(verdict), "{text}");
         }
     }

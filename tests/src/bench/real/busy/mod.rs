@@ -93,7 +93,7 @@ pub fn run(options: &Options) -> Result<Vec<Figures>> {
         let near = last.filter(|it| it.lowered).map(|it| it.rate.max(LOWEST) / (LOWER * LOWER));
         let first_rate = near.unwrap_or(full).min(full);
         let pages_ms = method.stock().and(Some(options.stock_limit));
-        let pages_ms = last.map_or(pages_ms, |it| it.pages_ms);
+        let pages_ms = last.map_or(pages_ms, Figures::next_pages_ms);
         let (hosts, pace) = (&hosts, Pace::per_second(first_rate));
         let figures =
             Trial { options, hosts, site: site.as_ref(), method, pace, first_rate, pages_ms }
@@ -142,9 +142,9 @@ impl Trial<'_> {
             if figures.counts() || is_late || !self.method.spares_guest() {
                 return Ok(figures);
             }
-            match &mut self.pages_ms {
-                Some(ms) => *ms = ms.div_ceil(3),
-                None => self.pace.offer(LOWEST.max(figures.rate * LOWER)),
+            self.pages_ms = figures.next_pages_ms();
+            if self.pages_ms.is_none() {
+                self.pace.offer(LOWEST.max(figures.rate * LOWER));
             }
         }
         self.attempt()
