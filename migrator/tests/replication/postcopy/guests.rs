@@ -28,7 +28,8 @@ async fn writes_all_over_a_large_memory_are_not_lost() {
         &[0xb9, low, high, 0xe2, 0xfe],              // spin
         &[0xeb, 0xe3],                               // again
     ];
-    let machine = Machine { mib: 2048, ..Machine::default() };
+    // Faults for new memory would slow it down.
+    let machine = Machine { mib: 2048, backend: "ram,prealloc=on", ..Machine::default() };
     let pair = Pair::with_firmware(machine, &code.concat(), true).await;
     let mut looks = 0;
     let on = async |notice: &Notice| match notice {
