@@ -145,7 +145,7 @@ fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {
     let Some(lab) = libvirt_lab(1) else { return };
     let (site, mut hosts) = start(&lab);
     let [live, saved] = ["--live", "--config"].map(|which| ["desc", GUEST, which, "changed"]);
-    for command in [&["resume", GUEST][..], &live, &saved] {
+    for command in [&["resume", GUEST][..], &live, &saved, &["autostart", GUEST]] {
         let [from, to] = &hosts;
         let witness = Witness::of(GUEST);
         let log = format!("agent-{}", from.host.name());

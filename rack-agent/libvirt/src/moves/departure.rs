@@ -38,7 +38,7 @@ pub struct Departure {
     /// What its target was offered.
     xml: String,
     /// When it was locked; none if it is transient.
-    definition: Option<String>,
+    definition: Option<Definition>,
     has_spice: bool,
     flags: u32,
     disks: Disks,
@@ -64,12 +64,19 @@ fn fixed_lines(xml: &str) -> impl Iterator<Item = String> {
         .map(|line| line.replace(" tray='open'", ""))
 }
 
+/// The inactive XML, and whether the domain starts with its host.
+type Definition = (String, bool);
+
 async fn definition(
     client: &Client,
     domain: &Domain,
     has_one: bool,
-) -> Result<Option<String>, Error> {
-    Ok(if has_one { Some(client.call(call::definition(domain)).await?) } else { None })
+) -> Result<Option<Definition>, Error> {
+    if !has_one {
+        return Ok(None);
+    }
+    tokio::try_join!(client.call(call::definition(domain)), client.call(call::autostart(domain)))
+        .map(Some)
 }
 
 impl Departure {

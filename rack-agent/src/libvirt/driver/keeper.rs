@@ -66,6 +66,7 @@ pub(super) async fn has_withdrawn(domain: &Domain, dir: &VmDir) -> bool {
 /// The keeper's process, for a VM's folder and libvirt's status file. Its standard input is its
 /// place in the queue.
 pub async fn keep_monitor(folder: PathBuf, file: PathBuf) -> Result<()> {
+    rustix::thread::set_name(c"rackferry-keep")?;
     let dir = VmDir::at(folder);
     let Some(qemu) = dir.process()? else { return Ok(()) };
     let kept = keep(&dir, &file, &qemu).await;
