@@ -161,8 +161,10 @@ impl Sampler {
         let sent = pages.sent_bytes as f64 / pages.total_bytes.max(1) as f64;
         let ratio = if first_pass_done { 1.0 } else { sent };
         trend.pass1_ratio = trend.pass1_ratio.max(ratio.min(1.0));
+        // The first pass reads far ahead, and a slow link may need seconds for that.
+        let backlog = (main.queued() * PAGE_SIZE as u64).saturating_sub(queue_bytes);
         let sample = Sample {
-            remaining_bytes: pages.left_bytes + queued * PAGE_SIZE as u64,
+            remaining_bytes: pages.left_bytes + backlog + queued * PAGE_SIZE as u64,
             in_flight_bytes: in_flight as u64,
             wire_ratio: trend.wire_ratio,
             link_rate,
