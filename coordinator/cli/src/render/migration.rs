@@ -64,7 +64,7 @@ pub fn detail(one: &Migration, now_unix_ms: u64) -> String {
         ("memory", bytes(one.memory_bytes)),
         ("pass", pass(one)),
         ("rate", rates(one)),
-        ("downtime", expected_downtime(one)),
+        ("downtime", shown_downtime(one)),
         ("post-copy", post_copy(one).unwrap_or_default()),
         ("waits", one.wait_reason.as_ref().map(evacuation::wait).unwrap_or_default()),
         ("reason", one.reason.clone()),
@@ -126,7 +126,10 @@ fn rates(one: &Migration) -> String {
 }
 
 /// How long the VM would be stopped now, and how long it may be.
-fn expected_downtime(one: &Migration) -> String {
+fn shown_downtime(one: &Migration) -> String {
+    if one.figures.blackout_ms > 0 {
+        return downtime(one.figures.blackout_ms);
+    }
     let part = |name: &str, ms: Option<u32>| ms.map(|ms| format!("{name} {ms} ms"));
     let parts = [part("forecast", one.predicted_stop_ms), part("limit", one.stop_limit_ms)];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
