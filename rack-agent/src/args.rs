@@ -55,6 +55,9 @@ pub enum Command {
     /// Started by the agent: guard QEMU's monitor against restarts of libvirt.
     #[command(hide = true)]
     KeepMonitor { folder: PathBuf, status: PathBuf },
+    /// Started by the agent: keep a restarted libvirt from resuming a source.
+    #[command(hide = true)]
+    KeepStatus { folder: PathBuf, status: PathBuf },
     /// Completions and man pages.
     #[command(flatten)]
     Manual(Manual),

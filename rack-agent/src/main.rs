@@ -18,7 +18,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rackferry_agent::config::Config;
 use rackferry_agent::daemon::control::enrol;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::{assess, daemon, keep_monitor};
+use rackferry_agent::{assess, daemon, keep_monitor, keep_status};
 use rackferry_text::{print, settings};
 
 /// Threads of the runtime on a small host: sessions compress and hash on them, and sockets must be
@@ -37,7 +37,11 @@ fn main() -> ExitCode {
     let workers = available_parallelism().map_or(WORKERS_MIN, |cores| cores.get().max(WORKERS_MIN));
     let args = rackferry_text::manual::or_exit(Args::try_parse());
     let workers =
-        if matches!(args.command, Some(Command::KeepMonitor { .. })) { 1 } else { workers };
+        if matches!(args.command, Some(Command::KeepMonitor { .. } | Command::KeepStatus { .. })) {
+            1
+        } else {
+            workers
+        };
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build();
     let result = runtime.map_err(Into::into).and_then(|runtime| {
@@ -68,6 +72,9 @@ fn main() -> ExitCode {
             }
             Some(Command::KeepMonitor { folder, status }) => {
                 runtime.block_on(keep_monitor(folder, status))
+            }
+            Some(Command::KeepStatus { folder, status }) => {
+                runtime.block_on(keep_status(folder, status))
             }
             Some(Command::Manual(manual)) => Ok(manual.show(Args::command(), "")?),
         }

@@ -61,3 +61,36 @@ pub fn xml_of_arriving(status: &str) -> Option<&str> {
     Status::parse(status).ok().filter(Status::is_arriving)?;
     status.get(status.find("<domain ")?..status.rfind("</domstatus>")?)
 }
+
+/// The position and the tag of a status file's job, if that is an outgoing migration.
+#[must_use]
+pub fn outgoing_job(status: &str) -> Option<(usize, &str)> {
+    // The domain's XML follows, with text of its users.
+    let at = status[..status.find("<domain ")?].find("<job ")?;
+    let tag = status[at..].split('>').next()?;
+    tag.contains(" async='migration out'").then_some((at, tag))
+}
+
+/// For the tag of a cancelled job, one of the same length by which no daemon resumes the domain.
+#[must_use]
+pub fn undecided(tag: &str) -> Option<String> {
+    const CANCELLED: &str = "'confirm3_cancelled'";
+    const UNDECIDED: &str = "'perform3_done'     ";
+    tag.contains(CANCELLED).then(|| tag.replace(CANCELLED, UNDECIDED))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_libvirts_own_cancelled_job_is_rewritten() {
+        let tag = "<job type='none' async='migration out' phase='confirm3_cancelled' flags='0x1'";
+        let status = format!("<domstatus>{tag}/><domain type='kvm'>");
+        assert_eq!(outgoing_job(&status), Some((11, tag)));
+        assert_eq!(outgoing_job(&status.replace(" out", " in")), None);
+        assert_eq!(outgoing_job(&format!("<domstatus><domain type='kvm'><metadata>{tag}/>")), None);
+        let new = undecided(tag).unwrap();
+        assert_eq!((new.len(), undecided(&new)), (tag.len(), None));
+    }
+}

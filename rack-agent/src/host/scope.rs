@@ -39,7 +39,7 @@ pub fn for_keepers(channels: &[Channel]) {
     }
 }
 
-/// Takes the keeper of a QEMU's channel or monitor out of the service.
+/// Takes the keeper of a QEMU's channel, monitor or status out of the service.
 pub async fn for_keeper(of: &str, pid: u32) {
     if let Err(error) = enter(&format!("rackferry-{of}-{pid}.scope"), pid).await {
         report(Fallback::NoScope, "", pid, &error.context(format!("the keeper of a {of}")));

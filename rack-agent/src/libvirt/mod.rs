@@ -62,7 +62,7 @@ use crate::vm::{Supervisor, Vm};
 pub use copied::users::any as user_of_image;
 pub use definitions::{Definition, Definitions};
 pub use driver::DomainDriver;
-pub use driver::keeper::keep_monitor;
+pub use driver::keeper::{keep_monitor, keep_status};
 pub use driver::leaving::{Departs, Leaving};
 pub use images::{CopiedDisk, extras};
 pub use owners::Owners;

@@ -73,6 +73,7 @@ kinds! {
     SharingNotNoted = "sharing_not_noted",
     SlowPauses = "slow_pauses",
     SocketLabel = "socket_label",
+    StatusNotKept = "status_not_kept",
     TapsNotEmptied = "taps_not_emptied",
     Throttle = "throttle",
     TpmNotKept = "tpm_not_kept",

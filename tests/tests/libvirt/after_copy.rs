@@ -29,7 +29,7 @@ enum Victim {
     TargetAgent,
     SourceLibvirt,
     TargetLibvirt,
-    /// By SIGTERM, while the target is silent.
+    /// By SIGTERM, while both agents are silent.
     WaitingLibvirt,
     SourceQemu,
     TargetQemu,
@@ -138,22 +138,28 @@ fn a_guest_that_stops_itself_during_its_migration_runs_on_its_target() {
     lab.heartbeats().check(&[GUEST], CHECK).unwrap();
 }
 
-/// Such a command may get in between the source's two locks.
+/// In post-copy, such a command may get in between the source's two locks.
 #[test]
 #[ignore = "boots a guest"]
 fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {
     let Some(lab) = libvirt_lab(1) else { return };
     let (site, mut hosts) = start(&lab);
     let [live, saved] = ["--live", "--config"].map(|which| ["desc", GUEST, which, "changed"]);
-    for command in [&["resume", GUEST][..], &live, &saved, &["autostart", GUEST]] {
+    let changes = [&["resume", GUEST][..], &live, &saved, &["autostart", GUEST]];
+    let precopy = (&["reboot", GUEST][..], false);
+    for (command, post_copy) in changes.map(|it| (it, true)).into_iter().chain([precopy]) {
         let [from, to] = &hosts;
         let witness = Witness::of(GUEST);
         let log = format!("agent-{}", from.host.name());
         let before = lab.printed(&log).len();
         lab.core().shape(Rate(50_000_000)).unwrap();
-        let racks = ["evacuate", from.host.rack, "--to", to.host.rack];
-        site.cli_json(&[&racks[..], &["--no-cordon", "--yes", "--detach"]].concat()).unwrap();
-        wait_for(|| to.pid_of(GUEST).is_ok());
+        let racks = ["evacuate", from.host.rack, "--to", to.host.rack, "--post-copy"];
+        let begun = site.cli_json(&[&racks[..], &["--no-cordon", "--yes", "--detach"]].concat());
+        wait_for(|| from.virsh(&["domjobinfo", GUEST]).unwrap().contains("Memory processed"));
+        if post_copy {
+            site.cli_json(&["force-switchover", begun.unwrap()["vms"][0]["id"].as_str().unwrap()])
+                .unwrap();
+        }
         let done = from.virsh(command);
         println!("{command:?}: {done:?}");
         wait_for(|| is_settled(&site, &to.host.name()) && from.state_of(GUEST).is_none());
@@ -232,10 +238,15 @@ fn strike(
         Victim::SourceLibvirt => from.kill_daemon(),
         Victim::WaitingLibvirt => {
             reach(PHASES[2]);
+            let agent = site.agent(&from.host.name()).unwrap();
+            agent.signal(Signal::STOP).unwrap();
             from.stop_daemon().unwrap();
             from.start_daemon().unwrap();
             std::thread::sleep(5 * DOWN);
             assert_eq!(from.state_of(GUEST).as_deref(), Some("paused"));
+            assert!(!lab.printed(&log).contains("lock renewed"));
+            println!("status rewritten: {}", lab.printed(&log).contains("will not resume"));
+            agent.signal(Signal::CONT).unwrap();
         }
         Victim::TargetLibvirt => to.kill_daemon(),
         Victim::SourceQemu => drop(pidfd_send_signal(&source, Signal::KILL)),

@@ -32,7 +32,7 @@ const SPICE_SWITCH: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct Departure {
     client: Client,
-    /// For the second lock: connecting would lengthen the downtime.
+    /// Until the second lock: connecting for it would lengthen the downtime.
     spare: Option<Client>,
     domain: Domain,
     /// What its target was offered.
@@ -319,7 +319,7 @@ impl Departure {
             }
             Some(Step::End) => {
                 // libvirt waits for them only under its first lock.
-                if self.has_spice {
+                if self.has_spice && self.spare.is_none() {
                     sleep(SPICE_SWITCH).await;
                 }
                 let confirmed = self.end_as_migrated().await;

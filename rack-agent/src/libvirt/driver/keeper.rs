@@ -1,22 +1,29 @@
-//! The keeper of the monitor of a domain that may lack pages (decision 113).
+//! Keepers guard a migrating domain against libvirt's next daemon (decision 113). They are
+//! processes, to outlive the agent.
 //!
-//! Invariant: no daemon of libvirt gets the answer to a command of an earlier one, for it would kill
-//! QEMU. The monitor serves its callers one by one. The keeper always waits behind the present
-//! daemon, and lets the next one in once QEMU answers. It is a process, to outlive the agent.
+//! * **Of the monitor**, while a target may lack pages: no daemon gets the answer to a command of an
+//!   earlier one, for it would kill QEMU. The monitor serves its callers one by one. The keeper always
+//!   waits behind the present daemon, and lets the next one in once QEMU answers.
+//! * **Of the status file**, at a source: no daemon finds the migration saved as cancelled, for it
+//!   would resume the domain.
 
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use rackferry_libvirt::status::{outgoing_job, undecided};
 use rackferry_libvirt::wire::Domain;
 use rackferry_migrator::qmp::Qmp;
 use tokio::net::UnixStream;
 use tokio::process::Command;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::withdrawal::{is_arriving, never_ran, status};
 use crate::host::scope;
@@ -25,6 +32,9 @@ use crate::metrics::Fallback;
 use crate::vm::state_dir::note;
 use crate::vm::{QemuProcess, VmDir};
 
+const NAME: &std::ffi::CStr = c"rackferry-keep";
+/// A new daemon takes longer to reach its status files.
+const READ_EVERY: Duration = Duration::from_millis(20);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// While no daemon runs, each turn follows the last one at once.
 const TURN: Duration = Duration::from_millis(50);
@@ -32,26 +42,67 @@ const QUEUE_AGAIN: Duration = Duration::from_millis(1);
 /// A QEMU that has closed its monitor ends within this.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 
-/// Starts a keeper. It has its place in the monitor's queue when this returns.
+/// Starts the keeper of a target's monitor. It has its place in the monitor's queue when this returns.
 pub(super) async fn start(domain: &Domain, dir: &VmDir) -> Result<()> {
-    let file = status_file(domain);
-    let place = UnixStream::connect(status(&file)?.monitor()).await?;
+    let place = UnixStream::connect(status(&status_file(domain))?.monitor()).await?;
+    let place = OwnedFd::from(place.into_std()?).into();
+    spawn("monitor", Fallback::MonitorNotKept, domain, dir, place)?;
+    Ok(())
+}
+
+/// Starts the keeper of a locked source's status file. The task ends with it.
+pub(super) fn start_at_source(domain: &Domain, dir: &VmDir) -> Option<JoinHandle<()>> {
+    let kind = Fallback::StatusNotKept;
+    let keeper = spawn("status", kind, domain, dir, Stdio::null());
+    keeper.map_err(|error| kind.report(&domain.name, error)).ok()
+}
+
+fn spawn(
+    of: &'static str,
+    failure: Fallback,
+    domain: &Domain,
+    dir: &VmDir,
+    input: Stdio,
+) -> io::Result<JoinHandle<()>> {
     // An upgrade may have replaced the program's file.
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("rackferry-monitor").arg("keep-monitor").arg(dir.path()).arg(file);
-    command.stdin(OwnedFd::from(place.into_std()?)).stdout(Stdio::null());
-    let mut keeper = command.process_group(0).spawn()?;
+    command
+        .arg0("rackferry-keep")
+        .arg(format!("keep-{of}"))
+        .arg(dir.path())
+        .arg(status_file(domain));
+    let mut keeper = command.stdin(input).stdout(Stdio::null()).process_group(0).spawn()?;
+    if let Some(pid) = keeper.id() {
+        tokio::spawn(scope::for_keeper(of, pid));
+    }
     let name = domain.name.clone();
-    tokio::spawn(async move {
-        if let Some(pid) = keeper.id() {
-            scope::for_keeper("monitor", pid).await;
-        }
+    Ok(tokio::spawn(async move {
         match keeper.wait().await {
             Ok(end) if end.success() => {}
-            Ok(end) => Fallback::MonitorNotKept.report(&name, end),
-            Err(error) => Fallback::MonitorNotKept.report(&name, error),
+            Ok(end) => failure.report(&name, end),
+            Err(error) => failure.report(&name, error),
         }
-    });
+    }))
+}
+
+/// The process that keeps libvirt's status file, until the migration or QEMU has ended.
+pub async fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
+    rustix::thread::set_name(NAME)?;
+    let Some(qemu) = VmDir::at(folder).process()? else { return Ok(()) };
+    while !qemu.has_ended() {
+        let file = match File::options().read(true).write(true).open(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => break,
+            file => file.with_context(|| format!("cannot open {}", path.display()))?,
+        };
+        let text = io::read_to_string(&file)?;
+        let Some((at, job)) = outgoing_job(&text) else { break };
+        if let Some(job) = undecided(job) {
+            // libvirt replaces the file by another, so this overwrites nothing newer.
+            file.write_all_at(job.as_bytes(), at as u64)?;
+            info!(status = %path.display(), "libvirt's next daemon will not resume the domain");
+        }
+        sleep(READ_EVERY).await;
+    }
     Ok(())
 }
 
@@ -63,10 +114,10 @@ pub(super) async fn has_withdrawn(domain: &Domain, dir: &VmDir) -> bool {
     note::holds(dir)
 }
 
-/// The keeper's process, for a VM's folder and libvirt's status file. Its standard input is its
+/// The process that keeps a monitor, for a VM's folder and libvirt's status file. Its standard input is its
 /// place in the queue.
 pub async fn keep_monitor(folder: PathBuf, file: PathBuf) -> Result<()> {
-    rustix::thread::set_name(c"rackferry-keep")?;
+    rustix::thread::set_name(NAME)?;
     let dir = VmDir::at(folder);
     let Some(qemu) = dir.process()? else { return Ok(()) };
     let kept = keep(&dir, &file, &qemu).await;

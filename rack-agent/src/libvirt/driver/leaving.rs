@@ -17,11 +17,12 @@ use rackferry_migrator::channel::Channel;
 use rackferry_migrator::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::abort::abort_if_late;
+use super::keeper;
 use super::link::Link;
 use crate::host::scope;
 use crate::libvirt::sockets;
@@ -191,7 +192,15 @@ impl Leaving {
         departs.departure.use_channels(channels);
         self.stage.send_replace(Stage::Sending);
         let stage = self.stage.clone();
-        tokio::spawn(perform(departs, socket.clone(), stage, self.held.clone(), self.dir.clone()));
+        let keeper = keeper::start_at_source(&self.domain, &self.dir);
+        tokio::spawn(perform(
+            departs,
+            socket.clone(),
+            stage,
+            self.held.clone(),
+            self.dir.clone(),
+            keeper,
+        ));
         let all =
             async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
         let connected = tokio::select! {
@@ -288,6 +297,7 @@ async fn perform(
     stage: watch::Sender<Stage>,
     held: Arc<Mutex<Held>>,
     dir: VmDir,
+    keeper: Option<JoinHandle<()>>,
 ) {
     let (handed, mut why) = match departure.perform(&socket, &cookie).await {
         Ok(cookie) => (Some(hand(cookie)), String::new()),
@@ -300,9 +310,11 @@ async fn perform(
         }
     };
     let settled = async {
-        // libvirt resumes no domain that its operator has paused.
+        // libvirt resumes no domain that its operator has paused. A loan may last long, and a
+        // daemon that is stopped under the first lock hangs.
         if departure.settle().await == Copy::Stopped
             && !is_paused
+            && (dir.lends_pages() || keeper.is_none_or(|it| it.is_finished()))
             && let Err(error) = departure.renew_lock().await
         {
             why = format!("cannot lock the stopped domain for its handover: {error}");
