@@ -245,7 +245,7 @@ fn strike(
             std::thread::sleep(5 * DOWN);
             assert_eq!(from.state_of(GUEST).as_deref(), Some("paused"));
             assert!(!lab.printed(&log).contains("lock renewed"));
-            println!("status rewritten: {}", lab.printed(&log).contains("will not resume"));
+            assert!(lab.printed(&log).contains("will not resume"), "the daemon has not hung");
             agent.signal(Signal::CONT).unwrap();
         }
         Victim::TargetLibvirt => to.kill_daemon(),

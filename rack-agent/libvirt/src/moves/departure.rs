@@ -163,6 +163,11 @@ impl Departure {
         self.awaits_ack && has(cookie, AWAITS_ACK)
     }
 
+    #[must_use]
+    pub fn domain(&self) -> &Domain {
+        &self.domain
+    }
+
     /// Of a stopped domain: no other client can resume it.
     #[must_use]
     pub fn is_locked(&self) -> bool {

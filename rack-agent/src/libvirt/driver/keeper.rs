@@ -89,21 +89,32 @@ fn spawn(
 pub async fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
     rustix::thread::set_name(NAME)?;
     let Some(qemu) = VmDir::at(folder).process()? else { return Ok(()) };
-    while !qemu.has_ended() {
-        let file = match File::options().read(true).write(true).open(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => break,
-            file => file.with_context(|| format!("cannot open {}", path.display()))?,
-        };
-        let text = io::read_to_string(&file)?;
-        let Some((at, job)) = outgoing_job(&text) else { break };
-        if let Some(job) = undecided(job) {
-            // libvirt replaces the file by another, so this overwrites nothing newer.
-            file.write_all_at(job.as_bytes(), at as u64)?;
-            info!(status = %path.display(), "libvirt's next daemon will not resume the domain");
-        }
+    let mut has_job = correct(&path).with_context(|| format!("cannot keep {}", path.display()))?;
+    while has_job && !qemu.has_ended() {
         sleep(READ_EVERY).await;
+        // The agent relies on this process by now.
+        match correct(&path) {
+            Ok(found) => has_job = found,
+            Err(error) => warn!(status = %path.display(), %error, "cannot read or write it"),
+        }
     }
     Ok(())
+}
+
+/// False if the status file has no outgoing migration.
+fn correct(path: &Path) -> io::Result<bool> {
+    let file = match File::options().read(true).write(true).open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        file => file?,
+    };
+    let text = io::read_to_string(&file)?;
+    let Some((at, job)) = outgoing_job(&text) else { return Ok(false) };
+    if let Some(job) = undecided(job) {
+        // libvirt replaces the file by another, so this overwrites nothing newer.
+        file.write_all_at(job.as_bytes(), at as u64)?;
+        info!(status = %path.display(), "libvirt's next daemon will not resume the domain");
+    }
+    Ok(true)
 }
 
 /// Waits for the outcome of a Finish whose daemon is lost. True if the guest never ran.

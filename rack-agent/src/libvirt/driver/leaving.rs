@@ -309,12 +309,16 @@ async fn perform(
             (None, error.to_string())
         }
     };
+    let is_kept = keeper.is_some_and(|keeper| !keeper.is_finished());
+    if !is_kept && handed.is_some() && departure.is_locked() {
+        Fallback::StatusNotKept.report(&departure.domain().name, "its keeper has ended");
+    }
     let settled = async {
         // libvirt resumes no domain that its operator has paused. A loan may last long, and a
         // daemon that is stopped under the first lock hangs.
         if departure.settle().await == Copy::Stopped
             && !is_paused
-            && (dir.lends_pages() || keeper.is_none_or(|it| it.is_finished()))
+            && (dir.lends_pages() || !is_kept)
             && let Err(error) = departure.renew_lock().await
         {
             why = format!("cannot lock the stopped domain for its handover: {error}");
