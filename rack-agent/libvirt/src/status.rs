@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn only_libvirts_own_cancelled_job_is_rewritten() {
         let tag = "<job type='none' async='migration out' phase='confirm3_cancelled' flags='0x1'";
-        let status = format!("<domstatus>{tag}/><domain type='kvm'>");
+        let status = format!("<domstatus>{tag}></job><domain type='kvm'>");
         assert_eq!(outgoing_job(&status), Some((11, tag)));
         assert_eq!(outgoing_job(&status.replace(" out", " in")), None);
         assert_eq!(outgoing_job(&format!("<domstatus><domain type='kvm'><metadata>{tag}/>")), None);
