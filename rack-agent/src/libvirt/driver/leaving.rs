@@ -332,8 +332,13 @@ async fn perform(
         departure.stays().await;
         stage.send_replace(Stage::Failed { why: format!("{error:#}"), has_ended: false });
     } else {
+        let domain = departure.domain().clone();
         held.lock().stopped = Some(departure);
         stage.send_replace(Stage::Sent);
+        if dir.lends_pages() {
+            // The first keeper may have ended between the two locks.
+            keeper::start_at_source(&domain, &dir);
+        }
     }
 }
 
