@@ -2,7 +2,7 @@
 //!
 //! A question costs 16 bytes a page and a wait of a round trip behind what is under way; a content
 //! that the target rack has saves some hundred times the bytes. So a session asks about every page
-//! as long as that pays, and about one page in [`SAMPLE`] otherwise: then nothing waits for the
+//! as long as that pays, and about one page in 16 otherwise: then nothing waits for the
 //! answers, which only say whether to ask about every page again.
 
 /// One page in so many is asked about while asking does not pay.
