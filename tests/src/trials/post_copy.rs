@@ -143,7 +143,7 @@ struct Trial<'a> {
 fn guest(name: &str, qemu: Qemu, rate_kib: u32) -> VmDef {
     let mut def = VmDef::named(name).memory_mib(96).profile(Profile::Hot);
     (def.guest.fill_mib, def.guest.rate_kib) = (4, rate_kib);
-    def.guest.wss_mib = if rate_kib == 0 { 0 } else { 4 };
+    def.guest.wss_mib = if rate_kib == 0 { 0 } else { (rate_kib / 2048).max(4) };
     if qemu == Qemu::V7_2 { def.uneven() } else { def }
 }
 
@@ -170,8 +170,8 @@ impl<'a> Trial<'a> {
         };
         let site = Site::up(lab, settings)?;
         let moving: Vec<_> = (1..=options.vms).map(|number| format!("busy-{number}")).collect();
-        // The first pass of a single guest is short, and must leave enough pages for the fault.
-        let rate = if options.vms == 1 { 16_384 } else { 2048 };
+        // A single guest has the whole link. It must outrun that, or it may converge by pre-copy.
+        let rate = if options.vms == 1 { 40_960 } else { 2048 };
         let busy = moving.iter().map(|name| (hosts[0].clone(), guest(name, options.qemu, rate)));
         let idle =
             |host: &Host| (host.clone(), guest(&format!("idle-{}", host.rack), options.qemu, 0));
@@ -272,12 +272,16 @@ impl<'a> Trial<'a> {
         let incomplete = thread::scope(|scope| {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
             let mut wait = || {
-                if step == Step::Running || moving.len() == 1 {
+                // A guest that gets no CPU converges; its round then counts no post-copy.
+                if (step == Step::Running || moving.len() == 1)
+                    && source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?
+                {
                     // Else the last page might come before the fault.
-                    source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?;
                     site.lab().core().shape(Rate(8_000_000 * moving.len() as u64))?;
                 }
-                log.wait_for(line, || forcing.is_finished())
+                let is_logged = log.wait_for(line, || forcing.is_finished())?;
+                ensure!(is_logged, "no agent has logged `{line}`");
+                Ok(())
             };
             let struck = wait();
             is_struck.store(true, Ordering::Relaxed);
@@ -564,13 +568,14 @@ impl Tail {
         Ok(String::from_utf8_lossy(&self.1))
     }
 
-    fn wait_for(&mut self, text: &str, is_over: impl Fn() -> bool) -> Result<()> {
+    /// False if the evacuation ends without that text.
+    fn wait_for(&mut self, text: &str, is_over: impl Fn() -> bool) -> Result<bool> {
         loop {
             let was_over = is_over();
-            if self.read()?.contains(text) {
-                return Ok(());
+            let is_logged = self.read()?.contains(text);
+            if is_logged || was_over {
+                return Ok(is_logged);
             }
-            ensure!(!was_over, "no agent has logged `{text}`");
             self.1.drain(..self.1.len().saturating_sub(text.len()));
             thread::sleep(Duration::from_millis(1));
         }
