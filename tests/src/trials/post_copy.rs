@@ -33,6 +33,8 @@ const BOOT: Duration = Duration::from_secs(240);
 const END: Duration = Duration::from_secs(90);
 const OUTAGE: Duration = Duration::from_millis(500);
 const LINK: Rate = Rate(250_000_000);
+/// A single guest has this to itself, and must not converge at once.
+const SINGLE_LINK: Rate = Rate(100_000_000);
 const COMPLETE: &str = "post-copy is complete";
 const DISK: &str = "local.img";
 const DISK_BYTES: usize = 1 << 20;
@@ -170,7 +172,7 @@ impl<'a> Trial<'a> {
         };
         let site = Site::up(lab, settings)?;
         let moving: Vec<_> = (1..=options.vms).map(|number| format!("busy-{number}")).collect();
-        // A single guest has the whole link. It must outrun that, or it may converge by pre-copy.
+        // The first pass of a single guest is short, and must leave enough pages for the fault.
         let rate = if options.vms == 1 { 40_960 } else { 2048 };
         let busy = moving.iter().map(|name| (hosts[0].clone(), guest(name, options.qemu, rate)));
         let idle =
@@ -182,7 +184,6 @@ impl<'a> Trial<'a> {
         let trial = Self { site, libvirts, hosts, moving, all, options };
         trial.site.boot_by(&places, 4, BOOT, |host, def| trial.boot(host, def))?;
         trial.site.wait_listed(&Vec::from_iter(trial.all.iter().map(String::as_str)))?;
-        lab.core().shape(LINK)?;
         Ok(trial)
     }
 
@@ -263,6 +264,7 @@ impl<'a> Trial<'a> {
         let (side, line) = step.line();
         let mut log = Tail::of(self.site.lab(), self.hosts[side])?;
         let mut source_log = Tail::of(self.site.lab(), self.hosts[0])?;
+        self.site.lab().core().shape(if self.moving.len() == 1 { SINGLE_LINK } else { LINK })?;
         let id = self.start()?;
         let is_struck = AtomicBool::new(false);
         let Self { site, libvirts, hosts, moving, .. } = self;
