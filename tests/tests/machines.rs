@@ -49,9 +49,10 @@ fn other_machines_move_there_and_back() {
         ),
         ("micro", "memory = '77MiB'\nmachine = 'microvm'\nserial = 'none'".to_owned()),
         ("smallest", format!("memory = '1MiB'\n[[disk]]\npath = '{}'", disk.display())),
+        // With a multiple of 256 KiB, TCG can lose a write of this firmware (decision 15).
         (
             "uefi",
-            format!("memory = '256MiB'\n[uefi]\ncode = '{OVMF}_CODE_4M.fd'\nvars = '{}'", vars.display()),
+            format!("memory = '262152KiB'\n[uefi]\ncode = '{OVMF}_CODE_4M.fd'\nvars = '{}'", vars.display()),
         ),
     ];
     for (name, more) in &machines {

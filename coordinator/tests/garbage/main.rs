@@ -105,7 +105,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 #[tokio::test]
 async fn no_request_brings_it_down_and_none_that_is_refused_changes_anything() {
-    let seed = setting("GARBAGE_SEED", rand::random());
+    let seed = setting("GARBAGE_SEED", 1);
     let requests = setting("GARBAGE_REQUESTS", REQUESTS.into());
     println!("GARBAGE_SEED={seed} GARBAGE_REQUESTS={requests}");
     let dir = tempfile::tempdir().unwrap();

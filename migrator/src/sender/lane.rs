@@ -10,6 +10,7 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rackferry_migrator_protocol::frame::{FrameError, Kind, LANE_PLACES, PLACE_BYTES, Posted};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
@@ -80,7 +81,13 @@ impl Lane {
         let Self { ring, control, readable } = self;
         let closed = CancellationToken::new();
         let places = [None; LANE_PLACES];
-        let posting = Posting { ring: ring.clone(), closed: closed.clone(), places, next: 0 };
+        let posting = Posting {
+            ring: ring.clone(),
+            closed: closed.clone(),
+            places,
+            next: 0,
+            place_wait: PLACE_WAIT,
+        };
         let serving = async move {
             let (reader, writer) = control;
             let writer = writer.around(|inner| Paced::new(inner, pace, counters));
@@ -130,6 +137,8 @@ pub struct Posting {
     /// The batch that each place was last used for.
     places: [Option<u64>; LANE_PLACES],
     next: usize,
+    /// A batch that has waited so long for its place goes over TCP.
+    pub(super) place_wait: Duration,
 }
 
 impl Posting {
@@ -154,7 +163,7 @@ impl Posting {
             return writer.send(Kind::Batch, parts).await;
         };
         if let Some(earlier) = self.places[self.next] {
-            let free = timeout(PLACE_WAIT, flow.received(earlier));
+            let free = timeout(self.place_wait, flow.received(earlier));
             if writer.get_mut().wait_for_link(free).await.is_err() {
                 return writer.send(Kind::Batch, parts).await;
             }

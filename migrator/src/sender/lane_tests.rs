@@ -94,6 +94,8 @@ async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (S
     let counters = Arc::<Counters>::default();
     let flow = Flow::default();
     let (mut posting, serving) = lane.start(pace.clone(), counters.clone());
+    // Else a stall of this machine sends a batch over TCP.
+    posting.place_wait = Duration::from_secs(60);
     let _serving = AbortOnDropHandle::new(tokio::spawn(serving));
     let mut writer = writer.around(|inner| Paced::new(inner, pace, counters.clone()));
     let source = async {
