@@ -1,6 +1,5 @@
 //! Tests of the lab itself with stock QEMU: its measurements must be right.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
@@ -44,7 +43,7 @@ fn a_flipped_bit_in_guest_memory_is_heard_of() {
     // Most pages that look random are the guest's own; the rest is the kernel's packed image.
     let file = File::options().read(true).write(true).open(&path).unwrap();
     let mut page = [0; 4096];
-    let random = |page: &[u8; 4096]| page.iter().collect::<BTreeSet<_>>().len() == 256;
+    let random = |page: &[u8; 4096]| (0..=u8::MAX).all(|byte| page.contains(&byte));
     let offsets = (0..128 << 20).step_by(4096).filter(|&offset| {
         file.read_exact_at(&mut page, offset).unwrap();
         random(&page)

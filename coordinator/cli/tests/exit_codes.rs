@@ -355,7 +355,7 @@ async fn what_is_not_over_is_6() {
 #[tokio::test]
 async fn an_uncertain_owner_is_8_after_a_while() {
     let address = serve(Acts::Stuck).await;
-    for args in [&EVACUATE[..], &["status", "--watch", "evac-7"]] {
+    let gives_up = async |args: &[&str]| {
         let waited = tokio::time::timeout(Duration::from_secs(60), rackferry(&address, args));
         let output = waited.await.expect("it waits no longer");
         assert_eq!(output.status.code(), Some(8));
@@ -364,7 +364,8 @@ async fn an_uncertain_owner_is_8_after_a_while() {
             said.contains("VM db is owner_unknown") && said.contains("rackferry doctor"),
             "{said}"
         );
-    }
+    };
+    tokio::join!(gives_up(&EVACUATE), gives_up(&["status", "--watch", "evac-7"]));
 }
 
 #[tokio::test]

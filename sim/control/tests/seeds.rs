@@ -1,19 +1,21 @@
 //! A small number of seeds, for every test run.
 
 use proptest::prelude::*;
+use rackferry_simulation::coverage::Coverage;
 use rackferry_simulation::{play, replay};
 
-fn assert_holds(seed: u64) {
-    if let Some(violation) = play(seed, None).violation {
+fn checked_coverage(seed: u64) -> Coverage {
+    let report = play(seed, None);
+    if let Some(violation) = report.violation {
         let trace = replay(seed, None).trace;
         let last = &trace[trace.len().saturating_sub(80)..];
         panic!("seed {seed}: {violation:?}\n{}", last.join("\n"));
     }
+    report.coverage
 }
 
-#[test]
-fn the_first_seeds_hold() {
-    (0..200).for_each(assert_holds);
+fn assert_holds(seed: u64) {
+    checked_coverage(seed);
 }
 
 /// The source's libvirt dies around the commit, and its agent before libvirt is back.
@@ -60,9 +62,9 @@ fn a_seed_is_played_the_same_each_time() {
 }
 
 #[test]
-fn worlds_reach_every_phase() {
-    let mut sum = rackferry_simulation::coverage::Coverage::default();
-    (0..200).for_each(|seed| sum.add(&play(seed, None).coverage));
+fn the_first_seeds_hold_and_reach_every_phase() {
+    let mut sum = Coverage::default();
+    (0..200).for_each(|seed| sum.add(&checked_coverage(seed)));
     assert!(sum.commits > 100 && sum.moved > 100, "{sum}");
     assert!(sum.aborts > 0 && sum.refused > 0 && sum.rolled_back > 0, "{sum}");
     assert!(sum.elections > 200 && sum.deposed > 0, "{sum}");
