@@ -20,9 +20,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// What a build must show: 10,000 seeds hold, and planted bugs are found.
-pub fn prove() -> Result<()> {
-    run_command(&mut simulation())?;
-    run_command(simulation().arg("--planted"))
+pub fn proofs() -> [Command; 2] {
+    let mut planted = simulation();
+    planted.arg("--planted");
+    [simulation(), planted]
 }
 
 fn simulation() -> Command {

@@ -1,13 +1,14 @@
 //! `cargo xtask test`.
 
 use std::process::Command;
+use std::thread;
 
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use rackferry_tests::libvirt::untouched;
 
 use crate::long::Part;
-use crate::run::{cargo, run as run_command, step, target};
+use crate::run::{cargo, quiet, run as run_command, step, target, when_idle};
 use crate::{lab_b, setup, simulate};
 
 /// The daemons that labs start.
@@ -33,7 +34,7 @@ pub struct Arguments {
     rest: Vec<String>,
 }
 
-/// Sets up, runs every test of the workspace, then the simulation's many seeds; or the tests that
+/// Sets up, runs every test of the workspace and the simulation's many seeds; or the tests that
 /// are asked for.
 pub fn run(arguments: &Arguments) -> Result<()> {
     step("set-up", setup::for_tests)?;
@@ -53,10 +54,18 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 }
 
+/// Labs often wait. The simulation and the examples have no time limits, and fill those gaps.
 fn ordinary(arguments: &Arguments) -> Result<()> {
+    let examples = cargo(["test", "--workspace", "--doc", "--quiet"]);
+    let others = simulate::proofs().into_iter().chain([examples]);
+    let others = thread::spawn(|| -> Result<String> {
+        others.map(|command| quiet(&mut when_idle(&command))).collect()
+    });
     step("tests", || run_command(&mut nextest(arguments)?))?;
-    step("examples", || run_command(&mut cargo(["test", "--workspace", "--doc", "--quiet"])))?;
-    step("simulation", simulate::prove)
+    step("the rest of simulation and examples", || {
+        print!("{}", others.join().expect("running a command does not panic")?);
+        Ok(())
+    })
 }
 
 fn chosen(arguments: &Arguments, options: &[String]) -> Result<()> {
