@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use rackferry_dedup_index::{PAGE_SIZE, xor};
 use rackferry_migrator_protocol::frame::{Ack, Digest, Holder, Lost};
 use rackferry_migrator_protocol::session::open::{Hurry, OPEN_LIMIT, Open};
+use rackferry_migrator_protocol::session::read_ahead::ReadAhead;
 use rackferry_migrator_protocol::session::shortage::Waiting;
 use rackferry_migrator_protocol::session::window::Window;
 use tokio::sync::Notify;
@@ -62,12 +63,24 @@ pub struct Steering {
     pub outruns_link: bool,
 }
 
+/// A batch on the link.
+#[derive(Debug)]
+struct Unreceived {
+    seq: u64,
+    bytes: usize,
+    /// Those that are not zero.
+    pages: usize,
+    zeros: usize,
+    at: Instant,
+}
+
 #[derive(Debug, Default)]
 struct State {
+    /// Until steering takes over.
+    read_ahead: Option<ReadAhead>,
     steering: Option<Steering>,
     window: Window,
-    /// Batches, each with its bytes and its pages of zeros.
-    unreceived: VecDeque<(u64, usize, usize, Instant)>,
+    unreceived: VecDeque<Unreceived>,
     unreceived_zeros: usize,
     unresolved: BTreeMap<u64, Option<Kept>>,
     open: Open,
@@ -130,9 +143,28 @@ impl Flow {
         self.with(|s| s.has_room())
     }
 
-    /// So many more pages were read.
-    pub fn take(&self, pages: usize) {
-        self.with(|s| s.taken += pages as u64);
+    /// So many more `pages` that are not zero were read, and `zeros` that are.
+    pub fn take(&self, pages: usize, zeros: usize) {
+        self.with(|s| {
+            s.taken += (pages + zeros) as u64;
+            s.read_ahead.iter_mut().for_each(|ahead| ahead.read(pages * PAGE_SIZE));
+        });
+    }
+
+    /// QEMU may stop the VM unasked when its first pass ends. See [`ReadAhead::new`].
+    pub fn bound_first_pass(&self, limit_ms: u32, has_gaps: bool) {
+        self.with(|s| s.read_ahead = Some(ReadAhead::new(limit_ms, has_gaps)));
+    }
+
+    /// Waits for [`ReadAhead::room`]. Cancel safe.
+    pub async fn first_pass_room(&self, rest: u64) -> usize {
+        let room = |s: &State| s.read_ahead.as_ref().map_or(Some(READ_BYTES), |it| it.room(rest));
+        loop {
+            if let Some(room) = self.with(|s| room(s).or(s.broken.then_some(READ_BYTES))) {
+                return room.min(READ_BYTES);
+            }
+            self.until(|s| room(s).is_some()).await;
+        }
     }
 
     /// Pages that were read, and are not sent yet.
@@ -144,6 +176,7 @@ impl Flow {
         self.with(|s| {
             s.steering = Some(steering);
             if s.first_pass.is_some() {
+                s.read_ahead = None;
                 s.window.expect_stop();
             }
         });
@@ -175,7 +208,7 @@ impl Flow {
 
     /// The next batch begins in the first pass.
     pub fn is_first_pass(&self) -> bool {
-        self.with(|s| s.first_pass.is_none_or(|end| s.pages < end))
+        !self.first_pass_ends_by(self.with(|s| s.pages))
     }
 
     /// The first pass has at most so many pages.
@@ -193,7 +226,7 @@ impl Flow {
 
     /// Waits until the target has received a batch that was sent.
     pub async fn received(&self, seq: u64) {
-        self.until(|s| s.unreceived.front().is_none_or(|oldest| oldest.0 > seq)).await;
+        self.until(|s| s.unreceived.front().is_none_or(|oldest| oldest.seq > seq)).await;
     }
 
     /// Waits until every batch that was sent is resolved at the target.
@@ -224,7 +257,10 @@ impl Flow {
         self.with(|s| {
             s.pages += (pages + zeros) as u64;
             s.window.sent(bytes);
-            s.unreceived.push_back((seq, bytes, zeros, Instant::now()));
+            s.unreceived.push_back(Unreceived { seq, bytes, pages, zeros, at: Instant::now() });
+            if let Some(ahead) = &mut s.read_ahead {
+                ahead.sent(pages * PAGE_SIZE, bytes, self.began.elapsed());
+            }
             s.unreceived_zeros += zeros;
             if kept.is_some() {
                 s.open.sent(seq);
@@ -238,11 +274,15 @@ impl Flow {
     pub fn acked(&self, ack: &Ack) {
         self.with(|s| {
             s.acks += 1;
-            while let Some((_, bytes, zeros, at)) =
-                s.unreceived.pop_front_if(|b| b.0 < ack.received)
+            while let Some(Unreceived { bytes, pages, zeros, at, .. }) =
+                s.unreceived.pop_front_if(|b| b.seq < ack.received)
             {
                 s.unreceived_zeros -= zeros;
                 s.window.received(bytes, at.elapsed().as_micros() as u64);
+                if let Some(ahead) = &mut s.read_ahead {
+                    let now = self.began.elapsed();
+                    ahead.received(pages * PAGE_SIZE, bytes, now, s.window.round_trip());
+                }
             }
             for seq in &ack.resolved {
                 s.unresolved.remove(seq);

@@ -12,6 +12,8 @@ mod acks;
 pub mod ask;
 #[cfg(test)]
 mod ask_tests;
+#[cfg(test)]
+mod backlog_tests;
 mod batch;
 mod batch_builder;
 #[cfg(test)]

@@ -68,13 +68,11 @@ pub struct Progress {
 }
 
 pub(super) struct Sampler {
-    pub vm: Arc<dyn LeavingVm>,
     /// Of the main stream, then of the pipelines.
     pub flows: Vec<Arc<Flow>>,
     pub counters: Vec<Arc<Counters>>,
     pub pace: Arc<Pace>,
     pub limit_ms: u32,
-    pub inputs: mpsc::Sender<Input>,
 }
 
 /// Rates between two looks.
@@ -94,26 +92,16 @@ struct Trend {
 
 impl Sampler {
     /// Runs until the session ends or QEMU leaves its active state.
-    pub async fn run(self) {
-        let mut trend = Trend {
-            at: Instant::now(),
-            totals: self.totals(),
-            wire_rate: 0.0,
-            peak_wire_rate: 0.0,
-            wire_ratio: 1.0,
-            local_rate: LOCAL_RATE_START,
-            measured_rate: 0.0,
-            queue_ms: 0.0,
-            pass1_ratio: 0.0,
-        };
+    pub async fn run(self, vm: Arc<dyn LeavingVm>, inputs: mpsc::Sender<Input>) {
+        let mut trend = Trend::new(self.totals());
         let began = Instant::now();
         let mut interval = INTERVAL;
         loop {
             tokio::time::sleep(interval).await;
-            let pages = match self.vm.sent().await {
+            let pages = match vm.sent().await {
                 Some(Sent::Pages(pages)) => pages,
                 Some(Sent::Failed(why)) => {
-                    let _ = self.inputs.send(Input::Event(Event::QemuFailed(why))).await;
+                    let _ = inputs.send(Input::Event(Event::QemuFailed(why))).await;
                     return;
                 }
                 Some(Sent::All) => return,
@@ -124,7 +112,7 @@ impl Sampler {
             let soonest_end = Duration::from_secs_f64(left as f64 / trend.local_rate);
             // Zeros go faster, so a short migration is sampled often throughout.
             interval = soonest_end.min(began.elapsed() / 4).clamp(INTERVAL, LONG_INTERVAL);
-            if self.inputs.send(Input::Progress(Box::new(progress))).await.is_err() {
+            if inputs.send(Input::Progress(Box::new(progress))).await.is_err() {
                 return;
             }
         }
@@ -161,7 +149,7 @@ impl Sampler {
         let sent = pages.sent_bytes as f64 / pages.total_bytes.max(1) as f64;
         let ratio = if first_pass_done { 1.0 } else { sent };
         trend.pass1_ratio = trend.pass1_ratio.max(ratio.min(1.0));
-        // The first pass reads far ahead, and a slow link may need seconds for that.
+        // The first pass may read far ahead, and a slow link may need seconds for that.
         let backlog = (main.queued() * PAGE_SIZE as u64).saturating_sub(queue_bytes);
         let sample = Sample {
             remaining_bytes: pages.left_bytes + backlog + queued * PAGE_SIZE as u64,
@@ -190,6 +178,20 @@ impl Sampler {
 }
 
 impl Trend {
+    fn new(totals: Totals) -> Self {
+        Self {
+            at: Instant::now(),
+            totals,
+            wire_rate: 0.0,
+            peak_wire_rate: 0.0,
+            wire_ratio: 1.0,
+            local_rate: LOCAL_RATE_START,
+            measured_rate: 0.0,
+            queue_ms: 0.0,
+            pass1_ratio: 0.0,
+        }
+    }
+
     fn follow(&mut self, totals: Totals) {
         let seconds = self.at.elapsed().as_secs_f64().max(1e-3);
         let wire = (totals.wire_bytes - self.totals.wire_bytes) as f64;
@@ -208,5 +210,32 @@ impl Trend {
         }
         self.totals = totals;
         self.at = Instant::now();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_migrator_protocol::frame::Ack;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_forecast_counts_the_backlog_although_qemu_has_nothing_left() {
+        let flow = Arc::<Flow>::default();
+        let flows = vec![flow.clone()];
+        let sampler = Sampler { flows, counters: Vec::new(), pace: Arc::default(), limit_ms: 300 };
+        let pages = Pages { pass: 2, ..Pages::default() };
+        let forecast = || sampler.look(&pages, &mut Trend::new(sampler.totals())).predicted_stop_ms;
+        flow.take(1000, 0);
+        let mut forecasts = Vec::new();
+        // A page takes 4 ms.
+        for seq in 0..100 {
+            flow.sent(seq, 10 * PAGE_SIZE, (10, 0), None);
+            tokio::time::advance(Duration::from_millis(40)).await;
+            flow.acked(&Ack { received: seq + 1, resolved: vec![seq], waited: None });
+            forecasts.push(forecast());
+        }
+        // The usual queue of 192 kB is deducted from QEMU's share instead.
+        assert_eq!([0, 49, 96].map(|at| forecasts[at] / 100), [37, 18, 0]);
     }
 }

@@ -13,7 +13,7 @@ use tracing::debug;
 use super::{Input, Session, pipelines::Pumps, sampler, stream};
 use crate::memory::{GuestMemory, MemoryError};
 use crate::sender::pump::PumpError;
-use crate::sender::recorder::Recorder;
+use crate::sender::recorder::{FreePages, Recorder};
 use crate::stats::timed;
 use crate::vm::{LeavingVm, Perform, Performing, Stop, Stopped};
 
@@ -45,6 +45,12 @@ impl Session {
         let Performing { main, channels, memory_bytes, awaits_ack, is_stopped } =
             vm.perform(how).await.inspect_err(|_| self.channels_failed = true)?;
         (self.memory_bytes, self.awaits_ack) = (memory_bytes, awaits_ack);
+        if !awaits_ack {
+            let has_gaps = !channels.is_empty() || self.spec.free_pages == FreePages::Hinted;
+            for sender in self.senders.all() {
+                sender.flow.bound_first_pass(self.stop.limit_ms(), has_gaps);
+            }
+        }
         let (read, write) = main.into_split();
         self.return_path = Some(write);
         let Some(out) = self.senders.queue.take() else { return Ok(()) };
@@ -74,14 +80,12 @@ impl Session {
             }
         }));
         let sampler = sampler::Sampler {
-            vm,
             flows: self.senders.all().map(|sender| sender.flow.clone()).collect(),
             counters: self.senders.all().map(|sender| sender.counters.clone()).collect(),
             pace: self.parts.pace.clone(),
             limit_ms: self.stop.limit_ms(),
-            inputs: self.inputs.clone(),
         };
-        self.tasks.spawn(sampler.run());
+        self.tasks.spawn(sampler.run(vm, self.inputs.clone()));
         Ok(())
     }
 

@@ -2,10 +2,11 @@
 //!
 //! [`source::Source`] and [`target::Target`] take events and answer with effects; the tokio shell
 //! carries them out. What concerns single pages is beside them: which references are outstanding
-//! ([`outstanding`]), how many bytes may be under way ([`window`]), which contents the target is
-//! asked about first ([`asking`]), which are supplied unasked ([`open`]), whether pages are worth
-//! compressing ([`shortage`]), how long a stop would last ([`predict`]), whether passes get better
-//! ([`convergence`]), and when and with how much left the VM may be stopped ([`stop`]).
+//! ([`outstanding`]), how many bytes may be under way ([`window`], [`read_ahead`]), which contents
+//! the target is asked about first ([`asking`]), which are supplied unasked ([`open`]), whether
+//! pages are worth compressing ([`shortage`]), how long a stop would last ([`predict`]), whether
+//! passes get better ([`convergence`]), and when and with how much left the VM may be stopped
+//! ([`stop`]).
 
 pub mod asking;
 pub mod convergence;
@@ -13,6 +14,7 @@ pub mod open;
 pub mod outstanding;
 pub mod pipelines;
 pub mod predict;
+pub mod read_ahead;
 pub mod shortage;
 pub mod source;
 pub mod stop;

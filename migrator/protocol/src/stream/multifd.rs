@@ -75,6 +75,11 @@ impl ChannelParser {
         Self { blocks: Some(blocks), ..Self::default() }
     }
 
+    /// None for an onlooker.
+    pub fn blocks(&self) -> Option<&Blocks> {
+        self.blocks.as_ref()
+    }
+
     /// For a channel without its main stream. Pages stay in the order of their contents.
     pub(crate) fn onlooker() -> Self {
         Self::default()

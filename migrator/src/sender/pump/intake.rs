@@ -110,7 +110,8 @@ impl Intake {
 
     /// Hashes the pages of a piece.
     pub(super) fn hash(&self, buf: Arc<PageBuf>, items: Vec<Item>) -> Parsed {
-        self.flow.take(items.iter().filter_map(Item::page).count());
+        let zeros = items.iter().filter(|item| matches!(item, Item::Zero { .. })).count();
+        self.flow.take(items.iter().filter_map(Item::page).count() - zeros, zeros);
         let mut parsed = Parsed {
             buf,
             items,

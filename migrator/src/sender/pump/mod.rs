@@ -23,7 +23,7 @@ use crate::limits::{EMPTY_MEMORY, GATHER, READ_BYTES};
 use crate::memory::RAM_BLOCK;
 use crate::rack::{PendingClaims, Rack, Scope};
 use crate::reading::Reading;
-use crate::stats::{Counters, CpuMoment, lap};
+use crate::stats::{Counters, CpuMoment, ZERO_RECORD, lap};
 use intake::Intake;
 use position::Position;
 
@@ -186,7 +186,7 @@ impl<R: AsyncRead + Unpin> Pump<R> {
     }
 
     pub fn blocks(&self) -> &Blocks {
-        self.parser.blocks()
+        self.channel.as_ref().and_then(ChannelParser::blocks).unwrap_or(self.parser.blocks())
     }
 
     /// How many barriers it has passed.
@@ -279,6 +279,12 @@ impl<R: AsyncRead + Unpin> Pump<R> {
 
     /// How much to read, after the pause that the brake wants.
     async fn room(&mut self) -> usize {
+        let rest = self.position.pages_ahead(self.blocks()) * ZERO_RECORD as u64;
+        let most = tokio::select! {
+            biased;
+            () = self.intake.reading.straight() => READ_BYTES,
+            room = self.intake.flow.first_pass_room(rest) => room,
+        };
         if self.channel.is_some() {
             if self.zeros >= EMPTY_MEMORY && !self.position.has_wrapped {
                 // Else each packet of zeros, 1 KiB long, would be a batch of its own.
@@ -288,13 +294,13 @@ impl<R: AsyncRead + Unpin> Pump<R> {
                 }
             }
             // On a slow link the queues of all pipelines would add up to a long pause.
-            return READ_BYTES.min(self.intake.flow.link().1);
+            return most.min(self.intake.flow.link().1);
         }
         let reading = &self.intake.reading;
         let room = tokio::select! {
             biased;
             () = reading.straight() => READ_BYTES,
-            room = self.intake.flow.queue_room() => room,
+            room = self.intake.flow.queue_room() => room.min(most),
         };
         if reading.is_braked() {
             if std::mem::take(&mut self.idle) {

@@ -1,6 +1,6 @@
 //! Where one of QEMU's connections is in its passes and intervals.
 
-use rackferry_migrator_protocol::stream::{Item, PageId};
+use rackferry_migrator_protocol::stream::{Blocks, Item, PageId};
 
 #[derive(Debug, Default)]
 pub(super) struct Position {
@@ -13,6 +13,13 @@ pub(super) struct Position {
 }
 
 impl Position {
+    /// Pages that the first pass has yet to reach.
+    pub fn pages_ahead(&self, blocks: &Blocks) -> u64 {
+        let Some(PageId { block, page }) = self.highest else { return 0 };
+        let pages: u64 = blocks.iter().skip(block.into()).map(|it| u64::from(it.pages())).sum();
+        pages.saturating_sub(u64::from(page) + 1)
+    }
+
     pub fn note(&mut self, item: &Item) {
         match (item, item.page()) {
             (Item::Interval(next), _) if *next != self.interval => {
