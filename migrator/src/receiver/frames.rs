@@ -135,8 +135,8 @@ async fn read(
                     Ok(Kind::Stream)
                 }
                 Kind::ChainedBatch => {
-                    payload = chain.unpack(&payload)?;
-                    Ok(Kind::Batch)
+                    chain.unpack(&mut payload)?;
+                    Ok(Kind::ChainedBatch)
                 }
                 kind => Ok(kind),
             }

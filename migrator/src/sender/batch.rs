@@ -195,7 +195,8 @@ impl Batch {
 
     /// Compresses the whole payload, once it is packed with [`Packing::Off`].
     pub(super) fn chain(&mut self, buf: &PageBuf, chain: &mut Chain) -> io::Result<()> {
-        self.packed = chain.pack(&self.payload(buf))?;
+        let spare = std::mem::take(&mut self.packed);
+        self.packed = chain.pack(&self.payload(buf), spare)?;
         self.meta.clear();
         Ok(())
     }

@@ -62,7 +62,10 @@ async fn receive(receiver: &mut Receiver, junction: &Junction) -> Result<Infalli
         junction.room().await;
         let ready = receiver.ready(true).await;
         if let Ready::Frame(frame) = &ready
-            && !matches!(frame.kind, Kind::Batch | Kind::Supply | Kind::Ask | Kind::Interval)
+            && !matches!(
+                frame.kind,
+                Kind::Batch | Kind::ChainedBatch | Kind::Supply | Kind::Ask | Kind::Interval
+            )
         {
             return Err(FrameError::Unexpected { got: frame.kind }.into());
         }

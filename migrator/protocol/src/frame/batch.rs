@@ -56,7 +56,7 @@ pub enum RunKind {
     Delta = 3,
     /// Another content with changes. That one is named by digest, and counts as a reference; what
     /// differs is in the batch's data, behind the raw pages: each byte XOR that of the other. The
-    /// batch is compressed.
+    /// batch is compressed, or chained.
     Similar = 4,
 }
 
@@ -290,6 +290,15 @@ impl<'a> BatchView<'a> {
     /// Checks every count, kind and index of the payload. Pages are *not* checked against the
     /// length of their block: the payload does not have it.
     pub fn decode(payload: &'a [u8]) -> Result<Self, FrameError> {
+        let view = Self::decode_chained(payload)?;
+        if view.similar_pages > 0 && !view.zstd {
+            return Err(FrameError::Delta);
+        }
+        Ok(view)
+    }
+
+    /// The same for a payload that was compressed as a whole, so that its similar pages are not.
+    pub fn decode_chained(payload: &'a [u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
         let seq = r.u64()?;
         let flags = r.u8()?;

@@ -308,3 +308,13 @@ fn a_supply_comes_back() {
     out.pop();
     assert!(SupplyView::decode(&out).is_err());
 }
+
+#[test]
+fn only_a_chained_batch_may_have_uncompressed_similar_pages() {
+    let (mut head, mut payload) = (BatchHead::default(), Vec::new());
+    assert!(head.similar(0, 5, Digest([7; 16]), (Digest([8; 16]), Holder { host: 1, session: 2 })));
+    head.encode(1, false, Digests::None, 4096, &mut payload);
+    payload.extend_from_slice(&[0; 4096]);
+    assert_eq!(BatchView::decode(&payload).err(), Some(FrameError::Delta));
+    assert_eq!(BatchView::decode_chained(&payload).map(|view| view.similar_pages), Ok(1));
+}

@@ -39,7 +39,10 @@ pub fn frame(data: &[u8]) {
 pub fn payload(kind: Kind, payload: &[u8]) {
     match kind {
         Kind::Hello => same_again!(Hello::decode, payload),
-        Kind::Batch => batch(payload),
+        Kind::Batch => {
+            batch(payload, false);
+            batch(payload, true);
+        }
         Kind::Supply => supply(payload),
         Kind::Claim => {
             same_again!(ClaimRequest::decode, payload);
@@ -77,8 +80,9 @@ pub fn payload(kind: Kind, payload: &[u8]) {
     }
 }
 
-fn batch(payload: &[u8]) {
-    let Ok(view) = BatchView::decode(payload) else { return };
+fn batch(payload: &[u8], is_chained: bool) {
+    let decode = if is_chained { BatchView::decode_chained } else { BatchView::decode };
+    let Ok(view) = decode(payload) else { return };
     let (mut raw, mut references, mut similar) = (0, 0, 0);
     for run in view.runs() {
         assert!(run.count > 0 && run.first.checked_add(run.count).is_some());
@@ -99,6 +103,7 @@ fn batch(payload: &[u8]) {
         let _ = view.reference(index);
     }
     assert!(view.zstd || view.data.len() == (raw + similar) * 4096);
+    assert!(view.zstd || is_chained || similar == 0);
 }
 
 fn supply(payload: &[u8]) {

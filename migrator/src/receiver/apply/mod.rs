@@ -164,7 +164,8 @@ impl Applier {
         contents: &mut Contents,
     ) -> Result<Option<FromSource>, ReceiveError> {
         match kind {
-            Kind::Batch => self.batch(payload, contents)?,
+            Kind::Batch => self.batch(BatchView::decode(payload)?, contents)?,
+            Kind::ChainedBatch => self.batch(BatchView::decode_chained(payload)?, contents)?,
             Kind::Supply => self.supply(payload)?,
             _ => match FromSource::decode(kind, payload)? {
                 frame if self.placer.pieces.is_some() => return Ok(Some(frame)),
@@ -232,8 +233,7 @@ impl Applier {
             .then(|| (self.next_seq, std::mem::take(&mut self.resolved)))
     }
 
-    fn batch(&mut self, payload: &[u8], contents: &mut Contents) -> Result<(), ReceiveError> {
-        let view = BatchView::decode(payload)?;
+    fn batch(&mut self, view: BatchView<'_>, contents: &mut Contents) -> Result<(), ReceiveError> {
         if view.seq != self.next_seq {
             return Err(ReceiveError::Order { got: view.seq, expected: self.next_seq });
         }
