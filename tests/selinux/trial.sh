@@ -91,6 +91,7 @@ for host in 2 1; do
     [ "$(on $host "cksum $disk")" = "$contents" ]
     await $((3 - host)) '[ -z "$(virsh list --all --name)" ]'
     on $((3 - host)) 'journalctl | grep -q "Started rackferry-channel-"'
+    on $((3 - host)) 'journalctl | grep -q "Started rackferry-status-"'
     on $((3 - host)) "rm $disk"
 done
 

@@ -64,6 +64,22 @@ fn no_daemon_of_libvirt_gets_the_answer_to_an_earlier_one() {
 }
 
 #[test]
+#[ignore = "restarts all daemons"]
+fn killed_keepers_are_replaced() {
+    if libvirt::is_here("post-copy") {
+        survives(&[(Fault::Keepers, Step::Running)], Some(Release::default()));
+    }
+}
+
+#[test]
+#[ignore = "boots a guest"]
+fn a_guest_that_had_stopped_itself_is_lent_again_after_restarts() {
+    if libvirt::is_here("post-copy") {
+        survives(&[(Fault::StoppedGuest, Step::Running)], Some(Release::default()));
+    }
+}
+
+#[test]
 #[ignore = "cuts the link twice for 70 s"]
 fn a_long_cut_only_pauses() {
     kinds().for_each(|libvirt| survives(&[(Fault::Cut, Step::Resuming)], libvirt));

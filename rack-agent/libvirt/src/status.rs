@@ -71,6 +71,14 @@ pub fn outgoing_job(status: &str) -> Option<(usize, &str)> {
     tag.contains(" async='migration out'").then_some((at, tag))
 }
 
+/// Whether a source has its migration's job, or is still paused by it and may be locked again.
+#[must_use]
+pub fn is_leaving(status: &str) -> bool {
+    let root = status.split_once("<domstatus ");
+    root.is_some_and(|(_, root)| root.starts_with("state='paused' reason='migration'"))
+        || outgoing_job(status).is_some()
+}
+
 /// For the tag of a cancelled job, one of the same length by which no daemon resumes the domain.
 #[must_use]
 pub fn undecided(tag: &str) -> Option<String> {

@@ -72,6 +72,7 @@ kinds! {
     SharedCopyStays = "shared_copy_stays",
     SharingNotNoted = "sharing_not_noted",
     SlowPauses = "slow_pauses",
+    SlowPostCopy = "slow_post_copy",
     SocketLabel = "socket_label",
     StatusNotKept = "status_not_kept",
     TapsNotEmptied = "taps_not_emptied",

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
 use rackferry_test_support::Wait;
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::carrier::nft;
 use super::faults::check::{check, settled, vm_list};
@@ -57,9 +57,15 @@ pub enum Fault {
     /// libvirt's daemons and then the agents are stopped in order, while the link is cut.
     Upgrade,
     /// The target's libvirt restarts again and again while QEMU owes it an answer, in the end without
-    /// an agent.
+    /// an agent and with a replaced keeper.
     #[value(skip)]
     OwedAnswer,
+    /// Both keepers of a domain, and again together with both agents.
+    #[value(skip)]
+    Keepers,
+    /// The source's agent and libvirt, after a watchdog has paused the guest in its first pass.
+    #[value(skip)]
+    StoppedGuest,
     /// An operator resumes the source's copy of an own VM, while the link is cut.
     #[value(skip)]
     SourceResumed,
@@ -204,6 +210,9 @@ impl<'a> Trial<'a> {
             let source = format!("file='{}/{DISK}'", libvirt::DISKS);
             devices = libvirt::bare::disk("vdb", "type='raw'", &source, "");
         }
+        if self.options.rounds.iter().any(|(fault, _)| *fault == Fault::StoppedGuest) {
+            devices += "<watchdog model='ib700' action='pause'/>";
+        }
         match self.libvirt(host) {
             Some(libvirt) => libvirt.start_domain_with(def, &devices),
             None => self.site.start_spec(host, &def.name, &spec),
@@ -274,6 +283,10 @@ impl<'a> Trial<'a> {
         let incomplete = thread::scope(|scope| {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
             let mut wait = || {
+                if fault == Fault::StoppedGuest {
+                    let source = libvirts.iter().find(|libvirt| libvirt.host == *hosts[0]);
+                    trip_watchdog(source.context("no libvirt")?)?;
+                }
                 // A guest that gets no CPU converges; its round then counts no post-copy.
                 if (step == Step::Running || moving.len() == 1)
                     && source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?
@@ -318,6 +331,15 @@ impl<'a> Trial<'a> {
         if fault == Fault::Upgrade {
             self.libvirts.iter_mut().try_for_each(Libvirt::start_daemon)?;
             self.hosts.into_iter().try_for_each(|host| self.site.restart_agent(&host.name()))?;
+        }
+        if fault == Fault::Keepers {
+            self.libvirts.iter_mut().try_for_each(Libvirt::start_daemon)?;
+            for host in self.hosts {
+                self.site.kill_agent(&host.name())?;
+                self.site.start_agent(&host.name())?;
+                // The source's too, although its lock has ended.
+                keeper(&self.site, host, None)?;
+            }
         }
         self.site.lab().core().heal()?;
         self.site.lab().core().shape(LINK)?;
@@ -423,7 +445,7 @@ fn folder(site: &Site, host: &Host) -> PathBuf {
 
 fn killed_agents<'a, 'b>(hosts: &'a [&'b Host; 2], fault: Fault) -> &'a [&'b Host] {
     match fault {
-        Fault::SourceAgent => &hosts[..1],
+        Fault::SourceAgent | Fault::StoppedGuest => &hosts[..1],
         Fault::TargetAgent | Fault::TargetDaemons | Fault::OwedAnswer => &hosts[1..],
         Fault::BothAgents => hosts,
         _ => &[],
@@ -470,7 +492,26 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
             )?;
             let _reader = File::options().read(true).write(true).open(pipe)?;
             target.virsh(&["qemu-monitor-command", "busy-1", "--hmp", "info status"])?;
+            replace_keeper(site, hosts[1])?;
             restart_during(target, "pmemsave 0 0x6000000 \"/dev/null\"", kill_agents)?;
+        }
+        Fault::Keepers => {
+            site.lab().core().cut()?;
+            let keepers = [replace_keeper(site, hosts[0])?, replace_keeper(site, hosts[1])?];
+            libvirts.iter_mut().try_for_each(Libvirt::stop_daemon)?;
+            for (host, keeper) in hosts.into_iter().zip(keepers) {
+                site.agent(&host.name())?.signal(Signal::KILL)?;
+                thread::sleep(OUTAGE);
+                kill_process(keeper, Signal::KILL).context("a keeper has ended with its agent")?;
+            }
+        }
+        Fault::StoppedGuest => {
+            kill_agents()?;
+            let source = libvirts.iter_mut().find(|libvirt| libvirt.host == *hosts[0]);
+            let source = source.context("no libvirt")?;
+            let state = source.virsh(&["domstate", "busy-1", "--reason"])?;
+            ensure!(state.contains("watchdog"), "the source is {state}");
+            source.kill_daemon();
         }
         Fault::Upgrade => {
             site.lab().core().cut()?;
@@ -506,6 +547,37 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
         Fault::SourceAgent | Fault::TargetAgent | Fault::BothAgents => kill_agents()?,
     }
     Ok(())
+}
+
+/// Has the only guest's watchdog pause it, once its migration has pages to send again.
+fn trip_watchdog(source: &Libvirt) -> Result<()> {
+    Wait::within(END).try_until("memory is sent", || {
+        Ok(source.virsh(&["domjobinfo", "busy-1"])?.contains("Memory processed"))
+    })?;
+    thread::sleep(OUTAGE);
+    source.virsh(&["qemu-monitor-command", "busy-1", "--hmp", "o /b 0x443 15"]).map(drop)
+}
+
+/// Waits until the only guest has exactly one keeper on a host, and not the `old` one.
+fn keeper(site: &Site, host: &Host, old: Option<Pid>) -> Result<Pid> {
+    let vm = format!("\0{}\0", folder(site, host).join("busy-1").display());
+    let keeper = |process: fs::DirEntry| {
+        let line = fs::read_to_string(process.path().join("cmdline")).ok()?;
+        let pid = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
+        (line.starts_with("rackferry-keep\0") && line.contains(&vm)).then_some(pid)
+    };
+    Wait::within(END).retry(|| {
+        let found: Vec<_> = fs::read_dir("/proc")?.flatten().filter_map(keeper).collect();
+        ensure!(found.len() == 1 && Some(found[0]) != old, "keepers on {}: {found:?}", host.name());
+        Ok(found[0])
+    })
+}
+
+/// Kills a keeper, and gives its successor.
+fn replace_keeper(site: &Site, host: &Host) -> Result<Pid> {
+    let old = keeper(site, host, None)?;
+    kill_process(old, Signal::KILL)?;
+    keeper(site, host, Some(old))
 }
 
 /// Restarts libvirt while a command blocks QEMU, more often than the monitor's queue has places.

@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::wire::call;
 use rackferry_tests::Lab;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
@@ -138,7 +140,7 @@ fn a_guest_that_stops_itself_during_its_migration_runs_on_its_target() {
     lab.heartbeats().check(&[GUEST], CHECK).unwrap();
 }
 
-/// In post-copy, such a command may get in between the source's two locks.
+/// Only without a keeper may such a command get in between the source's two locks.
 #[test]
 #[ignore = "boots a guest"]
 fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {
@@ -146,9 +148,15 @@ fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {
     let (site, mut hosts) = start(&lab);
     let [live, saved] = ["--live", "--config"].map(|which| ["desc", GUEST, which, "changed"]);
     let changes = [&["resume", GUEST][..], &live, &saved, &["autostart", GUEST]];
-    let precopy = (&["reboot", GUEST][..], false);
-    for (command, post_copy) in changes.map(|it| (it, true)).into_iter().chain([precopy]) {
+    let reboots = [true, false].map(|post_copy| (&["reboot", GUEST][..], post_copy, true));
+    for (command, post_copy, is_kept) in
+        reboots.into_iter().chain(changes.map(|it| (it, true, false)))
+    {
         let [from, to] = &hosts;
+        if !is_kept {
+            let vm = lab.folder().join(from.host.name()).join("state/vms").join(GUEST);
+            std::fs::create_dir(vm.join("status-keeper.lock")).unwrap();
+        }
         let witness = Witness::of(GUEST);
         let log = format!("agent-{}", from.host.name());
         let before = lab.printed(&log).len();
@@ -162,6 +170,7 @@ fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {
         }
         let done = from.virsh(command);
         println!("{command:?}: {done:?}");
+        assert!(!is_kept || done.is_err(), "it has reached only the old copy");
         wait_for(|| is_settled(&site, &to.host.name()) && from.state_of(GUEST).is_none());
         assert_eq!(lab.printed(&log)[before..].contains("was resumed or changed"), done.is_ok());
         lab.heartbeats().check(&[GUEST], CHECK).unwrap();
@@ -170,6 +179,31 @@ fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {
         wait_for(|| site.cli(&back).unwrap().status.success());
         hosts.swap(0, 1);
     }
+}
+
+#[test]
+#[ignore = "waits 30 s for libvirt's time-out"]
+fn a_resume_that_is_under_way_leaves_the_state_unknown() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [host, _] = two_libvirts(&lab);
+    let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
+    host.start_domain_with(&def, "").unwrap();
+    host.virsh(&["suspend", GUEST]).unwrap();
+    let qemu = pidfd_open(host.pid_of(GUEST).unwrap(), PidfdFlags::empty()).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = Client::connect(&host.socket()).await.unwrap();
+        let domain = client.call(call::lookup(GUEST)).await.unwrap();
+        pidfd_send_signal(&qemu, Signal::STOP).unwrap();
+        let (other, resume) = (client.clone(), call::resume(&domain));
+        tokio::spawn(async move { other.call(resume).await });
+        wait_for(|| host.virsh(&["domcontrol", GUEST]).unwrap().contains("occupied"));
+        let waited = client.wait_for_commands(&domain).await;
+        pidfd_send_signal(&qemu, Signal::CONT).unwrap();
+        assert!(waited.is_err());
+        client.wait_for_commands(&domain).await.unwrap();
+        host.virsh(&["destroy", GUEST]).unwrap();
+        client.wait_for_commands(&domain).await.unwrap();
+    });
 }
 
 /// libvirt's daemon dies as it lets the domain run, and may end the domain when it is back. Nobody

@@ -139,6 +139,16 @@ impl Client {
         }
     }
 
+    /// Waits for what is under way and may change a domain's state: a command such as `virsh resume`,
+    /// or the recovery by a new daemon.
+    pub async fn wait_for_commands(&self, domain: &Domain) -> Result<(), Error> {
+        match self.call(call::memory_statistics(domain)).await {
+            // The domain is off, or its balloon has failed.
+            Err(Error::Refused { fault, .. }) if !Fault::NO_TURN.contains(&fault.code) => Ok(()),
+            answer => answer.map(drop),
+        }
+    }
+
     /// What happens to domains from now on. Nothing comes before [`call::subscribe`] was called.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<Event> {

@@ -174,6 +174,12 @@ impl Departure {
         self.rules.is_held() && !self.client.is_closed()
     }
 
+    /// Whether libvirt is known to give the migration as the reason of the domain's pause.
+    pub async fn is_paused_by_migration(&self) -> bool {
+        let state = self.client.call(call::state(&self.domain)).await;
+        matches!(state, Ok(DomainState::Paused(Reason::Migration)))
+    }
+
     /// Why the copy was destroyed, and not ended as migrated. libvirt has given the domain's files
     /// back to their owners then.
     #[must_use]

@@ -86,7 +86,7 @@ impl Arriving {
     }
 
     pub(super) async fn keep_monitor(&self) -> anyhow::Result<()> {
-        keeper::start(&self.domain, &self.dir).await?;
+        keeper::monitor::start(&self.domain, &self.dir).await?;
         self.held.lock().has_keeper = true;
         Ok(())
     }
@@ -151,7 +151,7 @@ impl Arriving {
             }
             let withdrawal = async {
                 match has_keeper {
-                    true => keeper::has_withdrawn(&domain, &dir).await,
+                    true => keeper::monitor::has_withdrawn(&domain, &dir).await,
                     false => withdraw(domain).await,
                 }
             };

@@ -17,15 +17,15 @@ use rackferry_migrator::channel::Channel;
 use rackferry_migrator::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::abort::abort_if_late;
-use super::keeper;
+use super::keeper::{self, Keeper};
 use super::link::Link;
 use crate::host::scope;
-use crate::libvirt::sockets;
+use crate::libvirt::{has_died, sockets};
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
 use crate::vm::state_dir::{note, remove_if_there};
@@ -192,7 +192,7 @@ impl Leaving {
         departs.departure.use_channels(channels);
         self.stage.send_replace(Stage::Sending);
         let stage = self.stage.clone();
-        let keeper = keeper::start_at_source(&self.domain, &self.dir);
+        let keeper = keeper::status::start(&self.domain, &self.dir);
         tokio::spawn(perform(
             departs,
             socket.clone(),
@@ -297,7 +297,7 @@ async fn perform(
     stage: watch::Sender<Stage>,
     held: Arc<Mutex<Held>>,
     dir: VmDir,
-    keeper: Option<JoinHandle<()>>,
+    keeper: Keeper,
 ) {
     let (handed, mut why) = match departure.perform(&socket, &cookie).await {
         Ok(cookie) => (Some(hand(cookie)), String::new()),
@@ -309,36 +309,33 @@ async fn perform(
             (None, error.to_string())
         }
     };
-    let is_kept = keeper.is_some_and(|keeper| !keeper.is_finished());
-    if !is_kept && handed.is_some() && departure.is_locked() {
-        Fallback::StatusNotKept.report(&departure.domain().name, "its keeper has ended");
-    }
     let settled = async {
-        // libvirt resumes no domain that its operator has paused. A loan may last long, and a
-        // daemon that is stopped under the first lock hangs.
-        if departure.settle().await == Copy::Stopped
-            && !is_paused
-            && (dir.lends_pages() || !is_kept)
-            && let Err(error) = departure.renew_lock().await
-        {
-            why = format!("cannot lock the stopped domain for its handover: {error}");
+        // libvirt resumes no domain that its operator has paused.
+        if departure.settle().await == Copy::Stopped && !is_paused && !keeper.runs() {
+            if !has_died(departure.domain()) && departure.is_locked() {
+                Fallback::StatusNotKept.report(&departure.domain().name, "its lock is renewed");
+            }
+            if let Err(error) = departure.renew_lock().await {
+                why = format!("cannot lock the stopped domain for its handover: {error}");
+            }
         }
-        departure.settle().await
+        let copy = departure.settle().await;
+        // During a loan the state may still change: libvirt handles a panic when the lock ends.
+        if copy == Copy::Stopped
+            && (is_paused || dir.lends_pages() || !departure.is_paused_by_migration().await)
+            && let Err(error) = note::send(&dir).await
+        {
+            why = format!("{error:#}");
+            return departure.stays().await;
+        }
+        copy
     };
     let (_, copy) = tokio::join!(OptionFuture::from(handed), settled);
-    if copy != Copy::Stopped {
-        stage.send_replace(Stage::Failed { why, has_ended: copy == Copy::Ended });
-    } else if is_paused && let Err(error) = note::send(&dir).await {
-        departure.stays().await;
-        stage.send_replace(Stage::Failed { why: format!("{error:#}"), has_ended: false });
-    } else {
-        let domain = departure.domain().clone();
+    if copy == Copy::Stopped {
         held.lock().stopped = Some(departure);
         stage.send_replace(Stage::Sent);
-        if dir.lends_pages() {
-            // The first keeper may have ended between the two locks.
-            keeper::start_at_source(&domain, &dir);
-        }
+    } else {
+        stage.send_replace(Stage::Failed { why, has_ended: copy == Copy::Ended });
     }
 }
 

@@ -24,7 +24,7 @@ use rackferry_libvirt::moves::{Arrival, Departure};
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Domain, DomainState, Lifecycle, Reason};
-use rackferry_migrator::qmp::{Accelerator, Obstacle, QemuVersion, Qmp, QmpError};
+use rackferry_migrator::qmp::{Accelerator, Obstacle, QemuVersion, Qmp, QmpError, RunState};
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 use rackferry_model::control::GROUP_PORT;
 use serde_json::{Value, json};
@@ -97,7 +97,9 @@ impl DomainDriver {
     ) -> anyhow::Result<Arc<Self>> {
         // Of the QEMU that libvirt takes unless a domain names one. Not known where there is none.
         let version = client.call(call::qemu_version()).await.unwrap_or_default();
-        let arrives = dir.read_status()?.standing.role == Role::Incoming;
+        let standing = dir.read_status()?.standing;
+        let arrives = standing.role == Role::Incoming;
+        keeper::adopt(&domain, dir, standing.mark.map(|mark| mark.side));
         Ok(libvirt.register(Self {
             libvirt: libvirt.clone(),
             pid: pid(&domain),
@@ -207,12 +209,24 @@ impl DomainDriver {
                 saved if saved.is_backup() => return Ok(LOADED),
                 // The domain has arrived, though that is not saved yet.
                 saved if saved.role == Role::Incoming => return Ok(RUNS),
-                saved if note::is_sent(&self.dir, &saved) => Stage::Sent,
+                _ if self.is_still_sent().await? => Stage::Sent,
                 _ => Stage::Prepared,
             },
+            (None, DomainState::Paused(_) | DomainState::Other(_))
+                if self.is_still_sent().await? =>
+            {
+                Stage::Sent
+            }
             (None, _) => Stage::Prepared,
         };
         seen(standing, &stage).ok_or_else(|| "libvirt reports that its QEMU is ending".into())
+    }
+
+    /// Whether a domain that its user or its guest had stopped was sent, and has not run since.
+    /// libvirt's state does not show that, so QEMU is asked, which taints the old copy.
+    async fn is_still_sent(&self) -> Result<bool, DriverError> {
+        Ok(note::is_sent(&self.dir, &self.saved()?)
+            && self.monitor().run_state().await? == RunState::PostMigrate)
     }
 
     async fn seen_orphan(&self) -> Result<Seen, DriverError> {
@@ -235,12 +249,12 @@ impl DomainDriver {
     /// What the domain does after a migration that this agent does not know. As long as that is not
     /// over, libvirt may still let the domain run.
     async fn settled(&self) -> Result<DomainState, DriverError> {
-        // Waits for a daemon that was started anew; its answer means nothing.
-        let _ = self.link.call(call::memory_statistics(&self.domain)).await;
-        if self.link.call(call::job_statistics(&self.domain)).await?.0 != 0 {
+        let client = self.link.client().await?;
+        client.wait_for_commands(&self.domain).await?;
+        if client.call(call::job_statistics(&self.domain)).await?.0 != 0 {
             return Err("libvirt has not ended the domain's migration yet".into());
         }
-        Ok(self.link.call(call::state(&self.domain)).await?)
+        Ok(client.call(call::state(&self.domain)).await?)
     }
 
     /// Its migration, if that has stopped it for good.
@@ -316,7 +330,7 @@ fn seen(standing: DomainState, stage: &Stage) -> Option<Seen> {
     };
     let guest = match (standing, stage) {
         (DomainState::Running, _) => Guest::Running,
-        (DomainState::Paused(_), Stage::Sent) => Guest::PostMigrate,
+        (DomainState::Paused(_) | DomainState::Other(_), Stage::Sent) => Guest::PostMigrate,
         (DomainState::Paused(Reason::Migration), Stage::Sending) => Guest::FinishMigrate,
         // libvirt keeps a guest that has crashed or suspended itself.
         (DomainState::Paused(_) | DomainState::Other(_), _) => Guest::Stopped,
@@ -371,22 +385,18 @@ impl Driver for DomainDriver {
         within(limit, self.seen()).await
     }
 
-    async fn is_stopped_by_move(&self) -> bool {
-        let state = within(SETTINGS_LIMIT, async {
-            // Waits for a `virsh resume` that is under way; its answer means nothing.
-            let _ = self.link.call(call::memory_statistics(&self.domain)).await;
-            Ok(self.link.call(call::state(&self.domain)).await?)
-        });
-        match state.await {
-            Ok(DomainState::Paused(Reason::Migration)) => true,
-            Ok(DomainState::Paused(Reason::Operator)) => {
-                self.saved().is_ok_and(|saved| note::is_sent(&self.dir, &saved))
-            }
-            Ok(state) if state.is_by_guest() => {
-                matches!(self.current(), Part::Leaves(leaving) if leaving.is_locked())
-            }
-            _ => false,
-        }
+    async fn is_stopped_by_move(&self) -> Result<bool, DriverError> {
+        within(SETTINGS_LIMIT, async {
+            let client = self.link.client().await?;
+            client.wait_for_commands(&self.domain).await?;
+            let is_locked = || matches!(self.current(), Part::Leaves(it) if it.is_locked());
+            Ok(match client.call(call::state(&self.domain)).await? {
+                DomainState::Paused(Reason::Migration) => true,
+                DomainState::Running | DomainState::Off(_) => false,
+                _ => is_locked() || self.is_still_sent().await?,
+            })
+        })
+        .await
     }
 
     async fn expect_missing_pages(&self) -> anyhow::Result<()> {
@@ -559,6 +569,8 @@ mod tests {
                 assert_ne!(state(paused, stage), Some(VmState::MovedOut), "{reason:?} {stage:?}");
             }
         }
+        let asleep = DomainState::Other(7);
+        assert_eq!(state(asleep, &Stage::Sent), Some(VmState::MovedOut));
         assert_eq!(state(DomainState::Running, &Stage::Sent), Some(VmState::Running));
         assert_eq!(state(DomainState::Off(Reason::Migration), &Stage::Sent), None);
     }

@@ -4,6 +4,7 @@
 //! source's copy would have to stay paused. Until then QEMU's monitor is free. It serves one client
 //! at a time: nobody can resume the guest between the question and the end.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
@@ -50,6 +51,24 @@ pub(super) fn status(file: &Path) -> Result<Status> {
     Ok(Status::parse(&std::fs::read_to_string(file)?)?)
 }
 
-pub(super) fn is_arriving(file: &Path) -> bool {
-    status(file).is_ok_and(|status| status.is_arriving())
+/// libvirt removes the file when the domain's QEMU has ended.
+pub(super) fn is_arriving(file: &Path) -> Result<bool> {
+    match std::fs::read_to_string(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        text => Ok(Status::parse(&text?)?.is_arriving()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_arriving;
+
+    #[test]
+    fn an_unreadable_status_does_not_end_an_arrival() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("web.xml");
+        assert!(!is_arriving(&file).unwrap());
+        std::fs::write(&file, "<domstatus").unwrap();
+        assert!(is_arriving(&file).is_err() && is_arriving(folder.path()).is_err());
+    }
 }

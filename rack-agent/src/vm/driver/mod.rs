@@ -57,10 +57,10 @@ pub(crate) trait Driver: Debug + Send + Sync {
     /// What the VM does now. An error if that is not known within `limit`.
     async fn look(&self, limit: Duration) -> Result<Seen, DriverError>;
 
-    /// Whether it is known that the guest has not run since its migration stopped it.
-    async fn is_stopped_by_move(&self) -> bool {
-        let seen = self.look(ANSWER_LIMIT).await;
-        seen.is_ok_and(|seen| matches!(seen.guest, Guest::FinishMigrate | Guest::PostMigrate))
+    /// Whether the guest has not run since its migration stopped it.
+    async fn is_stopped_by_move(&self) -> Result<bool, DriverError> {
+        let seen = self.look(ANSWER_LIMIT).await?;
+        Ok(matches!(seen.guest, Guest::FinishMigrate | Guest::PostMigrate))
     }
 
     /// Prepares an arriving VM for post-copy, in which its monitor may not answer for long.

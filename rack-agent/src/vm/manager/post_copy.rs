@@ -160,7 +160,7 @@ impl VmManager {
         let (memory, process) =
             vm.memory().zip(vm.process()).context("the agent cannot read its memory")?;
         let pid = process.id().pid;
-        let cpus = Box::new(StoppedCpus::new(vm, pid, is_handed_over)?);
+        let cpus = Box::new(StoppedCpus::new(vm, pid, is_handed_over));
         self.supervisor.post_copies.paces.lock().insert(vm.name().to_owned(), pace.clone());
         let lender = Lender::new(vm.dir().path().join(LENDS), rack, pace, memory, pid, Some(cpus));
         self.supervisor.post_copies.lenders.lock().insert(vm.name().to_owned(), lender.clone());

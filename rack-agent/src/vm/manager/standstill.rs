@@ -6,13 +6,16 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use rackferry_migrator::postcopy::Standstill;
+use tracing::warn;
 
+use crate::metrics::Fallback;
 use crate::vm::Vm;
 
 #[derive(Debug)]
@@ -20,46 +23,101 @@ pub(super) struct StoppedCpus {
     vm: Weak<Vm>,
     /// Before the handover, a guest runs again only if its target never will.
     is_handed_over: Arc<AtomicBool>,
-    /// The `schedstat` of each CPU thread.
-    threads: Vec<File>,
+    threads: io::Result<Vec<File>>,
+    /// It was reported that their turns are unknown.
+    is_reported: AtomicBool,
     /// So many turns of those threads have not run the guest.
     harmless: Mutex<Option<u64>>,
 }
 
 impl StoppedCpus {
-    pub(super) fn new(vm: &Arc<Vm>, pid: u32, is_handed_over: Arc<AtomicBool>) -> io::Result<Self> {
-        let tasks = fs::read_dir(format!("/proc/{pid}/task"))?.flatten().map(|task| task.path());
-        let threads = tasks
-            .filter(|task| fs::read_to_string(task.join("comm")).is_ok_and(|it| it.contains("CPU")))
-            .flat_map(|task| File::open(task.join("schedstat")))
-            .collect();
-        Ok(Self { vm: Arc::downgrade(vm), is_handed_over, threads, harmless: Mutex::default() })
+    pub(super) fn new(vm: &Arc<Vm>, pid: u32, is_handed_over: Arc<AtomicBool>) -> Self {
+        Self {
+            vm: Arc::downgrade(vm),
+            is_handed_over,
+            threads: cpu_threads(format!("/proc/{pid}/task").as_ref()),
+            is_reported: AtomicBool::new(false),
+            harmless: Mutex::default(),
+        }
     }
 
-    /// None if the threads have no names, or the kernel does not count.
-    fn turns(&self) -> Option<u64> {
-        let of = |thread: &File| {
-            let mut line = [0; 64];
-            let length = thread.read_at(&mut line, 0).ok()?;
-            str::from_utf8(&line[..length]).ok()?.split_whitespace().nth(2)?.parse::<u64>().ok()
+    fn turns(&self, vm: &Vm) -> Option<u64> {
+        let why = match self.threads.as_deref().map(turns) {
+            Ok(Some(turns)) => return Some(turns),
+            Ok(None) => "its CPU threads have no names, or no counts in schedstat".to_owned(),
+            Err(error) => format!("cannot read its threads in /proc: {error}"),
         };
-        self.threads.iter().map(of).sum::<Option<u64>>().filter(|turns| *turns > 0)
+        if !self.is_reported.swap(true, Ordering::Relaxed) {
+            Fallback::SlowPostCopy.report(vm.name(), why);
+        }
+        None
     }
+}
+
+/// The `schedstat` of every CPU thread.
+fn cpu_threads(tasks: &Path) -> io::Result<Vec<File>> {
+    let mut threads = Vec::new();
+    for task in fs::read_dir(tasks)? {
+        let task = task?.path();
+        match fs::read(task.join("comm")) {
+            Ok(name) if String::from_utf8_lossy(&name).contains("CPU") => {
+                threads.push(File::open(task.join("schedstat"))?);
+            }
+            // Workers end at any time.
+            Err(error) if task.exists() => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(threads)
+}
+
+/// None without threads, or if the kernel does not count.
+fn turns(threads: &[File]) -> Option<u64> {
+    let of = |thread: &File| {
+        let mut line = [0; 64];
+        let length = thread.read_at(&mut line, 0).ok()?;
+        str::from_utf8(&line[..length]).ok()?.split_whitespace().nth(2)?.parse::<u64>().ok()
+    };
+    threads.iter().map(of).sum::<Option<u64>>().filter(|turns| *turns > 0)
 }
 
 #[async_trait]
 impl Standstill for StoppedCpus {
     async fn holds(&self) -> bool {
-        let turns = self.turns();
+        let Some(vm) = self.vm.upgrade() else { return false };
+        let turns = self.turns(&vm);
         if turns.is_some() && turns == *self.harmless.lock() {
             return true;
         }
-        let Some(vm) = self.vm.upgrade() else { return false };
-        let holds =
-            !self.is_handed_over.load(Ordering::SeqCst) || vm.driver().is_stopped_by_move().await;
+        let holds = !self.is_handed_over.load(Ordering::SeqCst)
+            || vm.driver().is_stopped_by_move().await.unwrap_or_else(|error| {
+                warn!(vm = vm.name(), %error, "its state is unknown, so its target waits for pages");
+                false
+            });
         if holds {
             *self.harmless.lock() = turns;
         }
         holds
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn turns_are_counted_for_all_cpus_or_none() {
+        let tasks = tempfile::tempdir().unwrap();
+        let tasks = tasks.path();
+        for (task, name) in [("1", "qemu"), ("2", "CPU 0/KVM"), ("3", "CPU 1/KVM")] {
+            fs::create_dir(tasks.join(task)).unwrap();
+            fs::write(tasks.join(task).join("comm"), name).unwrap();
+            fs::write(tasks.join(task).join("schedstat"), format!("9 9 {task}")).unwrap();
+        }
+        assert_eq!(turns(&cpu_threads(tasks).unwrap()), Some(5));
+        for file in ["3/schedstat", "3/comm"] {
+            fs::remove_file(tasks.join(file)).unwrap();
+            assert!(cpu_threads(tasks).is_err(), "{file}");
+        }
     }
 }

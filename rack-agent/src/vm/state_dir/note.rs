@@ -6,17 +6,17 @@
 //! agent ends. Without the note the next agent would take it for one that may have run, whose
 //! source must not go on.
 //!
-//! Of a paused one that leaves: its stream is sent. libvirt reports it as paused by its operator
-//! before and after.
+//! Of one that leaves: its stream is sent. If its user or its guest has stopped it, libvirt reports
+//! the same state before and after.
 
 use std::{fs, io};
 
 use rackferry_receipt::{Receipt, may_be_sent};
 use tokio::task::spawn_blocking;
 
-use super::remove_if_there;
+use super::{at, remove_if_there};
 use crate::host::BOOT_ID;
-use crate::vm::{LocalRole, VmDir, write_durably};
+use crate::vm::{LocalRole, VmDir};
 
 const NAME: &str = "not-let-run";
 const RECEIPT: &str = "finish-sent";
@@ -48,12 +48,13 @@ pub fn holds(dir: &VmDir) -> bool {
     note.is_some() && note == fs::read(BOOT_ID).ok() && !may_be_sent(&dir.path().join(RECEIPT))
 }
 
-/// Notes that the stream of a paused domain is sent.
+/// Notes that the stream of a domain is sent. No flush: a power cut ends its QEMU too.
 pub(crate) async fn send(dir: &VmDir) -> anyhow::Result<()> {
     let dir = dir.clone();
     let write = move || {
         let migration = migration(&dir.read_status()?.standing).unwrap_or_default();
-        write_durably(dir.path(), SENT, migration.as_bytes())
+        let path = dir.path().join(SENT);
+        fs::write(&path, migration).map_err(at(&path))
     };
     Ok(spawn_blocking(write).await??)
 }
@@ -63,7 +64,7 @@ pub(crate) fn unsend(dir: &VmDir) -> io::Result<()> {
     remove_if_there(&dir.path().join(SENT))
 }
 
-/// Whether the stream of the migration that a paused domain takes part in is sent.
+/// Whether the stream of the migration that a domain takes part in is sent.
 pub(crate) fn is_sent(dir: &VmDir, standing: &LocalRole) -> bool {
     names_migration(dir, SENT, standing)
 }

@@ -1,0 +1,125 @@
+//! Keepers guard a migrating domain against libvirt's next daemon (decision 113). They are
+//! processes, to outlive the agent, and the agent replaces one that dies.
+//!
+//! A keeper's standard output is a locked file in its VM's folder. So there is at most one of each
+//! kind, and every agent can see whether it lives.
+
+pub mod monitor;
+pub mod status;
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use rackferry_libvirt::wire::Domain;
+use tokio::process::{Child, Command};
+use tokio::time::sleep;
+use tracing::info;
+
+use crate::host::scope;
+use crate::libvirt::status_file;
+use crate::metrics::Fallback;
+use crate::vm::{Side, VmDir};
+
+const NAME: &std::ffi::CStr = c"rackferry-keep";
+/// Between two attempts to start a keeper. Each failure doubles it.
+const AGAIN: Duration = Duration::from_millis(50);
+const AGAIN_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+struct Kind {
+    name: &'static str,
+    failure: Fallback,
+    /// By the VM's folder and libvirt's status file. True if that is unknown.
+    is_needed: fn(&VmDir, &Path) -> bool,
+}
+
+#[derive(Clone)]
+pub(super) struct Keeper {
+    kind: Kind,
+    vm: String,
+    dir: VmDir,
+    status: PathBuf,
+}
+
+/// Watches the keepers of an earlier agent. `side`: the domain's part in a migration.
+pub(super) fn adopt(domain: &Domain, dir: &VmDir, side: Option<Side>) {
+    if dir.lacks_pages() {
+        tokio::spawn(Keeper::new(monitor::KIND, domain, dir).supervise(Ok(None)));
+    } else if side == Some(Side::Source) {
+        tokio::spawn(Keeper::new(status::KIND, domain, dir).supervise(Ok(None)));
+    }
+}
+
+impl Keeper {
+    fn new(kind: Kind, domain: &Domain, dir: &VmDir) -> Self {
+        Self { kind, vm: domain.name.clone(), dir: dir.clone(), status: status_file(domain) }
+    }
+
+    /// Whether its process is known to live.
+    pub(super) fn runs(&self) -> bool {
+        matches!(self.lock(), Ok(None))
+    }
+
+    /// None if a keeper has the lock.
+    fn lock(&self) -> io::Result<Option<File>> {
+        let path = self.dir.path().join(format!("{}-keeper.lock", self.kind.name));
+        let file = File::options().create(true).append(true).open(path)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    /// None if it runs already.
+    fn spawn(&self, input: Stdio) -> io::Result<Option<Child>> {
+        let Some(lock) = self.lock()? else { return Ok(None) };
+        let of = self.kind.name;
+        // An upgrade may have replaced the program's file.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("rackferry-keep").arg(format!("keep-{of}"));
+        command.arg(self.dir.path()).arg(&self.status);
+        let child = command.stdin(input).stdout(lock).process_group(0).spawn()?;
+        if let Some(pid) = child.id() {
+            info!(vm = self.vm, of, pid, "a keeper is started");
+            tokio::spawn(scope::for_keeper(of, pid));
+        }
+        Ok(Some(child))
+    }
+
+    /// Starts it again whenever it is missing, until it is not needed or QEMU has ended.
+    async fn supervise(self, mut spawned: io::Result<Option<Child>>) {
+        let Kind { failure, is_needed, .. } = self.kind;
+        let qemu = match self.dir.process() {
+            Ok(Some(qemu)) => qemu,
+            Ok(None) => return,
+            Err(error) => return failure.report(&self.vm, error),
+        };
+        let mut pause = AGAIN;
+        loop {
+            if let Err(error) = ended(spawned).await {
+                failure.report(&self.vm, error);
+                pause = AGAIN_MAX.min(2 * pause);
+            }
+            sleep(pause).await;
+            // A detached domain has no folder.
+            if qemu.has_ended() || !self.dir.path().exists() || !is_needed(&self.dir, &self.status)
+            {
+                return;
+            }
+            spawned = self.spawn(Stdio::null());
+        }
+    }
+}
+
+async fn ended(spawned: io::Result<Option<Child>>) -> Result<()> {
+    if let Some(mut child) = spawned? {
+        let end = child.wait().await?;
+        ensure!(end.success(), "its keeper has ended with {end}");
+    }
+    Ok(())
+}
