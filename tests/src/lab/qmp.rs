@@ -34,7 +34,8 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Runs a command and waits for its answer; events that come first are kept.
+    /// Runs a command and waits for its answer; events that come first are kept. A QEMU that is
+    /// starting may greet twice.
     pub fn execute(&mut self, command: &str, arguments: Value) -> Result<Value> {
         let mut line = json!({ "execute": command, "arguments": arguments }).to_string();
         line.push('\n');
@@ -45,8 +46,8 @@ impl Qmp {
                 self.events.push(answer);
             } else if let Some(error) = answer.get("error") {
                 bail!("{command}: {}", error["desc"].as_str().unwrap_or("unknown error"));
-            } else {
-                return Ok(answer["return"].take());
+            } else if let Some(value) = answer.get_mut("return") {
+                return Ok(value.take());
             }
         }
     }

@@ -56,7 +56,9 @@ struct Case {
 /// Slow reads of its tables leave time for a write behind the mirror's scan.
 fn mirror(folder: &Path, case: Case, writes_early: bool) {
     let monitor = folder.join("monitor");
-    let mut command = Qemu::V10_0.command(&monitor);
+    let mut command = Command::new(Qemu::V10_0.binary());
+    // It waits for its client: else two threads of QEMU 10.0.2 race for one that connects early.
+    command.args(["-nodefaults", "-display", "none", "-qmp", "unix:monitor,server=on,wait=on"]);
     command.current_dir(folder).args(["-M", "none", "-object", "throttle-group,id=g"]);
     command.args(["-blockdev", "file,filename=source,node-name=f"]);
     command.args(["-blockdev", "throttle,throttle-group=g,file=f,node-name=slow"]);
@@ -116,8 +118,8 @@ async fn the_check_agrees_with_qemu_img_about_real_mirrors() {
         assert!(succeeds(temp.path(), &create));
         let mut server = Command::new("qemu-nbd");
         server.args(["--cache=unsafe", "--discard=unmap", "-k"]).args([at("nbd"), at("copy")]);
-        let mut server = Daemon::spawn(&mut server);
-        wait_until("it listens", || at("nbd").exists());
+        let mut server = Daemon::spawn(server.arg("--pid-file").arg(at("pid")));
+        wait_until("it listens", || at("pid").exists());
         let listener = UnixListener::bind(at("relay")).unwrap();
         let writes = Writes::new(Storage::default());
         let relay = async {
