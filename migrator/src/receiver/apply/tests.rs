@@ -155,7 +155,7 @@ async fn deltas_that_make_each_others_bases_ask_for_one_at_once() {
         assert!(head.similar(0, 6, digests[0], (digests[1], own)));
         head.encode(0, false, Digests::None, 2 * PAGE_SIZE, &mut payload);
         payload.extend_from_slice(&[a ^ b; 2 * PAGE_SIZE]);
-        applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
+        applier.frame(Kind::ChainedBatch, &payload, &mut Contents::default()).await.unwrap();
         assert_eq!(applier.lost.len(), 1, "{a} and {b}");
     }
 }
