@@ -63,7 +63,7 @@ pub enum Fault {
     /// Both keepers of a domain, and again together with both agents.
     #[value(skip)]
     Keepers,
-    /// The source's agent and libvirt, after a watchdog has paused the guest in its first pass.
+    /// The source's agent and libvirt, after a watchdog has paused the guest just before its handover.
     #[value(skip)]
     StoppedGuest,
     /// An operator resumes the source's copy of an own VM, while the link is cut.
@@ -283,14 +283,13 @@ impl<'a> Trial<'a> {
         let incomplete = thread::scope(|scope| {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
             let mut wait = || {
-                if fault == Fault::StoppedGuest {
-                    let source = libvirts.iter().find(|libvirt| libvirt.host == *hosts[0]);
-                    trip_watchdog(source.context("no libvirt")?)?;
-                }
                 // A guest that gets no CPU converges; its round then counts no post-copy.
                 if (step == Step::Running || moving.len() == 1)
                     && source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?
                 {
+                    if fault == Fault::StoppedGuest {
+                        trip_watchdog(site, libvirts, hosts[0])?;
+                    }
                     // Else the last page might come before the fault.
                     site.lab().core().shape(Rate(8_000_000 * moving.len() as u64))?;
                 }
@@ -508,10 +507,7 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
         Fault::StoppedGuest => {
             kill_agents()?;
             let source = libvirts.iter_mut().find(|libvirt| libvirt.host == *hosts[0]);
-            let source = source.context("no libvirt")?;
-            let state = source.virsh(&["domstate", "busy-1", "--reason"])?;
-            ensure!(state.contains("watchdog"), "the source is {state}");
-            source.kill_daemon();
+            source.context("no libvirt")?.kill_daemon();
         }
         Fault::Upgrade => {
             site.lab().core().cut()?;
@@ -549,13 +545,16 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
     Ok(())
 }
 
-/// Has the only guest's watchdog pause it, once its migration has pages to send again.
-fn trip_watchdog(source: &Libvirt) -> Result<()> {
-    Wait::within(END).try_until("memory is sent", || {
-        Ok(source.virsh(&["domjobinfo", "busy-1"])?.contains("Memory processed"))
+/// Has the only guest's watchdog pause it, before its migration does.
+fn trip_watchdog(site: &Site, libvirts: &[Libvirt], host: &Host) -> Result<()> {
+    let source = libvirts.iter().find(|libvirt| libvirt.host == *host).context("no libvirt")?;
+    let agent = site.agent(&host.name())?;
+    agent.signal(Signal::STOP)?;
+    source.virsh(&["qemu-monitor-command", "busy-1", "--hmp", "o /b 0x443 15"])?;
+    Wait::within(END).try_until("the watchdog pauses the guest", || {
+        Ok(source.virsh(&["domstate", "busy-1", "--reason"])?.contains("watchdog"))
     })?;
-    thread::sleep(OUTAGE);
-    source.virsh(&["qemu-monitor-command", "busy-1", "--hmp", "o /b 0x443 15"]).map(drop)
+    agent.signal(Signal::CONT)
 }
 
 /// Waits until the only guest has exactly one keeper on a host, and not the `old` one.
