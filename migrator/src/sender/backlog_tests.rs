@@ -118,8 +118,8 @@ async fn little_more_than_qemus_socket_crosses_a_slow_link_in_the_pause() {
 async fn vms_that_share_a_link_read_ahead_by_their_shares() {
     let link = Link::new(8.0 * SLOW, 1);
     let all = join_all([TINY; 8].map(|guest| link.moves(guest, true))).await;
-    // Their shares are not equal.
-    assert!(all.iter().map(|it| it.0).sum::<usize>() <= 8 * (SOCKET + 250_000), "{all:?}");
+    // More than on a link of their own: each round trip includes a batch of every other VM.
+    assert!(all.iter().all(|it| it.0 <= SOCKET + 320_000), "{all:?}");
 }
 
 #[tokio::test(start_paused = true)]
