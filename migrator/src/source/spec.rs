@@ -48,7 +48,7 @@ pub struct SourceSpec {
     /// Devices migrate with the VM: it is not stopped before the target's QEMU has loaded their
     /// first data.
     pub has_devices: bool,
-    /// For verify mode.
+    /// For verify mode, and to know whether the first pass leaves pages out.
     pub free_pages: FreePages,
 }
 

@@ -175,10 +175,10 @@ async fn get_ready(
     })
 }
 
-/// What verify mode must know of the guest's free pages.
+/// What becomes of the guest's free pages. Only verify mode asks for a domain's XML.
 async fn free_pages(order: &StartSource, vm: &Vm) -> anyhow::Result<FreePages> {
     if !order.options.verify {
-        return Ok(FreePages::default());
+        return Ok(preflight::free_pages(vm.spec().text(), ""));
     }
     let description = vm.driver().description(vm).await?;
     let free_pages = preflight::free_pages(vm.spec().text(), &description);
