@@ -156,6 +156,10 @@ impl Flow {
         self.with(|s| s.read_ahead = Some(ReadAhead::new(limit_ms, has_gaps)));
     }
 
+    pub fn is_bounded(&self) -> bool {
+        self.with(|s| s.read_ahead.is_some())
+    }
+
     /// Waits for [`ReadAhead::room`]. Cancel safe.
     pub async fn first_pass_room(&self, rest: u64) -> usize {
         let room = |s: &State| s.read_ahead.as_ref().map_or(Some(READ_BYTES), |it| it.room(rest));

@@ -6,6 +6,7 @@ use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::session::shortage::{Effort, Shortage};
 use rackferry_model::Compress;
 
+use super::deltas::SLOW_LINK;
 use crate::compress::Compressibility;
 use crate::reading::Reading;
 use crate::sender::batch::{Batch, Packing};
@@ -91,7 +92,36 @@ impl Compression {
         0
     }
 
-    pub fn sent(&mut self, bytes: usize, waited: Duration) {
+    pub fn sent(&mut self, bytes: usize, mut waited: Duration, flow: &Flow) {
+        // On a slow link a bounded backlog fits into the socket, so no write waits.
+        let rate = flow.bulk_rate();
+        if flow.is_bounded() && (1.0..SLOW_LINK).contains(&rate) {
+            waited = waited.max(Duration::from_secs_f64(bytes as f64 / rate));
+        }
         self.shortage.sent(bytes, waited);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_migrator_protocol::frame::Ack;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_bounded_first_pass_notices_a_slow_link_although_no_write_waits() {
+        for (batch_ms, effort) in [(30, Some(Effort::High)), (1, None)] {
+            let (flow, mut compression) = (Flow::default(), Compression::new(Compress::Auto));
+            flow.bound_first_pass(300, false);
+            for seq in 0..100 {
+                flow.sent(seq, 8 * PAGE_SIZE, (8, 0), None);
+                compression.sent(8 * PAGE_SIZE, Duration::ZERO, &flow);
+                tokio::time::advance(Duration::from_millis(batch_ms)).await;
+                flow.acked(&Ack { received: seq + 1, resolved: vec![seq], waited: None });
+            }
+            flow.end_first_pass();
+            compression.shortage.spend(Duration::from_secs(60));
+            assert_eq!(compression.effort(1, &flow, &Reading::default()), effort);
+        }
     }
 }

@@ -19,7 +19,7 @@ use crate::sender::versions::Versions;
 use crate::stats::{CpuMoment, lap};
 
 /// Bytes per second of a link that a single core fills with chained batches.
-const SLOW_LINK: f64 = 12.5e6;
+pub(super) const SLOW_LINK: f64 = 12.5e6;
 
 /// For one piece of the stream after the first pass.
 pub(super) struct Deltas {

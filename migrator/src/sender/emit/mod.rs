@@ -467,7 +467,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             }
         };
         timed(&self.counters.send_ns, sending).await?;
-        self.compression.sent(bytes, self.writer.get_ref().waited() - before);
+        self.compression.sent(bytes, self.writer.get_ref().waited() - before, &self.flow);
         add(&self.counters.batches, 1);
         add(&self.counters.as_stream, pages * PAGE_RECORD + batch.zeros() * ZERO_RECORD);
         add(&self.counters.compression_bytes, compressed);
