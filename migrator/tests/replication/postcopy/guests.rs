@@ -57,7 +57,9 @@ fn ballast() -> std::ops::Range<u64> {
 
 /// The guest boots while its pages are dropped, so nearly all are missing.
 async fn arrive(machine: Machine) -> (Pair, Console) {
-    let mut machine = Machine { mib: 256, is_direct: true, ..linux(machine, 1) };
+    // The emulated machine's tmpfs has no `O_DIRECT`.
+    let is_direct = machine.accel != "kvm";
+    let mut machine = Machine { mib: 256, is_direct, ..linux(machine, 1) };
     machine.more.last_mut().unwrap().push_str(" memmap=112M$128M");
     let pair = Pair::of(machine.clone(), true).await;
     let mut console = Console::of(&pair.source.qemu).await;
