@@ -138,7 +138,7 @@ impl Arrival {
                     None
                 }
                 _ => {
-                    let standing = look(&mut self.client, &self.domain).await;
+                    let standing = look(&mut self.client, &self.domain, None).await;
                     let step = self.rules.handle(TargetEvent::Seen(standing));
                     if step == Some(Step::Look) {
                         sleep(AGAIN).await;

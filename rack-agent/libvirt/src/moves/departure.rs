@@ -287,7 +287,9 @@ impl Departure {
     pub async fn settle(&mut self) -> Copy {
         self.notice_loss();
         while self.rules.copy() == Copy::Unknown {
-            let standing = self.look().await;
+            // This state may let the target run.
+            let stopped = Some(DomainState::Paused(Reason::Migration));
+            let standing = look(&mut self.client, &self.domain, stopped).await;
             let step = self.rules.handle(SourceEvent::Seen(standing));
             self.carry_out(step).await;
         }
@@ -391,13 +393,53 @@ impl Departure {
     }
 
     async fn look(&mut self) -> Option<DomainState> {
-        look(&mut self.client, &self.domain).await
+        look(&mut self.client, &self.domain, None).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::fixed_lines;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::UnixListener;
+
+    use super::*;
+    use crate::wire::{Header, Kind, Packet, Packets};
+
+    /// A new daemon that resumes the domain only after a call has timed out behind its recovery.
+    async fn recover_slowly(listener: UnixListener) {
+        let mut stream = listener.accept().await.unwrap().0;
+        let (mut packets, mut waits) = (Packets::default(), 0);
+        while let Ok(byte) = stream.read_u8().await {
+            packets.push(&[byte]);
+            let Some(Packet { header, .. }) = packets.next_packet().unwrap() else { continue };
+            waits += u32::from(header.procedure == 159);
+            let (failed, words): (bool, &[i32]) = match (header.procedure, waits) {
+                // DomainMemoryStats, DomainGetState, DomainLookupByUUID, ConnectOpen.
+                (159, 1) => (true, &[68, 0, 0]),
+                (212, 1) => (false, &[3, 2]),
+                (212, _) => (false, &[1, 0]),
+                (24, _) => (false, &[0; 6]),
+                (1, _) => (false, &[]),
+                _ => (false, &[0]),
+            };
+            let header = Header { kind: Kind::Reply, failed, ..header };
+            let payload = words.iter().flat_map(|word| word.to_be_bytes()).collect();
+            stream.write_all(&Packet { header, payload }.encode()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_source_is_not_stopped_while_a_new_daemon_may_resume_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("libvirt");
+        tokio::spawn(recover_slowly(UnixListener::bind(&socket).unwrap()));
+        let client = Client::connect(&socket).await.unwrap();
+        let mut rules = Source::default();
+        rules.handle(SourceEvent::Shut);
+        rules.handle(SourceEvent::Lost);
+        let mut departure = Departure::new(client, Domain::new("web".into(), [0; 16]), 0, rules);
+        assert_eq!(departure.settle().await, Copy::Runs);
+    }
 
     #[test]
     fn a_guest_may_eject_a_medium_during_its_migration() {

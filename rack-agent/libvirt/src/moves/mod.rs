@@ -101,10 +101,17 @@ pub(crate) fn uri(socket: &Path) -> String {
 /// What the QEMU does that a domain had when it was looked up. None if libvirt does not know the
 /// domain, or if that has another QEMU by now: somebody has started it, or migrates it here, and it
 /// is not ours to end. Asks until libvirt answers, also a daemon that is started anew.
-async fn look(client: &mut Client, domain: &Domain) -> Option<DomainState> {
+///
+/// `must_last`: a state that counts only once libvirt has ended what is under way. The others count
+/// after its time-out too, so that a QEMU that hangs can be destroyed.
+async fn look(
+    client: &mut Client,
+    domain: &Domain,
+    must_last: Option<DomainState>,
+) -> Option<DomainState> {
     let mut is_logged = false;
     loop {
-        match look_once(client, domain).await {
+        match look_once(client, domain, must_last).await {
             Ok(standing) => return standing,
             Err(error) if error.is_no_domain() => return None,
             Err(error) if !std::mem::replace(&mut is_logged, true) => {
@@ -116,11 +123,17 @@ async fn look(client: &mut Client, domain: &Domain) -> Option<DomainState> {
     }
 }
 
-async fn look_once(client: &Client, domain: &Domain) -> Result<Option<DomainState>, Error> {
-    // A daemon that was started anew may still let the domain run, or kill it. This waits for that;
-    // its answer means nothing.
-    let _ = client.call(call::memory_statistics(domain)).await;
+async fn look_once(
+    client: &Client,
+    domain: &Domain,
+    must_last: Option<DomainState>,
+) -> Result<Option<DomainState>, Error> {
+    // A daemon that was started anew may still let the domain run, or kill it.
+    let waited = client.wait_for_commands(domain).await;
     let standing = client.call(call::state(domain)).await?;
+    if must_last == Some(standing) {
+        waited?;
+    }
     // In this order: a QEMU that is still there has had that state.
     let now = client.call(call::lookup_by_uuid(domain.uuid)).await?;
     Ok(match standing {

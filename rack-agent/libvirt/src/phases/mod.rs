@@ -146,8 +146,10 @@ impl Source {
             }
             // The target cannot have been let run without SHUT.
             Some(DomainState::Paused(Reason::Migration)) => (Copy::Runs, Some(Step::Back)),
-            // Its operator has stopped it, and it stays.
-            Some(DomainState::Paused(_)) => (Copy::Runs, self.held.then_some(Step::Back)),
+            // Its operator or its guest has stopped it, and it stays. 6: crashed; 7: asleep.
+            Some(DomainState::Paused(_) | DomainState::Other(6 | 7)) => {
+                (Copy::Runs, self.held.then_some(Step::Back))
+            }
             Some(DomainState::Other(_)) => (Copy::Unknown, Some(Step::Look)),
             Some(DomainState::Off(_)) | None => (Copy::Ended, None),
         }

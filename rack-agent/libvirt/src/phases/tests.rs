@@ -274,6 +274,17 @@ fn a_source_that_was_not_told_of_the_commit_runs_again() {
     assert_eq!(source.copy(), Copy::Runs);
 }
 
+/// Neither state ends by itself.
+#[test]
+fn a_failed_migration_ends_although_its_guest_has_crashed_or_sleeps() {
+    for state in [6, 7] {
+        let mut source = Source::default();
+        source.handle(SourceEvent::Lost);
+        assert_eq!(source.handle(SourceEvent::Seen(Some(DomainState::Other(state)))), None);
+        assert_eq!(source.copy(), Copy::Runs);
+    }
+}
+
 /// The domain is defined before it arrives, so libvirt lists it as shut off for whatever reason its
 /// QEMU has ended.
 #[test]
