@@ -74,7 +74,8 @@ fn main() -> ExitCode {
                 runtime.block_on(keep_monitor(folder, status))
             }
             Some(Command::KeepStatus { folder, status }) => {
-                runtime.block_on(keep_status(folder, status))
+                let _runtime = runtime.enter();
+                keep_status(folder, status)
             }
             Some(Command::Manual(manual)) => Ok(manual.show(Args::command(), "")?),
         }

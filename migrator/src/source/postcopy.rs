@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rackferry_migrator_protocol::session::convergence::UNBOUNDED_MS;
 use rackferry_migrator_protocol::session::stop::{Share, Stop};
 use rackferry_model::{Compress, Dedup, Disruption};
-use tracing::info;
+use tracing::{debug, info};
 
 use super::{Notice, Progress, Session};
 use crate::postcopy::{Control, Loan, Skimmer};
@@ -83,6 +83,7 @@ impl Session {
     }
 
     pub(super) fn begin_postcopy(&mut self) {
+        debug!(id = %self.spec.migration_id, "turning to post-copy");
         let options = self.spec.options;
         let must_move = self.stop.limit_ms() == UNBOUNDED_MS;
         let disruption = if must_move { Disruption::Allow } else { options.disruption };

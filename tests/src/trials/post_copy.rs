@@ -283,13 +283,15 @@ impl<'a> Trial<'a> {
         let incomplete = thread::scope(|scope| {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
             let mut wait = || {
+                if fault == Fault::StoppedGuest
+                    && source_log.wait_for("turning to post-copy", || forcing.is_finished())?
+                {
+                    trip_watchdog(site, libvirts, hosts[0])?;
+                }
                 // A guest that gets no CPU converges; its round then counts no post-copy.
                 if (step == Step::Running || moving.len() == 1)
                     && source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?
                 {
-                    if fault == Fault::StoppedGuest {
-                        trip_watchdog(site, libvirts, hosts[0])?;
-                    }
                     // Else the last page might come before the fault.
                     site.lab().core().shape(Rate(8_000_000 * moving.len() as u64))?;
                 }

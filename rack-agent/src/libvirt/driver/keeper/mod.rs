@@ -11,6 +11,8 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -43,30 +45,46 @@ pub(super) struct Keeper {
     vm: String,
     dir: VmDir,
     status: PathBuf,
+    /// One of its processes has given up, so the next may do so too.
+    has_failed: Arc<AtomicBool>,
 }
 
 /// Watches the keepers of an earlier agent. `side`: the domain's part in a migration.
 pub(super) fn adopt(domain: &Domain, dir: &VmDir, side: Option<Side>) {
-    if dir.lacks_pages() {
-        tokio::spawn(Keeper::new(monitor::KIND, domain, dir).supervise(Ok(None)));
-    } else if side == Some(Side::Source) {
-        tokio::spawn(Keeper::new(status::KIND, domain, dir).supervise(Ok(None)));
-    }
+    let keeper = match side {
+        _ if dir.lacks_pages() => Keeper::new(monitor::KIND, domain, dir),
+        Some(Side::Source) => Keeper::new(status::KIND, domain, dir),
+        _ => return,
+    };
+    tokio::spawn(async move {
+        // An adoption is repeated for as long as its domain does not answer.
+        match keeper.lock("watcher") {
+            Ok(Some(_lock)) => keeper.supervise(Ok(None)).await,
+            Ok(None) => {}
+            Err(error) => keeper.kind.failure.report(&keeper.vm, error),
+        }
+    });
 }
 
 impl Keeper {
     fn new(kind: Kind, domain: &Domain, dir: &VmDir) -> Self {
-        Self { kind, vm: domain.name.clone(), dir: dir.clone(), status: status_file(domain) }
+        Self {
+            kind,
+            vm: domain.name.clone(),
+            dir: dir.clone(),
+            status: status_file(domain),
+            has_failed: Arc::default(),
+        }
     }
 
-    /// Whether its process is known to live.
+    /// Whether its process is known to live, and can be relied on.
     pub(super) fn runs(&self) -> bool {
-        matches!(self.lock(), Ok(None))
+        !self.has_failed.load(Ordering::SeqCst) && matches!(self.lock("keeper"), Ok(None))
     }
 
-    /// None if a keeper has the lock.
-    fn lock(&self) -> io::Result<Option<File>> {
-        let path = self.dir.path().join(format!("{}-keeper.lock", self.kind.name));
+    /// None if such a holder has the lock already.
+    fn lock(&self, holder: &str) -> io::Result<Option<File>> {
+        let path = self.dir.path().join(format!("{}-{holder}.lock", self.kind.name));
         let file = File::options().create(true).append(true).open(path)?;
         match file.try_lock() {
             Ok(()) => Ok(Some(file)),
@@ -77,7 +95,7 @@ impl Keeper {
 
     /// None if it runs already.
     fn spawn(&self, input: Stdio) -> io::Result<Option<Child>> {
-        let Some(lock) = self.lock()? else { return Ok(None) };
+        let Some(lock) = self.lock("keeper")? else { return Ok(None) };
         let of = self.kind.name;
         // An upgrade may have replaced the program's file.
         let mut command = Command::new("/proc/self/exe");
@@ -101,7 +119,7 @@ impl Keeper {
         };
         let mut pause = AGAIN;
         loop {
-            if let Err(error) = ended(spawned).await {
+            if let Err(error) = self.ended(spawned).await {
                 failure.report(&self.vm, error);
                 pause = AGAIN_MAX.min(2 * pause);
             }
@@ -114,12 +132,13 @@ impl Keeper {
             spawned = self.spawn(Stdio::null());
         }
     }
-}
 
-async fn ended(spawned: io::Result<Option<Child>>) -> Result<()> {
-    if let Some(mut child) = spawned? {
-        let end = child.wait().await?;
-        ensure!(end.success(), "its keeper has ended with {end}");
+    async fn ended(&self, spawned: io::Result<Option<Child>>) -> Result<()> {
+        if let Some(mut child) = spawned? {
+            let end = child.wait().await?;
+            self.has_failed.fetch_or(matches!(end.code(), Some(1..)), Ordering::SeqCst);
+            ensure!(end.success(), "its keeper has ended with {end}");
+        }
+        Ok(())
     }
-    Ok(())
 }

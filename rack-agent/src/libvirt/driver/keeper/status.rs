@@ -3,15 +3,15 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use rackferry_libvirt::status::{is_leaving, outgoing_job, undecided};
 use rackferry_libvirt::wire::Domain;
-use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{Keeper, Kind, NAME};
@@ -20,7 +20,9 @@ use crate::vm::VmDir;
 
 pub(super) const KIND: Kind = Kind { name: "status", failure: Fallback::StatusNotKept, is_needed };
 /// A new daemon takes longer to reach its status files.
-const READ_EVERY: Duration = Duration::from_millis(20);
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// A file that was not replaced is read again after so many looks.
+const LOOKS: u32 = 25;
 
 /// Starts the keeper of a locked source.
 pub(in super::super) fn start(domain: &Domain, dir: &VmDir) -> Keeper {
@@ -37,25 +39,30 @@ fn is_needed(_: &VmDir, path: &Path) -> bool {
 }
 
 /// The process that keeps libvirt's status file, until the domain stays or its QEMU has ended.
-pub async fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
+pub fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
     rustix::thread::set_name(NAME)?;
     let Some(qemu) = VmDir::at(folder).process()? else { return Ok(()) };
-    let mut leaves = correct(&path).with_context(|| format!("cannot keep {}", path.display()))?;
-    while leaves && !qemu.has_ended() {
-        sleep(READ_EVERY).await;
+    let mut kept = correct(&path).with_context(|| format!("cannot keep {}", path.display()))?;
+    while let Some(file) = kept.as_ref().filter(|_| !qemu.has_ended()) {
+        for _ in 0..LOOKS {
+            sleep(LOOK_EVERY);
+            if !file.metadata().is_ok_and(|it| it.nlink() > 0) {
+                break;
+            }
+        }
         // The agent relies on this process by now.
         match correct(&path) {
-            Ok(found) => leaves = found,
+            Ok(found) => kept = found,
             Err(error) => warn!(status = %path.display(), %error, "cannot read or write it"),
         }
     }
     Ok(())
 }
 
-/// False if the domain is not leaving.
-fn correct(path: &Path) -> io::Result<bool> {
+/// Gives the file, if the domain is leaving.
+fn correct(path: &Path) -> io::Result<Option<File>> {
     let file = match File::options().read(true).write(true).open(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
     let text = io::read_to_string(&file)?;
@@ -66,5 +73,5 @@ fn correct(path: &Path) -> io::Result<bool> {
         file.write_all_at(job.as_bytes(), at as u64)?;
         info!(status = %path.display(), "libvirt's next daemon will not resume the domain");
     }
-    Ok(is_leaving(&text))
+    Ok(is_leaving(&text).then_some(file))
 }
