@@ -111,7 +111,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_bounded_first_pass_notices_a_slow_link_although_no_write_waits() {
         for (batch_ms, effort) in [(30, Some(Effort::High)), (1, None)] {
-            let (flow, mut compression) = (Flow::default(), Compression::new(Compress::Auto));
+            let (flow, mut compression) = (Flow::default(), Compression::new(Compress::Zstd));
             flow.bound_first_pass(300, false);
             for seq in 0..100 {
                 flow.sent(seq, 8 * PAGE_SIZE, (8, 0), None);
