@@ -276,7 +276,9 @@ impl Source {
             Event::Cancel(why) => self.failed(why, out),
             Event::LoadOverdue => {
                 if is_switching {
-                    self.failed("the target did not load the paused VM in time".into(), out);
+                    let why = "the target did not load the paused VM in time: it or the link is \
+                               slow, or someone paused the VM in mid-copy";
+                    self.failed(why.into(), out);
                 }
             }
             Event::DecisionOverdue => {
