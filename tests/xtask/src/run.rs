@@ -52,10 +52,11 @@ pub fn cargo<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Command
 /// The same command, on CPU time that nothing else wants. The kernel divides CPUs among sessions
 /// first, so it gets its own. Ctrl-C does not reach that, so it ends with the thread that starts it.
 pub fn when_idle(command: &Command) -> Command {
+    // Agents count only the time of nice processes as idle.
     let script = r#"[ ! -e /proc/self/autogroup ] || echo 19 >/proc/self/autogroup
-        exec chrt --idle 0 "$@""#;
+        exec nice -n 19 chrt --idle 0 "$@""#;
     let mut idle = Command::new("setsid");
-    idle.args(["--wait", "setpriv", "--pdeathsig", "TERM", "sh", "-ec", script, "sh"]);
+    idle.args(["--wait", "setpriv", "--pdeathsig", "TERM", "sh", "-c", script, "sh"]);
     idle.arg(command.get_program()).args(command.get_args());
     idle.current_dir(command.get_current_dir().unwrap_or(Path::new(".")));
     for (name, value) in command.get_envs() {
