@@ -63,7 +63,7 @@ pub enum Fault {
     /// Both keepers of a domain, and again together with both agents.
     #[value(skip)]
     Keepers,
-    /// The source's agent and libvirt, after a watchdog has paused the guest just before its handover.
+    /// The source's agent and libvirt, whose next daemon finds the guest paused by its watchdog.
     #[value(skip)]
     StoppedGuest,
     /// An operator resumes the source's copy of an own VM, while the link is cut.
@@ -210,9 +210,6 @@ impl<'a> Trial<'a> {
             let source = format!("file='{}/{DISK}'", libvirt::DISKS);
             devices = libvirt::bare::disk("vdb", "type='raw'", &source, "");
         }
-        if self.options.rounds.iter().any(|(fault, _)| *fault == Fault::StoppedGuest) {
-            devices += "<watchdog model='ib700' action='pause'/>";
-        }
         match self.libvirt(host) {
             Some(libvirt) => libvirt.start_domain_with(def, &devices),
             None => self.site.start_spec(host, &def.name, &spec),
@@ -283,11 +280,6 @@ impl<'a> Trial<'a> {
         let incomplete = thread::scope(|scope| {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
             let mut wait = || {
-                if fault == Fault::StoppedGuest
-                    && source_log.wait_for("turning to post-copy", || forcing.is_finished())?
-                {
-                    trip_watchdog(site, libvirts, hosts[0])?;
-                }
                 // A guest that gets no CPU converges; its round then counts no post-copy.
                 if (step == Step::Running || moving.len() == 1)
                     && source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?
@@ -507,9 +499,9 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
             }
         }
         Fault::StoppedGuest => {
-            kill_agents()?;
             let source = libvirts.iter_mut().find(|libvirt| libvirt.host == *hosts[0]);
-            source.context("no libvirt")?.kill_daemon();
+            blame_watchdog(site, source.context("no libvirt")?)?;
+            kill_agents()?;
         }
         Fault::Upgrade => {
             site.lab().core().cut()?;
@@ -547,16 +539,16 @@ fn strike(site: &Site, libvirts: &mut [Libvirt], hosts: [&Host; 2], fault: Fault
     Ok(())
 }
 
-/// Has the only guest's watchdog pause it, before its migration does.
-fn trip_watchdog(site: &Site, libvirts: &[Libvirt], host: &Host) -> Result<()> {
-    let source = libvirts.iter().find(|libvirt| libvirt.host == *host).context("no libvirt")?;
-    let agent = site.agent(&host.name())?;
-    agent.signal(Signal::STOP)?;
-    source.virsh(&["qemu-monitor-command", "busy-1", "--hmp", "o /b 0x443 15"])?;
-    Wait::within(END).try_until("the watchdog pauses the guest", || {
-        Ok(source.virsh(&["domstate", "busy-1", "--reason"])?.contains("watchdog"))
-    })?;
-    agent.signal(Signal::CONT)
+/// Kills libvirt, and leaves the state that it saves after a watchdog's pause. A real watchdog would
+/// have to fire in the 0.1 s between the turn to post-copy and the stop.
+fn blame_watchdog(site: &Site, source: &mut Libvirt) -> Result<()> {
+    source.freeze_daemon()?;
+    let file = site.lab().folder().join(source.host.name()).join("libvirt/run/qemu/busy-1.xml");
+    let status = fs::read_to_string(&file)?;
+    ensure!(status.contains("reason='migration'"), "{status}");
+    fs::write(file, status.replace("reason='migration'", "reason='watchdog'"))?;
+    source.kill_daemon();
+    Ok(())
 }
 
 /// Waits until the only guest has exactly one keeper on a host, and not the `old` one.
