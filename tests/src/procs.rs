@@ -108,6 +108,10 @@ impl Process {
     pub fn terminate(self, limit: Duration) -> Result<()> {
         let name = self.name.clone();
         self.signal(Signal::TERM)?;
+        if self.child.is_none() {
+            // Only its parent gets its exit status.
+            return Wait::within(limit).try_until(&format!("{name} ends"), || Ok(!runs(self.id())));
+        }
         let status = self.wait(limit)?;
         ensure!(status.success(), "{name} ended with {status}");
         Ok(())

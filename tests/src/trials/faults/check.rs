@@ -112,8 +112,11 @@ fn tidy(site: &Site<'_>, owners: &BTreeMap<String, Listed>) -> Result<()> {
 fn memory_of_ended(pid: u32) -> Option<PathBuf> {
     let open = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let mut files = open.filter_map(|fd| fs::read_link(fd.path()).ok());
+    // It may have a PID namespace of its own.
+    let exists =
+        |file: &PathBuf| fs::metadata(format!("/proc/{pid}/root{}", file.display())).is_ok();
     files.find(|file| {
-        file.starts_with("/proc") && file.to_string_lossy().contains("/mem") && !file.exists()
+        file.starts_with("/proc") && file.to_string_lossy().contains("/mem") && !exists(file)
     })
 }
 
