@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -160,11 +160,11 @@ impl VmManager {
         let (memory, process) =
             vm.memory().zip(vm.process()).context("the agent cannot read its memory")?;
         let pid = process.id().pid;
-        let cpus = Box::new(StoppedCpus::new(vm, pid, is_handed_over));
+        let cpus = Box::new(StoppedCpus::new(vm, pid, is_handed_over.clone()));
         self.supervisor.post_copies.paces.lock().insert(vm.name().to_owned(), pace.clone());
         let lender = Lender::new(vm.dir().path().join(LENDS), rack, pace, memory, pid, Some(cpus));
         self.supervisor.post_copies.lenders.lock().insert(vm.name().to_owned(), lender.clone());
-        tokio::spawn(self.clone().keep_lender(vm.clone(), lender.clone()));
+        tokio::spawn(self.clone().keep_lender(vm.clone(), lender.clone(), is_handed_over));
         Ok(lender)
     }
 
@@ -179,14 +179,14 @@ impl VmManager {
         name.inspect(|name| self.pace(name).set(rate.unwrap_or(0))).is_some()
     }
 
-    async fn keep_lender(self, vm: Arc<Vm>, lender: Arc<Lender>) {
+    async fn keep_lender(self, vm: Arc<Vm>, lender: Arc<Lender>, is_handed_over: Arc<AtomicBool>) {
         let lenders = &self.supervisor.post_copies.lenders;
         let is_ended = |_: &u64| !lenders.lock().values().any(|it| Arc::ptr_eq(it, &lender));
         let mut changes = self.changes();
         tokio::select! {
             _ = lender.complete() => {}
             () = vm.died() => {}
-            () = runs_again(&vm) => {
+            () = runs_again(&vm, &is_handed_over) => {
                 warn!(vm = vm.name(), "it runs here again, so its target gets no more pages");
                 lender.end();
             }
@@ -294,8 +294,9 @@ impl VmManager {
 }
 
 /// Waits until somebody resumes a VM that has moved out. Its pages would corrupt the other copy.
-async fn runs_again(vm: &Vm) {
-    while vm.last_facts().state != VmState::MovedOut || !vm.dir().lends_pages() {
+async fn runs_again(vm: &Vm, is_handed_over: &AtomicBool) {
+    // Not by its state: it may be resumed before it is seen as moved out.
+    while !is_handed_over.load(Ordering::SeqCst) || !vm.dir().lends_pages() {
         sleep(LOOK_EVERY).await;
     }
     while vm.run_state().await != VmState::Running {
