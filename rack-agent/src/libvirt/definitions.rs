@@ -36,6 +36,8 @@ const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
 const AUTOSTARTED: &str = "/run/libvirt/qemu/autostarted";
 /// libvirt knows within this that a QEMU has died.
 const NOTICED_WITHIN: Duration = Duration::from_secs(5);
+/// libvirt defines a domain within this, once it has probed its QEMU.
+const DEFINED_WITHIN: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// What a domain starts by.
@@ -224,6 +226,19 @@ impl<'a> Definitions<'a> {
             let write = move |path: &Path| variables::write_unless_shared(path, &variables);
             let written = self.storage.ask_within(FILES_WITHIN, &path, write).await;
             written.with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Waits for a definition whose [acceptance](Definitions::accept) was interrupted. libvirt
+    /// completes the call without its caller, and may first probe QEMU for seconds.
+    pub(crate) async fn await_accepted(&self, name: &str) -> Result<()> {
+        if self.read(name)?.is_some_and(|it| it.defined.is_none() && it.leaves != Leaves::AsItIs) {
+            // This waits for the same probe. It fails on a host without a default QEMU.
+            if let Err(error) = self.libvirt.connect().await?.call(call::qemu_version()).await {
+                warn!(vm = name, %error, "its definition may still appear here; undefine it then");
+            }
+            sleep(DEFINED_WITHIN).await;
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::libvirt::Libvirt;
 use crate::spec::{Device, VmSpec};
 use crate::vm::error::of_domain;
 use crate::vm::manager::backend::Connected;
-use crate::vm::{Backend, Status, Supervisor, Toolstack, Vm, VmDir, VmError, VmState};
+use crate::vm::{Backend, Role, Status, Supervisor, Toolstack, Vm, VmDir, VmError, VmState};
 
 #[async_trait]
 impl Backend for Libvirt {
@@ -120,7 +120,11 @@ impl Toolstack for Libvirt {
     }
 
     async fn remove_definition(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()> {
-        self.definitions(supervisor).remove(name).await
+        let definitions = self.definitions(supervisor);
+        if supervisor.table.standing(name).is_some_and(|vm| vm.role == Role::Incoming) {
+            definitions.await_accepted(name).await?;
+        }
+        definitions.remove(name).await
     }
 
     async fn restore_owners(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()> {
