@@ -39,11 +39,13 @@ fn kinds() -> impl Iterator<Item = Option<Release>> {
 #[test]
 fn a_domain_that_lacks_pages_outlives_its_agent() {
     if libvirt::is_here("post-copy") {
-        // A starved guest converges, and a late fault follows the last page. Neither proves anything.
-        let round = |_| run(&[(Fault::TargetAgent, Step::Running)], Some(Release::default()));
-        let met = (0..4).flat_map(round).find(|line| line.contains("1 lacked pages"));
-        let line = met.expect("no fault came while pages were missing");
-        assert!(line.contains("1 moved by post-copy"), "{line}");
+        // On a loaded machine the fault may come after the last page, which proves nothing.
+        let has_met = (0..4).any(|_| {
+            let lines = run(&[(Fault::TargetAgent, Step::Running)], Some(Release::default()));
+            assert!(lines[0].contains("1 moved by post-copy"), "{lines:?}");
+            lines[0].contains("1 lacked pages")
+        });
+        assert!(has_met, "no fault came while pages were missing");
     }
 }
 

@@ -280,16 +280,12 @@ impl<'a> Trial<'a> {
         let incomplete = thread::scope(|scope| {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
             let mut wait = || {
-                // A guest that gets no CPU converges; its round then counts no post-copy.
-                if (step == Step::Running || moving.len() == 1)
-                    && source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?
-                {
+                if step == Step::Running || moving.len() == 1 {
                     // Else the last page might come before the fault.
+                    source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?;
                     site.lab().core().shape(Rate(8_000_000 * moving.len() as u64))?;
                 }
-                let is_logged = log.wait_for(line, || forcing.is_finished())?;
-                ensure!(is_logged, "no agent has logged `{line}`");
-                Ok(())
+                log.wait_for(line, || forcing.is_finished())
             };
             let struck = wait();
             is_struck.store(true, Ordering::Relaxed);
@@ -635,14 +631,13 @@ impl Tail {
         Ok(String::from_utf8_lossy(&self.1))
     }
 
-    /// False if the evacuation ends without that text.
-    fn wait_for(&mut self, text: &str, is_over: impl Fn() -> bool) -> Result<bool> {
+    fn wait_for(&mut self, text: &str, is_over: impl Fn() -> bool) -> Result<()> {
         loop {
             let was_over = is_over();
-            let is_logged = self.read()?.contains(text);
-            if is_logged || was_over {
-                return Ok(is_logged);
+            if self.read()?.contains(text) {
+                return Ok(());
             }
+            ensure!(!was_over, "no agent has logged `{text}`");
             self.1.drain(..self.1.len().saturating_sub(text.len()));
             thread::sleep(Duration::from_millis(1));
         }
