@@ -236,7 +236,8 @@ impl<'a> Definitions<'a> {
         if self.read(name)?.is_some_and(|it| it.defined.is_none() && it.leaves != Leaves::AsItIs) {
             // This waits for the same probe. It fails on a host without a default QEMU.
             if let Err(error) = self.libvirt.connect().await?.call(call::qemu_version()).await {
-                warn!(vm = name, %error, "its definition may still appear here; undefine it then");
+                let why = format!("libvirt may still define the domain here: {error}");
+                Fallback::DefinitionStays.report(name, why);
             }
             sleep(DEFINED_WITHIN).await;
         }
