@@ -177,6 +177,12 @@ fn reports_come_back() {
             problems: vec!["why".to_owned()],
             continued: [7].into(),
         },
+        problems: vec![rackferry_model::control::HostProblem {
+            code: rackferry_model::ProblemCode::Disk,
+            vm: Some("db".into()),
+            cause: "what is so".to_owned(),
+            fix: "what to do".to_owned(),
+        }],
     };
     let report = host_report(5, vec![vm()], strangers.clone(), gpus(), Vec::new());
     assert_eq!((Strangers::from(&report), devices(&report.free_devices)), (strangers, gpus()));

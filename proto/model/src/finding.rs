@@ -110,6 +110,12 @@ words! {
         ReserveShort = "reserve_short",
         /// Projects share a dedup domain, or VMs or agents have none.
         DedupDomain = "dedup_domain",
+        /// A VM uses another file than its disk, cannot open its disk, or has two that differ.
+        Disk = "disk",
+        /// A host's libvirt hangs, or one of its jobs does not end.
+        Libvirt = "libvirt",
+        /// A policy or label of the inventory has no effect.
+        NoEffect = "no_effect",
     }
 }
 

@@ -4,21 +4,24 @@
 use std::collections::HashMap;
 
 use rackferry_model::{
-    BootId, Generation, HostName, Installation, MigrationId, Phase, RackName, RunState, VmName,
+    BootId, Generation, HostName, Installation, MigrationId, Phase, ProblemCode, RackName,
+    RunState, VmName,
     control::{
-        Activity, Devices, Hello, LeftImages, Progress, Said, SessionEnd, SessionFigures,
-        Strangers, VmReport,
+        Activity, Devices, Hello, HostProblem, LeftImages, Progress, Said, SessionEnd,
+        SessionFigures, Strangers, VmReport,
     },
     name::RECEIVED_NAME_LIMIT,
     view::Card,
 };
 
-use super::{Invalid, group, migration, name, readable, word};
+use super::{FromNumber, Invalid, group, migration, name, readable, word};
 use crate::v1::{self, connect_request::Message};
 
 /// The longest reason for the end of a session: records keep it, and 2 KiB of it may be a QEMU's
 /// log.
 const REASON_LIMIT: usize = 4000;
+/// The longest cause or fix of a host's problem. With [`STRANGERS_NAMED`] it bounds a report.
+const PROBLEM_LIMIT: usize = 1500;
 /// The longest version, machine type or digest.
 const WORD_LIMIT: usize = 128;
 /// QEMUs of others that are named, and domains that are shut off: each may be a copy of a VM.
@@ -181,6 +184,28 @@ pub fn host_report(
         free_devices: free_devices.into_iter().collect(),
         cards: cards.into_iter().map(Into::into).collect(),
         samples: None,
+        problems: strangers.problems.into_iter().take(STRANGERS_NAMED).map(Into::into).collect(),
+    }
+}
+
+impl From<HostProblem> for v1::HostProblem {
+    fn from(HostProblem { code, vm, cause, fix }: HostProblem) -> Self {
+        let vm = vm.map(|vm| vm.to_string()).unwrap_or_default();
+        Self { code: v1::ProblemCode::from(code).into(), vm, cause, fix }
+    }
+}
+
+impl From<&v1::HostProblem> for HostProblem {
+    fn from(problem: &v1::HostProblem) -> Self {
+        let line = |text: &str, limit| readable(text.replace('\n', " "), limit);
+        let vm = Some(line(&problem.vm, RECEIVED_NAME_LIMIT)).filter(|vm| !vm.is_empty());
+        Self {
+            // A newer agent's problem is shown even if its code is unknown here.
+            code: ProblemCode::from_number(problem.code).unwrap_or(ProblemCode::Leftover),
+            vm: vm.map(VmName::new),
+            cause: line(&problem.cause, PROBLEM_LIMIT),
+            fix: line(&problem.fix, PROBLEM_LIMIT),
+        }
     }
 }
 
@@ -210,6 +235,7 @@ impl From<&v1::HostReport> for Strangers {
             uuids: uuids(&report.other_qemu_names, &report.other_qemu_uuids),
             off_uuids: uuids(&report.domains_off, &report.domain_off_uuids),
             contained: read(&report.other_qemus_in_containers).into_iter().collect(),
+            problems: report.problems.iter().take(STRANGERS_NAMED).map(Into::into).collect(),
         }
     }
 }

@@ -71,6 +71,7 @@ words! {
         OwnerUncertain Astray Halted QemuSilent Leftover AgentAway AgentVersion HostMissing HostUnlisted HostElsewhere
         Clock Certificate HostDuplicate VmSpecChanged VmDown CoordinatorAway JobDrained GroupApart
         DeviceMissing NameShared JobProgram Unprotected Manager Carrier ReserveShort DedupDomain
+        Disk Libvirt NoEffect
     }
     model::protection::ProtectionMode = v1::ProtectionMode { Standby Full }
     model::protection::ProtectionState = v1::ProtectionState { Unprotected Seeding Protected FailingOver Unknown }

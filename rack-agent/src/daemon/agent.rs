@@ -271,6 +271,7 @@ impl Agent {
         let vms = self.vm_reports().await;
         let mut strangers = self.vms().unmanaged().await;
         strangers.left_images = self.vms().left_images();
+        strangers.problems = self.vms().supervisor().problems.list();
         host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }
 

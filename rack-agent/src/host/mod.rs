@@ -3,6 +3,7 @@
 pub(crate) mod cpus;
 pub mod devices;
 pub(crate) mod files;
+pub(crate) mod problems;
 pub mod programs;
 pub(crate) mod qemu_probe;
 pub(crate) mod scope;

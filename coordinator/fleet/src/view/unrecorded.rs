@@ -156,11 +156,13 @@ pub(super) fn stranger_problems(state: &State, host: &HostName, agent: &Agent) -
                 && leftovers::is_being_removed(state, host, agent, &vm);
         (!passes).then(|| Problem { vm: Some(vm), ..about(kind, host, why, fix) })
     };
-    let images = agent.strangers.iter().flat_map(|all| &all.left_images.problems).map(|cause| {
-let fix = "unless a VM uses it, rename the image to keep it; delete it only if its VM has newer disks and nothing else needs it";
-about(ProblemCode::Leftover, host, cause.clone(), fix.to_owned())
-});
-    strangers_of(state, host).into_iter().filter_map(problem).chain(images).collect()
+    let fix = "unless a VM uses it, rename the image to keep it; delete it only if its VM has newer \
+               disks and nothing else needs it";
+    let images = agent.strangers.iter().flat_map(|all| &all.left_images.problems);
+    let images = images.map(|why| about(ProblemCode::Leftover, host, why.clone(), fix.to_owned()));
+    let seen = agent.strangers.iter().flat_map(|all| &all.problems).cloned();
+    let seen = seen.map(|it| Problem { vm: it.vm, ..about(it.code, host, it.cause, it.fix) });
+    strangers_of(state, host).into_iter().filter_map(problem).chain(images).chain(seen).collect()
 }
 
 /// Whether a host has something with the name of a VM that it neither owns nor moves.

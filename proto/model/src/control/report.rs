@@ -8,8 +8,8 @@ use crate::carrier::CarrierReport;
 use crate::protection::ReplicaReport;
 use crate::view::Card;
 use crate::{
-    BootId, Generation, HostName, Installation, MigrationId, PostCopyPart, RackName, RunState,
-    VmName,
+    BootId, Generation, HostName, Installation, MigrationId, PostCopyPart, ProblemCode, RackName,
+    RunState, VmName,
 };
 
 /// An agent introduces itself.
@@ -158,6 +158,20 @@ pub struct Strangers {
     /// libvirt has not listed its domains since the agent started.
     pub domains_unknown: bool,
     pub left_images: LeftImages,
+    /// What the agent finds amiss on its host, the most urgent first.
+    pub problems: Vec<HostProblem>,
+}
+
+/// Something that only a host's own agent can see, and that `doctor` reports.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HostProblem {
+    pub code: ProblemCode,
+    /// The VM that the problem is about.
+    pub vm: Option<VmName>,
+    /// What is so.
+    pub cause: String,
+    /// What to do. It must be safe to follow literally.
+    pub fix: String,
 }
 
 /// The local images that VMs have left on a host.

@@ -10,6 +10,7 @@ use super::disk_sizes::Sizes;
 use super::post_copy::PostCopies;
 use super::table::{Entry, Table};
 use super::unmanaged::{Managed, Unmanaged};
+use crate::host::problems::Problems;
 use crate::host::programs::Programs;
 use crate::host::storage::Storage;
 use crate::policy::{Breach, Unseen};
@@ -34,6 +35,7 @@ pub(crate) struct Supervisor {
     /// Folders whose disks are copied along with VMs that are no domains.
     pub(super) local_disks: Vec<PathBuf>,
     pub left_images: left_images::Shared,
+    pub problems: Problems,
 }
 
 impl Supervisor {
@@ -55,6 +57,7 @@ impl Supervisor {
             toolstack,
             local_disks,
             left_images: left_images::Shared::default(),
+            problems: Problems::default(),
         }
     }
 
