@@ -172,3 +172,22 @@ fn doctor_names_the_vms_that_would_stay_down() {
     assert_eq!(shortages(&site(1, &hosts)), [""; 0]);
     assert!(shortages(&site(2, &hosts))[0].ends_with("b1, no host has the memory for big"));
 }
+
+#[test]
+fn doctor_names_the_vms_that_anti_affinity_would_keep_down() {
+    let hosts: [(&str, Vms<'_>); 3] =
+        [("a1", &[("db1", 100), ("db2", 100)]), ("b1", &[("db3", 100)]), ("b2", &[])];
+    let cases: [(&[&str], usize, &[&str]); 3] = [
+        (&["db1", "db3"], 2, &["a1", "b1"]),
+        (&["db1", "db3"], 3, &[]),
+        (&["db1", "db2", "db3"], 3, &["a1"]),
+    ];
+    for (group, count, short) in cases {
+        let mut desk = site(1, &hosts[..count]);
+        let groups = group.iter().map(|vm| ((*vm).into(), "db".to_owned())).collect();
+        desk.import("apart", Topology { groups, ..Default::default() });
+        let all = desk.fleet.problems("0.1.0").into_iter();
+        let found: Vec<_> = all.filter(|it| it.kind == ProblemCode::ReserveShort).collect();
+        assert_eq!(found.iter().map(|it| it.host.as_str()).collect::<Vec<_>>(), short, "{group:?}");
+    }
+}

@@ -1,8 +1,9 @@
 //! Whether the free memory of hosts would take the VMs of those that fail.
 
-use std::{cmp::Reverse, collections::BinaryHeap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use rackferry_model::{HostName, ProblemCode};
+use rackferry_model::{HostName, ProblemCode, VmName};
 
 use super::problems::{Problem, about};
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
     state::State,
 };
 
-/// Plays recoveries through, by memory alone.
+/// Plays recoveries through, by memory and anti-affinity.
 pub(super) struct Rehearsal<'a> {
     state: &'a State,
     largest: Vec<&'a HostName>,
@@ -37,23 +38,66 @@ impl<'a> Rehearsal<'a> {
         let failed: Vec<HostName> = [host].into_iter().chain(others).cloned().collect();
         let mut vms = to_restart(state, &failed);
         vms.sort_by_cached_key(|vm| recovery::rank(state, &vm.name));
-        let rooms = self.rooms.iter().filter(|(_, host)| !failed.contains(host));
-        let mut rooms: BinaryHeap<u64> = rooms.take(vms.len()).map(|(bytes, _)| *bytes).collect();
-        let mut down = Vec::new();
-        for vm in vms {
-            match rooms.peek_mut().filter(|most| **most >= vm.memory_bytes) {
-                Some(mut most) => *most -= vm.memory_bytes,
-                None => down.push(&vm.name),
-            }
+        let Down { without_memory, kept_apart } = self.play(&failed, &vms);
+        let (mut causes, mut fix) = (Vec::new(), "add or uncordon hosts".to_owned());
+        if !without_memory.is_empty() {
+            causes.push(format!("no host has the memory for {}", shorten(&without_memory)));
+            fix += ", move or shut down VMs";
         }
-        (!down.is_empty()).then(|| {
-            let (failed, down) = (shorten(&failed), shorten(&down));
-            let cause = format!("after a failure of {failed}, no host has the memory for {down}");
-            let fix =
-                "add or uncordon hosts, move or shut down VMs, or lower recovery.reserve_hosts";
-            about(ProblemCode::ReserveShort, host, cause, fix.to_owned())
+        if !kept_apart.is_empty() {
+            let vms = shorten(&kept_apart);
+            causes.push(format!("anti-affinity bars each host that has the memory for {vms}"));
+            fix += ", remove the label anti_affinity";
+        }
+        (!causes.is_empty()).then(|| {
+            let cause =
+                format!("after a failure of {}, {}", shorten(&failed), causes.join(", and "));
+            about(ProblemCode::ReserveShort, host, cause, fix + ", or lower recovery.reserve_hosts")
         })
     }
+
+    /// Gives each VM in turn the host with the most free memory that its group permits.
+    fn play(&self, failed: &[HostName], vms: &[&'a VmRecord]) -> Down<'a> {
+        let mut barred: BTreeMap<&String, BTreeSet<HostName>> = BTreeMap::new();
+        for vm in vms {
+            if let Some(group) = anti_affinity::group_of(self.state, &vm.name) {
+                let mates = || anti_affinity::mates_with_hosts(self.state, &vm.name).into_iter();
+                barred.entry(group).or_insert_with(|| mates().flat_map(|it| it.1).collect());
+            }
+        }
+        let needed = vms.len() + barred.values().map(BTreeSet::len).max().unwrap_or(0);
+        let rooms = self.rooms.iter().filter(|(_, host)| !failed.contains(host));
+        let mut rooms: BinaryHeap<_> = rooms.take(needed).copied().collect();
+        let mut down = Down::default();
+        for vm in vms {
+            let group = anti_affinity::group_of(self.state, &vm.name);
+            let barred = group.and_then(|group| barred.get_mut(group));
+            let fits = |room: &(u64, &HostName)| room.0 >= vm.memory_bytes;
+            let mut passed = Vec::new();
+            while let Some(&room) = rooms.peek().filter(|room| fits(room))
+                && barred.as_ref().is_some_and(|hosts| hosts.contains(room.1))
+            {
+                passed.extend(rooms.pop());
+            }
+            match rooms.peek_mut().filter(|room| fits(room)) {
+                Some(mut room) => {
+                    room.0 -= vm.memory_bytes;
+                    barred.into_iter().for_each(|hosts| _ = hosts.insert(room.1.clone()));
+                }
+                None if passed.is_empty() => down.without_memory.push(&vm.name),
+                None => down.kept_apart.push(&vm.name),
+            }
+            rooms.extend(passed);
+        }
+        down
+    }
+}
+
+/// The VMs that a recovery would leave down, by cause.
+#[derive(Default)]
+struct Down<'a> {
+    without_memory: Vec<&'a VmName>,
+    kept_apart: Vec<&'a VmName>,
 }
 
 /// A backup has its memory already.
