@@ -297,3 +297,22 @@ fn what_an_older_coordinator_wrote_reads_as_before() {
     let written = serde_json::to_string(&change).unwrap();
     assert!(!written.contains("time") && !written.contains("calendar"), "{written}");
 }
+
+#[test]
+fn events_keep_their_dates_when_the_machine_boots_again_and_again() {
+    let mut leader = Leader::new();
+    let mut events = Vec::new();
+    for boot in 2..5 {
+        leader.pass(10 * SECOND);
+        let act = Act::new(Caller::new("operator", "anna"), Action::Cordon, format!("rack {boot}"));
+        let (now, mut out) = (leader.desk.now, Vec::new());
+        leader.desk.fleet.act(act, now, &mut out, |_, _, _| Ok(Done::new((), ""))).unwrap();
+        leader.desk.take(out);
+        events.push(now);
+        let clocks = Clocks { boot, uptime_ns: SECOND, unix_ns: leader.clocks.unix_ns + DAY };
+        let heard = written(&leader.desk);
+        leader = Leader::of(leader.desk, clocks, heard);
+    }
+    let hours: Vec<_> = events.into_iter().map(|moment| leader.shown_at(moment)).collect();
+    assert_eq!(hours, [0, 24, 48]);
+}

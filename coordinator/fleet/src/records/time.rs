@@ -51,11 +51,12 @@ impl Mark {
 
     /// Where a leader takes up the time: `heard` is the latest mark in the log, as its machine
     /// heard of it. Logs of earlier versions have none, and their moments are those of a wall
-    /// clock.
+    /// clock. The time goes on behind the latest record, so that a step of the [`Calendar`] at
+    /// this moment changes no date that people have seen.
     pub fn take_up(heard: Option<Self>, records: &[Record], clocks: &Clocks) -> Self {
         let latest = records.iter().map(latest).max().unwrap_or_default();
         let now = heard.map_or(Moment(clocks.unix_ns), |mark| mark.heard(clocks).now(clocks));
-        Self::new(now.max(latest), clocks)
+        Self::new(now.max(Moment(latest.0.saturating_add(1))), clocks)
     }
 
     /// What time it is, by the clocks of the machine that keeps the mark.
@@ -72,17 +73,34 @@ fn latest(record: &Record) -> Moment {
             Stage::Ended { at, .. } => at,
             _ => ended(one.started, one.created),
         },
-        Record::Evacuation(one) => ended(one.ended, one.created),
+        Record::Evacuation(one) => {
+            let definitions = one.definitions.iter().map(|it| it.since);
+            definitions.chain(one.held).fold(ended(one.ended, one.created), Moment::max)
+        }
         Record::Batch(one) => ended(one.ended, one.created),
         Record::Recent(one) => one.moves.iter().map(|old| old.ended).max().unwrap_or_default(),
         Record::Event(one) => one.last,
         Record::Inventory(one) => one.imported,
         Record::Expelled(one) => one.at,
         Record::Suspension(one) => one.since,
-        Record::Protection(one) => one.pair.as_ref().map_or(Moment(0), |pair| pair.since),
-        Record::Numbers(one) => one.time.map_or(Moment(0), |mark| mark.at),
-        Record::Host(_) | Record::Vm(_) | Record::Limit(_) | Record::Token(_) => Moment(0),
+        Record::Protection(one) => last([
+            one.pair.as_ref().map(|pair| pair.since),
+            one.kept.as_ref().map(|kept| kept.at),
+            one.failure.as_ref().map(|failure| failure.at),
+        ]),
+        Record::Numbers(one) => {
+            last([one.time.map(|mark| mark.at), one.calendar.0.last().map(|(since, _)| *since)])
+        }
+        Record::Host(one) => last([
+            one.cordon_note.as_ref().map(|note| note.since),
+            one.recovery.as_ref().map(|recovery| recovery.since),
+        ]),
+        Record::Vm(_) | Record::Limit(_) | Record::Token(_) => Moment(0),
     }
+}
+
+fn last<const N: usize>(moments: [Option<Moment>; N]) -> Moment {
+    moments.into_iter().flatten().max().unwrap_or_default()
 }
 
 /// How far the wall clocks of leaders were ahead of the site's time, and since when.
@@ -118,10 +136,11 @@ impl Calendar {
     }
 
     /// By how much the wall clock has been set since it was noted last, nanoseconds. A clock that
-    /// is set all the time is followed once a minute.
-    pub(crate) fn step(&self, now: Moment, clocks: &Clocks) -> Option<i64> {
+    /// is set all the time is followed once a minute, but a machine that was off for long at once.
+    pub(crate) fn step(&self, now: Moment, clocks: &Clocks, is_new_boot: bool) -> Option<i64> {
         let step = ahead(now, clocks).saturating_sub(self.present().0);
-        (step.unsigned_abs() >= SECOND_NS && self.age(now) >= MINUTE_NS).then_some(step)
+        let is_due = self.age(now) >= MINUTE_NS || is_new_boot && step.unsigned_abs() >= MINUTE_NS;
+        (step.unsigned_abs() >= SECOND_NS && is_due).then_some(step)
     }
 
     /// Nanoseconds since the latest step.

@@ -14,7 +14,8 @@ const HOUR_NS: u64 = 60 * MINUTE_NS;
 /// reported.
 pub(crate) fn see_clocks(state: &mut State, now: Moment, clocks: &Clocks) {
     let calendar = state.store.calendar();
-    let step = calendar.step(now, clocks);
+    let is_new_boot = state.store.mark().is_some_and(|mark| mark.boot != clocks.boot);
+    let step = calendar.step(now, clocks, is_new_boot);
     let age = calendar.age(now);
     if let Some(step) = step {
         state.store.note_step(now, clocks);
