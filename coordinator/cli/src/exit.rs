@@ -24,9 +24,11 @@ pub fn of_problems(problems: &[view::Problem]) -> Code {
     ProblemCode::result(problems.iter().filter(|it| !is_warning(it)).map(code))
 }
 
-/// It changes no exit code: a site may keep its one dedup domain.
+/// A warning changes no exit code: a site may keep its one dedup domain, and label VMs that are
+/// yet to be made.
 pub fn is_warning(problem: &view::Problem) -> bool {
-    problem.code.0 == Some(ProblemCode::DedupDomain) && problem.host.is_none()
+    matches!(problem.code.0, Some(ProblemCode::DedupDomain | ProblemCode::NoEffect))
+        && problem.host.is_none()
 }
 
 /// Whether a VM is stopped, or it is uncertain which host may run it.

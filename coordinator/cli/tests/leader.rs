@@ -174,7 +174,7 @@ impl InventoryService for Fake {
     ) -> Reply<ImportInventoryResponse> {
         self.admit()?;
         let summary = Some(v1::InventorySummary::default());
-        Ok(Response::new(ImportInventoryResponse { changed: true, summary }))
+        Ok(Response::new(ImportInventoryResponse { changed: true, summary, warnings: Vec::new() }))
     }
 
     async fn get_inventory(&self, _: Request<GetInventoryRequest>) -> Reply<GetInventoryResponse> {

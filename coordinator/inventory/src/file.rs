@@ -33,8 +33,7 @@ pub(crate) struct File {
 pub(crate) struct Defaults {
     pub(crate) nic: Option<Text>,
     pub(crate) mem_headroom: Option<Text>,
-    #[serde(default)]
-    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) labels: Option<Spanned<BTreeMap<String, String>>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -167,6 +166,7 @@ fn in_our_words(what: &str) -> String {
         ("missing field", "missing key"),
         ("duplicate field", "this key is there twice:"),
         ("invalid u32", "not a whole number"),
+        ("invalid boolean", "not true or false"),
         ("invalid bool", "not true or false"),
         ("expected sequence start", "expected a list"),
         ("expected mapping start", "expected keys and values"),

@@ -18,6 +18,9 @@ use rackferry_text::unit::show_size;
 
 pub use model::{Host, Inventory, Labels, Link, Policy, Rack, VmLabels};
 
+/// The label whose value is a group of VMs that never share a host.
+pub const ANTI_AFFINITY: &str = "anti_affinity";
+
 /// The label whose value is the job that runs in a VM.
 pub const JOB: &str = "job";
 

@@ -21,7 +21,7 @@ pub struct Inventory {
     /// How VMs are to be moved.
     pub policies: Vec<Policy>,
     pub vms: Vec<VmLabels>,
-    /// What has no effect in it, and once had a meaning.
+    /// What is valid, but has no effect or is probably a slip.
     pub warnings: Vec<Mistake>,
 }
 

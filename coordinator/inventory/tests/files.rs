@@ -260,3 +260,44 @@ fn no_slip_in_a_dedup_domain_is_silent() {
         assert_eq!(warnings(key, "none"), Some(1), "{key}");
     }
 }
+
+/// Each slip comes with the lines that get a warning.
+#[test]
+fn whatever_has_no_effect_gets_a_warning() {
+    let good = "version: 1
+defaults: {labels: {zone: a}}
+racks: [{name: a, hosts: [{name: a1, labels: {row: one}}]}]
+policies:
+  - {name: databases, match: {tier: database}, post_copy: false}
+  - {name: others, match: {env: prod}, post_copy: true}
+vms:
+  - {name: db-1, labels: {tier: database, env: prod, anti_affinity: db}}
+  - {name: db-2, labels: {env: prod, tier: database, anti_affinity: db, owner: anna}}
+  - {name: web, labels: {env: prod, tier: web}}
+";
+    let lines = |text: &str| {
+        let all = Mistakes::new("", read("site.yaml", text).expect(text).warnings);
+        all.all().iter().map(|it| it.line).collect::<Vec<_>>()
+    };
+    assert!(lines(good).is_empty());
+    let slips: [(&str, &str, &[u64]); 14] = [
+        ("match: {tier: database}", "match: {teir: database}", &[5, 8, 10]),
+        ("match: {tier: database}", "match: {tier: gold}", &[5]),
+        ("match: {tier: database}", "match: {tier: database, env: test}", &[5]),
+        ("policies:\n", "policies:\n  - {name: all, match: {env: prod}, post_copy: true}\n", &[6]),
+        (", post_copy: false", "", &[5]),
+        ("zone: a", "dedup_domain: none", &[2]),
+        ("zone: a", "env: prod", &[2]),
+        ("row: one", "anti_affinity: db", &[3]),
+        ("owner: anna", "dedub_domain: red", &[9]),
+        ("owner: anna", "protect: full", &[9]),
+        ("owner: anna", "post-copy: 'no'", &[9]),
+        ("env: prod, tier: database", "env: prod, teir: database", &[9]),
+        ("env: prod, tier: database", "env: prod, tier: Database", &[9]),
+        ("anti_affinity: db, owner", "anti-affinity: db, owner", &[8, 9]),
+    ];
+    for (right, slip, warned) in slips {
+        assert_eq!(lines(&good.replace(right, slip)), warned, "{slip}");
+    }
+    assert!(mistakes(&good.replace("false", "flase")).contains("not true or false;"));
+}

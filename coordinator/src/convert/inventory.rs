@@ -6,15 +6,14 @@ use rackferry_fleet::{
     EvacuationId, Fleet, LaneView, Link, LinkView, Listed, MovePolicy, ProtectPolicy, Record,
     Topology, VmName,
 };
-use rackferry_inventory::{Inventory, JOB, Labels, Policy, SUSPEND_GROUP, VmLabels};
+use rackferry_inventory::{
+    ANTI_AFFINITY, Inventory, JOB, Labels, Mistake, Mistakes, Policy, SUSPEND_GROUP, VmLabels,
+};
 use rackferry_model::{dedup_domain, name::RECEIVED_NAME_LIMIT};
 use rackferry_proto::{Reason, refuse, v1};
 use tonic::Status;
 
 use super::{limit::limit, view::host};
-
-/// The label whose value is a group of VMs that never share a host.
-const ANTI_AFFINITY: &str = "anti_affinity";
 
 /// Adds what the log lacks to an inventory: the labels, and what an older version has not read
 /// from them.
@@ -27,6 +26,15 @@ pub fn add_labels(record: &mut Record) {
     known.topology.jobs = named(&inventory, JOB);
     known.topology.dedup_domains = labels(&inventory, dedup_domain::LABEL);
     known.topology.labels = all_labels(&inventory);
+    known.topology.warnings = warnings(&inventory);
+}
+
+fn warnings(inventory: &Inventory) -> Vec<(String, String)> {
+    let all = Mistakes::new("inventory", inventory.warnings.clone());
+    let told = |it: &Mistake| {
+        (format!("line {} of the inventory: {}", it.line, it.what), it.advice.clone())
+    };
+    all.all().iter().map(told).collect()
 }
 
 fn all_labels(inventory: &Inventory) -> BTreeMap<VmName, Arc<Labels>> {
@@ -87,6 +95,7 @@ fn topology(inventory: &Inventory) -> Topology {
         storage: storage.map(|rack| (rack.name.as_str().into(), rack.storage.clone())).collect(),
         groups: labels(inventory, ANTI_AFFINITY),
         labels: all_labels(inventory),
+        warnings: warnings(inventory),
         jobs: named(inventory, JOB),
         dedup_domains: labels(inventory, dedup_domain::LABEL),
         suspend_groups: named(inventory, SUSPEND_GROUP),

@@ -147,11 +147,15 @@ impl InventoryService for Services {
             let (text, topology, summary) = convert::import(message)?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
                 fleet.may_import(&topology)?;
+                let mut warnings = fleet.inventory_losses(&topology);
                 let changed = fleet.import_inventory(text, topology, now, out);
-                Ok(Done::new(changed, if changed { "" } else { "the same as before" }))
+                let detail =
+                    if changed { warnings.join(". ") } else { "the same as before".into() };
+                warnings.extend(fleet.inventory_warnings());
+                Ok(Done::new((changed, warnings), detail))
             };
-            let changed = self.handle.act(act, turn).await?;
-            Ok(ImportInventoryResponse { changed, summary: Some(summary) })
+            let (changed, warnings) = self.handle.act(act, turn).await?;
+            Ok(ImportInventoryResponse { changed, summary: Some(summary), warnings })
         })
         .await
     }

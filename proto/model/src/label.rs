@@ -135,7 +135,7 @@ fn meant_by_key(typed: &str, known: &Known<'_>) -> Option<String> {
 
 /// Whether a word differs from a known one only in its spelling or length, or by one keystroke. Members of a
 /// series, such as `db1` and `db2` or `zone-a` and `zone-b`, are different things.
-fn is_slip(typed: &str, known: &str) -> bool {
+pub fn is_slip(typed: &str, known: &str) -> bool {
     let ours = folded(typed);
     let theirs = folded(known);
     if ours.is_empty() || theirs.is_empty() {

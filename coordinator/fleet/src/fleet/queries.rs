@@ -105,6 +105,16 @@ impl Fleet {
         groups::group_stage(&self.state, vm)
     }
 
+    /// The safeguards that VMs would lose by the import of this inventory.
+    pub fn inventory_losses(&self, topology: &Topology) -> Vec<String> {
+        crate::view::safeguards::losses(&self.state, topology)
+    }
+
+    /// The labels of the inventory that do not fit the site's VMs.
+    pub fn inventory_warnings(&self) -> Vec<String> {
+        crate::view::safeguards::warnings(&self.state)
+    }
+
     pub fn may_import(&self, topology: &Topology) -> Result<(), Refusal> {
         Groups::may_import(&self.state, topology)?;
         crate::ownership::dedup_domains::may_import(&self.state, topology)?;

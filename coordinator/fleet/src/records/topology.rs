@@ -52,6 +52,9 @@ pub struct Topology {
     /// Not stored, as ranges make them far larger than the inventory: each leader reads them anew.
     #[serde(skip)]
     pub labels: BTreeMap<VmName, Arc<Labels>>,
+    /// What has no effect in the file, each with its fix. Each leader reads these anew, too.
+    #[serde(skip)]
+    pub warnings: Vec<(String, String)>,
 }
 
 /// A link between racks, spines, or a rack and a spine.

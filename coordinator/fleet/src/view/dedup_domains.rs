@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::{DedupDomain, HostName, ProblemCode, VmName};
+use rackferry_model::{DedupDomain, HostName, ProblemCode, VmName, dedup_domain::NONE};
 
 use super::problems::{Problem, about};
-use crate::state::State;
+use crate::{records::shorten, state::State};
 
 pub(super) fn problems(state: &State) -> impl Iterator<Item = Problem> {
     let hosts = state.reports.agents.iter().filter(|(host, _)| state.mixes_dedup_domains(host));
@@ -14,10 +14,27 @@ pub(super) fn problems(state: &State) -> impl Iterator<Item = Problem> {
                      deduplicated nor carried, and it takes part in no new protection";
         about(ProblemCode::DedupDomain, host, cause.into(), "upgrade its agent".into())
     });
-    old.chain(shared_unasked(state))
-        .chain(without_project(state))
-        .chain(joined(state))
-        .chain(unmatched(state))
+    old.chain(shared_unasked(state)).chain(without_project(state)).chain(of_labels(state))
+}
+
+/// Where the label `dedup_domain` does not separate VMs as it seems to.
+pub(super) fn of_labels(state: &State) -> impl Iterator<Item = Problem> {
+    joined(state).into_iter().chain(unlabelled(state)).chain(unmatched(state))
+}
+
+/// A tenant's new VM has no label until the next import, and neither has another tenant's.
+fn unlabelled(state: &State) -> Option<Problem> {
+    state.topology()?.dedup_domains.values().find(|label| *label != NONE)?;
+    let rest = Some(DedupDomain::rest());
+    let managed = state.manager.vms().keys().filter(|_| state.limits.sharing.is_none());
+    let vms: BTreeSet<_> = state.store.vms().keys().chain(managed).collect();
+    let vms: Vec<_> = vms.into_iter().filter(|vm| state.dedup_domain(vm) == rest).collect();
+    let cause = format!(
+        "these VMs have no label dedup_domain, so they share content with each other: {}",
+        shorten(&vms)
+    );
+    let fix = "label each in the inventory; none shares nothing";
+    (vms.len() > 1).then(|| of_site(cause, fix))
 }
 
 fn of_site(cause: String, fix: &str) -> Problem {

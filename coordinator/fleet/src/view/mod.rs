@@ -12,6 +12,7 @@ pub(crate) mod protections;
 pub(crate) mod published;
 pub(crate) mod reserve;
 mod rows;
+pub(crate) mod safeguards;
 pub(crate) mod unrecorded;
 pub(crate) mod views;
 pub(crate) mod vm;

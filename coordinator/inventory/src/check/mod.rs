@@ -1,5 +1,6 @@
 //! Consistency checks between lines; all mistakes are reported at once.
 
+mod effects;
 mod hosts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,8 +36,10 @@ const DEDUP_KEYWORDS: &str = "none off no n false 0 null nil na nothing nobody n
 
 /// The file's meaning, or everything that is wrong with it.
 pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
+    let default_labels = file.defaults.labels.as_ref().map(|it| it.value.clone());
+    let default_labels = Arc::new(default_labels.unwrap_or_default());
     let mut check =
-        Check { default_labels: Arc::new(file.defaults.labels.clone()), ..Check::default() };
+        Check { default_labels, warnings: effects::warnings(&file), ..Check::default() };
     if file.version.value != VERSION {
         let what = format!("version {} is not supported", file.version.value);
         check.found(&file.version, what, format!("write version: {VERSION}"));
@@ -52,8 +55,7 @@ pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
     inventory.racks = check.racks(&file);
     inventory.links = check.links(&file);
     check.unlinked(&file, &inventory.links);
-    inventory.policies =
-        file.policies.iter().map(|policy| check.policy(policy, &file.vms)).collect();
+    inventory.policies = file.policies.iter().map(|policy| check.policy(policy)).collect();
     let mut sizes = BTreeMap::new();
     for vm in &file.vms {
         let names = check.names(&vm.name, Kind::Vm);
@@ -133,12 +135,6 @@ impl Check {
             let advice = "write none to share nothing, remove the label for the usual dedup \
                           domain, or choose another name";
             self.found(place, what, advice);
-        }
-        for key in labels.keys() {
-            if key != DEDUP_DOMAIN && bare(key).contains("dedup") {
-                let what = format!("the label {key} does not separate VMs");
-                self.warnings.push(Mistake::of(place, what, format!("write {DEDUP_DOMAIN}")));
-            }
         }
     }
 
@@ -289,7 +285,7 @@ impl Check {
         named.then_some(Link { name, a, b, rate, cost, compress_always })
     }
 
-    fn policy(&mut self, policy: &file::Policy, vms: &[file::Vm]) -> Policy {
+    fn policy(&mut self, policy: &file::Policy) -> Policy {
         self.name(&policy.name, Kind::Policy);
         if policy.matches.is_empty() {
             let what = format!("policy {} matches nothing", policy.name.value);
@@ -305,7 +301,7 @@ impl Check {
         });
         let priority = policy.priority.as_ref();
         let protect = policy.protect.as_ref().map(|text| self.protect(text));
-        let read = Policy {
+        Policy {
             name: policy.name.value.clone(),
             matches: policy.matches.clone(),
             max_downtime_ms: self.read_some(policy.max_downtime.as_ref(), unit::duration_ms),
@@ -317,12 +313,7 @@ impl Check {
                 .budget
                 .as_ref()
                 .and_then(|it| self.budget(it, protect.flatten())),
-        };
-        if protect.flatten().is_some() && !vms.iter().any(|vm| read.is_for(&vm.labels)) {
-            let what = format!("policy {} protects no VM", read.name);
-            self.warnings.push(Mistake::of(&policy.name, what, "give VMs its labels in vms"));
         }
-        read
     }
 
     fn protect(&mut self, text: &Text) -> Option<ProtectionMode> {
