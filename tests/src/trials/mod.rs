@@ -17,5 +17,6 @@ pub mod post_copy;
 pub mod protect;
 pub mod silence;
 mod silent;
+pub mod soak;
 pub mod tenants;
 pub mod upgrade;

@@ -30,6 +30,7 @@ mod run;
 mod setup;
 mod silence;
 mod simulate;
+mod soak;
 mod tenants;
 mod test;
 mod tracking;
@@ -71,6 +72,9 @@ enum Command {
     Faults(faults::Arguments),
     /// The same at each step of post-copy. Needs root.
     PostCopy(post_copy::Arguments),
+    /// Mix commands, faults and an operator's `virsh` by a seed, and check that no confirmed write
+    /// is lost. Needs root.
+    Soak(soak::Arguments),
     /// Evacuate a rack to hosts with RDMA, and check how much they read by it; in Lab B. Needs
     /// root.
     Fabric(fabric::Arguments),
@@ -119,6 +123,7 @@ fn main() -> Result<()> {
         Command::Carrier(arguments) => bench_carrier::run(&arguments),
         Command::Tenants(arguments) => tenants::run(&arguments),
         Command::PostCopy(arguments) => post_copy::run(arguments),
+        Command::Soak(arguments) => soak::run(arguments),
         Command::Faults(arguments) => faults::run(arguments),
         Command::Fabric(arguments) => fabric::run(arguments),
         Command::Functions(arguments) => functions::run(&arguments),

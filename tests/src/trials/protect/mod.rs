@@ -1,6 +1,6 @@
 //! Protected guests under faults, while clients count their answers.
 
-mod client;
+pub(crate) mod client;
 mod fault;
 pub mod installed;
 pub(crate) mod network;
