@@ -156,6 +156,15 @@ mod tests {
     }
 
     #[test]
+    fn the_long_trials_are_commands() {
+        let table = super::long::table::Table::read().unwrap();
+        for row in table.rows().filter(|row| row.part.has_commands()) {
+            let line = format!("xtask {}", row.name.replace("SEED", "1"));
+            assert!(super::Arguments::try_parse_from(line.split(' ')).is_ok(), "{line}");
+        }
+    }
+
+    #[test]
     fn every_command_line_in_the_manual_is_read() {
         rackferry_manual::is_read_by::<super::Arguments>(&["cargo xtask", "xtask"]);
     }

@@ -2,14 +2,15 @@
 
 use std::process::Command;
 use std::thread;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::{Args, ValueEnum};
 use rackferry_tests::libvirt::untouched;
 
-use crate::long::Part;
+use crate::long::{self, Choice, Part};
 use crate::run::{cargo, quiet, run as run_command, step, target, when_idle};
-use crate::{lab_b, setup, simulate};
+use crate::{setup, simulate};
 
 /// The daemons that labs start.
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
@@ -19,10 +20,15 @@ const UNTOUCHED: &str = "test(/^libvirt::/) & test(/every_kind_of_domain_moves|w
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Also run the tests that are ignored, and the trials of Lab B. Takes hours, unless parts
-    /// are named.
+    /// Also run the tests and trials of tests/long.toml. Takes hours, unless parts are named.
     #[arg(long, value_name = "PART", num_args = 0.., value_delimiter = ',', conflicts_with = "rest")]
     long: Option<Vec<Part>>,
+    /// Run only rows of tests/long.toml, those first that passed longest ago, for so long.
+    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["rest", "untouched"])]
+    due: Option<u64>,
+    /// With --due: leave out the rows that have never passed, whose times are estimates.
+    #[arg(long, requires = "due")]
+    proven: bool,
     /// Run tests of libvirt on hosts that boot systemd, with libvirt's default settings and KSM.
     #[arg(long, conflicts_with = "long")]
     untouched: bool,
@@ -47,6 +53,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     match arguments.long.as_deref() {
         Some([]) => long(arguments, Part::value_variants()),
+        None if arguments.due.is_some() => long(arguments, Part::value_variants()),
         Some(parts) => long(arguments, parts),
         None if arguments.untouched => on_untouched_hosts(arguments),
         None if arguments.rest.is_empty() => ordinary(arguments),
@@ -74,25 +81,12 @@ fn chosen(arguments: &Arguments, options: &[String]) -> Result<()> {
 
 /// Runs all these parts, even if one fails.
 fn long(arguments: &Arguments, parts: &[Part]) -> Result<()> {
-    let mut failed = Vec::new();
-    for part in parts {
-        if let Err(error) = step(&format!("part {}", part.name()), || run_part(arguments, *part)) {
-            eprintln!("{error:#}");
-            failed.push(part.name());
-        }
-    }
-    ensure!(failed.is_empty(), "repeat what failed: cargo xtask test --long {}", failed.join(","));
-    Ok(())
-}
-
-fn run_part(arguments: &Arguments, part: Part) -> Result<()> {
-    part.set_up()?;
-    match (part, part.filter()) {
-        (_, Some(filter)) => chosen(arguments, &["--run-ignored=only".into(), "-E".into(), filter]),
-        (Part::Untouched, _) => on_untouched_hosts(arguments),
-        (Part::Trials, _) => lab_b::run_all(),
-        _ => ordinary(arguments),
-    }
+    let is_whole = parts.contains(&Part::Ordinary) && arguments.due.is_none();
+    let ordinary = if is_whole { ordinary(arguments) } else { Ok(()) };
+    let within = arguments.due.map(|minutes| Duration::from_secs(minutes.saturating_mul(60)));
+    let choice = Choice { parts, within, is_only_proven: arguments.proven };
+    let rows = long::run(&choice, || nextest(arguments));
+    ordinary.and(rows)
 }
 
 fn nextest(arguments: &Arguments) -> Result<Command> {

@@ -102,6 +102,7 @@ pub fn consistency() -> Result<()> {
     for package in packages.values() {
         found.extend(unlisted::found(package)?);
     }
+    found.extend(unlisted::long_tests()?);
     found.extend(limits::differences(&page("internals/limits.md")?, root()));
     let read = |path: &str| fs::read_to_string(root().join(path));
     let (dashboard, rules) = (read(watching::DASHBOARD)?, read(watching::RULES)?);
