@@ -89,6 +89,24 @@ fn a_vm_takes_its_disks_along_and_returns() {
 }
 
 #[test]
+fn a_vm_that_is_destroyed_during_the_copy_keeps_its_disks() {
+    let Some(lab) = test_lab(1) else { return };
+    let (site, spec) = site_with_vm(&lab, "");
+    let target = site.disks_of("b-1").unwrap();
+    limit::import(&site).unwrap();
+    site.cli_json(&["limit", "set", "core0=1Mbit"]).unwrap();
+    site.cli_patient(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
+    wait_until("the copy has begun", || Ok(!is_empty(&target))).unwrap();
+    site.destroy_vm(lab.host("a", 1), "db").unwrap();
+    wait_until("the copies are gone", || Ok(is_empty(&target))).unwrap();
+    shell(&site, "test $(ls -A | wc -l) = 2; qemu-io -r -c 'read -qP 7 2G 1M' disk; test -s thin");
+    wait_until("it starts again", || Ok(site.start_spec(lab.host("a", 1), "db", &spec).is_ok()))
+        .unwrap();
+    drop(site);
+    lab.down().unwrap();
+}
+
+#[test]
 #[ignore = "waits for two looks of the keeper"]
 fn a_limit_deletes_only_the_left_image_without_a_snapshot() {
     let Some(lab) = test_lab(1) else { return };

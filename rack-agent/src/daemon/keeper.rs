@@ -4,11 +4,12 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
-use rackferry_model::control::LeftImages;
+use rackferry_model::ProblemCode;
+use rackferry_model::control::{HostProblem, LeftImages};
 use rackferry_proto::v1::{GetDepartureRequest, GetDepartureResponse};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -25,6 +26,10 @@ use crate::vm::left_images::record::{FOLDER, Quota, Record};
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// After the agent's start, until libvirt and the coordinator are likely to answer.
 const FIRST_LOOK: Duration = Duration::from_secs(5);
+/// While images need an operator, so that `doctor` follows what that does.
+const LOOK_SOON: Duration = Duration::from_secs(2);
+/// The coordinator has heard of the end of a VM within this.
+const HEARD_WITHIN: Duration = Duration::from_secs(20);
 const USERS_WITHIN: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -57,8 +62,11 @@ impl Keeper<'_> {
         let mut pause = FIRST_LOOK;
         loop {
             tokio::select! { () = shared.wake.notified() => {}, () = sleep(pause) => {} }
-            pause = LOOK_EVERY;
             let report = self.look().await;
+            let (mut problems, has_doubts) = self.doubted().await;
+            problems.extend(self.vms.supervisor().spared_images().await);
+            pause = if has_doubts || !problems.is_empty() { LOOK_SOON } else { LOOK_EVERY };
+            self.vms.supervisor().problems.set("images", problems);
             let mut last = shared.report.lock();
             for problem in report.problems.iter().filter(|it| !last.problems.contains(it)) {
                 Fallback::LeftImageStays.report("", problem);
@@ -92,6 +100,30 @@ impl Keeper<'_> {
             }
         }
         LeftImages { bytes, problems, ..LeftImages::default() }
+    }
+
+    /// The images that may be the current disks of their VMs, and whether that is still open for
+    /// some. [`Self::look`] reports the records that cannot be read.
+    async fn doubted(&self) -> (Vec<HostProblem>, bool) {
+        let mut found = self.find_all(&mut Vec::new()).await;
+        found.retain(|(record, _)| record.is_doubted);
+        let has_doubts = !found.is_empty();
+        let mut problems = Vec::new();
+        for (record, _) in found {
+            let known = self.departure(&record).await.unwrap_or_default();
+            // At first the VM may be alive only by this host's last report.
+            if known.has_moved || known.is_alive && record.age() > HEARD_WITHIN {
+                if let Err(why) = self.save(Record { is_doubted: false, ..record.clone() }).await {
+                    Fallback::LeftImageStays.report(&record.vm, format!("{why:#}"));
+                }
+            } else if !known.is_alive && (record.pinned.is_some() || record.age() > RENAMED_WITHIN)
+            {
+                let (cause, fix) = record.doubt();
+                let vm = Some(record.vm.as_str().into());
+                problems.push(HostProblem { code: ProblemCode::Disk, vm, cause, fix });
+            }
+        }
+        (problems, has_doubts)
     }
 
     /// The first images get the room. One that does not fit, and cannot be deleted, takes none of it.
@@ -233,7 +265,11 @@ impl Keeper<'_> {
 
     async fn note_renamed(&self, record: &mut Record) -> Result<()> {
         record.is_renamed = true;
-        let record = record.clone();
+        record.handled_at = Some(SystemTime::now());
+        self.save(record.clone()).await
+    }
+
+    async fn save(&self, record: Record) -> Result<()> {
         let state = self.state().to_owned();
         spawn_blocking(move || record.save(&state)).await?
     }
@@ -262,8 +298,6 @@ fn problem(record: &Record, what: &str, why: &anyhow::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use super::*;
     use crate::policy::Policy;
     use crate::vm::ManagerConfig;
@@ -320,6 +354,42 @@ mod tests {
             assert_eq!((report.problems.len(), sent.exists()), (problems, stays), "{report:?}");
             assert!(doubtful.exists() && report.bytes > 0);
         }
+    }
+
+    #[tokio::test]
+    async fn an_image_that_may_be_the_current_one_is_named_until_its_vm_has_run_elsewhere() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let record = Record { is_renamed: true, is_doubted: true, ..left(temp.path().join("a")) };
+        fs::rename(&record.path, record.present_path()).unwrap();
+        record.leave(&state, false).unwrap();
+        for (has_moved, is_alive, named, is_warned) in [
+            (false, false, 1, true),
+            (false, true, 0, true),
+            (false, false, 1, true),
+            (true, false, 0, false),
+            (false, false, 0, false),
+        ] {
+            let coordinator = &GetDepartureResponse { has_moved, is_alive, is_settled: false };
+            let none = Limits::default();
+            let keeper =
+                Keeper { vms, libvirt: None, of_domains: none, of_others: none, coordinator };
+            assert_eq!(keeper.doubted().await.0.len(), named);
+            assert_eq!(vms.doubts_about_images("web").is_some(), is_warned);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_spared_image_is_named_until_it_is_gone() {
+        let temp = tempfile::tempdir().unwrap();
+        let vms = manager(&temp.path().join("state")).await;
+        let image = left(temp.path().join("a")).path;
+        vms.supervisor().spare("web", &image, "it is in use").await;
+        fs::write(&image, "").unwrap();
+        assert_eq!(vms.supervisor().spared_images().await.len(), 1);
+        fs::remove_file(&image).unwrap();
+        assert_eq!(vms.supervisor().spared_images().await, []);
     }
 
     #[tokio::test]

@@ -202,7 +202,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
             }
             ended.map_err(|error| causes(&error))?;
             info!(vm = name, force, "destroyed by an operator");
-            Ok(Answer::Done)
+            Ok(agent.vms().doubts_about_images(&name).map_or(Answer::Done, Answer::Warning))
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::io;
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -17,10 +17,10 @@ use serde_json::json;
 use super::{OF_QEMU, luks, qemu_conf, user};
 use crate::host::storage::access::Access;
 use crate::host::storage::layout::Layout;
-use crate::host::storage::{Storage, blank, image, users};
+use crate::host::storage::{Storage, blank, folder, image, users};
 use crate::metrics::Fallback;
 use crate::policy;
-use crate::vm::copies::{FILE, Made, in_the_way, not_own, room, unfinished};
+use crate::vm::copies::{self, FILE, Made, Placeholder, in_the_way, not_own, room, unfinished};
 use crate::vm::state_dir::sync_dir;
 use crate::vm::{StateDir, write_durably};
 
@@ -79,6 +79,17 @@ pub struct New {
     pub luks: Option<luks::Header>,
     pub layout: Layout,
     pub access: Option<Access>,
+}
+
+impl New {
+    fn placeholder(&self) -> Placeholder {
+        match self.format.as_str() {
+            _ if self.base.is_some() || self.luks.is_some() => Placeholder::Empty,
+            "raw" => Placeholder::Raw(self.bytes),
+            "qcow2" => Placeholder::Qcow2(self.bytes),
+            _ => Placeholder::Empty,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -234,19 +245,29 @@ pub fn make(
         let shown = disk.path.display();
         let real = policy::inside(folders, &disk.path, crate::host::storage::real);
         let real = real.with_context(|| not_own(&disk.path))?;
-        used.insert(real.parent().context("a disk without a folder")?.to_owned());
-        let new = unfinished(&real);
-        // An agent that was killed may have left it.
-        let _ = fs::remove_file(&new);
-        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&new);
-        let file = file.with_context(|| format!("cannot make {shown}"))?;
-        made.push(Made { inode: file.metadata()?.ino(), path: real.clone(), bytes: disk.takes });
-        // Written down before it has its name: what is not would stay, and be in the way.
-        let noted = write_durably(dir.path(), FILE, &serde_json::to_vec(&made)?);
-        let finished =
-            noted.map_err(Into::into).and_then(|()| finish(name, disk, &file, &real, user));
-        let _ = fs::remove_file(&new);
-        finished?;
+        let parts = real.parent().zip(real.file_name()).context("a disk without a folder")?;
+        used.insert(parts.0.to_owned());
+        let failed = |error: io::Error| match error.kind() {
+            io::ErrorKind::AlreadyExists if real.exists() => {
+                anyhow::Error::msg(in_the_way(&disk.path))
+            }
+            _ => anyhow::Error::from(error).context(format!("cannot make {shown}")),
+        };
+        let (parent, own_name) = (File::open(parts.0).map_err(failed)?, Path::new(parts.1));
+        let file = copies::create(&parent, own_name).map_err(failed)?;
+        let placeholder = Some(disk.placeholder());
+        made.push(Made {
+            inode: file.metadata()?.ino(),
+            path: real.clone(),
+            bytes: disk.takes,
+            placeholder,
+        });
+        // Written down and sealed before it has its name: what is not would stay, and be in the way.
+        write_durably(dir.path(), FILE, &serde_json::to_vec(&made)?)?;
+        format(name, disk, &file, &real, user)?;
+        file.sync_all()?;
+        copies::seal(&dir, &file.metadata()?)?.sync_all()?;
+        folder::rename(&parent, &unfinished(own_name), own_name).map_err(failed)?;
         if let Err(why) = give_access(disk.access.as_ref(), &file, xml) {
             Fallback::ImageDefaults.report(name, format!("the owner of {shown}: {why:#}"));
         }
@@ -284,8 +305,8 @@ pub(super) fn owner(xml: &str) -> io::Result<(u32, u32)> {
     Ok((own.map_or(Ok(like.uid()), |user| super::sockets::uid_of(&user))?, like.gid()))
 }
 
-/// Makes an image of a new file, and gives it its name.
-fn finish(vm: &str, disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Result<()> {
+/// Makes a blank image of the new file that is to get this path.
+fn format(vm: &str, disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Result<()> {
     let new = unfinished(path);
     fchown(file, Some(uid), Some(gid))?;
     match (disk.format.as_str(), &disk.luks) {
@@ -303,11 +324,7 @@ fn finish(vm: &str, disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)
             header.iter().try_for_each(|header| header.write_qcow2(file))?;
         }
     }
-    // Unlike a new name, a link never replaces a file.
-    fs::hard_link(&new, path).map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => anyhow::Error::msg(in_the_way(&disk.path)),
-        _ => anyhow::Error::from(error).context(format!("cannot make {}", disk.path.display())),
-    })
+    Ok(())
 }
 
 fn create(disk: &New, layout: &Layout, path: &Path) -> Result<()> {
@@ -347,7 +364,6 @@ fn printed(output: io::Result<Output>) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vm::copies::{lost, remove_unused};
     use crate::vm::{LocalRole, Mark, MigrationId, Side, Status};
 
     fn status(standing: LocalRole) -> Status {
@@ -363,31 +379,6 @@ mod tests {
             powered_off: false,
             devices: Vec::new(),
         }
-    }
-
-    #[test]
-    fn only_what_was_made_is_removed_and_only_if_the_domain_has_not_run() {
-        let temp = tempfile::tempdir().unwrap();
-        let state = StateDir::open(temp.path()).unwrap();
-        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
-        let dir = state.create("web", "", &status(LocalRole::incoming(mark))).unwrap();
-        let make = |name: &str| {
-            let path = temp.path().join(name);
-            fs::write(&path, name).unwrap();
-            Made { inode: fs::metadata(&path).unwrap().ino(), path, bytes: 0 }
-        };
-        let ours = make("ours");
-        let other = make("other");
-        let replaced = Made { inode: other.inode + 1000, path: other.path.clone(), bytes: 0 };
-        let text = serde_json::to_vec(&[&ours, &replaced]).unwrap();
-        fs::write(dir.path().join(FILE), text).unwrap();
-        assert_eq!(lost(&dir), Some(replaced.path));
-        dir.write_status(&status(LocalRole::owned(2))).unwrap();
-        remove_unused(&dir);
-        assert!(ours.path.exists(), "it runs here");
-        dir.write_status(&status(LocalRole::incoming(mark))).unwrap();
-        remove_unused(&dir);
-        assert!(!ours.path.exists() && other.path.exists());
     }
 
     fn new(path: &Path, format: &str) -> New {
@@ -435,19 +426,21 @@ mod tests {
     #[test]
     fn a_new_image_gets_its_name_only_if_that_is_free() {
         let temp = tempfile::tempdir().unwrap();
+        let state = StateDir::open(&temp.path().join("state")).unwrap();
+        state.create("web", "", &status(LocalRole::BACKUP)).unwrap();
         let path = temp.path().join("a.img");
-        let disk = new(&path, "raw");
-        let file = File::create(unfinished(&path)).unwrap();
-        let user = file.metadata().map(|about| (about.uid(), about.gid())).unwrap();
-        finish("web", &disk, &file, &path, user).unwrap();
+        let xml = "<domain><seclabel type='dynamic' model='dac' relabel='yes'/></domain>";
+        let make = || make(&state, "web", &[new(&path, "raw")], &[temp.path().to_owned()], xml);
+        make().unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 1 << 20);
         assert!(fs::metadata(&path).unwrap().blocks() > 0, "QEMU probes its first block");
-        fs::remove_file(unfinished(&path)).unwrap();
-        fs::write(&path, "mine").unwrap();
-        let file = File::create(unfinished(&path)).unwrap();
-        let why = finish("web", &disk, &file, &path, user).unwrap_err();
-        assert!(why.to_string().contains("is not overwritten"), "{why}");
-        assert_eq!(fs::read(&path).unwrap(), b"mine");
+        for theirs in [path.clone(), unfinished(&path)] {
+            fs::rename(&path, &theirs).unwrap();
+            fs::write(&theirs, "mine").unwrap();
+            let why = format!("{:#}", make().unwrap_err());
+            assert!(why.contains("is not overwritten"), "{why}");
+            assert_eq!(fs::read(&theirs).unwrap(), b"mine");
+        }
     }
 
     #[test]
@@ -461,7 +454,9 @@ mod tests {
             let path = temp.path().join(name);
             fs::write(&path, "").unwrap();
             let inode = fs::metadata(&path).unwrap().ino();
-            let made = serde_json::to_vec(&[Made { path, inode, bytes: 1 << 30 }]).unwrap();
+            let made =
+                serde_json::to_vec(&[Made { path, inode, bytes: 1 << 30, placeholder: None }])
+                    .unwrap();
             fs::write(dir.path().join(FILE), made).unwrap();
         }
         assert_eq!(to_come(), 2 << 30);

@@ -87,6 +87,8 @@ async fn read(recovery: &Recovery, vm: &Vm) -> Result<Definition> {
         // Else every growth of an image would be a write to the log.
         disk.bytes = 0;
     }
+    // The times of a base change when an overlay is committed to it, up to the host's last moment.
+    definition.disks.iter_mut().for_each(|disk| disk.version.clear());
     Ok(definition)
 }
 

@@ -60,8 +60,11 @@ impl Round<'_> {
     }
 
     fn wait_for_copies(&self) {
-        let has_begun =
-            |vm: &&str| fs::metadata(path(self.to, vm)).is_ok_and(|it| it.len() > MIB as u64 / 2);
+        let has_begun = |vm: &&str| {
+            let image = path(self.to, vm);
+            let name = format!(".{}.rackferry-new", image.file_name().unwrap().display());
+            fs::metadata(image.with_file_name(name)).is_ok_and(|it| it.len() > MIB as u64 / 2)
+        };
         wait_for(|| WRITERS.iter().any(has_begun));
     }
 

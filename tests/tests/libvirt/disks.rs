@@ -98,10 +98,14 @@ fn copies_disks(settings: Settings) {
     let order = ["evacuate", "a", "--to", "b", "--no-cordon", "--yes", "--detach"];
     let begun = site.cli_json(&order).unwrap();
     let id = begun["id"].as_str().unwrap();
-    wait_for(|| in_the_way.exists());
+    // Only a blank file has the name of a disk while that is copied.
+    let has_data =
+        |name: &str| fs::read(to.join(name)).is_ok_and(|it| it.iter().any(|&it| it != 0));
+    wait_for(|| has_data(".raw.rackferry-new"));
+    assert!(in_the_way.exists() && !has_data("raw"));
     site.cli_json(&["cancel", id]).unwrap();
     wait_for(|| has_ended(&site, id));
-    wait_for(|| IMAGES.iter().all(|(format, _)| !to.join(format).exists()));
+    wait_for(|| fs::read_dir(&to).unwrap().all(|it| it.unwrap().file_name() == "plan"));
     lab.core().shape(Rate::gbit(1)).unwrap();
 
     let moved = site.cli_json(&["migrate", GUEST, "--to", "b-1"]).unwrap();

@@ -233,8 +233,10 @@ fn a_full_disk_gets_no_backup_and_its_vms_fail_over() {
     fs::write(&older, "older").unwrap();
     fs::write(pair.image(1, "other", ""), "other").unwrap();
     fs::rename(pair.image(1, "other", ""), pair.image(1, "own", "")).unwrap();
-    wait_for(|| pair.image(1, "own", ".rackferry-partial").exists());
+    wait_for(|| pair.doctor().contains("it has replaced the image of a pair"));
+    assert_eq!(fs::read(pair.image(1, "own", "")).unwrap(), b"other");
     assert_eq!(fs::read(&older).unwrap(), b"older");
+    fs::remove_file(pair.image(1, "own", "")).unwrap();
     pair.checkpointed("a-1");
 
     let send = || {

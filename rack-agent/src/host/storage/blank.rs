@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::image::{BACKING_FORMAT, DATA_FILE, extension, first, number};
+use super::image::{BACKING_FORMAT, DATA_FILE, extension, first, is_qcow2, number};
 use super::layout::Layout;
 
 /// QEMU opens no image with a larger L1 table.
@@ -94,6 +94,10 @@ pub fn write_qcow2_like(image: &File, copy: &File, is_for_luks: bool) -> io::Res
     tail.extend(name);
     copy.write_all_at(&tail, start)?;
     copy.write_all_at(&[&name_at.to_be_bytes()[..], &length.to_be_bytes()].concat(), 8)
+}
+
+pub(super) fn has_lazy_refcounts(image: &File) -> io::Result<bool> {
+    Ok(is_qcow2(image)? && layout_of(&first(image)?).is_some_and(|it| it.lazy_refcounts))
 }
 
 fn layout_of(header: &[u8]) -> Option<Layout> {

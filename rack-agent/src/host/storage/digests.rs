@@ -19,6 +19,11 @@ const READERS: usize = 2;
 /// Digests that are remembered.
 const KEPT: usize = 1024;
 
+/// How often a file is read again because its owner or its label has changed meanwhile.
+const READS_AGAIN: usize = 2;
+/// The times of files advance in steps of at most this, so two writes within it may have one time.
+const TICK: Duration = Duration::from_millis(10);
+
 /// BLAKE3 of a file.
 pub type Digest = [u8; 32];
 
@@ -53,7 +58,22 @@ impl Storage {
     /// The digest of a plain file. Takes as long as reading it does, unless that was done before.
     /// Cancel safe: the file is read on, and its digest kept.
     pub(crate) async fn digest(&self, path: &Path) -> Result<Digest, StorageError> {
-        let file = self.identity(path).await?;
+        let mut file = self.identity(path).await?;
+        // libvirt may give a base to QEMU's user while it is read, which changes only its ctime.
+        for _ in 0..READS_AGAIN {
+            let digest = self.digest_of(path, file).await;
+            let Err(StorageError::Failed(_)) = digest else { return digest };
+            match self.identity(path).await {
+                Ok(now) if now != file && FileId { changed: file.changed, ..now } == file => {
+                    file = now
+                }
+                _ => return digest,
+            }
+        }
+        self.digest_of(path, file).await
+    }
+
+    async fn digest_of(&self, path: &Path, file: FileId) -> Result<Digest, StorageError> {
         let known = self.digests.of(file);
         let reading = known.clone();
         let storage = self.clone();
@@ -83,6 +103,7 @@ fn copy_of(error: &StorageError) -> StorageError {
 
 fn read(path: &Path, expected: FileId) -> io::Result<Digest> {
     let file: File = image::open(path)?;
+    std::thread::sleep(TICK);
     let digest = blake3::Hasher::new().update_reader(&file)?.finalize();
     if FileId::of(&file.metadata()?) != expected {
         return Err(io::Error::other("it has changed while it was read"));
@@ -106,7 +127,10 @@ mod tests {
             storage.digest(file.path()).await.unwrap()
         };
         assert_eq!(digest("one", 1).await, *blake3::hash(b"one").as_bytes());
-        assert_eq!(digest("two", 1).await, *blake3::hash(b"one").as_bytes(), "remembered");
+        assert_eq!(digest("new", 1).await, *blake3::hash(b"new").as_bytes(), "as after cp -p");
+        let no_reader = storage.digests.readers.acquire_many(READERS as u32).await.unwrap();
+        assert_eq!(storage.digest(file.path()).await.unwrap(), *blake3::hash(b"new").as_bytes());
+        drop(no_reader);
         assert_eq!(digest("two", 2).await, *blake3::hash(b"two").as_bytes());
     }
 
@@ -114,15 +138,17 @@ mod tests {
     async fn a_failure_that_nobody_waited_for_is_told_once() {
         let storage = Storage::default();
         let temp = tempfile::tempdir().unwrap();
-        let [path, aside] = ["base", "aside"].map(|name| temp.path().join(name));
+        let [folder, aside] = ["images", "aside"].map(|name| temp.path().join(name));
+        let path = folder.join("base");
+        std::fs::create_dir(&folder).unwrap();
         std::fs::write(&path, "one").unwrap();
         let readers = || storage.digests.readers.acquire_many(READERS as u32);
         let held = readers().await.unwrap();
         tokio::time::timeout(Duration::from_secs(1), storage.digest(&path)).await.unwrap_err();
-        std::fs::rename(&path, &aside).unwrap();
+        std::fs::rename(&folder, &aside).unwrap();
         drop(held);
         drop(readers().await.unwrap());
-        std::fs::rename(&aside, &path).unwrap();
+        std::fs::rename(&aside, &folder).unwrap();
         storage.digest(&path).await.unwrap_err();
         storage.digest(&path).await.unwrap();
     }

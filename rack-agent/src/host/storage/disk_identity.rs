@@ -29,6 +29,8 @@ const OWN_SYSTEMS: [u32; 14] = [
 ];
 /// Where a file is that other hosts may reach as well.
 pub const SHARED: &str = "on shared storage";
+/// Begins the place of a file that is only read, and that the settings call its host's own.
+const OWN: &str = "own ";
 /// Shared file systems that show the same inodes to all hosts, as `mountinfo` names them without a
 /// version.
 const WITH_INODES: [&str; 7] = ["nfs", "ceph", "gfs", "ocfs", "lustre", "gpfs", "fuse.glusterfs"];
@@ -49,13 +51,63 @@ pub fn likeness(here: &v1::DiskPlace, there: &v1::DiskPlace) -> Likeness {
     // Of most shared storage only the kind is known, so an image that is only read shows more by
     // its size.
     let has_other_size = has_contents(there) && !here.device && here.bytes != there.bytes;
-    if is_same(here, there) && !(has_other_size && is_shared(there)) {
+    if is_same(here, there) && is_proved(here, there) && !(has_other_size && is_shared(there)) {
         Likeness::Same
     } else if has_contents(there) && !here.device && !has_other_size {
         Likeness::SameSize
     } else {
         Likeness::Other
     }
+}
+
+/// Whether more than the kind of storage and the number of an inode says that two files which are
+/// only read are one. Two file systems that were set up alike agree in both.
+fn is_proved(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
+    if !has_contents(there) || here.place == there.place && !is_shared(there) {
+        return true;
+    }
+    if here.place.starts_with(OWN) || there.place.starts_with(OWN) {
+        return false;
+    }
+    // Older agents and saved definitions have no times. A ctime in whole seconds says little.
+    there.version.is_empty()
+        || here.version == there.version
+            && (!here.version.ends_with(".0") || !here.file_system.is_empty())
+}
+
+/// Whether a shared file that cannot be read on its host has at least the size and the time of one
+/// here.
+pub fn looks_alike(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
+    let modified = |disk: &v1::DiskPlace| disk.version.split(' ').next().map(str::to_owned);
+    is_same(here, there) && here.bytes == there.bytes && modified(here) == modified(there)
+}
+
+/// Whether a shared file is the very one that was described earlier, and has only become larger.
+pub fn has_grown(now: &v1::DiskPlace, earlier: &v1::DiskPlace) -> bool {
+    is_shared(earlier)
+        && is_same(now, earlier)
+        && now.inode == earlier.inode
+        && now.bytes > earlier.bytes
+}
+
+/// Adds what tells a file that is only read from its look-alikes. `is_own`: it is below
+/// `local_disks`, so no other host has it, whatever its file system is. Blocks.
+pub fn qualify(disk: &mut v1::DiskPlace, path: &Path, is_own: bool) -> io::Result<()> {
+    let about = permitted(|| fs::metadata(path))?;
+    if is_own {
+        disk.place = format!("{OWN}{}", name_on_this_host(&about)?);
+        disk.file_system.clear();
+    } else {
+        let (modified, changed) = (about.mtime_nsec(), about.ctime_nsec());
+        disk.version = format!("{}.{modified} {}.{changed}", about.mtime(), about.ctime());
+    }
+    Ok(())
+}
+
+/// Agents in containers of one machine have the same files.
+fn name_on_this_host(about: &Metadata) -> io::Result<String> {
+    let kernel = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    Ok(format!("{} {}:{}", kernel.trim(), about.dev(), about.ino()))
 }
 
 /// The VM does not write to it.
@@ -153,9 +205,7 @@ pub fn place(path: &Path) -> io::Result<Place> {
     let bytes = about.len();
     let kind = permitted(|| Ok(rustix::fs::statfs(path)?))?.f_type;
     let (name, system) = if OWN_SYSTEMS.contains(&(kind as u32)) {
-        // Agents in containers of one machine have the same files.
-        let kernel = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-        (format!("{} {device}:{inode}", kernel.trim()), "")
+        (name_on_this_host(&about)?, "")
     } else {
         let mounts = fs::read("/proc/self/mountinfo")?;
         (SHARED.to_owned(), system(&String::from_utf8_lossy(&mounts), device).unwrap_or_default())
@@ -249,6 +299,41 @@ mod tests {
         assert_eq!(with(DiskUsage::BaseOfCopy, 9), Likeness::SameSize);
         assert_eq!(with(DiskUsage::Read, 8), Likeness::Other);
         assert_eq!(with(DiskUsage::Written, 9), Likeness::Other);
+    }
+
+    #[test]
+    fn only_its_storage_spares_a_base_the_comparison_of_its_contents() {
+        use Likeness::{Same, SameSize};
+        let base = |(place, system, times): (&str, &str, &str)| v1::DiskPlace {
+            file_system: system.to_owned(),
+            version: times.to_owned(),
+            usage: DiskUsage::BaseOfCopy.into(),
+            inode: 7,
+            ..disk(place)
+        };
+        let (nfs, fuse) = ((SHARED, "nfs", "1.0 5.3"), (SHARED, "", "1.0 5.3"));
+        let (own, coarse) = (("own boot-1 1:7", "", ""), (SHARED, "", "1.0 1.0"));
+        for (case, here, there, expected) in [
+            ("one NFS", nfs, nfs, Same),
+            ("one FUSE", fuse, fuse, Same),
+            ("the server of that NFS", ("boot-2 1:7", "", "1.0 5.3"), nfs, Same),
+            ("an older agent", nfs, (SHARED, "nfs", ""), Same),
+            ("one machine", own, own, Same),
+            ("an NFS in each rack", (SHARED, "nfs", "1.0 6.4"), nfs, SameSize),
+            ("times in whole seconds", coarse, coarse, SameSize),
+            ("each has its own", ("own boot-2 1:7", "", ""), own, SameSize),
+            ("the source's own", nfs, own, SameSize),
+            ("the target's own", own, (SHARED, "", ""), SameSize),
+        ] {
+            assert_eq!(likeness(&base(here), &base(there)), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_commit_makes_the_same_base_larger() {
+        let base = |inode, bytes| v1::DiskPlace { inode, bytes, ..disk(SHARED) };
+        let found = [base(7, 9), base(8, 9), base(7, 1)].map(|now| has_grown(&now, &base(7, 5)));
+        assert_eq!(found, [true, false, false]);
     }
 
     /// Small sites have a host that exports its own disks to the others.

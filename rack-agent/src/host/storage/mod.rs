@@ -8,12 +8,15 @@ pub(crate) mod blank;
 pub(crate) mod blocks;
 mod digests;
 pub(crate) mod disk_identity;
+pub(crate) mod folder;
 pub mod image;
 pub(crate) mod layout;
 mod local;
+pub(crate) mod lock;
 pub(crate) mod open_files;
 pub(crate) mod shared;
 pub(crate) mod users;
+pub(crate) mod version;
 pub(crate) mod writer;
 
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -63,12 +66,21 @@ pub struct FileId {
     bytes: u64,
     /// Nanoseconds since 1970.
     modified: i128,
+    /// Its ctime. `cp -p` sets the other time back, but no program can set this one.
+    changed: i128,
 }
 
 impl FileId {
     fn of(about: &Metadata) -> Self {
-        let modified = i128::from(about.mtime()) * 1_000_000_000 + i128::from(about.mtime_nsec());
-        Self { device: about.dev(), inode: about.ino(), bytes: about.len(), modified }
+        let time =
+            |seconds, nanoseconds| i128::from(seconds) * 1_000_000_000 + i128::from(nanoseconds);
+        Self {
+            device: about.dev(),
+            inode: about.ino(),
+            bytes: about.len(),
+            modified: time(about.mtime(), about.mtime_nsec()),
+            changed: time(about.ctime(), about.ctime_nsec()),
+        }
     }
 }
 

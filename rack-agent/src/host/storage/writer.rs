@@ -8,13 +8,10 @@ use std::io;
 use std::path::Path;
 
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 
+use super::lock::{DENIES_WRITING, set};
 use super::users;
-
-/// QEMU locks it to deny others the permission to write; a shareable disk leaves it free.
-const NO_OTHER_WRITER: i64 = 201;
 
 /// False also if the image cannot be opened or locked at all, which its QEMU reports. Blocks.
 pub fn has_writer(path: &Path) -> io::Result<bool> {
@@ -27,15 +24,9 @@ pub fn has_writer(path: &Path) -> io::Result<bool> {
     }
 }
 
+/// QEMU locks this byte to deny others the permission to write; a shareable disk leaves it free.
 fn lock(file: &File, kind: i32) -> nix::Result<()> {
-    let byte = libc::flock {
-        l_type: kind as i16,
-        l_whence: libc::SEEK_SET as i16,
-        l_start: NO_OTHER_WRITER,
-        l_len: 1,
-        l_pid: 0,
-    };
-    fcntl(file, FcntlArg::F_OFD_SETLK(&byte)).map(drop)
+    set(file, kind, DENIES_WRITING)
 }
 
 #[cfg(test)]

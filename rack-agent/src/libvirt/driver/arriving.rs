@@ -175,7 +175,11 @@ impl Arriving {
         if let Some(mut arrival) = arrival {
             let stage = self.stage.clone();
             stage.send_replace(Stage::Ending);
-            tokio::spawn(async move { stage.send_replace(Stage::Over(arrival.discard().await)) });
+            let dir = self.dir.clone();
+            tokio::spawn(async move {
+                let copy = copies::while_closing(&dir, arrival.discard()).await;
+                stage.send_replace(Stage::Over(copy))
+            });
         }
         self.over().await != Copy::Runs
     }
@@ -211,10 +215,9 @@ impl ArrivingVm for Arriving {
             synced.map_err(|error| format!("cannot save the state of its TPM: {error}"))?;
         }
         let dir = self.dir.clone();
-        let lost = spawn_blocking(move || copies::lost(&dir)).await;
-        if let Some(path) = lost.map_err(|error| error.to_string())? {
-            return Err(format!("{} was deleted or replaced during its copy", path.display()));
-        }
+        // Its source has ended the mirrors, and QEMU opens its disks by name when it resumes.
+        let named = spawn_blocking(move || copies::give_names(&dir)).await;
+        named.map_err(io::Error::other).flatten().map_err(|error| error.to_string())?;
         if self.connection.is_closed() {
             return Err(LOST.to_owned());
         }

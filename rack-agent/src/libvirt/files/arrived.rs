@@ -1,13 +1,11 @@
 //! The record of the disks that one move of a shut-off domain has brought here. Only those count as
 //! copied, and only those are deleted if the move is undone.
 
-use std::fs::{self, File};
-use std::io;
+use std::fs::{self, File, Metadata};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_proto::v1;
-use rustix::fs::{AtFlags, Mode, OFlags, openat, unlinkat};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -16,6 +14,7 @@ use uuid::Uuid;
 
 use super::Version;
 use crate::host::files::read_json;
+use crate::host::storage::folder;
 use crate::libvirt::copied::users;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::migration::preflight::disks::judge::{self, Verdict};
@@ -32,12 +31,21 @@ pub struct Arrived {
     name: String,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub vm: String,
     pub path: PathBuf,
     pub original: Version,
     pub copy: Version,
+    /// The strict version of the copy, once that has its name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named: Option<Version>,
+}
+
+impl Entry {
+    fn is_untouched(&self, about: &Metadata) -> bool {
+        self.named.unwrap_or(self.copy).matches(about)
+    }
 }
 
 impl Arrived {
@@ -78,8 +86,9 @@ impl Arrived {
             Err(Verdict::Missing(found) | Verdict::Refused(found)) => bail!(found.cause),
             Err(_) => bail!("{} has no place here", disk.path),
         };
-        let Some(here) = Version::at(vms.storage(), &path).await? else { return Ok(Some(path)) };
-        let entry = self.entries()?.into_iter().find(|it| it.path == path && it.copy == here);
+        let Some(here) = vms.storage().find(&path).await? else { return Ok(Some(path)) };
+        let entry =
+            self.entries()?.into_iter().find(|it| it.path == path && it.is_untouched(&here));
         let original = entry.with_context(|| in_the_way(&path))?.original;
         ensure!(original.to_string() == disk.version, "{} has changed since its copy", disk.path);
         // An agent may have been killed before the name was durable.
@@ -91,18 +100,19 @@ impl Arrived {
 
     /// Whether one of the copies was changed or replaced.
     pub async fn is_written(&self, vms: &VmManager) -> Result<bool> {
-        for Entry { path, copy, .. } in self.entries()? {
-            if Version::at(vms.storage(), &path).await?.is_some_and(|now| now != copy) {
+        for entry in self.entries()? {
+            if vms.storage().find(&entry.path).await?.is_some_and(|now| !entry.copy.matches(&now)) {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Deletes the copies. Fails at one that was changed, or that a domain uses.
+    /// Deletes the copies. Fails at one that a domain has; spares one that others may have used.
     pub async fn delete(&self, vms: &VmManager, libvirt: &Libvirt) -> Result<()> {
-        for Entry { vm, path, copy, .. } in self.entries()? {
-            if Version::at(vms.storage(), &path).await?.is_none() {
+        for entry in self.entries()? {
+            let Entry { vm, path, .. } = entry.clone();
+            if vms.storage().find(&path).await?.is_none() {
                 continue;
             }
             let stays = || format!("the copy {} stays", path.display());
@@ -110,9 +120,13 @@ impl Arrived {
             if let Some(user) = user.with_context(stays)?.with_context(stays)? {
                 bail!("{}: {user} uses it", stays());
             }
-            let delete = move |folder: &File, name: &Path| delete_unchanged(folder, name, copy);
-            vms.supervisor().in_folder(&vm, &path, delete).await.with_context(stays)?;
-            info!(vm, path = %path.display(), "the copy of a disk is removed");
+            let delete = move |parent: &File, name: &Path| {
+                Ok(folder::delete(parent, name, |about| entry.is_untouched(about)))
+            };
+            match vms.supervisor().in_folder(&vm, &path, delete).await.with_context(stays)? {
+                Ok(_) => info!(vm, path = %path.display(), "the copy of a disk is removed"),
+                Err(why) => vms.supervisor().spare(&vm, &path, why).await,
+            }
         }
         Ok(())
     }
@@ -121,13 +135,4 @@ impl Arrived {
         let file = self.file();
         Ok(spawn_blocking(move || remove_if_there(&file)).await??)
     }
-}
-
-fn delete_unchanged(folder: &File, name: &Path, copy: Version) -> io::Result<()> {
-    let found =
-        openat(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
-    if Version::of(&File::from(found).metadata()?) != copy {
-        return Err(io::Error::other("it has changed"));
-    }
-    Ok(unlinkat(folder, name, AtFlags::empty())?)
 }

@@ -18,7 +18,6 @@ mod original;
 mod receive;
 mod send;
 mod unnamed;
-mod version;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -33,11 +32,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::host::storage::Storage;
 use crate::host::storage::access::Access;
+pub use crate::host::storage::version::Version;
 pub use arrived::Arrived;
-pub use original::{Original, mark_bases};
+pub use original::{Original, lock_originals, mark_bases, refuse_written};
 pub use receive::receive_file;
 pub use send::FileRoute;
-pub use version::Version;
 
 const WAIT: &[u8] = b"wait";
 const SKIP: &[u8] = b"skip";

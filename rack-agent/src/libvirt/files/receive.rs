@@ -25,7 +25,7 @@ use tracing::info;
 
 use super::arrived::Entry;
 use super::unnamed::Unnamed;
-use super::{Header, PIECE_BYTES, Permit, SEND, SILENCE, SKIP, STORED_WITHIN, WAIT};
+use super::{Header, PIECE_BYTES, Permit, SEND, SILENCE, SKIP, STORED_WITHIN, Version, WAIT};
 use crate::host::storage::{image, real};
 use crate::libvirt::{Domains, FILES_WITHIN, Libvirt, images};
 use crate::metrics::Fallback;
@@ -224,8 +224,13 @@ impl Incoming<'_> {
         let _turn = libvirt.turn().await;
         ensure!(!ended.is_cancelled(), ENDED);
         let path = self.path.clone();
-        arrived.add(Entry { vm: permit.vm.clone(), path, original: header.version, copy }).await?;
+        let entry =
+            Entry { vm: permit.vm.clone(), path, original: header.version, copy, named: None };
+        arrived.add(entry.clone()).await?;
         ensure!(self.with(Unnamed::link).await?, in_the_way(&self.path));
+        // Its name has changed its ctime.
+        let named = Some(Version::strict(&self.with(|it| it.file.metadata()).await?));
+        arrived.add(Entry { named, ..entry }).await?;
         Ok(())
     }
 

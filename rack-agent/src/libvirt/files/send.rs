@@ -54,7 +54,7 @@ impl FileRoute<'_> {
         let storage = &self.libvirt.files.storage;
         let path = Path::new(&file.path);
         let original = Original::open(storage, path).await?;
-        ensure!(original.header.version.inode == file.inode, "it was replaced");
+        ensure!(original.inode == file.inode, "it was replaced");
 
         let peers = &self.context.peers;
         let rack = peers.rack().context("not welcomed")?;

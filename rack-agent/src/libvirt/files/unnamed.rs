@@ -133,9 +133,14 @@ mod tests {
 
     #[test]
     fn an_original_that_changes_is_not_read_to_its_end() {
-        let (file, mut original) = sparse();
-        original.read().unwrap();
-        file.set_modified(std::time::UNIX_EPOCH).unwrap();
-        assert!(original.read().is_err());
+        for (deed, act) in &crate::host::storage::folder::tests::DEEDS {
+            let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+            fs::write(&path, "disk").unwrap();
+            File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+            let mut original = Original::new(File::open(&path).unwrap()).unwrap();
+            original.read().unwrap();
+            let _user = act(&path);
+            assert!(original.read().is_err(), "{deed}");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! What libvirt adds to the proof that a domain's disk continues a left image.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
@@ -11,6 +12,7 @@ use super::OFFERED;
 use crate::host::files::read_json;
 use crate::host::storage::Storage;
 use crate::libvirt::{CopiedDisk, FILES_WITHIN, Libvirt, xml};
+use crate::vm::copies::unfinished;
 use crate::vm::left_images::lineage::{Drive, Drives, Guest};
 use crate::vm::left_images::record::Record;
 use crate::vm::{MigrationId, Vm, VmManager};
@@ -68,7 +70,9 @@ impl Drives for LiveXml<'_> {
         let Some(drive) = all.into_iter().find(|it| it.name == disk) else { return Ok(None) };
         let index = drive.index.context("libvirt does not number its images")?;
         let path = drive.source.path(&client).await?;
-        let about = self.storage.ask_within(FILES_WITHIN, &path, |it| fs::metadata(it)).await;
+        // In this order, so that a copy is found while it gets its name.
+        let look = |path: &Path| fs::metadata(unfinished(path)).or_else(|_| fs::metadata(path));
+        let about = self.storage.ask_within(FILES_WITHIN, &path, look).await;
         let about = about.with_context(|| path.display().to_string())?;
         Ok(Some(Drive { index, path, about }))
     }

@@ -70,7 +70,7 @@ impl Libvirt {
             bail!("{user} uses it");
         }
         let about = vms.storage().ask_within(FILES_WITHIN, &path, |it| fs::metadata(it)).await?;
-        ensure!(Version::of(&about) == copied, "it has changed since it was copied");
+        ensure!(copied.matches(&about), "it has changed since it was copied");
         save(vms, record.clone()).await?;
         let rename = move |folder: &File, file: &Path| record.rename(folder, file);
         Ok(vms.supervisor().in_folder(&vm, &path, rename).await?)

@@ -18,7 +18,7 @@ use crate::vm::{Vm, VmManager};
 
 /// All images of a domain that runs, and where they are.
 pub async fn list(vms: &VmManager, vm: &Vm, survey: &Survey) -> Result<Vec<v1::DiskPlace>> {
-    let disks = disks::list(vms.storage(), vm, chains(survey)).await?;
+    let disks = disks::list(vms, vm, chains(survey)).await?;
     disks::refuse_nameless(&disks)?;
     Ok(disks)
 }

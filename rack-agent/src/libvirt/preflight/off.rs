@@ -16,7 +16,7 @@ use rackferry_text::unit::show_size;
 
 use super::{domain, images};
 use crate::libvirt::copied::Survey;
-use crate::libvirt::{Libvirt, note_user, off, optional_media, spec};
+use crate::libvirt::{Libvirt, note_user, off, optional_media, spec, variables};
 use crate::migration::preflight::disks::{self, judge};
 use crate::migration::preflight::{Preflight, listed, target, warns};
 use crate::spec::VmSpec;
@@ -58,6 +58,7 @@ pub async fn leaves(
     }
     findings.extend(domain::checkpoints_stay(client, domain).await?);
     let mut survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
+    files::refuse_written(vms.storage(), variables::file_of(domain, xml).as_slice()).await?;
     if !with_disks || survey.own().next().is_none() {
         refuse_own(&survey)?;
         let cause = "it is shut off: only its definition moves";
@@ -65,6 +66,10 @@ pub async fn leaves(
         return Ok((findings, disks_of(vms, &survey, xml, None).await?));
     }
     survey.examine_files(vms, libvirt).await?;
+    let chains =
+        survey.own().flat_map(|disk| disk.bases.iter().map(|it| &it.1).chain([&disk.path]));
+    let images: Vec<_> = chains.cloned().collect();
+    files::refuse_written(vms.storage(), &images).await?;
     let mut disks = disks_of(vms, &survey, xml, None).await?;
     files::mark_bases(vms, &mut disks).await?;
     for disk in disks.iter_mut().filter(|disk| disk.usage() == DiskUsage::Copied) {

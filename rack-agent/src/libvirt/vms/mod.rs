@@ -264,6 +264,11 @@ impl Launcher<'_> {
         let client = libvirt.connect().await?;
         let (arrival, cookie) = Arrival::prepare(client, &domain, &offer, &socket, &disks).await?;
         definitions.save_owners_of(name, own, is_backup).await?;
+        // A backup hides its copies when it has opened them, too.
+        if !is_backup {
+            let dir = dir.clone();
+            tokio::task::spawn_blocking(move || crate::vm::copies::hide(&dir)).await??;
+        }
         let driver =
             DomainDriver::new(libvirt, libvirt.connect().await?, domain, spec, dir).await?;
         driver.arrives(arrival, libvirt::optional_media(&offer.xml, Startup::Requisite));

@@ -2,6 +2,7 @@
 //! copy ends, so until then blocks are read from its NBD server, and afterwards from the file.
 
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
@@ -25,6 +26,7 @@ use crate::host::files::unless_missing;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::open_files::{self, OpenFile};
 use crate::metrics::Fallback;
+use crate::vm::copies::{finished, unfinished};
 
 /// Blocks by which the disk's file is recognized.
 const SAMPLES: usize = 64;
@@ -57,7 +59,15 @@ impl BlockReader for Arriving {
                 Source::Qemu(client) => {
                     client.read(&numbers).await.inspect_err(|_| *source = Source::Closed)
                 }
-                Source::File(file) => file.read(numbers).await,
+                Source::File(file) => {
+                    // In this order, so that the copy is found while it gets its name.
+                    let new =
+                        ImageFile { storage: file.storage.clone(), path: unfinished(&file.path) };
+                    match new.read(numbers.clone()).await {
+                        Err(_) => file.read(numbers).await,
+                        read => read,
+                    }
+                }
                 Source::Closed => Err(io::Error::other("its copy has failed")),
             }
         })
@@ -191,7 +201,8 @@ fn decrypts_disks(pid: u32) -> io::Result<bool> {
         || open_files::of_process(pid)?.iter().any(|file| file.is_dm_crypt()))
 }
 
-/// The file that QEMU writes, and that has most of these blocks. Blocks.
+/// The file that QEMU writes, and that has most of these blocks, with the name that it has when it
+/// is whole. Blocks.
 fn file_with(
     arrival: &Arrival,
     domain: DomainId,
@@ -201,19 +212,21 @@ fn file_with(
     let files = unless_missing(open_files::of_process(arrival.pid))?.unwrap_or_default();
     let mut best = None;
     let mut failure = None;
-    for OpenFile { name, .. } in files.into_iter().filter(|file| file.is_written) {
-        match Blocks::open(&name).and_then(|image| image.read(&numbers)) {
+    for OpenFile { name, link, .. } in files.into_iter().filter(|file| file.is_written) {
+        // By its link, because it may get its name at any moment.
+        match Blocks::open(&link).and_then(|image| image.read(&numbers)) {
             Ok(blocks) => {
                 let hasher = &arrival.rack.hasher;
                 let pairs = blocks.iter().zip(samples);
                 let count = pairs.filter(|(is, (_, was))| hasher.matches(domain, is, *was)).count();
-                best = best.max((count > 0).then_some((count, name)));
+                best = best.max((count > 0).then_some((count, name, link)));
             }
             // QEMU also has devices and deleted files open.
             Err(why) if matches!(why.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound) => {}
             Err(why) => failure = Some(io::Error::other(format!("{}: {why}", name.display()))),
         }
     }
-    let Some((_, path)) = best else { return failure.map_or(Ok(None), Err) };
-    Ok(unless_missing(fs::metadata(&path))?.map(|about| (path, about)))
+    let Some((_, name, link)) = best else { return failure.map_or(Ok(None), Err) };
+    let about = unless_missing(fs::metadata(link))?.filter(|about| about.nlink() > 0);
+    Ok(about.map(|about| (finished(&name), about)))
 }

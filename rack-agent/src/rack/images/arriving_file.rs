@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::arrival::index_blocks;
 use super::{Images, READ_WITHIN, identity};
+use crate::host::storage::version::Version;
 use crate::host::storage::{Storage, image};
 use crate::metrics::Fallback;
 use crate::rack::Guest;
@@ -54,7 +55,7 @@ impl ArrivingFile {
     /// Returns when the file is out of reach, has changed, or has served for long enough.
     async fn outdated(&self, is_shared: impl Fn() -> bool) {
         let until = Instant::now() + SERVED_FOR;
-        let look = async || self.storage.identity(&self.path).await.ok();
+        let look = async || self.storage.metadata(&self.path).await.ok().as_ref().map(Version::of);
         let arrived = look().await;
         while arrived.is_some() && is_shared() && Instant::now() < until && look().await == arrived
         {

@@ -32,6 +32,7 @@ use crate::policy::Policy;
 use crate::rack::contents::Collector;
 use crate::rack::scan::lower_priority;
 use crate::rack::{Memories, Peers};
+use crate::vm::copies::unfinished;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 const MOMENT: Duration = Duration::from_millis(500);
@@ -255,6 +256,12 @@ impl Scanner {
         is_withdrawn: bool,
         used: &HashSet<String>,
     ) -> Result<()> {
+        let inode = self.images.known.lock().get(path).map(|known| known.about.ino());
+        if inode.is_some() && inode != about.as_ref().map(Metadata::ino) && !is_withdrawn {
+            // A copy that has been indexed while it arrived may still wait for its name.
+            let new = self.ask(&unfinished(path), |new| permitted(|| fs::metadata(new))).await?;
+            about = new.filter(|new| Some(new.ino()) == inode).or(about);
+        }
         if about.is_none() && !is_withdrawn {
             about = self.ask(path, |path| permitted(|| fs::metadata(path))).await?;
         }

@@ -1,16 +1,19 @@
 //! The record of one left image, and the changes to its file. All file access here blocks.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, openat, renameat_with, unlinkat};
+use rustix::fs::{Mode, OFlags, openat};
 use serde::{Deserialize, Serialize};
 
 use crate::host::files::{unless_missing, with_suffix};
+use crate::host::storage::folder;
+use crate::host::storage::lock::Against;
+use crate::host::storage::version::changed;
 use crate::vm::manager::ImageMark;
 use crate::vm::state_dir::sync_dir;
 use crate::vm::{MigrationId, write_durably};
@@ -44,6 +47,12 @@ pub struct Record {
     /// How many files had the name that it was to get. Each adds a `+`.
     #[serde(default)]
     pub namesakes: usize,
+    /// A later ctime of the image is not the agent's doing. Earlier agents have not noted it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handled_at: Option<SystemTime>,
+    /// It was renamed before its VM was known to have run elsewhere, so it may be the current disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_doubted: bool,
 }
 
 /// The settings that limit an image.
@@ -76,6 +85,8 @@ impl Record {
             is_renamed: false,
             rename_error: None,
             namesakes: 0,
+            handled_at: None,
+            is_doubted: false,
         }
     }
 
@@ -86,6 +97,7 @@ impl Record {
             return Ok(());
         }
         self.left_at = SystemTime::now();
+        self.handled_at = Some(self.left_at);
         if !is_confirmed {
             self.pinned = Some("its VM may have run here after the copy".to_owned());
         }
@@ -121,26 +133,46 @@ impl Record {
         Ok(about.filter(|it| self.mark.matches(it)).map(|it| it.blocks() * 512))
     }
 
-    pub fn rename(&self, folder: &File, file: &Path) -> io::Result<()> {
-        self.check_untouched(folder, file)?;
-        Ok(renameat_with(folder, file, folder, self.aside(file), RenameFlags::NOREPLACE)?)
+    pub fn rename(&self, parent: &File, file: &Path) -> io::Result<()> {
+        let _lock = folder::lock(parent, file, Against::Writers)?;
+        self.check_untouched(parent, file)?;
+        folder::rename(parent, file, &self.aside(file))
     }
 
-    pub fn delete(&self, folder: &File, file: &Path) -> io::Result<()> {
-        self.check_untouched(folder, file)?;
-        Ok(unlinkat(folder, file, AtFlags::empty())?)
+    pub fn delete(&self, parent: &File, file: &Path) -> io::Result<()> {
+        self.check_untouched(parent, file)?;
+        folder::delete(parent, file, |about| self.is_untouched(about)).map(drop)
     }
 
-    fn check_untouched(&self, folder: &File, file: &Path) -> io::Result<()> {
+    fn check_untouched(&self, parent: &File, file: &Path) -> io::Result<()> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let about = File::from(openat(folder, file, flags, Mode::empty())?).metadata()?;
+        let about = File::from(openat(parent, file, flags, Mode::empty())?).metadata()?;
         if !about.is_file() || about.nlink() != 1 {
             return Err(io::Error::other("it is a link"));
         }
-        if !self.mark.matches(&about) || about.modified()? > self.left_at {
+        if !self.is_untouched(&about) {
             return Err(io::Error::other("it has changed since its VM left"));
         }
         Ok(())
+    }
+
+    fn is_untouched(&self, about: &Metadata) -> bool {
+        self.mark.matches(about)
+            && about.modified().is_ok_and(|at| at <= self.left_at)
+            && self.handled_at.is_none_or(|at| changed(about) <= at)
+    }
+
+    /// What to tell an operator of a doubted image: a cause, and a fix.
+    pub fn doubt(&self) -> (String, String) {
+        let (vm, present, path) = (&self.vm, self.present_path(), self.path.display());
+        let present = present.display();
+        let cause = format!("{present} may be the only current copy of the disk {path} of {vm}");
+        let fix = format!(
+            "keep it until {vm} runs again. If it runs nowhere, and no host has a newer file at \
+             {path} or with a name like this one, give it its name back before you start {vm} here: \
+             mv -n '{present}' '{path}'"
+        );
+        (cause, fix)
     }
 }
 
@@ -155,7 +187,21 @@ pub mod tests {
     pub fn left(path: PathBuf) -> Record {
         fs::write(&path, "disk").unwrap();
         let mark = ImageMark::of(&fs::metadata(&path).unwrap());
-        Record::new("web", MigrationId(7), path, mark)
+        let handled_at = Some(SystemTime::now());
+        Record { handled_at, ..Record::new("web", MigrationId(7), path, mark) }
+    }
+
+    #[test]
+    fn an_image_that_others_have_used_is_neither_renamed_nor_deleted() {
+        for (deed, act) in folder::tests::DEEDS {
+            let temp = tempfile::tempdir().unwrap();
+            let parent = File::open(temp.path()).unwrap();
+            let record = left(temp.path().join("a"));
+            let _user = act(&record.path);
+            assert!(record.rename(&parent, "a".as_ref()).is_err(), "{deed}");
+            assert!(record.delete(&parent, "a".as_ref()).is_err(), "{deed}");
+            assert!(record.path.exists(), "{deed}");
+        }
     }
 
     #[test]

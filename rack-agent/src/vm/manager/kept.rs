@@ -4,19 +4,23 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use rackferry_migrator::replication::redo;
-use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, openat, renameat, renameat_with, unlinkat};
+use rustix::fs::{AtFlags, unlinkat};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes};
 use crate::host::files::{unless_missing, with_suffix};
+use crate::host::storage::folder;
+pub(super) use crate::host::storage::folder::metadata;
+use crate::host::storage::lock::{Against, is_busy};
 use crate::host::storage::shared::{OF_BACKUP, OF_PRIMARY};
+use crate::host::storage::version::changed;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
@@ -25,6 +29,8 @@ use crate::vm::{MigrationId, Supervisor, VmError, VmManager};
 pub(super) const FOLDER: &str = "kept";
 /// Of a copy that has lost an image. It must not replace one that is whole.
 const OF_PART: &str = ".rackferry-partial";
+/// A QEMU that loses its agent has closed its images within this.
+const CLOSED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Identifies an image under any name. File systems reuse inodes, and images do not shrink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +47,11 @@ impl ImageMark {
 
     pub(crate) fn matches(self, about: &Metadata) -> bool {
         Self { bytes: about.len().min(self.bytes), ..Self::of(about) } == self
+    }
+
+    /// Whatever its size is.
+    pub(crate) fn is_same_file(self, about: &Metadata) -> bool {
+        Self { bytes: self.bytes, ..Self::of(about) } == self
     }
 
     pub(super) fn is_at(self, folder: &File, file: &Path) -> io::Result<bool> {
@@ -72,7 +83,8 @@ impl VmManager {
                         format!("its copy {} was deleted, replaced or truncated", aside.display());
                     return Err(io::Error::other(why));
                 }
-                Ok(renameat_with(folder, aside, folder, file, RenameFlags::NOREPLACE)?)
+                let _lock = folder::lock(folder, &aside, Against::Writers)?;
+                folder::rename(folder, &aside, file)
             };
             self.supervisor.in_folder(name, path, rename).await?;
         }
@@ -87,8 +99,8 @@ impl VmManager {
             let suffix = note.suffix();
             let rename = move |folder: &File, file: &Path| {
                 if mark.is_at(folder, file)? {
-                    let aside = with_suffix(file, &suffix);
-                    renameat_with(folder, file, folder, aside, RenameFlags::NOREPLACE)?;
+                    let _lock = folder::lock(folder, file, Against::Writers)?;
+                    folder::rename(folder, file, &with_suffix(file, &suffix))?;
                 }
                 Ok(())
             };
@@ -109,7 +121,8 @@ impl Supervisor {
     /// Renames the images of a copy whose QEMU is gone, and keeps its note. May be repeated.
     pub(super) async fn keep(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
         let note = &self.with_free_suffix(name, note.clone()).await?;
-        let is_whole = self.is_whole(name, note).await?;
+        let is_used = self.spare_if_used(name, note).await?;
+        let is_whole = !is_used && self.is_whole(name, note).await?;
         if !is_whole {
             self.remove_journal(name, note).await?;
         } else if let Err(error) = self.complete_checkpoint(name, note).await {
@@ -117,13 +130,9 @@ impl Supervisor {
             Fallback::CheckpointNotCompleted.report(name, format!("{error:#}"));
         }
         self.leave_shared(name, note).await?;
-        for path in &note.images {
+        for (at, path) in note.images.iter().enumerate().filter(|_| !is_used) {
             let suffix = if is_whole { note.suffix() } else { OF_PART.to_owned() };
-            let rename = move |folder: &File, file: &Path| {
-                let renamed = renameat(folder, file, folder, with_suffix(file, &suffix));
-                unless_missing(renamed).map(drop)
-            };
-            self.in_folder(name, path, rename).await?;
+            self.keep_image(name, path, note.marks.get(at).copied(), suffix).await?;
         }
         if !is_whole {
             return self.remove_replica_note(name).await;
@@ -143,6 +152,70 @@ impl Supervisor {
             Fallback::CopyNotNoted.report(name, rackferry_text::causes(&error));
         }
         self.remove_replica_note(name).await
+    }
+
+    /// Spares all images of a copy if somebody else has taken one of them for a disk.
+    async fn spare_if_used(&self, name: &str, note: &ReplicaNote) -> Result<bool, VmError> {
+        let started = self.started;
+        // The journal of an encrypted backup does not show when a checkpoint is being stored.
+        let is_encrypted = note.domain.as_ref().is_some_and(|it| it.xml.contains("<encryption"));
+        for (at, path) in note.images.iter().enumerate() {
+            let (journal, mark) = (note.journal(), note.marks.get(at).copied());
+            let look = move |parent: &File, file: &Path| {
+                let lock = match folder::lock(parent, file, Against::Writers) {
+                    Err(why) if is_busy(&why) => return Ok(Some(why.to_string())),
+                    lock => lock?,
+                };
+                // The backup's own QEMU may have closed such an image at any later time.
+                let lock = match lock {
+                    Some(lock) if lock.is_written_on_close()? => None,
+                    lock => lock,
+                };
+                let about = lock.map(|lock| lock.metadata()).transpose()?;
+                let about = about.filter(|about| mark.is_some_and(|it| it.is_same_file(about)));
+                let is_later = about
+                    .zip(journal)
+                    .map(|(it, journal)| is_after_journal(&it, &journal, started, is_encrypted));
+                let why = "it was written after the backup's last checkpoint";
+                Ok(is_later.transpose()?.unwrap_or(false).then(|| why.to_owned()))
+            };
+            if let Some(why) = self.in_folder(name, path, look).await? {
+                for image in &note.images {
+                    self.spare(name, image, format!("{}: {why}", path.display())).await;
+                }
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Renames one image, unless another file has taken its name. Earlier agents have no marks.
+    async fn keep_image(
+        &self,
+        name: &str,
+        path: &Path,
+        mark: Option<ImageMark>,
+        suffix: String,
+    ) -> Result<(), VmError> {
+        let older_note = self.kept_path(name)?;
+        let rename = move |parent: &File, file: &Path| {
+            let Some(lock) = folder::lock(parent, file, Against::Writers)? else { return Ok(None) };
+            let about = lock.metadata()?;
+            if mark.is_some_and(|mark| !mark.is_same_file(&about)) {
+                return Ok(Some((
+                    file.to_owned(),
+                    "it has replaced the image of a pair".to_owned(),
+                )));
+            }
+            let kept = with_suffix(file, &suffix);
+            let kept_at = unless_missing(fs::metadata(older_note))?.as_ref().map(changed);
+            let spared = make_way(parent, &kept, kept_at)?;
+            folder::rename(parent, file, &kept).map(|()| spared)
+        };
+        if let Some((file, why)) = self.in_folder(name, path, rename).await? {
+            self.spare(name, &path.with_file_name(file), why).await;
+        }
+        Ok(())
     }
 
     /// VMs of different hosts may have disks of the same path, and no copy may replace another VM's.
@@ -259,15 +332,56 @@ impl ReplicaNote {
     }
 }
 
-pub(super) fn metadata(folder: &File, file: &Path) -> io::Result<Option<Metadata>> {
-    let opened = openat(folder, file, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-    unless_missing(opened)?.map(|it| File::from(it).metadata()).transpose()
+/// Whether a backup's image was written after the backup had ended, and before this agent `started`.
+/// A backup touches its journal before and after the writes of each checkpoint. Blocks.
+fn is_after_journal(
+    image: &Metadata,
+    journal: &Path,
+    started: SystemTime,
+    may_be_storing: bool,
+) -> io::Result<bool> {
+    let Some(journal) = unless_missing(File::open(journal))? else { return Ok(false) };
+    let touched = changed(&journal.metadata()?);
+    // A journal begins with a hash for as long as its checkpoint is being stored.
+    let mut hash = [0; blake3::OUT_LEN];
+    let is_storing = journal.read_at(&mut hash, 0)? < hash.len() || hash != [0; blake3::OUT_LEN];
+    let ended = touched + if is_storing || may_be_storing { IMAGE_LIMIT } else { CLOSED_WITHIN };
+    // The image's ctime says nothing, as libvirt changes its owner. But `cp -p` sets the other time
+    // back to before the image was made.
+    let modified = image.modified()?;
+    let is_restored = image.created().is_ok_and(|created| modified < created);
+    Ok(touched < started && (modified > ended || is_restored))
+}
+
+/// Frees the name of a kept image. The file there is deleted only if it has not changed since a copy
+/// was last kept, `kept_at`. Otherwise it gets another name, which is given with the reason. Blocks.
+fn make_way(
+    parent: &File,
+    kept: &Path,
+    kept_at: Option<SystemTime>,
+) -> io::Result<Option<(PathBuf, String)>> {
+    let is_untouched = |about: &Metadata| kept_at.is_some_and(|at| changed(about) <= at);
+    let why = match folder::delete(parent, kept, is_untouched) {
+        Ok(_) if folder::is_free(parent, kept)? => return Ok(None),
+        Ok(_) => "it is a link to nothing".to_owned(),
+        Err(why) => why.to_string(),
+    };
+    let mut other = with_suffix(kept, "+");
+    while !folder::is_free(parent, &other)? {
+        other = with_suffix(&other, "+");
+    }
+    folder::rename(parent, kept, &other)?;
+    Ok(Some((other, format!("a newer copy has taken its name, and {why}"))))
 }
 
 #[cfg(test)]
 mod tests {
+    use rackferry_migrator::replication::Image;
+
     use super::*;
+    use crate::host::storage::folder::tests::DEEDS;
     use crate::host::storage::shared::SharedFile;
+    use crate::host::storage::version::Version;
     use crate::vm::{ManagerConfig, NotedDomain};
 
     struct Host {
@@ -277,7 +391,10 @@ mod tests {
 
     impl Host {
         async fn new() -> Self {
-            let folder = tempfile::tempdir().unwrap();
+            Self::open(tempfile::tempdir().unwrap()).await
+        }
+
+        async fn open(folder: tempfile::TempDir) -> Self {
             let config = ManagerConfig {
                 state_dir: folder.path().join("state"),
                 memory_ceiling_bytes: 0,
@@ -315,6 +432,10 @@ mod tests {
             self.vms.kept_copy(vm, MigrationId(0)).unwrap()
         }
 
+        async fn spared(&self) -> usize {
+            self.vms.supervisor.spared_images().await.len()
+        }
+
         async fn assert_comes_back(&self, vm: &str, note: &ReplicaNote) {
             self.vms.bring_back(vm, note).await.unwrap();
             assert_eq!(fs::read_to_string(self.path("")).unwrap(), vm);
@@ -336,6 +457,79 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_copy_replaces_an_older_one_only_if_nobody_has_used_that() {
+        let host = Host::new().await;
+        host.keep("db").await;
+        host.keep("db").await;
+        assert_eq!(host.spared().await, 0);
+        for (deed, act) in DEEDS {
+            let host = Host::new().await;
+            host.keep("db").await;
+            let _user = act(&host.path(OF_BACKUP));
+            let theirs = fs::read(host.path(OF_BACKUP)).unwrap();
+            host.assert_comes_back("db", &host.keep("db").await).await;
+            assert_eq!(fs::read(host.path(&format!("{OF_BACKUP}+"))).unwrap(), theirs, "{deed}");
+            assert_eq!(host.spared().await, 1, "{deed}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_image_of_a_backup_that_others_have_used_keeps_its_name() {
+        for (is_complete, (deed, act)) in
+            [false, true].into_iter().flat_map(|it| DEEDS.map(|deed| (it, deed)))
+        {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path().join("disk");
+            fs::write(&path, "ours").unwrap();
+            let about = fs::metadata(&path).unwrap();
+            let image = Image { disk: 0, path: path.clone(), format: "raw".into() };
+            let note = ReplicaNote {
+                is_backup: true,
+                is_complete,
+                images: vec![path.clone()],
+                marks: vec![ImageMark::of(&about)],
+                blanks: vec![Version::of(&about)],
+                disks: vec![image],
+                ..Default::default()
+            };
+            fs::write(note.journal().unwrap(), [0; 40]).unwrap();
+            let host = Host::open(folder).await;
+            host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
+            if is_complete {
+                tokio::time::sleep(CLOSED_WITHIN).await;
+            }
+            let _user = act(&path);
+            host.vms.remove_replica("db", MigrationId(0)).await.unwrap();
+            assert!(path.exists() && host.spared().await == 1, "{is_complete}: {deed}");
+            assert!(host.vms.kept_copy("db", MigrationId(0)).is_err(), "{is_complete}: {deed}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_backup_is_kept_although_its_qemu_has_written_lazy_refcounts() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("disk");
+        let mut create = std::process::Command::new("qemu-img");
+        create.args(["create", "-q", "-f", "qcow2", "-o", "lazy_refcounts=on"]).arg(&path);
+        assert!(create.arg("1M").status().unwrap().success());
+        let note = ReplicaNote {
+            is_backup: true,
+            is_complete: true,
+            images: vec![path.clone()],
+            marks: vec![ImageMark::of(&fs::metadata(&path).unwrap())],
+            disks: vec![Image { disk: 0, path: path.clone(), format: "qcow2".into() }],
+            ..Default::default()
+        };
+        fs::write(note.journal().unwrap(), [0; 40]).unwrap();
+        let closed = SystemTime::now() + 10 * CLOSED_WITHIN;
+        File::open(&path).unwrap().set_modified(closed).unwrap();
+        let host = Host::open(folder).await;
+        host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
+        host.vms.remove_replica("db", MigrationId(0)).await.unwrap();
+        assert_eq!((host.path(OF_BACKUP).exists(), host.spared().await), (true, 0));
+    }
+
+    #[tokio::test]
     async fn a_disk_may_be_a_link_but_a_copy_must_be_whole() {
         let host = Host::new().await;
         std::os::unix::fs::symlink("disk-real", host.path("")).unwrap();
@@ -350,11 +544,7 @@ mod tests {
     async fn a_redo_follows_a_shared_copy_to_its_new_name() {
         let host = Host::new().await;
         let mut note = host.with_shared_file();
-        let image = |disk, path| rackferry_migrator::replication::Image {
-            disk,
-            path,
-            format: "raw".into(),
-        };
+        let image = |disk, path| Image { disk, path, format: "raw".into() };
         note.disks = vec![image(0, note.shared[0].copy_path()), image(1, host.path("-local"))];
         assert_eq!(note.in_place().disks[0].path, note.shared[0].real);
         assert_eq!(note.in_place().journal(), note.journal());

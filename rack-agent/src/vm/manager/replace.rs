@@ -18,6 +18,7 @@ impl Supervisor {
         comes: impl Future<Output = Result<Arc<Vm>, VmError>>,
     ) -> Result<Arc<Vm>, VmError> {
         self.set_images_aside(name, false).await?;
+        self.remove_copies(name).await?;
         self.of_folder(name, StateDir::set_aside).await?;
         let come = comes.await;
         let settled = match &come {

@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,12 +20,14 @@ use super::kept::ImageMark;
 use super::shared::failed;
 use super::{RollbackStage, SharedDevice};
 use crate::host::files::{names_in, read_json, unless_missing};
-use crate::host::storage::blank;
 use crate::host::storage::layout::Layout;
 use crate::host::storage::shared::SharedFile;
 use crate::host::storage::users::permitted;
+use crate::host::storage::version::Version;
+use crate::host::storage::{blank, folder};
 use crate::metrics::Fallback;
 use crate::spec::{Disk, DiskFormat};
+use crate::vm::copies::Made;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
 use crate::vm::{MigrationId, Supervisor, VmError, VmManager, VmState, copies};
@@ -61,6 +64,9 @@ pub(crate) struct ReplicaNote {
     /// Of `images`, once they are complete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub marks: Vec<ImageMark>,
+    /// The versions of `images` while they were blank, unless the VM is a domain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blanks: Vec<Version>,
     /// The VM's name, if the names of its kept images need it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_for: Option<String>,
@@ -136,11 +142,14 @@ impl VmManager {
             if made.is_err() {
                 unlinkat(folder, file, AtFlags::empty())?;
             }
-            made
+            made.and_then(|()| image.metadata())
         };
-        self.supervisor.in_folder(name, &disk.path, create).await?;
+        let about = self.supervisor.in_folder(name, &disk.path, create).await?;
         let add = |note: &mut Option<ReplicaNote>| {
-            note.iter_mut().for_each(|note| note.images.push(disk.path.clone()))
+            if let Some(note) = note {
+                note.images.push(disk.path.clone());
+                note.blanks.push(Version::of(&about));
+            }
         };
         self.change_replica_note(name, add).await
     }
@@ -179,7 +188,37 @@ impl VmManager {
             let file = self.open_image(name, &image.path).await?;
             images.push((image, file));
         }
+        self.hide_images(name, &note).await?;
         Ok(Some(Files { images, journal, is_encrypted }))
+    }
+
+    /// Takes their names from the local images of a backup, until they hold whole disks.
+    async fn hide_images(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
+        let dir = self.supervisor.state.vm(name);
+        // Those of a domain were noted when they were made.
+        let unnoted = note.domain.is_none().then(|| note.images.clone());
+        let hide = move || {
+            if let Some(images) = unnoted {
+                let made = |path: PathBuf| {
+                    Ok(Made { inode: fs::metadata(&path)?.ino(), path, ..Made::default() })
+                };
+                let made: Vec<_> = images.into_iter().map(made).collect::<io::Result<_>>()?;
+                let text = serde_json::to_vec(&made)?;
+                write_durably(dir.path(), copies::FILE, &text).map_err(io::Error::other)?;
+            }
+            copies::hide(&dir)
+        };
+        self.on_images(name, note, hide).await
+    }
+
+    async fn on_images(
+        &self,
+        name: &str,
+        note: &ReplicaNote,
+        work: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) -> Result<(), VmError> {
+        let Some(first) = note.images.first() else { return Ok(()) };
+        self.storage().ask_within(IMAGE_LIMIT, first, |_| work()).await.map_err(failed(name, first))
     }
 
     pub(crate) async fn open_image(&self, name: &str, path: &Path) -> Result<fs::File, VmError> {
@@ -192,6 +231,10 @@ impl VmManager {
     /// From now on the images of a copy hold whole disks, and are never deleted. Cancel safe.
     pub(crate) async fn note_complete(&self, name: &str) -> Result<(), VmError> {
         let dir = self.supervisor.state.vm(name);
+        if let Some(note) = self.replica_note(name)?.filter(|note| note.is_backup) {
+            let dir = dir.clone();
+            self.on_images(name, &note, move || copies::give_names(&dir)).await?;
+        }
         copies::keep(&dir).map_err(at(dir.path()))?;
         let mut marks = Vec::new();
         for path in self.replica_note(name)?.into_iter().flat_map(|note| note.images) {
@@ -243,11 +286,16 @@ impl VmManager {
         }
         supervisor.leave_shared(name, &note).await?;
         supervisor.remove_journal(name, &note).await?;
+        supervisor.remove_device_images(name).await?;
         for path in &note.images {
-            let remove = |folder: &fs::File, file: &Path| {
-                unless_missing(unlinkat(folder, file, AtFlags::empty())).map(drop)
+            // The copy itself has gone with the VM, unless it was never opened.
+            let blanks = note.blanks.clone();
+            let remove = move |parent: &fs::File, file: &Path| {
+                Ok(folder::delete(parent, file, |about| blanks.contains(&Version::of(about))))
             };
-            supervisor.in_folder(name, path, remove).await?;
+            if let Err(why) = supervisor.in_folder(name, path, remove).await? {
+                supervisor.spare(name, path, why).await;
+            }
         }
         supervisor.remove_replica_note(name).await
     }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use super::ManagerConfig;
 use super::disk_sizes::Sizes;
@@ -13,11 +14,11 @@ use super::unmanaged::{Managed, Unmanaged};
 use crate::host::problems::Problems;
 use crate::host::programs::Programs;
 use crate::host::storage::Storage;
+use crate::metrics::Fallback;
 use crate::policy::{Breach, Unseen};
 use crate::spec::VmSpec;
-use crate::vm::copies::remove_unused;
 use crate::vm::error::{NO_LIBVIRT, blocking};
-use crate::vm::{Backend, Direct, StateDir, Toolstack, VmError, left_images};
+use crate::vm::{Backend, Direct, StateDir, Toolstack, VmError, copies, left_images};
 
 /// Starts, adopts and ends VMs. Its work is not cancel safe, so the manager runs it in tasks.
 #[derive(Debug)]
@@ -36,6 +37,8 @@ pub(crate) struct Supervisor {
     pub(super) local_disks: Vec<PathBuf>,
     pub left_images: left_images::Shared,
     pub problems: Problems,
+    /// No agent may have watched the host before this.
+    pub(super) started: SystemTime,
 }
 
 impl Supervisor {
@@ -58,6 +61,7 @@ impl Supervisor {
             local_disks,
             left_images: left_images::Shared::default(),
             problems: Problems::default(),
+            started: SystemTime::now(),
         }
     }
 
@@ -91,11 +95,37 @@ impl Supervisor {
     }
 
     pub async fn remove_dir(&self, name: &str) -> Result<(), VmError> {
-        let remove = |state: &StateDir, name: &str| {
-            remove_unused(&state.vm(name));
-            state.remove(name)
+        self.remove_copies(name).await?;
+        self.of_folder(name, StateDir::remove).await
+    }
+
+    /// Removes the copies of disks that a VM has not run from, before its folder goes.
+    pub(super) async fn remove_copies(&self, name: &str) -> Result<(), VmError> {
+        let dir = self.state.vm(name);
+        let unknown = match blocking(move || Ok(copies::remove_unused(&dir))).await? {
+            Ok(spared) => {
+                for (path, why) in spared {
+                    self.spare(name, &path, why).await;
+                }
+                return Ok(());
+            }
+            Err(unknown) => unknown,
         };
-        self.of_folder(name, remove).await
+        if self.table.standing(name).is_some_and(|standing| standing.may_have_run(true)) {
+            return Ok(());
+        }
+        // Without the record, any local disk of the VM may be a copy.
+        Fallback::LeftImageStays.report(name, &unknown);
+        let spec = self.state.vm(name).read_spec().ok().and_then(|it| VmSpec::parse(&it).ok());
+        let Some(spec) = spec else { return Ok(()) };
+        let backend = self.backend(&spec)?;
+        for disk in Vec::from_iter(spec.writable()) {
+            if backend.may_copy(self, &spec, &disk.path) {
+                self.spare(name, &disk.path, &unknown).await;
+                self.spare(name, &copies::unfinished(&disk.path), &unknown).await;
+            }
+        }
+        Ok(())
     }
 
     /// Does something to the folder of a VM, where that may block.

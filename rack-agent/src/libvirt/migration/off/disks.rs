@@ -10,8 +10,10 @@ use rackferry_proto::v1::{self, DiskUsage};
 use tracing::warn;
 
 use super::Host;
+use crate::host::storage::lock::Lock;
 use crate::libvirt::copied::Survey;
-use crate::libvirt::files::{Arrived, Permit, Version};
+use crate::libvirt::files::{Arrived, Permit, Version, lock_originals};
+use crate::libvirt::variables;
 use crate::migration::preflight::disks::{bases, judge};
 use crate::vm::MigrationId;
 use crate::vm::identity::vm_name;
@@ -109,11 +111,20 @@ impl Host<'_> {
         let xml = self.client.call(call::definition(domain)).await?;
         let survey = Survey::of_definition(self.vms, self.libvirt, domain, &xml).await?;
         for disk in survey.own() {
-            let version = Version::at(self.vms.storage(), &disk.path).await?;
-            let version = version.with_context(|| format!("{} is gone", disk.path.display()))?;
-            own.push((disk.path.clone(), version));
+            let about = self.vms.storage().find(&disk.path).await?;
+            let about = about.with_context(|| format!("{} is gone", disk.path.display()))?;
+            own.push((disk.path.clone(), Version::strict(&about)));
         }
         Ok(own)
+    }
+
+    /// Keeps writers from its local disks and its UEFI variables, so that they stay as they were
+    /// copied.
+    pub(super) async fn lock_files(&self, domain: &Domain) -> Result<Vec<Lock>> {
+        let mut paths: Vec<_> = self.own_disks(domain).await?.into_iter().map(|it| it.0).collect();
+        let xml = self.client.call(call::definition(domain)).await?;
+        paths.extend(variables::file_of(domain, &xml));
+        lock_originals(self.vms.storage(), &paths).await
     }
 
     /// In doubt it has: the other host then keeps its files.

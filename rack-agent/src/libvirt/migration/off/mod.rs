@@ -152,7 +152,8 @@ impl Host<'_> {
             with_disks,
         )
         .await?;
-        let versions = definition.disks.iter().map(|disk| disk.version.clone());
+        let versions = definition.disks.iter().filter(|disk| disks::is_copied(disk));
+        let versions = versions.map(|disk| disk.version.clone());
         definition.xml_digest = disks::with_versions(&definition.xml_digest, versions);
         Ok(v1::CheckReport { findings, definition: Some(definition), ..Default::default() })
     }
@@ -226,8 +227,9 @@ impl Host<'_> {
 
     async fn remove(&self, domain: &Domain, order: &v1::DefinitionOrder) -> Result<()> {
         self.is_off(domain).await?;
-        let now = off::read(self.client, self.vms.storage(), domain).await?;
         let is_source = !order.xml_digest.is_empty();
+        let _locks = if is_source { self.lock_files(domain).await? } else { Vec::new() };
+        let now = off::read(self.client, self.vms.storage(), domain).await?;
         let own = if is_source { self.own_disks(domain).await? } else { Vec::new() };
         let versions = own.iter().map(|(_, version)| version.to_string());
         let differs = |was: &String, is: &String| !was.is_empty() && was != is;

@@ -24,8 +24,8 @@ use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
 use crate::migration::preflight::disks::copied::survey;
 use crate::peer::Address;
 use crate::spec::DiskFormat;
-use crate::vm::Vm;
 use crate::vm::manager::end_mirrors;
+use crate::vm::{Vm, VmDir};
 
 /// QEMU answers only when it has greeted the target's NBD server, across the core link.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
@@ -43,6 +43,7 @@ pub async fn offer(
     }
     let marks = disks.iter().map(|disk| (&disk.copy, disk.mark)).collect();
     let offered = context.vms.supervisor().note_images(vm.name(), marks).await?;
+    context.vms.supervisor().note_unsent(vm.name()).await?;
     if let Some(guest) = context.vms.guest(vm) {
         for disk in &mut disks {
             disk.copy.ancestors = guest.pass(&disk.node, &offered).await;
@@ -117,17 +118,19 @@ impl DiskCopy for Mirrors {
         };
         let mirror = |_| async { mirror.await.map_err(|error| causes(&error)) };
         let disks = route.copy(vm, source, mirror, commands).await?;
+        let dir = vm.dir().clone();
         let finish = disks.finish.map(|LastLook(check)| {
             LastLook(Box::new(move || {
                 let check = check();
-                finish(qmp.clone(), count).and_then(|()| check).boxed()
+                finish(qmp.clone(), dir.clone(), count).and_then(|()| check).boxed()
             }))
         });
         Ok(MirroredDisks { finish, ..disks })
     }
 }
 
-async fn finish(qmp: Qmp, count: usize) -> Result<(), String> {
+async fn finish(qmp: Qmp, dir: VmDir, count: usize) -> Result<(), String> {
+    dir.note_images_sent().map_err(|error| causes(&error))?;
     let finished = qmp.finish_mirrors(count).await;
     finished.map_err(|error| format!("the target's disks may lack a write: {}", causes(&error)))
 }

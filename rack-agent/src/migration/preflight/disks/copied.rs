@@ -72,7 +72,7 @@ pub async fn list(vms: &VmManager, vm: &Vm) -> Result<Vec<v1::DiskPlace>> {
         chains.retain(|chain| chain[0].path != disk.path);
         chains.push(vec![Image::at(disk.path.clone(), DiskUsage::Copied)]);
     }
-    super::list(vms.storage(), vm, chains).await
+    super::list(vms, vm, chains).await
 }
 
 /// The same for a check, with warnings about the copies.

@@ -9,9 +9,9 @@ use rackferry_libvirt::disks::{Source, Volume};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use tokio::time::timeout;
 
-use super::{DIGESTS_WITHIN, READ_OFF, READS_ON, bases};
-use crate::host::storage::StorageError;
+use super::{DIGESTS_WITHIN, READ_OFF, READS_ON, bases, qualified};
 use crate::host::storage::disk_identity::{self, Likeness};
+use crate::host::storage::{StorageError, image, lock};
 use crate::migration::hooks::Hooks;
 use crate::migration::preflight::{Preflight, blocks, files, hook, local, not_allowed, warns};
 use crate::spec::VmSpec;
@@ -60,10 +60,30 @@ pub async fn findings(
         {
             verdict = Verdict::Missing(barred);
         }
+        if matches!(verdict, Verdict::Same) {
+            return unproved(&preflight.vms, disk).await;
+        }
         finding(&preflight.hooks, disk, verdict, known)
     });
     findings.extend(join_all(verdicts).await.into_iter().flatten());
     findings
+}
+
+/// Warns of a shared file that a running VM writes to, unless this host sees the lock of its QEMU.
+/// Nothing else proves that both hosts have one file system, and not two that were set up alike.
+async fn unproved(vms: &VmManager, disk: &v1::DiskPlace) -> Option<v1::Finding> {
+    let is_written = disk.usage() == DiskUsage::Written && !disk.detached && !disk.device;
+    if !is_written || !disk_identity::is_shared(disk) {
+        return None;
+    }
+    let path = locate(vms, disk).await.ok()?;
+    let is_locked = vms.storage().ask(&path, |path| lock::is_in_use(&image::open(path)?)).await;
+    let cause = format!(
+        "{} is not proved to be the VM's disk: its contents are not compared, and this host sees no lock of the VM's QEMU on it",
+        path.display()
+    );
+    let fix = "make sure that both hosts mount the same storage there, with locks if it has them";
+    (!is_locked.unwrap_or(false)).then(|| warns(FindingCode::File, cause, fix))
 }
 
 /// Takes the images that would be copied here out of a list. Gives what speaks against that.
@@ -128,8 +148,8 @@ pub async fn verdict(
         Err(Verdict::Missing(_)) if is_optional => return left_out(there),
         Err(verdict) => return verdict,
     };
-    let here = match vms.storage().place(&path).await {
-        Ok(place) => place.of(&there.path),
+    let here = match counterpart(vms, there, &path).await {
+        Ok(here) => here,
         Err(StorageError::Failed(error)) if is_optional && error.kind() == ErrorKind::NotFound => {
             return left_out(there);
         }
@@ -152,6 +172,19 @@ pub async fn verdict(
             Err(_) => Verdict::Open(path),
         },
     }
+}
+
+/// Describes what this host has at `path` as the source has described its disk.
+async fn counterpart(
+    vms: &VmManager,
+    there: &v1::DiskPlace,
+    path: &Path,
+) -> Result<v1::DiskPlace, StorageError> {
+    let here = vms.storage().place(path).await?.of(&there.path);
+    if disk_identity::has_contents(there) && !here.device {
+        return qualified(vms, here, path).await;
+    }
+    Ok(here)
 }
 
 fn left_out(medium: &v1::DiskPlace) -> Verdict {
@@ -235,17 +268,48 @@ pub async fn for_boot(
         // A move that copies disks asks again, and the polls of all others wait for its answer.
         let patience =
             if disk.usage() == DiskUsage::BaseOfCopy { DIGESTS_WITHIN } else { READ_OFF };
+        let disk = &with_growth(vms, disk).await;
         match verdict(vms, disk, optional, patience).await {
             Verdict::Same => None,
-            Verdict::Open(path) => Some(not_compared(disk, &path)),
+            Verdict::Open(path) => {
+                let here = counterpart(vms, disk, &path).await;
+                let looks_alike = here.is_ok_and(|here| disk_identity::looks_alike(&here, disk));
+                Some(not_compared(disk, &path, looks_alike))
+            }
             Verdict::Missing(finding) | Verdict::Refused(finding) => Some(finding),
         }
     });
     join_all(findings).await.into_iter().flatten().collect()
 }
 
-fn not_compared(disk: &v1::DiskPlace, path: &Path) -> v1::Finding {
+/// A shared base grows while `virsh blockcommit` merges an overlay into it, and stays that overlay's
+/// base. So the size in a saved definition, which has no times, may be outdated. The verdict reports
+/// whatever fails here.
+async fn with_growth(vms: &VmManager, saved: &v1::DiskPlace) -> v1::DiskPlace {
+    let mut disk = saved.clone();
+    if disk_identity::has_contents(saved)
+        && saved.version.is_empty()
+        && let Ok(path) = locate(vms, saved).await
+        && let Ok(here) = counterpart(vms, saved, &path).await
+        && disk_identity::has_grown(&here, saved)
+    {
+        disk.bytes = here.bytes;
+    }
+    disk
+}
+
+fn not_compared(disk: &v1::DiskPlace, path: &Path, looks_alike: bool) -> v1::Finding {
     let path = path.display();
+    if disk_identity::is_shared(disk) && looks_alike {
+        let cause = format!(
+            "{path} has the size and time of the image that the VM reads, but its contents are not compared"
+        );
+        return warns(
+            FindingCode::File,
+            cause,
+            "make sure that both hosts mount the same storage there",
+        );
+    }
     // Its source never reads it, so no wait would end.
     if disk_identity::is_shared(disk) {
         let cause = format!("{path} is not the image on shared storage that the VM reads");
@@ -262,7 +326,7 @@ mod tests {
     fn nobody_waits_for_the_digest_of_a_shared_image() {
         for (place, waits) in [(disk_identity::SHARED, false), ("own", true)] {
             let disk = v1::DiskPlace { place: place.to_owned(), ..Default::default() };
-            assert_eq!(not_compared(&disk, Path::new("/base")).fix == READS_ON, waits);
+            assert_eq!(not_compared(&disk, Path::new("/base"), false).fix == READS_ON, waits);
         }
     }
 }

@@ -116,6 +116,7 @@ pub async fn with_digests(
         images.extend(disk);
     }
     let mut disks = describe_all(storage, running.map(|(vm, _)| vm), images).await?;
+    qualify_all(vms, &mut disks).await?;
     refuse_nameless(&disks)?;
     let asks_again = running.is_none() && disks.iter().any(|it| it.usage() == DiskUsage::Copied);
     add_digests(storage, &mut disks, asks_again).await?;
@@ -169,8 +170,30 @@ async fn add_digest(storage: &Storage, disk: &mut v1::DiskPlace) -> Result<()> {
 }
 
 /// All images of a VM that runs, and where they are.
-pub async fn list(storage: &Storage, vm: &Vm, named: Vec<Chain>) -> Result<Vec<v1::DiskPlace>> {
-    describe_all(storage, Some(vm), of_vm(vm.spec(), named).concat()).await
+pub async fn list(vms: &VmManager, vm: &Vm, named: Vec<Chain>) -> Result<Vec<v1::DiskPlace>> {
+    let mut disks = describe_all(vms.storage(), Some(vm), of_vm(vm.spec(), named).concat()).await?;
+    qualify_all(vms, &mut disks).await?;
+    Ok(disks)
+}
+
+async fn qualify_all(vms: &VmManager, disks: &mut [v1::DiskPlace]) -> Result<()> {
+    // One that was replaced under its QEMU has no inode, and is compared by its contents anyway.
+    for disk in disks.iter_mut().filter(|it| disk_identity::has_contents(it) && it.inode != 0) {
+        let path = PathBuf::from(&disk.path);
+        *disk = qualified(vms, disk.clone(), &path).await.with_context(|| disk.path.clone())?;
+    }
+    Ok(())
+}
+
+/// The place of a file that is only read, with what tells it from its look-alikes on other hosts.
+async fn qualified(
+    vms: &VmManager,
+    mut disk: v1::DiskPlace,
+    path: &Path,
+) -> Result<v1::DiskPlace, StorageError> {
+    let is_own = vms.is_own_disk(path).await?;
+    let qualify = move |path: &Path| disk_identity::qualify(&mut disk, path, is_own).map(|()| disk);
+    vms.storage().ask(path, qualify).await
 }
 
 /// The `named` disks, and those in further arguments of the spec.

@@ -1,26 +1,24 @@
 //! The names that an image has during a migration. All of it blocks, and nothing replaces a file.
 
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, OFlags, RenameFlags, renameat, renameat_with, statat, unlinkat};
-use rustix::io::Errno;
+use rustix::fs::{AtFlags, unlinkat};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use crate::host::files::unless_missing;
 use crate::host::storage::access::{self, Access};
 use crate::host::storage::blank;
+use crate::host::storage::folder::{self, ensure_free, is_free};
 use crate::host::storage::layout::Layout;
+use crate::host::storage::lock::Against;
 use crate::metrics::Fallback;
 use crate::spec::DiskFormat;
 use crate::vm::MigrationId;
-use crate::vm::copies::{in_the_way, unfinished};
+use crate::vm::copies::unfinished;
 use crate::vm::left_images::record::left_name;
 use crate::vm::manager::ImageMark;
-use crate::vm::manager::kept::metadata;
-use crate::vm::manager::replicas::open;
 
 /// An image that a source asks its target to create.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -61,28 +59,6 @@ impl NewImage {
     }
 }
 
-/// An empty file that is to get this name.
-pub(super) fn create(folder: &File, name: &Path) -> io::Result<(File, Metadata)> {
-    ensure_free(folder, name)?;
-    let new = unfinished(name);
-    // An agent has ended before it could note this file.
-    if metadata(folder, &new)?.is_some_and(|about| about.len() == 0) {
-        unlinkat(folder, &new, AtFlags::empty())?;
-    }
-    ensure_free(folder, &new)?;
-    let file = open(folder, &new, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-    let about = file.metadata()?;
-    Ok((file, about))
-}
-
-fn is_free(folder: &File, name: &Path) -> io::Result<bool> {
-    Ok(unless_missing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW))?.is_none())
-}
-
-fn ensure_free(folder: &File, name: &Path) -> io::Result<()> {
-    if is_free(folder, name)? { Ok(()) } else { Err(io::Error::other(in_the_way(name))) }
-}
-
 /// A noted image.
 pub(super) struct Image<'a> {
     pub folder: &'a File,
@@ -105,15 +81,20 @@ impl Image<'_> {
             return Ok(());
         }
         self.check()?;
-        self.rename(&unfinished(self.name), self.name)
+        folder::rename(self.folder, &unfinished(self.name), self.name)
     }
 
-    pub fn discard(&self) -> io::Result<()> {
+    /// For a copy that its QEMU still keeps others from.
+    pub fn discard_open(&self) -> io::Result<()> {
         let new = unfinished(self.name);
         if self.is_at(&new)? {
             unlinkat(self.folder, &new, AtFlags::empty())?;
         }
         Ok(())
+    }
+
+    pub fn discard(&self) -> io::Result<()> {
+        folder::delete(self.folder, &unfinished(self.name), |it| self.mark.matches(it)).map(drop)
     }
 
     pub fn set_aside(&self) -> io::Result<()> {
@@ -130,7 +111,8 @@ impl Image<'_> {
             return Ok(());
         }
         let (_, aside) = self.aside()?;
-        self.rename(name, &aside)?;
+        let _lock = folder::lock(self.folder, name, Against::Writers)?;
+        folder::rename(self.folder, name, &aside)?;
         info!(image = %aside.display(), "a left image is renamed");
         Ok(())
     }
@@ -158,14 +140,6 @@ impl Image<'_> {
     fn is_at(&self, name: &Path) -> io::Result<bool> {
         self.mark.is_at(self.folder, name)
     }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        match renameat_with(self.folder, from, self.folder, to, RenameFlags::NOREPLACE) {
-            // ZFS before 2.2 and NFS lack the flag. Callers have seen that the name is free.
-            Err(Errno::INVAL) => Ok(renameat(self.folder, from, self.folder, to)?),
-            renamed => Ok(renamed?),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -174,6 +148,8 @@ mod tests {
     use std::io::Write;
 
     use super::*;
+    use crate::host::storage::lock::tests::writer;
+    use crate::vm::copies::create;
 
     #[test]
     fn no_step_replaces_a_file_and_a_named_image_is_never_deleted() {
@@ -182,7 +158,8 @@ mod tests {
         let folder = &File::open(temp.path()).unwrap();
         let name = Path::new("a");
         create(folder, name).unwrap();
-        let (mut file, about) = create(folder, name).expect("an empty file is a leftover");
+        let mut file = create(folder, name).expect("an empty file is a leftover");
+        let about = file.metadata().unwrap();
         file.write_all(b"ours").unwrap();
         assert!(create(folder, name).is_err() && !at("a").exists());
 
@@ -190,6 +167,9 @@ mod tests {
         fs::write(at("a"), "theirs").unwrap();
         assert!(image.check().is_err() && image.take_name().is_err());
         fs::rename(at("a"), at("a.rackferry-left-7")).unwrap();
+        let user = writer(&at(".a.rackferry-new"));
+        assert!(image.discard().is_err() && image.set_aside().is_err(), "a QEMU has it");
+        drop(user);
         for step in [Image::take_name, Image::discard, Image::set_aside] {
             step(&image).unwrap();
             step(&image).expect("it may be repeated");

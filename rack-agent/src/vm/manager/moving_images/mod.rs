@@ -1,13 +1,13 @@
 //! The local images of a migrating VM that is no domain, on both of its hosts (decision 92).
 //!
 //! **Invariant:** a copy gets the name in the spec only after the commit, and a host that loses the
-//! VM renames its images before it forgets the VM. Only a copy that no guest has used is deleted
-//! here; left images are the keeper's.
+//! VM renames its images before it forgets the VM, unless no target can have whole copies. Only a
+//! copy that no guest has used is deleted here; left images are the keeper's.
 
 mod files;
 mod lineage;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -20,18 +20,22 @@ use tracing::warn;
 
 use super::ImageMark;
 use crate::host::files::read_json;
+use crate::host::storage::lock::is_busy;
 use crate::metrics::Fallback;
 use crate::spec::DiskFormat;
 use crate::vm::copies::{self, Made};
-use crate::vm::error::Named;
+use crate::vm::error::{Named, blocking};
 use crate::vm::left_images::record::Record;
 use crate::vm::state_dir::{at, remove_if_there};
-use crate::vm::{MigrationId, Supervisor, Vm, VmError};
+use crate::vm::{MigrationId, Supervisor, Vm, VmDir, VmError};
 use files::Image;
 pub(crate) use files::NewImage;
 
 /// In the VM's folder. An entry is void unless the VM takes part in its migration.
 const NOTE: &str = "moving-images.json";
+/// Exists on a source while its target cannot have whole copies. It is removed without a sync,
+/// because the guest waits; so it names the host's boot, and counts only during that.
+const UNSENT: &str = "images-unsent";
 /// Exists while the guest may be paused for the removal of its mirrors.
 const PAUSING: &str = "ending-mirrors";
 
@@ -53,6 +57,24 @@ impl Supervisor {
         Ok(noted)
     }
 
+    /// Notes on a source that its images are the only whole ones, until [`VmDir::note_images_sent`].
+    pub(crate) async fn note_unsent(&self, name: &str) -> Result<(), VmError> {
+        let dir = self.state.vm(name);
+        let text = self.unsent_text(name).map_err(at(dir.path()))?;
+        dir.save(UNSENT, text.into_bytes()).await
+    }
+
+    fn unsent_text(&self, name: &str) -> io::Result<String> {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+        Ok(format!("{} {boot}", self.migration_of(name).unwrap_or_default()))
+    }
+
+    /// False if that is not certain.
+    fn is_unsent(&self, name: &str) -> bool {
+        let noted = fs::read_to_string(self.state.vm(name).path().join(UNSENT));
+        noted.is_ok_and(|noted| self.unsent_text(name).is_ok_and(|text| text == noted))
+    }
+
     /// Creates the empty images of a target, under names that no spec has.
     pub(super) async fn create_images(
         &self,
@@ -63,8 +85,14 @@ impl Supervisor {
         let mut marks = Vec::new();
         for image in images.iter().cloned() {
             let path = image.path.clone();
-            let (file, about) = self.in_folder(name, &path, files::create).await?;
-            made.push(Made { path: path.clone(), inode: about.ino(), bytes: image.used });
+            let file = self.in_folder(name, &path, copies::create).await?;
+            let about = file.metadata().map_err(at(&path))?;
+            made.push(Made {
+                path: path.clone(),
+                inode: about.ino(),
+                bytes: image.used,
+                placeholder: None,
+            });
             self.save_json(name, copies::FILE, serde_json::to_vec(&made)).await?;
             let state = self.state.clone();
             let format = move |_: &File, _: &Path| {
@@ -99,6 +127,8 @@ impl Supervisor {
         if !self.has_moving_images(name)? {
             return Ok(());
         }
+        let dir = self.state.vm(name);
+        blocking(move || copies::seal_unfinished(&dir).map_err(at(dir.path()))).await?;
         self.for_each_image(name, |image| image.take_name()).await?;
         let Some(vm) = self.table.get(name).filter(|vm| !vm.is_dead()) else { return Ok(()) };
         match vm.monitor().end_exports().await {
@@ -110,7 +140,10 @@ impl Supervisor {
 
     /// Deletes the copies that never had their names. A failure must not keep their QEMU alive.
     pub(super) async fn discard_images(&self, name: &str) {
-        if let Err(error) = self.for_each_image(name, |image| image.discard()).await {
+        let is_open = self.table.get(name).is_some_and(|vm| !vm.is_dead());
+        let discard: fn(Image<'_>) -> io::Result<()> =
+            if is_open { |image| image.discard_open() } else { |image| image.discard() };
+        if let Err(error) = self.for_each_image(name, discard).await {
             warn!(vm = name, error = %causes(&error), "cannot remove the copy of a disk");
         }
     }
@@ -119,10 +152,20 @@ impl Supervisor {
     /// failure the VM must stay listed, which keeps it from being started. `is_sent`: its QEMU has
     /// ended as migrated.
     pub(super) async fn set_images_aside(&self, name: &str, is_sent: bool) -> Result<(), VmError> {
-        if self.table.standing(name).is_some_and(|standing| standing.may_have_run(true)) {
-            self.for_each_image(name, |image| image.set_aside()).await?;
-            self.record_left(name, is_sent).await;
+        let may_have_run = self.table.standing(name).is_some_and(|it| it.may_have_run(true));
+        if !may_have_run || self.is_unsent(name) {
+            return Ok(());
         }
+        for noted in self.noted_images(name)? {
+            let set_aside = |image: Image<'_>| match image.set_aside() {
+                Err(why) if is_busy(&why) => Ok(Some(why)),
+                done => done.map(|()| None),
+            };
+            if let Some(why) = self.with_image(&noted, set_aside).await? {
+                self.spare(name, &noted.path, why).await;
+            }
+        }
+        self.record_left(name, is_sent).await;
         Ok(())
     }
 
@@ -139,7 +182,7 @@ impl Supervisor {
         let record_all = async {
             for noted in self.noted_images(name)? {
                 if let Some(namesakes) = self.with_image(&noted, |it| it.namesakes()).await? {
-                    let record = Record { is_renamed: true, namesakes, ..noted };
+                    let record = Record { is_renamed: true, is_doubted: true, namesakes, ..noted };
                     let state = self.config.state_dir.clone();
                     spawn_blocking(move || record.leave(&state, is_sent)).await??;
                     self.left_images.wake.notify_one();
@@ -198,6 +241,14 @@ impl Supervisor {
         let dir = self.state.vm(name);
         let text = text.map_err(|error| at(dir.path())(error.into()))?;
         dir.save(file, text).await
+    }
+}
+
+impl VmDir {
+    /// From now on the VM may run on another host, so its images here are renamed when it is removed.
+    pub(crate) fn note_images_sent(&self) -> Result<(), VmError> {
+        let path = self.path().join(UNSENT);
+        remove_if_there(&path).map_err(at(&path))
     }
 }
 

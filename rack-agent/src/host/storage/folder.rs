@@ -1,0 +1,126 @@
+//! The safe ways to rename and to delete a local image in its folder (decision 114). All calls
+//! block.
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
+
+use rustix::fs::{
+    AtFlags, Mode, OFlags, RenameFlags, openat, renameat, renameat_with, statat, unlinkat,
+};
+use rustix::io::Errno;
+
+use super::lock::{Against, Lock, is_busy};
+use crate::host::files::unless_missing;
+
+/// A QEMU that has just ended may hold its locks for a moment.
+const PAUSES: [Duration; 4] = [Duration::from_millis(100); _];
+
+/// What is said of a file that is where a copy would be.
+pub fn in_the_way(path: &Path) -> String {
+    format!("{} exists already, and is not overwritten", path.display())
+}
+
+pub fn is_free(folder: &File, name: &Path) -> io::Result<bool> {
+    Ok(unless_missing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW))?.is_none())
+}
+
+pub fn ensure_free(folder: &File, name: &Path) -> io::Result<()> {
+    match is_free(folder, name)? {
+        true => Ok(()),
+        false => Err(io::Error::new(io::ErrorKind::AlreadyExists, in_the_way(name))),
+    }
+}
+
+/// Describes what a name leads to.
+pub fn metadata(folder: &File, name: &Path) -> io::Result<Option<Metadata>> {
+    let opened = openat(folder, name, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    unless_missing(opened)?.map(|it| File::from(it).metadata()).transpose()
+}
+
+/// Replaces no file.
+pub fn rename(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
+    match renameat_with(folder, from, folder, to, RenameFlags::NOREPLACE) {
+        // ZFS before 2.2, NFS and much of FUSE lack the flag.
+        Err(Errno::INVAL) => {
+            ensure_free(folder, to)?;
+            Ok(renameat(folder, from, folder, to)?)
+        }
+        renamed => Ok(renamed?),
+    }
+}
+
+/// Opens what a name leads to, for its lock.
+pub fn open(folder: &File, name: &Path) -> io::Result<Option<File>> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(unless_missing(openat(folder, name, flags, Mode::empty()))?.map(File::from))
+}
+
+/// Takes QEMU's lock on what a name leads to. Fails if that is in use.
+pub fn lock(folder: &File, name: &Path, against: Against) -> io::Result<Option<Lock>> {
+    let take = || open(folder, name)?.map(|image| Lock::take(image, against)).transpose();
+    for pause in PAUSES {
+        match take() {
+            Err(error) if is_busy(&error) => sleep(pause),
+            taken => return taken,
+        }
+    }
+    take()
+}
+
+/// Deletes an image if nobody uses it, and if `is_untouched` confirms under the lock that nobody has
+/// written it. False if there is no such file.
+pub fn delete(
+    folder: &File,
+    name: &Path,
+    is_untouched: impl FnOnce(&Metadata) -> bool,
+) -> io::Result<bool> {
+    let Some(lock) = lock(folder, name, Against::Everybody)? else { return Ok(false) };
+    if !is_untouched(&lock.metadata()?) {
+        return Err(io::Error::other("somebody else may have written or replaced it"));
+    }
+    unlinkat(folder, name, AtFlags::empty())?;
+    Ok(true)
+}
+
+#[cfg(test)]
+pub mod tests {
+    use std::any::Any;
+    use std::fs;
+    use std::time::SystemTime;
+
+    use crate::host::storage::lock::tests::writer;
+
+    /// Does something to an image. What it gives lasts as long as its user does.
+    pub type Deed = fn(&std::path::Path) -> Box<dyn Any>;
+
+    /// What others may do to an image while no agent watches. Each test of a place that deletes
+    /// images goes through all of them.
+    pub const DEEDS: [(&str, Deed); 4] = [
+        ("a QEMU has it", |path| Box::new(writer(path))),
+        ("a QEMU has written it, and has ended", |path| {
+            let_the_clock_tick();
+            fs::write(path, fs::read(path).unwrap()).unwrap();
+            Box::new(())
+        }),
+        ("cp -p has restored an older image of its size", |path| {
+            let_the_clock_tick();
+            fs::write(path, vec![7; fs::read(path).unwrap().len()]).unwrap();
+            fs::File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            Box::new(())
+        }),
+        ("a new file has its name, and perhaps its inode", |path| {
+            let_the_clock_tick();
+            fs::remove_file(path).unwrap();
+            fs::write(path, "theirs").unwrap();
+            Box::new(())
+        }),
+    ];
+
+    /// The times of files advance in steps of up to 10 ms.
+    pub fn let_the_clock_tick() {
+        std::thread::sleep(std::time::Duration::from_millis(25));
+    }
+}

@@ -1,0 +1,71 @@
+//! Whether a file is still what it was.
+
+use std::fmt;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Storage;
+use crate::host::files::unless_missing;
+
+/// Busy storage describes a file within this.
+const DESCRIBED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Changes when a file is written or replaced. It has no device, whose number a boot may change. An
+/// `ImageMark` is for the opposite question: it stays the same while a guest writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    /// The number of the file; in a strict version, a hash of that and of its ctime.
+    inode: u64,
+    pub bytes: u64,
+    /// Seconds and nanoseconds.
+    pub modified: (i64, i64),
+}
+
+impl Version {
+    /// Outlasts a new name or owner. So it misses a `cp -p` of a file of the same size and time.
+    pub fn of(about: &Metadata) -> Self {
+        Self {
+            inode: about.ino(),
+            bytes: about.len(),
+            modified: (about.mtime(), about.mtime_nsec()),
+        }
+    }
+
+    /// Also changes with the file's ctime, which no program can set back. The ctime has no field of
+    /// its own because older agents compare versions by these three.
+    pub fn strict(about: &Metadata) -> Self {
+        let parts = [about.ino(), about.ctime() as u64, about.ctime_nsec() as u64];
+        Self { inode: xxh3_64(parts.map(u64::to_le_bytes).as_flattened()), ..Self::of(about) }
+    }
+
+    /// Whether a file has this version, of whichever kind that is.
+    pub fn matches(self, about: &Metadata) -> bool {
+        self == Self::of(about) || self == Self::strict(about)
+    }
+}
+
+/// The ctime of a file: when its contents, its name or its owner last changed.
+pub fn changed(about: &Metadata) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::new(about.ctime().max(0) as u64, about.ctime_nsec() as u32)
+}
+
+impl Storage {
+    /// Describes a file whose version matters; none if there is no such file. Cancel safe.
+    pub(crate) async fn find(&self, path: &Path) -> Result<Option<Metadata>> {
+        let about = self.ask_within(DESCRIBED_WITHIN, path, |it| unless_missing(fs::metadata(it)));
+        about.await.with_context(|| path.display().to_string())
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { inode, bytes, modified: (seconds, nanoseconds) } = self;
+        write!(f, "{inode}-{bytes}-{seconds}-{nanoseconds}")
+    }
+}
