@@ -1,7 +1,8 @@
 //! The gate at a tap that QEMU cannot filter. The test writes to the tap's queues, as vhost-net does.
 
+use std::io::{BufRead, BufReader};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rackferry_migrator::replication::OutputGate;
@@ -176,4 +177,71 @@ async fn a_filter_that_others_remove_or_displace_is_an_error() {
     assert_eq!(settings(network.tap), found);
     let refused = OutputGate::check(&network.vm.qmp, network.vm.process().0).await.unwrap_err();
     assert!(causes(&refused).contains("filter of priority 1"));
+}
+
+/// Another program that reads a tap in this way, under this name.
+struct Reader(Child);
+
+impl Reader {
+    fn start(tap: &str, way: &str, name: &str) -> Self {
+        let mut command = Command::new("python3");
+        command.args(["-c", include_str!("reader.py"), tap, way, name]);
+        let mut reader =
+            Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+        let said = BufReader::new(reader.0.stdout.take().unwrap()).lines().next();
+        assert_eq!(said.unwrap().unwrap(), "reading");
+        reader
+    }
+}
+
+impl Drop for Reader {
+    /// Waiting closes its input.
+    fn drop(&mut self) {
+        self.0.wait().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_reader_before_the_filter_is_refused_and_ends_a_gate_unless_it_only_observes() {
+    if !runs_here() {
+        return;
+    }
+    let network = Network::new("read").await;
+    let (qmp, pid) = (&network.vm.qmp, network.vm.process().0);
+    let _observer = Reader::start(network.tap, "socket", "tcpdump");
+    let _elsewhere = Reader::start("read-far", "socket", "switch");
+    let release = sh("uname -r");
+    let has_tcx = release.split('.').map_while(|it| it.parse::<u32>().ok()).ge([6, 6]);
+    let ways = [("socket", "a packet socket of switch"), ("xdp", "an XDP program")];
+    for (way, words) in ways.into_iter().chain(has_tcx.then_some(("tcx", "a TCX program"))) {
+        let mut gate = network.close().await;
+        // The gate has had its first look, as a rule.
+        sleep(LIMIT / 100).await;
+        let _reader = Reader::start(network.tap, way, "switch");
+        timeout(LIMIT, gate.holds_packets()).await.unwrap();
+        let ended = gate.release().unwrap_err();
+        network.remove().await;
+        for error in [
+            ended,
+            OutputGate::check(qmp, pid).await.unwrap_err(),
+            OutputGate::check_process(pid).await.unwrap_err(),
+            OutputGate::close(qmp, pid).await.err().unwrap(),
+        ] {
+            assert!(causes(&error).contains(words), "{}", causes(&error));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_later_filter_of_the_same_priority_ends_a_gate_and_outlives_it() {
+    if !runs_here() {
+        return;
+    }
+    let network = Network::new("same").await;
+    let mut gate = network.close().await;
+    sh("tc filter add dev same ingress pref 1 protocol all bpf bytecode '1,6 0 0 0' flowid 5:5");
+    timeout(LIMIT, gate.holds_packets()).await.unwrap();
+    assert!(causes(&gate.release().unwrap_err()).contains("filter of priority 1"));
+    network.remove().await;
+    assert!(settings(network.tap).contains("flowid 5:5") && network.is_open());
 }

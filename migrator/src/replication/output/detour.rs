@@ -16,7 +16,7 @@ use nix::unistd::gettid;
 use tun_rs::{DeviceBuilder, Layer};
 
 use super::cards::unless_gone;
-use super::filter::{self, Filters, MATCH, bytecode, run};
+use super::filter::{self, MATCH, bytecode, run};
 use crate::replication::error::ReplicationError::Refused;
 use crate::replication::error::{Result, cannot};
 
@@ -37,12 +37,6 @@ pub fn check(tap: &str) -> Result<()> {
              standby ({error})"
         ))
     })?;
-    if Filters::of(tap).map_err(cannot("list the filters of the VM's tap"))?.is_occupied() {
-        return Err(Refused(format!(
-            "{tap} has an ingress filter of priority 1, which full mode needs; give it another \
-             one, or use --mode standby"
-        )));
-    }
     Ok(())
 }
 

@@ -1,19 +1,10 @@
 //! The `tc` filter that diverts a guest's packets at its tap. It outlives its agent, so it says
-//! itself whose it is, and how the tap was found. Functions that are not async block.
+//! itself whose it is, and how the tap was found. All functions block.
 
 use std::io;
-use std::os::fd::OwnedFd;
 use std::process::Command;
-use std::time::Duration;
-
-use rustix::io::Errno;
-use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
-use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
 use super::cards::{has_tap, unless_gone};
-use crate::socket::readable;
 
 /// Before all others, so that they see each packet once: when it is released.
 const FIRST: &str = "ingress pref 1 protocol all";
@@ -22,8 +13,6 @@ const QDISC_FOUND: &str = "7266:1";
 const QDISC_ADDED: &str = "7266:2";
 /// A result of classic BPF.
 pub const MATCH: u32 = u32::MAX;
-/// Least time between two checks of a filter, on a host whose filters change all the time.
-const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// Classic BPF with one result for packets that come straight from a tap, and one for others. A
 /// tap notes its queue in each packet, counting from 1. Sending it on a veth resets that to 0.
@@ -50,32 +39,43 @@ pub fn run(line: &str) -> io::Result<String> {
 pub struct Filters {
     /// The QEMU process, and whether the qdisc is ours too.
     ours: Option<(u32, bool)>,
-    has_first: bool,
+    /// Another program's filter has priority 1. The kernel may run it before ours.
+    pub is_occupied: bool,
     has_later: bool,
 }
 
 impl Filters {
     pub fn of(device: &str) -> io::Result<Self> {
+        Self::parse(&run(&format!("tc filter show dev {device} ingress"))?)
+    }
+
+    fn parse(listed: &str) -> io::Result<Self> {
         let mut filters = Self::default();
-        let listed = run(&format!("tc filter show dev {device} ingress"))?;
+        let mut has_first = false;
         for line in listed.lines().filter(|line| line.starts_with("filter ")) {
-            let is_first = after("pref", line) == Some("1");
-            filters.has_first |= is_first;
-            filters.has_later |= !is_first;
-            if let Some(mark @ (QDISC_FOUND | QDISC_ADDED)) = after("flowid", line)
-                && let Some(handle) = after("handle", line).and_then(|it| it.strip_prefix("0x"))
-                && is_first
+            // Packets begin in chain 0.
+            if after("pref", line) != Some("1") || after("chain", line).is_some_and(|it| it != "0")
             {
-                let pid = u32::from_str_radix(handle, 16).map_err(io::Error::other)?;
-                filters.ours = Some((pid, mark == QDISC_ADDED));
+                filters.has_later = true;
+                continue;
+            }
+            has_first = true;
+            // Each priority also has a line without a handle.
+            let Some(handle) = after("handle", line) else { continue };
+            match after("flowid", line).zip(handle.strip_prefix("0x")) {
+                Some((mark @ (QDISC_FOUND | QDISC_ADDED), handle)) => {
+                    let pid = u32::from_str_radix(handle, 16).map_err(io::Error::other)?;
+                    filters.ours = Some((pid, mark == QDISC_ADDED));
+                }
+                _ => filters.is_occupied = true,
             }
         }
+        filters.is_occupied |= has_first && filters.ours.is_none();
         Ok(filters)
     }
 
-    /// Whether another program's filter has the place that ours needs.
-    pub fn is_occupied(&self) -> bool {
-        self.has_first && self.ours.is_none()
+    pub fn has_ours(&self) -> bool {
+        self.ours.is_some()
     }
 }
 
@@ -127,36 +127,36 @@ fn remove_from(tap: &str, of: Option<u32>) -> io::Result<()> {
     if of != Some(pid) && has_tap(pid, tap)? {
         return Ok(());
     }
-    let line = match has_added_qdisc && !filters.has_later {
+    let line = match has_added_qdisc && !filters.has_later && !filters.is_occupied {
         true => format!("tc qdisc del dev {tap} ingress"),
         false => format!("tc filter del dev {tap} {FIRST} handle {pid} bpf"),
     };
     run(&line).map(drop)
 }
 
-/// Fails when the filter is gone: libvirt and Open vSwitch replace the qdisc to change a rate.
-pub async fn watch(tap: String) -> io::Result<()> {
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let changes = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
-    bind(&changes, &SocketAddrNetlink::new(0, libc::RTMGRP_TC.cast_unsigned()))?;
-    let changes = readable(changes)?;
-    loop {
-        let device = tap.clone();
-        if spawn_blocking(move || Filters::of(&device)).await??.ours.is_none() {
-            return Err(io::Error::other(format!("another program removed the filter of {tap}")));
-        }
-        sleep(CHECK_PAUSE).await;
-        changes.readable().await?.clear_ready();
-        drain(changes.get_ref())?;
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn drain(socket: &OwnedFd) -> io::Result<()> {
-    loop {
-        match rustix::io::read(socket, &mut [0_u8; 1]) {
-            Ok(_) | Err(Errno::NOBUFS) => {}
-            Err(Errno::AGAIN) => return Ok(()),
-            Err(error) => return Err(error.into()),
+    #[test]
+    fn any_other_filter_of_priority_1_occupies_the_place() {
+        let head = "pref 1 bpf chain 0 ";
+        let ours = "pref 1 bpf chain 0 handle 0x2a flowid 7266:2 not_in_hw";
+        let beside = "pref 1 bpf chain 0 handle 0x1 direct-action not_in_hw";
+        let cases: [(&[&str], _); 7] = [
+            (&[], (false, false)),
+            (&[head, ours], (true, false)),
+            (&[head, ours, "pref 2 u32 chain 0 fh 800::800"], (true, false)),
+            (&[head, ours, "pref 1 flower chain 5 handle 0x1"], (true, false)),
+            (&[head, beside, ours], (true, true)),
+            (&[head, beside], (false, true)),
+            (&["pref 1 u32 chain 0 fh 800::800 flowid :1"], (false, true)),
+        ];
+        for (lines, expected) in cases {
+            let lines = lines.iter().map(|line| format!("filter protocol all {line}"));
+            let listed = Vec::from_iter(lines).join("\n");
+            let filters = Filters::parse(&listed).unwrap();
+            assert_eq!((filters.has_ours(), filters.is_occupied), expected, "{listed}");
         }
     }
 }

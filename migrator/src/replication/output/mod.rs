@@ -6,6 +6,8 @@
 mod cards;
 mod detour;
 mod filter;
+mod leaks;
+mod readers;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -75,7 +77,7 @@ impl OutputGate {
     async fn check_cards(cards: Vec<Card>) -> Result<()> {
         for card in cards {
             if let Card::Diverted(tap) = card {
-                blocking(move || detour::check(&tap)).await?;
+                blocking(move || detour::check(&tap).and_then(|()| leaks::check(&tap))).await?;
             }
         }
         Ok(())
@@ -119,6 +121,9 @@ impl OutputGate {
     }
 
     async fn divert(&mut self, tap: String, pid: u32) -> Result<()> {
+        // The first copy lies between the check and this, and may have taken hours.
+        let name = tap.clone();
+        blocking(move || leaks::check(&name)).await?;
         let name = tap.clone();
         let own =
             change_taps(HOLD, move || crate::socket::readable(detour::open(&name, pid)?)).await?;
@@ -128,7 +133,7 @@ impl OutputGate {
         self.relays.spawn(relay(self.marks.clone(), from, to));
         let marks = self.marks.clone();
         self.relays.spawn(async move {
-            let lost = filter::watch(tap).await;
+            let lost = leaks::watch(tap).await;
             // An epoch starts at once, and its release has the error.
             marks.awaited.send_replace(u64::MAX);
             lost
