@@ -17,7 +17,8 @@ pub enum Spoiled {
     TooManyCopies,
     /// A balloon discarded pages, which no fault announces.
     Discarded,
-    /// The device state has shrunk, so QEMU may have ended a quick pause too early.
+    /// The VM may have run before the end of the pause: somebody has resumed it, or its device
+    /// state has shrunk, so that QEMU may have ended a quick pause too early.
     Resumed,
 }
 

@@ -16,6 +16,7 @@ mod brake;
 mod disks;
 mod error;
 mod hot;
+mod kernel;
 pub mod ksm;
 pub(crate) mod layout;
 mod ledger;

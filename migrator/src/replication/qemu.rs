@@ -157,9 +157,10 @@ pub(super) fn untrackable(pid: u32) -> Vec<ReplicationError> {
     let says =
         |path: &str, end: &str| fs::read_to_string(path).is_ok_and(|it| it.trim().ends_with(end));
     let label = fs::read_to_string(format!("/proc/{pid}/attr/current")).unwrap_or_default();
+    let has_device = cfg!(target_arch = "x86_64") && File::open(DEVICE).is_ok();
     let lacks = [
         (
-            !cfg!(target_arch = "x86_64") || File::open(DEVICE).is_err(),
+            !has_device,
             "its agent cannot use /dev/userfaultfd; run it as root on x86-64, with Linux 6.1 or later",
         ),
         (
@@ -174,7 +175,8 @@ pub(super) fn untrackable(pid: u32) -> Vec<ReplicationError> {
         ),
     ];
     let lacks = lacks.into_iter().filter(|(is_so, _)| *is_so).map(|(_, why)| Refused(why.into()));
-    lacks.chain(super::ksm::check(pid).err()).collect()
+    let kernel = has_device.then(|| super::kernel::check(pid)).and_then(Result::err);
+    lacks.chain(kernel).chain(super::ksm::check(pid).err()).collect()
 }
 
 pub(super) async fn blocking<T: Send + 'static>(
@@ -266,15 +268,17 @@ impl StateFile {
             may_save(qmp).await?;
             // Before the work: it may write guest memory.
             qmp.save_devices(self.lent).await?;
-            work.await
+            let done = work.await?;
+            // libvirt shows the pause, so `virsh resume` may have ended it.
+            Ok((done, qmp.run_state().await? == RunState::Paused))
         };
-        let done = if stays {
+        let (done, was_held) = if stays {
             qmp.stop().await?;
             in_pause.await?
         } else {
             paused(qmp, in_pause).await?
         };
-        Ok(Saved { state: self.take()?, done, was_held: true })
+        Ok(Saved { state: self.take()?, done, was_held })
     }
 
     /// What QEMU has saved. Empties the file.

@@ -429,3 +429,14 @@ async fn a_reset_of_the_vm_is_replicated() {
     }
     standby.load().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_that_somebody_else_ends_gives_no_checkpoint() {
+    if !runs_here() {
+        return;
+    }
+    let (vm, mut primary, standby) = protected(&Hosts::new(), &Machine::default()).await;
+    let outcome = primary.epoch(async { vm.qmp.cont().await.unwrap() }).await.unwrap();
+    assert!(matches!(outcome, Outcome::Spoiled(_, Spoiled::Resumed)), "{outcome:?}");
+    checkpoint(&mut primary, &vm, &standby).await;
+}

@@ -6,6 +6,7 @@
 mod missing;
 #[cfg(target_arch = "x86_64")]
 mod remote;
+mod splits;
 
 use std::io;
 use std::ops::Range;
@@ -15,12 +16,14 @@ use rustix::io::Errno;
 use rustix::ioctl::{Direction, opcode};
 
 pub use missing::{close, discard};
+pub use splits::Split;
 
 /// A descriptor of this file lets a process without privileges create a userfaultfd. Linux 6.1 has it.
 pub const DEVICE: &str = "/dev/userfaultfd";
 
 // Numbers of linux/userfaultfd.h.
 const UFFDIO: u8 = 0xaa;
+const IOC_NEW: u64 = 0xaa00;
 const API_VERSION: u64 = 0xaa;
 const REGISTER: u8 = 0x00;
 const WRITEPROTECT: u8 = 0x06;

@@ -14,7 +14,6 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
-const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 /// The main thread returns to its loop within this.
 const LIMIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_micros(50);
@@ -33,7 +32,7 @@ pub fn create(
         copy(device.unwrap_or(libc::STDERR_FILENO))?;
         let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
         let theirs = match device {
-            Some(fd) => tracee.call(libc::SYS_ioctl, [fd as u64, USERFAULTFD_IOC_NEW, flags])?,
+            Some(fd) => tracee.call(libc::SYS_ioctl, [fd as u64, crate::IOC_NEW, flags])?,
             None => tracee.call(libc::SYS_userfaultfd, [flags, 0, 0])?,
         };
         let ours = copy(theirs as RawFd);

@@ -35,9 +35,12 @@ const CARRIED: &[u8] = &[1];
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
 pub const READ_WITHIN: Duration = Duration::from_secs(10);
 
-/// Checks that the primary's QEMU can take checkpoints in this mode.
+/// Checks that the primary's host and QEMU can take checkpoints in this mode.
 pub async fn check_qemu(vm: &Vm, qmp: &Qmp, mode: ProtectionMode) -> Result<()> {
     let pid = vm.process().context("its process is not known")?.id().pid;
+    if let Some(refusal) = spawn_blocking(move || Primary::check_host(pid)).await?.pop() {
+        return Err(refusal.into());
+    }
     Primary::check(qmp, pid).await?;
     if mode == ProtectionMode::Full {
         OutputGate::check(qmp, pid).await?;
