@@ -141,8 +141,9 @@ async fn write_to(
     user: Option<(u32, u32)>,
 ) -> io::Result<()> {
     let written = async {
-        let mut served =
-            Served::open(&image.path, &["--format", &image.format], socket, user).await?;
+        // Zeros would otherwise fill the holes of a raw image, for which there may be no room.
+        let options = ["--format", &image.format, "--discard=unmap"];
+        let mut served = Served::open(&image.path, &options, socket, user).await?;
         for write in writes {
             served.client.write(write.offset, &write.data).await?;
         }
@@ -153,6 +154,8 @@ async fn write_to(
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+
     use tokio::process::Command;
 
     use super::*;
@@ -218,6 +221,17 @@ mod tests {
             Vec::from_iter(fs::read(folder.path().join(name)).unwrap().into_iter().step_by(512))
         };
         assert_eq!([sectors("raw"), sectors("converted")], [[9, 0, 0, 0], [0, 7, 0, 0]]);
+    }
+
+    #[tokio::test]
+    async fn zeros_of_an_interrupted_checkpoint_take_no_space() {
+        const BYTES: u32 = 8 << 20;
+        let folder = tempfile::tempdir().unwrap();
+        let image = Image { disk: 0, path: folder.path().join("raw"), format: "raw".into() };
+        File::create(&image.path).unwrap().set_len(BYTES.into()).unwrap();
+        let zeros = DiskWrite { epoch: 0, disk: 0, offset: 0, data: DiskData::Zeros(BYTES) };
+        write_to(&image, &[&zeros], &folder.path().join("socket"), None).await.unwrap();
+        assert_eq!(fs::metadata(&image.path).unwrap().blocks(), 0);
     }
 
     #[tokio::test]
