@@ -10,6 +10,7 @@ mod pair;
 mod postcopy;
 mod qemu;
 mod quick;
+mod thin;
 
 /// Whether this machine can replicate; a test that cannot says why and returns.
 fn runs_here() -> bool {

@@ -31,6 +31,8 @@ pub struct Machine {
     pub disk_mib: u64,
     /// Its disk has `O_DIRECT`.
     pub is_direct: bool,
+    /// Its disk has `discard=unmap`.
+    pub discards: bool,
     /// `ram` or `memfd`.
     pub backend: &'static str,
     pub more: Vec<String>,
@@ -39,7 +41,16 @@ pub struct Machine {
 impl Default for Machine {
     fn default() -> Self {
         let (qemu, more) = (image::Qemu::V10_0, Vec::new());
-        Self { qemu, accel: "tcg", mib: 64, disk_mib: 4, is_direct: false, backend: "ram", more }
+        Self {
+            qemu,
+            accel: "tcg",
+            mib: 64,
+            disk_mib: 4,
+            is_direct: false,
+            discards: false,
+            backend: "ram",
+            more,
+        }
     }
 }
 
@@ -59,13 +70,14 @@ impl Machine {
         let has_nodes = self.more.iter().any(|it| it == "-numa");
         let main = if has_nodes { "" } else { ",memory-backend=pc.ram" };
         let direct = if self.is_direct { ",cache.direct=on,file.aio=native" } else { "" };
+        let discard = if self.discards { ",discard=unmap" } else { "" };
         let arguments = format!(
             "-machine pc-q35-7.2{main} -accel {accel}
              -m {mib} -object memory-backend-{backend},id=pc.ram,size={mib}M
              -sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny
              -serial unix:serial,server=on,wait=off
              -qtest unix:qtest,server=on,wait=off -qtest-log none
-             -blockdev raw,node-name=data,file.driver=file,file.filename=disk{direct}
+             -blockdev raw,node-name=data,file.driver=file,file.filename=disk{direct}{discard}
              -device virtio-blk-pci,id=data,drive=data,addr=10"
         );
         let mut command = qemu.command("qmp".as_ref());

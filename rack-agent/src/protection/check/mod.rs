@@ -2,6 +2,8 @@
 //!
 //! **Invariant:** nothing is changed, and no domain is tainted.
 
+mod drawbacks;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
@@ -48,8 +50,12 @@ pub async fn primary(context: ProtectionContext, order: v1::CheckSource) -> v1::
     for disk in &mut report.disks {
         errors.extend(describe(vms, disk).await.err());
     }
+    let description = vm.driver().description(&vm).await;
+    let drawbacks = description.as_deref().map(drawbacks::of).unwrap_or_default();
+    errors.extend(description.err().map(Error::from));
     errors.dedup_by_key(|error| format!("{error:#}"));
     report.findings = errors.iter().map(|error| finding(FindingCode::VmState, error)).collect();
+    report.findings.extend(drawbacks);
     report
 }
 
