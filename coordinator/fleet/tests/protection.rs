@@ -499,3 +499,87 @@ fn a_vm_is_not_shown_as_seeding_while_its_host_is_silent() {
     desk.handle(Event::Disconnected(a1));
     assert_eq!(desk.fleet.protections(None)[0].state.0, Some(ProtectionState::Unknown));
 }
+
+#[test]
+fn an_old_checkpoint_of_local_disks_waits_for_an_operator() {
+    // Who has last heard of the primary, the checkpoint's age, and whether the backup loads.
+    for (case, age_ms, loads) in [
+        ("this leader", 60_000, true),
+        ("an earlier leader", 8_000, true),
+        ("an earlier leader", 16_000, false),
+        ("its agent, of its death", 8_000, true),
+        ("its agent, of its death", 16_000, false),
+    ] {
+        let (mut desk, a1, mut b1) = protected(Full);
+        match case {
+            "this leader" => desk.handle(Event::Disconnected(a1)),
+            "an earlier leader" => {
+                desk.restart();
+                b1 = join(&mut desk, "b1", vec![]);
+            }
+            _ => {}
+        }
+        desk.pass(4 * SECOND);
+        if case.starts_with("its agent") {
+            say(&mut desk, a1, Died, age_ms);
+        }
+        say(&mut desk, b1, Ready, age_ms);
+        assert_eq!(pair(&desk).unwrap().stage == PairStage::Loading, loads, "{case} {age_ms}");
+        assert_eq!(problems(&desk).is_empty(), loads, "{case} {age_ms}");
+        assert_eq!(fail_over(&mut desk, false).is_ok(), loads, "{case} {age_ms}");
+        fail_over(&mut desk, true).unwrap();
+    }
+}
+
+#[test]
+fn a_backup_does_not_take_over_beside_a_vm_on_a_third_host() {
+    let (mut desk, a1, b1) = protected(Full);
+    lose_primary(&mut desk, a1, b1);
+    join(&mut desk, "c1", db(RunState::Running));
+    say(&mut desk, b1, Loaded, 4000);
+    assert_eq!(pair(&desk), None);
+    assert_eq!(desk.fleet.protections(None)[0].host.as_str(), "a1");
+}
+
+#[test]
+fn only_the_backup_of_a_planned_failover_hears_that_its_primary_is_paused() {
+    use rackferry_model::protection::DeviceWriter::{Active, Paused};
+    for (state, writer) in [(HandedOver, Paused), (Died, Active)] {
+        let (mut desk, a1, b1) = protected(Standby);
+        fail_over(&mut desk, false).unwrap();
+        say(&mut desk, a1, state, 0);
+        say(&mut desk, b1, Loaded, 0);
+        assert_eq!(duties(&desk, b1).unwrap()[0].device_writer, Some(writer));
+    }
+}
+
+#[test]
+fn a_protected_domain_that_has_ended_is_reported_until_it_runs_or_is_unprotected() {
+    for (is_started, has_moved) in [(true, false), (false, false), (true, true)] {
+        let running = || vec![crate::common::domain("db", "uuid-1", RunState::Running)];
+        let mut desk = Desk::new();
+        let a1 = join(&mut desk, "a1", running());
+        let b1 = join(&mut desk, "b1", vec![]);
+        protect(&mut desk, Full, &[]).unwrap();
+        say(&mut desk, b1, Ready, 0);
+        say(&mut desk, a1, Ready, 0);
+        say(&mut desk, a1, Failed, 0);
+        if has_moved {
+            // Its agent lists such a domain until the coordinator has heard of its end.
+            let dead = crate::common::domain("db", "uuid-1", RunState::Dead);
+            desk.report(a1, vec![VmReport { destroyed: true, ..dead }]);
+        }
+        desk.report(a1, vec![]);
+        desk.restart();
+        desk.pass(60 * SECOND);
+        assert_eq!(problems(&desk), [ProblemCode::VmDown]);
+        if !is_started {
+            unprotect(&mut desk, false).unwrap();
+            assert_eq!(problems(&desk), []);
+        }
+        join(&mut desk, "b1", vec![]);
+        join(&mut desk, "a1", running());
+        desk.pass(SECOND);
+        assert_eq!(pair(&desk).is_some(), is_started);
+    }
+}

@@ -7,7 +7,7 @@ use rackferry_model::{
 
 use super::{Ownership, astray, forgotten, leftovers, post_copy, reconcile, spec, unmanaged};
 use crate::{
-    records::{MigrationRecord, OwnerState, Stage, VmRecord, shorten},
+    records::{MigrationRecord, OwnerState, Record, Stage, VmRecord, shorten},
     state::{Signal, State},
 };
 
@@ -272,6 +272,7 @@ fn sweep_destroyed(state: &mut State, host: &HostName, vm: &VmReport) {
     }
     let record = state.store.vm(&vm.name);
     if record.is_some_and(|vm| vm.owner == *host && vm.standing == OwnerState::Stable) {
+        keep_protection(state, &vm.name, host);
         state.store.remove_vm(&vm.name);
         state.raise(Signal::VmChanged(vm.name.clone()));
         state.raise(Signal::RoomFreed(host.clone()));
@@ -386,11 +387,24 @@ fn forget_gone(state: &mut State, host: &HostName) {
         return;
     }
     for name in &gone {
+        keep_protection(state, name, host);
         state.store.remove_vm(name);
         state.raise(Signal::VmChanged(name.clone()));
     }
     state.raise(Signal::RoomFreed(host.clone()));
     state.note(false, format!("gone from {host}: {}", shorten(&gone)));
+}
+
+/// Keeps a domain protected that libvirt has ended. An agent's own VM, and a domain that was
+/// reported as dead, leave their host's list only by an operator's command to the agent.
+fn keep_protection(state: &mut State, vm: &VmName, host: &HostName) {
+    let record = state.store.protections().get(vm).filter(|it| it.is_wanted && !it.is_down);
+    if let Some(mut record) = record.cloned()
+        && state.store.vm(vm).is_some_and(VmRecord::is_domain)
+    {
+        record.ended_on = Some(host.clone());
+        state.store.put(Record::Protection(Box::new(record)));
+    }
 }
 
 /// The migrations of a VM that have begun, and of which this host is the source or the target.

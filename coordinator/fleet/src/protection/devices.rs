@@ -63,8 +63,9 @@ pub(crate) fn explain_torn(vm: &VmName, pair: &Pair) -> [String; 2] {
     [
         format!("{host} was lost while it rolled the VM's block devices back"),
         format!(
-            "bring {host} back to finish that; or unseal the devices as decision 103 says, and \
-             check the guest's data after: rackferry unprotect --force {vm}"
+            "bring {host} back to finish that; if it is lost, follow \"A block device looks empty\" \
+             in the manual's recover.md, and check the guest's data after: rackferry unprotect \
+             --force {vm}"
         ),
     ]
 }

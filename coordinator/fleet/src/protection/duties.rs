@@ -9,7 +9,7 @@ use rackferry_model::{
 };
 
 use crate::{
-    records::{OrphanStage, PairStage, ProtectionRecord},
+    records::{OrphanStage, Pair, PairStage, ProtectionRecord},
     state::{Signal, State},
 };
 
@@ -40,7 +40,8 @@ pub(crate) fn can_protect(state: &State, host: &HostName) -> bool {
 
 fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Duty> {
     let vm = state.store.vm(&record.vm);
-    let device_writer = record.pair.as_ref().and_then(|pair| pair.device_writer);
+    let paused = |pair: &Pair| pair.is_handed_over.then_some(DeviceWriter::Paused);
+    let device_writer = record.pair.as_ref().and_then(|pair| pair.device_writer.or(paused(pair)));
     let duty = |session, task, peer: &HostName, crossing| Duty {
         vm: record.vm.clone(),
         session,

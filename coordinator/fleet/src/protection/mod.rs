@@ -118,7 +118,9 @@ impl Protector {
     pub(crate) fn advance(&mut self, state: &mut State) {
         for vm in std::mem::take(&mut self.due) {
             let Some(mut record) = policy::record(state, &vm) else { continue };
-            record.is_wanted &= state.store.vms().contains_key(&vm);
+            let exists = state.store.vms().contains_key(&vm);
+            record.ended_on.take_if(|_| exists);
+            record.is_wanted &= exists || record.ended_on.is_some();
             kept::follow_owner(state, &mut record);
             record.fenced.retain(|host, session| {
                 let replica = state.replica(host, &vm, *session);
@@ -194,7 +196,11 @@ fn apply(state: &mut State, record: &mut ProtectionRecord, pair: Pair, verdict: 
                 _ => {}
             }
             let device_writer = devices::writer_at(state, &record.vm, &pair, stage);
-            record.pair = Some(Pair { stage, since: state.now, device_writer, ..pair });
+            let [primary, _] = verdict::Side::both(state, &record.vm, &pair);
+            let is_handed_over = pair.is_handed_over
+                || stage == PairStage::Loading && primary.state == Some(ReplicaState::HandedOver);
+            let since = state.now;
+            record.pair = Some(Pair { stage, since, device_writer, is_handed_over, ..pair });
         }
         Verdict::Complete => {
             record.kept.iter_mut().for_each(|kept| kept.is_last = false);

@@ -152,6 +152,7 @@ pub(super) fn pair_with(state: &mut State, vm: &VmName, backup: HostName) -> Pai
         stage,
         since: state.now,
         device_writer: None,
+        is_handed_over: false,
     }
 }
 
@@ -162,7 +163,8 @@ pub(super) fn pauses(state: &State, record: &ProtectionRecord) -> bool {
 
 /// Finds a new backup. The VMs of policies wait for their [turn](super::seeding) instead.
 pub(super) fn retry(state: &mut State, record: &mut ProtectionRecord) {
-    if !record.is_wanted || record.policy.is_some() || pauses(state, record) {
+    let waits = record.policy.is_some() || record.ended_on.is_some() || pauses(state, record);
+    if !record.is_wanted || waits {
         return;
     }
     match new_pair(state, record) {

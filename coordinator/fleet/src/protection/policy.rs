@@ -45,7 +45,9 @@ pub(super) fn record(state: &State, vm: &VmName) -> Option<ProtectionRecord> {
     let exists = state.store.vm(vm).is_some();
     let Some(policy) = of(state, vm).filter(|_| exists) else {
         let mut record = stored?;
-        record.policy.take_if(|by| by.is_also_by_hand || !record.is_wanted || !exists);
+        if record.ended_on.is_none() {
+            record.policy.take_if(|by| by.is_also_by_hand || !record.is_wanted || !exists);
+        }
         return Some(record);
     };
     let mut record = stored.unwrap_or_else(|| ProtectionRecord::new(vm.clone()));

@@ -6,7 +6,8 @@ use rackferry_model::{
 };
 
 use super::{
-    PROTECTED_VMS, Protector, devices, kept, orphans, place, policy, shared, verdict::Side,
+    PROTECTED_VMS, Protector, devices, kept, orphans, place, policy, shared,
+    verdict::{Side, may_be_outdated},
 };
 use crate::{
     hosts::places,
@@ -66,6 +67,11 @@ impl Protector {
             }
             let mut record = state.store.protections()[vm].clone();
             orphans::give_up(state, &mut record).map_err(refused)?;
+            self.save(state, record);
+            return Ok(());
+        }
+        if let Some(mut record) = policy::record(state, vm).filter(|it| it.ended_on.is_some()) {
+            (record.is_wanted, record.policy, record.ended_on) = (false, None, None);
             self.save(state, record);
             return Ok(());
         }
@@ -140,6 +146,15 @@ impl Protector {
             (_, Some(ReplicaState::Died)) if !force && shared::is_ahead_of_backup(state, vm) => {
                 return Err(refused(shared::explain_ahead(vm)));
             }
+            _ if !force
+                && record.mode == ProtectionMode::Full
+                && may_be_outdated(state, vm, pair) =>
+            {
+                return Err(refused(format!(
+                    "may have much newer disks on {host} than its backup, if somebody has started \
+                     it there; to lose those writes, make sure that it does not run, then add --force"
+                )));
+            }
             (_, Some(ReplicaState::Died)) => PairStage::Loading,
             (_, Some(_)) if may_write => {
                 return Err(refused(format!(
@@ -150,7 +165,8 @@ impl Protector {
             _ if may_write && !force => {
                 return Err(refused(format!(
                     "does not answer on {host}, but may still write to its block devices; power \
-                     {host} off, then add --force"
+                     {host} off, then add --force; if it has written to them since its backup lost \
+                     it, it can only boot anew: rackferry recover {host} --force"
                 )));
             }
             _ if is_safe || force => PairStage::Loading,

@@ -40,7 +40,8 @@ pub(crate) fn is_ahead_of_backup(state: &State, vm: &VmName) -> bool {
 pub(super) fn explain_ahead(vm: &VmName) -> String {
     format!(
         "has shared disks that may be much newer than its backup; to keep them, boot it after: \
-         rackferry unprotect --force {vm}; to lose those writes: rackferry failover --force {vm}"
+         rackferry unprotect --force {vm}; to lose those writes: rackferry failover --force {vm} \
+         (its backup refuses that unless it knows them to be its primary's)"
     )
 }
 

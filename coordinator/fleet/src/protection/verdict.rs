@@ -8,8 +8,9 @@ use rackferry_model::{
     },
 };
 
-use super::devices;
+use super::{devices, shared};
 use crate::{
+    ownership::astray::alive_beside,
     records::{
         Pair,
         PairStage::{self, HandingOver, Loading, Protected, Seeding, TakenOver},
@@ -20,7 +21,8 @@ use crate::{
 
 /// Agents report each second, and full mode takes at least one checkpoint per second.
 pub(crate) const SILENT_MS: u64 = 3_000;
-/// In standby mode an older checkpoint is a problem, and only an operator falls back to it.
+/// In standby mode an older checkpoint is a problem, and only an operator falls back to it. So it
+/// is in full mode if [`may_be_outdated`].
 pub(crate) const OUTDATED_MS: u64 = 15_000;
 /// Longest wait for a silent host in seeding, and for a backup whose primary stays paused.
 const PATIENCE_MS: u64 = 30_000;
@@ -82,6 +84,7 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
     };
     let owner = state.store.vm(vm).map(|vm| &vm.owner);
     let is_down = match primary.state {
+        _ if may_be_outdated(state, vm, pair) => false,
         Some(Died) => is_full || backup.age_ms <= OUTDATED_MS,
         _ if devices::are_in_use(state, vm, pair) => false,
         // Silence proves nothing, but a primary in full mode is mute without its backup.
@@ -111,7 +114,10 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
         }
         (Seeding, ..) => Verdict::Wait,
 
-        (Loading, _, Some(Loaded)) => Verdict::Enter(TakenOver),
+        (Loading, _, Some(Loaded)) => match third_host(state, record, pair) {
+            Some(host) => alone(host, "runs the VM, so its last checkpoint is outdated"),
+            None => Verdict::Enter(TakenOver),
+        },
         (Loading, Some(HandedOver), _) if is_overdue => {
             alone(&pair.backup, "has not loaded the VM in time")
         }
@@ -123,6 +129,35 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
         _ if is_full && backup.is_missed_by(&primary) => alone(&pair.backup, "does not answer"),
         _ => Verdict::Wait,
     }
+}
+
+/// Whether somebody had time to start the VM anew from disks that its backup cannot see. A backup
+/// checks shared disks itself, but only the primary's host shows what became of local ones.
+pub(crate) fn may_be_outdated(state: &State, vm: &VmName, pair: &Pair) -> bool {
+    let [primary, backup] = Side::both(state, vm, pair);
+    let host = state.store.host(&pair.primary);
+    let is_lost = host.is_some_and(|it| it.declared_dead || it.installation != pair.installation);
+    // A new leader counts a host's silence only from its own start.
+    let is_unheard = state.reports.silent_since.get(&pair.primary) == Some(&state.reports.began);
+    let unseen_ms = match primary.state {
+        Some(Died) => backup.age_ms,
+        Some(_) => 0,
+        None if is_unheard => backup.age_ms,
+        None => backup.age_ms.min(primary.silent_ms),
+    };
+    unseen_ms > OUTDATED_MS && !shared::boots_from_shared(state, vm) && !is_lost
+}
+
+/// A host on which somebody has started the VM, or to which somebody has moved it.
+fn third_host<'a>(
+    state: &'a State,
+    record: &'a ProtectionRecord,
+    pair: &Pair,
+) -> Option<&'a HostName> {
+    // A former primary waits for its removal, and has only its own disks.
+    let known =
+        Vec::from_iter([&pair.primary, &pair.backup].into_iter().chain(record.fenced.keys()));
+    alive_beside(state, &record.vm, &known)
 }
 
 /// Whether a pair has failed because of its backup's host, so that another host may do.

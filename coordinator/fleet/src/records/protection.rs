@@ -37,6 +37,10 @@ pub struct ProtectionRecord {
     /// An event says that its QEMU has died without a failover.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_down: bool,
+    /// The host on which the domain has ended. The domain is on no record until it runs again, but
+    /// it stays protected: its host's shutdown looks like its operator's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_on: Option<HostName>,
 }
 
 /// A pair from before a restore of the coordinators, as its agents have reported it.
@@ -107,6 +111,9 @@ pub struct Pair {
     /// None unless the two share block devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_writer: Option<DeviceWriter>,
+    /// The primary has stayed paused since its last checkpoint, so the failover loses nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_handed_over: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,6 +168,7 @@ impl ProtectionRecord {
             kept: None,
             orphans: Vec::new(),
             is_down: false,
+            ended_on: None,
         }
     }
 

@@ -8,10 +8,10 @@ use rackferry_model::{
 
 use super::problems::{Problem, about, copy_problem};
 use crate::{
-    ownership::reconcile::may_return,
+    ownership::{reconcile::may_return, unmanaged::definitions_of},
     protection::{
         devices, down, kept, orphans, policy, shared,
-        verdict::{OUTDATED_MS, Side, is_silent},
+        verdict::{OUTDATED_MS, Side, is_silent, may_be_outdated},
     },
     records::{KeptCopy, Pair, PairStage, ProtectionRecord, shorten},
     recovery,
@@ -68,6 +68,9 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
         let problem = about(ProblemCode::OwnerUncertain, &orphan.primary, cause, fix);
         return Some(Problem { vm: Some(record.vm.clone()), ..problem });
     }
+    if let Some(host) = &record.ended_on {
+        return Some(ended(state, &record.vm, host));
+    }
     let Protection { vm, host, reason, .. } = view(state, record)?;
     let of_copy = state.listed_vm(&host, &vm).and_then(|it| copy_problem(state, &host, it));
     let (code, cause, fix) = match record.pair.as_ref().filter(|it| it.stage != PairStage::Seeding)
@@ -115,6 +118,24 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
         None => cause,
     };
     Some(Problem { vm: Some(vm), ..about(code, &host, cause, fix) })
+}
+
+/// A protected domain that was shut down, destroyed or saved, perhaps with its host.
+fn ended(state: &State, vm: &VmName, last_host: &HostName) -> Problem {
+    // An evacuation may have moved its definition since.
+    let defined = Vec::from_iter(definitions_of(state, vm, None));
+    let host = if let [only] = defined[..] { only } else { last_host };
+    let cause = format!(
+        "it is protected, but was shut down, destroyed or saved on {last_host}, perhaps by a \
+         shutdown of that host"
+    );
+    let start = if defined.contains(&host) || !state.is_connected(host) {
+        format!("unless it runs elsewhere, start it on {host}: virsh start {vm}")
+    } else {
+        "unless it runs elsewhere, define and start it on a host that has its disks".to_owned()
+    };
+    let fix = format!("{start}; if it is meant to be off: rackferry unprotect {vm}");
+    Problem { vm: Some(vm.clone()), ..about(ProblemCode::VmDown, host, cause, fix) }
 }
 
 /// Its backup is current, but not what its policy asks for.
@@ -182,6 +203,28 @@ fn without_primary(state: &State, vm: &VmName, host: &HostName) -> (ProblemCode,
     (ProblemCode::Unprotected, cause, fix)
 }
 
+/// The primary's local disks may have been written since the backup's checkpoint.
+fn unproven(
+    vm: &VmName,
+    host: &HostName,
+    is_dead: bool,
+    age: &str,
+) -> (ProblemCode, String, String) {
+    if is_dead {
+        let fix = format!(
+            "to boot it from its newer disks on {host}: rackferry unprotect --force {vm}; or, to \
+             continue from the backup without what was written since: rackferry failover --force {vm}"
+        );
+        return (ProblemCode::VmDown, format!("it is down, and {age}"), fix);
+    }
+    let cause = format!("it does not answer, and {age}; its disks on {host} may be newer");
+    let fix = format!(
+        "bring {host} and its agent back; if that host is lost, power it off, then continue \
+         without what was written since: rackferry failover --force {vm}"
+    );
+    (ProblemCode::Unprotected, cause, fix)
+}
+
 fn of_pair(
     state: &State,
     record: &ProtectionRecord,
@@ -214,6 +257,8 @@ fn of_pair(
         (ProblemCode::Halted, cause, format!("wait; errors are in the log of the agent of {other}"))
     } else if is_moving {
         return None;
+    } else if may_be_outdated(state, vm, pair) {
+        return Some(unproven(vm, host, is_dead, &age));
     } else if is_dead {
         let mut fix = format!("to continue from the backup: rackferry failover {vm}");
         if !is_silent(state, host) {
