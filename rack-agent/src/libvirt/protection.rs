@@ -29,7 +29,7 @@ use crate::migration::preflight::{compare_disks, warns};
 use crate::peer::{Address, Call};
 use crate::protection::backend::{Backend, Configuration, Offered};
 use crate::protection::session::Session;
-use crate::protection::{ProtectionContext, devices, offer};
+use crate::protection::{ProtectionContext, devices, local_disks, offer, unmerged};
 use crate::spec::VmSpec;
 use crate::vm::{DiskKind, NotedDomain, ReplicaNote, Vm, VmManager, copies};
 
@@ -131,7 +131,8 @@ impl Backend for Domains {
         let tpm_files = tpm::receive(storage, call, &xml).await?;
         offer::note_backup(session, &spec, Some(noted(&handover))).await?;
         moves::admit(preflight, memories, &spec, &duty.cpu_properties).await?;
-        let prepared = Box::pin(prepare(self, session, spec, handover, offered)).await?;
+        let prepared = Box::pin(prepare(self, session, spec.clone(), handover, offered)).await;
+        let prepared = unmerged::name_outdated(session, &spec, prepared).await?;
         tpm::store(storage, &xml, tpm_files).await?;
         Ok(prepared)
     }
@@ -144,6 +145,17 @@ impl Backend for Domains {
         }
     }
 
+    async fn before_backup_removal(&self, session: &Session) {
+        let disown = || async {
+            if is_replaced_here(self, session).await? {
+                local_disks::disown(session, "somebody has defined the domain here").await?;
+            }
+            Ok(())
+        };
+        // The removal needs libvirt too, and would wait for it.
+        session.retry_until_done(disown).await;
+    }
+
     async fn finish_load(&self, arriving: &dyn ArrivingVm) -> Result<()> {
         arriving.finish().await.map_err(Error::msg)?;
         // Only now has QEMU given the TPM its state, which this makes durable.
@@ -154,6 +166,24 @@ impl Backend for Domains {
         arriving.hangs().await;
         anyhow!("its libvirt is gone")
     }
+}
+
+/// Whether a backup's definition has lost its bar, as by `virsh migrate --copy-storage-all` to this
+/// host while the agent was away. The backup's local images may then be the domain's only disks.
+async fn is_replaced_here(domains: &Domains, session: &Session) -> Result<bool> {
+    let (vms, name) = (&session.context.vms, session.vm.as_str());
+    let note = session.note()?.filter(|it| it.session == session.id && !it.images.is_empty());
+    let noted = note.and_then(|note| note.domain).filter(|domain| !domain.transient);
+    let Some((noted, libvirt)) = noted.zip(domains.0.as_ref()) else { return Ok(false) };
+    let is_backup = vms.standing(name).is_some_and(|standing| standing.is_backup());
+    if !is_backup || !libvirt.definitions(vms.supervisor()).is_held(name) {
+        return Ok(false);
+    }
+    let domain = rackferry_libvirt::identity::domain(&noted.xml)?;
+    let client = libvirt.connect().await?;
+    Ok(client.state(&domain).await?.is_some()
+        && client.call(call::is_persistent(&domain)).await?
+        && !bar::is_in(&client.call(call::definition(&domain)).await?))
 }
 
 /// A domain as its backup has it.

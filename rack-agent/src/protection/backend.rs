@@ -18,7 +18,7 @@ use rackferry_proto::v1;
 
 use super::offer::{self, READ_WITHIN};
 use super::session::Session;
-use super::{ProtectionContext, devices};
+use super::{ProtectionContext, devices, unmerged};
 use crate::host::storage::open_files::Named;
 use crate::host::storage::shared::SharedFile;
 use crate::host::storage::{StorageError, blank, image};
@@ -82,6 +82,9 @@ pub(crate) trait Backend: Debug + Send + Sync {
 
     /// Saves what would be deleted with a replaced primary, if that is of this backend.
     async fn before_removal(&self, _session: &Session) {}
+
+    /// Leaves a backup's images to a VM of this backend that somebody has put in the backup's place.
+    async fn before_backup_removal(&self, _session: &Session) {}
 
     /// Follows the load of a backup's last checkpoint. The guest stays paused.
     async fn finish_load(&self, _arriving: &dyn ArrivingVm) -> Result<()> {
@@ -204,7 +207,8 @@ impl Backend for Direct {
         if is_blank {
             disks.assume_blank();
         }
-        offer::guard(session, &mut disks, [copies, images].concat(), false).await?;
+        let guarded = offer::guard(session, &mut disks, [copies, images].concat(), false).await;
+        unmerged::name_outdated(session, vm.spec(), guarded).await?;
         Ok((vm, disks))
     }
 }

@@ -3,24 +3,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Error, Result, anyhow};
+use anyhow::{Context, Error, Result, anyhow, bail};
+use futures::future::OptionFuture;
 use rackferry_agent_core::protection::backup::{Backup, Effect, Event};
 use rackferry_migrator::receiver::Receiver;
 use rackferry_migrator::replication;
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::Generation;
-use rackferry_model::protection::{Duty, ReplicaFigures, ReplicaRole, ReplicaState};
+use rackferry_model::protection::{
+    DeviceWriter, Duty, ProtectionMode, ReplicaFigures, ReplicaRole, ReplicaState,
+};
 use rackferry_text::causes;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use super::session::Session;
-use super::{devices, offer, taps};
+use super::session::{RETRY, Session};
+use super::vigil::Vigil;
+use super::{devices, offer, revocation, taps, unmerged};
+use crate::host::storage::shared::OF_BACKUP;
 use crate::metrics::Fallback;
 use crate::peer::Purpose;
-use crate::vm::{Vm, VmState};
+use crate::vm::{ReplicaNote, Vm, VmState};
 
 const PRIMARY_FIRST: Duration = Duration::from_secs(1);
+/// Long enough to read large block devices.
+const CHECKED_WITHIN: Duration = Duration::from_secs(3600);
 
 /// A backup that has stopped receiving, and can be loaded.
 struct Received {
@@ -33,6 +40,8 @@ struct Received {
 pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
     let mut backup = Backup::new(duty.as_ref().map(|duty| duty.task));
     let mut received = None;
+    let mut vigil = None;
+    let mode = duty.as_ref().map(|duty| duty.mode).unwrap_or_default();
     loop {
         let effect = backup.effect();
         // Any other effect closes the connections to the primary and the disks first.
@@ -40,16 +49,20 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
         let event = match effect {
             Effect::StandBy => {
                 let duty = duty.as_ref().expect("only a new backup stands by");
-                Box::pin(stand_by(&session, duty, &mut received)).await
+                Box::pin(stand_by(&session, duty, &mut received, &mut vigil)).await
             }
             Effect::Examine => examine(&session).await,
-            Effect::Load => Box::pin(load(&session, to_load)).await,
+            Effect::Load => Box::pin(load(&session, mode, to_load, vigil.as_ref())).await,
             Effect::Watch => watch(&session).await,
             Effect::AwaitDecision | Effect::AwaitWithdrawal => {
                 Ok(interrupted(&session, effect).await)
             }
-            Effect::Run(generation) => Ok(take_over(&session, generation).await),
+            Effect::Run(generation) => {
+                Ok(Box::pin(take_over(&session, generation, vigil.take())).await)
+            }
             Effect::Remove => {
+                vigil = None;
+                session.context.backends.libvirt.before_backup_removal(&session).await;
                 session.retry_until_done(|| Box::pin(devices::finish_rollback(&session))).await;
                 session.remove_copy().await;
                 Ok(Event::Done)
@@ -88,13 +101,21 @@ async fn watch(session: &Session) -> Result<Event> {
     }
 }
 
-async fn take_over(session: &Session, generation: Generation) -> Event {
+/// `vigil` is None after the agent's restart.
+async fn take_over(session: &Session, generation: Generation, mut vigil: Option<Vigil>) -> Event {
     let vms = &session.context.vms;
     let name = session.vm.as_str();
     // A full disk must not keep the VM down.
     if let Err(error) = session.change_note(|note| note.origin = session.report().origin).await {
         Fallback::GuardMissing.report(name, format!("{error:#}"));
     }
+    if let Err(why) = check_again(session, &mut vigil).await {
+        vigil = None;
+        Fallback::SharedCopyStays.report(name, refuse(session, why).await);
+        session.retry_until_done(|| Box::pin(give_way(session))).await;
+    }
+    let shared = session.note().ok().flatten().into_iter().flat_map(|note| note.shared);
+    unmerged::note(session, shared.filter_map(|file| file.unmerged_path()).collect()).await;
     session.retry_until_done(|| devices::roll_back(session)).await;
     if let Ok(vm) = vms.get(name)
         && vm.status().standing.is_backup()
@@ -104,7 +125,71 @@ async fn take_over(session: &Session, generation: Generation) -> Event {
         Fallback::TapsNotEmptied.report(name, format!("{error:#}"));
     }
     session.retry_until_done(|| async { Ok(vms.run_backup(name, generation.0).await?) }).await;
+    drop(vigil);
     Event::Done
+}
+
+/// The order to run may come long after the load. An error unless the disks are still as the
+/// primary has left them, or this backup has begun to use them.
+async fn check_again(session: &Session, vigil: &mut Option<Vigil>) -> Result<()> {
+    let vm = session.context.vms.summary(session.vm.as_str()).await;
+    let has_run = vm.is_some_and(|vm| {
+        !vm.standing.is_backup() || matches!(vm.run_state, VmState::Running | VmState::Paused)
+    });
+    // The next step reports a note that cannot be read, until it can.
+    let Some(note) = session.note().ok().flatten().filter(|_| !has_run) else { return Ok(()) };
+    if note.is_torn() {
+        return devices::ensure_still_torn(session).await;
+    }
+    revocation::ensure_none(session)?;
+    while vigil.is_none() {
+        // After a boot of this host, its storage may not be there yet.
+        match Vigil::start(session, ProtectionMode::default()).await {
+            Ok(started) => *vigil = Some(started),
+            Err(error) if session.note()?.is_none_or(|note| note.is_destroyed) => {
+                return Err(error);
+            }
+            Err(error) => {
+                session.step_failed(&error);
+                sleep(RETRY).await;
+            }
+        }
+    }
+    OptionFuture::from(vigil.as_ref().map(|it| it.check(true))).await.transpose().map(drop)
+}
+
+/// Has the copies of shared files kept, and says so.
+async fn refuse(session: &Session, why: Error) -> String {
+    let keep = |note: &mut ReplicaNote| note.shared.iter_mut().for_each(|it| it.is_refused = true);
+    if let Err(error) = session.change_note(keep).await {
+        session.step_failed(&error);
+    }
+    let has_copies = session.note().is_ok_and(|it| it.is_some_and(|it| !it.shared.is_empty()));
+    let copies = if has_copies {
+        format!(", and its copy is kept as PATH{OF_BACKUP}")
+    } else {
+        String::new()
+    };
+    format!("{why:#}; the backup does not take over{copies}")
+}
+
+/// Ends a backup that owns its VM, but is outdated. If all disks are shared, the VM stays here, dead,
+/// and boots from them.
+async fn give_way(session: &Session) -> Result<()> {
+    let (vms, name) = (&session.context.vms, session.vm.as_str());
+    if let Ok(vm) = vms.get(name)
+        && let Some(process) = vm.process()
+    {
+        process.kill().await?;
+        vm.died().await;
+    }
+    let is_dead = vms.summary(name).await.is_some_and(|vm| vm.run_state == VmState::Dead);
+    if !is_dead || session.note()?.is_some_and(|note| !note.images.is_empty()) {
+        session.remove_copy().await;
+        return Ok(());
+    }
+    vms.give_up_copies(name).await?;
+    session.change_note(|note| (note.shared, note.rollback) = (Vec::new(), None)).await
 }
 
 /// Not cancel safe.
@@ -112,6 +197,7 @@ async fn stand_by(
     session: &Session,
     duty: &Duty,
     received: &mut Option<Received>,
+    vigil: &mut Option<Vigil>,
 ) -> Result<Event> {
     let context = &session.context;
     let id = session.id;
@@ -124,6 +210,7 @@ async fn stand_by(
     let mut call = context.peers.accept(framed).await?;
     let (vm, disks) = offer::take(session, duty, &mut call).await?;
     session.note_protected().await;
+    let vigil = &*vigil.insert(Vigil::start(session, duty.mode).await?);
     let rack = session.rack()?;
     context.memories.watch_memory(&vm);
     let first_copy = tokio::select! {
@@ -138,20 +225,29 @@ async fn stand_by(
     let receive = async {
         let mut backup =
             replication::Backup::start(arriving.clone(), disks, receiver, first_copy).await?;
-        follow(session, &mut backup).await?;
+        follow(session, &mut backup, vigil).await?;
+        vigil.stream_ended();
         *received = Some(Received { vm: vm.clone(), arriving: arriving.clone(), backup });
         Ok(interrupted(session, Effect::StandBy).await)
     };
     tokio::select! {
         event = receive => event,
+        () = session.revoked() => Err(revocation::error()),
         error = lost(session, &vm, &*arriving) => Err(error),
     }
 }
 
-async fn load(session: &Session, received: Option<Received>) -> Result<Event> {
-    let Received { vm, arriving, backup } = received.context("it has no checkpoint")?;
+async fn load(
+    session: &Session,
+    mode: ProtectionMode,
+    received: Option<Received>,
+    vigil: Option<&Vigil>,
+) -> Result<Event> {
+    let (Received { vm, arriving, backup }, vigil) =
+        received.zip(vigil).context("it has no checkpoint")?;
     info!(vm = vm.name(), age_ms = session.report().age_ms, "loading the last checkpoint");
     let load = async {
+        check(session, mode, vigil).await?;
         devices::note_rollback(session).await?;
         backup.load().await?;
         session.context.backends.of(vm.spec()).finish_load(&*arriving).await?;
@@ -164,6 +260,30 @@ async fn load(session: &Session, received: Option<Received>) -> Result<Event> {
     }
 }
 
+/// An error unless the shared disks are as the primary has left them.
+async fn check(session: &Session, mode: ProtectionMode, vigil: &Vigil) -> Result<()> {
+    revocation::ensure_none(session)?;
+    let checked = timeout(CHECKED_WITHIN, vigil.check(false)).await;
+    let evidence = match checked.context("its shared disks do not answer").flatten() {
+        Ok(evidence) => evidence,
+        Err(why) => bail!(refuse(session, why).await),
+    };
+    let is_lossless = mode == ProtectionMode::Full
+        || session.wanted().device_writer == Some(DeviceWriter::Paused);
+    let write = |note: &mut ReplicaNote| {
+        evidence.write_to(note);
+        note.shared.iter_mut().for_each(|file| file.is_ahead = !is_lossless && !file.is_unmirrored);
+    };
+    match session.change_note(write).await {
+        // A full disk must not keep the VM down, unless confirmed writes would not be kept.
+        Err(error) if is_lossless => {
+            Fallback::GuardMissing.report(session.vm.as_str(), format!("{error:#}"));
+            Ok(())
+        }
+        written => written,
+    }
+}
+
 /// Waits until the backup's QEMU is out of reach. Cancel safe.
 async fn lost(session: &Session, vm: &Vm, arriving: &dyn ArrivingVm) -> Error {
     tokio::select! {
@@ -173,13 +293,14 @@ async fn lost(session: &Session, vm: &Vm, arriving: &dyn ArrivingVm) -> Error {
 }
 
 /// Receives checkpoints while that is its task and the primary sends them.
-async fn follow(session: &Session, backup: &mut replication::Backup) -> Result<()> {
+async fn follow(session: &Session, backup: &mut replication::Backup, vigil: &Vigil) -> Result<()> {
     let mut checkpoints = backup.checkpoints();
     let reporting = async {
         checkpoints.changed().await?;
         session.context.vms.note_complete(session.vm.as_str()).await?;
         loop {
             session.checkpointed(ReplicaFigures::default(), *checkpoints.borrow());
+            vigil.checkpointed(*checkpoints.borrow());
             session.set_state(ReplicaState::Ready, "");
             checkpoints.changed().await?;
         }

@@ -27,7 +27,7 @@ use tracing::info;
 
 use super::backend::{Configuration, Offered};
 use super::session::Session;
-use super::{ProtectionContext, devices, offer};
+use super::{ProtectionContext, devices, local_disks, offer};
 use crate::host::watchdog;
 use crate::metrics::{self, Fallback};
 use crate::peer::Address;
@@ -94,6 +94,7 @@ async fn replicate(
     let configuration = session.context.backends.of(vm.spec()).begin(vm).await?;
     let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
     vm.set_replicated(true);
+    mark_images(session, vm).await?;
     let mut images = Vec::new();
     for path in session.note()?.into_iter().flat_map(ReplicaNote::mirrored) {
         images.push(vms.open_image(vm.name(), &path).await?);
@@ -116,6 +117,23 @@ async fn replicate(
     stream.hand_over().await?;
     session.publish(effect.advance(duty.mode, session.wanted().task));
     pending().await
+}
+
+/// Lets the backup tell this QEMU from any other that has its shared images later.
+async fn mark_images(session: &Session, vm: &Vm) -> Result<()> {
+    let process = vm.process().context("its process is not known")?;
+    let mut files = session.note()?.unwrap_or_default().shared;
+    files.retain(|file| !file.is_unmirrored);
+    for file in files {
+        let (path, pid, pidfd) = (file.path.clone(), process.id().pid, process.pidfd()?);
+        let mark = move |_: &_| file.set_mark(pid, &pidfd);
+        if let Err(error) = session.context.vms.on_storage(&path, mark).await {
+            let why =
+                format!("it fails over only if it has stopped writing; cannot lock {error:#}");
+            Fallback::GuardMissing.report(vm.name(), why);
+        }
+    }
+    Ok(())
 }
 
 async fn watch(configuration: &dyn Configuration) -> Result<Infallible> {
@@ -220,6 +238,7 @@ impl Stream<'_> {
                     }
                     let pid = self.vm.process().context("its process is not known")?.id().pid;
                     *self.gate = Some(OutputGate::close(qmp, pid).await?);
+                    local_disks::note_mute(self.session, self.vm).await;
                 }
                 Effect::RunEpoch => {
                     let length =

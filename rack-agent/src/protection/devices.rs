@@ -21,7 +21,7 @@ use super::session::Session;
 use crate::host::files::with_suffix;
 use crate::host::storage::StorageError;
 use crate::spec::{DiskFormat, VmSpec};
-use crate::vm::{RollbackStage, SharedDevice, VmManager, VmState};
+use crate::vm::{ReplicaNote, RollbackStage, SharedDevice, VmManager, VmState};
 
 /// The block devices among a VM's writable disks. With each disk comes its format, unless it is
 /// encrypted, sliced or shareable.
@@ -144,7 +144,11 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
     if !is_due(session).await? {
         return Ok(());
     }
-    session.change_note(|note| note.rollback = Some(RollbackStage::Writing)).await?;
+    let begin = |note: &mut ReplicaNote| {
+        note.rollback = Some(RollbackStage::Writing);
+        note.devices.iter_mut().for_each(|device| device.seen = None);
+    };
+    session.change_note(begin).await?;
     // An operator's start of the VM takes the note away, but is refused from now on.
     ensure!(session.note()?.is_some(), "the VM was started anew");
     let (vms, vm, runtime) = (session.context.vms.clone(), name.to_owned(), Handle::current());
@@ -186,31 +190,44 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     if !session.note()?.is_some_and(|note| note.session == session.id && note.is_torn()) {
         return Ok(());
     }
-    let is_sealed = are_sealed(session).await.unwrap_or_else(|error| {
-        session.step_failed(&error);
-        false
-    });
+    let is_sealed = seals(session).await.is_some_and(|all| !all.contains(&false));
     if is_sealed || session.wanted().task.is_none() && backup_lives(session).await {
         return roll_back(session).await;
     }
     warn!(
         vm = %session.vm,
         "its block devices were rolled back in part; unless it has run since, write their copies \
-         to them before it boots, as decision 103 says"
+         to them before it boots: see \"A block device looks empty\" in the manual's recover.md"
     );
     Ok(())
 }
 
-async fn are_sealed(session: &Session) -> Result<bool> {
+/// Precedes the rest of a rollback that this host's failure has interrupted. Devices without any seal
+/// are whole, or somebody has unsealed them and may have started the VM.
+pub(super) async fn ensure_still_torn(session: &Session) -> Result<()> {
+    ensure!(
+        backup_lives(session).await || seals(session).await.is_none_or(|all| all.contains(&true)),
+        "its block devices are not sealed, so it may have run since their rollback began"
+    );
+    Ok(())
+}
+
+/// Whether each device is sealed. None if that proves nothing, or is unknown.
+async fn seals(session: &Session) -> Option<Vec<bool>> {
+    let seals = read_seals(session).await.inspect_err(|error| session.step_failed(error));
+    seals.ok().filter(|all| !all.is_empty())
+}
+
+async fn read_seals(session: &Session) -> Result<Vec<bool>> {
     let mut seals = Vec::new();
     for (index, device) in noted(session)?.iter().enumerate() {
         if !device.is_idle_while_sealed() {
-            return Ok(false);
+            return Ok(Vec::new());
         }
         let (copy, disk) = open_both(session, index, device).await?;
         seals.extend(spawn_blocking(move || Rollback::is_sealed(&copy, disk)).await??);
     }
-    Ok(!seals.is_empty() && !seals.contains(&false))
+    Ok(seals)
 }
 
 async fn backup_lives(session: &Session) -> bool {

@@ -8,12 +8,18 @@ mod backup;
 pub mod check;
 mod checkpoints;
 pub(crate) mod devices;
+pub(crate) mod local_disks;
 pub mod offer;
+mod patrol;
 mod primary;
+mod revocation;
 pub mod session;
 mod taps;
+pub(crate) mod unmerged;
+mod vigil;
 
 use std::collections::{BTreeMap, HashMap};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +31,7 @@ use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, warn};
 
 use crate::metrics;
@@ -67,6 +74,7 @@ pub struct Protector {
     context: ProtectionContext,
     orders: watch::Sender<Orders>,
     calls: mpsc::Sender<(MigrationId, Framed)>,
+    _patrol: AbortOnDropHandle<Infallible>,
 }
 
 impl Protector {
@@ -98,8 +106,9 @@ impl Protector {
                 warn!("a tap may still drop its guest's packets: {error:#}");
             }
         });
+        let patrol = AbortOnDropHandle::new(tokio::spawn(patrol::run(context.vms.clone())));
         tokio::spawn(sessions.run(orders.subscribe(), callers));
-        Ok(Self { context, orders, calls })
+        Ok(Self { context, orders, calls, _patrol: patrol })
     }
 
     pub fn context(&self) -> ProtectionContext {

@@ -10,9 +10,11 @@ use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::replication::{self, OutputGate};
 use rackferry_model::protection::Duty;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::local_disks::{self, Abandoned};
 use super::session::Session;
-use super::{checkpoints, devices, taps};
+use super::{checkpoints, devices, revocation, taps};
 use crate::metrics::Fallback;
 use crate::vm::VmState;
 
@@ -22,6 +24,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
     let mut primary = Primary::new(session.id, duty.is_some());
     let mut gate = None;
+    let mut abandoned = Abandoned::default();
+    let mut revoking = None;
     let mut changes = session.context.vms.changes();
     while primary.effect() != Effect::Exit {
         let effect = primary.effect();
@@ -32,7 +36,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                     let Err(error) = Box::pin(checkpoints::send(&session, duty, &mut gate)).await;
                     return Event::ReplicationFailed(format!("{error:#}"));
                 }
-                Effect::Examine => return Event::Examined(examine(&session).await),
+                Effect::Examine => return Event::Examined(examine(&session, &mut abandoned).await),
                 Effect::EndPause => {
                     if let Err(error) = end_pause(&session).await {
                         session.step_failed(&error);
@@ -42,6 +46,10 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                 Effect::Release => release(&session, gate.as_ref()).await,
                 Effect::Remove => {
                     gate = None;
+                    let were_used = abandoned.were_used();
+                    session
+                        .retry_until_done(|| local_disks::keep_if_ahead(&session, were_used))
+                        .await;
                     session.context.backends.libvirt.before_removal(&session).await;
                     session.remove_copy().await;
                     session.retry_until_done(taps::free).await;
@@ -57,11 +65,17 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
             wanted = interrupted => Event::Interrupted(wanted),
             event = carry_out => event,
         };
+        if matches!(event, Event::Examined(found) if found.outdate_backup())
+            && let Some(duty) = duty.as_ref().filter(|_| session.report().figures.checkpoints > 0)
+        {
+            let send = || tokio::spawn(revocation::send(session.clone(), duty.peer.clone()));
+            revoking.get_or_insert_with(|| AbortOnDropHandle::new(send()));
+        }
         session.publish(primary.handle(event));
     }
 }
 
-async fn examine(session: &Session) -> Findings {
+async fn examine(session: &Session, abandoned: &mut Abandoned) -> Findings {
     let vms = &session.context.vms;
     let vm = vms.summary(session.vm.as_str()).await;
     let has_quit = vms.get(session.vm.as_str()).is_ok_and(|vm| vm.has_quit());
@@ -71,6 +85,12 @@ async fn examine(session: &Session) -> Findings {
     {
         session.step_failed(&error);
         vm = Some(VmState::Unknown);
+    }
+    // A disk that fails must not hold up the failover.
+    if vm == Some(VmState::Dead)
+        && let Err(error) = abandoned.look(session).await
+    {
+        session.step_failed(&error);
     }
     match session.note() {
         Ok(None) => session.set_origin(None),
@@ -96,6 +116,7 @@ async fn examine(session: &Session) -> Findings {
             Err(_) => Note::Unreadable,
             Ok(None) => Note::Absent,
             Ok(Some(note)) if note.is_destroyed => Note::Destroyed,
+            Ok(Some(_)) if abandoned.were_used() => Note::Overwritten,
             Ok(Some(note)) if note.is_handed_over => Note::HandedOver,
             Ok(Some(_)) => Note::Paired,
         },

@@ -16,13 +16,14 @@ use rackferry_model::protection::{
 use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::ProtectionContext;
+use super::{ProtectionContext, revocation};
 use crate::metrics::Fallback;
 use crate::vm::ReplicaNote;
 
-const RETRY: Duration = Duration::from_secs(1);
+pub const RETRY: Duration = Duration::from_secs(1);
 
 pub struct Session {
     pub context: ProtectionContext,
@@ -37,6 +38,8 @@ pub struct Session {
     recalled: AtomicU64,
     changed: Arc<Notify>,
     call: (mpsc::Sender<Framed>, Mutex<mpsc::Receiver<Framed>>),
+    /// Of a backup: its primary has said that the checkpoint is outdated.
+    revoked: CancellationToken,
 }
 
 impl Session {
@@ -69,6 +72,7 @@ impl Session {
             recalled: AtomicU64::new(0),
             changed,
             call: (calls, Mutex::new(callers)),
+            revoked: CancellationToken::new(),
         }
     }
 
@@ -105,10 +109,25 @@ impl Session {
         *wanted.wait_for(fits).await.expect("the session has the sender")
     }
 
-    pub fn connect(&self, framed: Framed) {
-        if self.call.0.try_send(framed).is_err() {
+    pub fn connect(self: &Arc<Self>, framed: Framed) {
+        if self.call.0.is_closed() {
+            tokio::spawn(revocation::receive(self.clone(), framed));
+        } else if self.call.0.try_send(framed).is_err() {
             warn!(vm = %self.vm, "a second call for a backup is refused");
         }
+    }
+
+    pub fn revoke(&self) {
+        self.revoked.cancel();
+    }
+
+    pub fn is_revoked(&self) -> bool {
+        self.revoked.is_cancelled()
+    }
+
+    /// Cancel safe.
+    pub async fn revoked(&self) {
+        self.revoked.cancelled().await;
     }
 
     /// Waits for the primary, once. Cancel safe.

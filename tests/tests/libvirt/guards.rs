@@ -1,6 +1,7 @@
 //! A protected domain on a shared file: which copies `virsh start` boots, and what `doctor` advises.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
 use rackferry_test_support::Wait;
 use rackferry_tests::lab::mounts;
@@ -74,7 +75,34 @@ fn no_dead_copy_starts_before_the_pair_has_ended_and_the_loss_of_both_is_reporte
         prints(site, &["protection", "list"], "\"protected\"");
         hosts[0].virsh(&["destroy", NAME]).unwrap();
         prints(site, &["protection", "list"], "\"protections\":[]");
+        prints(site, &["doctor"], "was shut down, destroyed or saved");
         assert_eq!(site.lab().fallbacks(), [""; 0]);
+    });
+}
+
+#[test]
+fn a_backup_harms_no_domain_that_others_handle_while_agents_are_away() {
+    with_domain("", |site, hosts| {
+        protect(site);
+        site.kill_coordinators();
+        site.kill_agent("a-1").unwrap();
+        hosts[0].virsh(&[&format!("destroy {NAME}; start {NAME}")]).unwrap();
+        site.start_coordinators().unwrap();
+        prints(site, &["events"], "the backup does not take over");
+        site.start_agent("a-1").unwrap();
+        prints(site, &["protection", "list"], "\"protected\"");
+
+        // As libvirt leaves it after a start that has failed on another host.
+        let image = site.lab().folder().join("stored/web.img");
+        fs::set_permissions(&image, Permissions::from_mode(0o644)).unwrap();
+        chown(&image, Some(0), Some(0)).unwrap();
+        wait_for(|| image.metadata().unwrap().uid() == libvirt::QEMU_USER);
+
+        let daemon = fs::read_to_string(hosts[1].folder().join("libvirtd.pid")).unwrap();
+        let mounts = || fs::read_to_string(format!("/proc/{}/mountinfo", daemon.trim())).unwrap();
+        assert!(mounts().contains("web.img.rackferry-copy-"));
+        site.kill_agent("b-1").unwrap();
+        wait_for(|| !mounts().contains("web.img"));
     });
 }
 

@@ -59,10 +59,15 @@ impl Volume {
     fn crash(&self, lab: &Lab, host: usize) {
         let qemu = qemus(lab).unwrap().into_iter().find(|it| it.host == HOSTS[host]).unwrap();
         kill_process(qemu.pid, Signal::STOP).unwrap();
-        for offset in (512..BYTES).step_by(MIB as usize) {
+        self.write_late(host, 0);
+        kill_process(qemu.pid, Signal::KILL).unwrap();
+    }
+
+    /// The guest uses only the first MiB.
+    fn write_late(&self, host: usize, from: u64) {
+        for offset in (from + 512..BYTES).step_by(MIB as usize) {
             self.devices[host].write_all_at(&[0xff; 2], offset).unwrap();
         }
-        kill_process(qemu.pid, Signal::KILL).unwrap();
     }
 
     /// How many of those writes the volume has.
@@ -140,8 +145,13 @@ fn interrupt_rollback(site: &mut Site<'_>, volume: &Volume) {
     fails_over(site, volume);
     let lab = site.lab();
     let ports = [lab.host("a", 1).port()];
+    // The backup takes writes that come seconds after its last checkpoint for another QEMU's.
+    volume.write_late(0, MIB);
+    volume.devices[0].sync_data().unwrap();
     lab.management().part(&ports).unwrap();
     lab.core().cut().unwrap();
+    volume.crash(lab, 0);
+    volume.devices[0].sync_data().unwrap();
     // Well past the silence after which a VM without devices fails over.
     wait_for(|| {
         let vm = listed(site);
@@ -151,8 +161,6 @@ fn interrupt_rollback(site: &mut Site<'_>, volume: &Volume) {
     refuses(site, "failover", "may still write");
 
     site.kill_agent(HOSTS[0]).unwrap();
-    volume.crash(lab, 0);
-    volume.devices[0].sync_data().unwrap();
     site.cli_json(&["failover", NAME, "--force", "--detach"]).unwrap();
     Wait::within(CHECK).every_ms(1).until("the rollback", || volume.word(512) != u16::MAX);
     site.kill_agent(HOSTS[1]).unwrap();

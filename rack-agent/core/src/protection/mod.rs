@@ -5,6 +5,7 @@
 
 pub mod backup;
 pub mod checkpoints;
+pub mod custody;
 pub mod primary;
 pub mod swap;
 

@@ -65,6 +65,13 @@ pub struct Findings {
     pub note: Note,
 }
 
+impl Findings {
+    /// Whether the VM has ended or gone on without its backup, which then must never take over.
+    pub fn outdate_backup(self) -> bool {
+        self.vm.is_none() || matches!(self.note, Note::Absent | Note::Destroyed | Note::Overwritten)
+    }
+}
+
 /// What QEMU's monitor has just answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Monitor {
@@ -83,6 +90,8 @@ pub enum Note {
     HandedOver,
     /// An operator has ended the VM.
     Destroyed,
+    /// Another program has used its local disks since its QEMU died.
+    Overwritten,
 }
 
 #[derive(Debug)]
@@ -147,6 +156,9 @@ impl Primary {
         match (found.vm, found.note, found.monitor) {
             (None, ..) | (_, Note::Destroyed, _) => Report::new(Failed, "the VM was shut down"),
             (_, Note::Absent, _) => Report::new(Failed, why),
+            (_, Note::Overwritten, _) => {
+                Report::new(Failed, "another program has used its disks since its QEMU died")
+            }
             (Some(VmState::Dead), ..) => Report::new(Died, "its QEMU died"),
             (.., Monitor::Silent) if planted!(HungIsDead) => Report::new(Died, why),
             // libvirt reports a domain as running for a moment after its QEMU has died.

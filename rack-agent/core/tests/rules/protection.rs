@@ -1,10 +1,13 @@
 //! The cases of primaries and backups that the simulation's hosts do not produce.
 
+use std::time::Duration;
+
+use rackferry_agent_core::protection::custody::{Custody, Doubt, Lock, Look, Reading, Stamp};
 use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
 use rackferry_agent_core::protection::{Wanted, backup};
 use rackferry_agent_core::{MigrationId, VmState};
 use rackferry_model::protection::ReplicaState::{Died, Done, Failed, Hung};
-use rackferry_model::protection::ReplicaTask;
+use rackferry_model::protection::{ProtectionMode, ReplicaTask};
 
 const PAIR: MigrationId = MigrationId(7);
 
@@ -14,6 +17,7 @@ fn only_a_crash_is_reported_as_death_and_only_a_healthy_primary_is_resumed() {
         (None, Monitor::Silent, Note::Paired, Failed, Effect::Sleep),
         (Some(VmState::Dead), Monitor::Silent, Note::Destroyed, Failed, Effect::Sleep),
         (Some(VmState::Dead), Monitor::Silent, Note::Absent, Failed, Effect::Sleep),
+        (Some(VmState::Dead), Monitor::Silent, Note::Overwritten, Failed, Effect::Sleep),
         (Some(VmState::Dead), Monitor::Silent, Note::Paired, Died, Effect::Sleep),
         (Some(VmState::Dead), Monitor::Silent, Note::Unreadable, Died, Effect::Sleep),
         (Some(VmState::Unknown), Monitor::Healthy, Note::Paired, Hung, Effect::Sleep),
@@ -28,6 +32,8 @@ fn only_a_crash_is_reported_as_death_and_only_a_healthy_primary_is_resumed() {
         let mut primary = Primary::new(PAIR, false);
         let report = primary.handle(Event::Examined(found)).unwrap();
         assert_eq!((report.state, primary.effect()), (state, effect), "{found:?}");
+        let is_over = state == Failed && matches!(vm, None | Some(VmState::Dead));
+        assert_eq!(found.outdate_backup(), is_over, "{found:?}");
     }
 }
 
@@ -66,4 +72,69 @@ fn a_removal_that_was_reported_gives_way_to_the_next_one() {
         Effect::AwaitWithdrawal.is_interrupted_by(PAIR, wanted)
     };
     assert_eq!([PAIR, MigrationId(8)].map(is_interrupted), [false, true]);
+}
+
+#[test]
+fn only_the_primarys_own_writes_leave_a_checkpoint_valid() {
+    use Doubt::{Opened, Written};
+    use Lock::{Free, Marked, Unmarked};
+    // Each look has its second, that of the last checkpoint, the lock, and the image's version.
+    type Looks = &'static [(u64, u64, Lock, i64)];
+    let table: [(&str, Looks, Option<Doubt>); 13] = [
+        ("power cut", &[(1, 1, Marked, 1), (2, 1, Free, 2), (900, 1, Free, 2)], None),
+        ("mute primary", &[(1, 1, Marked, 1), (900, 1, Marked, 2), (901, 1, Free, 3)], None),
+        ("quick restart, or migration", &[(1, 1, Marked, 1), (2, 1, Unmarked, 1)], Some(Opened)),
+        (
+            "restart that has ended",
+            &[(1, 1, Marked, 1), (2, 1, Free, 1), (3, 1, Unmarked, 1), (4, 1, Free, 1)],
+            Some(Opened),
+        ),
+        ("cp", &[(1, 1, Marked, 1), (2, 1, Free, 1), (3, 1, Free, 2)], Some(Written)),
+        ("change between two late looks", &[(1, 1, Marked, 1), (9, 1, Free, 2)], Some(Written)),
+        ("no change between them", &[(1, 1, Marked, 1), (9, 1, Free, 1)], None),
+        (
+            "last checkpoint arrives late",
+            &[(2, 1, Marked, 1), (3, 1, Unmarked, 1), (4, 2, Free, 1)],
+            Some(Opened),
+        ),
+        (
+            "QEMU has lost its mark",
+            &[(1, 1, Marked, 1), (2, 1, Unmarked, 2), (4, 3, Unmarked, 3)],
+            None,
+        ),
+        ("no locks, power cut", &[(1, 1, Free, 1), (5, 1, Free, 2), (900, 1, Free, 2)], None),
+        ("no locks, later write", &[(1, 1, Free, 1), (9, 1, Free, 2)], Some(Written)),
+        ("older primary, idle", &[(1, 1, Unmarked, 1), (900, 1, Unmarked, 1)], None),
+        (
+            "older primary, restarted",
+            &[(1, 1, Unmarked, 1), (2, 1, Free, 1), (3, 1, Unmarked, 1)],
+            Some(Opened),
+        ),
+    ];
+    for (case, looks, doubt) in table {
+        let mut custody = Custody::default();
+        for &(at, checkpoint, lock, version) in looks {
+            let [at, checkpoint] = [at, checkpoint].map(Duration::from_secs);
+            let stamp = Stamp { inode: 1, bytes: 1, modified: (version, 0) };
+            custody.see(Look { at, checkpoint: Some(checkpoint), lock, stamp });
+        }
+        assert_eq!(custody.doubt(), doubt, "{case}");
+    }
+}
+
+#[test]
+fn a_device_is_read_once_its_primary_has_missed_its_checkpoints() {
+    use ProtectionMode::{Full, Standby};
+    for (mode, quiet, ended, reading) in [
+        (Full, 5, None, Reading::Early),
+        (Full, 7, None, Reading::Due),
+        (Standby, 7, None, Reading::Early),
+        (Standby, 13, None, Reading::Due),
+        (Standby, 2, Some(1), Reading::Early),
+        (Standby, 4, Some(3), Reading::Due),
+        (Full, 21, Some(3), Reading::Late),
+    ] {
+        let found = Reading::of(mode, Duration::from_secs(quiet), ended.map(Duration::from_secs));
+        assert_eq!(found, reading, "{mode} {quiet} {ended:?}");
+    }
 }

@@ -136,6 +136,11 @@ impl Toolstack for Libvirt {
         std::fs::read_to_string(file).ok()?.trim().parse().ok()
     }
 
+    fn pid_file(&self, xml: &str) -> anyhow::Result<PathBuf> {
+        let name = rackferry_libvirt::identity::domain(xml)?.name;
+        Ok(Path::new(crate::libvirt::PIDS).join(format!("{name}.pid")))
+    }
+
     fn pools(&self) -> Vec<Pool> {
         self.pools.lock().clone()
     }

@@ -198,6 +198,9 @@ pub(crate) trait Toolstack: Backend {
     /// The process that starts its QEMUs, or last did.
     fn daemon(&self) -> Option<u32>;
 
+    /// The file that exists while the domain of this XML has a QEMU.
+    fn pid_file(&self, xml: &str) -> anyhow::Result<PathBuf>;
+
     /// The networks that hand out virtual functions, as last seen.
     fn pools(&self) -> Vec<Pool>;
 

@@ -14,6 +14,7 @@ use rackferry_text::causes;
 
 use super::replicas::{IMAGE_LIMIT, ReplicaNote};
 use crate::host::files::unless_missing;
+use crate::host::storage::shared::cover::Cover;
 use crate::host::storage::shared::{self, OF_BACKUP, OF_PRIMARY, SharedFile};
 use crate::host::storage::{StorageError, disk_identity, open_files, writer};
 use crate::metrics::Fallback;
@@ -110,6 +111,15 @@ impl VmManager {
         }
     }
 
+    /// For a backup that owns its VM, but must not replace the images. May be repeated.
+    pub(crate) async fn give_up_copies(&self, name: &str) -> Result<(), VmError> {
+        let _taken = self.supervisor.table.take(name).await;
+        match self.replica_note(name)? {
+            Some(note) => self.supervisor.leave_shared(name, &note).await,
+            None => Ok(()),
+        }
+    }
+
     /// Creates a backup's copy of the image that its primary has `there`. Not cancel safe.
     pub(crate) async fn create_shared_copy(
         &self,
@@ -139,7 +149,8 @@ impl VmManager {
             let daemon = self.supervisor.daemon().context("libvirt's process is not known")?;
             let new = file.clone();
             let covered = self.on_storage(path, move |_| new.cover_with_copy(daemon)).await;
-            covered.context("the backup cannot mount its copy over the image")?;
+            let cover = covered.context("the backup cannot mount its copy over the image")?;
+            self.supervisor.keep_cover(&note, cover)?;
         }
         Ok(file)
     }
@@ -242,7 +253,7 @@ impl VmManager {
         self.claim_unlocked(name, paths).await
     }
 
-    async fn on_storage<T: Send + 'static>(
+    pub(crate) async fn on_storage<T: Send + 'static>(
         &self,
         path: &Path,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
@@ -288,11 +299,22 @@ impl Supervisor {
         let Some(daemon) = self.daemon().filter(|_| is_due) else { return };
         let until = Instant::now() + SWAPPED_WITHIN;
         let cover = move |files: &[SharedFile]| {
-            files.iter().try_for_each(|file| file.cover_with_stale(daemon, until))
+            Ok(Vec::from_iter(files.iter().map(|file| file.cover_with_stale(daemon, until))))
         };
-        if let Err(error) = self.with_shared(name, note, 2 * SWAPPED_WITHIN, cover).await {
-            Fallback::FileOwner.report(name, causes(&error));
+        let covers = self.with_shared(name, note, 2 * SWAPPED_WITHIN, cover).await;
+        for cover in covers.unwrap_or_else(|error| vec![Err(io::Error::other(error))]) {
+            let keep = |cover: Option<_>| cover.map_or(Ok(()), |it| self.keep_cover(note, it));
+            if let Err(error) = cover.map_err(Into::into).and_then(keep) {
+                Fallback::FileOwner.report(name, format!("{error:#}"));
+            }
         }
+    }
+
+    fn keep_cover(&self, note: &ReplicaNote, cover: Cover) -> Result<()> {
+        let domain = self.toolstack.as_ref().zip(note.domain.as_ref());
+        let (toolstack, domain) = domain.context("it is no domain")?;
+        let kept = cover.keep(&toolstack.pid_file(&domain.xml)?);
+        kept.context("cannot start the keeper of a mount")
     }
 
     /// Follows the end of a QEMU that the log has decided against. May be repeated.
@@ -341,7 +363,7 @@ impl Supervisor {
         self.with_shared(name, note, IMAGE_LIMIT, uncover).await
     }
 
-    fn daemon(&self) -> Option<u32> {
+    pub(crate) fn daemon(&self) -> Option<u32> {
         self.toolstack.as_ref()?.daemon()
     }
 

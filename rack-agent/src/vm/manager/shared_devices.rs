@@ -35,19 +35,24 @@ pub(crate) struct SharedDevice {
     /// A backup's copy, if that is among its images.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<PathBuf>,
+    /// Of a backup that has loaded: so many bytes of the device had this digest when the primary
+    /// was last known to have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seen: Option<(u64, String)>,
 }
 
 impl SharedDevice {
     /// The primary's device, which this host should have at `path`.
     pub(crate) fn at(path: &Path, offered: &DiskPlace) -> Self {
-        Self { path: path.to_owned(), volume: offered.place.clone(), copy: None }
+        Self { path: path.to_owned(), volume: offered.place.clone(), copy: None, seen: None }
     }
 
     /// `is_mixed`: its VM also has disks that are files.
     pub(crate) fn new(path: &Path, name: &str, is_qcow2: bool, is_mixed: bool) -> Self {
         let mixed = if is_mixed { MIXED } else { "" };
         let format = if is_qcow2 { QCOW2 } else { "" };
-        Self { path: path.to_owned(), volume: format!("{mixed}{format}{name}"), copy: None }
+        let volume = format!("{mixed}{format}{name}");
+        Self { path: path.to_owned(), volume, copy: None, seen: None }
     }
 
     pub(crate) fn is_mixed(&self) -> bool {

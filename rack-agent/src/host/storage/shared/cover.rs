@@ -1,48 +1,113 @@
 //! libvirt and its QEMUs open and label an image by its name. A bind mount leads them to another
 //! file, on this host only. `daemon` is the process of libvirt, which may have mounts of its own.
+//!
+//! **Invariant:** a mount ends with the QEMU that it was made for, also without the agent. Else the
+//! next QEMU would get an outdated file. So each mount has a keeper, a process that removes it.
 
-use std::fs::File;
-use std::os::fd::AsRawFd;
+use std::fs::{self, File};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use rustix::fs::{AtFlags, Gid, OFlags, Uid, chownat};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
+use tokio::process::Command;
 
 use super::{COPY, Folder, IMAGE, OF_PRIMARY, SharedFile};
 use crate::host::files::unless_missing;
-use crate::host::own_path;
+use crate::host::{own_path, scope};
 
 const POLL: Duration = Duration::from_millis(50);
+/// A script, so that it also outlives a signal to all processes of the agent's program.
+const KEEPER: &str = include_str!("keep_mount.sh");
+
+/// A mount that has no keeper yet. The descriptor is of its root.
+#[derive(Debug)]
+#[must_use]
+pub struct Cover {
+    root: OwnedFd,
+    daemon: u32,
+}
+
+impl Cover {
+    /// Starts the keeper. libvirt has `pid_file` while the domain has a QEMU.
+    pub fn keep(self, pid_file: &Path) -> io::Result<()> {
+        let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", self.root.as_raw_fd()))?;
+        let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"));
+        let id = id.ok_or_else(|| io::Error::other("the kernel does not name its mount"))?;
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &self.daemon.to_string(), "--mount", "sh", "-c", KEEPER]);
+        command.args(["rackferry-keep-mount", id.trim(), &std::process::id().to_string()]);
+        command.arg(pid_file).stdin(self.root).stdout(Stdio::null());
+        if let Some(pid) = command.process_group(0).spawn()?.id() {
+            tokio::spawn(scope::for_keeper("mount", pid));
+        }
+        Ok(())
+    }
+}
+
+/// The images that a copy covers for this process.
+pub fn covered(pid: u32) -> io::Result<Vec<PathBuf>> {
+    let all = unless_missing(fs::read(format!("/proc/{pid}/mountinfo")))?.unwrap_or_default();
+    Ok(covered_in(&String::from_utf8_lossy(&all)))
+}
+
+pub(super) fn covered_in(mountinfo: &str) -> Vec<PathBuf> {
+    let point = |line: &str| {
+        let mut fields = line.split(' ').skip(3);
+        let (root, point) = fields.next().zip(fields.next())?;
+        let is_ours = super::is_copy(root.trim_end_matches("//deleted").as_ref());
+        is_ours.then(|| point.replace("\\040", " ").into())
+    };
+    mountinfo.lines().filter_map(point).collect()
+}
 
 impl SharedFile {
-    pub fn cover_with_copy(&self, daemon: u32) -> io::Result<()> {
+    pub fn cover_with_copy(&self, daemon: u32) -> io::Result<Cover> {
         self.cover(&self.numbered(COPY), daemon)
     }
 
     /// libvirt takes an image from QEMU's user when a replaced primary ends, and must not take the
     /// backup's. This waits for the swap, which would drop an earlier mount.
-    pub fn cover_with_stale(&self, daemon: u32, until: Instant) -> io::Result<()> {
+    pub fn cover_with_stale(&self, daemon: u32, until: Instant) -> io::Result<Option<Cover>> {
         self.uncover(Some(daemon))?;
         while self.in_folder(|folder| folder.inode(IMAGE))?.is_none_or(|it| it == self.inode) {
             if Instant::now() > until {
-                return Ok(());
+                return Ok(None);
             }
             thread::sleep(POLL);
         }
-        self.cover(OF_PRIMARY, daemon)
+        self.cover(OF_PRIMARY, daemon).map(Some)
     }
 
-    fn cover(&self, suffix: &str, daemon: u32) -> io::Result<()> {
+    fn cover(&self, suffix: &str, daemon: u32) -> io::Result<Cover> {
         let bind = |folder: &Folder| {
             let files = [folder.open(suffix, OFlags::PATH)?, folder.open(IMAGE, OFlags::PATH)?];
             let [from, to] = files.each_ref().map(|file| own_path(file.as_raw_fd()));
-            Ok(mount(Some(&from), &to, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+            mount(Some(&from), &to, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            Ok(Cover { root: open(folder.path(IMAGE), flags, Mode::empty())?, daemon })
         };
         with_mounts_of(daemon, || self.in_folder(bind))
+    }
+
+    /// Does `work` where the image's name leads to the image. Other threads keep the mount.
+    pub(super) fn uncovered<T: Send>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<T> {
+        in_thread(|| {
+            unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
+            let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
+            mount(None::<&str>, "/", None::<&str>, private, None::<&str>)?;
+            self.uncover(None)?;
+            work()
+        })
     }
 
     /// Open files stay as they are. May be repeated.
@@ -79,17 +144,19 @@ impl SharedFile {
     }
 }
 
-fn with_mounts_of(pid: u32, work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
+fn with_mounts_of<T: Send>(pid: u32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
-    // These calls change one thread, which ends afterwards.
-    let enter = || {
+    in_thread(|| {
         unshare(CloneFlags::CLONE_FS)?;
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         work()
-    };
+    })
+}
+
+/// For calls that change their thread, which ends afterwards.
+fn in_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
-        let worker =
-            thread::Builder::new().name("storage".to_owned()).spawn_scoped(scope, enter)?;
+        let worker = thread::Builder::new().name("storage".to_owned()).spawn_scoped(scope, work)?;
         worker.join().unwrap_or_else(|_| Err(io::Error::other("its thread ended")))
     })
 }

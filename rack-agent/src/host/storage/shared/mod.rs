@@ -3,16 +3,18 @@
 //!
 //! **Invariant:** the image's name leads to a whole disk, or to none.
 
-mod cover;
+pub mod cover;
 mod folder;
 #[cfg(test)]
 mod tests;
+pub mod watch;
 
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use rackferry_agent_core::protection::custody::Custody;
 use rackferry_agent_core::protection::swap::{self, CopyName, Revoke, Swap};
 use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
 use rustix::io::Errno;
@@ -28,7 +30,9 @@ use folder::Folder;
 /// only copy of its last writes.
 pub const OF_PRIMARY: &str = ".rackferry-stale";
 pub const OF_BACKUP: &str = ".rackferry-backup";
-/// The number of the pair follows these two.
+/// The number of the pair follows these three. The first is a second name of a stale image that may
+/// have confirmed writes, which keeps it when the next one takes its place.
+pub const UNMERGED: &str = ".rackferry-stale-";
 const COPY: &str = ".rackferry-copy-";
 const MARKED: &str = ".rackferry-next-";
 const IMAGE: &str = "";
@@ -47,6 +51,15 @@ pub struct SharedFile {
     gid: u32,
     /// UEFI variables that no mirror writes.
     pub is_unmirrored: bool,
+    /// Of a backup that has loaded: what it has seen of the primary's image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub custody: Option<Custody>,
+    /// The image may have confirmed writes that the backup's copy lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ahead: bool,
+    /// Somebody else has used the image, so the backup has not taken over, and its copy is kept.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_refused: bool,
 }
 
 impl SharedFile {
@@ -54,7 +67,18 @@ impl SharedFile {
         let real = permitted(|| fs::canonicalize(path))?;
         let about = permitted(|| Folder::of(&real)?.open(IMAGE, OFlags::PATH)?.metadata())?;
         let (inode, uid, gid) = (about.ino(), about.uid(), about.gid());
-        Ok(Self { path: path.to_owned(), real, session, inode, uid, gid, is_unmirrored: false })
+        Ok(Self {
+            path: path.to_owned(),
+            real,
+            session,
+            inode,
+            uid,
+            gid,
+            is_unmirrored: false,
+            custody: None,
+            is_ahead: false,
+            is_refused: false,
+        })
     }
 
     /// The image's user and group.
@@ -128,6 +152,23 @@ impl SharedFile {
         self.in_folder(|folder| folder.rename(&self.numbered(COPY), &self.numbered(MARKED)))
     }
 
+    /// Where the image stays after the swap, if it [is ahead](Self::is_ahead).
+    pub fn unmerged_path(&self) -> Option<PathBuf> {
+        self.is_ahead.then(|| with_suffix(&self.real, &self.numbered(UNMERGED)))
+    }
+
+    fn keep_unmerged(&self) -> io::Result<()> {
+        let name = self.numbered(UNMERGED);
+        self.in_folder(|folder| {
+            if folder.inode(IMAGE)?.is_some_and(|it| it != self.inode)
+                && folder.inode(&name)?.is_none()
+            {
+                folder.link(IMAGE, &name)?;
+            }
+            folder.sync()
+        })
+    }
+
     /// Takes the image's name away, so that nothing boots it beside the copy of another disk.
     fn vacate(&self) -> io::Result<()> {
         self.in_folder(|folder| {
@@ -167,6 +208,7 @@ impl SharedFile {
             };
             let lock = fcntl_lock(copy, FlockOperation::NonBlockingLockExclusive);
             let is_used = matches!(lock, Err(Errno::AGAIN | Errno::ACCESS));
+            let is_wanted = is_wanted || self.is_refused;
             if is_wanted || is_used || folder.inode(IMAGE)?.is_none() {
                 return folder.rename(&name, OF_BACKUP).map(|()| !is_wanted);
             }
@@ -195,6 +237,12 @@ fn update(mut image: &File, mut copy: &File) -> io::Result<()> {
     copy.sync_all()
 }
 
+/// Whether this is the name of a copy or an outdated image that a pair has made.
+pub fn is_copy(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    [COPY, MARKED, OF_PRIMARY, OF_BACKUP].iter().any(|suffix| name.contains(suffix))
+}
+
 /// Refuses an image, local or shared, beside which a pair cannot name its files.
 pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
     /// Of 255, the rest is for `.rackferry-journal-N`.
@@ -210,6 +258,7 @@ pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
 
 /// Gives a backup's copies the names of their images. May be repeated.
 pub fn put_in_place(files: &[SharedFile]) -> io::Result<()> {
+    files.iter().filter(|file| file.is_ahead).try_for_each(SharedFile::keep_unmerged)?;
     while swap_once(files)? {}
     Ok(())
 }

@@ -143,3 +143,40 @@ fn a_name_without_room_for_a_suffix_is_refused_also_behind_a_link() {
         assert_eq!([real, link].map(|it| ensure_room_for_suffix(&it).is_ok()), [fits; 2]);
     }
 }
+
+#[test]
+fn an_image_that_is_ahead_of_its_copy_outlasts_the_next_failover() {
+    for (disks, is_ahead) in [(1, true), (2, true), (2, false)] {
+        let (_folder, mut files) = pair(disks);
+        files.iter_mut().for_each(|file| file.is_ahead = is_ahead);
+        put_in_place(&files).unwrap();
+        put_in_place(&files).unwrap();
+        let next = |file: &SharedFile| {
+            let file = SharedFile::find(&file.path, 8).unwrap();
+            SharedFile { inode: file.create_copy(|_, _| Ok(())).unwrap(), ..file }
+        };
+        put_in_place(&Vec::from_iter(files.iter().map(next))).unwrap();
+        assert_eq!(contents(&files, OF_PRIMARY), vec!["backup"; disks]);
+        for file in &files {
+            let kept = fs::read_to_string(with_suffix(&file.real, ".rackferry-stale-7")).ok();
+            assert_eq!(kept.as_deref(), is_ahead.then_some("primary"));
+        }
+    }
+}
+
+#[test]
+fn a_backup_that_has_refused_to_take_over_keeps_its_copy() {
+    let (_folder, mut files) = pair(1);
+    files[0].is_refused = true;
+    assert!(!give_up(&files, false).unwrap());
+    assert_eq!([IMAGE, OF_BACKUP].map(|it| contents(&files, it)), [["primary"], ["backup"]]);
+}
+
+#[test]
+fn only_mounts_of_copies_are_ours() {
+    let mountinfo = "20 1 0:9 / /srv rw - nfs4 x rw\n\
+        21 20 0:9 /a.rackferry-copy-7 /srv/a\\040b rw - nfs4 x rw\n\
+        22 20 0:9 /b.rackferry-stale//deleted /srv/b rw - nfs4 x rw\n\
+        23 20 0:9 /x.rackferry-backup/c /srv/c rw - nfs4 x rw\n";
+    assert_eq!(cover::covered_in(mountinfo), ["/srv/a b", "/srv/b"].map(PathBuf::from));
+}

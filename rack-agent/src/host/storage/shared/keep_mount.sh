@@ -1,0 +1,16 @@
+# Removes the mount whose root is this script's standard input, once its QEMU has ended.
+# Arguments: the mount's id, the agent's process, and libvirt's file with the process of that QEMU.
+is_mounted() { grep -q "^$mount " /proc/self/mountinfo; }
+named() { cat "$pid_file" 2>/dev/null; }
+mount=$1 agent=$2 pid_file=$3
+
+# Until the QEMU is there, only the agent can still ask libvirt for it.
+while qemu=$(named); [ -z "$qemu" ] && [ -e "/proc/$agent" ] && is_mounted; do sleep 0.2; done
+if [ -n "$qemu" ]; then
+    tail --pid="$qemu" --sleep-interval=0.2 --follow /dev/null
+    # libvirt resets the owner of the image before it removes the file, and must find the copy.
+    while [ "$(named)" = "$qemu" ] && is_mounted; do sleep 0.1; done
+fi
+if is_mounted; then
+    exec umount --lazy --no-canonicalize --internal-only /proc/self/fd/0
+fi

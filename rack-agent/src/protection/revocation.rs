@@ -1,0 +1,60 @@
+//! A primary tells its backup directly that the VM has ended or gone on without it (decision 120).
+//! The coordinator may be away until the primary's host is lost, and would then order a failover.
+//!
+//! This is the primary's second call of its pair. An older backup hangs up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use rackferry_migrator::conn::Framed;
+use rackferry_migrator_protocol::frame::{Kind, Role};
+use rackferry_model::control::Member;
+use tokio::time::sleep;
+use tracing::info;
+
+use super::offer::READ_WITHIN;
+use super::session::Session;
+use crate::peer::Address;
+
+const REVOKED: Kind = Kind::Compare;
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// Repeats the call until the backup has answered. Cancel safe.
+pub async fn send(session: Arc<Session>, backup: Member) {
+    let mut is_told = false;
+    while let Err(error) = call(&session, &backup).await {
+        if !std::mem::replace(&mut is_told, true) {
+            info!(vm = %session.vm, %error, "its backup does not know yet that it is outdated");
+        }
+        sleep(AGAIN).await;
+    }
+}
+
+async fn call(session: &Session, backup: &Member) -> Result<()> {
+    let role = Role::Replica { session: session.id.0 };
+    let mut call = session.context.peers.call(Address::from(backup), role).await?;
+    call.ask(REVOKED, &[], READ_WITHIN).await?;
+    Ok(())
+}
+
+pub async fn receive(session: Arc<Session>, framed: Framed) {
+    let answer = async {
+        let mut call = session.context.peers.accept(framed).await?;
+        call.receive(REVOKED, READ_WITHIN).await?;
+        session.revoke();
+        call.send(REVOKED, &[]).await
+    };
+    if let Err(error) = answer.await {
+        info!(vm = %session.vm, %error, "a call of its primary is incomplete, and will be repeated");
+    }
+}
+
+/// Why a backup has failed that was told so.
+pub fn error() -> anyhow::Error {
+    anyhow::anyhow!("the VM was shut down or started anew after its last checkpoint")
+}
+
+pub fn ensure_none(session: &Session) -> Result<()> {
+    if session.is_revoked() { Err(error()) } else { Ok(()) }
+}
