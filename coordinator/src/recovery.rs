@@ -29,7 +29,12 @@ pub async fn run(handle: Handle, program: Option<Arc<Path>>) {
         may_be_due: |_| true,
         tasks: Fleet::recovery_tasks,
         answered: Fleet::recovery_answered,
-        hurries: |answer| matches!(answer, RecoveryAnswer::Done | RecoveryAnswer::Refused(_)),
+        hurries: |answer| {
+            matches!(
+                answer,
+                RecoveryAnswer::Done | RecoveryAnswer::Warned(_) | RecoveryAnswer::Refused(_)
+            )
+        },
     };
     handle.clone().run_work(work, |task| carry_out(handle.clone(), program.clone(), task)).await;
 }
@@ -71,7 +76,8 @@ async fn carry_out(
         None => RecoveryAnswer::Unknown("its agent does not answer".into()),
         Some(report) if matches!(task.step, RecoveryStep::Save(_)) => saved(report),
         Some(mut report) => match report.findings.pop() {
-            None => RecoveryAnswer::Done,
+            None if report.not_compared.is_empty() => RecoveryAnswer::Done,
+            None => RecoveryAnswer::Warned(cut(report.not_compared)),
             Some(it) if it.code() == FindingCode::Silent => RecoveryAnswer::Unknown(cut(it.cause)),
             Some(it) if report.locked && it.code() == FindingCode::File => {
                 RecoveryAnswer::Hung(cut(it.cause))

@@ -79,6 +79,18 @@ fn nothing_starts_before_the_host_is_fenced() {
 }
 
 #[test]
+fn a_restart_on_disks_that_were_not_compared_says_so() {
+    let (mut desk, b1) = site(POLICY);
+    recover(&mut desk, true).unwrap();
+    let warned = || RecoveryAnswer::Warned("vda is not compared".into());
+    obey(&mut desk, "b1", warned());
+    desk.report(b1, db(Running));
+    obey(&mut desk, "b1", warned());
+    let restart = &desk.fleet.recovery(&"a1".into()).unwrap().restarts[&"db".into()];
+    assert_eq!((restart.state, &*restart.reason), (RestartState::Started, "vda is not compared"));
+}
+
+#[test]
 fn a_second_host_is_ordered_only_after_the_first_has_refused_its_last_order() {
     let (mut desk, _) = site(POLICY);
     recover(&mut desk, true).unwrap();

@@ -42,6 +42,8 @@ pub fn check_report(mut report: v1::CheckReport) -> v1::CheckReport {
     report.post_copy_obstacle =
         report.post_copy_obstacle.take().map(|why| readable(why, TEXT_LIMIT));
     report.disks.truncate(DISKS_LIMIT);
+    report.network_disks.truncate(DISKS_LIMIT);
+    report.not_compared = readable(std::mem::take(&mut report.not_compared), TEXT_LIMIT);
     report.targets.truncate(TARGETS_LIMIT);
     if report.domain_xml.len() > DOMAIN_LIMIT {
         report.domain_xml.clear();

@@ -346,6 +346,7 @@ fn target_question(candidate: &Candidate, report: &CheckReport) -> CheckTarget {
         cpu_properties: report.cpu_properties.clone(),
         taps: report.taps.clone(),
         disks: report.disks.clone(),
+        network_disks: report.network_disks.clone(),
         domain_xml: report.domain_xml.clone(),
         copied_disk_bytes: candidate.copied_disk_bytes,
         device_models: report.device_models.clone(),

@@ -39,6 +39,10 @@ impl Backend for Domains {
         definition.autostart |= libvirt.definitions(vms.supervisor()).has_autostart(vm.name())?;
         definition.disks =
             preflight::off::to_restart(vms, libvirt, vm, domain, &definition.xml).await?;
+        let storage = vms.storage();
+        definition.network_disks =
+            preflight::network_disks::of_definition(libvirt, storage, &definition, Some(domain))
+                .await?;
         Ok(definition)
     }
 

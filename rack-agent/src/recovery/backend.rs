@@ -10,6 +10,7 @@ use rackferry_proto::v1;
 use super::{Recovery, claim_disks, passes};
 use crate::migration::moves;
 use crate::migration::preflight::disks::{self, judge};
+use crate::migration::preflight::network_disks::{in_arguments, in_headers};
 use crate::spec::VmSpec;
 use crate::vm::{Direct, Vm, VmManager};
 
@@ -46,7 +47,9 @@ impl Backend for Direct {
         let running = Some((vm, &open[..]));
         let named = disks::of_spec(spec);
         let disks = disks::with_digests(vms, spec, named, variables.into_iter(), running).await?;
-        Ok(v1::Definition { disks, ..Default::default() })
+        let bases = in_headers(vms.storage(), &disks).await;
+        let network_disks = [in_arguments(spec), bases].concat();
+        Ok(v1::Definition { disks, network_disks, ..Default::default() })
     }
 
     async fn start(

@@ -66,6 +66,9 @@ pub async fn obey(recovery: Recovery, order: v1::RecoveryOrder) -> v1::CheckRepo
         RecoveryStep::Remove => recovery.backend(&order).remove(&recovery.vms, &order).await,
         _ => Err(anyhow!("this agent does not know the step: update it")),
     };
+    if done.is_ok() && step != RecoveryStep::Remove {
+        report.not_compared = start::not_compared(&recovery, &order).await;
+    }
     let hangs = step == RecoveryStep::Start && done.as_ref().is_err_and(start::hangs);
     report.locked = hangs || done.as_ref().is_err_and(start::is_locked);
     report.findings.extend(done.err().map(|error: Error| {

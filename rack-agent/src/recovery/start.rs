@@ -109,6 +109,18 @@ pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Resul
     }
 }
 
+/// The warning for a VM that was started on network disks which may be copies; empty if it has none
+/// such. A repeated order gives it too, because only the last answer is shown.
+pub async fn not_compared(recovery: &Recovery, order: &v1::RecoveryOrder) -> String {
+    // A VM that boots from a kept copy may have no saved definition.
+    let packed = order.packed.trim_start_matches(WITH_TPM);
+    let disks = unpack(packed).map(|definition| definition.network_disks).unwrap_or_default();
+    let mut findings = preflight::network_disks::warnings(&disks);
+    findings.extend(recovery.preflight.compare_network_disks(&disks).await);
+    let causes: Vec<_> = findings.iter().map(|finding| finding.cause.as_str()).collect();
+    causes.join("; ")
+}
+
 /// Whether the error is a lock on a disk, which a dead host may hold until its lease ends, or a
 /// backup until its QEMU is gone.
 pub fn is_locked(error: &anyhow::Error) -> bool {

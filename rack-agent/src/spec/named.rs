@@ -13,8 +13,37 @@ const WHOLE: [&str; 11] =
 const KEYS: [&str; 3] = ["file", "filename", "romfile"];
 /// Options of [`WHOLE`] that give the guest a hard disk.
 const DISKS: [&str; 4] = ["hda", "hdb", "hdc", "hdd"];
+/// QEMU's drivers that get their blocks from a server.
+const PROTOCOLS: [&str; 12] = [
+    "ftp", "ftps", "gluster", "http", "https", "iscsi", "iser", "nbd", "nfs", "rbd", "sheepdog",
+    "ssh",
+];
 
 impl VmSpec {
+    /// The protocols of the disks among the further arguments that QEMU reaches by the network. The
+    /// rest of their names may hold passwords.
+    pub(crate) fn further_protocols(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        for option in given(self.extra_args()).unwrap_or_default() {
+            let text = option.value.unwrap_or_default();
+            if WHOLE.contains(&option.name) || option.name == "pflash" {
+                names.push(("file".to_owned(), text.to_owned()));
+            } else if matches!(option.name, "drive" | "blockdev") {
+                names
+                    .extend(Argument::parse(option.name, text).into_iter().flat_map(|it| it.pairs));
+            }
+        }
+        let protocol = |(key, value): (String, String)| {
+            let word = match key.as_str() {
+                "driver" => &value,
+                "file" | "filename" => value.split_once(':')?.0,
+                _ => return None,
+            };
+            PROTOCOLS.contains(&word.split('+').next()?).then(|| word.to_owned())
+        };
+        names.into_iter().filter_map(protocol).collect()
+    }
+
     /// Disks among the further arguments, by absolute path, that the guest writes to. Flash is sent
     /// with its memory.
     pub(crate) fn further_disks(&self) -> Vec<PathBuf> {

@@ -56,6 +56,8 @@ pub enum RecoveryStep {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryAnswer {
     Done,
+    /// The VM was started, and its operator should know this.
+    Warned(String),
     Saved(BTreeMap<VmName, SavedDefinition>),
     /// Nothing was done.
     Refused(String),

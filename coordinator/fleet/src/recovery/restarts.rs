@@ -412,6 +412,13 @@ pub(super) fn answered(
                 it.refused_by.extend(it.host.take());
             });
         }
+        RecoveryAnswer::Warned(warning) if is_owner => {
+            end(state, dead, vm, Ok(host.clone()));
+            state.note(true, format!("restart of VM {vm} on {host}: {warning}"));
+            update(state, dead, vm, |it| {
+                it.reason = format!("{}; {warning}", it.reason).trim_start_matches("; ").to_owned();
+            });
+        }
         _ if is_owner => end(state, dead, vm, Ok(host.clone())),
         _ if has_died => {
             ownership.give_up_start(state, vm, host);

@@ -217,8 +217,8 @@ impl Disk {
     }
 }
 
-/// Reads the XML of a domain as libvirt writes it. Empty drives and disks on the network are left
-/// out.
+/// Reads the XML of a domain as libvirt writes it. Empty drives are left out, and so are
+/// [disks on the network](super::remotes).
 pub fn drives(xml: &str) -> Result<Vec<Drive>, DeError> {
     let domain: Domain = quick_xml::de::from_str(xml)?;
     Ok(domain.devices.disk.into_iter().filter_map(Disk::drive).collect())

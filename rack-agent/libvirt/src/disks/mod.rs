@@ -3,6 +3,7 @@
 
 pub(crate) mod drives;
 mod pools;
+mod remote;
 
 use std::path::PathBuf;
 
@@ -11,6 +12,7 @@ use crate::wire::Parameter;
 
 pub use drives::{Base, Drive, Source, Startup, Volume, drives};
 pub use pools::Error as PoolError;
+pub use remote::{Remote, remotes};
 
 /// `NON_SHARED_DISK`: QEMU copies all that the guest sees of the disks.
 const WHOLE: u32 = 64;

@@ -44,6 +44,8 @@ pub struct Fault {
 impl Fault {
     /// There is no such domain.
     pub const NO_DOMAIN: i32 = 42;
+    /// There is no such secret, or it has no value.
+    pub const NO_SECRET: i32 = 66;
     /// A call has not got its turn at a domain: too many wait, or it has waited for 30 s.
     pub const NO_TURN: [i32; 2] = [9, 68];
 

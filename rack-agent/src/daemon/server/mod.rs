@@ -142,7 +142,8 @@ async fn connection(
             Box::pin(receive_file(&agent.domains, &agent.context, id, session, &peer, framed)).await
         }
         Role::Compare { migration_id } => {
-            preflight::answer_disks(vms, peers, id(migration_id)?, &peer, framed).await
+            let checks = &agent.context.preflight;
+            preflight::answer_disks(checks, peers, id(migration_id)?, &peer, framed).await
         }
         Role::DiskOffer { migration } => {
             direct::receive_offer(&agent.context, MigrationId(migration), &peer, framed).await

@@ -170,6 +170,27 @@ fn base_of(image: &File) -> io::Result<Option<Written>> {
 
 /// What a qcow2 header says of the base; none if there is none, or none that is a file.
 fn written(header: &[u8]) -> Option<Written> {
+    let name = base_name(header).filter(|name| protocol(name).is_none())?;
+    let format =
+        extension(header, BACKING_FORMAT).map(|text| String::from_utf8_lossy(text).into_owned());
+    Some(Written { name: PathBuf::from(OsString::from_vec(name.to_vec())), format })
+}
+
+/// The protocol by which QEMU reaches the base of a qcow2 image, if that is no file. Blocks.
+pub(crate) fn protocol_of_base(path: &Path) -> io::Result<Option<String>> {
+    const SHOWN: usize = 20;
+    let header = first(&open(path)?)?;
+    let word = base_name(&header).and_then(protocol);
+    Ok(word.map(|word| word[..word.len().min(SHOWN)].escape_ascii().to_string()))
+}
+
+/// Of a name such as `nbd://host/disk` or `json:{...}`, which QEMU resolves by itself.
+fn protocol(name: &[u8]) -> Option<&[u8]> {
+    let end = name.iter().position(|byte| b":/".contains(byte))?;
+    (name[end] == b':').then_some(&name[..end])
+}
+
+fn base_name(header: &[u8]) -> Option<&[u8]> {
     let number = |at| number(header, at);
     let place = |at: usize| usize::try_from(number(at)?).ok();
     // The name lies in the first cluster: the upper half of its place is nothing.
@@ -179,13 +200,7 @@ fn written(header: &[u8]) -> Option<Written> {
     let begin = place(12)?;
     let length = place(16)?;
     let name = header.get(begin..begin.checked_add(length)?)?;
-    let format =
-        extension(header, BACKING_FORMAT).map(|text| String::from_utf8_lossy(text).into_owned());
-    let name = name.strip_prefix(b"file:").unwrap_or(name);
-    // `nbd://host/disk`, `json:{...}`: QEMU finds it by itself.
-    let has_protocol = name.split(|byte| *byte == b'/').next()?.contains(&b':');
-    let name = PathBuf::from(OsString::from_vec(name.to_vec()));
-    (!has_protocol).then_some(Written { name, format })
+    Some(name.strip_prefix(b"file:").unwrap_or(name))
 }
 
 /// The external data file of a qcow2 image, if it has one. Blocks.

@@ -1,7 +1,9 @@
 //! Preflight checks of domains.
 
+mod ceph;
 pub mod domain;
 pub mod images;
+pub mod network_disks;
 pub mod off;
 
 use async_trait::async_trait;
@@ -12,6 +14,7 @@ use rackferry_proto::v1::{self, FindingCode};
 use self::domain::{Consent, Departure, blocked_by};
 use super::copied::Survey;
 use super::{Domains, note_user, optional_media};
+use crate::migration::preflight::network_disks::in_arguments;
 use crate::migration::preflight::{
     Advice, Backend, Preflight, SourceCheck, blocks, devices, disks, hook, presumed_copies, target,
 };
@@ -58,6 +61,23 @@ impl Backend for Domains {
 
     async fn list_disks(&self, vms: &VmManager, vm: &Vm) -> anyhow::Result<Vec<v1::DiskPlace>> {
         images::list(vms, vm, &Survey::of(vms, self.libvirt()?, vm).await?).await
+    }
+
+    async fn list_network_disks(
+        &self,
+        _vms: &VmManager,
+        vm: &Vm,
+        _files: &[v1::DiskPlace],
+    ) -> anyhow::Result<Vec<v1::NetworkDisk>> {
+        let libvirt = self.libvirt()?;
+        // This XML also has the bases that libvirt has found in headers.
+        let xml = super::xml::live(&libvirt.connect().await?, self.driver(vm)?.domain()).await?;
+        Ok([network_disks::list(libvirt, &xml, None).await?, in_arguments(vm.spec())].concat())
+    }
+
+    async fn compare_network_disks(&self, disks: &[v1::NetworkDisk]) -> Vec<v1::Finding> {
+        let Some(libvirt) = &self.0 else { return Vec::new() };
+        network_disks::compare(libvirt, disks).await
     }
 
     fn read_definition(&self, spec: VmSpec, xml: &str) -> (VmSpec, Vec<Source>) {

@@ -145,6 +145,7 @@ pub async fn arrives(
     findings.extend(domain::shared_tpm(preflight.vms.storage(), described.has_tpm).await);
     findings.extend(domain::arrives(&preflight.vms, libvirt, &definition.xml, true).await);
     findings.extend(judge::for_boot(&preflight.vms, &definition.disks, &optional).await);
+    findings.extend(preflight.compare_network_disks(&definition.network_disks).await);
     let barred =
         definition.disks.iter().map(|it| images::barred(&preflight.vms, it, &definition.xml));
     findings.extend(join_all(barred).await.into_iter().flatten());

@@ -7,7 +7,7 @@ use rackferry_libvirt::disks::Source;
 use rackferry_proto::v1::{self, FindingCode};
 
 use super::cpu::Model;
-use super::{Preflight, changed, devices, disks, target, warns};
+use super::{Preflight, changed, devices, disks, network_disks, target, warns};
 use crate::spec::{Needs, Qemu, VmSpec};
 use crate::vm::{Direct, Vm, VmManager};
 
@@ -60,6 +60,22 @@ pub(crate) trait Backend: Debug + Send + Sync {
 
     /// All images of a VM that runs, and where they are.
     async fn list_disks(&self, vms: &VmManager, vm: &Vm) -> anyhow::Result<Vec<v1::DiskPlace>>;
+
+    /// The images that a running VM gets from servers. `files`: its other images.
+    async fn list_network_disks(
+        &self,
+        vms: &VmManager,
+        vm: &Vm,
+        files: &[v1::DiskPlace],
+    ) -> anyhow::Result<Vec<v1::NetworkDisk>> {
+        let bases = network_disks::in_headers(vms.storage(), files).await;
+        Ok([network_disks::in_arguments(vm.spec()), bases].concat())
+    }
+
+    /// What this host has against those whose IDs their source knows.
+    async fn compare_network_disks(&self, _disks: &[v1::NetworkDisk]) -> Vec<v1::Finding> {
+        Vec::new()
+    }
 
     /// Begins a target's check: the spec with what `xml` adds, and the media that may be missing.
     fn read_definition(&self, spec: VmSpec, _xml: &str) -> (VmSpec, Vec<Source>) {

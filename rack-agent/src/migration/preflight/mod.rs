@@ -11,6 +11,7 @@ pub(crate) mod hook;
 pub(crate) mod host;
 mod local;
 pub(crate) mod network;
+pub(crate) mod network_disks;
 pub(crate) mod post_copy;
 mod reach;
 mod source;
@@ -85,6 +86,12 @@ impl Preflight {
             reach: Reach::default(),
             down_taps: DownAtSource::default(),
         }
+    }
+
+    /// What this host has against the network disks whose IDs their source knows. Only domains have
+    /// such disks. Cancel safe.
+    pub async fn compare_network_disks(&self, disks: &[v1::NetworkDisk]) -> Vec<v1::Finding> {
+        self.backends.libvirt.compare_network_disks(disks).await
     }
 
     /// What the CPU of such a VM has here, by QEMU's word. Cancel safe.

@@ -5,8 +5,8 @@ use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    Advice, Preflight, SourceCheck, blocks, devices, free_space, hook, host, network, post_copy,
-    settled, unless_late, warns,
+    Advice, Preflight, SourceCheck, blocks, devices, free_space, hook, host, network,
+    network_disks, post_copy, settled, unless_late, warns,
 };
 use crate::spec::VmSpec;
 use crate::vm::{DriverError, Vm, VmState};
@@ -65,6 +65,12 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
     let SourceCheck { findings: obstacles, disks, domain_xml, has_host_cpu } =
         backend.check_source(&preflight.vms, &vm).await;
     findings.extend(obstacles);
+    // A libvirt that has not answered is reported already.
+    let is_silent = vm.spec().is_domain() && domain_xml.is_empty();
+    let network_disks = match is_silent {
+        true => Vec::new(),
+        false => network_disks::check(&**backend, &preflight.vms, &vm, &disks, &mut findings).await,
+    };
     if free_pages(vm.spec().text(), &domain_xml) == FreePages::Hinted {
         let cause =
             "it hints free pages, which QEMU leaves out: --verify compares only what QEMU sends";
@@ -91,6 +97,7 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
         cpu_properties,
         taps,
         disks,
+        network_disks,
         domain_xml,
         memory_unreadable: vm.memory().is_none() && state != VmState::Dead,
         post_copy_obstacle: Some(post_copy::vm_obstacle(&vm).unwrap_or_default().to_owned()),

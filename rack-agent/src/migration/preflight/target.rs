@@ -58,6 +58,8 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
     findings
         .extend(hook::can_mend(&preflight.hooks, networks(preflight, &needs, &order.taps).await));
     findings.extend(backend.check_definition(&preflight.vms, xml).await);
+    let elsewhere = preflight.compare_network_disks(&order.network_disks).await;
+    findings.extend(hook::can_mend(&preflight.hooks, elsewhere));
     if order.cpu_properties.is_empty() {
         findings.extend(features(order));
     } else if runs {

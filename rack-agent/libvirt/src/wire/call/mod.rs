@@ -1,5 +1,6 @@
 //! Procedures: each function makes a call that knows how its answer is read.
 
+mod secrets;
 pub mod storage;
 
 use std::fmt;
@@ -10,6 +11,8 @@ use super::types::{Domain, DomainState, Named, Parameter, read_parameters};
 use super::xdr::{Reader, Writer};
 use crate::functions::{NOTE, NOTE_PREFIX};
 use crate::needs::Cpu;
+
+pub use secrets::{Secret, ceph_secret, secret, secret_value};
 
 /// What one phase of a migration hands to the next one, which may be at the other host. libvirt's
 /// own affair.
@@ -216,6 +219,11 @@ pub fn set_autostart(domain: &Domain, on: bool) -> Call<()> {
     call("DomainSetAutostart", 29, domain.write().i32(on.into()), nothing)
 }
 
+/// Pauses a domain. libvirt allows that during a migration.
+pub fn suspend(domain: &Domain) -> Call<()> {
+    call("DomainSuspend", 34, domain.write(), nothing)
+}
+
 /// Lets a paused domain run.
 pub fn resume(domain: &Domain) -> Call<()> {
     call("DomainResume", 28, domain.write(), nothing)
@@ -294,16 +302,6 @@ pub fn network_xml(network: &Named) -> Call<String> {
 /// Whether a network is active.
 pub fn is_network_active(network: &Named) -> Call<bool> {
     call("NetworkIsActive", 152, network.write(), yes)
-}
-
-/// Whether libvirt has the secret of this number.
-pub fn secret(uuid: [u8; 16]) -> Call<()> {
-    let read = |r: &mut Reader<'_>| {
-        let _uuid = r.fixed::<16>()?;
-        let _kind = r.i32()?;
-        r.string().map(drop)
-    };
-    call("SecretLookupByUUID", 141, none().fixed(&uuid), read)
 }
 
 /// The network filter of this name.

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::libvirt::{Definitions, Domains, Libvirt, off, preflight};
 use crate::migration::moves::AgentContext;
-use crate::migration::preflight::{READS_ON, blocks, warns};
+use crate::migration::preflight::{READS_ON, blocks, network_disks, warns};
 use crate::vm::identity::vm_name;
 use crate::vm::{MigrationId, VmManager};
 
@@ -142,7 +142,7 @@ impl Host<'_> {
     async fn read(&self, domain: &Domain, with_disks: bool) -> Result<v1::CheckReport> {
         self.is_off(domain).await?;
         let mut definition = off::read(self.client, self.vms.storage(), domain).await?;
-        let findings;
+        let mut findings;
         (findings, definition.disks) = preflight::off::leaves(
             self.vms,
             self.libvirt,
@@ -152,6 +152,14 @@ impl Host<'_> {
             with_disks,
         )
         .await?;
+        definition.network_disks = preflight::network_disks::of_definition(
+            self.libvirt,
+            self.vms.storage(),
+            &definition,
+            None,
+        )
+        .await?;
+        findings.extend(network_disks::warnings(&definition.network_disks));
         let versions = definition.disks.iter().filter(|disk| disks::is_copied(disk));
         let versions = versions.map(|disk| disk.version.clone());
         definition.xml_digest = disks::with_versions(&definition.xml_digest, versions);

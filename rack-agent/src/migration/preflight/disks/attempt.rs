@@ -41,9 +41,15 @@ pub async fn compare_disks(
     target: Address<'_>,
 ) -> Result<LastLook> {
     let vms = &preflight.vms;
-    let disks = preflight.backends.of(vm.spec()).list_disks(vms, vm).await?;
+    let backend = preflight.backends.of(vm.spec());
+    let disks = backend.list_disks(vms, vm).await?;
+    let mut network = backend.list_network_disks(vms, vm, &disks).await?;
+    for disk in network.iter().filter(|disk| disk.ceph.is_some() && disk.image_id.is_empty()) {
+        Fallback::DisksNotCompared.report(vm.name(), format!("{}: {}", disk.label, disk.why_no_id));
+    }
+    network.retain(|disk| !disk.image_id.is_empty());
     let last_look = last_look(vms.storage().clone(), &disks).await?;
-    compare(vms, peers, id, vm, target, disks).await?;
+    compare(vms, peers, id, vm, target, disks, network).await?;
     Ok(last_look)
 }
 
@@ -88,7 +94,7 @@ pub async fn compare_read_only(
     let mut images = of_spec(vm.spec()).concat();
     images.retain(|image| image.usage == DiskUsage::Read);
     let disks = describe_all(vms.storage(), Some(vm), images).await?;
-    compare(vms, peers, id, vm, backup, disks).await
+    compare(vms, peers, id, vm, backup, disks, Vec::new()).await
 }
 
 async fn compare(
@@ -98,11 +104,12 @@ async fn compare(
     vm: &Vm,
     to: Address<'_>,
     disks: Vec<v1::DiskPlace>,
+    network: Vec<v1::NetworkDisk>,
 ) -> Result<()> {
     let host = to.host;
     let paused = vm.stays_paused();
     let resumes = || format!("it is paused, and the agent of {host} would resume it: update that");
-    if disks.is_empty() && !paused {
+    if disks.is_empty() && network.is_empty() && !paused {
         return Ok(());
     }
     let role = Role::Compare { migration_id: id.to_string() };
@@ -118,14 +125,15 @@ async fn compare(
         call => call.with_context(failed)?,
     };
     let unproved = disks.iter().find(|disk| is_nameless(disk)).map(nameless);
-    let answer = ask(&mut call, disks, paused, ANSWERED_WITHIN).await.with_context(failed)?;
+    let answer =
+        ask(&mut call, disks, network, paused, ANSWERED_WITHIN).await.with_context(failed)?;
     ensure!(answer.paused == paused, resumes());
     let mut open = accepted(answer, host)?;
     if !open.is_empty() {
         info!(%id, images = open.len(), "the contents of images are compared");
         let digests = join_all(open.iter_mut().map(|disk| add_digest(vms.storage(), disk))).await;
         digests.into_iter().collect::<Result<()>>()?;
-        let answer = ask(&mut call, open, paused, READ_WITHIN + ANSWERED_WITHIN).await;
+        let answer = ask(&mut call, open, Vec::new(), paused, READ_WITHIN + ANSWERED_WITHIN).await;
         let open = accepted(answer.with_context(failed)?, host)?;
         ensure!(open.is_empty(), "{}: it has not read them in time", failed());
     }
@@ -148,10 +156,12 @@ fn may_go_uncompared(disks: &[v1::DiskPlace], host: &str) -> Result<()> {
 async fn ask(
     call: &mut Call,
     disks: Vec<v1::DiskPlace>,
+    network_disks: Vec<v1::NetworkDisk>,
     paused: bool,
     limit: Duration,
 ) -> Result<v1::CheckReport> {
-    let question = v1::CheckTarget { disks: disks.clone(), paused, ..Default::default() };
+    let question =
+        v1::CheckTarget { disks: disks.clone(), network_disks, paused, ..Default::default() };
     let answer = call.ask(Kind::Compare, &question.encode_to_vec(), limit).await?;
     let answer = v1::CheckReport::decode(&answer[..])?;
     // Else it could have the digest of any file of this host.
@@ -169,12 +179,13 @@ fn accepted(answer: v1::CheckReport, host: &str) -> Result<Vec<v1::DiskPlace>> {
 
 /// Answers the source of a VM that is expected.
 pub async fn answer(
-    vms: &VmManager,
+    preflight: &Preflight,
     peers: &Peers,
     id: MigrationId,
     peer: &Peer,
     framed: Framed,
 ) -> Result<(), CallError> {
+    let vms = &preflight.vms;
     // Also a caller that is not expected is greeted: without TLS it would take a hang-up for an
     // earlier agent's.
     let mut call = peers.accept(framed).await?;
@@ -196,6 +207,12 @@ pub async fn answer(
             && let Err(error) = vm.note_paused().await
         {
             return call.refuse(&error.to_string()).await;
+        }
+        for finding in preflight.compare_network_disks(&question.network_disks).await {
+            if finding.severity() == Severity::Warns {
+                Fallback::DisksNotCompared.report(vm.name(), &finding.cause);
+            }
+            report.findings.push(finding);
         }
         open.clear();
         for (disk, verdict) in question.disks.into_iter().zip(verdicts) {

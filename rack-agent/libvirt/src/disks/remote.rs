@@ -1,0 +1,244 @@
+//! The images in a domain's XML that are no files or devices of its host: QEMU gets their blocks
+//! from a server.
+
+use std::fmt;
+
+use quick_xml::DeError;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::drives::Target;
+
+/// An image on a server: a disk, a base or data file of one, or firmware.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Remote {
+    /// What it is to the domain: `vda`, `a base of vda`.
+    pub part: String,
+    /// libvirt's name of the protocol: `rbd`, `iscsi`, `nbd`.
+    pub protocol: String,
+    /// Its name on the server; empty for the only export.
+    pub name: String,
+    /// Another image is based on it.
+    pub is_base: bool,
+    /// The guest writes to it.
+    pub is_written: bool,
+    /// Each with its port, if the XML has one.
+    pub servers: Vec<String>,
+    /// Ceph's file of settings; empty for the host's usual one.
+    pub config: String,
+    /// Who QEMU logs in as; empty if the XML does not say.
+    pub user: String,
+    /// libvirt's secret with that user's key, by its UUID or else by its usage.
+    pub secret_uuid: String,
+    pub secret_usage: String,
+}
+
+impl fmt::Display for Remote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.part, format!("{} {}", self.protocol, self.name).trim_end())
+    }
+}
+
+#[derive(Deserialize)]
+struct Domain {
+    #[serde(default)]
+    os: Os,
+    #[serde(default)]
+    devices: Devices,
+}
+
+#[derive(Default, Deserialize)]
+struct Os {
+    loader: Option<Image>,
+    nvram: Option<Image>,
+}
+
+#[derive(Default, Deserialize)]
+struct Devices {
+    #[serde(default)]
+    disk: Vec<Image>,
+}
+
+#[derive(Deserialize)]
+struct Image {
+    #[serde(rename = "@type", default)]
+    kind: String,
+    target: Option<Target>,
+    source: Option<Source>,
+    /// Older definitions have it beside the source.
+    auth: Option<Auth>,
+    readonly: Option<IgnoredAny>,
+    #[serde(rename = "backingStore")]
+    base: Option<Box<Image>>,
+}
+
+#[derive(Deserialize)]
+struct Source {
+    #[serde(rename = "@protocol")]
+    protocol: Option<String>,
+    #[serde(rename = "@name", default)]
+    name: String,
+    #[serde(default)]
+    host: Vec<Host>,
+    #[serde(default)]
+    config: Config,
+    auth: Option<Auth>,
+    #[serde(rename = "dataStore")]
+    data: Option<Box<Image>>,
+}
+
+#[derive(Deserialize)]
+struct Host {
+    #[serde(rename = "@name", default)]
+    name: String,
+    #[serde(rename = "@port")]
+    port: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+struct Config {
+    #[serde(rename = "@file", default)]
+    file: String,
+}
+
+#[derive(Default, Deserialize)]
+struct Auth {
+    #[serde(rename = "@username", default)]
+    user: String,
+    #[serde(default)]
+    secret: Secret,
+}
+
+#[derive(Default, Deserialize)]
+struct Secret {
+    #[serde(rename = "@uuid", default)]
+    uuid: String,
+    #[serde(rename = "@usage", default)]
+    usage: String,
+}
+
+impl Host {
+    fn server(self) -> String {
+        let name = if self.name.contains(':') { format!("[{}]", self.name) } else { self.name };
+        self.port.map(|port| format!("{name}:{port}")).unwrap_or(name)
+    }
+}
+
+impl Image {
+    /// Adds this image and those behind it. `role` says what this one is to the domain.
+    fn collect(self, owner: &str, role: Remote, all: &mut Vec<Remote>) {
+        if let Some(Source { protocol, name, host, config, auth, data }) = self.source {
+            let Auth { user, secret } = auth.or(self.auth).unwrap_or_default();
+            // A process of the host serves such a disk, and nothing tells from where.
+            let served = (self.kind == "vhostuser").then(|| "vhost-user".to_owned());
+            all.extend(protocol.or(served).map(|protocol| Remote {
+                protocol,
+                name,
+                servers: host.into_iter().map(Host::server).collect(),
+                config: config.file,
+                user,
+                secret_uuid: secret.uuid,
+                secret_usage: secret.usage,
+                ..role.clone()
+            }));
+            if let Some(data) = data {
+                data.collect(
+                    owner,
+                    Remote { part: format!("a data file of {owner}"), ..role },
+                    all,
+                );
+            }
+        }
+        if let Some(base) = self.base {
+            let part = format!("a base of {owner}");
+            base.collect(owner, Remote { part, is_base: true, ..Remote::default() }, all);
+        }
+    }
+}
+
+/// Reads the XML of a domain as libvirt writes it.
+pub fn remotes(xml: &str) -> Result<Vec<Remote>, DeError> {
+    let Domain { os, devices } = quick_xml::de::from_str(xml)?;
+    let mut all = Vec::new();
+    let mut add = |owner: &str, is_written, image: Image| {
+        let role = Remote { part: owner.to_owned(), is_written, ..Remote::default() };
+        image.collect(owner, role, &mut all);
+    };
+    os.loader.into_iter().for_each(|image| add("the firmware", false, image));
+    os.nvram.into_iter().for_each(|image| add("the UEFI variables", true, image));
+    for mut disk in devices.disk {
+        let name = disk.target.take().map(|target| target.name).unwrap_or_default();
+        add(&name, disk.readonly.is_none(), disk);
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(os: &str, kind: &str, disk: &str) -> Vec<Remote> {
+        remotes(&format!(
+            "<domain><os>{os}</os><devices><disk type='{kind}'>{disk}<target dev='vda'/></disk></devices></domain>"
+        ))
+        .unwrap()
+    }
+
+    fn labels(os: &str, kind: &str, disk: &str) -> String {
+        read(os, kind, disk).iter().map(Remote::to_string).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn every_protocol_is_found_in_every_place() {
+        for protocol in ["rbd", "iscsi", "nbd", "gluster", "nfs", "https", "ftp", "ssh", "unheard"]
+        {
+            let source =
+                format!("<source protocol='{protocol}' name='a/b'><host name='h'/></source>");
+            let file = "<source file='/a'/>";
+            let base = |inner: &str| format!("{file}<backingStore>{inner}</backingStore>");
+            let data = format!("<source file='/a'><dataStore>{source}</dataStore></source>");
+            for (os, disk, part) in [
+                (String::new(), source.clone(), "vda"),
+                (String::new(), base(&source), "a base of vda"),
+                (String::new(), base(&base(&source)), "a base of vda"),
+                (String::new(), data, "a data file of vda"),
+                (
+                    format!("<nvram type='network'>{source}</nvram>"),
+                    file.into(),
+                    "the UEFI variables",
+                ),
+                (format!("<loader>{source}</loader>"), file.into(), "the firmware"),
+            ] {
+                assert_eq!(labels(&os, "", &disk), format!("{part} ({protocol} a/b)"));
+            }
+        }
+        assert_eq!(labels("", "vhostuser", "<source type='unix' path='/s'/>"), "vda (vhost-user)");
+        let files = "<loader type='pflash'>/code</loader><nvram template='/t'>/vars</nvram>";
+        assert_eq!(labels(files, "file", "<source file='/a'/><backingStore/>"), "");
+    }
+
+    #[test]
+    fn an_image_at_ceph_has_all_that_qemu_logs_in_with() {
+        let auth = "<auth username='libvirt'><secret type='ceph' usage='key'/></auth>";
+        let source = |inner: &str| {
+            format!(
+                "<source protocol='rbd' name='vms/db'><host name='m1' port='6789'/><host name='fd00::1'/>
+                 <config file='/etc/c.conf'/>{inner}</source>"
+            )
+        };
+        let expected = Remote {
+            part: "vda".into(),
+            protocol: "rbd".into(),
+            name: "vms/db".into(),
+            is_written: true,
+            servers: vec!["m1:6789".into(), "[fd00::1]".into()],
+            config: "/etc/c.conf".into(),
+            user: "libvirt".into(),
+            secret_usage: "key".into(),
+            ..Remote::default()
+        };
+        for disk in [source(auth), format!("{auth}{}", source(""))] {
+            assert_eq!(read("", "network", &disk), std::slice::from_ref(&expected));
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Disks that QEMU reaches by the network. Their names may lead to other disks on another host.
+//!
+//! **Invariant:** each one is either compared by an ID of its storage, or named in a warning.
+
+use std::path::Path;
+
+use futures::future::join_all;
+use rackferry_proto::v1::{self, FindingCode, NetworkDisk};
+
+use super::{Backend, disks_refused, warns};
+use crate::host::storage::{STORAGE_LIMIT, Storage, image};
+use crate::spec::VmSpec;
+use crate::vm::{Vm, VmManager};
+
+/// Why most kinds have no ID.
+pub const ONLY_CEPH: &str = "Rackferry compares only images at Ceph that a domain's XML names";
+
+fn without_id(label: String) -> NetworkDisk {
+    NetworkDisk { label, why_no_id: ONLY_CEPH.to_owned(), ..Default::default() }
+}
+
+/// Those that further arguments of QEMU name.
+pub fn in_arguments(spec: &VmSpec) -> Vec<NetworkDisk> {
+    let disk = |protocol| without_id(format!("in QEMU's arguments ({protocol})"));
+    spec.further_protocols().into_iter().map(disk).collect()
+}
+
+/// The bases that the headers of these images name.
+pub async fn in_headers(storage: &Storage, images: &[v1::DiskPlace]) -> Vec<NetworkDisk> {
+    let one = async |path: &str| {
+        let read = storage.ask_within(STORAGE_LIMIT, Path::new(path), image::protocol_of_base);
+        // Whoever has listed the images has reported those that cannot be read.
+        let protocol = read.await.ok()??;
+        Some(without_id(format!("under {path} ({protocol})")))
+    };
+    join_all(images.iter().map(|image| one(&image.path))).await.into_iter().flatten().collect()
+}
+
+/// Lists those of a running VM for its check, and adds what its source has to say of them.
+pub(super) async fn check(
+    backend: &dyn Backend,
+    vms: &VmManager,
+    vm: &Vm,
+    files: &[v1::DiskPlace],
+    findings: &mut Vec<v1::Finding>,
+) -> Vec<NetworkDisk> {
+    let listed = backend.list_network_disks(vms, vm, files).await;
+    let disks = listed.inspect_err(|error| findings.push(disks_refused(error))).unwrap_or_default();
+    findings.extend(warnings(&disks));
+    disks
+}
+
+/// The warnings of a source, for the disks that no target can compare.
+pub fn warnings(disks: &[NetworkDisk]) -> Vec<v1::Finding> {
+    let unknown = disks.iter().filter(|disk| disk.image_id.is_empty());
+    unknown.map(|disk| not_compared(disk, &disk.why_no_id)).collect()
+}
+
+pub fn not_compared(disk: &NetworkDisk, why: &str) -> v1::Finding {
+    let cause = format!("its network disk {} is not compared: {why}", disk.label);
+    let fix = "make sure that the new host reaches the same disk under that name, and not a copy";
+    warns(FindingCode::File, cause, fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn labels(disks: Vec<NetworkDisk>) -> String {
+        assert_eq!(warnings(&disks).len(), disks.len());
+        disks.into_iter().map(|disk| disk.label).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn each_way_to_name_a_server_in_arguments_is_found() {
+        for (arguments, protocol) in [
+            ("'-drive', 'file=rbd:vms/db:key=secret'", Some("rbd")),
+            ("'-drive', 'file.driver=iscsi,file.portal=san'", Some("iscsi")),
+            ("'-blockdev', 'nbd,node-name=a,server.type=inet'", Some("nbd")),
+            (r#"'-blockdev', '{"driver": "raw", "file": {"driver": "ssh"}}'"#, Some("ssh")),
+            ("'-cdrom', 'https://example.org/a.iso'", Some("https")),
+            ("'-hda', 'nbd+unix:///?socket=/s'", Some("nbd+unix")),
+            ("'-drive', 'file=/srv/a:b.img,format=raw', '-cdrom', 'file:/a.iso'", None),
+            ("'-blockdev', 'null-co,node-name=a', '-netdev', 'socket,id=n,connect=h:1'", None),
+        ] {
+            let text = format!("name = 'a'\nmemory = '64MiB'\nextra_args = [{arguments}]");
+            let expected = protocol.map(|it| format!("in QEMU's arguments ({it})"));
+            let found = in_arguments(&VmSpec::parse(&text).unwrap());
+            assert_eq!(labels(found), expected.unwrap_or_default(), "{arguments}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_base_that_only_a_header_names_is_found() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.qcow2").display().to_string();
+        for (base, expected) in [
+            ("rbd:vms/base:key=secret", format!("under {path} (rbd)")),
+            ("json:{\"driver\": \"nbd\"}", format!("under {path} (json)")),
+            ("file:/srv/base", String::new()),
+            ("/srv/a:b", String::new()),
+        ] {
+            let mut header = b"QFI\xfb\0\0\0\x02\0\0\0\0\0\0\x01\0".to_vec();
+            header.extend((base.len() as u32).to_be_bytes());
+            header.resize(256, 0);
+            header.extend(base.as_bytes());
+            std::fs::write(&path, header).unwrap();
+            let images = [v1::DiskPlace { path: path.clone(), ..Default::default() }];
+            assert_eq!(labels(in_headers(&Storage::default(), &images).await), expected);
+        }
+    }
+}
