@@ -12,6 +12,7 @@ use futures::stream::BoxStream;
 use tokio::net::UnixStream;
 
 use crate::channel::Channel;
+use crate::qmp::RunState;
 
 /// A VM that leaves.
 #[async_trait]
@@ -22,6 +23,9 @@ pub trait LeavingVm: Debug + Send + Sync {
 
     /// Tells whenever it is stopped, as long as its QEMU is there.
     fn stops(&self) -> BoxStream<'static, Stop>;
+
+    /// Its stream says that it did not run when its last pass began.
+    fn was_stopped(&self, _state: &RunState) {}
 
     /// How far its QEMU is; none if that does not answer.
     async fn sent(&self) -> Option<Sent>;
@@ -99,7 +103,9 @@ pub struct Performing {
 pub enum Stop {
     /// Perhaps for the last pass.
     Seen,
-    /// The cause was not its migration.
+    /// Somebody else has paused it, and it moves all the same.
+    Suspended,
+    /// The cause was not its migration, which ends.
     ByOthers(Stopped),
 }
 

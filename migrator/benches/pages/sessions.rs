@@ -158,6 +158,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
         domain: Some(DomainId::SITE),
         has_devices: false,
         free_pages: Default::default(),
+        written_disks: Vec::new(),
         session: SESSION,
         migration_id: "m-2".into(),
         generation: 1,

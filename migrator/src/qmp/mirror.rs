@@ -177,7 +177,7 @@ impl Qmp {
             // QEMU refuses this for a job that somebody else has ended.
             self.execute("block-job-cancel", json!({"device": device})).await?;
         }
-        self.wait_for_jobs(count, DEFAULT_TIMEOUT, Job::has_ended).await
+        self.wait_for_jobs(count, self.timeout, Job::has_ended).await
     }
 
     async fn wait_for_jobs(

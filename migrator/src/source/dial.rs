@@ -86,6 +86,7 @@ mod tests {
         let spec = SourceSpec {
             domain: Some(rackferry_dedup_index::DomainId::SITE),
             has_devices: false,
+            written_disks: Vec::new(),
             free_pages: Default::default(),
             session: 1,
             migration_id: "mig-1".into(),

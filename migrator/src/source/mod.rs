@@ -20,6 +20,7 @@ mod sampler;
 mod seed;
 mod senders;
 mod spec;
+mod stopped;
 mod stream;
 mod valve;
 mod vm;
@@ -31,9 +32,9 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::try_join_all;
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
-use rackferry_migrator_protocol::session::convergence::UNBOUNDED_MS;
+use rackferry_migrator_protocol::session::patience::Patience;
 use rackferry_migrator_protocol::session::source::{Effect, Event, Outcome, Phase, Source};
-use rackferry_migrator_protocol::session::stop::{DECISION_TIMEOUT, Share, Stop};
+use rackferry_migrator_protocol::session::stop::{Share, Stop};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -73,6 +74,12 @@ enum Input {
     LargerShare,
     /// No reference has been open for long, or long enough was waited for that.
     Settled,
+    /// Somebody else has paused the VM, and it moves all the same.
+    Suspended,
+    /// It is time to look whether the stop is overdue.
+    Glance,
+    /// QEMU has not confirmed that it may stop the VM.
+    NotAllowed(String),
     /// QEMU's stream cannot be carried on, or a command has failed.
     Trouble(String),
     /// The same, and the stream was not understood.
@@ -115,6 +122,8 @@ struct Session {
     pump: Option<AbortHandle>,
     asked_at: Option<Instant>,
     stopped_at: Option<Instant>,
+    /// From the stop on.
+    patience: Option<Patience>,
     stop_parts: StopParts,
     blackout: Option<Duration>,
     digest: Option<[u8; 32]>,
@@ -177,6 +186,7 @@ pub async fn run(
         pump: None,
         asked_at: None,
         stopped_at: None,
+        patience: None,
         stop_parts: StopParts::default(),
         blackout: None,
         digest: None,
@@ -273,6 +283,15 @@ impl Session {
                 self.larger_share();
                 return None;
             }
+            Input::Suspended => {
+                self.suspended().await;
+                return None;
+            }
+            Input::Glance => self.glance()?,
+            // A QEMU that has stopped the VM answers only after its last pass.
+            Input::NotAllowed(why) => {
+                self.stopped_at.is_none().then_some(Event::QemuFailed(why))?
+            }
             // Whether QEMU has completed, it alone says from there on.
             Input::Trouble(_) | Input::Unreadable(_) if self.machine.past_no_return() => {
                 return None;
@@ -291,15 +310,6 @@ impl Session {
         self.event(event).await
     }
 
-    /// Whether a stop at this moment begins a last pass that the commit may overlap. A pause without
-    /// a limit stays open to a cancel, mirrors of disks end after the load, and a QEMU that is held
-    /// was stopped by others.
-    fn commits_early(&self) -> bool {
-        self.stop.limit_ms() != UNBOUNDED_MS
-            && self.parts.finish_disks.is_none()
-            && (self.valve_open || !self.awaits_ack)
-    }
-
     async fn event(&mut self, event: Event) -> Option<Outcome> {
         match &event {
             Event::VmStopped if self.stopped_at.is_none() => self.hurry().await,
@@ -316,7 +326,9 @@ impl Session {
             debug!(id = %self.spec.migration_id, from = ?before, to = ?self.machine.phase(), "source");
             self.stop_parts.left(&before, self.senders.main.flow.memory_ended());
             if self.machine.awaits_decision() {
-                self.later(DECISION_TIMEOUT, Input::Event(Event::DecisionOverdue));
+                let stopped_for = self.stopped_at.map(|at| at.elapsed()).unwrap_or_default();
+                let timeout = self.stop.decision_timeout(stopped_for);
+                self.later(timeout, Input::Event(Event::DecisionOverdue));
             }
         }
         if !matches!(self.machine.phase(), Phase::AwaitingSlot) {
@@ -336,17 +348,6 @@ impl Session {
             }
         }
         end
-    }
-
-    /// The VM is stopped: everything that it waits for goes first.
-    async fn hurry(&mut self) {
-        self.stopped_at = Some(Instant::now());
-        self.stop_parts.begin();
-        self.senders.hurry().await;
-        self.parts.precedence.begin();
-        let hashed = self.parts.memory.as_ref().filter(|_| self.spec.options.verify);
-        let timeout = self.stop.load_timeout(hashed.map_or(0, |memory| memory.bytes()));
-        self.later(timeout, Input::Event(Event::LoadOverdue));
     }
 
     async fn carry_out(&mut self, effect: Effect) -> Result<(), String> {
@@ -407,9 +408,13 @@ impl Session {
             Outcome::Moved => self.parts.vm.downtime_ms().await,
             _ => None,
         };
+        let is_suspended = self.patience.as_ref().is_some_and(Patience::is_suspended);
         let outcome = match (outcome, self.left_stopped.take()) {
             (Outcome::RolledBack(why), Some(stopped)) => {
                 Outcome::RolledBack(format!("{why}; the VM is stopped: {stopped}"))
+            }
+            (Outcome::RolledBack(why), None) if is_suspended => {
+                Outcome::RolledBack(format!("{why}; somebody has paused the VM, and it stays so"))
             }
             (outcome, _) => outcome,
         };

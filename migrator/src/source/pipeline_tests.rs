@@ -57,7 +57,7 @@ async fn memory_ends_only_when_the_last_page_of_a_pipeline_is_placed() {
         let pump = Pump::new(bytes, Arc::default(), None, Arc::default(), Arc::default());
         let (out, mut main) = mpsc::channel(8);
         tokio::spawn(
-            async move { carry(pump.with_channels(), out, &mut pumps, false, None).await },
+            async move { carry(pump.with_channels(), out, &mut pumps, |_| false, None).await },
         );
 
         qemu.write_all(&[vec![0; 64], barrier(0)].concat()).await.unwrap();

@@ -50,6 +50,8 @@ pub struct SourceSpec {
     pub has_devices: bool,
     /// For verify mode, and to know whether the first pass leaves pages out.
     pub free_pages: FreePages,
+    /// The disks that QEMU flushes when it has stopped the VM, for messages.
+    pub written_disks: Vec<String>,
 }
 
 /// A check before the VM may be paused, and again before the handover: an error rolls the

@@ -9,7 +9,8 @@ use crate::postcopy::Skimmer;
 use crate::qmp::RunState;
 use crate::sender::pump::{Parsed, Pump, PumpError};
 
-/// Runs until QEMU closes its socket. Returns the state of a VM that `must_run` and did not.
+/// Runs until QEMU closes its socket. Returns the state of a VM that did not run, if the caller
+/// `refuses` that.
 ///
 /// A VM that others have stopped has nothing dirty, so QEMU ends its copy at once, whatever holds
 /// it. The target does not get the piece that says so, and cannot load the VM.
@@ -17,7 +18,7 @@ pub(super) async fn carry(
     mut pump: Pump<impl AsyncRead + Unpin>,
     out: mpsc::Sender<Parsed>,
     pipelines: &mut Pumps,
-    must_run: bool,
+    refuses: impl Fn(&RunState) -> bool,
     mut skimmer: Option<Skimmer>,
 ) -> Result<Option<RunState>, PumpError> {
     let mut stored = None;
@@ -33,7 +34,7 @@ pub(super) async fn carry(
             error = pipelines.failure() => return Err(error),
         };
         let Some(mut piece) = piece else { return Ok(None) };
-        if must_run && let Some(state) = stopped_state(&mut stored, &piece) {
+        if let Some(state) = stopped_state(&mut stored, &piece).filter(&refuses) {
             return Ok(Some(state));
         }
         if let Some(skimmer) = &mut skimmer {
@@ -97,7 +98,7 @@ mod tests {
             let stream = [stream(2), section].concat();
             let pump = Pump::new(&stream[..], Arc::default(), None, Arc::default(), Arc::default());
             let (out, _queue) = mpsc::channel(8);
-            let ended = carry(pump, out, &mut Pumps::default(), true, None).await.unwrap();
+            let ended = carry(pump, out, &mut Pumps::default(), |_| true, None).await.unwrap();
             assert_eq!(ended.as_ref().map(RunState::name), (!ran).then_some(state));
         }
     }

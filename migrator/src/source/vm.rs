@@ -12,6 +12,7 @@ use tracing::debug;
 
 use super::{Input, Session, pipelines::Pumps, sampler, stream};
 use crate::memory::{GuestMemory, MemoryError};
+use crate::qmp::RunState;
 use crate::sender::pump::PumpError;
 use crate::sender::recorder::{FreePages, Recorder};
 use crate::stats::timed;
@@ -28,6 +29,7 @@ impl Session {
                 let _ = inputs
                     .send(match stop {
                         Stop::Seen => Input::Event(Event::VmStopped),
+                        Stop::Suspended => Input::Suspended,
                         Stop::ByOthers(stopped) => does_not_move(stopped, &stays_stopped),
                     })
                     .await;
@@ -66,7 +68,11 @@ impl Session {
         let asked = vm.clone();
         let stays_stopped = self.stays_stopped.clone();
         self.pump = Some(self.spawn(async move {
-            let carried = Box::pin(stream::carry(pump, out, &mut pumps, !is_stopped, skimmer));
+            let refuses = |state: &RunState| {
+                asked.was_stopped(state);
+                !is_stopped
+            };
+            let carried = Box::pin(stream::carry(pump, out, &mut pumps, refuses, skimmer));
             match timed(&counters.input_task, carried).await {
                 // Not dropped yet: the channels' keepers would start programs during the downtime.
                 Ok(None) => std::future::pending().await,

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 
 use crate::host::storage::{Storage, open_files};
 use crate::metrics::Fallback;
-use crate::migration::disks::missed::{CheckError, MirroredImage, Writes};
+use crate::migration::disks::missed::{CHECKED_WITHIN, CheckError, MirroredImage, Writes};
 use crate::vm::foreign::ForeignQemu;
 
 /// libvirt names an export after its device.
@@ -46,7 +46,7 @@ impl Mirrors {
 
     /// Fails only for a missed write: an unreadable image must not block the manager.
     pub async fn check(&self, qemu: &ForeignQemu) -> Result<(), String> {
-        for error in self.writes.check(&self.find(qemu).await).await {
+        for error in self.writes.check(&self.find(qemu).await, CHECKED_WITHIN).await {
             match error {
                 CheckError::Missed(..) => return Err(error.to_string()),
                 CheckError::Unread(..) => Fallback::CarriedDiskUnchecked.report(&qemu.name, error),

@@ -250,7 +250,7 @@ fn evacuate(
 fn failed(site: &Site<'_>) -> Result<usize> {
     let list = site.cli_json(&["migration", "list", "--all"])?;
     let all = list["migrations"].as_array().context("no list of migrations")?.iter();
-    let is_slow = |why: &str| why.contains("did not load the paused VM in time");
+    let is_slow = |why: &str| why.contains("the paused VM in time");
     let undone = all.filter(|one| one["phase"] == "rolled_back");
     Ok(undone.filter(|one| !one["reason"].as_str().is_some_and(is_slow)).count())
 }

@@ -5,13 +5,14 @@
 //! ([`outstanding`]), how many bytes may be under way ([`window`], [`read_ahead`]), which contents
 //! the target is asked about first ([`asking`]), which are supplied unasked ([`open`]), whether
 //! pages are worth compressing ([`shortage`]), how long a stop would last ([`predict`]), whether
-//! passes get better ([`convergence`]), and when and with how much left the VM may be stopped
-//! ([`stop`]).
+//! passes get better ([`convergence`]), when and with how much left the VM may be stopped
+//! ([`stop`]), and how long its load is waited for ([`patience`]).
 
 pub mod asking;
 pub mod convergence;
 pub mod open;
 pub mod outstanding;
+pub mod patience;
 pub mod pipelines;
 pub mod predict;
 pub mod read_ahead;

@@ -10,13 +10,13 @@ use std::time::Duration;
 use super::convergence::{Advice, Convergence, Disruption, Look, UNBOUNDED_MS};
 use super::source::{Event, Phase};
 
-/// The source waits this long for the coordinator's decision, with the VM stopped, before it takes
-/// the move back.
+/// The source waits at least this long for the coordinator's decision, with the VM stopped, before
+/// it takes the move back.
 pub const DECISION_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A stopped VM that the target has not loaded by then goes on at the source: ten times what the
 /// worst of its last passes may take, and short enough for its clients' connections to survive a
-/// cut link.
+/// cut link. A longer limit raises it: see [`timeout_of`].
 pub const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The same in verify mode at most: there the target hashes the whole memory before it says that it
@@ -30,8 +30,8 @@ const HASHED_LEAST: u64 = 32 << 20;
 /// much when the link is shared.
 pub const LOAD_FORECASTS: u32 = 4;
 
-/// But never longer than this: after two minutes no client's connection to the VM is left to be
-/// saved.
+/// But not longer than this, unless the forecast itself needs it: after two minutes no client's
+/// connection to the VM is left to be saved.
 pub const LOAD_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// A rest that is never worth another pass, bytes.
@@ -42,6 +42,12 @@ const RESERVE_MS: u64 = 100;
 
 /// Looks among which QEMU's highest rate is sought: about a second.
 const LOOKS: usize = 16;
+
+/// The time-out of a pause that may last so many milliseconds. A forecast may be off by half, and
+/// device state takes its own time.
+pub fn timeout_of(pause_ms: u32) -> Duration {
+    LOAD_TIMEOUT.max(2 * Duration::from_millis(pause_ms.into()) + Duration::from_secs(1))
+}
 
 /// The part of the VM's limit that its last pages may take, with those that are on their way. Never
 /// all of it: load and start need theirs.
@@ -263,14 +269,33 @@ impl Stop {
     /// first.
     pub fn load_timeout(&self, hashed_bytes: u64) -> Duration {
         let hashed = Duration::from_secs(hashed_bytes.div_ceil(HASHED_LEAST));
-        let least = (LOAD_TIMEOUT + hashed).min(LOAD_TIMEOUT_VERIFY);
+        let hashed = hashed.min(LOAD_TIMEOUT_VERIFY - LOAD_TIMEOUT);
         if self.limit_ms() != UNBOUNDED_MS {
-            return least;
+            return timeout_of(self.limit_ms()) + hashed;
         }
         // Not the latest forecast: near the end of a pass it knows nothing of what was written
         // since the pass began.
         let forecast = Duration::from_millis(self.longest_ms.into());
+        let least = timeout_of(self.wanted_ms.max(self.longest_ms)) + hashed;
         least.max((forecast * LOAD_FORECASTS).min(LOAD_TIMEOUT_MAX))
+    }
+
+    /// How long a loaded VM waits for the coordinator after it has been stopped for so long: what
+    /// is left of its operator's limit may be used.
+    pub fn decision_timeout(&self, stopped_for: Duration) -> Duration {
+        let wanted = Duration::from_millis(self.wanted_ms.into());
+        DECISION_TIMEOUT.max(wanted.saturating_sub(stopped_for))
+    }
+
+    /// Whether the limit is too short for an operator to cancel the move during the pause.
+    pub fn is_short(&self) -> bool {
+        Duration::from_millis(self.limit_ms().into()) <= LOAD_TIMEOUT
+    }
+
+    /// Whether so much may be left that QEMU would not stop the VM by itself. Without a forecast
+    /// that is assumed.
+    pub fn is_far(&self) -> bool {
+        self.sent.is_empty() || Duration::from_millis(self.forecast_ms.into()) > LOAD_TIMEOUT
     }
 }
 
@@ -396,8 +421,39 @@ mod tests {
         assert_eq!(stop.load_timeout(1 << 40), LOAD_TIMEOUT_VERIFY);
         stop.force_switchover();
         assert_eq!(stop.load_timeout(0), Duration::from_secs(8));
-        stop.look(&sight(300, 90_000), &Phase::Copying);
+        stop.look(&sight(300, 50_000), &Phase::Copying);
         assert_eq!(stop.load_timeout(0), LOAD_TIMEOUT_MAX);
+        stop.look(&sight(400, 200_000), &Phase::Copying);
+        assert_eq!(stop.load_timeout(0), Duration::from_secs(401), "no stop is begun in vain");
+    }
+
+    #[test]
+    fn only_a_forecast_shows_that_a_copy_is_near_its_end() {
+        let mut stop = Stop::new(Disruption::Brief, 300);
+        assert!(stop.is_far());
+        for (stop_ms, is_far) in [(u32::MAX, true), (60_000, true), (100, false)] {
+            stop.look(&sight(0, stop_ms), &Phase::Copying);
+            assert_eq!(stop.is_far(), is_far, "{stop_ms}");
+        }
+    }
+
+    #[test]
+    fn no_time_out_is_shorter_than_the_permitted_pause() {
+        // The limit; the load, also verified and forced; the decision after 2 s; the early commit.
+        for (limit_ms, expected_ms, is_short) in [
+            (300, [3000, 11_000, 3000, 1500], true),
+            (1000, [3000, 11_000, 3000, 1500], true),
+            (10_000, [21_000, 29_000, 21_000, 8000], false),
+            (200_000, [401_000, 409_000, 401_000, 198_000], false),
+        ] {
+            let mut stop = Stop::new(Disruption::Brief, limit_ms);
+            assert_eq!(stop.is_short(), is_short, "{limit_ms}");
+            let [plain, verified] = [0, 256 << 20].map(|bytes| stop.load_timeout(bytes));
+            let decision = stop.decision_timeout(Duration::from_secs(2));
+            stop.force_switchover();
+            let all = [plain, verified, stop.load_timeout(0), decision];
+            assert_eq!(all.map(|it| it.as_millis()), expected_ms, "{limit_ms}");
+        }
     }
 
     #[test]

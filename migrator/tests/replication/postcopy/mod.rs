@@ -195,6 +195,7 @@ impl Pair {
             dscp: Default::default(),
             has_devices: false,
             free_pages: Default::default(),
+            written_disks: Vec::new(),
         };
         let parts = SourceParts {
             vm: self.leaving.clone(),

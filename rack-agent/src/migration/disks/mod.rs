@@ -50,12 +50,12 @@ use crate::rack::Guest;
 use crate::rack::images::Arrival;
 use crate::vm::Vm;
 use answers::Answers;
-use missed::{MirroredImage, Writes};
+use missed::{CHECKED_WITHIN, MirroredImage, Writes};
 
 /// Pause between two looks at a copy.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A target writes within this, once disks are equal: its guest may wait for that, and a QEMU that
-/// is to stop it does.
+/// is to stop it does. A longer limit of the pause raises it.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(5);
 /// Before that, the target may have to bring everything to its storage that it has taken so far.
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
@@ -113,7 +113,7 @@ impl DiskRoute {
                     }
                     info!(%id, "disks are equal, and memory follows");
                     let share = bytes as f64 / all as f64;
-                    let (preparing, finish) = checks(route.writes.clone(), images.clone());
+                    let (preparing, finish) = checks(route.writes.clone(), images.clone(), route.in_pause(CHECKED_WITHIN));
                     let tasks = vec![carried, preparing];
                     return Ok(MirroredDisks { tasks, counters, share, finish: Some(finish) });
                 }
@@ -143,7 +143,11 @@ impl DiskRoute {
 }
 
 /// The check for missed writes, and a task that prepares it while the guest allocates clusters.
-fn checks(writes: Arc<Writes>, images: Arc<[MirroredImage]>) -> (AbortOnDropHandle<()>, LastLook) {
+fn checks(
+    writes: Arc<Writes>,
+    images: Arc<[MirroredImage]>,
+    limit: Duration,
+) -> (AbortOnDropHandle<()>, LastLook) {
     let both = (writes.clone(), images.clone());
     let preparing = tokio::spawn(async move {
         loop {
@@ -153,7 +157,9 @@ fn checks(writes: Arc<Writes>, images: Arc<[MirroredImage]>) -> (AbortOnDropHand
     });
     let check = move || {
         let (writes, images) = both.clone();
-        async move { writes.check(&images).await.pop().map_or(Ok(()), |why| Err(why.to_string())) }
+        async move {
+            writes.check(&images, limit).await.pop().map_or(Ok(()), |why| Err(why.to_string()))
+        }
     };
     (AbortOnDropHandle::new(preparing), LastLook(Box::new(move || check().boxed())))
 }
@@ -182,6 +188,12 @@ impl DiskRoute {
             counters: Arc::default(),
             writes: Arc::new(Writes::new(context.vms.storage().clone())),
         }
+    }
+
+    /// How long a step of the pause may take: the `usual` time, or the whole pause if the operator
+    /// permits more.
+    pub fn in_pause(&self, usual: Duration) -> Duration {
+        usual.max(Duration::from_millis(self.order.options.max_downtime_ms.into()))
     }
 
     /// Takes the connections of a QEMU that copies disks.
@@ -279,8 +291,9 @@ impl DiskRoute {
         marks: Option<Marks>,
     ) -> Result<()> {
         self.counters.add(counters.clone());
+        let written_within = self.in_pause(WRITTEN_WITHIN);
         let patience =
-            || if self.progress.seen().disks_are_equal { WRITTEN_WITHIN } else { FLUSHED_WITHIN };
+            || if self.progress.seen().disks_are_equal { written_within } else { FLUSHED_WITHIN };
         let mark = async {
             self.reading.straight().await;
             marks.iter().for_each(Marks::stopped);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rackferry_agent_core::{Event, Mark, MigrationId, SourceWord};
 use rackferry_dedup_index::DomainId;
+use rackferry_libvirt::disks::remotes;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::postcopy::Lender;
 use rackferry_migrator::sender::lane::Lane;
@@ -78,6 +79,7 @@ struct Ready {
     cores: Option<OwnedSemaphorePermit>,
     last_look: LastLook,
     free_pages: FreePages,
+    written_disks: Vec<String>,
     lender: Option<Arc<Lender>>,
 }
 
@@ -150,6 +152,7 @@ async fn get_ready(
     let last_look =
         await_cancellable(&context.inputs, order.migration, vm, compared, queue).await?;
     let free_pages = free_pages(order, vm).await?;
+    let written_disks = written_disks(vm).await?;
     let lender = post_copy::lender(context, order, vm, pace, &offered.shut);
     let (pipelines, cores) = match lender {
         Some(_) => Default::default(),
@@ -171,6 +174,7 @@ async fn get_ready(
         cores,
         last_look,
         free_pages,
+        written_disks,
         lender,
     })
 }
@@ -186,6 +190,18 @@ async fn free_pages(order: &StartSource, vm: &Vm) -> anyhow::Result<FreePages> {
         Fallback::VerifyStreamOnly.report(vm.name(), "its guest hints free pages");
     }
     Ok(free_pages)
+}
+
+/// The disks that its QEMU flushes during the pause, as messages name them.
+async fn written_disks(vm: &Vm) -> anyhow::Result<Vec<String>> {
+    let spec = vm.spec();
+    let files = spec.writable().map(|disk| disk.path.clone()).chain(spec.further_disks());
+    let mut all: Vec<_> = files.map(|path| path.display().to_string()).collect();
+    if spec.is_domain() {
+        let remotes = remotes(&vm.driver().description(vm).await?)?;
+        all.extend(remotes.iter().filter(|it| it.is_written).map(ToString::to_string));
+    }
+    Ok(all)
 }
 
 /// Undoes what was done to a VM for a move that is rolled back.
@@ -294,7 +310,7 @@ pub async fn send(
         }
     };
     let Ready { mut disks, mut pipelines, cores: _cores, lender, .. } = ready;
-    let spec = source_spec(context, &order, &vm, domain, ready.free_pages);
+    let spec = source_spec(context, &order, &vm, domain, ready.free_pages, ready.written_disks);
     let _moving = context.memories.traffic.begin();
     let precedence = precedence(&vm);
     let lane = open_lanes(&context.peers, id, target, &mut pipelines).await;
@@ -346,6 +362,7 @@ fn source_spec(
     vm: &Vm,
     domain: Option<DomainId>,
     free_pages: FreePages,
+    written_disks: Vec<String>,
 ) -> SourceSpec {
     let id = order.migration;
     SourceSpec {
@@ -361,6 +378,7 @@ fn source_spec(
         dscp: context.config.dscp,
         has_devices: vm.spec().migrating_devices() > 0,
         free_pages,
+        written_disks,
     }
 }
 

@@ -277,7 +277,7 @@ impl Source {
             Event::LoadOverdue => {
                 if is_switching {
                     let why = "the target did not load the paused VM in time: it or the link is \
-                               slow, or someone paused the VM in mid-copy";
+                               slow";
                     self.failed(why.into(), out);
                 }
             }

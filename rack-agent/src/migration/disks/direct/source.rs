@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::PREPARED_WITHIN;
 use crate::migration::disks::missed::MirroredImage;
 use crate::migration::disks::race::{LAP, Race, Verdict};
-use crate::migration::disks::{DiskRoute, MirrorSource};
+use crate::migration::disks::{DiskRoute, MirrorSource, WRITTEN_WITHIN};
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
 use crate::migration::preflight::disks::copied::survey;
@@ -97,6 +97,7 @@ impl DiskCopy for Mirrors {
         let listener = socket.listen().with_context(|| socket.path.display().to_string())?;
         let source = MirrorSource { listener, stops: vm.leaving()?.stops(), bytes, images };
         let counters = route.counters.clone();
+        let in_pause = qmp.within(route.in_pause(WRITTEN_WITHIN));
         let mirror = async {
             let started =
                 qmp.within(CONNECTED_WITHIN).mirror_to_exports(&nodes, &socket.qemu_path).await;
@@ -122,7 +123,7 @@ impl DiskCopy for Mirrors {
         let finish = disks.finish.map(|LastLook(check)| {
             LastLook(Box::new(move || {
                 let check = check();
-                finish(qmp.clone(), dir.clone(), count).and_then(|()| check).boxed()
+                finish(in_pause.clone(), dir.clone(), count).and_then(|()| check).boxed()
             }))
         });
         Ok(MirroredDisks { finish, ..disks })

@@ -24,7 +24,7 @@ use crate::host::storage::{Storage, StorageError};
 
 const READ_WITHIN: Duration = Duration::from_secs(60);
 /// The VM is stopped meanwhile.
-const CHECKED_WITHIN: Duration = Duration::from_secs(2);
+pub const CHECKED_WITHIN: Duration = Duration::from_secs(2);
 
 /// What the connections of a migration's mirrors have written.
 pub struct Writes {
@@ -59,8 +59,8 @@ impl Writes {
     }
 
     /// For a stopped VM, whose QEMU has flushed the images and ended their mirrors.
-    pub async fn check(&self, images: &[MirroredImage]) -> Vec<CheckError> {
-        let all = join_all(images.iter().map(|image| self.compare(image, CHECKED_WITHIN))).await;
+    pub async fn check(&self, images: &[MirroredImage], limit: Duration) -> Vec<CheckError> {
+        let all = join_all(images.iter().map(|image| self.compare(image, limit))).await;
         all.into_iter().flatten().collect()
     }
 

@@ -133,7 +133,9 @@ async fn the_check_agrees_with_qemu_img_about_real_mirrors() {
         tokio::try_join!(source, relay).unwrap();
         server.wait().unwrap();
         let bases = Vec::from_iter((case.options == overlay.options).then(|| at("base")));
-        let found = writes.check(&[MirroredImage::new(String::new(), at("source"), bases)]).await;
+        let found = writes
+            .check(&[MirroredImage::new(String::new(), at("source"), bases)], CHECKED_WITHIN)
+            .await;
         println!("{case:?}, early write {writes_early}: {found:?}");
         match succeeds(temp.path(), "qemu-img compare -q source copy") {
             true => assert!(found.is_empty()),
