@@ -58,6 +58,9 @@ pub enum Command {
     /// Started by the agent: keep a restarted libvirt from resuming a source.
     #[command(hide = true)]
     KeepStatus { folder: PathBuf, status: PathBuf },
+    /// Started by the agent: keep a stopped source locked if the agent ends.
+    #[command(hide = true)]
+    KeepLock { folder: PathBuf, status: PathBuf },
     /// Completions and man pages.
     #[command(flatten)]
     Manual(Manual),

@@ -41,4 +41,4 @@ mod recovery;
 pub mod spec;
 pub mod vm;
 
-pub use libvirt::{keep_monitor, keep_status};
+pub use libvirt::{keep_lock, keep_monitor, keep_status};

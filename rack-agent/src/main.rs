@@ -18,7 +18,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rackferry_agent::config::Config;
 use rackferry_agent::daemon::control::enrol;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::{assess, daemon, keep_monitor, keep_status};
+use rackferry_agent::{assess, daemon, keep_lock, keep_monitor, keep_status};
 use rackferry_text::{print, settings};
 
 /// Threads of the runtime on a small host: sessions compress and hash on them, and sockets must be
@@ -36,12 +36,12 @@ fn main() -> ExitCode {
         .init();
     let workers = available_parallelism().map_or(WORKERS_MIN, |cores| cores.get().max(WORKERS_MIN));
     let args = rackferry_text::manual::or_exit(Args::try_parse());
-    let workers =
-        if matches!(args.command, Some(Command::KeepMonitor { .. } | Command::KeepStatus { .. })) {
-            1
-        } else {
-            workers
-        };
+    let workers = match args.command {
+        Some(
+            Command::KeepMonitor { .. } | Command::KeepStatus { .. } | Command::KeepLock { .. },
+        ) => 1,
+        _ => workers,
+    };
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build();
     let result = runtime.map_err(Into::into).and_then(|runtime| {
@@ -76,6 +76,10 @@ fn main() -> ExitCode {
             Some(Command::KeepStatus { folder, status }) => {
                 let _runtime = runtime.enter();
                 keep_status(folder, status)
+            }
+            Some(Command::KeepLock { folder, .. }) => {
+                let _runtime = runtime.enter();
+                keep_lock(folder)
             }
             Some(Command::Manual(manual)) => Ok(manual.show(Args::command(), "")?),
         }

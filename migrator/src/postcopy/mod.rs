@@ -50,7 +50,7 @@ pub struct Figures {
     pub faults_host: u64,
     pub faults_rack: u64,
     pub faults_source: u64,
-    /// Summed over these faults.
+    /// Summed over these faults. 0 if the guest may have waited while nobody measured it.
     pub waited_us: u64,
     /// Pages by where they came from. Zero pages that a digest has shown count for the host.
     pub pages_host: u64,

@@ -10,7 +10,7 @@ use rackferry_dedup_index::{Digest, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{MAX_FETCH_DIGESTS, Postcopy, Want};
 use roaring::RoaringBitmap;
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Duration, Instant, sleep_until};
+use tokio::time::{Duration, Instant, MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -30,6 +30,8 @@ const SOUGHT_PAGES: u32 = 32;
 const FAULT_PAGES: u32 = 4;
 /// A fault waits so long for the rack before the source is asked, too.
 const RACK_LIMIT: Duration = Duration::from_millis(5);
+/// The loop turns at least so often. If four turns are missing, the agent has stood still.
+const TURN: Duration = Duration::from_millis(250);
 
 struct Fault {
     since: Instant,
@@ -104,7 +106,13 @@ impl<'a> Pull<'a> {
         let guest = self.holes.guest.clone();
         // Faults that were read and not served come again.
         self.holes.wake(0..self.holes.layout.pages())?;
+        let mut turns = interval(TURN);
+        turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_turn = Instant::now();
         loop {
+            if std::mem::replace(&mut last_turn, Instant::now()).elapsed() > 4 * TURN {
+                guest.has_missed_waits.store(true, Relaxed);
+            }
             self.holes.read_events()?;
             self.settle(Origin::Host)?;
             if self.holes.missing.is_empty() {
@@ -116,6 +124,7 @@ impl<'a> Pull<'a> {
             yield_now().await;
             tokio::select! {
                 readable = self.holes.readable() => readable?,
+                _ = turns.tick() => {}
                 () = maybe(overdue.map(sleep_until)) => {}
                 () = maybe(self.loading.as_ref().map(CancellationToken::cancelled)) => self.loading = None,
                 link = guest.next_call() => {

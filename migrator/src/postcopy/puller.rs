@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rackferry_migrator_protocol::frame::Postcopy;
@@ -30,6 +30,8 @@ use crate::rack::Rack;
 use crate::receiver::Placed;
 
 const RETRY: Duration = Duration::from_secs(1);
+/// A failure to place pages that lasts comes again within this.
+const RECURS_WITHIN: Duration = Duration::from_secs(5);
 
 /// What the target's session knows.
 #[derive(Debug)]
@@ -57,6 +59,10 @@ pub(super) struct Guest {
     pub pidfd: OwnedFd,
     pub figures: Mutex<Figures>,
     pub is_connected: AtomicBool,
+    /// Faults have not been read for a while, so nobody knows how long they have waited.
+    pub has_missed_waits: AtomicBool,
+    /// The last failure to place pages, and its time.
+    failure: Mutex<Option<(String, Instant)>>,
     /// The source's newest connection, until it is taken.
     call: Mutex<Option<Link>>,
     called: Notify,
@@ -73,7 +79,8 @@ impl Puller {
         pid: u32,
         pidfd: OwnedFd,
     ) -> Arc<Self> {
-        let (figures, is_connected, call, called, complete) = Default::default();
+        let (figures, is_connected, has_missed_waits, failure, call, called, complete) =
+            Default::default();
         let guest = Guest {
             note,
             rack,
@@ -83,6 +90,8 @@ impl Puller {
             pidfd,
             figures,
             is_connected,
+            has_missed_waits,
+            failure,
             call,
             called,
             complete,
@@ -95,6 +104,7 @@ impl Puller {
     pub fn resume(&self) -> io::Result<()> {
         if self.is_incomplete() && self.task.lock().is_none() {
             let guest = self.guest.clone();
+            guest.has_missed_waits.store(true, Relaxed);
             let holes = Holes::reopen(guest.clone())?;
             self.spawn(async move {
                 let link = match holes {
@@ -127,7 +137,13 @@ impl Puller {
     }
 
     pub fn figures(&self) -> Figures {
-        *self.guest.figures.lock()
+        self.guest.known_figures()
+    }
+
+    /// Why pages that arrive cannot be put into the guest's memory, if that is so.
+    pub fn failure(&self) -> Option<String> {
+        let failure = self.guest.failure.lock().clone();
+        failure.filter(|(_, at)| at.elapsed() < RECURS_WITHIN).map(|(why, _)| why)
     }
 
     pub fn is_connected(&self) -> bool {
@@ -163,6 +179,12 @@ impl Puller {
 }
 
 impl Guest {
+    fn known_figures(&self) -> Figures {
+        let figures = *self.figures.lock();
+        let waited_us = if self.has_missed_waits.load(Relaxed) { 0 } else { figures.waited_us };
+        Figures { waited_us, ..figures }
+    }
+
     /// Cancel safe.
     pub async fn next_call(&self) -> Link {
         loop {
@@ -237,7 +259,10 @@ impl Guest {
             match pulled.and_then(|link| holes.register(false).map(|()| link)) {
                 Ok(link) => break link,
                 Err(error) => {
-                    warn!(self.session, error = %causes(&error), "post-copy cannot place pages; trying again")
+                    let error = causes(&error);
+                    warn!(self.session, error, "post-copy cannot place pages; trying again");
+                    *self.failure.lock() = Some((error, Instant::now()));
+                    self.has_missed_waits.store(true, Relaxed);
                 }
             }
             self.is_connected.store(false, Relaxed);
@@ -251,7 +276,7 @@ impl Guest {
     async fn report(&self, mut link: Option<Link>) {
         remove_note(&self.note);
         let _ = self.complete.set(());
-        let figures = serde_json::json!(*self.figures.lock()).to_string();
+        let figures = serde_json::json!(self.known_figures()).to_string();
         info!(self.session, %figures, "post-copy is complete");
         loop {
             if let Some(link) = link {

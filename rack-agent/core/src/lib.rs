@@ -9,6 +9,7 @@
 //! * [`scan`] says which guest memory is scanned next for contents, and how fast.
 //! * [`adopt`] says what a QEMU does, and what is done about one that an earlier agent has left.
 //! * [`definition`] says which host may have a domain's definition, and start the domain by it.
+//! * [`loan`] says when a source stops lending its pages, and what its shutdown waits for.
 //! * [`protection`] has the machines of a protected VM's primary and backup.
 //! * [`epochs`] says how long a protected VM runs between two checkpoints.
 //! * [`silent`] says what is known of one that does not answer, or whose session was lost.
@@ -37,6 +38,7 @@ mod core;
 pub mod definition;
 pub mod epochs;
 mod event;
+pub mod loan;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 pub mod protection;

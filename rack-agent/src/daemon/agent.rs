@@ -20,7 +20,7 @@ use crate::carrier::Carrier;
 use crate::config::Config;
 use crate::host::cpus::CpuMeter;
 use crate::host::devices::cards::Cards;
-use crate::libvirt::{Domains, Libvirt, discovery};
+use crate::libvirt::{Domains, Libvirt, discovery, handovers};
 use crate::metrics::{self, Fallback};
 use crate::migration::convert;
 use crate::migration::group::Ports;
@@ -162,6 +162,7 @@ impl Agent {
         tokio::spawn(self.clone().watch_cpus());
         if let Some(libvirt) = &self.domains.0 {
             tokio::spawn(discovery::watch(vms.clone(), libvirt.clone()));
+            tokio::spawn(handovers::watch(vms.clone(), libvirt.clone()));
         }
         tokio::spawn(keep_images(self.clone(), self.domains.0.clone()));
         let folders = Folders {

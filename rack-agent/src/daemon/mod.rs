@@ -9,6 +9,7 @@ mod keeper;
 pub mod local;
 mod serve;
 pub mod server;
+mod shutdown;
 pub mod task;
 
 pub use agent::Agent;

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
 
 use super::control::enrol;
-use super::{Agent, local, server, task};
+use super::{Agent, local, server, shutdown, task};
 use crate::config::Config;
 use crate::libvirt::Libvirt;
 use crate::metrics;
@@ -85,9 +85,13 @@ async fn end_on_signal(agent: &Agent) -> std::io::Result<()> {
     let mut int = signal(SignalKind::interrupt())?;
     let mut signalled = async || tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} };
     signalled().await;
-    if let Some(carrier) = &agent.carrier {
-        tokio::select! { () = carrier.drain() => {}, () = signalled() => {} }
-    }
+    let finished = async {
+        if let Some(carrier) = &agent.carrier {
+            carrier.drain().await;
+        }
+        shutdown::wait_for_others(agent.vms()).await;
+    };
+    tokio::select! { () = finished => {}, () = signalled() => {} }
     for (vm, _) in agent.vms().in_post_copy() {
         warn!(
             vm,

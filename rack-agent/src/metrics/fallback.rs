@@ -51,6 +51,7 @@ kinds! {
     LastCookie = "last_cookie",
     LateDefinition = "late_definition",
     LeftImageStays = "left_image_stays",
+    LockNotKept = "lock_not_kept",
     MemoryAsRecords = "memory_as_records",
     MemoryNotKept = "memory_not_kept",
     MemoryUnreachable = "memory_unreachable",

@@ -263,6 +263,8 @@ impl Pair {
         }
         let read = timeout(LIMIT, read).await.unwrap();
         assert_eq!(read.trim(), format!("OK {:#018x}", 2 << 32 | page));
+        let waited_us = self.puller.lock().as_ref().unwrap().figures().waited_us;
+        assert_eq!(waited_us, 0, "nobody has measured the wait before the restart");
     }
 
     async fn complete(&self) -> Figures {

@@ -3,12 +3,12 @@
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use nix::sys::socket::{ControlMessage, MsgFlags, Shutdown, sendmsg, shutdown};
 use parking_lot::Mutex;
 use rackferry_receipt::Receipt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
@@ -49,6 +49,8 @@ pub(super) struct Waiting {
     /// None once the connection is lost. Held for a look only.
     calls: Mutex<Option<HashMap<u32, oneshot::Sender<Packet>>>>,
     asks_for_life: AtomicBool,
+    /// Another process has the socket too, and the connection is to outlive this one.
+    pub(super) is_shared: AtomicBool,
 }
 
 impl Waiting {
@@ -83,6 +85,7 @@ impl Waiting {
 /// What the handles keep of the tasks.
 #[derive(Debug)]
 pub(super) struct Connection {
+    pub(super) socket: OwnedFd,
     pub(super) waiting: Arc<Waiting>,
     pub(super) packets: mpsc::Sender<Outgoing>,
     pub(super) events: broadcast::Receiver<Event>,
@@ -90,7 +93,8 @@ pub(super) struct Connection {
     pub(super) tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-pub(super) fn start(stream: UnixStream) -> Connection {
+pub(super) fn start(stream: UnixStream) -> io::Result<Connection> {
+    let socket = stream.as_fd().try_clone_to_owned()?;
     let (reader, writer) = stream.into_split();
     let (packets, queue) = mpsc::channel(QUEUED);
     let (event_sender, events) = broadcast::channel(EVENTS);
@@ -110,16 +114,36 @@ pub(super) fn start(stream: UnixStream) -> Connection {
         // Published before the waiting callers are released, so that they can tell it.
         closing.send_replace(Some(why));
         read.waiting.calls.lock().take();
+        if read.waiting.is_shared.load(Ordering::SeqCst) {
+            // What this process takes for lost must not live on. libvirt may have closed it already.
+            let socket: &UnixStream = read.reader.as_ref();
+            let _ = shutdown(socket.as_raw_fd(), Shutdown::Both);
+        }
     };
+    let writer = Writer { half: Some(writer), waiting: waiting.clone() };
     let tasks = [tokio::spawn(reads), tokio::spawn(write(writer, queue))];
     let tasks = tasks.map(AbortOnDropHandle::new).into();
-    Connection { waiting, packets, events, closed, tasks }
+    Ok(Connection { socket, waiting, packets, events, closed, tasks })
+}
+
+/// Dropping the half would shut the socket down for every process that has it.
+struct Writer {
+    half: Option<OwnedWriteHalf>,
+    waiting: Arc<Waiting>,
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if let Some(half) = self.half.take_if(|_| self.waiting.is_shared.load(Ordering::SeqCst)) {
+            half.forget();
+        }
+    }
 }
 
 /// Writes until the socket or all handles are gone. An error shows at the reader as well.
-async fn write(mut writer: OwnedWriteHalf, mut queue: mpsc::Receiver<Outgoing>) {
-    while let Some(outgoing) = queue.recv().await {
-        if let Err(error) = write_one(&mut writer, outgoing).await {
+async fn write(mut writer: Writer, mut queue: mpsc::Receiver<Outgoing>) {
+    while let Some((outgoing, half)) = queue.recv().await.zip(writer.half.as_mut()) {
+        if let Err(error) = write_one(half, outgoing).await {
             return debug!(%error, "cannot write to libvirt");
         }
     }

@@ -3,6 +3,8 @@
 mod connection;
 mod error;
 
+use std::io;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -56,6 +58,7 @@ impl Drop for Shared {
     /// ends at once, so that the call is not sent late.
     fn drop(&mut self) {
         if self.connection.waiting.is_idle()
+            && !self.connection.waiting.is_shared.load(Ordering::SeqCst)
             && let Ok(runtime) = Handle::try_current()
             && let Some((packet, answer)) = self.register(&call::close())
             && self.connection.packets.try_send((packet, None)).is_ok()
@@ -85,7 +88,7 @@ impl Client {
         let no_daemon =
             |source| Error::NoDaemon { path: path.to_owned(), source: Arc::new(source) };
         let stream = UnixStream::connect(path).await.map_err(no_daemon)?;
-        let connection = connection::start(stream);
+        let connection = connection::start(stream).map_err(no_daemon)?;
         let shared = Shared { path: path.to_owned(), serial: AtomicU32::new(1), connection };
         let client = Self { shared: Arc::new(shared) };
         // 0: no proof is asked for.
@@ -102,6 +105,19 @@ impl Client {
     /// Connects again to the same daemon, which may have been started anew.
     pub async fn again(&self) -> Result<Self, Error> {
         Self::connect(&self.shared.path).await
+    }
+
+    /// Gives the socket, for another process to keep open. The connection then outlives this client,
+    /// unless it is lost before. That process must not read from the socket.
+    pub fn share(&self) -> io::Result<OwnedFd> {
+        let socket = self.shared.connection.socket.try_clone()?;
+        self.shared.connection.waiting.is_shared.store(true, Ordering::SeqCst);
+        Ok(socket)
+    }
+
+    /// Lets a shared connection close with this client again.
+    pub fn unshare(&self) {
+        self.shared.connection.waiting.is_shared.store(false, Ordering::SeqCst);
     }
 
     /// Has libvirt do something. Many calls may be under way at once; libvirt takes up to five of

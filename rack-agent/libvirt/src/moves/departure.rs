@@ -107,11 +107,28 @@ impl Departure {
         Ok((departure, Offer { xml, cookie, persistent, paused }))
     }
 
-    /// Takes up a domain that an earlier connection has left stopped after its stream.
-    pub async fn left(client: Client, domain: &Domain) -> Result<Self, Error> {
+    /// Takes up a domain that an earlier connection has left stopped after its stream. `is_locked`:
+    /// that connection is still open. libvirt then takes the Confirm of any other.
+    pub async fn left(client: Client, domain: &Domain, is_locked: bool) -> Result<Self, Error> {
         let flags = flags(client.call(call::is_persistent(domain)).await?);
         let domain = client.call(call::lookup_by_uuid(domain.uuid)).await?;
-        Ok(Self::new(client, domain, flags, Source::left()))
+        let mut rules = Source::left();
+        if is_locked {
+            rules = Source::default();
+            rules.handle(SourceEvent::Shut);
+            rules.handle(SourceEvent::Performed);
+        }
+        Ok(Self::new(client, domain, flags, rules))
+    }
+
+    /// Locks a domain again that is stopped after its stream, and has lost its lock.
+    pub async fn lock_left(client: Client, domain: &Domain) -> Result<Self, Error> {
+        let departure = Self::left(client, domain, true).await?;
+        departure.lock().await?;
+        if departure.client.call(call::state(domain)).await? == DomainState::Running {
+            return Err(Error::Changed { name: domain.name.clone() });
+        }
+        Ok(departure)
     }
 
     fn new(client: Client, domain: Domain, flags: u32, rules: Source) -> Self {
@@ -168,16 +185,16 @@ impl Departure {
         &self.domain
     }
 
+    /// The connection by which it has locked the domain.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// Of a stopped domain: no other client can resume it.
     #[must_use]
     pub fn is_locked(&self) -> bool {
         self.rules.is_held() && !self.client.is_closed()
-    }
-
-    /// Whether libvirt is known to give the migration as the reason of the domain's pause.
-    pub async fn is_paused_by_migration(&self) -> bool {
-        let state = self.client.call(call::state(&self.domain)).await;
-        matches!(state, Ok(DomainState::Paused(Reason::Migration)))
     }
 
     /// Why the copy was destroyed, and not ended as migrated. libvirt has given the domain's files
@@ -349,7 +366,10 @@ impl Departure {
 
     /// Confirm takes no cookie of this host, and needs none of the target.
     async fn confirm(&self, cancelled: bool) -> Result<(), Error> {
-        self.client.call(call::confirm(&self.domain, &[], self.flags, cancelled)).await
+        let confirm = call::confirm(&self.domain, &[], self.flags, cancelled);
+        let confirmed = self.client.call(confirm).await;
+        self.client.unshare();
+        confirmed
     }
 
     /// Only Confirm leaves shared files to the target's QEMU, and only a locked domain can be
@@ -439,6 +459,28 @@ mod tests {
         rules.handle(SourceEvent::Lost);
         let mut departure = Departure::new(client, Domain::new("web".into(), [0; 16]), 0, rules);
         assert_eq!(departure.settle().await, Copy::Runs);
+    }
+
+    #[tokio::test]
+    async fn a_shared_connection_outlives_its_client() {
+        for is_shared in [true, false] {
+            let folder = tempfile::tempdir().unwrap();
+            let socket = folder.path().join("libvirt");
+            let daemon = tokio::spawn(recover_slowly(UnixListener::bind(&socket).unwrap()));
+            let client = Client::connect(&socket).await.unwrap();
+            let kept = std::os::unix::net::UnixStream::from(client.share().unwrap());
+            if !is_shared {
+                client.unshare();
+                drop(client);
+                daemon.await.unwrap();
+                continue;
+            }
+            drop(client);
+            sleep(AGAIN).await;
+            let mut kept = tokio::net::UnixStream::from_std(kept).unwrap();
+            kept.write_all(&Packet::ping().encode()).await.unwrap();
+            kept.read_u8().await.unwrap();
+        }
     }
 
     #[test]

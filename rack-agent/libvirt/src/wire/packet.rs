@@ -63,7 +63,13 @@ impl Packet {
     #[must_use]
     pub fn pong(&self) -> Option<Self> {
         let asked = self.header.program == Program::KeepAlive && self.header.procedure == 1;
-        asked.then(|| Self::keep_alive(2))
+        asked.then(Self::sign_of_life)
+    }
+
+    /// Says that this side lives. libvirt also takes it unasked.
+    #[must_use]
+    pub fn sign_of_life() -> Self {
+        Self::keep_alive(2)
     }
 
     /// Asks whether the other side lives.

@@ -320,10 +320,8 @@ async fn perform(
             }
         }
         let copy = departure.settle().await;
-        // During a loan the state may still change: libvirt handles a panic when the lock ends.
         if copy == Copy::Stopped
-            && (is_paused || dir.lends_pages() || !departure.is_paused_by_migration().await)
-            && let Err(error) = note::send(&dir).await
+            && let Err(error) = guard(&departure, &dir).await
         {
             why = format!("{error:#}");
             return departure.stays().await;
@@ -337,6 +335,15 @@ async fn perform(
     } else {
         stage.send_replace(Stage::Failed { why, has_ended: copy == Copy::Ended });
     }
+}
+
+/// Keeps a domain stopped beyond this agent's end. Its target may run only after this.
+async fn guard(departure: &Departure, dir: &VmDir) -> anyhow::Result<()> {
+    note::send(dir).await?;
+    if departure.is_locked() {
+        keeper::lock::start(departure, dir);
+    }
+    Ok(())
 }
 
 #[async_trait]

@@ -251,16 +251,27 @@ impl DomainDriver {
     async fn settled(&self) -> Result<DomainState, DriverError> {
         let client = self.link.client().await?;
         client.wait_for_commands(&self.domain).await?;
-        if client.call(call::job_statistics(&self.domain)).await?.0 != 0 {
+        // A keeper's job is only the lock of a migration that has ended.
+        if client.call(call::job_statistics(&self.domain)).await?.0 != 0 && !self.is_lock_kept() {
             return Err("libvirt has not ended the domain's migration yet".into());
         }
         Ok(client.call(call::state(&self.domain)).await?)
+    }
+
+    fn is_lock_kept(&self) -> bool {
+        keeper::lock::holds(&self.domain, &self.dir)
+    }
+
+    /// Whether the connection of this agent's own migration still locks the stopped domain.
+    fn has_first_lock(&self) -> bool {
+        matches!(self.current(), Part::Leaves(leaving) if leaving.is_locked())
     }
 
     /// Its migration, if that has stopped it for good.
     async fn stopped(&self) -> Result<Option<Departure>, DriverError> {
         if let Part::Leaves(leaving) = self.current()
             && let Some(departure) = leaving.take_stopped()
+            && (departure.is_locked() || !self.is_lock_kept())
         {
             return Ok(Some(departure));
         }
@@ -268,7 +279,7 @@ impl DomainDriver {
             return Ok(None);
         }
         let client = self.link.client().await?.again().await?;
-        Ok(Some(Departure::left(client, &self.domain).await?))
+        Ok(Some(Departure::left(client, &self.domain, self.is_lock_kept()).await?))
     }
 
     async fn let_run(&self) -> Result<(), DriverError> {
@@ -389,12 +400,28 @@ impl Driver for DomainDriver {
         within(SETTINGS_LIMIT, async {
             let client = self.link.client().await?;
             client.wait_for_commands(&self.domain).await?;
-            let is_locked = || matches!(self.current(), Part::Leaves(it) if it.is_locked());
             Ok(match client.call(call::state(&self.domain)).await? {
                 DomainState::Paused(Reason::Migration) => true,
                 DomainState::Running | DomainState::Off(_) => false,
-                _ => is_locked() || self.is_still_sent().await?,
+                _ => self.has_first_lock() || self.is_still_sent().await?,
             })
+        })
+        .await
+    }
+
+    async fn guard_stopped(&self) -> Result<(), DriverError> {
+        if self.has_first_lock() || self.is_lock_kept() {
+            return Ok(());
+        }
+        within(SETTINGS_LIMIT, async {
+            if matches!(self.current(), Part::None) {
+                // An earlier agent may have died before it noted that. A session's rollback removes it.
+                let noted = note::send(&self.dir).await;
+                noted.map_err(|error| DriverError::State(format!("{error:#}")))?;
+            }
+            let client = self.link.client().await?.again().await?;
+            keeper::lock::start(&Departure::lock_left(client, &self.domain).await?, &self.dir);
+            Ok(())
         })
         .await
     }

@@ -17,7 +17,7 @@ use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::PostCopyPart;
 use rackferry_model::control::{PrepareTarget, Progress, StartSource};
 use tokio::time::sleep;
-use tracing::{error, info};
+use tracing::info;
 
 use super::AgentContext;
 use crate::metrics::Fallback;
@@ -133,14 +133,16 @@ pub fn resume_all(context: &AgentContext, rack: &Arc<Rack>) {
     for (vm, part) in context.vms.in_post_copy() {
         let (context, rack) = (context.clone(), rack.clone());
         tokio::spawn(async move {
-            let mut is_logged = false;
             loop {
-                match resume(&context, &rack, &vm, part).await {
-                    Ok(true) => return info!(vm, ?part, "post-copy is taken over"),
-                    Err(error) if !std::mem::replace(&mut is_logged, true) => {
-                        error!(vm, "its post-copy cannot go on, and is tried again: {error:#}");
-                    }
-                    _ => {}
+                let resumed = resume(&context, &rack, &vm, part).await;
+                let trouble = resumed.as_ref().err().map(|error| {
+                    let cause =
+                        format!("the restarted agent cannot take its post-copy over: {error:#}");
+                    (cause, "remove that cause; the agent keeps trying")
+                });
+                context.vms.supervisor().post_copy_stalls(&vm, trouble);
+                if matches!(resumed, Ok(true)) {
+                    return info!(vm, ?part, "post-copy is taken over");
                 }
                 sleep(EVERY).await;
             }

@@ -63,6 +63,12 @@ pub(crate) trait Driver: Debug + Send + Sync {
         Ok(matches!(seen.guest, Guest::FinishMigrate | Guest::PostMigrate))
     }
 
+    /// Keeps others from resuming or changing a guest that its migration has stopped for good, if
+    /// that guard was lost.
+    async fn guard_stopped(&self) -> Result<(), DriverError> {
+        Ok(())
+    }
+
     /// Prepares an arriving VM for post-copy, in which its monitor may not answer for long.
     async fn expect_missing_pages(&self) -> anyhow::Result<()> {
         Ok(())

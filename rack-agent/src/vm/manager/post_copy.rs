@@ -12,24 +12,29 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
+use rackferry_agent_core::loan::{self, Verdict};
 use rackferry_agent_core::{Facts, HostName};
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::postcopy::{Lender, Puller};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::receiver::Placed;
-use rackferry_model::PostCopyPart;
+use rackferry_model::control::HostProblem;
+use rackferry_model::{PostCopyPart, ProblemCode};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::warn;
 
 use super::standstill::StoppedCpus;
+use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use crate::vm::error::blocking;
+use crate::vm::machine::OBSERVE_LIMIT;
 use crate::vm::machine::memory::Memory;
 use crate::vm::state_dir::{at, find_process, remove_if_there};
 use crate::vm::{
-    Act, MigrationId, QemuProcess, Role, Supervisor, Vm, VmDir, VmError, VmManager, VmState, What,
+    Act, DriverError, MigrationId, QemuProcess, Role, Supervisor, Vm, VmDir, VmError, VmManager,
+    VmState, What,
 };
 
 /// The lender's note.
@@ -40,6 +45,8 @@ const LACKS: &str = "post-copy-lacks";
 const ORIGIN: &str = "post-copy-origin.json";
 /// Between two looks at a puller's connection, or at a lender's guest.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// After a failure to guard a lender's guest.
+const GUARD_AGAIN: Duration = Duration::from_secs(2);
 
 /// Who may bring the pages that a VM lacks. The VM's status forgets its migration once it runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -101,6 +108,17 @@ impl Supervisor {
             Some(_) => Err(VmError::InPostCopy { name: vm.name.clone() }),
             None => Ok(()),
         }
+    }
+
+    /// Tells `doctor` why this host holds up a VM's post-copy, and what to do; none if it does not.
+    pub(crate) fn post_copy_stalls(&self, name: &str, trouble: Option<(String, &str)>) {
+        let problem = trouble.map(|(cause, fix)| HostProblem {
+            code: ProblemCode::Halted,
+            vm: Some(name.into()),
+            cause,
+            fix: format!("{fix}; end neither QEMU"),
+        });
+        self.problems.set(&format!("post-copy of {name}"), Vec::from_iter(problem));
     }
 
     /// No page of the VM is served after this.
@@ -186,7 +204,7 @@ impl VmManager {
         tokio::select! {
             _ = lender.complete() => {}
             () = vm.died() => {}
-            () = runs_again(&vm, &is_handed_over) => {
+            () = self.runs_again(&vm, &is_handed_over) => {
                 warn!(vm = vm.name(), "it runs here again, so its target gets no more pages");
                 lender.end();
             }
@@ -194,6 +212,35 @@ impl VmManager {
         }
         lenders.lock().retain(|_, it| !Arc::ptr_eq(it, &lender));
         self.supervisor.table.changed();
+    }
+
+    /// Guards a guest that has moved out, and ends if somebody has resumed it all the same.
+    async fn runs_again(&self, vm: &Vm, is_handed_over: &AtomicBool) {
+        // Not by its state: it may be resumed before it is seen as moved out.
+        while !is_handed_over.load(Ordering::SeqCst) || !vm.dir().lends_pages() {
+            sleep(LOOK_EVERY).await;
+        }
+        loop {
+            match loan::verdict(vm.driver().look(OBSERVE_LIMIT).await.ok()) {
+                Verdict::End => return,
+                Verdict::Guard => {
+                    if let Err(error) = self.guard(vm).await {
+                        Fallback::LockNotKept.report(vm.name(), error);
+                        sleep(GUARD_AGAIN).await;
+                    }
+                }
+                Verdict::GoOn => {}
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    async fn guard(&self, vm: &Vm) -> Result<(), DriverError> {
+        // Whatever removes or resumes the copy ends the loan, with its name taken.
+        match self.supervisor.table.take(vm.name()).await {
+            Some(_taken) if vm.dir().lends_pages() => vm.driver().guard_stopped().await,
+            _ => Ok(()),
+        }
     }
 
     /// Goes on with a loan of an earlier agent. False if that must wait for the VM's adoption: only
@@ -263,12 +310,14 @@ impl VmManager {
         tokio::spawn(async move {
             let watch = async {
                 report_changes(&supervisor, &name, &puller).await;
+                supervisor.post_copy_stalls(&name, None);
                 std::future::pending::<()>().await;
             };
             tokio::select! {
                 Ok(()) = process.gone() => {}
                 () = watch => {}
             }
+            supervisor.post_copy_stalls(&name, None);
             supervisor.post_copies.pullers.lock().retain(|_, (_, it)| !Arc::ptr_eq(it, &puller));
         });
     }
@@ -293,17 +342,6 @@ impl VmManager {
     }
 }
 
-/// Waits until somebody resumes a VM that has moved out. Its pages would corrupt the other copy.
-async fn runs_again(vm: &Vm, is_handed_over: &AtomicBool) {
-    // Not by its state: it may be resumed before it is seen as moved out.
-    while !is_handed_over.load(Ordering::SeqCst) || !vm.dir().lends_pages() {
-        sleep(LOOK_EVERY).await;
-    }
-    while vm.run_state().await != VmState::Running {
-        sleep(LOOK_EVERY).await;
-    }
-}
-
 fn new_puller(
     dir: &VmDir,
     origin: &Origin,
@@ -323,6 +361,9 @@ async fn report_changes(supervisor: &Supervisor, vm: &str, puller: &Puller) {
             _ = puller.complete() => return supervisor.table.changed(),
             () = sleep(LOOK_EVERY) => {}
         }
+        let fix = "free memory on this host, in its pool of huge pages if the VM uses those";
+        let cause = |why| format!("the pages of its post-copy cannot be placed: {why}");
+        supervisor.post_copy_stalls(vm, puller.failure().map(|why| (cause(why), fix)));
         let arrives = supervisor.table.standing(vm).is_some_and(|it| it.mark.is_some());
         let part = supervisor.post_copy(vm, VmState::Unknown);
         if std::mem::replace(&mut reported, part) != part {

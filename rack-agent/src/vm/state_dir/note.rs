@@ -7,7 +7,7 @@
 //! source must not go on.
 //!
 //! Of one that leaves: its stream is sent. If its user or its guest has stopped it, libvirt reports
-//! the same state before and after.
+//! the same state before and after. A keeper holds the domain's lock for as long as this note lasts.
 
 use std::{fs, io};
 

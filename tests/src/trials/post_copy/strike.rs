@@ -136,13 +136,15 @@ fn blame_watchdog(site: &Site, source: &mut Libvirt) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the only guest has exactly one keeper on a host, and not the `old` one.
+/// Waits until the only guest has exactly one keeper of its monitor or status on a host, and not the
+/// `old` one.
 pub(super) fn keeper(site: &Site, host: &Host, old: Option<Pid>) -> Result<Pid> {
     let vm = format!("\0{}\0", folder(site, host).join("busy-1").display());
     let keeper = |process: fs::DirEntry| {
         let line = fs::read_to_string(process.path().join("cmdline")).ok()?;
         let pid = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
-        (line.starts_with("rackferry-keep\0") && line.contains(&vm)).then_some(pid)
+        let is_keeper = line.starts_with("rackferry-keep\0") && !line.contains("\0keep-lock\0");
+        (is_keeper && line.contains(&vm)).then_some(pid)
     };
     Wait::within(END).retry(|| {
         let found: Vec<_> = fs::read_dir("/proc")?.flatten().filter_map(keeper).collect();

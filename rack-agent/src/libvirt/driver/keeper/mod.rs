@@ -1,14 +1,16 @@
-//! Keepers guard a migrating domain against libvirt's next daemon (decision 113). They are
-//! processes, to outlive the agent, and the agent replaces one that dies.
+//! Keepers guard a migrating domain against libvirt's next daemon (decision 113), and against other
+//! clients. They are processes, to outlive the agent, and the agent replaces one that dies.
 //!
 //! A keeper's standard output is a locked file in its VM's folder. So there is at most one of each
 //! kind, and every agent can see whether it lives.
 
+pub mod lock;
 pub mod monitor;
 pub mod status;
 
 use std::fs::{File, TryLockError};
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -47,6 +49,8 @@ pub(super) struct Keeper {
     status: PathBuf,
     /// One of its processes has given up, so the next may do so too.
     has_failed: Arc<AtomicBool>,
+    /// The connection to libvirt that each of its processes keeps open, if any.
+    connection: Option<Arc<OwnedFd>>,
 }
 
 /// Watches the keepers of an earlier agent. `side`: the domain's part in a migration.
@@ -74,6 +78,7 @@ impl Keeper {
             dir: dir.clone(),
             status: status_file(domain),
             has_failed: Arc::default(),
+            connection: None,
         }
     }
 
@@ -109,6 +114,11 @@ impl Keeper {
         Ok(Some(child))
     }
 
+    fn spawn_again(&self) -> io::Result<Option<Child>> {
+        let connection = self.connection.as_deref().map(OwnedFd::try_clone).transpose()?;
+        self.spawn(connection.map_or_else(Stdio::null, Stdio::from))
+    }
+
     /// Starts it again whenever it is missing, until it is not needed or QEMU has ended.
     async fn supervise(self, mut spawned: io::Result<Option<Child>>) {
         let Kind { failure, is_needed, .. } = self.kind;
@@ -129,7 +139,10 @@ impl Keeper {
             {
                 return;
             }
-            spawned = self.spawn(Stdio::null());
+            if self.connection.as_ref().is_some_and(|it| !lock::is_open(it.as_fd())) {
+                return;
+            }
+            spawned = self.spawn_again();
         }
     }
 
