@@ -136,7 +136,9 @@ impl EvacuationService for Fake {
         &self,
         _: Request<GetEvacuationRequest>,
     ) -> Reply<GetEvacuationResponse> {
-        Ok(Response::new(GetEvacuationResponse { evacuation: Some(self.evacuation()?) }))
+        let come = v1::StayingVm { vm: "new".to_owned(), ..v1::StayingVm::default() };
+        let since_end = Vec::from_iter(matches!(self.0, Acts::Keep).then_some(come));
+        Ok(Response::new(GetEvacuationResponse { evacuation: Some(self.evacuation()?), since_end }))
     }
 
     async fn list_evacuations(
@@ -343,6 +345,8 @@ async fn what_is_not_over_is_6() {
         (Acts::Stuck, 8),
         (Acts::End(EvacuationState::Done, 0), 0),
         (Acts::End(EvacuationState::Incomplete, 4), 4),
+        // A VM has come to its sources since it was done.
+        (Acts::Keep, 4),
     ] {
         let output = rackferry(&serve(acts).await, &status).await;
         let value: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();

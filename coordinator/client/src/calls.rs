@@ -172,6 +172,12 @@ impl Client {
         one(rpc!(self, evacuations.get_evacuation, request).await?.evacuation, "evacuation")
     }
 
+    /// What is on the sources of an evacuation by now, if that has ended with them empty.
+    pub async fn since_end(&self, id: &str) -> Result<Vec<view::Staying>, Error> {
+        let request = v1::GetEvacuationRequest { id: id.into() };
+        Ok(all(rpc!(self, evacuations.get_evacuation, request).await?.since_end))
+    }
+
     pub async fn pause(&self, id: &str) -> Result<view::Evacuation, Error> {
         let request = v1::PauseEvacuationRequest { id: id.into() };
         one(rpc!(self, evacuations.pause_evacuation, request).await?.evacuation, "evacuation")

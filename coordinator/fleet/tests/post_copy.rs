@@ -3,9 +3,10 @@
 use crate::common::{Desk, M1, SECOND, ended, moving, request, running, two_hosts, vm};
 use rackferry_fleet::PostCopyPart::{self, Lends, Pulls, Waits};
 use rackferry_fleet::{
-    Connection, EvacuationId, EvacuationState, Event, Order, Outcome, Phase, RunState, Said,
-    VmReport,
+    Connection, EvacuationId, EvacuationState, Event, Order, Outcome, Phase, ProblemCode, RunState,
+    Said, Strangers, VmReport,
 };
+use rackferry_model::control::HostProblem;
 use rackferry_model::protection::RestartState::{Failed, Started, Waiting};
 
 fn lender() -> Vec<VmReport> {
@@ -149,4 +150,50 @@ fn doctor_does_not_advise_to_end_a_source_that_hangs_with_pages() {
     let problems = desk.fleet.problems("0.1.0");
     assert!(problems.iter().any(|it| it.fix.contains("ending it loses the VM")), "{problems:?}");
     assert!(problems.iter().all(|it| !it.fix.contains("destroy")), "{problems:?}");
+}
+
+#[test]
+fn doctor_blames_the_network_for_a_pause_only_if_no_agent_knows_better() {
+    let problem = |code| HostProblem {
+        code,
+        vm: Some("web".into()),
+        cause: "what the agent sees".to_owned(),
+        fix: "what it advises".to_owned(),
+    };
+    for (run_state, reported, words) in [
+        (RunState::MovedOut, None, "restore the connection"),
+        (RunState::Unknown, None, "wait until its QEMU on a1 answers, and start libvirt"),
+        (RunState::Paused, None, "on a1: rackferry-agent vm list"),
+        (RunState::MovedOut, Some(("a1", ProblemCode::Libvirt)), "on a1, what the agent sees"),
+        (RunState::MovedOut, Some(("b1", ProblemCode::Halted)), "on b1, what the agent sees"),
+        (RunState::MovedOut, Some(("b1", ProblemCode::Leftover)), "restore the connection"),
+    ] {
+        let (mut desk, a, b) = pulling();
+        desk.report(a, vec![VmReport { post_copy: Some(Lends), ..moving("web", run_state, 1) }]);
+        desk.report(b, arrived(RunState::Running, Some(Waits)));
+        if let Some((host, code)) = reported {
+            let strangers = Strangers { problems: vec![problem(code)], ..Strangers::default() };
+            desk.say(desk.agent(host), Said::Strangers(strangers));
+        }
+        let problems = desk.fleet.problems("0.1.0");
+        let paused = problems.iter().find(|it| it.cause.contains("is paused")).unwrap();
+        assert!(paused.fix.starts_with(words), "{paused:?}");
+    }
+}
+
+#[test]
+fn doctor_never_advises_to_keep_a_source_that_was_resumed() {
+    for (post_copy, words) in
+        [(Some(Waits), "can never get its missing pages"), (None, "If both copies have written")]
+    {
+        let (mut desk, _, b) = pulling();
+        desk.report(b, arrived(RunState::Running, post_copy));
+        desk.connect("a1", "a", "again", arrived(RunState::Running, None));
+        let problems = desk.fleet.problems("0.1.0");
+        let is_right = |fix: &str| fix.starts_with("end the copy on a1") && fix.contains(words);
+        assert!(
+            !problems.is_empty() && problems.iter().all(|it| is_right(&it.fix)),
+            "{problems:?}"
+        );
+    }
 }

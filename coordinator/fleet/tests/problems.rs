@@ -252,7 +252,7 @@ fn a_source_that_runs_after_its_vm_has_settled_is_astray_until_it_does_not() {
     assert_eq!(found(&desk), astray);
     desk.report(a, vec![marked]);
     assert_eq!(found(&desk), astray, "it still runs");
-    assert!(advice(&desk).contains("rackferry-agent vm destroy web"), "{}", advice(&desk));
+    assert!(advice(&desk).starts_with("end the copy on a1"), "{}", advice(&desk));
     desk.report(a, vec![]);
     assert_eq!(found(&desk), []);
 }

@@ -298,7 +298,9 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses, post_copy: bool
         Ok(report) => {
             findings.extend(report.findings.iter().cloned());
             findings.extend(clock(report));
-            findings.extend(post_copy.then(|| post_copy::of_source(report)));
+            if post_copy {
+                findings.extend(post_copy::of_source(report, &candidate.spec_toml));
+            }
         }
         Err(silent) => findings.push(silent.clone()),
     }

@@ -48,7 +48,8 @@ impl Services {
 #[tonic::async_trait]
 impl CheckService for Services {
     async fn check_vms(&self, request: Request<CheckVmsRequest>) -> Reply<CheckVmsResponse> {
-        let CheckVmsRequest { places, targets, verify, protect, mode } = request.into_inner();
+        let CheckVmsRequest { places, targets, verify, protect, mode, post_copy } =
+            request.into_inner();
         let targets = convert::places_or_none(targets, "targets")?;
         let places = convert::places(places, "places")?;
         agents_back(&self.handle).await?;
@@ -69,7 +70,7 @@ impl CheckService for Services {
                 candidate,
                 targets: targets.clone(),
                 verify,
-                post_copy: None,
+                post_copy: post_copy.then_some(true),
             });
             let hosts: Vec<_> = targets.iter().map(|(host, _)| host.clone()).collect();
             let off = fleet.definition_tasks(fleet.definitions_at(&places), &hosts);

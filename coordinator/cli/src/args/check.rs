@@ -17,6 +17,9 @@ pub struct Check {
     /// Check for migrations with `--verify`.
     #[arg(long)]
     pub verify: bool,
+    /// Check for migrations with `--post-copy`; default: as each VM's policy says.
+    #[arg(long, conflicts_with = "protect")]
+    pub post_copy: bool,
     /// Check for `protect` instead; `--to` then limits the hosts for backups.
     #[arg(long, conflicts_with = "verify")]
     pub protect: bool,

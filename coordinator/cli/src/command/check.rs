@@ -17,6 +17,7 @@ pub async fn run(context: &Context, check: Check) -> Result<Code, Failure> {
         places: Names::all(check.places),
         targets: Names::all(check.to),
         verify: check.verify,
+        post_copy: check.post_copy,
         protect: check.protect,
         mode: check.mode.map(ProtectionMode::from).unwrap_or_default().into(),
     };

@@ -68,6 +68,12 @@ pub fn remaining(evacuation: &Evacuation) -> String {
     text
 }
 
+/// What has come to the sources after they were empty.
+pub fn since_end(vms: &[Staying]) -> String {
+    let each: String = vms.iter().map(stays).collect();
+    format!("The sources are not empty any more, {}:{each}\n", counted(vms.len(), "VM"))
+}
+
 /// What lets the sources take VMs again.
 pub fn sources_stay_cordoned(evacuation: &Evacuation) -> String {
     let cordons = !evacuation.evacuation_options.no_cordon && evacuation.restores.is_none();

@@ -137,8 +137,12 @@ fn shown_downtime(one: &Migration) -> String {
 
 /// What post-copy has cost, if it was used.
 fn post_copy(one: &Migration) -> Option<String> {
-    let (pages, waited) = (one.figures.post_copy_pages, millis(one.figures.post_copy_wait_ms));
-    (pages > 0).then(|| format!("{pages} pages, for which the guest waited {waited}"))
+    match (one.figures.post_copy_pages, one.figures.post_copy_wait_ms) {
+        (0, _) => None,
+        // The wait may be unknown.
+        (pages, 0) => Some(format!("{pages} pages")),
+        (pages, ms) => Some(format!("{pages} pages, for which the guest waited {}", millis(ms))),
+    }
 }
 
 /// Why a move has failed, or what its post-copy has cost.

@@ -12,7 +12,7 @@ pub mod follow;
 pub mod forecast;
 pub mod inventory;
 pub mod json;
-mod left;
+pub mod left;
 pub mod migration;
 pub mod plan;
 pub mod protection;

@@ -314,6 +314,10 @@ impl Fleet {
         remains::left_by(&self.state, request, plan)
     }
 
+    pub fn since_end(&self, id: EvacuationId) -> Remains {
+        remains::since_end(&self.state, id)
+    }
+
     pub fn plan_restore(&self, id: EvacuationId) -> Result<Restore, Refusal> {
         restore::plan_restore(&self.state, id)
     }

@@ -138,7 +138,7 @@ fn last_failure(state: &State, id: EvacuationId, vm: &VmName) -> Option<String> 
 }
 
 /// An agent of a source is away, and not for so long that it is given up, has not said
-/// everything, or is removing a definition or a backup: its list may come.
+/// everything, or is removing a definition, a backup or a copy that has moved: its list may come.
 fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
     let timeout = state.limits.host_silence_timeout_ns;
     let away = |host: &HostName| match state.reports.agents.get(host) {
@@ -147,6 +147,7 @@ fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
                 || agent.awaits_libvirt(state.now, timeout)
                 || leftovers::removes_domains(state, host, agent)
                 || is_backup_leaving(state, host)
+                || is_settling(state, host)
                 || state.not_yet_disabled(host).is_some_and(|it| it.failure.is_none())
         }
         None => {
@@ -159,6 +160,12 @@ fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
         && (evacuation.source_hosts.iter().any(away)
             || state.needs_newer_list(evacuation)
             || is_new && state.manager_silence().is_some())
+}
+
+/// A VM has left a host by another command's migration, which ends in a moment.
+fn is_settling(state: &State, host: &HostName) -> bool {
+    let mut begun = state.store.index().begun_from(host).filter_map(|id| state.store.migration(id));
+    begun.any(|one| one.stage == Stage::Settling && !one.awaits_pages())
 }
 
 /// Operators ask what became of an evacuation.

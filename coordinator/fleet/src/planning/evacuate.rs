@@ -186,15 +186,18 @@ pub(super) fn nothing_to_move(
     if remains.is_empty() { Refusal::NothingToMove } else { Refusal::NotEmpty(remains) }
 }
 
-/// Hosts without VMs are evacuated only to be cordoned, or to wait for a manager's next list.
+/// Hosts without VMs are evacuated only to be cordoned, or to wait for the next list of a manager, or
+/// of an agent that has only just connected.
 fn may_hold_empty(
     state: &State,
     request: &EvacuationRequest,
     hosts: &[HostName],
 ) -> Result<(), Refusal> {
     let open = hosts.iter().any(|host| !cordoned::is_cordoned(state, host));
+    let mut agents = hosts.iter().filter_map(|host| state.reports.agents.get(host));
+    let awaits_list = agents.any(|agent| agent.is_heard_in_part(state.now));
     match nothing_to_move(state, &request.sources, hosts) {
-        Refusal::NothingToMove if state.limits.manager_per_host > 0 => Ok(()),
+        Refusal::NothingToMove if state.limits.manager_per_host > 0 || awaits_list => Ok(()),
         Refusal::NothingToMove if open && !request.evacuation_options.no_cordon => Ok(()),
         refusal => Err(refusal),
     }

@@ -7,6 +7,7 @@ pub(crate) mod evacuate;
 mod gather;
 pub(crate) mod left_out;
 pub(crate) mod movable;
+mod obligations;
 pub(crate) mod planned;
 pub(crate) mod policy;
 pub(crate) mod prune;

@@ -2,18 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::{End, HostName, MigrationId, RackName, RunState, VmName, control::VmReport};
+use rackferry_model::{
+    End, EvacuationId, EvacuationState, HostName, RackName, RunState, VmName, control::VmReport,
+};
 
 use super::{
     definitions,
     evacuate::{self, EvacuationRequest},
     left_out::Plan,
-    yielding,
+    obligations, yielding,
 };
 use crate::{
-    hosts::{cordoned, places},
+    hosts::places,
     ownership::{installation, unmanaged},
-    records::{EvacuationRecord, MigrationRecord, OwnerState, Pages, Remains, Stage, StayingVm},
+    records::{EvacuationRecord, OwnerState, Remains, Stage, StayingVm},
     state::State,
     view::{
         unrecorded::{self, Stranger},
@@ -88,6 +90,17 @@ pub(super) fn remains_of(state: &State, evacuation: &EvacuationRecord) -> Remain
     remains_on(state, &hosts, &whys)
 }
 
+/// What needs the sources of an evacuation now, although it has ended with them empty. A host that
+/// has been switched off since does not count.
+pub(crate) fn since_end(state: &State, id: EvacuationId) -> Remains {
+    match views::evacuation(state, id) {
+        Some(view) if view.state == EvacuationState::Done => {
+            Remains { silent: Vec::new(), ..remains_of(state, view.record) }
+        }
+        _ => Remains::default(),
+    }
+}
+
 /// Backups leave these hosts once the request has cordoned them.
 pub(super) fn moves_backups(
     state: &State,
@@ -146,6 +159,7 @@ pub(super) fn remains_on(
     whys: &BTreeMap<&VmName, String>,
 ) -> Remains {
     let mut remains = Remains::default();
+    let obligations = obligations::of(state, hosts);
     for host in hosts {
         let mut here: BTreeMap<VmName, String> = BTreeMap::new();
         let agent = state.reports.agents.get(host);
@@ -170,8 +184,8 @@ pub(super) fn remains_on(
             let owned = state.store.index().vms_of_host(host);
             here.extend(owned.map(|vm| (vm.clone(), "its agent is not connected".to_owned())));
         }
-        for (id, vm) in coming_to(state, host) {
-            here.entry(vm).or_insert_with(|| format!("{id} brings it here"));
+        for (_, vm, why) in obligations.iter().filter(|(of, ..)| *of == host) {
+            here.entry((*vm).clone()).or_insert_with(|| why.clone());
         }
         for (vm, _) in state.store.pairs().filter(|(_, pair)| pair.backup == *host) {
             let why = format!("its backup is here: rackferry protect {vm} --to RACK");
@@ -190,17 +204,6 @@ pub(super) fn remains_on(
         remains.vms.extend(strangers_left(state, host));
     }
     remains
-}
-
-/// Migrations that bring VMs to a host, also those that wait, unless it takes none or they
-/// would end for an evacuation.
-fn coming_to(state: &State, host: &HostName) -> impl Iterator<Item = (MigrationId, VmName)> {
-    let open = !cordoned::is_cordoned(state, host);
-    let coming = state.store.index().reaching(host);
-    let coming = coming.filter_map(|id| state.store.migration(id));
-    let comes =
-        move |one: &&MigrationRecord| one.stage != Stage::Queued || open && one.batch.is_none();
-    coming.filter(comes).map(|one| (one.id, one.vm.clone()))
 }
 
 /// Where a host is, if its agent and the inventory disagree.
@@ -232,9 +235,8 @@ fn is_on(state: &State, host: &HostName, vm: &VmReport) -> Option<String> {
         vm.is_domain() && vm.migration.is_some() && !unrecorded::takes_part(state, host, &vm.name);
     let why = match vm.run_state {
         RunState::Unknown => "its QEMU does not answer",
-        RunState::MovedOut if vm.lends_pages() && !has_all_pages(state, vm) => {
-            return Some("its target may still need its pages".to_owned());
-        }
+        // That is among the host's obligations, which say more.
+        RunState::MovedOut if obligations::lends(state, vm) => return None,
         _ if is_left && !is_owner => {
             return Some("a migration has left its definition here".to_owned());
         }
@@ -253,12 +255,6 @@ fn is_on(state: &State, host: &HostName, vm: &VmReport) -> Option<String> {
     };
     let migration = state.move_of(&vm.name);
     Some(migration.map_or_else(|| why.to_owned(), |id| format!("it takes part in {id}")))
-}
-
-/// The target of this copy is complete; the source's list may be older.
-fn has_all_pages(state: &State, copy: &VmReport) -> bool {
-    let migration = copy.migration.and_then(|id| state.store.migration(id));
-    migration.is_some_and(|one| one.result.pages == Some(Pages::Complete))
 }
 
 /// The list is older than the end of the move that took the VM away.

@@ -178,11 +178,16 @@ pub(super) fn leave_cordon(state: &mut State, record: &mut ProtectionRecord) {
 
 /// A backup is about to leave this host, or its agent is removing one.
 pub(crate) fn is_backup_leaving(state: &State, host: &HostName) -> bool {
-    let reported = state.reports.agents.get(host).and_then(|agent| agent.replicas.as_ref());
-    let vms = reported.into_iter().flat_map(|(all, _)| all.keys());
-    vms.filter_map(|vm| state.store.protections().get(vm)).any(|record| match &record.pair {
+    let Some(agent) = state.reports.agents.get(host) else { return false };
+    let replicas = agent.replicas.iter().flat_map(|(all, _)| all.keys().cloned());
+    // The list of domains comes apart from that of replicas, and may have the backup for longer.
+    let domains = agent.strangers.iter().flat_map(|all| all.off.iter().chain(&all.names));
+    let vms = replicas.chain(domains.map(|name| VmName::from(name.as_str())));
+    let is_recent = |at| state.now.since(at) < MINUTE_NS;
+    vms.filter_map(|vm| state.store.protections().get(&vm)).any(|record| match &record.pair {
         Some(pair) if pair.backup == *host => refuge(state, record).is_some(),
-        Some(pair) => pair.primary != *host && state.now.since(pair.since) < MINUTE_NS,
-        None => false,
+        Some(pair) => pair.primary != *host && is_recent(pair.since),
+        // The backup that was to replace it has failed already.
+        None => record.kept.as_ref().is_some_and(|kept| kept.host == *host && is_recent(kept.at)),
     })
 }

@@ -57,6 +57,44 @@ pub(crate) fn two_copies(vm: &VmName, first: &HostName, second: &HostName, kind:
     }
 }
 
+/// The source's copy runs again after the VM has run on its target. `lacks_pages`: the target's copy
+/// can never be complete.
+pub(crate) fn resumed_source(
+    vm: &VmName,
+    [source, target]: [&HostName; 2],
+    kind: Kind,
+    lacks_pages: bool,
+) -> String {
+    let (save, end, start) = match kind {
+        Kind::Own => (
+            format!("rackferry vm spec {vm} > spec.toml"),
+            format!("rackferry-agent vm destroy --force {vm}"),
+            "rackferry-agent vm start spec.toml".to_owned(),
+        ),
+        Kind::Domain { .. } => (
+            format!("virsh dumpxml --inactive --security-info {vm} > {vm}.xml"),
+            format!("virsh destroy {vm}"),
+            format!("virsh start {vm} (if it is transient: virsh create {vm}.xml)"),
+        ),
+    };
+    let (first, autostart) = match kind {
+        Kind::Own => Default::default(),
+        Kind::Domain { is_certain } => {
+            (identity(vm, is_certain), format!("virsh autostart --disable {vm}, then "))
+        }
+    };
+    let why = if lacks_pages {
+        format!("The copy on {target} can never get its missing pages, so")
+    } else {
+        "If both copies have written to the same disk,".to_owned()
+    };
+    format!(
+        "{first}end the copy on {source}, even if its users reach it, for it is older than what the VM has written on \
+         {target}; there: {autostart}{end}. {why} end both and boot from the disks; on {target}: {save}, then {end}, then \
+         {start}; then check its file systems"
+    )
+}
+
 /// A copy runs, and it is not known what the other one does.
 pub(crate) fn other_unknown(runs: &HostName, other: &HostName) -> String {
     format!(

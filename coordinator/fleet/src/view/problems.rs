@@ -227,7 +227,7 @@ fn contest(state: &State, migration: &MigrationRecord) -> (String, String) {
     match (run_state(source), run_state(target)) {
         (RunState::Running, RunState::Running) => (
             format!("both {source} and {target} report that they run it"),
-            advice::two_copies(vm, source, target, kind(state, vm, &[source, target])),
+            both_run(state, vm, [source, target]),
         ),
         (_, RunState::Unknown) => unknown(source, target),
         (RunState::Unknown, _) => unknown(target, source),
@@ -244,6 +244,13 @@ fn contest(state: &State, migration: &MigrationRecord) -> (String, String) {
             advice::only_copy(target),
         ),
     }
+}
+
+/// The fix for two copies that run. The second host owns the VM, or is about to.
+fn both_run(state: &State, vm: &VmName, hosts @ [other, owner]: [&HostName; 2]) -> String {
+    let kind = kind(state, vm, &hosts);
+    post_copy::resumed_source(state, vm, hosts, kind)
+        .unwrap_or_else(|| advice::two_copies(vm, owner, other, kind))
 }
 
 /// What a VM is. `hosts` have the copies that are compared.
@@ -272,10 +279,9 @@ fn stray(state: &State, vm: &VmName, host: &HostName) -> Problem {
             format!("it runs here, but belongs to {owner}, where it does not run"),
             advice::runs_here_alone(vm, owner, host),
         ),
-        Some(RunState::Running | RunState::Paused) => (
-            format!("it runs here, but belongs to {owner}"),
-            advice::two_copies(vm, owner, host, kind(state, vm, &[owner, host])),
-        ),
+        Some(RunState::Running | RunState::Paused) => {
+            (format!("it runs here, but belongs to {owner}"), both_run(state, vm, [host, owner]))
+        }
         Some(RunState::Unknown | RunState::Incoming | RunState::Loaded) => (
             format!("it runs here, but belongs to {owner}, where it is not known to run"),
             advice::other_unknown(host, owner),

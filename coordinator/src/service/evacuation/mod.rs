@@ -8,8 +8,8 @@ use std::{
 };
 
 use rackferry_fleet::{
-    Act, Done, EvacuationId, EvacuationRequest, Fleet, Plan, Published, Refusal, RestoreRequest,
-    Revision, WaitCode,
+    Act, Done, EvacuationId, EvacuationRequest, Fleet, Plan, Published, Refusal, Remains,
+    RestoreRequest, Revision, WaitCode,
 };
 use rackferry_forecast::Transfer;
 use rackferry_model::label;
@@ -75,6 +75,15 @@ impl Evacuations {
         let published = self.handle.published().await?;
         let evacuation = answer(shown(&published, id, None))?;
         Ok(with_rest(&self.forecaster, &published, id, evacuation))
+    }
+
+    /// What has come to the sources of an evacuation that is done.
+    async fn since_end(&self, evacuation: &Evacuation) -> Result<Remains, Status> {
+        if evacuation.state() != EvacuationState::Done {
+            return Ok(Remains::default());
+        }
+        let id = id(&evacuation.id)?;
+        Ok(self.handle.ask(move |fleet, _| fleet.since_end(id)).await?)
     }
 
     async fn create(
@@ -158,6 +167,16 @@ impl Evacuations {
             }
         };
         let (evacuation, uncordoned_hosts) = reopening(&self.handle, targets, start).await?;
+        // A request that is repeated finds its evacuation done, and must not call its sources empty.
+        let since_end = self.since_end(&evacuation).await?;
+        if !since_end.is_empty() {
+            let id = &evacuation.id;
+            let why = format!(
+                "this request has ended as {id}, but its sources are not empty any more: \
+                 {since_end}; plan or evacuate them anew"
+            );
+            return Err(refuse(Reason::NotEmpty, why));
+        }
         let evacuation = Some(evacuation);
         Ok(CreateEvacuationResponse { evacuation, uncordoned_hosts, ..Default::default() })
     }
@@ -229,8 +248,10 @@ impl EvacuationService for Evacuations {
         &self,
         request: Request<GetEvacuationRequest>,
     ) -> Reply<GetEvacuationResponse> {
-        let evacuation = Some(self.get(id(&request.into_inner().id)?).await?);
-        Ok(Response::new(GetEvacuationResponse { evacuation }))
+        let evacuation = self.get(id(&request.into_inner().id)?).await?;
+        let since_end = self.since_end(&evacuation).await?.vms;
+        let since_end = since_end.into_iter().map(convert::staying).collect();
+        Ok(Response::new(GetEvacuationResponse { evacuation: Some(evacuation), since_end }))
     }
 
     async fn list_evacuations(
