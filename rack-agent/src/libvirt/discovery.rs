@@ -28,6 +28,7 @@ const PAUSED_AS_MIGRATING: &str = "a domain that is `paused (migrating)` is not 
 
 /// Manages domains until the agent ends.
 pub async fn watch(vms: VmManager, libvirt: Libvirt) {
+    tokio::spawn(super::driver::jobs::watch(vms.clone(), libvirt.clone()));
     let mut told = false;
     let mut refused = HashSet::new();
     loop {

@@ -46,6 +46,7 @@ kinds! {
     InClear = "in_clear",
     InClearUnknown = "in_clear_unknown",
     InClearWithinRack = "in_clear_within_rack",
+    JobFreed = "job_freed",
     JournalStays = "journal_stays",
     KsmNotRestored = "ksm_not_restored",
     LastCookie = "last_cookie",

@@ -22,6 +22,7 @@ mod power;
 mod protect_policy;
 mod real;
 mod relay;
+mod rollbacks;
 mod same_disks;
 mod shared_devices;
 mod shared_files;

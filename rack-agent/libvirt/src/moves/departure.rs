@@ -45,6 +45,7 @@ pub struct Departure {
     channels: u8,
     rules: Source,
     shut: Arc<AtomicBool>,
+    stays_paused: Arc<AtomicBool>,
     /// QEMU waits for an acknowledgement if the target's libvirt does so, too.
     awaits_ack: bool,
     /// Why libvirt has not confirmed the migration.
@@ -144,6 +145,7 @@ impl Departure {
             channels: 0,
             rules,
             shut: Arc::default(),
+            stays_paused: Arc::default(),
             awaits_ack: false,
             unconfirmed: None,
         }
@@ -171,6 +173,13 @@ impl Departure {
     #[must_use]
     pub fn shut(&self) -> Arc<AtomicBool> {
         self.shut.clone()
+    }
+
+    /// To be set if somebody else has paused the domain since it was locked. libvirt resumes it when
+    /// the migration is cancelled, so it is paused again at once.
+    #[must_use]
+    pub fn stays_paused(&self) -> Arc<AtomicBool> {
+        self.stays_paused.clone()
     }
 
     /// Whether QEMU will wait for an acknowledgement before it stops the domain, by the cookie of
@@ -295,6 +304,11 @@ impl Departure {
 
     /// Unlocks a domain whose stream has not begun.
     pub async fn give_up(&mut self) -> Copy {
+        // Its migration cannot have paused it yet.
+        let state = self.client.call(call::state(&self.domain)).await;
+        if matches!(state, Ok(DomainState::Paused(Reason::Migration))) {
+            self.stays_paused.store(true, Ordering::SeqCst);
+        }
         self.rules.handle(SourceEvent::Failed);
         self.settle().await
     }
@@ -400,12 +414,17 @@ impl Departure {
                     continue;
                 }
                 Some(_) => call::destroy(&self.domain),
+                None if standing == DomainState::Running
+                    && self.stays_paused.swap(false, Ordering::SeqCst) =>
+                {
+                    call::suspend(&self.domain)
+                }
                 None => return,
             };
             let name = call.name;
             if let Err(error) = self.client.call(call).await {
                 if !std::mem::replace(&mut is_logged, true) {
-                    warn!(domain = self.domain.name, %error, "{name} failed, and is repeated");
+                    warn!(domain = self.domain.name, %error, "{name} failed");
                 }
                 sleep(AGAIN).await;
             }

@@ -14,32 +14,26 @@ use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Call, Domain, Lifecycle, Parameter, Value};
 use rackferry_migrator::channel::Channel;
+use rackferry_migrator::qmp::RunState;
 use rackferry_migrator::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tracing::debug;
 
-use super::abort::abort_if_late;
+use super::abort::Job;
 use super::keeper::{self, Keeper};
+use super::limits::{self, HOLDING_MS};
 use super::link::Link;
+use super::suspension::Suspension;
 use crate::host::scope;
 use crate::libvirt::{has_died, sockets};
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
 use crate::vm::state_dir::{note, remove_if_there};
 
-/// QEMU's limit of the pause until the session allows the stop, milliseconds: with it QEMU goes on
-/// copying.
-const HOLDING_MS: u64 = 1;
-/// The most that QEMU takes as that limit.
+/// The most that QEMU takes as the limit of a pause, milliseconds.
 const DOWNTIME_MAX_MS: u64 = 2_000_000;
-/// The most of its time that is taken from a guest that writes too fast, and the steps to that,
-/// percent.
-const THROTTLE: Throttle = Throttle { most: 50, step: 20 };
-/// QEMU's own values.
-const THROTTLE_DEFAULT: Throttle = Throttle { most: 99, step: 10 };
 /// libvirt connects within this when it has no disks to copy first.
 const CONNECT_LIMIT: Duration = Duration::from_secs(30);
 /// libvirt answers within this, except while QEMU stops the domain.
@@ -51,8 +45,7 @@ const ROLLBACK_LIMIT: Duration = Duration::from_secs(30);
 /// The session learns within this from the process itself that QEMU has ended.
 const END_SEEN_WITHIN: Duration = Duration::from_secs(5);
 
-const NOT_ENDED: &str = "libvirt has not ended the domain's migration: if virsh domjobinfo keeps \
-                         showing it, restart libvirt's daemon";
+const NOT_ENDED: &str = "libvirt has not ended the domain's migration yet: see rackferry doctor";
 
 /// Hands libvirt's last cookie to the agent of the target, once the domain is stopped.
 pub type Hand = Box<dyn FnOnce(Cookie) -> BoxFuture<'static, ()> + Send>;
@@ -90,6 +83,13 @@ pub(super) enum Stage {
     },
 }
 
+impl Stage {
+    /// Whether libvirt has nothing more to do for the stream.
+    pub(super) fn is_over(&self) -> bool {
+        matches!(self, Self::Sent | Self::Failed { .. })
+    }
+}
+
 /// A domain that leaves.
 pub struct Leaving {
     link: Link,
@@ -100,6 +100,7 @@ pub struct Leaving {
     awaits_ack: bool,
     converges: bool,
     is_throttled: AtomicBool,
+    suspension: Suspension,
     shut: Arc<AtomicBool>,
     stage: watch::Sender<Stage>,
     held: Arc<Mutex<Held>>,
@@ -116,6 +117,10 @@ struct Held {
     disks: Option<AbortHandle>,
     /// From [`Stage::Sent`] until Confirm.
     stopped: Option<Departure>,
+    /// QEMU has connected its stream.
+    has_stream: bool,
+    /// The rollback has begun.
+    is_given_up: bool,
 }
 
 impl std::fmt::Debug for Leaving {
@@ -135,6 +140,7 @@ impl Leaving {
             awaits_ack: departs.departure.awaits_ack(&departs.cookie),
             converges: departs.converges,
             is_throttled: AtomicBool::new(false),
+            suspension: Suspension::new(driver, &departs),
             shut: departs.departure.shut(),
             stage: watch::Sender::new(Stage::Prepared),
             held: Arc::new(Mutex::new(Held { departs: Some(departs), ..Held::default() })),
@@ -171,6 +177,11 @@ impl Leaving {
         self.stage.borrow().clone()
     }
 
+    /// Whether it is rolled back, and libvirt is not done with that.
+    pub(super) fn rolls_back(&self) -> bool {
+        self.held.lock().is_given_up && !self.stage().is_over()
+    }
+
     /// Its migration, if that has stopped it for good.
     pub(super) fn take_stopped(&self) -> Option<Departure> {
         self.held.lock().stopped.take()
@@ -186,11 +197,11 @@ impl Leaving {
         let socket = sockets::departure(&self.domain);
         let failed = |error| format!("cannot use {}: {error}", socket.display());
         let listener = sockets::listen(&self.domain, &socket).map_err(failed)?;
-        self.link.call(self.pause_limit(HOLDING_MS)).await.map_err(|error| error.to_string())?;
         let mut departs =
             self.held.lock().departs.take().ok_or("its migration has begun already")?;
         departs.departure.use_channels(channels);
         self.stage.send_replace(Stage::Sending);
+        tokio::spawn(self.suspension.clone().watch(self.stage.subscribe()));
         let stage = self.stage.clone();
         let keeper = keeper::status::start(&self.domain, &self.dir);
         tokio::spawn(perform(
@@ -208,7 +219,13 @@ impl Leaving {
             (why, _) = self.failure() => Err(why),
         };
         remove_if_there(&socket).map_err(failed)?;
-        connected.inspect(|(_, channels)| scope::for_keepers(channels))
+        let connected = connected.inspect(|(_, channels)| scope::for_keepers(channels))?;
+        self.held.lock().has_stream = true;
+        // Only now, so that libvirt restores the operator's limit even without this agent. QEMU gets
+        // nowhere while its stream is not read, unless it is at its end already and answers late.
+        let held = timeout(ANSWER_LIMIT, self.link.call(self.pause_limit(HOLDING_MS))).await;
+        held.ok().transpose().map_err(|error| error.to_string())?;
+        Ok(connected)
     }
 
     fn pause_limit(&self, millis: u64) -> Call<()> {
@@ -238,6 +255,11 @@ impl Leaving {
             // A QEMU that stops its domain waits for the disks, and libvirt for QEMU.
             held.disks.take().inspect(AbortHandle::abort);
             held.stream = None;
+            if !std::mem::replace(&mut held.is_given_up, true) {
+                let may_pause = held.has_stream && !self.shut.load(Ordering::SeqCst);
+                let (suspension, stages) = (self.suspension.clone(), self.stage.subscribe());
+                tokio::spawn(Job { suspension, stages, may_pause }.end());
+            }
             held.departs.take()
         };
         if let Some(Departs { mut departure, .. }) = departs {
@@ -247,16 +269,7 @@ impl Leaving {
                 stage.send_replace(Stage::Failed { why: "it was given up".to_owned(), has_ended });
             });
         }
-        let over = self.until(|stage| matches!(stage, Stage::Sent | Stage::Failed { .. }));
-        abort_if_late(over, || self.abort_job()).await
-    }
-
-    async fn abort_job(&self) {
-        if self.stage() == Stage::Sending {
-            // Refused if it has ended meanwhile.
-            let aborted = self.link.call(call::abort_job(&self.domain)).await;
-            debug!(domain = self.domain.name, ?aborted, "a migration is cancelled");
-        }
+        self.until(Stage::is_over).await
     }
 
     /// Ends the migration, and has the domain do what it did before. Gives whether its QEMU has
@@ -276,17 +289,7 @@ impl Leaving {
             Ok(false)
         };
         let late = || Err(NOT_ENDED.to_owned());
-        let has_ended = timeout(ROLLBACK_LIMIT, back).await.unwrap_or_else(|_| late())?;
-        if self.is_throttled.swap(false, Ordering::SeqCst) && !has_ended {
-            self.throttle(THROTTLE_DEFAULT).await;
-        }
-        Ok(has_ended)
-    }
-
-    async fn throttle(&self, Throttle { most, step }: Throttle) {
-        if let Err(error) = self.link.call(call::limit_throttle(&self.domain, most, step)).await {
-            Fallback::Throttle.report(&self.domain.name, error);
-        }
+        timeout(ROLLBACK_LIMIT, back).await.unwrap_or_else(|_| late())
     }
 }
 
@@ -300,6 +303,11 @@ async fn perform(
     keeper: Keeper,
 ) {
     let (handed, mut why) = match departure.perform(&socket, &cookie).await {
+        // QEMU cannot complete without the target's word: libvirt has mistaken a pause for that.
+        Ok(_) if held.lock().is_given_up && !departure.shut().load(Ordering::SeqCst) => {
+            departure.stays().await;
+            (None, "it was rolled back".to_owned())
+        }
         Ok(cookie) => (Some(hand(cookie)), String::new()),
         Err(error) => {
             // A QEMU that knows of the target's success may have completed all the same.
@@ -390,7 +398,12 @@ impl LeavingVm for Leaving {
                 }
             }
         });
-        stops.boxed()
+        let suspended = stream::once(self.suspension.clone().seen()).map(|()| Stop::Suspended);
+        stream::select(stops, suspended).boxed()
+    }
+
+    fn was_stopped(&self, state: &RunState) {
+        self.suspension.hear(state);
     }
 
     async fn sent(&self) -> Option<Sent> {
@@ -429,8 +442,11 @@ impl LeavingVm for Leaving {
     }
 
     async fn slow_down(&self) {
-        if self.converges && !self.is_throttled.swap(true, Ordering::SeqCst) {
-            self.throttle(THROTTLE).await;
+        if self.converges
+            && !self.is_throttled.swap(true, Ordering::SeqCst)
+            && let Err(error) = limits::throttle(&self.link, &self.domain, &self.dir).await
+        {
+            Fallback::Throttle.report(&self.domain.name, format!("{error:#}"));
         }
     }
 
@@ -445,8 +461,7 @@ impl LeavingVm for Leaving {
         Err(why)
     }
 
-    /// libvirt resumes a domain that ran when its migration began, even if others have stopped it
-    /// since.
+    /// Whether others have paused the domain is known here, not in the session.
     async fn stays(&self, _: &AtomicBool) -> Result<(), String> {
         if self.go_back().await? {
             sleep(END_SEEN_WITHIN).await;
@@ -459,7 +474,7 @@ impl LeavingVm for Leaving {
     }
 }
 
-fn figure(figures: &[Parameter], name: &str) -> Option<u64> {
+pub(super) fn figure(figures: &[Parameter], name: &str) -> Option<u64> {
     match figures.iter().find(|(known, _)| known == name) {
         Some((_, Value::Ulong(value))) => Some(*value),
         _ => None,
@@ -477,12 +492,6 @@ fn pages(figures: &[Parameter]) -> Option<Pages> {
         dirty_rate: figure("memory_dirty_rate") * PAGE_SIZE as u64,
     };
     (pages.total_bytes > 0).then_some(pages)
-}
-
-/// Limits of auto-converge, in percent of CPU time.
-struct Throttle {
-    most: u8,
-    step: u8,
 }
 
 #[cfg(test)]

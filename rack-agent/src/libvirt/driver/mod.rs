@@ -2,9 +2,12 @@
 
 mod abort;
 mod arriving;
+pub mod jobs;
 pub mod keeper;
 pub mod leaving;
+mod limits;
 mod link;
+mod suspension;
 mod withdrawal;
 
 use std::path::PathBuf;
@@ -66,6 +69,8 @@ pub struct DomainDriver {
     part: Mutex<Part>,
     /// libvirt has ended its QEMU as migrated.
     is_confirmed: AtomicBool,
+    /// This agent has begun a migration, and has not restored the domain's settings since.
+    has_departed: AtomicBool,
     /// Its QEMU was asked to end, and has not crashed.
     has_quit: Arc<AtomicBool>,
     /// One for all callers, so that their commands keep their order.
@@ -111,6 +116,7 @@ impl DomainDriver {
             memory_bytes: spec.memory_bytes(),
             part: Mutex::new(if arrives { Part::Orphaned } else { Part::None }),
             is_confirmed: AtomicBool::new(false),
+            has_departed: AtomicBool::new(false),
             has_quit: Arc::default(),
             monitor: OnceLock::new(),
             optional_media: OnceLock::new(),
@@ -131,6 +137,7 @@ impl DomainDriver {
 
     /// Its target is prepared.
     pub fn departs(&self, departs: Departs) -> Arc<Leaving> {
+        self.has_departed.store(true, Ordering::SeqCst);
         let leaving = Arc::new(Leaving::new(self, departs));
         *self.part.lock() = Part::Leaves(leaving.clone());
         leaving
@@ -289,6 +296,9 @@ impl DomainDriver {
         if let Some(mut departure) = self.stopped().await? {
             self.unsend()?;
             *self.part.lock() = Part::None;
+            if note::is_paused(&self.dir, &self.saved()?) {
+                departure.stays_paused().store(true, Ordering::SeqCst);
+            }
             let copy = departure.stays().await;
             return (copy == Copy::Runs).then_some(()).ok_or_else(|| "it has ended".into());
         }
@@ -460,7 +470,7 @@ impl Driver for DomainDriver {
         within(RESUME_LIMIT, self.let_run()).await
     }
 
-    /// libvirt knows whether a domain was paused.
+    /// libvirt knows whether a domain was paused from the start, and a note says if it was later.
     async fn stay_paused(&self) -> Result<(), DriverError> {
         self.resume().await
     }
@@ -525,7 +535,14 @@ impl Driver for DomainDriver {
     async fn restore_settings(&self, settings: Value) -> Result<(), DriverError> {
         within(SETTINGS_LIMIT, async move {
             let millis = serde_json::from_value(settings["parameters"][DOWNTIME].clone())?;
-            Ok(self.link.call(call::set_max_downtime(&self.domain, millis)).await?)
+            // libvirt restores it, so what an earlier agent has saved may be outdated by now.
+            if self.has_departed.swap(false, Ordering::SeqCst)
+                || self.link.call(call::max_downtime(&self.domain)).await? == limits::HOLDING_MS
+            {
+                self.link.call(call::set_max_downtime(&self.domain, millis)).await?;
+            }
+            let unthrottled = limits::unthrottle(&self.link, &self.domain, &self.dir).await;
+            unthrottled.map_err(|error| DriverError::State(format!("{error:#}")))
         })
         .await
     }

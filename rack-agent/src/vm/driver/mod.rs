@@ -51,6 +51,12 @@ pub(crate) trait Driver: Debug + Send + Sync {
     /// Whether the VM is paused, and can move so: by its operator, not by a fault.
     async fn moves_paused(&self, vm: &Vm) -> bool;
 
+    /// Whether somebody has paused the guest, so that taking its migration back must not resume it.
+    /// libvirt's driver sees to that itself.
+    async fn is_paused_by_others(&self) -> Result<bool, DriverError> {
+        Ok(false)
+    }
+
     /// Whether an error of a disk has paused the VM, such as a full file system.
     async fn has_disk_error(&self) -> bool;
 

@@ -87,6 +87,10 @@ impl Driver for QemuDriver {
             && !may_crash(qmp.version(), pid)
     }
 
+    async fn is_paused_by_others(&self) -> Result<bool, DriverError> {
+        Ok(self.monitor().run_state().await? == RunState::Paused)
+    }
+
     async fn has_disk_error(&self) -> bool {
         matches!(self.monitor().within(OBSERVE_LIMIT).run_state().await, Ok(RunState::IoError))
     }

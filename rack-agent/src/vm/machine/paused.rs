@@ -1,11 +1,11 @@
 //! VMs that are paused when they move, and stay so. QEMU calls every VM paused that it has loaded,
-//! so both agents note it. libvirt does that itself for domains.
+//! so both agents note it. libvirt does that itself for domains that were paused from the start.
 
 use std::sync::Arc;
 
 use crate::vm::driver::Driver;
 use crate::vm::state_dir::note;
-use crate::vm::{DriverError, LocalRole, Vm, VmDir, VmError};
+use crate::vm::{DriverError, LocalRole, Side, Vm, VmDir, VmError};
 
 /// Has a VM that its migration has stopped do what it did before.
 pub(in crate::vm) async fn go_on(
@@ -13,6 +13,11 @@ pub(in crate::vm) async fn go_on(
     dir: &VmDir,
     standing: &LocalRole,
 ) -> Result<(), DriverError> {
+    // A source's own migration leaves it in other states; a target's has it paused.
+    let leaves = standing.mark.is_some_and(|mark| mark.side == Side::Source);
+    if leaves && driver.is_paused_by_others().await? {
+        return Ok(());
+    }
     if note::is_paused(dir, standing) { driver.stay_paused().await } else { driver.resume().await }
 }
 

@@ -53,6 +53,13 @@ async fn lift_limit(driver: &dyn Driver, name: &str, dir: &VmDir) -> Result<(), 
     Ok(())
 }
 
+impl VmDir {
+    /// Whether its guest's disk writes may be limited.
+    pub(crate) fn limits_writes(&self) -> bool {
+        self.path().join(LIMITED).exists()
+    }
+}
+
 impl Vm {
     /// Lifts a limit that has outlived its migration: libvirt may have been away at the rollback.
     pub(in crate::vm) fn lift_write_limit_later(self: &Arc<Self>) {

@@ -50,10 +50,19 @@ pub fn holds(dir: &VmDir) -> bool {
 
 /// Notes that the stream of a domain is sent. No flush: a power cut ends its QEMU too.
 pub(crate) async fn send(dir: &VmDir) -> anyhow::Result<()> {
+    name_migration(dir, SENT).await
+}
+
+/// Notes that somebody has paused a domain that leaves: it is to stay so if it does not move.
+pub(crate) async fn pause(dir: &VmDir) -> anyhow::Result<()> {
+    name_migration(dir, PAUSED).await
+}
+
+async fn name_migration(dir: &VmDir, file: &'static str) -> anyhow::Result<()> {
     let dir = dir.clone();
     let write = move || {
         let migration = migration(&dir.read_status()?.standing).unwrap_or_default();
-        let path = dir.path().join(SENT);
+        let path = dir.path().join(file);
         fs::write(&path, migration).map_err(at(&path))
     };
     Ok(spawn_blocking(write).await??)
@@ -70,7 +79,7 @@ pub(crate) fn is_sent(dir: &VmDir, standing: &LocalRole) -> bool {
 }
 
 /// Whether the VM stays paused in the migration that it takes part in.
-pub(in crate::vm) fn is_paused(dir: &VmDir, standing: &LocalRole) -> bool {
+pub(crate) fn is_paused(dir: &VmDir, standing: &LocalRole) -> bool {
     names_migration(dir, PAUSED, standing)
 }
 

@@ -12,8 +12,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use rackferry_libvirt::status::{is_leaving, outgoing_job, undecided};
 use rackferry_libvirt::wire::Domain;
+use tokio::runtime::Handle;
 use tracing::{info, warn};
 
+use super::super::limits;
 use super::{Keeper, Kind, NAME};
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
@@ -39,9 +41,11 @@ fn is_needed(_: &VmDir, path: &Path) -> bool {
 }
 
 /// The process that keeps libvirt's status file, until the domain stays or its QEMU has ended.
+/// It then lifts the limits of the migration.
 pub fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
     rustix::thread::set_name(NAME)?;
-    let Some(qemu) = VmDir::at(folder).process()? else { return Ok(()) };
+    let dir = VmDir::at(folder);
+    let Some(qemu) = dir.process()? else { return Ok(()) };
     let mut kept = correct(&path).with_context(|| format!("cannot keep {}", path.display()))?;
     while let Some(file) = kept.as_ref().filter(|_| !qemu.has_ended()) {
         for _ in 0..LOOKS {
@@ -55,6 +59,11 @@ pub fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
             Ok(found) => kept = found,
             Err(error) => warn!(status = %path.display(), %error, "cannot read or write it"),
         }
+    }
+    if !qemu.has_ended()
+        && let Err(error) = Handle::current().block_on(limits::lift_all(&dir, &path))
+    {
+        warn!(status = %path.display(), error = format!("{error:#}"), "its limits are left to the agent");
     }
     Ok(())
 }

@@ -1,0 +1,69 @@
+//! The limits that a migration puts on a domain, and who takes each away if the agent is killed.
+//!
+//! | limit | taken away by |
+//! |---|---|
+//! | of the pause | libvirt, which restores what it has read at the beginning of Perform |
+//! | of the CPU throttle, and of disk writes | the keeper of the status file, or else the next agent |
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::wire::{Domain, call};
+use tokio::time::timeout;
+
+use super::link::Link;
+use crate::libvirt::{pid, qemu_version};
+use crate::vm::VmDir;
+use crate::vm::state_dir::remove_if_there;
+
+/// QEMU's limit of the pause until the session allows the stop, milliseconds: with it QEMU goes on
+/// copying.
+pub(super) const HOLDING_MS: u64 = 1;
+/// The most of its time that is taken from a guest that writes too fast, and the steps to that,
+/// percent.
+const THROTTLE: (u8, u8) = (50, 20);
+/// QEMU's own values.
+const THROTTLE_DEFAULT: (u8, u8) = (99, 10);
+/// Exists while QEMU may have [`THROTTLE`]. Asking it would taint the domain.
+const THROTTLED: &str = "throttle-limited";
+/// A keeper that has not lifted the limits by then leaves them to the next agent.
+const LIFTED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Lets QEMU slow the guest down in larger steps, but only by half.
+pub(super) async fn throttle(link: &Link, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
+    dir.save(THROTTLED, Vec::new()).await?;
+    link.call(call::limit_throttle(domain, THROTTLE.0, THROTTLE.1)).await?;
+    Ok(())
+}
+
+/// Undoes [`throttle`], if that was done. libvirt does not know the limit.
+pub(super) async fn unthrottle(link: &Link, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
+    let note = dir.path().join(THROTTLED);
+    if note.exists() {
+        link.call(call::limit_throttle(domain, THROTTLE_DEFAULT.0, THROTTLE_DEFAULT.1)).await?;
+        remove_if_there(&note)?;
+    }
+    Ok(())
+}
+
+/// For a keeper whose domain stays: its agent may be dead. `status`: libvirt's status file.
+pub(super) async fn lift_all(dir: &VmDir, status: &Path) -> anyhow::Result<()> {
+    if !dir.limits_writes() && !dir.path().join(THROTTLED).exists() {
+        return Ok(());
+    }
+    let name = status.file_stem().and_then(|name| name.to_str()).context("it has no name")?;
+    let lift = async {
+        let client = Client::connect_here().await?;
+        let domain = client.call(call::lookup(name)).await?;
+        let version = qemu_version(client.call(call::qemu_version()).await?);
+        let link = Link::new(client).await?;
+        if dir.limits_writes() {
+            // The note stays, for the agent may be setting a limit at this moment.
+            link.monitor(&domain, pid(&domain), version).limit_writes(0).await?;
+        }
+        unthrottle(&link, &domain, dir).await
+    };
+    timeout(LIFTED_WITHIN, lift).await.context("libvirt does not answer")?
+}
