@@ -89,6 +89,11 @@ pub fn turn_into_zeroes(header: &mut [u8]) {
     header[6..8].copy_from_slice(&WRITE_ZEROES.to_be_bytes());
 }
 
+/// Lets a request for zeros free their storage. They read as zeros either way.
+pub fn allow_holes(header: &mut [u8]) {
+    header[5] &= !NO_HOLE;
+}
+
 /// Whether a connection that begins like this is a client's.
 pub fn is_client(first: &[u8]) -> bool {
     matches!(first, [0, 0, 0, 0..=3, ..])

@@ -1,7 +1,7 @@
 //! Disks that hosts do not share go along with their domain.
 
 use std::fs;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::Command;
 
@@ -37,7 +37,7 @@ fn make(folder: &Path) -> String {
         qemu_img(&["convert", "-f", "raw", "-O", format], &[&written, &image]);
         chown(&image, Some(QEMU_USER), Some(QEMU_USER)).unwrap();
         format!(
-            "<disk type='file' device='disk'><driver name='qemu' type='{format}'/>\
+            "<disk type='file' device='disk'><driver name='qemu' type='{format}' discard='unmap'/>\
              <source file='{DISKS}/{format}'/><target dev='{name}' bus='virtio'/></disk>"
         )
     });
@@ -119,5 +119,7 @@ fn copies_disks(settings: Settings) {
             &images.each_ref().map(|path| &**path),
         );
     }
+    let taken = fs::metadata(to.join("raw")).unwrap().blocks() * 512;
+    assert!(taken < 2 * WRITTEN as u64, "the raw copy keeps its holes: {taken}");
     lab.heartbeats().check(&[GUEST], CHECK).unwrap();
 }

@@ -83,8 +83,7 @@ pub struct Drive {
 
 impl Drive {
     /// Bytes that a copy takes on its target, if the guest sees `bytes` and has `used` of them.
-    /// QEMU writes zeros to the rest: qcow2 only notes them, and a raw file allocates them, even
-    /// with `discard='unmap'`.
+    /// QEMU writes zeros to the rest: qcow2 only notes them, and a raw file may allocate them.
     #[must_use]
     pub fn copy_takes(&self, bytes: u64, used: u64) -> u64 {
         if self.format == "qcow2" { used } else { bytes.max(used) }

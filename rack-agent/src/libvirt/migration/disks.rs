@@ -18,6 +18,7 @@ use crate::libvirt::{Leaving, listen_for_disks};
 use crate::metrics::Fallback;
 use crate::migration::disks::missed::MirroredImage;
 use crate::migration::disks::race::{LAP, Race, Verdict};
+use crate::migration::disks::thin::RawImage;
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
 use crate::vm::Vm;
@@ -27,18 +28,28 @@ pub struct LocalDisks {
     pub leaving: Arc<Leaving>,
     pub route: DiskRoute,
     pub bytes: u64,
-    pub images: Arc<[MirroredImage]>,
+    pub images: Images,
 }
 
-/// The qcow2 images among the local disks of a running domain.
-pub fn images(survey: &Survey) -> Result<Arc<[MirroredImage]>> {
-    let image = |Located { drive, path, bases, .. }: &Located| {
-        let unknown = || format!("libvirt names no device for its disk {}", drive.name);
-        let export = format!("drive-{}", drive.alias.as_ref().with_context(unknown)?);
-        let bases = bases.iter().map(|(_, path)| path.clone());
-        Ok(MirroredImage::new(export, path.clone(), bases.collect()))
-    };
-    survey.own().filter(|disk| disk.drive.format == "qcow2").map(image).collect()
+/// The local disks of a running domain, by their formats.
+pub struct Images {
+    qcow2: Arc<[MirroredImage]>,
+    raw: Vec<RawImage>,
+}
+
+pub fn images(survey: &Survey) -> Result<Images> {
+    let (mut qcow2, mut raw) = (Vec::new(), Vec::new());
+    for Located { drive, path, bases, .. } in survey.own() {
+        let export = drive.alias.as_ref().map(|alias| format!("drive-{alias}"));
+        if drive.format == "qcow2" {
+            let unknown = || format!("libvirt names no device for its disk {}", drive.name);
+            let bases = bases.iter().map(|(_, path)| path.clone()).collect();
+            qcow2.push(MirroredImage::new(export.with_context(unknown)?, path.clone(), bases));
+        } else if drive.format == "raw" {
+            raw.extend(export.map(|export| (export, path.clone())));
+        }
+    }
+    Ok(Images { qcow2: qcow2.into(), raw })
 }
 
 #[async_trait]
@@ -49,9 +60,10 @@ impl DiskCopy for LocalDisks {
         channels: u8,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
-        let Self { leaving, route, bytes, images } = *self;
+        let Self { leaving, route, bytes, images: Images { qcow2: images, raw: raw_images } } =
+            *self;
         let listener = listen_for_disks(leaving.domain())?;
-        let source = MirrorSource { listener, stops: leaving.stops(), bytes, images };
+        let source = MirrorSource { listener, stops: leaving.stops(), bytes, images, raw_images };
         let counters = route.counters.clone();
         let mirror =
             |carrier| catch_up(vm, &leaving, &counters, leaving.copy_disks(carrier, channels));

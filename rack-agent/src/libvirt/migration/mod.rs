@@ -50,7 +50,6 @@ use super::{
 };
 use crate::metrics::Fallback;
 use crate::migration::disks::DiskRoute;
-use crate::migration::disks::missed::MirroredImage;
 use crate::migration::hooks::Note;
 use crate::migration::moves::backend::{Backend, Offered};
 use crate::migration::moves::{AgentContext, expect_source};
@@ -59,7 +58,7 @@ use crate::rack::Peers;
 use crate::spec::VmSpec;
 use crate::vm::{Vm, VmManager};
 use bases::Bases;
-use disks::LocalDisks;
+use disks::{Images, LocalDisks};
 
 /// A libvirt that asks its QEMU for the first time what it can do takes seconds, and the target's
 /// hook may take 30 s.
@@ -121,13 +120,13 @@ impl Backend for Domains {
 }
 
 /// Offers a domain to its target. Gives the domain that leaves, and the bytes of disks that have to
-/// be copied first, if there are some, with the qcow2 images among them.
+/// be copied first, if there are some, with their images.
 async fn offer(
     domains: &Domains,
     route: FileRoute<'_>,
     vm: &Vm,
     commands: &mut mpsc::Receiver<Command>,
-) -> anyhow::Result<(Arc<Leaving>, Option<u64>, Arc<[MirroredImage]>)> {
+) -> anyhow::Result<(Arc<Leaving>, Option<u64>, Images)> {
     let FileRoute { libvirt, context: AgentContext { vms, peers, .. }, order, .. } = route;
     let driver = domains.driver(vm)?;
     let definitions = libvirt.definitions(vms.supervisor());

@@ -7,7 +7,7 @@ pub mod direct;
 pub mod missed;
 pub mod race;
 mod raw;
-mod thin;
+pub mod thin;
 
 use std::future::pending;
 use std::pin::pin;
@@ -51,6 +51,7 @@ use crate::rack::images::Arrival;
 use crate::vm::Vm;
 use answers::Answers;
 use missed::{CHECKED_WITHIN, MirroredImage, Writes};
+use thin::{RawImage, Thinning};
 
 /// Pause between two looks at a copy.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -68,6 +69,8 @@ pub struct MirrorSource {
     /// Of all disks.
     pub bytes: u64,
     pub images: Arc<[MirroredImage]>,
+    /// Those whose holes the mirror would fill.
+    pub raw_images: Vec<RawImage>,
 }
 
 impl DiskRoute {
@@ -76,20 +79,17 @@ impl DiskRoute {
     pub async fn copy<F: Future<Output = Result<(), String>>>(
         self,
         vm: &Vm,
-        MirrorSource { listener, stops, bytes, images }: MirrorSource,
+        MirrorSource { listener, stops, bytes, images, raw_images }: MirrorSource,
         mirror: impl FnOnce(AbortHandle) -> F,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
-        let mut is_sparse = false;
-        for image in &*images {
-            is_sparse |= thin::is_sparse(self.context.vms.storage(), &image.path).await?;
-        }
+        let thinning = Thinning::of(self.context.vms.storage(), &images, &raw_images).await?;
         let route = Arc::new(self);
         let id = route.order.migration;
         let counters = route.counters.clone();
         let _moving = route.context.memories.traffic.begin();
         let carried = AbortOnDropHandle::new(tokio::spawn(
-            route.clone().carry_all(listener, stops, is_sparse),
+            route.clone().carry_all(listener, stops, thinning),
         ));
         info!(%id, bytes, "disks are being copied");
         let mirror = mirror(carried.abort_handle());
@@ -201,14 +201,12 @@ impl DiskRoute {
         self: Arc<Self>,
         listener: UnixListener,
         mut stops: BoxStream<'static, Stop>,
-        is_sparse: bool,
+        thinning: Thinning,
     ) {
         let mut carried = JoinSet::new();
         let accept = async {
             while let Ok((stream, _)) = listener.accept().await {
-                let stream = self.writes.watch(stream);
-                let stream: Box<dyn Duplex> =
-                    if is_sparse { Box::new(thin::thinned(stream)) } else { Box::new(stream) };
+                let stream = thinning.apply(self.writes.watch(stream));
                 let route = self.clone();
                 let number = carried.len() as u8;
                 carried.spawn(async move {

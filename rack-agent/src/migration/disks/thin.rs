@@ -1,11 +1,12 @@
 //! Keeps the copy of a sparse image sparse. QEMU's mirror writes the holes of a qcow2 image with
-//! preallocated tables as data, and `virt-install` makes such images.
+//! preallocated tables as data, and `virt-install` makes such images. libvirt's mirror writes the
+//! holes of a raw image as zeros that have to take space.
 //!
 //! Invariant: each request keeps its cookie, its place in the order and its effect on the disk.
 
 use std::io::{self, Cursor};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
@@ -14,6 +15,7 @@ use rackferry_migrator::socket::Duplex;
 use rackferry_migrator_protocol::nbd::{self, Header, Request};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, BufReader, Chain, ReadBuf, Repeat, Take};
 
+use super::missed::MirroredImage;
 use crate::host::storage::Storage;
 
 /// The tables of any qcow2 image may leave so many bytes unwritten.
@@ -21,17 +23,58 @@ const USUAL_HOLES: u64 = 8 << 20;
 /// Larger reads of data bypass the buffer.
 const BUFFER_BYTES: usize = 64 << 10;
 static ZEROS: [u8; BUFFER_BYTES] = [0; _];
+/// A client has chosen its export within so many bytes.
+const OPENING_BYTES: usize = 4096;
 
-/// Other images are not thinned: their operator may have reserved their space.
-pub async fn is_sparse(storage: &Storage, image: &Path) -> anyhow::Result<bool> {
-    let about = storage.metadata(image).await.with_context(|| image.display().to_string())?;
-    Ok(about.len() > about.blocks() * 512 + USUAL_HOLES)
+/// The name of a raw image's export, and its path.
+pub type RawImage = (String, PathBuf);
+
+/// Which images of a VM are sparse. Others are not thinned: their operator may have reserved their
+/// space.
+#[derive(Clone, Default)]
+pub struct Thinning {
+    has_sparse_qcow2: bool,
+    /// By their exports.
+    sparse_raw: Vec<String>,
 }
 
-/// An NBD client's connection, on which writes of nothing but zeros become requests without data.
-pub fn thinned(qemu: impl Duplex) -> impl Duplex {
-    let (read, write) = tokio::io::split(qemu);
-    tokio::io::join(Requests::new(read), write)
+impl Thinning {
+    pub async fn of(
+        storage: &Storage,
+        qcow2: &[MirroredImage],
+        raw: &[RawImage],
+    ) -> anyhow::Result<Self> {
+        let mut thinning = Self::default();
+        for image in qcow2 {
+            thinning.has_sparse_qcow2 |= is_sparse(storage, &image.path).await?;
+        }
+        for (export, path) in raw {
+            if is_sparse(storage, path).await? {
+                thinning.sparse_raw.push(export.clone());
+            }
+        }
+        Ok(thinning)
+    }
+
+    /// An NBD client's connection, on which writes of nothing but zeros become requests without
+    /// data. In a sparse raw image they may leave holes.
+    pub fn apply(&self, qemu: impl Duplex + 'static) -> Box<dyn Duplex> {
+        if !self.has_sparse_qcow2 && self.sparse_raw.is_empty() {
+            return Box::new(qemu);
+        }
+        let (read, write) = tokio::io::split(qemu);
+        Box::new(tokio::io::join(Requests::new(read, self.clone()), write))
+    }
+
+    /// For the connection that has begun with these bytes.
+    fn allows_holes(&self, opening: &[u8]) -> bool {
+        nbd::export(opening).is_some_and(|export| self.sparse_raw.iter().any(|it| it == export))
+    }
+}
+
+async fn is_sparse(storage: &Storage, image: &Path) -> anyhow::Result<bool> {
+    let about = storage.metadata(image).await.with_context(|| image.display().to_string())?;
+    Ok(about.len() > about.blocks() * 512 + USUAL_HOLES)
 }
 
 struct Requests<R> {
@@ -42,15 +85,20 @@ struct Requests<R> {
     zeros: u64,
     /// Both once they are released.
     released: Chain<Cursor<Vec<u8>>, Take<Repeat>>,
+    thinning: Thinning,
+    /// The first bytes that have passed.
+    opening: Vec<u8>,
 }
 
 impl<R: AsyncRead + Unpin> Requests<R> {
-    fn new(client: R) -> Self {
+    fn new(client: R, thinning: Thinning) -> Self {
         Self {
             client: BufReader::with_capacity(BUFFER_BYTES, client).take(nbd::GREETING_BYTES as u64),
             header: Vec::new(),
             zeros: 0,
             released: Cursor::default().chain(tokio::io::repeat(0).take(0)),
+            thinning,
+            opening: Vec::new(),
         }
     }
 
@@ -60,6 +108,12 @@ impl<R: AsyncRead + Unpin> Requests<R> {
         let rest = loop {
             let unread = match Header::decode(&self.header) {
                 None => None,
+                Some((Header::Request(_), _))
+                    if !self.thinning.has_sparse_qcow2
+                        && !self.thinning.allows_holes(&self.opening) =>
+                {
+                    break u64::MAX;
+                }
                 Some((Header::Request(Request { command: nbd::WRITE, length, .. }), _)) => {
                     Some(length - self.zeros)
                 }
@@ -83,16 +137,16 @@ impl<R: AsyncRead + Unpin> Requests<R> {
             }
             client.as_mut().consume(count);
         };
+        if let Some((Header::Request(Request { command: nbd::WRITE_ZEROES, .. }), _)) =
+            Header::decode(&self.header)
+            && self.thinning.allows_holes(&self.opening)
+        {
+            nbd::allow_holes(&mut self.header);
+        }
         Poll::Ready(Ok(rest))
     }
-}
 
-impl<R: AsyncRead + Unpin> AsyncRead for Requests<R> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
+    fn poll_bytes(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         while let room @ 1.. = buf.remaining() {
             ready!(pin!(&mut self.released).poll_read(cx, buf))?;
             if buf.remaining() < room {
@@ -106,6 +160,20 @@ impl<R: AsyncRead + Unpin> AsyncRead for Requests<R> {
             let zeros = tokio::io::repeat(0).take(std::mem::take(&mut self.zeros));
             self.released = Cursor::new(std::mem::take(&mut self.header)).chain(zeros);
         }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for Requests<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(self.poll_bytes(cx, buf))?;
+        let room = OPENING_BYTES - self.opening.len();
+        self.opening.extend(buf.filled()[before..].iter().take(room));
         Poll::Ready(Ok(()))
     }
 }
@@ -144,8 +212,33 @@ mod tests {
             let sent = around(&write(&vec![0; long]));
             tokio::spawn(async move { qemu.write_all(&sent).await });
             let mut read = Vec::new();
-            thinned(agent).read_to_end(&mut read).await.unwrap();
+            let thinning = Thinning { has_sparse_qcow2: true, sparse_raw: Vec::new() };
+            thinning.apply(agent).read_to_end(&mut read).await.unwrap();
             assert!(read == around(&request(nbd::WRITE_ZEROES, 3, long)), "{size}");
+        }
+    }
+
+    #[tokio::test]
+    async fn zeros_may_leave_holes_only_in_a_sparse_raw_image() {
+        const NO_HOLE: u8 = 2;
+        let data = [&request(nbd::WRITE, 0, 9)[..], &[0; 9]].concat();
+        let [solid, holes] = [NO_HOLE, 0].map(|flags| request(nbd::WRITE_ZEROES, flags, 9));
+        let stream = |requests: [&Vec<u8>; 2]| {
+            [&b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x03vda"[..], requests[0], requests[1]].concat()
+        };
+        for (has_sparse_qcow2, export, expected) in [
+            (false, "vda", [&holes, &holes]),
+            (true, "vda", [&holes, &holes]),
+            (false, "vdb", [&solid, &data]),
+            (true, "vdb", [&solid, &solid]),
+        ] {
+            let (mut qemu, agent) = duplex(3);
+            let sent = stream([&solid, &data]);
+            tokio::spawn(async move { qemu.write_all(&sent).await });
+            let mut read = Vec::new();
+            let thinning = Thinning { has_sparse_qcow2, sparse_raw: vec![export.to_owned()] };
+            thinning.apply(agent).read_to_end(&mut read).await.unwrap();
+            assert_eq!(read, stream(expected), "{has_sparse_qcow2} {export}");
         }
     }
 }

@@ -95,7 +95,9 @@ impl DiskCopy for Mirrors {
         end_mirrors(vm).await?;
         let socket = vm.dir().mirror_socket(vm.status().uid);
         let listener = socket.listen().with_context(|| socket.path.display().to_string())?;
-        let source = MirrorSource { listener, stops: vm.leaving()?.stops(), bytes, images };
+        let stops = vm.leaving()?.stops();
+        // The agent's own mirrors leave the holes of raw images.
+        let source = MirrorSource { listener, stops, bytes, images, raw_images: Vec::new() };
         let counters = route.counters.clone();
         let in_pause = qmp.within(route.in_pause(WRITTEN_WITHIN));
         let mirror = async {
