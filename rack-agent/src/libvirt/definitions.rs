@@ -351,6 +351,23 @@ impl<'a> Definitions<'a> {
         self.save(format!("{name}.xml"), bar::set(xml, false).into()).await
     }
 
+    /// Saves libvirt's descriptions of a domain's snapshots, which no other host has. False if it
+    /// has none.
+    async fn keep_snapshots(&self, name: &str, client: &Client, domain: &Domain) -> Result<bool> {
+        let count = client.call(call::snapshots(domain)).await?;
+        if count == 0 {
+            return Ok(false);
+        }
+        let mut all = String::new();
+        for snapshot in client.call(call::snapshot::names(domain, count)).await? {
+            all += &client.call(call::snapshot::xml(domain, &snapshot)).await?;
+        }
+        // The hash keeps an earlier file, whose snapshots may still be in the images.
+        let file = format!("{name}.snapshots-{}", &blake3::hash(all.as_bytes()).to_hex()[..8]);
+        warn!(vm = name, file, "libvirt is to forget the domain's snapshots, so they are saved");
+        self.save(file, all.into()).await.map(|()| true)
+    }
+
     /// Removes a definition for good; `is`: libvirt still knows it.
     pub(crate) async fn undefine(
         &self,
@@ -362,7 +379,11 @@ impl<'a> Definitions<'a> {
         if is {
             let xml = client.call(call::definition(domain)).await?;
             self.keep_copy(name, &xml).await?;
-            client.call(call::undefine(domain)).await.context("cannot undefine it")?;
+            let undefine = match self.keep_snapshots(name, client, domain).await? {
+                true => call::snapshot::undefine(domain),
+                false => call::undefine(domain),
+            };
+            client.call(undefine).await.context("cannot undefine it")?;
         }
         // Confirm does not report that it could not delete the file, by which the domain comes back
         // with libvirt's next start.

@@ -36,6 +36,15 @@ fn definition(host: &Libvirt<'_>) -> Option<String> {
     host.virsh(&["dumpxml", "--inactive", NAME]).ok()
 }
 
+/// libvirt refuses to undefine a domain with a snapshot, unless it is told to forget that.
+fn describe_snapshot(lab: &Lab, host: &Libvirt<'_>) {
+    let file = lab.folder().join("snapshot.xml");
+    let head = "<name>monday</name><state>shutoff</state><creationTime>1</creationTime>";
+    let xml = format!("<domainsnapshot>{head}{}</domainsnapshot>", definition(host).unwrap());
+    fs::write(&file, xml).unwrap();
+    host.virsh(&["snapshot-create", NAME, file.to_str().unwrap(), "--redefine"]).unwrap();
+}
+
 fn is_protected_on(site: &Site<'_>, host: &str) -> bool {
     let vm = &site.cli_json(&["protection", "list"]).unwrap()["protections"][0];
     vm["state"] == "protected" && vm["host"] == host
@@ -100,6 +109,7 @@ fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
     assert_eq!(site.cli_code(&["recover", "a-1", "--force"]).unwrap(), Some(3));
 
     let was = definition(&hosts[0]);
+    describe_snapshot(&lab, &hosts[0]);
     cut_power(&mut site, &mut hosts[0]);
     for qemu in qemus(&lab).unwrap().iter().filter(|qemu| qemu.vm == "own") {
         kill_process(qemu.pid, Signal::KILL).unwrap();
@@ -121,6 +131,7 @@ fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
     site.start_agent("a-1").unwrap();
     wait_for(|| hosts[0].state_of(NAME).is_none());
     assert!(running(&hosts)[1] && lab.fallbacks().concat().contains("ran_twice"));
+    assert!(lab.printed("agent-a-1").contains("web.snapshots-"));
     hosts[0].virsh(&["start", "local"]).unwrap();
     wait_for(|| is_settled(&site, &hosts[0]));
     drop((site, hosts));

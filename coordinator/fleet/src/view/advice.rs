@@ -191,8 +191,8 @@ pub(crate) fn left_definition(
 ) -> String {
     format!(
         "{}do not start it on {host}; there: virsh autostart --disable {vm}. If virsh dominfo {vm} on {runs} says \
-         \"Persistent: yes\", on {host}: virsh undefine --keep-nvram {vm} (with a TPM also --keep-tpm); leave its disks, \
-         which may be in use",
+         \"Persistent: yes\", on {host}: virsh undefine --keep-nvram {vm} (with a TPM also --keep-tpm, with \
+         snapshots also --snapshots-metadata); leave its disks, which may be in use",
         identity(vm, is_certain)
     )
 }

@@ -1,6 +1,7 @@
 //! Procedures: each function makes a call that knows how its answer is read.
 
 mod secrets;
+pub mod snapshot;
 pub mod storage;
 
 use std::fmt;
@@ -237,9 +238,14 @@ pub fn destroy(domain: &Domain) -> Call<()> {
 /// Removes a domain's definition. Its UEFI variables stay, for they may be another host's too. Its
 /// TPM's state and checkpoints go, as after libvirt's own migration.
 pub fn undefine(domain: &Domain) -> Call<()> {
+    undefine_with(domain, 0)
+}
+
+fn undefine_with(domain: &Domain, more: u32) -> Call<()> {
     const KEEP_NVRAM: u32 = 8;
     const CHECKPOINTS_METADATA: u32 = 16;
-    call("DomainUndefineFlags", 231, domain.write().u32(KEEP_NVRAM | CHECKPOINTS_METADATA), nothing)
+    let flags = KEEP_NVRAM | CHECKPOINTS_METADATA | more;
+    call("DomainUndefineFlags", 231, domain.write().u32(flags), nothing)
 }
 
 /// Figures of a domain's memory, for the sake of the wait: libvirt answers when nobody else changes
