@@ -583,3 +583,13 @@ fn a_protected_domain_that_has_ended_is_reported_until_it_runs_or_is_unprotected
         assert_eq!(pair(&desk).is_some(), is_started);
     }
 }
+
+#[test]
+fn a_paused_vm_that_only_its_protection_keeps_from_moving_says_so() {
+    let reasons = [(true, rackferry_fleet::PAUSED_AND_PROTECTED), (false, "it is paused")];
+    for (moves_paused, why) in reasons {
+        let (mut desk, a1, _) = protected(Standby);
+        desk.report(a1, vec![VmReport { moves_paused, ..vm("db", RunState::Paused) }]);
+        assert_eq!(desk.fleet.candidate(&"db".into()).unwrap().obstacle.as_deref(), Some(why));
+    }
+}

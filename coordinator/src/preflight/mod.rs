@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
     AskedOptions, Candidate, Checked, Connection, Fleet, HostName, ManagedCandidate, Move,
-    OTHER_SPEC, Plan, StayingVm, Stranger, VmName, shorten,
+    OTHER_SPEC, PAUSED_AND_PROTECTED, Plan, StayingVm, Stranger, VmName, shorten,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -370,6 +370,7 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
         let fix = match why.as_str() {
             OTHER_SPEC => "if its user has changed it: rackferry vm accept-spec",
             _ if candidate.has_rival => SEE_DOCTOR,
+            PAUSED_AND_PROTECTED => "resume it, or let it move paused: rackferry unprotect",
             _ => "wait until it runs and is not being migrated, then check again",
         };
         findings.push(blocks(why, fix));

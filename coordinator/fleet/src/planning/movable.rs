@@ -15,6 +15,9 @@ use crate::{
 pub const OTHER_SPEC: &str =
     "its agent reports another spec than the registered one (rackferry vm spec)";
 
+/// Why a VM cannot move that could without its protection.
+pub const PAUSED_AND_PROTECTED: &str = "it is paused, so its backup gets no last checkpoint";
+
 /// Why a VM with a second copy does not move.
 pub(super) const ASTRAY: &str = "it runs on a host that does not own it";
 /// The same, if that copy is silent.
@@ -78,6 +81,7 @@ fn why_immovable(state: &State, name: &VmName) -> Result<Option<&'static str>, R
         }
         RunState::Running if spec::spec_differs(state, &vm.owner, listed) => Some(OTHER_SPEC),
         RunState::Running => None,
+        RunState::Paused if can_leave(listed) => Some(PAUSED_AND_PROTECTED),
         RunState::Paused => Some("it is paused"),
         RunState::Dead => Some(DEAD),
         // Hosts that are overloaded answer late, and are the ones to be emptied: the move waits
