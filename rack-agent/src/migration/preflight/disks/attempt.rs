@@ -18,7 +18,7 @@ use rackferry_proto::v1::{self, DiskUsage, FindingCode, Severity};
 use tracing::info;
 
 use super::judge::{self, Verdict};
-use super::{add_digest, describe_all, is_nameless, nameless, not_open, of_spec};
+use super::{add_digest, describe_all, is_nameless, nameless, not_open, of_spec, qualify_all};
 use crate::host::storage::open_files::FileKey;
 use crate::host::storage::{READ_WITHIN, Storage, disk_identity};
 use crate::metrics::Fallback;
@@ -93,7 +93,8 @@ pub async fn compare_read_only(
 ) -> Result<()> {
     let mut images = of_spec(vm.spec()).concat();
     images.retain(|image| image.usage == DiskUsage::Read);
-    let disks = describe_all(vms.storage(), Some(vm), images).await?;
+    let mut disks = describe_all(vms.storage(), Some(vm), images).await?;
+    qualify_all(vms, &mut disks).await?;
     compare(vms, peers, id, vm, backup, disks, Vec::new()).await
 }
 
