@@ -1,7 +1,7 @@
 //! Disks that hosts do not share go along with their domain.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{FileExt, MetadataExt, chown};
 use std::path::Path;
 use std::process::Command;
 
@@ -99,8 +99,11 @@ fn copies_disks(settings: Settings) {
     let begun = site.cli_json(&order).unwrap();
     let id = begun["id"].as_str().unwrap();
     // Only a blank file has the name of a disk while that is copied.
-    let has_data =
-        |name: &str| fs::read(to.join(name)).is_ok_and(|it| it.iter().any(|&it| it != 0));
+    let has_data = |name: &str| {
+        let mut start = [0; 512];
+        let read = fs::File::open(to.join(name)).and_then(|it| it.read_exact_at(&mut start, 0));
+        read.is_ok() && start != [0; 512]
+    };
     wait_for(|| has_data(".raw.rackferry-new"));
     assert!(in_the_way.exists() && !has_data("raw"));
     site.cli_json(&["cancel", id]).unwrap();
