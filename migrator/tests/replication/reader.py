@@ -1,4 +1,4 @@
-"""Reads a tap before its filters until its input ends. Arguments: the tap, the way, its own name."""
+"""Reads a tap before its filters until its input ends. Arguments: tap, way, its own name."""
 import ctypes
 import socket
 import struct
@@ -10,7 +10,7 @@ BPF, PROG_LOAD, LINK_CREATE = 321, 5, 28
 PROGRAMS = {'xdp': (6, 37, 2), 'tcx': (3, 46, -1)}
 
 
-def bpf(command, fields):
+def bpf(command: int, fields: bytes) -> int:
     libc = ctypes.CDLL(None, use_errno=True)
     fd = libc.syscall(BPF, command, ctypes.create_string_buffer(fields, 128), 128)
     if fd < 0:
@@ -18,7 +18,7 @@ def bpf(command, fields):
     return fd
 
 
-def attach(tap, kind, link, result):
+def attach(tap: str, kind: int, link: int, result: int) -> None:
     code = ctypes.create_string_buffer(struct.pack('<BBhiBBhi', 0xb7, 0, 0, result, 0x95, 0, 0, 0))
     terms = ctypes.create_string_buffer(b'')
     fields = struct.pack('<IIQQ', kind, 2, ctypes.addressof(code), ctypes.addressof(terms))

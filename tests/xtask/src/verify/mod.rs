@@ -23,6 +23,7 @@ const SCRIPTS: &[&str] = &[
     "docs/examples/fence/fence-ipmi",
     "docs/examples/jobs/slurm",
     "docs/examples/manager/virsh-driver",
+    "rack-agent/src/host/storage/shared/keep_mount.sh",
     "tests/nova/control.sh",
     "tests/nova/install.sh",
     "tests/nova/qemu.sh",
@@ -41,6 +42,8 @@ const SCRIPTS: &[&str] = &[
     "tests/xtask/debian/postrm",
     "tests/xtask/debian/prerm",
 ];
+
+const PYTHON: &[&str] = &["migrator/tests/replication/reader.py"];
 
 #[derive(Args)]
 pub struct Arguments {
@@ -63,6 +66,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     linter("shellcheck")?;
     run_command(Command::new("shellcheck").args(SCRIPTS).current_dir(root()))?;
+    linter("flake8")?;
+    let mut flake8 = Command::new("flake8");
+    run_command(flake8.arg("--max-line-length=100").args(PYTHON).current_dir(root()))?;
     step("the dashboard's scripts", page)?;
     lints()?;
     let doc = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];

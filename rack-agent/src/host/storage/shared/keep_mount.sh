@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Removes the mount whose root is this script's standard input, once its QEMU has ended.
 # Arguments: the mount's id, the agent's process, and libvirt's file with the process of that QEMU.
 is_mounted() { grep -q "^$mount " /proc/self/mountinfo; }
