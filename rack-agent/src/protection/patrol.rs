@@ -34,7 +34,7 @@ struct Qemu {
     vm: String,
     pid: u32,
     disks: Vec<PathBuf>,
-    is_domain: bool,
+    has_managed_owners: bool,
     /// A replaced primary has the stale image until it is removed.
     is_paired: bool,
 }
@@ -66,7 +66,7 @@ async fn round(vms: &VmManager) -> Result<Vec<HostProblem>> {
             vm: vm.name().to_owned(),
             pid: process.id().pid,
             disks: vm.spec().writable().map(|disk| disk.path.clone()).collect(),
-            is_domain: vm.spec().is_domain(),
+            has_managed_owners: vm.driver().has_managed_owners(),
             is_paired: vms.is_paired(vm.name()),
         }));
     }
@@ -81,7 +81,9 @@ async fn round(vms: &VmManager) -> Result<Vec<HostProblem>> {
             let Ok(mut open) = open_files::of_process(qemu.pid) else { continue };
             open.retain(|it| it.is_written && matches!(it.key, FileKey::File { .. }));
             found.extend(qemu.on_copies(&open, &mut strays));
-            found.extend(open.iter().filter(|_| qemu.is_domain).filter_map(|it| qemu.owner_of(it)));
+            found.extend(
+                open.iter().filter(|_| qemu.has_managed_owners).filter_map(|it| qemu.owner_of(it)),
+            );
         }
         found.extend(strays.iter().filter_map(|image| Some(stray(image, daemon?))));
         Ok(found)
@@ -212,7 +214,8 @@ mod tests {
             open.iter_mut().filter(|_| !is_named).for_each(|it| it.name = "/".into());
             let mut strays = Vec::from_iter(is_covered.then(|| image.clone()));
             let disks = vec![image];
-            let qemu = Qemu { vm: "db".into(), pid, disks, is_domain: true, is_paired: false };
+            let qemu =
+                Qemu { vm: "db".into(), pid, disks, has_managed_owners: true, is_paired: false };
             assert_eq!(
                 (qemu.on_copies(&open, &mut strays).len(), strays),
                 (count, vec![]),

@@ -21,7 +21,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::disks::Source;
+use rackferry_libvirt::disks::{Source, remotes};
 use rackferry_libvirt::domain::port_socket;
 use rackferry_libvirt::moves::{Arrival, Departure};
 use rackferry_libvirt::phases::Copy;
@@ -383,6 +383,15 @@ impl Driver for DomainDriver {
 
     async fn description(&self, _: &Vm) -> Result<String, DriverError> {
         Ok(self.libvirt.connect().await?.call(call::migratable_xml(&self.domain)).await?)
+    }
+
+    async fn written_network_disks(&self, vm: &Vm) -> anyhow::Result<Vec<String>> {
+        let all = remotes(&self.description(vm).await?)?;
+        Ok(all.iter().filter(|it| it.is_written).map(ToString::to_string).collect())
+    }
+
+    fn has_managed_owners(&self) -> bool {
+        true
     }
 
     async fn group_socket(&self, _: &Vm) -> Result<Option<PathBuf>, DriverError> {

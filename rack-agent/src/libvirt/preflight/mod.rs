@@ -48,7 +48,7 @@ impl Backend for Domains {
         };
         let (mut findings, disks) = disks::check(vms, found).await;
         let (Ok(libvirt), Ok(driver)) = (self.libvirt(), self.driver(vm)) else {
-            return SourceCheck { findings, disks, ..SourceCheck::default() };
+            return SourceCheck { findings, disks, is_silent: true, ..SourceCheck::default() };
         };
         let has_functions = !vm.spec().devices().is_empty();
         let departure =
@@ -56,7 +56,7 @@ impl Backend for Domains {
         let (obstacles, domain_xml) = departure.check(Consent::Ask(along), blocked_by).await;
         findings.extend(obstacles);
         let has_host_cpu = Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
-        SourceCheck { findings, disks, domain_xml, has_host_cpu }
+        SourceCheck { findings, disks, is_silent: domain_xml.is_empty(), domain_xml, has_host_cpu }
     }
 
     async fn list_disks(&self, vms: &VmManager, vm: &Vm) -> anyhow::Result<Vec<v1::DiskPlace>> {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use rackferry_agent_core::{Event, Mark, MigrationId, SourceWord};
 use rackferry_dedup_index::DomainId;
-use rackferry_libvirt::disks::remotes;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::postcopy::Lender;
 use rackferry_migrator::sender::lane::Lane;
@@ -197,10 +196,7 @@ async fn written_disks(vm: &Vm) -> anyhow::Result<Vec<String>> {
     let spec = vm.spec();
     let files = spec.writable().map(|disk| disk.path.clone()).chain(spec.further_disks());
     let mut all: Vec<_> = files.map(|path| path.display().to_string()).collect();
-    if spec.is_domain() {
-        let remotes = remotes(&vm.driver().description(vm).await?)?;
-        all.extend(remotes.iter().filter(|it| it.is_written).map(ToString::to_string));
-    }
+    all.extend(vm.driver().written_network_disks(vm).await?);
     Ok(all)
 }
 

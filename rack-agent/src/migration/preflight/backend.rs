@@ -29,6 +29,8 @@ pub(crate) struct SourceCheck {
     pub domain_xml: String,
     /// The guest sees the host's CPU, although its spec may not say so.
     pub has_host_cpu: bool,
+    /// The backend has not described the VM, and the findings say why.
+    pub is_silent: bool,
 }
 
 /// `xml` is the definition that the VM's source has reported.

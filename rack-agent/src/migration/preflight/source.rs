@@ -62,11 +62,9 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
     findings.extend(hook::finding(&preflight.hooks, &preflight.config.host));
     let backend = preflight.backends.of(vm.spec());
     findings.extend(backend.check_host().await);
-    let SourceCheck { findings: obstacles, disks, domain_xml, has_host_cpu } =
+    let SourceCheck { findings: obstacles, disks, domain_xml, has_host_cpu, is_silent } =
         backend.check_source(&preflight.vms, &vm).await;
     findings.extend(obstacles);
-    // A libvirt that has not answered is reported already.
-    let is_silent = vm.spec().is_domain() && domain_xml.is_empty();
     let network_disks = match is_silent {
         true => Vec::new(),
         false => network_disks::check(&**backend, &preflight.vms, &vm, &disks, &mut findings).await,

@@ -45,6 +45,14 @@ pub(crate) trait Driver: Debug + Send + Sync {
     /// The VM as the programs of its site know it: its spec, or its XML.
     async fn description(&self, vm: &Vm) -> Result<String, DriverError>;
 
+    /// The disks that QEMU writes on a server, as messages name them.
+    async fn written_network_disks(&self, _: &Vm) -> anyhow::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+    /// Whether a toolstack changes the owners of the VM's images, also from other hosts.
+    fn has_managed_owners(&self) -> bool {
+        false
+    }
     /// Where QEMU listens for the port by which the guest's group is suspended.
     async fn group_socket(&self, vm: &Vm) -> Result<Option<PathBuf>, DriverError>;
 

@@ -37,7 +37,7 @@ fn search(path: &Path, found: &mut Vec<String>) -> Result<()> {
 
 /// The numbers of the lines that ask, without comments and unit tests.
 fn questions(source: &str) -> Vec<usize> {
-    let lines = source.lines().take_while(|line| *line != "mod tests {");
+    let lines = source.lines().take_while(|line| !line.ends_with("mod tests {"));
     let code = lines.filter_map(|line| line.split("//").next());
     let asks = |line: &str| QUESTIONS.iter().any(|question| line.contains(question));
     code.zip(1..).filter(|(line, _)| asks(line)).map(|(_, number)| number).collect()
