@@ -17,6 +17,8 @@ use crate::lab::site::Site;
 const PHASES: [&str; 6] =
     ["queued", "preparing", "copying", "switching", "announcing", "post_copy"];
 
+const LISTED_WITHIN: Duration = Duration::from_secs(5);
+
 impl Soak<'_> {
     /// Says what came of a step; none if the state of the site ruled it out.
     pub(super) fn step(&mut self, step: Step) -> Result<Option<String>> {
@@ -55,7 +57,12 @@ impl Soak<'_> {
             Command::Failover | Command::Recover(_) => return Ok(None),
         };
         self.expected.was_protected |= command == Command::Protect;
-        let code = self.site.cli_code(&line.split(' ').collect::<Vec<_>>())?;
+        let output = self.site.cli(&line.split(' ').collect::<Vec<_>>())?;
+        let code = output.status.code();
+        if matches!(command, Command::Migrate | Command::PostCopy) && code == Some(0) {
+            // Lists lag behind commands, and a migration that is not listed counts as ended.
+            Wait::within(LISTED_WITHIN).try_find(|| unended(&self.site))?;
+        }
         match (command, code) {
             // The product has promised that this harms nothing.
             (Command::Evacuate(role), Some(0)) => self.cut_power(self.host(role))?,
@@ -67,7 +74,9 @@ impl Soak<'_> {
             }
             _ => {}
         }
-        Ok(Some(format!("exit code {}", code.unwrap_or(-1))))
+        let said = String::from_utf8_lossy(&output.stderr);
+        let why = said.lines().next().filter(|_| code != Some(0)).unwrap_or_default();
+        Ok(Some(format!("exit code {} {why}", code.unwrap_or(-1))))
     }
 
     fn reach(&self, phase: &str) -> Result<()> {
