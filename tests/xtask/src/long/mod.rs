@@ -126,6 +126,9 @@ fn git(arguments: &[&str]) -> Result<String> {
 
 /// The commit that is checked out, unless a file other than the table differs from it.
 fn clean_commit() -> Result<Option<String>> {
+    if !root().join(".git").exists() {
+        return Ok(None);
+    }
     let changed = git(&["status", "--porcelain", "--", ".", &format!(":!{}", table::PATH)])?;
     changed.is_empty().then(|| git(&["rev-parse", "--short=8", "HEAD"])).transpose()
 }
