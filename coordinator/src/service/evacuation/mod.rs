@@ -97,7 +97,8 @@ impl Evacuations {
         let wanted = request.clone();
         let short = self.handle.ask(move |fleet, _| fleet.reserve_warning(&wanted)).await?;
         match Box::pin(self.plan_or_start(request, planned, validate_only, act)).await {
-            Ok(answer) => {
+            Ok(mut answer) => {
+                warnings.append(&mut answer.warnings);
                 warnings.extend(short);
                 // A plan has no id, and warns of this for each VM.
                 if let Some(begun) = answer.evacuation.as_ref().and_then(|it| id(&it.id).ok()) {
@@ -167,18 +168,23 @@ impl Evacuations {
             }
         };
         let (evacuation, uncordoned_hosts) = reopening(&self.handle, targets, start).await?;
-        // A request that is repeated finds its evacuation done, and must not call its sources empty.
+        // A request that is repeated gets its first answer, although VMs may have come since.
         let since_end = self.since_end(&evacuation).await?;
+        let mut warnings = Vec::new();
         if !since_end.is_empty() {
             let id = &evacuation.id;
-            let why = format!(
+            warnings.push(format!(
                 "this request has ended as {id}, but its sources are not empty any more: \
                  {since_end}; plan or evacuate them anew"
-            );
-            return Err(refuse(Reason::NotEmpty, why));
+            ));
         }
         let evacuation = Some(evacuation);
-        Ok(CreateEvacuationResponse { evacuation, uncordoned_hosts, ..Default::default() })
+        Ok(CreateEvacuationResponse {
+            evacuation,
+            uncordoned_hosts,
+            warnings,
+            ..Default::default()
+        })
     }
 
     async fn restore(
