@@ -140,6 +140,8 @@ impl Soak<'_> {
     }
 
     fn boot(&self) -> Result<usize> {
+        // A disk is copied only into a folder that exists.
+        self.hosts.iter().try_for_each(|host| host.disks().map(drop))?;
         File::create(self.disk(0)?)?.set_len(DISK_BYTES)?;
         let folder = self.shared.clone().unwrap_or_else(|| DISKS.into());
         // With this cache mode, QEMU flushes each write before the guest confirms it.
