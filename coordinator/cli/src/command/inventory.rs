@@ -34,9 +34,7 @@ async fn import(context: &Context, path: &Path) -> Result<Code, Failure> {
     let (name, text, _) = load(path)?;
     let request = ImportInventoryRequest { name, text };
     let answer = rpc!(context.client, inventory.import_inventory, request).await?;
-    for warning in &answer.warnings {
-        rackferry_text::print::note(format!("warning: {warning}"));
-    }
+    super::warn(&answer.warnings);
     let summary = answer.summary.ok_or(Error::Answer("summary"))?.into();
     context.print(
         || render::site::imported(answer.changed, &summary),
