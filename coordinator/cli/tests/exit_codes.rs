@@ -41,6 +41,14 @@ enum Acts {
 
 struct Fake(Acts);
 
+const UNCOMPARED: &str = "its disk is not compared";
+
+fn warned() -> Vec<v1::VmCheck> {
+    let (severity, cause) = (v1::Severity::Warns.into(), UNCOMPARED.to_owned());
+    let findings = vec![v1::Finding { severity, cause, ..v1::Finding::default() }];
+    vec![v1::VmCheck { vm: "web".to_owned(), findings, ..v1::VmCheck::default() }]
+}
+
 impl Fake {
     fn evacuation(&self) -> Result<Evacuation, Status> {
         let (state, result_code) = match self.0 {
@@ -114,6 +122,7 @@ impl EvacuationService for Fake {
             evacuation,
             blocked,
             uncordoned_hosts,
+            warned: warned(),
             ..Default::default()
         }))
     }
@@ -129,7 +138,8 @@ impl EvacuationService for Fake {
         };
         let staying = if matches!(self.0, Acts::Keep) { vec![stays] } else { vec![] };
         let evacuation = Some(self.evacuation()?);
-        Ok(Response::new(RestoreEvacuationResponse { evacuation, staying, blocked: vec![] }))
+        let (blocked, warned) = (Vec::new(), warned());
+        Ok(Response::new(RestoreEvacuationResponse { evacuation, staying, blocked, warned }))
     }
 
     async fn get_evacuation(
@@ -208,6 +218,23 @@ async fn an_evacuation_ends_with_its_code() {
         (EvacuationState::Incomplete, 8),
     ] {
         assert_eq!(evacuate(Acts::End(state, code)).await, Some(code as i32));
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_request_is_4_if_a_vm_has_come_since() {
+    let args = [&EVACUATE[..], &["--request-id", "again", "--output", "json"]].concat();
+    let output = rackferry(&serve(Acts::Keep).await, &args).await;
+    let value: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!((output.status.code(), &value["staying"][0]["vm"]), (Some(4), &"new".into()));
+}
+
+#[tokio::test]
+async fn a_start_without_a_plan_prints_the_warnings_of_its_checks() {
+    let address = serve(Acts::End(EvacuationState::Done, 0)).await;
+    for args in [&EVACUATE[..], &["restore", "evac-7", "--yes"]] {
+        let said = String::from_utf8(rackferry(&address, args).await.stderr).unwrap();
+        assert!(said.contains(UNCOMPARED), "{args:?}: {said}");
     }
 }
 

@@ -155,7 +155,7 @@ impl Client {
                 ..one(answer.evacuation, "evacuation")?
             },
             blocked: all(answer.blocked),
-            warned: Vec::new(),
+            warned: all(answer.warned),
             uncordoned_hosts: Vec::new(),
             warnings: Vec::new(),
         })
@@ -194,6 +194,17 @@ impl Client {
     }
 }
 
+/// A single migration that has begun.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct StartedMigration {
+    pub migration: view::Migration,
+    /// The target, if this has lifted the cordon of an earlier evacuation.
+    pub uncordoned_hosts: Vec<String>,
+    /// The VM, if its check has found something to warn of.
+    pub warned: Vec<view::VmCheck>,
+}
+
 /// Single migrations, and batches of moves.
 impl Client {
     /// Also returns the target, if this has lifted the cordon of an earlier evacuation.
@@ -201,8 +212,21 @@ impl Client {
         &self,
         request: v1::CreateMigrationRequest,
     ) -> Result<(view::Migration, Vec<String>), Error> {
+        let started = self.start_migration(request).await?;
+        Ok((started.migration, started.uncordoned_hosts))
+    }
+
+    /// Like [`Client::migrate`], with the whole answer.
+    pub async fn start_migration(
+        &self,
+        request: v1::CreateMigrationRequest,
+    ) -> Result<StartedMigration, Error> {
         let answer = rpc!(self, migrations.create_migration, request).await?;
-        Ok((one(answer.migration, "migration")?, answer.uncordoned_hosts))
+        Ok(StartedMigration {
+            migration: one(answer.migration, "migration")?,
+            uncordoned_hosts: answer.uncordoned_hosts,
+            warned: all(answer.warned),
+        })
     }
 
     pub async fn migrations(&self, active_only: bool) -> Result<Vec<view::Migration>, Error> {

@@ -38,6 +38,7 @@ mod protection;
 mod site;
 pub mod watch;
 
+pub use calls::StartedMigration;
 pub use client::Client;
 pub use connection::{Connection, Coordinators};
 pub use error::Error;

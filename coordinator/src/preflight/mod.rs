@@ -76,13 +76,14 @@ pub async fn all(handle: &Handle, wishes: Vec<Wish>) -> Vec<VmCheck> {
     stream::iter(checks).buffered(VMS).collect().await
 }
 
-/// Refuses moves that cannot be. Cancel safe.
+/// Refuses moves that cannot be, and returns those with warnings. Cancel safe.
 pub async fn before(
     handle: &Handle,
     moves: Vec<Move>,
     options: &AskedOptions,
-) -> Result<(), Status> {
-    refuse_if(&blocking(handle, moves, options).await?)
+) -> Result<Vec<VmCheck>, Status> {
+    let Found { blocked, warned } = of_moves(handle, moves, options).await?;
+    refuse_if(&blocked).map(|()| warned)
 }
 
 /// Refuses moves of which some cannot be.
@@ -92,15 +93,6 @@ pub fn refuse_if(checks: &[VmCheck]) -> Result<(), Status> {
         return Ok(());
     }
     Err(refuse(Reason::VmNotMovable, format!("cannot move: {}", shorten(&blocked))))
-}
-
-/// The moves that cannot be, with all that was found. Cancel safe.
-pub async fn blocking(
-    handle: &Handle,
-    moves: Vec<Move>,
-    options: &AskedOptions,
-) -> Result<Vec<VmCheck>, Status> {
-    Ok(of_moves(handle, moves, options).await?.blocked)
 }
 
 /// What agents have found about moves.
@@ -185,7 +177,7 @@ pub async fn look(
     options: &AskedOptions,
     checked: &mut Checked,
 ) -> Result<(), Status> {
-    let checks = blocking(handle, moves.clone(), options).await?;
+    let checks = of_moves(handle, moves.clone(), options).await?.blocked;
     for Move { vm, target, .. } in moves {
         let is_it = |check: &&VmCheck| {
             check.vm == vm.as_str() && check.targets.iter().all(|one| one.host == target.as_str())

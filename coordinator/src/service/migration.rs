@@ -12,7 +12,7 @@ use rackferry_proto::{
         CancelMigrationRequest, CancelMigrationResponse, CreateMigrationRequest,
         CreateMigrationResponse, ForceSwitchoverRequest, ForceSwitchoverResponse,
         GetMigrationRequest, GetMigrationResponse, ListMigrationsRequest, ListMigrationsResponse,
-        Migration, WatchMigrationsRequest, WatchMigrationsResponse,
+        Migration, VmCheck, WatchMigrationsRequest, WatchMigrationsResponse,
         migration_service_server::MigrationService,
     },
 };
@@ -42,20 +42,21 @@ fn view(fleet: &Fleet, id: MigrationId) -> Result<Migration, Refusal> {
 }
 
 impl Services {
-    /// Plans, looks at what was planned, and starts that and nothing else.
+    /// Plans, looks at what was planned, and starts that and nothing else. Also returns the
+    /// warnings of that look.
     async fn begin_migration(
         &self,
         request: MigrationRequest,
         act: Act,
-    ) -> Result<Migration, Status> {
+    ) -> Result<(Migration, Vec<VmCheck>), Status> {
         let wanted = request.clone();
         let moves = answer(self.handle.ask(move |fleet, _| fleet.new_move(&wanted)).await?)?;
-        preflight::before(&self.handle, moves.clone(), &request.options).await?;
+        let warned = preflight::before(&self.handle, moves.clone(), &request.options).await?;
         let start = move |fleet: &mut Fleet, now, out: &mut _| {
             let id = fleet.start_migration(&request, moves.first(), now, out)?;
             Ok(Done::new(view(fleet, id)?, format!("as {id}")))
         };
-        self.handle.act(act, start).await
+        Ok((self.handle.act(act, start).await?, warned))
     }
 }
 
@@ -74,8 +75,9 @@ impl MigrationService for Services {
             super::rules_read(&self.handle, |_| Some(vec![vm])).await?;
             let target = vec![request.target.to_string()];
             let start = planned_anew(|| self.begin_migration(request.clone(), act.clone()));
-            let (migration, uncordoned_hosts) = reopening(&self.handle, target, start).await?;
-            Ok(CreateMigrationResponse { migration: Some(migration), uncordoned_hosts })
+            let ((migration, warned), uncordoned_hosts) =
+                reopening(&self.handle, target, start).await?;
+            Ok(CreateMigrationResponse { migration: Some(migration), uncordoned_hosts, warned })
         })
         .await
     }

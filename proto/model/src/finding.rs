@@ -114,7 +114,7 @@ words! {
         Disk = "disk",
         /// A host's libvirt hangs, or one of its jobs does not end.
         Libvirt = "libvirt",
-        /// A policy or label of the inventory has no effect.
+        /// A setting, or a policy or label of the inventory, has no effect.
         NoEffect = "no_effect",
     }
 }

@@ -19,9 +19,11 @@ use requests::Recorded;
 use site::Site;
 
 /// What has another exit code since, on purpose.
-const CORRECTED: [(&str, i32, i32); 1] = [
+const CORRECTED: [(&str, i32, i32); 2] = [
     // VMs that are down since their host's power failed are problems.
     ("doctor", 0, 4),
+    // That plan was carried out before, and VMs have returned to its sources since.
+    ("apply plan.json", 0, 4),
 ];
 
 /// What a command line came to.

@@ -40,7 +40,11 @@ pub async fn run(context: &Context, args: Evacuate) -> Result<Code, Failure> {
             Err(why) if why.reason() == Some(Reason::PlanChanged) => {
                 print::note(format!("Nothing was started: {why}\n\nThe plan is now:\n"));
             }
-            started => return follow_started(context, started?, how).await,
+            started => {
+                // The plan has shown the warnings of the checks.
+                let started = started?.map(|started| Plan { warned: Vec::new(), ..started });
+                return follow_started(context, started, how).await;
+            }
         }
     }
 }
@@ -82,6 +86,7 @@ pub async fn follow_started(
 ) -> Result<Code, Failure> {
     let Some(started) = started else { return Ok(nothing_to_move(context)) };
     super::tell_uncordoned(&started.uncordoned_hosts, false);
+    super::warn_of_checks(&started.warned);
     super::warn(&started.warnings);
     follow(context, &started.evacuation, &[], how).await
 }

@@ -1,6 +1,6 @@
 //! Commands on single migrations: start, force, list and show.
 
-use rackferry_client::ending;
+use rackferry_client::{StartedMigration, ending};
 use rackferry_model::MigrationId;
 use rackferry_proto::v1::CreateMigrationRequest;
 
@@ -62,8 +62,10 @@ pub async fn start(context: &Context, args: Migrate) -> Result<Code, Failure> {
         options: Some(args.how.options().into()),
         request_id: request_id(args.wait.request_id),
     };
-    let (migration, uncordoned) = context.client.migrate(request).await?;
-    super::tell_uncordoned(&uncordoned, false);
+    let StartedMigration { migration, uncordoned_hosts, warned, .. } =
+        context.client.start_migration(request).await?;
+    super::tell_uncordoned(&uncordoned_hosts, false);
+    super::warn_of_checks(&warned);
     if args.wait.follow.detach {
         context.print(
             || render::migration::detached(&migration),

@@ -186,6 +186,14 @@ fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
     warnings.into_iter().for_each(|one| print::note(format_args!("warning: {one}")));
 }
 
+/// Prints what the checks of VMs warn of, for whoever has not run `check` or `plan`.
+fn warn_of_checks(checks: &[rackferry_model::view::VmCheck]) {
+    let warnings = render::plan::warnings(checks);
+    if !warnings.is_empty() {
+        print::note(warnings.trim_start_matches('\n'));
+    }
+}
+
 /// Names targets whose cordon ends because they are targets.
 fn tell_uncordoned(hosts: &[String], is_plan: bool) {
     if !hosts.is_empty() {

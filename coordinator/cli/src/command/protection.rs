@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use rackferry_client::ProtectOptions;
+use rackferry_client::{ProtectOptions, rpc};
 use rackferry_model::protection::{Protection, ProtectionState};
-use rackferry_proto::{Reason, refuse};
+use rackferry_proto::{Reason, convert, refuse, v1};
 use rackferry_text::{list::Names, print};
 
 use super::Context;
@@ -20,6 +20,9 @@ pub async fn protect(context: &Context, args: Protect) -> Result<Code, Failure> 
     let Protect { vm, to, mode, budget, follow } = args;
     let options = ProtectOptions { targets: Names::all(to), mode, budget_percent: budget };
     let before = context.client.protections(&vm).await?.pop();
+    if before.is_none() {
+        warn_of_limits(context, &vm, &options).await?;
+    }
     context.client.protect(&vm, options).await?;
     let (view, code) = wait_while(context, &vm, ProtectionState::Seeding, &follow).await?;
     if view.reason.is_empty() {
@@ -35,6 +38,28 @@ pub async fn protect(context: &Context, args: Protect) -> Result<Code, Failure> 
         Some(_) => print::note(format_args!("VM {vm} has no backup now; this is retried.")),
     }
     Err(refused(format!("VM {vm} cannot be protected: {}", view.reason)))
+}
+
+/// Prints what `check --protect` warns of. Whatever blocks the VM, the protection itself refuses.
+async fn warn_of_limits(
+    context: &Context,
+    vm: &str,
+    options: &ProtectOptions,
+) -> Result<(), Failure> {
+    let request = v1::CheckVmsRequest {
+        places: vec![vm.to_owned()],
+        targets: options.targets.clone(),
+        protect: true,
+        mode: options.mode.map(v1::ProtectionMode::from).unwrap_or_default().into(),
+        ..Default::default()
+    };
+    match rpc!(context.client, checks.check_vms, request).await {
+        Ok(answer) if answer.of_protection => super::warn_of_checks(&convert::all(answer.vms)),
+        Err(error) if error.code() == Code::Unreachable => return Err(error.into()),
+        // An older coordinator has no such check, and `protect` explains a wrong name better.
+        Ok(_) | Err(_) => {}
+    }
+    Ok(())
 }
 
 pub async fn unprotect(context: &Context, args: Unprotect) -> Result<Code, Failure> {

@@ -33,6 +33,9 @@ pub async fn run(context: &Context, args: Restore) -> Result<Code, Failure> {
     }
     let answer = context.client.restore(request).await?;
     let evacuation = answer.evacuation;
+    if !asks {
+        super::warn_of_checks(&answer.warned);
+    }
     if !asks && !evacuation.staying.is_empty() {
         print::note(render::plan::staying(&evacuation.staying));
     }

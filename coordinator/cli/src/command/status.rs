@@ -1,7 +1,6 @@
 //! Command `status`.
 
 use rackferry_client::ending;
-use rackferry_text::print;
 
 use super::{Context, watch};
 use crate::{
@@ -12,19 +11,11 @@ use crate::{
 
 pub async fn run(context: &Context, args: Status) -> Result<Code, Failure> {
     let Some(id) = args.evacuation else { return all(context, args.watch).await };
-    // Exit code 0 says that the sources are empty now, not only that they once were.
-    let since_end = context.client.since_end(&id).await?;
-    if !since_end.is_empty() {
-        print::note(render::left::since_end(&since_end));
-    }
     if args.watch {
-        return watch::show(context, &id, &since_end, None, watch::Until::End).await;
+        return watch::show(context, &id, &[], None, watch::Until::End).await;
     }
     let evacuation = context.client.evacuation(&id).await?;
-    let code = match ending::of_evacuation(&evacuation) {
-        Code::Done if !since_end.is_empty() => Code::Incomplete,
-        code => code,
-    };
+    let (code, since_end) = watch::ending_now(context, &evacuation, &[]).await?;
     let mut lower = String::new();
     if !evacuation.evacuation_options.link_limits.is_empty() && !ending::is_over(&evacuation) {
         lower = render::site::lower_limits(&context.client.links().await?, &evacuation.id);

@@ -7,6 +7,7 @@ use rackferry_client::{
     view::{Evacuation, Staying},
     watch,
 };
+use rackferry_text::print;
 
 use super::{
     Context,
@@ -47,11 +48,7 @@ pub async fn show(
     let last = last.await?;
     progress.finish();
     let evacuation = last.unwrap_or_else(|| unseen(id));
-    let code = match ending::of_evacuation(&evacuation) {
-        // VMs that were left out are left behind.
-        Code::Done if !staying.is_empty() => Code::Incomplete,
-        code => code,
-    };
+    let (code, staying) = ending_now(context, &evacuation, staying).await?;
     let text = || {
         if ending::is_over(&evacuation) {
             render::evacuation::outcome(&evacuation)
@@ -63,8 +60,29 @@ pub async fn show(
             render::evacuation::troubles(&evacuation) + &render::follow::goes_on(&evacuation.id)
         }
     };
-    context.print(text, || render::json::evacuation(&evacuation, staying, code));
+    context.print(text, || render::json::evacuation(&evacuation, &staying, code));
     Ok(code)
+}
+
+/// The exit code of an evacuation, and the VMs that it leaves behind: `staying`, or else those that
+/// have come since its end. Exit code 0 says that the sources are empty now, not that they once were.
+pub async fn ending_now(
+    context: &Context,
+    evacuation: &Evacuation,
+    staying: &[Staying],
+) -> Result<(Code, Vec<Staying>), Failure> {
+    match ending::of_evacuation(evacuation) {
+        Code::Done if staying.is_empty() => {
+            let come = context.client.since_end(&evacuation.id).await?;
+            if come.is_empty() {
+                return Ok((Code::Done, come));
+            }
+            print::note(render::left::since_end(&come));
+            Ok((Code::Incomplete, come))
+        }
+        Code::Done => Ok((Code::Incomplete, staying.to_vec())),
+        code => Ok((code, staying.to_vec())),
+    }
 }
 
 /// An evacuation of which no snapshot came in time.

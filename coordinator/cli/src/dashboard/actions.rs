@@ -65,7 +65,7 @@ pub struct Started<T> {
     work: T,
     /// Targets that an earlier evacuation has cordoned, and that accept VMs again.
     uncordoned_hosts: Vec<String>,
-    /// Terms of the selector that name what no VM has.
+    /// Terms of the selector that name what no VM has, or what the check of a single VM has found.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }
@@ -247,8 +247,13 @@ pub async fn migrate(
     let Migrate { vm, target_host, request_id } = asked;
     let request_id = request_id.unwrap_or_else(new_id);
     let request = v1::CreateMigrationRequest { vm, target_host, request_id, options: None };
-    let (work, uncordoned_hosts) = mirror.client.migrate(request).await?;
-    Ok(Json(Started { work, uncordoned_hosts, warnings: Vec::new() }))
+    let started = mirror.client.start_migration(request).await?;
+    let findings = started.warned.iter().flat_map(|vm| {
+        vm.findings.iter().chain(vm.targets.iter().flat_map(|target| &target.findings))
+    });
+    let warnings = findings.map(|it| format!("{}; {}", it.cause, it.fix)).collect();
+    let (work, uncordoned_hosts) = (started.migration, started.uncordoned_hosts);
+    Ok(Json(Started { work, uncordoned_hosts, warnings }))
 }
 
 pub async fn cancel_migration(mirror: State<Mirror>, id: Path<String>) -> Answer<Migration> {

@@ -167,7 +167,8 @@ impl Evacuations {
                 self.apply(request, planned, act).await
             }
         };
-        let (evacuation, uncordoned_hosts) = reopening(&self.handle, targets, start).await?;
+        let ((evacuation, warned), uncordoned_hosts) =
+            reopening(&self.handle, targets, start).await?;
         // A request that is repeated gets its first answer, although VMs may have come since.
         let since_end = self.since_end(&evacuation).await?;
         let mut warnings = Vec::new();
@@ -182,6 +183,7 @@ impl Evacuations {
         Ok(CreateEvacuationResponse {
             evacuation,
             uncordoned_hosts,
+            warned,
             warnings,
             ..Default::default()
         })
@@ -205,7 +207,8 @@ impl Evacuations {
             let restore = self.handle.ask(move |fleet, _| fleet.new_restore(&wanted)).await?;
             let restore = answer(restore)?;
             let moves = restore.moves.clone();
-            let blocked = preflight::blocking(&self.handle, moves, &request.options).await?;
+            let preflight::Found { blocked, warned } =
+                preflight::of_moves(&self.handle, moves, &request.options).await?;
             let RestoreRequest { evacuation, options, .. } = request;
             let shown = self.handle.published().await?;
             let plan = convert::restore_plan(&shown, evacuation, options, &restore.moves);
@@ -220,14 +223,15 @@ impl Evacuations {
             };
             let staying = restore.staying.into_iter().map(convert::staying);
             let staying = staying.chain(unfit.iter().map(stays)).collect();
-            return Ok(RestoreEvacuationResponse { evacuation, staying, blocked });
+            return Ok(RestoreEvacuationResponse { evacuation, staying, blocked, warned });
         }
         let begin = || self.begin_restore(request.clone(), act.clone());
-        let (evacuation, staying) = planned_anew(begin).await?;
+        let ((evacuation, warned), staying) = planned_anew(begin).await?;
         Ok(RestoreEvacuationResponse {
             evacuation: Some(evacuation),
             staying: staying.into_iter().map(convert::staying).collect(),
             blocked: Vec::new(),
+            warned,
         })
     }
 }

@@ -39,6 +39,9 @@ struct Checked {
     warned: Vec<VmCheck>,
 }
 
+/// An evacuation that has begun, and its VMs whose checks have warned.
+pub(super) type Begun = (Evacuation, Vec<VmCheck>);
+
 /// A plan and what it will take, or why there is none.
 type Planned = Result<(Plan, Option<PlanForecast>), Refusal>;
 
@@ -289,13 +292,13 @@ impl Evacuations {
         request: EvacuationRequest,
         act: Act,
         last: bool,
-    ) -> Result<Evacuation, Status> {
+    ) -> Result<Begun, Status> {
         let (plan, forecast) = match self.new_plan(&request, &Plan::default()).await? {
             // Hosts without VMs are cordoned.
             Err(Refusal::NothingToMove) => (Plan::default(), None),
             planned => answer(planned)?,
         };
-        let Checked { mut plan, forecast, blocked, .. } =
+        let Checked { mut plan, forecast, blocked, warned } =
             self.check(&request, plan, forecast).await?;
         if request.evacuation_options.skip_blocked {
             plan = answer(some_move(preflight::without(plan, &blocked)))?;
@@ -312,7 +315,7 @@ impl Evacuations {
             Ok(Done::new(id, format!("as {id}")))
         };
         let id = self.handle.act(act, start).await?;
-        self.begun(id, forecast).await
+        Ok((self.begun(id, forecast).await?, warned))
     }
 
     /// Looks at moves that a client has planned, and starts those and nothing else. With
@@ -322,7 +325,7 @@ impl Evacuations {
         request: EvacuationRequest,
         mut planned: Plan,
         act: Act,
-    ) -> Result<Evacuation, Status> {
+    ) -> Result<Begun, Status> {
         let skips = request.evacuation_options.skip_blocked;
         if skips {
             let wanted = request.clone();
@@ -336,13 +339,15 @@ impl Evacuations {
             }
         }
         let (plan, forecast) = answer(self.new_plan(&request, &planned).await?)?;
-        if skips && !plan.moves.is_empty() {
+        let warned = if skips && !plan.moves.is_empty() {
             let moves = planned.moves.clone();
-            let blocked = preflight::blocking(&self.handle, moves, &request.options).await?;
+            let Found { blocked, warned } =
+                preflight::of_moves(&self.handle, moves, &request.options).await?;
             planned = answer(some_move(preflight::without(planned, &blocked)))?;
+            warned
         } else {
-            preflight::before(&self.handle, plan.moves, &request.options).await?;
-        }
+            preflight::before(&self.handle, plan.moves, &request.options).await?
+        };
         let figures = forecast.as_ref().and_then(convert::kept_figures);
         let start = move |fleet: &mut Fleet, now, out: &mut _| {
             let id = fleet.apply_evacuation(&request, &planned, now, out)?;
@@ -352,7 +357,7 @@ impl Evacuations {
             Ok(Done::new(id, format!("as {id}")))
         };
         let id = self.handle.act(act, start).await?;
-        self.begun(id, forecast).await
+        Ok((self.begun(id, forecast).await?, warned))
     }
 
     /// Plans which VMs go back, looks at them, and starts that and nothing else.
@@ -360,17 +365,17 @@ impl Evacuations {
         &self,
         request: RestoreRequest,
         act: Act,
-    ) -> Result<(Evacuation, Vec<StayingVm>), Status> {
+    ) -> Result<(Begun, Vec<StayingVm>), Status> {
         let wanted = request.clone();
         let restore = self.handle.ask(move |fleet, _| fleet.new_restore(&wanted)).await?;
         let moves = answer(restore)?.moves;
-        preflight::before(&self.handle, moves.clone(), &request.options).await?;
+        let warned = preflight::before(&self.handle, moves.clone(), &request.options).await?;
         let start = move |fleet: &mut Fleet, now, out: &mut _| {
             let (id, staying) = fleet.start_restore(&request, &moves, now, out)?;
             Ok(Done::new((id, staying), format!("as {id}")))
         };
         let (id, staying) = self.handle.act(act, start).await?;
-        Ok((self.begun(id, None).await?, staying))
+        Ok(((self.begun(id, None).await?, warned), staying))
     }
 }
 
