@@ -242,8 +242,10 @@ impl<'a> Leadership<'a> {
         match gate {
             Gate::Write(changes) => {
                 expels = changes.iter().any(is_about_expelled);
+                rackferry_hold::hold!(WriteDue);
                 let begun = Instant::now();
                 log.change(changes).await?;
+                rackferry_hold::hold!(Written);
                 metrics::committed(begun.elapsed());
                 for (end, count) in self.leader.fleet_mut().take_ended() {
                     metrics::migrations_ended(end, count);

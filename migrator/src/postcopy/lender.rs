@@ -182,6 +182,7 @@ impl Store {
         while !*self.has_ended.lock() {
             match self.connection(&loan, link.take()).await.map_err(|error| causes(&error)) {
                 Ok(figures) => {
+                    rackferry_hold::hold!(LoanEnds);
                     remove_note(&self.note);
                     let _ = self.complete.set(figures);
                     return;

@@ -260,6 +260,7 @@ impl<'a> Pull<'a> {
 
     async fn place(&mut self, origin: Origin, pages: &[u32], contents: &[Page]) -> io::Result<()> {
         let new = pages.iter().filter(|page| self.holes.missing.contains(**page)).count() as u64;
+        rackferry_hold::hold!(LastPagesDue if new == self.holes.missing.len());
         self.holes.fill(pages, contents).await?;
         self.settle(origin)?;
         if let Some(lookup) = &self.lookup {

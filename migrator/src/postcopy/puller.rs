@@ -274,7 +274,9 @@ impl Guest {
 
     /// Tells the source that the VM is complete, as often as it calls.
     async fn report(&self, mut link: Option<Link>) {
+        rackferry_hold::hold!(Pulled);
         remove_note(&self.note);
+        rackferry_hold::hold!(PullEnded);
         let _ = self.complete.set(());
         let figures = serde_json::json!(self.known_figures()).to_string();
         info!(self.session, %figures, "post-copy is complete");

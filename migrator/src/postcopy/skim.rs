@@ -142,6 +142,7 @@ impl Skimmer {
         let domain = self.loan.domain.map(DomainId);
         link.call(Postcopy::Begin { blocks: sizes, domain }).await?;
         self.lender.begin(&self.loan)?;
+        rackferry_hold::hold!(LoanNoted);
         self.target = Some((link, Backlog::new(layout, self.limit_ms)));
         Ok(())
     }
@@ -212,6 +213,7 @@ impl Skimmer {
             Some(Item::Fallback { reason, .. }) => return Err(io::Error::other(reason.clone())),
             Some(_) => {
                 link.call(Postcopy::Seal).await?;
+                rackferry_hold::hold!(Sealed);
                 self.lender.owed.store(self.dropped.len() - self.zeros.len(), Relaxed);
                 self.lender.serve(self.loan.clone(), self.target.take().map(|(link, _)| link));
             }

@@ -149,6 +149,7 @@ impl Backup {
         self.receiver.applier.all_resolved()?;
         let stepped = self.disks.stepped.clone();
         let writes = reporting(&mut self.receiver, &stepped, self.disks.save(epoch)).await?;
+        rackferry_hold::hold!(CheckpointJournaled);
         if let Some((_, last)) = self.checkpoint.take().filter(|_| self.devices.is_empty()) {
             self.devices = last;
         }
@@ -157,6 +158,7 @@ impl Backup {
         applier.flush().await?;
         self.patch()?;
         reporting(&mut self.receiver, &stepped, self.disks.apply(&writes)).await?;
+        rackferry_hold::hold!(CheckpointApplied);
         // Pages can be placed in a QEMU that hangs or has refused its stream.
         if let Some(qmp) = &self.disks.qmp
             && qmp.migration_status().await?.status().is_final()

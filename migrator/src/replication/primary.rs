@@ -333,7 +333,9 @@ impl Primary {
             tracker.limit_hot(0);
             return Ok(Outcome::Spoiled(epoch, why));
         }
+        rackferry_hold::hold!(CheckpointDue);
         self.link.checkpoint(self.epoch, mirrors.passed_on(), closing(&state)?, patches).await?;
+        rackferry_hold::hold!(CheckpointConfirmed);
         self.link.patched += patched;
         mirrors.checkpointed();
         // Huge pages that are not hot would be sent whole.

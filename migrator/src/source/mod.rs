@@ -365,17 +365,23 @@ impl Session {
             Effect::FindUnsent => self.find_unsent(),
             Effect::AskCommit => {
                 debug!(id = %self.spec.migration_id, "requesting the commit");
+                rackferry_hold::hold!(CommitDue);
                 let _ = self.notices.send(Notice::AskCommit).await;
             }
             Effect::ForwardShut => {
+                rackferry_hold::hold!(Committed);
                 self.parts.shut.store(true, Ordering::SeqCst);
                 self.write_return_path(&SHUT_OK).await;
                 self.await_postmigrate();
             }
             Effect::AttestStopped => {
+                rackferry_hold::hold!(SourceStopped);
                 let _ = self.notices.send(Notice::SourceStopped).await;
             }
-            Effect::SendGo => self.senders.main.send(FromSource::Go).await,
+            Effect::SendGo => {
+                self.senders.main.send(FromSource::Go).await;
+                rackferry_hold::hold!(GoSent);
+            }
             Effect::SendAbort(why) => self.senders.main.send(FromSource::Abort(why)).await,
             Effect::CloseStream => self.close_stream(),
             Effect::QuitQemu | Effect::Finish(_) => {}

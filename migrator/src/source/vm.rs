@@ -92,6 +92,7 @@ impl Session {
             limit_ms: self.stop.limit_ms(),
         };
         self.tasks.spawn(sampler.run(vm, self.inputs.clone()));
+        rackferry_hold::hold!(Copying);
         Ok(())
     }
 

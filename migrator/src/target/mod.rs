@@ -282,12 +282,16 @@ impl Session {
                 }
             }
             Effect::WriteAboutToRun => self.write_about_to_run(),
-            Effect::SendLoaded(digest) => self.receiver.send(&FromTarget::Loaded(digest)).await,
+            Effect::SendLoaded(digest) => {
+                rackferry_hold::hold!(Loaded);
+                self.receiver.send(&FromTarget::Loaded(digest)).await;
+            }
             Effect::Resume => {
                 self.resume();
                 self.loading = None;
             }
             Effect::SendRunning => {
+                rackferry_hold::hold!(Resumed);
                 self.receiver.send(&FromTarget::Running).await;
                 self.parts.precedence.end_soon();
                 self.outcome = Some(TargetOutcome::Running);
@@ -340,6 +344,7 @@ impl Session {
         let vm = self.parts.vm.clone();
         let inputs = self.inputs.clone();
         tokio::spawn(async move {
+            rackferry_hold::hold!(ResumeDue);
             let event = match vm.finish().await {
                 Ok(()) => Event::Resumed,
                 Err(why) => Event::QemuFailed(why),

@@ -109,6 +109,7 @@ async fn take_over(session: &Session, generation: Generation, mut vigil: Option<
     if let Err(error) = session.change_note(|note| note.origin = session.report().origin).await {
         Fallback::GuardMissing.report(name, format!("{error:#}"));
     }
+    rackferry_hold::hold!(TakeOverDue);
     if let Err(why) = check_again(session, &mut vigil).await {
         vigil = None;
         Fallback::SharedCopyStays.report(name, refuse(session, why).await);
@@ -125,6 +126,7 @@ async fn take_over(session: &Session, generation: Generation, mut vigil: Option<
         Fallback::TapsNotEmptied.report(name, format!("{error:#}"));
     }
     session.retry_until_done(|| async { Ok(vms.run_backup(name, generation.0).await?) }).await;
+    rackferry_hold::hold!(TakenOver);
     drop(vigil);
     Event::Done
 }
@@ -249,9 +251,11 @@ async fn load(
     let load = async {
         check(session, mode, vigil).await?;
         devices::note_rollback(session).await?;
+        rackferry_hold::hold!(LoadDue);
         backup.load().await?;
         session.context.backends.of(vm.spec()).finish_load(&*arriving).await?;
         session.context.vms.ensure_copies_are_open(&vm).await?;
+        rackferry_hold::hold!(BackupLoaded);
         Ok(Event::Done)
     };
     tokio::select! {

@@ -368,6 +368,7 @@ impl Stream<'_> {
         devices::flush(self.session).await?;
         // Before the coordinator learns of it: the next agent must not resume the VM.
         self.session.change_note(|note| note.is_handed_over = true).await?;
+        rackferry_hold::hold!(HandedOver);
         self.vm.set_replicated(false);
         Ok(())
     }

@@ -149,6 +149,7 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
         note.devices.iter_mut().for_each(|device| device.seen = None);
     };
     session.change_note(begin).await?;
+    rackferry_hold::hold!(RollbackNoted);
     // An operator's start of the VM takes the note away, but is refused from now on.
     ensure!(session.note()?.is_some(), "the VM was started anew");
     let (vms, vm, runtime) = (session.context.vms.clone(), name.to_owned(), Handle::current());
@@ -156,6 +157,7 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
     let apply = move || Rollback::apply_all(plans, swap);
     let bytes = spawn_blocking(apply).await?.context("cannot roll its block devices back")?;
     info!(vm = name, bytes, "its block devices are rolled back");
+    rackferry_hold::hold!(DevicesUnsealed);
     // Another rollback would undo the guest's writes.
     session.change_note(|note| note.rollback = None).await
 }

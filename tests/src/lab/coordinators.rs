@@ -125,5 +125,6 @@ fn start(lab: &Lab, seat: &Seat, [tls, cluster]: [&str; 2], s: &Settings) -> Res
     fs::write(&path, config)?;
     let mut command = s.program("rackferry-coordinator");
     command.arg("--config").arg(&path).env("RACKFERRY_LOG", &s.log);
+    command.env(rackferry_hold::VARIABLE, lab.holds(&seat.name()));
     lab.spawn_seat(seat, &mut command)
 }

@@ -6,6 +6,7 @@ mod coordinators;
 pub mod dark;
 pub mod fill;
 pub mod heartbeat;
+pub mod hold;
 pub mod machine;
 pub mod management;
 pub mod mounts;

@@ -310,6 +310,7 @@ impl<'a> Site<'a> {
             command.arg(agent.get_program());
         }
         command.arg("--config").arg(&path).env("RACKFERRY_LOG", &self.settings.log);
+        command.env(rackferry_hold::VARIABLE, self.lab.holds(&host.name()));
         let name = format!("agent-{}", host.name());
         let spawn = if self.settings.libvirt { libvirt::spawn_agent } else { Lab::spawn };
         self.agents[index].1 = Some(spawn(self.lab, &host, &name, &mut command)?);

@@ -91,7 +91,9 @@ impl Rollback {
         let bytes = all.iter().flat_map(|it| &it.extents).map(|(_, length)| length).sum();
         if bytes > 0 {
             all.iter_mut().try_for_each(|it| it.write_head(seal))?;
+            rackferry_hold::hold!(blocking DevicesSealed);
             all.iter_mut().try_for_each(Self::write_rest)?;
+            rackferry_hold::hold!(blocking DevicesWritten);
         }
         with_files()?;
         if bytes > 0 {

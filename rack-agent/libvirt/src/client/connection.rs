@@ -158,7 +158,9 @@ async fn write_one(
         Some(Attachment::Receipt(mut receipt)) => {
             receipt.queue(&packet.encode())?;
             let socket: &UnixStream = writer.as_ref();
-            socket.async_io(Interest::WRITABLE, || receipt.send(socket)).await
+            socket.async_io(Interest::WRITABLE, || receipt.send(socket)).await?;
+            rackferry_hold::hold!(FinishSent);
+            Ok(())
         }
         Some(Attachment::File(file)) => {
             packet.header.kind = Kind::CallWithFiles;

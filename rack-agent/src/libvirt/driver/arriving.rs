@@ -155,7 +155,9 @@ impl Arriving {
                     false => withdraw(domain).await,
                 }
             };
+            rackferry_hold::hold!(FinishDue);
             let copy = arrival.finish(cookie, withdrawal).await;
+            rackferry_hold::hold!(Finished);
             // Else its source would wait for a person, though nothing is newer than what it has.
             if copy == Copy::Gone && note::make(&dir).is_ok() {
                 let_run.store(false, Ordering::SeqCst);
@@ -218,6 +220,7 @@ impl ArrivingVm for Arriving {
         // Its source has ended the mirrors, and QEMU opens its disks by name when it resumes.
         let named = spawn_blocking(move || copies::give_names(&dir)).await;
         named.map_err(io::Error::other).flatten().map_err(|error| error.to_string())?;
+        rackferry_hold::hold!(CopiesNamed);
         if self.connection.is_closed() {
             return Err(LOST.to_owned());
         }

@@ -216,6 +216,7 @@ impl Incoming<'_> {
         self.check_base().await?;
         self.give_access().await?;
         let copy = self.with(Unnamed::seal).await?;
+        rackferry_hold::hold!(LinkDue);
         let Some((_, arrived)) = permit.disks.as_ref().filter(|_| !disk.sendable) else {
             // A hook may have provided the base meanwhile. Either file is compared before its use.
             return self.with(Unnamed::link).await.map(drop);

@@ -164,6 +164,7 @@ async fn get_ready(
         let copied = copy.run(vm, channels, queue).await;
         vm.note_channels_failed(channels > 0 && copied.is_err());
         disks = Some(copied?);
+        rackferry_hold::hold!(DisksCopied);
     }
     Ok(Ready {
         vm: leaving,

@@ -78,6 +78,7 @@ fn hide_one(dir: &VmDir, made: &Made) -> io::Result<()> {
         seal(dir, &file.metadata()?)?.sync_all()?;
     }
     folder::rename(&parent, name, &unfinished(name))?;
+    rackferry_hold::hold!(blocking CopyHidden);
     if made.placeholder.is_some() {
         folder::rename(&parent, &blank_name, name)?;
     }
@@ -95,6 +96,7 @@ fn give_name(dir: &VmDir, made: &Made) -> io::Result<()> {
     }
     let (parent, name) = split(&made.path)?;
     seal(dir, &made.at(&unfinished(&made.path))?.ok_or_else(replaced)?)?;
+    rackferry_hold::hold!(blocking NamingDue);
     if made.placeholder.is_none() {
         folder::rename(&parent, &unfinished(name), name)?;
         return parent.sync_all();

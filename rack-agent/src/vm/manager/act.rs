@@ -17,6 +17,7 @@ use crate::vm::{Supervisor, Vm, VmError, VmState};
 impl Supervisor {
     pub(super) async fn act(&self, act: &Act) -> Result<bool, VmError> {
         let Some(name) = self.table.concerned(act) else { return Ok(false) };
+        rackferry_hold::hold!(ResumeDue if matches!(act.what, What::Resume(_)));
         let Some((_busy, taken)) = self.table.take(&name).await else { return Ok(false) };
         let facts = match &taken {
             Taken::Vm(vm) if act.looks() => vm.facts().await,
@@ -83,7 +84,9 @@ impl Supervisor {
             Step::Quit | Step::Kill => {
                 let how = if step == Step::Quit { Ending::Moved } else { Ending::Killed };
                 let is_sent = step == Step::Quit && vm.last_facts().state == VmState::MovedOut;
+                rackferry_hold::hold!(ReleaseDue if step == Step::Quit);
                 self.end_process(vm, how).await?;
+                rackferry_hold::hold!(SourceEnded if step == Step::Quit);
                 if is_sent {
                     self.set_images_aside(vm.name(), true).await?;
                 }

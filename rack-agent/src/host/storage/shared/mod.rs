@@ -194,6 +194,7 @@ impl SharedFile {
                 }
                 folder.remove(OF_PRIMARY)?;
                 folder.link(IMAGE, OF_PRIMARY)?;
+                rackferry_hold::hold!(blocking ImageLinked);
             }
             folder.rename(&from, IMAGE)
         })
@@ -259,7 +260,9 @@ pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
 /// Gives a backup's copies the names of their images. May be repeated.
 pub fn put_in_place(files: &[SharedFile]) -> io::Result<()> {
     files.iter().filter(|file| file.is_ahead).try_for_each(SharedFile::keep_unmerged)?;
-    while swap_once(files)? {}
+    while swap_once(files)? {
+        rackferry_hold::hold!(blocking SwapStepped);
+    }
     Ok(())
 }
 

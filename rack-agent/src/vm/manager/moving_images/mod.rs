@@ -129,7 +129,9 @@ impl Supervisor {
         }
         let dir = self.state.vm(name);
         blocking(move || copies::seal_unfinished(&dir).map_err(at(dir.path()))).await?;
+        rackferry_hold::hold!(NamingDue);
         self.for_each_image(name, |image| image.take_name()).await?;
+        rackferry_hold::hold!(CopiesNamed);
         let Some(vm) = self.table.get(name).filter(|vm| !vm.is_dead()) else { return Ok(()) };
         match vm.monitor().end_exports().await {
             // An earlier call has stopped the server.
