@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::mounts;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{DISKS, Libvirt};
@@ -161,13 +162,11 @@ impl Pair<'_> {
 
     /// The primary has given its disks up, and must take them again.
     fn lose_backup_in_hand_over(&self) {
-        let lab = self.site.lab();
-        let ports = [lab.host("b", 1).port()];
-        lab.management().part(&ports).unwrap();
+        let hold = self.site.lab().arm(HOSTS[1], Point::LoadDue).unwrap();
         self.site.cli_json(&["failover", NAME, "--detach"]).unwrap();
-        self.wait_for_log(0, "state=handed_over", 2);
+        hold.wait(CHECK).unwrap();
         self.signal(1, Signal::KILL);
-        lab.management().join(&ports).unwrap();
+        drop(hold);
         self.is_protected_on(0);
     }
 
@@ -235,7 +234,7 @@ fn a_domain_fails_over_with_a_local_file() {
 }
 
 #[test]
-#[ignore = "races with the coordinator's patience"]
+#[ignore = "fails over four times"]
 fn the_disks_fit_if_the_backup_dies_in_a_failover() {
     with_pair(true, "shared", |pair| {
         pair.lose_backup_in_hand_over();

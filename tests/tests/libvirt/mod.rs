@@ -27,6 +27,7 @@ mod same_disks;
 mod shared_devices;
 mod shared_files;
 mod storage;
+mod strikes;
 mod survive;
 mod tpm_guest;
 mod way_back;
@@ -43,6 +44,7 @@ use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call;
 use rackferry_test_support::Wait;
 use rackferry_tests::Lab;
+use rackferry_tests::lab::hold::{Point, Role};
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
@@ -63,41 +65,25 @@ const HELD: Duration = Duration::from_secs(1);
 /// A lost connection is noticed within this.
 const NOTICED: Duration = Duration::from_millis(500);
 
-/// Whose daemon is killed, and when.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Strike {
-    None,
-    /// The target has everything, and the source does not know.
-    SourceWhileHeld,
-    TargetWhileHeld,
-    /// The source is stopped for good, and the target does not run.
-    SourceAfterStream,
-    TargetAfterStream,
-    /// The target runs, and the source does not know.
-    SourceAtEnd,
-    TargetAtEnd,
-}
+/// The step at which a daemon is killed, and whose. No agent runs, so the test itself stops there.
+type Kill = Option<(Point, Role)>;
 
-impl Strike {
-    /// Each, and whether the guest moves all the same.
-    const ALL: [(Self, bool); 7] = [
-        (Self::None, true),
-        (Self::SourceWhileHeld, false),
-        (Self::TargetWhileHeld, false),
-        (Self::SourceAfterStream, true),
-        (Self::TargetAfterStream, false),
-        (Self::SourceAtEnd, true),
-        (Self::TargetAtEnd, true),
-    ];
+/// Each kill, and whether the guest moves all the same.
+const KILLS: [(Kill, bool); 7] = [
+    (None, true),
+    (Some((Point::Committed, Role::Source)), false),
+    (Some((Point::Committed, Role::Target)), false),
+    (Some((Point::Performed, Role::Source)), true),
+    (Some((Point::Performed, Role::Target)), false),
+    (Some((Point::Finished, Role::Source)), true),
+    (Some((Point::Finished, Role::Target)), true),
+];
 
-    /// Kills a daemon if it is time, and starts it again as its host would.
-    fn falls(self, at: [Self; 2], hosts: [&mut Libvirt<'_>; 2]) {
-        for (strike, host) in at.into_iter().zip(hosts) {
-            if self == strike {
-                host.kill_daemon();
-                host.start_daemon().unwrap();
-            }
-        }
+/// Kills a daemon if this is the step, and starts it again as its host would.
+fn pass(point: Point, kill: Kill, hosts: [&mut Libvirt<'_>; 2]) {
+    if let Some((_, victim)) = kill.filter(|(at, _)| *at == point) {
+        hosts[strikes::side(victim)].kill_daemon();
+        hosts[strikes::side(victim)].start_daemon().unwrap();
     }
 }
 
@@ -111,7 +97,7 @@ async fn a_domain_runs_once_whichever_daemon_is_killed() {
     let mut there = Libvirt::start(&lab, lab.host("b", 1)).unwrap();
     here.start_domain(&def).unwrap();
     lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();
-    for (strike, moves) in Strike::ALL {
+    for (strike, moves) in KILLS {
         let witness = Witness::of(GUEST);
         let copies = attempt(&lab, [&mut here, &mut there], strike).await;
         let expected = if moves { [Copy::Gone, Copy::Runs] } else { [Copy::Runs, Copy::Gone] };
@@ -242,61 +228,6 @@ fn is_migrated_by_others(lab: &Lab, site: &Site<'_>, [from, to]: [&Libvirt<'_>; 
     wait_for(|| owner() == to.host.name());
 }
 
-/// What is killed while the domain is copied by the agents, and started again.
-#[derive(Clone, Copy, Debug)]
-enum Victim {
-    SourceLibvirt,
-    TargetLibvirt,
-    SourceAgent,
-    TargetAgent,
-}
-
-#[test]
-fn a_domain_of_the_agents_runs_once_whatever_is_killed() {
-    let Some(lab) = libvirt_lab(1) else { return };
-    let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(128) };
-    let mut hosts = two_libvirts(&lab);
-    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
-    hosts[0].start_domain(&def).unwrap();
-    lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();
-    site.wait_listed(&[GUEST]).unwrap();
-    for victim in
-        [Victim::SourceLibvirt, Victim::TargetLibvirt, Victim::SourceAgent, Victim::TargetAgent]
-    {
-        let witness = Witness::of(GUEST);
-        // Slow enough to be hit in the copy.
-        lab.core().shape(Rate::mbit(40)).unwrap();
-        let (from, to) = (hosts[0].host.clone(), hosts[1].host.clone());
-        let order = ["evacuate", from.rack, "--to", to.rack, "--no-cordon", "--yes", "--detach"];
-        let id = site.cli_json(&order).unwrap()["id"].as_str().unwrap().to_owned();
-        wait_for(|| is_copied(&site, &id));
-        match victim {
-            Victim::SourceLibvirt | Victim::TargetLibvirt => {
-                let host = &mut hosts[usize::from(matches!(victim, Victim::TargetLibvirt))];
-                host.kill_daemon();
-                host.start_daemon().unwrap();
-            }
-            Victim::SourceAgent | Victim::TargetAgent => {
-                let host = if matches!(victim, Victim::SourceAgent) { &from } else { &to };
-                site.kill_agent(&host.name()).unwrap();
-                site.start_agent(&host.name()).unwrap();
-            }
-        }
-        lab.core().shape(Rate::gbit(1)).unwrap();
-        wait_for(|| has_ended(&site, &id));
-        lab.heartbeats().wait_beat(GUEST, BEAT).unwrap();
-        let seen = witness.end().unwrap_or_else(|error| panic!("{victim:?}: {error}"));
-        let runs = lab.heartbeats().host_of(GUEST).unwrap();
-        println!("{victim:?}: runs on {runs}, {seen:?}");
-        if runs != hosts[0].host.name() {
-            hosts.swap(0, 1);
-        }
-        assert_eq!(hosts[0].state_of(GUEST).as_deref(), Some("running"), "{victim:?}");
-        wait_for(|| hosts[1].state_of(GUEST).is_none());
-        lab.heartbeats().check(&[GUEST], CHECK).unwrap();
-    }
-}
-
 fn status(site: &Site<'_>, id: &str) -> Value {
     let status = site.cli(&["status", id, "--output", "json"]).unwrap();
     serde_json::from_slice(&status.stdout).unwrap()
@@ -336,7 +267,7 @@ fn wait_for(is_so: impl Fn() -> bool) {
 
 /// Moves the guest, or tries to; what becomes of both copies. In the place of the coordinator's
 /// log: the order of these lines.
-async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -> [Copy; 2] {
+async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Kill) -> [Copy; 2] {
     let (leaves, arrives) = (lab.folder().join("leaves"), to.listening("arrives").unwrap());
     let client = Client::connect(&from.socket()).await.unwrap();
     let domain = client.call(call::lookup(GUEST)).await.unwrap();
@@ -356,7 +287,7 @@ async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -
     sleep(HELD).await;
     assert_eq!(lab.heartbeats().last_beat(GUEST).unwrap().number, last.number, "nobody runs");
 
-    strike.falls([Strike::SourceWhileHeld, Strike::TargetWhileHeld], [&mut *from, &mut *to]);
+    pass(Point::Committed, strike, [&mut *from, &mut *to]);
     let lost = timeout(NOTICED, arrival.connection().closed()).await.is_ok();
     if lost || stream.is_finished() {
         drop(relay);
@@ -365,18 +296,18 @@ async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -
         relay.release();
     }
     let (mut departure, performed) = stream.await.unwrap();
-    strike.falls([Strike::SourceAfterStream, Strike::TargetAfterStream], [&mut *from, &mut *to]);
+    pass(Point::Performed, strike, [&mut *from, &mut *to]);
 
     let source = departure.settle().await;
     let target = match &performed {
         // What the source's libvirt has said is lost with its agent: the target's does without.
-        Ok(_) if strike == Strike::SourceAtEnd => arrival.finish(None, async { false }).await,
+        Ok(_) if strike == Some((Point::Finished, Role::Source)) => arrival.finish(None, async { false }).await,
         Ok(cookie) if source == Copy::Stopped => {
             arrival.finish(Some(cookie.clone()), async { false }).await
         }
         _ => arrival.discard().await,
     };
-    strike.falls([Strike::SourceAtEnd, Strike::TargetAtEnd], [from, to]);
+    pass(Point::Finished, strike, [from, to]);
     let source = match (source, target) {
         (Copy::Stopped, Copy::Runs) => departure.moved().await,
         (Copy::Stopped, Copy::Gone) => departure.stays().await,

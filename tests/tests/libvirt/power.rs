@@ -7,85 +7,56 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use rackferry_tests::lab::hold::{Point, Role};
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::procs::MARK;
-use rackferry_tests::{Lab, Topology};
-use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rackferry_tests::Lab;
 
 use super::kinds::guest;
+use super::strikes::{Fault, Strike, side, strikes};
 use super::{CHECK, wait_for};
-use crate::common::two_libvirts;
+use crate::common::{libvirt_lab, two_libvirts};
 
 pub(super) const NAME: &str = "web";
-/// What the source's agent logs as its session comes to each phase.
-const COPYING: &str = "to=Copying";
-const COMMITTING: &str = "requesting the commit";
-const STOPPING: &str = "to=Stopping";
-const HANDED: &str = "to=Handed";
 const SOURCE: usize = 0;
 const TARGET: usize = 1;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    PowerCut,
-    Agent,
-    Libvirtd,
-    /// libvirtd dies with an unanswered Finish.
-    LibvirtdInFinish,
-    Qemu,
-}
-
-/// In this phase, on this host.
-type Strike = (&'static str, usize, Fault);
-
 #[test]
 fn a_domain_with_autostart_runs_once_after_power_cuts() {
-    let strikes = [
-        (COPYING, SOURCE, Fault::PowerCut),
-        (HANDED, SOURCE, Fault::PowerCut),
-        (STOPPING, TARGET, Fault::PowerCut),
-        (STOPPING, SOURCE, Fault::Agent),
-        (COMMITTING, TARGET, Fault::LibvirtdInFinish),
+    let some = [
+        (Point::Copying, Role::Source, Fault::PowerCut),
+        (Point::Committed, Role::Source, Fault::Agent),
+        (Point::Committed, Role::Target, Fault::PowerCut),
+        (Point::ResumeDue, Role::Source, Fault::PowerCut),
+        (Point::FinishSent, Role::Target, Fault::FrozenLibvirtd),
     ];
-    run("a_domain_with_autostart_runs_once_after_power_cuts", &strikes);
+    run(|it| some.contains(&(it.point, it.victim, it.fault)));
 }
 
 #[test]
-#[ignore = "takes minutes: each fault on each host at each step"]
-fn a_domain_with_autostart_runs_once_after_every_fault() {
-    let mut strikes = Vec::new();
-    for phase in [COPYING, COMMITTING, STOPPING, HANDED] {
-        for fault in [Fault::PowerCut, Fault::Agent, Fault::Libvirtd, Fault::Qemu] {
-            strikes.extend([SOURCE, TARGET].map(|host| (phase, host, fault)));
-        }
-    }
-    let fallbacks = run("a_domain_with_autostart_runs_once_after_every_fault", &strikes);
+#[ignore = "takes minutes"]
+fn a_domain_with_autostart_outlives_every_fault_before_its_commit() {
+    run(|it| it.point < Point::Committed);
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn a_domain_with_autostart_outlives_every_fault_after_its_commit() {
+    let fallbacks = run(|it| (Point::Committed..Point::FinishDue).contains(&it.point));
     // Else the tests that expect none could not fail.
     assert!(fallbacks.is_none_or(|all| all.iter().any(|line| line.contains("last_cookie"))));
 }
 
 #[test]
-#[ignore = "takes minutes: the kill must hit the moments around Finish"]
-fn a_domain_outlives_its_targets_agent_at_the_handover() {
-    let strikes = [(HANDED, TARGET, Fault::Agent); 20];
-    run("a_domain_outlives_its_targets_agent_at_the_handover", &strikes);
-}
-
-#[test]
-#[ignore = "takes minutes: the kill must hit the moments around Finish"]
-fn a_domain_outlives_its_targets_libvirtd_at_the_handover() {
-    let strikes =
-        [(HANDED, TARGET, Fault::Libvirtd), (COMMITTING, TARGET, Fault::LibvirtdInFinish)];
-    run("a_domain_outlives_its_targets_libvirtd_at_the_handover", &strikes.repeat(5));
+#[ignore = "takes minutes"]
+fn a_domain_with_autostart_outlives_every_fault_in_finish_and_confirm() {
+    run(|it| it.point >= Point::FinishDue);
 }
 
 /// Gives the fallbacks that were taken; none if the test cannot run here.
-fn run(test: &str, strikes: &[Strike]) -> Option<Vec<String>> {
-    if !libvirt::is_here(test) {
-        return None;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+fn run(is_wanted: impl Fn(Strike) -> bool) -> Option<Vec<String>> {
+    let lab = libvirt_lab(1)?;
     let mut hosts = two_libvirts(&lab);
     let settings =
         Settings { log: "info,rackferry_migrator=debug".into(), ..Settings::with_libvirt() };
@@ -94,19 +65,20 @@ fn run(test: &str, strikes: &[Strike]) -> Option<Vec<String>> {
     fs::write(disk(&hosts[SOURCE]), guest::disk()).unwrap();
     hosts[SOURCE].start_xml(NAME, &xml(&lab)).unwrap();
     hosts[SOURCE].virsh(&["autostart", NAME]).unwrap();
-    for (number, strike) in strikes.iter().enumerate() {
+    for (number, strike) in strikes(is_wanted).into_iter().enumerate() {
         wait_for(|| is_settled(&site, &hosts[SOURCE]));
         let title = format!("change {number}");
         hosts[SOURCE].virsh(&["desc", NAME, "--config", "--title", &title]).unwrap();
         let definition = hosts[SOURCE].virsh(&["dumpxml", "--inactive", NAME]).unwrap();
-        hit(&mut site, &mut hosts, *strike);
-        let steps = recover(&site, &mut hosts, *strike);
+        let order = ["migrate", NAME, "--to", &hosts[TARGET].host.name(), "--detach"];
+        strike.hit(&mut site, &mut hosts, NAME, |site| site.cli_json(&order).unwrap());
+        let steps = recover(&site, &mut hosts, strike);
         if running(&hosts) == [false, true] {
             hosts.swap(SOURCE, TARGET);
         }
         let [here, there] = &hosts;
         println!("{strike:?}: runs on {}; the operator did {steps:?}", here.host.name());
-        let may_restart = matches!(strike.2, Fault::PowerCut | Fault::Qemu);
+        let may_restart = matches!(strike.fault, Fault::PowerCut | Fault::Qemu);
         assert!(may_restart || !steps.contains(&"vm destroy --force"), "{strike:?}");
         assert_eq!(here.virsh(&["dumpxml", "--inactive", NAME]).unwrap(), definition, "{strike:?}");
         wait_for(|| here.virsh(&["list", "--autostart", "--name"]).unwrap() == NAME);
@@ -150,61 +122,15 @@ pub(super) fn running(hosts: &[Libvirt<'_>; 2]) -> [bool; 2] {
     running
 }
 
-/// Moves the domain, strikes as soon as the phase comes, and starts again what was killed.
-fn hit(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], (phase, victim, fault): Strike) {
-    let (lab, log) = (site.lab(), format!("agent-{}", hosts[SOURCE].host.name()));
-    let before = lab.printed(&log).len();
-    site.cli_json(&["migrate", NAME, "--to", &hosts[TARGET].host.name(), "--detach"]).unwrap();
-    let (host, deadline) = (&mut hosts[victim], Instant::now() + CHECK);
-    let mut qemu = None;
-    while !lab.printed(&log)[before..].contains(phase) {
-        assert!(Instant::now() < deadline, "{phase} does not come");
-        let open = || pidfd_open(host.pid_of(NAME).ok()?, PidfdFlags::empty()).ok();
-        qemu = qemu.or_else(open);
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    let name = host.host.name();
-    match fault {
-        Fault::PowerCut => {
-            site.agent(&name).unwrap().signal(Signal::KILL).unwrap();
-            host.cut_power().unwrap();
-            site.kill_agent(&name).unwrap();
-            host.boot_again().unwrap();
-            // libvirt has done what autostart does, and no agent could prevent that.
-            running(hosts);
-            site.start_agent(&name).unwrap();
-        }
-        Fault::Agent => {
-            site.kill_agent(&name).unwrap();
-            site.start_agent(&name).unwrap();
-        }
-        Fault::Libvirtd => {
-            host.kill_daemon();
-            host.start_daemon().unwrap();
-        }
-        Fault::LibvirtdInFinish => {
-            host.freeze_daemon().unwrap();
-            wait_for(|| lab.printed(&log)[before..].contains(HANDED));
-            std::thread::sleep(Duration::from_millis(300));
-            host.kill_daemon();
-            // Also a starved agent reaches QEMU before the next daemon does.
-            std::thread::sleep(Duration::from_secs(1));
-            host.start_daemon().unwrap();
-        }
-        // It may have ended with the move.
-        Fault::Qemu => drop(pidfd_send_signal(qemu.expect("it has a QEMU"), Signal::KILL)),
-    }
-}
-
 /// Waits until the domain runs on one host, and the other has no definition. Where a person must
 /// decide or start it, does what `rackferry doctor` advises; gives those steps.
 fn recover(site: &Site<'_>, hosts: &mut [Libvirt<'_>; 2], strike: Strike) -> Vec<&'static str> {
     let (deadline, mut steps) = (Instant::now() + CHECK, Vec::new());
-    let may_crash = strike.2 == Fault::Qemu;
+    let may_crash = strike.fault == Fault::Qemu;
     loop {
         // libvirtd 9.0 can crash when a migrating QEMU dies. On a real host systemd restarts it.
-        if strike.2 == Fault::Qemu {
-            hosts[strike.1].start_daemon().unwrap();
+        if may_crash {
+            hosts[side(strike.victim)].start_daemon().unwrap();
         }
         let runs = running(hosts);
         let states = hosts.each_ref().map(|host| host.state_of(NAME));

@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rackferry_test_support::Wait;
 use rackferry_tests::Lab;
+use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::trials::faults::strike::qemus;
@@ -161,8 +161,9 @@ fn interrupt_rollback(site: &mut Site<'_>, volume: &Volume) {
     refuses(site, "failover", "may still write");
 
     site.kill_agent(HOSTS[0]).unwrap();
+    let hold = lab.arm(HOSTS[1], Point::DevicesSealed).unwrap();
     site.cli_json(&["failover", NAME, "--force", "--detach"]).unwrap();
-    Wait::within(CHECK).every_ms(1).until("the rollback", || volume.word(512) != u16::MAX);
+    hold.wait(CHECK).unwrap();
     site.kill_agent(HOSTS[1]).unwrap();
     assert!(volume.late_writes() > 0, "the rollback was not interrupted");
     assert_ne!(volume.word(510), 0xaa55, "half a rollback would boot");
@@ -200,19 +201,19 @@ fn a_device_is_rolled_back_after_a_crash_only() {
 }
 
 #[test]
-#[ignore = "waits for a silent host, and races with a rollback"]
+#[ignore = "waits for a silent host"]
 fn a_vm_waits_for_its_silent_primary_and_finishes_its_rollback() {
     with_own_vm(survives_faults);
 }
 
 #[test]
-#[ignore = "waits for a silent host, and races with a rollback"]
+#[ignore = "waits for a silent host"]
 fn restored_coordinators_let_a_rollback_finish() {
     with_own_vm(survives_a_restore);
 }
 
 #[test]
-#[ignore = "waits for a silent host, and races with a rollback"]
+#[ignore = "waits for a silent host"]
 fn a_domain_waits_for_its_silent_primary_and_finishes_its_rollback() {
     let Some(lab) = libvirt_lab(1) else { return };
     let hosts = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());

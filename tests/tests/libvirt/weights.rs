@@ -4,7 +4,7 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::PathBuf;
 use std::{fs, thread};
 
-use rackferry_test_support::Wait;
+use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt, QEMU_USER, Release, nfs};
 use rackferry_tests::{Lab, Topology};
@@ -40,7 +40,7 @@ fn run() {
     let server = nfs::is_here().then(|| nfs::serve(&lab, &shared).unwrap());
     let start =
         |rack| Libvirt::start_with(&lab, lab.host(rack, 1), Release::Untouched, libvirt::QEMU);
-    let mut hosts = thread::scope(|scope| {
+    let hosts = thread::scope(|scope| {
         let booting = ["a", "b"].map(|rack| {
             scope.spawn(move || {
                 let host = start(rack).unwrap();
@@ -75,30 +75,16 @@ fn run() {
     println!("usual weights: {usual:?}");
     wait_for(|| lab.printed("agent-a-1").contains("VM added"));
     site.wait_listed(&[NAME]).unwrap();
-    // A kill may come too late.
-    let was_hit = (0..5).any(|_| {
-        let target = hosts[1].host.name();
-        let log = format!("agent-{target}");
-        let before = lab.printed(&log).len();
-        site.cli_json(&["migrate", NAME, "--to", &target, "--detach"]).unwrap();
-        // Earlier, the domain would end with the agent.
-        let arrives = || lab.printed(&log)[before..].contains("outcome=Running");
-        Wait::within(CHECK * 3).every_ms(20).until("the domain arrives", arrives);
-        site.kill_agent(&target).unwrap();
-        let was_hit = weights(&hosts[1]).unwrap().iter().all(|weight| *weight > 10 * SHARES);
-        println!("the killed agent left {:?}", weights(&hosts[1]));
-        site.start_agent(&target).unwrap();
-        hosts.swap(0, 1);
-        wait_for(|| is_settled(&site, &hosts[0]));
-        wait_for(|| {
-            weights(&hosts[0]).as_ref() == Some(&usual) && hosts[1].state_of(NAME).is_none()
-        });
-        if disk(&hosts[1]).exists() {
-            fs::remove_file(disk(&hosts[1])).unwrap();
-        }
-        was_hit
-    });
-    assert!(was_hit, "no raised weight was seen");
+    // Earlier, the domain would end with the agent.
+    let hold = lab.arm("b-1", Point::Resumed).unwrap();
+    site.cli_json(&["migrate", NAME, "--to", "b-1", "--detach"]).unwrap();
+    hold.wait(CHECK * 3).unwrap();
+    site.kill_agent("b-1").unwrap();
+    let left = weights(&hosts[1]).unwrap();
+    assert!(left.iter().all(|weight| *weight > 10 * SHARES), "{left:?}");
+    site.start_agent("b-1").unwrap();
+    wait_for(|| is_settled(&site, &hosts[1]));
+    wait_for(|| weights(&hosts[1]).as_ref() == Some(&usual) && hosts[0].state_of(NAME).is_none());
     assert!(!lab.fallbacks().concat().contains("cpu_priority"), "{:?}", lab.fallbacks());
     drop((site, hosts, server));
     lab.down().unwrap();

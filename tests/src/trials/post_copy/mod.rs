@@ -23,6 +23,7 @@ use super::carrier::nft;
 use super::faults::check::{check, settled, vm_list};
 use super::faults::strike::qemus;
 use crate::image::Qemu;
+use crate::lab::hold::Point;
 use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::lab::vm::{Profile, VmDef};
@@ -272,6 +273,10 @@ impl<'a> Trial<'a> {
         let mut log = Tail::of(self.site.lab(), self.hosts[side])?;
         let mut source_log = Tail::of(self.site.lab(), self.hosts[0])?;
         self.site.lab().core().shape(if self.moving.len() == 1 { SINGLE_LINK } else { LINK })?;
+        // A debug build keeps the last pages of a single guest back until the fault has come.
+        let must_lack = self.moving.len() == 1 && step != Step::Complete;
+        let arm = || self.site.lab().arm(&self.hosts[1].name(), Point::LastPagesDue);
+        let last_pages = must_lack.then(arm).transpose()?;
         let id = self.start()?;
         let is_struck = AtomicBool::new(false);
         let Self { site, libvirts, hosts, moving, .. } = self;
@@ -282,7 +287,7 @@ impl<'a> Trial<'a> {
             let forcing = scope.spawn(|| force(site, &id, &is_struck));
             let mut wait = || {
                 if step == Step::Running || moving.len() == 1 {
-                    // Else the last page might come before the fault.
+                    // Else the guest would lack few pages, or none, when the fault comes.
                     source_log.wait_for(Step::Skimming.line().1, || forcing.is_finished())?;
                     site.lab().core().shape(Rate(8_000_000 * moving.len() as u64))?;
                 }
@@ -292,6 +297,7 @@ impl<'a> Trial<'a> {
             is_struck.store(true, Ordering::Relaxed);
             let struck = struck.and_then(|()| strike(site, libvirts, hosts, fault));
             let incomplete = moving.iter().filter(lacks).count();
+            drop(last_pages);
             forcing.join().map_err(|_| anyhow!("a thread has panicked"))??;
             struck.map(|()| incomplete)
         })?;
