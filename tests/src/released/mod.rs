@@ -5,6 +5,7 @@
 //! (`answers.json`), and what its clients said on the way (`requests.json`). [`play`] does the same
 //! with other programs and compares.
 
+pub mod agents;
 mod requests;
 mod site;
 
@@ -54,6 +55,7 @@ pub fn record(commit: &str, programs: &Path) -> Result<()> {
     before.answers()?;
     before.pack(&to.join("site"))?;
     fs::rename(to.join("site/new.json"), to.join("site/plan.json"))?;
+    agents::record(programs, &to)?;
     let site = Site::unpack(&to.join("site"), programs)?;
     let answers = site.answers()?;
     let write = |name: &str, text: String| fs::write(to.join(name), text + "\n");
