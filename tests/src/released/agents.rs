@@ -87,7 +87,8 @@ pub(super) fn record(programs: &Path, to: &Path) -> Result<()> {
         let mut noise = vec![0; IMAGE_BLOCKS << 12];
         blake3::Hasher::new().update(name.as_bytes()).finalize_xof().fill(&mut noise);
         fs::write(folder.join(name), noise)?;
-        let disk = bare::disk("vda", "type='raw'", &format!("file='{}/{name}'", named.display()), "");
+        let disk =
+            bare::disk("vda", "type='raw'", &format!("file='{}/{name}'", named.display()), "");
         source.start_xml(name, &bare::domain(&lab, name, &disk))?;
     }
     source.virsh(&["autostart local; destroy off"])?;
@@ -141,7 +142,9 @@ impl Recording<'_> {
             fs::write(self.to.join("shared").join(entry?.file_name()), "")?;
         }
         self.keep_during(&[("b-1", "kept")], &["failover", "local"])?;
-        ["local", "shared"].iter().try_for_each(|vm| self.site.cli_json(&["unprotect", vm]).map(drop))
+        ["local", "shared"]
+            .iter()
+            .try_for_each(|vm| self.site.cli_json(&["unprotect", vm]).map(drop))
     }
 
     fn post_copy(&self, source: &Libvirt<'_>) -> Result<()> {
@@ -152,7 +155,8 @@ impl Recording<'_> {
         lab.heartbeats().wait_ready(&["busy"], LIMIT)?;
         site.wait_listed(&["busy"])?;
         lab.core().shape(Rate::mbit(40))?;
-        let begun = site.cli_json(&["migrate", "busy", "--to", "b-1", "--post-copy", "--detach"])?;
+        let begun =
+            site.cli_json(&["migrate", "busy", "--to", "b-1", "--post-copy", "--detach"])?;
         site.cli_json(&["force-switchover", begun["id"].as_str().context("no id")?])?;
         self.keep("a-1", "vms/busy", "post-copy-lends")?;
         lab.core().shape(Rate::mbit(8))?;
@@ -185,7 +189,9 @@ impl Recording<'_> {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let to = self.to.join(host).join(folder);
         fs::create_dir_all(&to)?;
-        for (name, mut bytes) in found.with_context(|| format!("{host} has no {folder}/*{ending}"))? {
+        for (name, mut bytes) in
+            found.with_context(|| format!("{host} has no {folder}/*{ending}"))?
+        {
             if let Ok(text) = str::from_utf8(&bytes) {
                 let text = text.replace(&image::text(self.site.lab().folder()), "/srv");
                 let text = text.replace(&image::text(&image::cache()), "/opt");

@@ -301,7 +301,9 @@ async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Kill) -> 
     let source = departure.settle().await;
     let target = match &performed {
         // What the source's libvirt has said is lost with its agent: the target's does without.
-        Ok(_) if strike == Some((Point::Finished, Role::Source)) => arrival.finish(None, async { false }).await,
+        Ok(_) if strike == Some((Point::Finished, Role::Source)) => {
+            arrival.finish(None, async { false }).await
+        }
         Ok(cookie) if source == Copy::Stopped => {
             arrival.finish(Some(cookie.clone()), async { false }).await
         }

@@ -7,11 +7,11 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use rackferry_tests::Lab;
 use rackferry_tests::lab::hold::{Point, Role};
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::procs::MARK;
-use rackferry_tests::Lab;
 
 use super::kinds::guest;
 use super::strikes::{Fault, Strike, side, strikes};
