@@ -149,6 +149,9 @@ async fn run(config: Config) -> anyhow::Result<()> {
     if let Some(addr) = config.server.metrics_listen {
         metrics::serve(addr).with_context(|| format!("metrics on {addr}"))?;
     }
+    for problem in config.without_effect() {
+        tracing::warn!("{}: {}", problem.cause, problem.fix);
+    }
     let shutdown = CancellationToken::new();
     let forecaster = Forecaster::new(config.placement.by);
     let jobs = Jobs::new(config.jobs.as_ref());
@@ -174,6 +177,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
         applied,
         forecaster: forecaster.clone(),
         jobs: jobs.clone(),
+        config: config.clone().into(),
         tls: tls.clone(),
         admission: admission.clone(),
         shutdown: shutdown.clone(),

@@ -21,9 +21,6 @@ const EVERY: Duration = Duration::from_secs(1);
 
 /// Runs as long as the coordinator. Cancel safe.
 pub async fn run(handle: Handle, program: Option<Arc<Path>>) {
-    if let Some(Err(why)) = program.as_deref().map(rackferry_hook::check) {
-        tracing::warn!(why, "no host can be fenced: correct recovery.fence in coordinator.toml");
-    }
     let work = Work {
         every: EVERY,
         may_be_due: |_| true,

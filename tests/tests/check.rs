@@ -53,6 +53,8 @@ fn what_blocks_a_move_is_told_before_it() {
     assert_eq!((&old["vm"], &old["can_move"]), (&"old".into(), &true.into()), "{all:#}");
     assert_eq!(old["targets"][0]["findings"][0]["code"], "qemu_older", "a warning: {all:#}");
 
+    assert_eq!(old["findings"][0]["code"], "dirty_tracking", "it is emulated: {all:#}");
+
     // Nothing moves if one of them cannot.
     let (code, refused) = ask(&site, &["evacuate", "a", "--to", "b", "--yes"]);
     assert_eq!(code, Some(3), "{refused:#}");

@@ -27,8 +27,10 @@ pub fn of_problems(problems: &[view::Problem]) -> Code {
 /// A warning changes no exit code: a site may keep its one dedup domain, and label VMs that are
 /// yet to be made.
 pub fn is_warning(problem: &view::Problem) -> bool {
-    matches!(problem.code.0, Some(ProblemCode::DedupDomain | ProblemCode::NoEffect))
-        && problem.host.is_none()
+    match problem.code.0 {
+        Some(ProblemCode::DedupDomain) => problem.host.is_none(),
+        code => code == Some(ProblemCode::NoEffect),
+    }
 }
 
 /// Whether a VM is stopped, or it is uncertain which host may run it.

@@ -1,5 +1,6 @@
 //! The coordinator's settings.
 
+mod effects;
 mod units;
 
 use std::{

@@ -297,7 +297,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses, post_copy: bool
         Err(silent) => findings.push(silent.clone()),
     }
     if verify {
-        findings.iter_mut().for_each(verified);
+        findings.retain_mut(verified);
     }
     if report.as_ref().is_ok_and(|report| report.memory_unreadable) {
         findings.push(unreadable(verify));
@@ -412,11 +412,15 @@ fn unreadable(verify: bool) -> Finding {
     }
 }
 
-/// What verify mode finds out by itself, and takes the move back for, blocks none.
-fn verified(finding: &mut Finding) {
-    if finding.code() == FindingCode::DirtyTracking {
-        finding.set_severity(Severity::Warns);
+/// Verify mode notices lost writes, and rolls back. So a QEMU that loses them often is only worth a
+/// warning, and one that does so rarely is worth none. Returns whether the finding stays.
+fn verified(finding: &mut Finding) -> bool {
+    if finding.code() != FindingCode::DirtyTracking {
+        return true;
     }
+    let is_frequent = finding.severity() == Severity::Blocks;
+    finding.set_severity(Severity::Warns);
+    is_frequent
 }
 
 async fn target(
@@ -524,10 +528,11 @@ mod tests {
     fn a_qemu_that_loses_writes_moves_its_vm_in_verify_mode_only() {
         let mut loses = found(Severity::Blocks, FindingCode::DirtyTracking);
         assert!(blocked(&check(vec![loses.clone()])).is_some());
-        verified(&mut loses);
+        assert!(verified(&mut loses));
+        assert!(!verified(&mut found(Severity::Warns, FindingCode::DirtyTracking)));
         assert_eq!(blocked(&check(vec![loses])), None);
         let mut away = found(Severity::Blocks, FindingCode::File);
-        verified(&mut away);
+        assert!(verified(&mut away));
         assert!(blocked(&check(vec![away])).is_some());
     }
 

@@ -32,6 +32,7 @@ impl Services {
     pub async fn problems(&self) -> Result<ListProblemsResponse, Status> {
         let mut problems = doctor::problems(&self.handle, self.tls.as_ref()).await?;
         problems.extend(self.jobs.problem());
+        problems.extend(self.config.without_effect());
         problems
             .extend(self.voters().silent().map(|(id, addr)| doctor::coordinator_away(id, addr)));
         Ok(ListProblemsResponse { problems })

@@ -88,6 +88,8 @@ pub struct Services {
     pub forecaster: Forecaster,
     /// The site's program for jobs.
     pub jobs: Jobs,
+    /// The settings, of which `doctor` reports those without effect.
+    pub config: std::sync::Arc<crate::config::Config>,
     /// The certificates, unless TLS is off.
     pub tls: Option<Tls>,
     /// How many callers are taken.

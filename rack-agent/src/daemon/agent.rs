@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 use super::control::departure::keep_images;
 use super::expelled::ExpelledList;
 use crate::carrier::Carrier;
-use crate::config::Config;
+use crate::config::{Config, effects};
 use crate::host::cpus::CpuMeter;
 use crate::host::devices::cards::Cards;
 use crate::libvirt::{Domains, Libvirt, discovery, handovers};
@@ -160,6 +160,8 @@ impl Agent {
         let AgentContext { config, vms, peers, memories, images, .. } = self.context.clone();
         tokio::spawn(self.clone().sample());
         tokio::spawn(self.clone().watch_cpus());
+        let agent = self.clone();
+        tokio::spawn(async move { effects::watch(agent.config(), agent.vms()).await });
         if let Some(libvirt) = &self.domains.0 {
             tokio::spawn(discovery::watch(vms.clone(), libvirt.clone()));
             tokio::spawn(handovers::watch(vms.clone(), libvirt.clone()));

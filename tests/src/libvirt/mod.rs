@@ -192,6 +192,8 @@ impl<'a> Libvirt<'a> {
         for (own, _) in FOLDERS.iter().chain([&TPM]) {
             fs::create_dir_all(folder.join(own))?;
         }
+        // Debian's package has this folder, and the agents' settings name it.
+        self.disks()?;
         chown(folder.join(TPM.0), Some(QEMU_USER), Some(QEMU_USER))?;
         let lines = [
             // Without the user of libvirt's package the daemon does not start.

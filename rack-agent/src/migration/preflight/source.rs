@@ -1,6 +1,6 @@
 //! Preflight checks at the source.
 
-use rackferry_migrator::qmp::{Obstacle, QemuVersion, QmpError};
+use rackferry_migrator::qmp::{Accelerator, Obstacle, QemuVersion, QmpError};
 use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
@@ -163,6 +163,14 @@ async fn qemu(preflight: &Preflight, vm: &Vm, state: VmState) -> Vec<v1::Finding
                 finding.set_severity(Severity::Warns);
             }
             findings.push(finding);
+        }
+        Ok((version, Accelerator::Emulation)) if !preflight.config.allow_lost_writes => {
+            let cause = format!(
+                "QEMU {version} without KVM can, rarely, lose a guest's writes to its memory \
+                 during a migration"
+            );
+            let fix = "run the VM under KVM, or move it with --verify";
+            findings.push(warns(FindingCode::DirtyTracking, cause, fix));
         }
         _ => {}
     }

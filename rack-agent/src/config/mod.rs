@@ -1,6 +1,8 @@
 //! Settings of the agent: a TOML file, each value overridable by `RACKFERRY_AGENT__KEY` in the
 //! environment.
 
+pub(crate) mod effects;
+
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -406,7 +408,7 @@ mod tests {
         config(setting).map(|config| config.coordinator)
     }
 
-    fn config(setting: &str) -> Result<Config, Box<figment::Error>> {
+    pub(super) fn config(setting: &str) -> Result<Config, Box<figment::Error>> {
         let text = format!(
             "host = 'h'\nrack = 'r'\nlisten = '127.0.0.1:1'\nstate_dir = '/s'\nguest_memory_mib = 1\n\
              coordinator = {setting}"
