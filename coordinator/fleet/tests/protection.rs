@@ -532,6 +532,25 @@ fn an_old_checkpoint_of_local_disks_waits_for_an_operator() {
 }
 
 #[test]
+fn an_order_to_load_expires_in_a_long_outage_of_the_coordinators() {
+    for (age_ms, takes_over) in [(8_000, true), (16_000, false)] {
+        let (mut desk, a1, b1) = protected(Full);
+        lose_primary(&mut desk, a1, b1);
+        desk.restart();
+        let b1 = join(&mut desk, "b1", vec![]);
+        desk.pass(SECOND);
+        say(&mut desk, b1, Loaded, age_ms);
+        let is_taken_over = |desk: &Desk| pair(desk).unwrap().stage == PairStage::TakenOver;
+        assert_eq!(is_taken_over(&desk), takes_over, "{age_ms}");
+        assert_eq!(problems(&desk).is_empty(), takes_over, "{age_ms}");
+        assert_eq!(fail_over(&mut desk, false).is_ok(), takes_over, "{age_ms}");
+        fail_over(&mut desk, true).unwrap();
+        say(&mut desk, b1, Loaded, age_ms);
+        assert!(is_taken_over(&desk), "{age_ms}");
+    }
+}
+
+#[test]
 fn a_backup_does_not_take_over_beside_a_vm_on_a_third_host() {
     let (mut desk, a1, b1) = protected(Full);
     lose_primary(&mut desk, a1, b1);

@@ -1,7 +1,7 @@
 //! Restarts of the VMs of a dead host.
 
 use rackferry_fleet::{
-    Connection, Event, Fleet, Limits,
+    Connection, Event, Fleet, Limits, PairStage,
     RecoveryAnswer::{self, Done, Locked, Refused, Saved, Unknown},
     RecoveryLimits, RecoveryStep, RecoveryTask, Refusal,
     RunState::{Dead, Running},
@@ -145,6 +145,41 @@ fn a_protected_vm_continues_from_its_backup() {
     assert_eq!(task(&mut desk), None);
     say(&mut desk, b1, ReplicaState::Loaded, 600_000);
     assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Started));
+    assert!(reason(&desk, "a1").contains("10 min ago; any later writes are only on a1"));
+}
+
+#[test]
+fn the_policy_continues_a_vm_only_from_a_checkpoint_that_its_host_has_not_long_outlived() {
+    // The seconds without a leader, and whether the host has another VM that is worth a fence.
+    for (outage, has_other, continues) in [(5, false, true), (60, false, false), (60, true, false)]
+    {
+        for mode in [ProtectionMode::Standby, ProtectionMode::Full] {
+            let mut desk = Desk::with(Limits { recovery: POLICY, ..Limits::default() });
+            let (a1, _) = crate::protection::protect_in(&mut desk, mode);
+            if has_other {
+                desk.report(a1, vec![vm("db", Running), vm("web", Running)]);
+                assert_eq!(task(&mut desk), None);
+            }
+            desk.restart();
+            let b1 = join(&mut desk, "b1", vec![]);
+            desk.pass(61 * SECOND);
+            let age_ms = (outage + 61) * 1000;
+            say(&mut desk, b1, ReplicaState::Ready, age_ms);
+            let fence = task(&mut desk);
+            assert_eq!(fence.is_some(), continues || has_other, "{outage} {mode}");
+            fence.iter().for_each(|fence| answer(&mut desk, fence, Done));
+            desk.ask(Fleet::recovery_tasks);
+            say(&mut desk, b1, ReplicaState::Ready, age_ms);
+            let is_loading = |desk: &Desk| pair(desk).unwrap().stage == PairStage::Loading;
+            assert_eq!(is_loading(&desk), continues, "{outage} {mode}");
+            if has_other {
+                assert!(reason(&desk, "a1").contains("may be much newer"));
+            }
+            recover(&mut desk, true).unwrap();
+            desk.ask(Fleet::recovery_tasks);
+            assert!(is_loading(&desk), "{outage} {mode}");
+        }
+    }
 }
 
 /// Obeys all tasks until none is due, and returns them.

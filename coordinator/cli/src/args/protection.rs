@@ -35,7 +35,8 @@ pub struct Unprotect {
 pub struct Failover {
     /// The VM.
     pub vm: String,
-    /// Take over from a host that does not answer. Power it off first, or the VM may run twice.
+    /// Take over from a host that does not answer, and lose what the VM has done since its last
+    /// checkpoint. Power that host off first, or the VM may run twice.
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]

@@ -72,7 +72,11 @@ pub async fn unprotect(context: &Context, args: Unprotect) -> Result<Code, Failu
 pub async fn fail_over(context: &Context, args: Failover) -> Result<Code, Failure> {
     let Failover { vm, force, follow } = args;
     // Without a backup the coordinator explains what is wrong.
-    let backup = context.client.protections(&vm).await?.pop().and_then(|view| view.backup_host);
+    let before = context.client.protections(&vm).await?.pop();
+    if let Some(before) = before.as_ref().filter(|_| force) {
+        warn_of_loss(before);
+    }
+    let backup = before.and_then(|view| view.backup_host);
     let backup_host = backup.map(|host| host.to_string()).unwrap_or_default();
     context.client.fail_over(&vm, &backup_host, force).await?;
     let (view, code) = wait_while(context, &vm, ProtectionState::FailingOver, &follow).await?;
@@ -83,6 +87,17 @@ pub async fn fail_over(context: &Context, args: Failover) -> Result<Code, Failur
         print::note(format_args!("VM {vm} is now on {}.", view.host));
     }
     Ok(show(context, &[view], code))
+}
+
+/// A healthy primary hands over without loss, also with `--force`.
+fn warn_of_loss(Protection { vm, host, state, checkpoint_age_ms, .. }: &Protection) {
+    if let Some(age_ms) = checkpoint_age_ms.filter(|_| state.0 == Some(ProtectionState::Unknown)) {
+        print::note(format_args!(
+            "The last checkpoint of VM {vm} is {} s old. A failover loses what the VM has done on \
+             {host} since; `rackferry doctor` then names any old disks that may have such writes.",
+            age_ms / 1000
+        ));
+    }
 }
 
 pub async fn list(context: &Context) -> Result<Code, Failure> {

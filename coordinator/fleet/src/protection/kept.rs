@@ -85,12 +85,24 @@ pub(crate) fn describe(state: &State, vm: &VmName, kept: &KeptCopy) -> String {
     if shared::needs_only_tpm(state, vm) {
         return format!("its shared disks with the earlier state of its TPM on {}", kept.host);
     }
-    let age = match state.now.since(kept.at) / MS_NS / 1000 {
+    format!("the copy of its disks on {}, which is {} old", kept.host, age(state, kept))
+}
+
+/// What a VM with local disks may have lost by its failover from this host.
+pub(crate) fn describe_loss(state: &State, vm: &VmName, from: &HostName) -> Option<String> {
+    let kept = state.store.protections().get(vm)?.kept.as_ref().filter(|it| it.host == *from)?;
+    let age = age(state, kept);
+    (!shared::boots_from_shared(state, vm)).then(|| {
+        format!("continued from its checkpoint of {age} ago; any later writes are only on {from}")
+    })
+}
+
+fn age(state: &State, kept: &KeptCopy) -> String {
+    match state.now.since(kept.at) / MS_NS / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),
         seconds => format!("{} h", seconds / 3600),
-    };
-    format!("the copy of its disks on {}, which is {age} old", kept.host)
+    }
 }
 
 pub(crate) fn advice(kept: &KeptCopy) -> String {

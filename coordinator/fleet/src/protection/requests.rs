@@ -7,7 +7,7 @@ use rackferry_model::{
 
 use super::{
     PROTECTED_VMS, Protector, devices, kept, orphans, place, policy, shared,
-    verdict::{Side, may_be_outdated},
+    verdict::{Side, awaits_operator, may_be_outdated},
 };
 use crate::{
     hosts::places,
@@ -134,6 +134,9 @@ impl Protector {
         let may_write = devices::are_in_use(state, vm, pair);
         let is_safe = record.mode == ProtectionMode::Full && !may_write;
         let stage = match (pair.stage, primary.state) {
+            (PairStage::Loading, _) if awaits_operator(state, vm, pair) => force
+                .then_some(PairStage::Loading)
+                .ok_or_else(|| refused(explain_unproven(host)))?,
             (PairStage::Loading | PairStage::TakenOver, _) => return Ok(()),
             (PairStage::Seeding, _) => return Err(not_ready()),
             _ if backup.state != Some(ReplicaState::Ready) => return Err(not_ready()),
@@ -150,10 +153,7 @@ impl Protector {
                 && record.mode == ProtectionMode::Full
                 && may_be_outdated(state, vm, pair) =>
             {
-                return Err(refused(format!(
-                    "may have much newer disks on {host} than its backup, if somebody has started \
-                     it there; to lose those writes, make sure that it does not run, then add --force"
-                )));
+                return Err(refused(explain_unproven(host)));
             }
             (_, Some(ReplicaState::Died)) => PairStage::Loading,
             (_, Some(_)) if may_write => {
@@ -182,15 +182,24 @@ impl Protector {
             _ => {
                 return Err(refused(format!(
                     "does not answer on {host}, but may still run there; power {host} off or \
-                     disconnect it, then add --force"
+                     disconnect it, then add --force to lose what it has done since its last checkpoint"
                 )));
             }
         };
-        pair.device_writer = devices::writer_at(state, vm, pair, stage);
+        if pair.stage != stage {
+            pair.device_writer = devices::writer_at(state, vm, pair, stage);
+        }
         (pair.stage, pair.since, record.failure) = (stage, state.now, None);
         self.save(state, record);
         Ok(())
     }
+}
+
+fn explain_unproven(host: &HostName) -> String {
+    format!(
+        "may have much newer disks on {host} than its backup, if somebody has started it there; to \
+         lose those writes, make sure that it does not run, then add --force"
+    )
 }
 
 /// The record that a request asks for, still with the pair that the VM has.

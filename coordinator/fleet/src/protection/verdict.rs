@@ -114,6 +114,7 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
         }
         (Seeding, ..) => Verdict::Wait,
 
+        (Loading, ..) if awaits_operator(state, vm, pair) => Verdict::Wait,
         (Loading, _, Some(Loaded)) => match third_host(state, record, pair) {
             Some(host) => alone(host, "runs the VM, so its last checkpoint is outdated"),
             None => Verdict::Enter(TakenOver),
@@ -135,8 +136,15 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
 /// checks shared disks itself, but only the primary's host shows what became of local ones.
 pub(crate) fn may_be_outdated(state: &State, vm: &VmName, pair: &Pair) -> bool {
     let [primary, backup] = Side::both(state, vm, pair);
-    let host = state.store.host(&pair.primary);
-    let is_lost = host.is_some_and(|it| it.declared_dead || it.installation != pair.installation);
+    match state.store.host(&pair.primary) {
+        Some(host) if host.installation != pair.installation => return false,
+        // An operator who gives a host up accepts the loss. A fence by policy decides no such thing.
+        Some(host) if host.declared_dead => {
+            let is_by_policy = host.recovery.as_ref().is_some_and(|it| it.is_automatic);
+            return is_by_policy && predates_silence(state, vm, pair);
+        }
+        _ => {}
+    }
     // A new leader counts a host's silence only from its own start.
     let is_unheard = state.reports.silent_since.get(&pair.primary) == Some(&state.reports.began);
     let unseen_ms = match primary.state {
@@ -145,7 +153,24 @@ pub(crate) fn may_be_outdated(state: &State, vm: &VmName, pair: &Pair) -> bool {
         None if is_unheard => backup.age_ms,
         None => backup.age_ms.min(primary.silent_ms),
     };
-    unseen_ms > OUTDATED_MS && !shared::boots_from_shared(state, vm) && !is_lost
+    unseen_ms > OUTDATED_MS && !shared::boots_from_shared(state, vm)
+}
+
+/// Whether a VM with local disks may have gone on without its backup before its host fell silent.
+/// A new leader counts that silence from its own start, so the time without a leader counts too.
+pub(crate) fn predates_silence(state: &State, vm: &VmName, pair: &Pair) -> bool {
+    let [_, backup] = Side::both(state, vm, pair);
+    let silent_ms = state.silent_for(&pair.primary).unwrap_or(0) / MS_NS;
+    backup.age_ms.saturating_sub(silent_ms) > OUTDATED_MS && !shared::boots_from_shared(state, vm)
+}
+
+/// An earlier leader has ordered the backup to load, and that order has expired in the outage.
+pub(crate) fn awaits_operator(state: &State, vm: &VmName, pair: &Pair) -> bool {
+    let [primary, _] = Side::both(state, vm, pair);
+    pair.stage == Loading
+        && pair.since <= state.reports.began
+        && (primary.state.is_none() || state.is_declared_dead(&pair.primary))
+        && may_be_outdated(state, vm, pair)
 }
 
 /// A host on which somebody has started the VM, or to which somebody has moved it.

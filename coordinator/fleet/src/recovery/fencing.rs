@@ -8,7 +8,7 @@ use super::{RecoveryAnswer, change, of};
 use crate::{
     hosts::{cordoned, places},
     ownership::{dead, post_copy},
-    protection::kept,
+    protection::{kept, verdict::predates_silence},
     records::{
         HostRecord, KeptCopy, MINUTE_NS, Moment, OwnerState, Recovery, RecoveryStage, Restart,
         VmRecord,
@@ -157,7 +157,7 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
     let is_past = |at| now.since(at) > limits.after_ns;
     let gains = |vm: &VmRecord| {
         vm.is_restartable()
-            || state.store.pair(&vm.name).is_some()
+            || state.store.pair(&vm.name).is_some_and(|it| !predates_silence(state, &vm.name, it))
             || kept::usable(state, &vm.name).is_some_and(|it| is_recent(state, it))
     };
     let is_due = |host: &&HostRecord| {

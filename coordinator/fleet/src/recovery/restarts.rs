@@ -16,7 +16,7 @@ use super::{
 use crate::{
     hosts::{capacity, cordoned, places},
     ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
-    protection::{Protector, can_protect, devices, kept, orphans, shared},
+    protection::{Protector, can_protect, devices, kept, orphans, shared, verdict},
     records::{
         KeptCopy, MINUTE_NS, MigrationRecord, PairStage, Recovery, Restart, Stage, VmRecord,
         shorten,
@@ -103,6 +103,12 @@ impl Recoverer {
                     if let Err(why) = protector.prefer_disks(state, name) {
                         end(state, dead, name, Err(why));
                     }
+                } else if recovery.is_automatic && is_unproven(state, name) {
+                    let why = format!(
+                        "its disks on {dead} may be much newer than its backup; bring {dead} back, \
+                         or lose those writes: rackferry recover {dead}"
+                    );
+                    end(state, dead, name, Err(why));
                 } else if let Err(why) = protector.fail_over(state, name, &backup, true) {
                     // A pair without a checkpoint ends by itself.
                     explain(state, dead, name, why.to_string());
@@ -360,6 +366,12 @@ fn lost_on_its_way(
         .then(|| format!("it was lost in the post-copy of {id}: start it on {target}"))
 }
 
+/// A seeding has no checkpoint, and ends by itself.
+fn is_unproven(state: &State, vm: &VmName) -> bool {
+    let pair = state.store.pair(vm).filter(|pair| pair.stage != PairStage::Seeding);
+    pair.is_some_and(|pair| verdict::may_be_outdated(state, vm, pair))
+}
+
 fn is_alive(state: &State, host: &HostName) -> bool {
     state.store.host(host).is_some_and(|host| !host.declared_dead)
 }
@@ -443,7 +455,9 @@ fn end(state: &mut State, dead: &HostName, vm: &VmName, outcome: Result<HostName
             let copy = restart
                 .filter(|it| it.host.as_ref() == Some(&host))
                 .and_then(|it| it.copy.as_ref());
-            let reason = copy.map(|copy| format!("booted from {copy}")).unwrap_or_default();
+            let reason = copy.map(|copy| format!("booted from {copy}"));
+            let reason =
+                reason.or_else(|| kept::describe_loss(state, vm, dead)).unwrap_or_default();
             let detail = format!("from {dead} on {host} {reason}").trim_end().to_owned();
             (detail, (Started, Some(host), reason))
         }

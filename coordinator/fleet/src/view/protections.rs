@@ -11,7 +11,7 @@ use crate::{
     ownership::{reconcile::may_return, unmanaged::definitions_of},
     protection::{
         devices, down, kept, orphans, policy, shared,
-        verdict::{OUTDATED_MS, Side, is_silent, may_be_outdated},
+        verdict::{OUTDATED_MS, Side, awaits_operator, is_silent, may_be_outdated},
     },
     records::{KeptCopy, Pair, PairStage, ProtectionRecord, shorten},
     recovery,
@@ -255,10 +255,10 @@ fn of_pair(
     } else if pair.is_rolling_back() {
         let cause = format!("{other} rolls its block devices back to the last checkpoint");
         (ProblemCode::Halted, cause, format!("wait; errors are in the log of the agent of {other}"))
-    } else if is_moving {
+    } else if is_moving && !awaits_operator(state, vm, pair) {
         return None;
     } else if may_be_outdated(state, vm, pair) {
-        return Some(unproven(vm, host, is_dead, &age));
+        return Some(unproven(vm, host, is_dead && !is_silent(state, host), &age));
     } else if is_dead {
         let mut fix = format!("to continue from the backup: rackferry failover {vm}");
         if !is_silent(state, host) {
