@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::time::{Duration, Instant};
 
 use rackferry_migrator_protocol::stream::synthetic;
 use rackferry_userfault::{DEVICE, Userfault};
@@ -19,6 +20,8 @@ use crate::limits::DEVICE_STATE_BYTES;
 use crate::memory::ProcessMemory;
 use crate::qmp::{LentFile, Qmp, QmpError, RunState};
 
+/// Nobody migrates a VM within this, so a shorter pause ends without asking QEMU for its state.
+const SHORT_PAUSE: Duration = Duration::from_secs(1);
 /// Parts of type names. These devices write guest memory past QEMU's page tables, or have state
 /// that a checkpoint lacks.
 const UNSUPPORTED: [&str; 10] = [
@@ -212,14 +215,22 @@ pub(super) async fn may_save(qmp: &Qmp) -> Result<()> {
 /// also if this future is dropped.
 pub(super) async fn paused<T>(qmp: &Qmp, work: impl Future<Output = Result<T>>) -> Result<T> {
     let mut guard = ResumeOnDrop(Some(qmp.clone()));
+    let began = Instant::now();
     let done = async {
         qmp.stop().await?;
         work.await
     }
     .await;
-    qmp.cont().await?;
+    if began.elapsed() < SHORT_PAUSE || !has_migrated(qmp).await {
+        qmp.cont().await?;
+    }
     guard.0 = None;
     done
+}
+
+/// Whether somebody has sent the paused VM to another host, so that this copy must not run.
+async fn has_migrated(qmp: &Qmp) -> bool {
+    qmp.run_state().await.is_ok_and(|state| state.is_migration())
 }
 
 struct ResumeOnDrop(Option<Qmp>);
@@ -228,7 +239,9 @@ impl Drop for ResumeOnDrop {
     fn drop(&mut self) {
         let Some(qmp) = self.0.take() else { return };
         tokio::spawn(async move {
-            if let Err(error) = qmp.cont().await {
+            if !has_migrated(&qmp).await
+                && let Err(error) = qmp.cont().await
+            {
                 error!(qmp = %qmp.path().display(), %error, "the VM may be left paused");
             }
         });

@@ -80,6 +80,21 @@ impl Rollback {
         Ok(Self { copy, device, extents })
     }
 
+    pub fn has_differences(&self) -> bool {
+        !self.extents.is_empty()
+    }
+
+    /// Makes `image`, which has the contents of the copy, durably equal to the device.
+    pub fn save_differences(&mut self, mut image: Device) -> io::Result<()> {
+        let mut buffer = Buffer::new();
+        for &(offset, length) in &self.extents {
+            let found = buffer.part(length);
+            self.device.read_exact_at(found, offset)?;
+            image.write_all_at(found, offset)?;
+        }
+        image.close()
+    }
+
     /// Returns the bytes that differed, and are durable now. After an interruption, plan again.
     ///
     /// Meanwhile all devices of the VM are sealed, so that no guest boots from them (decision 103).

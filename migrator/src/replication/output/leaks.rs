@@ -15,7 +15,7 @@ use super::readers::Readers;
 use crate::replication::error::ReplicationError::Refused;
 use crate::replication::error::{Result, cannot};
 
-/// Between two looks. The kernel announces no new packet socket.
+/// Between two looks. The kernel announces no new packet socket or TCX program.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// A thorough look starts programs. It follows each change that the kernel announces, and comes so
 /// often without one.
@@ -66,7 +66,7 @@ fn look(readers: &mut Readers, is_thorough: bool) -> io::Result<()> {
             false => Some(format!("another program removed the filter of {tap}")),
         }
     } else {
-        readers.find_socket()?
+        readers.find_quickly()?
     };
     leak.map_or(Ok(()), |why| Err(io::Error::other(why)))
 }

@@ -61,6 +61,7 @@ struct Marks {
 pub struct OutputGate {
     marks: Arc<Marks>,
     relays: JoinSet<io::Result<()>>,
+    taps: Vec<String>,
 }
 
 impl OutputGate {
@@ -107,7 +108,7 @@ impl OutputGate {
             packets: AtomicU64::new(0),
             last_packets: AtomicU64::new(0),
         });
-        Self { marks, relays: JoinSet::new() }
+        Self { marks, relays: JoinSet::new(), taps: Vec::new() }
     }
 
     /// Starts a relay, and returns QEMU's ends of it.
@@ -127,6 +128,7 @@ impl OutputGate {
         let name = tap.clone();
         let own =
             change_taps(HOLD, move || crate::socket::readable(detour::open(&name, pid)?)).await?;
+        self.taps.push(tap.clone());
         let own = Arc::new(own);
         let from = stream::try_unfold((own.clone(), vec![0; PACKET_BYTES]), read_tap);
         let to = sink::unfold((own, self.marks.clone()), write_tap);
@@ -139,6 +141,11 @@ impl OutputGate {
             lost
         });
         Ok(())
+    }
+
+    /// The taps that have a filter of this gate.
+    pub fn taps(&self) -> &[String] {
+        &self.taps
     }
 
     /// Call it while the VM is paused for a checkpoint.

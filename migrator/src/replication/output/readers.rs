@@ -38,14 +38,14 @@ impl Readers {
         if has_xdp(&link(&self.tap)?) {
             return Ok(Some(self.refusal("an XDP program")));
         }
+        self.find_quickly()
+    }
+
+    /// The same without XDP programs. This is cheap enough to be repeated often.
+    pub fn find_quickly(&mut self) -> io::Result<Option<String>> {
         if rackferry_tcx::ingress_programs(self.index)? > 0 {
             return Ok(Some(self.refusal("a TCX program")));
         }
-        self.find_socket()
-    }
-
-    /// The same for packet sockets alone. This is cheap enough to be repeated often.
-    pub fn find_socket(&mut self) -> io::Result<Option<String>> {
         let sockets = self.sockets()?;
         self.harmless.retain(|inode| sockets.contains(inode));
         for inode in &sockets - &self.harmless {
