@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, anyhow, bail};
 use futures::future::OptionFuture;
 use rackferry_agent_core::protection::backup::{Backup, Effect, Event};
+use rackferry_agent_core::protection::custody::may_undo_confirmed;
 use rackferry_migrator::receiver::Receiver;
 use rackferry_migrator::replication;
 use rackferry_migrator::vm::ArrivingVm;
@@ -18,8 +19,9 @@ use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use super::session::{RETRY, Session};
+use super::unmerged::{self, Stale};
 use super::vigil::Vigil;
-use super::{devices, offer, revocation, taps, unmerged};
+use super::{devices, offer, revocation, taps};
 use crate::host::storage::shared::OF_BACKUP;
 use crate::metrics::Fallback;
 use crate::peer::Purpose;
@@ -58,7 +60,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                 Ok(interrupted(&session, effect).await)
             }
             Effect::Run(generation) => {
-                Ok(Box::pin(take_over(&session, generation, vigil.take())).await)
+                Ok(Box::pin(take_over(&session, mode, generation, vigil.take())).await)
             }
             Effect::Remove => {
                 vigil = None;
@@ -101,8 +103,13 @@ async fn watch(session: &Session) -> Result<Event> {
     }
 }
 
-/// `vigil` is None after the agent's restart.
-async fn take_over(session: &Session, generation: Generation, mut vigil: Option<Vigil>) -> Event {
+/// After the agent's restart `vigil` is None, and `mode` is standby.
+async fn take_over(
+    session: &Session,
+    mode: ProtectionMode,
+    generation: Generation,
+    mut vigil: Option<Vigil>,
+) -> Event {
     let vms = &session.context.vms;
     let name = session.vm.as_str();
     // A full disk must not keep the VM down.
@@ -116,8 +123,10 @@ async fn take_over(session: &Session, generation: Generation, mut vigil: Option<
         session.retry_until_done(|| Box::pin(give_way(session))).await;
     }
     let shared = session.note().ok().flatten().into_iter().flat_map(|note| note.shared);
-    unmerged::note(session, shared.filter_map(|file| file.unmerged_path()).collect()).await;
-    session.retry_until_done(|| devices::roll_back(session)).await;
+    let kept = shared.filter_map(|file| file.unmerged_path());
+    unmerged::note(session, kept.map(Stale::Renamed).collect()).await;
+    let keeps = || may_undo_confirmed(mode, Duration::from_millis(session.report().age_ms));
+    session.retry_until_done(|| Box::pin(devices::roll_back(session, keeps()))).await;
     if let Ok(vm) = vms.get(name)
         && vm.status().standing.is_backup()
         && !vm.is_dead()
@@ -212,6 +221,9 @@ async fn stand_by(
     let mut call = context.peers.accept(framed).await?;
     let (vm, disks) = offer::take(session, duty, &mut call).await?;
     session.note_protected().await;
+    if let Err(error) = context.vms.set_covers_writable(vm.name(), false).await {
+        Fallback::GuardMissing.report(vm.name(), causes(&error));
+    }
     let vigil = &*vigil.insert(Vigil::start(session, duty.mode).await?);
     let rack = session.rack()?;
     context.memories.watch_memory(&vm);
@@ -250,6 +262,7 @@ async fn load(
     info!(vm = vm.name(), age_ms = session.report().age_ms, "loading the last checkpoint");
     let load = async {
         check(session, mode, vigil).await?;
+        session.context.vms.set_covers_writable(vm.name(), true).await?;
         devices::note_rollback(session).await?;
         rackferry_hold::hold!(LoadDue);
         backup.load().await?;

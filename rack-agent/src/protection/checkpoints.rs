@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::future::pending;
 use std::ops::RangeInclusive;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use tracing::info;
 
 use super::backend::{Configuration, Offered};
 use super::session::Session;
-use super::{ProtectionContext, devices, local_disks, offer};
+use super::{ProtectionContext, devices, offer, taps, witness};
 use crate::host::watchdog;
 use crate::metrics::{self, Fallback};
 use crate::peer::Address;
@@ -37,6 +38,9 @@ use crate::vm::{ReplicaNote, Vm};
 /// Longest that clients wait for a backup that makes no progress: in full mode, and in a planned
 /// failover.
 const HOLD_LIMIT: Duration = Duration::from_secs(10);
+/// A mute primary on block devices is paused after so long without progress, before its backup
+/// begins to hash them.
+const STILL_AFTER: Duration = Duration::from_secs(2);
 /// Longest that a packet waits for further ones.
 const LULL_LIMIT: Duration = Duration::from_millis(20);
 /// So many spoiled epochs in a row end the replication.
@@ -99,12 +103,15 @@ async fn replicate(
     for path in session.note()?.into_iter().flat_map(ReplicaNote::mirrored) {
         images.push(vms.open_image(vm.name(), &path).await?);
     }
-    for device in session.note()?.into_iter().flat_map(|note| note.devices) {
+    let devices = session.note()?.map(|note| note.devices).unwrap_or_default();
+    let has_devices = !devices.is_empty();
+    for device in devices {
         images.push(vms.open_image(vm.name(), &device.path).await?);
     }
     let figures = ReplicaFigures::default();
     let last = Instant::now();
-    let mut stream = Stream { session, vm, primary, images: images.into(), gate, figures, last };
+    let images = images.into();
+    let mut stream = Stream { session, vm, primary, images, has_devices, gate, figures, last };
     let mut effect = Effect::default();
     let watch = OptionFuture::from(configuration.as_deref().map(watch));
     tokio::select! {
@@ -192,6 +199,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     session.set_note(Some(note)).await?;
     vms.note_complete(vm.name()).await?;
     session.note_protected().await;
+    witness::begin(session, &duty.peer).await?;
     let pid = process.id().pid;
     let pidfd = process.pidfd()?;
     let settings = Settings { first_copy, ..Settings::default() };
@@ -212,6 +220,7 @@ struct Stream<'a> {
     vm: &'a Vm,
     primary: Primary,
     images: Arc<[File]>,
+    has_devices: bool,
     gate: &'a mut Option<OutputGate>,
     figures: ReplicaFigures,
     /// When the last checkpoint was confirmed.
@@ -237,8 +246,9 @@ impl Stream<'_> {
                         Fallback::SlowPauses.report(self.vm.name(), refusal.to_string());
                     }
                     let pid = self.vm.process().context("its process is not known")?.id().pid;
-                    *self.gate = Some(OutputGate::close(qmp, pid).await?);
-                    local_disks::note_mute(self.session, self.vm).await;
+                    let gate = OutputGate::close(qmp, pid).await?;
+                    taps::keep(self.vm, self.gate.insert(gate), pid);
+                    witness::note_mute(self.session).await;
                 }
                 Effect::RunEpoch => {
                     let length =
@@ -272,17 +282,11 @@ impl Stream<'_> {
 
     /// Takes a checkpoint as soon as the VM runs, and returns the length of its pause.
     async fn checkpoint(&mut self, is_awaited: bool) -> Result<Duration> {
-        let limit = if self.gate.is_some() { HOLD_LIMIT } else { Duration::MAX };
         loop {
             if self.primary.has_disk_writes() {
                 self.flush().await;
             }
-            let progress = self.primary.progress();
-            let pause = progress
-                .watch(limit, self.complete_epoch(is_awaited))
-                .await
-                .ok_or_else(too_slow)??;
-            let Some(pause) = pause else {
+            let Some(pause) = self.watch_epoch(is_awaited).await? else {
                 self.resumed().await?;
                 continue;
             };
@@ -310,6 +314,34 @@ impl Stream<'_> {
         };
         // The pause does the rest.
         let _ = timeout(FLUSH_LIMIT, spawn_blocking(flush)).await;
+    }
+
+    /// Completes an epoch, unless the backup makes no progress. A mute guest that went on writing to
+    /// block devices would then keep its backup from taking over, so it is paused (decision 125).
+    async fn watch_epoch(&mut self, is_awaited: bool) -> Result<Option<Duration>> {
+        let is_mute = self.gate.is_some();
+        let limit = if is_mute { HOLD_LIMIT } else { Duration::MAX };
+        let patience = if is_mute && self.has_devices { STILL_AFTER } else { Duration::MAX };
+        let (progress, vm) = (self.primary.progress(), self.vm);
+        let mut epoch = pin!(progress.watch(limit, self.complete_epoch(is_awaited)));
+        if let Some(ended) = progress.watch(patience, &mut epoch).await {
+            return ended.ok_or_else(too_slow)?;
+        }
+        let qmp = vm.monitor();
+        let stop = async {
+            let runs = qmp.run_state().await? == RunState::Running;
+            if runs {
+                info!(vm = vm.name(), "it is paused, because its backup makes no progress");
+                qmp.stop().await?;
+            }
+            anyhow::Ok(runs)
+        };
+        let (is_stopped, ended) = tokio::join!(stop, epoch);
+        let pause = ended.ok_or_else(too_slow)??;
+        if is_stopped? && qmp.run_state().await? == RunState::Paused {
+            qmp.cont().await?;
+        }
+        Ok(pause)
     }
 
     /// None if others have paused the VM.

@@ -18,6 +18,7 @@ use tracing::{info, warn};
 
 use super::offer::READ_WITHIN;
 use super::session::Session;
+use super::stale_device;
 use crate::host::files::with_suffix;
 use crate::host::storage::StorageError;
 use crate::spec::{DiskFormat, VmSpec};
@@ -78,9 +79,7 @@ pub(crate) async fn prepare(
             "the coordinator is too old for block devices; update it"
         );
         let (_, bytes) = open(session, &device).await?;
-        if device.is_qcow2() {
-            check_image_tool().await?;
-        }
+        check_image_tool().await?;
         if let Some(local) = local.as_ref().filter(|_| device.is_mixed()) {
             let path = with_suffix(local, &format!(".rackferry-device-{index}"));
             session.change_note(|note| note.images.push(path.clone())).await?;
@@ -130,7 +129,8 @@ pub(super) async fn note_rollback(session: &Session) -> Result<()> {
 }
 
 /// Takes the devices back to the checkpoint, if that is due. May be repeated. Not cancel safe.
-pub(super) async fn roll_back(session: &Session) -> Result<()> {
+/// `keeps`: what this undoes may have been confirmed, so an image of each device is kept.
+pub(super) async fn roll_back(session: &Session, keeps: bool) -> Result<()> {
     let name = session.vm.as_str();
     let mut plans = Vec::new();
     for (index, device) in noted(session)?.iter().enumerate() {
@@ -139,7 +139,13 @@ pub(super) async fn roll_back(session: &Session) -> Result<()> {
         }
         let (copy, disk) = open_both(session, index, device).await?;
         let plan = spawn_blocking(move || Rollback::plan(copy, disk)).await?;
-        plans.push(plan.with_context(|| format!("cannot compare {}", device.path.display()))?);
+        let plan = plan.with_context(|| format!("cannot compare {}", device.path.display()))?;
+        // A rollback that has begun has kept them already.
+        let is_untouched = !session.note()?.is_some_and(|note| note.is_torn());
+        plans.push(match keeps && is_untouched && plan.has_differences() {
+            true => stale_device::keep(session, index, device, plan).await?,
+            false => plan,
+        });
     }
     if !is_due(session).await? {
         return Ok(());
@@ -194,7 +200,7 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     }
     let is_sealed = seals(session).await.is_some_and(|all| !all.contains(&false));
     if is_sealed || session.wanted().task.is_none() && backup_lives(session).await {
-        return roll_back(session).await;
+        return roll_back(session, false).await;
     }
     warn!(
         vm = %session.vm,

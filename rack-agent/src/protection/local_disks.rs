@@ -1,52 +1,61 @@
-//! What becomes of a copy's local disks after its QEMU has ended (decision 120).
+//! What becomes of a copy's local disks after its QEMU has ended (decisions 120 and 124).
 //!
 //! **Invariant:** an image that somebody else uses keeps its name, and one that may have confirmed
 //! writes outlasts later failovers.
 
-use std::fs::{self, File};
+use std::fs::{File, Metadata};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use rackferry_agent_core::protection::custody::{Custody, Lock, Look, Stamp};
+use rackferry_agent_core::protection::custody::{Custody, Lock, Look, Stamp, is_unwitnessed};
 use rustix::fs::{AtFlags, linkat};
 use rustix::io::Errno;
 
 use super::session::Session;
-use super::unmerged;
+use super::unmerged::{self, Stale};
+use super::witness::{self, Witness};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::lock::{ensure_no_qemu_writes, is_busy};
 use crate::host::storage::shared::UNMERGED;
 use crate::host::storage::users::permitted;
+use crate::host::storage::version::Version;
 use crate::metrics::Fallback;
-use crate::vm::{ReplicaNote, Vm};
-
-/// In the folder of a primary whose packets are held. It has the number of the pair.
-const MUTE: &str = "mute-in-pair";
+use crate::vm::ReplicaNote;
 
 /// The images of a primary whose QEMU has died.
-#[derive(Default)]
-pub struct Abandoned(Vec<Custody>);
+pub struct Abandoned {
+    witness: Witness,
+    images: Vec<Custody>,
+    /// An image was written after the QEMU was last seen alive.
+    is_unwitnessed: bool,
+}
 
 impl Abandoned {
+    pub fn new(session: &Arc<Session>) -> Self {
+        Self { witness: Witness::start(session), images: Vec::new(), is_unwitnessed: false }
+    }
+
     /// The first look shows how that QEMU has left them.
     pub async fn look(&mut self, session: &Session) -> Result<()> {
-        let images = session.note()?.map(|note| note.images).unwrap_or_default();
-        self.0.resize(images.len(), Custody::after_end());
-        for (custody, path) in self.0.iter_mut().zip(images) {
-            let look = |path: &Path| {
-                let Some(image) = unless_missing(permitted(|| File::open(path)))? else {
-                    return Ok(None);
-                };
-                let is_used = ensure_no_qemu_writes(&image).is_err_and(|why| is_busy(&why));
-                Ok(Some((image.metadata()?, is_used)))
-            };
+        let note = session.note()?.unwrap_or_default();
+        // Any other primary may be ahead of its backup by its own writes, and its images are kept.
+        let is_lossless = witness::of_pair(session)
+            .is_some_and(|it| it.backup.is_some() && (it.is_mute || note.is_handed_over));
+        let seen = is_lossless.then(|| self.witness.last_seen(session)).transpose()?;
+        self.images.resize(note.images.len(), Custody::after_end());
+        for (custody, path) in self.images.iter_mut().zip(note.images) {
             // Without this image, the backup has the only disk.
             let Some((about, is_used)) = session.context.vms.storage().ask(&path, look).await?
             else {
                 continue;
             };
+            if let Some(seen) = seen {
+                self.is_unwitnessed |= is_unwitnessed(about.modified()?, seen);
+            }
             let modified = (about.mtime(), about.mtime_nsec());
             custody.see(Look {
                 at: Duration::ZERO,
@@ -59,15 +68,15 @@ impl Abandoned {
     }
 
     pub fn were_used(&self) -> bool {
-        self.0.iter().any(|custody| custody.doubt().is_some())
+        self.is_unwitnessed || self.images.iter().any(|custody| custody.doubt().is_some())
     }
 }
 
-/// From now on this primary confirms no write that its backup lacks.
-pub async fn note_mute(session: &Session, vm: &Vm) {
-    if let Err(error) = vm.dir().save(MUTE, session.id.0.to_string().into()).await {
-        Fallback::GuardMissing.report(vm.name(), rackferry_text::causes(&error));
-    }
+/// Describes an image, and says whether a QEMU writes it. Blocks.
+fn look(path: &Path) -> io::Result<Option<(Metadata, bool)>> {
+    let Some(image) = unless_missing(permitted(|| File::open(path)))? else { return Ok(None) };
+    let is_used = ensure_no_qemu_writes(&image).is_err_and(|why| is_busy(&why));
+    Ok(Some((image.metadata()?, is_used)))
 }
 
 /// Precedes the removal of a replaced primary. May be repeated.
@@ -75,15 +84,15 @@ pub async fn keep_if_ahead(session: &Session, were_used: bool) -> Result<()> {
     let (vms, name) = (&session.context.vms, session.vm.as_str());
     let note = session.note()?.filter(|note| note.session == session.id && note.is_complete);
     let Some(note) = note else { return Ok(()) };
-    let noted = fs::read_to_string(vms.supervisor().state.vm(name).path().join(MUTE));
-    let was_mute = noted.is_ok_and(|it| it == session.id.0.to_string());
+    let is_lossless = witness::of_pair(session).is_some_and(|it| it.is_mute || note.is_handed_over);
     // The duty of another pair means that the VM has booted from that pair's copy.
     let is_of_pair = session.wanted().session == session.id;
-    if (was_mute || note.is_handed_over) && is_of_pair && !were_used {
+    if is_lossless && is_of_pair && !were_used {
         return Ok(());
     }
     let suffix = format!("{UNMERGED}{}", session.id.0);
-    unmerged::note(session, note.images.iter().map(|it| with_suffix(it, &suffix)).collect()).await;
+    let kept = note.images.iter().map(|it| with_suffix(it, &suffix));
+    unmerged::note(session, kept.map(Stale::Renamed).collect()).await;
     for path in &note.images {
         let suffix = suffix.clone();
         let link = move |folder: &File, file: &Path| {
@@ -102,6 +111,26 @@ pub async fn keep_if_ahead(session: &Session, were_used: bool) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Follows the removal of a VM that continues elsewhere. Its images keep their names if it was in no
+/// pair, as after a start by hand, and they are then newer than the copy that has taken over.
+pub async fn note_unmoved(session: &Session) {
+    let mut unmoved = Vec::new();
+    for (path, mark) in witness::last(session).into_iter().flat_map(|record| record.images) {
+        match session.context.vms.storage().ask(&path, look).await {
+            Ok(Some((about, false))) if mark.is_same_file(&about) => {
+                unmoved.push(Stale::Unmoved(path, Version::of(&about)));
+            }
+            // The coordinator reports a copy that still runs.
+            Ok(_) => {}
+            Err(error) => {
+                let why = format!("{} may be newer than the VM's disk: {error}", path.display());
+                Fallback::CopyNotNoted.report(session.vm.as_str(), why);
+            }
+        }
+    }
+    unmerged::note(session, unmoved).await;
 }
 
 /// Makes the removal of a copy leave its local images as they are.

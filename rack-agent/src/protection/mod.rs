@@ -14,9 +14,11 @@ mod patrol;
 mod primary;
 mod revocation;
 pub mod session;
+mod stale_device;
 mod taps;
 pub(crate) mod unmerged;
 mod vigil;
+mod witness;
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -34,7 +36,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, warn};
 
-use crate::metrics;
+use crate::metrics::{self, Fallback};
 use crate::migration::inputs::{Inputs, SESSION_QUEUE};
 use crate::migration::moves::AgentContext;
 use crate::migration::preflight::Preflight;
@@ -99,6 +101,16 @@ impl Protector {
         };
         for (vm, note) in context.vms.replica_notes()? {
             sessions.start(VmName::new(vm), note.session, note.is_backup, note.origin, None);
+        }
+        // A VM that was started anew has lost its note, and its backup may not know that yet.
+        match witness::undecided(&context.vms) {
+            Ok(mut pairs) => {
+                pairs.retain(|(vm, _)| !sessions.by_vm.contains_key(vm));
+                pairs.into_iter().for_each(|(vm, id)| sessions.start(vm, id, false, None, None));
+            }
+            Err(error) => {
+                Fallback::GuardMissing.report("", format!("records of primaries: {error}"))
+            }
         }
         // The last agent may have died after a primary's note was removed.
         tokio::spawn(async {

@@ -110,7 +110,9 @@ fn stray(image: &Path, daemon: u32) -> HostProblem {
              or arrives here would get that copy",
             image.display()
         ),
-        fix: format!("on this host: nsenter --target {daemon} --mount umount {image:?}"),
+        fix: format!(
+            "on this host: nsenter --target {daemon} --mount umount --recursive {image:?}"
+        ),
     }
 }
 

@@ -14,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::local_disks::{self, Abandoned};
 use super::session::Session;
+use super::witness::{self, Route};
 use super::{checkpoints, devices, revocation, taps};
 use crate::metrics::Fallback;
 use crate::vm::VmState;
@@ -24,7 +25,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
     let mut primary = Primary::new(session.id, duty.is_some());
     let mut gate = None;
-    let mut abandoned = Abandoned::default();
+    let mut abandoned = Abandoned::new(&session);
     let mut revoking = None;
     let mut changes = session.context.vms.changes();
     while primary.effect() != Effect::Exit {
@@ -43,16 +44,14 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                     }
                 }
                 Effect::Sleep => _ = timeout(CHECK_EVERY, changes.changed()).await,
-                Effect::Release => release(&session, gate.as_ref()).await,
+                Effect::Release => {
+                    revoking = None;
+                    release(&session, gate.as_ref()).await;
+                    witness::note_decided(&session).await;
+                }
                 Effect::Remove => {
                     gate = None;
-                    let were_used = abandoned.were_used();
-                    session
-                        .retry_until_done(|| local_disks::keep_if_ahead(&session, were_used))
-                        .await;
-                    session.context.backends.libvirt.before_removal(&session).await;
-                    session.remove_copy().await;
-                    session.retry_until_done(taps::free).await;
+                    remove(&session, &mut abandoned).await;
                 }
                 Effect::SendList => session.context.inputs.reported().await,
                 Effect::AwaitWithdrawal | Effect::Exit => pending().await,
@@ -65,14 +64,36 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
             wanted = interrupted => Event::Interrupted(wanted),
             event = carry_out => event,
         };
-        if matches!(event, Event::Examined(found) if found.outdate_backup())
-            && let Some(duty) = duty.as_ref().filter(|_| session.report().figures.checkpoints > 0)
-        {
-            let send = || tokio::spawn(revocation::send(session.clone(), duty.peer.clone()));
-            revoking.get_or_insert_with(|| AbortOnDropHandle::new(send()));
+        if matches!(event, Event::Examined(found) if found.outdate_backup()) && revoking.is_none() {
+            let send = |backup| tokio::spawn(revocation::send(session.clone(), backup));
+            revoking = route(&session, duty.as_ref()).map(send).map(AbortOnDropHandle::new);
         }
         session.publish(primary.handle(event));
     }
+}
+
+/// None unless the backup may have a checkpoint.
+fn route(session: &Session, duty: Option<&Duty>) -> Option<Route> {
+    match duty {
+        Some(_) if session.report().figures.checkpoints == 0 => None,
+        // An agent that has a duty is welcomed.
+        Some(duty) => Route::to(session, &duty.peer).ok(),
+        None => witness::of_pair(session)?.backup,
+    }
+}
+
+async fn remove(session: &Session, abandoned: &mut Abandoned) {
+    // The order may be the first thing that a returned host hears.
+    let looked = if witness::lives(session) { Ok(()) } else { abandoned.look(session).await };
+    let is_unknown = looked.inspect_err(|error| session.step_failed(error)).is_err();
+    let were_used = abandoned.were_used() || is_unknown;
+    session.retry_until_done(|| local_disks::keep_if_ahead(session, were_used)).await;
+    // The next agent must not take the end of this QEMU for a reason to revoke the checkpoint.
+    witness::note_decided(session).await;
+    session.context.backends.libvirt.before_removal(session).await;
+    session.remove_copy().await;
+    local_disks::note_unmoved(session).await;
+    session.retry_until_done(taps::free).await;
 }
 
 async fn examine(session: &Session, abandoned: &mut Abandoned) -> Findings {
@@ -118,6 +139,12 @@ async fn examine(session: &Session, abandoned: &mut Abandoned) -> Findings {
             Ok(Some(note)) if note.is_destroyed => Note::Destroyed,
             Ok(Some(_)) if abandoned.were_used() => Note::Overwritten,
             Ok(Some(note)) if note.is_handed_over => Note::HandedOver,
+            Ok(Some(note))
+                if !note.devices.is_empty()
+                    && witness::of_pair(session).is_some_and(|it| it.is_mute) =>
+            {
+                Note::MuteOnDevices
+            }
             Ok(Some(_)) => Note::Paired,
         },
     }

@@ -9,19 +9,19 @@ use std::time::Duration;
 use anyhow::Result;
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator_protocol::frame::{Kind, Role};
-use rackferry_model::control::Member;
 use tokio::time::sleep;
 use tracing::info;
 
 use super::offer::READ_WITHIN;
 use super::session::Session;
-use crate::peer::Address;
+use super::witness::Route;
+use crate::peer::{Address, Dialer};
 
 const REVOKED: Kind = Kind::Compare;
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// Repeats the call until the backup has answered. Cancel safe.
-pub async fn send(session: Arc<Session>, backup: Member) {
+pub async fn send(session: Arc<Session>, backup: Route) {
     let mut is_told = false;
     while let Err(error) = call(&session, &backup).await {
         if !std::mem::replace(&mut is_told, true) {
@@ -31,9 +31,11 @@ pub async fn send(session: Arc<Session>, backup: Member) {
     }
 }
 
-async fn call(session: &Session, backup: &Member) -> Result<()> {
+async fn call(session: &Session, Route { own_host, host, page_addr }: &Route) -> Result<()> {
     let role = Role::Replica { session: session.id.0 };
-    let mut call = session.context.peers.call(Address::from(backup), role).await?;
+    let dialer =
+        Dialer { host_id: *own_host, tls: session.context.peers.tls(), ..Dialer::default() };
+    let mut call = dialer.call(Address { host, page_addr }, role).await?;
     call.ask(REVOKED, &[], READ_WITHIN).await?;
     Ok(())
 }

@@ -17,28 +17,57 @@ use crate::host::files::{names_in, read_json, unless_missing, with_suffix};
 use crate::host::storage::real;
 use crate::host::storage::shared::{OF_PRIMARY, UNMERGED};
 use crate::host::storage::users::permitted;
+use crate::host::storage::version::Version;
 use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use crate::vm::write_durably;
 
 const FOLDER: &str = "unmerged";
+/// A later failover may give that name to a newer image before the operator acts.
+const TWIN: &str = "if ls -i shows that to be the same file";
+const BASE: &str = "which is its base";
 
 #[derive(Serialize, Deserialize)]
 struct Note {
     vm: VmName,
-    images: Vec<PathBuf>,
+    images: Vec<Stale>,
+}
+
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Stale {
+    /// Its name is that of its disk, with the number of the pair.
+    Renamed(PathBuf),
+    /// It still has its disk's name. Once it changes, somebody has taken it into use again.
+    Unmoved(PathBuf, Version),
+    /// A block device before its rollback: a qcow2 image, and its base.
+    Device { overlay: PathBuf, base: PathBuf },
+}
+
+impl Stale {
+    fn path(&self) -> &Path {
+        match self {
+            Self::Renamed(path) | Self::Unmoved(path, _) | Self::Device { overlay: path, .. } => {
+                path
+            }
+        }
+    }
 }
 
 /// Comes before the images get these names.
-pub async fn note(session: &Session, images: Vec<PathBuf>) {
+pub async fn note(session: &Session, mut images: Vec<Stale>) {
     if images.is_empty() {
         return;
     }
     let folder = session.context.vms.supervisor().config.state_dir.join(FOLDER);
-    let (file, note) = (format!("{}.json", session.id.0), Note { vm: session.vm.clone(), images });
+    let (file, vm) = (format!("{}.json", session.id.0), session.vm.clone());
     let write = move || {
         fs::create_dir_all(&folder)?;
-        anyhow::Ok(write_durably(&folder, &file, &serde_json::to_vec(&note)?)?)
+        let earlier: Option<Note> = read_json(&folder.join(&file))?;
+        let mut earlier = earlier.map(|note| note.images).unwrap_or_default();
+        earlier.retain(|it| !images.contains(it));
+        images.append(&mut earlier);
+        anyhow::Ok(write_durably(&folder, &file, &serde_json::to_vec(&Note { vm, images })?)?)
     };
     // A full disk must not hold up a failover, and the images are kept anyway.
     if let Err(error) = spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into())) {
@@ -57,29 +86,44 @@ pub fn problems(
     for file in names_in(&folder)?.into_iter().filter(|file| file.ends_with(".json")) {
         let Some(Note { vm, images }) = read_json(&folder.join(&file))? else { continue };
         let mut is_over = !is_paired(vm.as_str());
-        for image in images {
-            let Some(kept) = inode(&image)? else {
+        for stale in images {
+            let image = stale.path();
+            // A renamed link may lead to nothing.
+            let describe = || fs::metadata(image).or_else(|_| fs::symlink_metadata(image));
+            let Some(about) = unless_missing(permitted(describe))? else {
                 // Its storage may not be mounted yet.
-                is_over &= image
-                    .parent()
-                    .is_some_and(|it| fs::read_dir(it).is_ok_and(|mut it| it.next().is_some()));
+                is_over &= image.starts_with(state_dir)
+                    || image
+                        .parent()
+                        .is_some_and(|it| fs::read_dir(it).is_ok_and(|mut it| it.next().is_some()));
                 continue;
             };
-            is_over = false;
-            let text = image.to_string_lossy();
-            let disk = Path::new(text.rsplit_once(UNMERGED).map_or(&*text, |(disk, _)| disk));
-            // The failover is not complete, or the VM has booted from this image again.
-            if inode(disk)? != Some(kept) {
-                let twin = with_suffix(disk, OF_PRIMARY);
-                let twin = (inode(&twin)? == Some(kept)).then_some(twin);
-                problems.push(problem(&vm, &image, twin));
+            if matches!(&stale, Stale::Unmoved(_, version) if !version.matches(&about)) {
+                continue;
             }
+            is_over = false;
+            problems.extend(match &stale {
+                Stale::Renamed(_) => of_renamed(&vm, image)?,
+                Stale::Unmoved(..) => Some(problem(&vm, image, None)),
+                Stale::Device { base, .. } => {
+                    Some(problem(&vm, image, Some((BASE, base.as_path()))))
+                }
+            });
         }
         if is_over {
             fs::remove_file(folder.join(&file))?;
         }
     }
     Ok(problems)
+}
+
+/// None if the failover is not complete, or the VM has booted from this image again.
+fn of_renamed(vm: &VmName, image: &Path) -> io::Result<Option<HostProblem>> {
+    let text = image.to_string_lossy();
+    let disk = Path::new(text.rsplit_once(UNMERGED).map_or(&*text, |(disk, _)| disk));
+    let (kept, twin) = (inode(image)?, with_suffix(disk, OF_PRIMARY));
+    let also = (inode(&twin)? == kept).then_some((TWIN, twin.as_path()));
+    Ok((inode(disk)? != kept).then(|| problem(vm, image, also)))
 }
 
 /// Adds a VM's outdated images to its backup's refusal, if they take room that the backup needs.
@@ -119,9 +163,10 @@ fn inode(path: &Path) -> io::Result<Option<u64>> {
     Ok(unless_missing(permitted(|| fs::symlink_metadata(path)))?.map(|about| about.ino()))
 }
 
-fn problem(vm: &VmName, image: &Path, twin: Option<PathBuf>) -> HostProblem {
+/// `also` is a further file that goes with the image, and the words that follow its name.
+fn problem(vm: &VmName, image: &Path, also: Option<(&str, &Path)>) -> HostProblem {
     let image = image.display();
-    let also = twin.map(|it| format!(", and its other name {}", it.display())).unwrap_or_default();
+    let also = also.map(|(what, it)| format!(", and {} {what}", it.display())).unwrap_or_default();
     HostProblem {
         code: ProblemCode::Leftover,
         vm: Some(vm.clone()),
@@ -144,23 +189,44 @@ mod tests {
     fn an_image_is_named_from_its_swap_until_it_is_deleted() {
         let state = tempfile::tempdir().unwrap();
         let at = |name: &str| state.path().join(name);
-        let note = Note { vm: "db".into(), images: vec![at("disk.rackferry-stale-7")] };
+        let kept = at("disk.rackferry-stale-7");
+        let note = Note { vm: "db".into(), images: vec![Stale::Renamed(kept.clone())] };
         fs::create_dir(at(FOLDER)).unwrap();
         fs::write(at("unmerged/7.json"), serde_json::to_vec(&note).unwrap()).unwrap();
         let found = |is_paired| problems(state.path(), |_| is_paired).unwrap();
         assert_eq!(found(true), []);
         fs::write(at("disk"), "").unwrap();
-        fs::hard_link(at("disk"), &note.images[0]).unwrap();
+        fs::hard_link(at("disk"), &kept).unwrap();
         assert_eq!(found(false), []);
         fs::rename(at("disk"), at("disk.rackferry-stale")).unwrap();
-        let twin = Some(at("disk.rackferry-stale"));
-        assert_eq!(found(false), [problem(&note.vm, &note.images[0], twin)]);
+        let twin = at("disk.rackferry-stale");
+        assert_eq!(found(false), [problem(&note.vm, &kept, Some((TWIN, &twin)))]);
         assert_eq!(outdated_beside(&[at("disk")], true), [""; 0]);
         fs::remove_file(at("disk.rackferry-stale")).unwrap();
-        assert_eq!(found(false), [problem(&note.vm, &note.images[0], None)]);
-        fs::remove_file(&note.images[0]).unwrap();
+        assert_eq!(found(false), [problem(&note.vm, &kept, None)]);
+        fs::remove_file(&kept).unwrap();
         assert_eq!((found(false), at("unmerged/7.json").exists()), (vec![], false));
         fs::write(at("disk.rackferry-stale"), "").unwrap();
         assert_eq!(outdated_beside(&[at("disk")], true).len(), 1);
+    }
+
+    #[test]
+    fn an_image_under_its_disks_name_is_named_only_until_somebody_uses_it_again() {
+        let state = tempfile::tempdir().unwrap();
+        let [disk, overlay, base] = ["disk", "overlay", "base"].map(|it| state.path().join(it));
+        [&disk, &overlay].iter().for_each(|it| fs::write(it, "").unwrap());
+        let images = vec![
+            Stale::Unmoved(disk.clone(), Version::of(&disk.metadata().unwrap())),
+            Stale::Device { overlay: overlay.clone(), base: base.clone() },
+        ];
+        let note = Note { vm: "db".into(), images };
+        fs::create_dir(state.path().join(FOLDER)).unwrap();
+        fs::write(state.path().join("unmerged/7.json"), serde_json::to_vec(&note).unwrap())
+            .unwrap();
+        let found = || problems(state.path(), |_| false).unwrap();
+        let of_device = || problem(&note.vm, &overlay, Some((BASE, &base)));
+        assert_eq!(found(), [problem(&note.vm, &disk, None), of_device()]);
+        fs::write(&disk, "booted").unwrap();
+        assert_eq!(found(), [of_device()]);
     }
 }

@@ -16,15 +16,17 @@ use parking_lot::Mutex;
 use rackferry_agent_core::protection::custody::{Custody, Doubt, Lock, Look, Reading};
 use rackferry_model::protection::ProtectionMode;
 use tokio::sync::oneshot;
-use tracing::debug;
 
 use super::session::Session;
 use crate::host::storage::shared::watch::Watched;
+use crate::metrics::Fallback;
 use crate::vm::{ReplicaNote, SharedDevice};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Nobody starts a VM within this, so devices that were just compared are not read again.
-const STILL_FRESH: Duration = Duration::from_secs(5);
+/// A comparison of devices holds for as long as it took, within these bounds: a second one would
+/// leave a gap of that length too.
+const FRESH_AT_LEAST: Duration = Duration::from_secs(1);
+const FRESH_AT_MOST: Duration = Duration::from_secs(5);
 const CHUNK_BYTES: usize = 1 << 20;
 /// Of buffers for `O_DIRECT`.
 const ALIGNMENT: usize = 4096;
@@ -86,7 +88,7 @@ impl Vigil {
             disks.devices.push(Device { file, noted, hasher: None });
         }
         // Half a swap must be completed, and nothing can boot from it.
-        if is_swapped { Disks::new(mode) } else { disks }.watch()
+        if is_swapped { Disks::new(mode) } else { disks }.watch(session.vm.to_string())
     }
 
     pub fn checkpointed(&self, taken: Instant) {
@@ -115,24 +117,28 @@ struct Disks {
     devices: Vec<Device>,
     /// The checkpoint after which the devices are read.
     read_after: Option<Instant>,
-    compared: Option<Instant>,
+    /// The last comparison of the devices holds until then.
+    fresh_until: Option<Instant>,
 }
 
 impl Disks {
     fn new(mode: ProtectionMode) -> Self {
         let (files, devices) = Default::default();
-        Self { mode, began: Instant::now(), files, devices, read_after: None, compared: None }
+        Self { mode, began: Instant::now(), files, devices, read_after: None, fresh_until: None }
     }
 
-    fn watch(self) -> Result<Vigil> {
+    fn watch(self, vm: String) -> Result<Vigil> {
         let stream = Arc::<Mutex<Stream>>::default();
         let (questions, asked) = mpsc::sync_channel(1);
         let heard = stream.clone();
-        thread::Builder::new().name("vigil".to_owned()).spawn(move || self.run(&heard, &asked))?;
+        thread::Builder::new()
+            .name("vigil".to_owned())
+            .spawn(move || self.run(&vm, &heard, &asked))?;
         Ok(Vigil { stream, questions })
     }
 
-    fn run(mut self, stream: &Mutex<Stream>, asked: &mpsc::Receiver<Question>) {
+    fn run(mut self, vm: &str, stream: &Mutex<Stream>, asked: &mpsc::Receiver<Question>) {
+        let mut has_failed = false;
         let mut pause = LOOK_EVERY;
         loop {
             let question = asked.recv_timeout(pause);
@@ -147,9 +153,13 @@ impl Disks {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    let has_read = self.look(stream, false).and_then(|()| self.read(stream, false));
+                    let looked = self.look(stream, false);
+                    let has_read = looked.and(self.read(stream, false));
                     // A missed look leaves a gap, which the rules count against the checkpoint.
-                    let has_read = has_read.inspect_err(|error| debug!("{error:#}"));
+                    if let Some(error) = has_read.as_ref().err().filter(|_| !has_failed) {
+                        Fallback::GuardMissing.report(vm, format!("{error:#}"));
+                    }
+                    has_failed = has_read.is_err();
                     pause = if has_read.unwrap_or(false) { Duration::ZERO } else { LOOK_EVERY };
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -191,17 +201,17 @@ impl Disks {
     }
 
     fn check(&mut self, stream: Stream, is_last: bool) -> Result<Evidence> {
-        let mut files = Vec::new();
-        for (custody, watched) in std::mem::take(&mut self.files) {
+        let mut are_named = Vec::new();
+        for (_, watched) in &self.files {
             let path = &watched.file.path;
             match watched.is_replaced().with_context(|| shown(path))? {
                 Some(true) => return Err(doubt(path, Doubt::Replaced)),
-                Some(false) => files.push((custody, watched)),
-                // The copy is all that is left.
-                None => {}
+                named => are_named.push(named.is_some()),
             }
         }
-        self.files = files;
+        // Of an image without a name, the copy is all that is left.
+        let mut are_named = are_named.into_iter();
+        self.files.retain(|_| are_named.next() == Some(true));
         self.compare_devices(stream)?;
         self.look(stream, is_last)?;
         for (custody, watched) in &self.files {
@@ -220,7 +230,8 @@ impl Disks {
     }
 
     fn compare_devices(&mut self, stream: Stream) -> Result<()> {
-        if self.compared.is_some_and(|at| at.elapsed() < STILL_FRESH) {
+        let began = Instant::now();
+        if self.fresh_until.is_some_and(|until| began < until) {
             return Ok(());
         }
         // An earlier agent may have read them.
@@ -236,7 +247,8 @@ impl Disks {
                 bail!(doubt(&path, Doubt::Written));
             }
         }
-        self.compared = Some(Instant::now());
+        let fresh_for = began.elapsed().clamp(FRESH_AT_LEAST, FRESH_AT_MOST);
+        self.fresh_until = Some(Instant::now() + fresh_for);
         Ok(())
     }
 }
@@ -298,6 +310,22 @@ fn hash(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::storage::shared::SharedFile;
+
+    #[test]
+    fn a_check_that_has_failed_fails_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let [path, other] = ["image", "other"].map(|name| folder.path().join(name));
+        [&path, &other].iter().for_each(|it| std::fs::write(it, "").unwrap());
+        let watched = SharedFile::find(&path, 7).unwrap().watch().unwrap().unwrap();
+        let mut disks = Disks::new(ProtectionMode::Full);
+        disks.files.push((Custody::default(), watched));
+        std::fs::rename(&other, &path).unwrap();
+        for is_last in [false, true] {
+            let found = disks.check(Stream::default(), is_last).err().map(|it| it.to_string());
+            assert_eq!(found, Some(doubt(&path, Doubt::Replaced).to_string()));
+        }
+    }
 
     #[test]
     fn a_device_that_changes_after_it_was_read_or_is_read_late_is_not_rolled_back() {

@@ -29,7 +29,7 @@ pub use machine::{Vm, VmSummary};
 pub(crate) use manager::backend::{Backend, Backends, Direct, Toolstack};
 pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager, duties};
 pub(crate) use manager::{
-    DiskKind, NotedDomain, ReplicaNote, RollbackStage, SharedDevice, Supervisor,
+    DiskKind, ImageMark, NotedDomain, ReplicaNote, RollbackStage, SharedDevice, Supervisor,
 };
 pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{

@@ -3,7 +3,7 @@
 //! **Invariant:** a change of a disk counts as the primary's only if that QEMU was known to have the
 //! disk at about that time. Any other change makes the checkpoint outdated.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rackferry_model::protection::ProtectionMode;
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,23 @@ const LONGEST_EPOCH: Duration = Duration::from_secs(6);
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 /// A device that is first read later than this after the checkpoint proves nothing.
 const READ_WITHIN: Duration = Duration::from_secs(20);
+/// A primary's agent notes so often that its QEMU lives.
+pub const WITNESS_EVERY: Duration = Duration::from_secs(1);
+/// Within this nobody ends a QEMU, starts another one, and has its writes confirmed.
+const WITNESSED_FOR: Duration = Duration::from_secs(3);
+/// The failover after the crash of a QEMU begins its rollback within this.
+const PROMPT: Duration = Duration::from_secs(5);
+
+/// Whether a local image was written after its QEMU was last `seen` alive, and so perhaps by another.
+pub fn is_unwitnessed(modified: SystemTime, seen: SystemTime) -> bool {
+    modified.duration_since(seen).is_ok_and(|later| later > WITNESSED_FOR)
+}
+
+/// Whether the rollback of a block device to a checkpoint of this age may undo confirmed writes. The
+/// device's hash does not show who wrote before it was taken.
+pub fn may_undo_confirmed(mode: ProtectionMode, age: Duration) -> bool {
+    mode == ProtectionMode::Standby || age > PROMPT
+}
 
 /// What changes when a file is written or replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +41,13 @@ pub struct Stamp {
     pub bytes: u64,
     /// Seconds since 1970, and nanoseconds.
     pub modified: (i64, i64),
+}
+
+impl Stamp {
+    /// A QEMU neither shortens its image nor sets its time back, but `cp` and `rsync` do.
+    fn may_follow(self, earlier: Self) -> bool {
+        self.bytes >= earlier.bytes && self.modified >= earlier.modified
+    }
 }
 
 /// What the locks on an image show.
@@ -103,7 +127,7 @@ impl Custody {
         }
         if lock == Lock::Unmarked && (self.is_marked || self.free_at.is_some()) {
             self.doubt.get_or_insert((at, Doubt::Opened));
-        } else if is_of_primary || self.stamp.is_none() {
+        } else if self.stamp.is_none_or(|earlier| is_of_primary && stamp.may_follow(earlier)) {
             self.stamp = Some(stamp);
         } else if self.stamp != Some(stamp) {
             self.doubt.get_or_insert((at, Doubt::Written));

@@ -87,10 +87,13 @@ pub enum Note {
     Absent,
     Unreadable,
     Paired,
+    /// Its packets are held, and it shares block devices. If it is paused it stays so until the log
+    /// decides, because a further write would keep its backup from taking over.
+    MuteOnDevices,
     HandedOver,
     /// An operator has ended the VM.
     Destroyed,
-    /// Another program has used its local disks since its QEMU died.
+    /// Its QEMU has died, and another program may have used its local disks.
     Overwritten,
 }
 
@@ -157,7 +160,7 @@ impl Primary {
             (None, ..) | (_, Note::Destroyed, _) => Report::new(Failed, "the VM was shut down"),
             (_, Note::Absent, _) => Report::new(Failed, why),
             (_, Note::Overwritten, _) => {
-                Report::new(Failed, "another program has used its disks since its QEMU died")
+                Report::new(Failed, "its QEMU died, and another program may have used its disks")
             }
             (Some(VmState::Dead), ..) => Report::new(Died, "its QEMU died"),
             (.., Monitor::Silent) if planted!(HungIsDead) => Report::new(Died, why),

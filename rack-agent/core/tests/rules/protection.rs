@@ -1,8 +1,8 @@
 //! The cases of primaries and backups that the simulation's hosts do not produce.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use rackferry_agent_core::protection::custody::{Custody, Doubt, Lock, Look, Reading, Stamp};
+use rackferry_agent_core::protection::custody::{self, Custody, Doubt, Lock, Look, Reading, Stamp};
 use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
 use rackferry_agent_core::protection::{Wanted, backup};
 use rackferry_agent_core::{MigrationId, VmState};
@@ -24,6 +24,8 @@ fn only_a_crash_is_reported_as_death_and_only_a_healthy_primary_is_resumed() {
         (Some(VmState::Running), Monitor::Silent, Note::Paired, Hung, Effect::Sleep),
         (Some(VmState::Paused), Monitor::DiskError, Note::Paired, Hung, Effect::Sleep),
         (Some(VmState::Paused), Monitor::Healthy, Note::HandedOver, Failed, Effect::Sleep),
+        (Some(VmState::Paused), Monitor::Healthy, Note::MuteOnDevices, Failed, Effect::Sleep),
+        (Some(VmState::Dead), Monitor::Silent, Note::MuteOnDevices, Died, Effect::Sleep),
         (Some(VmState::Paused), Monitor::Healthy, Note::Unreadable, Failed, Effect::Sleep),
         (Some(VmState::Paused), Monitor::Healthy, Note::Paired, Failed, Effect::EndPause),
     ];
@@ -80,7 +82,7 @@ fn only_the_primarys_own_writes_leave_a_checkpoint_valid() {
     use Lock::{Free, Marked, Unmarked};
     // Each look has its second, that of the last checkpoint, the lock, and the image's version.
     type Looks = &'static [(u64, u64, Lock, i64)];
-    let table: [(&str, Looks, Option<Doubt>); 13] = [
+    let table: [(&str, Looks, Option<Doubt>); 14] = [
         ("power cut", &[(1, 1, Marked, 1), (2, 1, Free, 2), (900, 1, Free, 2)], None),
         ("mute primary", &[(1, 1, Marked, 1), (900, 1, Marked, 2), (901, 1, Free, 3)], None),
         ("quick restart, or migration", &[(1, 1, Marked, 1), (2, 1, Unmarked, 1)], Some(Opened)),
@@ -90,6 +92,7 @@ fn only_the_primarys_own_writes_leave_a_checkpoint_valid() {
             Some(Opened),
         ),
         ("cp", &[(1, 1, Marked, 1), (2, 1, Free, 1), (3, 1, Free, 2)], Some(Written)),
+        ("cp -p beside a mark", &[(1, 1, Marked, 5), (2, 1, Marked, 2)], Some(Written)),
         ("change between two late looks", &[(1, 1, Marked, 1), (9, 1, Free, 2)], Some(Written)),
         ("no change between them", &[(1, 1, Marked, 1), (9, 1, Free, 1)], None),
         (
@@ -137,4 +140,32 @@ fn a_device_is_read_once_its_primary_has_missed_its_checkpoints() {
         let found = Reading::of(mode, Duration::from_secs(quiet), ended.map(Duration::from_secs));
         assert_eq!(found, reading, "{mode} {quiet} {ended:?}");
     }
+}
+
+#[test]
+fn an_image_that_gets_shorter_is_not_the_primarys_until_the_next_checkpoint() {
+    let mut custody = Custody::default();
+    for (at, checkpoint, bytes, doubt) in [
+        (1, 1, 9, None),
+        (2, 1, 0, Some(Doubt::Written)),
+        (3, 1, 9, Some(Doubt::Written)),
+        (4, 4, 9, None),
+    ] {
+        let stamp = Stamp { inode: 1, bytes, modified: (at as i64, 0) };
+        let [at, checkpoint] = [at, checkpoint].map(Duration::from_secs);
+        custody.see(Look { at, checkpoint: Some(checkpoint), lock: Lock::Marked, stamp });
+        assert_eq!(custody.doubt(), doubt, "{at:?}");
+    }
+}
+
+#[test]
+fn writes_may_be_another_qemus_once_there_was_time_to_start_one() {
+    let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+    let found = [50, 102, 104].map(|modified| custody::is_unwitnessed(at(modified), at(100)));
+    assert_eq!(found, [false, false, true]);
+    let rollbacks =
+        [(ProtectionMode::Full, 2), (ProtectionMode::Full, 6), (ProtectionMode::Standby, 2)];
+    let found =
+        rollbacks.map(|(mode, age)| custody::may_undo_confirmed(mode, Duration::from_secs(age)));
+    assert_eq!(found, [false, true, true]);
 }

@@ -155,6 +155,20 @@ impl VmManager {
         Ok(file)
     }
 
+    /// Decides whether a QEMU that starts on this host could write the copies of a domain's backup.
+    pub(crate) async fn set_covers_writable(
+        &self,
+        name: &str,
+        are_writable: bool,
+    ) -> Result<(), VmError> {
+        let note = self.replica_note(name)?.filter(|note| note.domain.is_some());
+        let Some((note, daemon)) = note.zip(self.supervisor.daemon()) else { return Ok(()) };
+        let change = move |files: &[SharedFile]| {
+            files.iter().try_for_each(|file| file.set_cover_writable(daemon, are_writable))
+        };
+        self.supervisor.with_shared(name, &note, IMAGE_LIMIT, change).await
+    }
+
     async fn note_shared(&self, name: &str, file: &SharedFile) -> Result<(), VmError> {
         let add = |note: &mut Option<ReplicaNote>| {
             if let Some(note) = note {

@@ -3,6 +3,7 @@
 //!
 //! **Invariant:** a mount ends with the QEMU that it was made for, also without the agent. Else the
 //! next QEMU would get an outdated file. So each mount has a keeper, a process that removes it.
+//! In case the keeper is killed too, a second mount on top keeps other QEMUs from writing the copy.
 
 use std::fs::{self, File};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -15,7 +16,7 @@ use std::{io, thread};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, StatVfsMountFlags, Uid, chownat, open, statvfs};
 use tokio::process::Command;
 
 use super::{COPY, Folder, IMAGE, OF_PRIMARY, SharedFile};
@@ -23,6 +24,9 @@ use crate::host::files::unless_missing;
 use crate::host::{own_path, scope};
 
 const POLL: Duration = Duration::from_millis(50);
+const UNMOUNT: MntFlags = MntFlags::MNT_DETACH.union(MntFlags::UMOUNT_NOFOLLOW);
+/// The cover, and the read-only mount on top of it.
+const LAYERS: usize = 2;
 /// A script, so that it also outlives a signal to all processes of the agent's program.
 const KEEPER: &str = include_str!("keep_mount.sh");
 
@@ -64,12 +68,35 @@ pub(super) fn covered_in(mountinfo: &str) -> Vec<PathBuf> {
         let is_ours = super::is_copy(root.trim_end_matches("//deleted").as_ref());
         is_ours.then(|| point.replace("\\040", " ").into())
     };
-    mountinfo.lines().filter_map(point).collect()
+    let mut points: Vec<PathBuf> = mountinfo.lines().filter_map(point).collect();
+    points.sort();
+    points.dedup();
+    points
 }
 
 impl SharedFile {
     pub fn cover_with_copy(&self, daemon: u32) -> io::Result<Cover> {
         self.cover(&self.numbered(COPY), daemon)
+    }
+
+    /// Changes what a QEMU gets that opens the covered image from now on. Open files stay as they
+    /// are, but a backup's QEMU opens its images anew when it loads. May be repeated.
+    pub fn set_cover_writable(&self, daemon: u32, is_writable: bool) -> io::Result<()> {
+        let change = |folder: &Folder| {
+            let path = folder.path(IMAGE);
+            // Somebody may have removed the cover, and the image itself must stay as it is.
+            let is_covered = folder.inode(IMAGE)? == Some(self.inode);
+            let is_read_only = statvfs(&path)?.f_flag.contains(StatVfsMountFlags::RDONLY);
+            if !is_covered || is_read_only != is_writable {
+                return Ok(());
+            } else if is_writable {
+                return Ok(umount2(&path, UNMOUNT)?);
+            }
+            mount(Some(&path), &path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+            let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
+            Ok(mount(None::<&str>, &path, None::<&str>, read_only, None::<&str>)?)
+        };
+        with_mounts_of(daemon, || self.in_folder(change))
     }
 
     /// libvirt takes an image from QEMU's user when a replaced primary ends, and must not take the
@@ -112,10 +139,11 @@ impl SharedFile {
 
     /// Open files stay as they are. May be repeated.
     pub fn uncover(&self, daemon: Option<u32>) -> io::Result<()> {
-        let flags = MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW;
-        let unmount = |folder: &Folder| match umount2(&folder.path(IMAGE), flags) {
-            Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
-            Err(error) => Err(io::Error::from(error)),
+        let unmount = |folder: &Folder| {
+            (0..LAYERS).try_for_each(|_| match umount2(&folder.path(IMAGE), UNMOUNT) {
+                Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
+                Err(error) => Err(io::Error::from(error)),
+            })
         };
         if let Some(daemon) = daemon {
             // It may have ended.

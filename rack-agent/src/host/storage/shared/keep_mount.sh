@@ -4,6 +4,8 @@
 is_mounted() { grep -q "^$mount " /proc/self/mountinfo; }
 named() { cat "$pid_file" 2>/dev/null; }
 mount=$1 agent=$2 pid_file=$3
+# A signal to all processes of the agent's service must not end this one.
+trap '' HUP INT TERM
 
 # Until the QEMU is there, only the agent can still ask libvirt for it.
 while qemu=$(named); [ -z "$qemu" ] && [ -e "/proc/$agent" ] && is_mounted; do sleep 0.2; done
@@ -12,6 +14,7 @@ if [ -n "$qemu" ]; then
     # libvirt resets the owner of the image before it removes the file, and must find the copy.
     while [ "$(named)" = "$qemu" ] && is_mounted; do sleep 0.1; done
 fi
-if is_mounted; then
-    exec umount --lazy --no-canonicalize --internal-only /proc/self/fd/0
-fi
+# A read-only mount may lie on top of it.
+while is_mounted; do
+    umount --lazy --no-canonicalize --internal-only /proc/self/fd/0 || exit
+done

@@ -21,9 +21,11 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::users::{is_denied, permitted, run_as};
+use super::version::Version;
 use super::{access, image};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::user::User;
+use crate::metrics::Fallback;
 use folder::Folder;
 
 /// Appended to the names of outdated images. They differ, because a replaced primary may have the
@@ -60,6 +62,9 @@ pub struct SharedFile {
     /// Somebody else has used the image, so the backup has not taken over, and its copy is kept.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_refused: bool,
+    /// The outdated images that lay beside it when the pair began. The pair may replace only these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    older: Vec<Version>,
 }
 
 impl SharedFile {
@@ -67,7 +72,11 @@ impl SharedFile {
         let real = permitted(|| fs::canonicalize(path))?;
         let about = permitted(|| Folder::of(&real)?.open(IMAGE, OFlags::PATH)?.metadata())?;
         let (inode, uid, gid) = (about.ino(), about.uid(), about.gid());
+        // A file that cannot be described is never replaced.
+        let describe = |suffix| permitted(|| fs::metadata(with_suffix(&real, suffix))).ok();
+        let older = [OF_PRIMARY, OF_BACKUP].into_iter().filter_map(describe);
         Ok(Self {
+            older: older.map(|about| Version::of(&about)).collect(),
             path: path.to_owned(),
             real,
             session,
@@ -176,9 +185,35 @@ impl SharedFile {
                 return Ok(());
             }
             // A rename between two names of one file does nothing.
-            folder.remove(OF_PRIMARY)?;
+            self.make_way(folder, OF_PRIMARY)?;
             folder.rename(IMAGE, OF_PRIMARY)
         })
+    }
+
+    /// Frees the name of an outdated image. If somebody has used that file since the pair began, and
+    /// it has no other name, it gets one.
+    fn make_way(&self, folder: &Folder, suffix: &str) -> io::Result<()> {
+        if folder.inode(suffix)?.is_none() {
+            return Ok(());
+        }
+        let about = folder.open(suffix, OFlags::PATH).and_then(|file| file.metadata());
+        let is_unused = |about: &fs::Metadata| {
+            self.older.contains(&Version::of(about))
+                && !folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked)
+        };
+        if about.is_ok_and(|about| about.nlink() > 1 || is_unused(&about)) {
+            return folder.remove(suffix);
+        }
+        let mut other = format!("{suffix}+");
+        while folder.inode(&other)?.is_some() {
+            other.push('+');
+        }
+        folder.rename(suffix, &other)?;
+        let image = self.real.display();
+        let why =
+            format!("somebody may have used {image}{suffix}, so it is kept as {image}{other}");
+        Fallback::SharedCopyStays.report("", why);
+        Ok(())
     }
 
     /// NFS cannot exchange two names, so the image gets its second name before it loses the first.
@@ -192,7 +227,7 @@ impl SharedFile {
                         &folder.open(&from, OFlags::RDWR)?,
                     )?;
                 }
-                folder.remove(OF_PRIMARY)?;
+                self.make_way(folder, OF_PRIMARY)?;
                 folder.link(IMAGE, OF_PRIMARY)?;
                 rackferry_hold::hold!(blocking ImageLinked);
             }
@@ -207,10 +242,10 @@ impl SharedFile {
             let Some(copy) = unless_missing(folder.open(&name, OFlags::RDWR))? else {
                 return Ok(false);
             };
-            let lock = fcntl_lock(copy, FlockOperation::NonBlockingLockExclusive);
-            let is_used = matches!(lock, Err(Errno::AGAIN | Errno::ACCESS));
+            let is_used = is_locked(copy);
             let is_wanted = is_wanted || self.is_refused;
             if is_wanted || is_used || folder.inode(IMAGE)?.is_none() {
+                self.make_way(folder, OF_BACKUP)?;
                 return folder.rename(&name, OF_BACKUP).map(|()| !is_wanted);
             }
             folder.remove(&name).map(|()| false)
@@ -227,6 +262,11 @@ impl SharedFile {
         let own = call();
         if is_denied(&own) { run_as(User { uid: self.uid, gid: self.gid }, call) } else { own }
     }
+}
+
+fn is_locked(file: File) -> bool {
+    let lock = fcntl_lock(file, FlockOperation::NonBlockingLockExclusive);
+    matches!(lock, Err(Errno::AGAIN | Errno::ACCESS))
 }
 
 /// QEMU writes the variables from its memory when it resumes, but it may die before that. It has

@@ -69,6 +69,31 @@ fn an_image_boots_from_a_folder_that_only_the_user_of_qemu_may_read() {
 }
 
 #[test]
+fn an_outdated_image_is_replaced_only_if_nobody_has_written_it_since_the_pair_began() {
+    for (disks, suffix) in [(1, OF_PRIMARY), (2, OF_PRIMARY), (1, OF_BACKUP)] {
+        for is_written in [false, true] {
+            let (_folder, mut files) = pair(disks);
+            for file in &mut files {
+                let older = with_suffix(&file.real, suffix);
+                fs::write(&older, "older").unwrap();
+                file.older = SharedFile::find(&file.path, 7).unwrap().older;
+                if is_written {
+                    fs::write(&older, "in use again").unwrap();
+                }
+            }
+            match suffix {
+                OF_BACKUP => assert!(!give_up(&files, true).unwrap()),
+                _ => put_in_place(&files).unwrap(),
+            }
+            for file in &files {
+                let kept = fs::read_to_string(with_suffix(&file.real, &format!("{suffix}+"))).ok();
+                assert_eq!(kept.as_deref(), is_written.then_some("in use again"), "{suffix}");
+            }
+        }
+    }
+}
+
+#[test]
 fn no_swap_follows_a_boot() {
     let (folder, files) = pair(2);
     boot(&files).unwrap();
