@@ -8,6 +8,7 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::faults::strike::qemus;
 use rackferry_tests::trials::protect::{self, Fault, Options, wait_until};
 use rackferry_tests::{libvirt, runs_here};
+use rustix::process::{Signal, kill_process};
 
 use crate::common::test_lab;
 
@@ -149,7 +150,7 @@ fn a_domain_of_virt_install_under_kvm_on_nfs_loses_no_answer() {
 }
 
 #[test]
-fn the_next_agent_frees_the_tap_of_a_replaced_primary() {
+fn the_next_agent_or_a_keeper_frees_the_tap_of_a_primary() {
     let Some(lab) = test_lab(1) else { return };
     for host in lab.hosts() {
         let tap = "link add lan up type bridge\ntuntap add tap0 mode tap multi_queue\n\
@@ -175,6 +176,14 @@ fn the_next_agent_frees_the_tap_of_a_replaced_primary() {
     wait_until("only the new primary has a gate", || Ok(!has_gate("a") && has_gate("b"))).unwrap();
     site.cli_json(&["unprotect", "db"]).unwrap();
     wait_until("that is removed", || Ok(!has_gate("b"))).unwrap();
+
+    site.cli_json(&["protect", "db", "--mode", "full"]).unwrap();
+    site.kill_coordinators();
+    site.kill_agent("b-1").unwrap();
+    assert!(has_gate("b"));
+    let primary = qemus(&lab).unwrap().into_iter().find(|qemu| qemu.host == "b-1").unwrap();
+    kill_process(primary.pid, Signal::KILL).unwrap();
+    wait_until("the keeper has freed the tap", || Ok(!has_gate("b"))).unwrap();
     drop(site);
     lab.down().unwrap();
 }

@@ -14,7 +14,7 @@ use super::tpm_guest::{self, shows, store};
 use super::{CHECK, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
 
-fn with_domain(devices: &str, test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2])) {
+pub(super) fn with_domain(devices: &str, test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2])) {
     let Some(lab) = libvirt_lab(1) else { return };
     let [stored, shared] = ["stored", "shared"].map(|name| lab.folder().join(name));
     fs::create_dir(&stored).unwrap();
@@ -32,12 +32,12 @@ fn with_domain(devices: &str, test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>
     lab.down().unwrap();
 }
 
-fn protect(site: &Site<'_>) {
+pub(super) fn protect(site: &Site<'_>) {
     Wait::within(CHECK).retry(|| site.cli_json(&["protect", NAME, "--mode", "full"])).unwrap();
 }
 
 #[track_caller]
-fn prints(site: &Site<'_>, command: &[&str], words: &str) {
+pub(super) fn prints(site: &Site<'_>, command: &[&str], words: &str) {
     let has_them = || {
         let text = site.cli_outcome(command)?.to_string();
         anyhow::ensure!(text.contains(words), "{words} is not in {text}");
@@ -101,6 +101,10 @@ fn a_backup_harms_no_domain_that_others_handle_while_agents_are_away() {
         let daemon = fs::read_to_string(hosts[1].folder().join("libvirtd.pid")).unwrap();
         let mounts = || fs::read_to_string(format!("/proc/{}/mountinfo", daemon.trim())).unwrap();
         assert!(mounts().contains("web.img.rackferry-copy-"));
+        let shared = site.lab().folder().join("shared/web.img");
+        let covered = format!("/proc/{}/root{}", daemon.trim(), shared.display());
+        let opened = fs::File::options().write(true).open(covered).map(drop);
+        assert_eq!(opened.map_err(|it| it.kind()), Err(std::io::ErrorKind::ReadOnlyFilesystem));
         site.kill_agent("b-1").unwrap();
         wait_for(|| !mounts().contains("web.img"));
     });

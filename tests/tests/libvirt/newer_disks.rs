@@ -1,0 +1,94 @@
+//! A protected domain with a local disk is started by hand while its agent and the coordinators are
+//! away. Its backup does not take over, or `doctor` names the newer disk.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
+
+use rackferry_test_support::Wait;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::Libvirt;
+
+use super::guards::{prints, protect};
+use super::kinds::guest;
+use super::power::{NAME, disk, xml};
+use super::{CHECK, wait_for};
+use crate::common::{libvirt_lab, two_libvirts};
+
+const NEWER: &[u8] = b"written after the last checkpoint";
+
+fn with_local_disk(test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2])) {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let mut hosts = two_libvirts(&lab);
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    hosts[1].disks().unwrap();
+    fs::write(disk(&hosts[0]), guest::disk()).unwrap();
+    hosts[0].start_xml(NAME, &xml(&lab)).unwrap();
+    site.wait_listed(&[NAME]).unwrap();
+    protect(&site);
+    test(&mut site, &mut hosts);
+    drop((site, hosts));
+    lab.down().unwrap();
+}
+
+fn start_by_hand(site: &mut Site<'_>, host: &Libvirt<'_>) {
+    site.kill_coordinators();
+    site.kill_agent(&host.host.name()).unwrap();
+    host.virsh(&["destroy", NAME]).unwrap();
+    // As long as a guest takes to boot.
+    sleep(Duration::from_secs(4));
+    fs::write(disk(host), [&guest::disk()[..], NEWER].concat()).unwrap();
+    host.virsh(&["start", NAME]).unwrap();
+}
+
+fn recover_and_return(site: &mut Site<'_>, host: &mut Libvirt<'_>) -> String {
+    let name = host.host.name();
+    let said = Wait::within(CHECK).retry(|| site.cli_json(&["recover", &name, "--force"]));
+    host.boot_again().unwrap();
+    site.start_agent(&name).unwrap();
+    said.unwrap().to_string()
+}
+
+#[test]
+#[ignore = "takes a minute: two power cuts"]
+fn a_returned_primarys_disk_is_named_only_if_somebody_else_may_have_written_it() {
+    with_local_disk(|site, hosts| {
+        site.kill_agent("a-1").unwrap();
+        hosts[0].cut_power().unwrap();
+        prints(site, &["protection", "list"], "\"host\":\"b-1\"");
+        hosts[0].boot_again().unwrap();
+        site.start_agent("a-1").unwrap();
+        protect(site);
+        wait_for(|| site.cli_code(&["doctor"]).unwrap() == Some(0));
+        let names = fs::read_dir(hosts[0].disks().unwrap()).unwrap().flatten();
+        let names = Vec::from_iter(names.map(|it| it.file_name().into_string().unwrap()));
+        assert!(names.iter().all(|it| !it.contains(".rackferry-stale-")), "{names:?}");
+
+        start_by_hand(site, &hosts[1]);
+        hosts[1].cut_power().unwrap();
+        site.start_coordinators().unwrap();
+        recover_and_return(site, &mut hosts[1]);
+        prints(site, &["doctor"], "web.img.rackferry-stale-");
+        let stale = hosts[1].disks().unwrap().join("web.img.rackferry-stale");
+        assert!(fs::read(stale).unwrap().ends_with(NEWER));
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: a power cut"]
+fn a_restarted_agent_revokes_the_checkpoint_without_a_coordinator() {
+    with_local_disk(|site, hosts| {
+        start_by_hand(site, &hosts[0]);
+        site.start_agent("a-1").unwrap();
+        wait_for(|| site.lab().printed("agent-b-1").contains("shut down or started anew"));
+        site.kill_agent("a-1").unwrap();
+        hosts[0].cut_power().unwrap();
+        site.start_coordinators().unwrap();
+        prints(site, &["doctor"], "it can boot from the copy of its disks on b-1");
+
+        let said = recover_and_return(site, &mut hosts[0]);
+        assert!(said.contains("booted from the copy"), "{said}");
+        prints(site, &["doctor"], "web.img is its disk from before");
+        assert!(fs::read(disk(&hosts[0])).unwrap().ends_with(NEWER));
+    });
+}
