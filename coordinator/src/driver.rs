@@ -142,6 +142,13 @@ impl Handle {
         .await
     }
 
+    /// Has the definitions of these VMs saved soon. The caller does not wait, and a new leader saves
+    /// all of them anyway.
+    pub fn redefined(&self, vms: Vec<VmName>) {
+        let handle = self.clone();
+        tokio::spawn(async move { handle.turn(move |fleet, _, _| fleet.redefined(vms)).await });
+    }
+
     /// Carries out one kind of the fleet's tasks side by side, for as long as the coordinator runs.
     /// A task leaves only after its turn is committed. What is lost with the leadership, the next
     /// leader repeats or finds out.

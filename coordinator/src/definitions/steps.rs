@@ -13,7 +13,7 @@ use rackferry_proto::v1::{
     Severity, TargetCheck, VmCheck,
 };
 
-use crate::preflight::against;
+use crate::preflight::{against, not_compared};
 use crate::{convert::REASON_LIMIT, preflight::blocker};
 
 /// The agents of the site.
@@ -173,7 +173,9 @@ pub async fn check(
         let answer = at(*reach).send(DefinitionStep::Check, definition.clone()).await;
         check.can_move |= answer.is_ok();
         lacked = answer.as_ref().map(|report| report.disks.clone()).unwrap_or_default();
-        let findings = answer.map_or_else(Failure::findings, |report| report.findings);
+        let findings = answer.map_or_else(Failure::findings, |report| {
+            [not_compared(&definition.network_disks, &report), report.findings].concat()
+        });
         check.targets.push(TargetCheck { host: host.to_string(), findings });
         if check.can_move && which == Targets::FirstFit {
             break;

@@ -15,8 +15,8 @@ use rackferry_fleet::{
 use rackferry_proto::{
     Reason, refuse,
     v1::{
-        CheckReport, CheckSource, CheckTarget, Finding, FindingCode, Severity, TargetAddr,
-        TargetCheck, VmCheck,
+        CheckReport, CheckSource, CheckTarget, Finding, FindingCode, NetworkDisk, Severity,
+        TargetAddr, TargetCheck, VmCheck,
     },
 };
 use tonic::Status;
@@ -431,8 +431,13 @@ async fn target(
     protocol: u32,
     post_copy: bool,
 ) -> TargetCheck {
+    let network_disks = match &question {
+        Question::Target(question) => question.network_disks.clone(),
+        _ => Vec::new(),
+    };
     let findings = match ask(handle, connection, question).await {
-        Ok(report) => {
+        Ok(mut report) => {
+            report.findings.extend(not_compared(&network_disks, &report));
             let theirs = report.page_protocol_version;
             let differs = (protocol != 0 && theirs != protocol).then(|| {
                 let cause = format!(
@@ -449,6 +454,18 @@ async fn target(
         Err(silent) => vec![silent],
     };
     TargetCheck { host: host.to_string(), findings }
+}
+
+/// An agent that compares network disks returns their list. An older one ignores it.
+pub fn not_compared(asked: &[NetworkDisk], answer: &CheckReport) -> Vec<Finding> {
+    let ignored =
+        asked.iter().filter(|it| !it.image_id.is_empty() && answer.network_disks.is_empty());
+    let warn = |disk: &NetworkDisk| {
+        let cause = format!("its network disk {} is not compared: this agent is older", disk.label);
+        let fix = "update it, or make sure that this host reaches the same disk, and not a copy";
+        warning(FindingCode::File, &cause, fix)
+    };
+    ignored.map(warn).collect()
 }
 
 async fn ask(
@@ -534,6 +551,15 @@ mod tests {
         let mut away = found(Severity::Blocks, FindingCode::File);
         assert!(verified(&mut away));
         assert!(blocked(&check(vec![away])).is_some());
+    }
+
+    #[test]
+    fn a_target_that_ignores_the_id_of_a_disk_is_named() {
+        let asked =
+            [NetworkDisk { image_id: "a".into(), ..Default::default() }, Default::default()];
+        let compared = CheckReport { network_disks: asked.to_vec(), ..Default::default() };
+        let counts = [compared, CheckReport::default()].map(|it| not_compared(&asked, &it).len());
+        assert_eq!(counts, [0, 1]);
     }
 
     #[test]

@@ -199,6 +199,12 @@ impl Says<'_> {
         let gone = |_| "shutdown".to_owned();
         let malformed = |invalid: Invalid| invalid.to_string();
         match message {
+            // No question has this number: the agent names VMs whose definitions have changed.
+            Message::CheckReport(report) if report.check == 0 => {
+                let vms = report.saved.into_keys().map(VmName::new).filter(|vm| self.owns(vm));
+                self.handle.redefined(vms.collect());
+                Ok(())
+            }
             Message::CheckReport(report) => {
                 let report = convert::check_report(report);
                 self.handle.answered(connection, report).await.map_err(gone)

@@ -108,6 +108,7 @@ pub async fn run(agent: Arc<Agent>, inputs: mpsc::Receiver<Input>) -> anyhow::Re
     let AgentContext { config, vms, peers, hooks, .. } = task.agent.context.clone();
     tokio::spawn(console::send_left(peers, config.state_dir.clone()));
     tokio::spawn(hooks::watch(hooks, vms));
+    tokio::spawn(recovery::watch(task.agent.recovery.clone()));
     loop {
         let next = task.next().await;
         task.apply(next);
@@ -152,6 +153,14 @@ impl Task {
             Next::Input(Input::Say(said)) => {
                 if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
                     room.send(v1::ConnectRequest { message: message(said) });
+                }
+            }
+            Next::Input(Input::Redefined(vms)) => {
+                // This report has no number, so older coordinators drop it.
+                let saved = vms.into_iter().map(|vm| (vm, Default::default())).collect();
+                let report = v1::CheckReport { saved, ..Default::default() };
+                if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
+                    room.send(v1::ConnectRequest { message: Some(Up::CheckReport(report)) });
                 }
             }
             Next::Input(Input::Report(sent)) => {

@@ -1,6 +1,8 @@
 //! Restarts the domains of a dead host, and removes those that were restarted elsewhere.
 
-use std::time::Duration;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
@@ -13,11 +15,14 @@ use uuid::Uuid;
 
 use super::{Domains, Libvirt, bar, off, preflight, tpm};
 use crate::metrics::Fallback;
-use crate::recovery::{Backend, MayRun, Recovery, claim_disks, obstacle, passes};
+use crate::recovery::{Backend, MayRun, Outdated, Recovery, claim_disks, obstacle, passes};
 use crate::vm::error::of_domain;
 use crate::vm::manager::restarted::ran_twice;
+use crate::vm::state_dir::DEFINITIONS;
 use crate::vm::{Supervisor, Vm, VmManager, identity};
 
+/// Where libvirt keeps the definitions of persistent domains.
+const DEFINED: &str = "/etc/libvirt/qemu";
 /// Until a domain that runs is managed.
 const WAITS: [Duration; 200] = [Duration::from_millis(50); _];
 
@@ -44,6 +49,12 @@ impl Backend for Domains {
             preflight::network_disks::of_definition(libvirt, storage, &definition, Some(domain))
                 .await?;
         Ok(definition)
+    }
+
+    fn changed_at(&self, vm: &Vm) -> Option<SystemTime> {
+        let driver = self.0.as_ref()?.driver(vm)?;
+        let file = Path::new(DEFINED).join(format!("{}.xml", driver.domain().name));
+        super::changed_at(driver.domain()).max(fs::metadata(file).and_then(|it| it.modified()).ok())
     }
 
     async fn start(
@@ -146,7 +157,14 @@ async fn boot(
     ensure!(!definitions.is_held(&name), "a migration holds its definition here");
     let mut definition = definition.clone();
     super::note_user(&definition.xml);
-    claim_disks(recovery, &name, &mut definition.disks).await?;
+    match claim_disks(recovery, &name, &mut definition).await {
+        Err(error) if error.is::<Outdated>() => {
+            definitions.keep_copy(&name, &definition.xml).await?;
+            let file = vms.supervisor().config.state_dir.join(DEFINITIONS).join(&name);
+            bail!("{error}; its definition is in {}.xml there", file.display());
+        }
+        claimed => claimed?,
+    }
     passes(preflight::off::arrives(&recovery.preflight, libvirt, &definition).await?)?;
     if is_defined {
         let is_saved = client.call(call::has_saved_memory(domain)).await?;

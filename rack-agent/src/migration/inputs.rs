@@ -23,6 +23,9 @@ pub enum Input {
     Say(Said),
     /// A report is wanted. The sender is dropped when one has been sent, or if there is no stream.
     Report(oneshot::Sender<()>),
+    /// The definitions of these VMs may have changed. It is dropped if the stream has no room: the
+    /// coordinator also asks by itself.
+    Redefined(Vec<String>),
     /// The source of a session calls.
     Called {
         migration: core::MigrationId,

@@ -1,6 +1,7 @@
 //! The steps of a recovery that depend on who runs the VM's QEMU.
 
 use std::fmt::Debug;
+use std::time::SystemTime;
 
 use anyhow::{Result, ensure};
 use async_trait::async_trait;
@@ -18,6 +19,11 @@ use crate::vm::{Direct, Vm, VmManager};
 pub(crate) trait Backend: Debug + Send + Sync {
     /// What another host needs to boot the VM, beside its spec.
     async fn save(&self, vms: &VmManager, vm: &Vm) -> Result<v1::Definition>;
+
+    /// When its definition has last changed, if that can happen without a change of its spec.
+    fn changed_at(&self, _vm: &Vm) -> Option<SystemTime> {
+        None
+    }
 
     /// Boots the VM. After an error without `MayRun`, it does not run here and will not.
     async fn start(
@@ -62,7 +68,7 @@ impl Backend for Direct {
         ensure!(spec.name() == order.vm && !spec.is_domain(), "its spec is of another VM");
         ensure!(spec.attach().is_none(), "it was attached, so its operator starts it");
         moves::admit(&recovery.preflight, &recovery.memories, &spec, &[]).await?;
-        claim_disks(recovery, &order.vm, &mut definition.disks).await?;
+        claim_disks(recovery, &order.vm, &mut definition).await?;
         passes(judge::for_boot(&recovery.vms, &definition.disks, &[]).await)?;
         recovery.vms.start(spec, 0).await?;
         Ok(())

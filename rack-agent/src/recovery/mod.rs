@@ -1,9 +1,11 @@
 //! This host's part in restarting the VMs of a dead one (decision 70).
 
 mod backend;
+mod chains;
 mod saved;
 mod start;
 
+use std::collections::HashMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -18,7 +20,8 @@ use crate::migration::preflight::{Preflight, blocks};
 use crate::rack::Memories;
 use crate::vm::{Backends, Direct, VmManager};
 pub(crate) use backend::Backend;
-pub use saved::obstacle;
+pub use chains::Outdated;
+pub use saved::{obstacle, watch};
 pub use start::{MayRun, claim_disks, passes};
 
 /// A repeated order must see what the one before has done.
@@ -32,6 +35,8 @@ pub struct Recovery {
     memories: Arc<Memories>,
     inputs: Inputs,
     backends: Backends<Arc<dyn Backend>>,
+    /// What the images of each VM have shown before its last boot, until the VM leaves this host.
+    warnings: Arc<parking_lot::Mutex<HashMap<String, Vec<String>>>>,
 }
 
 impl Recovery {
@@ -43,6 +48,7 @@ impl Recovery {
             memories,
             inputs,
             backends: Backends { direct: Arc::new(Direct), libvirt },
+            warnings: Arc::default(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! What the coordinator keeps for the restart of a VM: the identity of its disks, and of a domain
 //! its XML and UEFI variables.
 
+use std::collections::HashMap;
 use std::future::ready;
 use std::time::Duration;
 
@@ -14,19 +15,41 @@ use rackferry_proto::v1::{Definition, DiskUsage, SavedDefinition};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::Recovery;
+use super::{Recovery, chains};
 use crate::host::storage::disk_identity;
+use crate::migration::inputs::Input;
 use crate::migration::preflight;
 use crate::vm::Vm;
 
 /// Both keep an answer within the coordinator's limits. The other VMs follow in the next one.
 const READ_FOR: Duration = Duration::from_secs(20);
 const ANSWER_BYTES: usize = 2 << 20;
+/// libvirt has no event for many changes of a domain, so the times of its files are watched.
+const CHANGES_EVERY: Duration = Duration::from_millis(200);
 const AT_A_TIME: usize = 4;
 const UNPACKED_BYTES: usize = 4 << 20;
 /// Begins a definition that needs the state of its TPM from a kept copy. Older agents cannot read
 /// it, so they boot it with no other TPM.
 pub const WITH_TPM: &str = "tpm:";
+
+/// Has the coordinator ask for a definition as soon as that may have changed. Never ends.
+pub async fn watch(recovery: Recovery) {
+    let mut seen = HashMap::new();
+    loop {
+        sleep(CHANGES_EVERY).await;
+        // Each checkpoint makes libvirt save its domain, and a pair ends when that changes.
+        let all = recovery.vms.all().into_iter().filter(|vm| !recovery.vms.is_paired(vm.name()));
+        let of =
+            |vm: &Vm| Some((vm.name().to_owned(), recovery.backends.of(vm.spec()).changed_at(vm)?));
+        let now: HashMap<_, _> = all.filter_map(|vm| of(&vm)).collect();
+        let changed = now.iter().filter(|(name, at)| seen.get(*name) != Some(*at));
+        let changed = Vec::from_iter(changed.map(|(name, _)| name.clone()));
+        if !changed.is_empty() {
+            recovery.inputs.send(Input::Redefined(changed)).await;
+        }
+        seen = now;
+    }
+}
 
 /// The definitions that have other digests than these.
 pub async fn changed(
@@ -87,8 +110,7 @@ async fn read(recovery: &Recovery, vm: &Vm) -> Result<Definition> {
         // Else every growth of an image would be a write to the log.
         disk.bytes = 0;
     }
-    // The times of a base change when an overlay is committed to it, up to the host's last moment.
-    definition.disks.iter_mut().for_each(|disk| disk.version.clear());
+    chains::note(&recovery.vms, vm, &mut definition).await?;
     Ok(definition)
 }
 

@@ -9,8 +9,8 @@ use rackferry_proto::v1::{self, Severity};
 use tracing::info;
 use uuid::Uuid;
 
-use super::Recovery;
 use super::saved::{WITH_TPM, unpack};
+use super::{Recovery, chains};
 use crate::host::storage::StorageError;
 use crate::host::storage::disk_identity;
 use crate::migration::preflight;
@@ -45,10 +45,16 @@ fn ensure_unpaired(Recovery { vms, .. }: &Recovery, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The VM may have been protected, and its last failover may be incomplete.
-pub async fn claim_disks(recovery: &Recovery, name: &str, all: &mut [v1::DiskPlace]) -> Result<()> {
+/// Makes sure that the saved disks are the current ones. The VM may have been protected, and its last
+/// failover may be incomplete.
+pub async fn claim_disks(
+    recovery: &Recovery,
+    name: &str,
+    definition: &mut v1::Definition,
+) -> Result<()> {
+    let v1::Definition { disks: all, xml, network_disks, .. } = definition;
     let mut shared = Vec::new();
-    for disk in all {
+    for disk in all.iter_mut() {
         if disk.usage() == v1::DiskUsage::Written
             && disk_identity::is_shared(disk)
             && let Ok(path) = preflight::disks::judge::locate(&recovery.vms, disk).await
@@ -56,7 +62,14 @@ pub async fn claim_disks(recovery: &Recovery, name: &str, all: &mut [v1::DiskPla
             shared.push((path, disk));
         }
     }
-    recovery.vms.claim_saved_disks(name, shared).await
+    recovery.vms.claim_saved_disks(name, shared).await?;
+    let mut found = chains::verify(&recovery.vms, all).await?;
+    let unlisted = preflight::network_disks::unlisted(xml, network_disks);
+    found.extend(unlisted.into_iter().map(|finding| finding.cause));
+    let mut warnings = recovery.warnings.lock();
+    warnings.retain(|vm, _| recovery.vms.standing(vm).is_some());
+    warnings.insert(name.to_owned(), found);
+    Ok(())
 }
 
 /// From the disks that a pair has left on this host.
@@ -77,7 +90,8 @@ pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Resul
     let started = async {
         let definition = match note.domain.clone() {
             Some(NotedDomain { xml, autostart, transient }) => {
-                v1::Definition { xml, autostart, transient, ..Default::default() }
+                let network_disks = saved_network_disks(order);
+                v1::Definition { xml, autostart, transient, network_disks, ..Default::default() }
             }
             None if runs => return Ok(()),
             None => {
@@ -109,15 +123,20 @@ pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Resul
     }
 }
 
-/// The warning for a VM that was started on network disks which may be copies; empty if it has none
-/// such. A repeated order gives it too, because only the last answer is shown.
+/// A VM that boots from a kept copy may have no saved definition.
+fn saved_network_disks(order: &v1::RecoveryOrder) -> Vec<v1::NetworkDisk> {
+    let saved = unpack(order.packed.trim_start_matches(WITH_TPM));
+    saved.map(|definition| definition.network_disks).unwrap_or_default()
+}
+
+/// The warning for a VM that was started on disks which are not proved to be its own; empty if it has
+/// none such. A repeated order gives it too, because only the last answer is shown.
 pub async fn not_compared(recovery: &Recovery, order: &v1::RecoveryOrder) -> String {
-    // A VM that boots from a kept copy may have no saved definition.
-    let packed = order.packed.trim_start_matches(WITH_TPM);
-    let disks = unpack(packed).map(|definition| definition.network_disks).unwrap_or_default();
+    let disks = saved_network_disks(order);
     let mut findings = preflight::network_disks::warnings(&disks);
     findings.extend(recovery.preflight.compare_network_disks(&disks).await);
-    let causes: Vec<_> = findings.iter().map(|finding| finding.cause.as_str()).collect();
+    let mut causes = recovery.warnings.lock().get(&order.vm).cloned().unwrap_or_default();
+    causes.extend(findings.into_iter().map(|finding| finding.cause));
     causes.join("; ")
 }
 

@@ -24,6 +24,7 @@ mod power;
 mod protect_policy;
 mod real;
 mod relay;
+mod restarts;
 mod rollbacks;
 mod same_disks;
 mod shared_devices;

@@ -170,6 +170,11 @@ impl Fleet {
         self.request(now, out, |fleet| recovery::recover(&mut fleet.state, host, places, force))
     }
 
+    /// The agents of these VMs have seen their definitions change.
+    pub fn redefined(&mut self, vms: Vec<VmName>) {
+        self.recoverer.saver.ask_for(&self.state, vms);
+    }
+
     pub fn recovery_tasks(&mut self, now: Moment, out: &mut Vec<Effect>) -> Vec<RecoveryTask> {
         self.request(now, out, |it| {
             it.recoverer.tasks(&mut it.state, &mut it.ownership, &mut it.protector)

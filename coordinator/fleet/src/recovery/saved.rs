@@ -11,7 +11,8 @@ use crate::{
     state::{Signal, State},
 };
 
-/// No report shows a `virsh edit`, so each host is asked once in so many ticks.
+/// Agents do not see every change, and older ones name none. So each host is asked once in so many
+/// ticks.
 const EVERY_TICKS: u32 = 30;
 
 #[derive(Debug, Default)]
@@ -27,6 +28,10 @@ impl Saver {
             Signal::Listed { host, hello: true } => self.add(state, host),
             _ => {}
         }
+    }
+
+    pub(crate) fn ask_for(&mut self, state: &State, vms: Vec<VmName>) {
+        self.due.extend(vms.into_iter().filter(|vm| !state.store.is_managed(vm)));
     }
 
     pub(crate) fn tick(&mut self, state: &State) {

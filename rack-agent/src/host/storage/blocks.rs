@@ -251,6 +251,11 @@ impl Blocks {
         }
     }
 
+    /// Whether a guest gets the byte at this offset from the image itself, and not from its base.
+    pub fn has(&self, offset: u64) -> io::Result<bool> {
+        Ok(!matches!(self.locate(offset)?.0, Extent::Absent))
+    }
+
     /// Turns the bytes that its base has at this offset into those that a guest sees.
     pub fn lay_over(&self, mut offset: u64, mut bytes: &mut [u8]) -> io::Result<()> {
         while !bytes.is_empty() {

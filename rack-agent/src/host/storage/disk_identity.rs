@@ -1,6 +1,7 @@
 //! Checks that a disk at the target is the one that the VM writes to. A name alone does not prove
 //! it: storage may not be mounted, or a link may lead to a disk of this host.
 
+use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -51,12 +52,46 @@ pub fn likeness(here: &v1::DiskPlace, there: &v1::DiskPlace) -> Likeness {
     // Of most shared storage only the kind is known, so an image that is only read shows more by
     // its size.
     let has_other_size = has_contents(there) && !here.device && here.bytes != there.bytes;
-    if is_same(here, there) && is_proved(here, there) && !(has_other_size && is_shared(there)) {
+    if is_resized(here, there) {
+        Likeness::Other
+    } else if is_same(here, there)
+        && is_proved(here, there)
+        && !(has_other_size && is_shared(there))
+    {
         Likeness::Same
     } else if has_contents(there) && !here.device && !has_other_size {
         Likeness::SameSize
     } else {
         Likeness::Other
+    }
+}
+
+/// The size of a block device, and the names of the disks below it. Older agents tell neither.
+fn extent(disk: &v1::DiskPlace) -> Option<(&str, &str)> {
+    disk.version.split_once(' ').filter(|_| disk.device)
+}
+
+/// Whether two block devices have different sizes.
+pub fn is_resized(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
+    extent(here).zip(extent(there)).is_some_and(|((here, _), (there, _))| here != there)
+}
+
+/// Why two disks that count as the same may be two, if they may. A copy of a LUN has the UUIDs of
+/// the logical volumes on its original.
+pub fn doubt(here: &v1::DiskPlace, there: &v1::DiskPlace) -> Option<&'static str> {
+    let is_apart = |((_, here), (_, there)): ((&str, &str), (&str, &str))| {
+        !here.is_empty()
+            && !there.is_empty()
+            && here.split(',').all(|disk| there.split(',').all(|other| other != disk))
+    };
+    if there.device && there.place.is_empty() {
+        Some("that device has no name of its own")
+    } else if extent(here).zip(extent(there)).is_some_and(is_apart) {
+        Some("it lies on disks with other WWIDs here, as a copy would")
+    } else if has_contents(there) && is_shared(there) && there.version.is_empty() {
+        Some("the agent of the VM's host is older, and sends no times of it")
+    } else {
+        None
     }
 }
 
@@ -69,7 +104,8 @@ fn is_proved(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
     if here.place.starts_with(OWN) || there.place.starts_with(OWN) {
         return false;
     }
-    // Older agents and saved definitions have no times. A ctime in whole seconds says little.
+    // Older agents send no times, and a restart has compared them already. A ctime in whole seconds
+    // says little.
     there.version.is_empty()
         || here.version == there.version
             && (!here.version.ends_with(".0") || !here.file_system.is_empty())
@@ -80,14 +116,6 @@ fn is_proved(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
 pub fn looks_alike(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
     let modified = |disk: &v1::DiskPlace| disk.version.split(' ').next().map(str::to_owned);
     is_same(here, there) && here.bytes == there.bytes && modified(here) == modified(there)
-}
-
-/// Whether a shared file is the very one that was described earlier, and has only become larger.
-pub fn has_grown(now: &v1::DiskPlace, earlier: &v1::DiskPlace) -> bool {
-    is_shared(earlier)
-        && is_same(now, earlier)
-        && now.inode == earlier.inode
-        && now.bytes > earlier.bytes
 }
 
 /// Adds what tells a file that is only read from its look-alikes. `is_own`: it is below
@@ -163,6 +191,8 @@ pub struct Place {
     system: &'static str,
     /// The size of a file.
     bytes: u64,
+    /// The sectors of a block device, a space, and the WWIDs of the disks that it lies on.
+    extent: String,
 }
 
 impl Place {
@@ -185,6 +215,7 @@ impl Place {
             file_system: self.system.to_owned(),
             bytes: self.bytes,
             device: self.is_device,
+            version: self.extent,
             ..Default::default()
         }
     }
@@ -194,11 +225,14 @@ impl Place {
 pub fn place(path: &Path) -> io::Result<Place> {
     let about = permitted(|| fs::metadata(path))?;
     if about.file_type().is_block_device() {
-        let place = match device(Path::new("/sys/dev/block"), &about) {
+        let folder = device_folder(Path::new("/sys/dev/block"), &about);
+        let place = match device(&folder) {
             Device::Named(name) => Place { name, ..Place::default() },
             Device::File(path) => place(&path)?,
         };
-        return Ok(Place { is_device: true, ..place });
+        let disks = Vec::from_iter(disks_below(&folder)).join(",");
+        let extent = attribute(&folder, "size").map(|sectors| format!("{sectors} {disks}"));
+        return Ok(Place { is_device: true, extent: extent.unwrap_or_default(), ..place });
     }
     let device = about.dev();
     let inode = about.ino();
@@ -210,7 +244,7 @@ pub fn place(path: &Path) -> io::Result<Place> {
         let mounts = fs::read("/proc/self/mountinfo")?;
         (SHARED.to_owned(), system(&String::from_utf8_lossy(&mounts), device).unwrap_or_default())
     };
-    Ok(Place { name, inode, is_device: false, device, system, bytes })
+    Ok(Place { name, inode, is_device: false, device, system, bytes, extent: String::new() })
 }
 
 /// Which of [`WITH_INODES`] a file system is.
@@ -229,14 +263,30 @@ enum Device {
     File(PathBuf),
 }
 
-fn device(devices: &Path, about: &Metadata) -> Device {
-    let major = rustix::fs::major(about.rdev());
-    let minor = rustix::fs::minor(about.rdev());
-    let device = devices.join(format!("{major}:{minor}"));
-    let read = |name: &str| {
-        let text = fs::read_to_string(device.join(name)).ok()?;
-        Some(text.trim().to_owned()).filter(|text| !text.is_empty())
-    };
+/// Where the kernel describes a block device.
+fn device_folder(devices: &Path, about: &Metadata) -> PathBuf {
+    let (major, minor) = (rustix::fs::major(about.rdev()), rustix::fs::minor(about.rdev()));
+    devices.join(format!("{major}:{minor}"))
+}
+
+fn attribute(device: &Path, name: &str) -> Option<String> {
+    let text = fs::read_to_string(device.join(name)).ok()?;
+    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+/// The WWIDs of the disks that a mapped device lies on. A partition has that of its disk.
+fn disks_below(device: &Path) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for lower in fs::read_dir(device.join("slaves")).into_iter().flatten().flatten() {
+        let names = ["wwid", "device/wwid", "../wwid", "../device/wwid"];
+        all.extend(names.iter().find_map(|name| attribute(&lower.path(), name)));
+        all.extend(disks_below(&lower.path()));
+    }
+    all
+}
+
+fn device(folder: &Path) -> Device {
+    let read = |name: &str| attribute(folder, name);
     if let Some(file) = read("loop/backing_file") {
         return Device::File(file.into());
     }
@@ -329,13 +379,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_commit_makes_the_same_base_larger() {
-        let base = |inode, bytes| v1::DiskPlace { inode, bytes, ..disk(SHARED) };
-        let found = [base(7, 9), base(8, 9), base(7, 1)].map(|now| has_grown(&now, &base(7, 5)));
-        assert_eq!(found, [true, false, false]);
-    }
-
     /// Small sites have a host that exports its own disks to the others.
     #[test]
     fn the_server_of_shared_storage_has_the_same_disk() {
@@ -365,10 +408,39 @@ mod tests {
         fs::create_dir(&drbd).unwrap();
         std::os::unix::fs::symlink(&drbd, folder.path().join("0:0")).unwrap();
         // What is no device has the numbers 0 and 0.
-        let about = fs::metadata(&drbd).unwrap();
-        assert_eq!(device(folder.path(), &about), Device::Named(String::new()));
+        let found = device_folder(folder.path(), &fs::metadata(&drbd).unwrap());
+        assert_eq!(device(&found), Device::Named(String::new()));
         fs::write(drbd.join("wwid"), "naa.6001\n").unwrap();
-        assert_eq!(device(folder.path(), &about), Device::Named("naa.6001".to_owned()));
+        assert_eq!(device(&found), Device::Named("naa.6001".to_owned()));
+    }
+
+    #[test]
+    fn a_volume_is_compared_by_its_size_and_the_disks_below_it() {
+        let sys = tempfile::tempdir().unwrap();
+        let at = |name: &str| sys.path().join(name);
+        for folder in ["lv/slaves", "sda/sda2", "sda/device"] {
+            fs::create_dir_all(at(folder)).unwrap();
+        }
+        std::os::unix::fs::symlink(at("sda/sda2"), at("lv/slaves/sda2")).unwrap();
+        fs::write(at("sda/device/wwid"), "naa.1\n").unwrap();
+        assert_eq!(Vec::from_iter(disks_below(&at("lv"))), ["naa.1"]);
+
+        let volume =
+            |extent: &str| v1::DiskPlace { device: true, version: extent.into(), ..disk("LVM-1") };
+        for (case, here, expected) in [
+            ("the same LUN", "8 naa.1", (Likeness::Same, false)),
+            ("a copy of the LUN", "8 naa.2", (Likeness::Same, true)),
+            ("disks without WWIDs", "8 ", (Likeness::Same, false)),
+            ("another size", "9 naa.1", (Likeness::Other, false)),
+            ("an older agent", "", (Likeness::Same, false)),
+        ] {
+            let (here, there) = (volume(here), volume("8 naa.1"));
+            assert_eq!(
+                (likeness(&here, &there), doubt(&here, &there).is_some()),
+                expected,
+                "{case}"
+            );
+        }
     }
 
     #[test]

@@ -92,6 +92,11 @@ pub(crate) fn sole_base(image: &File, path: &Path) -> io::Result<Option<PathBuf>
     }
 }
 
+/// The file that the header of an image at this path names as its base. Blocks.
+pub(crate) fn base_path(image: &File, path: &Path) -> io::Result<Option<PathBuf>> {
+    Ok(base_of(image)?.map(|base| beside(path, &base.name)))
+}
+
 /// Whether a file is a qcow2 image. Blocks.
 pub(crate) fn is_qcow2(file: &File) -> io::Result<bool> {
     let mut magic = [0; MAGIC.len()];

@@ -27,7 +27,7 @@ pub enum FileKey {
 }
 
 impl FileKey {
-    fn of(about: &Metadata) -> Self {
+    pub fn of(about: &Metadata) -> Self {
         match about.file_type().is_block_device() || about.file_type().is_char_device() {
             true => Self::Device(about.rdev()),
             false => Self::File { device: about.dev(), inode: about.ino() },
@@ -46,7 +46,7 @@ pub struct OpenFile {
     pub bytes: u64,
     pub is_written: bool,
     /// QEMU locks its images.
-    is_locked: bool,
+    pub is_locked: bool,
 }
 
 impl OpenFile {
@@ -133,7 +133,11 @@ impl Storage {
 }
 
 /// `now`: what lies at the path of each image.
-fn displaced(mut open: Vec<OpenFile>, images: &[Named<'_>], now: &[Option<Metadata>]) -> Displaced {
+pub fn displaced(
+    mut open: Vec<OpenFile>,
+    images: &[Named<'_>],
+    now: &[Option<Metadata>],
+) -> Displaced {
     let keys: Vec<_> = now.iter().map(|about| about.as_ref().map(FileKey::of)).collect();
     let is_open: Vec<_> =
         keys.iter().map(|key| open.iter().any(|file| Some(file.key) == *key)).collect();

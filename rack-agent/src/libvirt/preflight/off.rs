@@ -6,7 +6,7 @@ use crate::libvirt::files::{self, Original};
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::disks::{Source, Startup, drives};
+use rackferry_libvirt::disks::{Drive, Source, Startup, drives};
 use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::identity;
 use rackferry_libvirt::needs::Needs;
@@ -18,7 +18,7 @@ use super::{domain, images};
 use crate::libvirt::copied::Survey;
 use crate::libvirt::{Libvirt, note_user, off, optional_media, spec, variables};
 use crate::migration::preflight::disks::{self, judge};
-use crate::migration::preflight::{Preflight, listed, target, warns};
+use crate::migration::preflight::{Preflight, listed, network_disks, target, warns};
 use crate::spec::VmSpec;
 use crate::vm::identity::vm_name;
 use crate::vm::{Vm, VmManager};
@@ -126,7 +126,20 @@ pub async fn to_restart(
     let open: Vec<_> = open.chain(identity::nvram(&live).map(Source::Path)).collect();
     let survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
     refuse_own(&survey)?;
+    refuse_other_images(&drives(&live)?, &drives(xml)?)?;
     disks_of(vms, &survey, xml, Some((vm, &open))).await
+}
+
+/// A definition from before a snapshot, which somebody has defined again, would boot a base.
+fn refuse_other_images(live: &[Drive], defined: &[Drive]) -> Result<()> {
+    for drive in live.iter().filter(|drive| !drive.readonly) {
+        let mut bases = drive.bases.iter().flatten().filter_map(|base| base.source.as_ref());
+        if bases.any(|base| defined.iter().any(|it| !it.readonly && it.source == *base)) {
+            let cause = format!("its definition names a base of {} as a disk", drive.name);
+            bail!(Obstacle { cause, remedy: "name the image that it runs from: virsh edit" });
+        }
+    }
+    Ok(())
 }
 
 /// What this host lacks for a domain.
@@ -146,6 +159,7 @@ pub async fn arrives(
     findings.extend(domain::arrives(&preflight.vms, libvirt, &definition.xml, true).await);
     findings.extend(judge::for_boot(&preflight.vms, &definition.disks, &optional).await);
     findings.extend(preflight.compare_network_disks(&definition.network_disks).await);
+    findings.extend(network_disks::unlisted(&definition.xml, &definition.network_disks));
     let barred =
         definition.disks.iter().map(|it| images::barred(&preflight.vms, it, &definition.xml));
     findings.extend(join_all(barred).await.into_iter().flatten());

@@ -147,7 +147,11 @@ pub async fn check_target(preflight: Arc<Preflight>, order: v1::CheckTarget) -> 
     let findings = target::findings(&preflight, &order).await;
     let obstacle = post_copy::target_obstacle(&order.domain_xml);
     let post_copy_obstacle = Some(obstacle.unwrap_or_default().to_owned());
-    answer(order.check, v1::CheckReport { findings, post_copy_obstacle, ..Default::default() })
+    // Their return shows that this agent compares them.
+    let network_disks = order.network_disks;
+    let found =
+        v1::CheckReport { findings, post_copy_obstacle, network_disks, ..Default::default() };
+    answer(order.check, found)
 }
 
 /// Looks again while the result is a state that usually passes in a moment; the last result.

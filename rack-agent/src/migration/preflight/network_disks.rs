@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use futures::future::join_all;
+use rackferry_libvirt::disks::remotes;
 use rackferry_proto::v1::{self, FindingCode, NetworkDisk};
 
 use super::{Backend, disks_refused, warns};
@@ -56,6 +57,16 @@ pub fn warnings(disks: &[NetworkDisk]) -> Vec<v1::Finding> {
     unknown.map(|disk| not_compared(disk, &disk.why_no_id)).collect()
 }
 
+/// The warnings of a target, for the disks in a domain's XML of which it was told nothing.
+pub fn unlisted(xml: &str, listed: &[NetworkDisk]) -> Vec<v1::Finding> {
+    // Other checks report an XML that is not understood.
+    let labels = remotes(xml).unwrap_or_default().into_iter().map(|remote| remote.to_string());
+    let labels = labels.filter(|label| listed.iter().all(|disk| disk.label != *label));
+    let why =
+        "this host has no ID of it, as after an older agent or coordinator, or for a kept copy";
+    labels.map(|label| not_compared(&without_id(label), why)).collect()
+}
+
 pub fn not_compared(disk: &NetworkDisk, why: &str) -> v1::Finding {
     let cause = format!("its network disk {} is not compared: {why}", disk.label);
     let fix = "make sure that the new host reaches the same disk under that name, and not a copy";
@@ -88,6 +99,15 @@ mod tests {
             let found = in_arguments(&VmSpec::parse(&text).unwrap());
             assert_eq!(labels(found), expected.unwrap_or_default(), "{arguments}");
         }
+    }
+
+    #[test]
+    fn a_disk_of_which_a_target_is_told_nothing_is_named() {
+        let xml = "<domain><devices><disk><source protocol='rbd' name='vms/db'/><target dev='vda'/>
+            </disk></devices></domain>";
+        let listed = [without_id("vda (rbd vms/db)".to_owned())];
+        let found = [unlisted(xml, &[]), unlisted(xml, &listed), unlisted("", &[])];
+        assert_eq!(found.map(|findings| findings.len()), [1, 0, 0]);
     }
 
     #[tokio::test]

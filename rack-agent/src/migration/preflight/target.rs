@@ -10,7 +10,7 @@ use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
     Preflight, blocks, devices, disks, ensure_unblocked, files, free_space, hook, host, listed,
-    local, network, not_allowed, settled, unless_late, warns,
+    local, network, network_disks, not_allowed, settled, unless_late, warns,
 };
 use crate::host::programs::Program;
 use crate::host::user::{Access, kvm_barrier};
@@ -60,6 +60,7 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
     findings.extend(backend.check_definition(&preflight.vms, xml).await);
     let elsewhere = preflight.compare_network_disks(&order.network_disks).await;
     findings.extend(hook::can_mend(&preflight.hooks, elsewhere));
+    findings.extend(network_disks::unlisted(xml, &order.network_disks));
     if order.cpu_properties.is_empty() {
         findings.extend(features(order));
     } else if runs {

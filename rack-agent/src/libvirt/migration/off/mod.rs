@@ -175,7 +175,9 @@ impl Host<'_> {
         // An order to define it may be a repeated one.
         self.has_room_for(&domain, is_known, step != DefinitionStep::Check).await?;
         let listed = definition.disks.clone();
-        let mut report = v1::CheckReport::default();
+        // Their return shows that this agent compares them.
+        let network_disks = definition.network_disks.clone();
+        let mut report = v1::CheckReport { network_disks, ..Default::default() };
         match step {
             DefinitionStep::Check => {
                 report.findings = self.check_files(&mut definition.disks).await?;

@@ -126,8 +126,13 @@ async fn compare(
         call => call.with_context(failed)?,
     };
     let unproved = disks.iter().find(|disk| is_nameless(disk)).map(nameless);
+    let labels = Vec::from_iter(network.iter().map(|disk| disk.label.clone()));
     let answer =
         ask(&mut call, disks, network, paused, ANSWERED_WITHIN).await.with_context(failed)?;
+    if answer.network_disks.len() < labels.len() {
+        let why = format!("{}: the agent of {host} is older", labels.join(", "));
+        Fallback::DisksNotCompared.report(vm.name(), why);
+    }
     ensure!(answer.paused == paused, resumes());
     let mut open = accepted(answer, host)?;
     if !open.is_empty() {
@@ -215,6 +220,8 @@ pub async fn answer(
             }
             report.findings.push(finding);
         }
+        // Their return shows that this agent compares them.
+        report.network_disks = question.network_disks;
         open.clear();
         for (disk, verdict) in question.disks.into_iter().zip(verdicts) {
             match verdict {

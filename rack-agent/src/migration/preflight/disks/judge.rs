@@ -61,12 +61,21 @@ pub async fn findings(
             verdict = Verdict::Missing(barred);
         }
         if matches!(verdict, Verdict::Same) {
-            return unproved(&preflight.vms, disk).await;
+            let vms = &preflight.vms;
+            return doubted(vms, disk).await.or(unproved(vms, disk).await);
         }
         finding(&preflight.hooks, disk, verdict, known)
     });
     findings.extend(join_all(verdicts).await.into_iter().flatten());
     findings
+}
+
+/// Warns of a disk that counts as the same although its storage does not prove that.
+async fn doubted(vms: &VmManager, disk: &v1::DiskPlace) -> Option<v1::Finding> {
+    let path = locate(vms, disk).await.ok()?;
+    let why = disk_identity::doubt(&counterpart(vms, disk, &path).await.ok()?, disk)?;
+    let cause = format!("{} is not proved to be the VM's disk: {why}", path.display());
+    Some(warns(FindingCode::File, cause, "make sure that both hosts have the same disk there"))
 }
 
 /// Warns of a shared file that a running VM writes to, unless this host sees the lock of its QEMU.
@@ -163,6 +172,13 @@ pub async fn verdict(
             Ok(false) => Verdict::Same,
             Err(error) => unread(error),
         },
+        Likeness::Other
+            if disk_identity::is_resized(&here, there) && disk_identity::is_same(&here, there) =>
+        {
+            let cause = format!("{} has another size than on the VM's host", path.display());
+            let fix = "if it was resized, refresh or rescan it here; else it is another disk";
+            Verdict::Missing(blocks(FindingCode::File, cause, fix))
+        }
         Likeness::Other => Verdict::Refused(differs(there, &path)),
         Likeness::SameSize if there.digest.is_empty() => Verdict::Open(path),
         Likeness::SameSize => match timeout(patience, vms.storage().digest(&path)).await {
@@ -175,7 +191,7 @@ pub async fn verdict(
 }
 
 /// Describes what this host has at `path` as the source has described its disk.
-async fn counterpart(
+pub async fn counterpart(
     vms: &VmManager,
     there: &v1::DiskPlace,
     path: &Path,
@@ -268,9 +284,8 @@ pub async fn for_boot(
         // A move that copies disks asks again, and the polls of all others wait for its answer.
         let patience =
             if disk.usage() == DiskUsage::BaseOfCopy { DIGESTS_WITHIN } else { READ_OFF };
-        let disk = &with_growth(vms, disk).await;
         match verdict(vms, disk, optional, patience).await {
-            Verdict::Same => None,
+            Verdict::Same => doubted(vms, disk).await,
             Verdict::Open(path) => {
                 let here = counterpart(vms, disk, &path).await;
                 let looks_alike = here.is_ok_and(|here| disk_identity::looks_alike(&here, disk));
@@ -280,22 +295,6 @@ pub async fn for_boot(
         }
     });
     join_all(findings).await.into_iter().flatten().collect()
-}
-
-/// A shared base grows while `virsh blockcommit` merges an overlay into it, and stays that overlay's
-/// base. So the size in a saved definition, which has no times, may be outdated. The verdict reports
-/// whatever fails here.
-async fn with_growth(vms: &VmManager, saved: &v1::DiskPlace) -> v1::DiskPlace {
-    let mut disk = saved.clone();
-    if disk_identity::has_contents(saved)
-        && saved.version.is_empty()
-        && let Ok(path) = locate(vms, saved).await
-        && let Ok(here) = counterpart(vms, saved, &path).await
-        && disk_identity::has_grown(&here, saved)
-    {
-        disk.bytes = here.bytes;
-    }
-    disk
 }
 
 fn not_compared(disk: &v1::DiskPlace, path: &Path, looks_alike: bool) -> v1::Finding {

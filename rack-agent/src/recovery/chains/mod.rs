@@ -1,0 +1,359 @@
+//! Whether a saved definition still names the images that its VM has last used (decision 126). A
+//! host may die between a snapshot, a commit or a block copy and the next save.
+//!
+//! The owner saves what it sees of each image, as JSON in the `version` of its place. The host of a
+//! restart compares that with what it finds.
+
+mod look;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use rackferry_proto::v1::{Definition, DiskPlace, DiskUsage};
+use serde::{Deserialize, Serialize};
+
+use crate::host::files::unless_missing;
+use crate::host::storage::open_files::{self, FileKey, OpenFile};
+use crate::host::storage::users::is_denied;
+use crate::host::storage::{disk_identity, image, lock};
+use crate::migration::preflight::disks::judge;
+use crate::vm::{Vm, VmManager};
+use look::{Memo, Neighbour, is_same_file, metadata};
+use rules::{BaseVerdict, FoundBase, Merge, SavedBase, SavedOverlay, Stamp, Time};
+
+/// The coordinator waits a little longer for an answer.
+const LOOKED_AT_WITHIN: Duration = Duration::from_secs(18);
+/// libvirt keeps UEFI variables below this folder.
+const OF_LIBVIRT: &str = "/var/lib/libvirt/qemu";
+
+static SAMPLES: Memo<String> = Memo::new();
+static FOLDERS: Memo<Vec<Neighbour>> = Memo::new();
+
+/// The VM may have a newer disk than the one that its definition names.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Outdated(String);
+
+/// What is saved of a disk that the VM writes to.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct SavedDisk {
+    /// The user that had the file; none for a device.
+    owner: Option<u32>,
+    overlays: Vec<SavedOverlay>,
+    /// Images that QEMU wrote to and the definition does not name, such as that of a block copy.
+    others: Vec<PathBuf>,
+}
+
+/// The images of a definition, each with its path if this host has that very image.
+struct Images(Vec<(DiskPlace, Option<PathBuf>)>);
+
+/// Adds what a restart compares to the disks of a running VM.
+pub async fn note(vms: &VmManager, vm: &Vm, definition: &mut Definition) -> Result<()> {
+    let here = |disk: &DiskPlace| (disk.clone(), Some(PathBuf::from(&disk.path)));
+    let images = Images(definition.disks.iter().map(here).collect());
+    let Some(folder) = images.folder() else { return Ok(()) };
+    let (pid, xml) = (vm.process().map(|it| it.id().pid), definition.xml.clone());
+    let describe = move |_: &Path| images.describe(pid, &xml);
+    let versions = vms.storage().ask_within(LOOKED_AT_WITHIN, &folder, describe).await;
+    let versions = versions.with_context(|| format!("the images in {}", folder.display()))?;
+    definition.disks.iter_mut().zip(versions).for_each(|(disk, version)| disk.version = version);
+    Ok(())
+}
+
+/// Precedes the comparison of disks for a boot, and leaves to that only what this host does not
+/// have. Gives what the operator should know.
+///
+/// # Errors
+/// [`Outdated`], another base, or storage that fails.
+pub async fn verify(vms: &VmManager, disks: &mut [DiskPlace]) -> Result<Vec<String>> {
+    let mut images = Images(Vec::new());
+    for disk in disks {
+        let saved = disk.clone();
+        disk.version.clear();
+        // The comparison reports whatever fails here.
+        let mut own = None;
+        if let Ok(path) = judge::locate(vms, &saved).await
+            && let Ok(here) = judge::counterpart(vms, &saved, &path).await
+            && disk_identity::is_same(&here, &saved)
+        {
+            // A base grows in a commit.
+            if parsed::<SavedBase>(&saved).is_some_and(|base| base.top.is_some()) {
+                disk.bytes = disk.bytes.max(here.bytes);
+            }
+            own = Some(path);
+        }
+        images.0.push((saved, own));
+    }
+    let Some(folder) = images.folder() else { return Ok(Vec::new()) };
+    let judged = vms.storage().ask_within(LOOKED_AT_WITHIN, &folder, move |_| Ok(images.judge()));
+    judged.await.with_context(|| format!("the images in {}", folder.display()))?
+}
+
+/// None if an older agent has saved the definition.
+fn parsed<'a, T: Deserialize<'a>>(disk: &'a DiskPlace) -> Option<T> {
+    serde_json::from_str(&disk.version).ok()
+}
+
+fn is_written(disk: &DiskPlace) -> bool {
+    disk.usage() == DiskUsage::Written && !disk.detached
+}
+
+fn name_of(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+fn is_among(open: &[OpenFile], path: &Path) -> bool {
+    metadata(path).is_ok_and(|about| open.iter().any(|it| it.key == FileKey::of(&about)))
+}
+
+impl Images {
+    fn here(&self) -> impl Iterator<Item = (usize, &DiskPlace, &Path)> {
+        let all = self.0.iter().enumerate();
+        all.filter_map(|(at, (disk, path))| Some((at, disk, path.as_deref()?)))
+    }
+
+    fn folder(&self) -> Option<PathBuf> {
+        self.here().find_map(|(.., path)| path.parent().map(Path::to_owned))
+    }
+
+    /// The files around the disks and their bases, and the folders of disks that cannot be listed.
+    fn neighbours(
+        &self,
+        list: impl Fn(&Path) -> io::Result<Vec<Neighbour>>,
+    ) -> io::Result<(Vec<Neighbour>, Vec<PathBuf>)> {
+        let (mut folders, mut own) = (BTreeSet::new(), BTreeSet::new());
+        for (_, disk, path) in self.here().filter(|(_, it, _)| !it.device && !it.detached) {
+            let is_wide = is_written(disk) && disk_identity::is_shared(disk);
+            folders
+                .extend(unless_missing(look::folders_around(path, is_wide))?.into_iter().flatten());
+            own.extend(path.parent().filter(|_| is_written(disk)));
+        }
+        let (mut files, mut denied) = (Vec::new(), Vec::new());
+        for folder in folders {
+            match list(&folder) {
+                Ok(found) => files.extend(found),
+                Err(_) if !own.contains(folder.as_path()) => {}
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => denied.push(folder),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((files, denied))
+    }
+
+    /// The `version` of each image, on the host where the VM's QEMU is the process `pid`.
+    fn describe(&self, pid: Option<u32>, xml: &str) -> io::Result<Vec<String>> {
+        // Whoever has listed the disks has reported a QEMU that the agent may not trace.
+        let open = pid.map(open_files::of_process).filter(|it| !is_denied(it)).transpose()?;
+        let mut written = open.unwrap_or_default();
+        written.retain(|it| it.is_written);
+        let process = pid.map(|pid| metadata(format!("/proc/{pid}").as_ref())).transpose()?;
+        let since = process.map_or(0, |it| Stamp::of(&it).modified);
+        let (files, _) = self.neighbours(|folder| FOLDERS.get(folder, look::neighbours))?;
+        let mut unnamed = written.clone();
+        unnamed.retain(|it| {
+            it.is_locked
+                && !it.name.starts_with(OF_LIBVIRT)
+                && it.name.to_str().is_some_and(|name| !xml.contains(name))
+                && !self.here().any(|(.., path)| is_among(std::slice::from_ref(it), path))
+        });
+        let mut others = BTreeSet::from_iter(unnamed.into_iter().map(|it| it.name));
+        let mut versions = Vec::new();
+        for (at, disk, path) in self.here() {
+            versions.push(if is_written(disk) {
+                let mut saved = describe_disk(disk, path, &files, &written)?;
+                saved.others = Vec::from_iter(std::mem::take(&mut others));
+                serde_json::to_string(&saved)?
+            } else if disk_identity::has_contents(disk) && disk.inode != 0 {
+                serde_json::to_string(&SavedBase {
+                    stamp: Stamp::of(&metadata(path)?),
+                    sample: SAMPLES.get(path, look::sample)?,
+                    since,
+                    top: self.top_of(at, path),
+                    is_written: is_among(&written, path),
+                })?
+            } else {
+                String::new()
+            });
+        }
+        Ok(versions)
+    }
+
+    /// A definition lists a disk before its bases.
+    fn top_of(&self, at: usize, base: &Path) -> Option<usize> {
+        let has_it = |disk: &Path| {
+            image::chain(disk)
+                .is_ok_and(|chain| chain.images.iter().any(|it| is_same_file(it, base)))
+        };
+        let before =
+            self.here().take(at).filter(|(_, disk, path)| is_written(disk) && has_it(path));
+        before.last().map(|(at, ..)| at)
+    }
+
+    fn judge(&self) -> Result<Vec<String>> {
+        let (files, denied) = self.neighbours(look::neighbours)?;
+        let unlisted = |folder: &PathBuf| {
+            format!(
+                "{} cannot be listed, so a newer snapshot there is not ruled out",
+                folder.display()
+            )
+        };
+        let mut warnings = Vec::from_iter(denied.iter().map(unlisted));
+        // Bases first: after a commit, their verdict says best what has happened.
+        for (_, disk, path) in self.here().filter(|(_, it, _)| disk_identity::has_contents(it)) {
+            warnings.extend(self.judge_base(disk, path)?);
+        }
+        let others = self.0.iter().filter_map(|(disk, _)| parsed::<SavedDisk>(disk));
+        let others = Vec::from_iter(others.flat_map(|it| it.others));
+        for (_, disk, path) in self.here().filter(|(_, it, _)| is_written(it)) {
+            let saved = parsed::<SavedDisk>(disk);
+            ensure_no_overlay(saved.as_ref(), path, &files)?;
+            if let Some(owner) = saved.and_then(|it| it.owner) {
+                warnings.extend(self.judge_owner(path, owner, &files, &others)?);
+            }
+        }
+        warnings.extend(others.iter().map(|other| {
+            let other = other.display();
+            format!("its QEMU also wrote to {other}, which its definition does not name")
+        }));
+        Ok(warnings)
+    }
+
+    fn judge_base(&self, disk: &DiskPlace, path: &Path) -> Result<Option<String>> {
+        let shown = path.display();
+        let not_compared = format!("the contents of {shown} are not compared");
+        let Some(saved) = parsed::<SavedBase>(disk) else {
+            return Ok(disk_identity::is_shared(disk).then_some(not_compared));
+        };
+        let top = saved.top.and_then(|at| self.0.get(at)?.1.as_deref());
+        let about = metadata(path)?;
+        let found = FoundBase {
+            stamp: Stamp::of(&about),
+            has_sample: about.len() == disk.bytes && look::sample(path)? == saved.sample,
+            is_small: about.len() <= look::SAMPLE_BYTES,
+            top: top.map(metadata).transpose()?.as_ref().map(Stamp::of),
+        };
+        let top = top.unwrap_or(path);
+        let merge = || match look::merge(top, path) {
+            // An image in between may hide later writes to the base.
+            Merge::Whole if !is_nearest_base(top, path) => Merge::Unproved,
+            merge => merge,
+        };
+        Ok(match rules::base(&saved, found, merge) {
+            BaseVerdict::Same => None,
+            BaseVerdict::NotCompared => Some(not_compared),
+            BaseVerdict::Committing => Some(format!(
+                "it has booted from {} although virsh blockcommit or another program has written \
+                 to its base {shown}, so check its data",
+                top.display()
+            )),
+            BaseVerdict::MayBeDisk => bail!(Outdated(format!(
+                "{shown} was written after its overlay {}, and is the current disk if virsh \
+                 blockcommit has pivoted; find out which of both is, and start the VM on that by hand",
+                top.display()
+            ))),
+            BaseVerdict::Other => bail!(
+                "{shown} is not the image that the VM has read: mount its storage here under the \
+                 same path, or restore that image"
+            ),
+        })
+    }
+
+    /// libvirt gives an image back to its former owner when a domain leaves it, and when a start
+    /// fails. A host that dies leaves its images to QEMU's user, without locks.
+    fn judge_owner(
+        &self,
+        disk: &Path,
+        owner: u32,
+        files: &[Neighbour],
+        others: &[PathBuf],
+    ) -> Result<Option<String>> {
+        let about = metadata(disk)?;
+        if about.uid() == owner {
+            return Ok(None);
+        }
+        let bytes = look::disk_bytes(&image::open(disk)?)?;
+        let is_copy = |path: &Path| -> io::Result<bool> {
+            let file = image::open(path)?;
+            let its = file.metadata()?;
+            let is_known = others.iter().any(|it| it == path);
+            Ok(look::disk_bytes(&file)? == bytes
+                && Stamp::of(&its).modified >= Stamp::of(&about).modified
+                && !self.here().any(|(.., own)| is_same_file(own, path))
+                && (is_known || its.uid() == owner && !lock::is_in_use(&file)?))
+        };
+        let near = files.iter().filter(|it| it.disk_bytes == bytes).map(|it| &it.path);
+        let disk = disk.display();
+        for path in others.iter().chain(near) {
+            if unless_missing(is_copy(path))? == Some(true) {
+                bail!(Outdated(format!(
+                    "its QEMU may have left {disk} for the newer {}, as virsh blockcopy does; if so, \
+                     start the VM on that by hand, else chown {owner} {disk}, and recover again",
+                    path.display()
+                )));
+            }
+        }
+        Ok(Some(format!(
+            "{disk} had lost the owner that it has while the VM runs; after virsh blockcopy or \
+             detach-disk, the VM's newer data are in another file"
+        )))
+    }
+}
+
+fn is_nearest_base(top: &Path, base: &Path) -> bool {
+    image::chain(top).is_ok_and(|it| it.images.first().is_some_and(|it| is_same_file(it, base)))
+}
+
+/// `written`: the files that the VM's QEMU has open for writing.
+fn describe_disk(
+    disk: &DiskPlace,
+    path: &Path,
+    files: &[Neighbour],
+    written: &[OpenFile],
+) -> io::Result<SavedDisk> {
+    let owner = Some(metadata(path)?.uid()).filter(|_| !disk.device);
+    let mut overlays = Vec::new();
+    for overlay in look::overlays(path, files) {
+        let is_scratch = is_among(written, &overlay);
+        // That overlay is the VM's disk, and the definition is outdated already.
+        if is_scratch && !is_among(written, path) {
+            continue;
+        }
+        let about = unless_missing(metadata(&overlay))?;
+        overlays.extend(about.map(|about| SavedOverlay {
+            name: name_of(&overlay),
+            modified: Stamp::of(&about).modified,
+            is_scratch,
+        }));
+    }
+    overlays.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(SavedDisk { owner, overlays, others: Vec::new() })
+}
+
+fn ensure_no_overlay(saved: Option<&SavedDisk>, disk: &Path, files: &[Neighbour]) -> Result<()> {
+    let modified = |path: &Path| metadata(path).map(|it| Stamp::of(&it).modified);
+    for overlay in look::overlays(disk, files) {
+        let times: [Time; 2] = [modified(&overlay)?, modified(disk)?];
+        let name = name_of(&overlay);
+        // Older agents have saved no overlays, so only their times can tell.
+        let presumed = [SavedOverlay { name: name.clone(), modified: 0, is_scratch: true }];
+        let known = saved.map_or(&presumed[..], |it| &it.overlays[..]);
+        let known = known.iter().filter(|it| it.name == name);
+        let known = known.min_by_key(|it| it.modified != times[0]);
+        if !rules::is_spare(known, times, || look::merge(&overlay, disk)) {
+            bail!(Outdated(format!(
+                "{} is based on {}, and is the current disk if a snapshot has made it so; then start \
+                 the VM on it by hand, else move it off this storage, and recover again",
+                overlay.display(),
+                disk.display()
+            )));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! A host dies after an operator has changed the images of its domains, and before its agent has seen
+//! that.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use rackferry_tests::Lab;
+use rackferry_tests::lab::mounts;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::{self, Libvirt};
+use rackferry_tests::procs::shell;
+
+use super::power::xml;
+use super::shared_files::GUEST;
+use super::wait_for;
+use crate::common::{libvirt_lab, two_libvirts};
+
+const SNAPSHOT: &str = "snapshot-create-as VM night --disk-only --no-metadata";
+const PIVOT: &str = "blockcommit VM vdb --active --shallow --pivot";
+
+/// Each domain with what is done to it while its agent runs, what is done after that, and the image
+/// that it must be restarted from, if any.
+const CASES: [(&str, &[&str], &[&str], Option<&str>); 6] = [
+    ("backed-up", &[SNAPSHOT, PIVOT], &[], Some("top")),
+    ("committing", &[], &["blockcommit VM vdb --active --wait"], Some("top")),
+    ("copied", &[], &["blockcopy VM vdb FOLDER/VM.copy --transient-job --pivot"], None),
+    ("pivoted", &[], &[PIVOT], None),
+    ("pulled", &[SNAPSHOT], &["blockpull VM vdb --wait"], Some("night")),
+    ("snapshotted", &[], &[SNAPSHOT], None),
+];
+
+/// Its guest writes to `NAME.img`, and to the overlay `NAME.top`.
+fn start(lab: &Lab, host: &Libvirt<'_>, name: &str, [stored, shared]: [&Path; 2]) {
+    let boot = File::create(stored.join(format!("{name}.img"))).unwrap();
+    boot.set_len(1 << 20).unwrap();
+    boot.write_all_at(GUEST, 0).unwrap();
+    boot.write_all_at(&[0x55, 0xaa], 510).unwrap();
+    let overlay = r#"cd "$0"; truncate -s 2M "$1.base"; qemu-img create -f qcow2 -F raw -b "$1.base" "$1.top""#;
+    shell(overlay, &[stored, name.as_ref()]).unwrap();
+    let shared = shared.to_str().unwrap();
+    let second = format!(
+        "<boot order='1'/></disk><disk type='file'><driver type='qcow2'/>\
+         <source file='{shared}/web.top'/><target dev='vdb'/><boot order='2'/></disk>"
+    );
+    let domain = xml(lab).replace(libvirt::DISKS, shared).replace("</disk>", &second);
+    let domain =
+        domain.replace("/web.", &format!("/{name}.")).replace(">web<", &format!(">{name}<"));
+    let domain = domain.replace(
+        "<disk type='file'><driver type='raw'/>",
+        "<disk type='file' snapshot='no'><driver type='raw'/>",
+    );
+    host.start_xml(name, &domain).unwrap();
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn a_restart_boots_no_image_that_its_domain_has_left() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [stored, shared] = ["stored", "shared"].map(|name| lab.folder().join(name));
+    fs::create_dir(&stored).unwrap();
+    let server = mounts::share(&lab, &stored, &shared).unwrap();
+    let mut hosts = two_libvirts(&lab);
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    let names = CASES.map(|(name, ..)| name);
+    names.iter().for_each(|name| start(&lab, &hosts[0], name, [&stored, &shared]));
+    site.wait_listed(&names).unwrap();
+    let saves = |name: &str| {
+        let log = lab.printed("agent-a-1");
+        log.lines().filter(|it| it.contains("saved for a restart") && it.contains(name)).count()
+    };
+    let written = |name: &str| fs::metadata(stored.join(format!("{name}.img"))).unwrap().modified();
+    let act = |host: &Libvirt<'_>, name: &str, command: &str| {
+        let command = command.replace("VM", name).replace("FOLDER", shared.to_str().unwrap());
+        host.virsh(&Vec::from_iter(command.split(' '))).unwrap();
+        // The guest writes to both disks in turn.
+        for _ in 0..3 {
+            let before = written(name).unwrap();
+            wait_for(|| written(name).unwrap() > before);
+        }
+    };
+    for (name, seen, ..) in CASES {
+        wait_for(|| saves(name) > 0);
+        for command in seen {
+            let before = saves(name);
+            act(&hosts[0], name, command);
+            wait_for(|| saves(name) > before);
+        }
+    }
+    // Coordinators save one definition of a host at a time, so the last change is saved by now.
+    let before = saves("pivoted");
+    act(&hosts[0], "pivoted", "desc VM --config --title last");
+    wait_for(|| saves("pivoted") > before);
+
+    site.kill_agent("a-1").unwrap();
+    for (name, _, unseen, _) in CASES {
+        unseen.iter().for_each(|command| act(&hosts[0], name, command));
+    }
+    hosts[0].cut_power().unwrap();
+    wait_for(|| site.cli_code(&["recover", "a-1", "--force"]).unwrap() == Some(4));
+    for (name, _, _, image) in CASES {
+        let disks = hosts[1].virsh(&["domblklist", name]).unwrap_or_default();
+        let booted =
+            disks.lines().find(|it| it.contains("vdb")).and_then(|it| it.rsplit('.').next());
+        assert_eq!(booted.map(str::trim), image, "{name}: {}", lab.printed("agent-b-1"));
+    }
+
+    fs::remove_file(shared.join("backed-up.top")).unwrap();
+    wait_for(|| site.cli_outcome(&["doctor"]).unwrap().to_string().contains("backed-up.top"));
+    drop((site, hosts, server));
+    lab.down().unwrap();
+}
