@@ -5,6 +5,7 @@
 mod agent;
 pub mod control;
 mod expelled;
+mod inspection;
 mod keeper;
 pub mod local;
 mod serve;

@@ -22,6 +22,12 @@ pub fn names_in(folder: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
+/// The JSON files of a folder.
+pub fn read_all<T: DeserializeOwned>(folder: &Path) -> io::Result<Vec<T>> {
+    let names = names_in(folder)?.into_iter().filter(|name| name.ends_with(".json"));
+    names.filter_map(|name| read_json(&folder.join(name)).transpose()).collect()
+}
+
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);

@@ -14,8 +14,9 @@ use rackferry_proto::v1::{Definition, TpmFile};
 
 use super::FILES_WITHIN;
 use super::variables::{self, TPMS};
-use crate::host::files::unless_missing;
+use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::Storage;
+use crate::host::storage::disk_identity::place;
 use crate::vm::identity::uuid;
 
 pub use super::definitions::set_autostart;
@@ -24,6 +25,8 @@ pub use super::definitions::set_autostart;
 /// XML.
 const XML_BYTES_MAX: usize = 512 << 10;
 const TPM_BYTES_MAX: u64 = 512 << 10;
+/// Follows the name of the UEFI variables or the TPM that this host had for a domain before.
+const REPLACED: &str = ".rackferry-replaced";
 
 /// The file of a domain's UEFI variables if it does not go along: its target must have it.
 #[must_use]
@@ -116,6 +119,23 @@ pub(super) fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
     }
 }
 
+/// Somebody may have run the domain here, so the variables that others replace are kept. Those on
+/// shared storage are never replaced.
+fn keep_variables(path: &Path, new: &[u8]) -> io::Result<()> {
+    match variables::read(path)? {
+        Some(old) if old != new && !place(path)?.is_shared() => {
+            rackferry_text::file::replace(&with_suffix(path, REPLACED), &old, 0o600)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Keeps the state of a TPM that another one replaces. It may have the only key to a disk.
+fn keep_tpm(folder: &Path, new: &[TpmFile]) -> io::Result<()> {
+    let old = if new.is_empty() { Vec::new() } else { read_tpm(folder)? };
+    if old == new { Ok(()) } else { write_tpm(&with_suffix(folder, REPLACED), &old) }
+}
+
 /// Defines a domain without autostart. Durable when this returns.
 pub async fn define(
     client: &Client,
@@ -125,12 +145,18 @@ pub async fn define(
 ) -> Result<()> {
     // The files first: a domain that is started without them makes new ones.
     if let Some(path) = variables::file_of(domain, &xml).filter(|_| !variables.is_empty()) {
-        let write = move |path: &Path| variables::write(path, &variables);
+        let write = move |path: &Path| {
+            keep_variables(path, &variables)?;
+            variables::write(path, &variables)
+        };
         let written = storage.ask_within(FILES_WITHIN, &path, write).await;
         written.with_context(|| format!("cannot write {}", path.display()))?;
     }
     let folder = Path::new(TPMS).join(uuid(domain));
-    let write = move |folder: &Path| write_tpm(folder, &tpm_files);
+    let write = move |folder: &Path| {
+        keep_tpm(folder, &tpm_files)?;
+        write_tpm(folder, &tpm_files)
+    };
     let written = storage.ask_within(FILES_WITHIN, &folder, write).await;
     written.with_context(|| format!("cannot write {}", folder.display()))?;
     client.call(call::define(&xml)).await.context("cannot define it")?;
@@ -140,6 +166,22 @@ pub async fn define(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn variables_and_a_tpm_that_are_replaced_are_kept() {
+        let all = tempfile::tempdir().unwrap();
+        let [variables, tpm] = ["vars", "uuid"].map(|name| all.path().join(name));
+        let state = |byte| vec![TpmFile { path: "tpm2/state".to_owned(), content: vec![byte] }];
+        fs::write(&variables, [1]).unwrap();
+        write_tpm(&tpm, &state(1)).unwrap();
+        for (new, kept) in [(1, None), (2, Some(1))] {
+            keep_variables(&variables, &[new]).unwrap();
+            keep_tpm(&tpm, &state(new)).unwrap();
+            assert_eq!(fs::read(with_suffix(&variables, REPLACED)).ok(), kept.map(|it| vec![it]));
+            let tpm = read_tpm(&with_suffix(&tpm, REPLACED)).unwrap();
+            assert_eq!(tpm, kept.map(state).unwrap_or_default());
+        }
+    }
 
     #[test]
     fn the_state_of_a_tpm_is_written_into_its_folder_only() {

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::fs::File;
 use std::future::pending;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,18 +15,23 @@ use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::protection::{Duty, ProtectionMode};
 use rackferry_proto::v1;
+use serde::{Deserialize, Serialize};
 
 use super::offer::{self, READ_WITHIN};
 use super::session::Session;
 use super::{ProtectionContext, devices, unmerged};
+use crate::host::storage::access::{self, Access};
+use crate::host::storage::layout::Layout;
 use crate::host::storage::open_files::Named;
 use crate::host::storage::shared::SharedFile;
 use crate::host::storage::{StorageError, blank, image};
+use crate::metrics::Fallback;
 use crate::migration::moves;
 use crate::migration::preflight::compare_read_only;
 use crate::migration::preflight::disks::not_open;
 use crate::peer::{Address, Call};
 use crate::spec::{DiskFormat, VmSpec};
+use crate::vm::manager::NewImage;
 use crate::vm::{Direct, DiskKind, LocalRole, NotedDomain, SharedDevice, Vm, VmManager};
 
 /// A VM whose backup is prepared.
@@ -213,6 +218,24 @@ impl Backend for Direct {
     }
 }
 
+/// What a backup's copy takes over from a local image. It travels in the `version` of its place.
+#[derive(Default, Serialize, Deserialize)]
+struct Make {
+    layout: Layout,
+    access: Option<Access>,
+}
+
+impl Make {
+    /// Blocks.
+    fn of(image: &File, is_qcow2: bool) -> io::Result<Self> {
+        let layout = if is_qcow2 { blank::qcow2_layout(image)? } else { None };
+        let access = Access::of(image, Some(access::agent()), &mut Vec::new());
+        let access =
+            access.inspect_err(|why| Fallback::ImageDefaults.report("", format!("{why:#}")));
+        Ok(Self { layout: layout.unwrap_or_default(), access: access.ok() })
+    }
+}
+
 /// The writable disks of a VM, if a backup can have copies of them.
 async fn writable_disks(vms: &VmManager, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::DiskPlace>> {
     let storage = vms.storage();
@@ -224,7 +247,12 @@ async fn writable_disks(vms: &VmManager, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::D
     for disk in vm.spec().writable() {
         let (kind, mut place) = vms.disk_kind(&disk.path).await?;
         match kind {
-            DiskKind::Local => {}
+            DiskKind::Local => {
+                let is_qcow2 = disk.format() == DiskFormat::Qcow2;
+                let read = move |path: &Path| Make::of(&image::open(path)?, is_qcow2);
+                let make = storage.ask_within(READ_WITHIN, &disk.path, read).await;
+                place.version = serde_json::to_string(&make.with_context(|| place.path.clone())?)?;
+            }
             DiskKind::Device if vm.spec().disks().iter().all(|it| it.path != disk.path) => {
                 bail!("its UEFI variables are on the block device {}; use a file", place.path)
             }
@@ -254,7 +282,7 @@ async fn writable_disks(vms: &VmManager, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::D
     Ok(disks)
 }
 
-/// Paths come from the registered spec, and only sizes from the primary.
+/// Paths come from the registered spec, and only sizes, options and owners from the primary.
 async fn create_images(
     vms: &VmManager,
     spec: &VmSpec,
@@ -279,7 +307,18 @@ async fn create_images(
             continue;
         }
         ensure_free(vms, &disk.path).await?;
-        let created = vms.create_image(spec.name(), disk, there.bytes).await;
+        // Older primaries send none.
+        let Make { layout, access } = serde_json::from_str(&there.version).unwrap_or_default();
+        let new = NewImage {
+            path: disk.path.clone(),
+            format: disk.format(),
+            bytes: there.bytes,
+            used: there.takes,
+            layout,
+            access,
+            ancestors: Vec::new(),
+        };
+        let created = vms.create_image(spec.name(), new).await;
         created.context("the backup needs a writable folder for its copy of each disk")?;
         let is_local = vms.disk_kind(&disk.path).await?.0 == DiskKind::Local;
         ensure!(is_local, "{shown} is on shared storage here, but not on the VM's host");

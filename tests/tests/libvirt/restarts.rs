@@ -19,9 +19,11 @@ use crate::common::{libvirt_lab, two_libvirts};
 const SNAPSHOT: &str = "snapshot-create-as VM night --disk-only --no-metadata";
 const PIVOT: &str = "blockcommit VM vdb --active --shallow --pivot";
 
-/// Each domain with what is done to it while its agent runs, what is done after that, and the image
+/// A domain with what is done to it while its agent runs, what is done after that, and the image
 /// that it must be restarted from, if any.
-const CASES: [(&str, &[&str], &[&str], Option<&str>); 6] = [
+type Case<'a> = (&'a str, &'a [&'a str], &'a [&'a str], Option<&'a str>);
+
+const CASES: [Case<'_>; 6] = [
     ("backed-up", &[SNAPSHOT, PIVOT], &[], Some("top")),
     ("committing", &[], &["blockcommit VM vdb --active --wait"], Some("top")),
     ("copied", &[], &["blockcopy VM vdb FOLDER/VM.copy --transient-job --pivot"], None),

@@ -10,8 +10,8 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::owner::ask_leader;
-use crate::daemon::Agent;
 use crate::daemon::keeper::{Coordinator, Keeper, Limits};
+use crate::daemon::{Agent, inspection};
 use crate::libvirt::Libvirt;
 use crate::vm::Vm;
 use crate::vm::left_images::lineage;
@@ -33,7 +33,9 @@ pub async fn keep_images(agent: Arc<Agent>, libvirt: Option<Libvirt>) {
         coordinator: &*agent,
     };
     let guest = |vm: &Vm| libvirt.and_then(|it| it.guest(vms, vm)).or_else(|| vms.guest(vm));
-    tokio::join!(keeper.run(), lineage::check_all(vms, guest));
+    let of_domains = libvirt.map(Libvirt::local_disks).unwrap_or_default();
+    let local = [&config.local_disks[..], of_domains].concat();
+    tokio::join!(keeper.run(), lineage::check_all(vms, guest), inspection::run(vms, local));
 }
 
 #[async_trait]

@@ -19,6 +19,11 @@ pub fn qcow2_bytes(image: &File) -> io::Result<u64> {
     Ok(u64::from_be_bytes(size))
 }
 
+/// The options of a qcow2 image, if its header is understood.
+pub fn qcow2_layout(image: &File) -> io::Result<Option<Layout>> {
+    Ok(layout_of(&first(image)?))
+}
+
 /// Whether an empty qcow2 image reads as something other than zeros.
 pub fn has_base(image: &File) -> io::Result<bool> {
     Ok(number(&first(image)?, 12) != Some(0))

@@ -3,7 +3,7 @@
 
 use std::fs::{File, Metadata};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::lock::{Against, Lock, is_busy};
-use crate::host::files::unless_missing;
+use crate::host::files::{unless_missing, with_suffix};
 
 /// A QEMU that has just ended may hold its locks for a moment.
 const PAUSES: [Duration; 4] = [Duration::from_millis(100); _];
@@ -44,12 +44,14 @@ pub fn metadata(folder: &File, name: &Path) -> io::Result<Option<Metadata>> {
 pub fn rename(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(folder, from, folder, to, RenameFlags::NOREPLACE) {
         // ZFS before 2.2, NFS and much of FUSE lack the flag.
-        Err(Errno::INVAL) => {
-            ensure_free(folder, to)?;
-            Ok(renameat(folder, from, folder, to)?)
-        }
+        Err(Errno::INVAL) => rename_without_flag(folder, from, to),
         renamed => Ok(renamed?),
     }
+}
+
+fn rename_without_flag(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
+    ensure_free(folder, to)?;
+    Ok(renameat(folder, from, folder, to)?)
 }
 
 /// Opens what a name leads to, for its lock.
@@ -85,16 +87,37 @@ pub fn delete(
     Ok(true)
 }
 
+/// Frees a name for a newer copy. The file there is [deleted](delete) if that is safe. Otherwise it
+/// gets another name, which is given with the reason.
+pub fn make_way(
+    folder: &File,
+    name: &Path,
+    is_untouched: impl FnOnce(&Metadata) -> bool,
+) -> io::Result<Option<(PathBuf, String)>> {
+    let why = match delete(folder, name, is_untouched) {
+        Ok(_) if is_free(folder, name)? => return Ok(None),
+        Ok(_) => "it is a link to nothing".to_owned(),
+        Err(why) => why.to_string(),
+    };
+    let mut other = with_suffix(name, "+");
+    while !is_free(folder, &other)? {
+        other = with_suffix(&other, "+");
+    }
+    rename(folder, name, &other)?;
+    Ok(Some((other, format!("a newer copy has taken its name, and {why}"))))
+}
+
 #[cfg(test)]
 pub mod tests {
     use std::any::Any;
     use std::fs;
     use std::time::SystemTime;
 
+    use super::*;
     use crate::host::storage::lock::tests::writer;
 
     /// Does something to an image. What it gives lasts as long as its user does.
-    pub type Deed = fn(&std::path::Path) -> Box<dyn Any>;
+    pub type Deed = fn(&Path) -> Box<dyn Any>;
 
     /// What others may do to an image while no agent watches. Each test of a place that deletes
     /// images goes through all of them.
@@ -118,6 +141,42 @@ pub mod tests {
             Box::new(())
         }),
     ];
+
+    /// Each source file that renames, links or deletes within a folder by itself, and why that is
+    /// safe. All others call this module.
+    const PLACES: [(&str, &str); 7] = [
+        ("host/storage/folder.rs", "it takes QEMU's lock, and asks for a proof"),
+        ("host/storage/shared/folder.rs", "a swap on shared storage follows the core's rules"),
+        ("libvirt/files/unnamed.rs", "a link replaces no file"),
+        ("protection/local_disks.rs", "a link replaces no file"),
+        ("vm/copies/names.rs", "it replaces only a sealed placeholder, under QEMU's lock"),
+        ("vm/manager/kept/mod.rs", "it deletes only the journal of its own pair"),
+        ("vm/manager/moving_images/files.rs", "the agent's own QEMU still locks that copy"),
+    ];
+
+    #[test]
+    fn only_the_known_places_rename_link_or_delete_in_a_folder() {
+        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+        let mut grep = std::process::Command::new("grep");
+        grep.args(["-rlE", r"(linkat|renameat|renameat_with)\("]).current_dir(sources);
+        let found = String::from_utf8(grep.output().unwrap().stdout).unwrap();
+        let mut found = Vec::from_iter(found.lines());
+        found.sort_unstable();
+        assert_eq!(found, PLACES.map(|(file, _)| file));
+    }
+
+    #[test]
+    fn a_rename_replaces_no_file_with_or_without_the_flag() {
+        for rename in [rename, rename_without_flag] {
+            let temp = tempfile::tempdir().unwrap();
+            let folder = File::open(temp.path()).unwrap();
+            ["a", "b"].iter().for_each(|name| fs::write(temp.path().join(name), name).unwrap());
+            let error = rename(&folder, "a".as_ref(), "b".as_ref()).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+            rename(&folder, "a".as_ref(), "c".as_ref()).unwrap();
+            assert_eq!(fs::read(temp.path().join("c")).unwrap(), b"a");
+        }
+    }
 
     /// The times of files advance in steps of up to 10 ms.
     pub fn let_the_clock_tick() {

@@ -128,7 +128,7 @@ impl Images {
         &self,
         list: impl Fn(&Path) -> io::Result<Vec<Neighbour>>,
     ) -> io::Result<(Vec<Neighbour>, Vec<PathBuf>)> {
-        let (mut folders, mut own) = (BTreeSet::new(), BTreeSet::new());
+        let (mut folders, mut own) = (BTreeSet::<PathBuf>::new(), BTreeSet::<&Path>::new());
         for (_, disk, path) in self.here().filter(|(_, it, _)| !it.device && !it.detached) {
             let is_wide = is_written(disk) && disk_identity::is_shared(disk);
             folders

@@ -58,7 +58,7 @@ fn a_restart_finds_what_has_changed_a_chain_since_it_was_saved() {
     use Outcome::{Boots, IsOutdated, IsRefused, Warns};
     let snapshot = "overlay top new; put new 3 2M";
     let commit = "qemu-img commit -q -d top; later base";
-    let pivot = &format!("{commit}; put base 3 1M; later base");
+    let pivot = format!("{commit}; put base 3 1M; later base");
     let beside = "mkdir ../night; overlay ../vms/top ../night/new; put ../night/new 3 0";
     let look_alike = "cp -p base was; put base 9 0; touch -r was base";
     for (case, before, after, expected) in [
@@ -73,7 +73,7 @@ fn a_restart_finds_what_has_changed_a_chain_since_it_was_saved() {
         ("a snapshot in another folder", "", beside, IsOutdated),
         ("a snapshot into a prepared file", "overlay top new", "put new 3 0", IsOutdated),
         ("a commit without a pivot", "", commit, Warns),
-        ("a commit with a pivot", "", pivot, IsOutdated),
+        ("a commit with a pivot", "", pivot.as_str(), IsOutdated),
         ("a base of the same size and time", "", look_alike, IsRefused),
         ("an older base", "", "touch -d yesterday base", IsRefused),
     ] {

@@ -117,6 +117,12 @@ pub fn made(dir: &VmDir) -> Vec<PathBuf> {
     all.into_iter().flatten().map(|made| made.path).collect()
 }
 
+/// The names that the files of a VM have while they are made.
+pub fn hidden_names(dir: &VmDir) -> io::Result<Vec<PathBuf>> {
+    let both = |made: Made| [unfinished(&made.path), names::blank_name(&made.path)];
+    Ok(noted(dir)?.into_iter().flat_map(both).collect())
+}
+
 /// Whether it is certain that no file was made for a VM.
 pub fn are_none(dir: &VmDir) -> bool {
     noted(dir).is_ok_and(|all| all.is_empty())
@@ -129,9 +135,14 @@ pub fn keep(dir: &VmDir) -> io::Result<()> {
 
 /// Whether the copy of this disk is a file that was made for a VM. Blocks.
 pub fn is_made(dir: &VmDir, path: &Path) -> io::Result<bool> {
+    Ok(find(dir, path)?.is_some())
+}
+
+/// Describes the file that was made for this disk of a VM, under either of its names. Blocks.
+pub fn find(dir: &VmDir, path: &Path) -> io::Result<Option<Metadata>> {
     let real = real(path);
     let is_it = |made: &Made| made.path == path || Some(&made.path) == real.as_ref();
-    noted(dir)?.into_iter().find(is_it).map_or(Ok(false), |made| Ok(made.find()?.is_some()))
+    noted(dir)?.into_iter().find(is_it).map_or(Ok(None), |made| made.find())
 }
 
 /// Notes that nobody else has used a file up to this version. That is durable only once the result

@@ -6,14 +6,16 @@ pub mod record;
 mod spared;
 
 use std::collections::HashMap;
+use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rackferry_model::control::LeftImages;
 use tokio::sync::Notify;
 
-use crate::host::files::{names_in, read_json};
-use crate::vm::VmManager;
+use crate::host::files::{names_in, read_all, read_json};
+use crate::vm::{VmManager, copies};
 use record::{FOLDER, Record};
 
 /// An image is looked at within this, or its storage counts as hung.
@@ -42,6 +44,18 @@ impl VmManager {
         let doubts: Vec<_> =
             doubted.map(|it| it.doubt()).map(|(cause, fix)| format!("{cause}: {fix}")).collect();
         (!doubts.is_empty()).then(|| doubts.join("\n"))
+    }
+
+    /// The paths of all left, spared and unfinished images that a record names. Blocks.
+    pub(crate) fn recorded_images(&self) -> io::Result<Vec<PathBuf>> {
+        let supervisor = self.supervisor();
+        let left = read_all::<Record>(&supervisor.config.state_dir.join(FOLDER))?;
+        let mut all = Vec::from_iter(left.iter().map(|record| record.aside(&record.path)));
+        all.extend(spared::paths(&supervisor.config.state_dir)?);
+        for (_, dir) in supervisor.state.all().map_err(io::Error::other)? {
+            all.extend(copies::hidden_names(&dir)?);
+        }
+        Ok(all)
     }
 
     /// As the keeper has last seen them.

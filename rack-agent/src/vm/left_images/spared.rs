@@ -13,7 +13,7 @@ use rackferry_model::control::HostProblem;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::host::files::{names_in, read_json};
+use crate::host::files::{names_in, read_all, read_json};
 use crate::host::storage::open_files::Named;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
@@ -30,6 +30,11 @@ struct Spared {
     why: String,
     /// None if its storage did not answer.
     mark: Option<ImageMark>,
+}
+
+/// Blocks.
+pub(super) fn paths(state: &Path) -> std::io::Result<Vec<PathBuf>> {
+    Ok(read_all::<Spared>(&state.join(FOLDER))?.into_iter().map(|note| note.path).collect())
 }
 
 impl Supervisor {
@@ -95,8 +100,8 @@ impl Supervisor {
                 path.display()
             ),
             fix: format!(
-                "find out who has used it before {vm} is started here. If {vm} has its current disk \
-                 elsewhere and nothing uses this file, move it to another folder; if it is to stay, \
+                "find out who has used it before {vm} is started here. If {vm} runs from a newer \
+                 disk elsewhere, and fuser shows no user of this file just before, move it to another folder; if it is to stay, \
                  delete the note {}",
                 file.display()
             ),

@@ -341,9 +341,23 @@ fn process_behind(qmp: &Qmp) -> Result<Option<QemuProcess>, VmError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::vm::{What, Writing};
+
+    /// A host without VMs, whose state and images are in this folder.
+    pub(crate) async fn open_in(folder: &std::path::Path) -> VmManager {
+        let config = ManagerConfig {
+            state_dir: folder.join("state"),
+            memory_ceiling_bytes: 0,
+            qemu: Default::default(),
+            preallocate: None,
+            policy: crate::policy::Policy { paths: vec![folder.to_owned()], ..Default::default() },
+            qemu_uids: Default::default(),
+            devices: Default::default(),
+        };
+        VmManager::open(config).await.unwrap().0
+    }
 
     fn sendable<T: Send>(_: T) {}
 

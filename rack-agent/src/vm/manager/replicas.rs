@@ -4,6 +4,7 @@
 //! **Invariant:** no existing image is overwritten, no image that held a whole disk is deleted
 //! unless a newer one replaces it, and no outdated image stays where a spec would boot it.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -13,20 +14,18 @@ use std::time::Duration;
 use rackferry_agent_core::{Step, Writing};
 use rackferry_migrator::replication::{Files, Image};
 use rackferry_model::protection::ReplicaOrigin;
-use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
+use rustix::fs::{Mode, OFlags, fsync, openat};
 use serde::{Deserialize, Serialize};
 
 use super::kept::ImageMark;
 use super::shared::failed;
-use super::{RollbackStage, SharedDevice};
+use super::{NewImage, RollbackStage, SharedDevice};
 use crate::host::files::{names_in, read_json, unless_missing};
-use crate::host::storage::layout::Layout;
+use crate::host::storage::folder;
 use crate::host::storage::shared::SharedFile;
 use crate::host::storage::users::permitted;
 use crate::host::storage::version::Version;
-use crate::host::storage::{blank, folder};
 use crate::metrics::Fallback;
-use crate::spec::{Disk, DiskFormat};
 use crate::vm::copies::Made;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
@@ -67,6 +66,10 @@ pub(crate) struct ReplicaNote {
     /// The versions of `images` while they were blank, unless the VM is a domain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blanks: Vec<Version>,
+    /// The versions of the VM's kept images on this host, by their kept names, after the agent's last
+    /// write to them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub seals: BTreeMap<PathBuf, Version>,
     /// The VM's name, if the names of its kept images need it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_for: Option<String>,
@@ -125,29 +128,21 @@ impl VmManager {
     }
 
     /// Creates an empty image for a backup. Not cancel safe.
-    pub(crate) async fn create_image(
-        &self,
-        name: &str,
-        disk: &Disk,
-        bytes: u64,
-    ) -> Result<(), VmError> {
-        let is_qcow2 = disk.format() == DiskFormat::Qcow2;
-        let create = move |folder: &fs::File, file: &Path| {
-            let image = open(folder, file, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-            let made = if is_qcow2 {
-                blank::write_qcow2(&image, bytes, &Layout::default())
-            } else {
-                blank::write_raw(&image, bytes)
-            };
+    pub(crate) async fn create_image(&self, name: &str, new: NewImage) -> Result<(), VmError> {
+        let path = new.path.clone();
+        let create = move |parent: &fs::File, file: &Path| {
+            let image = open(parent, file, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+            let made = new.format(&image);
+            let about = image.metadata()?;
             if made.is_err() {
-                unlinkat(folder, file, AtFlags::empty())?;
+                folder::delete(parent, file, |now| Version::of(&about).matches(now))?;
             }
-            made.and_then(|()| image.metadata())
+            made.map(|()| about)
         };
-        let about = self.supervisor.in_folder(name, &disk.path, create).await?;
+        let about = self.supervisor.in_folder(name, &path, create).await?;
         let add = |note: &mut Option<ReplicaNote>| {
             if let Some(note) = note {
-                note.images.push(disk.path.clone());
+                note.images.push(path);
                 note.blanks.push(Version::of(&about));
             }
         };
@@ -230,15 +225,15 @@ impl VmManager {
 
     /// From now on the images of a copy hold whole disks, and are never deleted. Cancel safe.
     pub(crate) async fn note_complete(&self, name: &str) -> Result<(), VmError> {
-        let dir = self.supervisor.state.vm(name);
-        if let Some(note) = self.replica_note(name)?.filter(|note| note.is_backup) {
-            let dir = dir.clone();
-            self.on_images(name, &note, move || copies::give_names(&dir)).await?;
-        }
-        copies::keep(&dir).map_err(at(dir.path()))?;
         let mut marks = Vec::new();
         for path in self.replica_note(name)?.into_iter().flat_map(|note| note.images) {
-            let about = self.open_image(name, &path).await?.metadata().map_err(at(&path))?;
+            let dir = self.supervisor.state.vm(name);
+            let copy =
+                self.storage().ask_within(IMAGE_LIMIT, &path, move |it| copies::find(&dir, it));
+            let about = match copy.await.map_err(failed(name, &path))? {
+                Some(about) => about,
+                None => self.open_image(name, &path).await?.metadata().map_err(at(&path))?,
+            };
             marks.push(ImageMark::of(&about));
         }
         let complete = |note: &mut Option<ReplicaNote>| {
@@ -246,11 +241,24 @@ impl VmManager {
                 (note.is_complete, note.marks) = (true, marks);
             }
         };
+        // The note comes first: only by that does the next agent take the names away again.
         self.change_replica_note(name, complete).await?;
-        if let Some(note) = self.replica_note(name)?.filter(|note| note.is_backup) {
+        let Some(note) = self.replica_note(name)? else { return Ok(()) };
+        self.name_images(name, &note).await?;
+        if note.is_backup {
             self.supervisor.remove_older_copies(name, &note).await;
         }
         Ok(())
+    }
+
+    /// Gives the images of a complete copy the names of their disks. May be repeated.
+    async fn name_images(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
+        let dir = self.supervisor.state.vm(name);
+        if note.is_backup && !copies::are_none(&dir) {
+            let dir = dir.clone();
+            self.on_images(name, note, move || copies::give_names(&dir)).await?;
+        }
+        copies::keep(&dir).map_err(at(dir.path()))
     }
 
     /// Ends the copy of a pair that the log has decided against. May be repeated. Not cancel safe.
@@ -272,8 +280,13 @@ impl VmManager {
         }
         supervisor.set_elsewhere(name, true).await;
         if note.is_complete {
-            let dir = supervisor.state.vm(name);
-            copies::keep(&dir).map_err(at(dir.path()))?;
+            match self.name_images(name, &note).await {
+                // Its primary has never heard that it is complete, and it goes with its QEMU.
+                Err(error @ VmError::Open { .. }) => {
+                    Fallback::CopyNotNoted.report(name, rackferry_text::causes(&error));
+                }
+                named => named?,
+            }
         }
         supervisor.shield_successor(name, &note).await;
         match &taken {

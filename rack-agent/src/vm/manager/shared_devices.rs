@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_migrator::replication::DeviceCopy;
 use rackferry_proto::v1::DiskPlace;
-use rustix::fs::{Advice, AtFlags, Mode, OFlags, fadvise, unlinkat};
+use rustix::fs::{Advice, Mode, OFlags, fadvise};
 use serde::{Deserialize, Serialize};
 
 use super::kept::metadata;
 use super::replicas::{IMAGE_LIMIT, ReplicaNote, open};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::disk_identity::{is_same, place};
-use crate::host::storage::{StorageError, blank, image};
+use crate::host::storage::{StorageError, blank, folder, image};
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
 use crate::vm::{Supervisor, VmError, VmManager};
@@ -163,10 +163,14 @@ impl VmManager {
         let folder = self.supervisor.device_copies(name);
         let path = self.device_copy(name, index, device);
         if let Some(copy) = &device.copy {
-            let create = move |folder: &File, file: &Path| {
-                unless_missing(unlinkat(folder, file, AtFlags::empty()))?;
+            // A file of this name may be all that a torn device can be restored from.
+            let clear = |parent: &File, file: &Path| folder::make_way(parent, file, |_| false);
+            if let Some((file, why)) = self.supervisor.in_folder(name, copy, clear).await? {
+                self.supervisor.spare(name, &copy.with_file_name(file), why).await;
+            }
+            let create = move |parent: &File, file: &Path| {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
-                DeviceCopy::new(&path, open(folder, file, flags)?, bytes)
+                DeviceCopy::new(&path, open(parent, file, flags)?, bytes)
             };
             return self.supervisor.in_folder(name, copy, create).await;
         }
@@ -189,13 +193,19 @@ impl Supervisor {
 
     /// A backup has become the VM, and the copies among its images are outdated.
     pub(super) async fn remove_device_images(&self, name: &str) -> Result<(), VmError> {
-        let note = self.replica_note(name)?.filter(|note| note.rollback.is_none());
-        for device in note.map(|note| note.devices).unwrap_or_default() {
-            let Some(copy) = device.copy else { continue };
-            let remove = |folder: &File, file: &Path| {
-                unless_missing(unlinkat(folder, file, AtFlags::empty())).map(drop)
+        let Some(note) = self.replica_note(name)?.filter(|note| note.rollback.is_none()) else {
+            return Ok(());
+        };
+        for copy in note.devices.iter().filter_map(|device| device.copy.as_ref()) {
+            // An unfinished copy has no mark, and is of no use to anybody.
+            let mut marks = note.images.iter().zip(&note.marks);
+            let mark = marks.find(|(path, _)| *path == copy).map(|(_, mark)| *mark);
+            let remove = move |parent: &File, file: &Path| {
+                Ok(folder::delete(parent, file, |about| mark.is_none_or(|it| it.matches(about))))
             };
-            self.in_folder(name, &copy, remove).await?;
+            if let Err(why) = self.in_folder(name, copy, remove).await? {
+                self.spare(name, copy, why).await;
+            }
         }
         Ok(())
     }

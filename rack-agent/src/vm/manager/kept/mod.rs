@@ -1,6 +1,10 @@
 //! The disks that a pair has left on this host, from which its VM can boot if no newer ones exist
 //! (decision 77). Their note is `kept/NAME.json` in the state directory.
 
+mod boot;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -24,7 +28,7 @@ use crate::host::storage::version::changed;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
-use crate::vm::{MigrationId, Supervisor, VmError, VmManager};
+use crate::vm::{Supervisor, VmError};
 
 pub(super) const FOLDER: &str = "kept";
 /// Of a copy that has lost an image. It must not replace one that is whole.
@@ -59,57 +63,6 @@ impl ImageMark {
     }
 }
 
-impl VmManager {
-    /// The copy that this pair, or a later one, has left.
-    pub(crate) fn kept_copy(&self, name: &str, pair: MigrationId) -> Result<ReplicaNote> {
-        let note = read_note(&self.supervisor.kept_path(name)?)?;
-        // Earlier agents have not flushed their backups, and have noted no marks.
-        let is_usable = |it: &ReplicaNote| it.session >= pair && it.marks.len() == it.images.len();
-        note.filter(is_usable).context("its agent has no record of a usable copy")
-    }
-
-    /// Gives the images of a copy their names back. May be repeated. Not cancel safe.
-    pub(crate) async fn bring_back(&self, name: &str, note: &ReplicaNote) -> Result<()> {
-        self.claim_for_kept(name, note).await?;
-        for (path, &mark) in note.images.iter().zip(&note.marks) {
-            let suffix = note.suffix();
-            let rename = move |folder: &File, file: &Path| {
-                let aside = with_suffix(file, &suffix);
-                if mark.is_at(folder, file)? {
-                    return Ok(());
-                }
-                if !mark.is_at(folder, &aside)? {
-                    let why =
-                        format!("its copy {} was deleted, replaced or truncated", aside.display());
-                    return Err(io::Error::other(why));
-                }
-                let _lock = folder::lock(folder, &aside, Against::Writers)?;
-                folder::rename(folder, &aside, file)
-            };
-            self.supervisor.in_folder(name, path, rename).await?;
-        }
-        self.supervisor.complete_checkpoint(name, &note.in_place()).await?;
-        self.put_aside(name, &note.device_images()).await?;
-        self.ensure_devices_fit(name, note).await
-    }
-
-    /// Undoes [`VmManager::bring_back`] for a VM that has not started. Not cancel safe.
-    pub(crate) async fn put_aside(&self, name: &str, note: &ReplicaNote) -> Result<()> {
-        for (path, &mark) in note.images.iter().zip(&note.marks) {
-            let suffix = note.suffix();
-            let rename = move |folder: &File, file: &Path| {
-                if mark.is_at(folder, file)? {
-                    let _lock = folder::lock(folder, file, Against::Writers)?;
-                    folder::rename(folder, file, &with_suffix(file, &suffix))?;
-                }
-                Ok(())
-            };
-            self.supervisor.in_folder(name, path, rename).await?;
-        }
-        Ok(())
-    }
-}
-
 impl Supervisor {
     fn kept_path(&self, name: &str) -> Result<PathBuf, VmError> {
         let note = self.replica_path(name);
@@ -120,15 +73,15 @@ impl Supervisor {
 
     /// Renames the images of a copy whose QEMU is gone, and keeps its note. May be repeated.
     pub(super) async fn keep(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
-        let note = &self.with_free_suffix(name, note.clone()).await?;
-        let is_used = self.spare_if_used(name, note).await?;
-        let is_whole = !is_used && self.is_whole(name, note).await?;
+        let mut note = self.with_free_suffix(name, note.clone()).await?;
+        let is_used = self.spare_if_used(name, &note).await?;
+        let is_whole = !is_used && self.is_whole(name, &note).await?;
         if !is_whole {
-            self.remove_journal(name, note).await?;
-        } else if let Err(error) = self.complete_checkpoint(name, note).await {
-            // A restart from this copy tries again.
-            Fallback::CheckpointNotCompleted.report(name, format!("{error:#}"));
+            self.remove_journal(name, &note).await?;
+        } else if note.seals.is_empty() {
+            Box::pin(self.finish(name, &mut note)).await?;
         }
+        let note = &note;
         self.leave_shared(name, note).await?;
         for (at, path) in note.images.iter().enumerate().filter(|_| !is_used) {
             let suffix = if is_whole { note.suffix() } else { OF_PART.to_owned() };
@@ -152,6 +105,27 @@ impl Supervisor {
             Fallback::CopyNotNoted.report(name, rackferry_text::causes(&error));
         }
         self.remove_replica_note(name).await
+    }
+
+    /// Makes the agent's last writes to a copy, and seals it.
+    async fn finish(&self, name: &str, note: &mut ReplicaNote) -> Result<(), VmError> {
+        if let Err(error) = self.complete_checkpoint(name, note).await {
+            // A restart from this copy tries again.
+            Fallback::CheckpointNotCompleted.report(name, format!("{error:#}"));
+        }
+        // The copy of the VM's other role stays, and needs its seals when it is replaced.
+        note.seals = self.older_note(name).map(|older| older.seals).unwrap_or_default();
+        self.seal(name, note).await?;
+        if let Err(error) = self.write_replica_note(name, note.clone()).await {
+            // A full disk must not keep the pair from ending, and the note's time will do.
+            Fallback::CopyNotNoted.report(name, rackferry_text::causes(&error));
+        }
+        Ok(())
+    }
+
+    /// A note that cannot be read proves nothing, so its images are spared.
+    fn older_note(&self, name: &str) -> Option<ReplicaNote> {
+        read_note(&self.kept_path(name).ok()?).ok()?
     }
 
     /// Spares all images of a copy if somebody else has taken one of them for a disk.
@@ -197,7 +171,8 @@ impl Supervisor {
         mark: Option<ImageMark>,
         suffix: String,
     ) -> Result<(), VmError> {
-        let older_note = self.kept_path(name)?;
+        let (older_note, older) = (self.kept_path(name)?, self.older_note(name));
+        let whole = with_suffix(path, &suffix);
         let rename = move |parent: &File, file: &Path| {
             let Some(lock) = folder::lock(parent, file, Against::Writers)? else { return Ok(None) };
             let about = lock.metadata()?;
@@ -209,7 +184,13 @@ impl Supervisor {
             }
             let kept = with_suffix(file, &suffix);
             let kept_at = unless_missing(fs::metadata(older_note))?.as_ref().map(changed);
-            let spared = make_way(parent, &kept, kept_at)?;
+            let is_untouched = |about: &Metadata| match older {
+                // Older agents have sealed nothing.
+                Some(it) if it.seals.is_empty() => kept_at.is_some_and(|at| changed(about) <= at),
+                Some(it) => it.seals.get(&whole).is_some_and(|seal| seal.matches(about)),
+                None => false,
+            };
+            let spared = folder::make_way(parent, &kept, is_untouched)?;
             folder::rename(parent, file, &kept).map(|()| spared)
         };
         if let Some((file, why)) = self.in_folder(name, path, rename).await? {
@@ -351,223 +332,4 @@ fn is_after_journal(
     let modified = image.modified()?;
     let is_restored = image.created().is_ok_and(|created| modified < created);
     Ok(touched < started && (modified > ended || is_restored))
-}
-
-/// Frees the name of a kept image. The file there is deleted only if it has not changed since a copy
-/// was last kept, `kept_at`. Otherwise it gets another name, which is given with the reason. Blocks.
-fn make_way(
-    parent: &File,
-    kept: &Path,
-    kept_at: Option<SystemTime>,
-) -> io::Result<Option<(PathBuf, String)>> {
-    let is_untouched = |about: &Metadata| kept_at.is_some_and(|at| changed(about) <= at);
-    let why = match folder::delete(parent, kept, is_untouched) {
-        Ok(_) if folder::is_free(parent, kept)? => return Ok(None),
-        Ok(_) => "it is a link to nothing".to_owned(),
-        Err(why) => why.to_string(),
-    };
-    let mut other = with_suffix(kept, "+");
-    while !folder::is_free(parent, &other)? {
-        other = with_suffix(&other, "+");
-    }
-    folder::rename(parent, kept, &other)?;
-    Ok(Some((other, format!("a newer copy has taken its name, and {why}"))))
-}
-
-#[cfg(test)]
-mod tests {
-    use rackferry_migrator::replication::Image;
-
-    use super::*;
-    use crate::host::storage::folder::tests::DEEDS;
-    use crate::host::storage::shared::SharedFile;
-    use crate::host::storage::version::Version;
-    use crate::vm::{ManagerConfig, NotedDomain};
-
-    struct Host {
-        folder: tempfile::TempDir,
-        vms: VmManager,
-    }
-
-    impl Host {
-        async fn new() -> Self {
-            Self::open(tempfile::tempdir().unwrap()).await
-        }
-
-        async fn open(folder: tempfile::TempDir) -> Self {
-            let config = ManagerConfig {
-                state_dir: folder.path().join("state"),
-                memory_ceiling_bytes: 0,
-                qemu: Default::default(),
-                preallocate: None,
-                policy: crate::policy::Policy {
-                    paths: vec![folder.path().to_owned()],
-                    ..Default::default()
-                },
-                qemu_uids: Default::default(),
-                devices: Default::default(),
-            };
-            Self { vms: VmManager::open(config).await.unwrap().0, folder }
-        }
-
-        fn path(&self, suffix: &str) -> PathBuf {
-            self.folder.path().join(format!("disk{suffix}"))
-        }
-
-        fn with_shared_file(&self) -> ReplicaNote {
-            fs::write(self.path(""), "").unwrap();
-            let shared = vec![SharedFile::find(&self.path(""), 0).unwrap()];
-            ReplicaNote { shared, ..Default::default() }
-        }
-
-        /// A complete backup of a VM ends. Its disk has the VM's name.
-        async fn keep(&self, vm: &str) -> ReplicaNote {
-            fs::write(self.path(""), vm).unwrap();
-            let note =
-                ReplicaNote { is_backup: true, images: vec![self.path("")], ..Default::default() };
-            self.vms.change_replica_note(vm, |old| *old = Some(note)).await.unwrap();
-            self.vms.note_complete(vm).await.unwrap();
-            self.vms.remove_replica(vm, MigrationId(0)).await.unwrap();
-            assert!(!self.path("").is_symlink() && !self.path("").exists());
-            self.vms.kept_copy(vm, MigrationId(0)).unwrap()
-        }
-
-        async fn spared(&self) -> usize {
-            self.vms.supervisor.spared_images().await.len()
-        }
-
-        async fn assert_comes_back(&self, vm: &str, note: &ReplicaNote) {
-            self.vms.bring_back(vm, note).await.unwrap();
-            assert_eq!(fs::read_to_string(self.path("")).unwrap(), vm);
-            self.vms.put_aside(vm, note).await.unwrap();
-        }
-    }
-
-    #[tokio::test]
-    async fn a_copy_replaces_neither_that_of_another_vm_nor_a_folder() {
-        let host = Host::new().await;
-        let db = host.keep("db").await;
-        let web = host.keep("web").await;
-        host.assert_comes_back("db", &db).await;
-        host.assert_comes_back("web", &web).await;
-
-        let host = Host::new().await;
-        fs::create_dir(host.path(OF_BACKUP)).unwrap();
-        host.assert_comes_back("db", &host.keep("db").await).await;
-    }
-
-    #[tokio::test]
-    async fn a_copy_replaces_an_older_one_only_if_nobody_has_used_that() {
-        let host = Host::new().await;
-        host.keep("db").await;
-        host.keep("db").await;
-        assert_eq!(host.spared().await, 0);
-        for (deed, act) in DEEDS {
-            let host = Host::new().await;
-            host.keep("db").await;
-            let _user = act(&host.path(OF_BACKUP));
-            let theirs = fs::read(host.path(OF_BACKUP)).unwrap();
-            host.assert_comes_back("db", &host.keep("db").await).await;
-            assert_eq!(fs::read(host.path(&format!("{OF_BACKUP}+"))).unwrap(), theirs, "{deed}");
-            assert_eq!(host.spared().await, 1, "{deed}");
-        }
-    }
-
-    #[tokio::test]
-    async fn the_image_of_a_backup_that_others_have_used_keeps_its_name() {
-        for (is_complete, (deed, act)) in
-            [false, true].into_iter().flat_map(|it| DEEDS.map(|deed| (it, deed)))
-        {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("disk");
-            fs::write(&path, "ours").unwrap();
-            let about = fs::metadata(&path).unwrap();
-            let image = Image { disk: 0, path: path.clone(), format: "raw".into() };
-            let note = ReplicaNote {
-                is_backup: true,
-                is_complete,
-                images: vec![path.clone()],
-                marks: vec![ImageMark::of(&about)],
-                blanks: vec![Version::of(&about)],
-                disks: vec![image],
-                ..Default::default()
-            };
-            fs::write(note.journal().unwrap(), [0; 40]).unwrap();
-            let host = Host::open(folder).await;
-            host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
-            if is_complete {
-                tokio::time::sleep(CLOSED_WITHIN).await;
-            }
-            let _user = act(&path);
-            host.vms.remove_replica("db", MigrationId(0)).await.unwrap();
-            assert!(path.exists() && host.spared().await == 1, "{is_complete}: {deed}");
-            assert!(host.vms.kept_copy("db", MigrationId(0)).is_err(), "{is_complete}: {deed}");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_backup_is_kept_although_its_qemu_has_written_lazy_refcounts() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("disk");
-        let mut create = std::process::Command::new("qemu-img");
-        create.args(["create", "-q", "-f", "qcow2", "-o", "lazy_refcounts=on"]).arg(&path);
-        assert!(create.arg("1M").status().unwrap().success());
-        let note = ReplicaNote {
-            is_backup: true,
-            is_complete: true,
-            images: vec![path.clone()],
-            marks: vec![ImageMark::of(&fs::metadata(&path).unwrap())],
-            disks: vec![Image { disk: 0, path: path.clone(), format: "qcow2".into() }],
-            ..Default::default()
-        };
-        fs::write(note.journal().unwrap(), [0; 40]).unwrap();
-        let closed = SystemTime::now() + 10 * CLOSED_WITHIN;
-        File::open(&path).unwrap().set_modified(closed).unwrap();
-        let host = Host::open(folder).await;
-        host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
-        host.vms.remove_replica("db", MigrationId(0)).await.unwrap();
-        assert_eq!((host.path(OF_BACKUP).exists(), host.spared().await), (true, 0));
-    }
-
-    #[tokio::test]
-    async fn a_disk_may_be_a_link_but_a_copy_must_be_whole() {
-        let host = Host::new().await;
-        std::os::unix::fs::symlink("disk-real", host.path("")).unwrap();
-        let note = host.keep("db").await;
-        host.assert_comes_back("db", &note).await;
-        fs::write(host.path("-real"), "").unwrap();
-        let why = format!("{:#}", host.vms.bring_back("db", &note).await.unwrap_err());
-        assert!(why.contains("truncated"), "{why}");
-    }
-
-    #[tokio::test]
-    async fn a_redo_follows_a_shared_copy_to_its_new_name() {
-        let host = Host::new().await;
-        let mut note = host.with_shared_file();
-        let image = |disk, path| Image { disk, path, format: "raw".into() };
-        note.disks = vec![image(0, note.shared[0].copy_path()), image(1, host.path("-local"))];
-        assert_eq!(note.in_place().disks[0].path, note.shared[0].real);
-        assert_eq!(note.in_place().journal(), note.journal());
-    }
-
-    #[tokio::test]
-    async fn no_old_definition_boots_shared_disks() {
-        let host = Host::new().await;
-        let mut note = host.with_shared_file();
-        host.vms.bring_back("db", &note).await.unwrap();
-        note.domain = Some(NotedDomain { xml: String::new(), autostart: false, transient: false });
-        let why = host.vms.bring_back("db", &note).await.unwrap_err().to_string();
-        assert!(why.contains("older than its shared disks"), "{why}");
-    }
-
-    #[tokio::test]
-    async fn a_primary_is_not_released_onto_a_replaced_image() {
-        let host = Host::new().await;
-        let note = ReplicaNote { is_handed_over: true, ..host.with_shared_file() };
-        host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
-        host.vms.ensure_not_replaced("db").await.unwrap();
-        fs::rename(host.path(""), host.path(OF_PRIMARY)).unwrap();
-        fs::write(host.path(""), "").unwrap();
-        host.vms.ensure_not_replaced("db").await.unwrap_err();
-    }
 }

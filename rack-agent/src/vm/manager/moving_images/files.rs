@@ -37,7 +37,7 @@ pub(crate) struct NewImage {
 }
 
 impl NewImage {
-    pub(super) fn format(&self, file: &File) -> io::Result<()> {
+    pub(crate) fn format(&self, file: &File) -> io::Result<()> {
         match self.format {
             DiskFormat::Raw => blank::write_raw(file, self.bytes)?,
             DiskFormat::Qcow2 => blank::write_qcow2(file, self.bytes, &self.layout)?,

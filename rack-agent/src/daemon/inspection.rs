@@ -1,0 +1,214 @@
+//! Looks at this host's images for what no record shows: a QEMU whose disk has lost its name, and
+//! files with Rackferry's suffixes that nothing explains.
+
+use std::collections::HashSet;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rackferry_model::ProblemCode;
+use rackferry_model::control::HostProblem;
+use tokio::time::sleep;
+
+use crate::host::files::unless_missing;
+use crate::host::storage::open_files::{self, Named};
+use crate::host::storage::users::permitted;
+use crate::host::storage::{real, shared};
+use crate::metrics::Fallback;
+use crate::migration::preflight::disks::not_open;
+use crate::vm::{Role, Vm, VmManager};
+
+const TOPIC: &str = "files";
+const EVERY: Duration = Duration::from_secs(3);
+/// One round uses one thread, and the next one does not begin while it hangs.
+const ROUND_LIMIT: Duration = Duration::from_secs(60);
+/// No more subfolders of a folder with local disks are searched.
+const SUBFOLDERS: usize = 1000;
+
+/// The parts of names that no disk has, and what such a file is.
+const SUFFIXES: [(&str, &str); 4] = [
+    (".rackferry-new", "a copy of a disk that may be unfinished"),
+    (".rackferry-blank", "a placeholder without data"),
+    (".rackferry-left-", "a disk that a VM has left here"),
+    (".rackferry-partial", "a part of a protected VM's disks"),
+];
+
+/// Runs until the agent ends. `folders` have the host's own disks.
+pub async fn run(vms: &VmManager, folders: Vec<PathBuf>) {
+    let round = vms.supervisor().config.state_dir.join(TOPIC);
+    let (mut before, mut has_failed) = (Vec::new(), false);
+    loop {
+        sleep(EVERY).await;
+        let (own, folders) = (vms.clone(), folders.clone());
+        let look = move |_: &Path| {
+            let mut found = Vec::from_iter(own.all().iter().flat_map(|vm| of_qemu(&own, vm)));
+            found.extend(strays(&own, &folders)?);
+            Ok(found)
+        };
+        match vms.storage().ask_within(ROUND_LIMIT, &round, look).await {
+            Ok(found) => {
+                // A record follows its file, and a spec its domain, within one round.
+                let lasting = found.iter().filter(|it| before.contains(*it)).cloned().collect();
+                vms.supervisor().problems.set(TOPIC, lasting);
+                (before, has_failed) = (found, false);
+            }
+            // The last findings stay.
+            Err(error) if !std::mem::replace(&mut has_failed, true) => {
+                Fallback::OpenFilesUnknown.report("", error);
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+/// Migrations and pairs watch the disks of their VMs themselves. Blocks.
+fn of_qemu(vms: &VmManager, vm: &Vm) -> Vec<HostProblem> {
+    let standing = vm.status().standing;
+    let is_settled = standing.role == Role::Run && standing.mark.is_none() && !vm.is_dead();
+    let Some(process) = vm.process().filter(|_| is_settled && !vms.is_paired(vm.name())) else {
+        return Vec::new();
+    };
+    let disks = Vec::from_iter(vm.spec().writable().map(|disk| disk.path.clone()));
+    // It may end at any moment, and checks report storage that denies the agent.
+    let found = lost_disks(process.id().pid, &disks).ok().filter(|_| !process.has_ended());
+    let problem = |(cause, fix): (String, &str)| HostProblem {
+        code: ProblemCode::Disk,
+        vm: Some(vm.name().into()),
+        cause,
+        fix: fix.to_owned(),
+    };
+    found.into_iter().flatten().map(problem).collect()
+}
+
+/// The cause and the fix for each image that a process writes to, and that a boot would not find or
+/// a clean-up would take. Blocks.
+fn lost_disks(pid: u32, disks: &[PathBuf]) -> io::Result<Vec<(String, &'static str)>> {
+    const KEEP_RUNNING: &str = "keep the VM running, as the open file may be the only one with its \
+        data. If that still has a name, rename whatever is at the disk's path, and move it there \
+        with mv -n; else copy the disk with virsh blockcopy, or from inside the guest";
+    const RENAME: &str = "do not delete it; shut the VM down, give the file a new name without \
+        that suffix, and put that name into the VM's definition";
+    let about = |path: &Path| unless_missing(permitted(|| fs::metadata(path)));
+    let named = Vec::from_iter(disks.iter().map(|path| Named { path, is_written: true }));
+    let now = disks.iter().map(|path| about(path)).collect::<io::Result<Vec<_>>>()?;
+    let open = open_files::of_process(pid)?;
+    let displaced = open_files::displaced(open.clone(), &named, &now);
+    let mut found = Vec::new();
+    for path in disks {
+        match displaced.get(path) {
+            // The patrol of failovers reports that.
+            Some(Some(open)) if shared::is_copy(&open.name) => {}
+            Some(open) => found.push((not_open(path, open.as_ref()).cause, KEEP_RUNNING)),
+            None if kind_of(path).is_some() => {
+                found.push((format!("its disk {} has a leftover's name", path.display()), RENAME));
+            }
+            None => {}
+        }
+    }
+    // A spec does not name the volumes of pools.
+    for file in open.iter().filter(|it| displaced.is_empty() && it.is_written && it.is_locked) {
+        if about(&file.link)?.is_some_and(|it| it.nlink() == 0) {
+            found.push((format!("its QEMU writes to {}", file.name.display()), KEEP_RUNNING));
+        }
+    }
+    Ok(found)
+}
+
+fn kind_of(path: &Path) -> Option<&'static str> {
+    let name = path.file_name()?.to_string_lossy();
+    SUFFIXES.iter().find(|(suffix, _)| name.contains(suffix)).map(|(_, kind)| *kind)
+}
+
+/// Only folders of local disks are searched: on shared storage, other hosts have the records. Blocks.
+fn strays(vms: &VmManager, folders: &[PathBuf]) -> io::Result<Vec<HostProblem>> {
+    let mut files = Vec::new();
+    for folder in folders {
+        files.extend(with_suffixes(folder)?);
+    }
+    if !files.is_empty() {
+        let known: HashSet<_> = vms.recorded_images()?.iter().filter_map(|it| real(it)).collect();
+        files.retain(|file| real(file).is_some_and(|it| !known.contains(&it)));
+    }
+    Ok(files.iter().filter_map(|path| stray(path)).collect())
+}
+
+/// The files with one of [`SUFFIXES`] in a folder and its subfolders. Blocks.
+fn with_suffixes(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let (mut folders, mut found) = (vec![(folder.to_owned(), true)], Vec::new());
+    while let Some((folder, is_first)) = folders.pop() {
+        for entry in unless_missing(permitted(|| fs::read_dir(&folder)))?.into_iter().flatten() {
+            let entry = entry?;
+            if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                found.extend(Some(entry.path()).filter(|path| kind_of(path).is_some()));
+            } else if is_first && folders.len() < SUBFOLDERS {
+                folders.push((entry.path(), false));
+            }
+        }
+    }
+    Ok(found)
+}
+
+fn stray(path: &Path) -> Option<HostProblem> {
+    Some(HostProblem {
+        code: ProblemCode::Leftover,
+        vm: None,
+        cause: format!("{} is {}, and no record explains it", path.display(), kind_of(path)?),
+        fix:
+            "it may be the only copy of its data, so first make sure that its VM runs from a newer \
+              disk. Then, if fuser shows no user of it and no migration to this host is under way, \
+              move it out of local_disks"
+                .to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vm::manager::tests::open_in;
+
+    #[test]
+    fn a_disk_that_a_boot_would_not_find_is_named() {
+        let temp = tempfile::tempdir().unwrap();
+        for (case, name, script, count) in [
+            ("in place", "a", "true", 0),
+            ("deleted", "b", "rm b", 1),
+            ("replaced", "c", "cp c new; mv new c", 1),
+            ("renamed", "d", "mv d old", 1),
+            ("a left image", "e.rackferry-left-7", "true", 1),
+        ] {
+            let disks = [temp.path().join(name)];
+            fs::write(&disks[0], "disk").unwrap();
+            // It has the file as its output, until its input is closed.
+            let mut qemu = std::process::Command::new("cat");
+            qemu.stdin(std::process::Stdio::piped()).stdout(fs::File::create(&disks[0]).unwrap());
+            let mut qemu = qemu.spawn().unwrap();
+            let mut shell = std::process::Command::new("sh");
+            assert!(shell.args(["-ec", script]).current_dir(&temp).status().unwrap().success());
+            assert_eq!(lost_disks(qemu.id(), &disks).unwrap().len(), count, "{case}");
+            qemu.wait().unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_with_a_suffix_is_named_unless_a_record_explains_it() {
+        let temp = tempfile::tempdir().unwrap();
+        let vms = open_in(temp.path()).await;
+        let folders = [temp.path().join("disks")];
+        fs::create_dir_all(folders[0].join("db")).unwrap();
+        for (name, count) in [
+            ("a", 0),
+            ("a.rackferry-backup", 0),
+            (".a.rackferry-new", 1),
+            ("db/a.rackferry-left-7+", 1),
+            ("a.rackferry-partial", 1),
+        ] {
+            let path = folders[0].join(name);
+            fs::write(&path, "").unwrap();
+            assert_eq!(strays(&vms, &folders).unwrap().len(), count, "{name}");
+            vms.supervisor().spare("db", &path, "it is written").await;
+            assert_eq!(strays(&vms, &folders).unwrap(), [], "{name}");
+        }
+    }
+}
