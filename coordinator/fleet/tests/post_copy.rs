@@ -4,7 +4,7 @@ use crate::common::{Desk, M1, SECOND, ended, moving, request, running, two_hosts
 use rackferry_fleet::PostCopyPart::{self, Lends, Pulls, Waits};
 use rackferry_fleet::{
     Connection, EvacuationId, EvacuationState, Event, Order, Outcome, Phase, ProblemCode, RunState,
-    Said, Strangers, VmReport,
+    Said, SessionEnd, Strangers, VmReport,
 };
 use rackferry_model::control::HostProblem;
 use rackferry_model::protection::RestartState::{Failed, Started, Waiting};
@@ -73,6 +73,25 @@ fn it_is_done_when_both_agents_have_reported_the_last_page() {
     assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Running);
     desk.report(b, arrived(RunState::Running, None));
     assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Done);
+}
+
+#[test]
+fn a_guest_that_has_stood_still_is_named_in_the_result() {
+    for (is_paused, said, expected) in [
+        (false, "", ""),
+        (false, "it has waited", "it has waited"),
+        (true, "it has waited", "it has waited"),
+        (true, "", "its post-copy was paused"),
+    ] {
+        let (mut desk, a, b) = pulling();
+        if is_paused {
+            desk.report(b, arrived(RunState::Running, Some(Waits)));
+        }
+        desk.say(a, Said::Ended(M1, SessionEnd::new(Outcome::Moved, said)));
+        desk.report(b, arrived(RunState::Running, None));
+        assert_eq!(desk.phase(1), Phase::Done);
+        assert_eq!(desk.reason(1).split(';').next(), Some(expected));
+    }
 }
 
 #[test]

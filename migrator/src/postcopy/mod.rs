@@ -52,6 +52,10 @@ pub struct Figures {
     pub faults_source: u64,
     /// Summed over these faults. 0 if the guest may have waited while nobody measured it.
     pub waited_us: u64,
+    /// Of one fault.
+    pub longest_wait_us: u64,
+    /// The guest may have waited while nobody measured it.
+    pub has_missed_waits: bool,
     /// Pages by where they came from. Zero pages that a digest has shown count for the host.
     pub pages_host: u64,
     pub pages_rack: u64,

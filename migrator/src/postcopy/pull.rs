@@ -280,7 +280,9 @@ impl<'a> Pull<'a> {
         for (page, fault) in self.faults.extract_if(|page, _| !self.holes.missing.contains(*page)) {
             self.holes.wake(page..page + 1)?;
             let mut figures = self.holes.guest.figures.lock();
-            figures.waited_us += fault.since.elapsed().as_micros() as u64;
+            let waited_us = fault.since.elapsed().as_micros() as u64;
+            figures.waited_us += waited_us;
+            figures.longest_wait_us = figures.longest_wait_us.max(waited_us);
             match origin {
                 Origin::Host => figures.faults_host += 1,
                 Origin::Rack => figures.faults_rack += 1,

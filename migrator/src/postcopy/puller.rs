@@ -181,8 +181,9 @@ impl Puller {
 impl Guest {
     fn known_figures(&self) -> Figures {
         let figures = *self.figures.lock();
-        let waited_us = if self.has_missed_waits.load(Relaxed) { 0 } else { figures.waited_us };
-        Figures { waited_us, ..figures }
+        let has_missed_waits = self.has_missed_waits.load(Relaxed);
+        let waited_us = if has_missed_waits { 0 } else { figures.waited_us };
+        Figures { waited_us, has_missed_waits, ..figures }
     }
 
     /// Cancel safe.

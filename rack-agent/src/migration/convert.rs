@@ -10,9 +10,26 @@ use rackferry_model::{Counters, Saving, VmName};
 
 use crate::vm::VmSummary;
 
+/// Watchdogs are rarely set to less than this.
+const WATCHDOG_US: u64 = 5_000_000;
+
+/// What a post-copy has done to its guest, if that may have outlasted a watchdog.
+fn standstill(figures: &Figures) -> Option<String> {
+    let time = match figures.longest_wait_us {
+        _ if figures.has_missed_waits => "an unknown time".to_owned(),
+        us if us >= WATCHDOG_US => format!("{} s", us / 1_000_000),
+        _ => return None,
+    };
+    Some(format!(
+        "its guest has waited for a page for {time}; if it has a watchdog, check whether that has reset it"
+    ))
+}
+
 /// The end of a source session.
 pub fn source_end(report: SourceReport, post_copy: Figures) -> SessionEnd {
+    let end = SessionEnd::from(report.outcome);
     SessionEnd {
+        reason: standstill(&post_copy).unwrap_or(end.reason),
         counters: counters(&report.totals),
         figures: SessionFigures {
             post_copy_pages: post_copy.missing_pages,
@@ -25,7 +42,7 @@ pub fn source_end(report: SourceReport, post_copy: Figures) -> SessionEnd {
             .map(|digest| blake3::Hash::from(digest).to_string())
             .unwrap_or_default(),
         not_converged: report.not_converged,
-        ..report.outcome.into()
+        ..end
     }
 }
 
@@ -115,5 +132,25 @@ fn progress(p: &Progress) -> control::Progress {
         counters: counters(&p.totals),
         predicted_stop_ms: p.predicted_stop_ms,
         stop_limit_ms: p.limit_ms,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_or_unknown_wait_of_a_post_copy_is_told() {
+        for (longest_wait_us, has_missed_waits, expected) in [
+            (4_999_999, false, None),
+            (14_200_000, false, Some("14 s")),
+            (31_000, true, Some("an unknown time")),
+        ] {
+            let figures = Figures { longest_wait_us, has_missed_waits, ..Figures::default() };
+            let told = standstill(&figures);
+            let time =
+                told.as_deref().and_then(|it| it.split("a page for ").nth(1)?.split(';').next());
+            assert_eq!(time, expected);
+        }
     }
 }

@@ -156,7 +156,7 @@ pub fn outcome(one: &Migration) -> String {
     let transfer = evacuation::transfer_of(&one.counters, std::slice::from_ref(one));
     match one.phase.0 {
         Some(Phase::Done) if one.end != Some(End::Ended) => format!(
-            "{}: VM {} moved from {} to {} in {}, downtime {}{}\n{transfer}",
+            "{}: VM {} moved from {} to {} in {}, downtime {}{}{}\n{transfer}",
             one.id,
             one.vm,
             one.source_host,
@@ -164,6 +164,11 @@ pub fn outcome(one: &Migration) -> String {
             evacuation::time(one),
             downtime(one.figures.blackout_ms),
             post_copy(one).map(|cost| format!("; post-copy of {cost}")).unwrap_or_default(),
+            if one.reason.is_empty() {
+                String::new()
+            } else {
+                format!("\nWarning: {}", one.reason)
+            },
         ),
         _ => format!("{}: VM {} {}: {}", one.id, one.vm, evacuation::outcome_of(one), one.reason),
     }

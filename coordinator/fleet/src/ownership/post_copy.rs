@@ -21,6 +21,8 @@ use crate::{
 
 /// A target without a source gets so long for the pages that its rack has.
 const STARVES_AFTER_NS: u64 = 10_000_000_000;
+const WAS_PAUSED: &str =
+    "its post-copy was paused; if its guest has a watchdog, check whether that has reset it";
 
 /// Records what is known of the target's memory, if that is more than before.
 pub(super) fn learn(state: &mut State, id: MigrationId, pages: Pages) {
@@ -80,6 +82,8 @@ pub(super) fn watch(state: &mut State, id: MigrationId) {
         phase(state, &migration) == Phase::PostCopyPaused && !reconcile::may_return(state, target);
     let Some(live) = state.live.get_mut(&id) else { return };
     if !std::mem::replace(&mut live.post_copy_paused, is_paused) && is_paused {
+        // A source whose agent restarts does not say how long its guest has waited.
+        live.remark.get_or_insert_with(|| WAS_PAUSED.to_owned());
         state.note(true, format!("{id}: the post-copy of VM {vm} is paused; see rackferry doctor"));
         tell(state, Action::PostCopyPaused);
     }

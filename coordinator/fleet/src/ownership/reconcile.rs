@@ -385,6 +385,11 @@ pub(crate) fn end_migration(state: &mut State, id: MigrationId, end: End, reason
     let not_converged = live.as_ref().is_some_and(|live| live.not_converged);
     let setback = live.as_ref().map(|live| live.setback).unwrap_or_default();
     let was_uncertain = live.as_ref().is_some_and(|live| live.conflict);
+    let remark = live.as_ref().and_then(|live| live.remark.clone()).filter(|_| end == End::Moved);
+    if let Some(remark) = &remark {
+        state.note(true, format!("{id}: its VM has moved, but {remark}"));
+    }
+    let reason = remark.unwrap_or(reason);
     state.store.change_migration(id, |record| {
         if let Some(live) = live
             && record.result.counters == Counters::default()

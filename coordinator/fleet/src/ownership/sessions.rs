@@ -238,6 +238,9 @@ fn source_ended(
         return;
     };
     live.session = Session::Ended;
+    if outcome == Outcome::Moved && reason.is_some() {
+        live.remark.clone_from(&reason);
+    }
     live.reason = reason.or(live.reason.take());
     live.source = match outcome {
         // Its session heard from the target that the VM runs there, before the target told us.

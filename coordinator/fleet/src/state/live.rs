@@ -48,6 +48,8 @@ pub(crate) struct Live {
     pub(crate) awaits_last_message: Option<Moment>,
     /// Its post-copy is known to be paused.
     pub(crate) post_copy_paused: bool,
+    /// What its operator should know although the VM has moved.
+    pub(crate) remark: Option<String>,
     /// Since then its target has waited for pages of a source that is gone.
     pub(crate) starving: Option<Moment>,
 }
