@@ -97,7 +97,9 @@ pub(super) fn problems_without_agents(state: &State) -> Vec<Problem> {
     found.extend(super::dedup_domains::problems(state));
     found.extend(super::safeguards::problems(state));
     let protected = state.store.protections().values();
-    found.extend(protected.filter_map(|one| protections::problem(state, one)));
+    found.extend(protected.filter_map(|one| {
+        super::paused::problem(state, one).or_else(|| protections::problem(state, one))
+    }));
     found.into_iter().map(|problem| with_uuid(state, problem)).collect()
 }
 
