@@ -59,6 +59,8 @@ pub struct LeavingQemu {
     pub on_channels: fn(&[Channel]),
     /// Called when QEMU does not slow its guest down. The migration goes on.
     pub on_throttle_error: fn(QmpError),
+    /// Called when QEMU is not latched after its migration. The handover goes on.
+    pub on_latch_error: fn(QmpError),
 }
 
 impl LeavingQemu {
@@ -76,6 +78,7 @@ impl LeavingQemu {
             rolls_back: Arc::default(),
             on_channels: |_| (),
             on_throttle_error: drop,
+            on_latch_error: drop,
         }
     }
 
@@ -146,6 +149,22 @@ impl LeavingQemu {
             }
         }
         false
+    }
+
+    /// Keeps a guest that has moved out stopped beyond this agent's end. The downtime does not wait
+    /// for that: nobody else can reach the monitor while this agent lives.
+    fn latch(&self) {
+        if self.is_off || self.rolls_back.load(Ordering::SeqCst) {
+            return;
+        }
+        let (qmp, report) = (self.qmp.clone(), self.on_latch_error);
+        tokio::spawn(async move {
+            match qmp.latch_unless_resumed().await {
+                // The old copy was removed meanwhile.
+                Ok(()) | Err(QmpError::Closed { .. }) => {}
+                Err(error) => report(error),
+            }
+        });
     }
 
     /// Waits until the VM does again what it did before its migration. One that others have stopped
@@ -232,11 +251,15 @@ impl LeavingVm for LeavingQemu {
 
     async fn moved_out(&self) -> Result<(), String> {
         if timeout(ASKED_AFTER, self.hears_completion()).await == Ok(true) {
+            self.latch();
             return Ok(());
         }
         loop {
             match self.qmp.wait_moved_out(Duration::from_secs(60)).await {
-                Ok(()) => return Ok(()),
+                Ok(()) => {
+                    self.latch();
+                    return Ok(());
+                }
                 Err(error @ QmpError::Ended { .. }) => return Err(causes(&error)),
                 // The process's end is told by its own watcher, a slow answer by the next
                 // round.

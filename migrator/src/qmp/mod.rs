@@ -19,6 +19,7 @@ mod give;
 mod hardware;
 mod hold;
 mod images;
+mod latch;
 mod mirror;
 mod names;
 mod notes;

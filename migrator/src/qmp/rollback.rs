@@ -38,11 +38,12 @@ impl Qmp {
         }
     }
 
-    /// Lets a stopped VM run, also one that a failed migration has left stopped.
+    /// Lets a stopped VM run, also one that is latched, or that a failed migration has left stopped.
     ///
     /// # Errors
     /// QEMU refuses: a migration is under way, or storage does not give back the VM's disks.
     pub async fn let_run(&self) -> Result<(), QmpError> {
+        self.unlatch().await?;
         match self.wait_run_state(LASTS_AFTER, |state| *state != RunState::FinishMigrate).await {
             Ok(state) if state.is_live() => return Ok(()),
             Ok(_) => {}

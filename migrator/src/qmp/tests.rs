@@ -75,6 +75,7 @@ impl Monitor {
             let answer = match name.as_str() {
                 "query-status" => format!(r#"{{"status": "{}"}}"#, status[0]),
                 "query-migrate" => format!(r#"{{"status": "{}"}}"#, status[1]),
+                "query-dump" => r#"{"status": "none"}"#.to_owned(),
                 "query-migrate-capabilities" => {
                     r#"[{"capability": "return-path", "state": true}]"#.to_owned()
                 }

@@ -74,9 +74,17 @@ pub fn outgoing_job(status: &str) -> Option<(usize, &str)> {
 /// Whether a source has its migration's job, or is still paused by it and may be locked again.
 #[must_use]
 pub fn is_leaving(status: &str) -> bool {
-    let root = status.split_once("<domstatus ");
-    root.is_some_and(|(_, root)| root.starts_with("state='paused' reason='migration'"))
-        || outgoing_job(status).is_some()
+    root(status).starts_with("state='paused' reason='migration'") || outgoing_job(status).is_some()
+}
+
+/// Whether libvirt has resumed a source because its migration failed, and nobody has paused it since.
+#[must_use]
+pub fn was_resumed_by_rollback(status: &str) -> bool {
+    root(status).starts_with("state='running' reason='migration canceled'")
+}
+
+fn root(status: &str) -> &str {
+    status.split_once("<domstatus ").map_or("", |(_, root)| root)
 }
 
 /// For the tag of a cancelled job, one of the same length by which no daemon resumes the domain.

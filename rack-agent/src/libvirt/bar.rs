@@ -1,20 +1,36 @@
-//! A line in a definition that keeps libvirt from starting the domain (decision 103).
+//! A line in a definition that keeps libvirt from starting the domain (decisions 103 and 128).
 //!
 //! libvirt defines a domain with an unknown security model, but refuses to start it, before it
 //! touches any disk. Its error quotes the model.
 
-const LINE: &str = "  <seclabel type='none' model='rackferry: this copy of a protected domain must \
+const OF_PAIR: &str = "  <seclabel type='none' model='rackferry: this copy of a protected domain must \
                     not start, see rackferry doctor'/>\n";
+const OF_MOVE: &str = "  <seclabel type='none' model='rackferry: this domain was handed over to another \
+                       host and must not start here, see rackferry doctor'/>\n";
 
 pub fn is_in(xml: &str) -> bool {
-    xml.contains(LINE)
+    xml.contains(OF_PAIR) || is_moved(xml)
 }
 
-/// `xml` is as libvirt writes it.
+/// Whether it has the bar of a migration's source.
+pub fn is_moved(xml: &str) -> bool {
+    xml.contains(OF_MOVE)
+}
+
+/// Bars a copy of a protected domain, or lifts any bar. `xml` is as libvirt writes it.
 pub fn set(xml: &str, is_barred: bool) -> String {
-    let mut xml = xml.replace(LINE, "");
-    if let Some(end) = xml.rfind("</domain>").filter(|_| is_barred) {
-        xml.insert_str(end, LINE);
+    with(xml, if is_barred { OF_PAIR } else { "" })
+}
+
+/// Bars the source of a migration.
+pub fn set_moved(xml: &str) -> String {
+    with(xml, OF_MOVE)
+}
+
+fn with(xml: &str, line: &str) -> String {
+    let mut xml = xml.replace(OF_PAIR, "").replace(OF_MOVE, "");
+    if let Some(end) = xml.rfind("</domain>") {
+        xml.insert_str(end, line);
     }
     xml
 }

@@ -63,11 +63,11 @@ struct Held {
     /// What is left of the definition when the VM is on the other host.
     leaves: Leaves,
     owners: Owners,
-    /// When this host, its target, has defined it. libvirt writes the file again only for somebody
-    /// else.
+    /// When this host has defined it as a target, or when it was last defined before it was sent.
+    /// libvirt writes the file again only for somebody else, or for a bar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     defined: Option<SystemTime>,
-    /// The definition may have a [`bar`].
+    /// The agent has given the definition a [`bar`]. A keeper does so without a note.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     barred: bool,
 }
@@ -139,11 +139,15 @@ impl<'a> Definitions<'a> {
         Ok(autostart)
     }
 
+    /// Notes which definition of a held domain is sent, so that no later one is removed.
+    pub async fn note_sent(&self, name: &str, domain: &Domain) -> Result<()> {
+        let held = self.read(name)?.context("its definition is not held")?;
+        self.write(name, &Held { defined: defined(domain), ..held }).await
+    }
+
     /// Sets whether libvirt refuses to start a held domain. Durable when this returns.
     pub(crate) async fn set_barred(&self, name: &str, is_barred: bool) -> Result<()> {
-        let Some(mut held) = self.read(name)?.filter(|held| is_barred || held.barred) else {
-            return Ok(());
-        };
+        let Some(mut held) = self.read(name)? else { return Ok(()) };
         let domain = held.domain.domain()?;
         let client = self.libvirt.connect().await?;
         if client.state(&domain).await?.is_none()
@@ -270,8 +274,11 @@ impl<'a> Definitions<'a> {
     }
 
     /// An operator has ended a source's QEMU, or its record: the target may go on, and needs the
-    /// shared files.
+    /// shared files. The definition is the operator's again.
     pub(crate) async fn restore_owners(&self, name: &str) -> Result<()> {
+        if let Err(error) = self.set_barred(name, false).await {
+            Fallback::DefinitionStays.report(name, format!("its bar is not lifted: {error:#}"));
+        }
         let Some(held) = self.read(name)?.filter(|held| !held.owners.is_empty()) else {
             return Ok(());
         };
@@ -324,7 +331,10 @@ impl<'a> Definitions<'a> {
             return self.leave(name, "somebody has started the domain here").await;
         }
         held.owners.restore(name, self.storage).await;
-        if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now) {
+        if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now)
+            && (standing.is_none()
+                || !bar::is_moved(&client.call(call::definition(&domain)).await?))
+        {
             // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
             return self.leave(name, "somebody has defined the domain here").await;
         }
@@ -455,6 +465,12 @@ impl Held {
     }
 }
 
+/// For a keeper: the file of a held definition, and whether its domain has autostart.
+pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(PathBuf, bool)>> {
+    let file = state_dir.join(DEFINITIONS).join(format!("{name}.json"));
+    Ok(read_json::<Held>(&file)?.map(|held| (file, held.autostart)))
+}
+
 fn autostarted() -> Option<SystemTime> {
     fs::metadata(AUTOSTARTED).and_then(|about| about.modified()).ok()
 }
@@ -498,7 +514,7 @@ pub async fn set_autostart(client: &Client, domain: &Domain, on: bool) -> Result
 }
 
 /// libvirt syncs neither of its folders.
-async fn sync_definitions() -> Result<()> {
+pub(super) async fn sync_definitions() -> Result<()> {
     let folders = [Path::new(OF_LIBVIRT).join("autostart"), PathBuf::from(OF_LIBVIRT)];
     let sync_all =
         move || folders.iter().filter(|one| one.exists()).try_for_each(|one| sync_dir(one));

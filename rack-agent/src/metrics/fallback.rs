@@ -62,6 +62,7 @@ kinds! {
     NoScope = "no_scope",
     NotCarried = "not_carried",
     NotDiverting = "not_diverting",
+    NotLatched = "not_latched",
     NotSampled = "not_sampled",
     OneConnection = "one_connection",
     OomScore = "oom_score",

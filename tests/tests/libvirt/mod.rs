@@ -12,6 +12,7 @@ mod disks;
 mod endings;
 mod files;
 mod guards;
+mod handover;
 mod hook;
 mod kinds;
 mod last_copy;

@@ -25,7 +25,7 @@ fn begin(lab: &Lab, site: &Site<'_>, [from, to]: &[Libvirt<'_>; 2]) -> String {
 }
 
 #[test]
-fn a_rollback_keeps_a_suspension_and_needs_no_agent_to_restore_the_downtime_limit() {
+fn a_rollback_keeps_a_suspension_and_needs_no_agent_to_undo_its_changes() {
     let Some(lab) = libvirt_lab(1) else { return };
     let hosts = two_libvirts(&lab);
     let from = &hosts[0];
@@ -36,20 +36,41 @@ fn a_rollback_keeps_a_suspension_and_needs_no_agent_to_restore_the_downtime_limi
     site.wait_listed(&[GUEST]).unwrap();
     let virsh = |command| from.virsh(&[command, GUEST]).unwrap();
     from.virsh(&["migrate-setmaxdowntime", GUEST, "450"]).unwrap();
+    virsh("autostart");
+    // All that a migration changes on its source, and libvirt shows.
+    let changes = || {
+        let job = virsh("domjobinfo").split_whitespace().nth(2).unwrap_or_default().to_owned();
+        [
+            job,
+            from.virsh(&["domstate", GUEST, "--reason"]).unwrap(),
+            virsh("migrate-getmaxdowntime"),
+            from.virsh(&["list", "--autostart", "--name"]).unwrap(),
+            from.virsh(&["dumpxml", "--inactive", GUEST]).unwrap(),
+        ]
+    };
+    let defined = changes()[4].clone();
+    let expected = ["None", "paused (user)", "450", GUEST, &defined];
 
     let id = begin(&lab, &site, &hosts);
     virsh("suspend");
     let log = format!("agent-{}", from.host.name());
-    wait_for(|| lab.printed(&log).contains("somebody else has paused the VM"));
+    let suspensions = || lab.printed(&log).matches("somebody else has paused the VM").count();
+    wait_for(|| suspensions() > 0);
     site.cli_json(&["cancel", &id]).unwrap();
     wait_for(|| has_ended(&site, &id));
-    assert_eq!(from.virsh(&["domstate", GUEST, "--reason"]).unwrap(), "paused (user)");
+    wait_for(|| changes() == expected);
 
     virsh("resume");
     wait_for(|| site.cli(&["check", GUEST, "--to", hosts[1].host.rack]).unwrap().status.success());
     begin(&lab, &site, &hosts);
     wait_for(|| virsh("migrate-getmaxdowntime") == "1");
+    let before = suspensions();
+    virsh("suspend");
+    wait_for(|| suspensions() > before);
     site.kill_agent(&from.host.name()).unwrap();
-    wait_for(|| virsh("domjobinfo").contains("None"));
-    assert_eq!([virsh("domstate"), virsh("migrate-getmaxdowntime")], ["running", "450"]);
+    wait_for(|| changes() == expected);
+
+    // The next agent finds nothing to restore.
+    let held = lab.folder().join(from.host.name()).join(format!("state/definitions/{GUEST}.json"));
+    wait_for(|| !held.exists());
 }

@@ -9,8 +9,8 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use super::{
-    AGAIN, AUTO_CONVERGE, Disks, ENDING, Offer, PARALLEL, PERSIST_DEST, UNDEFINE_SOURCE, UNSAFE,
-    flags, look, text, uri,
+    AGAIN, AUTO_CONVERGE, CHANGE_PROTECTION, Disks, ENDING, OFFLINE, Offer, PARALLEL, PERSIST_DEST,
+    UNDEFINE_SOURCE, UNSAFE, flags, look, text, uri,
 };
 use crate::client::{Client, Error};
 use crate::phases::{Copy, Source, SourceEvent, Step, after_confirm};
@@ -80,6 +80,15 @@ async fn definition(
         .map(Some)
 }
 
+/// Locks a domain that is stopped after its stream. Its QEMU may be latched, and only the Begin of
+/// an offline migration does not ask that.
+async fn lock(client: &Client, domain: &Domain) -> Result<(), Error> {
+    client
+        .call(call::begin(domain, &[], CHANGE_PROTECTION | OFFLINE | PERSIST_DEST))
+        .await
+        .map(drop)
+}
+
 impl Departure {
     /// Locks a domain for its migration. Nothing happens to its guest. `converges`: QEMU may slow
     /// the guest down, by the smallest steps.
@@ -113,23 +122,25 @@ impl Departure {
     pub async fn left(client: Client, domain: &Domain, is_locked: bool) -> Result<Self, Error> {
         let flags = flags(client.call(call::is_persistent(domain)).await?);
         let domain = client.call(call::lookup_by_uuid(domain.uuid)).await?;
-        let mut rules = Source::left();
-        if is_locked {
-            rules = Source::default();
-            rules.handle(SourceEvent::Shut);
-            rules.handle(SourceEvent::Performed);
-        }
-        Ok(Self::new(client, domain, flags, rules))
+        Ok(Self::new(client, domain, flags, Source::left(is_locked)))
     }
 
     /// Locks a domain again that is stopped after its stream, and has lost its lock.
-    pub async fn lock_left(client: Client, domain: &Domain) -> Result<Self, Error> {
-        let departure = Self::left(client, domain, true).await?;
-        departure.lock().await?;
-        if departure.client.call(call::state(domain)).await? == DomainState::Running {
-            return Err(Error::Changed { name: domain.name.clone() });
+    pub async fn lock_again(&mut self) -> Result<(), Error> {
+        if self.is_locked() {
+            return Ok(());
         }
-        Ok(departure)
+        let client = self.client.again().await?;
+        lock(&client, &self.domain).await?;
+        let (state, now) = tokio::try_join!(
+            client.call(call::state(&self.domain)),
+            client.call(call::lookup_by_uuid(self.domain.uuid)),
+        )?;
+        if state == DomainState::Running || now.id != self.domain.id {
+            return Err(Error::Changed { name: self.domain.name.clone() });
+        }
+        (self.client, self.rules) = (client, Source::left(true));
+        Ok(())
     }
 
     fn new(client: Client, domain: Domain, flags: u32, rules: Source) -> Self {
@@ -279,7 +290,8 @@ impl Departure {
             sleep(Duration::from_millis(1)).await;
         }
         let unlocked = began.elapsed();
-        let xml = self.lock().await?;
+        let flags = self.flags & !self.disks.flag() | UNSAFE;
+        let (_, xml) = self.client.call(call::begin(&self.domain, &[], flags)).await?;
         // A command that has waited for the first lock may have come before the second.
         let (state, definition) = tokio::join!(
             self.client.call(call::state(&self.domain)),
@@ -294,12 +306,6 @@ impl Departure {
         }
         info!(domain = self.domain.name, ?unlocked, took = ?began.elapsed(), "lock renewed");
         Ok(())
-    }
-
-    /// Locks a domain that is stopped after its stream. Gives its XML.
-    async fn lock(&self) -> Result<String, Error> {
-        let flags = self.flags & !self.disks.flag() | UNSAFE;
-        Ok(self.client.call(call::begin(&self.domain, &[], flags)).await?.1)
     }
 
     /// Unlocks a domain whose stream has not begun.
@@ -381,7 +387,9 @@ impl Departure {
     /// Confirm takes no cookie of this host, and needs none of the target.
     async fn confirm(&self, cancelled: bool) -> Result<(), Error> {
         let confirm = call::confirm(&self.domain, &[], self.flags, cancelled);
+        rackferry_hold::hold!(ConfirmDue if !cancelled);
         let confirmed = self.client.call(confirm).await;
+        rackferry_hold::hold!(Confirmed if !cancelled);
         self.client.unshare();
         confirmed
     }
@@ -398,7 +406,7 @@ impl Departure {
         if matches!(self.look().await, None | Some(DomainState::Off(_) | ENDING)) {
             return Err(Error::NotRunning { name: self.domain.name.clone() });
         }
-        self.lock().await?;
+        lock(&self.client, &self.domain).await?;
         self.confirm(false).await
     }
 

@@ -28,6 +28,7 @@ const PAUSED: u32 = 32;
 /// The domain stays locked between the phases.
 const CHANGE_PROTECTION: u32 = 256;
 const UNSAFE: u32 = 512;
+const OFFLINE: u32 = 1 << 10;
 const AUTO_CONVERGE: u32 = 1 << 13;
 const PARALLEL: u32 = 1 << 17;
 

@@ -87,10 +87,11 @@ impl Default for Source {
 }
 
 impl Source {
-    /// Of a copy that an earlier connection has left stopped after its stream.
+    /// Of a copy that an earlier connection has left stopped after its stream. `held`: the domain is
+    /// locked.
     #[must_use]
-    pub fn left() -> Self {
-        Self { copy: Copy::Stopped, held: false, shut: true }
+    pub fn left(held: bool) -> Self {
+        Self { copy: Copy::Stopped, held, shut: true }
     }
 
     /// What is known of the copy here.

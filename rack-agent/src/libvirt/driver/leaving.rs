@@ -1,5 +1,6 @@
 //! A domain that leaves, as its session drives it.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Call, Domain, Lifecycle, Parameter, Value};
 use rackferry_migrator::channel::Channel;
-use rackferry_migrator::qmp::RunState;
+use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -22,14 +23,16 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::abort::Job;
-use super::keeper::{self, Keeper};
+use super::keeper::Keeper;
 use super::limits::{self, HOLDING_MS};
 use super::link::Link;
+use super::stopped::{guard, unguard};
 use super::suspension::Suspension;
 use crate::host::scope;
-use crate::libvirt::{has_died, sockets};
+use crate::libvirt::{bar, has_died, sockets};
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
+use crate::vm::driver::Driver;
 use crate::vm::state_dir::{note, remove_if_there};
 
 /// The most that QEMU takes as the limit of a pause, milliseconds.
@@ -64,6 +67,8 @@ pub struct Departs {
     pub is_paused: bool,
     /// QEMU may slow its guest down.
     pub converges: bool,
+    /// Of its status file.
+    pub keeper: Keeper,
 }
 
 /// How far the stream of a domain is.
@@ -94,6 +99,9 @@ impl Stage {
 pub struct Leaving {
     link: Link,
     domain: Domain,
+    /// Of its QEMU.
+    pid: Option<u32>,
+    monitor: Qmp,
     dir: VmDir,
     memory_bytes: u64,
     definition: Option<String>,
@@ -134,6 +142,8 @@ impl Leaving {
         Self {
             link: driver.link.clone(),
             domain: driver.domain.clone(),
+            pid: driver.pid,
+            monitor: driver.monitor(),
             dir: driver.dir.clone(),
             memory_bytes: driver.memory_bytes,
             definition: departs.definition.take(),
@@ -203,14 +213,13 @@ impl Leaving {
         self.stage.send_replace(Stage::Sending);
         tokio::spawn(self.suspension.clone().watch(self.stage.subscribe()));
         let stage = self.stage.clone();
-        let keeper = keeper::status::start(&self.domain, &self.dir);
         tokio::spawn(perform(
             departs,
             socket.clone(),
             stage,
             self.held.clone(),
             self.dir.clone(),
-            keeper,
+            self.monitor.clone(),
         ));
         let all =
             async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
@@ -279,12 +288,22 @@ impl Leaving {
             if let Stage::Failed { has_ended, .. } = self.abort().await {
                 return Ok(has_ended);
             }
-            note::unsend(&self.dir).map_err(|error| error.to_string())?;
+            if !self.is_locked() {
+                // A keeper may have locked it again, and lets go with the note.
+                note::unsend(&self.dir).map_err(|error| error.to_string())?;
+            }
             // Before it runs: it must not be reported as moved out any more.
             let why = "it was rolled back".to_owned();
             self.stage.send_replace(Stage::Failed { why, has_ended: false });
             if let Some(mut departure) = self.take_stopped() {
-                departure.stays().await;
+                let (monitor, dir, qemu) = (self.monitor.clone(), self.dir.clone(), self.pid);
+                // The task outlasts the time-out, because nobody can resume a latched domain.
+                let unguarded = tokio::spawn(async move {
+                    unguard(&mut departure, &monitor, &dir, qemu).await;
+                    note::unsend(&dir).map(|()| departure)
+                });
+                let unguarded = unguarded.await.map_err(io::Error::other).flatten();
+                unguarded.map_err(|error| error.to_string())?.stays().await;
             }
             Ok(false)
         };
@@ -295,12 +314,12 @@ impl Leaving {
 
 /// Perform, and what follows from it.
 async fn perform(
-    Departs { mut departure, cookie, hand, is_paused, .. }: Departs,
+    Departs { mut departure, cookie, hand, is_paused, keeper, .. }: Departs,
     socket: std::path::PathBuf,
     stage: watch::Sender<Stage>,
     held: Arc<Mutex<Held>>,
     dir: VmDir,
-    keeper: Keeper,
+    monitor: Qmp,
 ) {
     let (handed, mut why) = match departure.perform(&socket, &cookie).await {
         // QEMU cannot complete without the target's word: libvirt has mistaken a pause for that.
@@ -329,7 +348,7 @@ async fn perform(
         }
         let copy = departure.settle().await;
         if copy == Copy::Stopped
-            && let Err(error) = guard(&departure, &dir).await
+            && let Err(error) = guard(&mut departure, &monitor, &dir).await
         {
             why = format!("{error:#}");
             return departure.stays().await;
@@ -343,15 +362,6 @@ async fn perform(
     } else {
         stage.send_replace(Stage::Failed { why, has_ended: copy == Copy::Ended });
     }
-}
-
-/// Keeps a domain stopped beyond this agent's end. Its target may run only after this.
-async fn guard(departure: &Departure, dir: &VmDir) -> anyhow::Result<()> {
-    note::send(dir).await?;
-    if departure.is_locked() {
-        keeper::lock::start(departure, dir);
-    }
-    Ok(())
 }
 
 #[async_trait]
@@ -392,7 +402,8 @@ impl LeavingVm for Leaving {
                             Ok(now) => now,
                         };
                         let why = "its definition was changed during the migration".to_owned();
-                        (now != *sent).then_some(Stop::ByOthers(Stopped { why, stays: false }))
+                        let is_changed = bar::set(&now, false) != bar::set(sent, false);
+                        is_changed.then_some(Stop::ByOthers(Stopped { why, stays: false }))
                     }
                     _ => None,
                 }

@@ -5,13 +5,8 @@
 //! | of the pause | libvirt, which restores what it has read at the beginning of Perform |
 //! | of the CPU throttle, and of disk writes | the keeper of the status file, or else the next agent |
 
-use std::path::Path;
-use std::time::Duration;
-
-use anyhow::Context;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, call};
-use tokio::time::timeout;
 
 use super::link::Link;
 use crate::libvirt::{pid, qemu_version};
@@ -28,8 +23,6 @@ const THROTTLE: (u8, u8) = (50, 20);
 const THROTTLE_DEFAULT: (u8, u8) = (99, 10);
 /// Exists while QEMU may have [`THROTTLE`]. Asking it would taint the domain.
 const THROTTLED: &str = "throttle-limited";
-/// A keeper that has not lifted the limits by then leaves them to the next agent.
-const LIFTED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Lets QEMU slow the guest down in larger steps, but only by half.
 pub(super) async fn throttle(link: &Link, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
@@ -48,22 +41,18 @@ pub(super) async fn unthrottle(link: &Link, domain: &Domain, dir: &VmDir) -> any
     Ok(())
 }
 
-/// For a keeper whose domain stays: its agent may be dead. `status`: libvirt's status file.
-pub(super) async fn lift_all(dir: &VmDir, status: &Path) -> anyhow::Result<()> {
-    if !dir.limits_writes() && !dir.path().join(THROTTLED).exists() {
-        return Ok(());
+/// Whether [`lift_all`] has something to do.
+pub(super) fn are_set(dir: &VmDir) -> bool {
+    dir.limits_writes() || dir.path().join(THROTTLED).exists()
+}
+
+/// For a keeper whose domain stays: its agent may be dead.
+pub(super) async fn lift_all(client: Client, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
+    let version = qemu_version(client.call(call::qemu_version()).await?);
+    let link = Link::new(client).await?;
+    if dir.limits_writes() {
+        // The note stays, for the agent may be setting a limit at this moment.
+        link.monitor(domain, pid(domain), version).limit_writes(0).await?;
     }
-    let name = status.file_stem().and_then(|name| name.to_str()).context("it has no name")?;
-    let lift = async {
-        let client = Client::connect_here().await?;
-        let domain = client.call(call::lookup(name)).await?;
-        let version = qemu_version(client.call(call::qemu_version()).await?);
-        let link = Link::new(client).await?;
-        if dir.limits_writes() {
-            // The note stays, for the agent may be setting a limit at this moment.
-            link.monitor(&domain, pid(&domain), version).limit_writes(0).await?;
-        }
-        unthrottle(&link, &domain, dir).await
-    };
-    timeout(LIFTED_WITHIN, lift).await.context("libvirt does not answer")?
+    unthrottle(&link, domain, dir).await
 }

@@ -7,6 +7,8 @@ pub mod keeper;
 pub mod leaving;
 mod limits;
 mod link;
+mod seen;
+mod stopped;
 mod suspension;
 mod withdrawal;
 
@@ -19,15 +21,14 @@ use anyhow::Context;
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
-use rackferry_agent_core::adopt::{Guest, Migration, Seen};
+use rackferry_agent_core::adopt::Seen;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::{Source, remotes};
 use rackferry_libvirt::domain::port_socket;
-use rackferry_libvirt::moves::{Arrival, Departure};
-use rackferry_libvirt::phases::Copy;
+use rackferry_libvirt::moves::Arrival;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Domain, DomainState, Lifecycle, Reason};
-use rackferry_migrator::qmp::{Accelerator, Obstacle, QemuVersion, Qmp, QmpError, RunState};
+use rackferry_migrator::qmp::{Accelerator, Obstacle, QemuVersion, Qmp, QmpError};
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 use rackferry_model::control::GROUP_PORT;
 use serde_json::{Value, json};
@@ -35,12 +36,11 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::{Libvirt, functions, pid};
-use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use crate::vm::driver::{Driver, Event, SessionSetup, may_crash};
-use crate::vm::state_dir::note;
 use crate::vm::{DriverError, Role, Vm, VmDir, VmError, identity};
 use arriving::Arriving;
+use keeper::Keeper;
 use leaving::{Departs, Leaving, Stage};
 use link::Link;
 
@@ -71,6 +71,8 @@ pub struct DomainDriver {
     is_confirmed: AtomicBool,
     /// This agent has begun a migration, and has not restored the domain's settings since.
     has_departed: AtomicBool,
+    /// This agent has tried to latch the domain, which an earlier one has stopped.
+    is_latch_seen_to: AtomicBool,
     /// Its QEMU was asked to end, and has not crashed.
     has_quit: Arc<AtomicBool>,
     /// One for all callers, so that their commands keep their order.
@@ -117,6 +119,7 @@ impl DomainDriver {
             part: Mutex::new(if arrives { Part::Orphaned } else { Part::None }),
             is_confirmed: AtomicBool::new(false),
             has_departed: AtomicBool::new(false),
+            is_latch_seen_to: AtomicBool::new(false),
             has_quit: Arc::default(),
             monitor: OnceLock::new(),
             optional_media: OnceLock::new(),
@@ -133,6 +136,17 @@ impl DomainDriver {
     #[must_use]
     pub fn has_kvm(&self) -> bool {
         self.accelerator == Accelerator::Kvm
+    }
+
+    /// Waits until the keeper of its last migration has ended: that may be restoring its autostart.
+    pub async fn await_last_keeper(&self) {
+        keeper::status::await_end(&self.domain, &self.dir).await;
+    }
+
+    /// Starts the keeper of a migration that has just locked the domain.
+    #[must_use]
+    pub fn keep_status(&self) -> Keeper {
+        keeper::status::start(&self.domain, &self.dir)
     }
 
     /// Its target is prepared.
@@ -177,187 +191,10 @@ impl DomainDriver {
         pid(&self.domain).is_some_and(|now| Some(now) != self.pid)
     }
 
-    fn unsend(&self) -> Result<(), DriverError> {
-        note::unsend(&self.dir).map_err(|error| DriverError::State(error.to_string()))
-    }
-
     fn saved(&self) -> Result<crate::vm::LocalRole, DriverError> {
         let status = self.dir.read_status();
         Ok(status.map_err(|error| DriverError::State(error.to_string()))?.standing)
     }
-
-    async fn seen(&self) -> Result<Seen, DriverError> {
-        // Before the state: a domain runs on a moment after its migration has failed.
-        let stage = match self.current() {
-            Part::Arrives(arriving) => return arriving.seen(),
-            Part::Orphaned => return self.seen_orphan().await,
-            Part::Leaves(leaving) => Some(leaving.stage()),
-            Part::None => None,
-        };
-        let mut standing = self.link.call(call::state(&self.domain)).await?;
-        if stage.is_none() && standing == DomainState::Paused(Reason::Migration) {
-            standing = self.settled().await?;
-        }
-        if self.is_replaced() {
-            return Err("its QEMU has ended".into());
-        }
-        let stage = match (stage, standing) {
-            // Its operator has resumed it after libvirt lost its lock: its next pause is not its
-            // migration's.
-            (Some(Stage::Sent), DomainState::Running) => {
-                *self.part.lock() = Part::None;
-                self.unsend()?;
-                Stage::Prepared
-            }
-            (Some(stage), _) => stage,
-            // An earlier agent has left it so.
-            (None, DomainState::Paused(Reason::Migration)) => Stage::Sent,
-            (None, DomainState::Paused(Reason::Operator)) => match self.saved()? {
-                saved if saved.is_backup() => return Ok(LOADED),
-                // The domain has arrived, though that is not saved yet.
-                saved if saved.role == Role::Incoming => return Ok(RUNS),
-                _ if self.is_still_sent().await? => Stage::Sent,
-                _ => Stage::Prepared,
-            },
-            (None, DomainState::Paused(_) | DomainState::Other(_))
-                if self.is_still_sent().await? =>
-            {
-                Stage::Sent
-            }
-            (None, _) => Stage::Prepared,
-        };
-        seen(standing, &stage).ok_or_else(|| "libvirt reports that its QEMU is ending".into())
-    }
-
-    /// Whether a domain that its user or its guest had stopped was sent, and has not run since.
-    /// libvirt's state does not show that, so QEMU is asked, which taints the old copy.
-    async fn is_still_sent(&self) -> Result<bool, DriverError> {
-        Ok(note::is_sent(&self.dir, &self.saved()?)
-            && self.monitor().run_state().await? == RunState::PostMigrate)
-    }
-
-    async fn seen_orphan(&self) -> Result<Seen, DriverError> {
-        match self.settled().await? {
-            _ if self.is_replaced() => {}
-            state @ (DomainState::Running | DomainState::Paused(Reason::Operator)) => {
-                *self.part.lock() = Part::None;
-                let waits = state != DomainState::Running && self.saved()?.is_backup();
-                return Ok(if waits { LOADED } else { RUNS });
-            }
-            // A daemon that was killed early does not know any more that it must kill it.
-            DomainState::Paused(Reason::Migration) if note::holds(&self.dir) => {
-                self.link.call(call::destroy(&self.domain)).await?;
-            }
-            _ => {}
-        }
-        Err("libvirt has not let the domain run yet".into())
-    }
-
-    /// What the domain does after a migration that this agent does not know. As long as that is not
-    /// over, libvirt may still let the domain run.
-    async fn settled(&self) -> Result<DomainState, DriverError> {
-        let client = self.link.client().await?;
-        client.wait_for_commands(&self.domain).await?;
-        // A keeper's job is only the lock of a migration that has ended.
-        if client.call(call::job_statistics(&self.domain)).await?.0 != 0 && !self.is_lock_kept() {
-            return Err("libvirt has not ended the domain's migration yet".into());
-        }
-        Ok(client.call(call::state(&self.domain)).await?)
-    }
-
-    fn is_lock_kept(&self) -> bool {
-        keeper::lock::holds(&self.domain, &self.dir)
-    }
-
-    /// Whether the connection of this agent's own migration still locks the stopped domain.
-    fn has_first_lock(&self) -> bool {
-        matches!(self.current(), Part::Leaves(leaving) if leaving.is_locked())
-    }
-
-    /// Its migration, if that has stopped it for good.
-    async fn stopped(&self) -> Result<Option<Departure>, DriverError> {
-        if let Part::Leaves(leaving) = self.current()
-            && let Some(departure) = leaving.take_stopped()
-            && (departure.is_locked() || !self.is_lock_kept())
-        {
-            return Ok(Some(departure));
-        }
-        if self.seen().await?.guest != Guest::PostMigrate {
-            return Ok(None);
-        }
-        let client = self.link.client().await?.again().await?;
-        Ok(Some(Departure::left(client, &self.domain, self.is_lock_kept()).await?))
-    }
-
-    async fn let_run(&self) -> Result<(), DriverError> {
-        if let Part::Arrives(arriving) = self.current() {
-            return arriving.let_run().await.map_err(DriverError::State);
-        }
-        if let Some(mut departure) = self.stopped().await? {
-            self.unsend()?;
-            *self.part.lock() = Part::None;
-            if note::is_paused(&self.dir, &self.saved()?) {
-                departure.stays_paused().store(true, Ordering::SeqCst);
-            }
-            let copy = departure.stays().await;
-            return (copy == Copy::Runs).then_some(()).ok_or_else(|| "it has ended".into());
-        }
-        match self.link.call(call::state(&self.domain)).await? {
-            DomainState::Running => Ok(()),
-            // Its move is taken back, and it stays as its operator has left it.
-            DomainState::Paused(Reason::Operator) if self.saved()?.mark.is_some() => Ok(()),
-            _ => Ok(self.link.call(call::resume(&self.domain)).await?),
-        }
-    }
-
-    async fn end(&self, has_moved: bool) -> Result<(), DriverError> {
-        if let Part::Arrives(arriving) = self.current()
-            && arriving.discard().await
-        {
-            return Ok(());
-        }
-        // What does not answer is destroyed all the same if its operator wants that.
-        let stopped = match self.stopped().await {
-            _ if self.is_replaced() => return Ok(()),
-            Err(_) if !has_moved => None,
-            stopped => stopped?,
-        };
-        let Some(mut departure) = stopped else {
-            return Ok(self.link.call(call::destroy(&self.domain)).await?);
-        };
-        if !has_moved {
-            departure.keeps_definition();
-        }
-        departure.moved().await;
-        match departure.unconfirmed() {
-            Some(error) => Fallback::Confirm.report(&self.domain.name, error),
-            None => self.is_confirmed.store(true, Ordering::SeqCst),
-        }
-        Ok(())
-    }
-}
-
-/// A backup is paused from its Finish until it takes over.
-const LOADED: Seen = Seen { guest: Guest::Stopped, migration: Migration::Completed };
-const RUNS: Seen = Seen { guest: Guest::Running, migration: Migration::None };
-
-/// What a domain of this host does, by libvirt's state and the stage of its migration; none while
-/// its QEMU ends.
-fn seen(standing: DomainState, stage: &Stage) -> Option<Seen> {
-    let migration = match stage {
-        Stage::Sending => Migration::Active,
-        Stage::Sent => Migration::Completed,
-        Stage::Prepared | Stage::Failing(_) | Stage::Failed { .. } => Migration::None,
-    };
-    let guest = match (standing, stage) {
-        (DomainState::Running, _) => Guest::Running,
-        (DomainState::Paused(_) | DomainState::Other(_), Stage::Sent) => Guest::PostMigrate,
-        (DomainState::Paused(Reason::Migration), Stage::Sending) => Guest::FinishMigrate,
-        // libvirt keeps a guest that has crashed or suspended itself.
-        (DomainState::Paused(_) | DomainState::Other(_), _) => Guest::Stopped,
-        (DomainState::Off(_), _) => return None,
-    };
-    Some(Seen { guest, migration })
 }
 
 async fn within<T>(
@@ -429,20 +266,11 @@ impl Driver for DomainDriver {
     }
 
     async fn guard_stopped(&self) -> Result<(), DriverError> {
-        if self.has_first_lock() || self.is_lock_kept() {
-            return Ok(());
-        }
-        within(SETTINGS_LIMIT, async {
-            if matches!(self.current(), Part::None) {
-                // An earlier agent may have died before it noted that. A session's rollback removes it.
-                let noted = note::send(&self.dir).await;
-                noted.map_err(|error| DriverError::State(format!("{error:#}")))?;
-            }
-            let client = self.link.client().await?.again().await?;
-            keeper::lock::start(&Departure::lock_left(client, &self.domain).await?, &self.dir);
-            Ok(())
-        })
-        .await
+        within(SETTINGS_LIMIT, self.guard_again()).await
+    }
+
+    async fn unguard_stopped(&self) -> Result<(), DriverError> {
+        within(SETTINGS_LIMIT, self.unguard_left()).await
     }
 
     async fn expect_missing_pages(&self) -> anyhow::Result<()> {
@@ -599,32 +427,5 @@ impl Driver for DomainDriver {
         };
         arriving.reports_to(setup.let_run);
         Ok(arriving)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rackferry_agent_core::VmState;
-    use rackferry_agent_core::adopt::classify;
-
-    use super::*;
-
-    /// A source that is reported as moved out has its target resumed.
-    #[test]
-    fn only_a_domain_whose_stream_is_sent_has_moved_out() {
-        let failed = Stage::Failed { why: String::new(), has_ended: false };
-        let unsent = [Stage::Prepared, Stage::Sending, Stage::Failing(String::new()), failed];
-        let state = |standing, stage: &Stage| Some(classify(Role::Run, seen(standing, stage)?));
-        for reason in [Reason::Migration, Reason::Operator, Reason::Other(5)] {
-            let paused = DomainState::Paused(reason);
-            assert_eq!(state(paused, &Stage::Sent), Some(VmState::MovedOut), "{reason:?}");
-            for stage in &unsent {
-                assert_ne!(state(paused, stage), Some(VmState::MovedOut), "{reason:?} {stage:?}");
-            }
-        }
-        let asleep = DomainState::Other(7);
-        assert_eq!(state(asleep, &Stage::Sent), Some(VmState::MovedOut));
-        assert_eq!(state(DomainState::Running, &Stage::Sent), Some(VmState::Running));
-        assert_eq!(state(DomainState::Off(Reason::Migration), &Stage::Sent), None);
     }
 }

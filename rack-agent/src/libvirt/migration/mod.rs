@@ -141,12 +141,14 @@ async fn offer(
     let images = disks::images(&survey)?;
     drop(survey);
     make_socket_folder(domain, &vm.driver().description(vm).await?)?;
+    driver.await_last_keeper().await;
     let autostart = definitions.hold(name, domain).await?;
     // Under emulation QEMU would look for dirty pages in the middle of a pass.
     let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
     let along = CopiedDisk::along(&copied, disk_socket(domain));
     let begun = Departure::begin(libvirt.connect().await?, domain, along, converges).await;
     let (mut departure, offer) = begun?;
+    let keeper = driver.keep_status();
     let is_paused = offer.paused;
     let offered = async {
         let described = Description::read(&offer.xml)?;
@@ -161,7 +163,10 @@ async fn offer(
             .save_owners(name, copied.iter().map(|disk| disk.path.clone()).collect())
             .await?;
         let definition = match offer.persistent {
-            true => Some(definitions.read_out(name, domain, &offer.xml).await?),
+            true => {
+                definitions.note_sent(name, domain).await?;
+                Some(definitions.read_out(name, domain, &offer.xml).await?)
+            }
             false => None,
         };
         libvirt.pass_lineage(vms, vm, order.migration, &mut copied).await;
@@ -188,7 +193,7 @@ async fn offer(
     }
     let name = name.to_owned();
     let hand = Box::new(move |cookie| hand_last(name, call, cookie));
-    let departs = Departs { departure, cookie, hand, definition, is_paused, converges };
+    let departs = Departs { departure, cookie, hand, definition, is_paused, converges, keeper };
     Ok((driver.departs(departs), bytes, images))
 }
 

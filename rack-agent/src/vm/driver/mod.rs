@@ -78,8 +78,11 @@ pub(crate) trait Driver: Debug + Send + Sync {
     }
 
     /// Keeps others from resuming or changing a guest that its migration has stopped for good, if
-    /// that guard was lost.
-    async fn guard_stopped(&self) -> Result<(), DriverError> {
+    /// that guard was lost or never set.
+    async fn guard_stopped(&self) -> Result<(), DriverError>;
+
+    /// Lets its operator resume a guest that a rollback has left stopped.
+    async fn unguard_stopped(&self) -> Result<(), DriverError> {
         Ok(())
     }
 

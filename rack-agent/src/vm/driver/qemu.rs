@@ -38,11 +38,17 @@ pub(in crate::vm) struct QemuDriver {
     qmp: Arc<Mutex<Qmp>>,
     /// Its migration is rolled back, and it does not run again yet.
     rolls_back: Arc<AtomicBool>,
+    /// This agent has seen to its latch, or its session will.
+    is_latch_seen_to: Arc<AtomicBool>,
 }
 
 impl QemuDriver {
     pub(in crate::vm) fn new(qmp: Qmp) -> Self {
-        Self { qmp: Arc::new(Mutex::new(qmp)), rolls_back: Arc::default() }
+        Self {
+            qmp: Arc::new(Mutex::new(qmp)),
+            rolls_back: Arc::default(),
+            is_latch_seen_to: Arc::default(),
+        }
     }
 
     async fn reconnect(&self) -> Qmp {
@@ -109,6 +115,17 @@ impl Driver for QemuDriver {
             return Ok(Seen { migration: Migration::None, ..seen });
         }
         Ok(seen)
+    }
+
+    async fn guard_stopped(&self) -> Result<(), DriverError> {
+        let qmp = self.monitor();
+        if !self.is_latch_seen_to.swap(true, Ordering::SeqCst)
+            && !qmp.is_latched().await?
+            && let Err(error) = qmp.latch_unless_resumed().await
+        {
+            Fallback::NotLatched.report("", error);
+        }
+        Ok(())
     }
 
     fn events(&self) -> BoxStream<'static, Event> {
@@ -190,6 +207,8 @@ impl Driver for QemuDriver {
         qemu.rolls_back = self.rolls_back.clone();
         qemu.on_channels = scope::for_keepers;
         qemu.on_throttle_error = |error| Fallback::Throttle.report("", error);
+        qemu.on_latch_error = |error| Fallback::NotLatched.report("", error);
+        self.is_latch_seen_to.store(true, Ordering::SeqCst);
         Ok(Arc::new(qemu))
     }
 

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 use super::backend::Connected;
 use super::moving_images::end_copy;
 use crate::host::{devices, scope};
+use crate::metrics::Fallback;
 use crate::spec::{SpecError, VmSpec};
 use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT};
 use crate::vm::error::{Named, blocking};
@@ -172,6 +173,9 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
         dir.save_status(&status).await?;
     }
     let state = settle(&*driver, &spec, dir, &mut status).await?;
+    if state == VmState::MovedOut && !spec.moves_off() {
+        guard(&*driver, name, &status.standing).await?;
+    }
     let memory = Memory::find(&spec, memfd.as_deref(), process.as_ref()).await?;
     if matches!(state, VmState::Running | VmState::Paused) {
         supervisor.end_loan(name)?;
@@ -190,6 +194,18 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
     vm.complete();
     vm.ends_with_guest_later();
     Ok(Found::Alive(vm))
+}
+
+/// The earlier agent may have died before it guarded a stopped guest, or before it lifted that guard.
+/// The report that the guest has moved out lets its target run, so this comes first.
+async fn guard(driver: &dyn Driver, name: &str, standing: &LocalRole) -> Result<(), VmError> {
+    if standing.mark.is_none() {
+        return driver.unguard_stopped().await.of_vm(name);
+    }
+    if let Err(error) = driver.guard_stopped().await {
+        Fallback::LockNotKept.report(name, error);
+    }
+    Ok(())
 }
 
 fn parse(dir: &VmDir) -> Result<VmSpec, VmError> {

@@ -83,7 +83,8 @@ pub(crate) fn is_paused(dir: &VmDir, standing: &LocalRole) -> bool {
     names_migration(dir, PAUSED, standing)
 }
 
-fn migration(standing: &LocalRole) -> Option<String> {
+/// How notes name the migration that a VM takes part in.
+pub(crate) fn migration(standing: &LocalRole) -> Option<String> {
     standing.mark.map(|mark| mark.migration.to_string())
 }
 

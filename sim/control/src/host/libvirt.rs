@@ -406,7 +406,7 @@ impl World {
         let step = match known {
             Some((rules, ..)) => rules.handle(SourceEvent::Stays),
             // An earlier agent has left it so.
-            None => Source::left().handle(SourceEvent::Stays),
+            None => Source::left(false).handle(SourceEvent::Stays),
         };
         if step == Some(Step::Back) {
             self.goes_on(host, vm);

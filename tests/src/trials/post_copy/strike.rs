@@ -98,6 +98,9 @@ pub(super) fn strike(
             let lends = || vm.join("post-copy-lends").exists();
             ensure!(lends(), "the post-copy is over already");
             let order = |command| site.lab().monitor(hosts[0], "busy-1")?.1.human(command);
+            ensure!(order("cont")?.contains("dump in process"), "its old copy is not latched");
+            let source = qemus(site.lab())?.into_iter().find(|it| it.host == hosts[0].name());
+            complete_dump(source.context("the source has no QEMU")?.pid)?;
             // Too short for the agent to see it run.
             order("cont")?;
             order("stop")?;
@@ -121,6 +124,19 @@ pub(super) fn strike(
         }
         Fault::SourceAgent | Fault::TargetAgent | Fault::BothAgents => kill_agents()?,
     }
+    Ok(())
+}
+
+/// Lifts a QEMU's latch by reading its pipe, of which QEMU has both ends.
+fn complete_dump(qemu: Pid) -> Result<()> {
+    let files = fs::read_dir(format!("/proc/{}/fd", qemu.as_raw_nonzero()))?.flatten();
+    let pipes = files.filter_map(|file| Some((fs::read_link(file.path()).ok()?, file.path())));
+    let pipes = Vec::from_iter(pipes.filter(|(to, _)| to.to_string_lossy().starts_with("pipe:")));
+    // Its standard output and error may share a pipe, too.
+    let pipes =
+        Vec::from_iter(pipes.iter().filter(|(_, fd)| !fd.ends_with("1") && !fd.ends_with("2")));
+    let latch = pipes.iter().find(|(to, _)| pipes.iter().filter(|it| it.0 == *to).count() == 2);
+    std::io::copy(&mut File::open(&latch.context("QEMU has no latch")?.1)?, &mut std::io::sink())?;
     Ok(())
 }
 

@@ -4,6 +4,7 @@
 //! A keeper's standard output is a locked file in its VM's folder. So there is at most one of each
 //! kind, and every agent can see whether it lives.
 
+pub(super) mod definition;
 pub mod lock;
 pub mod monitor;
 pub mod status;
@@ -33,7 +34,7 @@ const NAME: &std::ffi::CStr = c"rackferry-keep";
 const AGAIN: Duration = Duration::from_millis(50);
 const AGAIN_MAX: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 struct Kind {
     name: &'static str,
     failure: Fallback,
@@ -41,8 +42,9 @@ struct Kind {
     is_needed: fn(&VmDir, &Path) -> bool,
 }
 
-#[derive(Clone)]
-pub(super) struct Keeper {
+/// The keeper of one kind for one domain, whether its process lives or not.
+#[derive(Clone, Debug)]
+pub struct Keeper {
     kind: Kind,
     vm: String,
     dir: VmDir,

@@ -1,0 +1,93 @@
+//! What the keeper of a source's status file does to the domain's definition (decision 128).
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::wire::{Domain, call};
+use tokio::task::spawn_blocking;
+use tracing::{info, warn};
+
+use crate::libvirt::bar;
+use crate::libvirt::definitions::{held_in, set_autostart, sync_definitions};
+use crate::vm::VmDir;
+use crate::vm::state_dir::{note, remove_if_there};
+
+/// Has the number of the last migration whose end the agent has begun to carry out. The keeper locks
+/// it while it bars the definition.
+const DECIDED: &str = "decided";
+
+/// Gives the locked file, and the number of the domain's migration.
+async fn lock(dir: &VmDir) -> Result<(File, String)> {
+    let dir = dir.clone();
+    let lock = move || {
+        let mut options = File::options();
+        let options = options.read(true).write(true).create(true).truncate(false);
+        let file = options.open(dir.path().join(DECIDED))?;
+        file.lock()?;
+        Ok((file, note::migration(&dir.read_status()?.standing).unwrap_or_default()))
+    };
+    spawn_blocking(lock).await?
+}
+
+/// The agent is about to resume or remove a stopped domain, so no keeper may bar it after this.
+pub(in super::super) async fn decide(domain: &Domain, dir: &VmDir) {
+    let noted = async {
+        let (mut file, migration) = lock(dir).await?;
+        file.set_len(0)?;
+        anyhow::Ok(file.write_all(migration.as_bytes())?)
+    };
+    if let Err(error) = noted.await {
+        let error = format!("{error:#}");
+        warn!(domain = domain.name, error, "its keeper may still bar its definition");
+    }
+}
+
+/// The agent's file of the held definition, and whether the domain has autostart.
+fn held(dir: &VmDir) -> Result<Option<(PathBuf, bool)>> {
+    let name = dir.path().file_name().and_then(|name| name.to_str());
+    let (state_dir, name) =
+        dir.path().ancestors().nth(2).zip(name).context("it is no VM's folder")?;
+    Ok(held_in(state_dir, name)?)
+}
+
+/// Keeps libvirt from starting a domain that was sent, unless the agent has decided on it.
+pub(super) async fn bar(client: &Client, domain: &Domain, dir: &VmDir) -> Result<()> {
+    let (file, migration) = lock(dir).await?;
+    // The agent lifts only the bars of definitions that it holds.
+    if io::read_to_string(&file)? == migration
+        || !note::is_sent(dir, &dir.read_status()?.standing)
+        || held(dir)?.is_none()
+        || !client.call(call::is_persistent(domain)).await?
+    {
+        return Ok(());
+    }
+    let xml = client.call(call::definition(domain)).await?;
+    if !bar::is_in(&xml) {
+        client.call(call::define(&bar::set_moved(&xml))).await.context("cannot define it")?;
+        sync_definitions().await?;
+        info!(domain = domain.name, "it was handed over, so libvirt will not start it here");
+    }
+    Ok(())
+}
+
+/// Gives the definition of a domain that has stayed back to its operator. The next agent finds
+/// nothing held, so it undoes no later change.
+pub(super) async fn give_back(client: &Client, domain: &Domain, dir: &VmDir) -> Result<()> {
+    // A protected domain has no autostart.
+    let Some((file, has_autostart)) = held(dir)?.filter(|_| !dir.was_protected()) else {
+        return Ok(());
+    };
+    if client.call(call::is_persistent(domain)).await? {
+        let xml = client.call(call::definition(domain)).await?;
+        if bar::is_in(&xml) {
+            client.call(call::define(&bar::set(&xml, false))).await.context("cannot define it")?;
+        }
+        if has_autostart {
+            set_autostart(client, domain, true).await?;
+        }
+    }
+    Ok(remove_if_there(&file)?)
+}

@@ -1,0 +1,197 @@
+//! A domain that its migration has stopped for good: how it is guarded, resumed and ended.
+//!
+//! | guard | keeps others from | lasts without |
+//! |---|---|---|
+//! | libvirt's lock (decision 116) | changing the domain | the agent |
+//! | QEMU's latch (decision 128) | resuming, saving or migrating it | the agent, its keepers and libvirt |
+//! | the bar in its definition (decision 128) | starting it anew | all those, and the host's power |
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::ensure;
+use rackferry_agent_core::adopt::Guest;
+use rackferry_libvirt::moves::Departure;
+use rackferry_libvirt::phases::Copy;
+use rackferry_libvirt::wire::{DomainState, Reason, call};
+use rackferry_migrator::qmp::Qmp;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::{DomainDriver, Part, keeper};
+use crate::libvirt::{has_died, pid};
+use crate::metrics::Fallback;
+use crate::vm::driver::Driver;
+use crate::vm::state_dir::note;
+use crate::vm::{DriverError, VmDir};
+
+/// Between two attempts to lift a latch.
+const AGAIN: Duration = Duration::from_millis(200);
+
+/// Keeps a domain stopped beyond the end of this agent and of libvirt's daemon. Its target may run
+/// only after this.
+pub(super) async fn guard(
+    departure: &mut Departure,
+    monitor: &Qmp,
+    dir: &VmDir,
+) -> anyhow::Result<()> {
+    rackferry_hold::hold!(Performed);
+    let domain = departure.domain().clone();
+    // A target whose source has died goes on.
+    let is_alive = || pid(&domain).is_some() && !has_died(&domain);
+    if let Err(error) = departure.lock_again().await {
+        ensure!(!is_alive(), "cannot lock the stopped domain for its handover: {error}");
+        return Ok(());
+    }
+    note::send(dir).await?;
+    keeper::lock::start(departure, dir);
+    if let Err(error) = monitor.latch().await
+        && is_alive()
+    {
+        Fallback::NotLatched.report(&domain.name, error);
+    }
+    Ok(())
+}
+
+/// Lifts a domain's latch under its lock.
+async fn unlatch(departure: &mut Departure, monitor: &Qmp) -> Result<(), DriverError> {
+    if monitor.is_latched().await? {
+        departure.lock_again().await?;
+        monitor.unlatch().await?;
+    }
+    Ok(())
+}
+
+/// Prepares the rollback of a stopped domain, however long libvirt is away. `qemu` is its process.
+pub(super) async fn unguard(
+    departure: &mut Departure,
+    monitor: &Qmp,
+    dir: &VmDir,
+    qemu: Option<u32>,
+) {
+    keeper::definition::decide(departure.domain(), dir).await;
+    let mut is_logged = false;
+    while let Err(error) = unlatch(departure, monitor).await {
+        let domain = departure.domain();
+        if pid(domain) != qemu || has_died(domain) {
+            return;
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            warn!(domain = domain.name, %error, "its latch is not lifted yet, so it stays paused");
+        }
+        sleep(AGAIN).await;
+    }
+}
+
+impl DomainDriver {
+    pub(super) fn unsend(&self) -> Result<(), DriverError> {
+        note::unsend(&self.dir).map_err(|error| DriverError::State(error.to_string()))
+    }
+
+    /// Sets the guards that a restart of libvirt has ended, or that an earlier agent has not set.
+    pub(super) async fn guard_again(&self) -> Result<(), DriverError> {
+        let is_adopted = matches!(self.current(), Part::None);
+        if !self.has_first_lock() && !self.is_lock_kept() {
+            if is_adopted {
+                // A session's rollback removes the note, so only an adopted domain gets it here.
+                let noted = note::send(&self.dir).await;
+                noted.map_err(|error| DriverError::State(format!("{error:#}")))?;
+            }
+            let client = self.link.client().await?;
+            let mut departure = Departure::left(client, &self.domain, false).await?;
+            departure.lock_again().await?;
+            keeper::lock::start(&departure, &self.dir);
+        }
+        if is_adopted && !self.is_latch_seen_to.load(Ordering::SeqCst) {
+            let monitor = self.monitor();
+            if !monitor.is_latched().await?
+                && let Err(error) = monitor.latch_unless_resumed().await
+            {
+                Fallback::NotLatched.report(&self.domain.name, error);
+            }
+            self.is_latch_seen_to.store(true, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Lifts the latch of a domain whose rollback an earlier agent has not completed.
+    pub(super) async fn unguard_left(&self) -> Result<(), DriverError> {
+        let client = self.link.client().await?;
+        let mut departure = Departure::left(client, &self.domain, false).await?;
+        unlatch(&mut departure, &self.monitor()).await
+    }
+
+    pub(super) fn is_lock_kept(&self) -> bool {
+        keeper::lock::holds(&self.domain, &self.dir)
+    }
+
+    /// Whether the connection of this agent's own migration still locks the stopped domain.
+    pub(super) fn has_first_lock(&self) -> bool {
+        matches!(self.current(), Part::Leaves(leaving) if leaving.is_locked())
+    }
+
+    /// Its migration, if that has stopped it for good.
+    async fn stopped(&self) -> Result<Option<Departure>, DriverError> {
+        if let Part::Leaves(leaving) = self.current()
+            && let Some(departure) = leaving.take_stopped()
+            && (departure.is_locked() || !self.is_lock_kept())
+        {
+            return Ok(Some(departure));
+        }
+        if self.seen().await?.guest != Guest::PostMigrate {
+            return Ok(None);
+        }
+        let client = self.link.client().await?.again().await?;
+        Ok(Some(Departure::left(client, &self.domain, self.is_lock_kept()).await?))
+    }
+
+    pub(super) async fn let_run(&self) -> Result<(), DriverError> {
+        if let Part::Arrives(arriving) = self.current() {
+            return arriving.let_run().await.map_err(DriverError::State);
+        }
+        if let Some(mut departure) = self.stopped().await? {
+            // First, because the keeper's lock ends with the note.
+            unguard(&mut departure, &self.monitor(), &self.dir, self.pid).await;
+            self.unsend()?;
+            *self.part.lock() = Part::None;
+            if note::is_paused(&self.dir, &self.saved()?) {
+                departure.stays_paused().store(true, Ordering::SeqCst);
+            }
+            let copy = departure.stays().await;
+            return (copy == Copy::Runs).then_some(()).ok_or_else(|| "it has ended".into());
+        }
+        match self.link.call(call::state(&self.domain)).await? {
+            DomainState::Running => Ok(()),
+            // Its move is taken back, and it stays as its operator has left it.
+            DomainState::Paused(Reason::Operator) if self.saved()?.mark.is_some() => Ok(()),
+            _ => Ok(self.link.call(call::resume(&self.domain)).await?),
+        }
+    }
+
+    pub(super) async fn end(&self, has_moved: bool) -> Result<(), DriverError> {
+        if let Part::Arrives(arriving) = self.current()
+            && arriving.discard().await
+        {
+            return Ok(());
+        }
+        // What does not answer is destroyed all the same if its operator wants that.
+        let stopped = match self.stopped().await {
+            _ if self.is_replaced() => return Ok(()),
+            Err(_) if !has_moved => None,
+            stopped => stopped?,
+        };
+        let Some(mut departure) = stopped else {
+            return Ok(self.link.call(call::destroy(&self.domain)).await?);
+        };
+        keeper::definition::decide(&self.domain, &self.dir).await;
+        if !has_moved {
+            departure.keeps_definition();
+        }
+        departure.moved().await;
+        match departure.unconfirmed() {
+            Some(error) => Fallback::Confirm.report(&self.domain.name, error),
+            None => self.is_confirmed.store(true, Ordering::SeqCst),
+        }
+        Ok(())
+    }
+}

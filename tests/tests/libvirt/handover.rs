@@ -1,0 +1,155 @@
+//! What an operator can do to a domain that was handed over, while its source's agent is away and
+//! libvirt restarts.
+
+use std::fs;
+
+use rackferry_tests::Lab;
+use rackferry_tests::lab::hold::Point;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::Libvirt;
+use rustix::process::{Signal, kill_process};
+
+use super::kinds::guest;
+use super::power::{NAME, disk, is_settled, running, xml};
+use super::{CHECK, wait_for};
+use crate::common::{libvirt_lab, two_libvirts};
+
+/// Gives the domain's definition, too.
+fn start(lab: &Lab) -> (Site<'_>, [Libvirt<'_>; 2], String) {
+    let hosts = two_libvirts(lab);
+    let site = Site::up(lab, Settings::with_libvirt()).unwrap();
+    hosts[1].disks().unwrap();
+    fs::write(disk(&hosts[0]), guest::disk()).unwrap();
+    hosts[0].start_xml(NAME, &xml(lab)).unwrap();
+    hosts[0].virsh(&["autostart", NAME]).unwrap();
+    wait_for(|| is_settled(&site, &hosts[0]));
+    let defined = definition(&hosts[0]);
+    (site, hosts, defined)
+}
+
+fn definition(host: &Libvirt<'_>) -> String {
+    host.virsh(&["dumpxml", "--inactive", NAME]).unwrap()
+}
+
+fn migrate(site: &Site<'_>) {
+    site.cli_json(&["migrate", NAME, "--to", "b-1", "--detach"]).unwrap();
+}
+
+/// Kills the source's agent at a point, and then its libvirt, whose lock ends with it.
+fn abandon(site: &mut Site<'_>, source: &mut Libvirt<'_>, point: Point) {
+    let hold = site.lab().arm("a-1", point).unwrap();
+    migrate(site);
+    hold.wait(CHECK).unwrap();
+    site.kill_agent("a-1").unwrap();
+    if point != Point::Performed {
+        wait_for(|| definition(source).contains("must not start"));
+    }
+    source.kill_daemon();
+    source.start_daemon().unwrap();
+}
+
+#[track_caller]
+fn refuses(host: &Libvirt<'_>, command: &[&str], words: &str) {
+    let why = format!("{:#}", host.virsh(command).unwrap_err());
+    assert!(why.contains(words), "{why}");
+}
+
+/// Waits until the domain runs on this host alone, as it was defined.
+fn ends_on(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], at: usize, defined: &str) {
+    wait_for(|| running(hosts)[at] && hosts[1 - at].state_of(NAME).is_none());
+    wait_for(|| is_settled(site, &hosts[at]));
+    wait_for(|| hosts[at].virsh(&["list", "--autostart", "--name"]).unwrap() == NAME);
+    assert_eq!(definition(&hosts[at]), defined);
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
+fn no_command_runs_the_old_copy_while_its_agent_and_its_lock_are_gone() {
+    for is_destroyed in [false, true] {
+        let Some(lab) = libvirt_lab(1) else { return };
+        let (mut site, mut hosts, defined) = start(&lab);
+        abandon(&mut site, &mut hosts[0], Point::ReleaseDue);
+        let source = &hosts[0];
+        let file = "/var/lib/libvirt/qemu/web.saved";
+        for command in [
+            &["resume", NAME][..],
+            &["managedsave", NAME],
+            &["save", NAME, file],
+            &["dump", NAME, file, "--memory-only"],
+        ] {
+            refuses(source, command, "dump");
+            assert_eq!(source.state_of(NAME).as_deref(), Some("paused"), "{command:?}");
+        }
+        let said = source.virsh(&["qemu-monitor-command", NAME, "--hmp", "cont"]).unwrap();
+        assert!(said.contains("dump in process"), "{said}");
+        if is_destroyed {
+            source.virsh(&["destroy", NAME]).unwrap();
+            refuses(source, &["start", NAME], "must not start");
+            hosts[0].cut_power().unwrap();
+            hosts[0].boot_again().unwrap();
+            refuses(&hosts[0], &["start", NAME], "must not start");
+        }
+        site.start_agent("a-1").unwrap();
+        ends_on(&site, &hosts, 1, &defined);
+        assert_eq!(lab.fallbacks(), [""; 0]);
+    }
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
+fn a_guarded_source_goes_on_if_its_target_never_ran() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts, defined) = start(&lab);
+    let kill_target = |host: &Libvirt<'_>| {
+        kill_process(host.pid_of(NAME).unwrap(), Signal::KILL).unwrap();
+        wait_for(|| host.pid_of(NAME).is_err());
+    };
+    for is_abandoned in [false, true] {
+        if is_abandoned {
+            abandon(&mut site, &mut hosts[0], Point::SourceStopped);
+            kill_target(&hosts[1]);
+            site.start_agent("a-1").unwrap();
+        } else {
+            let hold = lab.arm("b-1", Point::ResumeDue).unwrap();
+            migrate(&site);
+            hold.wait(CHECK).unwrap();
+            wait_for(|| definition(&hosts[0]) != defined);
+            kill_target(&hosts[1]);
+        }
+        // The source's daemon would crash if it had no job when the latch is lifted.
+        ends_on(&site, &hosts, 0, &defined);
+    }
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
+fn the_next_agent_guards_a_source_before_its_target_runs() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts, defined) = start(&lab);
+    abandon(&mut site, &mut hosts[0], Point::Performed);
+    let hold = lab.arm("a-1", Point::ReleaseDue).unwrap();
+    site.start_agent("a-1").unwrap();
+    hold.wait(CHECK).unwrap();
+    site.kill_agent("a-1").unwrap();
+    hosts[0].kill_daemon();
+    hosts[0].start_daemon().unwrap();
+    refuses(&hosts[0], &["resume", NAME], "dump in process");
+    drop(hold);
+    site.start_agent("a-1").unwrap();
+    ends_on(&site, &hosts, 1, &defined);
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
+fn a_source_keeps_a_definition_that_its_operator_has_given_it_since() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts, defined) = start(&lab);
+    abandon(&mut site, &mut hosts[0], Point::ReleaseDue);
+    hosts[0].virsh(&["destroy", NAME]).unwrap();
+    let file = lab.folder().join("web.xml");
+    fs::write(&file, &defined).unwrap();
+    hosts[0].virsh(&["define", file.to_str().unwrap()]).unwrap();
+    site.start_agent("a-1").unwrap();
+    wait_for(|| lab.fallbacks().iter().any(|line| line.contains("definition_stays")));
+    assert_eq!(definition(&hosts[0]), defined);
+}
