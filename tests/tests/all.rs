@@ -30,6 +30,7 @@ mod released;
 mod seeding;
 mod sharing;
 mod slurm;
+mod soak;
 mod tenants;
 mod time_left;
 mod upgrade;

@@ -29,17 +29,12 @@ impl Core {
 
     /// Limits each direction to a rate.
     pub fn shape(&self, rate: Rate) -> Result<()> {
-        let burst = rate.bytes_in_ms(BURST_MS).max(BURST_BYTES_MIN);
-        let limit = burst + rate.bytes_in_ms(QUEUE_MS);
-        self.each_end(&format!(
-            "qdisc replace dev core0 root tbf rate {}bit burst {burst} limit {limit}",
-            rate.0
-        ))
+        self.ends.iter().try_for_each(|end| shape(end, "core0", rate))
     }
 
     /// Takes every limit away.
     pub fn unshape(&self) -> Result<()> {
-        self.each_end("qdisc replace dev core0 root noqueue")
+        self.ends.iter().try_for_each(|end| tc(end, "qdisc replace dev core0 root noqueue"))
     }
 
     /// Cuts the link: hosts notice only that nothing arrives any more.
@@ -56,17 +51,23 @@ impl Core {
     pub fn bytes(&self) -> Result<CoreBytes> {
         counters::read(&self.ends)
     }
+}
 
-    fn each_end(&self, command: &str) -> Result<()> {
-        for namespace in &self.ends {
-            let output = Command::new("tc")
-                .args(["-netns", namespace])
-                .args(command.split_whitespace())
-                .output()
-                .context("cannot start tc")?;
-            let said = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.success(), "tc {command} in {namespace}: {said}");
-        }
-        Ok(())
-    }
+/// Limits what a device sends.
+pub(super) fn shape(namespace: &str, device: &str, rate: Rate) -> Result<()> {
+    let burst = rate.bytes_in_ms(BURST_MS).max(BURST_BYTES_MIN);
+    let limit = burst + rate.bytes_in_ms(QUEUE_MS);
+    let tbf = format!("tbf rate {}bit burst {burst} limit {limit}", rate.0);
+    tc(namespace, &format!("qdisc replace dev {device} root {tbf}"))
+}
+
+fn tc(namespace: &str, command: &str) -> Result<()> {
+    let output = Command::new("tc")
+        .args(["-netns", namespace])
+        .args(command.split_whitespace())
+        .output()
+        .context("cannot start tc")?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "tc {command} in {namespace}: {said}");
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! A file system that loses what was not flushed when its power is cut.
+//! Loop devices, and a file system that loses what was not flushed when its power is cut.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -22,6 +22,24 @@ impl Volume {
         File::create(&volume.image)?.set_len(mib << 20)?;
         volume.run(r#"mkfs.ext4 -q -b 4096 -m 0 "$1"; mount -o loop,commit=600 "$1" "$0""#)?;
         Ok(volume)
+    }
+
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// Takes all its free space, in a folder that no program looks into.
+    pub fn fill(&self) -> Result<()> {
+        // Both end with the error that is wanted.
+        self.run(
+            r#"exec 2>/dev/null; cd "$0/lost+found"; touch large rest
+               fallocate -l "$(stat -c %s "$1")" large || true; cat /dev/zero >>rest || true"#,
+        )
+    }
+
+    /// Undoes [`Self::fill`].
+    pub fn make_room(&self) -> Result<()> {
+        self.run(r#"rm -f "$0"/lost+found/*; sync -f "$0""#)
     }
 
     pub fn flush(&self) -> Result<()> {
@@ -52,4 +70,13 @@ impl Drop for Volume {
             eprintln!("{error:#}");
         }
     }
+}
+
+/// Makes a loop device with this node. It ends with its last descriptor.
+pub fn attach(file: &Path, node: &Path) -> Result<File> {
+    let name = shell(r#"losetup --find --show "$0""#, &[file])?;
+    let name = Path::new(name.trim());
+    let device = File::options().read(true).write(true).open(name);
+    shell(r#"losetup --detach "$0"; cp --archive "$0" "$1""#, &[name, node])?;
+    Ok(device?)
 }

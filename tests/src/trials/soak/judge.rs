@@ -1,99 +1,182 @@
 //! Judges an episode by what the guest's client, libvirt and the file systems say. The product is
-//! asked only whether it is still at work, and for its advice.
+//! asked only whether it is still at work, and what it reports.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_test_support::Wait;
 
-use super::steps::unended;
+use super::console::Copies;
+use super::ledger::{self, Allowed};
+use super::step::{Mode, Outcome};
+use super::storage::{self, CONTENTS_AT, Layout, MARK_AT};
 use super::{REST_WITHIN, Soak, VM};
-use crate::trials::protect::client::Answer;
 
+pub const LOOK_EVERY: Duration = Duration::from_millis(500);
 const RESTING: Wait = Wait::within(REST_WITHIN).every_ms(500);
-/// A domain that may have ended is started by hand if the product has not done so after this.
-const RESTART_WITHIN: Wait = Wait::within(Duration::from_secs(20)).every_ms(500);
+const REPORTED_WITHIN: Wait = Wait::within(Duration::from_secs(20)).every_ms(500);
+/// The operator asks `doctor` about a guest that runs, but does not answer for so long.
+const ASK_AFTER: Duration = Duration::from_secs(10);
+/// After a crash the operator boots a guest anew that has shown nothing for so long.
+const HUNG_AFTER: Duration = Duration::from_secs(45);
+/// The manual says that a failover loses the changes of the last 2 s. A busy machine needs more.
+const UNSAVED_FOR: Duration = Duration::from_secs(4);
 
 impl Soak<'_> {
     /// Returns the host of the one running copy.
-    pub(super) fn judge(&mut self, began: Instant) -> Result<usize> {
-        let verdict = self.verdict(began);
+    pub(super) fn judge(&mut self) -> Result<usize> {
+        let verdict = self.verdict();
         // A lost entry says more than its consequences.
-        check_entries(&self.client.since(began), self.expected.may_have_ended)?;
-        verdict.with_context(|| format!("hosts: {:?}\ndoctor: {}", self.states(), self.doctor().1))
+        self.check_guest()?;
+        verdict
     }
 
-    fn verdict(&mut self, began: Instant) -> Result<usize> {
-        RESTING.try_until("all migrations end", || Ok(unended(&self.site)?.is_none()))?;
+    fn verdict(&mut self) -> Result<usize> {
+        self.repair()?;
         self.bring_up()?;
-        self.answers()?;
-        check_entries(&self.client.since(began), self.expected.may_have_ended)?;
-        if self.expected.was_protected {
-            RESTING.retry(|| self.end_protection())?;
+        if self.check_guest()? {
+            REPORTED_WITHIN.try_until("the failover that lost entries is reported", || {
+                let since = format!("{}s", self.began.elapsed().as_secs() + 1);
+                let events = self.site.cli(&["events", "--since", &since, "--output", "json"])?;
+                let events = String::from_utf8_lossy(&events.stdout);
+                Ok(events.contains("\"failed-over\"") || events.contains("\"restarted\""))
+            })?;
         }
-        let home = RESTING.retry(|| match &self.active()[..] {
-            [(at, state)] if state.starts_with("running") => Ok(*at),
-            other => bail!("not one running copy and no other QEMU: {other:?}"),
-        })?;
+        if self.history.protection.is_some() {
+            RESTING.retry(|| self.end_protection()).context("the protection does not end")?;
+            self.history.is_promised = false;
+            self.bring_up()?;
+        }
+        let home = RESTING.retry(|| self.only_copy())?;
         self.check_disk(home)?;
-        self.check_description(home)?;
-        RESTING.retry(|| {
-            let traces = self.traces(home)?;
-            let is_told = traces.is_empty() || self.doctor().0 != Some(0);
-            ensure!(is_told, "doctor sees no problem, but: {traces:?}");
-            Ok(())
-        })?;
-        self.site.cli(&["doctor", "--repair"])?;
-        self.tidy(home)?;
-        RESTING.retry(|| {
-            let traces = self.traces(home)?;
-            ensure!(traces.is_empty(), "this stays after the repair: {traces:?}");
-            ensure!(self.doctor().0 == Some(0), "the hosts are clean, and doctor is not");
-            Ok(home)
-        })
+        self.check_changes(home)?;
+        if self.tidy(home)? {
+            self.answers()?;
+            self.check_disk(home)?;
+        }
+        Ok(home)
     }
 
-    /// Resumes a domain that the operator has suspended, and starts one that is down for a reason.
+    fn only_copy(&self) -> Result<usize> {
+        match Copies::on(&self.consoles).running()[..] {
+            [at] => Ok(at),
+            _ => bail!("not exactly one copy runs"),
+        }
+    }
+
+    fn allowed(&self) -> Allowed {
+        let history = self.history;
+        let is_unplanned = history.has_crashed || history.is_forced;
+        Allowed {
+            boot: history.has_crashed || self.notes.has_destroyed,
+            loss: history.protection == Some(Mode::Standby) && is_unplanned,
+        }
+    }
+
+    /// Says whether entries were lost, as standby mode allows.
+    fn check_guest(&self) -> Result<bool> {
+        let has_lost = ledger::check_entries(&self.client.since(self.began), self.allowed())?;
+        let log = self.site.lab().heartbeats().log(VM);
+        ensure!(log.complaints().is_empty(), "the guest's memory is wrong: {:?}", log.complaints());
+        // A replaced primary may run on, as long as no client hears of it.
+        if self.history.protection.is_none() {
+            let beats = log.beats();
+            ledger::check_one_copy(&beats[beats.partition_point(|it| it.at < self.began)..])?;
+        }
+        Ok(has_lost)
+    }
+
+    /// Waits until no migration is under way and the guest answers. Meanwhile the operator follows
+    /// `doctor`, resumes what the episode has paused, and starts what has ended for a reason.
     fn bring_up(&mut self) -> Result<()> {
-        let in_state = |wanted: &str| self.active().into_iter().find(|it| it.1.starts_with(wanted));
-        let expected = &self.expected;
-        let is_certain = !expected.may_have_ended && !expected.was_protected;
-        if expected.is_suspended {
-            let runs = in_state("running");
-            ensure!(runs.is_none() || !is_certain, "the suspended domain runs again: {runs:?}");
-            let mut paused = self.active();
-            paused.retain(|(_, state)| !expected.was_protected || state == "paused (user)");
-            if let ([(at, _)], None) = (&paused[..], runs) {
-                self.virsh(*at, &["resume", VM])?;
+        let (began, mut booted) = (Instant::now(), Instant::now());
+        while booted.elapsed() < REST_WITHIN && began.elapsed() < REST_WITHIN * 2 {
+            self.check_guest()?;
+            let is_at_rest = self.unended()?.is_none();
+            let (looked, copies) = (Instant::now(), Copies::on(&self.consoles));
+            let runs = !copies.running().is_empty();
+            if is_at_rest || self.history.protection.is_some() {
+                self.resume(&copies)?;
             }
-        }
-        if !expected.may_have_ended || RESTART_WITHIN.sees(|| in_state("running").is_some()) {
-            return Ok(());
-        }
-        RESTING.retry(|| {
-            if self.active().iter().any(|(_, state)| state.starts_with("running")) {
+            let answers = || self.client.since(looked).len() > 2;
+            if runs && is_at_rest && Wait::within(LOOK_EVERY * 3).every_ms(20).sees(answers) {
                 return Ok(());
             }
-            self.virsh(self.where_to_start()?, &["start", VM]).map(drop)
-        })
+            if copies.0.is_empty() {
+                ensure!(self.allowed().boot, "the domain has ended without a reason");
+                self.check_reported()?;
+            }
+            if !runs || booted.elapsed() > ASK_AFTER {
+                let problems = self.doctor()?;
+                self.follow(&problems)?;
+            }
+            if self.allowed().boot && self.boot_again(booted) {
+                booted = Instant::now();
+            }
+            sleep(LOOK_EVERY);
+        }
+        bail!("the site does not come to rest with a guest that answers")
     }
 
-    /// The one host that has a definition; of several, the one that the product calls the owner.
-    fn where_to_start(&self) -> Result<usize> {
-        ensure!(self.active().is_empty(), "the domain neither runs nor is shut off");
-        if let [(at, _)] = self.states()[..] {
-            return Ok(at);
+    /// Says whether the operator has started the domain.
+    fn boot_again(&mut self, since: Instant) -> bool {
+        let beat = self.site.lab().heartbeats().last_beat(VM).map_or(since, |it| it.at.max(since));
+        if self.history.has_crashed && beat.elapsed() > HUNG_AFTER {
+            for host in self.consoles.iter().filter(|host| host.qemu().is_some()) {
+                let done = Outcome::of(host.virsh(&format!("destroy {VM}")));
+                self.tell(&format!("the guest hangs, and is destroyed on {}: {done:?}", host.name));
+            }
         }
-        let owner = self.site.cli_json(&["vm", "list"])?["vms"][0]["host"].take();
-        (0..self.hosts.len()).find(|at| owner == self.name(*at)).context("no host owns the domain")
+        let mut operator = self.operator();
+        let Some(at) = operator.shut_off() else { return false };
+        let done = Outcome::of(operator.start(at));
+        self.notes = operator.notes;
+        self.tell(&format!("started by hand on {}: {done:?}", self.consoles[at].name));
+        done == Outcome::Done
+    }
+
+    /// A suspension lasts until the operator ends it, except where libvirt itself would end it.
+    fn resume(&mut self, copies: &Copies) -> Result<()> {
+        let history = self.history;
+        let mut paused = copies.that_are("paused (I/O error)").first().copied();
+        if let Some(&at) = copies.running().first() {
+            if let Some(suspension) = self.notes.suspension.take() {
+                let may_have_moved = at != suspension.at || history.moves > 1;
+                let is_excused = suspension.is_in_migration
+                    && (may_have_moved || history.is_disturbed)
+                    // A suspension that falls into a checkpoint has no effect.
+                    || history.protection.is_some()
+                    || self.allowed().boot;
+                ensure!(is_excused, "the suspended domain runs again");
+            }
+            return Ok(());
+        }
+        paused = paused.or_else(|| self.operator().suspended());
+        if let Some(host) = paused.map(|at| &self.consoles[at]) {
+            let done = Outcome::of(host.virsh(&format!("resume {VM}")));
+            self.tell(&format!("resumed on {}: {done:?}", host.name));
+            self.notes.suspension.take_if(|_| done == Outcome::Done);
+        }
+        Ok(())
+    }
+
+    /// A protected domain continues or is reported, however its host ends.
+    fn check_reported(&self) -> Result<()> {
+        if !self.history.is_promised || !self.history.has_crashed || self.notes.has_destroyed {
+            return Ok(());
+        }
+        REPORTED_WITHIN.try_until("doctor reports that the protected domain is down", || {
+            let is_back = self.consoles.iter().any(|host| host.qemu().is_some());
+            Ok(is_back || self.doctor()?.iter().any(|it| it.vm.as_deref() == Some(VM)))
+        })
     }
 
     fn end_protection(&self) -> Result<()> {
         let list = self.site.cli_json(&["protection", "list"])?;
         if list["protections"].as_array().is_some_and(|all| !all.is_empty()) {
-            self.site.cli_json(&["unprotect", VM])?;
+            self.cli(&format!("unprotect {VM}"))?;
         }
         Ok(())
     }
@@ -101,96 +184,58 @@ impl Soak<'_> {
     /// Waits until the guest confirms further entries.
     pub(super) fn answers(&self) -> Result<()> {
         let now = Instant::now();
-        RESTING.try_until("the guest answers", || Ok(self.client.since(now).len() > 3))
+        let answers = || Ok(self.client.since(now).len() > 2);
+        RESTING.every_ms(50).try_until("the guest answers", answers)
     }
 
-    /// The file with the disk's name must be the one that the guest writes: the next boot gets it.
+    /// The image that the next boot gets must be the one that the guest writes, and be whole.
     fn check_disk(&self, home: usize) -> Result<()> {
-        self.answers()?;
+        let (host, paths) = (&self.consoles[home], &self.storage.paths);
         let confirmed = self.client.answers().last().map_or(0, |answer| answer.on_disk);
-        let (path, mut stored) = (self.disk(home)?, [0; 8]);
-        let file = File::open(&path).with_context(|| format!("{} is gone", path.display()))?;
-        file.read_exact_at(&mut stored, 0)?;
-        let stored = u64::from_le_bytes(stored);
-        ensure!(stored >= confirmed, "{} has {stored} of {confirmed} entries", path.display());
+        let (image, seen) = (host.image("--inactive")?, paths.scratch.join("seen"));
+        let cache = if paths.layout == Layout::Block { "-T none" } else { "" };
+        let format = paths.format_of(&image);
+        let read = format!("qemu-img convert -U {cache} -f {format} -O raw {image} {seen:?}");
+        host.shell(&read).context("the disk of the running domain cannot be read")?;
+        let seen = fs::read(seen)?;
+        let stored = seen.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
+        ensure!(stored >= confirmed, "{image} has {stored} of {confirmed} entries");
+        let is_whole = seen.get(CONTENTS_AT..) == Some(&storage::contents()[CONTENTS_AT..]);
+        ensure!(is_whole, "{image} has lost contents that nobody has written to");
+        let is_repaired = self.notes.mark.is_none_or(|mark| seen[MARK_AT] == mark);
+        ensure!(is_repaired, "{image} lacks what was written while the domain was shut off");
         Ok(())
     }
 
-    fn check_description(&self, home: usize) -> Result<()> {
-        let Some(confirmed) = &self.expected.description else { return Ok(()) };
-        for which in ["--live", "--config"] {
-            let found = self.virsh(home, &["desc", VM, which])?;
-            ensure!(found == *confirmed, "a confirmed change is lost: desc {which} is {found:?}");
+    /// Called at a crash.
+    pub(super) fn forget_last_changes(&mut self) {
+        self.join();
+        let is_recent = self.notes.changed_at.is_some_and(|at| at.elapsed() < UNSAVED_FOR);
+        if is_recent && self.history.protection.is_some() {
+            (self.notes.description, self.notes.has_spare) = (None, None);
         }
-        Ok(())
     }
 
-    /// What the hosts have that a site without Rackferry would not have.
-    fn traces(&self, home: usize) -> Result<Vec<String>> {
-        let others = self.states().into_iter().filter(|(at, _)| *at != home);
-        let mut found: Vec<_> =
-            others.map(|(at, it)| format!("{it} on {}", self.name(at))).collect();
-        if !self.virsh(home, &["domjobinfo", VM])?.contains("None") {
-            found.push("a job of libvirt".to_owned());
+    fn check_changes(&self, home: usize) -> Result<()> {
+        // The manual says that a restart has the definition of up to 30 s ago.
+        if self.history.is_recovered {
+            return Ok(());
         }
-        if !self.virsh(home, &["list", "--persistent", "--name"])?.contains(VM) {
-            found.push("a running domain without a definition".to_owned());
-        }
-        for (at, host) in self.hosts.iter().enumerate() {
-            let daemon = fs::read_to_string(host.folder().join("libvirtd.pid"))?;
-            let mounts = fs::read_to_string(format!("/proc/{}/mounts", daemon.trim()))?;
-            if mounts.lines().filter_map(|it| it.split(' ').nth(1)).any(|it| it.ends_with(VM)) {
-                found.push(format!("a mount over the disk on {}", self.name(at)));
+        let host = &self.consoles[home];
+        for (description, disks) in [("--live", ""), ("--config", "--inactive")] {
+            if let Some(confirmed) = &self.notes.description {
+                let found = host.virsh(&format!("desc {VM} {description}"))?;
+                ensure!(found == *confirmed, "{confirmed} is lost: desc {description} is {found}");
+            }
+            if let Some(confirmed) = self.notes.has_spare {
+                let found = host.source("sda", disks)?;
+                let is_there = found.is_some() == confirmed;
+                ensure!(
+                    is_there,
+                    "a change of the spare disk is lost: {description} has {found:?}"
+                );
             }
         }
-        Ok(found)
-    }
-
-    fn doctor(&self) -> (Option<i32>, String) {
-        match self.site.cli(&["doctor"]) {
-            Ok(output) => (output.status.code(), String::from_utf8_lossy(&output.stdout).into()),
-            Err(error) => (None, format!("{error:#}")),
-        }
-    }
-}
-
-/// Each answer adds an entry to all that were confirmed before it, and memory agrees with the disk.
-fn check_entries(answers: &[Answer], may_have_ended: bool) -> Result<()> {
-    for [last, next] in answers.array_windows() {
-        let (before, now) = (last.on_disk, next.on_disk);
-        ensure!(now > before, "confirmed entries are lost: entry {now} follows entry {before}");
-        let has_booted = next.guest_clock < last.guest_clock || next.count <= last.count;
-        ensure!(!has_booted || may_have_ended, "the guest went back in time after entry {before}");
-        let fits = now - before == next.count.wrapping_sub(last.count);
-        ensure!(has_booted || fits, "disk and memory differ after entry {before}");
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lost_entries_and_unasked_boots_are_violations() {
-        let of = |(count, on_disk): (u64, u64)| Answer {
-            at: Instant::now(),
-            connection: 0,
-            count,
-            on_disk,
-            guest_clock: Duration::from_secs(count),
-        };
-        // The count in memory and on disk after (5, 9); whether it passes without and with a boot.
-        for (next, passes) in [
-            ((6, 10), [true, true]),
-            ((7, 11), [true, true]),
-            ((1, 10), [false, true]),
-            ((1, 9), [false, false]),
-            ((6, 3), [false, false]),
-            ((6, 12), [false, false]),
-        ] {
-            let check = |may_boot| check_entries(&[(5, 9), next].map(of), may_boot).is_ok();
-            assert_eq!([false, true].map(check), passes, "{next:?}");
-        }
+        Ok(())
     }
 }

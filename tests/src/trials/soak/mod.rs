@@ -3,175 +3,296 @@
 //! One domain runs on three hosts with libvirt. Its guest confirms each flushed write to a client.
 //! After each episode the site is repaired, and `judge` looks at the hosts.
 
+mod advice;
+mod commands;
+mod console;
+mod faults;
 mod judge;
+mod ledger;
 mod operator;
 mod schedule;
-mod steps;
+mod setup;
+mod step;
+mod storage;
+mod tally;
+mod traces;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
 use std::path::PathBuf;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use rackferry_test_support::Wait;
 
 use super::protect::client::Client;
-use super::protect::network;
-use crate::lab::rate::Rate;
-use crate::lab::site::{Settings, Site};
-use crate::lab::vm::{Profile, VmDef};
-use crate::lab::{mounts, topology};
-use crate::libvirt::{DISKS, Libvirt};
-use crate::{Lab, Topology};
-use schedule::{Episode, Role, Schedule};
+use crate::lab::hold::{Hold, Point};
+use crate::lab::site::Site;
+use crate::libvirt::Libvirt;
+use console::{Console, Copies};
+use faults::Broken;
+use operator::{Notes, Operator};
+use schedule::{Episode, Schedule};
+pub use setup::run;
+use step::{Act, Mode, Outcome, Role, Step};
+use storage::{Layout, Storage};
+use tally::Met;
+pub use tally::Tally;
 
 const VM: &str = "ledger";
-const DISK_BYTES: u64 = 16 << 20;
-/// A migration takes some seconds on this link, so that steps meet it.
-const CORE: Rate = Rate(40_000_000);
 /// A repaired site comes to rest within this, also on a busy machine.
-const REST_WITHIN: Duration = Duration::from_secs(120);
+const REST_WITHIN: Duration = Duration::from_secs(90);
+/// The schedule goes on beside a command of the operator that takes longer.
+const PROMPT_WITHIN: Wait = Wait::within(Duration::from_millis(2500)).every_ms(10);
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Even seeds have a shared disk, odd ones a local disk.
+    /// It also chooses the kind of the disk.
     pub seed: u64,
     /// Episodes that are left out, to repeat a later one sooner.
     pub skip: usize,
     pub episodes: usize,
-    /// The folder of the programs, unless they are those of this checkout.
+    /// No episode begins after this.
+    pub until: Option<Instant>,
+    /// The folder of the programs, unless they are those of the lab's settings.
     pub programs: Option<PathBuf>,
+    /// The site begins with these programs, and an episode before the others replaces them.
+    pub upgrade_from: Option<PathBuf>,
+    /// Where the daemons' logs are kept after a violation. Without it, their ends are printed.
+    pub logs: Option<PathBuf>,
 }
 
-/// By kind of step: how often it was done, and how often it met a migration or a backup.
-pub type Tally = BTreeMap<String, [usize; 2]>;
+impl Options {
+    /// The episodes with their numbers. The upgrade has none.
+    fn episodes(&self) -> impl Iterator<Item = (Option<usize>, Episode)> {
+        let upgrade = self.upgrade_from.as_ref().map(|_| (None, Schedule::of(self.seed).upgrade()));
+        let numbered = (0..).map(Some).zip(Schedule::of(self.seed));
+        upgrade.into_iter().chain(numbered.skip(self.skip).take(self.episodes))
+    }
 
-/// Runs one seed. The error of a violation has the episode that led to it.
-pub fn run(options: &Options, tally: &mut Tally) -> Result<()> {
-    let lab = Lab::up(&Topology { third_rack: true, ..Topology::of(1) })?;
-    let [stored, shared] = ["stored", "shared"].map(|name| lab.folder().join(name));
-    fs::create_dir(&stored)?;
-    let storage = mounts::share(&lab, &stored, &shared)?;
-    let hosts = lab.hosts().iter().map(|host| Libvirt::start(&lab, host)).collect::<Result<_>>()?;
-    network::build(&lab, 0, true)?;
-    lab.core().shape(CORE)?;
-    let mut settings =
-        Settings { agent: ["libvirt.left_mib = 256"; 2], ..Settings::with_libvirt() };
-    settings.programs = options.programs.clone().unwrap_or(settings.programs);
-    let site = Site::up(&lab, settings)?;
-    let outside = topology::management(lab.prefix());
-    let (patience, pause) = (Duration::from_secs(3), Duration::from_millis(100));
-    let mut soak = Soak {
-        site,
-        hosts,
-        shared: options.seed.is_multiple_of(2).then_some(shared),
-        client: Client::start(&outside, network::address(0), patience, pause),
-        roles: [0, 1, 2],
-        broken: Broken::default(),
-        expected: Expected::default(),
-    };
-    soak.run(options, tally).inspect_err(|_| soak.site.show_logs())?;
-    drop((soak, storage));
-    lab.down()
+    fn title(&self, number: Option<usize>, episode: &Episode) -> String {
+        let Self { seed, .. } = *self;
+        let which = number.map_or_else(|| "the upgrade".to_owned(), |it| format!("episode {it}"));
+        format!("seed {seed} ({:?}), {which}: {:?}", Layout::of(seed), episode.steps)
+    }
+
+    /// A line for each episode.
+    pub fn schedule(&self) -> Vec<String> {
+        self.episodes().map(|(number, episode)| self.title(number, &episode)).collect()
+    }
 }
 
 struct Soak<'a> {
+    broken: Broken,
+    hold: Option<(Point, Hold)>,
+    client: Client,
     site: Site<'a>,
     hosts: Vec<Libvirt<'a>>,
-    /// The folder of the disk, unless that is local.
-    shared: Option<PathBuf>,
-    client: Client,
+    consoles: Vec<Console>,
+    storage: Storage<'a>,
+    /// The programs that an upgrade installs.
+    programs: PathBuf,
+    has_holds: bool,
+    tally: &'a mut Tally,
     /// The host of each [`Role`] in this episode.
     roles: [usize; 3],
-    broken: Broken,
-    expected: Expected,
+    began: Instant,
+    history: History,
+    notes: Notes,
+    /// The operator's act that has not returned yet.
+    pending: Option<Pending>,
+    serial: u32,
 }
 
-/// What the episode has broken so far.
-#[derive(Debug, Default)]
-struct Broken {
-    powerless: BTreeSet<usize>,
-    is_core_cut: bool,
+/// What the episode has ordered and caused so far.
+#[derive(Clone, Copy, Debug, Default)]
+struct History {
+    /// Migrations and evacuations that were ordered.
+    moves: usize,
+    is_post_copy: bool,
+    /// The mode in which a protection was ordered.
+    protection: Option<Mode>,
+    /// `protect` has exited with 0, and nobody has ended the protection.
+    is_promised: bool,
+    /// A fault or `cancel` may have rolled a migration back.
+    is_disturbed: bool,
+    /// A host or QEMU that the guest may have needed has ended.
+    has_crashed: bool,
+    /// The operator has forced a failover or a restart.
+    is_forced: bool,
+    /// The operator has run `recover`.
+    is_recovered: bool,
 }
 
-/// What libvirt has confirmed to the operator, and what the operator has caused.
-#[derive(Debug, Default)]
-struct Expected {
-    description: Option<String>,
-    is_suspended: bool,
-    /// The guest may have booted again, or may be down.
-    may_have_ended: bool,
-    /// The domain was protected. Checkpoints then hide from libvirt who has paused it.
-    was_protected: bool,
+struct Pending {
+    act: Act,
+    met: Met,
+    thread: JoinHandle<(Option<Outcome>, Notes)>,
 }
 
 impl Soak<'_> {
-    fn run(&mut self, options: &Options, tally: &mut Tally) -> Result<()> {
-        let Options { seed, skip, episodes, .. } = *options;
-        let mut home = self.boot()?;
-        for (number, episode) in Schedule::of(seed).enumerate().skip(skip).take(episodes) {
+    fn run(&mut self, options: &Options) -> Result<()> {
+        let mut home = 0;
+        for (number, episode) in options.episodes() {
+            if options.until.is_some_and(|until| Instant::now() > until) {
+                break;
+            }
             let peer = (home + 1 + episode.peer) % 3;
             self.roles = [home, peer, 3 - home - peer];
-            let hosts = self.roles.map(|at| self.name(at));
-            let told =
-                format!("seed {seed}, episode {number}, hosts {hosts:?}: {:?}", episode.steps);
-            println!("{told}");
-            home = self.play(&episode, tally).context(told)?;
+            let title = options.title(number, &episode);
+            let hosts = [Role::Home, Role::Peer, Role::Third].map(|role| self.name(role));
+            println!("{title}\n  home, peer and third host: {hosts:?}");
+            let again = number.map_or_else(
+                || "--episodes 0 --upgrade-from FOLDER".to_owned(),
+                |number| format!("--skip {number} --episodes 1"),
+            );
+            home = self.play(&episode).inspect_err(|_| self.show()).with_context(|| {
+                format!("{title}\nrepeat it: cargo xtask soak --seed {} {again}\n", options.seed)
+            })?;
+            self.tally.episodes += 1;
         }
         Ok(())
     }
 
     /// Returns the host that the domain runs on afterwards.
-    fn play(&mut self, episode: &Episode, tally: &mut Tally) -> Result<usize> {
-        let began = Instant::now();
-        self.expected = Expected::default();
+    fn play(&mut self, episode: &Episode) -> Result<usize> {
+        (self.began, self.history, self.notes) =
+            (Instant::now(), History::default(), Notes::default());
         for &step in &episode.steps {
-            // A target and a backup are second QEMUs of the domain.
-            let has_met = step.kind().is_some() && self.active().len() > 1;
-            let outcome = self.step(step)?;
-            if let Some((kind, outcome)) = step.kind().zip(outcome) {
-                println!("  {:5.1} s  {step:?}: {outcome}", began.elapsed().as_secs_f64());
-                let [done, met] = tally.entry(kind).or_default();
-                (*done, *met) = (*done + 1, *met + usize::from(has_met));
-            }
+            self.step(step).with_context(|| format!("at {step:?}"))?;
         }
-        self.repair()?;
-        self.judge(began)
+        self.tell("repair");
+        let home = self.judge()?;
+        self.tell(&format!("clean, on {}", self.consoles[home].name));
+        Ok(home)
     }
 
-    fn boot(&self) -> Result<usize> {
-        // A disk is copied only into a folder that exists.
-        self.hosts.iter().try_for_each(|host| host.disks().map(drop))?;
-        File::create(self.disk(0)?)?.set_len(DISK_BYTES)?;
-        let folder = self.shared.clone().unwrap_or_else(|| DISKS.into());
-        // With this cache mode, QEMU flushes each write before the guest confirms it.
-        let devices = format!(
-            "<mac address='{}'/><driver name='qemu'/></interface>
-             <disk type='file'><driver name='qemu' type='raw' cache='writethrough'/>
-             <source file='{}/{VM}'/><target dev='vdb'/></disk>",
-            network::mac(0),
-            folder.display()
-        );
-        let mut def = VmDef::named(VM).profile(Profile::Template).memory_mib(128);
-        (def.guest.fill_mib, def.guest.heartbeat) = (1, Duration::from_millis(500));
-        let xml = self.hosts[0].xml(&def);
-        let xml = xml.replace("rf.hb=", "rf.counter=1 rf.hb=").replace("</interface>", &devices);
-        self.hosts[0].start_xml(VM, &xml)?;
-        self.answers()?;
-        self.site.wait_listed(&[VM])?;
-        Ok(0)
+    fn step(&mut self, step: Step) -> Result<()> {
+        let met = self.met();
+        let outcome = match step {
+            Step::Product(command) => self.command(command)?,
+            Step::Fault(fault) => self.strike(fault)?.then_some(Outcome::Done),
+            Step::Operator(act) => {
+                self.act(act);
+                None
+            }
+            Step::Mend(mend) => {
+                self.tell(&format!("{step:?}"));
+                return self.mend(mend);
+            }
+            Step::Arm(point) => return self.arm(point),
+            Step::Held(otherwise) => return self.held(otherwise),
+            Step::Reach(phase) => return self.reach(phase),
+            Step::SleepMs(ms) => {
+                thread::sleep(Duration::from_millis(ms));
+                None
+            }
+        };
+        self.count(step, outcome, met);
+        Ok(())
+    }
+
+    /// The operator does one thing at a time.
+    fn act(&mut self, act: Act) {
+        if self.pending.as_ref().is_some_and(|it| !it.thread.is_finished()) {
+            return;
+        }
+        self.join();
+        let (met, mut operator) = (self.met(), self.operator());
+        let thread = thread::spawn(move || (operator.act(act), operator.notes));
+        let has_returned = !act.may_wait() || PROMPT_WITHIN.sees(|| thread.is_finished());
+        self.pending = Some(Pending { act, met, thread });
+        if has_returned {
+            self.join();
+        }
+    }
+
+    fn join(&mut self) {
+        let Some(Pending { act, met, thread }) = self.pending.take() else { return };
+        let outcome;
+        (outcome, self.notes) = thread.join().unwrap_or_else(|it| std::panic::resume_unwind(it));
+        self.count(Step::Operator(act), outcome, met);
+    }
+
+    fn join_before_a_crash(&mut self) {
+        if self.pending.as_ref().is_some_and(|it| it.act.switches_images()) {
+            self.join();
+        }
+    }
+
+    fn operator(&mut self) -> Operator {
+        self.serial += 1;
+        Operator {
+            hosts: self.consoles.clone(),
+            roles: self.roles,
+            paths: self.storage.paths.clone(),
+            history: self.history,
+            ran_last: self.ran_last(),
+            serial: self.serial,
+            notes: self.notes.clone(),
+        }
+    }
+
+    /// The operator ends a repair before the image is needed, or its host is switched off.
+    fn close_nbd(&mut self) {
+        if self.notes.nbd.is_some() {
+            self.join();
+            self.act(Act::Nbd);
+        }
+    }
+
+    fn met(&self) -> Met {
+        let has_two = self.consoles.iter().filter_map(Console::qemu).count() > 1;
+        let checkpoints = has_two && self.history.protection.is_some();
+        let has_moved = self.ran_last() == self.host(Role::Peer);
+        Met {
+            migration: has_two && !checkpoints,
+            post_copy: has_two && self.history.is_post_copy && has_moved,
+            checkpoints,
+            hold: self.hold.as_ref().is_some_and(|(_, hold)| hold.is_reached()),
+        }
+    }
+
+    fn count(&mut self, step: Step, outcome: Option<Outcome>, met: Met) {
+        if let Some((kind, outcome)) = step.kind().zip(outcome) {
+            self.tell(&format!("{step:?}: {outcome:?}"));
+            self.tally.count(kind, outcome != Outcome::Done, met);
+        }
+    }
+
+    /// Prints a line with the time of day, by which it is found in the daemons' logs.
+    fn tell(&self, text: &str) {
+        let ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let (hour, minute, second) = (ms / 3_600_000 % 24, ms / 60_000 % 60, ms / 1000 % 60);
+        let entry = self.client.answers().last().map_or(0, |answer| answer.on_disk);
+        println!("  {hour:02}:{minute:02}:{second:02}.{:03} entry {entry}: {text}", ms % 1000);
+    }
+
+    /// Prints the state in which a violation has left the site.
+    fn show(&self) {
+        println!("  copies: {:?}", Copies::on(&self.consoles).0);
+        for (at, host) in self.consoles.iter().enumerate() {
+            let files = self.files(at).unwrap_or_default().into_iter().map(|(_, name)| name);
+            let files: Vec<_> = files.collect();
+            println!("  {}: is defined: {}; files: {files:?}", host.name, host.is_defined());
+        }
+        println!("  {:?}\n  {:?}", self.history, self.notes);
+        println!("  migration: {:?}", self.unended().map(|it| it.map(|it| it.to_string())));
+        println!("  doctor: {:?}", self.doctor());
+        let log = self.site.lab().heartbeats().log(VM);
+        println!("  console: {:?}", &log.lines()[log.lines().len().saturating_sub(5)..]);
     }
 
     fn host(&self, role: Role) -> usize {
         self.roles[role as usize]
     }
 
-    fn name(&self, at: usize) -> String {
-        self.hosts[at].host.name()
+    fn name(&self, role: Role) -> String {
+        self.consoles[self.host(role)].name.clone()
     }
 
-    /// The file that a host has under the name of the domain's disk.
-    fn disk(&self, at: usize) -> Result<PathBuf> {
-        Ok(self.shared.clone().map_or_else(|| self.hosts[at].disks(), Ok)?.join(VM))
+    /// The host whose console has shown the guest last.
+    fn ran_last(&self) -> usize {
+        let name = self.site.lab().heartbeats().host_of(VM);
+        self.consoles.iter().position(|it| name.as_ref() == Some(&it.name)).unwrap_or_default()
     }
 }

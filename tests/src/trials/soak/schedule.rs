@@ -1,77 +1,10 @@
 //! What happens in a soak. The seed alone decides it.
 
+use super::step::Role::{Home, Peer, Third};
+use super::step::{Act, Command, Fault, Mend, Mode, Phase, Role, Step, Way};
+use super::storage::Layout;
+use crate::lab::hold::{self, Occasion, Point};
 use crate::real::data::Random;
-
-/// A host, by its part in an episode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// The domain runs there when the episode begins.
-    Home,
-    /// The product is told to move the domain there, or to keep its backup there.
-    Peer,
-    Third,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    Product(Command),
-    Fault(Fault),
-    Operator(Act),
-    /// Waits until the migration has reached this phase, or has ended.
-    Reach(&'static str),
-    Sleep {
-        ms: u64,
-    },
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Command {
-    Migrate,
-    PostCopy,
-    Protect,
-    Failover,
-    Cancel,
-    /// If that exits with 0, the operator cuts the host's power.
-    Evacuate(Role),
-    /// Restarts the VMs of a host, if its power is cut.
-    Recover(Role),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    KillAgent(Role),
-    RestartAgent(Role),
-    FreezeAgent(Role),
-    /// The daemon starts again at once, as under systemd.
-    KillLibvirt(Role),
-    KillCoordinator,
-    CutCore,
-    CutPower(Role),
-}
-
-/// What an administrator does with `virsh` alone, wherever that shows the domain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
-    Migrate(Role),
-    DestroyAndStart,
-    Suspend,
-    Resume,
-    /// Changes the description, of the running domain and of its definition.
-    Describe,
-}
-
-impl Step {
-    /// The name by which steps are counted; none for those that only wait.
-    pub fn kind(self) -> Option<String> {
-        let name = match self {
-            Self::Product(it) => format!("rackferry {it:?}"),
-            Self::Fault(it) => format!("fault {it:?}"),
-            Self::Operator(it) => format!("virsh {it:?}"),
-            Self::Reach(_) | Self::Sleep { .. } => return None,
-        };
-        name.split('(').next().map(str::to_owned)
-    }
-}
 
 /// Steps from one quiet site to the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,66 +15,264 @@ pub struct Episode {
 }
 
 /// Endless episodes.
-pub struct Schedule(Random);
+pub struct Schedule {
+    random: Random,
+    layout: Layout,
+    steps: Vec<Step>,
+}
 
 impl Schedule {
     pub fn of(seed: u64) -> Self {
-        Self(Random(seed))
+        Self { random: Random(seed), layout: Layout::of(seed), steps: Vec::new() }
+    }
+
+    /// The daemons of a release are replaced in the manual's order, in the middle of their work.
+    /// Nothing else happens, because the release has known faults.
+    pub fn upgrade(mut self) -> Episode {
+        let mode = self.mode();
+        match self.one(&[Command::Migrate, Command::Protect(mode)]) {
+            Command::Migrate => {
+                let phase = self.one(&[Phase::Preparing, Phase::Copying, Phase::Switching]);
+                self.steps.extend([Step::Product(Command::Migrate), Step::Reach(phase)]);
+            }
+            protect => self.run(protect),
+        }
+        self.strike(Fault::UpgradeCoordinator);
+        let mut roles = [Home, Peer, Third];
+        roles.rotate_left(self.one(&[0, 1, 2]));
+        for role in roles {
+            self.pause();
+            self.strike(Fault::UpgradeAgent(role));
+        }
+        Episode { peer: 0, steps: self.steps }
     }
 
     fn one<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.0.below(of.len() as u64) as usize]
+        of[self.random.below(of.len() as u64) as usize]
+    }
+
+    fn percent(&mut self, chance: u64) -> bool {
+        self.random.below(100) < chance
     }
 
     fn role(&mut self) -> Role {
-        self.one(&[Role::Home, Role::Peer])
+        self.one(&[Home, Peer])
     }
 
-    /// A command, and the wait for a moment in its work.
-    fn opening(&mut self) -> Vec<Step> {
-        let (command, phases): (_, &[_]) = match self.0.below(3) {
-            0 => (Command::Migrate, &["preparing", "copying", "copying", "switching"]),
-            1 => (Command::PostCopy, &["copying", "switching", "post_copy", "post_copy"]),
-            _ => return vec![Step::Product(Command::Protect)],
+    fn mode(&mut self) -> Mode {
+        self.one(&[Mode::Standby, Mode::Full])
+    }
+
+    fn run(&mut self, command: Command) {
+        self.steps.push(Step::Product(command));
+    }
+
+    fn strike(&mut self, fault: Fault) {
+        self.steps.push(Step::Fault(fault));
+    }
+
+    fn act(&mut self, act: Act) {
+        self.steps.push(Step::Operator(act));
+    }
+
+    fn pause(&mut self) {
+        match self.one(&[0, 0, 0, 0, 200, 200, 700, 2000]) {
+            0 => {}
+            ms => self.steps.push(Step::SleepMs(ms)),
+        }
+    }
+
+    /// The state in which the product's work finds the site.
+    fn prepare(&mut self) {
+        if self.percent(20) {
+            let changes: [&[Act]; 3] =
+                [&[Act::AttachDisk], &[Act::Snapshot], &[Act::Snapshot, Act::Blockcommit]];
+            self.one(&changes).iter().for_each(|act| self.act(*act));
+            self.steps.push(Step::SleepMs(2000));
+            self.run(Command::AcceptSpec);
+        }
+        if self.percent(40) {
+            let act = self.one(&[Act::Describe, Act::Describe, Act::Suspend]);
+            self.act(act);
+        }
+        if self.percent(20) {
+            let role = self.role();
+            self.strike(Fault::Delay(role));
+        }
+    }
+
+    /// Arms one of the points that lie on the way of this work.
+    fn arm(&mut self, occasions: &[Occasion]) -> Step {
+        let mut points = Point::ALL.to_vec();
+        points.retain(|point| occasions.contains(&point.occasion()));
+        let point = self.one(&points);
+        self.steps.push(Step::Arm(point));
+        Step::Held(match (point.occasion(), point.role()) {
+            (Occasion::PostCopy, _) => Phase::PostCopy,
+            (Occasion::Migration | Occasion::DomainMigration, hold::Role::Target) => {
+                Phase::Switching
+            }
+            _ => Phase::Copying,
+        })
+    }
+
+    /// A migration, up to some moment of it.
+    fn migrate(&mut self, is_post_copy: bool) {
+        let mut occasions = vec![Occasion::Migration, Occasion::DomainMigration];
+        if self.layout.is_local() {
+            occasions.extend([Occasion::DiskCopy, Occasion::DomainDiskCopy]);
+        }
+        let (command, phases) = if is_post_copy {
+            if self.percent(50) {
+                occasions = vec![Occasion::PostCopy];
+            }
+            (Command::PostCopy, [Phase::Switching, Phase::PostCopy, Phase::PostCopy])
+        } else {
+            (Command::Migrate, [Phase::Preparing, Phase::Copying, Phase::Copying])
         };
-        vec![Step::Product(command), Step::Reach(self.one(phases))]
+        let moment =
+            if self.percent(50) { self.arm(&occasions) } else { Step::Reach(self.one(&phases)) };
+        self.steps.extend([Step::Product(command), moment]);
+        if !is_post_copy && self.percent(10) {
+            let held = self.arm(&[Occasion::LogWrite]);
+            self.steps.push(held);
+        }
     }
 
-    fn fault(&mut self) -> Step {
+    fn protect(&mut self) {
+        let mode = self.mode();
+        if self.percent(20) {
+            self.run(Command::BeginProtection(mode));
+            let ms = self.one(&[500, 2000]);
+            return self.steps.push(Step::SleepMs(ms));
+        }
+        self.run(Command::Protect(mode));
+        if self.percent(25) {
+            let held = self.arm(&[Occasion::Checkpoint]);
+            self.steps.push(held);
+        } else if self.percent(50) {
+            self.fail_over();
+        }
+    }
+
+    /// A failover, up to some point of it.
+    fn fail_over(&mut self) {
+        let cause =
+            self.one(&[Step::Product(Command::Failover), Step::Fault(Fault::KillQemu(Home))]);
+        let mut occasions = vec![Occasion::Failover];
+        occasions.extend(match (cause, self.layout) {
+            (Step::Product(_), _) => Some(Occasion::PlannedFailover),
+            (_, Layout::Block) => Some(Occasion::DeviceRollback),
+            _ => None,
+        });
+        if matches!(self.layout, Layout::SharedRaw | Layout::SharedQcow2) {
+            occasions.push(Occasion::Swap);
+        }
+        let held = self.arm(&occasions);
+        self.steps.extend([cause, held]);
+    }
+
+    /// A fault that is no reason for the guest to end.
+    fn fault(&mut self) {
         let role = self.role();
-        Step::Fault(self.one(&[
+        let fault = self.one(&[
+            Fault::KillAgent(role),
             Fault::KillAgent(role),
             Fault::KillAgent(role),
             Fault::RestartAgent(role),
             Fault::FreezeAgent(role),
             Fault::KillLibvirt(role),
             Fault::KillCoordinator,
-            Fault::CutCore,
-        ]))
+            Fault::CutLink(role),
+            Fault::Isolate(role),
+            Fault::Delay(role),
+            Fault::SlowStorage(role),
+            Fault::FullStorage(role),
+        ]);
+        self.strike(fault);
     }
 
-    fn act(&mut self) -> Step {
-        let to = self.one(&[Role::Peer, Role::Peer, Role::Third]);
-        Step::Operator(self.one(&[
-            Act::Migrate(to),
-            Act::Migrate(to),
-            Act::DestroyAndStart,
-            Act::Suspend,
-            Act::Resume,
-            Act::Describe,
-        ]))
+    /// Something that the operator does to a domain that runs.
+    fn work(&mut self) {
+        let to = self.one(&[Peer, Peer, Third, Home]);
+        let acts: [&[Act]; 10] = [
+            &[Act::Migrate(to)],
+            &[Act::Migrate(to)],
+            &[Act::Suspend],
+            &[Act::Suspend, Act::Resume],
+            &[Act::Resume],
+            &[Act::Describe],
+            &[Act::Describe],
+            &[Act::AttachDisk],
+            &[Act::Snapshot],
+            &[Act::Snapshot, Act::Blockcommit, Act::Blockcommit],
+        ];
+        self.one(&acts).iter().for_each(|act| self.act(*act));
     }
 
-    fn ending(&mut self) -> Vec<Step> {
+    fn mend(&mut self) {
         let role = self.role();
-        let (cut, run) = (Step::Fault(Fault::CutPower(role)), Step::Product);
-        match self.0.below(8) {
-            0 => vec![cut],
-            1 => vec![cut, run(Command::Recover(role))],
-            2 => vec![run(Command::Evacuate(role))],
-            3 => vec![run(Command::Cancel)],
-            4 => vec![run(Command::Failover)],
-            _ => Vec::new(),
+        let mends = [Mend::Hold, Mend::Links, Mend::Storage, Mend::Coordinator];
+        let mend = if self.percent(50) { Mend::Host(role) } else { self.one(&mends) };
+        self.steps.push(Step::Mend(mend));
+    }
+
+    fn mix(&mut self, steps: usize) {
+        for _ in 0..steps {
+            self.pause();
+            match self.random.below(20) {
+                0..5 => self.fault(),
+                5..13 => self.work(),
+                13..16 => self.mend(),
+                16..18 => self.run(Command::FollowDoctor),
+                _ => {
+                    let all = [Command::Cancel, Command::Failover, Command::Unprotect];
+                    let command = self.one(&all);
+                    self.run(command);
+                }
+            }
+        }
+    }
+
+    /// The operator ends the domain, and works on its image.
+    fn shut_off(&mut self) {
+        self.act(Act::Destroy);
+        let way = self.one(&[Way::Overwrite, Way::Rename]);
+        if let Some(act) = self.one(&[None, Some(Act::Nbd), Some(Act::Restore(way))]) {
+            self.act(act);
+        }
+        if self.percent(40) {
+            self.run(Command::Evacuate(Home));
+        }
+        if self.percent(70) {
+            self.act(Act::Start);
+        }
+    }
+
+    /// A host or a QEMU ends.
+    fn crash(&mut self) {
+        let role = self.role();
+        let faults = [Fault::CutPower(role), Fault::Shutdown(role), Fault::KillQemu(role)];
+        let fault = faults[self.one(&[0, 0, 1, 1, 2])];
+        self.strike(fault);
+        self.pause();
+        match self.random.below(4) {
+            0 | 1 => self.run(Command::Recover(role)),
+            2 => self.steps.extend([Step::Mend(Mend::Host(role)), Step::Operator(Act::Start)]),
+            _ => {}
+        }
+    }
+
+    /// Boots are what a soak spends most on, so many episodes have no such ending.
+    fn ending(&mut self) {
+        match self.random.below(20) {
+            0..4 => self.crash(),
+            4..7 => {
+                let role = self.one(&[Home, Home, Peer]);
+                self.run(Command::Evacuate(role));
+            }
+            7..9 => self.shut_off(),
+            _ => {}
         }
     }
 }
@@ -149,19 +280,32 @@ impl Schedule {
 impl Iterator for Schedule {
     type Item = Episode;
 
-    /// The operator acts after the faults, because people do so when a tool is down or slow.
+    /// The operator acts after the first faults, because people do so when a tool is down or slow.
     fn next(&mut self) -> Option<Episode> {
-        let mut steps = self.opening();
-        for _ in 0..self.one(&[0, 1, 1, 2]) {
-            steps.push(self.fault());
+        self.prepare();
+        match self.random.below(20) {
+            0..6 => self.migrate(false),
+            6..11 => self.migrate(true),
+            11..18 => self.protect(),
+            18 => self.shut_off(),
+            _ => self.crash(),
         }
-        for _ in 0..self.one(&[0, 1, 1, 2]) {
-            steps.push(Step::Sleep { ms: self.one(&[0, 200, 1000, 4000]) });
-            steps.push(self.act());
+        if self.percent(35) {
+            self.ending();
         }
-        steps.push(Step::Sleep { ms: self.one(&[0, 1000, 8000]) });
-        steps.extend(self.ending());
-        Some(Episode { peer: self.one(&[0, 1]), steps })
+        for _ in 0..self.one(&[0, 1, 1, 1, 2]) {
+            self.fault();
+        }
+        self.work();
+        let before = self.one(&[1, 2, 3, 5]);
+        self.mix(before);
+        self.ending();
+        let after = self.one(&[0, 2, 3, 5]);
+        self.mix(after);
+        if self.percent(50) {
+            self.run(Command::Cancel);
+        }
+        Some(Episode { peer: self.one(&[0, 1]), steps: std::mem::take(&mut self.steps) })
     }
 }
 
@@ -173,9 +317,19 @@ mod tests {
 
     #[test]
     fn a_seed_repeats_its_schedule_and_has_every_kind_of_step() {
-        let of = |seed| Schedule::of(seed).take(100).collect::<Vec<_>>();
-        assert!(of(1) == of(1) && of(1) != of(2));
-        let steps = of(1).into_iter().flat_map(|episode| episode.steps);
-        assert_eq!(steps.filter_map(Step::kind).collect::<BTreeSet<_>>().len(), 7 + 7 + 5);
+        let of = |seed| Schedule::of(seed).take(200).collect::<Vec<_>>();
+        assert!(of(1) == of(1) && of(1) != of(6));
+        let episodes = of(1).into_iter().chain([Schedule::of(1).upgrade()]);
+        let kinds = episodes.flat_map(|episode| episode.steps).filter_map(Step::kind);
+        assert_eq!(kinds.collect::<BTreeSet<_>>().len(), 12 + 15 + 11);
+    }
+
+    #[test]
+    fn every_hold_point_of_a_running_domain_is_armed() {
+        let episodes = (0..5).flat_map(|seed| Schedule::of(seed).take(2000));
+        let steps: Vec<_> = episodes.flat_map(|episode| episode.steps).collect();
+        for point in Point::ALL.iter().filter(|it| it.occasion() != Occasion::FileCopy) {
+            assert!(steps.contains(&Step::Arm(*point)), "{point:?}");
+        }
     }
 }

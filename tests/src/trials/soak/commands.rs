@@ -1,0 +1,269 @@
+//! The product's commands, and the waits for a moment in their work.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use rackferry_test_support::Wait;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::advice::{self, Facts};
+use super::console::Copies;
+use super::step::{Command, Fault, Mode, Outcome, Phase, Role, Step};
+use super::{Soak, VM};
+use crate::lab::hold::{self, Occasion, Point};
+use crate::libvirt::DISKS;
+
+const LISTED_WITHIN: Wait = Wait::within(Duration::from_secs(5));
+/// A schedule goes on without a moment that has not come by then.
+const MOMENT_WITHIN: Duration = Duration::from_secs(45);
+/// The same for a moment of a protection, of which no list says whether it can still come.
+const CHECKPOINT_WITHIN: Duration = Duration::from_secs(10);
+
+/// A problem that `doctor` reports.
+#[derive(Debug, Deserialize)]
+pub struct Problem {
+    pub code: String,
+    pub vm: Option<String>,
+    pub host: Option<String>,
+    pub cause: String,
+    pub fix: String,
+}
+
+impl Soak<'_> {
+    /// None if the state of the site rules the command out.
+    pub(super) fn command(&mut self, command: Command) -> Result<Option<Outcome>> {
+        if self.broken.is_coordinator_down {
+            return Ok(None);
+        }
+        let is_protected = self.history.protection.is_some();
+        let done = match command {
+            Command::Migrate => self.migrate(false),
+            Command::PostCopy => self.migrate(true),
+            Command::Protect(mode) => {
+                self.protect(mode, "--timeout 45s").inspect(|()| self.history.is_promised = true)
+            }
+            Command::BeginProtection(mode) => self.protect(mode, "--detach"),
+            Command::Unprotect if is_protected => {
+                self.history.is_promised = false;
+                self.cli(&format!("unprotect {VM}"))
+            }
+            Command::Failover if is_protected => self.cli(&format!("failover {VM} --detach")),
+            Command::Unprotect | Command::Failover => return Ok(None),
+            Command::Cancel => {
+                let Ok(Some(migration)) = self.unended() else { return Ok(None) };
+                self.history.is_disturbed = true;
+                self.cli(&format!("cancel {}", migration["id"].as_str().unwrap_or_default()))
+            }
+            Command::AcceptSpec => self.cli(&format!("vm accept-spec {VM}")),
+            Command::Evacuate(role) => return self.evacuate(role),
+            Command::Recover(role) => return Ok(self.recover(self.host(role)).map(Outcome::of)),
+            Command::FollowDoctor => {
+                self.join();
+                match self.doctor() {
+                    Ok(problems) if self.follow(&problems)? == 0 => return Ok(None),
+                    problems => problems.map(drop),
+                }
+            }
+        };
+        Ok(Some(Outcome::of(done)))
+    }
+
+    pub(super) fn cli(&self, line: &str) -> Result<()> {
+        let output = self.site.cli(&line.split(' ').collect::<Vec<_>>())?;
+        let said = [output.stderr, output.stdout].concat();
+        let said = String::from_utf8_lossy(&said);
+        let said: Vec<_> = said.split_whitespace().take(50).collect();
+        ensure!(output.status.success(), "{}: {}", output.status, said.join(" "));
+        Ok(())
+    }
+
+    fn migrate(&mut self, is_post_copy: bool) -> Result<()> {
+        self.history.moves += 1;
+        let peer = self.name(Role::Peer);
+        self.cli(&format!("migrate {VM} --to {peer} --detach --post-copy={is_post_copy}"))?;
+        self.history.is_post_copy = is_post_copy;
+        // Lists lag behind commands, and a migration that is not listed counts as ended.
+        let migration = LISTED_WITHIN.try_find(|| self.unended())?.unwrap_or_default();
+        if let Some(id) = migration["id"].as_str().filter(|_| is_post_copy) {
+            self.reach(Phase::Copying)?;
+            self.cli(&format!("force-switchover {id}"))?;
+        }
+        Ok(())
+    }
+
+    fn protect(&mut self, mode: Mode, wait: &str) -> Result<()> {
+        self.history.protection = Some(mode);
+        let (peer, mode) = (self.name(Role::Peer), format!("{mode:?}").to_lowercase());
+        self.cli(&format!("protect {VM} --to {peer} --mode {mode} {wait}"))
+    }
+
+    fn evacuate(&mut self, role: Role) -> Result<Option<Outcome>> {
+        let at = self.host(role);
+        if !self.consoles[at].has_power {
+            return Ok(None);
+        }
+        self.join_before_a_crash();
+        self.history.moves += 1;
+        // Waiting is of use only while all that the evacuation needs works.
+        let timeout = if self.history.is_disturbed || self.hold.is_some() { "5s" } else { "30s" };
+        let (from, to) = (self.name(role), self.name(Role::Third));
+        self.broken.is_cordoned = true;
+        let done = self.cli(&format!("evacuate {from} --to {to} --yes --timeout {timeout}"));
+        if done.is_ok() {
+            self.close_nbd();
+            // The product has promised that this harms nothing, so the judge allows no crash.
+            self.power_off(at)?;
+        }
+        Ok(Some(Outcome::of(done)))
+    }
+
+    /// With a local disk another host has at best an outdated copy, which only standby mode accepts.
+    fn recover(&mut self, at: usize) -> Option<Result<()>> {
+        let is_standby = self.history.protection == Some(Mode::Standby);
+        if self.consoles[at].has_power || self.storage.paths.layout.is_local() && !is_standby {
+            return None;
+        }
+        (self.history.is_forced, self.history.is_recovered) = (true, true);
+        // The command is refused until the coordinator has missed the agent.
+        let name = &self.consoles[at].name;
+        let _ = LISTED_WITHIN.every_ms(300).sees(|| !self.connected().contains(name));
+        Some(self.cli(&format!("recover {name} --force --timeout 20s")))
+    }
+
+    /// The hosts whose agents are connected.
+    pub(super) fn connected(&self) -> Vec<String> {
+        let list = self.site.cli_json(&["host", "list"]).unwrap_or_default();
+        let hosts = list["hosts"].as_array().into_iter().flatten();
+        let hosts = hosts.filter(|host| host["connected"] == true);
+        hosts.filter_map(|host| host["name"].as_str().map(str::to_owned)).collect()
+    }
+
+    /// The migration that is under way.
+    pub(super) fn unended(&self) -> Result<Option<Value>> {
+        let list = self.site.cli_json(&["migration", "list"])?;
+        let has_ended =
+            |it: &Value| ["done", "rolled_back", "failed"].iter().any(|p| it["phase"] == *p);
+        Ok(list["migrations"].as_array().into_iter().flatten().find(|it| !has_ended(it)).cloned())
+    }
+
+    pub(super) fn reach(&self, wanted: Phase) -> Result<()> {
+        let is_over = |it: Value| {
+            let phase = Phase::deserialize(&it["phase"]).ok();
+            // A retry may wait for long.
+            phase.is_none_or(|now| now >= wanted) || it["attempt"].as_u64() > Some(1)
+        };
+        let look = || anyhow::Ok(self.unended()?.is_none_or(is_over).then_some(()));
+        Wait::within(MOMENT_WITHIN).try_find(look).map(drop)
+    }
+
+    pub(super) fn arm(&mut self, point: Point) -> Result<()> {
+        let lab = self.site.lab();
+        let daemon = match point.role() {
+            hold::Role::Source | hold::Role::Primary => self.name(Role::Home),
+            hold::Role::Target | hold::Role::Backup => self.name(Role::Peer),
+            hold::Role::Coordinator => lab.seats()[0].name(),
+        };
+        self.hold = None;
+        self.hold =
+            self.has_holds.then(|| lab.arm(&daemon, point)).transpose()?.map(|it| (point, it));
+        Ok(())
+    }
+
+    /// Waits for the armed point. One that is not reached is disarmed.
+    pub(super) fn held(&mut self, otherwise: Phase) -> Result<()> {
+        let Some((point, hold)) = self.hold.take() else { return self.reach(otherwise) };
+        let is_listed = self.history.moves > 0 && point.occasion() != Occasion::LogWrite;
+        let until = Instant::now() + if is_listed { MOMENT_WITHIN } else { CHECKPOINT_WITHIN };
+        let look = Wait::within(Duration::from_secs(1)).every_ms(5);
+        while !look.sees(|| hold.is_reached()) {
+            let is_first = |it: Value| it["attempt"].as_u64() <= Some(1);
+            if Instant::now() > until || is_listed && !self.unended()?.is_some_and(is_first) {
+                self.tell(&format!("{point:?} is not reached"));
+                return Ok(());
+            }
+        }
+        self.tell(&format!("held at {point:?}"));
+        // A coordinator that is held answers no command, so a fault comes at once.
+        let is_coordinator = point.role() == hold::Role::Coordinator;
+        self.hold = Some((point, hold));
+        if is_coordinator {
+            self.step(Step::Fault(Fault::KillCoordinator))?;
+            self.hold = None;
+        }
+        Ok(())
+    }
+
+    /// The problems that make `doctor` exit with another code than 0.
+    pub(super) fn doctor(&self) -> Result<Vec<Problem>> {
+        let mut outcome = self.site.cli_outcome(&["doctor"])?;
+        if outcome["result_code"] == 0 {
+            return Ok(Vec::new());
+        }
+        Ok(serde_json::from_value(outcome["problems"].take())?)
+    }
+
+    /// Runs the commands that the fixes name, and says how many there were.
+    pub(super) fn follow(&mut self, problems: &[Problem]) -> Result<usize> {
+        let (consoles, mut count) = (self.consoles.clone(), 0);
+        for problem in problems {
+            let running = Copies::on(&consoles).running();
+            let name = |at: usize| consoles[at].name.as_str();
+            let facts = Facts {
+                hosts: (0..consoles.len()).map(name).collect(),
+                runs_on: running.iter().copied().map(name).collect(),
+                ran_last: name(self.ran_last()),
+                is_persistent: matches!(running[..], [at] if consoles[at].is_defined()),
+            };
+            let host = problem.host.as_deref().unwrap_or(facts.ran_last);
+            for (host, command) in advice::commands(&problem.fix, host, &facts) {
+                let at = facts.hosts.iter().position(|it| *it == host);
+                let Some(at) = at.filter(|at| consoles[*at].has_power) else { break };
+                let done = Outcome::of(self.obey(at, &command));
+                let Problem { code, cause, .. } = problem;
+                self.tell(&format!("advice on {code} ({cause}): {host}$ {command}: {done:?}"));
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    fn obey(&mut self, at: usize, command: &str) -> Result<()> {
+        let words: Vec<_> = command.split(' ').map(|word| word.trim_matches('\'')).collect();
+        let rest = words[1..].join(" ");
+        match words[..] {
+            ["virsh", verb, ..] => {
+                if verb == "start" {
+                    self.close_nbd();
+                }
+                self.consoles[at].virsh(&rest).map(drop)
+            }
+            ["rackferry", "protect" | "failover" | "recover", ..] => {
+                self.history.is_forced |= words.contains(&"--force");
+                self.cli(&format!("{rest} --detach"))
+            }
+            ["rackferry", verb, ..] => {
+                self.history.is_promised &= verb != "unprotect";
+                self.cli(&rest)
+            }
+            ["rackferry-agent", ..] => {
+                let program = self.site.settings().programs.join(words[0]);
+                let config = self.site.agent_config(&self.hosts[at].host);
+                let yes = if words.contains(&"destroy") { "--yes" } else { "" };
+                let line = format!("{program:?} --config {config:?} {rest} {yes}");
+                self.consoles[at].shell(&line).map(drop)
+            }
+            ["systemctl", "start", "rackferry-agent"] => self.start_agent(at),
+            ["systemctl", "restart", "rackferry-agent"] => self.restart_agent(at),
+            ["systemctl", "restart", "libvirtd"] => self.kill_libvirt(at),
+            ["systemctl", ..] => bail!("the lab has no such service"),
+            _ => {
+                let lab = self.site.lab().folder().display().to_string();
+                let is_foreign =
+                    |it: &&str| it.contains('/') && !it.starts_with(DISKS) && !it.starts_with(&lab);
+                ensure!(!words.iter().any(is_foreign), "that file is not the lab's");
+                self.consoles[at].program(&words).map(drop)
+            }
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! What `virsh` and a shell show of the hosts. Nothing here asks the product.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::Pid;
+
+use super::VM;
+use crate::Lab;
+use crate::libvirt::Libvirt;
+use crate::procs::MARK;
+
+/// The operator gives up on a command after so many seconds.
+const PATIENCE_S: &str = "60";
+
+#[derive(Clone, Debug)]
+pub struct Console {
+    pub name: String,
+    pub uri: String,
+    pub management: Ipv4Addr,
+    pub has_power: bool,
+    pub is_isolated: bool,
+    folder: PathBuf,
+    prefix: String,
+}
+
+impl Console {
+    pub fn of(lab: &Lab, libvirt: &Libvirt<'_>) -> Self {
+        Self {
+            name: libvirt.host.name(),
+            uri: libvirt.uri(),
+            management: libvirt.host.management,
+            has_power: true,
+            is_isolated: false,
+            folder: libvirt.folder().to_owned(),
+            prefix: lab.prefix().to_owned(),
+        }
+    }
+
+    pub fn virsh(&self, line: &str) -> Result<String> {
+        let virsh = ["virsh", "--quiet", "--connect", &self.uri];
+        self.run(virsh.into_iter().chain(line.split_whitespace()))
+    }
+
+    /// Runs a program that sees the files as libvirt does, and that ends with the host's power.
+    pub fn program(&self, words: &[&str]) -> Result<String> {
+        let daemon = fs::read_to_string(self.folder.join("libvirtd.pid"))?;
+        let enter = ["nsenter", "--mount", "--net", "--target", daemon.trim()];
+        self.run(enter.iter().chain(words).copied())
+    }
+
+    pub fn shell(&self, script: &str) -> Result<String> {
+        self.program(&["sh", "-ec", script])
+    }
+
+    fn run<'a>(&self, words: impl Iterator<Item = &'a str>) -> Result<String> {
+        ensure!(self.has_power, "{} has no power", self.name);
+        let mut command = Command::new("timeout");
+        command.arg(PATIENCE_S).args(words).env("LC_ALL", "C.UTF-8").env(MARK, &self.prefix);
+        let output = command.output()?;
+        let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ");
+        ensure!(output.status.success(), "on {}, {}: {said}", self.name, output.status);
+        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    }
+
+    /// The domain's QEMU. This and [`Self::is_defined`] read files, which costs less than `virsh`.
+    pub fn qemu(&self) -> Option<Pid> {
+        let pid = fs::read_to_string(self.folder.join(format!("run/qemu/{VM}.pid"))).ok()?;
+        let pid = Pid::from_raw(pid.trim().parse().ok()?)?;
+        (self.has_power && lives(pid)).then_some(pid)
+    }
+
+    pub fn is_defined(&self) -> bool {
+        self.has_power && self.folder.join(format!("etc/qemu/{VM}.xml")).exists()
+    }
+
+    /// With its reason; none without a QEMU.
+    pub fn state(&self) -> Option<String> {
+        self.qemu()?;
+        let state = self.virsh(&format!("domstate {VM} --reason"));
+        Some(state.unwrap_or_else(|why| format!("unknown ({why})")))
+    }
+
+    /// The file of one of the domain's disks. `which` is empty, or `--inactive` for the next boot.
+    pub fn source(&self, device: &str, which: &str) -> Result<Option<String>> {
+        let list = self.virsh(&format!("domblklist {VM} {which}"))?;
+        Ok(list.lines().find_map(|it| Some(it.trim().strip_prefix(device)?.trim().to_owned())))
+    }
+
+    /// The file that the ledger is written to.
+    pub fn image(&self, which: &str) -> Result<String> {
+        self.source("vdb", which)?.context("the domain has lost its disk")
+    }
+
+    pub fn has_job(&self) -> Result<bool> {
+        Ok(!self.virsh(&format!("domjobinfo {VM}"))?.contains("None"))
+    }
+}
+
+/// A process that has ended has no program, also before its parent has waited for it.
+pub fn lives(pid: Pid) -> bool {
+    fs::read_link(format!("/proc/{pid}/exe")).is_ok()
+}
+
+/// The hosts on which the domain has a QEMU, with its state.
+#[derive(Debug)]
+pub struct Copies(pub Vec<(usize, String)>);
+
+impl Copies {
+    pub fn on(hosts: &[Console]) -> Self {
+        Self(hosts.iter().enumerate().filter_map(|(at, it)| Some((at, it.state()?))).collect())
+    }
+
+    pub fn that_are(&self, state: &str) -> Vec<usize> {
+        self.0.iter().filter(|(_, it)| it.starts_with(state)).map(|(at, _)| *at).collect()
+    }
+
+    pub fn running(&self) -> Vec<usize> {
+        self.that_are("running")
+    }
+}

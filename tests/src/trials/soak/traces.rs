@@ -1,0 +1,140 @@
+//! `doctor` is clean exactly if the hosts are, and its advice makes them so.
+
+use std::fs;
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+
+use super::commands::Problem;
+use super::judge::LOOK_EVERY;
+use super::operator::SNAPSHOT;
+use super::step::Outcome;
+use super::{REST_WITHIN, Soak, VM};
+
+const OURS: &str = ".rackferry-";
+/// `doctor` reports a job that is left after 30 s.
+const NOTICED_WITHIN: Duration = Duration::from_secs(50);
+
+impl Soak<'_> {
+    /// Ends the operator's own work, and follows `doctor` until both it and the hosts are clean.
+    /// Says whether anything was done.
+    pub(super) fn tidy(&mut self, home: usize) -> Result<bool> {
+        let (began, mut told, mut has_acted) = (Instant::now(), Instant::now(), false);
+        loop {
+            if let Some(merged) = self.operator().commit(home) {
+                let merged = Outcome::of(merged);
+                ensure!(began.elapsed() < REST_WITHIN, "a snapshot cannot be merged: {merged:?}");
+                has_acted = true;
+                sleep(LOOK_EVERY / 2);
+                continue;
+            }
+            let (traces, problems) = (self.traces(home)?, self.doctor()?);
+            has_acted |= self.remove_files(home, &problems)?;
+            match (traces.is_empty(), problems.is_empty()) {
+                (true, true) => return Ok(has_acted),
+                (false, true) if told.elapsed() > NOTICED_WITHIN => {
+                    bail!("doctor sees no problem, but there is {traces:?}")
+                }
+                (false, true) => {}
+                (is_clean, false) => {
+                    let is_in_time = began.elapsed() < REST_WITHIN;
+                    ensure!(is_in_time || !is_clean, "the hosts are clean, and doctor is not");
+                    ensure!(is_in_time, "doctor's advice does not remove {traces:?}");
+                    self.site.cli(&["doctor", "--repair"])?;
+                    let problems = self.doctor()?;
+                    self.follow(&problems)?;
+                    (told, has_acted) = (Instant::now(), true);
+                }
+            }
+            sleep(LOOK_EVERY);
+        }
+    }
+
+    /// The images of a host and of the shared storage.
+    pub(super) fn files(&self, at: usize) -> Result<Vec<(PathBuf, String)>> {
+        let mut files = Vec::new();
+        for folder in self.storage.folders(at) {
+            for entry in fs::read_dir(folder)? {
+                let entry = entry?;
+                files.push((entry.path(), entry.file_name().to_string_lossy().into_owned()));
+            }
+        }
+        Ok(files)
+    }
+
+    /// Removes the outdated copies that `doctor` names, and those that `virsh` leaves too.
+    fn remove_files(&self, home: usize, problems: &[Problem]) -> Result<bool> {
+        let mut has_removed = false;
+        for (at, host) in self.consoles.iter().enumerate() {
+            let is_left = at != home && host.qemu().is_none() && !host.is_defined();
+            for (path, name) in self.files(at)? {
+                let is_named = |it: &Problem| it.cause.contains(&name) || it.fix.contains(&name);
+                let is_outdated = if name.contains(OURS) {
+                    problems.iter().any(is_named)
+                } else {
+                    let is_old_disk = name == VM && self.storage.paths.layout.is_local();
+                    (is_left || at == home) && name.starts_with(SNAPSHOT) || is_left && is_old_disk
+                };
+                // The agent may have renamed it meanwhile.
+                has_removed |= is_outdated && fs::remove_file(path).is_ok() && name.contains(OURS);
+            }
+        }
+        Ok(has_removed)
+    }
+
+    /// What the hosts have that a site without Rackferry would not have.
+    fn traces(&self, home: usize) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        for (at, host) in self.consoles.iter().enumerate() {
+            let mut note = |is_so: bool, what: &str| {
+                found.extend(is_so.then(|| format!("{what} on {}", host.name)));
+            };
+            if at == home {
+                ensure!(host.qemu().is_some(), "the domain has ended while the site was tidied");
+                note(host.has_job().unwrap_or(true), "a job of libvirt");
+                note(!host.is_defined(), "a running domain without a definition");
+            } else {
+                note(host.qemu().is_some(), "a second QEMU");
+                note(host.is_defined(), "a second definition");
+            }
+            let daemon = fs::read_to_string(self.hosts[at].folder().join("libvirtd.pid"))?;
+            let mounts = fs::read_to_string(format!("/proc/{}/mounts", daemon.trim()))?;
+            let mut points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+            note(
+                points.any(|it| it.contains(VM) || it.contains(SNAPSHOT)),
+                "a mount over an image",
+            );
+            for (_, name) in self.files(at)? {
+                note(is_trace(&name), &name);
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// The manual says that left images and kept copies stay.
+fn is_trace(file: &str) -> bool {
+    file.split_once(OURS).is_some_and(|(_, suffix)| {
+        !suffix.starts_with("left-") && !["stale", "backup"].contains(&suffix.trim_end_matches('+'))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_copies_that_the_manual_keeps_may_stay_unreported() {
+        for (file, is_trace) in [
+            ("db", false),
+            ("db.rackferry-left-3", false),
+            ("db.rackferry-stale", false),
+            ("db.rackferry-backup+", false),
+            ("db.rackferry-stale-3", true),
+            ("db.rackferry-copy-3", true),
+            (".db.rackferry-new", true),
+        ] {
+            assert_eq!(super::is_trace(file), is_trace, "{file}");
+        }
+    }
+}
