@@ -13,12 +13,17 @@ fn keeps(before: &Value, now: &Value) -> bool {
 }
 
 #[test]
-fn records_of_jobs_groups_and_devices_open_whole() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/371c1bc8/records.jsonl");
-    let records = std::fs::read_to_string(path).unwrap();
-    assert!(records.contains("suspension.v1"));
-    for line in records.lines() {
-        let now = serde_json::to_value(serde_json::from_str::<Record>(line).unwrap()).unwrap();
-        assert!(keeps(&serde_json::from_str(line).unwrap(), &now), "{line}\n{now}");
+fn released_records_open_whole() {
+    // With keys of groups, and of the log's versions 8 and 9.
+    let releases =
+        [("371c1bc8", &["suspension.v1"][..]), ("2383a429", &["\"protected\"", "dedup_domains"])];
+    for (commit, keys) in releases {
+        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
+        let records = std::fs::read_to_string(format!("{folder}/{commit}/records.jsonl")).unwrap();
+        assert!(keys.iter().all(|key| records.contains(key)), "{commit}");
+        for line in records.lines() {
+            let now = serde_json::to_value(serde_json::from_str::<Record>(line).unwrap()).unwrap();
+            assert!(keeps(&serde_json::from_str(line).unwrap(), &now), "{line}\n{now}");
+        }
     }
 }

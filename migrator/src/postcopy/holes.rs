@@ -199,3 +199,25 @@ impl Holes {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rackferry_tests::released::agents::stored;
+
+    use super::*;
+
+    /// `Holes::reopen` needs the QEMU, so this reads the parts of its note with the same types.
+    #[test]
+    fn the_missing_pages_of_a_released_note_lie_in_its_memory() {
+        for path in stored("vms/busy", "post-copy-lacks").unwrap() {
+            let note = fs::read(path).unwrap();
+            let (mut rest, mut head) = (&note[..], String::new());
+            rest.read_line(&mut head).unwrap();
+            let (_, mapped): (RawFd, Mapped) = serde_json::from_str(&head).unwrap();
+            let bytes: u64 = mapped.addresses.iter().map(|block| block.end - block.start).sum();
+            assert_eq!(bytes, 96 << 20);
+            let last = RoaringBitmap::deserialize_from(&mut rest).unwrap().max().unwrap();
+            assert!(u64::from(last) * PAGE < bytes);
+        }
+    }
+}

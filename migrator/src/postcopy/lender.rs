@@ -309,3 +309,18 @@ impl Store {
 fn ended() -> io::Error {
     io::Error::other("the migration has ended")
 }
+
+#[cfg(test)]
+mod tests {
+    use rackferry_tests::released::agents::reopened;
+
+    use super::*;
+
+    #[test]
+    fn a_released_loan_names_its_target_and_memory() {
+        for loan in reopened::<Loan>("vms/busy", "post-copy-lends").unwrap() {
+            let bytes: u64 = loan.blocks.iter().map(|block| block.end - block.start).sum();
+            assert_eq!((loan.target_name.as_str(), bytes), ("b-1", 96 << 20));
+        }
+    }
+}

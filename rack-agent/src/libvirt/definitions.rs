@@ -525,6 +525,12 @@ pub(super) async fn sync_definitions() -> Result<()> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn what_released_agents_have_held_opens_whole() {
+        let all = rackferry_tests::released::agents::reopened::<Held>("definitions", ".json");
+        assert!(all.unwrap().iter().all(|held| held.leaves == Leaves::Nothing));
+    }
+
     /// Later agents read it, too.
     #[test]
     fn what_is_held_has_its_form() {

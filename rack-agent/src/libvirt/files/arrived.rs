@@ -136,3 +136,18 @@ impl Arrived {
         Ok(spawn_blocking(move || remove_if_there(&file)).await??)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rackferry_tests::released::agents::{IMAGE_BLOCKS, reopened};
+
+    use super::*;
+
+    #[test]
+    fn the_records_of_released_agents_open_whole() {
+        for entries in reopened::<Vec<Entry>>(FOLDER, ".json").unwrap() {
+            let found = Vec::from_iter(entries.iter().map(|it| (it.vm.as_str(), it.copy.bytes)));
+            assert_eq!(found, [("off", (IMAGE_BLOCKS as u64) << 12)]);
+        }
+    }
+}

@@ -128,6 +128,15 @@ mod tests {
     use super::*;
     use crate::rack::contents::{Collector, Hashed};
 
+    #[test]
+    fn a_released_sketch_counts_the_blocks_of_its_image() {
+        use rackferry_tests::released::agents::{IMAGE_BLOCKS, stored};
+        for path in stored("digests", ".sketch").unwrap() {
+            let content = load(&path).unwrap().unwrap();
+            assert_eq!((content.pages, content.zero_pages), (IMAGE_BLOCKS as u64, 0));
+        }
+    }
+
     /// Of an image that takes ten blocks on its storage.
     fn read(bytes: &[u8]) -> VmContent {
         let rack = Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None);

@@ -5,6 +5,8 @@
 mod aside;
 mod installation;
 pub(crate) mod note;
+#[cfg(test)]
+mod released;
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
