@@ -1,5 +1,5 @@
-//! Latency of durable answers. Not a test: `cargo test -p rackferry-coordinator --test all latency
-//! -- --ignored --nocapture`. `COORDINATOR` in the environment names another binary to compare with.
+//! Latency of durable answers: `cargo xtask bench figures from_hello_to_welcome_of_one`.
+//! `COORDINATOR` in the environment names another binary to compare with.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ const AT_A_TIME: usize = 64;
 
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn from_hello_to_welcome() {
+async fn from_hello_to_welcome_of_one() {
     let dir = tempfile::tempdir().unwrap();
     let coordinator = Coordinator::start(dir.path(), free_port()).await;
     let mut times = Vec::new();

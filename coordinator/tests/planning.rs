@@ -1,5 +1,5 @@
 //! What the coordinator does for others while it plans. Not a test:
-//! `cargo test -p rackferry-coordinator --release --test all -- planning --ignored --nocapture`.
+//! `cargo xtask bench figures changes_while_a_plan_is_made`.
 //! `RACKFERRY_VMS` sets how many VMs move; `COORDINATOR` names another binary to compare with.
 
 #[path = "../planner/tests/support/mod.rs"]

@@ -99,7 +99,7 @@ fn a_vm_that_uses_little_takes_little_after_its_moves() {
 }
 
 #[test]
-#[ignore = "a measurement: run it with --release --nocapture on an idle machine"]
+#[ignore = "a measurement"]
 fn a_large_vm_beside_stock_qemu() {
     const MIB: u64 = 16 << 10;
     let Some(lab) = test_lab(1) else { return };
@@ -109,7 +109,7 @@ fn a_large_vm_beside_stock_qemu() {
 }
 
 #[test]
-#[ignore = "a measurement: run it with --release --nocapture on an idle machine"]
+#[ignore = "a measurement"]
 fn a_large_domain_beside_virsh() {
     const MIB: u64 = 16 << 10;
     let Some(lab) = libvirt_lab(1) else { return };

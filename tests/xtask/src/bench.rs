@@ -11,6 +11,7 @@ use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::vm::Profile;
 use serde::Serialize;
 
+use crate::long::table::{self, Table};
 use crate::run::{cargo, run as run_command};
 use crate::test;
 
@@ -48,6 +49,8 @@ pub enum Bench {
     Trace(crate::bench_trace::Arguments),
     /// Measure the coordinator's decisions and memory at 1,000, 10,000 and 50,000 VMs.
     Fleet(Fleet),
+    /// Run a measurement that is written as a test, because it needs the fixtures of tests.
+    Figures(Figures),
 }
 
 /// What benches of the lab that print figures have in common.
@@ -89,6 +92,12 @@ pub struct Fleet {
     /// Seconds to measure at each size.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
+}
+
+#[derive(Args)]
+pub struct Figures {
+    /// A row of `[figures]` in tests/long.toml; without it, list those.
+    name: Option<String>,
 }
 
 #[derive(Args)]
@@ -169,6 +178,7 @@ pub fn run(bench: &Bench) -> Result<()> {
         Bench::Protect(arguments) => crate::bench_protect::run(arguments),
         Bench::Trace(arguments) => crate::bench_trace::run(arguments),
         Bench::Fleet(arguments) => fleet(arguments),
+        Bench::Figures(arguments) => figures(arguments),
     }
 }
 
@@ -177,6 +187,25 @@ fn fleet(arguments: &Fleet) -> Result<()> {
     let seconds = arguments.seconds.to_string();
     let bench = ["bench", "--quiet", "--package", "rackferry-fleet", "--bench", "scale", "--"];
     run_command(cargo(bench).args(["--seconds", &seconds]))
+}
+
+fn figures(Figures { name }: &Figures) -> Result<()> {
+    let all = Table::read()?.figures;
+    let Some(name) = name else {
+        all.keys().for_each(|name| println!("{name}"));
+        return Ok(());
+    };
+    let unknown = || format!("there is no {name}; cargo xtask bench figures lists all names");
+    let table::Figures { package, target } = all.get(name).with_context(unknown)?;
+    // The other packages start no QEMU, and so need no root.
+    if ["rackferry-tests", "rackferry-migrator"].contains(&package.as_str()) {
+        test::prepare(false)?;
+    }
+    let mut command = cargo(["test", "--release", "--package", package, "--test", target, "--"]);
+    // With `CI`, a test that skips itself fails.
+    run_command(
+        command.args(["--ignored", "--nocapture", "--test-threads=1", name]).env("CI", "true"),
+    )
 }
 
 /// Needs neither lab nor root, but for the files of an operating system.

@@ -16,7 +16,7 @@ use crate::{setup, simulate};
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
 
 /// The tests that also run on untouched hosts: comparisons with `virsh`, kills and power cuts.
-const UNTOUCHED: &str = "test(/^libvirt::/) & test(/every_kind_of_domain_moves|weights_are_raised|every_fault|targets_libvirtd|whatever_is_killed|an_ordinary_domain|::survive::/) | test(/^post_copy::(killed_keepers|an_upgrade)/)";
+const UNTOUCHED: &str = "test(/^libvirt::/) & test(/every_kind_of_domain_moves|weights_are_raised|every_fault|whatever_is_killed|an_ordinary_domain|::survive::/) | test(/^post_copy::(killed_keepers|an_upgrade)/)";
 
 #[derive(Args)]
 pub struct Arguments {

@@ -36,8 +36,6 @@ pub enum Part {
     Emulated,
     /// Packages on machines that boot Debian, and under SELinux.
     Packages,
-    /// Tests that print figures.
-    Measurements,
     /// Commands that inject faults, try fresh seeds, or run two versions together.
     Trials,
 }
@@ -52,7 +50,6 @@ impl Part {
     fn set_up(self) -> Result<()> {
         match self {
             Self::Ordinary | Self::Labs | Self::Untouched | Self::Trials => Ok(()),
-            Self::Measurements => setup::run_lab_b(),
             Self::Emulated => setup::run_lab_b().and_then(|()| setup::hypervisor()),
             Self::Packages => setup::for_selinux().and_then(|_| setup::for_machines()),
             Self::Libvirt => setup::for_real_guests().and_then(|()| setup::for_other_libvirts()),

@@ -16,6 +16,9 @@ pub struct Table {
     /// Ignored tests that no part runs, each with the reason.
     #[serde(default)]
     never: BTreeMap<String, String>,
+    /// Ignored tests that print figures. `cargo xtask bench figures` runs them.
+    #[serde(default)]
+    pub figures: BTreeMap<String, Figures>,
     #[serde(flatten)]
     parts: BTreeMap<Part, BTreeMap<String, Entry>>,
 }
@@ -25,6 +28,14 @@ pub struct Table {
 struct Entry {
     seconds: u64,
     passed: Option<String>,
+}
+
+/// Where a test that prints figures is.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Figures {
+    pub package: String,
+    pub target: String,
 }
 
 #[derive(Debug)]
@@ -66,7 +77,8 @@ impl Table {
     /// Compares the rows with the names of the ignored tests.
     pub fn differences(&self, ignored: &[String]) -> Vec<String> {
         let tests = self.rows().filter(|row| !row.part.has_commands()).map(|row| row.name);
-        let listed: BTreeSet<_> = tests.chain(self.never.keys().cloned()).collect();
+        let others = self.never.keys().chain(self.figures.keys()).cloned();
+        let listed: BTreeSet<_> = tests.chain(others).collect();
         let lacking = ignored.iter().filter(|test| !listed.contains(*test));
         let lacking = lacking.map(|test| format!("{PATH} lacks the ignored test {test}"));
         let gone = listed.iter().filter(|test| !ignored.contains(test));
