@@ -46,6 +46,9 @@ fn abandon(site: &mut Site<'_>, source: &mut Libvirt<'_>, point: Point) {
     }
     source.kill_daemon();
     source.start_daemon().unwrap();
+    // libvirt answers this when it has taken the domain over.
+    source.virsh(&["dommemstat", NAME]).unwrap();
+    assert_eq!(source.state_of(NAME).as_deref(), Some("paused"));
 }
 
 #[track_caller]

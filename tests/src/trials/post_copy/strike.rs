@@ -92,28 +92,7 @@ pub(super) fn strike(
             site.lab().core().cut()?;
             libvirts.iter_mut().try_for_each(Libvirt::stop_daemon)?;
         }
-        Fault::SourceResumed => {
-            site.lab().core().cut()?;
-            let vm = folder(site, hosts[0]).join("busy-1");
-            let lends = || vm.join("post-copy-lends").exists();
-            ensure!(lends(), "the post-copy is over already");
-            let order = |command| site.lab().monitor(hosts[0], "busy-1")?.1.human(command);
-            ensure!(order("cont")?.contains("dump in process"), "its old copy is not latched");
-            let source = qemus(site.lab())?.into_iter().find(|it| it.host == hosts[0].name());
-            complete_dump(source.context("the source has no QEMU")?.pid)?;
-            // Too short for the agent to see it run.
-            order("cont")?;
-            order("stop")?;
-            let mut log = Tail::of(site.lab(), hosts[0])?;
-            site.lab().core().heal()?;
-            Wait::within(END).try_until("the source withholds its pages", || {
-                Ok(!lends() || log.read()?.contains("may have run on its source"))
-            })?;
-            let lacks = folder(site, hosts[1]).join("busy-1/post-copy-lacks").exists();
-            ensure!(lacks, "the target has got pages of a guest that ran again");
-            order("cont")?;
-            Wait::within(END).try_until("the source serves no more pages", || Ok(!lends()))?;
-        }
+        Fault::SourceResumed => resume_source(site, hosts)?,
         Fault::SourceQemu | Fault::TargetQemu => {
             // No page arrives while the process is looked for.
             site.lab().core().cut()?;
@@ -124,6 +103,31 @@ pub(super) fn strike(
         }
         Fault::SourceAgent | Fault::TargetAgent | Fault::BothAgents => kill_agents()?,
     }
+    Ok(())
+}
+
+/// Resumes the old copy of an own VM in spite of its latch.
+fn resume_source(site: &Site, hosts: [&Host; 2]) -> Result<()> {
+    site.lab().core().cut()?;
+    let vm = folder(site, hosts[0]).join("busy-1");
+    let lends = || vm.join("post-copy-lends").exists();
+    ensure!(lends(), "the post-copy is over already");
+    let order = |command| site.lab().monitor(hosts[0], "busy-1")?.1.human(command);
+    ensure!(order("cont")?.contains("dump in process"), "its old copy is not latched");
+    let source = qemus(site.lab())?.into_iter().find(|it| it.host == hosts[0].name());
+    complete_dump(source.context("the source has no QEMU")?.pid)?;
+    // Too short for the agent to see it run.
+    order("cont")?;
+    order("stop")?;
+    let mut log = Tail::of(site.lab(), hosts[0])?;
+    site.lab().core().heal()?;
+    Wait::within(END).try_until("the source withholds its pages", || {
+        Ok(!lends() || log.read()?.contains("may have run on its source"))
+    })?;
+    let lacks = folder(site, hosts[1]).join("busy-1/post-copy-lacks").exists();
+    ensure!(lacks, "the target has got pages of a guest that ran again");
+    order("cont")?;
+    Wait::within(END).try_until("the source serves no more pages", || Ok(!lends()))?;
     Ok(())
 }
 
