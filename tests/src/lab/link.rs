@@ -41,6 +41,12 @@ impl Link {
         shape::shape(&self.host.namespace, "eth0", rate)
     }
 
+    /// Lets the host send only some pages a second, without the burst of a shaped link.
+    pub fn crawl(&self) -> Result<()> {
+        let tbf = "qdisc replace dev eth0 root tbf rate 400kbit burst 8k limit 256k";
+        shape::tc(&self.host.namespace, tbf)
+    }
+
     /// Cuts the host off the page network.
     pub fn cut(&self) -> Result<()> {
         ip(Some(&self.switch), &format!("link set h{} down\n", self.host.number))

@@ -61,7 +61,7 @@ pub(super) fn shape(namespace: &str, device: &str, rate: Rate) -> Result<()> {
     tc(namespace, &format!("qdisc replace dev {device} root {tbf}"))
 }
 
-fn tc(namespace: &str, command: &str) -> Result<()> {
+pub(super) fn tc(namespace: &str, command: &str) -> Result<()> {
     let output = Command::new("tc")
         .args(["-netns", namespace])
         .args(command.split_whitespace())

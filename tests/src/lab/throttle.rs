@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use rackferry_test_support::Wait;
 use rustix::fs::{major, minor};
 
 const CONTROLLER: &str = "/sys/fs/cgroup/blkio";
@@ -44,7 +46,9 @@ impl Throttle {
 
 impl Drop for Throttle {
     fn drop(&mut self) {
-        if let Err(error) = join(&self.0.join("..")).and_then(|()| fs::remove_dir(&self.0)) {
+        // A process that was killed takes a moment to leave it.
+        let remove = || Wait::within(Duration::from_secs(5)).retry(|| fs::remove_dir(&self.0));
+        if let Err(error) = join(&self.0.join("..")).and_then(|()| remove()) {
             eprintln!("lab: {} stays: {error}", self.0.display());
         }
     }

@@ -1,8 +1,17 @@
 //! Reads the advice of `doctor` as an operator does who follows it to the letter.
 
 /// Commands begin with one of these.
-const PROGRAMS: [&str; 8] =
-    ["virsh", "rackferry", "rackferry-agent", "systemctl", "mv", "rm", "umount", "chown"];
+const PROGRAMS: [&str; 9] = [
+    "virsh",
+    "rackferry",
+    "rackferry-agent",
+    "systemctl",
+    "mv",
+    "rm",
+    "umount",
+    "chown",
+    "nsenter",
+];
 const CONDITIONS: [&str; 4] = ["if", "unless", "once", "until"];
 
 /// What `virsh` and the guest's console show.
@@ -12,6 +21,10 @@ pub struct Facts<'a> {
     pub ran_last: &'a str,
     /// The running copy has a definition.
     pub is_persistent: bool,
+    /// The operator has suspended the domain.
+    pub is_suspended: bool,
+    /// The operator has attached a disk to it, or taken a snapshot.
+    pub has_changed_disks: bool,
 }
 
 /// The commands of a fix whose conditions hold, each with its host. `host` is that of the problem.
@@ -67,8 +80,10 @@ fn holds(text: &str, host: &str, facts: &Facts<'_>) -> Option<bool> {
         facts.runs_on.is_empty()
     } else if has(&["if the vm runs elsewhere", "if it does,"]) {
         facts.runs_on.iter().any(|it| *it != host)
+    } else if has(&["unless somebody has suspended it"]) {
+        !facts.is_suspended && facts.runs_on.is_empty()
     } else {
-        false
+        has(&["if its user has changed it"]) && facts.has_changed_disks
     })
 }
 
@@ -116,7 +131,14 @@ mod tests {
         ];
         for (fix, runs_on, expected) in cases {
             let (hosts, runs_on) = (vec!["a-1", "b-1", "c-1"], runs_on.to_vec());
-            let facts = Facts { hosts, runs_on, ran_last: "a-1", is_persistent: true };
+            let facts = Facts {
+                hosts,
+                runs_on,
+                ran_last: "a-1",
+                is_persistent: true,
+                is_suspended: false,
+                has_changed_disks: false,
+            };
             let found = commands(fix, "a-1", &facts);
             let found: Vec<_> = found.iter().map(|(host, it)| format!("{host} {it}")).collect();
             assert_eq!(found, expected, "{fix}");

@@ -55,7 +55,7 @@ impl Soak<'_> {
                 self.history.is_disturbed = true;
                 self.cli(&format!("cancel {}", migration["id"].as_str().unwrap_or_default()))
             }
-            Command::AcceptSpec => self.cli(&format!("vm accept-spec {VM}")),
+            Command::AcceptSpec => self.cli(&format!("vm accept-spec {VM} --yes")),
             Command::Evacuate(role) => return self.evacuate(role),
             Command::Recover(role) => return Ok(self.recover(self.host(role)).map(Outcome::of)),
             Command::FollowDoctor => {
@@ -147,7 +147,25 @@ impl Soak<'_> {
         Ok(list["migrations"].as_array().into_iter().flatten().find(|it| !has_ended(it)).cloned())
     }
 
-    pub(super) fn reach(&self, wanted: Phase) -> Result<()> {
+    /// The quiet guest leaves few pages to a post-copy, so their link is slowed down as it begins.
+    fn prolong_post_copy(&mut self) -> Result<()> {
+        let (lab, at) = (self.site.lab(), self.host(Role::Home));
+        let log = format!("agent-{}", self.name(Role::Home));
+        let count = || lab.printed(&log).matches("post-copy begins").count();
+        let (before, until) = (count(), Instant::now() + MOMENT_WITHIN);
+        while !Wait::within(Duration::from_secs(1)).every_ms(20).sees(|| count() > before) {
+            if Instant::now() > until || self.unended()?.is_none() {
+                return Ok(());
+            }
+        }
+        self.broken.crawling = Some(at);
+        self.link(at).crawl()
+    }
+
+    pub(super) fn reach(&mut self, wanted: Phase) -> Result<()> {
+        if wanted >= Phase::Switching && self.history.is_post_copy {
+            self.prolong_post_copy()?;
+        }
         let is_over = |it: Value| {
             let phase = Phase::deserialize(&it["phase"]).ok();
             // A retry may wait for long.
@@ -172,7 +190,9 @@ impl Soak<'_> {
 
     /// Waits for the armed point. One that is not reached is disarmed.
     pub(super) fn held(&mut self, otherwise: Phase) -> Result<()> {
-        let Some((point, hold)) = self.hold.take() else { return self.reach(otherwise) };
+        let Some((point, hold)) = self.hold.take() else {
+            return self.reach(if self.history.is_post_copy { Phase::PostCopy } else { otherwise });
+        };
         let is_listed = self.history.moves > 0 && point.occasion() != Occasion::LogWrite;
         let until = Instant::now() + if is_listed { MOMENT_WITHIN } else { CHECKPOINT_WITHIN };
         let look = Wait::within(Duration::from_secs(1)).every_ms(5);
@@ -214,6 +234,8 @@ impl Soak<'_> {
                 runs_on: running.iter().copied().map(name).collect(),
                 ran_last: name(self.ran_last()),
                 is_persistent: matches!(running[..], [at] if consoles[at].is_defined()),
+                is_suspended: self.notes.suspension.is_some(),
+                has_changed_disks: self.has_changed_disks,
             };
             let host = problem.host.as_deref().unwrap_or(facts.ran_last);
             for (host, command) in advice::commands(&problem.fix, host, &facts) {
@@ -229,7 +251,7 @@ impl Soak<'_> {
     }
 
     fn obey(&mut self, at: usize, command: &str) -> Result<()> {
-        let words: Vec<_> = command.split(' ').map(|word| word.trim_matches('\'')).collect();
+        let words: Vec<_> = command.split(' ').map(|word| word.trim_matches(['\'', '"'])).collect();
         let rest = words[1..].join(" ");
         match words[..] {
             ["virsh", verb, ..] => {
@@ -242,6 +264,7 @@ impl Soak<'_> {
                 self.history.is_forced |= words.contains(&"--force");
                 self.cli(&format!("{rest} --detach"))
             }
+            ["rackferry", "vm", "accept-spec", ..] => self.cli(&format!("{rest} --yes")),
             ["rackferry", verb, ..] => {
                 self.history.is_promised &= verb != "unprotect";
                 self.cli(&rest)

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::console::{Copies, lives};
 use super::step::{Fault, Mend, Role};
-use super::{REST_WITHIN, Soak, VM};
+use super::{LINK, REST_WITHIN, Soak, VM};
 use crate::lab::link::{Delay, Link};
 use crate::procs::shell;
 
@@ -23,6 +23,8 @@ const SHUTDOWN_WITHIN: Wait = Wait::within(Duration::from_secs(5));
 pub struct Broken {
     pub is_coordinator_down: bool,
     pub is_cordoned: bool,
+    /// The host whose link is slowed down for a post-copy.
+    pub crawling: Option<usize>,
     frozen: BTreeSet<usize>,
     cut: BTreeSet<usize>,
     full: BTreeSet<usize>,
@@ -208,6 +210,9 @@ impl Soak<'_> {
             Mend::Hold => self.hold = None,
             Mend::Links => {
                 self.broken.delay = None;
+                if let Some(at) = self.broken.crawling.take() {
+                    self.link(at).shape(LINK)?;
+                }
                 for at in std::mem::take(&mut self.broken.cut) {
                     self.link(at).heal()?;
                     self.consoles[at].is_isolated = false;

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_test_support::Wait;
+use rustix::process::Pid;
 
-use super::console::Copies;
+use super::console::{Console, Copies};
 use super::ledger::{self, Allowed};
 use super::step::{Mode, Outcome};
 use super::storage::{self, CONTENTS_AT, Layout, MARK_AT};
@@ -19,8 +20,9 @@ const RESTING: Wait = Wait::within(REST_WITHIN).every_ms(500);
 const REPORTED_WITHIN: Wait = Wait::within(Duration::from_secs(20)).every_ms(500);
 /// The operator asks `doctor` about a guest that runs, but does not answer for so long.
 const ASK_AFTER: Duration = Duration::from_secs(10);
-/// After a crash the operator boots a guest anew that has shown nothing for so long.
-const HUNG_AFTER: Duration = Duration::from_secs(45);
+/// After a crash the operator boots a guest anew that has shown nothing for so long. On a
+/// busy machine a boot takes most of that.
+const HUNG_AFTER: Duration = Duration::from_secs(70);
 /// The manual says that a failover loses the changes of the last 2 s. A busy machine needs more.
 const UNSAVED_FOR: Duration = Duration::from_secs(4);
 
@@ -56,6 +58,10 @@ impl Soak<'_> {
             self.answers()?;
             self.check_disk(home)?;
         }
+        RESTING.every_ms(200).try_until("the domain is listed on its host", || {
+            let list = self.site.cli_json(&["vm", "list"])?;
+            Ok(list["vms"][0]["host"] == self.consoles[home].name)
+        })?;
         Ok(home)
     }
 
@@ -92,7 +98,11 @@ impl Soak<'_> {
     /// `doctor`, resumes what the episode has paused, and starts what has ended for a reason.
     fn bring_up(&mut self) -> Result<()> {
         let (began, mut booted) = (Instant::now(), Instant::now());
-        while booted.elapsed() < REST_WITHIN && began.elapsed() < REST_WITHIN * 2 {
+        let mut qemus = self.qemus();
+        while booted.elapsed() < REST_WITHIN && began.elapsed() < REST_WITHIN * 3 {
+            if std::mem::replace(&mut qemus, self.qemus()) != qemus {
+                booted = Instant::now();
+            }
             self.check_guest()?;
             let is_at_rest = self.unended()?.is_none();
             let (looked, copies) = (Instant::now(), Copies::on(&self.consoles));
@@ -101,7 +111,7 @@ impl Soak<'_> {
                 self.resume(&copies)?;
             }
             let answers = || self.client.since(looked).len() > 2;
-            if runs && is_at_rest && Wait::within(LOOK_EVERY * 3).every_ms(20).sees(answers) {
+            if runs && is_at_rest && Wait::within(LOOK_EVERY * 8).every_ms(20).sees(answers) {
                 return Ok(());
             }
             if copies.0.is_empty() {
@@ -112,16 +122,19 @@ impl Soak<'_> {
                 let problems = self.doctor()?;
                 self.follow(&problems)?;
             }
-            if self.allowed().boot && self.boot_again(booted) {
-                booted = Instant::now();
+            if self.allowed().boot && self.qemus() == qemus {
+                self.boot_again(booted);
             }
             sleep(LOOK_EVERY);
         }
         bail!("the site does not come to rest with a guest that answers")
     }
 
-    /// Says whether the operator has started the domain.
-    fn boot_again(&mut self, since: Instant) -> bool {
+    fn qemus(&self) -> Vec<Option<Pid>> {
+        self.consoles.iter().map(Console::qemu).collect()
+    }
+
+    fn boot_again(&mut self, since: Instant) {
         let beat = self.site.lab().heartbeats().last_beat(VM).map_or(since, |it| it.at.max(since));
         if self.history.has_crashed && beat.elapsed() > HUNG_AFTER {
             for host in self.consoles.iter().filter(|host| host.qemu().is_some()) {
@@ -130,11 +143,10 @@ impl Soak<'_> {
             }
         }
         let mut operator = self.operator();
-        let Some(at) = operator.shut_off() else { return false };
+        let Some(at) = operator.shut_off() else { return };
         let done = Outcome::of(operator.start(at));
         self.notes = operator.notes;
         self.tell(&format!("started by hand on {}: {done:?}", self.consoles[at].name));
-        done == Outcome::Done
     }
 
     /// A suspension lasts until the operator ends it, except where libvirt itself would end it.

@@ -26,6 +26,7 @@ use rackferry_test_support::Wait;
 
 use super::protect::client::Client;
 use crate::lab::hold::{Hold, Point};
+use crate::lab::rate::Rate;
 use crate::lab::site::Site;
 use crate::libvirt::Libvirt;
 use console::{Console, Copies};
@@ -39,8 +40,10 @@ use tally::Met;
 pub use tally::Tally;
 
 const VM: &str = "ledger";
+/// A migration takes some seconds on such a link, so that steps meet it.
+const LINK: Rate = Rate(50_000_000);
 /// A repaired site comes to rest within this, also on a busy machine.
-const REST_WITHIN: Duration = Duration::from_secs(90);
+const REST_WITHIN: Duration = Duration::from_secs(100);
 /// The schedule goes on beside a command of the operator that takes longer.
 const PROMPT_WITHIN: Wait = Wait::within(Duration::from_millis(2500)).every_ms(10);
 
@@ -101,6 +104,8 @@ struct Soak<'a> {
     /// The operator's act that has not returned yet.
     pending: Option<Pending>,
     serial: u32,
+    /// The operator has tried that in any episode so far.
+    has_changed_disks: bool,
 }
 
 /// What the episode has ordered and caused so far.
@@ -146,7 +151,10 @@ impl Soak<'_> {
                 |number| format!("--skip {number} --episodes 1"),
             );
             home = self.play(&episode).inspect_err(|_| self.show()).with_context(|| {
-                format!("{title}\nrepeat it: cargo xtask soak --seed {} {again}\n", options.seed)
+                format!(
+                    "{title}\nrepeat it: cargo xtask soak --seed {} {again}\nwhat is wrong",
+                    options.seed
+                )
             })?;
             self.tally.episodes += 1;
         }
@@ -197,6 +205,7 @@ impl Soak<'_> {
             return;
         }
         self.join();
+        self.has_changed_disks |= act == Act::AttachDisk || act.switches_images();
         let (met, mut operator) = (self.met(), self.operator());
         let thread = thread::spawn(move || (operator.act(act), operator.notes));
         let has_returned = !act.may_wait() || PROMPT_WITHIN.sees(|| thread.is_finished());

@@ -8,9 +8,8 @@ use anyhow::{Context, Result};
 
 use super::console::Console;
 use super::storage::{Layout, Storage};
-use super::{Options, Soak, Tally, VM};
+use super::{LINK, Options, Soak, Tally, VM};
 use crate::image::{self, text};
-use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::lab::throttle::Throttle;
 use crate::lab::topology;
@@ -20,8 +19,6 @@ use crate::procs::shell;
 use crate::trials::protect::{client::Client, network};
 use crate::{Lab, Topology};
 
-/// A migration takes some seconds on such a link, so that steps meet it.
-const LINK: Rate = Rate(50_000_000);
 /// The guest's kernel needs 80 MiB.
 const MEMORY_MIB: u32 = 88;
 /// Freed pages become zeros, which leaves 51 MiB to move. The other words shorten the boot.
@@ -83,6 +80,7 @@ impl<'a> Soak<'a> {
             notes: Default::default(),
             pending: None,
             serial: 0,
+            has_changed_disks: false,
         })
     }
 
@@ -98,6 +96,12 @@ impl<'a> Soak<'a> {
             .replace("rf.hb=", &format!("{KERNEL} rf.hb="))
             .replace("</interface>", &(card + &paths.devices()));
         self.hosts[0].start_xml(VM, &xml)?;
+        // libvirt would start a QEMU on each host to ask what it can do.
+        let [first, others @ ..] = &self.hosts[..] else { return Ok(()) };
+        for other in others {
+            let copy = r#"cp -ru "$0/cache/qemu/capabilities" "$1/cache/qemu/" 2>&1 || true"#;
+            shell(copy, &[first.folder(), other.folder()])?;
+        }
         self.answers()?;
         self.site.wait_listed(&[VM])
     }

@@ -158,11 +158,12 @@ impl<'a> Storage<'a> {
         // A flush then waits for no disk of this machine.
         mounts::tmpfs(folder)?;
         fs::create_dir(folder.join("logs"))?;
-        for name in ["original", "lun"] {
-            fs::write(folder.join(name), contents())?;
-        }
         let shared = Volume::mount(&folder.join("stored"), VOLUME_MIB)?;
         let server = mounts::share(lab, shared.folder(), &folder.join("shared"))?;
+        // By a file on shared storage, agents know a loop device again after their host's reboot.
+        for name in ["original", "shared/lun"] {
+            fs::write(folder.join(name), contents())?;
+        }
         let others = r#"cd "$0"; truncate -s 4M system; mkfs.ext4 -q -O ^has_journal system
                         truncate -s 1M shared/spare"#;
         shell(others, &[folder])?;
@@ -170,7 +171,7 @@ impl<'a> Storage<'a> {
         for host in lab.hosts() {
             let mount = |name| Volume::mount(&folder.join(host.name()).join(name), VOLUME_MIB);
             let (images, state) = (mount("libvirt/lib/images")?, mount("state")?);
-            let attach = || volume::attach(&folder.join("lun"), &images.folder().join(VM));
+            let attach = || volume::attach(&folder.join("shared/lun"), &images.folder().join(VM));
             let lun = (layout == Layout::Block).then(attach).transpose()?;
             images.flush()?;
             hosts.push(Own { images, state, lun });
