@@ -126,6 +126,23 @@ fn a_guarded_source_goes_on_if_its_target_never_ran() {
 
 #[test]
 #[ignore = "restarts an agent and libvirt"]
+fn a_suspended_domain_can_be_resumed_after_a_rollback_that_was_cut_short() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts, defined) = start(&lab);
+    hosts[0].virsh(&["suspend", NAME]).unwrap();
+    wait_for(|| site.cli_json(&["vm", "list"]).unwrap()["vms"][0]["condition"] == "paused");
+    abandon(&mut site, &mut hosts[0], Point::SourceStopped);
+    kill_process(hosts[1].pid_of(NAME).unwrap(), Signal::KILL).unwrap();
+    // As an agent leaves it that began its rollback while libvirt was away.
+    fs::remove_file(lab.folder().join("a-1/state/vms").join(NAME).join("sent")).unwrap();
+    refuses(&hosts[0], &["resume", NAME], "dump in process");
+    site.start_agent("a-1").unwrap();
+    wait_for(|| hosts[0].virsh(&["resume", NAME]).is_ok());
+    ends_on(&site, &hosts, 0, &defined);
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
 fn the_next_agent_guards_a_source_before_its_target_runs() {
     let Some(lab) = libvirt_lab(1) else { return };
     let (mut site, mut hosts, defined) = start(&lab);

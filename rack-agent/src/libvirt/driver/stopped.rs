@@ -22,11 +22,21 @@ use super::{DomainDriver, Part, keeper};
 use crate::libvirt::{has_died, pid};
 use crate::metrics::Fallback;
 use crate::vm::driver::Driver;
-use crate::vm::state_dir::note;
+use crate::vm::state_dir::{note, remove_if_there};
 use crate::vm::{DriverError, VmDir};
 
 /// Between two attempts to lift a latch.
 const AGAIN: Duration = Duration::from_millis(200);
+/// Exists while QEMU may be latched. The other notes go when a rollback begins, and asking QEMU would
+/// taint the domain.
+const LATCHED: &str = "latched";
+
+/// Needs no flush, because a power cut ends QEMU too.
+fn note_latch(dir: &VmDir) -> Result<(), DriverError> {
+    let note = dir.path().join(LATCHED);
+    std::fs::write(&note, "")
+        .map_err(|error| DriverError::State(format!("cannot write {}: {error}", note.display())))
+}
 
 /// Keeps a domain stopped beyond the end of this agent and of libvirt's daemon. Its target may run
 /// only after this.
@@ -43,6 +53,7 @@ pub(super) async fn guard(
         ensure!(!is_alive(), "cannot lock the stopped domain for its handover: {error}");
         return Ok(());
     }
+    note_latch(dir)?;
     note::send(dir).await?;
     keeper::lock::start(departure, dir);
     if let Err(error) = monitor.latch().await
@@ -54,10 +65,13 @@ pub(super) async fn guard(
 }
 
 /// Lifts a domain's latch under its lock.
-async fn unlatch(departure: &mut Departure, monitor: &Qmp) -> Result<(), DriverError> {
+async fn unlatch(departure: &mut Departure, monitor: &Qmp, dir: &VmDir) -> Result<(), DriverError> {
     if monitor.is_latched().await? {
         departure.lock_again().await?;
         monitor.unlatch().await?;
+    }
+    if let Err(error) = remove_if_there(&dir.path().join(LATCHED)) {
+        warn!(domain = departure.domain().name, %error, "the note of its lifted latch stays");
     }
     Ok(())
 }
@@ -71,7 +85,7 @@ pub(super) async fn unguard(
 ) {
     keeper::definition::decide(departure.domain(), dir).await;
     let mut is_logged = false;
-    while let Err(error) = unlatch(departure, monitor).await {
+    while let Err(error) = unlatch(departure, monitor, dir).await {
         let domain = departure.domain();
         if pid(domain) != qemu || has_died(domain) {
             return;
@@ -103,6 +117,7 @@ impl DomainDriver {
             keeper::lock::start(&departure, &self.dir);
         }
         if is_adopted && !self.is_latch_seen_to.load(Ordering::SeqCst) {
+            note_latch(&self.dir)?;
             let monitor = self.monitor();
             if !monitor.is_latched().await?
                 && let Err(error) = monitor.latch_unless_resumed().await
@@ -116,9 +131,12 @@ impl DomainDriver {
 
     /// Lifts the latch of a domain whose rollback an earlier agent has not completed.
     pub(super) async fn unguard_left(&self) -> Result<(), DriverError> {
+        if !self.dir.path().join(LATCHED).exists() {
+            return Ok(());
+        }
         let client = self.link.client().await?;
         let mut departure = Departure::left(client, &self.domain, false).await?;
-        unlatch(&mut departure, &self.monitor()).await
+        unlatch(&mut departure, &self.monitor(), &self.dir).await
     }
 
     pub(super) fn is_lock_kept(&self) -> bool {

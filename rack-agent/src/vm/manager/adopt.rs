@@ -173,7 +173,9 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
         dir.save_status(&status).await?;
     }
     let state = settle(&*driver, &spec, dir, &mut status).await?;
-    if state == VmState::MovedOut && !spec.moves_off() {
+    // libvirt shows no difference if its operator had paused a domain before its migration.
+    let is_unmarked = state == VmState::Paused && status.standing.mark.is_none();
+    if (state == VmState::MovedOut || is_unmarked) && !spec.moves_off() {
         guard(&*driver, name, &status.standing).await?;
     }
     let memory = Memory::find(&spec, memfd.as_deref(), process.as_ref()).await?;
