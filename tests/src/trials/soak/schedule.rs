@@ -238,10 +238,12 @@ impl Schedule {
     fn shut_off(&mut self) {
         self.act(Act::Destroy);
         let way = self.one(&[Way::Overwrite, Way::Rename]);
-        if let Some(act) = self.one(&[None, Some(Act::Nbd), Some(Act::Restore(way))]) {
+        if let Some(act) =
+            self.one(&[None, Some(Act::Nbd), Some(Act::Nbd), Some(Act::Restore(way))])
+        {
             self.act(act);
         }
-        if self.percent(40) {
+        if self.percent(50) {
             self.run(Command::Evacuate(Home));
         }
         if self.percent(70) {
@@ -263,15 +265,43 @@ impl Schedule {
         }
     }
 
+    /// A part of Rackferry goes down, and the operator does its work by hand.
+    fn take_over(&mut self) {
+        let role = self.one(&[Home, Peer, Peer]);
+        let (kill, freeze) = (Fault::KillAgent(role), Fault::FreezeAgent(role));
+        let fault = self.one(&[kill, kill, kill, freeze, Fault::KillCoordinator]);
+        self.strike(fault);
+        self.pause();
+        if self.percent(if fault == Fault::KillCoordinator { 30 } else { 85 }) {
+            let to = self.one(&[Peer, Peer, Peer, Third]);
+            return self.act(Act::Migrate(to));
+        }
+        self.shut_off();
+        if self.percent(50) {
+            self.crash();
+        }
+    }
+
+    /// The operator needs a host for something else, in the middle of its work.
+    fn leave(&mut self) {
+        let role = self.one(&[Home, Home, Peer]);
+        match self.random.below(5) {
+            0 | 1 => self.run(Command::Evacuate(role)),
+            2 => self.strike(Fault::Shutdown(role)),
+            3 => self.crash(),
+            _ => self.shut_off(),
+        }
+    }
+
     /// Boots are what a soak spends most on, so many episodes have no such ending.
     fn ending(&mut self) {
         match self.random.below(20) {
-            0..4 => self.crash(),
-            4..7 => {
+            0..3 => self.crash(),
+            3..6 => {
                 let role = self.one(&[Home, Home, Peer]);
                 self.run(Command::Evacuate(role));
             }
-            7..9 => self.shut_off(),
+            6 => self.shut_off(),
             _ => {}
         }
     }
@@ -290,13 +320,15 @@ impl Iterator for Schedule {
             18 => self.shut_off(),
             _ => self.crash(),
         }
-        if self.percent(35) {
-            self.ending();
+        match self.random.below(20) {
+            0..8 => self.take_over(),
+            8..12 => self.leave(),
+            12..14 => self.work(),
+            _ => {
+                (0..self.one(&[1, 1, 2])).for_each(|_| self.fault());
+                self.work();
+            }
         }
-        for _ in 0..self.one(&[0, 1, 1, 1, 2]) {
-            self.fault();
-        }
-        self.work();
         let before = self.one(&[1, 2, 3, 5]);
         self.mix(before);
         self.ending();
