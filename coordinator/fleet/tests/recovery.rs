@@ -79,6 +79,20 @@ fn nothing_starts_before_the_host_is_fenced() {
 }
 
 #[test]
+fn a_definition_is_saved_as_soon_as_its_agent_says_that_it_has_changed() {
+    let mut desk = Desk::with(Limits::default());
+    join(&mut desk, "a1", db(Running));
+    assert_eq!(task(&mut desk), None);
+    assert_eq!(desk.ask(Fleet::recovery_tasks), []);
+    desk.ask(|fleet, _, _| fleet.redefined(vec!["db".into()]));
+    let [RecoveryTask { step: RecoveryStep::Save(vms), .. }] = &desk.ask(Fleet::recovery_tasks)[..]
+    else {
+        panic!("no definition is asked for")
+    };
+    assert!(vms.contains_key(&"db".into()));
+}
+
+#[test]
 fn a_restart_on_disks_that_were_not_compared_says_so() {
     let (mut desk, b1) = site(POLICY);
     recover(&mut desk, true).unwrap();

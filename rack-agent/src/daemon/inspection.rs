@@ -18,6 +18,7 @@ use crate::host::storage::users::permitted;
 use crate::host::storage::{real, shared};
 use crate::metrics::Fallback;
 use crate::migration::preflight::disks::not_open;
+use crate::protection::unmerged;
 use crate::vm::{Role, Vm, VmManager};
 
 const TOPIC: &str = "files";
@@ -28,10 +29,11 @@ const ROUND_LIMIT: Duration = Duration::from_secs(60);
 const SUBFOLDERS: usize = 1000;
 
 /// The parts of names that no disk has, and what such a file is.
-const SUFFIXES: [(&str, &str); 4] = [
+const SUFFIXES: [(&str, &str); 5] = [
     (".rackferry-new", "a copy of a disk that may be unfinished"),
     (".rackferry-blank", "a placeholder without data"),
     (".rackferry-left-", "a disk that a VM has left here"),
+    (shared::UNMERGED, "a disk from before a failover"),
     (".rackferry-partial", "a part of a protected VM's disks"),
 ];
 
@@ -101,7 +103,7 @@ fn lost_disks(pid: u32, disks: &[PathBuf]) -> io::Result<Vec<(String, &'static s
             // The patrol of failovers reports that.
             Some(Some(open)) if shared::is_copy(&open.name) => {}
             Some(open) => found.push((not_open(path, open.as_ref()).cause, KEEP_RUNNING)),
-            None if kind_of(path).is_some() => {
+            None if kind_of(path).is_some() && !shared::is_copy(path) => {
                 found.push((format!("its disk {} has a leftover's name", path.display()), RENAME));
             }
             None => {}
@@ -128,7 +130,8 @@ fn strays(vms: &VmManager, folders: &[PathBuf]) -> io::Result<Vec<HostProblem>> 
         files.extend(with_suffixes(folder)?);
     }
     if !files.is_empty() {
-        let known: HashSet<_> = vms.recorded_images()?.iter().filter_map(|it| real(it)).collect();
+        let known = [vms.recorded_images()?, unmerged::noted(&vms.supervisor().config.state_dir)?];
+        let known: HashSet<_> = known.iter().flatten().filter_map(|it| real(it)).collect();
         files.retain(|file| real(file).is_some_and(|it| !known.contains(&it)));
     }
     Ok(files.iter().filter_map(|path| stray(path)).collect())
@@ -202,6 +205,7 @@ mod tests {
             ("a.rackferry-backup", 0),
             (".a.rackferry-new", 1),
             ("db/a.rackferry-left-7+", 1),
+            ("a.rackferry-stale-7", 1),
             ("a.rackferry-partial", 1),
         ] {
             let path = folders[0].join(name);

@@ -15,7 +15,9 @@ use uuid::Uuid;
 
 use super::{Domains, Libvirt, bar, off, preflight, tpm};
 use crate::metrics::Fallback;
-use crate::recovery::{Backend, MayRun, Outdated, Recovery, claim_disks, obstacle, passes};
+use crate::recovery::{
+    Backend, DiskOwners, MayRun, Outdated, Recovery, claim_disks, obstacle, passes,
+};
 use crate::vm::error::of_domain;
 use crate::vm::manager::restarted::ran_twice;
 use crate::vm::state_dir::DEFINITIONS;
@@ -113,7 +115,7 @@ async fn start_domain(
         anyhow::Ok((client.state(&domain).await?, client))
     };
     let (state, client) = if order.repeated { found.await.context(MayRun)? } else { found.await? };
-    match state {
+    let owners = match state {
         None | Some(DomainState::Off(_)) => {
             let is_managed = libvirt.manages(&domain.name, &definition.xml)
                 && !vms.left_alone().contains(&order.vm);
@@ -121,13 +123,14 @@ async fn start_domain(
                 is_managed,
                 "its agent would not manage the domain: see [libvirt] in agent.toml"
             );
-            boot(recovery, libvirt, &client, &domain, &definition, state.is_some()).await?;
+            boot(recovery, libvirt, &client, &domain, &definition, state.is_some()).await?
         }
         Some(DomainState::Paused(Reason::Migration)) => bail!(MayRun),
-        Some(_) => {}
-    }
+        Some(_) => DiskOwners::default(),
+    };
     if !is_managed_soon(vms, name).await {
         take_back(vms, libvirt, &client, &domain, state.is_some()).await?;
+        owners.restore(vms, name).await;
         bail!("it has ended at once; see its log in /var/log/libvirt/qemu");
     }
     let settle = async {
@@ -150,7 +153,7 @@ async fn boot(
     domain: &Domain,
     definition: &v1::Definition,
     is_defined: bool,
-) -> Result<()> {
+) -> Result<DiskOwners> {
     let vms = &recovery.vms;
     let name = identity::vm_name(domain);
     let definitions = libvirt.definitions(vms.supervisor());
@@ -176,9 +179,11 @@ async fn boot(
         // Those are newer than the saved ones.
         definition.variables.clear();
     }
+    let owners = DiskOwners::read(vms, &definition.disks).await?;
     off::define(client, vms.storage(), domain, definition).await?;
-    let Err(error) = client.call(call::start(domain)).await else { return Ok(()) };
+    let Err(error) = client.call(call::start(domain)).await else { return Ok(owners) };
     take_back(vms, libvirt, client, domain, is_defined).await?;
+    owners.restore(vms, &name).await;
     Err(error.into())
 }
 

@@ -12,13 +12,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use rackferry_agent_core::protection::custody::{Custody, Lock, Look, Stamp, is_unwitnessed};
-use rustix::fs::{AtFlags, linkat};
-use rustix::io::Errno;
 
 use super::session::Session;
 use super::unmerged::{self, Stale};
 use super::witness::{self, Witness};
 use crate::host::files::{unless_missing, with_suffix};
+use crate::host::storage::folder;
 use crate::host::storage::lock::{ensure_no_qemu_writes, is_busy};
 use crate::host::storage::shared::UNMERGED;
 use crate::host::storage::users::permitted;
@@ -95,16 +94,12 @@ pub async fn keep_if_ahead(session: &Session, were_used: bool) -> Result<()> {
     unmerged::note(session, kept.map(Stale::Renamed).collect()).await;
     for path in &note.images {
         let suffix = suffix.clone();
-        let link = move |folder: &File, file: &Path| {
-            match linkat(folder, file, folder, with_suffix(file, &suffix), AtFlags::empty()) {
-                // An earlier attempt has come further.
-                Err(Errno::EXIST | Errno::NOENT) => Ok(Ok(())),
-                linked => Ok(linked),
-            }
+        let link = move |parent: &File, file: &Path| {
+            folder::link(parent, file, &with_suffix(file, &suffix))
         };
         // A full or failed disk must not keep a second copy of the VM running.
-        let linked = vms.supervisor().in_folder(name, path, link).await;
-        if let Err(error) = linked.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
+        if let Err(error) = vms.supervisor().in_folder(name, path, link).await {
+            let error = anyhow::Error::from(error);
             let why =
                 format!("the next failover may replace the old {}: {error:#}", path.display());
             Fallback::CopyNotNoted.report(name, why);

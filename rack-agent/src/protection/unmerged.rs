@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use super::session::Session;
-use crate::host::files::{names_in, read_json, unless_missing, with_suffix};
+use crate::host::files::{names_in, read_all, read_json, unless_missing, with_suffix};
 use crate::host::storage::real;
 use crate::host::storage::shared::{OF_PRIMARY, UNMERGED};
 use crate::host::storage::users::permitted;
@@ -115,6 +115,12 @@ pub fn problems(
         }
     }
     Ok(problems)
+}
+
+/// All images that have a note. Blocks.
+pub fn noted(state_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let notes = read_all::<Note>(&state_dir.join(FOLDER))?;
+    Ok(notes.iter().flat_map(|note| &note.images).map(|it| it.path().to_owned()).collect())
 }
 
 /// None if the failover is not complete, or the VM has booted from this image again.

@@ -20,7 +20,7 @@ use crate::migration::preflight::{Preflight, blocks};
 use crate::rack::Memories;
 use crate::vm::{Backends, Direct, VmManager};
 pub(crate) use backend::Backend;
-pub use chains::Outdated;
+pub use chains::{DiskOwners, Outdated};
 pub use saved::{obstacle, watch};
 pub use start::{MayRun, claim_disks, passes};
 

@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use rustix::fs::{
-    AtFlags, Mode, OFlags, RenameFlags, openat, renameat, renameat_with, statat, unlinkat,
+    AtFlags, Mode, OFlags, RenameFlags, linkat, openat, renameat, renameat_with, statat, unlinkat,
 };
 use rustix::io::Errno;
 
@@ -52,6 +52,16 @@ pub fn rename(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
 fn rename_without_flag(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
     ensure_free(folder, to)?;
     Ok(renameat(folder, from, folder, to)?)
+}
+
+/// Gives an image a second name, unless it is gone. Replaces no file. May be repeated.
+pub fn link(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
+    let inode = |name: &Path| statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map(|it| it.st_ino);
+    match linkat(folder, from, folder, to, AtFlags::empty()) {
+        Err(Errno::NOENT) => Ok(()),
+        Err(Errno::EXIST) if inode(from)? == inode(to)? => Ok(()),
+        linked => Ok(linked?),
+    }
 }
 
 /// Opens what a name leads to, for its lock.
@@ -144,11 +154,10 @@ pub mod tests {
 
     /// Each source file that renames, links or deletes within a folder by itself, and why that is
     /// safe. All others call this module.
-    const PLACES: [(&str, &str); 7] = [
+    const PLACES: [(&str, &str); 6] = [
         ("host/storage/folder.rs", "it takes QEMU's lock, and asks for a proof"),
         ("host/storage/shared/folder.rs", "a swap on shared storage follows the core's rules"),
         ("libvirt/files/unnamed.rs", "a link replaces no file"),
-        ("protection/local_disks.rs", "a link replaces no file"),
         ("vm/copies/names.rs", "it replaces only a sealed placeholder, under QEMU's lock"),
         ("vm/manager/kept/mod.rs", "it deletes only the journal of its own pair"),
         ("vm/manager/moving_images/files.rs", "the agent's own QEMU still locks that copy"),
@@ -176,6 +185,16 @@ pub mod tests {
             rename(&folder, "a".as_ref(), "c".as_ref()).unwrap();
             assert_eq!(fs::read(temp.path().join("c")).unwrap(), b"a");
         }
+    }
+
+    #[test]
+    fn a_link_does_not_take_another_file_for_its_own() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = File::open(temp.path()).unwrap();
+        ["a", "b"].iter().for_each(|name| fs::write(temp.path().join(name), name).unwrap());
+        let works = |(from, to): (&str, &str)| link(&folder, from.as_ref(), to.as_ref()).is_ok();
+        let found = [("a", "c"), ("a", "c"), ("b", "c"), ("gone", "d")].map(works);
+        assert_eq!(found, [true, true, false, true]);
     }
 
     /// The times of files advance in steps of up to 10 ms.

@@ -10,8 +10,9 @@ mod rules;
 mod tests;
 
 use std::collections::BTreeSet;
+use std::fs::Metadata;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use crate::host::files::unless_missing;
 use crate::host::storage::open_files::{self, FileKey, OpenFile};
 use crate::host::storage::users::is_denied;
 use crate::host::storage::{disk_identity, image, lock};
+use crate::metrics::Fallback;
 use crate::migration::preflight::disks::judge;
 use crate::vm::{Vm, VmManager};
 use look::{Memo, Neighbour, is_same_file, metadata};
@@ -94,6 +96,44 @@ pub async fn verify(vms: &VmManager, disks: &mut [DiskPlace]) -> Result<Vec<Stri
     let Some(folder) = images.folder() else { return Ok(Vec::new()) };
     let judged = vms.storage().ask_within(LOOKED_AT_WITHIN, &folder, move |_| Ok(images.judge()));
     judged.await.with_context(|| format!("the images in {}", folder.display()))?
+}
+
+/// The users of a VM's disks before its boot. libvirt changes them if the start fails, which the next
+/// attempt would take for the end of a block copy.
+#[derive(Default)]
+pub struct DiskOwners(Vec<(PathBuf, Metadata)>);
+
+impl DiskOwners {
+    pub async fn read(vms: &VmManager, disks: &[DiskPlace]) -> Result<Self> {
+        let mut all = Vec::new();
+        for disk in disks.iter().filter(|disk| is_written(disk) && !disk.device) {
+            // The comparison of disks has reported those that are not here.
+            let Ok(path) = judge::locate(vms, disk).await else { continue };
+            let about = vms.storage().metadata(&path).await;
+            all.push((path, about.with_context(|| disk.path.clone())?));
+        }
+        Ok(Self(all))
+    }
+
+    /// Follows a start that has failed.
+    pub async fn restore(self, vms: &VmManager, vm: &str) {
+        for (path, before) in self.0 {
+            let restore = move |path: &Path| restore_owner(path, &before);
+            if let Err(error) = vms.storage().ask(&path, restore).await {
+                Fallback::FileOwner.report(vm, format!("{}: {error}", path.display()));
+            }
+        }
+    }
+}
+
+/// Leaves a file alone that has replaced the one that was described. Blocks.
+fn restore_owner(path: &Path, before: &Metadata) -> io::Result<()> {
+    let file = image::open(path)?;
+    let now = file.metadata()?;
+    if FileKey::of(&now) != FileKey::of(before) || now.uid() == before.uid() {
+        return Ok(());
+    }
+    fchown(&file, Some(before.uid()), Some(before.gid()))
 }
 
 /// None if an older agent has saved the definition.
@@ -293,8 +333,9 @@ impl Images {
         for path in others.iter().chain(near) {
             if unless_missing(is_copy(path))? == Some(true) {
                 bail!(Outdated(format!(
-                    "its QEMU may have left {disk} for the newer {}, as virsh blockcopy does; if so, \
-                     start the VM on that by hand, else chown {owner} {disk}, and recover again",
+                    "its QEMU may have left {disk} for the newer {}, as virsh blockcopy does; if that \
+                     is this VM's disk, start it on that by hand, else chown {owner} {disk}, and \
+                     recover again",
                     path.display()
                 )));
             }

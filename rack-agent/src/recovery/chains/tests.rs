@@ -82,6 +82,22 @@ fn a_restart_finds_what_has_changed_a_chain_since_it_was_saved() {
 }
 
 #[test]
+fn a_failed_start_leaves_a_disk_its_owner() {
+    if !rustix::process::geteuid().is_root() {
+        return rackferry_test_support::skip("only root changes owners");
+    }
+    for (script, owner) in [("chown 0 top", 64_901), ("touch new; mv new top", 0)] {
+        let temp = tempfile::tempdir().unwrap();
+        let top = temp.path().join("top");
+        run(temp.path(), "touch top; chown 64901 top");
+        let before = metadata(&top).unwrap();
+        run(temp.path(), script);
+        restore_owner(&top, &before).unwrap();
+        assert_eq!(metadata(&top).unwrap().uid(), owner, "{script}");
+    }
+}
+
+#[test]
 fn a_disk_that_libvirt_has_given_back_is_named() {
     if !rustix::process::geteuid().is_root() {
         return rackferry_test_support::skip("only root changes owners");

@@ -245,8 +245,9 @@ impl VmManager {
         ensure!(
             note.domain.is_none() || !has_live_disks,
             "its definition in STATE/kept/{name}.json may be older than its shared disks, and name \
-             the base of a snapshot; check its disks, copy the newest /var/lib/libvirt/swtpm/\
-             UUID.rackferry-* to UUID if it has a TPM, then define and start it here with virsh"
+             the base of a snapshot; check its disks, copy the newer of UUID.rackferry-backup and \
+             UUID.rackferry-stale in /var/lib/libvirt/swtpm to UUID if it has a TPM, then define and \
+             start it here with virsh"
         );
         ensure!(
             note.is_backup || note.images.is_empty() || !note.is_mixed(),
