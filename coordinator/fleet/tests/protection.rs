@@ -2,9 +2,9 @@
 
 use crate::common::{Desk, SECOND, vm};
 use rackferry_fleet::{
-    Connection, EvacuationId, Event, Key, Link, LinkLimit, MigrationId, Moment, Order, Pair,
-    PairStage, Phase, ProblemCode, ProtectRequest, Record, Refusal, RunState, Said, Topology,
-    VmReport, log_version,
+    Connection, EvacuationId, Event, Key, Limits, Link, LinkLimit, MigrationId, Moment, Order,
+    Pair, PairStage, Phase, ProblemCode, ProtectRequest, Record, RecoveryLimits, Refusal, RunState,
+    Said, Topology, VmReport, log_version,
 };
 use rackferry_model::protection::{
     DISK_ERROR, Duty,
@@ -528,6 +528,22 @@ fn an_old_checkpoint_of_local_disks_waits_for_an_operator() {
         assert_eq!(problems(&desk).is_empty(), loads, "{case} {age_ms}");
         assert_eq!(fail_over(&mut desk, false).is_ok(), loads, "{case} {age_ms}");
         fail_over(&mut desk, true).unwrap();
+    }
+}
+
+#[test]
+fn the_policy_allows_for_the_time_in_which_a_power_cut_is_noticed() {
+    // By how many seconds the checkpoint is older than the end of the host's connection.
+    for (older, is_fenced) in [(20, true), (40, false)] {
+        let recovery =
+            RecoveryLimits { fences: true, after_ns: 60 * SECOND, max_hosts: 1, reserve_hosts: 0 };
+        let mut desk = Desk::with(Limits { recovery, ..Limits::default() });
+        let (a1, b1) = protect_in(&mut desk, Standby);
+        desk.pass(older * SECOND);
+        desk.handle(Event::Disconnected(a1));
+        desk.pass(61 * SECOND);
+        say(&mut desk, b1, Ready, (older + 61) * 1000);
+        assert_eq!(crate::recovery::task(&mut desk).is_some(), is_fenced, "{older}");
     }
 }
 

@@ -24,6 +24,8 @@ pub(crate) const SILENT_MS: u64 = 3_000;
 /// In standby mode an older checkpoint is a problem, and only an operator falls back to it. So it
 /// is in full mode if [`may_be_outdated`].
 pub(crate) const OUTDATED_MS: u64 = 15_000;
+/// A host without power closes no connection, so the coordinator's keepalive ends that so much later.
+const DISCONNECTED_MS: u64 = 15_000;
 /// Longest wait for a silent host in seeding, and for a backup whose primary stays paused.
 const PATIENCE_MS: u64 = 30_000;
 pub(super) const MS_NS: u64 = 1_000_000;
@@ -145,22 +147,26 @@ pub(crate) fn may_be_outdated(state: &State, vm: &VmName, pair: &Pair) -> bool {
         }
         _ => {}
     }
-    // A new leader counts a host's silence only from its own start.
-    let is_unheard = state.reports.silent_since.get(&pair.primary) == Some(&state.reports.began);
     let unseen_ms = match primary.state {
         Some(Died) => backup.age_ms,
         Some(_) => 0,
-        None if is_unheard => backup.age_ms,
+        None if is_unheard(state, &pair.primary) => backup.age_ms,
         None => backup.age_ms.min(primary.silent_ms),
     };
     unseen_ms > OUTDATED_MS && !shared::boots_from_shared(state, vm)
 }
 
+/// A new leader counts a host's silence only from its own start.
+fn is_unheard(state: &State, host: &HostName) -> bool {
+    state.reports.silent_since.get(host) == Some(&state.reports.began)
+}
+
 /// Whether a VM with local disks may have gone on without its backup before its host fell silent.
-/// A new leader counts that silence from its own start, so the time without a leader counts too.
+/// The time without a leader counts as before that silence.
 pub(crate) fn predates_silence(state: &State, vm: &VmName, pair: &Pair) -> bool {
     let [_, backup] = Side::both(state, vm, pair);
-    let silent_ms = state.silent_for(&pair.primary).unwrap_or(0) / MS_NS;
+    let unnoticed_ms = if is_unheard(state, &pair.primary) { 0 } else { DISCONNECTED_MS };
+    let silent_ms = state.silent_for(&pair.primary).unwrap_or(0) / MS_NS + unnoticed_ms;
     backup.age_ms.saturating_sub(silent_ms) > OUTDATED_MS && !shared::boots_from_shared(state, vm)
 }
 
