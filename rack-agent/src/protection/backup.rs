@@ -22,7 +22,8 @@ use super::session::{RETRY, Session};
 use super::unmerged::{self, Stale};
 use super::vigil::Vigil;
 use super::{devices, offer, revocation, taps};
-use crate::host::storage::shared::OF_BACKUP;
+use crate::host::files::unless_missing;
+use crate::host::storage::shared::{OF_BACKUP, SharedFile};
 use crate::metrics::Fallback;
 use crate::peer::Purpose;
 use crate::vm::{ReplicaNote, Vm, VmState};
@@ -66,7 +67,9 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                 vigil = None;
                 session.context.backends.libvirt.before_backup_removal(&session).await;
                 session.retry_until_done(|| Box::pin(devices::finish_rollback(&session))).await;
+                let files = shared_files(&session);
                 session.remove_copy().await;
+                spare_displaced(&session, files).await;
                 Ok(Event::Done)
             }
             Effect::Exit => return,
@@ -117,13 +120,13 @@ async fn take_over(
         Fallback::GuardMissing.report(name, format!("{error:#}"));
     }
     rackferry_hold::hold!(TakeOverDue);
+    let files = shared_files(session);
     if let Err(why) = check_again(session, &mut vigil).await {
         vigil = None;
         Fallback::SharedCopyStays.report(name, refuse(session, why).await);
         session.retry_until_done(|| Box::pin(give_way(session))).await;
     }
-    let shared = session.note().ok().flatten().into_iter().flat_map(|note| note.shared);
-    let kept = shared.filter_map(|file| file.unmerged_path());
+    let kept = shared_files(session).into_iter().filter_map(|file| file.unmerged_path());
     unmerged::note(session, kept.map(Stale::Renamed).collect()).await;
     let keeps = || may_undo_confirmed(mode, Duration::from_millis(session.report().age_ms));
     session.retry_until_done(|| Box::pin(devices::roll_back(session, keeps()))).await;
@@ -137,7 +140,29 @@ async fn take_over(
     session.retry_until_done(|| async { Ok(vms.run_backup(name, generation.0).await?) }).await;
     rackferry_hold::hold!(TakenOver);
     drop(vigil);
+    spare_displaced(session, files).await;
     Event::Done
+}
+
+/// Follows the end of a backup. Has `doctor` name the older images that its files have not replaced.
+async fn spare_displaced(session: &Session, files: Vec<SharedFile>) {
+    let (vms, name) = (&session.context.vms, session.vm.as_str());
+    for file in files {
+        match vms.on_storage(&file.path.clone(), move |_| unless_missing(file.displaced())).await {
+            Ok(displaced) => {
+                for path in displaced.unwrap_or_default() {
+                    let why = "a newer copy has taken its name, and somebody may have used it";
+                    vms.supervisor().spare(name, &path, why).await;
+                }
+            }
+            Err(error) => Fallback::CopyNotNoted.report(name, format!("{error:#}")),
+        }
+    }
+}
+
+/// The steps that need the note report one that cannot be read.
+fn shared_files(session: &Session) -> Vec<SharedFile> {
+    session.note().ok().flatten().map(|note| note.shared).unwrap_or_default()
 }
 
 /// The order to run may come long after the load. An error unless the disks are still as the

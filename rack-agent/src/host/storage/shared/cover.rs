@@ -92,6 +92,8 @@ impl SharedFile {
             } else if is_writable {
                 return Ok(umount2(&path, UNMOUNT)?);
             }
+            // Else the kernel would also put the second mount over the copy's own name.
+            mount(None::<&str>, &path, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
             mount(Some(&path), &path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
             let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
             Ok(mount(None::<&str>, &path, None::<&str>, read_only, None::<&str>)?)

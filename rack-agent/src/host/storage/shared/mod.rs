@@ -25,7 +25,6 @@ use super::version::Version;
 use super::{access, image};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::user::User;
-use crate::metrics::Fallback;
 use folder::Folder;
 
 /// Appended to the names of outdated images. They differ, because a replaced primary may have the
@@ -208,12 +207,22 @@ impl SharedFile {
         while folder.inode(&other)?.is_some() {
             other.push('+');
         }
-        folder.rename(suffix, &other)?;
-        let image = self.real.display();
-        let why =
-            format!("somebody may have used {image}{suffix}, so it is kept as {image}{other}");
-        Fallback::SharedCopyStays.report("", why);
-        Ok(())
+        folder.rename(suffix, &other)
+    }
+
+    /// The outdated images beside this one that have made way for newer ones.
+    pub fn displaced(&self) -> io::Result<Vec<PathBuf>> {
+        self.in_folder(|folder| {
+            let mut found = Vec::new();
+            for suffix in [OF_PRIMARY, OF_BACKUP] {
+                let mut other = format!("{suffix}+");
+                while folder.inode(&other)?.is_some() {
+                    found.push(with_suffix(&self.real, &other));
+                    other.push('+');
+                }
+            }
+            Ok(found)
+        })
     }
 
     /// NFS cannot exchange two names, so the image gets its second name before it loses the first.

@@ -87,6 +87,7 @@ fn an_outdated_image_is_replaced_only_if_nobody_has_written_it_since_the_pair_be
             }
             for file in &files {
                 let kept = fs::read_to_string(with_suffix(&file.real, &format!("{suffix}+"))).ok();
+                assert_eq!(file.displaced().unwrap().len(), usize::from(is_written));
                 assert_eq!(kept.as_deref(), is_written.then_some("in use again"), "{suffix}");
             }
         }
@@ -204,4 +205,33 @@ fn only_mounts_of_copies_are_ours() {
         22 20 0:9 /b.rackferry-stale//deleted /srv/b rw - nfs4 x rw\n\
         23 20 0:9 /x.rackferry-backup/c /srv/c rw - nfs4 x rw\n";
     assert_eq!(cover::covered_in(mountinfo), ["/srv/a b", "/srv/b"].map(PathBuf::from));
+}
+
+#[test]
+fn a_read_only_cover_is_on_the_image_alone_also_where_mounts_propagate() {
+    use nix::mount::{MsFlags, mount};
+    if !nix::unistd::geteuid().is_root() {
+        return rackferry_test_support::skip("only root mounts");
+    }
+    let (folder, files) = pair(1);
+    let (file, none) = (&files[0], None::<&str>);
+    let is_writable = || File::options().write(true).open(&file.real).is_ok();
+    // The mounts are in a namespace of this thread, which stands in for libvirt.
+    let test = || {
+        let daemon = fs::read_link("/proc/thread-self")?;
+        let daemon = daemon.file_name().unwrap().to_str().unwrap().parse().unwrap();
+        mount(Some(folder.path()), folder.path(), none, MsFlags::MS_BIND, none)?;
+        mount(none, folder.path(), none, MsFlags::MS_SHARED, none)?;
+        drop(file.cover_with_copy(daemon)?);
+        for writable in [false, false, true, true, false] {
+            file.set_cover_writable(daemon, writable)?;
+            let mut covered = cover::covered(daemon)?;
+            covered.retain(|path| path.starts_with(folder.path()));
+            assert_eq!((is_writable(), covered), (writable, vec![file.real.clone()]));
+        }
+        file.uncover(None)?;
+        assert_eq!(contents(&files, IMAGE), ["primary"]);
+        Ok(())
+    };
+    file.uncovered(test).unwrap();
 }
