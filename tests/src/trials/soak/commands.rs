@@ -20,6 +20,8 @@ const MOMENT_WITHIN: Duration = Duration::from_secs(45);
 /// The same for a moment of a protection, of which no list says whether it can still come.
 const CHECKPOINT_WITHIN: Duration = Duration::from_secs(10);
 
+const COPYING_BYTES: u64 = 1 << 20;
+
 /// A problem that `doctor` reports.
 #[derive(Debug, Deserialize)]
 pub struct Problem {
@@ -86,7 +88,6 @@ impl Soak<'_> {
         // Lists lag behind commands, and a migration that is not listed counts as ended.
         let migration = LISTED_WITHIN.try_find(|| self.unended())?.unwrap_or_default();
         if let Some(id) = migration["id"].as_str().filter(|_| is_post_copy) {
-            self.reach(Phase::Copying)?;
             self.cli(&format!("force-switchover {id}"))?;
         }
         Ok(())
@@ -166,13 +167,19 @@ impl Soak<'_> {
         if wanted >= Phase::Switching && self.history.is_post_copy {
             self.prolong_post_copy()?;
         }
+        let source = &self.consoles[self.host(Role::Home)];
+        let before = source.sent_bytes()?;
         let is_over = |it: Value| {
+            // A migration is listed as copying before its target has a QEMU.
+            let flows = source.sent_bytes().is_ok_and(|now| now > before + COPYING_BYTES);
             let phase = Phase::deserialize(&it["phase"]).ok();
+            let phase =
+                phase.map(|it| if it == Phase::Copying && !flows { Phase::Preparing } else { it });
             // A retry may wait for long.
             phase.is_none_or(|now| now >= wanted) || it["attempt"].as_u64() > Some(1)
         };
         let look = || anyhow::Ok(self.unended()?.is_none_or(is_over).then_some(()));
-        Wait::within(MOMENT_WITHIN).try_find(look).map(drop)
+        Wait::within(MOMENT_WITHIN).every_ms(200).try_find(look).map(drop)
     }
 
     pub(super) fn arm(&mut self, point: Point) -> Result<()> {

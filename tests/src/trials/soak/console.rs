@@ -95,6 +95,15 @@ impl Console {
         self.source("vdb", which)?.context("the domain has lost its disk")
     }
 
+    /// On the page network.
+    pub fn sent_bytes(&self) -> Result<u64> {
+        let daemon = fs::read_to_string(self.folder.join("libvirtd.pid"))?;
+        let cards = fs::read_to_string(format!("/proc/{}/net/dev", daemon.trim()))?;
+        let counters = cards.lines().find_map(|line| line.trim().strip_prefix("eth0:"));
+        let sent = counters.and_then(|all| all.split_whitespace().nth(8));
+        Ok(sent.context("the host has no card")?.parse()?)
+    }
+
     pub fn has_job(&self) -> Result<bool> {
         Ok(!self.virsh(&format!("domjobinfo {VM}"))?.contains("None"))
     }

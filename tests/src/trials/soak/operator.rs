@@ -14,8 +14,8 @@ use super::{History, VM};
 
 /// The operator looks for so long whether the domain is ready for an act.
 const LOOK: Wait = Wait::within(Duration::from_millis(700)).every_ms(150);
-/// The QEMU of a migration that was rolled back takes a moment to end.
-const TARGET_ENDS: Wait = Wait::within(Duration::from_secs(2));
+/// The QEMU and the job of a migration that is rolled back take a moment to end.
+const ROLLED_BACK: Wait = Wait::within(Duration::from_secs(4)).every_ms(250);
 pub const SNAPSHOT: &str = "snapshot-";
 
 /// What was confirmed to the operator in this episode. A command that fails makes its item unknown.
@@ -194,10 +194,12 @@ impl Operator {
     fn migrate(&mut self, to: usize) -> Option<Result<()>> {
         let target = &self.hosts[to];
         let is_free = || target.qemu().is_none();
-        let from = self.running().filter(|from| *from != to && TARGET_ENDS.sees(is_free))?;
+        let from = self.running().filter(|from| *from != to)?;
         let source = &self.hosts[from];
         let is_local = self.paths.layout.is_local();
-        if !target.has_power || source.is_isolated || target.is_isolated || source.has_job().ok()? {
+        let is_reachable = target.has_power && !source.is_isolated && !target.is_isolated;
+        let is_idle = || is_free() && source.has_job().is_ok_and(|has_job| !has_job);
+        if !is_reachable || !ROLLED_BACK.sees(is_idle) {
             return None;
         }
         let mut order = format!(
