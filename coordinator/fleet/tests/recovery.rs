@@ -154,6 +154,7 @@ fn the_policy_spares_hosts_that_are_cordoned_or_too_many() {
 fn a_protected_vm_continues_from_its_backup() {
     let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
     desk.handle(Event::Disconnected(a1));
+    desk.pass(600 * SECOND);
     say(&mut desk, b1, ReplicaState::Ready, 600_000);
     recover(&mut desk, true).unwrap();
     assert_eq!(task(&mut desk), None);
