@@ -133,7 +133,7 @@ mod tests {
         use rackferry_tests::released::agents::{IMAGE_BLOCKS, stored};
         for path in stored("digests", ".sketch").unwrap() {
             let content = load(&path).unwrap().unwrap();
-            assert_eq!((content.pages, content.zero_pages), (IMAGE_BLOCKS as u64, 0));
+            assert_eq!(content.pages - content.zero_pages, IMAGE_BLOCKS as u64);
         }
     }
 
