@@ -6,7 +6,7 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
 
@@ -46,6 +46,11 @@ impl Witness {
                 };
                 let running = now.iter().filter(ran).count();
                 row = if running > 1 { row + 1 } else { 0 };
+                if row > 1 {
+                    // The logs of that moment tell a guest from a QEMU that starts or loads.
+                    let at = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+                    eprintln!("witness at {at:?}: CPU time by process was {times:?}, is {now:?}");
+                }
                 seen.one += u32::from(running == 1);
                 seen.two = seen.two.max(row);
                 times = now;
