@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::mounts;
 use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::lab::volume::attach;
 use rackferry_tests::libvirt::{DISKS, Libvirt};
 use rackferry_tests::procs::shell;
 use rackferry_tests::trials::faults::strike::qemus;
@@ -19,7 +20,7 @@ use rustix::process::{Signal, kill_process};
 
 use super::CHECK;
 use super::power::{NAME, xml};
-use super::shared_devices::{attach, listed};
+use super::shared_devices::listed;
 use super::shared_files::GUEST;
 use crate::common::{libvirt_lab, two_libvirts};
 
@@ -50,7 +51,7 @@ fn with_pair(is_domain: bool, folder: &str, test: impl FnOnce(&mut Pair<'_>)) {
     let hosts = two_libvirts(&lab);
     let own = hosts.each_ref().map(|host| host.disks().unwrap());
     run_in(&at(""), VOLUME);
-    let devices = own.each_ref().map(|own| attach(&at("volume"), &own.join("device")));
+    let devices = own.each_ref().map(|own| attach(&at("volume"), &own.join("device")).unwrap());
     let folders = if folder == "shared" { [at("stored"), at("stored")] } else { own };
     let mut boot = vec![0; 1 << 20];
     boot[..GUEST.len()].copy_from_slice(GUEST);

@@ -3,12 +3,13 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use rackferry_tests::Lab;
 use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::lab::volume::attach;
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::trials::faults::strike::qemus;
 use rustix::process::{Signal, kill_process};
@@ -46,7 +47,10 @@ impl Volume {
         file.set_len(BYTES).unwrap();
         file.write_all_at(GUEST, 0).unwrap();
         file.write_all_at(&[0x55, 0xaa], 510).unwrap();
-        Self { file, devices: folders.map(|folder| attach(&path, &folder.join("web.img"))) }
+        Self {
+            file,
+            devices: folders.map(|folder| attach(&path, &folder.join("web.img")).unwrap()),
+        }
     }
 
     fn word(&self, offset: u64) -> u16 {
@@ -86,20 +90,6 @@ impl Volume {
         let count = self.word(512);
         wait_for(|| self.word(512) > count + 2);
     }
-}
-
-/// Makes a loop device with this node. It ends with its last descriptor.
-pub(super) fn attach(file: &Path, node: &Path) -> File {
-    let run = |command: &mut Command| {
-        let output = command.output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap().trim().to_owned()
-    };
-    let name = run(Command::new("losetup").args(["--find", "--show"]).arg(file));
-    let device = File::options().read(true).write(true).open(&name);
-    run(Command::new("losetup").args(["--detach", &name]));
-    run(Command::new("cp").args(["--archive", &name]).arg(node));
-    device.unwrap()
 }
 
 pub(super) fn listed(site: &Site<'_>) -> Value {
@@ -215,7 +205,7 @@ fn with_own_vm(trial: fn(&mut Site<'_>, &Volume)) {
     let [node, aside, other] = ["web.img", "aside", "other"].map(|name| folders[1].join(name));
     fs::rename(&node, &aside).unwrap();
     File::create(&other).unwrap().set_len(BYTES).unwrap();
-    let other = attach(&other, &node);
+    let other = attach(&other, &node).unwrap();
     refuses(&site, "protect", "not the VM's block device");
     fs::rename(&aside, &node).unwrap();
     drop(other);

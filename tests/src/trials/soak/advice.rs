@@ -42,6 +42,10 @@ pub fn commands<'a>(fix: &str, mut host: &'a str, facts: &Facts<'a>) -> Vec<(&'a
                     lead += &format!("{} ", piece.to_lowercase());
                     host = named(piece, facts).unwrap_or(host);
                     applies = holds(&lead, host, facts).unwrap_or(applies);
+                    if piece.contains("end the other") {
+                        let other = other_copy(piece, facts);
+                        (host, applies) = (other.unwrap_or(host), other.is_some());
+                    }
                     continue;
                 }
                 let end = [", ", " on ", " and ", " there"].iter().filter_map(|it| piece.find(it));
@@ -63,6 +67,12 @@ fn named<'a>(text: &str, facts: &Facts<'a>) -> Option<&'a str> {
     let text = text.to_lowercase();
     let places = facts.hosts.iter().filter_map(|it| Some((text.rfind(&format!("on {it}"))?, *it)));
     places.max().map(|(_, host)| host)
+}
+
+/// Of two hosts that a text names, the one that users do not reach. Nothing tells that if both run.
+fn other_copy<'a>(text: &str, facts: &Facts<'a>) -> Option<&'a str> {
+    let is_clear = facts.runs_on == [facts.ran_last] && text.contains(facts.ran_last);
+    facts.hosts.iter().copied().find(|it| is_clear && *it != facts.ran_last && text.contains(*it))
 }
 
 /// None if the text makes no condition. One that `facts` cannot decide does not hold.
@@ -97,10 +107,13 @@ fn without_brackets(text: &str) -> String {
 mod tests {
     use super::*;
 
+    const KEEP_ONE: &str = "keep the copy that its users reach, on c-1 or on a-1, and end the other; \
+                            save it, then virsh destroy db";
+
     #[test]
     fn commands_are_run_where_and_when_the_advice_says() {
         // The fix of a problem on a-1; where the domain runs; what the operator does.
-        let cases: [(&str, &[&str], &[&str]); 8] = [
+        let cases: [(&str, &[&str], &[&str]); 10] = [
             (
                 "do not start it on b-1; there: virsh autostart --disable db. If virsh dominfo db \
                  on c-1 says \"Persistent: yes\", on b-1: virsh undefine db (with a TPM; also \
@@ -125,6 +138,8 @@ mod tests {
                 &["b-1"],
                 &["a-1 virsh autostart --disable db", "c-1 virsh destroy db"],
             ),
+            (KEEP_ONE, &["a-1"], &["c-1 virsh destroy db"]),
+            (KEEP_ONE, &["a-1", "c-1"], &[]),
             ("if b-1 is lost, power it off, then: rackferry recover b-1 --force", &[], &[]),
             ("rename one: virsh domrename db NEW-NAME, then virsh start db", &[], &[]),
             ("keep one, and end the other, on its host: virsh destroy db", &["a-1", "b-1"], &[]),

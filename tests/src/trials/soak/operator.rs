@@ -73,7 +73,8 @@ impl Operator {
             Act::Migrate(role) => self.migrate(self.roles[role as usize])?,
             Act::Destroy => {
                 let at = self.active()?;
-                (self.notes.has_destroyed, self.notes.suspension) = (true, None);
+                // The suspension is kept: a migration's target may have the domain already.
+                self.notes.has_destroyed = true;
                 self.virsh(at, "destroy")
             }
             Act::Start => {
@@ -131,9 +132,10 @@ impl Operator {
             return None;
         }
         let is_protected = self.history.protection.is_some();
+        let may_have_ended = self.history.has_crashed || self.notes.has_destroyed;
         let by_user = copies.that_are("paused (user)");
         match (&paused[..], &by_user[..]) {
-            (&[at], _) if !is_protected && !self.history.has_crashed => Some(at),
+            (&[at], _) if !is_protected && !may_have_ended => Some(at),
             (&[at], _) => (at == self.ran_last || by_user == [at]).then_some(at),
             (_, &[at]) if is_protected => Some(at),
             // Of two copies, only the source of a migration under way is known to be the domain.
