@@ -75,7 +75,8 @@ impl Soak<'_> {
         let output = self.site.cli(&line.split(' ').collect::<Vec<_>>())?;
         let said = [output.stderr, output.stdout].concat();
         let said = String::from_utf8_lossy(&said);
-        let said: Vec<_> = said.split_whitespace().take(50).collect();
+        let lines = said.lines().filter(|line| !line.starts_with("warning: "));
+        let said: Vec<_> = lines.flat_map(str::split_whitespace).take(50).collect();
         ensure!(output.status.success(), "{}: {}", output.status, said.join(" "));
         Ok(())
     }
@@ -94,9 +95,20 @@ impl Soak<'_> {
     }
 
     fn protect(&mut self, mode: Mode, wait: &str) -> Result<()> {
-        self.history.protection = Some(mode);
-        let (peer, mode) = (self.name(Role::Peer), format!("{mode:?}").to_lowercase());
-        self.cli(&format!("protect {VM} --to {peer} --mode {mode} {wait}"))
+        // The manual asks for that.
+        self.consoles[self.host(Role::Peer)].shell(&self.storage.paths.provide_base())?;
+        let (peer, word) = (self.name(Role::Peer), format!("{mode:?}").to_lowercase());
+        let done = self.cli(&format!("protect {VM} --to {peer} --mode {word} {wait}"));
+        // A protection that was refused at once excuses nothing.
+        if done.is_ok() || self.has_protection().unwrap_or(true) {
+            self.history.protection = Some(mode);
+        }
+        done
+    }
+
+    pub(super) fn has_protection(&self) -> Result<bool> {
+        let list = self.site.cli_json(&["protection", "list"])?;
+        Ok(list["protections"].as_array().is_some_and(|all| !all.is_empty()))
     }
 
     fn evacuate(&mut self, role: Role) -> Result<Option<Outcome>> {
@@ -200,6 +212,9 @@ impl Soak<'_> {
         let Some((point, hold)) = self.hold.take() else {
             return self.reach(if self.history.is_post_copy { Phase::PostCopy } else { otherwise });
         };
+        if self.history.moves == 0 && self.history.protection.is_none() {
+            return Ok(());
+        }
         let is_listed = self.history.moves > 0 && point.occasion() != Occasion::LogWrite;
         let until = Instant::now() + if is_listed { MOMENT_WITHIN } else { CHECKPOINT_WITHIN };
         let look = Wait::within(Duration::from_secs(1)).every_ms(5);

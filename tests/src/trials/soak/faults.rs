@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::console::{Copies, lives};
 use super::step::{Fault, Mend, Role};
+use super::storage::Layout;
 use super::{LINK, REST_WITHIN, Soak, VM};
 use crate::lab::link::{Delay, Link};
 use crate::procs::shell;
@@ -179,7 +180,8 @@ impl Soak<'_> {
     fn shut_down(&mut self, at: usize) -> Result<()> {
         self.join_before_a_crash();
         self.close_nbd();
-        let agent = self.agent(at);
+        // libvirt ends the QEMU of an incoming migration with its agent.
+        let (agent, had_qemu) = (self.agent(at), self.consoles[at].qemu().is_some());
         if let Some(agent) = agent {
             let systemctl = self.site.lab().folder().join("systemctl");
             write_script(&systemctl, "echo stopping; exit 1");
@@ -193,10 +195,13 @@ impl Soak<'_> {
                 ends.try_until("the shutdown ends", || Ok(!lives(agent)))?;
             }
         }
-        if let Some(qemu) = self.consoles[at].qemu() {
+        let qemu = self.consoles[at].qemu();
+        if let Some(qemu) = qemu {
             signal(&[qemu], Signal::TERM);
             // The rest is killed with the power.
             let _ = SHUTDOWN_WITHIN.every_ms(20).sees(|| !lives(qemu));
+        }
+        if had_qemu || qemu.is_some() {
             self.note_crash(at, agent.is_some());
         }
         self.hosts[at].stop_daemon()?;
@@ -234,6 +239,10 @@ impl Soak<'_> {
                 if !self.consoles[at].has_power {
                     self.storage.restore_power(at)?;
                     self.hosts[at].boot_again()?;
+                    if self.storage.paths.layout == Layout::Block {
+                        // A loop device has no WWID, so agents know it only under one boot ID.
+                        self.hosts[at].keep_boot_id()?;
+                    }
                     self.consoles[at].has_power = true;
                 }
                 self.start_agent(at)?;

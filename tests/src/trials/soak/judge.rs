@@ -14,15 +14,19 @@ use super::ledger::{self, Allowed};
 use super::step::{Mode, Outcome};
 use super::storage::{self, CONTENTS_AT, Layout, MARK_AT};
 use super::{REST_WITHIN, Soak, VM};
+use crate::procs;
 
 pub const LOOK_EVERY: Duration = Duration::from_millis(500);
 const RESTING: Wait = Wait::within(REST_WITHIN).every_ms(500);
 const REPORTED_WITHIN: Wait = Wait::within(Duration::from_secs(20)).every_ms(500);
 /// The operator asks `doctor` about a guest that runs, but does not answer for so long.
 const ASK_AFTER: Duration = Duration::from_secs(10);
-/// After a crash the operator boots a guest anew that has shown nothing for so long. On a
-/// busy machine a boot takes most of that.
-const HUNG_AFTER: Duration = Duration::from_secs(70);
+/// After a crash the operator boots a guest anew that has shown nothing for so long.
+const HUNG_AFTER: Duration = Duration::from_secs(40);
+/// A busy machine can take minutes for a boot. A silent guest still boots if it uses so much CPU
+/// time between two looks, and has used less than [`BOOT_CPU`] in all.
+const BOOTING: Duration = Duration::from_millis(100);
+const BOOT_CPU: Duration = Duration::from_secs(30);
 /// The manual says that a failover loses the changes of the last 2 s. A busy machine needs more.
 const UNSAVED_FOR: Duration = Duration::from_secs(4);
 
@@ -98,9 +102,13 @@ impl Soak<'_> {
     /// `doctor`, resumes what the episode has paused, and starts what has ended for a reason.
     fn bring_up(&mut self) -> Result<()> {
         let (began, mut booted) = (Instant::now(), Instant::now());
-        let mut qemus = self.qemus();
+        let (mut qemus, mut cpu) = (self.qemus(), Duration::ZERO);
         while booted.elapsed() < REST_WITHIN && began.elapsed() < REST_WITHIN * 3 {
             if std::mem::replace(&mut qemus, self.qemus()) != qemus {
+                booted = Instant::now();
+            }
+            let before = std::mem::replace(&mut cpu, cpu_of(&qemus));
+            if cpu > before + BOOTING && cpu < BOOT_CPU && self.silence(began) > ASK_AFTER {
                 booted = Instant::now();
             }
             self.check_guest()?;
@@ -134,9 +142,13 @@ impl Soak<'_> {
         self.consoles.iter().map(Console::qemu).collect()
     }
 
+    /// For how long the console has shown nothing since a moment.
+    fn silence(&self, since: Instant) -> Duration {
+        self.site.lab().heartbeats().last_beat(VM).map_or(since, |it| it.at.max(since)).elapsed()
+    }
+
     fn boot_again(&mut self, since: Instant) {
-        let beat = self.site.lab().heartbeats().last_beat(VM).map_or(since, |it| it.at.max(since));
-        if self.history.has_crashed && beat.elapsed() > HUNG_AFTER {
+        if self.history.has_crashed && self.silence(since) > HUNG_AFTER {
             for host in self.consoles.iter().filter(|host| host.qemu().is_some()) {
                 let done = Outcome::of(host.virsh(&format!("destroy {VM}")));
                 self.tell(&format!("the guest hangs, and is destroyed on {}: {done:?}", host.name));
@@ -186,8 +198,7 @@ impl Soak<'_> {
     }
 
     fn end_protection(&self) -> Result<()> {
-        let list = self.site.cli_json(&["protection", "list"])?;
-        if list["protections"].as_array().is_some_and(|all| !all.is_empty()) {
+        if self.has_protection()? {
             self.cli(&format!("unprotect {VM}"))?;
         }
         Ok(())
@@ -250,4 +261,9 @@ impl Soak<'_> {
         }
         Ok(())
     }
+}
+
+/// A QEMU that has just ended counts for nothing.
+fn cpu_of(qemus: &[Option<Pid>]) -> Duration {
+    qemus.iter().flatten().filter_map(|pid| procs::cpu_of(&format!("/proc/{pid}/stat")).ok()).sum()
 }

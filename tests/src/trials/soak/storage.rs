@@ -92,15 +92,25 @@ impl Paths {
         self.text("shared/spare")
     }
 
+    /// A script that gives a host the disk's base, if there is one.
+    pub fn provide_base(&self) -> String {
+        let original = self.text("original");
+        match self.layout {
+            Layout::LocalOverlay => {
+                format!("[ -e {DISKS}/base ] || cp {original} {DISKS}/base; sync -f {DISKS}")
+            }
+            _ => "true".to_owned(),
+        }
+    }
+
     /// A script that makes the disk anew on a host: blank, or as its base has it.
     pub fn create(&self) -> String {
-        let (disk, original) = (self.disk(), self.text("original"));
+        let (disk, base) = (self.disk(), self.provide_base());
         let create = format!("qemu-img create -q -f {}", self.format_of(&disk));
         match self.layout {
-            Layout::LocalOverlay => format!(
-                "[ -e {DISKS}/base ] || cp {original} {DISKS}/base
-                 {create} -F raw -b {DISKS}/base {disk}; sync -f {DISKS}"
-            ),
+            Layout::LocalOverlay => {
+                format!("{base}; {create} -F raw -b {DISKS}/base {disk}; sync -f {DISKS}")
+            }
             _ => format!("{create} {disk} {DISK_BYTES}; sync -f {disk}"),
         }
     }
@@ -160,8 +170,7 @@ impl<'a> Storage<'a> {
         fs::create_dir(folder.join("logs"))?;
         let shared = Volume::mount(&folder.join("stored"), VOLUME_MIB)?;
         let server = mounts::share(lab, shared.folder(), &folder.join("shared"))?;
-        // By a file on shared storage, agents know a loop device again after their host's reboot.
-        for name in ["original", "shared/lun"] {
+        for name in ["original", "lun"] {
             fs::write(folder.join(name), contents())?;
         }
         let others = r#"cd "$0"; truncate -s 4M system; mkfs.ext4 -q -O ^has_journal system
@@ -171,7 +180,7 @@ impl<'a> Storage<'a> {
         for host in lab.hosts() {
             let mount = |name| Volume::mount(&folder.join(host.name()).join(name), VOLUME_MIB);
             let (images, state) = (mount("libvirt/lib/images")?, mount("state")?);
-            let attach = || volume::attach(&folder.join("shared/lun"), &images.folder().join(VM));
+            let attach = || volume::attach(&folder.join("lun"), &images.folder().join(VM));
             let lun = (layout == Layout::Block).then(attach).transpose()?;
             images.flush()?;
             hosts.push(Own { images, state, lun });
