@@ -88,7 +88,11 @@ fn a_restarted_agent_revokes_the_checkpoint_without_a_coordinator() {
 
         let said = recover_and_return(site, &mut hosts[0]);
         assert!(said.contains("booted from the copy"), "{said}");
-        prints(site, &["doctor"], "web.img is its disk from before");
-        assert!(fs::read(disk(&hosts[0])).unwrap().ends_with(NEWER));
+        prints(site, &["doctor"], "is its disk from before");
+        // The image keeps its name if the agent had found the new QEMU before the power cut.
+        let advice = site.cli_outcome(&["doctor"]).unwrap().to_string();
+        let named = advice.split(" is its disk from before").next().unwrap();
+        let named = hosts[0].disks().unwrap().join(named.rsplit('/').next().unwrap());
+        assert!(fs::read(named).unwrap().ends_with(NEWER));
     });
 }
