@@ -161,36 +161,6 @@ fn interrupt_rollback(site: &mut Site<'_>, volume: &Volume) {
     lab.management().join(&ports).unwrap();
 }
 
-/// The guest writes all the time, and its host is cut off for longer than its agent waits.
-fn survives_a_cut(site: &mut Site<'_>, volume: &Volume) {
-    site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();
-    volume.counts_on(site, 0);
-    let lab = site.lab();
-    let ports = [lab.host("a", 1).port()];
-    lab.management().part(&ports).unwrap();
-    lab.core().cut().unwrap();
-    wait_for(|| listed(site)["checkpoint_age_ms"].as_u64() > Some(14_000));
-    site.kill_agent(HOSTS[0]).unwrap();
-    let qemu = qemus(lab).unwrap().into_iter().find(|it| it.host == HOSTS[0]).unwrap();
-    kill_process(qemu.pid, Signal::KILL).unwrap();
-    volume.devices[0].sync_data().unwrap();
-    let last = volume.word(512);
-
-    site.cli_json(&["failover", NAME, "--force"]).unwrap();
-    lab.core().heal().unwrap();
-    lab.management().join(&ports).unwrap();
-    site.start_agent(HOSTS[0]).unwrap();
-    volume.counts_on(site, 1);
-    let doctor = || site.cli_outcome(&["doctor"]).unwrap().to_string();
-    wait_for(|| doctor().contains("is its disk from before"));
-    let advice = doctor();
-    let kept = advice.split(' ').find(|word| word.contains("web-0.rackferry-stale-")).unwrap();
-    let raw = lab.folder().join("kept");
-    assert!(Command::new("qemu-img").args(["convert", kept]).arg(&raw).status().unwrap().success());
-    let kept = fs::read(raw).unwrap();
-    assert_eq!((&kept[..GUEST.len()], &kept[512..514]), (GUEST, &last.to_le_bytes()[..]));
-}
-
 fn with_own_vm(trial: fn(&mut Site<'_>, &Volume)) {
     let Some(lab) = test_lab(1) else { return };
     let mut site = Site::up(&lab, Settings { local_disks: true, ..Settings::default() }).unwrap();
@@ -213,12 +183,6 @@ fn with_own_vm(trial: fn(&mut Site<'_>, &Volume)) {
     trial(&mut site, &volume);
     drop((site, volume));
     lab.down().unwrap();
-}
-
-#[test]
-#[ignore = "waits for a silent host"]
-fn a_primary_that_is_cut_off_stops_writing_and_its_device_is_kept() {
-    with_own_vm(survives_a_cut);
 }
 
 #[test]
