@@ -4,7 +4,6 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::process::Command;
 
 use rackferry_tests::Lab;
 use rackferry_tests::lab::hold::Point;
