@@ -6,8 +6,11 @@
 //! | module | implements |
 //! |---|---|
 //! | `driver` | `vm::driver::Driver` |
-//! | `vms` | `vm::Backend`, `vm::Toolstack` |
-//! | `preflight`, `migration`, `protection`, `recovery` | the `Backend` of that layer |
+//! | `vms` | `vm::VmBackend`, `vm::Toolstack` |
+//! | `preflight` | `PreflightBackend` |
+//! | `migration` | `MigrationBackend` |
+//! | `protection` | `ProtectionBackend` |
+//! | `recovery` | `RecoveryBackend` |
 
 pub mod assess;
 mod bar;

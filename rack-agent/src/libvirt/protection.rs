@@ -27,7 +27,7 @@ use super::{
 use crate::migration::moves;
 use crate::migration::preflight::{compare_disks, warns};
 use crate::peer::{Address, Call};
-use crate::protection::backend::{Backend, Configuration, Offered};
+use crate::protection::backend::{Configuration, Offered, ProtectionBackend};
 use crate::protection::session::Session;
 use crate::protection::{ProtectionContext, devices, local_disks, offer, unmerged};
 use crate::spec::VmSpec;
@@ -37,7 +37,7 @@ use crate::vm::{DiskKind, NotedDomain, ReplicaNote, Vm, VmManager, copies};
 const VOLATILE: [&str; 2] = ["<currentMemory", "<clock"];
 
 #[async_trait]
-impl Backend for Domains {
+impl ProtectionBackend for Domains {
     async fn begin(&self, vm: &Vm) -> Result<Option<Box<dyn Configuration>>> {
         Ok(Some(Box::new(DomainXml::read(self.libvirt()?, self.driver(vm)?.domain()).await?)))
     }

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::{Domains, Libvirt, bar, off, preflight, tpm};
 use crate::metrics::Fallback;
 use crate::recovery::{
-    Backend, DiskOwners, MayRun, Outdated, Recovery, claim_disks, obstacle, passes,
+    DiskOwners, MayRun, Outdated, Recovery, RecoveryBackend, claim_disks, obstacle, passes,
 };
 use crate::vm::error::of_domain;
 use crate::vm::manager::restarted::ran_twice;
@@ -29,7 +29,7 @@ const DEFINED: &str = "/etc/libvirt/qemu";
 const WAITS: [Duration; 200] = [Duration::from_millis(50); _];
 
 #[async_trait]
-impl Backend for Domains {
+impl RecoveryBackend for Domains {
     async fn save(&self, vms: &VmManager, vm: &Vm) -> Result<v1::Definition> {
         let libvirt = self.libvirt()?;
         let driver = self.driver(vm)?;

@@ -55,11 +55,11 @@ pub trait Configuration: Send + Sync {
 }
 
 #[async_trait]
-pub(crate) trait Backend: Debug + Send + Sync {
+pub(crate) trait ProtectionBackend: Debug + Send + Sync {
     /// A primary's first step. Gives the VM's configuration, if others can change that.
     async fn begin(&self, vm: &Vm) -> Result<Option<Box<dyn Configuration>>>;
 
-    /// What [`Backend::begin`] and [`Backend::offer`] would refuse on this host. Changes nothing.
+    /// What [`Self::begin`] and [`Self::offer`] would refuse on this host. Changes nothing.
     async fn obstacles(&self, vms: &VmManager, vm: &Vm, mode: ProtectionMode) -> Vec<Error>;
 
     /// Makes the check of a migration's target one of a backup's host. `created` gets the images
@@ -103,7 +103,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
 }
 
 #[async_trait]
-impl Backend for Direct {
+impl ProtectionBackend for Direct {
     async fn begin(&self, vm: &Vm) -> Result<Option<Box<dyn Configuration>>> {
         ensure!(
             !vm.status().attached,

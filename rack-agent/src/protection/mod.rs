@@ -43,7 +43,7 @@ use crate::migration::preflight::Preflight;
 use crate::peer::Purpose;
 use crate::rack::{Memories, Peers};
 use crate::vm::{Backends, Direct, VmError, VmManager};
-use backend::Backend;
+use backend::ProtectionBackend;
 use session::Session;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ pub struct ProtectionContext {
     pub memories: Arc<Memories>,
     pub preflight: Arc<Preflight>,
     inputs: Inputs,
-    backends: Backends<Arc<dyn Backend>>,
+    backends: Backends<Arc<dyn ProtectionBackend>>,
 }
 
 /// The latest from the coordinator.
@@ -81,7 +81,10 @@ pub struct Protector {
 
 impl Protector {
     /// Must be called within a runtime. The task ends when this is dropped.
-    pub fn start(agent: &AgentContext, libvirt: Arc<dyn Backend>) -> Result<Self, VmError> {
+    pub fn start(
+        agent: &AgentContext,
+        libvirt: Arc<dyn ProtectionBackend>,
+    ) -> Result<Self, VmError> {
         let AgentContext { vms, peers, memories, preflight, inputs, .. } = agent.clone();
         let context = ProtectionContext {
             vms,

@@ -16,7 +16,7 @@ use crate::spec::VmSpec;
 use crate::vm::{Direct, Vm, VmManager};
 
 #[async_trait]
-pub(crate) trait Backend: Debug + Send + Sync {
+pub(crate) trait RecoveryBackend: Debug + Send + Sync {
     /// What another host needs to boot the VM, beside its spec.
     async fn save(&self, vms: &VmManager, vm: &Vm) -> Result<v1::Definition>;
 
@@ -33,7 +33,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
         definition: v1::Definition,
     ) -> Result<()>;
 
-    /// Whether [`Backend::start`] must be repeated for a VM that an earlier order has booted.
+    /// Whether [`Self::start`] must be repeated for a VM that an earlier order has booted.
     fn has_work_after_boot(&self, _order: &v1::RecoveryOrder) -> bool {
         false
     }
@@ -43,7 +43,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
 }
 
 #[async_trait]
-impl Backend for Direct {
+impl RecoveryBackend for Direct {
     async fn save(&self, vms: &VmManager, vm: &Vm) -> Result<v1::Definition> {
         let spec = vm.spec();
         let variables = spec.flash().iter().filter(|it| !it.readonly);

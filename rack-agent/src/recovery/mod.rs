@@ -19,7 +19,7 @@ use crate::migration::moves::AgentContext;
 use crate::migration::preflight::{Preflight, blocks};
 use crate::rack::Memories;
 use crate::vm::{Backends, Direct, VmManager};
-pub(crate) use backend::Backend;
+pub(crate) use backend::RecoveryBackend;
 pub use chains::{DiskOwners, Outdated};
 pub use saved::{obstacle, watch};
 pub use start::{MayRun, claim_disks, passes};
@@ -34,13 +34,13 @@ pub struct Recovery {
     pub preflight: Arc<Preflight>,
     memories: Arc<Memories>,
     inputs: Inputs,
-    backends: Backends<Arc<dyn Backend>>,
+    backends: Backends<Arc<dyn RecoveryBackend>>,
     /// What the images of each VM have shown before its last boot, until the VM leaves this host.
     warnings: Arc<parking_lot::Mutex<HashMap<String, Vec<String>>>>,
 }
 
 impl Recovery {
-    pub fn new(context: &AgentContext, libvirt: Arc<dyn Backend>) -> Self {
+    pub fn new(context: &AgentContext, libvirt: Arc<dyn RecoveryBackend>) -> Self {
         let AgentContext { vms, preflight, memories, inputs, .. } = context.clone();
         Self {
             vms,
@@ -53,7 +53,7 @@ impl Recovery {
     }
 
     /// Not every order has a spec, but only that of a domain has a UUID.
-    fn backend(&self, order: &v1::RecoveryOrder) -> &dyn Backend {
+    fn backend(&self, order: &v1::RecoveryOrder) -> &dyn RecoveryBackend {
         if order.uuid.is_empty() { &*self.backends.direct } else { &*self.backends.libvirt }
     }
 }

@@ -7,7 +7,7 @@
 //! rules of `rackferry_agent_core`.
 //!
 //! What depends on who runs a QEMU is behind two traits: `Driver` for a VM that has one, and
-//! `Backend` for the time before and after.
+//! `VmBackend` for the time before and after.
 
 pub(crate) mod copies;
 pub(crate) mod driver;
@@ -26,7 +26,7 @@ pub(crate) mod state_dir;
 pub use error::{DriverError, VmError};
 pub(crate) use machine::devices::{RELEASE_LIMIT, is_of_host};
 pub use machine::{Vm, VmSummary};
-pub(crate) use manager::backend::{Backend, Backends, Direct, Toolstack};
+pub(crate) use manager::backend::{Backends, Direct, Toolstack, VmBackend};
 pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager, duties};
 pub(crate) use manager::{
     DiskKind, ImageMark, NotedDomain, ReplicaNote, RollbackStage, SharedDevice, Supervisor,

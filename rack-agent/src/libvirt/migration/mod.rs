@@ -51,7 +51,7 @@ use super::{
 use crate::metrics::Fallback;
 use crate::migration::disks::DiskRoute;
 use crate::migration::hooks::Note;
-use crate::migration::moves::backend::{Backend, Offered};
+use crate::migration::moves::backend::{MigrationBackend, Offered};
 use crate::migration::moves::{AgentContext, expect_source};
 use crate::peer::{Address, Call, CallError, Purpose, not_expected};
 use crate::rack::Peers;
@@ -74,7 +74,7 @@ const OWNERS_EVERY: Duration = Duration::from_millis(200);
 const SILENCE: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[async_trait]
-impl Backend for Domains {
+impl MigrationBackend for Domains {
     async fn prepare_target(
         &self,
         context: &AgentContext,

@@ -16,13 +16,14 @@ use super::copied::Survey;
 use super::{Domains, note_user, optional_media};
 use crate::migration::preflight::network_disks::in_arguments;
 use crate::migration::preflight::{
-    Advice, Backend, Preflight, SourceCheck, blocks, devices, disks, hook, presumed_copies, target,
+    Advice, Preflight, PreflightBackend, SourceCheck, blocks, devices, disks, hook,
+    presumed_copies, target,
 };
 use crate::spec::{Needs, VmSpec};
 use crate::vm::{Vm, VmManager};
 
 #[async_trait]
-impl Backend for Domains {
+impl PreflightBackend for Domains {
     fn advice(&self, _host: &str, _vm: &str) -> Advice {
         Advice {
             silent: "its QEMU or libvirt",

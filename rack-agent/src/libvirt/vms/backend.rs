@@ -15,10 +15,10 @@ use crate::libvirt::Libvirt;
 use crate::spec::{Device, VmSpec};
 use crate::vm::error::of_domain;
 use crate::vm::manager::backend::Connected;
-use crate::vm::{Backend, Role, Status, Supervisor, Toolstack, Vm, VmDir, VmError, VmState};
+use crate::vm::{Role, Status, Supervisor, Toolstack, Vm, VmBackend, VmDir, VmError, VmState};
 
 #[async_trait]
-impl Backend for Libvirt {
+impl VmBackend for Libvirt {
     fn runs_already(&self, _spec: &VmSpec) -> bool {
         true
     }

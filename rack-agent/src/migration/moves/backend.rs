@@ -77,7 +77,7 @@ impl DiskCounters {
 }
 
 #[async_trait]
-pub(crate) trait Backend: Debug + Send + Sync {
+pub(crate) trait MigrationBackend: Debug + Send + Sync {
     /// Makes this host ready for the source's first call.
     async fn prepare_target(
         &self,
@@ -104,7 +104,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
 }
 
 #[async_trait]
-impl Backend for Direct {
+impl MigrationBackend for Direct {
     async fn prepare_target(
         &self,
         context: &AgentContext,

@@ -30,7 +30,7 @@ use crate::rack::images::Images;
 use crate::rack::{Memories, Peers};
 use crate::spec::VmSpec;
 use crate::vm::{Backends, Side, Vm, VmError, VmManager, VmState, Writing};
-use backend::Backend;
+use backend::MigrationBackend;
 
 pub use send::{lost, not_supported, send};
 
@@ -46,7 +46,7 @@ pub struct AgentContext {
     pub preflight: Arc<Preflight>,
     pub pipelines: Arc<Pipelines>,
     pub inputs: Inputs,
-    pub backends: Backends<Arc<dyn Backend>>,
+    pub backends: Backends<Arc<dyn MigrationBackend>>,
 }
 
 /// Makes memory and an incoming QEMU ready.

@@ -35,7 +35,7 @@ pub(crate) struct SourceCheck {
 
 /// `xml` is the definition that the VM's source has reported.
 #[async_trait]
-pub(crate) trait Backend: Debug + Send + Sync {
+pub(crate) trait PreflightBackend: Debug + Send + Sync {
     fn advice(&self, host: &str, vm: &str) -> Advice;
 
     /// The VM's CPU, if its spec describes it.
@@ -115,7 +115,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
 }
 
 #[async_trait]
-impl Backend for Direct {
+impl PreflightBackend for Direct {
     fn advice(&self, host: &str, vm: &str) -> Advice {
         Advice {
             silent: "its QEMU",

@@ -37,7 +37,7 @@ use cpu::{Model, Models, Properties};
 use network::DownAtSource;
 use reach::Reach;
 
-pub(crate) use backend::{Advice, Backend, SourceCheck};
+pub(crate) use backend::{Advice, PreflightBackend, SourceCheck};
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_read_only};
 pub(crate) use disks::{READS_ON, refused as disks_refused};
 pub(crate) use local::presumed as presumed_copies;
@@ -57,7 +57,7 @@ pub struct Preflight {
     config: Arc<Config>,
     pub vms: VmManager,
     pub hooks: Arc<Hooks>,
-    backends: Backends<Arc<dyn Backend>>,
+    backends: Backends<Arc<dyn PreflightBackend>>,
     ports: Arc<Ports>,
     tls: Option<Tls>,
     models: Models,
@@ -72,7 +72,7 @@ impl Preflight {
         hooks: Arc<Hooks>,
         ports: Arc<Ports>,
         tls: Option<Tls>,
-        libvirt: Arc<dyn Backend>,
+        libvirt: Arc<dyn PreflightBackend>,
     ) -> Self {
         let models = Models::new(config.qemu_uids);
         Self {

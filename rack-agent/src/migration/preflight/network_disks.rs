@@ -8,7 +8,7 @@ use futures::future::join_all;
 use rackferry_libvirt::disks::remotes;
 use rackferry_proto::v1::{self, FindingCode, NetworkDisk};
 
-use super::{Backend, disks_refused, warns};
+use super::{PreflightBackend, disks_refused, warns};
 use crate::host::storage::{STORAGE_LIMIT, Storage, image};
 use crate::spec::VmSpec;
 use crate::vm::{Vm, VmManager};
@@ -39,7 +39,7 @@ pub async fn in_headers(storage: &Storage, images: &[v1::DiskPlace]) -> Vec<Netw
 
 /// Lists those of a running VM for its check, and adds what its source has to say of them.
 pub(super) async fn check(
-    backend: &dyn Backend,
+    backend: &dyn PreflightBackend,
     vms: &VmManager,
     vm: &Vm,
     files: &[v1::DiskPlace],

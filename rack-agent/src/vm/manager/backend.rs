@@ -44,7 +44,7 @@ pub(crate) struct Connected {
 
 /// What depends on who runs a VM's QEMU, before the VM has its [`Driver`] and afterwards.
 #[async_trait]
-pub(crate) trait Backend: Debug + Send + Sync {
+pub(crate) trait VmBackend: Debug + Send + Sync {
     /// Whether others have started the VM, so that the agent only takes it over.
     fn runs_already(&self, spec: &VmSpec) -> bool;
 
@@ -108,7 +108,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
 }
 
 #[async_trait]
-impl Backend for Direct {
+impl VmBackend for Direct {
     fn runs_already(&self, spec: &VmSpec) -> bool {
         spec.attach().is_some()
     }
@@ -174,7 +174,7 @@ impl Backend for Direct {
 
 /// A backend that has definitions, disks and devices of its own, which exist without a VM: libvirt.
 #[async_trait]
-pub(crate) trait Toolstack: Backend {
+pub(crate) trait Toolstack: VmBackend {
     /// Restores the autostart that a migration or a pair holds under this name.
     async fn restore_definition(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()>;
 

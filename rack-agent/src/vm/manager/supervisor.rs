@@ -18,7 +18,7 @@ use crate::metrics::Fallback;
 use crate::policy::{Breach, Unseen};
 use crate::spec::VmSpec;
 use crate::vm::error::{NO_LIBVIRT, blocking};
-use crate::vm::{Backend, Direct, StateDir, Toolstack, VmError, copies, left_images};
+use crate::vm::{Direct, StateDir, Toolstack, VmBackend, VmError, copies, left_images};
 
 /// Starts, adopts and ends VMs. Its work is not cancel safe, so the manager runs it in tasks.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl Supervisor {
         }
     }
 
-    pub(super) fn backend(&self, spec: &VmSpec) -> Result<&dyn Backend, VmError> {
+    pub(super) fn backend(&self, spec: &VmSpec) -> Result<&dyn VmBackend, VmError> {
         if !spec.is_domain() {
             return Ok(&Direct);
         }

@@ -17,7 +17,7 @@ pub fn breach(root: &Path) -> Result<Option<String>> {
     Ok((found.len() > QUESTIONS_MAX).then(|| {
         format!(
             "more than {QUESTIONS_MAX} lines outside {HOME} ask for a domain; give `Driver` or a \
-             `Backend` a method instead:\n    {}",
+             backend a method instead:\n    {}",
             found.join("\n    ")
         )
     }))
