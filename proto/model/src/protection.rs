@@ -185,7 +185,7 @@ pub struct ReplicaFigures {
 }
 
 /// The recovery of a dead host as clients see it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Recovery {
     pub over: bool,
@@ -195,7 +195,7 @@ pub struct Recovery {
 }
 
 /// One VM of a recovery.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Restart {
     pub vm: String,
@@ -221,4 +221,20 @@ pub struct Protection {
     pub reason: String,
     #[serde(flatten)]
     pub figures: ReplicaFigures,
+}
+
+impl Default for Protection {
+    fn default() -> Self {
+        Self {
+            vm: VmName::new(""),
+            mode: Received::default(),
+            budget_percent: 0,
+            state: Received::default(),
+            host: HostName::new(""),
+            backup_host: None,
+            checkpoint_age_ms: None,
+            reason: String::new(),
+            figures: ReplicaFigures::default(),
+        }
+    }
 }

@@ -6,7 +6,7 @@ use super::{Migration, MigrationForecast, Received};
 use crate::{BatchState, MoveOutcome, MoveVerdict, RejectionReason, ResultCode};
 
 /// A batch of moves that a load balancer submitted.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Batch {
     /// `batch-N`; none if nothing was started.
     pub id: Option<String>,
@@ -26,7 +26,7 @@ pub struct Batch {
 }
 
 /// One move of a batch.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct BatchMove {
     pub vm: String,
     pub verdict: Received<MoveVerdict>,
@@ -50,7 +50,7 @@ pub struct BatchMove {
 }
 
 /// Why a move does not start.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MoveRejection {
     pub reason: Received<RejectionReason>,
     /// For people.
@@ -62,7 +62,7 @@ pub struct MoveRejection {
 }
 
 /// Moves that would even out loads.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Rebalance {
     /// Each move.
     pub moves: Vec<BatchMove>,
@@ -78,7 +78,7 @@ pub struct Rebalance {
 }
 
 /// What is used of a host, 0 to 1.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct HostLoad {
     pub host: String,
     /// Of its memory, now.

@@ -6,7 +6,7 @@ use super::{Evacuation, Migration, Received};
 use crate::{FindingCode, Severity};
 
 /// Something that keeps a VM from moving, or that its user should know.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Finding {
     /// How serious it is.
@@ -19,7 +19,7 @@ pub struct Finding {
 }
 
 /// What was found at a target.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TargetCheck {
     /// The target.
@@ -29,7 +29,7 @@ pub struct TargetCheck {
 }
 
 /// What was found about a VM.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmCheck {
     pub vm: String,
@@ -44,7 +44,7 @@ pub struct VmCheck {
 }
 
 /// A planned migration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlannedMove {
@@ -67,7 +67,7 @@ impl From<&Migration> for PlannedMove {
 }
 
 /// The answer to a request for an evacuation.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Plan {
     /// Without an id, unless it has started.

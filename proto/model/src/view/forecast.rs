@@ -50,14 +50,14 @@ pub struct EvacuationForecast {
 }
 
 /// A plan that sends less and takes longer.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct FewerBytes {
     pub saved_bytes: u64,
     pub more_seconds: f64,
 }
 
 /// The forecast with which an evacuation started.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlannedFigures {
     pub core_bytes: Estimate,

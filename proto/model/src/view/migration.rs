@@ -8,7 +8,7 @@ use crate::{
     control::SessionFigures,
 };
 
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Migration {
     /// `mig-N`.
@@ -86,7 +86,7 @@ pub struct Migration {
 }
 
 /// Policies of the inventory that are for a VM, and how it is moved because of them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct AppliedPolicies {
     pub names: Vec<String>,
     /// 0 to 100, the lowest goes first.
@@ -98,7 +98,7 @@ pub struct AppliedPolicies {
 }
 
 /// Why something waits, with the numbers that decide it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WaitReason {
     pub code: Received<WaitCode>,
@@ -110,7 +110,7 @@ pub struct WaitReason {
     pub used: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Evacuation {
     /// `evac-N`.
@@ -161,7 +161,7 @@ pub struct Evacuation {
 }
 
 /// The move of a domain that is shut off.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MovedDefinition {
     /// The domain.
@@ -176,7 +176,7 @@ pub struct MovedDefinition {
 }
 
 /// A VM that stays where it is.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Staying {

@@ -1,4 +1,7 @@
 //! Views for clients; their serde form is the JSON of the command line.
+//!
+//! Every view has a `Default`, so that a program which builds one still compiles when the view gains
+//! a field.
 
 mod balance;
 mod check;
@@ -31,6 +34,12 @@ pub use site::{
 /// A word as it was received: none if it is of a later version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received<T>(pub Option<T>);
+
+impl<T> Default for Received<T> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
 
 impl<T: PartialEq> PartialEq<T> for Received<T> {
     fn eq(&self, word: &T) -> bool {

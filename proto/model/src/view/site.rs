@@ -7,7 +7,7 @@ use crate::{
     Condition, CopyRole, Listed, NodeRole, Ownership, ProblemCode, RunState, label::Labels,
 };
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Vm {
     pub name: String,
@@ -38,7 +38,7 @@ pub struct Vm {
 }
 
 /// A copy of a VM, or the place where one should be.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct VmCopy {
     pub host: String,
     /// The rack of that.
@@ -64,7 +64,7 @@ pub struct VmCopy {
 }
 
 /// A VM with every copy of it.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct VmDetail {
     /// What is on record of it.
     #[serde(flatten)]
@@ -91,7 +91,7 @@ pub struct VmDetail {
 }
 
 /// What a VM's memory holds.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct VmMemory {
     /// When it was looked at.
     pub taken_unix_ms: u64,
@@ -110,7 +110,7 @@ pub struct VmMemory {
 }
 
 /// What the VMs of a rack have in common, compressed bytes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RackDetail {
     pub rack: String,
     pub hosts: u32,
@@ -129,7 +129,7 @@ pub struct RackDetail {
 }
 
 /// What a rack has of the contents of another one's VMs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ServedPart {
     pub rack: String,
     /// Compressed.
@@ -137,7 +137,7 @@ pub struct ServedPart {
 }
 
 /// How to start a VM, in TOML.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct VmSpecs {
     /// What targets are given; none if no agent has reported one yet.
     pub registered_toml: Option<String>,
@@ -147,7 +147,7 @@ pub struct VmSpecs {
     pub differ: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Host {
     pub name: String,
@@ -193,7 +193,7 @@ pub struct Host {
 }
 
 /// Who has cordoned a host, and why.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Cordon {
     /// The name in the caller's certificate, or an evacuation.
@@ -228,7 +228,7 @@ pub struct Card {
 }
 
 /// A limit of a link: one of the two, or neither.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Limit {
@@ -252,7 +252,7 @@ pub struct Lane {
     pub sent_bytes_per_second: Option<u64>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Link {
     pub name: String,
@@ -279,7 +279,7 @@ pub struct Link {
 }
 
 /// What the migrations on a link may send now.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LimitInForce {
     /// In each direction.
@@ -289,7 +289,7 @@ pub struct LimitInForce {
 }
 
 /// What the migrations of one evacuation may send over a link.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EvacuationLimit {
     pub evacuation: String,
@@ -326,7 +326,7 @@ pub struct Summary {
 }
 
 /// A rack of the inventory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Rack {
     pub name: String,
     pub hosts: Vec<String>,
@@ -335,7 +335,7 @@ pub struct Rack {
 }
 
 /// The inventory, and what differs from it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Inventory {
     /// When it was imported.
     pub imported_unix_ms: Option<u64>,
@@ -349,7 +349,7 @@ pub struct Inventory {
 }
 
 /// A coordinator of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Node {
     pub id: u64,
     /// Its address.
@@ -363,7 +363,7 @@ pub struct Node {
 }
 
 /// The coordinators, as one of them sees them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Cluster {
     /// The coordinator that answers.
     pub node_id: u64,
@@ -384,7 +384,7 @@ pub struct Cluster {
 }
 
 /// A problem of the site.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Problem {
     pub code: Received<ProblemCode>,
