@@ -1,7 +1,7 @@
 //! A VM on this host, as its sessions drive it. Whoever runs its QEMU implements these traits;
 //! [`crate::qemu`] does for those whose monitor is the agent's.
 //!
-//! In both directions QEMU speaks its migration stream. What fails says why, for people.
+//! In both directions QEMU speaks its migration stream.
 
 use std::fmt::Debug;
 use std::io;
@@ -9,17 +9,36 @@ use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
+use rackferry_text::causes;
 use tokio::net::UnixStream;
 
 use crate::channel::Channel;
-use crate::qmp::RunState;
+use crate::qmp::{QmpError, RunState};
+
+/// Why a VM has not done what its session asked. The variant says what is at fault; the text is for
+/// people, and nothing is decided by it.
+#[derive(Debug, thiserror::Error)]
+pub enum VmFailure {
+    /// A command on the monitor of the VM's QEMU has failed.
+    #[error("{}", causes(.0))]
+    Monitor(QmpError),
+    /// QEMU or libvirt has given the migration up, or has ended.
+    #[error("{0}")]
+    Hypervisor(String),
+    /// The VM is in a state from which it must not go on.
+    #[error("{0}")]
+    State(String),
+    /// A disk or another file of the VM cannot be checked, named or saved.
+    #[error("{0}")]
+    Storage(String),
+}
 
 /// A VM that leaves.
 #[async_trait]
 pub trait LeavingVm: Debug + Send + Sync {
     /// Has its QEMU send it, if it can leave. It is not stopped before [`LeavingVm::allow_stop`],
     /// if its QEMU can wait.
-    async fn perform(&self, how: Perform) -> Result<Performing, String>;
+    async fn perform(&self, how: Perform) -> Result<Performing, VmFailure>;
 
     /// Tells whenever it is stopped, as long as its QEMU is there.
     fn stops(&self) -> BoxStream<'static, Stop>;
@@ -34,18 +53,18 @@ pub trait LeavingVm: Debug + Send + Sync {
     async fn why_closed(&self) -> Option<String>;
 
     /// The VM may be stopped for the last pass with so much left to send. Later there may be more.
-    async fn allow_stop(&self, left: Left) -> Result<(), String>;
+    async fn allow_stop(&self, left: Left) -> Result<(), VmFailure>;
 
     /// Its guest may be slowed down while it writes faster than is sent, if that was announced.
     async fn slow_down(&self);
 
     /// Completes when it cannot run by itself any more, or with the reason for which its migration
     /// has failed. Waits as long as neither is known.
-    async fn moved_out(&self) -> Result<(), String>;
+    async fn moved_out(&self) -> Result<(), VmFailure>;
 
     /// Its stream is closed and it stays: has it run again, unless others have stopped it. An error
     /// if it is left stopped against that.
-    async fn stays(&self, stopped: &AtomicBool) -> Result<(), String>;
+    async fn stays(&self, stopped: &AtomicBool) -> Result<(), VmFailure>;
 
     /// How long it was stopped by its QEMU's reckoning, milliseconds.
     async fn downtime_ms(&self) -> Option<u64>;
@@ -58,10 +77,10 @@ pub trait ArrivingVm: Debug + Send + Sync {
     async fn connect(&self) -> io::Result<UnixStream>;
 
     /// Waits until everything is loaded and it is paused. An error if it must not run.
-    async fn loaded(&self) -> Result<(), String>;
+    async fn loaded(&self) -> Result<(), VmFailure>;
 
     /// Lets it run: ownership has passed.
-    async fn finish(&self) -> Result<(), String>;
+    async fn finish(&self) -> Result<(), VmFailure>;
 
     /// Completes when its QEMU does not answer any more.
     async fn hangs(&self);

@@ -18,7 +18,9 @@ use rackferry_migrator::rack::Rack;
 use rackferry_migrator::receiver::Placed;
 use rackferry_migrator::source::{self, Command, Notice, SourceParts, SourceSpec};
 use rackferry_migrator::target::{self, TargetOutcome, TargetParts, TargetSpec};
-use rackferry_migrator::vm::{ArrivingVm, LeavingVm, Left, Perform, Performing, Sent, Stop};
+use rackferry_migrator::vm::{
+    ArrivingVm, LeavingVm, Left, Perform, Performing, Sent, Stop, VmFailure,
+};
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::MoveOptions;
 use rackferry_tls::Admission;
@@ -62,8 +64,10 @@ async fn connect(path: &Path) -> io::Result<UnixStream> {
 
 #[async_trait]
 impl LeavingVm for Leaving {
-    async fn perform(&self, _: Perform) -> Result<Performing, String> {
-        let main = connect(&self.folder.join(qemu::STREAM)).await.map_err(|e| e.to_string())?;
+    async fn perform(&self, _: Perform) -> Result<Performing, VmFailure> {
+        let main = connect(&self.folder.join(qemu::STREAM))
+            .await
+            .map_err(|error| VmFailure::Hypervisor(error.to_string()))?;
         Ok(Performing {
             main,
             channels: Vec::new(),
@@ -91,17 +95,17 @@ impl LeavingVm for Leaving {
         None
     }
 
-    async fn allow_stop(&self, _: Left) -> Result<(), String> {
+    async fn allow_stop(&self, _: Left) -> Result<(), VmFailure> {
         Ok(())
     }
 
     async fn slow_down(&self) {}
 
-    async fn moved_out(&self) -> Result<(), String> {
+    async fn moved_out(&self) -> Result<(), VmFailure> {
         Ok(())
     }
 
-    async fn stays(&self, _: &AtomicBool) -> Result<(), String> {
+    async fn stays(&self, _: &AtomicBool) -> Result<(), VmFailure> {
         Ok(())
     }
 
@@ -122,11 +126,11 @@ impl ArrivingVm for Arriving {
         connect(&self.folder.join(qemu::INCOMING)).await
     }
 
-    async fn loaded(&self) -> Result<(), String> {
+    async fn loaded(&self) -> Result<(), VmFailure> {
         Ok(())
     }
 
-    async fn finish(&self) -> Result<(), String> {
+    async fn finish(&self) -> Result<(), VmFailure> {
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use tracing::warn;
 
 use crate::qmp::{Qmp, QmpError, RunState};
 use crate::socket::StreamSocket;
-use crate::vm::ArrivingVm;
+use crate::vm::{ArrivingVm, VmFailure};
 
 /// QEMU listens before it is told of to us, so this is for a machine under heavy load only.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -52,16 +52,18 @@ impl ArrivingVm for ArrivingQemu {
     }
 
     /// What is loaded may run only if it ran at its source.
-    async fn loaded(&self) -> Result<(), String> {
+    async fn loaded(&self) -> Result<(), VmFailure> {
         match self.qmp.wait_loaded(LOADED_LIMIT).await {
             Ok(state) if state == RunState::Paused || state.is_live() => Ok(()),
             Ok(RunState::Prelaunch) if self.is_off => Ok(()),
-            Ok(state) => Err(format!("the VM was already stopped before its last pass ({state})")),
-            Err(error) => Err(self.explain(&error.to_string())),
+            Ok(state) => Err(VmFailure::State(format!(
+                "the VM was already stopped before its last pass ({state})"
+            ))),
+            Err(error) => Err(VmFailure::Hypervisor(self.explain(&error.to_string()))),
         }
     }
 
-    async fn finish(&self) -> Result<(), String> {
+    async fn finish(&self) -> Result<(), VmFailure> {
         self.let_run.store(true, Ordering::SeqCst);
         if self.is_paused {
             return Ok(());
@@ -73,7 +75,7 @@ impl ArrivingVm for ArrivingQemu {
                 warn!(qmp = %qmp.path().display(), error = %causes(&error), "announce-self");
             }
         });
-        ran.map_err(|error| self.explain(&format!("cont: {error}")))
+        ran.map_err(|error| VmFailure::Hypervisor(self.explain(&format!("cont: {error}"))))
     }
 
     async fn hangs(&self) {

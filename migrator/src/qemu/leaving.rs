@@ -8,7 +8,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_text::causes;
 use tokio::net::UnixStream;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, broadcast};
@@ -21,7 +20,7 @@ use crate::qmp::{
     SourceCaps, SourceFacts, Valve,
 };
 use crate::socket::StreamSocket;
-use crate::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
+use crate::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped, VmFailure};
 
 /// QEMU connects at once when it is told to migrate.
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
@@ -188,8 +187,8 @@ impl LeavingQemu {
 
 #[async_trait]
 impl LeavingVm for LeavingQemu {
-    async fn perform(&self, how: Perform) -> Result<Performing, String> {
-        self.begin(how).await.map_err(|error| causes(&error))
+    async fn perform(&self, how: Perform) -> Result<Performing, VmFailure> {
+        self.begin(how).await.map_err(VmFailure::Monitor)
     }
 
     fn stops(&self) -> BoxStream<'static, Stop> {
@@ -235,10 +234,10 @@ impl LeavingVm for LeavingQemu {
         }
     }
 
-    async fn allow_stop(&self, left: Left) -> Result<(), String> {
+    async fn allow_stop(&self, left: Left) -> Result<(), VmFailure> {
         let counts_bytes = self.facts.get().is_some_and(SourceFacts::counts_bytes);
         let rest = if counts_bytes { Rest::Bytes(left.bytes) } else { Rest::Millis(left.ms) };
-        self.qmp.allow_rest(rest).await.map_err(|error| causes(&error))
+        self.qmp.allow_rest(rest).await.map_err(VmFailure::Monitor)
     }
 
     async fn slow_down(&self) {
@@ -249,7 +248,7 @@ impl LeavingVm for LeavingQemu {
         }
     }
 
-    async fn moved_out(&self) -> Result<(), String> {
+    async fn moved_out(&self) -> Result<(), VmFailure> {
         if timeout(ASKED_AFTER, self.hears_completion()).await == Ok(true) {
             self.latch();
             return Ok(());
@@ -260,7 +259,7 @@ impl LeavingVm for LeavingQemu {
                     self.latch();
                     return Ok(());
                 }
-                Err(error @ QmpError::Ended { .. }) => return Err(causes(&error)),
+                Err(error @ QmpError::Ended { .. }) => return Err(VmFailure::Monitor(error)),
                 // The process's end is told by its own watcher, a slow answer by the next
                 // round.
                 Err(_) if self.qmp.is_closed() => return pending().await,
@@ -269,7 +268,7 @@ impl LeavingVm for LeavingQemu {
         }
     }
 
-    async fn stays(&self, stopped: &AtomicBool) -> Result<(), String> {
+    async fn stays(&self, stopped: &AtomicBool) -> Result<(), VmFailure> {
         self.rolls_back.store(true, Ordering::SeqCst);
         let until = Instant::now() + ROLLBACK_TRIES_END;
         while let Err(error) = self.goes_on(stopped).await {
@@ -278,7 +277,7 @@ impl LeavingVm for LeavingQemu {
             }
             if Instant::now() > until {
                 warn!(qmp = %self.qmp.path().display(), %error, "the VM is left stopped");
-                return Err(error.to_string());
+                return Err(VmFailure::Monitor(error));
             }
             sleep(Duration::from_millis(20)).await;
         }

@@ -212,7 +212,7 @@ impl Backup {
         applier.placer.ram_end()?;
         applier.placer.forward(&devices, false);
         applier.flush().await?;
-        self.vm.loaded().await.map_err(Unusable)?;
+        self.vm.loaded().await.map_err(|failure| Unusable(failure.to_string()))?;
         Ok(epoch)
     }
 }

@@ -165,7 +165,7 @@ impl Session {
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             if let Err(error) = vm.allow_stop(left).await {
-                let _ = inputs.send(Input::NotAllowed(error)).await;
+                let _ = inputs.send(Input::NotAllowed(error.to_string())).await;
             }
         });
     }

@@ -45,7 +45,10 @@ impl Session {
         };
         let vm = self.parts.vm.clone();
         let Performing { main, channels, memory_bytes, awaits_ack, is_stopped } =
-            vm.perform(how).await.inspect_err(|_| self.channels_failed = true)?;
+            vm.perform(how).await.map_err(|failure| {
+                self.channels_failed = true;
+                failure.to_string()
+            })?;
         (self.memory_bytes, self.awaits_ack) = (memory_bytes, awaits_ack);
         if !awaits_ack {
             let has_gaps = !channels.is_empty() || self.spec.free_pages == FreePages::Hinted;
@@ -134,9 +137,10 @@ impl Session {
     pub(super) fn await_postmigrate(&mut self) {
         let vm = self.parts.vm.clone();
         self.spawn(async move {
-            Input::Event(
-                vm.moved_out().await.map_or_else(Event::QemuFailed, |()| Event::Postmigrate),
-            )
+            Input::Event(match vm.moved_out().await {
+                Ok(()) => Event::Postmigrate,
+                Err(failure) => Event::QemuFailed(failure.to_string()),
+            })
         });
     }
 
@@ -152,8 +156,8 @@ impl Session {
         let inputs = self.inputs.clone();
         let stays_stopped = self.stays_stopped.clone();
         self.tasks.spawn(async move {
-            if let Err(why) = vm.stays(&stays_stopped).await {
-                let _ = inputs.send(Input::LeftStopped(why)).await;
+            if let Err(failure) = vm.stays(&stays_stopped).await {
+                let _ = inputs.send(Input::LeftStopped(failure.to_string())).await;
             }
             let _ = inputs.send(Input::Event(Event::Resumed)).await;
         });

@@ -347,7 +347,7 @@ impl Session {
             rackferry_hold::hold!(ResumeDue);
             let event = match vm.finish().await {
                 Ok(()) => Event::Resumed,
-                Err(why) => Event::QemuFailed(why),
+                Err(failure) => Event::QemuFailed(failure.to_string()),
             };
             let _ = inputs.send(Input::Event(event)).await;
         });

@@ -64,7 +64,7 @@ pub async fn return_path(
                 }
                 Message::Shut(0) => Input::Event(match vm.loaded().await {
                     Ok(()) => Event::QemuLoaded,
-                    Err(why) => Event::QemuFailed(why),
+                    Err(failure) => Event::QemuFailed(failure.to_string()),
                 }),
                 Message::Shut(_) => Input::Event(failed("it could not load the VM", &*vm)),
             };

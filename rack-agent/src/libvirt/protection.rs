@@ -157,9 +157,9 @@ impl ProtectionBackend for Domains {
     }
 
     async fn finish_load(&self, arriving: &dyn ArrivingVm) -> Result<()> {
-        arriving.finish().await.map_err(Error::msg)?;
+        arriving.finish().await?;
         // Only now has QEMU given the TPM its state, which this makes durable.
-        arriving.loaded().await.map_err(Error::msg)
+        Ok(arriving.loaded().await?)
     }
 
     async fn lost(&self, arriving: &dyn ArrivingVm) -> Error {

@@ -13,7 +13,7 @@ use rackferry_libvirt::moves::Arrival;
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::Cookie;
-use rackferry_migrator::vm::ArrivingVm;
+use rackferry_migrator::vm::{ArrivingVm, VmFailure};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -210,19 +210,24 @@ impl ArrivingVm for Arriving {
         timeout(CONNECT_LIMIT, connect).await?
     }
 
-    async fn loaded(&self) -> Result<(), String> {
+    async fn loaded(&self) -> Result<(), VmFailure> {
         if let Some(folder) = variables::tpm_folder(&self.domain) {
             let synced = spawn_blocking(move || variables::sync_all(&folder)).await;
             let synced = synced.map_err(io::Error::other).flatten();
-            synced.map_err(|error| format!("cannot save the state of its TPM: {error}"))?;
+            synced.map_err(|error| {
+                VmFailure::Storage(format!("cannot save the state of its TPM: {error}"))
+            })?;
         }
         let dir = self.dir.clone();
         // Its source has ended the mirrors, and QEMU opens its disks by name when it resumes.
         let named = spawn_blocking(move || copies::give_names(&dir)).await;
-        named.map_err(io::Error::other).flatten().map_err(|error| error.to_string())?;
+        named
+            .map_err(io::Error::other)
+            .flatten()
+            .map_err(|error| VmFailure::Storage(error.to_string()))?;
         rackferry_hold::hold!(CopiesNamed);
         if self.connection.is_closed() {
-            return Err(LOST.to_owned());
+            return Err(VmFailure::Hypervisor(LOST.to_owned()));
         }
         self.stage.send_if_modified(|stage| {
             let was_loading = *stage == Stage::Loading;
@@ -232,8 +237,8 @@ impl ArrivingVm for Arriving {
         Ok(())
     }
 
-    async fn finish(&self) -> Result<(), String> {
-        self.let_run().await
+    async fn finish(&self) -> Result<(), VmFailure> {
+        self.let_run().await.map_err(VmFailure::Hypervisor)
     }
 
     async fn hangs(&self) {

@@ -16,7 +16,9 @@ use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Call, Domain, Lifecycle, Parameter, Value};
 use rackferry_migrator::channel::Channel;
 use rackferry_migrator::qmp::{Qmp, RunState};
-use rackferry_migrator::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
+use rackferry_migrator::vm::{
+    LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped, VmFailure,
+};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -57,7 +59,7 @@ pub type Hand = Box<dyn FnOnce(Cookie) -> BoxFuture<'static, ()> + Send>;
 pub struct Departs {
     /// Its migration, begun.
     pub departure: Departure,
-    /// Of the target's libvirt.
+    /// The cookie with which the target's libvirt has answered Prepare.
     pub cookie: Cookie,
     /// Takes the last cookie.
     pub hand: Hand,
@@ -99,7 +101,7 @@ impl Stage {
 pub struct Leaving {
     link: Link,
     domain: Domain,
-    /// Of its QEMU.
+    /// Process id of the domain's QEMU.
     pid: Option<u32>,
     monitor: Qmp,
     dir: VmDir,
@@ -366,13 +368,14 @@ async fn perform(
 
 #[async_trait]
 impl LeavingVm for Leaving {
-    async fn perform(&self, how: Perform) -> Result<Performing, String> {
+    async fn perform(&self, how: Perform) -> Result<Performing, VmFailure> {
         let stream = self.held.lock().stream.take();
         let (main, channels) = match stream {
             Some(stream) => stream,
             None => {
                 let connected = timeout(CONNECT_LIMIT, self.connect(how.channels)).await;
-                connected.map_err(|_| "libvirt has not begun to send the domain")??
+                let late = |_| Err("libvirt has not begun to send the domain".to_owned());
+                connected.unwrap_or_else(late).map_err(VmFailure::Hypervisor)?
             }
         };
         let memory_bytes = self.memory_bytes;
@@ -435,7 +438,7 @@ impl LeavingVm for Leaving {
     }
 
     /// In milliseconds: QEMU makes bytes of them by the rate that it has measured.
-    async fn allow_stop(&self, left: Left) -> Result<(), String> {
+    async fn allow_stop(&self, left: Left) -> Result<(), VmFailure> {
         // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
         // for the session.
         let link = self.link.clone();
@@ -461,7 +464,7 @@ impl LeavingVm for Leaving {
         }
     }
 
-    async fn moved_out(&self) -> Result<(), String> {
+    async fn moved_out(&self) -> Result<(), VmFailure> {
         let (why, has_ended) = tokio::select! {
             _ = self.until(|stage| *stage == Stage::Sent) => return Ok(()),
             failure = self.failure() => failure,
@@ -469,12 +472,12 @@ impl LeavingVm for Leaving {
         if has_ended {
             sleep(END_SEEN_WITHIN).await;
         }
-        Err(why)
+        Err(VmFailure::Hypervisor(why))
     }
 
     /// Whether others have paused the domain is known here, not in the session.
-    async fn stays(&self, _: &AtomicBool) -> Result<(), String> {
-        if self.go_back().await? {
+    async fn stays(&self, _: &AtomicBool) -> Result<(), VmFailure> {
+        if self.go_back().await.map_err(VmFailure::Hypervisor)? {
             sleep(END_SEEN_WITHIN).await;
         }
         Ok(())

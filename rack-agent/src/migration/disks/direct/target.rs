@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use rackferry_migrator::conn::{Framed, Peer};
-use rackferry_migrator::vm::ArrivingVm;
+use rackferry_migrator::vm::{ArrivingVm, VmFailure};
 use rackferry_migrator_protocol::frame::Kind;
 use rackferry_model::control::PrepareTarget;
 use rackferry_text::causes;
@@ -125,13 +125,21 @@ impl ArrivingVm for WithImages {
         self.qemu.connect().await
     }
 
-    async fn loaded(&self) -> Result<(), String> {
+    async fn loaded(&self) -> Result<(), VmFailure> {
         self.qemu.loaded().await?;
-        self.vms.supervisor().check_images(&self.name).await.map_err(|error| causes(&error))
+        self.vms
+            .supervisor()
+            .check_images(&self.name)
+            .await
+            .map_err(|error| VmFailure::Storage(causes(&error)))
     }
 
-    async fn finish(&self) -> Result<(), String> {
-        self.vms.supervisor().take_over_images(&self.name).await.map_err(|error| causes(&error))?;
+    async fn finish(&self) -> Result<(), VmFailure> {
+        self.vms
+            .supervisor()
+            .take_over_images(&self.name)
+            .await
+            .map_err(|error| VmFailure::Storage(causes(&error)))?;
         self.qemu.finish().await
     }
 
