@@ -100,9 +100,9 @@ async fn a_vm_is_brought_back_to_its_host() {
     let id = create(&coordinator, request("r")).await.id;
     let back = |request_id: &str, validate_only| RestoreEvacuationRequest {
         id: id.clone(),
-        options: None,
         request_id: request_id.to_owned(),
         validate_only,
+        ..Default::default()
     };
     let refused = client.restore_evacuation(back("b", false)).await.unwrap_err();
     assert_eq!(reason_of(&refused), Some(Reason::EvacuationRunning));

@@ -138,8 +138,8 @@ impl EvacuationService for Fake {
         };
         let staying = if matches!(self.0, Acts::Keep) { vec![stays] } else { vec![] };
         let evacuation = Some(self.evacuation()?);
-        let (blocked, warned) = (Vec::new(), warned());
-        Ok(Response::new(RestoreEvacuationResponse { evacuation, staying, blocked, warned }))
+        let answer = RestoreEvacuationResponse { evacuation, staying, ..Default::default() };
+        Ok(Response::new(RestoreEvacuationResponse { warned: warned(), ..answer }))
     }
 
     async fn get_evacuation(

@@ -1,5 +1,7 @@
 //! The gRPC service for hosts, VMs and links.
 
+use std::collections::BTreeSet;
+
 use rackferry_fleet::{
     Act, Done, Fleet, HostName, Installation, Published, RackName, Refusal, VmName,
 };
@@ -206,7 +208,8 @@ impl InventoryService for Services {
     ) -> Reply<UncordonHostsResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let hosts = self.cordon(message.places, false, String::new(), act).await?;
-            Ok(UncordonHostsResponse { hosts })
+            let warnings = still_emptied(&*self.handle.published().await?, &hosts);
+            Ok(UncordonHostsResponse { hosts, warnings })
         })
         .await
     }
@@ -268,4 +271,16 @@ impl InventoryService for Services {
         })
         .await
     }
+}
+
+/// Lifting a cordon stops no evacuation, although an operator may expect that.
+fn still_emptied(published: &Published, hosts: &[Host]) -> Vec<String> {
+    let named: BTreeSet<&str> = hosts.iter().map(|host| &*host.name).collect();
+    let running = published.evacuation_records().filter(|it| it.ended.is_none() && !it.cancelled);
+    let emptying =
+        running.filter(|it| it.source_hosts.iter().any(|at| named.contains(at.as_str())));
+    let warning = |(id, sources): (_, String)| {
+        format!("{id} goes on emptying {sources}; to stop it: rackferry cancel {id}")
+    };
+    emptying.map(|it| (it.id, it.sources.join(", "))).map(warning).collect()
 }

@@ -15,7 +15,7 @@ words! {
     /// Where a migration looks for content that need not be sent again.
     #[derive(Default)]
     Dedup {
-        /// None: send every page. Other VMs can still refer to them, so this separates no tenants.
+        /// None: the VM neither uses the content of others nor offers its own, until it moves again.
         Off = "off",
         /// VMs on the same host.
         Host = "host",
@@ -221,7 +221,7 @@ impl LinkLimit {
 /// [`MoveOptions`].
 ///
 /// The command line, plan files, messages, the log and clients' views carry the struct whole, so an
-/// option is added here, to the two messages in `evacuation.proto`, to their door and to the
+/// option is added here, to the three messages in `evacuation.proto`, to their door and to the
 /// command line. Each option needs a serde default: older logs and plan files lack it.
 ///
 /// `L` holds the limits of links: a map in the coordinator and its log, a list in messages and in

@@ -75,7 +75,10 @@ pub struct VmSample {
     /// Its sketches have nothing in common with those of another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup_domain: Option<String>,
-    /// None if it could not be read.
+    /// It is a domain that does not run, so only its disks move.
+    #[serde(default, skip_serializing_if = "crate::options::is_default")]
+    pub is_shut_off: bool,
+    /// None if it could not be read, or if the VM is shut off.
     pub memory: Option<MemorySample>,
     /// None if there was no time for all of its memory.
     pub scan: Option<Scan>,

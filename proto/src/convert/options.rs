@@ -68,23 +68,25 @@ pub fn chosen<T: FromNumber + Default>(number: i32, field: &'static str) -> Resu
     }
 }
 
-/// Both messages have the options as fields of their own, under the names of [`EvacuationOptions`]:
+/// The messages have the options as fields of their own, under the names of [`EvacuationOptions`]:
 /// that is what programs of every version read.
 macro_rules! evacuation_options {
-    ($($message:ident)*) => {$(
+    ($message:ident $(, $own:ident)?) => {
         impl v1::$message {
             /// Takes the options of the evacuation out of the message, unchecked.
+            #[allow(clippy::needless_update, reason = "not every message has every option")]
             pub fn take_evacuation_options(&mut self) -> EvacuationOptions<Vec<v1::LinkLimit>> {
                 EvacuationOptions {
                     link_limits: mem::take(&mut self.link_limits),
                     deadline_ms: mem::take(&mut self.deadline_ms),
                     exclude: mem::take(&mut self.exclude).into_iter().map(VmName::new).collect(),
                     skip_blocked: mem::take(&mut self.skip_blocked),
-                    no_cordon: mem::take(&mut self.no_cordon),
                     prefer_bytes: mem::take(&mut self.prefer_bytes),
                     job_window_ms: mem::take(&mut self.job_window_ms),
                     selector: mem::take(&mut self.selector),
                     max_failures: mem::take(&mut self.max_failures),
+                    $($own: mem::take(&mut self.$own),)?
+                    ..EvacuationOptions::default()
                 }
             }
 
@@ -94,36 +96,27 @@ macro_rules! evacuation_options {
                 self,
                 options: EvacuationOptions<Vec<v1::LinkLimit>>,
             ) -> Self {
-                let EvacuationOptions {
-                    link_limits,
-                    deadline_ms,
-                    exclude,
-                    skip_blocked,
-                    no_cordon,
-                    prefer_bytes,
-                    job_window_ms,
-                    selector,
-                    max_failures,
-                } = options;
-                let exclude = exclude.iter().map(ToString::to_string).collect();
                 Self {
-                    link_limits,
-                    deadline_ms,
-                    exclude,
-                    skip_blocked,
-                    no_cordon,
-                    prefer_bytes,
-                    job_window_ms,
-                    selector,
-                    max_failures,
+                    link_limits: options.link_limits,
+                    deadline_ms: options.deadline_ms,
+                    exclude: options.exclude.iter().map(ToString::to_string).collect(),
+                    skip_blocked: options.skip_blocked,
+                    prefer_bytes: options.prefer_bytes,
+                    job_window_ms: options.job_window_ms,
+                    selector: options.selector,
+                    max_failures: options.max_failures,
+                    $($own: options.$own,)?
                     ..self
                 }
             }
         }
-    )*};
+    };
 }
 
-evacuation_options! { CreateEvacuationRequest Evacuation }
+evacuation_options!(CreateEvacuationRequest, no_cordon);
+evacuation_options!(Evacuation, no_cordon);
+// A restore empties no host, and so cordons none.
+evacuation_options!(RestoreEvacuationRequest);
 
 impl From<Counters> for v1::TransferCounters {
     fn from(counters: Counters) -> Self {

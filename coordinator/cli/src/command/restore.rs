@@ -19,7 +19,7 @@ pub async fn run(context: &Context, args: Restore) -> Result<Code, Failure> {
         id: args.evacuation,
         options: Some(args.how.options().into()),
         request_id: request_id(args.wait.request_id),
-        validate_only: false,
+        ..Default::default()
     };
     let asks = !args.yes && confirm::can_ask(context.output);
     if asks {

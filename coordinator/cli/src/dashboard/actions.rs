@@ -208,7 +208,8 @@ pub async fn restore(
     Json(Restore { validate_only, request_id }): Json<Restore>,
 ) -> Answer<Planned> {
     let request_id = request_id.unwrap_or_else(new_id);
-    let request = v1::RestoreEvacuationRequest { id, request_id, validate_only, options: None };
+    let request =
+        v1::RestoreEvacuationRequest { id, request_id, validate_only, ..Default::default() };
     let plan = mirror.client.restore(request).await?;
     let text = render::plan::preview(&plan);
     Ok(Json(Planned { plan, text, start: None }))

@@ -194,7 +194,7 @@ impl Evacuations {
         message: RestoreEvacuationRequest,
         act: Act,
     ) -> Result<RestoreEvacuationResponse, Status> {
-        let RestoreEvacuationRequest { id: text, options, request_id, validate_only } = message;
+        let RestoreEvacuationRequest { id: text, options, request_id, validate_only, .. } = message;
         let request = convert::restore_request(id(&text)?, options, request_id)?;
         agents_back(&self.handle).await?;
         let ended = request.evacuation;
@@ -223,15 +223,21 @@ impl Evacuations {
             };
             let staying = restore.staying.into_iter().map(convert::staying);
             let staying = staying.chain(unfit.iter().map(stays)).collect();
-            return Ok(RestoreEvacuationResponse { evacuation, staying, blocked, warned });
+            return Ok(RestoreEvacuationResponse {
+                evacuation,
+                staying,
+                blocked,
+                warned,
+                ..Default::default()
+            });
         }
         let begin = || self.begin_restore(request.clone(), act.clone());
         let ((evacuation, warned), staying) = planned_anew(begin).await?;
         Ok(RestoreEvacuationResponse {
             evacuation: Some(evacuation),
             staying: staying.into_iter().map(convert::staying).collect(),
-            blocked: Vec::new(),
             warned,
+            ..Default::default()
         })
     }
 }
