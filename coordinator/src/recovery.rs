@@ -87,7 +87,7 @@ async fn carry_out(
 
 fn saved(report: CheckReport) -> RecoveryAnswer {
     let all = report.saved.into_iter().filter(|(_, it)| it.packed.len() <= PACKED_BYTES);
-    let one = |(vm, v1::SavedDefinition { digest, packed, obstacle, shared }): (String, _)| {
+    let one = |(vm, v1::SavedDefinition { digest, packed, obstacle, shared, .. }): (String, _)| {
         (
             VmName::new(vm),
             SavedDefinition {

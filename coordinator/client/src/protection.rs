@@ -54,7 +54,12 @@ impl Client {
         targets: Vec<String>,
         force: bool,
     ) -> Result<(), Error> {
-        let request = v1::RecoverHostRequest { host: host.into(), targets, force };
+        let (host, as_saved) = (host.into(), false);
+        self.recover_with(v1::RecoverHostRequest { host, targets, force, as_saved }).await
+    }
+
+    /// Does what [`recover`](Self::recover) does, with all options.
+    pub async fn recover_with(&self, request: v1::RecoverHostRequest) -> Result<(), Error> {
         rpc!(self, protections.recover_host, request).await.map(drop)
     }
 

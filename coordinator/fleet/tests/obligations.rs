@@ -113,9 +113,10 @@ fn keeping_an_orphan() -> Desk {
     let a1 = join(&mut desk, "a1", db(RunState::Paused));
     let role = ReplicaRole::Primary;
     let origin = Some(ReplicaOrigin { incarnation: 0, peer: "b1".into(), role });
-    let (reason, figures, age_ms, has_devices) = Default::default();
+    let (reason, cause, figures, age_ms, has_devices) = Default::default();
     let (vm, session, state) = ("db".into(), MigrationId(7), ReplicaState::HandedOver);
-    let report = ReplicaReport { vm, session, state, has_devices, origin, reason, age_ms, figures };
+    let report =
+        ReplicaReport { vm, session, state, has_devices, origin, reason, cause, age_ms, figures };
     desk.say(a1, Said::Replicas(vec![report]));
     join(&mut desk, "b1", vec![]);
     desk

@@ -14,9 +14,10 @@ use crate::protection::{db, duties, join, refused, unprotect};
 fn say(desk: &mut Desk, by: Connection, role: ReplicaRole, state: ReplicaState) {
     let peer = if role == Primary { "b1" } else { "a1" }.into();
     let origin = Some(ReplicaOrigin { incarnation: 0, peer, role });
-    let (reason, figures, age_ms, has_devices) = Default::default();
+    let (reason, cause, figures, age_ms, has_devices) = Default::default();
     let (vm, session) = ("db".into(), MigrationId(7));
-    let report = ReplicaReport { vm, session, state, has_devices, origin, reason, age_ms, figures };
+    let report =
+        ReplicaReport { vm, session, state, has_devices, origin, reason, cause, age_ms, figures };
     desk.say(by, Said::Replicas(vec![report]));
 }
 

@@ -7,9 +7,9 @@ use rackferry_fleet::{
     Said, Topology, VmReport, log_version,
 };
 use rackferry_model::protection::{
-    DISK_ERROR, Duty,
+    Duty,
     ProtectionMode::{self, Full, Standby},
-    ProtectionState, ReplicaReport,
+    ProtectionState, ReplicaCause, ReplicaReport,
     ReplicaState::{self, Died, Done, Failed, HandedOver, Hung, Loaded, Ready},
 };
 
@@ -52,6 +52,7 @@ fn say_of(desk: &mut Desk, by: Connection, session: MigrationId, state: ReplicaS
         session,
         state,
         reason,
+        cause: ReplicaCause::Other,
         age_ms,
         figures,
         has_devices: false,
@@ -422,13 +423,14 @@ fn a_vm_that_a_disk_error_has_paused_fails_over() {
     for mode in [Standby, Full] {
         let (mut desk, a1, b1) = protected(mode);
         desk.report(a1, db(RunState::Paused));
-        let (session, reason) = (pair(&desk).unwrap().session, DISK_ERROR.into());
+        let (session, reason) = (pair(&desk).unwrap().session, String::new());
         let figures = Default::default();
         let report = ReplicaReport {
             vm: "db".into(),
             session,
             state: Hung,
             reason,
+            cause: ReplicaCause::DiskError,
             age_ms: 0,
             figures,
             has_devices: false,
@@ -457,6 +459,7 @@ fn block_devices_wait_for_the_end_of_their_writer_and_of_their_rollback() {
         has_devices: true,
         origin: None,
         reason,
+        cause: ReplicaCause::Other,
         age_ms,
         figures,
     };

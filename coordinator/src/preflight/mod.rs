@@ -500,7 +500,8 @@ pub fn blocker(code: FindingCode, cause: &str, fix: &str) -> Finding {
 /// A finding that lets the VM move.
 pub fn warning(code: FindingCode, cause: &str, fix: &str) -> Finding {
     let severity = Severity::Warns.into();
-    Finding { severity, code: code.into(), cause: cause.to_owned(), fix: fix.to_owned() }
+    let (cause, fix) = (cause.to_owned(), fix.to_owned());
+    Finding { severity, code: code.into(), cause, fix, ..Finding::default() }
 }
 
 fn is_blocked(findings: &[Finding]) -> bool {

@@ -199,9 +199,9 @@ impl Says<'_> {
         let gone = |_| "shutdown".to_owned();
         let malformed = |invalid: Invalid| invalid.to_string();
         match message {
-            // No question has this number: the agent names VMs whose definitions have changed.
-            Message::CheckReport(report) if report.check == 0 => {
-                let vms = report.saved.into_keys().map(VmName::new).filter(|vm| self.owns(vm));
+            Message::Farewell(_) => Ok(()),
+            Message::Redefined(changed) => {
+                let vms = changed.vms.into_iter().map(VmName::new).filter(|vm| self.owns(vm));
                 self.handle.redefined(vms.collect());
                 Ok(())
             }

@@ -75,7 +75,7 @@ impl ProtectionService for Services {
         recorded(
             &self.handle,
             request,
-            |RecoverHostRequest { host, targets, force }, act| async move {
+            |RecoverHostRequest { host, targets, force, .. }, act| async move {
                 let places = convert::places_or_none(targets, "targets")?;
                 agents_back(&self.handle).await?;
                 let turn = move |fleet: &mut Fleet, now, out: &mut _| {

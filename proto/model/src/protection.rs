@@ -90,6 +90,18 @@ words! {
         Successor = "successor",
     }
 
+    /// What a coordinator needs to know of the reason of a replica.
+    #[derive(Default)]
+    ReplicaCause {
+        /// The reason is only for people.
+        #[default]
+        Other = "other",
+        /// A disk error has paused the primary.
+        DiskError = "disk_error",
+        /// The backup's host has refused the primary's offer, so another host may do.
+        BackupRefuses = "backup_refuses",
+    }
+
     /// What an agent reports of one copy.
     ReplicaState {
         /// The replica has no checkpoint that its mode can rely on.
@@ -165,6 +177,7 @@ pub struct ReplicaReport {
     pub origin: Option<ReplicaOrigin>,
     /// Why it has failed.
     pub reason: String,
+    pub cause: ReplicaCause,
     /// Since the last checkpoint.
     pub age_ms: u64,
     pub figures: ReplicaFigures,

@@ -9,6 +9,7 @@ mod balance;
 mod carrier;
 mod forecast;
 mod group;
+mod older;
 mod options;
 mod order;
 mod protection;

@@ -6,7 +6,7 @@ use rackferry_model::protection::{
 use rackferry_model::view::Received;
 use rackferry_model::{Crossing, Generation, HostName, MigrationId, VmName};
 
-use super::{Invalid, name, readable, word};
+use super::{Invalid, name, older, readable, word};
 use crate::v1;
 
 /// A reason becomes part of a record.
@@ -79,6 +79,7 @@ impl From<ReplicaReport> for v1::Replica {
             session: report.session.0,
             state: v1::ReplicaState::from(report.state).into(),
             reason: report.reason,
+            cause: v1::ReplicaCause::from(report.cause).into(),
             age_ms: report.age_ms,
             has_devices: report.has_devices,
             origin: report.origin.map(Into::into),
@@ -95,6 +96,7 @@ impl TryFrom<v1::Replica> for ReplicaReport {
             vm: VmName::new(name(report.vm, "vm")?),
             session: MigrationId(report.session),
             state: word(report.state).ok_or(Invalid("state"))?,
+            cause: older::replica_cause(report.cause, &report.reason),
             reason: readable(report.reason.replace('\n', " "), REASON_LIMIT),
             age_ms: report.age_ms,
             has_devices: report.has_devices,

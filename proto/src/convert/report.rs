@@ -284,7 +284,11 @@ impl TryFrom<Message> for Said {
     fn try_from(message: Message) -> Result<Self, Invalid> {
         Ok(match message {
             Message::Hello(_) => return Err(Invalid("message: a second hello")),
-            Message::CheckReport(_) | Message::VmContent(_) | Message::HostDetails(_) => {
+            Message::CheckReport(_)
+            | Message::VmContent(_)
+            | Message::HostDetails(_)
+            | Message::Redefined(_)
+            | Message::Farewell(_) => {
                 return Err(Invalid("message: not for the fleet"));
             }
             Message::HostReport(report) => Self::Report {

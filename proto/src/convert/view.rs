@@ -399,7 +399,7 @@ impl From<v1::Problem> for view::Problem {
 
 impl From<v1::Finding> for view::Finding {
     fn from(finding: v1::Finding) -> Self {
-        let v1::Finding { severity, code, cause, fix } = finding;
+        let v1::Finding { severity, code, cause, fix, .. } = finding;
         Self { severity: received(severity), code: received(code), cause, fix }
     }
 }

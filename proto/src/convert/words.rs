@@ -77,6 +77,7 @@ words! {
     model::protection::ProtectionState = v1::ProtectionState { Unprotected Seeding Protected FailingOver Unknown }
     model::protection::RestartState = v1::RestartState { Waiting Starting Started Failed }
     model::protection::DeviceWriter = v1::DeviceWriter { Active Paused Gone }
+    model::protection::ReplicaCause = v1::ReplicaCause { Other DiskError BackupRefuses }
     model::protection::ReplicaRole = v1::ReplicaRole { Primary Backup Successor }
     model::protection::ReplicaTask = v1::ReplicaTask { Replicate HandOver Remove StandBy Load Run }
     model::protection::ReplicaState = v1::ReplicaState { Seeding Ready HandedOver Hung Died Loaded Failed Done }

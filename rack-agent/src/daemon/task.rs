@@ -156,11 +156,9 @@ impl Task {
                 }
             }
             Next::Input(Input::Redefined(vms)) => {
-                // This report has no number, so older coordinators drop it.
-                let saved = vms.into_iter().map(|vm| (vm, Default::default())).collect();
-                let report = v1::CheckReport { saved, ..Default::default() };
+                let message = Some(Up::Redefined(v1::Redefined { vms }));
                 if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
-                    room.send(v1::ConnectRequest { message: Some(Up::CheckReport(report)) });
+                    room.send(v1::ConnectRequest { message });
                 }
             }
             Next::Input(Input::Report(sent)) => {

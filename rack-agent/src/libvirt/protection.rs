@@ -98,7 +98,7 @@ impl ProtectionBackend for Domains {
         let mut call = offer::send(session, duty, disks).await?;
         send_handover(&mut call, &handover).await.with_context(|| offer::cannot_reach(duty))?;
         tpm::send(vms.storage(), &mut call, &handover.offer.xml).await?;
-        let first_copy = offer::wait_until_prepared(&mut call, duty).await?;
+        let first_copy = offer::wait_until_prepared(session, &mut call, duty).await?;
         compare_disks(preflight, peers, session.id, vm, Address::from(&duty.peer)).await?;
         let mut shared = vms.find_copies(session.id, &shared).await?;
         shared.iter_mut().for_each(|file| file.is_unmirrored = !images.contains(&file.path));

@@ -163,7 +163,7 @@ impl ProtectionBackend for Direct {
             [DiskKind::Local, DiskKind::SharedFile].map(|kind| kind.paths(&disks));
         let socket = vm.departure_socket();
         let mut call = offer::send(session, duty, disks).await?;
-        let first_copy = offer::wait_until_prepared(&mut call, duty).await?;
+        let first_copy = offer::wait_until_prepared(session, &mut call, duty).await?;
         compare_read_only(vms, peers, session.id, vm, Address::from(&duty.peer)).await?;
         let shared = vms.find_copies(session.id, &shared).await?;
         Ok(Offered { call, images, shared, devices, noted: None, socket, first_copy })
@@ -218,7 +218,7 @@ impl ProtectionBackend for Direct {
     }
 }
 
-/// What a backup's copy takes over from a local image. It travels in the `version` of its place.
+/// What a backup's copy takes over from a local image. It travels in the `make` of its place.
 #[derive(Default, Serialize, Deserialize)]
 struct Make {
     layout: Layout,
@@ -251,7 +251,7 @@ async fn writable_disks(vms: &VmManager, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::D
                 let is_qcow2 = disk.format() == DiskFormat::Qcow2;
                 let read = move |path: &Path| Make::of(&image::open(path)?, is_qcow2);
                 let make = storage.ask_within(READ_WITHIN, &disk.path, read).await;
-                place.version = serde_json::to_string(&make.with_context(|| place.path.clone())?)?;
+                place.make = serde_json::to_string(&make.with_context(|| place.path.clone())?)?;
             }
             DiskKind::Device if vm.spec().disks().iter().all(|it| it.path != disk.path) => {
                 bail!("its UEFI variables are on the block device {}; use a file", place.path)
@@ -308,7 +308,7 @@ async fn create_images(
         }
         ensure_free(vms, &disk.path).await?;
         // Older primaries send none.
-        let Make { layout, access } = serde_json::from_str(&there.version).unwrap_or_default();
+        let Make { layout, access } = serde_json::from_str(&there.make).unwrap_or_default();
         let new = NewImage {
             path: disk.path.clone(),
             format: disk.format(),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures::future::OptionFuture;
 use rackferry_agent_core::epochs::Pacer;
+use rackferry_agent_core::protection::Report;
 use rackferry_agent_core::protection::checkpoints::Effect;
 use rackferry_dedup_index::Holder;
 use rackferry_migrator::qmp::{Qmp, RunState};
@@ -19,9 +20,7 @@ use rackferry_migrator::replication::{FirstCopy, Outcome, OutputGate, Primary, S
 use rackferry_migrator::sender::Route;
 use rackferry_migrator::sender::pump::Claiming;
 use rackferry_model::Compress;
-use rackferry_model::protection::{
-    DISK_ERROR, Duty, ProtectionMode, ReplicaFigures, ReplicaState, ReplicaTask,
-};
+use rackferry_model::protection::{Duty, ProtectionMode, ReplicaFigures, ReplicaTask};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::info;
@@ -370,7 +369,7 @@ impl Stream<'_> {
             match qmp.run_state().await? {
                 RunState::Running => return set_pausing(self.session, self.vm, true).await,
                 // Its backup may take over from the last checkpoint.
-                RunState::IoError => self.session.set_state(ReplicaState::Hung, DISK_ERROR),
+                RunState::IoError => self.session.publish(Some(Report::disk_error())),
                 _ => ensure!(!hands_over, "it is paused"),
             }
             sleep(PAUSED_POLL).await;

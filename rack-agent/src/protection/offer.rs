@@ -59,9 +59,16 @@ pub async fn send(session: &Session, duty: &Duty, disks: Vec<v1::DiskPlace>) -> 
 }
 
 /// Returns the best way that the backup knows.
-pub async fn wait_until_prepared(call: &mut Call, duty: &Duty) -> Result<FirstCopy> {
+pub async fn wait_until_prepared(
+    session: &Session,
+    call: &mut Call,
+    duty: &Duty,
+) -> Result<FirstCopy> {
     match call.receive(PREPARED, PREPARED_WITHIN).await {
-        Err(CallError::Refused(why)) => bail!("{} refuses: {why}", duty.peer.host),
+        Err(CallError::Refused(why)) => {
+            session.set_refused();
+            bail!("{} refuses: {why}", duty.peer.host)
+        }
         answer => Ok(first_copy(&answer.with_context(|| cannot_reach(duty))?)),
     }
 }

@@ -11,7 +11,7 @@ use rackferry_migrator::conn::Framed;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::rack::Rack;
 use rackferry_model::protection::{
-    ReplicaFigures, ReplicaOrigin, ReplicaReport, ReplicaState, ReplicaTask,
+    ReplicaCause, ReplicaFigures, ReplicaOrigin, ReplicaReport, ReplicaState, ReplicaTask,
 };
 use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
@@ -57,6 +57,7 @@ impl Session {
             has_devices: false,
             origin: None,
             reason: String::new(),
+            cause: ReplicaCause::Other,
             age_ms: 0,
             figures: ReplicaFigures::default(),
         };
@@ -142,18 +143,27 @@ impl Session {
         ReplicaReport { age_ms, ..report }
     }
 
+    /// Tells the coordinator of a new state.
     pub fn publish(&self, report: Option<Report>) {
-        if let Some(Report { state, reason }) = report {
-            self.set_state(state, &reason);
-        }
+        let is_new = |it: &Report| self.report.borrow().0.state != it.state;
+        let Some(Report { state, reason, cause }) = report.filter(is_new) else { return };
+        info!(vm = %self.vm, session = self.id.0, self.is_backup, %state, reason, "replica");
+        self.report.send_modify(|(it, _)| {
+            (it.state, it.reason) = (state, reason);
+            if it.cause != ReplicaCause::BackupRefuses {
+                it.cause = cause;
+            }
+        });
+        self.changed.notify_one();
     }
 
     pub fn set_state(&self, state: ReplicaState, reason: &str) {
-        if self.report.borrow().0.state != state {
-            info!(vm = %self.vm, session = self.id.0, self.is_backup, %state, reason, "replica");
-            self.report.send_modify(|(it, _)| (it.state, it.reason) = (state, reason.to_owned()));
-            self.changed.notify_one();
-        }
+        self.publish(Some(Report::new(state, reason)));
+    }
+
+    /// The backup's host has refused the offer. That is the cause of the failure which follows.
+    pub fn set_refused(&self) {
+        self.report.send_modify(|(report, _)| report.cause = ReplicaCause::BackupRefuses);
     }
 
     pub fn set_has_devices(&self) {

@@ -52,9 +52,8 @@ pub async fn claim_disks(
     name: &str,
     definition: &mut v1::Definition,
 ) -> Result<()> {
-    let v1::Definition { disks: all, xml, network_disks, .. } = definition;
     let mut shared = Vec::new();
-    for disk in all.iter_mut() {
+    for disk in &mut definition.disks {
         if disk.usage() == v1::DiskUsage::Written
             && disk_identity::is_shared(disk)
             && let Ok(path) = preflight::disks::judge::locate(&recovery.vms, disk).await
@@ -63,8 +62,8 @@ pub async fn claim_disks(
         }
     }
     recovery.vms.claim_saved_disks(name, shared).await?;
-    let mut found = chains::verify(&recovery.vms, all).await?;
-    let unlisted = preflight::network_disks::unlisted(xml, network_disks);
+    let mut found = chains::verify(&recovery.vms, definition).await?;
+    let unlisted = preflight::network_disks::unlisted(&definition.xml, &definition.network_disks);
     found.extend(unlisted.into_iter().map(|finding| finding.cause));
     let mut warnings = recovery.warnings.lock();
     warnings.retain(|vm, _| recovery.vms.standing(vm).is_some());

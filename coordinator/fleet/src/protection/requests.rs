@@ -2,7 +2,7 @@
 
 use rackferry_model::{
     HostName, RunState, VmName,
-    protection::{DISK_ERROR, ProtectionMode, ReplicaState},
+    protection::{ProtectionMode, ReplicaCause, ReplicaState},
 };
 
 use super::{
@@ -172,7 +172,7 @@ impl Protector {
             _ if is_safe || force => PairStage::Loading,
             _ if state
                 .replica(host, vm, pair.session)
-                .is_some_and(|it| it.reason == DISK_ERROR) =>
+                .is_some_and(|it| it.cause == ReplicaCause::DiskError) =>
             {
                 return Err(refused(format!(
                     "is paused by a disk error on {host}; repair that and resume it, or add \

@@ -3,7 +3,7 @@
 use rackferry_model::{
     HostName, VmName,
     protection::{
-        ProtectionMode,
+        ProtectionMode, ReplicaCause,
         ReplicaState::{self, Died, Failed, HandedOver, Hung, Loaded, Ready},
     },
 };
@@ -194,9 +194,8 @@ fn third_host<'a>(
 /// Whether a pair has failed because of its backup's host, so that another host may do.
 pub(super) fn is_refused(state: &State, vm: &VmName, pair: &Pair) -> bool {
     let report = |host| state.replica(host, vm, pair.session).filter(|it| it.state == Failed);
-    let refusal = format!("{} refuses", pair.backup);
     report(&pair.backup).is_some()
-        || report(&pair.primary).is_some_and(|it| it.reason.starts_with(&refusal))
+        || report(&pair.primary).is_some_and(|it| it.cause == ReplicaCause::BackupRefuses)
 }
 
 /// An agent reports its primaries each second, so it may be missed before its connection is.

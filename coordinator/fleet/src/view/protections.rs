@@ -2,7 +2,7 @@
 
 use rackferry_model::{
     HostName, ProblemCode, VmName,
-    protection::{DISK_ERROR, Protection, ProtectionState, ReplicaState},
+    protection::{DISK_ERROR, Protection, ProtectionState, ReplicaCause, ReplicaState},
     view::Received,
 };
 
@@ -236,7 +236,7 @@ fn of_pair(
     let age = format!("its backup on {other} is {} s old", backup.age_ms / 1000);
     let is_dead = primary.state == Some(ReplicaState::Died);
     let has_disk_error =
-        state.replica(host, vm, pair.session).is_some_and(|it| it.reason == DISK_ERROR);
+        state.replica(host, vm, pair.session).is_some_and(|it| it.cause == ReplicaCause::DiskError);
     let own_disks = format!(
         "; or, to boot it from its newer disks on {host}: rackferry unprotect --force {vm}"
     );

@@ -10,7 +10,8 @@ pub mod primary;
 pub mod swap;
 
 use rackferry_model::protection::{
-    DeviceWriter, Duty, ReplicaOrigin, ReplicaRole, ReplicaState, ReplicaTask,
+    DISK_ERROR, DeviceWriter, Duty, ReplicaCause, ReplicaOrigin, ReplicaRole, ReplicaState,
+    ReplicaTask,
 };
 use rackferry_model::{Generation, MigrationId, VmName};
 
@@ -22,11 +23,17 @@ const RESTARTED: &str = "its agent was restarted";
 pub struct Report {
     pub state: ReplicaState,
     pub reason: String,
+    pub cause: ReplicaCause,
 }
 
 impl Report {
     pub fn new(state: ReplicaState, reason: &str) -> Self {
-        Self { state, reason: reason.to_owned() }
+        Self { state, reason: reason.to_owned(), cause: ReplicaCause::Other }
+    }
+
+    /// The report of a primary that a disk error has paused.
+    pub fn disk_error() -> Self {
+        Self { cause: ReplicaCause::DiskError, ..Self::new(ReplicaState::Hung, DISK_ERROR) }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use rackferry_model::MigrationId;
 use rackferry_model::protection::ReplicaState::{Died, Done, Failed, Hung};
-use rackferry_model::protection::{DISK_ERROR, ReplicaTask};
+use rackferry_model::protection::ReplicaTask;
 
 use super::{RESTARTED, Report, Wanted};
 use crate::VmState;
@@ -167,7 +167,7 @@ impl Primary {
             // libvirt reports a domain as running for a moment after its QEMU has died.
             (Some(VmState::Unknown), ..) | (.., Monitor::Silent) => Report::new(Hung, why),
             // The backup may have the only disk that works.
-            (.., Monitor::DiskError) => Report::new(Hung, DISK_ERROR),
+            (.., Monitor::DiskError) => Report::disk_error(),
             (.., Monitor::Healthy) => Report::new(Failed, why),
         }
     }

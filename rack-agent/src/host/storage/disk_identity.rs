@@ -36,6 +36,8 @@ const OWN: &str = "own ";
 /// version.
 const WITH_INODES: [&str; 7] = ["nfs", "ceph", "gfs", "ocfs", "lustre", "gpfs", "fuse.glusterfs"];
 
+const SECOND_NS: i64 = 1_000_000_000;
+
 /// How a disk of this host compares with one of the source.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Likeness {
@@ -66,29 +68,32 @@ pub fn likeness(here: &v1::DiskPlace, there: &v1::DiskPlace) -> Likeness {
     }
 }
 
-/// The size of a block device, and the names of the disks below it. Older agents tell neither.
-fn extent(disk: &v1::DiskPlace) -> Option<(&str, &str)> {
-    disk.version.split_once(' ').filter(|_| disk.device)
+/// The extents of two block devices. Older agents tell none.
+fn extents<'a>(
+    here: &'a v1::DiskPlace,
+    there: &'a v1::DiskPlace,
+) -> Option<(&'a v1::DeviceExtent, &'a v1::DeviceExtent)> {
+    here.extent.as_ref().zip(there.extent.as_ref())
 }
 
 /// Whether two block devices have different sizes.
 pub fn is_resized(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
-    extent(here).zip(extent(there)).is_some_and(|((here, _), (there, _))| here != there)
+    extents(here, there).is_some_and(|(here, there)| here.sectors != there.sectors)
 }
 
 /// Why two disks that count as the same may be two, if they may. A copy of a LUN has the UUIDs of
 /// the logical volumes on its original.
 pub fn doubt(here: &v1::DiskPlace, there: &v1::DiskPlace) -> Option<&'static str> {
-    let is_apart = |((_, here), (_, there)): ((&str, &str), (&str, &str))| {
-        !here.is_empty()
-            && !there.is_empty()
-            && here.split(',').all(|disk| there.split(',').all(|other| other != disk))
+    let is_apart = |(here, there): (&v1::DeviceExtent, &v1::DeviceExtent)| {
+        !here.wwids.is_empty()
+            && !there.wwids.is_empty()
+            && here.wwids.iter().all(|wwid| !there.wwids.contains(wwid))
     };
     if there.device && there.place.is_empty() {
         Some("that device has no name of its own")
-    } else if extent(here).zip(extent(there)).is_some_and(is_apart) {
+    } else if extents(here, there).is_some_and(is_apart) {
         Some("it lies on disks with other WWIDs here, as a copy would")
-    } else if has_contents(there) && is_shared(there) && there.version.is_empty() {
+    } else if has_contents(there) && is_shared(there) && there.times.is_none() {
         Some("the agent of the VM's host is older, and sends no times of it")
     } else {
         None
@@ -106,15 +111,16 @@ fn is_proved(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
     }
     // Older agents send no times, and a restart has compared them already. A ctime in whole seconds
     // says little.
-    there.version.is_empty()
-        || here.version == there.version
-            && (!here.version.ends_with(".0") || !here.file_system.is_empty())
+    there.times.is_none_or(|times| {
+        here.times == there.times
+            && (times.changed_ns % SECOND_NS != 0 || !here.file_system.is_empty())
+    })
 }
 
 /// Whether a shared file that cannot be read on its host has at least the size and the time of one
 /// here.
 pub fn looks_alike(here: &v1::DiskPlace, there: &v1::DiskPlace) -> bool {
-    let modified = |disk: &v1::DiskPlace| disk.version.split(' ').next().map(str::to_owned);
+    let modified = |disk: &v1::DiskPlace| disk.times.map(|times| times.modified_ns);
     is_same(here, there) && here.bytes == there.bytes && modified(here) == modified(there)
 }
 
@@ -126,10 +132,18 @@ pub fn qualify(disk: &mut v1::DiskPlace, path: &Path, is_own: bool) -> io::Resul
         disk.place = format!("{OWN}{}", name_on_this_host(&about)?);
         disk.file_system.clear();
     } else {
-        let (modified, changed) = (about.mtime_nsec(), about.ctime_nsec());
-        disk.version = format!("{}.{modified} {}.{changed}", about.mtime(), about.ctime());
+        disk.times = Some(times(&about));
     }
     Ok(())
+}
+
+/// The mtime and the ctime of a file.
+pub fn times(about: &Metadata) -> v1::FileTimes {
+    let time = |seconds: i64, rest| seconds.saturating_mul(SECOND_NS).saturating_add(rest);
+    v1::FileTimes {
+        modified_ns: time(about.mtime(), about.mtime_nsec()),
+        changed_ns: time(about.ctime(), about.ctime_nsec()),
+    }
 }
 
 /// Agents in containers of one machine have the same files.
@@ -191,8 +205,8 @@ pub struct Place {
     system: &'static str,
     /// The size of a file.
     bytes: u64,
-    /// The sectors of a block device, a space, and the WWIDs of the disks that it lies on.
-    extent: String,
+    /// What tells a block device from a copy of it.
+    extent: Option<v1::DeviceExtent>,
 }
 
 impl Place {
@@ -215,7 +229,7 @@ impl Place {
             file_system: self.system.to_owned(),
             bytes: self.bytes,
             device: self.is_device,
-            version: self.extent,
+            extent: self.extent,
             ..Default::default()
         }
     }
@@ -230,9 +244,10 @@ pub fn place(path: &Path) -> io::Result<Place> {
             Device::Named(name) => Place { name, ..Place::default() },
             Device::File(path) => place(&path)?,
         };
-        let disks = Vec::from_iter(disks_below(&folder)).join(",");
-        let extent = attribute(&folder, "size").map(|sectors| format!("{sectors} {disks}"));
-        return Ok(Place { is_device: true, extent: extent.unwrap_or_default(), ..place });
+        let wwids = Vec::from_iter(disks_below(&folder));
+        let sectors = attribute(&folder, "size").and_then(|sectors| sectors.parse().ok());
+        let extent = sectors.map(|sectors| v1::DeviceExtent { sectors, wwids });
+        return Ok(Place { is_device: true, extent, ..place });
     }
     let device = about.dev();
     let inode = about.ino();
@@ -244,7 +259,7 @@ pub fn place(path: &Path) -> io::Result<Place> {
         let mounts = fs::read("/proc/self/mountinfo")?;
         (SHARED.to_owned(), system(&String::from_utf8_lossy(&mounts), device).unwrap_or_default())
     };
-    Ok(Place { name, inode, is_device: false, device, system, bytes, extent: String::new() })
+    Ok(Place { name, inode, is_device: false, device, system, bytes, extent: None })
 }
 
 /// Which of [`WITH_INODES`] a file system is.
@@ -354,26 +369,26 @@ mod tests {
     #[test]
     fn only_its_storage_spares_a_base_the_comparison_of_its_contents() {
         use Likeness::{Same, SameSize};
-        let base = |(place, system, times): (&str, &str, &str)| v1::DiskPlace {
+        let base = |(place, system, changed_ns): (&str, &str, Option<i64>)| v1::DiskPlace {
             file_system: system.to_owned(),
-            version: times.to_owned(),
+            times: changed_ns.map(|changed_ns| v1::FileTimes { modified_ns: 0, changed_ns }),
             usage: DiskUsage::BaseOfCopy.into(),
             inode: 7,
             ..disk(place)
         };
-        let (nfs, fuse) = ((SHARED, "nfs", "1.0 5.3"), (SHARED, "", "1.0 5.3"));
-        let (own, coarse) = (("own boot-1 1:7", "", ""), (SHARED, "", "1.0 1.0"));
+        let (nfs, fuse) = ((SHARED, "nfs", Some(53)), (SHARED, "", Some(53)));
+        let (own, coarse) = (("own boot-1 1:7", "", None), (SHARED, "", Some(SECOND_NS)));
         for (case, here, there, expected) in [
             ("one NFS", nfs, nfs, Same),
             ("one FUSE", fuse, fuse, Same),
-            ("the server of that NFS", ("boot-2 1:7", "", "1.0 5.3"), nfs, Same),
-            ("an older agent", nfs, (SHARED, "nfs", ""), Same),
+            ("the server of that NFS", ("boot-2 1:7", "", Some(53)), nfs, Same),
+            ("an older agent", nfs, (SHARED, "nfs", None), Same),
             ("one machine", own, own, Same),
-            ("an NFS in each rack", (SHARED, "nfs", "1.0 6.4"), nfs, SameSize),
+            ("an NFS in each rack", (SHARED, "nfs", Some(64)), nfs, SameSize),
             ("times in whole seconds", coarse, coarse, SameSize),
-            ("each has its own", ("own boot-2 1:7", "", ""), own, SameSize),
+            ("each has its own", ("own boot-2 1:7", "", None), own, SameSize),
             ("the source's own", nfs, own, SameSize),
-            ("the target's own", own, (SHARED, "", ""), SameSize),
+            ("the target's own", own, (SHARED, "", None), SameSize),
         ] {
             assert_eq!(likeness(&base(here), &base(there)), expected, "{case}");
         }
@@ -425,16 +440,22 @@ mod tests {
         fs::write(at("sda/device/wwid"), "naa.1\n").unwrap();
         assert_eq!(Vec::from_iter(disks_below(&at("lv"))), ["naa.1"]);
 
-        let volume =
-            |extent: &str| v1::DiskPlace { device: true, version: extent.into(), ..disk("LVM-1") };
+        let volume = |extent: Option<(u64, &str)>| v1::DiskPlace {
+            device: true,
+            extent: extent.map(|(sectors, wwids)| v1::DeviceExtent {
+                sectors,
+                wwids: wwids.split_whitespace().map(str::to_owned).collect(),
+            }),
+            ..disk("LVM-1")
+        };
         for (case, here, expected) in [
-            ("the same LUN", "8 naa.1", (Likeness::Same, false)),
-            ("a copy of the LUN", "8 naa.2", (Likeness::Same, true)),
-            ("disks without WWIDs", "8 ", (Likeness::Same, false)),
-            ("another size", "9 naa.1", (Likeness::Other, false)),
-            ("an older agent", "", (Likeness::Same, false)),
+            ("the same LUN", Some((8, "naa.1")), (Likeness::Same, false)),
+            ("a copy of the LUN", Some((8, "naa.2")), (Likeness::Same, true)),
+            ("disks without WWIDs", Some((8, "")), (Likeness::Same, false)),
+            ("another size", Some((9, "naa.1")), (Likeness::Other, false)),
+            ("an older agent", None, (Likeness::Same, false)),
         ] {
-            let (here, there) = (volume(here), volume("8 naa.1"));
+            let (here, there) = (volume(here), volume(Some((8, "naa.1"))));
             assert_eq!(
                 (likeness(&here, &there), doubt(&here, &there).is_some()),
                 expected,

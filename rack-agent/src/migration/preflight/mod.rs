@@ -193,7 +193,7 @@ pub(crate) fn warns(
 }
 
 fn finding(severity: Severity, code: FindingCode, cause: String, fix: String) -> v1::Finding {
-    v1::Finding { severity: severity.into(), code: code.into(), cause, fix }
+    v1::Finding { severity: severity.into(), code: code.into(), cause, fix, ..Default::default() }
 }
 
 /// What mends it; a QEMU that is only late needs no mending.

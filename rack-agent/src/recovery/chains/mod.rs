@@ -1,8 +1,8 @@
 //! Whether a saved definition still names the images that its VM has last used (decision 126). A
 //! host may die between a snapshot, a commit or a block copy and the next save.
 //!
-//! The owner saves what it sees of each image, as JSON in the `version` of its place. The host of a
-//! restart compares that with what it finds.
+//! The owner saves what it sees of each image, in the `seen` of its definition. The host of a restart
+//! compares that with what it finds.
 
 mod look;
 mod rules;
@@ -17,10 +17,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use rackferry_proto::v1::{Definition, DiskPlace, DiskUsage};
-use serde::{Deserialize, Serialize};
+use rackferry_proto::v1::seen_image::Kind;
+use rackferry_proto::v1::{
+    Definition, DiskPlace, DiskUsage, SeenBase, SeenDisk, SeenImage, SeenOverlay,
+};
 
 use crate::host::files::unless_missing;
+use crate::host::storage::disk_identity::times;
 use crate::host::storage::open_files::{self, FileKey, OpenFile};
 use crate::host::storage::users::is_denied;
 use crate::host::storage::{disk_identity, image, lock};
@@ -28,7 +31,7 @@ use crate::metrics::Fallback;
 use crate::migration::preflight::disks::judge;
 use crate::vm::{Vm, VmManager};
 use look::{Memo, Neighbour, is_same_file, metadata};
-use rules::{BaseVerdict, FoundBase, Merge, SavedBase, SavedOverlay, Stamp, Time};
+use rules::{BaseVerdict, FoundBase, Merge, Time};
 
 /// The coordinator waits a little longer for an answer.
 const LOOKED_AT_WITHIN: Duration = Duration::from_secs(18);
@@ -43,29 +46,26 @@ static FOLDERS: Memo<Vec<Neighbour>> = Memo::new();
 #[error("{0}")]
 pub struct Outdated(String);
 
-/// What is saved of a disk that the VM writes to.
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct SavedDisk {
-    /// The user that had the file; none for a device.
-    owner: Option<u32>,
-    overlays: Vec<SavedOverlay>,
-    /// Images that QEMU wrote to and the definition does not name, such as that of a block copy.
-    others: Vec<PathBuf>,
+/// The images of a definition.
+#[derive(Default)]
+struct Images {
+    /// Each one has a path if this host has that very image.
+    all: Vec<(DiskPlace, Option<PathBuf>)>,
+    /// What their owner has seen of them, in the same order. Older agents have saved nothing.
+    seen: Vec<SeenImage>,
 }
-
-/// The images of a definition, each with its path if this host has that very image.
-struct Images(Vec<(DiskPlace, Option<PathBuf>)>);
 
 /// Adds what a restart compares to the disks of a running VM.
 pub async fn note(vms: &VmManager, vm: &Vm, definition: &mut Definition) -> Result<()> {
     let here = |disk: &DiskPlace| (disk.clone(), Some(PathBuf::from(&disk.path)));
-    let images = Images(definition.disks.iter().map(here).collect());
+    let images = Images { all: definition.disks.iter().map(here).collect(), seen: Vec::new() };
     let Some(folder) = images.folder() else { return Ok(()) };
     let (pid, xml) = (vm.process().map(|it| it.id().pid), definition.xml.clone());
     let describe = move |_: &Path| images.describe(pid, &xml);
-    let versions = vms.storage().ask_within(LOOKED_AT_WITHIN, &folder, describe).await;
-    let versions = versions.with_context(|| format!("the images in {}", folder.display()))?;
-    definition.disks.iter_mut().zip(versions).for_each(|(disk, version)| disk.version = version);
+    let seen = vms.storage().ask_within(LOOKED_AT_WITHIN, &folder, describe).await;
+    definition.seen = seen.with_context(|| format!("the images in {}", folder.display()))?;
+    // A restart judges a base by what was seen of it, and a device may have grown by then.
+    definition.disks.iter_mut().for_each(|disk| (disk.times, disk.extent) = (None, None));
     Ok(())
 }
 
@@ -74,11 +74,10 @@ pub async fn note(vms: &VmManager, vm: &Vm, definition: &mut Definition) -> Resu
 ///
 /// # Errors
 /// [`Outdated`], another base, or storage that fails.
-pub async fn verify(vms: &VmManager, disks: &mut [DiskPlace]) -> Result<Vec<String>> {
-    let mut images = Images(Vec::new());
-    for disk in disks {
+pub async fn verify(vms: &VmManager, definition: &mut Definition) -> Result<Vec<String>> {
+    let mut images = Images { seen: definition.seen.clone(), ..Images::default() };
+    for (at, disk) in definition.disks.iter_mut().enumerate() {
         let saved = disk.clone();
-        disk.version.clear();
         // The comparison reports whatever fails here.
         let mut own = None;
         if let Ok(path) = judge::locate(vms, &saved).await
@@ -86,12 +85,12 @@ pub async fn verify(vms: &VmManager, disks: &mut [DiskPlace]) -> Result<Vec<Stri
             && disk_identity::is_same(&here, &saved)
         {
             // A base grows in a commit.
-            if parsed::<SavedBase>(&saved).is_some_and(|base| base.top.is_some()) {
+            if images.seen_base(at).is_some_and(|base| base.top.is_some()) {
                 disk.bytes = disk.bytes.max(here.bytes);
             }
             own = Some(path);
         }
-        images.0.push((saved, own));
+        images.all.push((saved, own));
     }
     let Some(folder) = images.folder() else { return Ok(Vec::new()) };
     let judged = vms.storage().ask_within(LOOKED_AT_WITHIN, &folder, move |_| Ok(images.judge()));
@@ -136,11 +135,6 @@ fn restore_owner(path: &Path, before: &Metadata) -> io::Result<()> {
     fchown(&file, Some(before.uid()), Some(before.gid()))
 }
 
-/// None if an older agent has saved the definition.
-fn parsed<'a, T: Deserialize<'a>>(disk: &'a DiskPlace) -> Option<T> {
-    serde_json::from_str(&disk.version).ok()
-}
-
 fn is_written(disk: &DiskPlace) -> bool {
     disk.usage() == DiskUsage::Written && !disk.detached
 }
@@ -154,8 +148,16 @@ fn is_among(open: &[OpenFile], path: &Path) -> bool {
 }
 
 impl Images {
+    fn seen_disk(&self, at: usize) -> Option<&SeenDisk> {
+        if let Kind::Disk(disk) = self.seen.get(at)?.kind.as_ref()? { Some(disk) } else { None }
+    }
+
+    fn seen_base(&self, at: usize) -> Option<&SeenBase> {
+        if let Kind::Base(base) = self.seen.get(at)?.kind.as_ref()? { Some(base) } else { None }
+    }
+
     fn here(&self) -> impl Iterator<Item = (usize, &DiskPlace, &Path)> {
-        let all = self.0.iter().enumerate();
+        let all = self.all.iter().enumerate();
         all.filter_map(|(at, (disk, path))| Some((at, disk, path.as_deref()?)))
     }
 
@@ -187,14 +189,14 @@ impl Images {
         Ok((files, denied))
     }
 
-    /// The `version` of each image, on the host where the VM's QEMU is the process `pid`.
-    fn describe(&self, pid: Option<u32>, xml: &str) -> io::Result<Vec<String>> {
+    /// What is seen of each image, on the host where the VM's QEMU is the process `pid`.
+    fn describe(&self, pid: Option<u32>, xml: &str) -> io::Result<Vec<SeenImage>> {
         // Whoever has listed the disks has reported a QEMU that the agent may not trace.
         let open = pid.map(open_files::of_process).filter(|it| !is_denied(it)).transpose()?;
         let mut written = open.unwrap_or_default();
         written.retain(|it| it.is_written);
         let process = pid.map(|pid| metadata(format!("/proc/{pid}").as_ref())).transpose()?;
-        let since = process.map_or(0, |it| Stamp::of(&it).modified);
+        let since_ns = process.map_or(0, |it| times(&it).modified_ns);
         let (files, _) = self.neighbours(|folder| FOLDERS.get(folder, look::neighbours))?;
         let mut unnamed = written.clone();
         unnamed.retain(|it| {
@@ -203,26 +205,30 @@ impl Images {
                 && it.name.to_str().is_some_and(|name| !xml.contains(name))
                 && !self.here().any(|(.., path)| is_among(std::slice::from_ref(it), path))
         });
-        let mut others = BTreeSet::from_iter(unnamed.into_iter().map(|it| it.name));
-        let mut versions = Vec::new();
+        let names = unnamed.iter().map(|it| it.name.display().to_string());
+        let mut others = BTreeSet::from_iter(names);
+        let mut seen = Vec::new();
         for (at, disk, path) in self.here() {
-            versions.push(if is_written(disk) {
-                let mut saved = describe_disk(disk, path, &files, &written)?;
-                saved.others = Vec::from_iter(std::mem::take(&mut others));
-                serde_json::to_string(&saved)?
+            let kind = if is_written(disk) {
+                let others = Vec::from_iter(std::mem::take(&mut others));
+                Some(Kind::Disk(SeenDisk {
+                    others,
+                    ..describe_disk(disk, path, &files, &written)?
+                }))
             } else if disk_identity::has_contents(disk) && disk.inode != 0 {
-                serde_json::to_string(&SavedBase {
-                    stamp: Stamp::of(&metadata(path)?),
+                Some(Kind::Base(SeenBase {
+                    times: Some(times(&metadata(path)?)),
                     sample: SAMPLES.get(path, look::sample)?,
-                    since,
-                    top: self.top_of(at, path),
-                    is_written: is_among(&written, path),
-                })?
+                    since_ns,
+                    top: self.top_of(at, path).map(|top| top as u32),
+                    written: is_among(&written, path),
+                }))
             } else {
-                String::new()
-            });
+                None
+            };
+            seen.push(SeenImage { kind });
         }
-        Ok(versions)
+        Ok(seen)
     }
 
     /// A definition lists a disk before its bases.
@@ -246,14 +252,14 @@ impl Images {
         };
         let mut warnings = Vec::from_iter(denied.iter().map(unlisted));
         // Bases first: after a commit, their verdict says best what has happened.
-        for (_, disk, path) in self.here().filter(|(_, it, _)| disk_identity::has_contents(it)) {
-            warnings.extend(self.judge_base(disk, path)?);
+        for (at, disk, path) in self.here().filter(|(_, it, _)| disk_identity::has_contents(it)) {
+            warnings.extend(self.judge_base(at, disk, path)?);
         }
-        let others = self.0.iter().filter_map(|(disk, _)| parsed::<SavedDisk>(disk));
-        let others = Vec::from_iter(others.flat_map(|it| it.others));
-        for (_, disk, path) in self.here().filter(|(_, it, _)| is_written(it)) {
-            let saved = parsed::<SavedDisk>(disk);
-            ensure_no_overlay(saved.as_ref(), path, &files)?;
+        let others = (0..self.all.len()).filter_map(|at| self.seen_disk(at));
+        let others = Vec::from_iter(others.flat_map(|it| &it.others).map(PathBuf::from));
+        for (at, _, path) in self.here().filter(|(_, it, _)| is_written(it)) {
+            let saved = self.seen_disk(at);
+            ensure_no_overlay(saved, path, &files)?;
             if let Some(owner) = saved.and_then(|it| it.owner) {
                 warnings.extend(self.judge_owner(path, owner, &files, &others)?);
             }
@@ -265,19 +271,19 @@ impl Images {
         Ok(warnings)
     }
 
-    fn judge_base(&self, disk: &DiskPlace, path: &Path) -> Result<Option<String>> {
+    fn judge_base(&self, at: usize, disk: &DiskPlace, path: &Path) -> Result<Option<String>> {
         let shown = path.display();
         let not_compared = format!("the contents of {shown} are not compared");
-        let Some(saved) = parsed::<SavedBase>(disk) else {
+        let Some(saved) = self.seen_base(at) else {
             return Ok(disk_identity::is_shared(disk).then_some(not_compared));
         };
-        let top = saved.top.and_then(|at| self.0.get(at)?.1.as_deref());
+        let top = saved.top.and_then(|top| self.all.get(top as usize)?.1.as_deref());
         let about = metadata(path)?;
         let found = FoundBase {
-            stamp: Stamp::of(&about),
+            times: times(&about),
             has_sample: about.len() == disk.bytes && look::sample(path)? == saved.sample,
             is_small: about.len() <= look::SAMPLE_BYTES,
-            top: top.map(metadata).transpose()?.as_ref().map(Stamp::of),
+            top: top.map(metadata).transpose()?.as_ref().map(times),
         };
         let top = top.unwrap_or(path);
         let merge = || match look::merge(top, path) {
@@ -285,7 +291,7 @@ impl Images {
             Merge::Whole if !is_nearest_base(top, path) => Merge::Unproved,
             merge => merge,
         };
-        Ok(match rules::base(&saved, found, merge) {
+        Ok(match rules::base(saved, found, merge) {
             BaseVerdict::Same => None,
             BaseVerdict::NotCompared => Some(not_compared),
             BaseVerdict::Committing => Some(format!(
@@ -324,7 +330,7 @@ impl Images {
             let its = file.metadata()?;
             let is_known = others.iter().any(|it| it == path);
             Ok(look::disk_bytes(&file)? == bytes
-                && Stamp::of(&its).modified >= Stamp::of(&about).modified
+                && times(&its).modified_ns >= times(&about).modified_ns
                 && !self.here().any(|(.., own)| is_same_file(own, path))
                 && (is_known || its.uid() == owner && !lock::is_in_use(&file)?))
         };
@@ -357,7 +363,7 @@ fn describe_disk(
     path: &Path,
     files: &[Neighbour],
     written: &[OpenFile],
-) -> io::Result<SavedDisk> {
+) -> io::Result<SeenDisk> {
     let owner = Some(metadata(path)?.uid()).filter(|_| !disk.device);
     let mut overlays = Vec::new();
     for overlay in look::overlays(path, files) {
@@ -367,27 +373,27 @@ fn describe_disk(
             continue;
         }
         let about = unless_missing(metadata(&overlay))?;
-        overlays.extend(about.map(|about| SavedOverlay {
+        overlays.extend(about.map(|about| SeenOverlay {
             name: name_of(&overlay),
-            modified: Stamp::of(&about).modified,
-            is_scratch,
+            modified_ns: times(&about).modified_ns,
+            scratch: is_scratch,
         }));
     }
     overlays.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(SavedDisk { owner, overlays, others: Vec::new() })
+    Ok(SeenDisk { owner, overlays, others: Vec::new() })
 }
 
-fn ensure_no_overlay(saved: Option<&SavedDisk>, disk: &Path, files: &[Neighbour]) -> Result<()> {
-    let modified = |path: &Path| metadata(path).map(|it| Stamp::of(&it).modified);
+fn ensure_no_overlay(saved: Option<&SeenDisk>, disk: &Path, files: &[Neighbour]) -> Result<()> {
+    let modified = |path: &Path| metadata(path).map(|it| times(&it).modified_ns);
     for overlay in look::overlays(disk, files) {
-        let times: [Time; 2] = [modified(&overlay)?, modified(disk)?];
+        let both: [Time; 2] = [modified(&overlay)?, modified(disk)?];
         let name = name_of(&overlay);
         // Older agents have saved no overlays, so only their times can tell.
-        let presumed = [SavedOverlay { name: name.clone(), modified: 0, is_scratch: true }];
+        let presumed = [SeenOverlay { name: name.clone(), modified_ns: 0, scratch: true }];
         let known = saved.map_or(&presumed[..], |it| &it.overlays[..]);
         let known = known.iter().filter(|it| it.name == name);
-        let known = known.min_by_key(|it| it.modified != times[0]);
-        if !rules::is_spare(known, times, || look::merge(&overlay, disk)) {
+        let known = known.min_by_key(|it| it.modified_ns != both[0]);
+        if !rules::is_spare(known, both, || look::merge(&overlay, disk)) {
             bail!(Outdated(format!(
                 "{} is based on {}, and is the current disk if a snapshot has made it so; then start \
                  the VM on it by hand, else move it off this storage, and recover again",

@@ -1,34 +1,13 @@
 //! Whether the images that a saved definition names are still those of its VM. The rules decide from
 //! facts, and do no I/O.
 
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
-
-use serde::{Deserialize, Serialize};
+use rackferry_proto::v1::{FileTimes, SeenBase, SeenOverlay};
 
 /// Nanoseconds since 1970.
 pub type Time = i64;
 
 /// A commit that has not ended writes to its base for so long after its guest has written.
 const MIRROR_LAG: Time = 1_000_000_000;
-
-/// What the file system tells of an image.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stamp {
-    pub modified: Time,
-    /// Its ctime.
-    pub changed: Time,
-}
-
-impl Stamp {
-    pub fn of(about: &Metadata) -> Self {
-        let time = |seconds: i64, rest| seconds.saturating_mul(1_000_000_000).saturating_add(rest);
-        Self {
-            modified: time(about.mtime(), about.mtime_nsec()),
-            changed: time(about.ctime(), about.ctime_nsec()),
-        }
-    }
-}
 
 /// How the blocks of an overlay compare with those of an image below it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,29 +22,15 @@ pub enum Merge {
     Unproved,
 }
 
-/// What is saved of an image that the VM only reads.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedBase {
-    pub stamp: Stamp,
-    /// A digest of some parts of the file.
-    pub sample: String,
-    /// The VM's QEMU ran at this time.
-    pub since: Time,
-    /// The place in the definition of the disk that is based on it.
-    pub top: Option<usize>,
-    /// The VM's QEMU had it open for writing, as in a commit.
-    pub is_written: bool,
-}
-
-/// What a restart finds of such an image.
+/// What a restart finds of an image that the VM only reads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FoundBase {
-    pub stamp: Stamp,
+    pub times: FileTimes,
     pub has_sample: bool,
     /// The sample covers the whole file.
     pub is_small: bool,
     /// The disk that is based on it.
-    pub top: Option<Stamp>,
+    pub top: Option<FileTimes>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,48 +46,39 @@ pub enum BaseVerdict {
 }
 
 /// `merge` reads the images, so it is called only if their times do not decide.
-pub fn base(saved: &SavedBase, found: FoundBase, merge: impl FnOnce() -> Merge) -> BaseVerdict {
-    let modified = found.stamp.modified;
-    if modified == saved.stamp.modified && !saved.is_written {
+pub fn base(saved: &SeenBase, found: FoundBase, merge: impl FnOnce() -> Merge) -> BaseVerdict {
+    let (modified, before) = (found.times.modified_ns, saved.times.unwrap_or_default());
+    if modified == before.modified_ns && !saved.written {
         return match found.has_sample {
             false => BaseVerdict::Other,
-            true if found.is_small || found.stamp == saved.stamp => BaseVerdict::Same,
+            true if found.is_small || found.times == before => BaseVerdict::Same,
             true => BaseVerdict::NotCompared,
         };
     }
     // A boot may have a newer CD-ROM.
     let Some(top) = found.top else { return BaseVerdict::NotCompared };
-    if modified < saved.stamp.modified || modified < saved.since && !saved.is_written {
+    if modified < before.modified_ns || modified < saved.since_ns && !saved.written {
         return BaseVerdict::Other;
     }
-    let has_followed_top = modified.saturating_sub(top.modified) <= MIRROR_LAG;
+    let has_followed_top = modified.saturating_sub(top.modified_ns) <= MIRROR_LAG;
     // libvirt changes the owner of the overlay when the VM leaves it.
-    if has_followed_top && top.changed <= top.modified {
+    if has_followed_top && top.changed_ns <= top.modified_ns {
         return BaseVerdict::Committing;
     }
     match merge() {
         Merge::Whole => BaseVerdict::Committing,
-        Merge::Unfinished if has_followed_top || saved.is_written => BaseVerdict::Committing,
+        Merge::Unfinished if has_followed_top || saved.written => BaseVerdict::Committing,
         _ => BaseVerdict::MayBeDisk,
     }
 }
 
-/// An overlay of a VM's disk that was not its disk when the definition was saved.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedOverlay {
-    pub name: String,
-    pub modified: Time,
-    /// QEMU writes to it before each write to the disk, as `virsh backup-begin` has it do.
-    pub is_scratch: bool,
-}
-
 /// Whether a VM loses nothing if it boots from its saved disk, on which this overlay is based.
 pub fn is_spare(
-    saved: Option<&SavedOverlay>,
+    saved: Option<&SeenOverlay>,
     [overlay, disk]: [Time; 2],
     merge: impl FnOnce() -> Merge,
 ) -> bool {
-    saved.is_some_and(|it| it.modified == overlay || it.is_scratch && overlay <= disk)
+    saved.is_some_and(|it| it.modified_ns == overlay || it.scratch && overlay <= disk)
         || matches!(merge(), Merge::Empty | Merge::Whole)
 }
 
@@ -132,8 +88,8 @@ mod tests {
     use super::Merge::{Empty, Unfinished, Unproved, Whole};
     use super::*;
 
-    fn stamp([modified, changed]: [Time; 2]) -> Stamp {
-        Stamp { modified: modified * MIRROR_LAG, changed: changed * MIRROR_LAG }
+    fn stamp([modified, changed]: [Time; 2]) -> FileTimes {
+        FileTimes { modified_ns: modified * MIRROR_LAG, changed_ns: changed * MIRROR_LAG }
     }
 
     #[test]
@@ -156,23 +112,23 @@ mod tests {
             ("replaced after the crash", [60, 60], [50, 50], false, Unfinished, MayBeDisk),
             ("replaced under an empty overlay", [60, 60], [50, 50], false, Empty, MayBeDisk),
         ] {
-            let saved = SavedBase {
-                stamp: stamp([10, 11]),
-                since: 20 * MIRROR_LAG,
-                is_written: was_written,
+            let saved = SeenBase {
+                times: Some(stamp([10, 11])),
+                since_ns: 20 * MIRROR_LAG,
+                written: was_written,
                 ..Default::default()
             };
-            let (stamp, top) = (stamp(base_is), Some(stamp(top)));
-            let found = FoundBase { stamp, top, has_sample: true, is_small: false };
+            let (times, top) = (stamp(base_is), Some(stamp(top)));
+            let found = FoundBase { times, top, has_sample: true, is_small: false };
             assert_eq!(base(&saved, found, || merge), expected, "{case}");
         }
         let other_sample = FoundBase::default();
-        assert_eq!(base(&SavedBase::default(), other_sample, || Whole), Other);
+        assert_eq!(base(&SeenBase::default(), other_sample, || Whole), Other);
     }
 
     #[test]
     fn an_overlay_is_spare_only_if_it_is_known_or_adds_nothing() {
-        let known = |is_scratch| Some(SavedOverlay { name: "n".into(), modified: 10, is_scratch });
+        let known = |scratch| Some(SeenOverlay { name: "n".into(), modified_ns: 10, scratch });
         for (case, saved, times, merge, expected) in [
             ("left by last night's commit", known(false), [10, 50], Unproved, true),
             ("made ahead, and used since", known(false), [40, 50], Unproved, false),

@@ -41,9 +41,9 @@ fn restart(before: &str, after: &str) -> Outcome {
         let shared = disk_identity::SHARED.to_owned();
         (DiskPlace { usage: usage.into(), place: shared, ..place }, Some(path))
     };
-    let mut images = Images(vec![image("top", DiskUsage::Written), image("base", DiskUsage::Read)]);
-    let versions = images.describe(None, "").unwrap();
-    images.0.iter_mut().zip(versions).for_each(|((disk, _), version)| disk.version = version);
+    let all = vec![image("top", DiskUsage::Written), image("base", DiskUsage::Read)];
+    let mut images = Images { all, seen: Vec::new() };
+    images.seen = images.describe(None, "").unwrap();
     run(&folder, after);
     match images.judge() {
         Ok(warnings) if warnings.is_empty() => Outcome::Boots,

@@ -67,6 +67,7 @@ impl Session {
             has_devices,
             origin: self.pair.origin.clone(),
             reason: self.pair.report.reason.clone(),
+            cause: self.pair.report.cause,
             age_ms: now.since(self.pair.checkpointed) / 1_000_000,
             figures: Default::default(),
         }

@@ -13,6 +13,7 @@ pub(super) fn checks() -> Vec<v1::VmCheck> {
             code: code.into(),
             cause: cause.to_owned(),
             fix: fix.to_owned(),
+            ..v1::Finding::default()
         };
     let target = |host: &str, findings| v1::TargetCheck { host: host.to_owned(), findings };
     let older = finding(
