@@ -1,9 +1,12 @@
-//! What this host has, whatever VMs run on it: storage, devices, QEMU programs and their users.
+//! What this host has, whatever VMs run on it: storage, devices, processes, notes, QEMU
+//! programs and their users.
 
 pub(crate) mod cpus;
 pub mod devices;
 pub(crate) mod files;
+pub mod note;
 pub(crate) mod problems;
+pub mod process;
 pub mod programs;
 pub(crate) mod qemu_probe;
 pub(crate) mod scope;
@@ -12,13 +15,7 @@ pub(crate) mod tool;
 pub mod user;
 pub(crate) mod watchdog;
 
-use std::os::fd::RawFd;
-use std::path::PathBuf;
-
-/// The path by which a process opens one of its own descriptors anew.
-pub(crate) fn own_path(number: RawFd) -> PathBuf {
-    format!("/proc/self/fd/{number}").into()
-}
+pub(crate) use process::own_path;
 
 /// The file whose content changes with every boot. Saved notes and hashes include its newline.
 pub(crate) const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";

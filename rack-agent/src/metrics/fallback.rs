@@ -64,6 +64,7 @@ kinds! {
     NotDiverting = "not_diverting",
     NotLatched = "not_latched",
     NotSampled = "not_sampled",
+    NoteUnread = "note_unread",
     OneConnection = "one_connection",
     OomScore = "oom_score",
     OpenFilesUnknown = "open_files_unknown",

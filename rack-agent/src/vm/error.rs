@@ -9,6 +9,7 @@ use rackferry_text::unit::show_size;
 use tokio::task::spawn_blocking;
 
 use crate::host::devices::NoDevice;
+use crate::host::note::NoteError;
 use crate::host::storage::StorageError;
 use crate::policy::{Breach, Unseen};
 
@@ -387,6 +388,12 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, VmError> + Send + 'static,
 ) -> Result<T, VmError> {
     spawn_blocking(work).await.unwrap_or(Err(VmError::Ending))
+}
+
+impl From<NoteError> for VmError {
+    fn from(NoteError { path, source }: NoteError) -> Self {
+        Self::State { path, source }
+    }
 }
 
 /// Names the domain that something has failed for.

@@ -1,0 +1,104 @@
+//! All kinds of note. Released agents read these files too, so no name changes. A test compares the
+//! table in docs/internals/files.md with this list, and prints the table that is due.
+
+use super::{Durability, Kind, Unreadable};
+
+macro_rules! kinds {
+    ($($name:ident = $path:literal, $durability:ident, $unreadable:ident, $content:literal;)*) => {
+        $(
+            #[doc = concat!("`", $path, "`")]
+            pub const $name: Kind = Kind {
+                path: $path,
+                durability: Durability::$durability,
+                unreadable: Unreadable::$unreadable,
+                content: $content,
+            };
+        )*
+
+        /// Every kind, in the order of the manual.
+        pub const ALL: &[Kind] = &[$($name),*];
+    };
+}
+
+kinds! {
+    INSTALLATION = "STATE/installation.json", Write, Fails,
+        "identity of this installation; never copy it to another host";
+    EXPELLED = "STATE/expelled.json", Write, Fails,
+        "[expelled certificates](../security.md#expelling)";
+    CLUSTER = "STATE/cluster.json", Write, Fails,
+        "identity of a recovered cluster, and the addresses of its coordinators";
+    CARRIER = "STATE/carrier", Nothing, Holds,
+        "the nftables table `inet rackferry` may exist";
+    DEDUP_OFF = "STATE/dedup-off.json", Write, Fails,
+        "VMs whose last migration had no dedup";
+    IMAGE_OWNERS = "STATE/image-owners.json", Write, Fails,
+        "the last VM and [dedup domain](../decisions/0104-dedup-domains.md) of images";
+    HELD_DEFINITION = "STATE/definitions/*.json", WriteAndRemoval, Fails,
+        "a domain's autostart and the owners of its files, during a migration";
+    LAST_DEFINITION = "STATE/definitions/*.xml", Write, Fails,
+        "the definition at a domain's last migration";
+    SNAPSHOTS = "STATE/definitions/*", Write, Fails,
+        "`NAME.snapshots-HASH`: the XML of each snapshot that libvirt knew when the domain was undefined here, for `virsh snapshot-create --redefine`";
+    DETACHED = "STATE/detached/*", Write, Holds,
+        "this domain of libvirt is detached";
+    ELSEWHERE = "STATE/elsewhere/*", WriteAndRemoval, Holds,
+        "this VM is known to be on another host";
+    HOOK_DUE = "STATE/hooks/mig-*", Write, Absent,
+        "a pending `end` or `undo` call of the [hook](../automate.md#hooks)";
+    HOOK_RUNNING = "STATE/hooks/running", Nothing, Absent,
+        "the process of the hook, while it is called";
+    ARRIVED_DISKS = "STATE/arrived-disks/*.json", Write, Fails,
+        "the [disks that a shut-off domain's move](../decisions/0091-files.md) has brought here";
+    LEFT_IMAGE = "STATE/left-images/*.json", Write, Fails,
+        "a [left image](../decisions/0089-left-images.md)";
+    SPARED_IMAGE = "STATE/spared-images/*.json", Write, Fails,
+        "an image that stays because others may have used it";
+    REPLICA = "STATE/replicas/*.json", WriteAndRemoval, Fails,
+        "this host's part in the [protection](../protect.md) of a VM";
+    KEPT_COPY = "STATE/kept/*.json", WriteAndRemoval, Fails,
+        "the [kept copy](../protect.md#kept-copies) of a protected VM's disks, with a domain's XML";
+    UNMERGED = "STATE/unmerged/*.json", Write, Fails,
+        "a pair's [stale images](../protect.md#kept-copies) that may have confirmed writes, for `doctor`";
+    LAST_PRIMARY = "STATE/primaries/*.json", Write, Fails,
+        "a VM's last pair whose primary was here, and [when its QEMU was last seen](../decisions/0124-witness-of-local-disks.md)";
+    SPEC = "VM/spec.toml", Write, Fails,
+        "the VM's spec, with a fixed version of the machine type";
+    STATUS = "VM/status.json", Write, Fails,
+        "state of the VM and its process";
+    DOMAIN = "VM/domain.json", Write, Fails,
+        "name and UUID of a domain of libvirt";
+    PROTECTED = "VM/protected", Write, Holds,
+        "the VM has been in a pair since it was started";
+    MIGRATION_SETTINGS = "VM/migration-settings.json", Write, Fails,
+        "QEMU's own migration settings, during a migration";
+    WRITES_LIMITED = "VM/writes-limited", Write, Holds,
+        "the guest may be [slowed down](../decisions/0095-mirrors.md) for the copy of its disks";
+    ENDING_MIRRORS = "VM/ending-mirrors", Write, Absent,
+        "the agent may have paused the guest to remove its mirrors, and resumes it";
+    THROTTLE_LIMITED = "VM/throttle-limited", Write, Holds,
+        "a migration has changed how far QEMU may throttle a domain's CPUs";
+    PAUSED = "VM/paused", Nothing, Holds,
+        "somebody has paused the VM, and the migration with this number leaves it so";
+    STREAM_SENT = "VM/sent", Nothing, Holds,
+        "the migration with this number has sent a domain to its target";
+    LATCHED = "VM/latched", Nothing, Holds,
+        "the domain's QEMU may be latched";
+    NEVER_RESUMED = "VM/not-let-run", Nothing, Absent,
+        "an arriving domain has not been resumed during the boot with this id";
+    COPIED_DISKS = "VM/copied-disks.json", Write, Fails,
+        "images created for an arriving VM";
+    MOVING_IMAGES = "VM/moving-images.json", Write, Fails,
+        "local images of a migrating VM without libvirt";
+    OFFERED_IMAGES = "VM/offered-images.json", Write, Fails,
+        "local images of a migrating domain";
+    IMAGES_UNSENT = "VM/images-unsent", Write, Absent,
+        "the target cannot have whole copies of the local disks yet";
+    LINEAGE = "VM/lineage.json", Write, Fails,
+        "the left images that the VM's disks [continue](../decisions/0089-left-images.md#lineage)";
+    PAGES_ORIGIN = "VM/post-copy-origin.json", Write, Fails,
+        "who may bring the pages that the VM lacks";
+    LENDS_PAGES = "VM/post-copy-lends", Nothing, Holds,
+        "the VM lends its pages; deleting this note loses the VM";
+    LACKS_PAGES = "VM/post-copy-lacks", Nothing, Holds,
+        "the VM lacks pages; deleting this note loses the VM";
+}
