@@ -2,7 +2,6 @@
 
 use ::rackferry_agent_core as core;
 use rackferry_migrator::conn::Framed;
-use rackferry_migrator::source::Command;
 use rackferry_model::control::Said;
 use tokio::sync::{mpsc, oneshot};
 
@@ -70,35 +69,5 @@ impl Inputs {
         let (sent, is_sent) = oneshot::channel();
         self.send(Input::Report(sent)).await;
         let _ = is_sent.await;
-    }
-}
-
-/// Puts a command before those that are still to come.
-pub fn put_back(commands: &mut mpsc::Receiver<Command>, command: Command) {
-    let (sender, queue) = mpsc::channel(SESSION_QUEUE);
-    let mut later = std::mem::replace(commands, queue);
-    tokio::spawn(async move {
-        let mut next = Some(command);
-        while let Some(command) = next
-            && sender.send(command).await.is_ok()
-        {
-            next = later.recv().await;
-        }
-    });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_command_that_came_early_is_the_first_of_the_session() {
-        let (sender, mut commands) = mpsc::channel(SESSION_QUEUE);
-        sender.try_send(Command::SlotGranted).unwrap();
-        put_back(&mut commands, Command::ForceSwitchover);
-        assert!(matches!(commands.recv().await, Some(Command::ForceSwitchover)));
-        assert!(matches!(commands.recv().await, Some(Command::SlotGranted)));
-        drop(sender);
-        assert!(commands.recv().await.is_none());
     }
 }

@@ -13,3 +13,4 @@ mod traffic;
 pub(crate) use memories::Memories;
 pub(crate) use peers::Peers;
 pub(crate) use tenancy::{Guest, Tenancy};
+pub(crate) use traffic::Moving;

@@ -1,24 +1,20 @@
 //! The base images of a running domain are sent after the target's hook, which may provide them,
 //! and before its libvirt opens them.
 
-use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
-use rackferry_agent_core::{Event, MigrationId, SourceWord};
-use rackferry_migrator::source::Command;
+use anyhow::Result;
+use rackferry_agent_core::MigrationId;
 use rackferry_migrator_protocol::frame::Kind;
 use rackferry_model::control::Progress;
 use rackferry_proto::v1;
-use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::libvirt::Libvirt;
 use crate::libvirt::copied::Survey;
 use crate::libvirt::files::{self, FileRoute, Permit};
 use crate::libvirt::preflight::images;
-use crate::migration::convert;
-use crate::migration::inputs::put_back;
+use crate::migration::moves::runner::StepRunner;
 use crate::peer::Call;
 use crate::vm::{Vm, VmManager};
 
@@ -28,7 +24,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub struct Bases<'a> {
     route: FileRoute<'a>,
     files: Vec<v1::DiskPlace>,
-    /// Of the disks and the memory, which follow.
+    /// The bytes of the disks and the memory, which follow the bases.
     later_bytes: u64,
 }
 
@@ -53,39 +49,12 @@ impl<'a> Bases<'a> {
         self.files.is_empty()
     }
 
-    /// Sends those that the target lacks, until the migration is cancelled.
-    pub async fn send(self, commands: &mut mpsc::Receiver<Command>) -> Result<()> {
-        let mut sending = pin!(self.route.send(&self.files));
-        let mut wire_bytes = 0;
-        let mut early = None;
-        loop {
-            tokio::select! {
-                sent = &mut sending => {
-                    early.into_iter().for_each(|command| put_back(commands, command));
-                    return sent;
-                }
-                () = sleep(LOOK_EVERY) => wire_bytes = self.report(wire_bytes).await,
-                command = commands.recv() => match command {
-                    Some(Command::Cancel(why)) => bail!(why),
-                    Some(command) => early = Some(command),
-                    None => bail!("the agent is ending"),
-                },
-            }
-        }
-    }
-
-    /// Gives the bytes on the wire so far; at the last report they were `before`.
-    async fn report(&self, before: u64) -> u64 {
-        let totals = self.route.counters.totals();
-        let bytes: u64 = self.files.iter().map(|file| file.takes).sum();
-        let progress = Progress {
-            send_bytes_per_second: totals.wire_bytes - before,
-            counters: convert::counters(&totals),
-            ..Progress::none(self.later_bytes + bytes.saturating_sub(totals.disk_data_bytes))
-        };
-        let event = Event::SourceSaid(self.route.order.migration, SourceWord::Progress(progress));
-        self.route.context.inputs.happened(event).await;
-        totals.wire_bytes
+    /// Sends the bases that the target lacks.
+    pub async fn send(self, runner: &mut StepRunner) -> Result<()> {
+        let Self { route, files, later_bytes } = self;
+        let bytes: u64 = files.iter().map(|file| file.takes).sum();
+        let progress = |copied: u64| Progress::none(later_bytes + bytes.saturating_sub(copied));
+        runner.copy(route.send(&files), route.counters, progress).await
     }
 }
 

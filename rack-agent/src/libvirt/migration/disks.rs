@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use rackferry_migrator::source::Command;
 use rackferry_migrator::vm::LeavingVm;
 use rackferry_text::causes;
-use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
@@ -21,6 +19,7 @@ use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::thin::RawImage;
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
+use crate::migration::moves::runner::StepRunner;
 use crate::vm::Vm;
 
 /// The disks of a domain that was offered to its target.
@@ -58,7 +57,7 @@ impl DiskCopy for LocalDisks {
         self: Box<Self>,
         vm: &Arc<Vm>,
         channels: u8,
-        commands: &mut mpsc::Receiver<Command>,
+        runner: &mut StepRunner,
     ) -> Result<MirroredDisks> {
         let Self { leaving, route, bytes, images: Images { qcow2: images, raw: raw_images } } =
             *self;
@@ -67,7 +66,7 @@ impl DiskCopy for LocalDisks {
         let counters = route.counters.clone();
         let mirror =
             |carrier| catch_up(vm, &leaving, &counters, leaving.copy_disks(carrier, channels));
-        let mut disks = route.copy(vm, source, mirror, commands).await?;
+        let mut disks = route.copy(vm, source, mirror, runner).await?;
         let limiter = tokio::spawn(keep_up(vm.clone(), leaving, counters));
         disks.tasks.push(AbortOnDropHandle::new(limiter));
         Ok(disks)
@@ -100,7 +99,8 @@ async fn catch_up(
     }
 }
 
-/// The same while memory is copied: a large backlog at the switchover causes a rollback.
+/// Slows down a guest whose writes outrun its disks while memory is copied: a large backlog at the
+/// switchover causes a rollback.
 async fn keep_up(vm: Arc<Vm>, leaving: Arc<Leaving>, counters: Arc<DiskCounters>) {
     let mut race = Race::default();
     loop {

@@ -32,12 +32,10 @@ use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::wire::call::Cookie;
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator::pace::Pace;
-use rackferry_migrator::source::Command;
 use rackferry_migrator_protocol::frame::{FrameError, Kind, MAX_PAYLOAD, Role};
 use rackferry_model::Disruption;
 use rackferry_model::control::{PrepareTarget, StartSource};
 use rackferry_text::causes;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -52,6 +50,7 @@ use crate::metrics::Fallback;
 use crate::migration::disks::DiskRoute;
 use crate::migration::hooks::Note;
 use crate::migration::moves::backend::{MigrationBackend, Offered};
+use crate::migration::moves::runner::StepRunner;
 use crate::migration::moves::{AgentContext, expect_source};
 use crate::peer::{Address, Call, CallError, Purpose, not_expected};
 use crate::rack::Peers;
@@ -106,12 +105,12 @@ impl MigrationBackend for Domains {
         order: &StartSource,
         vm: &Arc<Vm>,
         pace: &Arc<Pace>,
-        commands: &mut mpsc::Receiver<Command>,
+        runner: &mut StepRunner,
     ) -> anyhow::Result<Offered> {
         let route = DiskRoute::new(context, order, pace.clone());
         let files =
             FileRoute { libvirt: self.libvirt()?, context, order, pace, counters: &route.counters };
-        let (leaving, bytes, images) = offer(self, files, vm, commands).await?;
+        let (leaving, bytes, images) = offer(self, files, vm, runner).await?;
         let shut = leaving.shut();
         let Some(bytes) = bytes else { return Ok(Offered { shut, disks: None }) };
         let disks = LocalDisks { leaving, route, bytes, images };
@@ -125,7 +124,7 @@ async fn offer(
     domains: &Domains,
     route: FileRoute<'_>,
     vm: &Vm,
-    commands: &mut mpsc::Receiver<Command>,
+    runner: &mut StepRunner,
 ) -> anyhow::Result<(Arc<Leaving>, Option<u64>, Images)> {
     let FileRoute { libvirt, context: AgentContext { vms, peers, .. }, order, .. } = route;
     let driver = domains.driver(vm)?;
@@ -172,7 +171,7 @@ async fn offer(
         libvirt.pass_lineage(vms, vm, order.migration, &mut copied).await;
         let handover =
             Handover { offer, autostart, copied, sends_bases: !bases.is_empty(), definition };
-        let answer = hand_over(peers, order, vm, &handover, Box::pin(bases.send(commands))).await?;
+        let answer = hand_over(peers, order, vm, &handover, Box::pin(bases.send(runner))).await?;
         Ok((answer, handover.definition.map(|definition| definition.xml)))
     };
     let ((call, cookie, is_defined), definition) = match offered.await {

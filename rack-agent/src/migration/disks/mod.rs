@@ -10,14 +10,13 @@ mod raw;
 pub mod thin;
 
 use std::future::pending;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
-use rackferry_agent_core::{Event, MigrationId, SourceWord};
+use rackferry_agent_core::MigrationId;
 use rackferry_migrator::carrier::{Inbound, Outbound, StreamProgress};
 use rackferry_migrator::conn::{ConnError, Framed, Peer};
 use rackferry_migrator::dscp::Marks;
@@ -26,7 +25,7 @@ use rackferry_migrator::rack::Rack;
 use rackferry_migrator::reading::Reading;
 use rackferry_migrator::sender::Route;
 use rackferry_migrator::socket::Duplex;
-use rackferry_migrator::source::{Command, LastLook};
+use rackferry_migrator::source::LastLook;
 use rackferry_migrator::stats::Counters;
 use rackferry_migrator::uplink::Yielding;
 use rackferry_migrator::vm::Stop;
@@ -34,17 +33,15 @@ use rackferry_migrator_protocol::frame::{Holder, Role};
 use rackferry_model::control::{Progress, StartSource};
 use rackferry_model::session;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use crate::metrics::Fallback;
-use crate::migration::convert;
-use crate::migration::inputs::put_back;
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::{DiskCounters, MirroredDisks};
+use crate::migration::moves::runner::StepRunner;
 use crate::peer::{Address, CallError, Purpose, not_expected};
 use crate::rack::Guest;
 use crate::rack::images::Arrival;
@@ -66,22 +63,22 @@ pub struct MirrorSource {
     /// QEMU connects once for each disk.
     pub listener: UnixListener,
     pub stops: BoxStream<'static, Stop>,
-    /// Of all disks.
+    /// The used bytes of all disks.
     pub bytes: u64,
     pub images: Arc<[MirroredImage]>,
-    /// Those whose holes the mirror would fill.
+    /// The images whose holes the mirror would fill.
     pub raw_images: Vec<RawImage>,
 }
 
 impl DiskRoute {
-    /// Carries the disks until they are equal, which is when `mirror` ends. That gets the task that
-    /// carries them.
+    /// Carries the disks until they are equal, which is when `mirror` ends. `mirror` gets the task
+    /// that carries them.
     pub async fn copy<F: Future<Output = Result<(), String>>>(
         self,
         vm: &Vm,
         MirrorSource { listener, stops, bytes, images, raw_images }: MirrorSource,
         mirror: impl FnOnce(AbortHandle) -> F,
-        commands: &mut mpsc::Receiver<Command>,
+        runner: &mut StepRunner,
     ) -> Result<MirroredDisks> {
         let thinning = Thinning::of(self.context.vms.storage(), &images, &raw_images).await?;
         let route = Arc::new(self);
@@ -93,52 +90,30 @@ impl DiskRoute {
         ));
         info!(%id, bytes, "disks are being copied");
         let mirror = mirror(carried.abort_handle());
-        let mut copied = pin!(async {
-            mirror.await?;
+        let copied = async {
+            mirror.await.map_err(|why| {
+                anyhow!("its disks could not be copied: {why}; the cause may be on the target")
+            })?;
             route.progress.set_disks_equal();
             route.writes.prepare(&images).await;
-            Ok::<_, String>(())
-        });
-        let all = bytes + vm.spec().needed_bytes();
-        let mut sent = 0;
-        let mut early = None;
-        let why = loop {
-            tokio::select! {
-                copied = &mut copied => {
-                    if let Err(why) = copied {
-                        break format!("its disks could not be copied: {why}; the cause may be on the target");
-                    }
-                    if let Some(command) = early {
-                        put_back(commands, command);
-                    }
-                    info!(%id, "disks are equal, and memory follows");
-                    let share = bytes as f64 / all as f64;
-                    let (preparing, finish) = checks(route.writes.clone(), images.clone(), route.in_pause(CHECKED_WITHIN));
-                    let tasks = vec![carried, preparing];
-                    return Ok(MirroredDisks { tasks, counters, share, finish: Some(finish) });
-                }
-                () = sleep(LOOK_EVERY) => {
-                    let totals = counters.totals();
-                    let before = std::mem::replace(&mut sent, totals.wire_bytes);
-                    let copied = totals.disk_data_bytes.min(bytes);
-                    let progress = Progress {
-                        pass1_ratio: copied as f64 / all as f64,
-                        send_bytes_per_second: sent - before,
-                        counters: convert::counters(&totals),
-                        ..Progress::none(all - copied)
-                    };
-                    let event = Event::SourceSaid(id, SourceWord::Progress(progress));
-                    route.context.inputs.happened(event).await;
-                }
-                command = commands.recv() => match command {
-                    Some(Command::Cancel(why)) => break why,
-                    // Only that the VM is to be stopped soon: the session is told.
-                    Some(command) => early = Some(command),
-                    None => break "the agent is ending".to_owned(),
-                },
-            }
+            Ok(())
         };
-        bail!(why)
+        let all = bytes + vm.spec().needed_bytes();
+        let progress = |copied: u64| {
+            let copied = copied.min(bytes);
+            Progress { pass1_ratio: copied as f64 / all as f64, ..Progress::none(all - copied) }
+        };
+        runner.copy(copied, &counters, progress).await?;
+        info!(%id, "disks are equal, and memory follows");
+        let (preparing, finish) =
+            checks(route.writes.clone(), images, route.in_pause(CHECKED_WITHIN));
+        let tasks = vec![carried, preparing];
+        Ok(MirroredDisks {
+            tasks,
+            counters,
+            share: bytes as f64 / all as f64,
+            finish: Some(finish),
+        })
     }
 }
 
@@ -170,7 +145,7 @@ pub struct DiskRoute {
     order: StartSource,
     pace: Arc<Pace>,
     progress: StreamProgress,
-    /// Of raw connections.
+    /// Lets connections to an older agent stop yielding when the VM is stopped.
     reading: Arc<Reading>,
     pub counters: Arc<DiskCounters>,
     writes: Arc<Writes>,

@@ -9,12 +9,12 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use rackferry_agent_core::Mark;
 use rackferry_migrator::pace::Pace;
-use rackferry_migrator::source::{Command, LastLook, Progress};
+use rackferry_migrator::source::{LastLook, Progress};
 use rackferry_migrator::stats::{Counters, Totals};
 use rackferry_model::control::{PrepareTarget, StartSource};
-use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::runner::StepRunner;
 use super::{AgentContext, expect_source};
 use crate::migration::disks::direct;
 use crate::migration::hooks::{Begun, Note};
@@ -38,17 +38,17 @@ pub trait DiskCopy: Send {
         self: Box<Self>,
         vm: &Arc<Vm>,
         channels: u8,
-        commands: &mut mpsc::Receiver<Command>,
+        runner: &mut StepRunner,
     ) -> anyhow::Result<MirroredDisks>;
 }
 
 /// Disks that are kept equal; not any more when this is dropped.
 #[derive(Debug)]
 pub struct MirroredDisks {
-    /// They carry the disks, prepare their check, and slow down a guest that outruns them.
+    /// The tasks that carry the disks, prepare their check, and slow down a guest that outruns them.
     pub tasks: Vec<AbortOnDropHandle<()>>,
     pub counters: Arc<DiskCounters>,
-    /// Their part of the first pass.
+    /// The disks' part of the first pass, from 0 to 1.
     pub share: f64,
     /// Proves that the copies are whole.
     pub finish: Option<LastLook>,
@@ -62,7 +62,7 @@ impl MirroredDisks {
     }
 }
 
-/// Of each connection that copies a disk of one VM.
+/// The counters of all connections that copy disks of one VM.
 #[derive(Debug, Default)]
 pub struct DiskCounters(Mutex<Vec<Arc<Counters>>>);
 
@@ -92,14 +92,15 @@ pub(crate) trait MigrationBackend: Debug + Send + Sync {
     /// Whether memory can be copied while the VM still has the devices of its host.
     fn can_seed(&self, spec: &VmSpec) -> bool;
 
-    /// Begins the VM's departure. Afterwards the target has a QEMU that waits for it.
+    /// Begins the VM's departure, and sends the base images that the target lacks. Afterwards the
+    /// target has a QEMU that waits for the VM.
     async fn offer(
         &self,
         context: &AgentContext,
         order: &StartSource,
         vm: &Arc<Vm>,
         pace: &Arc<Pace>,
-        commands: &mut mpsc::Receiver<Command>,
+        runner: &mut StepRunner,
     ) -> anyhow::Result<Offered>;
 }
 
@@ -136,7 +137,7 @@ impl MigrationBackend for Direct {
         order: &StartSource,
         vm: &Arc<Vm>,
         pace: &Arc<Pace>,
-        _commands: &mut mpsc::Receiver<Command>,
+        _runner: &mut StepRunner,
     ) -> anyhow::Result<Offered> {
         if vm.moves_paused().await {
             vm.note_paused().await?;

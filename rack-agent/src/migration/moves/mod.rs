@@ -2,7 +2,10 @@
 //! result.
 
 pub mod backend;
+mod ending;
+mod memory;
 pub mod post_copy;
+pub mod runner;
 mod send;
 
 use std::sync::Arc;
@@ -32,7 +35,8 @@ use crate::spec::VmSpec;
 use crate::vm::{Backends, Side, Vm, VmError, VmManager, VmState, Writing};
 use backend::MigrationBackend;
 
-pub use send::{lost, not_supported, send};
+pub use ending::{lost, not_supported};
+pub use send::send;
 
 /// The parts that a migration goes through. Clones share them.
 #[derive(Clone, Debug)]

@@ -8,11 +8,10 @@ use async_trait::async_trait;
 use futures::{FutureExt, TryFutureExt};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::source::{Command, LastLook};
+use rackferry_migrator::source::LastLook;
 use rackferry_migrator_protocol::frame::{Kind, Role};
 use rackferry_model::control::StartSource;
 use rackferry_text::causes;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::PREPARED_WITHIN;
@@ -21,6 +20,7 @@ use crate::migration::disks::race::{LAP, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource, WRITTEN_WITHIN};
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
+use crate::migration::moves::runner::StepRunner;
 use crate::migration::preflight::disks::copied::survey;
 use crate::peer::Address;
 use crate::spec::DiskFormat;
@@ -52,8 +52,7 @@ pub async fn offer(
     let host = &order.target.host;
     let role = Role::DiskOffer { migration: order.migration.0 };
     let called = context.peers.call(Address::from(&order.target), role).await;
-    let mut call = called
-        .with_context(|| format!("cannot offer its local disks to {host}; is its agent older?"))?;
+    let mut call = called.with_context(|| format!("cannot offer its local disks to {host}"))?;
     let images = serde_json::to_vec(&Vec::from_iter(disks.iter().map(|disk| &disk.copy)))?;
     let answer = call.ask(Kind::Disk, &images, PREPARED_WITHIN).await;
     answer.with_context(|| format!("{host} does not take its local disks"))?;
@@ -76,7 +75,7 @@ struct Mirrors {
     route: DiskRoute,
     bytes: u64,
     images: Arc<[MirroredImage]>,
-    /// With whether each is raw.
+    /// The disks' block nodes, each with whether it is raw.
     nodes: Vec<(String, bool)>,
 }
 
@@ -86,7 +85,7 @@ impl DiskCopy for Mirrors {
         self: Box<Self>,
         vm: &Arc<Vm>,
         _channels: u8,
-        commands: &mut mpsc::Receiver<Command>,
+        runner: &mut StepRunner,
     ) -> Result<MirroredDisks> {
         let Self { route, bytes, images, nodes } = *self;
         let count = nodes.len();
@@ -120,7 +119,7 @@ impl DiskCopy for Mirrors {
             qmp.synchronize_mirrors(count).await
         };
         let mirror = |_| async { mirror.await.map_err(|error| causes(&error)) };
-        let disks = route.copy(vm, source, mirror, commands).await?;
+        let disks = route.copy(vm, source, mirror, runner).await?;
         let dir = vm.dir().clone();
         let finish = disks.finish.map(|LastLook(check)| {
             LastLook(Box::new(move || {
