@@ -2,13 +2,14 @@
 //! writes. The carrier has no connection to libvirt, so it finds them in QEMU's arguments.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::io;
+use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tokio::sync::Mutex;
 
+use crate::host::process::{Arguments, Process};
 use crate::host::storage::{Storage, open_files};
 use crate::metrics::Fallback;
 use crate::migration::disks::missed::{CHECKED_WITHIN, CheckError, MirroredImage, Writes};
@@ -57,13 +58,13 @@ impl Mirrors {
     }
 
     async fn image(&self, pid: u32, export: &str) -> Result<Option<MirroredImage>> {
-        let process = PathBuf::from(format!("/proc/{pid}"));
-        let read = move |process: &Path| -> io::Result<_> {
-            Ok((fs::read(process.join("cmdline"))?, open_files::of_process(pid)?))
+        let process = Process::of(pid);
+        let read = move |_: &Path| -> io::Result<_> {
+            Ok((Process::of(pid).arguments()?, open_files::of_process(pid)?))
         };
-        let (arguments, open) = self.storage.ask(&process, read).await?;
+        let (arguments, open) = self.storage.ask(process.folder(), read).await?;
         // QEMU may run in a container.
-        let in_its_root = |name| PathBuf::from(format!("/proc/{pid}/root{name}"));
+        let in_its_root = |name: String| process.reach(name.as_ref());
         let mut chain = chain(&arguments, export)?.into_iter().map(in_its_root);
         let Some(top) = chain.next() else { return Ok(None) };
         let key = self.storage.key(&top).await?;
@@ -74,9 +75,9 @@ impl Mirrors {
 }
 
 /// The qcow2 image behind an export, and its bases; nothing for a raw disk.
-fn chain(arguments: &[u8], export: &str) -> Result<Vec<String>> {
-    let arguments = arguments.split(|byte| *byte == 0);
-    let objects: Vec<Value> = arguments.filter_map(|it| serde_json::from_slice(it).ok()).collect();
+fn chain(arguments: &Arguments, export: &str) -> Result<Vec<String>> {
+    let objects: Vec<Value> =
+        arguments.iter().filter_map(|it| serde_json::from_slice(it).ok()).collect();
     let with = |key: &str, name: &str| {
         objects.iter().find(|it| it[key] == name).with_context(|| format!("{name} was hot-plugged"))
     };
@@ -122,8 +123,8 @@ mod tests {
     #[test]
     fn the_arguments_give_a_chain_or_a_reason() {
         let with = |old, new| {
-            let arguments = ARGUMENTS.replace(old, new).replace([' ', '\n'], "\0");
-            let chain = chain(arguments.as_bytes(), "drive-virtio-disk0");
+            let arguments = ARGUMENTS.replace(old, new).split_whitespace().collect();
+            let chain = chain(&arguments, "drive-virtio-disk0");
             chain.map_or_else(|why| why.to_string(), |images| images.join(" "))
         };
         assert_eq!(with("", ""), "/top /base");

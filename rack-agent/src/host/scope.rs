@@ -1,7 +1,6 @@
 //! Scopes of systemd for processes that must outlive the agent: `systemctl kill` signals everything
 //! in the control group of a service.
 
-use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+use super::process::Process;
 use crate::metrics::Fallback;
 
 const CALL: &str = "call org.freedesktop.systemd1 /org/freedesktop/systemd1 \
@@ -47,27 +47,23 @@ pub async fn for_keeper(of: &str, pid: u32) {
 }
 
 fn report(kind: Fallback, vm: &str, pid: u32, error: &anyhow::Error) {
-    if is_alive(pid) {
+    if Process::of(pid).may_live() {
         kind.report(vm, format!("{error:#}"));
     }
 }
 
-fn is_alive(pid: u32) -> bool {
-    procfs::process::Process::new(pid.cast_signed()).is_ok_and(|process| process.is_alive())
-}
-
 async fn enter(scope: &str, pid: u32) -> Result<()> {
     // In another PID namespace than systemd's, the pid would name another process there.
-    if !rustix::process::geteuid().is_root() || fs::read_to_string("/proc/1/comm")? != "systemd\n" {
+    if !rustix::process::geteuid().is_root() || Process::of(1).name()? != "systemd" {
         return Ok(());
     }
-    let groups = || fs::read_to_string(format!("/proc/{pid}/cgroup"));
+    let groups = || Process::of(pid).control_groups();
     let before = groups()?;
     let Some(service) = service(&before) else { return Ok(()) };
     let moved = async {
         start(scope, service, pid).await?;
         // The call has only queued a job.
-        while is_alive(pid) && !groups()?.contains(scope) {
+        while Process::of(pid).may_live() && !groups()?.contains(scope) {
             sleep(LOOK_EVERY).await;
         }
         Ok(())

@@ -10,6 +10,8 @@ use std::path::Path;
 
 use serde::Deserialize;
 
+use super::process::Process;
+
 /// Between the uids of containers (systemd: up to 1879048191) and those of foreign images (from
 /// 2147352576).
 const FIRST: u32 = 1_900_000_000;
@@ -143,9 +145,11 @@ impl UidRange {
     /// Those of the range that a process of this host has now.
     #[must_use]
     pub fn living(self) -> HashSet<u32> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        pids.flat_map(uids_of).filter(|uid| self.has(*uid)).collect()
+        let all = Process::all().into_iter().flatten().filter_map(|process| process.status().ok());
+        // Not the owner of a process's folder: a process can hide its uid from that.
+        all.flat_map(|status| [status.ruid, status.euid, status.suid, status.fuid])
+            .filter(|uid| self.has(*uid))
+            .collect()
     }
 }
 
@@ -162,22 +166,14 @@ impl User {
 /// The uid that a process runs as.
 #[must_use]
 pub fn uid_of(pid: u32) -> Option<u32> {
-    uids_of(pid).get(1).copied()
+    Some(Process::of(pid).status().ok()?.euid)
 }
 
 /// The user and the group that a process runs as.
 #[must_use]
 pub fn user_of(pid: u32) -> Option<User> {
-    let status = procfs::process::Process::new(pid.try_into().ok()?).ok()?.status().ok()?;
+    let status = Process::of(pid).status().ok()?;
     Some(User { uid: status.fuid, gid: status.fgid })
-}
-
-/// Real, effective, saved and file system uid. Not from the owner of its folder: a process can hide
-/// that.
-fn uids_of(pid: u32) -> Vec<u32> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("Uid:"));
-    line.unwrap_or_default().split_whitespace().filter_map(|uid| uid.parse().ok()).collect()
 }
 
 struct Mode {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{OF_QEMU, luks, qemu_conf, user};
+use crate::host::process::Process;
 use crate::host::storage::access::Access;
 use crate::host::storage::layout::Layout;
 use crate::host::storage::{Storage, blank, folder, image, users};
@@ -300,7 +301,7 @@ pub(super) fn give_access(access: Option<&Access>, file: &File, xml: &str) -> Re
 /// while no domain uses them.
 pub(super) fn owner(xml: &str) -> io::Result<(u32, u32)> {
     let is_relabelled = qemu_conf::changes_owners(xml);
-    let like = fs::metadata(if is_relabelled { "/proc/self" } else { OF_QEMU })?;
+    let like = if is_relabelled { Process::own().metadata() } else { fs::metadata(OF_QEMU) }?;
     let own = rackferry_libvirt::identity::user(xml).filter(|_| !is_relabelled);
     Ok((own.map_or(Ok(like.uid()), |user| super::sockets::uid_of(&user))?, like.gid()))
 }

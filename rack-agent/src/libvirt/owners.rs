@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::FILES_WITHIN;
+use crate::host::process::Process;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::users::permitted;
 use crate::host::storage::{Storage, StorageError, real};
@@ -22,7 +23,7 @@ use crate::metrics::Fallback;
 pub struct Owners(Vec<Owner>);
 
 impl Owners {
-    /// Of the files that a QEMU has open and owns, without `copied` ones: those are not shared.
+    /// Lists the files that a QEMU has open and owns, without `copied` ones: those are not shared.
     /// Nor are a backup's local files, such as its console log: a storage server keeps no backups
     /// for its clients.
     pub(super) async fn of(
@@ -31,9 +32,9 @@ impl Owners {
         is_backup: bool,
         storage: &Storage,
     ) -> Result<Self, StorageError> {
-        let folder = PathBuf::from(format!("/proc/{pid}"));
-        let list = move |folder: &Path| {
-            let mut owners = of_process(folder, &copied)?;
+        let folder = Process::of(pid).folder().to_owned();
+        let list = move |_: &Path| {
+            let mut owners = of_process(&Process::of(pid), &copied)?;
             owners.retain(|it| !(is_backup && place(&it.path).is_ok_and(|at| !at.is_shared())));
             Ok(Self(owners))
         };
@@ -67,16 +68,15 @@ struct Owner {
     gid: u32,
 }
 
-/// `folder`: that of the process in `/proc`. Blocks.
-fn of_process(folder: &Path, copied: &[PathBuf]) -> io::Result<Vec<Owner>> {
-    let user = fs::metadata(folder)?.uid();
+/// The files that a process has open and owns. Blocks.
+fn of_process(process: &Process, copied: &[PathBuf]) -> io::Result<Vec<Owner>> {
+    let user = process.metadata()?.uid();
     // One that was deleted has no owner to keep.
     let copied: Vec<_> = copied.iter().filter_map(|path| real(path)).collect();
     let mut owners = Vec::new();
-    for entry in fs::read_dir(folder.join("fd"))? {
-        let open = entry?.path();
+    for open in process.descriptors()? {
         // QEMU closes files at any time.
-        let (Ok(path), Ok(about)) = (fs::read_link(&open), fs::metadata(&open)) else { continue };
+        let (Ok(path), Ok(about)) = (open.name(), fs::metadata(open.link())) else { continue };
         let is_image = about.is_file() && about.nlink() > 0 && path.to_str().is_some();
         let owner = Owner { path, inode: about.ino(), uid: about.uid(), gid: about.gid() };
         if is_image
@@ -122,7 +122,7 @@ mod tests {
         let [shared, copied, other] = ["shared", "copied", "other"]
             .map(|name| folder.path().canonicalize().unwrap().join(name));
         let _open = [&shared, &copied].map(|path| fs::File::create(path).unwrap());
-        let mut owners = of_process("/proc/self".as_ref(), std::slice::from_ref(&copied)).unwrap();
+        let mut owners = of_process(&Process::own(), std::slice::from_ref(&copied)).unwrap();
         owners.retain(|owner| owner.path.parent() == shared.parent());
         let [owner] = &owners[..] else { panic!("{owners:?}") };
         assert_eq!(owner.path, shared);

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::unmerged;
 use crate::host::files::{unless_missing, with_suffix};
+use crate::host::process::Process;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::open_files::{self, FileKey, OpenFile};
 use crate::host::storage::real;
@@ -157,7 +158,7 @@ impl Qemu {
     /// libvirt gives a shared image to root when a start of its domain fails on another host, such
     /// as the autostart of a recovered one. NFS then refuses the writes of the QEMU that has it.
     fn owner_of(&self, file: &OpenFile) -> Option<HostProblem> {
-        let process = fs::metadata(format!("/proc/{}", self.pid)).ok()?;
+        let process = Process::of(self.pid).metadata().ok()?;
         let (uid, gid) = (process.uid(), process.gid());
         let owner = permitted(|| fs::metadata(&file.link)).ok()?.uid();
         if owner == uid || key(&file.name) != Some(file.key) || !place(&file.name).ok()?.is_shared()

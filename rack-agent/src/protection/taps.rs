@@ -1,6 +1,5 @@
 //! What a pair leaves in the taps of its VM.
 
-use std::fs;
 use std::io;
 use std::process::Stdio;
 
@@ -11,6 +10,7 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 
+use crate::host::process::Process;
 use crate::host::scope;
 use crate::metrics::Fallback;
 use crate::vm::Vm;
@@ -48,14 +48,14 @@ pub async fn empty(vm: &Vm) -> Result<()> {
     let pid = process.id().pid;
     let pidfd = process.pidfd()?;
     let empty = move || {
-        for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
-            let entry = entry?;
-            let is_tap = fs::read_link(entry.path()).is_ok_and(|it| {
+        for descriptor in Process::of(pid).descriptors()? {
+            let is_tap = descriptor.name().is_ok_and(|it| {
                 it.ends_with("net/tun") || it.to_string_lossy().starts_with("/dev/tap")
             });
-            let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
-            let Some(number) = number.filter(|_| is_tap) else { continue };
-            let tap = pidfd_getfd(&pidfd, number, PidfdGetfdFlags::empty())?;
+            if !is_tap {
+                continue;
+            }
+            let tap = pidfd_getfd(&pidfd, descriptor.number, PidfdGetfdFlags::empty())?;
             if fcntl_getfl(&tap)?.contains(OFlags::NONBLOCK) {
                 // A short read discards the rest of its frame. An empty or unused queue fails.
                 let mut frame = [0; 128];

@@ -1,14 +1,12 @@
 //! QEMUs that a manager runs in this host's network, found by their sockets. All of it blocks.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{OwnedFd, RawFd};
-use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
-use std::{fs, io};
 
 use procfs::net::{TcpNetEntry, TcpState};
-use procfs::process::{FDTarget, Process, all_processes};
 use procfs::{ProcError, ProcResult};
 use rackferry_migrator::memory::{GuestMemory, ProcessMemory};
 use rackferry_migrator::tcp_diag::{Port, TcpDiag, TcpSocket};
@@ -16,7 +14,8 @@ use rackferry_model::name::is_received_name;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use uuid::Uuid;
 
-use super::manager::unmanaged::{QEMUS, as_vm, name, runs_no_guest, value};
+use super::manager::unmanaged::{as_vm, is_qemu, name, runs_no_guest};
+use crate::host::process::Process;
 
 /// For loopback, where the timers of BBR only cost time. Every kernel has it, for every user.
 pub const UNPACED: &[u8] = b"reno";
@@ -45,23 +44,18 @@ impl ForeignQemu {
 
     pub fn of_all_networks() -> ProcResult<Vec<Self>> {
         // Processes end at any time.
-        Ok(all_processes()?.flatten().filter_map(Self::of).collect())
+        Ok(Process::all()?.into_iter().filter_map(Self::of).collect())
     }
 
     fn of(process: Process) -> Option<Self> {
-        let program = process.exe().ok()?;
-        let program = program.file_name()?.as_bytes();
-        QEMUS.iter().find(|name| program.starts_with(name.as_bytes()))?;
-        let pid = process.pid;
-        let pidfd = pidfd_open(Pid::from_raw(process.pid)?, PidfdFlags::empty()).ok()?;
-        let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
-        let is_here = fs::read_link(format!("/proc/{pid}/ns/net")).ok()
-            == fs::read_link("/proc/self/ns/net").ok();
+        let pid = is_qemu(&process.program_name()).then_some(process.pid())?;
+        let pidfd = pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()?;
+        let arguments = process.arguments().ok()?;
+        let is_here = process.network().ok() == Process::own().network().ok();
         let uuid =
-            value(&arguments, "uuid").and_then(|it| Some(Uuid::parse_str(&it).ok()?.to_string()));
-        let is_of_nova = String::from_utf8_lossy(&command).contains(",product=OpenStack");
-        let own = name(pid.cast_unsigned(), &arguments);
+            arguments.value("uuid").and_then(|it| Some(Uuid::parse_str(&it).ok()?.to_string()));
+        let is_of_nova = arguments.mention(",product=OpenStack");
+        let own = name(pid, &arguments);
         let name = uuid
             .clone()
             .filter(|_| is_of_nova)
@@ -69,11 +63,11 @@ impl ForeignQemu {
             .unwrap_or(own);
         let name = if is_received_name(&name) { name } else { format!("QEMU {pid}") };
         let uuid = uuid.unwrap_or_default();
-        let was_incoming = value(&arguments, "incoming").is_some();
+        let was_incoming = arguments.value("incoming").is_some();
         (!runs_no_guest(&arguments)).then_some(Self {
             name,
             uuid,
-            manager: super::foreign_managers::of_command(&command),
+            manager: super::foreign_managers::of_command(&arguments),
             is_domain: arguments.iter().any(|it| it.starts_with(b"socket,id=charmonitor,")),
             is_here,
             was_incoming,
@@ -103,13 +97,13 @@ impl ForeignQemu {
     }
 
     pub fn pid(&self) -> u32 {
-        self.process.pid.cast_unsigned()
+        self.process.pid()
     }
 
     fn descriptors(&self, inodes: &BTreeSet<u64>) -> Vec<RawFd> {
-        let all = self.process.fd().into_iter().flatten().flatten();
-        all.filter(|it| matches!(it.target, FDTarget::Socket(inode) if inodes.contains(&inode)))
-            .map(|it| it.fd)
+        let all = self.process.descriptors().into_iter().flatten();
+        all.filter(|it| it.socket().is_some_and(|inode| inodes.contains(&inode)))
+            .map(|it| it.number)
             .collect()
     }
 

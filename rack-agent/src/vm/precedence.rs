@@ -5,9 +5,10 @@ use std::fs;
 use rackferry_migrator::precedence::Precedence;
 
 use super::VmDir;
+use crate::host::process::Process;
 use crate::metrics::Fallback;
 
-/// Of a VM's QEMU, this agent and libvirt's daemon.
+/// The precedence of a VM's QEMU, this agent and libvirt's daemon.
 pub fn of(vm: &str, dir: &VmDir, qemu: Option<u32>) -> Precedence {
     with_daemons(vm, qemu).noting(dir.path().join("nice"))
 }
@@ -21,7 +22,7 @@ fn with_daemons(vm: &str, qemu: Option<u32>) -> Precedence {
     // Not the peer of its socket: that is systemd.
     let libvirt = ["virtqemud", "libvirtd"].into_iter().filter_map(|name| {
         let pid = fs::read_to_string(format!("/run/{name}.pid")).ok()?.trim().parse().ok()?;
-        (fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim() == name).then_some(pid)
+        (Process::of(pid).name().ok()? == name).then_some(pid)
     });
     Precedence::of(qemu)
         .with_daemons(libvirt.chain([std::process::id()]))

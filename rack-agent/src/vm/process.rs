@@ -5,7 +5,6 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -22,6 +21,7 @@ use tokio::time::timeout;
 
 use super::VmError;
 use crate::host::BOOT_ID;
+use crate::host::process::{Process, own_path, unless_gone};
 use crate::host::user::{self, User};
 
 /// A killed process ends within this, or is stuck in the kernel.
@@ -73,7 +73,7 @@ impl QemuProcess {
         // setsid(1) makes the session and becomes the program: same pid, no fork.
         let mut command = Command::new("setsid");
         // By its descriptor: the program's user may stand in it, but not pass the folders above.
-        command.arg("--").args(&argv).current_dir(format!("/proc/self/fd/{}", folder.as_raw_fd()));
+        command.arg("--").args(&argv).current_dir(own_path(folder.as_raw_fd()));
         command.stdin(Stdio::null()).stdout(log).stderr(error_log);
         if let Some(User { uid, gid }) = user {
             // Gives up all other groups, too, and with the uid every capability.
@@ -105,10 +105,10 @@ impl QemuProcess {
             Err(error) => return Err(failed(error.into())),
         };
         // Read after the pidfd was opened: if this is the wanted process, so is the pidfd's.
-        let Some(start_time) = start_time(pid) else { return Ok(None) };
+        let Some(birth) = Process::of(pid).birth().map_err(failed)? else { return Ok(None) };
         let boot_id = boot_id().map_err(failed)?;
         Ok(Some(Self {
-            id: ProcessId { pid, start_time, boot_id },
+            id: ProcessId { pid, start_time: birth.start_time, boot_id },
             pidfd: rackferry_migrator::socket::readable(pidfd).map_err(failed)?,
         }))
     }
@@ -121,13 +121,9 @@ impl QemuProcess {
     /// The process whose command line has such an argument: finds a QEMU that was started but not
     /// written down.
     pub fn with_argument(wanted: impl Fn(&[u8]) -> bool) -> Result<Option<Self>, VmError> {
-        let entries = fs::read_dir("/proc");
-        let entries = entries.map_err(|source| VmError::Process { pid: 0, source })?;
-        let pids = entries.flatten().filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok());
-        for pid in pids {
-            let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            if command.split(|byte| *byte == 0).any(&wanted) {
-                return Self::of_pid(pid);
+        for process in Process::all().map_err(|source| VmError::Process { pid: 0, source })? {
+            if process.arguments().unwrap_or_default().iter().any(&wanted) {
+                return Self::of_pid(process.pid());
             }
         }
         Ok(None)
@@ -145,11 +141,11 @@ impl QemuProcess {
         self.pidfd.get_ref().try_clone().map_err(|source| VmError::Process { pid, source })
     }
 
-    /// The process is dead, or has let go of its memory on its way there.
+    /// Whether the process is known to be dead, or to have let go of its memory on its way there.
     pub(crate) fn has_ended(&self) -> bool {
-        let pid = self.id.pid;
-        start_time(pid) != Some(self.id.start_time)
-            || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
+        let process = Process::of(self.id.pid);
+        process.birth().is_ok_and(|it| it.map(|it| it.start_time) != Some(self.id.start_time))
+            || unless_gone(process.arguments()).is_ok_and(|it| it.unwrap_or_default().is_empty())
     }
 
     /// The uid that it runs as, if that is another one than ours.
@@ -162,9 +158,7 @@ impl QemuProcess {
     /// True if its program's file name has `qemu` in it.
     #[must_use]
     pub fn is_qemu(&self) -> bool {
-        let exe = fs::read_link(format!("/proc/{}/exe", self.id.pid)).unwrap_or_default();
-        let name = exe.file_name().unwrap_or_default().as_bytes().to_owned();
-        name.windows(4).any(|part| part == b"qemu")
+        Process::of(self.id.pid).program_name().contains("qemu")
     }
 
     /// Waits until it is dead, and reaps it if it is our child. Cancel safe.
@@ -188,34 +182,6 @@ impl QemuProcess {
             Err(error) => return Err(VmError::Process { pid, source: error.into() }),
         }
         timeout(KILL_LIMIT, self.gone()).await.unwrap_or(Err(VmError::WillNotEnd { pid }))
-    }
-}
-
-/// Start time of a process that is not dead.
-fn start_time(pid: u32) -> Option<u64> {
-    Some(Stat::read(Path::new("/proc"), pid)?.start_time)
-}
-
-/// What the kernel says of a process that is not dead.
-pub(super) struct Stat {
-    /// The process that has started it, or has it now.
-    pub(super) parent: u32,
-    /// In clock ticks since boot.
-    pub(super) start_time: u64,
-}
-
-impl Stat {
-    /// Reads it in a folder like `/proc`: fields 4 and 22, counted behind the name, which may hold
-    /// anything.
-    pub(super) fn read(proc: &Path, pid: u32) -> Option<Self> {
-        let stat = fs::read_to_string(proc.join(pid.to_string()).join("stat")).ok()?;
-        let mut fields = stat.get(stat.rfind(')')? + 1..)?.split_ascii_whitespace();
-        let state = fields.next()?;
-        if matches!(state, "Z" | "X") {
-            return None;
-        }
-        let parent = fields.next()?.parse().ok()?;
-        Some(Self { parent, start_time: fields.nth(17)?.parse().ok()? })
     }
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use rackferry_proto::v1::{self, DiskUsage};
 
 use super::users::permitted;
+use crate::host::process::Process;
 
 /// File systems that one host alone can write to, by the kernel's numbers.
 const OWN_SYSTEMS: [u32; 14] = [
@@ -256,8 +257,8 @@ pub fn place(path: &Path) -> io::Result<Place> {
     let (name, system) = if OWN_SYSTEMS.contains(&(kind as u32)) {
         (name_on_this_host(&about)?, "")
     } else {
-        let mounts = fs::read("/proc/self/mountinfo")?;
-        (SHARED.to_owned(), system(&String::from_utf8_lossy(&mounts), device).unwrap_or_default())
+        let mounts = Process::own().mounts()?;
+        (SHARED.to_owned(), system(&mounts, device).unwrap_or_default())
     };
     Ok(Place { name, inode, is_device: false, device, system, bytes, extent: None })
 }

@@ -16,7 +16,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 
-use crate::host::own_path;
+use crate::host::process::{Process, own_path};
 
 /// The byte of a program that writes.
 const WRITES: Range<i64> = 101..102;
@@ -153,24 +153,19 @@ fn ensure_not_open(image: &File) -> io::Result<()> {
 
 /// Processes end and close files at any time, so what cannot be read is not there.
 fn writing_process(is_it: &dyn Fn(&Path, &Path) -> bool) -> io::Result<Option<String>> {
-    let agent = fs::read_link("/proc/self/exe")?;
-    for process in fs::read_dir("/proc")?.flatten() {
-        let folder = process.path();
-        let Some(pid) = process.file_name().to_str().and_then(|it| it.parse::<u32>().ok()) else {
-            continue;
-        };
+    let agent = Process::own().program()?;
+    for process in Process::all()? {
         // The agent's children have its descriptors until they run their programs.
-        if fs::read_link(folder.join("exe")).is_ok_and(|program| program == agent) {
+        if process.program().is_ok_and(|program| program == agent) {
             continue;
         }
-        let writes = fs::read_dir(folder.join("fd")).into_iter().flatten().flatten().any(|open| {
-            let link = open.path();
-            fs::read_link(&link).is_ok_and(|name| is_it(&name, &link))
-                && open.metadata().is_ok_and(|it| it.mode() & 0o200 != 0)
+        let writes = process.descriptors().into_iter().flatten().any(|open| {
+            open.name().is_ok_and(|name| is_it(&name, &open.link()))
+                && open.is_written().unwrap_or(false)
         });
         if writes {
-            let program = fs::read_to_string(folder.join("comm")).unwrap_or_default();
-            return Ok(Some(format!("process {pid} ({})", program.trim())));
+            let name = process.name().unwrap_or_default();
+            return Ok(Some(format!("process {} ({name})", process.pid())));
         }
     }
     Ok(None)
@@ -230,8 +225,7 @@ pub mod tests {
         }
         let mut cat = unlocked_writer(&image);
         // Until it runs its program, the child counts as this process.
-        while fs::read_link(format!("/proc/{}/exe", cat.id())).ok() == std::env::current_exe().ok()
-        {
+        while Process::of(cat.id()).program().ok() == std::env::current_exe().ok() {
             std::thread::yield_now();
         }
         assert_eq!(refusals(), [true; 3]);

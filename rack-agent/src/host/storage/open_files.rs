@@ -11,6 +11,7 @@ use futures::future::join_all;
 use rustix::fs::{major, minor};
 
 use super::{Storage, StorageError, users};
+use crate::host::process::Process;
 
 /// Where packages have firmware, which they replace under running VMs.
 const OF_PACKAGES: &str = "/usr";
@@ -71,21 +72,17 @@ pub type Displaced = HashMap<PathBuf, Option<OpenFile>>;
 
 /// The plain files and devices that a process has open. Blocks.
 pub fn of_process(pid: u32) -> io::Result<Vec<OpenFile>> {
-    let folder = PathBuf::from(format!("/proc/{pid}"));
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder.join("fd"))? {
-        let entry = entry?;
+    for descriptor in Process::of(pid).descriptors()? {
         let look = || {
-            let link = entry.path();
-            let name = fs::read_link(&link)?;
+            let (link, name) = (descriptor.link(), descriptor.name()?);
             let about = users::permitted(|| fs::metadata(&link))?;
             let key = FileKey::of(&about);
             if !about.is_file() && !matches!(key, FileKey::Device(_)) {
                 return Ok(None);
             }
-            let is_written = entry.metadata()?.mode() & 0o200 != 0;
-            let info = fs::read_to_string(folder.join("fdinfo").join(entry.file_name()))?;
-            let is_locked = about.is_file() && info.contains("OFDLCK");
+            let is_written = descriptor.is_written()?;
+            let is_locked = about.is_file() && descriptor.details()?.contains("OFDLCK");
             Ok(Some(OpenFile { link, name, key, bytes: about.len(), is_written, is_locked }))
         };
         match look() {
@@ -121,7 +118,7 @@ impl Storage {
             self.about(image.path).await.map_err(|error| (image.path.to_owned(), error))
         });
         let now: Vec<_> = join_all(looks).await.into_iter().collect::<Result<_, _>>()?;
-        let folder = PathBuf::from(format!("/proc/{pid}/fd"));
+        let folder = Process::of(pid).folder().join("fd");
         let look = async || match self.ask(&folder, move |_| of_process(pid)).await {
             Ok(open) => Ok(displaced(open, images, &now)),
             Err(error) => Err((folder.clone(), error)),

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 
+use crate::host::process::{Arguments, Process};
 use crate::vm::Vm;
 
 /// Parts of QEMU's arguments with which guest memory is pinned, or used by other processes. Those
@@ -21,17 +22,17 @@ pub fn vm_obstacle(vm: &Vm) -> Option<&'static str> {
         return Some(BYPASSES[0].1);
     }
     let process = vm.process().filter(|_| vm.memory().is_some());
-    match process.and_then(|it| fs::read(format!("/proc/{}/cmdline", it.id().pid)).ok()) {
-        Some(arguments) => bypass(&String::from_utf8_lossy(&arguments)),
+    match process.and_then(|it| Process::of(it.id().pid).arguments().ok()) {
+        Some(arguments) => bypass(&arguments),
         None => Some("its agent cannot read its memory"),
     }
 }
 
-fn bypass(arguments: &str) -> Option<&'static str> {
-    let pairs = arguments.split('\0').zip(arguments.split('\0').skip(1));
-    pairs
-        .filter(|(option, _)| ["-device", "-netdev", "-blockdev", "-overcommit"].contains(option))
-        .find_map(|(_, value)| BYPASSES.iter().find(|(part, _)| value.contains(part)))
+fn bypass(arguments: &Arguments) -> Option<&'static str> {
+    ["device", "netdev", "blockdev", "overcommit"]
+        .into_iter()
+        .flat_map(|option| arguments.values(option))
+        .find_map(|value| BYPASSES.iter().find(|(part, _)| value.contains(part)))
         .map(|(_, why)| *why)
 }
 
@@ -65,7 +66,7 @@ mod tests {
 
     #[test]
     fn devices_and_locks_count_but_names_do_not() {
-        let found = |line: &str| bypass(&line.replace(' ', "\0"));
+        let found = |line: &str| bypass(&line.split(' ').collect());
         assert_eq!(found("qemu -name vhost-user -overcommit mem-lock=off"), None);
         assert_eq!(found("qemu -S -overcommit mem-lock=on"), Some("its memory is locked"));
         assert!(found(r#"qemu -netdev {"type":"vhost-user"}"#).is_some());

@@ -23,6 +23,7 @@ use tracing::info;
 use super::owners::Audience;
 use super::{ImageFile, Images, Known, READ_WITHIN, identity};
 use crate::host::files::unless_missing;
+use crate::host::process::Process;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::open_files::{self, OpenFile};
 use crate::metrics::Fallback;
@@ -110,9 +111,9 @@ impl Images {
         arrival: &Arrival,
         look: impl FnOnce(&Arrival) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let folder = format!("/proc/{}/fd", arrival.pid);
+        let folder = Process::of(arrival.pid).folder().join("fd");
         let arrival = arrival.clone();
-        Ok(self.storage.ask_within(READ_WITHIN, folder.as_ref(), move |_| look(&arrival)).await?)
+        Ok(self.storage.ask_within(READ_WITHIN, &folder, move |_| look(&arrival)).await?)
     }
 
     async fn index_copy(
@@ -194,10 +195,9 @@ pub(super) async fn index_blocks(
 /// Decrypted blocks must leave no trace on storage. libvirt names all disks of an incoming QEMU in
 /// its arguments. Blocks.
 fn decrypts_disks(pid: u32) -> io::Result<bool> {
-    let arguments = fs::read(format!("/proc/{pid}/cmdline"))?;
-    let arguments = String::from_utf8_lossy(&arguments);
+    let arguments = Process::of(pid).arguments()?;
     let words = [r#""luks""#, r#""encrypt""#, "=luks", "encrypt."];
-    Ok(words.iter().any(|word| arguments.contains(word))
+    Ok(words.iter().any(|word| arguments.mention(word))
         || open_files::of_process(pid)?.iter().any(|file| file.is_dm_crypt()))
 }
 

@@ -23,6 +23,7 @@ use rackferry_proto::v1::{
 };
 
 use crate::host::files::unless_missing;
+use crate::host::process::Process;
 use crate::host::storage::disk_identity::times;
 use crate::host::storage::open_files::{self, FileKey, OpenFile};
 use crate::host::storage::users::is_denied;
@@ -195,7 +196,7 @@ impl Images {
         let open = pid.map(open_files::of_process).filter(|it| !is_denied(it)).transpose()?;
         let mut written = open.unwrap_or_default();
         written.retain(|it| it.is_written);
-        let process = pid.map(|pid| metadata(format!("/proc/{pid}").as_ref())).transpose()?;
+        let process = pid.map(|pid| Process::of(pid).metadata()).transpose()?;
         let since_ns = process.map_or(0, |it| times(&it).modified_ns);
         let (files, _) = self.neighbours(|folder| FOLDERS.get(folder, look::neighbours))?;
         let mut unnamed = written.clone();

@@ -3,7 +3,6 @@
 mod qemu;
 
 use std::fmt::Debug;
-use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -18,6 +17,7 @@ use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 
 use super::{DriverError, Vm, VmError};
+use crate::host::process::Process;
 use qemu::QemuDriver;
 
 /// How long a QEMU may take to answer: the one left in the completion of a migration is busy until
@@ -194,8 +194,6 @@ pub(super) fn of_qemu(qmp: Qmp) -> Arc<dyn Driver> {
 /// Before 10.0 a QEMU that has arrived paused crashes at the end of its next migration: its disks
 /// are inactive already. Nothing tells whether it has run since.
 pub(crate) fn may_crash(version: QemuVersion, pid: Option<u32>) -> bool {
-    let command = pid.and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
-    let has_arrived =
-        |command: Vec<u8>| command.split(|byte| *byte == 0).any(|one| one == b"-incoming");
-    !version.at_least(10, 0) && command.is_none_or(has_arrived)
+    let arguments = pid.and_then(|pid| Process::of(pid).arguments().ok());
+    !version.at_least(10, 0) && arguments.is_none_or(|it| it.has("-incoming"))
 }

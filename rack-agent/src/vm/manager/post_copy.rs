@@ -26,6 +26,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::standstill::StoppedCpus;
+use crate::host::process::Process;
 use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use crate::vm::error::blocking;
@@ -149,10 +150,13 @@ impl Supervisor {
         }
         let Some(process) = dir.process()? else { return Ok(()) };
         // A complete VM loses its note only after its memory is unregistered.
-        let maps = Path::new("/proc").join(process.id().pid.to_string()).join("smaps");
-        let maps = blocking(move || fs::read(&maps).map_err(at(&maps))).await?;
-        let is_registered = |line: &str| line.starts_with("VmFlags:") && line.contains(" um ");
-        if String::from_utf8_lossy(&maps).lines().any(is_registered) {
+        let pid = process.id().pid;
+        let waits = move || {
+            Process::of(pid)
+                .waits_for_missing_pages()
+                .map_err(|source| VmError::Process { pid, source })
+        };
+        if blocking(waits).await? {
             self.crash(name).await?;
         }
         Ok(())

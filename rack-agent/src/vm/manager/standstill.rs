@@ -3,10 +3,9 @@
 //! To ask QEMU or libvirt would slow every fault down. So they are asked only if the kernel has run
 //! one of the guest's CPU threads since their last answer.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -15,6 +14,7 @@ use parking_lot::Mutex;
 use rackferry_migrator::postcopy::Standstill;
 use tracing::warn;
 
+use crate::host::process::Process;
 use crate::metrics::Fallback;
 use crate::vm::Vm;
 
@@ -35,7 +35,7 @@ impl StoppedCpus {
         Self {
             vm: Arc::downgrade(vm),
             is_handed_over,
-            threads: cpu_threads(format!("/proc/{pid}/task").as_ref()),
+            threads: cpu_threads(&Process::of(pid)),
             is_reported: AtomicBool::new(false),
             harmless: Mutex::default(),
         }
@@ -55,23 +55,21 @@ impl StoppedCpus {
 }
 
 /// The `schedstat` of every CPU thread.
-fn cpu_threads(tasks: &Path) -> io::Result<Vec<File>> {
+fn cpu_threads(qemu: &Process) -> io::Result<Vec<File>> {
     let mut threads = Vec::new();
-    for task in fs::read_dir(tasks)? {
-        let task = task?.path();
-        match fs::read(task.join("comm")) {
-            Ok(name) if String::from_utf8_lossy(&name).contains("CPU") => {
-                threads.push(File::open(task.join("schedstat"))?);
-            }
+    for thread in qemu.threads()? {
+        match thread.name() {
+            Ok(name) if name.contains("CPU") => threads.push(thread.open_schedstat()?),
             // Workers end at any time.
-            Err(error) if task.exists() => return Err(error),
+            Err(error) if thread.folder().exists() => return Err(error),
             _ => {}
         }
     }
     Ok(threads)
 }
 
-/// None without threads, or if the kernel does not count.
+/// Counts the turns that these threads have had on a CPU. Gives none without threads, or if
+/// the kernel does not count.
 fn turns(threads: &[File]) -> Option<u64> {
     let of = |thread: &File| {
         let mut line = [0; 64];
@@ -103,21 +101,24 @@ impl Standstill for StoppedCpus {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
     fn turns_are_counted_for_all_cpus_or_none() {
-        let tasks = tempfile::tempdir().unwrap();
-        let tasks = tasks.path();
+        let proc = tempfile::tempdir().unwrap();
+        let qemu = Process::own_within(proc.path());
+        let tasks = qemu.folder().join("task");
         for (task, name) in [("1", "qemu"), ("2", "CPU 0/KVM"), ("3", "CPU 1/KVM")] {
-            fs::create_dir(tasks.join(task)).unwrap();
+            fs::create_dir_all(tasks.join(task)).unwrap();
             fs::write(tasks.join(task).join("comm"), name).unwrap();
             fs::write(tasks.join(task).join("schedstat"), format!("9 9 {task}")).unwrap();
         }
-        assert_eq!(turns(&cpu_threads(tasks).unwrap()), Some(5));
+        assert_eq!(turns(&cpu_threads(&qemu).unwrap()), Some(5));
         for file in ["3/schedstat", "3/comm"] {
             fs::remove_file(tasks.join(file)).unwrap();
-            assert!(cpu_threads(tasks).is_err(), "{file}");
+            assert!(cpu_threads(&qemu).is_err(), "{file}");
         }
     }
 }

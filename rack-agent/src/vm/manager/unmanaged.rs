@@ -2,9 +2,7 @@
 //! started them, or an earlier installation of the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -14,9 +12,9 @@ use rackferry_proto::convert::STRANGERS_NAMED;
 use tokio::sync::{Mutex, watch};
 use uuid::Uuid;
 
+use crate::host::process::{Arguments, PROC, Process};
 use crate::spec::{is_of, is_of_an_agent};
 use crate::vm::identity::{uuid, vm_name};
-use crate::vm::process::Stat;
 use crate::vm::{VmDir, VmManager, foreign_managers};
 
 /// How long what was seen holds: a look goes through all processes of the host, and takes some 4 µs
@@ -27,7 +25,7 @@ const TICKS: u64 = 100;
 /// Ticks. QEMUs that only say what they are live for less.
 const SETTLED: u64 = 2 * TICKS;
 /// The names of QEMUs that run whole machines, without what is behind them.
-pub(in crate::vm) const QEMUS: [&str; 2] = ["qemu-system-", "qemu-kvm"];
+const QEMUS: [&str; 2] = ["qemu-system-", "qemu-kvm"];
 
 /// A QEMU of others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,11 +115,11 @@ impl Unmanaged {
         if let Some((_, seen)) = last.as_ref().filter(|(at, _)| at.elapsed() < HOLDS) {
             // One that has ended since is none any more, nor is a domain that the agent has begun
             // to manage.
-            let lives = |one: &&UnmanagedQemu| process(Path::new("/proc"), one.pid).is_some();
+            let lives = |one: &&UnmanagedQemu| is_qemu(&Process::of(one.pid).program_name());
             let unmanaged = seen.iter().filter(|one| !managed.pids.contains(&one.pid));
             return unmanaged.filter(lives).cloned().collect();
         }
-        let look = move || seen(Path::new("/proc"), std::process::id(), &managed);
+        let look = move || seen(PROC.as_ref(), std::process::id(), &managed);
         let seen = tokio::task::spawn_blocking(look).await.unwrap_or_default();
         *last = Some((Instant::now(), seen.clone()));
         seen
@@ -129,8 +127,8 @@ impl Unmanaged {
 }
 
 /// A process that matters here.
-struct Process {
-    pid: u32,
+struct Candidate {
+    process: Process,
     /// The process is an agent, or else a QEMU.
     is_agent: bool,
     /// Where several agents run on one machine, each answers for a network namespace.
@@ -139,48 +137,49 @@ struct Process {
 
 /// `agent` is the process that looks.
 fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<UnmanagedQemu> {
-    let own = fs::read_link(proc.join("self/ns/net")).ok();
-    let pids = fs::read_dir(proc).into_iter().flatten().flatten();
-    let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let (agents, qemus): (Vec<_>, Vec<_>) =
-        pids.filter_map(|pid| process(proc, pid)).partition(|one| one.is_agent);
+    let own = Process::own_within(proc).network().ok();
+    let all = Process::all_within(proc).into_iter().flatten();
+    let (agents, qemus): (Vec<_>, Vec<_>) = all.filter_map(candidate).partition(|one| one.is_agent);
     let others: BTreeSet<_> =
         agents.into_iter().map(|one| one.network).filter(|network| *network != own).collect();
     let settled = uptime(proc).saturating_sub(SETTLED);
-    let is_strange = |one: &Process| {
-        let stat = Stat::read(proc, one.pid).filter(|stat| stat.start_time <= settled)?;
-        let command = fs::read(proc.join(one.pid.to_string()).join("cmdline")).ok()?;
-        let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
-        let strange = if arguments.iter().any(|argument| is_of_an_agent(argument)) {
+    let is_strange = |one: &Candidate| {
+        let birth = one.process.birth().ok()?.filter(|birth| birth.start_time <= settled)?;
+        let arguments = one.process.arguments().ok()?;
+        let strange = if arguments.iter().any(is_of_an_agent) {
             // QEMU runs where its agent does, or did.
             one.network == own && !managed.has(&arguments)
         } else {
-            stat.parent != agent && !runs_no_guest(&arguments)
+            birth.parent != agent && !runs_no_guest(&arguments)
         };
-        let pid = one.pid;
-        let manager = foreign_managers::of_command(&command);
-        let uuid = value(&arguments, "uuid");
+        let pid = one.process.pid();
+        let manager = foreign_managers::of_command(&arguments);
+        let uuid = arguments.value("uuid");
         let is_contained = one.network != own;
         let name = name(pid, &arguments);
         let name = as_vm(&name, uuid.as_deref().filter(|_| manager.is_none())).unwrap_or(name);
         strange.then_some(UnmanagedQemu { name, manager, uuid, is_contained, pid })
     };
     let here = qemus.iter().filter(|one| !others.contains(&one.network));
-    let here = here.filter(|one| !managed.pids.contains(&one.pid));
+    let here = here.filter(|one| !managed.pids.contains(&one.process.pid()));
     let mut seen: Vec<UnmanagedQemu> = here.filter_map(is_strange).collect();
     seen.sort_unstable();
     seen
 }
 
-fn process(proc: &Path, pid: u32) -> Option<Process> {
-    let folder = proc.join(pid.to_string());
-    // Of a program that was updated since it says so behind the name.
-    let program = fs::read_link(folder.join("exe")).ok()?;
-    let program = program.file_name().map(OsStr::as_bytes)?;
-    let is_agent = program.starts_with(b"rackferry-agent");
-    let is_qemu = QEMUS.iter().any(|name| program.starts_with(name.as_bytes()));
-    let network = || fs::read_link(folder.join("ns/net")).ok();
-    (is_agent || is_qemu).then(|| Process { pid, is_agent, network: network() })
+fn candidate(process: Process) -> Option<Candidate> {
+    let program = process.program_name();
+    let is_agent = program.starts_with("rackferry-agent");
+    (is_agent || is_qemu(&program)).then(|| Candidate {
+        network: process.network().ok(),
+        is_agent,
+        process,
+    })
+}
+
+/// Whether a program of this name runs whole machines.
+pub(in crate::vm) fn is_qemu(program: &str) -> bool {
+    QEMUS.iter().any(|name| program.starts_with(name))
 }
 
 /// Ticks since the host was started.
@@ -191,7 +190,7 @@ fn uptime(proc: &Path) -> u64 {
 }
 
 impl Managed {
-    fn has(&self, arguments: &[&[u8]]) -> bool {
+    fn has(&self, arguments: &Arguments) -> bool {
         let is_in = |dir: &VmDir| {
             let log = dir.log();
             let monitor = dir.qmp_socket();
@@ -202,23 +201,10 @@ impl Managed {
 }
 
 /// QEMU is only asked what it can do: by others, or by an agent that has ended since.
-pub(in crate::vm) fn runs_no_guest(arguments: &[&[u8]]) -> bool {
-    let is_asked = arguments.windows(2).any(|pair| pair == [b"-qmp".as_slice(), b"stdio"]);
-    if is_asked && arguments.contains(&b"-S".as_slice()) {
-        return true;
-    }
-    let machine = arguments.windows(2).find(|pair| matches!(pair[0], b"-machine" | b"-M"));
-    machine
-        .is_some_and(|pair| pair[1].split(|byte| *byte == b',').next() == Some(b"none".as_slice()))
-}
-
-/// The value of an option, which QEMU takes with one hyphen or two.
-pub(in crate::vm) fn value(arguments: &[&[u8]], option: &str) -> Option<String> {
-    let is_it = |argument: &[u8]| {
-        argument.strip_prefix(b"--").or(argument.strip_prefix(b"-")) == Some(option.as_bytes())
-    };
-    let pair = arguments.windows(2).find(|pair| is_it(pair[0]))?;
-    Some(String::from_utf8_lossy(pair[1]).into_owned())
+pub(in crate::vm) fn runs_no_guest(arguments: &Arguments) -> bool {
+    let is_asked = arguments.values("qmp").any(|monitor| monitor == "stdio") && arguments.has("-S");
+    let machine = arguments.value("machine").or_else(|| arguments.value("M"));
+    is_asked || machine.is_some_and(|machine| machine.split(',').next() == Some("none"))
 }
 
 /// The name that a domain's VM has on every host: coordinators find copies by it.
@@ -228,8 +214,8 @@ pub(in crate::vm) fn as_vm(name: &str, uuid: Option<&str>) -> Option<String> {
 }
 
 /// What a QEMU is called.
-pub(in crate::vm) fn name(pid: u32, arguments: &[&[u8]]) -> String {
-    let Some(text) = value(arguments, "name") else { return format!("QEMU {pid}") };
+pub(in crate::vm) fn name(pid: u32, arguments: &Arguments) -> String {
+    let Some(text) = arguments.value("name") else { return format!("QEMU {pid}") };
     // A comma in a name is doubled.
     let text = text.replace(",,", "\0");
     let guest = text.split(',').next().unwrap_or_default();
@@ -268,7 +254,8 @@ mod tests {
     }
 
     fn started(proc: &Path, pid: u32, parent: u32, ticks: u64) {
-        let stat = format!("{pid} (a) b) S {parent} {} {ticks} 0\n", ["0"; 17].join(" "));
+        let stat =
+            format!("{pid} (a) b) S {parent} {} {ticks}{}\n", ["0"; 17].join(" "), " 0".repeat(30));
         fs::write(proc.join(pid.to_string()).join("stat"), stat).unwrap();
     }
 

@@ -5,7 +5,6 @@
 //! next QEMU would get an outdated file. So each mount has a keeper, a process that removes it.
 //! In case the keeper is killed too, a second mount on top keeps other QEMUs from writing the copy.
 
-use std::fs::{self, File};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -21,6 +20,7 @@ use tokio::process::Command;
 
 use super::{COPY, Folder, IMAGE, OF_PRIMARY, SharedFile};
 use crate::host::files::unless_missing;
+use crate::host::process::Process;
 use crate::host::{own_path, scope};
 
 const POLL: Duration = Duration::from_millis(50);
@@ -41,7 +41,7 @@ pub struct Cover {
 impl Cover {
     /// Starts the keeper. libvirt has `pid_file` while the domain has a QEMU.
     pub fn keep(self, pid_file: &Path) -> io::Result<()> {
-        let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", self.root.as_raw_fd()))?;
+        let about = Process::own().descriptor(self.root.as_raw_fd()).details()?;
         let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"));
         let id = id.ok_or_else(|| io::Error::other("the kernel does not name its mount"))?;
         let mut command = Command::new("nsenter");
@@ -57,8 +57,7 @@ impl Cover {
 
 /// The images that a copy covers for this process.
 pub fn covered(pid: u32) -> io::Result<Vec<PathBuf>> {
-    let all = unless_missing(fs::read(format!("/proc/{pid}/mountinfo")))?.unwrap_or_default();
-    Ok(covered_in(&String::from_utf8_lossy(&all)))
+    Ok(covered_in(&unless_missing(Process::of(pid).mounts())?.unwrap_or_default()))
 }
 
 pub(super) fn covered_in(mountinfo: &str) -> Vec<PathBuf> {
@@ -175,7 +174,7 @@ impl SharedFile {
 }
 
 fn with_mounts_of<T: Send>(pid: u32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
+    let namespace = Process::of(pid).mount_namespace()?;
     in_thread(|| {
         unshare(CloneFlags::CLONE_FS)?;
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;

@@ -24,6 +24,7 @@ use tokio::process::{Child, Command};
 use tokio::time::sleep;
 use tracing::info;
 
+use crate::host::process::OWN_PROGRAM;
 use crate::host::scope;
 use crate::libvirt::status_file;
 use crate::metrics::Fallback;
@@ -105,7 +106,7 @@ impl Keeper {
         let Some(lock) = self.lock("keeper")? else { return Ok(None) };
         let of = self.kind.name;
         // An upgrade may have replaced the program's file.
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = Command::new(OWN_PROGRAM);
         command.arg0("rackferry-keep").arg(format!("keep-{of}"));
         command.arg(self.dir.path()).arg(&self.status);
         let child = command.stdin(input).stdout(lock).process_group(0).spawn()?;
