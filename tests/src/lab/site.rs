@@ -204,6 +204,10 @@ impl<'a> Site<'a> {
         self.coordinators.start(&self.settings, &tls)
     }
 
+    pub fn kill_coordinator(&mut self, id: u8) -> Result<()> {
+        self.coordinators.kill(id)
+    }
+
     /// Kills the coordinator that leads. Its number.
     pub fn kill_leader(&mut self) -> Result<u8> {
         let leader = self.leader()?;

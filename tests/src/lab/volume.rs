@@ -1,9 +1,11 @@
 //! Loop devices, and a file system that loses what was not flushed when its power is cut.
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use rustix::fs::{major, minor};
 
 use crate::procs::shell;
 
@@ -67,6 +69,37 @@ impl Volume {
 impl Drop for Volume {
     fn drop(&mut self) {
         if let Err(error) = self.run(r#"umount --lazy "$0""#) {
+            eprintln!("{error:#}");
+        }
+    }
+}
+
+/// A loop device that sysfs describes as a LUN, so that agents know it after a host has booted.
+#[derive(Debug)]
+pub struct Lun {
+    pub number: u64,
+    description: PathBuf,
+    _device: File,
+}
+
+impl Lun {
+    /// Only programs that start later see its WWID. `scratch` must lie in the lab's folder.
+    pub fn attach(file: &Path, node: &Path, scratch: &Path) -> Result<Self> {
+        let device = attach(file, node)?;
+        let number = device.metadata()?.rdev();
+        let description = format!("/sys/dev/block/{}:{}", major(number), minor(number));
+        let description = fs::canonicalize(description)?;
+        let describe = r#"mkdir -p "$1/real" "$1/shown"; cd "$1"; mount --bind --make-private "$0" real
+            ln -s "$1"/real/* shown; rm shown/loop
+            echo "naa.$(stat -c %d%i "$2")" >shown/wwid; mount --bind shown "$0""#;
+        shell(describe, &[&description, scratch, file])?;
+        Ok(Self { number, description, _device: device })
+    }
+}
+
+impl Drop for Lun {
+    fn drop(&mut self) {
+        if let Err(error) = shell(r#"umount --lazy "$0""#, &[&self.description]) {
             eprintln!("{error:#}");
         }
     }

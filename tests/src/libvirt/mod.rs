@@ -370,11 +370,6 @@ impl<'a> Libvirt<'a> {
         self.virsh(&["list"]).map(drop)
     }
 
-    /// Lets a host that has booted again have the machine's boot ID, like all that have not.
-    pub fn keep_boot_id(&self) -> Result<()> {
-        Ok(fs::write(self.folder.join(BOOT_ID.0), fs::read(BOOT_ID.1)?)?)
-    }
-
     /// The folder with this host's own [`FOLDERS`].
     pub fn folder(&self) -> &Path {
         &self.folder

@@ -1,5 +1,7 @@
 //! The product's commands, and the waits for a moment in their work.
 
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -9,18 +11,20 @@ use serde_json::Value;
 
 use super::advice::{self, Facts};
 use super::console::Copies;
+use super::patience::Patience;
 use super::step::{Command, Fault, Mode, Outcome, Phase, Role, Step};
-use super::{Soak, VM};
+use super::{REST_WITHIN, Soak, VM};
 use crate::lab::hold::{self, Occasion, Point};
 use crate::libvirt::DISKS;
 
 const LISTED_WITHIN: Wait = Wait::within(Duration::from_secs(5));
 /// A schedule goes on without a moment that has not come by then.
-const MOMENT_WITHIN: Duration = Duration::from_secs(45);
+const MOMENT_WITHIN: Patience = Patience::seconds(30);
 /// The same for a moment of a protection, of which no list says whether it can still come.
-const CHECKPOINT_WITHIN: Duration = Duration::from_secs(10);
+const CHECKPOINT_WITHIN: Patience = Patience::seconds(6);
 
-const COPYING_BYTES: u64 = 1 << 20;
+/// A migration to a host that has most pages sends little more.
+const COPYING_BYTES: u64 = 256 << 10;
 
 /// A problem that `doctor` reports.
 #[derive(Debug, Deserialize)]
@@ -35,7 +39,7 @@ pub struct Problem {
 impl Soak<'_> {
     /// None if the state of the site rules the command out.
     pub(super) fn command(&mut self, command: Command) -> Result<Option<Outcome>> {
-        if self.broken.is_coordinator_down {
+        if !self.has_quorum() {
             return Ok(None);
         }
         let is_protected = self.history.protection.is_some();
@@ -43,7 +47,8 @@ impl Soak<'_> {
             Command::Migrate => self.migrate(false),
             Command::PostCopy => self.migrate(true),
             Command::Protect(mode) => {
-                self.protect(mode, "--timeout 45s").inspect(|()| self.history.is_promised = true)
+                let wait = format!("--timeout {}s", MOMENT_WITHIN.limit().as_secs());
+                self.protect(mode, &wait).inspect(|()| self.history.is_promised = true)
             }
             Command::BeginProtection(mode) => self.protect(mode, "--detach"),
             Command::Unprotect if is_protected => {
@@ -81,6 +86,14 @@ impl Soak<'_> {
         Ok(())
     }
 
+    /// The JSON of a command that only reads. It is repeated while coordinators elect a leader.
+    pub(super) fn ask(&self, command: &[&str]) -> Result<Value> {
+        if !self.has_quorum() {
+            return self.site.cli_outcome(command);
+        }
+        REST_WITHIN.wait().retry(|| self.site.cli_outcome(command))
+    }
+
     fn migrate(&mut self, is_post_copy: bool) -> Result<()> {
         self.history.moves += 1;
         let peer = self.name(Role::Peer);
@@ -107,7 +120,7 @@ impl Soak<'_> {
     }
 
     pub(super) fn has_protection(&self) -> Result<bool> {
-        let list = self.site.cli_json(&["protection", "list"])?;
+        let list = self.ask(&["protection", "list"])?;
         Ok(list["protections"].as_array().is_some_and(|all| !all.is_empty()))
     }
 
@@ -137,7 +150,11 @@ impl Soak<'_> {
         if self.consoles[at].has_power || self.storage.paths.layout.is_local() && !is_standby {
             return None;
         }
-        (self.history.is_forced, self.history.is_recovered) = (true, true);
+        self.history.is_forced = true;
+        // A kept copy has the definition with which its pair began.
+        if self.history.is_unsaved || self.storage.paths.layout.is_local() {
+            self.forget_changes();
+        }
         // The command is refused until the coordinator has missed the agent.
         let name = &self.consoles[at].name;
         let _ = LISTED_WITHIN.every_ms(300).sees(|| !self.connected().contains(name));
@@ -154,7 +171,7 @@ impl Soak<'_> {
 
     /// The migration that is under way.
     pub(super) fn unended(&self) -> Result<Option<Value>> {
-        let list = self.site.cli_json(&["migration", "list"])?;
+        let list = self.ask(&["migration", "list"])?;
         let has_ended =
             |it: &Value| ["done", "rolled_back", "failed"].iter().any(|p| it["phase"] == *p);
         Ok(list["migrations"].as_array().into_iter().flatten().find(|it| !has_ended(it)).cloned())
@@ -162,36 +179,49 @@ impl Soak<'_> {
 
     /// The quiet guest leaves few pages to a post-copy, so their link is slowed down as it begins.
     fn prolong_post_copy(&mut self) -> Result<()> {
-        let (lab, at) = (self.site.lab(), self.host(Role::Home));
-        let log = format!("agent-{}", self.name(Role::Home));
-        let count = || lab.printed(&log).matches("post-copy begins").count();
-        let (before, until) = (count(), Instant::now() + MOMENT_WITHIN);
-        while !Wait::within(Duration::from_secs(1)).every_ms(20).sees(|| count() > before) {
-            if Instant::now() > until || self.unended()?.is_none() {
-                return Ok(());
+        let at = self.host(Role::Home);
+        let log = self.site.lab().log_path(&format!("agent-{}", self.name(Role::Home)));
+        let mut log = File::open(log)?;
+        log.seek(SeekFrom::End(0))?;
+        let has_begun = || {
+            let mut news = String::new();
+            log.read_to_string(&mut news).is_ok() && news.contains("post-copy begins")
+        };
+        if self.migrates_until(has_begun)? {
+            self.broken.crawling = Some(at);
+            self.link(at).crawl()?;
+        }
+        Ok(())
+    }
+
+    /// Whether a sign comes in the migration's first attempt; a retry may wait for long. The
+    /// coordinator is asked seldom, because each question costs a process and a handshake.
+    fn migrates_until(&self, mut has_come: impl FnMut() -> bool) -> Result<bool> {
+        let began = Instant::now();
+        while !Wait::within(Duration::from_secs(2)).every_ms(15).sees(&mut has_come) {
+            if MOMENT_WITHIN.is_over(began) || self.unended()?.is_none_or(|it| is_retried(&it)) {
+                return Ok(false);
             }
         }
-        self.broken.crawling = Some(at);
-        self.link(at).crawl()
+        Ok(true)
     }
 
     pub(super) fn reach(&mut self, wanted: Phase) -> Result<()> {
         if wanted >= Phase::Switching && self.history.is_post_copy {
             self.prolong_post_copy()?;
         }
-        let source = &self.consoles[self.host(Role::Home)];
-        let before = source.sent_bytes()?;
-        let is_over = |it: Value| {
+        if wanted == Phase::Copying {
             // A migration is listed as copying before its target has a QEMU.
-            let flows = source.sent_bytes().is_ok_and(|now| now > before + COPYING_BYTES);
-            let phase = Phase::deserialize(&it["phase"]).ok();
-            let phase =
-                phase.map(|it| if it == Phase::Copying && !flows { Phase::Preparing } else { it });
-            // A retry may wait for long.
-            phase.is_none_or(|now| now >= wanted) || it["attempt"].as_u64() > Some(1)
+            let source = &self.consoles[self.host(Role::Home)];
+            let before = source.sent_bytes()?;
+            let flows = || source.sent_bytes().is_ok_and(|now| now > before + COPYING_BYTES);
+            return self.migrates_until(flows).map(drop);
+        }
+        let is_over = |it: Value| {
+            Phase::deserialize(&it["phase"]).ok().is_none_or(|now| now >= wanted) || is_retried(&it)
         };
         let look = || anyhow::Ok(self.unended()?.is_none_or(is_over).then_some(()));
-        Wait::within(MOMENT_WITHIN).every_ms(200).try_find(look).map(drop)
+        MOMENT_WITHIN.wait().every_ms(200).try_find(look).map(drop)
     }
 
     pub(super) fn arm(&mut self, point: Point) -> Result<()> {
@@ -199,7 +229,12 @@ impl Soak<'_> {
         let daemon = match point.role() {
             hold::Role::Source | hold::Role::Primary => self.name(Role::Home),
             hold::Role::Target | hold::Role::Backup => self.name(Role::Peer),
-            hold::Role::Coordinator => lab.seats()[0].name(),
+            hold::Role::Coordinator => {
+                if self.has_quorum() {
+                    self.armed_seat = self.leader()?;
+                }
+                lab.seats()[usize::from(self.armed_seat) - 1].name()
+            }
         };
         self.hold = None;
         self.hold =
@@ -216,14 +251,14 @@ impl Soak<'_> {
             return Ok(());
         }
         let is_listed = self.history.moves > 0 && point.occasion() != Occasion::LogWrite;
-        let until = Instant::now() + if is_listed { MOMENT_WITHIN } else { CHECKPOINT_WITHIN };
-        let look = Wait::within(Duration::from_secs(1)).every_ms(5);
-        while !look.sees(|| hold.is_reached()) {
-            let is_first = |it: Value| it["attempt"].as_u64() <= Some(1);
-            if Instant::now() > until || is_listed && !self.unended()?.is_some_and(is_first) {
-                self.tell(&format!("{point:?} is not reached"));
-                return Ok(());
-            }
+        let is_reached = if is_listed {
+            self.migrates_until(|| hold.is_reached())?
+        } else {
+            CHECKPOINT_WITHIN.wait().every_ms(15).sees(|| hold.is_reached())
+        };
+        if !is_reached {
+            self.tell(&format!("{point:?} is not reached"));
+            return Ok(());
         }
         self.tell(&format!("held at {point:?}"));
         // A coordinator that is held answers no command, so a fault comes at once.
@@ -238,7 +273,7 @@ impl Soak<'_> {
 
     /// The problems that make `doctor` exit with another code than 0.
     pub(super) fn doctor(&self) -> Result<Vec<Problem>> {
-        let mut outcome = self.site.cli_outcome(&["doctor"])?;
+        let mut outcome = self.ask(&["doctor"])?;
         if outcome["result_code"] == 0 {
             return Ok(Vec::new());
         }
@@ -311,4 +346,8 @@ impl Soak<'_> {
             }
         }
     }
+}
+
+fn is_retried(migration: &Value) -> bool {
+    migration["attempt"].as_u64() > Some(1)
 }

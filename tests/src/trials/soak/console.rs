@@ -9,12 +9,13 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::Pid;
 
 use super::VM;
+use super::patience::Patience;
 use crate::Lab;
 use crate::libvirt::Libvirt;
 use crate::procs::MARK;
 
-/// The operator gives up on a command after so many seconds.
-const PATIENCE_S: &str = "60";
+/// The operator gives up on a command after this.
+const PATIENCE: Patience = Patience::seconds(60);
 
 #[derive(Clone, Debug)]
 pub struct Console {
@@ -59,7 +60,8 @@ impl Console {
     fn run<'a>(&self, words: impl Iterator<Item = &'a str>) -> Result<String> {
         ensure!(self.has_power, "{} has no power", self.name);
         let mut command = Command::new("timeout");
-        command.arg(PATIENCE_S).args(words).env("LC_ALL", "C.UTF-8").env(MARK, &self.prefix);
+        command.arg(PATIENCE.limit().as_secs().to_string());
+        command.args(words).env("LC_ALL", "C.UTF-8").env(MARK, &self.prefix);
         let output = command.output()?;
         let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ");
         ensure!(output.status.success(), "on {}, {}: {said}", self.name, output.status);

@@ -2,27 +2,29 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rackferry_test_support::{Wait, write_script};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::console::{Copies, lives};
+use super::patience::Patience;
 use super::step::{Fault, Mend, Role};
-use super::storage::Layout;
 use super::{LINK, REST_WITHIN, Soak, VM};
+use crate::lab::hold;
 use crate::lab::link::{Delay, Link};
 use crate::procs::shell;
 
 const ROUND_TRIP: Duration = Duration::from_millis(200);
 /// The other faults are repaired if a shutdown takes longer, because it may wait for that.
 const SHUTDOWN_WITHIN: Wait = Wait::within(Duration::from_secs(5));
+/// systemd kills a daemon that has not ended by then.
+const ENDS_WITHIN: Patience = Patience::seconds(10);
 
 /// What the episode has broken so far. Each host's console knows whether it has power.
 #[derive(Debug, Default)]
 pub struct Broken {
-    pub is_coordinator_down: bool,
     pub is_cordoned: bool,
     /// The host whose link is slowed down for a post-copy.
     pub crawling: Option<usize>,
@@ -64,11 +66,16 @@ impl Soak<'_> {
                 self.join_before_a_crash();
                 let Some(qemu) = self.consoles[at].qemu() else { return Ok(false) };
                 signal(&[qemu], Signal::KILL);
-                self.note_crash(at, false);
+                self.note_crash(at, Instant::now(), false);
             }
-            Fault::KillCoordinator if !self.broken.is_coordinator_down => {
-                self.site.kill_coordinators();
-                self.broken.is_coordinator_down = true;
+            Fault::KillCoordinator if self.has_quorum() => {
+                // One that is held may not say that it leads.
+                let is_held = |(point, hold): &(hold::Point, hold::Hold)| {
+                    point.role() == hold::Role::Coordinator && hold.is_reached()
+                };
+                let is_held = self.hold.as_ref().is_some_and(is_held);
+                let leader = if is_held { self.armed_seat } else { self.leader()? };
+                self.site.kill_coordinator(leader)?;
             }
             Fault::CutLink(_) if self.broken.cut.insert(at) => self.link(at).cut()?,
             Fault::Isolate(_) if !self.consoles[at].is_isolated => {
@@ -85,20 +92,34 @@ impl Soak<'_> {
             Fault::CutPower(_) => {
                 self.join_before_a_crash();
                 let had_qemu = self.consoles[at].qemu().is_some();
-                self.power_off(at)?;
+                let cut_at = self.power_off(at)?;
                 if had_qemu || self.ran_last() == at {
-                    self.note_crash(at, false);
+                    self.note_crash(at, cut_at, false);
                 }
             }
             Fault::Shutdown(_) => self.shut_down(at)?,
             Fault::UpgradeCoordinator => {
                 self.site.use_programs(&self.programs);
-                self.site.restart_coordinator(self.site.lab().seats()[0].id)?;
+                for id in self.site.coordinators().ids() {
+                    self.site.restart_coordinator(id)?;
+                }
             }
             _ => return Ok(false),
         }
         self.history.is_disturbed = true;
         Ok(true)
+    }
+
+    /// Enough coordinators run to answer commands.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.site.coordinators().processes().count() * 2 > self.site.lab().seats().len()
+    }
+
+    pub(super) fn leader(&self) -> Result<u8> {
+        match self.site.lab().seats() {
+            [only] => Ok(only.id),
+            _ => self.site.leader(),
+        }
     }
 
     pub(super) fn link(&self, at: usize) -> Link {
@@ -123,7 +144,7 @@ impl Soak<'_> {
     pub(super) fn restart_agent(&mut self, at: usize) -> Result<()> {
         if let Some(agent) = self.agent(at) {
             [Signal::TERM, Signal::CONT].into_iter().for_each(|it| signal(&[agent], it));
-            if !Wait::within(Duration::from_secs(10)).every_ms(20).sees(|| !lives(agent)) {
+            if !ENDS_WITHIN.wait().every_ms(20).sees(|| !lives(agent)) {
                 self.tell("the agent does not end, and is killed");
             }
         }
@@ -139,14 +160,14 @@ impl Soak<'_> {
 
     /// A host has lost its QEMU. The guest must go on if it runs elsewhere, unless that host may
     /// have lent it pages and had no chance to finish.
-    fn note_crash(&mut self, at: usize, has_finished: bool) {
+    fn note_crash(&mut self, at: usize, moment: Instant, has_finished: bool) {
         let runs_elsewhere = Copies::on(&self.consoles).running().iter().any(|it| *it != at);
         let may_lend = self.history.is_post_copy && !has_finished;
         // The copy that runs elsewhere may be a primary that this one has replaced.
         let may_have_taken_over = self.history.protection.is_some() && self.has_run_on(at);
         if !runs_elsewhere || may_lend || may_have_taken_over {
             self.history.has_crashed = true;
-            self.forget_last_changes();
+            self.excuse_last_changes(moment);
         }
     }
 
@@ -157,13 +178,15 @@ impl Soak<'_> {
         log.beats().iter().rev().take(10).any(|it| heartbeats.host(*it) == self.consoles[at].name)
     }
 
-    pub(super) fn power_off(&mut self, at: usize) -> Result<()> {
+    /// Returns the moment at which the host's processes have stopped.
+    pub(super) fn power_off(&mut self, at: usize) -> Result<Instant> {
         let namespace = Path::new(&self.hosts[at].host.namespace);
         let listed = shell(r#"ip netns pids "$0""#, &[namespace])?;
         let pids: Vec<_> =
             listed.lines().filter_map(|it| Pid::from_raw(it.parse().ok()?)).collect();
         // No process of the host may see another one end, or its storage fail.
         signal(&pids, Signal::STOP);
+        let cut_at = Instant::now();
         self.storage.speed_up()?;
         self.storage.cut_power(at)?;
         signal(&pids, Signal::KILL);
@@ -173,13 +196,14 @@ impl Soak<'_> {
         self.hosts[at].kill_daemon();
         self.consoles[at].has_power = false;
         self.notes.nbd.take_if(|it| *it == at);
-        Ok(())
+        Ok(cut_at)
     }
 
     /// Stops the agent, the QEMU and libvirt in the order of their units.
     fn shut_down(&mut self, at: usize) -> Result<()> {
         self.join_before_a_crash();
         self.close_nbd();
+        let began = Instant::now();
         // libvirt ends the QEMU of an incoming migration with its agent.
         let (agent, had_qemu) = (self.agent(at), self.consoles[at].qemu().is_some());
         if let Some(agent) = agent {
@@ -191,8 +215,7 @@ impl Soak<'_> {
             if !SHUTDOWN_WITHIN.sees(|| !lives(agent)) {
                 self.tell("the shutdown waits");
                 self.mend_all_but(Some(at))?;
-                let ends = Wait::within(REST_WITHIN);
-                ends.try_until("the shutdown ends", || Ok(!lives(agent)))?;
+                REST_WITHIN.wait().try_until("the shutdown ends", || Ok(!lives(agent)))?;
             }
         }
         let qemu = self.consoles[at].qemu();
@@ -202,12 +225,12 @@ impl Soak<'_> {
             let _ = SHUTDOWN_WITHIN.every_ms(20).sees(|| !lives(qemu));
         }
         if had_qemu || qemu.is_some() {
-            self.note_crash(at, agent.is_some());
+            self.note_crash(at, began, agent.is_some());
         }
         self.hosts[at].stop_daemon()?;
         self.storage.speed_up()?;
         self.storage.flush(at)?;
-        self.power_off(at)
+        self.power_off(at).map(drop)
     }
 
     pub(super) fn mend(&mut self, mend: Mend) -> Result<()> {
@@ -230,19 +253,12 @@ impl Soak<'_> {
                 powered.into_iter().try_for_each(|at| self.storage.make_room(at))?;
                 self.broken.full = others;
             }
-            Mend::Coordinator => {
-                self.site.start_coordinators()?;
-                self.broken.is_coordinator_down = false;
-            }
+            Mend::Coordinator => self.site.start_coordinators()?,
             Mend::Host(role) => {
                 let at = self.host(role);
                 if !self.consoles[at].has_power {
                     self.storage.restore_power(at)?;
                     self.hosts[at].boot_again()?;
-                    if self.storage.paths.layout == Layout::Block {
-                        // A loop device has no WWID, so agents know it only under one boot ID.
-                        self.hosts[at].keep_boot_id()?;
-                    }
                     self.consoles[at].has_power = true;
                 }
                 self.start_agent(at)?;
@@ -265,7 +281,7 @@ impl Soak<'_> {
         self.mend_all_but(None)?;
         self.join();
         self.close_nbd();
-        let connected = Wait::within(REST_WITHIN).every_ms(300).retry(|| {
+        let connected = REST_WITHIN.wait().retry(|| {
             // systemd restarts an agent that has ended by itself, as one does on full storage.
             (0..self.hosts.len()).try_for_each(|at| self.start_agent(at))?;
             let connected = self.connected();

@@ -11,24 +11,21 @@ use rustix::process::Pid;
 
 use super::console::{Console, Copies};
 use super::ledger::{self, Allowed};
+use super::patience::Patience;
 use super::step::{Mode, Outcome};
 use super::storage::{self, CONTENTS_AT, Layout, MARK_AT};
 use super::{REST_WITHIN, Soak, VM};
-use crate::procs;
 
 pub const LOOK_EVERY: Duration = Duration::from_millis(500);
-const RESTING: Wait = Wait::within(REST_WITHIN).every_ms(500);
-const REPORTED_WITHIN: Wait = Wait::within(Duration::from_secs(20)).every_ms(500);
+/// Each new QEMU prolongs the time in which a site comes to rest, but not beyond this.
+const REST_AT_LAST: Patience = Patience::seconds(300);
+const REPORTED_WITHIN: Patience = Patience::seconds(20);
 /// The operator asks `doctor` about a guest that runs, but does not answer for so long.
 const ASK_AFTER: Duration = Duration::from_secs(10);
 /// After a crash the operator boots a guest anew that has shown nothing for so long.
-const HUNG_AFTER: Duration = Duration::from_secs(40);
-/// A busy machine can take minutes for a boot. A silent guest still boots if it uses so much CPU
-/// time between two looks, and has used less than [`BOOT_CPU`] in all.
-const BOOTING: Duration = Duration::from_millis(100);
-const BOOT_CPU: Duration = Duration::from_secs(30);
-/// The manual says that a failover loses the changes of the last 2 s. A busy machine needs more.
-const UNSAVED_FOR: Duration = Duration::from_secs(4);
+const HUNG_AFTER: Patience = Patience::seconds(30);
+/// The manual says that a failover loses the changes of the last 2 s, and `recover` less.
+const UNSAVED_FOR: Duration = Duration::from_secs(2);
 
 impl Soak<'_> {
     /// Returns the host of the one running copy.
@@ -43,27 +40,34 @@ impl Soak<'_> {
         self.repair()?;
         self.bring_up()?;
         if self.check_guest()? {
-            REPORTED_WITHIN.try_until("the failover that lost entries is reported", || {
-                let since = format!("{}s", self.began.elapsed().as_secs() + 1);
-                let events = self.site.cli(&["events", "--since", &since, "--output", "json"])?;
-                let events = String::from_utf8_lossy(&events.stdout);
-                Ok(events.contains("\"failed-over\"") || events.contains("\"restarted\""))
-            })?;
+            REPORTED_WITHIN.wait().try_until(
+                "the failover that lost entries is reported",
+                || {
+                    let since = format!("{}s", self.began.elapsed().as_secs() + 1);
+                    let events =
+                        self.site.cli(&["events", "--since", &since, "--output", "json"])?;
+                    let events = String::from_utf8_lossy(&events.stdout);
+                    Ok(events.contains("\"failed-over\"") || events.contains("\"restarted\""))
+                },
+            )?;
         }
         if self.history.protection.is_some() {
-            RESTING.retry(|| self.end_protection()).context("the protection does not end")?;
+            REST_WITHIN
+                .wait()
+                .retry(|| self.end_protection())
+                .context("the protection does not end")?;
             self.history.is_promised = false;
             self.bring_up()?;
         }
-        let home = RESTING.retry(|| self.only_copy())?;
+        let home = REST_WITHIN.wait().retry(|| self.only_copy())?;
         self.check_disk(home)?;
         self.check_changes(home)?;
         if self.tidy(home)? {
             self.answers()?;
             self.check_disk(home)?;
         }
-        RESTING.every_ms(200).try_until("the domain is listed on its host", || {
-            let list = self.site.cli_json(&["vm", "list"])?;
+        REST_WITHIN.wait().every_ms(200).try_until("the domain is listed on its host", || {
+            let list = self.ask(&["vm", "list"])?;
             Ok(list["vms"][0]["host"] == self.consoles[home].name)
         })?;
         Ok(home)
@@ -102,13 +106,9 @@ impl Soak<'_> {
     /// `doctor`, resumes what the episode has paused, and starts what has ended for a reason.
     fn bring_up(&mut self) -> Result<()> {
         let (began, mut booted) = (Instant::now(), Instant::now());
-        let (mut qemus, mut cpu) = (self.qemus(), Duration::ZERO);
-        while booted.elapsed() < REST_WITHIN && began.elapsed() < REST_WITHIN * 3 {
+        let mut qemus = self.qemus();
+        while !REST_WITHIN.is_over(booted) && !REST_AT_LAST.is_over(began) {
             if std::mem::replace(&mut qemus, self.qemus()) != qemus {
-                booted = Instant::now();
-            }
-            let before = std::mem::replace(&mut cpu, cpu_of(&qemus));
-            if cpu > before + BOOTING && cpu < BOOT_CPU && self.silence(began) > ASK_AFTER {
                 booted = Instant::now();
             }
             self.check_guest()?;
@@ -142,13 +142,9 @@ impl Soak<'_> {
         self.consoles.iter().map(Console::qemu).collect()
     }
 
-    /// For how long the console has shown nothing since a moment.
-    fn silence(&self, since: Instant) -> Duration {
-        self.site.lab().heartbeats().last_beat(VM).map_or(since, |it| it.at.max(since)).elapsed()
-    }
-
     fn boot_again(&mut self, since: Instant) {
-        if self.history.has_crashed && self.silence(since) > HUNG_AFTER {
+        let heard = self.site.lab().heartbeats().last_beat(VM).map_or(since, |it| it.at.max(since));
+        if self.history.has_crashed && HUNG_AFTER.is_over(heard) {
             for host in self.consoles.iter().filter(|host| host.qemu().is_some()) {
                 let done = Outcome::of(host.virsh(&format!("destroy {VM}")));
                 self.tell(&format!("the guest hangs, and is destroyed on {}: {done:?}", host.name));
@@ -191,7 +187,7 @@ impl Soak<'_> {
         if !self.history.is_promised || !self.history.has_crashed || self.notes.has_destroyed {
             return Ok(());
         }
-        REPORTED_WITHIN.try_until("doctor reports that the protected domain is down", || {
+        REPORTED_WITHIN.wait().try_until("doctor reports that the protected domain is down", || {
             let is_back = self.consoles.iter().any(|host| host.qemu().is_some());
             Ok(is_back || self.doctor()?.iter().any(|it| it.vm.as_deref() == Some(VM)))
         })
@@ -208,7 +204,7 @@ impl Soak<'_> {
     pub(super) fn answers(&self) -> Result<()> {
         let now = Instant::now();
         let answers = || Ok(self.client.since(now).len() > 2);
-        RESTING.every_ms(50).try_until("the guest answers", answers)
+        REST_WITHIN.wait().every_ms(50).try_until("the guest answers", answers)
     }
 
     /// The image that the next boot gets must be the one that the guest writes, and be whole.
@@ -230,20 +226,24 @@ impl Soak<'_> {
         Ok(())
     }
 
-    /// Called at a crash.
-    pub(super) fn forget_last_changes(&mut self) {
+    pub(super) fn excuse_last_changes(&mut self, crashed_at: Instant) {
         self.join();
-        let is_recent = self.notes.changed_at.is_some_and(|at| at.elapsed() < UNSAVED_FOR);
+        let changed_at = self.notes.changed_at;
+        let is_recent = changed_at.is_some_and(|at| at + UNSAVED_FOR > crashed_at);
+        // A fault may have kept a change of this episode from the coordinators.
+        let is_held_up = self.history.is_disturbed && changed_at.is_some_and(|at| at > self.began);
+        self.history.is_unsaved |= is_recent || is_held_up;
         if is_recent && self.history.protection.is_some() {
-            (self.notes.description, self.notes.has_spare) = (None, None);
+            self.forget_changes();
         }
     }
 
+    pub(super) fn forget_changes(&mut self) {
+        self.join();
+        (self.notes.description, self.notes.has_spare) = (None, None);
+    }
+
     fn check_changes(&self, home: usize) -> Result<()> {
-        // The manual says that a restart has the definition of up to 30 s ago.
-        if self.history.is_recovered {
-            return Ok(());
-        }
         let host = &self.consoles[home];
         for (description, disks) in [("--live", ""), ("--config", "--inactive")] {
             if let Some(confirmed) = &self.notes.description {
@@ -261,9 +261,4 @@ impl Soak<'_> {
         }
         Ok(())
     }
-}
-
-/// A QEMU that has just ended counts for nothing.
-fn cpu_of(qemus: &[Option<Pid>]) -> Duration {
-    qemus.iter().flatten().filter_map(|pid| procs::cpu_of(&format!("/proc/{pid}/stat")).ok()).sum()
 }

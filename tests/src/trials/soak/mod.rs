@@ -10,6 +10,7 @@ mod faults;
 mod judge;
 mod ledger;
 mod operator;
+mod patience;
 mod schedule;
 mod setup;
 mod step;
@@ -32,6 +33,7 @@ use crate::libvirt::Libvirt;
 use console::{Console, Copies};
 use faults::Broken;
 use operator::{Notes, Operator};
+use patience::Patience;
 use schedule::{Episode, Schedule};
 pub use setup::run;
 use step::{Act, Mode, Outcome, Role, Step};
@@ -42,14 +44,14 @@ pub use tally::Tally;
 const VM: &str = "ledger";
 /// A migration takes some seconds on such a link, so that steps meet it.
 const LINK: Rate = Rate(50_000_000);
-/// A repaired site comes to rest within this, also on a busy machine.
-const REST_WITHIN: Duration = Duration::from_secs(100);
+/// A repaired site comes to rest within this.
+const REST_WITHIN: Patience = Patience::seconds(100);
 /// The schedule goes on beside a command of the operator that takes longer.
 const PROMPT_WITHIN: Wait = Wait::within(Duration::from_millis(2500)).every_ms(10);
 
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// It also chooses the kind of the disk.
+    /// It also chooses the kind of the disk, and the number of coordinators.
     pub seed: u64,
     /// Episodes that are left out, to repeat a later one sooner.
     pub skip: usize,
@@ -65,6 +67,10 @@ pub struct Options {
 }
 
 impl Options {
+    fn coordinators(&self) -> u8 {
+        if self.seed % 4 == 3 { 3 } else { 1 }
+    }
+
     /// The episodes with their numbers. The upgrade has none.
     fn episodes(&self) -> impl Iterator<Item = (Option<usize>, Episode)> {
         let upgrade = self.upgrade_from.as_ref().map(|_| (None, Schedule::of(self.seed).upgrade()));
@@ -75,7 +81,8 @@ impl Options {
     fn title(&self, number: Option<usize>, episode: &Episode) -> String {
         let Self { seed, .. } = *self;
         let which = number.map_or_else(|| "the upgrade".to_owned(), |it| format!("episode {it}"));
-        format!("seed {seed} ({:?}), {which}: {:?}", Layout::of(seed), episode.steps)
+        let site = format!("{:?}, coordinators: {}", Layout::of(seed), self.coordinators());
+        format!("seed {seed} ({site}), {which}: {:?}", episode.steps)
     }
 
     /// A line for each episode.
@@ -95,6 +102,8 @@ struct Soak<'a> {
     /// The programs that an upgrade installs.
     programs: PathBuf,
     has_holds: bool,
+    /// The coordinator on which a point was armed last.
+    armed_seat: u8,
     tally: &'a mut Tally,
     /// The host of each [`Role`] in this episode.
     roles: [usize; 3],
@@ -124,8 +133,8 @@ struct History {
     has_crashed: bool,
     /// The operator has forced a failover or a restart.
     is_forced: bool,
-    /// The operator has run `recover`.
-    is_recovered: bool,
+    /// The coordinators may have missed the domain's last change before a crash.
+    is_unsaved: bool,
 }
 
 struct Pending {
@@ -163,8 +172,10 @@ impl Soak<'_> {
 
     /// Returns the host that the domain runs on afterwards.
     fn play(&mut self, episode: &Episode) -> Result<usize> {
-        (self.began, self.history, self.notes) =
-            (Instant::now(), History::default(), Notes::default());
+        (self.began, self.history) = (Instant::now(), History::default());
+        // Later episodes must keep a change of the domain too.
+        let Notes { description, has_spare, changed_at, .. } = std::mem::take(&mut self.notes);
+        self.notes = Notes { description, has_spare, changed_at, ..Notes::default() };
         for &step in &episode.steps {
             self.step(step).with_context(|| format!("at {step:?}"))?;
         }

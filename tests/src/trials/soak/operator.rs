@@ -18,7 +18,7 @@ const LOOK: Wait = Wait::within(Duration::from_millis(700)).every_ms(150);
 const ROLLED_BACK: Wait = Wait::within(Duration::from_secs(4)).every_ms(250);
 pub const SNAPSHOT: &str = "snapshot-";
 
-/// What was confirmed to the operator in this episode. A command that fails makes its item unknown.
+/// What was confirmed to the operator. A command that fails makes its item unknown.
 #[derive(Clone, Debug, Default)]
 pub struct Notes {
     pub description: Option<String>,

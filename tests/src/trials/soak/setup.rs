@@ -30,7 +30,8 @@ const CLIENT_PAUSE: Duration = Duration::from_millis(150);
 /// Runs one seed. The error of a violation has the episode that led to it.
 pub fn run(options: &Options, tally: &mut Tally) -> Result<()> {
     let throttle = Throttle::enter()?;
-    let lab = Lab::up(&Topology { third_rack: true, ..Topology::of(1) })?;
+    let coordinators = options.coordinators();
+    let lab = Lab::up(&Topology { hosts_per_rack: 1, coordinators, third_rack: true })?;
     let storage = Storage::make(&lab, Layout::of(options.seed), throttle.as_ref())?;
     let mut soak = Soak::up(&lab, storage, options, tally)?;
     let done = soak.boot().context("the domain does not boot").and_then(|()| soak.run(options));
@@ -72,6 +73,7 @@ impl<'a> Soak<'a> {
             hosts,
             storage,
             has_holds: has_holds(&programs)?,
+            armed_seat: 1,
             programs,
             tally,
             roles: [0, 1, 2],

@@ -1,6 +1,6 @@
 //! The domain's disks, and the storage that they lie on.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use super::VM;
 use crate::lab::throttle::Throttle;
-use crate::lab::volume::{self, Volume};
+use crate::lab::volume::{Lun, Volume};
 use crate::lab::{Lab, mounts};
 use crate::libvirt::DISKS;
 use crate::procs::{Process, shell};
@@ -149,7 +149,7 @@ impl Paths {
 struct Own {
     images: Volume,
     state: Volume,
-    lun: Option<File>,
+    lun: Option<Lun>,
 }
 
 pub struct Storage<'a> {
@@ -180,7 +180,8 @@ impl<'a> Storage<'a> {
         for host in lab.hosts() {
             let mount = |name| Volume::mount(&folder.join(host.name()).join(name), VOLUME_MIB);
             let (images, state) = (mount("libvirt/lib/images")?, mount("state")?);
-            let attach = || volume::attach(&folder.join("lun"), &images.folder().join(VM));
+            let (node, scratch) = (images.folder().join(VM), folder.join(host.name()).join("lun"));
+            let attach = || Lun::attach(&folder.join("lun"), &node, &scratch);
             let lun = (layout == Layout::Block).then(attach).transpose()?;
             images.flush()?;
             hosts.push(Own { images, state, lun });
@@ -211,7 +212,7 @@ impl<'a> Storage<'a> {
     pub fn slow_down(&mut self, at: usize) -> Result<bool> {
         let Some(throttle) = self.throttle else { return Ok(false) };
         let device = match &self.hosts[at].lun {
-            Some(lun) => lun.metadata()?.rdev(),
+            Some(lun) => lun.number,
             None => fs::metadata(self.volume(at).folder())?.dev(),
         };
         self.slow_devices.push(device);

@@ -3,19 +3,20 @@
 use std::fs;
 use std::path::PathBuf;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
 
 use super::commands::Problem;
 use super::judge::LOOK_EVERY;
 use super::operator::SNAPSHOT;
+use super::patience::Patience;
 use super::step::Outcome;
 use super::{REST_WITHIN, Soak, VM};
 
 const OURS: &str = ".rackferry-";
 /// `doctor` reports a job that is left after 30 s.
-const NOTICED_WITHIN: Duration = Duration::from_secs(50);
+const NOTICED_WITHIN: Patience = Patience::seconds(50);
 
 impl Soak<'_> {
     /// Ends the operator's own work, and follows `doctor` until both it and the hosts are clean.
@@ -25,7 +26,7 @@ impl Soak<'_> {
         loop {
             if let Some(merged) = self.operator().commit(home) {
                 let merged = Outcome::of(merged);
-                ensure!(began.elapsed() < REST_WITHIN, "a snapshot cannot be merged: {merged:?}");
+                ensure!(!REST_WITHIN.is_over(began), "a snapshot cannot be merged: {merged:?}");
                 has_acted = true;
                 sleep(LOOK_EVERY / 2);
                 continue;
@@ -34,12 +35,12 @@ impl Soak<'_> {
             has_acted |= self.remove_files(home, &problems)?;
             match (traces.is_empty(), problems.is_empty()) {
                 (true, true) => return Ok(has_acted),
-                (false, true) if told.elapsed() > NOTICED_WITHIN => {
+                (false, true) if NOTICED_WITHIN.is_over(told) => {
                     bail!("doctor sees no problem, but there is {traces:?}")
                 }
                 (false, true) => {}
                 (is_clean, false) => {
-                    let is_in_time = began.elapsed() < REST_WITHIN;
+                    let is_in_time = !REST_WITHIN.is_over(began);
                     ensure!(is_in_time || !is_clean, "the hosts are clean, and doctor is not");
                     ensure!(is_in_time, "doctor's advice does not remove {traces:?}");
                     self.site.cli(&["doctor", "--repair"])?;

@@ -1,0 +1,49 @@
+//! The soak's time limits. They only end what would hang, so they grow with the machine's load.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use rackferry_test_support::Wait;
+
+/// A time limit on an idle machine.
+#[derive(Clone, Copy, Debug)]
+pub struct Patience(Duration);
+
+impl Patience {
+    pub const fn seconds(seconds: u64) -> Self {
+        Self(Duration::from_secs(seconds))
+    }
+
+    /// The limit under the present load.
+    pub fn limit(self) -> Duration {
+        let averages = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        self.0.mul_f64(slowdown(&averages, cores))
+    }
+
+    pub fn is_over(self, since: Instant) -> bool {
+        since.elapsed() > self.0 && since.elapsed() > self.limit()
+    }
+
+    pub fn wait(self) -> Wait {
+        Wait::within(self.limit()).every_ms(500)
+    }
+}
+
+/// The average of five minutes counts too, so that a limit does not shrink as soon as load ends.
+fn slowdown(averages: &str, cores: usize) -> f64 {
+    let loads = averages.split(' ').take(2).filter_map(|it| it.parse::<f64>().ok());
+    loads.map(|load| load / cores as f64).fold(1.0, f64::max)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn limits_grow_only_if_processes_wait_for_a_core() {
+        for (averages, expected) in
+            [("1.50 0.20 9.00 1/99 7", 1.0), ("8.00 3.00 0", 4.0), ("1.00 5.00 0", 2.5), ("", 1.0)]
+        {
+            assert_eq!(super::slowdown(averages, 2), expected, "{averages}");
+        }
+    }
+}
