@@ -9,6 +9,7 @@
 //! * [`scan`] says which guest memory is scanned next for contents, and how fast.
 //! * [`adopt`] says what a QEMU does, and what is done about one that an earlier agent has left.
 //! * [`definition`] says which host may have a domain's definition, and start the domain by it.
+//! * [`disks`] says which copy of a disk may be named, set aside, booted or deleted.
 //! * [`loan`] says when a source stops lending its pages, and what its shutdown waits for.
 //! * [`protection`] has the machines of a protected VM's primary and backup.
 //! * [`epochs`] says how long a protected VM runs between two checkpoints.
@@ -36,6 +37,7 @@ mod act;
 pub mod adopt;
 mod core;
 pub mod definition;
+pub mod disks;
 pub mod epochs;
 mod event;
 pub mod loan;

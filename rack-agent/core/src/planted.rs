@@ -37,6 +37,14 @@ pub enum PlantedBug {
     DefinitionStays,
     /// A definition goes whenever an operator ends its domain.
     DestroyUndefines,
+    /// The file at the name of a copy is deleted, although a domain may run from it.
+    DeletesUnproven,
+    /// A copy replaces its placeholder, although somebody may have filled that.
+    ReplacesUnproven,
+    /// A whole copy gets the name of its disk while its source may still go on.
+    NamesBeforeCommit,
+    /// A left image is deleted before its VM is known to run from a copy of it.
+    DeletesUnsettled,
     /// A primary whose QEMU does not answer is reported as dead.
     HungIsDead,
     /// A primary that has handed over is resumed by the next agent.

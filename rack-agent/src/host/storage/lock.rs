@@ -15,6 +15,7 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+pub use rackferry_agent_core::disks::Against;
 
 use crate::host::process::{Process, own_path};
 
@@ -26,14 +27,6 @@ pub(super) const DENIES_WRITING: Range<i64> = 201..202;
 const DENIES_ALL: Range<i64> = 200..202;
 /// Has the locks of QEMU and of virtlockd.
 const WHOLE_FILE: Range<i64> = 0..i64::MAX;
-
-/// Those who must not have an image.
-#[derive(Clone, Copy, Debug)]
-pub enum Against {
-    Writers,
-    /// Also QEMUs that only read it, for example as a base.
-    Everybody,
-}
 
 /// Keeps QEMU and its tools from an image until it is dropped.
 #[derive(Debug)]

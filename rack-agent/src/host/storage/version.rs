@@ -1,23 +1,57 @@
-//! Whether a file is still what it was.
+//! Whether a file is still what it was. An [`ImageMark`] says "the same file", and stays the same
+//! while a guest writes. A [`Version`] says "unchanged".
 
-use std::fmt;
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Storage;
+use super::{Storage, folder};
 use crate::host::files::unless_missing;
 
 /// Busy storage describes a file within this.
 const DESCRIBED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Changes when a file is written or replaced. It has no device, whose number a boot may change. An
-/// `ImageMark` is for the opposite question: it stays the same while a guest writes.
+/// Identifies an image under any name. File systems reuse inodes, and images do not shrink.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageMark {
+    inode: u64,
+    /// None if the file system or the record does not tell it.
+    created: Option<SystemTime>,
+    bytes: u64,
+}
+
+impl ImageMark {
+    pub fn of(about: &Metadata) -> Self {
+        Self { inode: about.ino(), created: about.created().ok(), bytes: about.len() }
+    }
+
+    /// The mark in a record that has no size.
+    pub fn noted(inode: u64, created: Option<SystemTime>) -> Self {
+        Self { inode, created, bytes: 0 }
+    }
+
+    /// Whether it is the same file, and nobody has truncated it.
+    pub fn matches(self, about: &Metadata) -> bool {
+        self.is_same_file(about) && about.len() >= self.bytes
+    }
+
+    pub fn is_same_file(self, about: &Metadata) -> bool {
+        self.inode == about.ino() && self.created.is_none_or(|at| about.created().ok() == Some(at))
+    }
+
+    /// Whether a name leads to a file that [matches](Self::matches). Blocks.
+    pub fn is_at(self, folder: &File, name: &Path) -> io::Result<bool> {
+        Ok(folder::metadata(folder, name)?.is_some_and(|about| self.matches(&about)))
+    }
+}
+
+/// Changes when a file is written or replaced. It has no device, whose number a boot may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
     /// The number of the file; in a strict version, a hash of that and of its ctime.

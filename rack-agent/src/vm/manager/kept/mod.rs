@@ -8,14 +8,13 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use rackferry_migrator::replication::redo;
 use rustix::fs::{AtFlags, unlinkat};
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes};
@@ -24,6 +23,7 @@ use crate::host::storage::folder;
 pub(super) use crate::host::storage::folder::metadata;
 use crate::host::storage::lock::{Against, is_busy};
 use crate::host::storage::shared::{OF_BACKUP, OF_PRIMARY};
+pub(crate) use crate::host::storage::version::ImageMark;
 use crate::host::storage::version::changed;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
@@ -35,33 +35,6 @@ pub(super) const FOLDER: &str = "kept";
 const OF_PART: &str = ".rackferry-partial";
 /// A QEMU that loses its agent has closed its images within this.
 const CLOSED_WITHIN: Duration = Duration::from_secs(2);
-
-/// Identifies an image under any name. File systems reuse inodes, and images do not shrink.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ImageMark {
-    inode: u64,
-    created: Option<SystemTime>,
-    bytes: u64,
-}
-
-impl ImageMark {
-    pub(crate) fn of(about: &Metadata) -> Self {
-        Self { inode: about.ino(), created: about.created().ok(), bytes: about.len() }
-    }
-
-    pub(crate) fn matches(self, about: &Metadata) -> bool {
-        Self { bytes: about.len().min(self.bytes), ..Self::of(about) } == self
-    }
-
-    /// Whatever its size is.
-    pub(crate) fn is_same_file(self, about: &Metadata) -> bool {
-        Self { bytes: self.bytes, ..Self::of(about) } == self
-    }
-
-    pub(super) fn is_at(self, folder: &File, file: &Path) -> io::Result<bool> {
-        Ok(metadata(folder, file)?.is_some_and(|about| self.matches(&about)))
-    }
-}
 
 impl Supervisor {
     fn kept_path(&self, name: &str) -> Result<PathBuf, VmError> {

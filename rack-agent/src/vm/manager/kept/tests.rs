@@ -1,3 +1,5 @@
+use std::os::unix::fs::MetadataExt;
+
 use rackferry_migrator::replication::Image;
 
 use super::*;

@@ -1,19 +1,33 @@
-//! The safe ways to rename and to delete a local image in its folder (decision 114). All calls
-//! block.
+//! The one module that creates, names, links, sets aside and deletes images (decision 136).
+//! `cargo xtask verify` checks that no other does. All calls block, and the caller syncs the folder.
+//!
+//! [`create`], [`rename`] and the links replace no file. [`Files`] follows the core's rule through
+//! the life of a copy; [`delete`] and [`make_way`] do that for one file. [`rename_over`] and
+//! [`unlink`] prove nothing, so `verify` lists their callers with the proof that each has.
+
+mod steps;
+mod suffix;
 
 use std::fs::{File, Metadata};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
+use rackferry_agent_core::disks::{Copy, Name};
 use rustix::fs::{
-    AtFlags, Mode, OFlags, RenameFlags, linkat, openat, renameat, renameat_with, statat, unlinkat,
+    AtFlags, CWD, Mode, OFlags, RenameFlags, linkat, openat, renameat, renameat_with, statat,
+    statvfs, unlinkat,
 };
 use rustix::io::Errno;
 
 use super::lock::{Against, Lock, is_busy};
 use crate::host::files::{unless_missing, with_suffix};
+use crate::host::own_path;
+use steps::OneFile;
+pub use steps::{Done, Files, Proofs, proof};
+pub use suffix::Suffix;
 
 /// A QEMU that has just ended may hold its locks for a moment.
 const PAUSES: [Duration; 4] = [Duration::from_millis(100); _];
@@ -21,6 +35,19 @@ const PAUSES: [Duration; 4] = [Duration::from_millis(100); _];
 /// What is said of a file that is where a copy would be.
 pub fn in_the_way(path: &Path) -> String {
     format!("{} exists already, and is not overwritten", path.display())
+}
+
+/// Opens the folder of a file, and gives the file's name in it.
+pub fn of(path: &Path) -> io::Result<(File, &Path)> {
+    let parts = path.parent().zip(path.file_name());
+    let (folder, name) = parts.ok_or_else(|| io::Error::other("a disk without a folder"))?;
+    Ok((File::open(folder)?, name.as_ref()))
+}
+
+/// The bytes that images can still take on the file system of a path.
+pub fn free_bytes(path: &Path) -> io::Result<u64> {
+    let about = statvfs(path)?;
+    Ok(about.f_bavail * about.f_frsize)
 }
 
 pub fn is_free(folder: &File, name: &Path) -> io::Result<bool> {
@@ -34,13 +61,33 @@ pub fn ensure_free(folder: &File, name: &Path) -> io::Result<()> {
     }
 }
 
+/// Appends `+` to a name until no file has it.
+pub fn free_name(folder: &File, name: &Path) -> io::Result<PathBuf> {
+    let mut free = name.to_owned();
+    while !is_free(folder, &free)? {
+        free = with_suffix(&free, "+");
+    }
+    Ok(free)
+}
+
 /// Describes what a name leads to.
 pub fn metadata(folder: &File, name: &Path) -> io::Result<Option<Metadata>> {
-    let opened = openat(folder, name, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    describe(folder, name, OFlags::empty())
+}
+
+fn describe(folder: &File, name: &Path, flags: OFlags) -> io::Result<Option<Metadata>> {
+    let opened = openat(folder, name, flags | OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     unless_missing(opened)?.map(|it| File::from(it).metadata()).transpose()
 }
 
-/// Replaces no file.
+/// Creates an empty file that only its owner may use. Replaces no file.
+pub fn create(folder: &File, name: &Path) -> io::Result<File> {
+    ensure_free(folder, name)?;
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    Ok(openat(folder, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Renames an image. Replaces no file.
 pub fn rename(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(folder, from, folder, to, RenameFlags::NOREPLACE) {
         // ZFS before 2.2, NFS and much of FUSE lack the flag.
@@ -62,6 +109,24 @@ pub fn link(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
         Err(Errno::EXIST) if inode(from)? == inode(to)? => Ok(()),
         linked => Ok(linked?),
     }
+}
+
+/// Gives an open file without a name its first one. False if another file has that name.
+pub fn link_open(file: &File, folder: &File, name: &Path) -> io::Result<bool> {
+    match linkat(CWD, own_path(file.as_raw_fd()), folder, name, AtFlags::SYMLINK_FOLLOW) {
+        Err(Errno::EXIST) => Ok(false),
+        linked => Ok(linked.map(|()| true)?),
+    }
+}
+
+/// Renames a file over another one. The caller must have proved that nobody needs the other one.
+pub fn rename_over(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
+    Ok(renameat(folder, from, folder, to)?)
+}
+
+/// Removes a name, if a file has it. The caller must have proved that nobody needs that file.
+pub fn unlink(folder: &File, name: &Path) -> io::Result<()> {
+    unless_missing(unlinkat(folder, name, AtFlags::empty())).map(drop)
 }
 
 /// Opens what a name leads to, for its lock.
@@ -87,14 +152,9 @@ pub fn lock(folder: &File, name: &Path, against: Against) -> io::Result<Option<L
 pub fn delete(
     folder: &File,
     name: &Path,
-    is_untouched: impl FnOnce(&Metadata) -> bool,
+    is_untouched: impl Fn(&Metadata) -> bool,
 ) -> io::Result<bool> {
-    let Some(lock) = lock(folder, name, Against::Everybody)? else { return Ok(false) };
-    if !is_untouched(&lock.metadata()?) {
-        return Err(io::Error::other("somebody else may have written or replaced it"));
-    }
-    unlinkat(folder, name, AtFlags::empty())?;
-    Ok(true)
+    Files::new(folder).at(Name::Aside, name).run(Copy::Surplus, &OneFile(is_untouched))?.strict()
 }
 
 /// Frees a name for a newer copy. The file there is [deleted](delete) if that is safe. Otherwise it
@@ -102,19 +162,11 @@ pub fn delete(
 pub fn make_way(
     folder: &File,
     name: &Path,
-    is_untouched: impl FnOnce(&Metadata) -> bool,
+    is_untouched: impl Fn(&Metadata) -> bool,
 ) -> io::Result<Option<(PathBuf, String)>> {
-    let why = match delete(folder, name, is_untouched) {
-        Ok(_) if is_free(folder, name)? => return Ok(None),
-        Ok(_) => "it is a link to nothing".to_owned(),
-        Err(why) => why.to_string(),
-    };
-    let mut other = with_suffix(name, "+");
-    while !is_free(folder, &other)? {
-        other = with_suffix(&other, "+");
-    }
-    rename(folder, name, &other)?;
-    Ok(Some((other, format!("a newer copy has taken its name, and {why}"))))
+    let files = Files::new(folder).at(Name::Aside, name);
+    let Done { mut spared, .. } = files.run(Copy::Superseded, &OneFile(is_untouched))?;
+    Ok(spared.pop().map(|(other, why)| (other, why.to_string())))
 }
 
 #[cfg(test)]
@@ -151,28 +203,6 @@ pub mod tests {
             Box::new(())
         }),
     ];
-
-    /// Each source file that renames, links or deletes within a folder by itself, and why that is
-    /// safe. All others call this module.
-    const PLACES: [(&str, &str); 6] = [
-        ("host/storage/folder.rs", "it takes QEMU's lock, and asks for a proof"),
-        ("host/storage/shared/folder.rs", "a swap on shared storage follows the core's rules"),
-        ("libvirt/files/unnamed.rs", "a link replaces no file"),
-        ("vm/copies/names.rs", "it replaces only a sealed placeholder, under QEMU's lock"),
-        ("vm/manager/kept/mod.rs", "it deletes only the journal of its own pair"),
-        ("vm/manager/moving_images/files.rs", "the agent's own QEMU still locks that copy"),
-    ];
-
-    #[test]
-    fn only_the_known_places_rename_link_or_delete_in_a_folder() {
-        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-        let mut grep = std::process::Command::new("grep");
-        grep.args(["-rlE", r"(linkat|renameat|renameat_with)\("]).current_dir(sources);
-        let found = String::from_utf8(grep.output().unwrap().stdout).unwrap();
-        let mut found = Vec::from_iter(found.lines());
-        found.sort_unstable();
-        assert_eq!(found, PLACES.map(|(file, _)| file));
-    }
 
     #[test]
     fn a_rename_replaces_no_file_with_or_without_the_flag() {

@@ -1,0 +1,199 @@
+//! Carries out the steps of [`rackferry_agent_core::disks::next`] in a real folder. All calls block.
+
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use rackferry_agent_core::disks::{self, Against, Copy, Doubt, Facts, Locking, Name, Step, Whose};
+use rustix::fs::OFlags;
+
+use super::{describe, free_name, in_the_way, lock, open, rename, rename_over, unlink};
+use crate::host::storage::lock::Lock;
+use crate::host::storage::version::ImageMark;
+
+/// What the record of a copy tells of the files in its folder.
+pub trait Proofs {
+    /// Whether a symbolic link counts as the file that it leads to.
+    const FOLLOWS_LINKS: bool = true;
+
+    fn whose(&self, name: Name, about: &Metadata) -> Whose;
+
+    /// Fails unless it is certain that nobody else has written the file.
+    fn prove(&self, name: Name, about: &Metadata) -> io::Result<()>;
+}
+
+/// The result of [`Proofs::prove`] for a proof that has no words of its own.
+pub fn proof(is_untouched: bool) -> io::Result<()> {
+    if is_untouched { Ok(()) } else { Err(io::Error::other(Doubt::Written)) }
+}
+
+/// What a run of the rule has done.
+#[derive(Debug, Default)]
+pub struct Done {
+    /// A file was renamed or deleted.
+    pub has_changed: bool,
+    /// The names of the files of which an operator must be told, each with the reason.
+    pub spared: Vec<(PathBuf, io::Error)>,
+}
+
+impl Done {
+    /// Takes a spared file for a failure, and otherwise tells whether anything has changed.
+    pub fn strict(self) -> io::Result<bool> {
+        self.spared.into_iter().next().map_or(Ok(self.has_changed), |(_, why)| Err(why))
+    }
+}
+
+/// One of the names, and what this run knows of its file.
+#[derive(Default)]
+struct Slot {
+    /// The rule finds no file at a name that was not given.
+    name: Option<PathBuf>,
+    locking: Locking,
+    lock: Option<Lock>,
+    /// Why the lock was refused, or else why the file is not untouched.
+    why: Option<io::Error>,
+    is_spared: bool,
+}
+
+/// The files of one disk in a folder.
+pub struct Files<'a> {
+    folder: &'a File,
+    slots: [Slot; 4],
+    is_hurried: bool,
+}
+
+impl<'a> Files<'a> {
+    pub fn new(folder: &'a File) -> Self {
+        Self { folder, slots: Default::default(), is_hurried: false }
+    }
+
+    /// Says which name in the folder the rule means by `name`.
+    pub fn at(mut self, name: Name, file: impl Into<PathBuf>) -> Self {
+        self.slots[name as usize].name = Some(file.into());
+        self
+    }
+
+    /// For a guest that waits: a lock is tried once, and the open files of processes are not read.
+    pub fn hurried(self) -> Self {
+        Self { is_hurried: true, ..self }
+    }
+
+    /// For a file that a QEMU of this agent has locked, and keeps others from.
+    pub fn held(mut self, name: Name) -> Self {
+        self.slots[name as usize].locking = Locking::Held;
+        self
+    }
+
+    /// Does what the rule says until it is done or refuses. The caller syncs the folder.
+    pub fn run(mut self, copy: Copy, proofs: &impl Proofs) -> io::Result<Done> {
+        let mut done = Done::default();
+        loop {
+            let mut facts = Facts::default();
+            for name in Name::ALL {
+                facts.0[name as usize] = self.look(name, proofs)?;
+            }
+            match disks::next(copy, &facts) {
+                Step::Done => return Ok(done),
+                Step::Refuse(name, doubt) => return Err(self.explain(name, doubt)),
+                Step::Lock(name, against) => self.lock(name, against),
+                Step::Spare(name, doubt) => {
+                    done.spared.push((self.name(name).to_owned(), self.explain(name, doubt)));
+                    self.slots[name as usize].is_spared = true;
+                }
+                Step::Displace(name, doubt) => {
+                    let other = free_name(self.folder, self.name(name))?;
+                    rename(self.folder, self.name(name), &other)?;
+                    let why = self.explain(name, doubt);
+                    let why = format!("a newer copy has taken its name, and {why}");
+                    done.spared.push((other, io::Error::other(why)));
+                    self.vacated(name, &mut done);
+                }
+                Step::Rename(from, to) => {
+                    rename(self.folder, self.name(from), self.name(to))?;
+                    self.vacated(from, &mut done);
+                }
+                Step::Replace(from, to) => {
+                    rename_over(self.folder, self.name(from), self.name(to))?;
+                    self.vacated(to, &mut done);
+                }
+                Step::Delete(name) => {
+                    unlink(self.folder, self.name(name))?;
+                    self.vacated(name, &mut done);
+                }
+            }
+        }
+    }
+
+    fn name(&self, name: Name) -> &Path {
+        self.slots[name as usize].name.as_deref().unwrap_or(Path::new(""))
+    }
+
+    fn look<P: Proofs>(&mut self, name: Name, proofs: &P) -> io::Result<Option<disks::File>> {
+        let slot = &mut self.slots[name as usize];
+        let Some(file) = &slot.name else { return Ok(None) };
+        let Some(own) = describe(self.folder, file, OFlags::NOFOLLOW)? else { return Ok(None) };
+        let about = match own.is_symlink() && P::FOLLOWS_LINKS {
+            true => describe(self.folder, file, OFlags::empty())?.unwrap_or(own),
+            false => own,
+        };
+        let mut proven = proofs.prove(name, &about);
+        if let Some(lock) = &slot.lock {
+            // Another file may have got the name since the lock was taken.
+            proven = proven.and(proof(ImageMark::of(&lock.metadata()?).is_same_file(&about)));
+        }
+        let is_untouched = proven.is_ok();
+        if slot.locking != Locking::Refused {
+            slot.why = proven.err();
+        }
+        let whose = proofs.whose(name, &about);
+        Ok(Some(disks::File {
+            whose,
+            is_untouched,
+            locking: slot.locking,
+            is_spared: slot.is_spared,
+        }))
+    }
+
+    fn lock(&mut self, name: Name, against: Against) {
+        let taken = match self.is_hurried {
+            true => open(self.folder, self.name(name))
+                .and_then(|file| file.map(|file| Lock::among_qemus(file, against)).transpose()),
+            false => lock(self.folder, self.name(name), against),
+        };
+        let slot = &mut self.slots[name as usize];
+        match taken.and_then(|it| it.ok_or_else(|| io::Error::other("it leads to no file"))) {
+            Ok(lock) => (slot.locking, slot.lock) = (Locking::Held, Some(lock)),
+            Err(why) => (slot.locking, slot.why) = (Locking::Refused, Some(why)),
+        }
+    }
+
+    /// Forgets the file that had a name, and releases its lock.
+    fn vacated(&mut self, name: Name, done: &mut Done) {
+        let slot = &mut self.slots[name as usize];
+        *slot = Slot { name: slot.name.take(), ..Slot::default() };
+        done.has_changed = true;
+    }
+
+    fn explain(&mut self, name: Name, doubt: Doubt) -> io::Error {
+        match (doubt, self.slots[name as usize].why.take()) {
+            (Doubt::InTheWay, _) => {
+                io::Error::new(ErrorKind::AlreadyExists, in_the_way(self.name(name)))
+            }
+            (Doubt::InUse | Doubt::Written | Doubt::Lost, Some(why)) => why,
+            _ => io::Error::other(doubt),
+        }
+    }
+}
+
+/// The proof of a caller who has one file in mind.
+pub(super) struct OneFile<F>(pub F);
+
+impl<F: Fn(&Metadata) -> bool> Proofs for OneFile<F> {
+    fn whose(&self, _: Name, _: &Metadata) -> Whose {
+        Whose::Forerunner
+    }
+
+    fn prove(&self, _: Name, about: &Metadata) -> io::Result<()> {
+        proof((self.0)(about))
+    }
+}

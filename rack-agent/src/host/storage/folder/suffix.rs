@@ -1,0 +1,79 @@
+//! Every name that the agent derives from that of an image. docs/internals/files.md explains them.
+
+use std::fmt::{self, Display};
+use std::path::{Path, PathBuf};
+
+use crate::host::files::with_suffix;
+
+/// What follows the name of a disk in the name of another file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Suffix {
+    /// A copy that arrives. Its name also begins with a dot.
+    Unfinished,
+    /// A placeholder that is being made. Its name also begins with a dot.
+    Blank,
+    /// The image of a VM that has left, with the number of its migration.
+    Left,
+    /// The kept copy of a backup.
+    Backup,
+    /// The kept copy of a replaced primary.
+    Stale,
+    /// A stale image that may have confirmed writes, with the number of its pair.
+    Unmerged,
+    /// An image of a kept copy that has lost another one.
+    Partial,
+    /// The journal of a backup, with the number of its pair.
+    Journal,
+    /// A backup's copy of a shared image, with the number of its pair.
+    Copy,
+    /// Such a copy once its swap has begun.
+    Next,
+    /// A second name by which the agent tries whether the storage has hard links.
+    Link,
+    /// A backup's copy of a block device, with the index of the device.
+    Device,
+    /// The UEFI variables or the TPM that a host had for a domain before it got newer ones.
+    Replaced,
+}
+
+impl Suffix {
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Unfinished => ".rackferry-new",
+            Self::Blank => ".rackferry-blank",
+            Self::Left => ".rackferry-left-",
+            Self::Backup => ".rackferry-backup",
+            Self::Stale => ".rackferry-stale",
+            Self::Unmerged => ".rackferry-stale-",
+            Self::Partial => ".rackferry-partial",
+            Self::Journal => ".rackferry-journal-",
+            Self::Copy => ".rackferry-copy-",
+            Self::Next => ".rackferry-next-",
+            Self::Link => ".rackferry-link",
+            Self::Device => ".rackferry-device-",
+            Self::Replaced => ".rackferry-replaced",
+        }
+    }
+
+    /// The name of such a file beside an image.
+    pub fn of(self, image: &Path) -> PathBuf {
+        match self {
+            Self::Unfinished | Self::Blank => {
+                let name = image.file_name().unwrap_or_default().to_string_lossy();
+                image.with_file_name(format!(".{name}{self}"))
+            }
+            _ => with_suffix(image, self.text()),
+        }
+    }
+
+    /// The name of such a file beside an image, for the suffixes that a number follows.
+    pub fn numbered(self, image: &Path, number: impl Display) -> PathBuf {
+        with_suffix(&self.of(image), &number.to_string())
+    }
+}
+
+impl Display for Suffix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.text())
+    }
+}
