@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use anyhow::{Context, Error, Result, ensure};
 use procfs::{Current, Meminfo};
-use rackferry_agent::config::Config;
+use rackferry_agent::config::{Config, SETUP_LEFT_IMAGES_MIB};
 use rackferry_agent::daemon::control::enrol;
 use rackferry_libvirt::client::SOCKETS;
 use rackferry_model::name::is_written_name;
@@ -45,7 +45,7 @@ pub async fn run(asked: Setup, path: &Path) -> Result<()> {
         "host = {host:?}\nrack = {rack:?}\ncoordinator = [{coordinator:?}]\nlisten = \"{listen}\"\n\
          guest_memory_mib = {memory}\nstate_dir = \"{STATE_DIR}\"\n\
          metrics_listen = \"127.0.0.1:9401\"\n\n[tls]\ndir = \"/etc/rackferry/agent-tls\"\n{}",
-        if has_libvirt { "\n[libvirt]\n" } else { "" }
+        if has_libvirt { libvirt_section() } else { String::new() }
     );
     enrol::join(&toml::from_str::<Config>(&settings)?, &token).await?;
     let policy = path.with_file_name("policy.toml");
@@ -70,6 +70,17 @@ pub async fn run(asked: Setup, path: &Path) -> Result<()> {
         policy.display()
     ));
     Ok(())
+}
+
+/// Only the operator knows which folders are not shared, so `local_disks` is left to them.
+fn libvirt_section() -> String {
+    format!(
+        "\n[libvirt]\n\
+         # To have local disks copied with each migration, name their folders:\n\
+         # local_disks = [\"/var/lib/libvirt/images\"]\n\
+         # Space for the old images that domains leave there. With 0, domains cannot return.\n\
+         left_images_mib = {SETUP_LEFT_IMAGES_MIB}\n"
+    )
 }
 
 /// A part such as `r12` or `rack3`, with all before it.

@@ -56,6 +56,27 @@ units! {
     days: "days", 86_400_000, milliseconds;
 }
 
+/// What serde `expected`, which names types of Rust, in the words of somebody who writes settings.
+pub(crate) fn in_words(expected: &str) -> &str {
+    match expected {
+        "u8" => "a whole number from 0 to 255",
+        "u16" => "a whole number from 0 to 65535",
+        "u32" => "a whole number from 0 to 4294967295",
+        "u64" | "usize" => "a whole number, 0 or more",
+        "i8" | "i16" | "i32" | "i64" => "a whole number",
+        "f32" | "f64" => "a number without a unit",
+        "a boolean" => "true or false",
+        "a string" => "text in quotes",
+        "path string" => "a path in quotes",
+        "a sequence" => "a list in square brackets",
+        "a map" => "a section with keys",
+        other if other.starts_with("a nonzero ") => "a whole number above 0",
+        other if other.starts_with("struct ") => "a section with keys",
+        other if other.starts_with("enum ") => "one of the words that it takes",
+        other => other,
+    }
+}
+
 fn milliseconds(text: &str) -> Result<u64, NotA> {
     unit::duration(text).map(|duration| duration.as_millis() as u64)
 }

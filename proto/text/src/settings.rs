@@ -10,7 +10,7 @@ use figment::{
 };
 use serde::de::DeserializeOwned;
 
-use crate::file;
+use crate::{file, setting::in_words};
 
 /// The largest file.
 const SIZE_LIMIT: u64 = 1 << 20;
@@ -65,14 +65,31 @@ pub fn explain(error: &Error) -> String {
 
 fn what(kind: &Kind) -> String {
     match kind {
-        Kind::InvalidType(Actual::Str(text), expected) => format!("{text:?} is not {expected}"),
         Kind::InvalidType(Actual::Signed(number), expected) if expected.contains("string") => {
             format!("text is expected: write {number} in quotes, \"{number}\"")
         }
+        Kind::InvalidType(found, expected) | Kind::InvalidValue(found, expected) => {
+            format!("{} is not {}", shown(found), in_words(expected))
+        }
+        Kind::UnknownVariant(word, known) => format!("{word:?} is not one of {}", known.join(", ")),
+        Kind::DuplicateField(name) => format!("{name} is also set by its earlier name: keep one"),
         Kind::UnknownField(name, known) => {
             format!("unknown key {name}; known are {}", known.join(", "))
         }
         Kind::MissingField(name) => format!("{name} is missing"),
+        other => other.to_string(),
+    }
+}
+
+fn shown(found: &Actual) -> String {
+    match found {
+        Actual::Str(text) => format!("{text:?}"),
+        Actual::Bool(value) => value.to_string(),
+        Actual::Signed(number) => number.to_string(),
+        Actual::Unsigned(number) => number.to_string(),
+        Actual::Float(number) => number.to_string(),
+        Actual::Seq => "a list".to_owned(),
+        Actual::Map => "a section".to_owned(),
         other => other.to_string(),
     }
 }
@@ -111,7 +128,10 @@ mod tests {
     fn mistakes_say_what_to_write() {
         for (text, expected) in [
             ("rack = 12", "rack: text is expected: write 12 in quotes, \"12\""),
-            ("rack = 'r'\ncores = 'many'", "cores: \"many\" is not u32"),
+            ("rack = 'r'\ncores = 'many'", "cores: \"many\" is not a whole number from 0 to"),
+            ("rack = 'r'\ncores = -1", "cores: -1 is not a whole number from 0 to"),
+            ("rack = 'r'\ncores = 1.5", "cores: 1.5 is not a whole number from 0 to"),
+            ("rack = ['r']", "rack: a list is not text in quotes"),
             ("rack = 'r'\ncore = 1", "unknown key core; known are rack, cores, dir"),
             ("cores = 1", "rack is missing"),
             ("rack = 'r'\ndir = '~/x'", "dir: \"~/x\" is not an absolute path"),

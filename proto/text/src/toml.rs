@@ -17,6 +17,10 @@ pub fn explain(message: &str, line: &str, tables: &[(&str, &str)]) -> (String, O
             tables.iter().find(known).map(|(key, _)| format!("write [[{key}]]"))
         }
     };
+    let what = match what.rsplit_once(", expected ") {
+        Some((found, kind)) => format!("{found}, expected {}", crate::setting::in_words(kind)),
+        None => what,
+    };
     (what, crate::file::invisible(line).or(advice))
 }
 
@@ -81,6 +85,8 @@ mod tests {
         ] {
             assert_eq!(explain(message, line, &[("disk", "path")]).1.as_deref(), Some(advice));
         }
+        let what = explain("invalid type: string \"4\", expected f64", "x = \"4\"", &[]).0;
+        assert_eq!(what, "invalid type: string \"4\", expected a number without a unit");
         let (what, advice) = explain("unknown field `x`, expected `y`\nmore", "x = 1", &[]);
         assert_eq!((what.as_str(), advice), ("unknown key `x`, expected `y`", None));
     }

@@ -9,7 +9,7 @@ use rackferry_migrator_protocol::session::pipelines::MOST;
 use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
 
-use super::{Config, default_left_days};
+use super::{Config, SETUP_LEFT_IMAGES_MIB, default_left_days};
 use crate::host::storage::StorageError;
 use crate::vm::VmManager;
 
@@ -52,17 +52,18 @@ fn of_values(config: &Config) -> Vec<HostProblem> {
             found.push(problem(key, &why, &format!("set {other}, or remove {key}")));
         }
     };
-    let own = ("", &config.local_disks, config.left_mib, config.left_days);
+    let own = ("", &config.local_disks, config.left_images_mib, config.left_days);
     let of_domains =
-        libvirt.as_ref().map(|it| ("libvirt.", &it.local_disks, it.left_mib, it.left_days));
+        libvirt.as_ref().map(|it| ("libvirt.", &it.local_disks, it.left_images_mib, it.left_days));
     for (section, folders, space, days) in [own].into_iter().chain(of_domains) {
         let [folders_key, space_key, days_key] =
-            ["local_disks", "left_mib", "left_days"].map(|key| format!("{section}{key}"));
-        needs(space > 0 && folders.is_empty(), &space_key, &folders_key, "empty");
+            ["local_disks", "left_images_mib", "left_days"].map(|key| format!("{section}{key}"));
+        let is_chosen = ![0, SETUP_LEFT_IMAGES_MIB].contains(&space);
+        needs(is_chosen && folders.is_empty(), &space_key, &folders_key, "empty");
         needs(space == 0 && ![0, default_left_days()].contains(&days), &days_key, &space_key, "0");
     }
     let is_scanning = scan.cpu_percent > 0.0;
-    needs(!is_scanning && scan.left_mib > 0, "scan.left_mib", "scan.cpu_percent", "0");
+    needs(!is_scanning && scan.left_memory_mib > 0, "scan.left_memory_mib", "scan.cpu_percent", "0");
     for (key, images) in
         [("scan.images", &scan.images), ("scan.public_images", &scan.public_images)]
     {
@@ -121,16 +122,17 @@ mod tests {
         for (lines, keys) in [
             (String::new(), &[][..]),
             ("[libvirt]".into(), &[]),
+            (format!("libvirt.left_images_mib = {SETUP_LEFT_IMAGES_MIB}"), &[]),
             (
-                "local_disks = ['/d']\nleft_mib = 1\nleft_days = 3\nmultifd_channels = 16".into(),
+                "local_disks = ['/d']\nleft_images_mib = 1\nleft_days = 3\nmultifd_channels = 16".into(),
                 &[],
             ),
-            (format!("{image}\n{public}\nscan.left_mib = 1"), &[]),
+            (format!("{image}\n{public}\nscan.left_memory_mib = 1"), &[]),
             ("left_days = 3".into(), &["left_days"]),
             ("libvirt.left_days = 3".into(), &["libvirt.left_days"]),
-            ("left_mib = 1\nlibvirt.local_disks = ['/d']".into(), &["left_mib"]),
-            ("libvirt.left_mib = 1\nlocal_disks = ['/d']".into(), &["libvirt.left_mib"]),
-            ("scan.left_mib = 1\nscan.cpu_percent = 0".into(), &["scan.left_mib"]),
+            ("left_images_mib = 1\nlibvirt.local_disks = ['/d']".into(), &["left_images_mib"]),
+            ("libvirt.left_images_mib = 1\nlocal_disks = ['/d']".into(), &["libvirt.left_images_mib"]),
+            ("scan.left_memory_mib = 1\nscan.cpu_percent = 0".into(), &["scan.left_memory_mib"]),
             (format!("{image}\nscan.cpu_percent = 0"), &["scan.images"]),
             (format!("{image}\nscan.images_read_mib = 0"), &["scan.images"]),
             (format!("{public}\nscan.images_index_mib = 0"), &["scan.public_images"]),

@@ -91,10 +91,10 @@ pub struct Config {
     #[serde(default, deserialize_with = "folders")]
     pub local_disks: Vec<PathBuf>,
     /// Space for the images that such VMs leave there, MiB; 0: none is deleted.
-    #[serde(default, deserialize_with = "setting::mib")]
-    pub left_mib: u64,
+    #[serde(default, alias = "left_mib", deserialize_with = "setting::mib")]
+    pub left_images_mib: u64,
     /// Days after which such an image is deleted; 0: no limit.
-    #[serde(default = "default_left_days")]
+    #[serde(default = "default_left_days", deserialize_with = "setting::days")]
     pub left_days: u32,
     /// Domains of this host's libvirt; none if absent.
     pub libvirt: Option<LibvirtSettings>,
@@ -182,8 +182,8 @@ pub struct Scan {
     pub index_mib: usize,
     /// Memory of VMs that have moved away that is kept for their way back as long as no other VM
     /// needs the room, MiB.
-    #[serde(deserialize_with = "setting::mib")]
-    pub left_mib: u64,
+    #[serde(alias = "left_mib", deserialize_with = "setting::mib")]
+    pub left_memory_mib: u64,
     /// Folders of images that arriving VMs may take blocks from, beside `libvirt.local_disks`.
     #[serde(deserialize_with = "folders")]
     pub images: Vec<PathBuf>,
@@ -203,7 +203,7 @@ impl Default for Scan {
         Self {
             cpu_percent: 1.0,
             index_mib: default_index_mib(),
-            left_mib: 0,
+            left_memory_mib: 0,
             images: Vec::new(),
             public_images: Vec::new(),
             images_index_mib: 128,
@@ -346,12 +346,16 @@ pub struct LibvirtSettings {
     #[serde(default, deserialize_with = "folders")]
     pub local_disks: Vec<PathBuf>,
     /// Space for the images that domains leave there, MiB; 0: the agent does not touch them.
-    #[serde(default, deserialize_with = "setting::mib")]
-    pub left_mib: u64,
+    #[serde(default, alias = "left_mib", deserialize_with = "setting::mib")]
+    pub left_images_mib: u64,
     /// Days after which such an image is deleted; 0: no limit.
-    #[serde(default = "default_left_days")]
+    #[serde(default = "default_left_days", deserialize_with = "setting::days")]
     pub left_days: u32,
 }
+
+/// What `setup` writes as `libvirt.left_images_mib`, so that domains can return as soon as
+/// `local_disks` is set.
+pub const SETUP_LEFT_IMAGES_MIB: u64 = 100 << 10;
 
 fn default_left_days() -> u32 {
     7
@@ -429,6 +433,18 @@ mod tests {
         let refused = scan("[scan]\ncpu_percent = 400").unwrap_err();
         assert!(refused.contains("400 is not a percentage of one core"), "{refused}");
         assert!(scan("[scan]\ncpu = 1").is_err());
+    }
+
+    #[test]
+    fn the_earlier_names_of_settings_mean_the_same() {
+        let read = |images: &str, memory: &str| {
+            config(&format!("'a'\n{images} = 1\nlibvirt.{images} = 2\nscan.{memory} = 3")).unwrap()
+        };
+        let now = read("left_images_mib", "left_memory_mib");
+        assert_eq!((now.left_images_mib, now.scan.left_memory_mib), (1, 3));
+        assert_eq!(read("left_mib", "left_mib"), now);
+        let both = refused("left_mib = 1\nleft_images_mib = 2");
+        assert!(both.contains("left_images_mib is also set by its earlier name"), "{both}");
     }
 
     #[test]

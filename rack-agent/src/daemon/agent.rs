@@ -96,7 +96,7 @@ impl Agent {
         .into();
         // Memory that is not scanned is of no use to anybody.
         let left_ceiling =
-            if config.scan.cpu_percent > 0.0 { config.scan.left_mib << 20 } else { 0 };
+            if config.scan.cpu_percent > 0.0 { config.scan.left_memory_mib << 20 } else { 0 };
         let memories = Memories::new(vms.clone(), peers.clone(), left_ceiling);
         let images = Images::new(
             &config.state_dir,

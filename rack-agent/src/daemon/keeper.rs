@@ -39,7 +39,7 @@ pub trait Coordinator: Sync {
     async fn departure(&self, request: GetDepartureRequest) -> Result<GetDepartureResponse>;
 }
 
-/// The settings `left_mib` and `left_days`.
+/// The settings `left_images_mib` and `left_days`.
 #[derive(Clone, Copy, Default)]
 pub struct Limits {
     pub mib: u64,

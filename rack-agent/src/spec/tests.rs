@@ -279,7 +279,7 @@ fn faults_are_told_with_line_field_and_advice() {
         }
     }
     let flat = VmSpec::parse("name = 'a'\nmemory = '2MiB'\ndisk = '/srv/a.img'").unwrap_err();
-    let advice = "line 3: invalid type: string \"/srv/a.img\", expected a sequence: write [[disk]], and on the next line path = '/srv/a.img'";
+    let advice = "line 3: invalid type: string \"/srv/a.img\", expected a list in square brackets: write [[disk]], and on the next line path = '/srv/a.img'";
     assert_eq!(flat.to_string(), advice);
     let unknown = VmSpec::parse("name = 'a'\nmemory = '2MiB'\nmemroy = 1").unwrap_err();
     assert!(unknown.to_string().contains("memroy"), "{unknown}");

@@ -39,7 +39,7 @@ fn each_mistake_has_its_place_and_its_remedy() {
         ),
         (
             "version = 1\nempty = ['r01']\ndeadline = 30\n",
-            "s.toml:3:12: invalid type: integer `30`, expected a string; write deadline = \"30\", with its unit if it has one",
+            "s.toml:3:12: invalid type: integer `30`, expected text in quotes; write deadline = \"30\", with its unit if it has one",
         ),
         (
             "version = 1\nempty = []\n",

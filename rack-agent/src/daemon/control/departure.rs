@@ -24,12 +24,12 @@ pub async fn keep_images(agent: Arc<Agent>, libvirt: Option<Libvirt>) {
     let config = agent.config();
     let libvirt = libvirt.as_ref();
     let of_domains =
-        config.libvirt.as_ref().map(|it| Limits { mib: it.left_mib, days: it.left_days });
+        config.libvirt.as_ref().map(|it| Limits { mib: it.left_images_mib, days: it.left_days });
     let keeper = Keeper {
         vms,
         libvirt,
         of_domains: of_domains.unwrap_or_default(),
-        of_others: Limits { mib: config.left_mib, days: config.left_days },
+        of_others: Limits { mib: config.left_images_mib, days: config.left_days },
         coordinator: &*agent,
     };
     let guest = |vm: &Vm| libvirt.and_then(|it| it.guest(vms, vm)).or_else(|| vms.guest(vm));

@@ -30,7 +30,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 impl Libvirt {
     fn keeps_images(&self) -> bool {
-        self.settings.left_mib > 0
+        self.settings.left_images_mib > 0
     }
 
     /// Notes which files a migration is about to copy.

@@ -59,7 +59,7 @@ pub struct Record {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Quota {
-    /// `left_mib` and `left_days`.
+    /// `left_images_mib` and `left_days`.
     Agent,
     /// The same below `libvirt`.
     #[default]
