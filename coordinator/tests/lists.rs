@@ -46,7 +46,7 @@ async fn what_a_list_leaves_out_is_neither_gone_nor_changed() {
         rack: "a".to_owned(),
         page_addr: "a1:7401".to_owned(),
         memory_bytes: 8 << 40,
-        agent_version: "0.1.0".to_owned(),
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         boot_id: "boot".to_owned(),
         vms: all(),
         ..Hello::default()

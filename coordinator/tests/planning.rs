@@ -98,7 +98,7 @@ fn hello(host: &str, rack: &str, memory_bytes: u64, vms: Vec<VmState>) -> Hello 
         rack: rack.to_owned(),
         page_addr: format!("{host}:7401"),
         memory_bytes,
-        agent_version: "0.1.0".to_owned(),
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         dedup_domains: false,
         boot_id: format!("boot-{host}"),
         installation_id: String::new(),

@@ -1,6 +1,6 @@
 //! Problems of the site, and their repair.
 
-use crate::common::{Desk, M1, ended, moving, two_hosts, vm, web_committed};
+use crate::common::{Desk, M1, domain, ended, moving, two_hosts, vm, web_committed};
 use rackferry_fleet::{
     Event, MigrationId, Order, Outcome, Phase, Problem, ProblemCode, RunState, Said, Topology,
     VmReport,
@@ -222,6 +222,28 @@ fn hosts_that_are_not_as_they_should_be_are_told() {
         !newer.contains(&(ProblemCode::AgentVersion, "a1".to_owned())),
         "an agent that is away is not asked"
     );
+}
+
+#[test]
+fn agents_that_can_harm_their_vms_are_named_before_their_upgrade() {
+    let harms = |desk: &Desk| {
+        let all = desk.fleet.problems("0.6.0").into_iter();
+        let all = all.filter(|one| one.cause.contains("of release"));
+        all.map(|one| format!("{}: {}", one.host, one.cause)).collect::<Vec<_>>()
+    };
+    let local = VmReport { copied_disk_bytes: 1 << 30, ..vm("web", RunState::Running) };
+    let (mut desk, ..) = two_hosts(vec![local]);
+    assert_eq!(harms(&desk), [""; 0], "nothing is copied yet");
+    desk.evacuate("a", "b");
+    let both = harms(&desk);
+    assert!(both.len() == 2 && both.iter().all(|it| it.ends_with("copies: web")), "{both:?}");
+
+    let mut desk = Desk::new();
+    desk.dedup_domains = true;
+    desk.connect("a1", "a", "boot-a", vec![domain("db", "1", RunState::Running)]);
+    desk.connect("b1", "b", "boot-b", vec![vm("web", RunState::Running)]);
+    let lost = "a1: its agent is of release 0.5, which can lose a domain that leaves by post-copy";
+    assert_eq!(harms(&desk), [lost]);
 }
 
 #[test]

@@ -224,7 +224,7 @@ impl Agent {
             rack: rack.to_owned(),
             page_addr: format!("{host}:7401"),
             memory_bytes: 8 << 30,
-            agent_version: "0.1.0".to_owned(),
+            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             dedup_domains: false,
             boot_id: format!("boot-{host}"),
             installation_id: installation.to_owned(),

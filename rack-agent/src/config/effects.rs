@@ -63,7 +63,12 @@ fn of_values(config: &Config) -> Vec<HostProblem> {
         needs(space == 0 && ![0, default_left_days()].contains(&days), &days_key, &space_key, "0");
     }
     let is_scanning = scan.cpu_percent > 0.0;
-    needs(!is_scanning && scan.left_memory_mib > 0, "scan.left_memory_mib", "scan.cpu_percent", "0");
+    needs(
+        !is_scanning && scan.left_memory_mib > 0,
+        "scan.left_memory_mib",
+        "scan.cpu_percent",
+        "0",
+    );
     for (key, images) in
         [("scan.images", &scan.images), ("scan.public_images", &scan.public_images)]
     {
@@ -124,14 +129,18 @@ mod tests {
             ("[libvirt]".into(), &[]),
             (format!("libvirt.left_images_mib = {SETUP_LEFT_IMAGES_MIB}"), &[]),
             (
-                "local_disks = ['/d']\nleft_images_mib = 1\nleft_days = 3\nmultifd_channels = 16".into(),
+                "local_disks = ['/d']\nleft_images_mib = 1\nleft_days = 3\nmultifd_channels = 16"
+                    .into(),
                 &[],
             ),
             (format!("{image}\n{public}\nscan.left_memory_mib = 1"), &[]),
             ("left_days = 3".into(), &["left_days"]),
             ("libvirt.left_days = 3".into(), &["libvirt.left_days"]),
             ("left_images_mib = 1\nlibvirt.local_disks = ['/d']".into(), &["left_images_mib"]),
-            ("libvirt.left_images_mib = 1\nlocal_disks = ['/d']".into(), &["libvirt.left_images_mib"]),
+            (
+                "libvirt.left_images_mib = 1\nlocal_disks = ['/d']".into(),
+                &["libvirt.left_images_mib"],
+            ),
             ("scan.left_memory_mib = 1\nscan.cpu_percent = 0".into(), &["scan.left_memory_mib"]),
             (format!("{image}\nscan.cpu_percent = 0"), &["scan.images"]),
             (format!("{image}\nscan.images_read_mib = 0"), &["scan.images"]),

@@ -6,6 +6,7 @@ mod dedup_domains;
 pub(crate) mod departure;
 pub(crate) mod figures;
 pub(crate) mod managed;
+mod old_agents;
 mod paused;
 mod post_copy;
 pub(crate) mod problems;

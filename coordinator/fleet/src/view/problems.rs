@@ -7,7 +7,7 @@ use rackferry_model::{
 
 use super::{
     advice::{self, Kind},
-    post_copy, protections,
+    old_agents, post_copy, protections,
     reserve::Rehearsal,
     unrecorded,
     views::{self, Listed, MigrationView},
@@ -77,6 +77,8 @@ pub(super) fn problems_of_agent<'a>(
         let cause = format!("its agent is {}, the coordinator {version}", agent.version);
         about(ProblemCode::AgentVersion, host, cause, advice::other_version(host))
     });
+    let hazard = other_version.as_ref().and_then(|_| old_agents::hazard(state, host, agent));
+    let other_version = hazard.into_iter().chain(other_version);
     let of_vm = |vm: &VmReport| {
         let of_copy = if vm.post_copy.is_some() { post_copy::unrecorded } else { copy_problem };
         [of_copy(state, host, vm), spec_problem(state, host, vm)]

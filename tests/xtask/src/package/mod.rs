@@ -44,6 +44,9 @@ pub struct Arguments {
     /// removed. Needs root.
     #[arg(long)]
     test: bool,
+    /// Folder with the packages of an earlier release, from which `--test` upgrades.
+    #[arg(long, value_name = "FOLDER", requires = "test")]
+    from: Option<PathBuf>,
     /// Then boot the same machines with the packages in `/srv`, to be tried by hand until Ctrl-C.
     /// Needs root.
     #[arg(long, conflicts_with = "test")]
@@ -75,7 +78,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     if arguments.test {
         setup::for_machines()?;
-        try_out(&programs, &out, arguments.accel)?;
+        try_out(&programs, arguments.from.clone(), &out, arguments.accel)?;
     }
     if arguments.selinux {
         under_selinux(&made)?;
@@ -87,12 +90,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// The same programs with an earlier version are what is upgraded: `cargo xtask upgrade` has older
-/// ones.
-fn try_out(programs: &Path, new: &Path, accel: Accel) -> Result<()> {
-    let old = tempfile::tempdir()?;
-    make(programs, old.path(), "0.0.1")?;
-    let options = Options { old: old.path().into(), new: new.into(), accel };
+/// Without packages of an earlier release, the same programs with an earlier version are upgraded.
+fn try_out(programs: &Path, old: Option<PathBuf>, new: &Path, accel: Accel) -> Result<()> {
+    let same = tempfile::tempdir()?;
+    if old.is_none() {
+        make(programs, same.path(), "0.0.1")?;
+    }
+    let options =
+        Options { old: old.unwrap_or_else(|| same.path().into()), new: new.into(), accel };
     packages::run(&options, &mut |line| println!("{line}"))
 }
 
