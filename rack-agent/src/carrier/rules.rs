@@ -17,16 +17,17 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::config::{CarrierSettings, Undiverted};
+use crate::host::note::{Note, kinds};
 
-/// Of the agent's own connections to migration ports.
+/// Marks the agent's own connections to migration ports.
 pub(super) const MARK: u32 = 0x52;
 const LEASE_SECONDS: u64 = 3;
 const ANSWER: Duration = Duration::from_secs(10);
 const OWN: &str = "inet rackferry_carrier";
 pub(super) const LASTING: &str = "inet rackferry";
 const NAT: &str = "{ type nat hook output priority -100; }";
-/// In the state folder, while the lasting table may exist.
-const NOTE: &str = "carrier";
+/// Exists while the lasting table may.
+const NOTE: Note<()> = Note::mark(&kinds::CARRIER);
 
 /// Runs one transaction in a process of its own, and returns what that prints.
 pub(super) async fn nft(line: &str) -> Result<String> {
@@ -52,7 +53,7 @@ impl Rules {
         listeners: [Option<u16>; 2],
         state: &Path,
     ) -> Result<Self> {
-        tokio::fs::write(state.join(NOTE), "").await?;
+        NOTE.at(state).save(&()).await?;
         let (output, input) = std::io::pipe()?;
         let mut nft = Command::new("nft");
         // It would write a history.
@@ -128,9 +129,9 @@ impl Rules {
 
     /// Removes what an earlier agent with a carrier has left.
     pub async fn remove(state: &Path) -> Result<()> {
-        if state.join(NOTE).exists() {
+        if NOTE.at(state).exists() {
             nft(&format!("add table {LASTING}; delete table {LASTING}")).await?;
-            tokio::fs::remove_file(state.join(NOTE)).await?;
+            NOTE.at(state).remove()?;
         }
         Ok(())
     }

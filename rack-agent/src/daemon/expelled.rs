@@ -11,10 +11,9 @@ use rackferry_tls::{Expelled, Tls, trust};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use crate::host::files::read_json;
-use crate::vm::write_durably;
+use crate::host::note::{Note, kinds};
 
-const FILE: &str = "expelled.json";
+const NOTE: Note<Vec<Line>> = Note::pretty_json(&kinds::EXPELLED);
 
 /// One line of the file.
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,15 +38,15 @@ impl ExpelledList {
     /// # Errors
     /// If it cannot be read: the agent must not start as if no certificate were expelled.
     pub fn open(tls: Tls, state_dir: &Path) -> anyhow::Result<Arc<Self>> {
-        let path = state_dir.join(FILE);
+        let note = NOTE.at(state_dir);
         let advice = || {
             format!(
                 "cannot read the list of expelled certificates, {}; if it is damaged, remove it while a coordinator is \
                  reachable",
-                path.display()
+                note.path().display()
             )
         };
-        let lines: Vec<Line> = read_json(&path).with_context(advice)?.unwrap_or_default();
+        let lines = note.read().with_context(advice)?.unwrap_or_default();
         tls.expel(lines.into_iter().map(|Line { name, serial }| Expelled { name, serial }));
         let state_dir = state_dir.to_owned();
         let file = Mutex::default();
@@ -87,6 +86,6 @@ impl ExpelledList {
         let _alone = self.file.lock();
         let line = |one: &Expelled| Line { name: one.name.clone(), serial: one.serial.clone() };
         let lines: Vec<Line> = self.tls.expelled().iter().map(line).collect();
-        Ok(write_durably(&self.state_dir, FILE, &serde_json::to_vec_pretty(&lines)?)?)
+        Ok(NOTE.at(&self.state_dir).write(&lines)?)
     }
 }

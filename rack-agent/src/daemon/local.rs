@@ -171,7 +171,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
                 false if vm.standing.is_backup() => "backup".to_owned(),
                 false => vm.run_state.to_string(),
             };
-            let detached = agent.vms().left_alone();
+            let detached = agent.vms().detached_domains().map_err(|error| causes(&error))?;
             let vms = agent.vms().list().await;
             let vms = vms.iter().filter(|vm| !detached.contains(&vm.name));
             let vms = vms.map(|vm| (vm.name.clone(), state(vm)));
@@ -210,7 +210,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
 /// Whether the only VM of this name is a domain that was detached.
 fn is_detached(agent: &Agent, name: &str) -> bool {
     let vms = agent.vms();
-    vms.get(name).is_err() && vms.left_alone().iter().any(|detached| detached == name)
+    vms.get(name).is_err() && vms.is_left_alone(name)
 }
 
 /// Gives an order to the agent of a state directory.

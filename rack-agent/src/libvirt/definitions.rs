@@ -5,11 +5,9 @@
 //! [restored](Definitions::restore) or [removed](Definitions::remove). `NAME.xml` beside it is the
 //! last definition that has left or come; it stays.
 
-use std::fs::{self, DirBuilder};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_libvirt::client::Client;
@@ -22,14 +20,16 @@ use tracing::{info, warn};
 
 use super::owners::Owners;
 use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
-use crate::host::files::read_json;
+use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::Storage;
 use crate::metrics::Fallback;
 use crate::vm::identity::{Saved, uuid};
 use crate::vm::process::boot_id;
-use crate::vm::state_dir::{DEFINITIONS, remove_if_there, sync_dir};
-use crate::vm::write_durably;
+use crate::vm::state_dir::sync_dir;
 
+const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);
+pub(super) const LAST: Note<String> = Note::text(&kinds::LAST_DEFINITION);
+const SNAPSHOTS: Note<String> = Note::text(&kinds::SNAPSHOTS);
 /// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
 const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
 /// libvirt creates it when it starts those.
@@ -89,25 +89,21 @@ enum Leaves {
 #[derive(Debug)]
 pub struct Definitions<'a> {
     libvirt: &'a Libvirt,
-    folder: PathBuf,
+    state_dir: PathBuf,
     storage: &'a Storage,
 }
 
 impl<'a> Definitions<'a> {
     pub(crate) fn new(libvirt: &'a Libvirt, state_dir: &Path, storage: &'a Storage) -> Self {
-        Self { libvirt, folder: state_dir.join(DEFINITIONS), storage }
+        Self { libvirt, state_dir: state_dir.to_owned(), storage }
     }
 
     /// The VMs whose definitions are held.
     pub(crate) fn held(&self) -> Vec<String> {
-        let files = fs::read_dir(&self.folder).inspect_err(|error| {
-            if error.kind() != ErrorKind::NotFound {
-                warn!(folder = %self.folder.display(), %error, "autostart of domains is not restored");
-            }
-        });
-        let files = files.into_iter().flatten().flatten();
-        let names = files.filter_map(|file| file.file_name().into_string().ok());
-        names.filter_map(|name| name.strip_suffix(".json").map(str::to_owned)).collect()
+        HELD.names(&self.state_dir).unwrap_or_else(|error| {
+            warn!(error = rackferry_text::causes(&error), "autostart of domains is not restored");
+            Vec::new()
+        })
     }
 
     /// Whether a migration holds the definition of this VM.
@@ -358,7 +354,7 @@ impl<'a> Definitions<'a> {
 
     /// Saves a copy of a definition that leaves or comes.
     pub(crate) async fn keep_copy(&self, name: &str, xml: &str) -> Result<()> {
-        self.save(format!("{name}.xml"), bar::set(xml, false).into()).await
+        Ok(LAST.of(&self.state_dir, name).save(&bar::set(xml, false)).await?)
     }
 
     /// Saves libvirt's descriptions of a domain's snapshots, which no other host has. False if it
@@ -375,7 +371,8 @@ impl<'a> Definitions<'a> {
         // The hash keeps an earlier file, whose snapshots may still be in the images.
         let file = format!("{name}.snapshots-{}", &blake3::hash(all.as_bytes()).to_hex()[..8]);
         warn!(vm = name, file, "libvirt is to forget the domain's snapshots, so they are saved");
-        self.save(file, all.into()).await.map(|()| true)
+        SNAPSHOTS.of(&self.state_dir, file).save(&all).await?;
+        Ok(true)
     }
 
     /// Removes a definition for good; `is`: libvirt still knows it.
@@ -406,40 +403,23 @@ impl<'a> Definitions<'a> {
         }
     }
 
-    fn file(&self, name: &str) -> PathBuf {
-        self.folder.join(format!("{name}.json"))
+    fn file(&self, name: &str) -> NoteFile<Held> {
+        HELD.of(&self.state_dir, name)
     }
 
     fn read(&self, name: &str) -> Result<Option<Held>> {
-        let file = self.file(name);
-        read_json(&file).with_context(|| format!("cannot read {}", file.display()))
+        Ok(self.file(name).read()?)
     }
 
     async fn write(&self, name: &str, held: &Held) -> Result<()> {
-        self.save(format!("{name}.json"), serde_json::to_vec_pretty(held)?).await
-    }
-
-    async fn save(&self, file: String, content: Vec<u8>) -> Result<()> {
-        let folder = self.folder.clone();
-        let save = move || {
-            if !folder.exists() {
-                DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-                sync_dir(folder.parent().unwrap_or(&folder))?;
-            }
-            Ok(write_durably(&folder, &file, &content)?)
-        };
-        spawn_blocking(save).await?
+        Ok(self.file(name).save(held).await?)
     }
 
     /// Forgets what a migration has done to a definition.
     pub(crate) async fn release(&self, name: &str) -> Result<()> {
         let file = self.file(name);
-        let folder = self.folder.clone();
-        let remove = move || {
-            remove_if_there(&file)?;
-            Ok(sync_dir(&folder)?)
-        };
-        spawn_blocking(remove).await?
+        spawn_blocking(move || file.remove()).await??;
+        Ok(())
     }
 }
 
@@ -467,8 +447,8 @@ impl Held {
 
 /// For a keeper: the file of a held definition, and whether its domain has autostart.
 pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(PathBuf, bool)>> {
-    let file = state_dir.join(DEFINITIONS).join(format!("{name}.json"));
-    Ok(read_json::<Held>(&file)?.map(|held| (file, held.autostart)))
+    let note = HELD.of(state_dir, name);
+    Ok(note.read()?.map(|held| (note.path().to_owned(), held.autostart)))
 }
 
 fn autostarted() -> Option<SystemTime> {

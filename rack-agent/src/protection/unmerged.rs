@@ -13,22 +13,22 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use super::session::Session;
-use crate::host::files::{names_in, read_all, read_json, unless_missing, with_suffix};
+use crate::host::files::{unless_missing, with_suffix};
+use crate::host::note::{Note, kinds};
 use crate::host::storage::real;
 use crate::host::storage::shared::{OF_PRIMARY, UNMERGED};
 use crate::host::storage::users::permitted;
 use crate::host::storage::version::Version;
 use crate::metrics::Fallback;
 use crate::spec::VmSpec;
-use crate::vm::write_durably;
 
-const FOLDER: &str = "unmerged";
+const NOTE: Note<Unmerged> = Note::json(&kinds::UNMERGED);
 /// A later failover may give that name to a newer image before the operator acts.
 const TWIN: &str = "if ls -i shows that to be the same file";
 const BASE: &str = "which is its base";
 
 #[derive(Serialize, Deserialize)]
-struct Note {
+struct Unmerged {
     vm: VmName,
     images: Vec<Stale>,
 }
@@ -59,15 +59,13 @@ pub async fn note(session: &Session, mut images: Vec<Stale>) {
     if images.is_empty() {
         return;
     }
-    let folder = session.context.vms.supervisor().config.state_dir.join(FOLDER);
-    let (file, vm) = (format!("{}.json", session.id.0), session.vm.clone());
+    let file = NOTE.of(&session.context.vms.supervisor().config.state_dir, session.id.0);
+    let vm = session.vm.clone();
     let write = move || {
-        fs::create_dir_all(&folder)?;
-        let earlier: Option<Note> = read_json(&folder.join(&file))?;
-        let mut earlier = earlier.map(|note| note.images).unwrap_or_default();
+        let mut earlier = file.read()?.map(|note| note.images).unwrap_or_default();
         earlier.retain(|it| !images.contains(it));
         images.append(&mut earlier);
-        anyhow::Ok(write_durably(&folder, &file, &serde_json::to_vec(&Note { vm, images })?)?)
+        anyhow::Ok(file.write(&Unmerged { vm, images })?)
     };
     // A full disk must not hold up a failover, and the images are kept anyway.
     if let Err(error) = spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into())) {
@@ -81,10 +79,8 @@ pub fn problems(
     state_dir: &Path,
     is_paired: impl Fn(&str) -> bool,
 ) -> io::Result<Vec<HostProblem>> {
-    let folder = state_dir.join(FOLDER);
     let mut problems = Vec::new();
-    for file in names_in(&folder)?.into_iter().filter(|file| file.ends_with(".json")) {
-        let Some(Note { vm, images }) = read_json(&folder.join(&file))? else { continue };
+    for (pair, Unmerged { vm, images }) in NOTE.read_all(state_dir)? {
         let mut is_over = !is_paired(vm.as_str());
         for stale in images {
             let image = stale.path();
@@ -111,7 +107,7 @@ pub fn problems(
             });
         }
         if is_over {
-            fs::remove_file(folder.join(&file))?;
+            NOTE.of(state_dir, pair).remove()?;
         }
     }
     Ok(problems)
@@ -119,8 +115,8 @@ pub fn problems(
 
 /// All images that have a note. Blocks.
 pub fn noted(state_dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let notes = read_all::<Note>(&state_dir.join(FOLDER))?;
-    Ok(notes.iter().flat_map(|note| &note.images).map(|it| it.path().to_owned()).collect())
+    let notes = NOTE.read_all(state_dir)?;
+    Ok(notes.iter().flat_map(|(_, note)| &note.images).map(|it| it.path().to_owned()).collect())
 }
 
 /// None if the failover is not complete, or the VM has booted from this image again.
@@ -196,8 +192,8 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let at = |name: &str| state.path().join(name);
         let kept = at("disk.rackferry-stale-7");
-        let note = Note { vm: "db".into(), images: vec![Stale::Renamed(kept.clone())] };
-        fs::create_dir(at(FOLDER)).unwrap();
+        let note = Unmerged { vm: "db".into(), images: vec![Stale::Renamed(kept.clone())] };
+        fs::create_dir(at("unmerged")).unwrap();
         fs::write(at("unmerged/7.json"), serde_json::to_vec(&note).unwrap()).unwrap();
         let found = |is_paired| problems(state.path(), |_| is_paired).unwrap();
         assert_eq!(found(true), []);
@@ -225,8 +221,8 @@ mod tests {
             Stale::Unmoved(disk.clone(), Version::of(&disk.metadata().unwrap())),
             Stale::Device { overlay: overlay.clone(), base: base.clone() },
         ];
-        let note = Note { vm: "db".into(), images };
-        fs::create_dir(state.path().join(FOLDER)).unwrap();
+        let note = Unmerged { vm: "db".into(), images };
+        fs::create_dir(state.path().join("unmerged")).unwrap();
         fs::write(state.path().join("unmerged/7.json"), serde_json::to_vec(&note).unwrap())
             .unwrap();
         let found = || problems(state.path(), |_| false).unwrap();

@@ -19,12 +19,12 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::session::Session;
-use crate::host::files::{names_in, read_json, unless_missing};
+use crate::host::files::unless_missing;
+use crate::host::note::{Note, NoteError, NoteFile, kinds};
 use crate::metrics::Fallback;
-use crate::vm::{ImageMark, VmManager, write_durably};
+use crate::vm::{ImageMark, VmManager};
 
-const FOLDER: &str = "primaries";
-const SUFFIX: &str = ".json";
+const NOTE: Note<Record> = Note::json(&kinds::LAST_PRIMARY);
 
 #[derive(Serialize, Deserialize)]
 pub struct Record {
@@ -52,35 +52,20 @@ impl Route {
     }
 }
 
-fn folder(vms: &VmManager) -> PathBuf {
-    vms.supervisor().config.state_dir.join(FOLDER)
-}
-
-fn file_name(session: &Session) -> String {
-    format!("{}{SUFFIX}", session.vm)
-}
-
-fn path(session: &Session) -> PathBuf {
-    folder(&session.context.vms).join(file_name(session))
+fn file(session: &Session) -> NoteFile<Record> {
+    NOTE.of(&session.context.vms.supervisor().config.state_dir, &session.vm)
 }
 
 /// The pairs whose backups may still take over.
 pub fn undecided(vms: &VmManager) -> io::Result<Vec<(VmName, MigrationId)>> {
-    let folder = folder(vms);
-    let mut pairs = Vec::new();
-    for file in names_in(&folder)? {
-        if let Some(vm) = file.strip_suffix(SUFFIX)
-            && let Some(Record { session, backup: Some(_), .. }) = read_json(&folder.join(&file))?
-        {
-            pairs.push((vm.into(), session));
-        }
-    }
-    Ok(pairs)
+    let all = NOTE.read_all(&vms.supervisor().config.state_dir)?.into_iter();
+    let undecided = all.filter(|(_, record)| record.backup.is_some());
+    Ok(undecided.map(|(vm, record)| (vm.as_str().into(), record.session)).collect())
 }
 
-/// Of the last pair in which the VM had its primary here.
+/// The record of the last pair in which the VM had its primary here.
 pub fn last(session: &Session) -> Option<Record> {
-    read_json(&path(session)).inspect_err(|error| report(session, error)).ok()?
+    file(session).read().inspect_err(|error| report(session, error)).ok()?
 }
 
 pub fn of_pair(session: &Session) -> Option<Record> {
@@ -107,26 +92,20 @@ pub async fn note_decided(session: &Session) {
     let Some(record) = of_pair(session) else { return };
     if !record.images.is_empty() {
         write(session, Record { backup: None, ..record }).await;
-    } else if let Err(error) = fs::remove_file(path(session)) {
+    } else if let Err(error) = file(session).remove() {
         report(session, &error);
     }
 }
 
 /// A full disk must not end a pair. Without a record, a replaced primary's images count as newer.
 async fn write(session: &Session, record: Record) {
-    let (folder, file) = (folder(&session.context.vms), file_name(session));
-    let write = move || {
-        fs::create_dir_all(&folder)?;
-        write_durably(&folder, &file, &serde_json::to_vec(&record)?).map_err(io::Error::other)
-    };
-    if let Err(error) = spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into())) {
+    if let Err(error) = file(session).save(&record).await {
         report(session, &error);
     }
 }
 
-fn report(session: &Session, error: &io::Error) {
-    let why = format!("{}: {}", path(session).display(), rackferry_text::causes(error));
-    Fallback::GuardMissing.report(session.vm.as_str(), why);
+fn report(session: &Session, error: &NoteError) {
+    Fallback::GuardMissing.report(session.vm.as_str(), rackferry_text::causes(error));
 }
 
 /// Notes that a primary with local disks lives, until this is dropped.
@@ -148,7 +127,7 @@ impl Witness {
 
     /// When this agent or an earlier one last saw the pair's QEMU alive.
     pub fn last_seen(&self, session: &Session) -> io::Result<SystemTime> {
-        Ok(fs::metadata(path(session))?.modified()?.max(*self.seen.borrow()))
+        Ok(fs::metadata(file(session).path())?.modified()?.max(*self.seen.borrow()))
     }
 }
 
@@ -173,15 +152,15 @@ async fn observe(session: Arc<Session>, seen: watch::Sender<SystemTime>) {
 async fn store(session: Arc<Session>, mut seen: watch::Receiver<SystemTime>) {
     let mut has_failed = false;
     while seen.changed().await.is_ok() {
-        let (path, at) = (path(&session), *seen.borrow_and_update());
+        let (path, at) = (file(&session).path().to_owned(), *seen.borrow_and_update());
         let touch = move || {
             let Some(record) = unless_missing(File::open(path))? else { return Ok(()) };
             record.set_modified(at).and_then(|()| record.sync_all())
         };
         let touched = spawn_blocking(touch).await.unwrap_or_else(|error| Err(error.into()));
-        if let Some(error) = touched.as_ref().err().filter(|_| !has_failed) {
-            report(&session, error);
+        let had_failed = std::mem::replace(&mut has_failed, touched.is_err());
+        if let Some(source) = touched.err().filter(|_| !had_failed) {
+            report(&session, &NoteError { path: file(&session).path().to_owned(), source });
         }
-        has_failed = touched.is_err();
     }
 }

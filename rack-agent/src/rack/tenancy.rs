@@ -13,16 +13,16 @@ use rackferry_model::{Dedup, DedupDomain, DedupDomains};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 
-use crate::host::files::read_json;
+use crate::host::note::{Note, kinds};
 use crate::metrics::Fallback;
 
-const OFF_FILE: &str = "dedup-off.json";
+const OFF: Note<BTreeSet<String>> = Note::json(&kinds::DEDUP_OFF);
 
 /// A VM, as the coordinator's table knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guest {
     pub name: String,
-    /// Of a QEMU that a manager runs.
+    /// Only a QEMU that a manager runs has a UUID.
     uuid: Option<String>,
 }
 
@@ -40,8 +40,8 @@ impl Guest {
 pub struct Tenancy {
     state: Mutex<State>,
     changed: watch::Sender<()>,
-    /// Locked while it is written.
-    file: Mutex<PathBuf>,
+    /// Locked while the note in it is written. Tests have none.
+    state_dir: Mutex<Option<PathBuf>>,
 }
 
 #[derive(Debug, Default)]
@@ -64,12 +64,16 @@ fn id(domain: DedupDomain) -> DomainId {
 
 impl Tenancy {
     pub fn open(state_dir: &Path) -> Result<Self> {
-        let file = state_dir.join(OFF_FILE);
-        let off = read_json(&file).with_context(|| {
-            format!("cannot read {}; if you delete it, its VMs share content again", file.display())
+        let note = OFF.at(state_dir);
+        let off = note.read().with_context(|| {
+            format!(
+                "cannot read {}; if you delete it, its VMs share content again",
+                note.path().display()
+            )
         })?;
         let state = State { off: off.unwrap_or_default(), ..State::default() };
-        Ok(Self { state: state.into(), changed: watch::Sender::default(), file: file.into() })
+        let state_dir = Some(state_dir.to_owned()).into();
+        Ok(Self { state: state.into(), changed: watch::Sender::default(), state_dir })
     }
 
     pub fn set_table(&self, table: Arc<DedupDomains>) {
@@ -165,14 +169,14 @@ impl Tenancy {
         let tenancy = self.clone();
         let saved = spawn_blocking(move || tenancy.save()).await;
         if let Err(error) = saved.map_err(io::Error::from).flatten() {
-            Fallback::SharingNotNoted.report(vm, format!("{OFF_FILE}: {error}"));
+            Fallback::SharingNotNoted.report(vm, error);
         }
     }
 
     fn save(&self) -> io::Result<()> {
-        let file = self.file.lock();
-        let off = serde_json::to_vec(&self.state.lock().off)?;
-        rackferry_text::file::replace(file.as_path(), &off, 0o600)
+        let state_dir = self.state_dir.lock();
+        let off = self.state.lock().off.clone();
+        Ok(state_dir.iter().try_for_each(|state_dir| OFF.at(state_dir).write(&off))?)
     }
 }
 

@@ -7,10 +7,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::VmDir;
-use crate::host::files::read_json;
+use crate::host::note::{Note, kinds};
 
-/// In the folder of the VM.
-const FILE: &str = "domain.json";
+const NOTE: Note<Saved> = Note::json(&kinds::DOMAIN);
 /// Characters of a domain's name that a made-up name of its VM keeps.
 const KEPT: usize = 40;
 
@@ -56,12 +55,12 @@ pub fn vm_name(domain: &Domain) -> String {
 
 /// The domain that is saved in a VM's folder. Agents of earlier versions have saved none.
 pub fn read(dir: &VmDir) -> Result<Option<Domain>> {
-    read_json(&dir.path().join(FILE))?.as_ref().map(Saved::domain).transpose()
+    NOTE.at(dir).read()?.as_ref().map(Saved::domain).transpose()
 }
 
 /// Saves which domain a VM is.
 pub async fn write(dir: &VmDir, domain: &Domain) -> Result<()> {
-    Ok(dir.save(FILE, serde_json::to_vec(&Saved::of(domain))?).await?)
+    Ok(NOTE.at(dir).save(&Saved::of(domain)).await?)
 }
 
 #[cfg(test)]

@@ -4,16 +4,15 @@
 //! the coordinators are kept because the agent's settings may name only one, and that one may be
 //! gone.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::vm::write_durably;
+use crate::host::note::{Note, kinds};
 
-const FILE: &str = "cluster.json";
+const NOTE: Note<Line> = Note::json(&kinds::CLUSTER);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Line {
@@ -66,16 +65,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Reads it; the incarnation is 0 before any cluster began anew.
+    /// Reads the note; the incarnation is 0 before any cluster began anew.
     pub fn open(state_dir: &Path) -> anyhow::Result<Self> {
-        let path = state_dir.join(FILE);
-        let known = match std::fs::read(&path) {
-            Ok(text) => serde_json::from_slice(&text).with_context(|| {
-                format!("{} is damaged: remove it if only one cluster runs", path.display())
-            })?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Line::default(),
-            Err(error) => return Err(error).with_context(|| path.display().to_string()),
+        let note = NOTE.at(state_dir);
+        let advice = || {
+            let path = note.path().display();
+            format!("cannot read {path}; if it is damaged, remove it if only one cluster runs")
         };
+        let known = note.read().with_context(advice)?.unwrap_or_default();
         Ok(Self { state_dir: state_dir.to_owned(), known })
     }
 
@@ -105,7 +102,7 @@ impl Cluster {
 
     fn keep(&mut self, line: Line) -> anyhow::Result<()> {
         if line != self.known {
-            write_durably(&self.state_dir, FILE, &serde_json::to_vec(&line)?)?;
+            NOTE.at(&self.state_dir).write(&line)?;
             self.known = line;
         }
         Ok(())
@@ -121,7 +118,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut known = Cluster::open(dir.path()).unwrap();
         known.follow(0).unwrap();
-        assert!(!dir.path().join(FILE).exists(), "nothing was written");
+        assert!(!NOTE.at(&dir).exists(), "nothing was written");
         known.follow(5).unwrap();
         assert!(matches!(known.follow(4), Err(NotFollowed::Replaced { theirs: 4, met: 5 })));
         let mut again = Cluster::open(dir.path()).unwrap();
@@ -133,8 +130,8 @@ mod tests {
     #[test]
     fn a_file_that_is_damaged_is_no_first_time() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(FILE), "{").unwrap();
-        assert!(Cluster::open(dir.path()).unwrap_err().to_string().contains(FILE));
+        std::fs::write(NOTE.at(&dir).path(), "{").unwrap();
+        assert!(Cluster::open(dir.path()).unwrap_err().to_string().contains("cluster.json"));
     }
 
     #[test]

@@ -9,9 +9,9 @@ use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, call};
 
 use super::link::Link;
+use crate::host::note::{Note, kinds};
 use crate::libvirt::{pid, qemu_version};
 use crate::vm::VmDir;
-use crate::vm::state_dir::remove_if_there;
 
 /// QEMU's limit of the pause until the session allows the stop, milliseconds: with it QEMU goes on
 /// copying.
@@ -22,28 +22,28 @@ const THROTTLE: (u8, u8) = (50, 20);
 /// QEMU's own values.
 const THROTTLE_DEFAULT: (u8, u8) = (99, 10);
 /// Exists while QEMU may have [`THROTTLE`]. Asking it would taint the domain.
-const THROTTLED: &str = "throttle-limited";
+const THROTTLED: Note<()> = Note::mark(&kinds::THROTTLE_LIMITED);
 
 /// Lets QEMU slow the guest down in larger steps, but only by half.
 pub(super) async fn throttle(link: &Link, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
-    dir.save(THROTTLED, Vec::new()).await?;
+    THROTTLED.at(dir).save(&()).await?;
     link.call(call::limit_throttle(domain, THROTTLE.0, THROTTLE.1)).await?;
     Ok(())
 }
 
 /// Undoes [`throttle`], if that was done. libvirt does not know the limit.
 pub(super) async fn unthrottle(link: &Link, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
-    let note = dir.path().join(THROTTLED);
+    let note = THROTTLED.at(dir);
     if note.exists() {
         link.call(call::limit_throttle(domain, THROTTLE_DEFAULT.0, THROTTLE_DEFAULT.1)).await?;
-        remove_if_there(&note)?;
+        note.remove()?;
     }
     Ok(())
 }
 
 /// Whether [`lift_all`] has something to do.
 pub(super) fn are_set(dir: &VmDir) -> bool {
-    dir.limits_writes() || dir.path().join(THROTTLED).exists()
+    dir.limits_writes() || THROTTLED.at(dir).exists()
 }
 
 /// For a keeper whose domain stays: its agent may be dead.

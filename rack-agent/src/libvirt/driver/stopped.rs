@@ -19,24 +19,18 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::{DomainDriver, Part, keeper};
+use crate::host::note::{Note, kinds};
 use crate::libvirt::{has_died, pid};
 use crate::metrics::Fallback;
 use crate::vm::driver::Driver;
-use crate::vm::state_dir::{note, remove_if_there};
+use crate::vm::state_dir::note;
 use crate::vm::{DriverError, VmDir};
 
 /// Between two attempts to lift a latch.
 const AGAIN: Duration = Duration::from_millis(200);
 /// Exists while QEMU may be latched. The other notes go when a rollback begins, and asking QEMU would
 /// taint the domain.
-const LATCHED: &str = "latched";
-
-/// Needs no flush, because a power cut ends QEMU too.
-fn note_latch(dir: &VmDir) -> Result<(), DriverError> {
-    let note = dir.path().join(LATCHED);
-    std::fs::write(&note, "")
-        .map_err(|error| DriverError::State(format!("cannot write {}: {error}", note.display())))
-}
+const LATCHED: Note<()> = Note::mark(&kinds::LATCHED);
 
 /// Keeps a domain stopped beyond the end of this agent and of libvirt's daemon. Its target may run
 /// only after this.
@@ -53,7 +47,7 @@ pub(super) async fn guard(
         ensure!(!is_alive(), "cannot lock the stopped domain for its handover: {error}");
         return Ok(());
     }
-    note_latch(dir)?;
+    LATCHED.at(dir).write(&())?;
     note::send(dir).await?;
     keeper::lock::start(departure, dir);
     if let Err(error) = monitor.latch().await
@@ -70,8 +64,8 @@ async fn unlatch(departure: &mut Departure, monitor: &Qmp, dir: &VmDir) -> Resul
         departure.lock_again().await?;
         monitor.unlatch().await?;
     }
-    if let Err(error) = remove_if_there(&dir.path().join(LATCHED)) {
-        warn!(domain = departure.domain().name, %error, "the note of its lifted latch stays");
+    if let Err(error) = LATCHED.at(dir).remove() {
+        warn!(domain = departure.domain().name, error = %error.source, "the note of its lifted latch stays");
     }
     Ok(())
 }
@@ -117,7 +111,10 @@ impl DomainDriver {
             keeper::lock::start(&departure, &self.dir);
         }
         if is_adopted && !self.is_latch_seen_to.load(Ordering::SeqCst) {
-            note_latch(&self.dir)?;
+            LATCHED
+                .at(&self.dir)
+                .write(&())
+                .map_err(|error| DriverError::State(rackferry_text::causes(&error)))?;
             let monitor = self.monitor();
             if !monitor.is_latched().await?
                 && let Err(error) = monitor.latch_unless_resumed().await
@@ -131,7 +128,7 @@ impl DomainDriver {
 
     /// Lifts the latch of a domain whose rollback an earlier agent has not completed.
     pub(super) async fn unguard_left(&self) -> Result<(), DriverError> {
-        if !self.dir.path().join(LATCHED).exists() {
+        if !LATCHED.at(&self.dir).exists() {
             return Ok(());
         }
         let client = self.link.client().await?;

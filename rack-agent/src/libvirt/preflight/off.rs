@@ -46,7 +46,7 @@ pub async fn leaves(
     if let Some(obstacle) = libvirt.obstacles(described, xml).into_iter().next() {
         bail!(obstacle);
     }
-    if vms.left_alone().contains(&vm_name(domain)) {
+    if vms.is_left_alone(&vm_name(domain)) {
         return stays("it was detached", "rackferry-agent vm attach");
     }
     if client.call(call::has_saved_memory(domain)).await? {

@@ -1,6 +1,5 @@
 //! One call of the program, which outlives an agent that is killed.
 
-use std::fs;
 use std::path::Path;
 
 use rackferry_agent_core::Side;
@@ -8,6 +7,7 @@ use rackferry_hook::Call;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{Note, When};
+use crate::host::note::NoteFile;
 use crate::vm::{ProcessId, QemuProcess, VmError};
 
 /// Calls the program. Its process is named in the file `running` until it has ended.
@@ -18,7 +18,7 @@ pub(super) async fn call(
     program: &Path,
     note: &Note,
     when: When,
-    running: &Path,
+    running: &NoteFile<ProcessId>,
 ) -> Result<(), String> {
     end_earlier(running).await.map_err(|error| {
         format!("an earlier call of the hook {} does not end: {error}", program.display())
@@ -33,32 +33,32 @@ pub(super) async fn call(
     // Without it only the program of an agent that is killed now would go on.
     let _ = name_process(&call, running);
     let ended = call.end().await?;
-    let _ = fs::remove_file(running);
+    let _ = running.remove();
     ended.said().map(drop)
 }
 
 /// Ends the program, with what it has started, if an earlier agent has called it, or a caller that
 /// has given up.
-async fn end_earlier(running: &Path) -> Result<(), VmError> {
-    let Ok(text) = fs::read(running) else { return Ok(()) };
-    if let Ok(id) = serde_json::from_slice::<ProcessId>(&text)
+async fn end_earlier(running: &NoteFile<ProcessId>) -> Result<(), VmError> {
+    if let Some(id) = running.read()?
         && let Some(process) = QemuProcess::find(&id)?
     {
         let _ = Pid::from_raw(id.pid.cast_signed())
             .map(|group| kill_process_group(group, Signal::KILL));
         process.kill().await?;
     }
-    let _ = fs::remove_file(running);
+    let _ = running.remove();
     Ok(())
 }
 
-fn name_process(call: &Call, running: &Path) -> Option<()> {
+fn name_process(call: &Call, running: &NoteFile<ProcessId>) -> Option<()> {
     let process = QemuProcess::of_pid(call.pid()?).ok()??;
-    fs::write(running, serde_json::to_vec(process.id()).ok()?).ok()
+    running.write(process.id()).ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::time::Duration;
 
     use rackferry_agent_core::{Mark, MigrationId};
@@ -77,7 +77,8 @@ mod tests {
         let migration = Mark { migration: MigrationId(7), generation: 3, side: Side::Target };
         let [vm, other] = names.map(str::to_owned);
         let note = Note { vm, migration, other, description: "<domain/>".to_owned() };
-        call(&program, &note, When::Begin, &folder.join("running")).await
+        fs::create_dir_all(folder.join("hooks")).unwrap();
+        call(&program, &note, When::Begin, &crate::migration::hooks::RUNNING.at(folder)).await
     }
 
     /// A caller that gives up leaves what an agent leaves that is killed.

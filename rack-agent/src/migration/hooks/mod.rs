@@ -8,9 +8,7 @@
 mod call;
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,18 +17,15 @@ use rackferry_agent_core::{LocalRole, Mark, MigrationId, Role, Side};
 use rackferry_hook::Settings;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::host::files::names_in;
+use crate::host::note::{self, NoteError, kinds};
 use crate::metrics;
-use crate::vm::{VmManager, write_durably};
+use crate::vm::{ProcessId, VmManager};
 
-/// Where notes are, in the state directory.
-const FOLDER: &str = "hooks";
-/// The process of the program while it is called, beside the notes.
-const RUNNING: &str = "running";
+const DUE: note::Note<Note> = note::Note::json(&kinds::HOOK_DUE);
+const RUNNING: note::Note<ProcessId> = note::Note::json(&kinds::HOOK_RUNNING);
 /// Pause between two looks at VMs that move.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -80,30 +75,25 @@ type Open = BTreeMap<MigrationId, (Note, Weak<()>)>;
 #[derive(Debug)]
 pub struct Hooks {
     program: Option<PathBuf>,
-    folder: PathBuf,
+    state_dir: PathBuf,
     /// Held during a call: scripts need no locks of their own.
     open: Mutex<Open>,
 }
 
 /// How many migrations still wait for their last call.
 pub fn pending(state_dir: &Path) -> io::Result<usize> {
-    Ok(names_in(&state_dir.join(FOLDER))?.iter().filter(|name| *name != RUNNING).count())
+    Ok(DUE.names(state_dir)?.len())
 }
 
 impl Hooks {
     /// Reads what an earlier agent has left to do.
     pub fn open(settings: Option<&Settings>, state_dir: &Path) -> Self {
         let program = settings.map(|settings| settings.program.clone());
-        let folder = state_dir.join(FOLDER);
-        let open = match program {
-            Some(_) => read(&folder),
-            None => {
-                // Nobody is to be told.
-                let _ = fs::remove_dir_all(&folder);
-                Open::default()
-            }
-        };
-        Self { program, folder, open: Mutex::new(open) }
+        let open = read(state_dir, program.is_some()).unwrap_or_else(|error| {
+            metrics::Fallback::NoteUnread.report("", rackferry_text::causes(&error));
+            Open::default()
+        });
+        Self { program, state_dir: state_dir.to_owned(), open: Mutex::new(open) }
     }
 
     pub fn program(&self) -> Option<&Path> {
@@ -117,14 +107,10 @@ impl Hooks {
         let Some(program) = &self.program else { return Ok(begun) };
         let mut open = self.open.lock().await;
         while self.tell_next(vms, &mut open, Some(&note.vm)).await {}
-        let folder = self.folder.clone();
-        let kept = note.clone();
-        let kept = spawn_blocking(move || keep(&folder, &kept)).await;
-        kept.map_err(io::Error::other)
-            .flatten()
-            .map_err(|error| format!("cannot write to {}: {error}", self.folder.display()))?;
+        let saved = DUE.of(&self.state_dir, note.migration.migration.0).save(&note).await;
+        saved.map_err(|error| rackferry_text::causes(&error))?;
         open.insert(note.migration.migration, (note.clone(), Arc::downgrade(&begun.0)));
-        let running = self.folder.join(RUNNING);
+        let running = RUNNING.at(&self.state_dir);
         call::call(program, &note, When::Begin, &running).await.map(|()| begun)
     }
 
@@ -145,14 +131,16 @@ impl Hooks {
         let Some((note, when)) = next else { return false };
         let vm = &note.vm;
         let id = note.migration.migration;
-        match call::call(program, &note, when, &self.folder.join(RUNNING)).await {
+        match call::call(program, &note, when, &RUNNING.at(&self.state_dir)).await {
             Ok(()) => info!(vm, %id, when = when.as_str(), "the hook was called"),
             Err(why) => {
                 warn!(vm, %id, when = when.as_str(), why, "the hook has failed; the VM is not concerned");
                 metrics::hook_failed();
             }
         }
-        let _ = fs::remove_file(self.folder.join(id.to_string()));
+        if let Err(error) = DUE.of(&self.state_dir, id.0).remove() {
+            warn!(vm, %id, error = %error.source, "the next agent will call the hook again");
+        }
         open.remove(&id);
         true
     }
@@ -184,27 +172,24 @@ pub async fn watch(hooks: Arc<Hooks>, vms: VmManager) {
     }
 }
 
-fn keep(folder: &Path, note: &Note) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let name = note.migration.migration.to_string();
-    write_durably(folder, &name, &serde_json::to_vec(note)?).map_err(io::Error::other)
-}
-
-fn read(folder: &Path) -> Open {
-    let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let note = |path: PathBuf| {
-        let read = fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Note>(&text)?));
-        let read = read.inspect_err(|error| {
-            warn!(path = %path.display(), %error, "a note for the hook cannot be read");
-            let _ = fs::remove_file(&path);
-        });
-        read.ok().map(|note| (note.migration.migration, (note, Weak::new())))
-    };
-    paths.filter(|path| !path.ends_with(RUNNING)).filter_map(note).collect()
+/// Removes the notes that cannot be read, and all of them if there is no program to tell.
+fn read(state_dir: &Path, has_program: bool) -> Result<Open, NoteError> {
+    let mut open = Open::default();
+    for name in DUE.names(state_dir)? {
+        let file = DUE.of(state_dir, name);
+        if let Some(note) = file.read()?.filter(|_| has_program) {
+            open.insert(note.migration.migration, (note, Weak::new()));
+        } else if let Err(error) = file.remove() {
+            warn!(error = rackferry_text::causes(&error), "a void note for the hook stays");
+        }
+    }
+    Ok(open)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn note(side: Side) -> Note {
@@ -238,17 +223,18 @@ mod tests {
     fn the_next_agent_knows_what_is_open() {
         let folder = tempfile::tempdir().unwrap();
         let settings: Settings = toml::from_str("program = '/bin/true'").unwrap();
-        let notes = folder.path().join(FOLDER);
-        keep(&notes, &note(Side::Source)).unwrap();
+        let notes = folder.path().join("hooks");
+        DUE.of(folder.path(), 7).write(&note(Side::Source)).unwrap();
+        assert!(notes.join(MigrationId(7).to_string()).exists(), "released agents name it so");
         fs::write(notes.join("mig-8"), "{").unwrap();
-        fs::write(notes.join(RUNNING), "{}").unwrap();
+        fs::write(notes.join("running"), "{}").unwrap();
         let open = Hooks::open(Some(&settings), folder.path()).open.into_inner();
         let open: Vec<Note> = open.into_values().map(|(note, _)| note).collect();
         assert_eq!(open, [note(Side::Source)]);
         assert!(!notes.join("mig-8").exists());
-        assert!(notes.join(RUNNING).exists(), "its program may run still");
+        assert!(notes.join("running").exists(), "its program may run still");
         drop(Hooks::open(None, folder.path()));
-        assert!(!notes.exists(), "there is no program any more");
+        assert_eq!(pending(folder.path()).unwrap(), 0, "there is no program any more");
         assert!(toml::from_str::<Settings>("program = 'bin/true'").is_err());
     }
 }

@@ -28,7 +28,8 @@ use tempfile::TempPath;
 use tokio::time::Instant;
 
 use super::Tenancy;
-use crate::host::files::{names_in, read_json};
+use crate::host::files::names_in;
+use crate::host::note::{Note, kinds};
 use crate::host::storage::Storage;
 use crate::host::storage::blocks::Blocks;
 use crate::vm::VmManager;
@@ -39,10 +40,8 @@ pub use scan::Folders;
 /// Some MiB of an image are read within this, or its storage counts as hung.
 const READ_WITHIN: Duration = Duration::from_secs(30);
 
-const OWNERS_FILE: &str = "image-owners.json";
-
 pub struct Images {
-    /// Of the digest files.
+    /// The folder of the digest files.
     folder: PathBuf,
     is_on: bool,
     /// New images are being read at full speed.
@@ -89,9 +88,12 @@ impl Images {
         tenancy: Arc<Tenancy>,
         vms: VmManager,
     ) -> anyhow::Result<Arc<Self>> {
-        let file = state_dir.join(OWNERS_FILE);
-        let records = read_json(&file).with_context(|| {
-            format!("cannot read {}; delete it to forget who has used images", file.display())
+        let note = Note::json(&kinds::IMAGE_OWNERS).at(state_dir);
+        let records = note.read().with_context(|| {
+            format!(
+                "cannot read {}; delete it to forget who has used images",
+                note.path().display()
+            )
         })?;
         let owners = Owners { records: records.unwrap_or_default(), ..Owners::default() };
         let folder = state_dir.join("digests");

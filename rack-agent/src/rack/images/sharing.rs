@@ -17,8 +17,9 @@ use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::owners::{Audience, User, Users};
-use super::{Images, OWNERS_FILE, READ_WITHIN, identity};
+use super::{Images, READ_WITHIN, identity};
 use crate::host::files::unless_missing;
+use crate::host::note::{Note, kinds};
 use crate::host::storage::image;
 use crate::host::storage::open_files::{self, FileKey};
 use crate::host::storage::users::permitted;
@@ -50,11 +51,11 @@ impl Images {
     /// Runs until the agent ends, also while the scanner reads or rests.
     pub(super) async fn keep_separate(self: Arc<Self>, rack: Arc<Rack>) {
         let mut changes = self.tenancy.changes();
-        let mut saved = b"{}".to_vec();
+        let mut saved = "{}".to_owned();
         loop {
             self.separate(&rack).await;
             if let Err(error) = self.save_owners(&mut saved).await {
-                Fallback::SharingNotNoted.report("", format!("{OWNERS_FILE}: {error}"));
+                Fallback::SharingNotNoted.report("", error);
             }
             if timeout(LOOK_EVERY, changes.changed()).await.is_ok() {
                 // Before the search too, which may hang on storage.
@@ -97,12 +98,12 @@ impl Images {
         public.into_values().collect()
     }
 
-    async fn save_owners(&self, saved: &mut Vec<u8>) -> io::Result<()> {
-        let records = serde_json::to_vec(&self.owners.lock().records)?;
+    async fn save_owners(&self, saved: &mut String) -> io::Result<()> {
+        let records = serde_json::to_string(&self.owners.lock().records)?;
         if *saved != records {
             saved.clone_from(&records);
-            let file = self.folder.with_file_name(OWNERS_FILE);
-            spawn_blocking(move || rackferry_text::file::replace(&file, &records, 0o600)).await??;
+            let state_dir = self.folder.parent().unwrap_or(&self.folder);
+            Note::text(&kinds::IMAGE_OWNERS).at(state_dir).save(&records).await?;
         }
         Ok(())
     }

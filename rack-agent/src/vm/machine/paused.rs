@@ -30,7 +30,7 @@ impl Vm {
     /// Notes that it stays paused in the migration that it takes part in.
     pub async fn note_paused(self: &Arc<Self>) -> Result<(), VmError> {
         let migration = self.status().standing.mark.map(|mark| mark.migration.to_string());
-        self.dir.save(note::PAUSED, migration.unwrap_or_default().into()).await
+        Ok(note::PAUSED.at(&self.dir).save(&migration.unwrap_or_default()).await?)
     }
 
     /// See [`Vm::note_paused`].

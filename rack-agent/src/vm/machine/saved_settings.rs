@@ -1,23 +1,22 @@
 //! The operator's migration settings of a QEMU: saved before a migration changes them, restored if
 //! the VM stays. If an agent is killed in between, the next one restores them.
 
-use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_text::causes;
+use serde_json::Value;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::host::files::read_json;
+use crate::host::note::{Note, kinds};
 use crate::vm::driver::Driver;
 use crate::vm::error::Named;
-use crate::vm::state_dir::{at, remove_if_there};
 use crate::vm::{Vm, VmDir, VmError};
 
-const FILE: &str = "migration-settings.json";
+const SETTINGS: Note<Value> = Note::json(&kinds::MIGRATION_SETTINGS);
 /// Exists while the guest's disk writes may be limited. Asking QEMU would taint a domain.
-const LIMITED: &str = "writes-limited";
+const LIMITED: Note<()> = Note::mark(&kinds::WRITES_LIMITED);
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Writes down how a QEMU migrates. What is written down already stays: a move before this one has
@@ -27,11 +26,11 @@ pub(in crate::vm) async fn keep(
     name: &str,
     dir: &VmDir,
 ) -> Result<(), VmError> {
-    if dir.path().join(FILE).exists() {
+    if SETTINGS.at(dir).exists() {
         return Ok(());
     }
     let settings = driver.settings().await.of_vm(name)?;
-    dir.save(FILE, settings.to_string().into()).await
+    Ok(SETTINGS.at(dir).save(&settings).await?)
 }
 
 pub(in crate::vm) async fn limit_writes(
@@ -40,15 +39,15 @@ pub(in crate::vm) async fn limit_writes(
     dir: &VmDir,
     bytes_per_second: u64,
 ) -> Result<(), VmError> {
-    dir.save(LIMITED, Vec::new()).await?;
+    LIMITED.at(dir).save(&()).await?;
     driver.monitor().limit_writes(bytes_per_second).await.of_vm(name)
 }
 
 async fn lift_limit(driver: &dyn Driver, name: &str, dir: &VmDir) -> Result<(), VmError> {
-    let limited = dir.path().join(LIMITED);
+    let limited = LIMITED.at(dir);
     if limited.exists() {
         driver.monitor().limit_writes(0).await.of_vm(name)?;
-        remove_if_there(&limited).map_err(at(&limited))?;
+        limited.remove()?;
     }
     Ok(())
 }
@@ -56,7 +55,7 @@ async fn lift_limit(driver: &dyn Driver, name: &str, dir: &VmDir) -> Result<(), 
 impl VmDir {
     /// Whether its guest's disk writes may be limited.
     pub(crate) fn limits_writes(&self) -> bool {
-        self.path().join(LIMITED).exists()
+        LIMITED.at(self).exists()
     }
 }
 
@@ -85,8 +84,9 @@ pub(in crate::vm) async fn give_back(
     dir: &VmDir,
 ) -> Result<(), VmError> {
     lift_limit(driver, name, dir).await?;
-    let path = dir.path().join(FILE);
-    let Some(settings) = read_json(&path).map_err(at(&path))? else { return Ok(()) };
+    let note = SETTINGS.at(dir);
+    let Some(settings) = note.read()? else { return Ok(()) };
     driver.restore_settings(settings).await.of_vm(name)?;
-    fs::remove_file(&path).map_err(at(&path))
+    note.remove()?;
+    Ok(())
 }

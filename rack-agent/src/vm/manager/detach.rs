@@ -1,9 +1,5 @@
 //! VMs that their operator takes away from the agent: they run on, without anything of the agent's.
 
-use std::fs::{self, DirBuilder};
-use std::io;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use rackferry_agent_core::{Remains, Writing, remains};
@@ -11,14 +7,12 @@ use tracing::info;
 
 use super::end::may_destroy;
 use super::table::Taken;
-use crate::host::files::unless_missing;
+use crate::host::note::{Note, kinds};
 use crate::vm::error::blocking;
 use crate::vm::machine::saved_settings;
-use crate::vm::state_dir::{at, write_durably};
 use crate::vm::{ProcessId, Status, Supervisor, Vm, VmError, VmManager, VmState, VmSummary};
 
-/// Names of domains that are left alone, in the state directory.
-const FOLDER: &str = "detached";
+const DETACHED: Note<()> = Note::mark(&kinds::DETACHED);
 
 impl VmManager {
     /// Forgets a VM that others have started, at its operator's wish. A domain is left alone until
@@ -42,30 +36,31 @@ impl VmManager {
         }
     }
 
-    /// Domains that are left alone.
-    #[must_use]
+    /// The names of all domains that are left alone.
     pub fn left_alone(&self) -> Vec<String> {
-        let entries = fs::read_dir(self.supervisor.left_alone()).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+        self.detached_domains().unwrap_or_default()
+    }
+
+    pub fn detached_domains(&self) -> Result<Vec<String>, VmError> {
+        Ok(DETACHED.names(&self.supervisor.config.state_dir)?)
+    }
+
+    /// Whether a domain was detached, or may have been.
+    #[must_use]
+    pub fn is_left_alone(&self, name: &str) -> bool {
+        DETACHED.of(&self.supervisor.config.state_dir, name).exists()
     }
 }
 
 impl Supervisor {
-    fn left_alone(&self) -> PathBuf {
-        self.config.state_dir.join(FOLDER)
-    }
-
     pub(crate) async fn leave_alone(&self, name: &str) -> Result<(), VmError> {
-        let folder = self.left_alone();
-        let name = name.to_owned();
-        blocking(move || leave_alone(&folder, &name).map_err(at(&folder))).await
+        Ok(DETACHED.of(&self.config.state_dir, name).save(&()).await?)
     }
 
     /// Whether a domain was on the list of those that are left alone; it is not any more.
     pub(crate) async fn attach_again(&self, name: &str) -> Result<bool, VmError> {
-        let path = self.left_alone().join(name);
-        blocking(move || Ok(unless_missing(fs::remove_file(&path)).map_err(at(&path))?.is_some()))
-            .await
+        let note = DETACHED.of(&self.config.state_dir, name);
+        blocking(move || Ok(note.remove()?)).await
     }
 
     async fn detach(&self, name: &str) -> Result<(), VmError> {
@@ -111,9 +106,4 @@ impl Supervisor {
         self.insert_left(VmSummary { run_state, standing, ..summary });
         Ok(())
     }
-}
-
-fn leave_alone(folder: &std::path::Path, name: &str) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    write_durably(folder, name, &[]).map_err(io::Error::other)
 }

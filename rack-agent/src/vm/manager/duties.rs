@@ -5,8 +5,8 @@ use std::path::Path;
 
 use super::kept;
 use super::replicas::{self, read_notes};
-use crate::host::files::names_in;
-use crate::vm::state_dir::{DEFINITIONS, at, find_process};
+use crate::host::note::{Note, kinds};
+use crate::vm::state_dir::{at, find_process};
 use crate::vm::{StateDir, VmError};
 
 /// A line for each duty, with the way to end it.
@@ -24,10 +24,8 @@ pub fn duties(state_dir: &Path) -> Result<Vec<String>, VmError> {
             found.push(format!("{vm} runs here: migrate it, or rackferry-agent vm destroy {vm}"));
         }
     }
-    let held = state_dir.join(DEFINITIONS);
-    for file in names_in(&held).map_err(at(&held))? {
-        found.extend(file.strip_suffix(".json").map(migrates));
-    }
+    let held = Note::text(&kinds::HELD_DEFINITION).names(state_dir)?;
+    found.extend(held.iter().map(|vm| migrates(vm)));
     for (vm, _) in read_notes(&state_dir.join(replicas::FOLDER))? {
         found.push(format!(
             "{vm} is protected here: evacuate this host, or rackferry unprotect {vm}"

@@ -2,17 +2,14 @@
 //! state directory. While no coordinator answers, nothing else keeps a boot script from starting a
 //! second copy of a VM that has left.
 
-use std::fs;
-use std::path::PathBuf;
-
 use rackferry_text::causes;
 
+use crate::host::note::{Note, kinds};
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
-use crate::vm::state_dir::{at, sync_dir, write_durably};
 use crate::vm::{Supervisor, VmManager};
 
-const FOLDER: &str = "elsewhere";
+const ELSEWHERE: Note<()> = Note::mark(&kinds::ELSEWHERE);
 /// Stands for all VMs.
 const ALL: &str = "*";
 
@@ -23,7 +20,7 @@ impl VmManager {
     pub fn is_elsewhere(&self, name: &str) -> bool {
         [name, ALL]
             .iter()
-            .any(|name| self.supervisor.elsewhere().join(name).try_exists().unwrap_or(true))
+            .any(|name| ELSEWHERE.of(&self.supervisor.config.state_dir, name).exists())
     }
 
     /// Notes whether the coordinator refuses this host. Any VM of a host that was declared dead may
@@ -39,28 +36,16 @@ impl VmManager {
 }
 
 impl Supervisor {
-    fn elsewhere(&self) -> PathBuf {
-        self.config.state_dir.join(FOLDER)
-    }
-
     /// A failure is only reported: a full disk must not keep a migration from ending.
     pub(super) async fn set_elsewhere(&self, name: &str, is_elsewhere: bool) {
-        let state = self.config.state_dir.clone();
-        let folder = self.elsewhere();
-        let file = name.to_owned();
+        let note = ELSEWHERE.of(&self.config.state_dir, name);
         let write = move || {
-            let path = folder.join(&file);
-            if path.try_exists().map_err(at(&path))? == is_elsewhere {
-                return Ok(());
+            if !is_elsewhere {
+                note.remove()?;
+            } else if note.read()?.is_none() {
+                note.write(&())?;
             }
-            if is_elsewhere {
-                fs::create_dir_all(&folder).map_err(at(&folder))?;
-                write_durably(&folder, &file, &[])?;
-                sync_dir(&state)
-            } else {
-                fs::remove_file(&path).map_err(at(&path))?;
-                sync_dir(&folder)
-            }
+            Ok(())
         };
         if let Err(error) = blocking(write).await {
             Fallback::OwnerNotNoted.report(name, causes(&error));

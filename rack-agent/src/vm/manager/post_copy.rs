@@ -4,8 +4,6 @@
 //! monitor, which may itself wait for a page. Lenders and pullers outlast their sessions.
 
 use std::collections::HashMap;
-use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,24 +24,24 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::standstill::StoppedCpus;
+use crate::host::note::{Note, kinds};
 use crate::host::process::Process;
 use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use crate::vm::error::blocking;
 use crate::vm::machine::OBSERVE_LIMIT;
 use crate::vm::machine::memory::Memory;
-use crate::vm::state_dir::{at, find_process, remove_if_there};
+use crate::vm::state_dir::find_process;
 use crate::vm::{
     Act, DriverError, MigrationId, QemuProcess, Role, Supervisor, Vm, VmDir, VmError, VmManager,
     VmState, What,
 };
 
-/// The lender's note.
-const LENDS: &str = "post-copy-lends";
-/// The puller's note.
-const LACKS: &str = "post-copy-lacks";
-/// An [`Origin`].
-const ORIGIN: &str = "post-copy-origin.json";
+/// The lender writes this note, and only it reads the content.
+const LENDS: Note<()> = Note::mark(&kinds::LENDS_PAGES);
+/// The puller writes this note, and only it reads the content.
+const LACKS: Note<()> = Note::mark(&kinds::LACKS_PAGES);
+const ORIGIN: Note<Origin> = Note::json(&kinds::PAGES_ORIGIN);
 /// Between two looks at a puller's connection, or at a lender's guest.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// After a failure to guard a lender's guest.
@@ -65,11 +63,6 @@ pub(super) struct PostCopies {
     pullers: Mutex<HashMap<String, (Origin, Arc<Puller>)>>,
 }
 
-/// A note that cannot be looked up may be there.
-fn may_exist(note: &Path) -> bool {
-    note.try_exists().unwrap_or(true)
-}
-
 impl VmDir {
     /// The VM's part by its notes, which know of no connection.
     pub(crate) fn post_copy(&self, state: VmState) -> Option<PostCopyPart> {
@@ -81,11 +74,11 @@ impl VmDir {
     }
 
     pub(crate) fn lends_pages(&self) -> bool {
-        may_exist(&self.path().join(LENDS))
+        LENDS.at(self).exists()
     }
 
     pub(crate) fn lacks_pages(&self) -> bool {
-        may_exist(&self.path().join(LACKS))
+        LACKS.at(self).exists()
     }
 
     pub(crate) fn process(&self) -> Result<Option<QemuProcess>, VmError> {
@@ -129,11 +122,7 @@ impl Supervisor {
         if let Some(lender) = lender {
             lender.end();
         }
-        let note = self.state.vm(name).path().join(LENDS);
-        // A read-only file system refuses to remove even what is not there.
-        if may_exist(&note) {
-            remove_if_there(&note).map_err(at(&note))?;
-        }
+        LENDS.at(self.state.vm(name)).remove()?;
         self.table.changed();
         Ok(())
     }
@@ -142,7 +131,7 @@ impl Supervisor {
     /// and may wait for ever on its userfaultfd instead of ending with its stream.
     pub(super) async fn end_unsealed(&self, name: &str) -> Result<(), VmError> {
         let dir = self.state.vm(name);
-        if !dir.path().join(ORIGIN).exists()
+        if !ORIGIN.at(&dir).exists()
             || dir.lacks_pages()
             || dir.read_status()?.standing.role != Role::Incoming
         {
@@ -184,7 +173,8 @@ impl VmManager {
         let pid = process.id().pid;
         let cpus = Box::new(StoppedCpus::new(vm, pid, is_handed_over.clone()));
         self.supervisor.post_copies.paces.lock().insert(vm.name().to_owned(), pace.clone());
-        let lender = Lender::new(vm.dir().path().join(LENDS), rack, pace, memory, pid, Some(cpus));
+        let note = LENDS.at(vm.dir()).path().to_owned();
+        let lender = Lender::new(note, rack, pace, memory, pid, Some(cpus));
         self.supervisor.post_copies.lenders.lock().insert(vm.name().to_owned(), lender.clone());
         tokio::spawn(self.clone().keep_lender(vm.clone(), lender.clone(), is_handed_over));
         Ok(lender)
@@ -274,7 +264,7 @@ impl VmManager {
         placed: Placed,
     ) -> Result<Arc<Puller>> {
         vm.driver().expect_missing_pages().await?;
-        vm.dir().save(ORIGIN, serde_json::to_vec(&origin)?).await?;
+        ORIGIN.at(vm.dir()).save(&origin).await?;
         let process = vm.dir().process()?.context("its QEMU has ended")?;
         let puller = new_puller(vm.dir(), &origin, rack, placed, &process)?;
         self.keep_puller(vm.name(), origin, puller.clone(), process);
@@ -294,8 +284,7 @@ impl VmManager {
             return Ok(None);
         }
         let Some((process, watched)) = dir.process()?.zip(dir.process()?) else { return Ok(None) };
-        let file = dir.path().join(ORIGIN);
-        let origin: Origin = serde_json::from_slice(&fs::read(&file).map_err(at(&file))?)?;
+        let origin = ORIGIN.at(&dir).require()?;
         let spec = VmSpec::parse(&dir.read_spec()?)?;
         let memfd = dir.read_status()?.memfd;
         let memory = Memory::find(&spec, memfd.as_deref(), Some(&process)).await?.get();
@@ -353,7 +342,7 @@ fn new_puller(
     placed: Placed,
     process: &QemuProcess,
 ) -> Result<Arc<Puller>> {
-    let note = dir.path().join(LACKS);
+    let note = LACKS.at(dir).path().to_owned();
     Ok(Puller::new(note, rack, placed, origin.session, process.id().pid, process.pidfd()?))
 }
 

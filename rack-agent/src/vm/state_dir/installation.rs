@@ -7,11 +7,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{at, write_durably};
-use crate::host::files::read_json;
+use crate::host::note::{Note, kinds};
 use crate::vm::VmError;
 
-const FILE: &str = "installation.json";
+const NOTE: Note<Installation> = Note::pretty_json(&kinds::INSTALLATION);
 /// The identity of the hardware, or of the virtual machine that the host is.
 const MACHINE: &str = "/sys/class/dmi/id/product_uuid";
 
@@ -23,25 +22,24 @@ pub(super) struct Installation {
 }
 
 impl Installation {
-    /// Reads it, or makes it, durably.
+    /// Reads the identity, or makes one.
     pub(super) fn open(state_dir: &Path) -> Result<Self, VmError> {
         let machine = fs::read_to_string(MACHINE).unwrap_or_default().trim().to_owned();
         Self::open_on(state_dir, machine)
     }
 
     fn open_on(state_dir: &Path, machine: String) -> Result<Self, VmError> {
-        let path = state_dir.join(FILE);
-        if let Some(known) = read_json::<Self>(&path).map_err(at(&path))? {
+        let note = NOTE.at(state_dir);
+        if let Some(known) = note.read()? {
             let comparable = !known.machine.is_empty() && !machine.is_empty();
             if comparable && known.machine != machine {
-                return Err(VmError::OtherMachine { path });
+                return Err(VmError::OtherMachine { path: note.path().to_owned() });
             }
             return Ok(known);
         }
         let id = uuid::Uuid::new_v4().to_string();
         let new = Self { id, machine };
-        let text = serde_json::to_vec_pretty(&new).map_err(|e| at(&path)(e.into()))?;
-        write_durably(state_dir, FILE, &text)?;
+        note.write(&new)?;
         Ok(new)
     }
 }
@@ -67,8 +65,8 @@ mod tests {
     #[test]
     fn a_damaged_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), "{").unwrap();
+        fs::write(NOTE.at(&dir).path(), "{").unwrap();
         let error = Installation::open_on(dir.path(), String::new()).unwrap_err();
-        assert!(format!("{:#}", anyhow::Error::from(error)).contains(FILE));
+        assert!(format!("{:#}", anyhow::Error::from(error)).contains("installation.json"));
     }
 }

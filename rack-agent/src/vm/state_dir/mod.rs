@@ -22,6 +22,7 @@ use tracing::warn;
 
 use super::{ProcessId, QemuProcess, VmError};
 use crate::host::files::unless_missing;
+use crate::host::note::{Note, kinds};
 use crate::spec::{VmSpec, is_of};
 use crate::vm::error::blocking;
 use installation::Installation;
@@ -29,14 +30,15 @@ use installation::Installation;
 /// The folder of the definitions that migrations hold.
 pub(crate) const DEFINITIONS: &str = "definitions";
 
-/// An empty file in the folder of a VM that has been in a pair since it was started.
-const PROTECTED: &str = "protected";
+const SPEC: Note<String> = Note::text(&kinds::SPEC);
+const STATUS: Note<Status> = Note::pretty_json(&kinds::STATUS);
+const PROTECTED: Note<()> = Note::mark(&kinds::PROTECTED);
 /// Longest path of a unix socket.
 const SOCKET_PATH_MAX: usize = 107;
 /// Begin of the names of folders that are being made or removed.
 const UNFINISHED: char = '.';
 
-/// `status.json`.
+/// What a VM's `status.json` says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// Whether the VM belongs here, and the migration it takes part in.
@@ -129,7 +131,7 @@ impl StateDir {
         folders(&self.vms)
     }
 
-    /// The same of a state directory that an agent may have open, or that does not exist.
+    /// Folders of all VMs in a state directory that an agent may have open, or that does not exist.
     pub(super) fn peek(path: &Path) -> Result<Vec<(String, VmDir)>, VmError> {
         let vms = path.join("vms");
         match vms.canonicalize() {
@@ -169,7 +171,7 @@ impl StateDir {
                 .and_then(|()| chown(&run, status.uid, status.uid))
                 .map_err(at(&run))?;
         }
-        write_durably(&new.path, "spec.toml", spec.as_bytes())?;
+        SPEC.at(&new).write(&spec.to_owned())?;
         new.write_status(status)?;
         fs::rename(&new.path, &dir.path).map_err(at(&dir.path))?;
         sync_dir(&self.vms)?;
@@ -190,6 +192,12 @@ impl StateDir {
             warn!(path = %gone.display(), %error, "a removed VM's folder is left");
         }
         Ok(())
+    }
+}
+
+impl AsRef<Path> for VmDir {
+    fn as_ref(&self) -> &Path {
+        &self.path
     }
 }
 
@@ -290,28 +298,25 @@ impl VmDir {
 
     /// Reads the spec's text.
     pub fn read_spec(&self) -> Result<String, VmError> {
-        let path = self.path.join("spec.toml");
-        fs::read_to_string(&path).map_err(at(&path))
+        Ok(SPEC.at(self).require()?)
     }
 
     /// Replaces the spec's text, durably.
     pub async fn save_spec(&self, spec: &VmSpec) -> Result<(), VmError> {
-        self.save("spec.toml", spec.text().into()).await
+        Ok(SPEC.at(self).save(&spec.text().to_owned()).await?)
     }
 
     pub(crate) async fn note_protected(&self) -> Result<(), VmError> {
-        if self.was_protected() { Ok(()) } else { self.save(PROTECTED, Vec::new()).await }
+        if self.was_protected() { Ok(()) } else { Ok(PROTECTED.at(self).save(&()).await?) }
     }
 
+    /// Whether the VM has been in a pair since it was started.
     pub(crate) fn was_protected(&self) -> bool {
-        self.path.join(PROTECTED).exists()
+        PROTECTED.at(self).exists()
     }
 
     pub fn read_status(&self) -> Result<Status, VmError> {
-        let path = self.path.join("status.json");
-        let text = fs::read(&path).map_err(at(&path))?;
-        let mut status: Status =
-            serde_json::from_slice(&text).map_err(|error| at(&path)(error.into()))?;
+        let mut status = STATUS.at(self).require()?;
         if status.standing.about_to_run && note::holds(self) {
             status.standing.about_to_run = false;
         }
@@ -320,15 +325,12 @@ impl VmDir {
 
     /// Replaces the status, durably.
     pub fn write_status(&self, status: &Status) -> Result<(), VmError> {
-        let text = serde_json::to_vec_pretty(status).map_err(|e| at(&self.path)(e.into()))?;
-        write_durably(&self.path, "status.json", &text)
+        Ok(STATUS.at(self).write(status)?)
     }
 
     /// [`VmDir::write_status`] on a thread that may block.
     pub(crate) async fn save_status(&self, status: &Status) -> Result<(), VmError> {
-        let dir = self.clone();
-        let status = status.clone();
-        blocking(move || dir.write_status(&status)).await
+        Ok(STATUS.at(self).save(status).await?)
     }
 
     /// Replaces a file of the folder durably, on a thread that may block.

@@ -14,20 +14,22 @@ use std::{fs, io};
 use rackferry_receipt::{Receipt, may_be_sent};
 use tokio::task::spawn_blocking;
 
-use super::{at, remove_if_there};
+use super::remove_if_there;
 use crate::host::BOOT_ID;
+use crate::host::note::{Note, kinds};
 use crate::vm::{LocalRole, VmDir};
 
-const NAME: &str = "not-let-run";
+/// Holds the id of the host's boot.
+const NEVER_RESUMED: Note<String> = Note::text(&kinds::NEVER_RESUMED);
 const RECEIPT: &str = "finish-sent";
-/// Has the number of the migration.
-const SENT: &str = "sent";
-/// The same.
-pub(in crate::vm) const PAUSED: &str = "paused";
+/// Holds the number of the migration that has sent the domain.
+const SENT: Note<String> = Note::text(&kinds::STREAM_SENT);
+/// Holds the number of the migration that leaves the VM paused.
+pub(in crate::vm) const PAUSED: Note<String> = Note::text(&kinds::PAUSED);
 
 /// The note holds until the host boots again: its removal may not have reached the disk by then.
 pub fn make(dir: &VmDir) -> io::Result<()> {
-    fs::write(dir.path().join(NAME), fs::read(BOOT_ID)?)?;
+    NEVER_RESUMED.at(dir).write(&fs::read_to_string(BOOT_ID)?)?;
     remove_if_there(&dir.path().join(RECEIPT))
 }
 
@@ -38,14 +40,14 @@ pub fn receipt(dir: &VmDir) -> io::Result<Receipt> {
 
 /// Removes a void note, for agents of earlier releases do not read its receipt.
 pub fn remove(dir: &VmDir) -> io::Result<()> {
-    remove_if_there(&dir.path().join(NAME))
+    Ok(NEVER_RESUMED.at(dir).remove().map(drop)?)
 }
 
 /// Whether the domain has a note that holds.
 #[must_use]
 pub fn holds(dir: &VmDir) -> bool {
-    let note = fs::read(dir.path().join(NAME)).ok();
-    note.is_some() && note == fs::read(BOOT_ID).ok() && !may_be_sent(&dir.path().join(RECEIPT))
+    fs::read_to_string(BOOT_ID).is_ok_and(|boot| NEVER_RESUMED.at(dir).says(&boot))
+        && !may_be_sent(&dir.path().join(RECEIPT))
 }
 
 /// Notes that the stream of a domain is sent. No flush: a power cut ends its QEMU too.
@@ -58,19 +60,18 @@ pub(crate) async fn pause(dir: &VmDir) -> anyhow::Result<()> {
     name_migration(dir, PAUSED).await
 }
 
-async fn name_migration(dir: &VmDir, file: &'static str) -> anyhow::Result<()> {
+async fn name_migration(dir: &VmDir, note: Note<String>) -> anyhow::Result<()> {
     let dir = dir.clone();
     let write = move || {
         let migration = migration(&dir.read_status()?.standing).unwrap_or_default();
-        let path = dir.path().join(file);
-        fs::write(&path, migration).map_err(at(&path))
+        anyhow::Ok(note.at(&dir).write(&migration)?)
     };
-    Ok(spawn_blocking(write).await??)
+    spawn_blocking(write).await?
 }
 
 /// Its migration is taken back.
 pub(crate) fn unsend(dir: &VmDir) -> io::Result<()> {
-    remove_if_there(&dir.path().join(SENT))
+    Ok(SENT.at(dir).remove().map(drop)?)
 }
 
 /// Whether the stream of the migration that a domain takes part in is sent.
@@ -88,9 +89,8 @@ pub(crate) fn migration(standing: &LocalRole) -> Option<String> {
     standing.mark.map(|mark| mark.migration.to_string())
 }
 
-fn names_migration(dir: &VmDir, file: &str, standing: &LocalRole) -> bool {
-    let noted = || fs::read_to_string(dir.path().join(file)).ok();
-    migration(standing).is_some_and(|migration| noted() == Some(migration))
+fn names_migration(dir: &VmDir, note: Note<String>, standing: &LocalRole) -> bool {
+    migration(standing).is_some_and(|migration| note.at(dir).says(&migration))
 }
 
 #[cfg(test)]
@@ -117,7 +117,7 @@ mod tests {
         assert!(may_have_run());
         make(&dir).unwrap();
         assert!(!may_have_run());
-        fs::write(dir.path().join(NAME), "another boot").unwrap();
+        fs::write(NEVER_RESUMED.at(&dir).path(), "another boot").unwrap();
         assert!(may_have_run());
         make(&dir).unwrap();
         let mut finish = receipt(&dir).unwrap();
