@@ -17,7 +17,7 @@ use rackferry_model::protection::{Duty, ProtectionMode};
 use rackferry_proto::v1;
 
 use super::copied::Survey;
-use super::migration::{read_handover, send_handover};
+use super::migration::dialogue::{FromPrimary, ToBackup};
 use super::preflight::domain::{refused, shared_tpm};
 use super::shared_devices::{self, Devices};
 use super::{
@@ -96,7 +96,7 @@ impl ProtectionBackend for Domains {
         let shared = DiskKind::SharedFile.paths(&disks);
         let socket = sockets::mirror_socket(driver.domain())?;
         let mut call = offer::send(session, duty, disks).await?;
-        send_handover(&mut call, &handover).await.with_context(|| offer::cannot_reach(duty))?;
+        ToBackup(&mut call).offer(&handover).await.with_context(|| offer::cannot_reach(duty))?;
         tpm::send(vms.storage(), &mut call, &handover.offer.xml).await?;
         let first_copy = offer::wait_until_prepared(session, &mut call, duty).await?;
         compare_disks(preflight, peers, session.id, vm, Address::from(&duty.peer)).await?;
@@ -124,7 +124,7 @@ impl ProtectionBackend for Domains {
         offered: &[v1::DiskPlace],
     ) -> Result<(Arc<Vm>, Replicas)> {
         let ProtectionContext { preflight, memories, .. } = &session.context;
-        let (mut handover, _) = read_handover(call, offer::READ_WITHIN).await?;
+        let mut handover = FromPrimary(&mut *call).read_offer(offer::READ_WITHIN).await?;
         displays::adapt(session.vm.as_str(), &mut handover);
         let storage = session.context.vms.storage();
         let xml = handover.offer.xml.clone();

@@ -12,10 +12,10 @@ use anyhow::{Context, Result, ensure};
 use prost::Message;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::identity;
-use rackferry_migrator_protocol::frame::Kind;
 use rackferry_proto::v1::{Definition, TpmFile};
 
 use super::FILES_WITHIN;
+use super::migration::dialogue::{FromPrimary, ToBackup};
 use super::off::{read_tpm, write_tpm};
 use super::preflight::domain::shared_tpm;
 use super::variables::TPMS;
@@ -45,9 +45,9 @@ pub async fn send(storage: &Storage, call: &mut Call, xml: &str) -> Result<()> {
     let tpm_files = at(storage, &folder, read).await?;
     keep(storage, &folder, tpm_files.clone()).await?;
     let state = Definition { tpm_files, ..Definition::default() }.encode_to_vec();
-    match call.ask(Kind::Domain, &state, FILES_WITHIN * 2).await {
+    match ToBackup(call).send_tpm(&state).await {
         Err(why @ CallError::Refused(_)) => Err(why).context("the backup's host refuses"),
-        answer => answer.map(drop).context("the backup's agent takes no TPM, and may be too old"),
+        answer => answer.context("the backup's agent takes no TPM, and may be too old"),
     }
 }
 
@@ -55,9 +55,10 @@ pub async fn receive(storage: &Storage, call: &mut Call, xml: &str) -> Result<Ve
     if folder(xml)?.is_none() {
         return Ok(Vec::new());
     }
-    let state = call.receive(Kind::Domain, FILES_WITHIN * 2).await?;
+    let mut primary = FromPrimary(call);
+    let state = primary.read_tpm().await?;
     ensure_unblocked(shared_tpm(storage, true).await.as_slice())?;
-    call.send(Kind::Domain, &[]).await?;
+    primary.confirm_tpm().await?;
     Ok(Definition::decode(&state[..])?.tpm_files)
 }
 

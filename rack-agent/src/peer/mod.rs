@@ -4,6 +4,8 @@
 
 mod call;
 mod expected;
+#[cfg(test)]
+pub mod script;
 
 pub use call::{Address, Call, CallError, Dialer, not_expected};
 pub use expected::{ExpectedCalls, Purpose, is_host};

@@ -3,16 +3,9 @@
 //!
 //! Invariant: a copy gets its name only when it is complete and durable, and its original has not
 //! changed meanwhile. It replaces no file.
-//!
-//! Each file has a call of its own:
-//!
-//! | from | what |
-//! |---|---|
-//! | source | the file's entry in the list of disks, then its [`Header`] |
-//! | target | [`WAIT`] while another call brings it; then [`SKIP`], [`SEND`] or a refusal |
-//! | source | a carried NBD connection: a write for each piece of data, and a flush that names the file |
 
 mod arrived;
+mod dialogue;
 mod job;
 mod original;
 mod receive;
@@ -38,10 +31,7 @@ pub use original::{Original, lock_originals, mark_bases, refuse_written};
 pub use receive::receive_file;
 pub use send::FileRoute;
 
-const WAIT: &[u8] = b"wait";
-const SKIP: &[u8] = b"skip";
-const SEND: &[u8] = b"send";
-/// Of one write.
+/// The most bytes of one write.
 const PIECE_BYTES: usize = 1 << 20;
 /// Storage reads, writes or syncs within this, or counts as hung.
 const STORED_WITHIN: Duration = Duration::from_secs(120);

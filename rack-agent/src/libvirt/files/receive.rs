@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
-use prost::Message;
 use rackferry_libvirt::disks::{Source, drives};
 use rackferry_migrator::carrier::Inbound;
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator::nbd::{Command, Server};
-use rackferry_migrator_protocol::frame::{DiskData, FrameError, Kind};
+use rackferry_migrator_protocol::frame::DiskData;
 use rackferry_proto::v1;
 use rackferry_text::unit::show_size;
 use tokio::io::{DuplexStream, duplex};
@@ -24,8 +23,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::arrived::Entry;
+use super::dialogue::FromSender;
 use super::unnamed::Unnamed;
-use super::{Header, PIECE_BYTES, Permit, SEND, SILENCE, SKIP, STORED_WITHIN, Version, WAIT};
+use super::{Header, PIECE_BYTES, Permit, SILENCE, STORED_WITHIN, Version};
 use crate::host::storage::{image, real};
 use crate::libvirt::{Domains, FILES_WITHIN, Libvirt, images};
 use crate::metrics::Fallback;
@@ -53,29 +53,26 @@ pub async fn receive_file(
     let libvirt = domains.0.as_ref().ok_or_else(not_expected)?;
     let (permit, ended) = libvirt.files.permit_of(id, peer).ok_or_else(not_expected)?;
     let rack = peers.rack().ok_or(CallError::NotWelcomed)?;
-    let mut call = peers.accept(framed).await?;
-    let disk = call.receive(Kind::Domain, SILENCE).await?;
-    let disk = v1::DiskPlace::decode(&disk[..]).map_err(|_| FrameError::Text)?;
-    let header = call.receive(Kind::Domain, SILENCE).await?;
-    let header = serde_json::from_slice(&header).map_err(|_| FrameError::Text)?;
+    let mut call = FromSender(peers.accept(framed).await?);
+    let (disk, header) = call.read_offer().await?;
     let _claim = loop {
         match libvirt.files.claim(&disk.path) {
             _ if ended.is_cancelled() => return call.refuse(ENDED).await,
             Some(claim) => break claim,
-            None => call.send(Kind::Domain, WAIT).await?,
+            None => call.ask_to_wait().await?,
         }
         sleep(LOOK_AGAIN).await;
     };
     let offer = Offer { vms, libvirt, permit, ended, disk, header };
     let copy = match offer.accept().await {
         Ok(Some(copy)) => copy,
-        Ok(None) => return call.send(Kind::Domain, SKIP).await,
+        Ok(None) => return call.skip().await,
         Err(why) => return call.refuse(&format!("{why:#}")).await,
     };
-    call.send(Kind::Domain, SEND).await?;
+    let framed = call.ask_for_file().await?;
 
     let _moving = memories.traffic.begin();
-    let mut inbound = Box::new(Inbound::start(call.into_framed(), rack.clone(), session, None));
+    let mut inbound = Box::new(Inbound::start(framed, rack.clone(), session, None));
     let open = Arc::downgrade(&copy.file.lock().file);
     let owner = (Guest::own(&offer.permit.vm), !offer.disk.sendable);
     images.follow_file(rack.clone(), session, &mut inbound, open, copy.path.clone(), owner);

@@ -3,13 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail, ensure};
-use prost::Message;
+use anyhow::{Context, Result, ensure};
 use rackferry_migrator::carrier::{Outbound, StreamProgress};
 use rackferry_migrator::nbd::Client;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::sender::Route;
-use rackferry_migrator_protocol::frame::{Holder, Kind, Role};
+use rackferry_migrator_protocol::frame::{Holder, Role};
 use rackferry_model::control::StartSource;
 use rackferry_model::session;
 use rackferry_proto::v1;
@@ -17,7 +16,8 @@ use tokio::io::{DuplexStream, duplex};
 use tokio::time::timeout;
 use tracing::info;
 
-use super::{Original, PIECE_BYTES, SEND, SILENCE, SKIP, STORED_WITHIN, WAIT};
+use super::dialogue::ToReceiver;
+use super::{Original, PIECE_BYTES, SILENCE, STORED_WITHIN};
 use crate::host::storage::Storage;
 use crate::libvirt::Libvirt;
 use crate::migration::moves::AgentContext;
@@ -60,17 +60,8 @@ impl FileRoute<'_> {
         let rack = peers.rack().context("not welcomed")?;
         let session = session::of_file(uuid::Uuid::new_v4().as_u64_pair().1);
         let role = Role::File { copy: migration.0, session };
-        let mut call = peers.call(Address::from(target), role).await?;
-        call.send(Kind::Domain, &file.encode_to_vec()).await?;
-        call.send(Kind::Domain, &serde_json::to_vec(&original.header)?).await?;
-        loop {
-            match &call.receive(Kind::Domain, SILENCE).await?[..] {
-                WAIT => {}
-                SKIP => return Ok(()),
-                SEND => break,
-                _ => bail!("its answer is not understood"),
-            }
-        }
+        let call = ToReceiver(peers.call(Address::from(target), role).await?);
+        let Some(framed) = call.offer(file, &original.header).await? else { return Ok(()) };
 
         info!(%vm, path = file.path, bytes = original.header.takes, "a file is being copied");
         let _moving = self.context.memories.traffic.begin();
@@ -78,7 +69,7 @@ impl FileRoute<'_> {
         let domain = peers.tenancy().leaves(&Guest::own(vm.as_str()), options.dedup).await;
         let route =
             Route::new(rack.clone(), self.pace.clone(), options, domain, crossing.0, claimant);
-        let outbound = Outbound::start(call.into_framed(), route).without_guest();
+        let outbound = Outbound::start(framed, route).without_guest();
         let counters = outbound.counters();
         self.counters.add(counters.clone());
         let (near, mut far) = duplex(2 * PIECE_BYTES);

@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use rackferry_agent_core::MigrationId;
-use rackferry_migrator_protocol::frame::Kind;
 use rackferry_model::control::Progress;
 use rackferry_proto::v1;
 use tokio::time::sleep;
 
+use super::dialogue::FromSource;
 use crate::libvirt::Libvirt;
 use crate::libvirt::copied::Survey;
 use crate::libvirt::files::{self, FileRoute, Permit};
 use crate::libvirt::preflight::images;
 use crate::migration::moves::runner::StepRunner;
-use crate::peer::Call;
 use crate::vm::{Vm, VmManager};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -62,7 +61,7 @@ impl<'a> Bases<'a> {
 pub async fn receive(
     vms: &VmManager,
     libvirt: &Libvirt,
-    call: &mut Call,
+    call: &mut FromSource,
     id: MigrationId,
     permit: Permit,
 ) -> Result<(), String> {
@@ -74,8 +73,8 @@ pub async fn receive(
     };
     libvirt.files.permit(id, permit);
     let sent = tokio::select! {
-        sent = call.ask(Kind::Domain, &[], Duration::MAX) => {
-            sent.map(drop).map_err(|error| format!("its base images have not arrived: {error}"))
+        sent = call.ask_for_bases() => {
+            sent.map_err(|error| format!("its base images have not arrived: {error}"))
         }
         () = given_up => Err("it is not expected any more".to_owned()),
     };

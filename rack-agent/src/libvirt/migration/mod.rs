@@ -1,20 +1,8 @@
-//! What libvirt has to say of a domain that moves, from its source's agent to its target's and
-//! back. The source calls before the session does; the connection stays until the domain is
-//! stopped.
-//!
-//! | from | what |
-//! |---|---|
-//! | source | the offer: the domain's XML, and the cookie of its libvirt |
-//! | target | nothing: it takes a definition. Agents of earlier versions leave this out, and the next two |
-//! | source | the definition; nothing of a transient domain |
-//! | source | its UEFI variables, if it has some |
-//! | target | nothing, if the offer says that bases are sent: its hook has run. Earlier agents leave this out, and the next |
-//! | source | nothing: the bases were sent, by calls of their own |
-//! | target | the cookie of its libvirt, which has defined the domain and waits for the stream; or why it does not |
-//! | source | the cookie of the end of the stream |
-//! | target | nothing: it was received |
+//! A running domain is offered to its target, whose libvirt prepares for it. [`dialogue`] has what
+//! the two agents say to each other.
 
 mod bases;
+pub mod dialogue;
 mod disks;
 pub mod off;
 mod wire;
@@ -32,7 +20,7 @@ use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::wire::call::Cookie;
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator::pace::Pace;
-use rackferry_migrator_protocol::frame::{FrameError, Kind, MAX_PAYLOAD, Role};
+use rackferry_migrator_protocol::frame::Role;
 use rackferry_model::Disruption;
 use rackferry_model::control::{PrepareTarget, StartSource};
 use rackferry_text::causes;
@@ -43,7 +31,7 @@ use super::copied::Survey;
 use super::files::{FileRoute, Permit};
 use super::preflight::domain::shared_tpm;
 use super::{
-    CopiedDisk, Definition, Departs, Domains, Handover, Leaving, Libvirt, Owners, disk_socket,
+    CopiedDisk, Departs, Domains, Handover, Leaving, Libvirt, Owners, disk_socket,
     make_socket_folder,
 };
 use crate::metrics::Fallback;
@@ -52,25 +40,17 @@ use crate::migration::hooks::Note;
 use crate::migration::moves::backend::{MigrationBackend, Offered};
 use crate::migration::moves::runner::StepRunner;
 use crate::migration::moves::{AgentContext, expect_source};
-use crate::peer::{Address, Call, CallError, Purpose, not_expected};
+use crate::peer::{Address, CallError, Purpose, not_expected};
 use crate::rack::Peers;
 use crate::spec::VmSpec;
 use crate::vm::{Vm, VmManager};
 use bases::Bases;
+use dialogue::{Answer, FromSource, PREPARED_WITHIN, ReceivedOffer, ToTarget};
 use disks::{Images, LocalDisks};
 
-/// A libvirt that asks its QEMU for the first time what it can do takes seconds, and the target's
-/// hook may take 30 s.
-const PREPARED_WITHIN: Duration = Duration::from_secs(120);
-/// And so much longer for each GiB: QEMU may allocate and lock all memory before it answers.
-const PREPARED_PER_GIB: Duration = Duration::from_secs(2);
-/// The VM is stopped meanwhile, and libvirt can do without.
-const HEARD_WITHIN: Duration = Duration::from_millis(500);
 /// A source has ended its copy within this after its stream.
 const DESTROYED_WITHIN: Duration = Duration::from_secs(60);
 const OWNERS_EVERY: Duration = Duration::from_millis(200);
-/// A source that is silent for so long has given up: a VM may take hours to copy.
-const SILENCE: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[async_trait]
 impl MigrationBackend for Domains {
@@ -174,7 +154,7 @@ async fn offer(
         let answer = hand_over(peers, order, vm, &handover, Box::pin(bases.send(runner))).await?;
         Ok((answer, handover.definition.map(|definition| definition.xml)))
     };
-    let ((call, cookie, is_defined), definition) = match offered.await {
+    let (PreparedTarget { call, cookie, has_definition }, definition) = match offered.await {
         Ok(offered) => offered,
         Err(error) => {
             // Its autostart can be restored only when it is unlocked.
@@ -187,7 +167,7 @@ async fn offer(
             return Err(error);
         }
     };
-    if is_defined {
+    if has_definition {
         departure.is_defined_at_target();
     }
     let name = name.to_owned();
@@ -196,76 +176,46 @@ async fn offer(
     Ok((driver.departs(departs), bytes, images))
 }
 
-/// Has the target prepare a domain. Gives the connection, the cookie of the target's libvirt, and
-/// whether the target has taken the definition.
+/// A target whose libvirt waits for a domain's stream.
+struct PreparedTarget {
+    call: ToTarget,
+    /// The cookie of the target's libvirt.
+    cookie: Cookie,
+    has_definition: bool,
+}
+
+/// Has the target prepare a domain.
 async fn hand_over(
     peers: &Peers,
     order: &StartSource,
     vm: &Vm,
     handover: &Handover,
     send_bases: impl Future<Output = anyhow::Result<()>>,
-) -> anyhow::Result<(Call, Cookie, bool)> {
+) -> anyhow::Result<PreparedTarget> {
     let host = order.target.host.as_str();
     let role = Role::Domain { migration_id: order.migration.to_string() };
     let called = peers.call(Address::from(&order.target), role).await;
-    let mut call = called.with_context(|| {
+    let call = called.with_context(|| {
         format!("the agent of {host} does not take domains: update it, and add [libvirt] to its agent.toml")
     })?;
-    let [offer, xml, variables] = frames(handover)?;
-    let exchange = async {
-        let cookie = call.ask(Kind::Domain, &offer, Duration::MAX).await?;
-        if !cookie.is_empty() {
-            let why = format!("the agent of {host} is of an earlier version");
-            ensure!(!handover.offer.paused, "it is paused, and {why}: update that");
-            Fallback::LateDefinition.report(vm.name(), why);
-            return Ok((cookie, false));
-        }
-        call.send(Kind::Domain, &xml).await?;
-        Ok((call.ask(Kind::Domain, &variables, Duration::MAX).await?, true))
-    };
-    let limit = PREPARED_WITHIN + PREPARED_PER_GIB * (vm.spec().memory_bytes() >> 30) as u32;
-    let late = || {
-        let limit = limit.as_secs();
-        format!(
-            "the hook and the libvirt of {host} have not made the domain ready within {limit} s"
-        )
-    };
-    let (mut cookie, is_defined) = timeout(limit, exchange).await.ok().with_context(late)??;
+    let mut call = ToTarget::new(call, host, vm.spec().memory_bytes());
+    let Answer { mut cookie, has_definition } = call.offer(handover).await?;
+    if !has_definition {
+        let why = format!("the agent of {host} is of an earlier version");
+        ensure!(!handover.offer.paused, "it is paused, and {why}: update that");
+        Fallback::LateDefinition.report(vm.name(), why);
+    }
     if handover.sends_bases && cookie.is_empty() {
         send_bases.await?;
-        let prepared = call.ask(Kind::Domain, &[], Duration::MAX);
-        cookie = timeout(limit, prepared).await.ok().with_context(late)??;
+        cookie = call.bases_are_sent().await?;
     }
-    Ok((call, cookie, is_defined))
+    Ok(PreparedTarget { call, cookie, has_definition })
 }
 
-fn frames(handover: &Handover) -> anyhow::Result<[Vec<u8>; 3]> {
-    let definition = handover.definition.clone().map(|it| (it.xml.into_bytes(), it.variables));
-    let offer = wire::encode(handover)?;
-    let (xml, variables) = definition.unwrap_or_default();
-    ensure!(
-        offer.len().max(xml.len()) <= MAX_PAYLOAD,
-        "its XML and the LUKS headers of its local disks take more than 4 MiB"
-    );
-    Ok([offer, xml, variables])
-}
-
-/// Sends a domain to the [`read_handover`] of its backup.
-pub async fn send_handover(call: &mut Call, handover: &Handover) -> anyhow::Result<()> {
-    let [offer, xml, variables] = frames(handover)?;
-    let exchange = async {
-        call.send(Kind::Domain, &offer).await?;
-        call.send(Kind::Domain, &xml).await?;
-        call.ask(Kind::Domain, &variables, Duration::MAX).await
-    };
-    timeout(PREPARED_WITHIN, exchange).await??;
-    Ok(())
-}
-
-/// Sends the last cookie: it has libvirt's figures, and the state of locks and switch ports.
-fn hand_last(vm: String, mut call: Call, cookie: Cookie) -> BoxFuture<'static, ()> {
+/// Sends libvirt's last cookie. The domain moves even if the target does not get it.
+fn hand_last(vm: String, call: ToTarget, cookie: Cookie) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        if let Err(error) = call.ask(Kind::Domain, &cookie, HEARD_WITHIN).await {
+        if let Err(error) = call.send_last_cookie(&cookie).await {
             Fallback::LastCookie.report(&vm, format!("the target has not confirmed it: {error}"));
         }
     })
@@ -282,14 +232,14 @@ pub async fn receive_offer(
     let AgentContext { config, vms, peers, memories, .. } = context;
     let libvirt = domains.0.as_ref().ok_or_else(not_expected)?;
     let name = peers.expected().take(Purpose::Offer, id, peer).ok_or_else(not_expected)?;
-    let mut call = peers.accept(framed).await?;
-    let (handover, is_of_earlier) = read_handover(&mut call, PREPARED_WITHIN).await?;
+    let mut call = FromSource(peers.accept(framed).await?);
+    let ReceivedOffer { handover, is_of_earlier } = call.read_offer().await?;
     if !handover.copied.is_empty() {
         peers.expected().insert(Purpose::Disk, id, &name, peer.name());
     }
     let vm = match take(context, libvirt, &mut call, id, &name, peer, handover).await {
         Ok((vm, cookie)) => {
-            call.send(Kind::Domain, &cookie).await?;
+            call.say_prepared(&cookie).await?;
             vm
         }
         Err(error) => {
@@ -302,16 +252,16 @@ pub async fn receive_offer(
     // It must not keep the VM, whose connection to libvirt keeps its QEMU.
     let vm = Arc::downgrade(&{ vm });
     let owners = is_of_earlier.then(|| libvirt.definitions(vms.supervisor()).owners(&name));
-    let last = call.receive(Kind::Domain, SILENCE).await;
+    let last = call.read_last_cookie().await;
     if let Some(owners) = owners {
         tokio::spawn(keep_owners(vms.clone(), name, owners));
     }
-    // A source that rolls back closes the connection.
+    // The source has rolled back.
     let Ok(cookie) = last else { return Ok(()) };
     if let Some(driver) = vm.upgrade().and_then(|vm| libvirt.driver(&vm)) {
         driver.hear(cookie);
     }
-    call.send(Kind::Domain, &[]).await
+    call.confirm_last_cookie().await
 }
 
 /// A source of an earlier version destroys its copy, and its libvirt takes shared files from the
@@ -328,30 +278,11 @@ async fn keep_owners(vms: VmManager, name: String, owners: anyhow::Result<Owners
     }
 }
 
-/// What the source sends, and whether its agent is of an earlier version.
-pub async fn read_handover(
-    call: &mut Call,
-    limit: Duration,
-) -> Result<(Handover, bool), CallError> {
-    let read = async {
-        let offer = call.receive(Kind::Domain, limit).await?;
-        let (mut handover, definition_follows) = wire::decode(&offer)?;
-        if definition_follows {
-            let xml = call.ask(Kind::Domain, &[], limit).await?;
-            let xml = String::from_utf8(xml).map_err(|_| FrameError::Text)?;
-            let variables = call.receive(Kind::Domain, limit).await?;
-            handover.definition = (!xml.is_empty()).then_some(Definition { xml, variables });
-        }
-        Ok((handover, !definition_follows))
-    };
-    timeout(limit, read).await.unwrap_or(Err(CallError::Silent))
-}
-
 /// Has libvirt prepare a domain, after the site's program.
 async fn take(
     context: &AgentContext,
     libvirt: &Libvirt,
-    call: &mut Call,
+    call: &mut FromSource,
     id: MigrationId,
     name: &str,
     peer: &Peer,
