@@ -22,6 +22,8 @@ const NO_HOLE: u8 = 2;
 
 /// A client begins with so many bytes of flags.
 pub const GREETING_BYTES: usize = 4;
+/// A client has chosen its export within so many bytes.
+const OPENING_BYTES: usize = 4096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
@@ -32,7 +34,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Of one that is not extended.
+    /// The length of a request that is not extended.
     pub const BYTES: usize = 28;
 
     pub fn encode(self) -> [u8; Self::BYTES] {
@@ -78,6 +80,78 @@ impl Header {
     }
 }
 
+/// Follows the bytes that a client sends, from its greeting on: where headers begin, and what the
+/// data between them is. Whoever needs to know what a mirror writes feeds one of these.
+#[derive(Clone, Debug)]
+pub struct Decoder {
+    data_left: u64,
+    offset: Option<u64>,
+    /// The first bytes of the connection.
+    opening: Vec<u8>,
+}
+
+impl Default for Decoder {
+    fn default() -> Self {
+        Self { data_left: GREETING_BYTES as u64, offset: None, opening: Vec::new() }
+    }
+}
+
+impl Decoder {
+    /// How many bytes come before the next header.
+    pub fn data_left(&self) -> u64 {
+        self.data_left
+    }
+
+    /// The place on the disk of the next byte, if that is data of a write.
+    pub fn offset(&self) -> Option<u64> {
+        self.offset
+    }
+
+    /// The disk that the client has chosen.
+    pub fn export(&self) -> Option<&str> {
+        export(&self.opening)
+    }
+
+    /// Takes the data that `bytes` begin with, and gives its length.
+    pub fn take_data(&mut self, bytes: &[u8]) -> usize {
+        let length = self.data_left.min(bytes.len() as u64);
+        self.data_left -= length;
+        self.offset = self.offset.map(|offset| offset.wrapping_add(length));
+        self.remember(&bytes[..length as usize]);
+        length as usize
+    }
+
+    /// Takes the header that `bytes` begin with, once no data is left, and gives it with its length.
+    /// Takes nothing of a header that is incomplete.
+    pub fn take_header(&mut self, bytes: &[u8]) -> Option<(Header, usize)> {
+        let (header, behind) = Header::decode(bytes)?;
+        let length = bytes.len() - behind.len();
+        self.remember(&bytes[..length]);
+        self.offset = None;
+        match header {
+            Header::Option { kind: OPTION_START_TLS, .. } | Header::Unknown => self.give_up(),
+            Header::Option { length, .. } => self.data_left = length.into(),
+            Header::Request(Request { command: WRITE, offset, length, .. }) => {
+                self.data_left = length;
+                self.offset = Some(offset);
+            }
+            Header::Request(_) => {}
+        }
+        Some((header, length))
+    }
+
+    /// From now on every byte counts as data that is not written to the disk.
+    pub fn give_up(&mut self) {
+        self.data_left = u64::MAX;
+        self.offset = None;
+    }
+
+    fn remember(&mut self, bytes: &[u8]) {
+        let room = OPENING_BYTES - self.opening.len();
+        self.opening.extend_from_slice(&bytes[..bytes.len().min(room)]);
+    }
+}
+
 /// Whether the request with this header may free the storage that it fills with zeros.
 pub fn may_unmap(header: &[u8]) -> bool {
     header.get(5).is_some_and(|flags| flags & NO_HOLE == 0)
@@ -112,5 +186,44 @@ pub fn export(first: &[u8]) -> Option<&str> {
             _ => continue,
         };
         return str::from_utf8(data.get(..name_bytes as usize)?).ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OPENING: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x03vda";
+
+    fn opened() -> Decoder {
+        let mut decoder = Decoder::default();
+        assert_eq!(decoder.take_data(OPENING), GREETING_BYTES);
+        let option = Header::Option { kind: OPTION_EXPORT_NAME, length: 3 };
+        assert_eq!(decoder.take_header(&OPENING[GREETING_BYTES..]), Some((option, 16)));
+        assert_eq!((decoder.export(), decoder.take_data(b"vda and more")), (None, 3));
+        decoder
+    }
+
+    #[test]
+    fn only_the_data_of_a_write_has_a_place_on_the_disk() {
+        let mut decoder = opened();
+        assert_eq!((decoder.export(), decoder.offset()), (Some("vda"), None));
+        let write = Request { command: WRITE, cookie: 1, offset: 512, length: 9 };
+        assert_eq!(decoder.take_header(&write.encode()[..27]), None);
+        assert_eq!(decoder.take_header(&write.encode()), Some((Header::Request(write), 28)));
+        assert_eq!(decoder.take_data(&[0; 4]), 4);
+        assert_eq!((decoder.data_left(), decoder.offset()), (5, Some(516)));
+        assert_eq!(decoder.take_data(&[0; 28]), 5);
+        decoder.take_header(&Request { command: WRITE_ZEROES, ..write }.encode());
+        assert_eq!((decoder.data_left(), decoder.offset()), (0, None));
+    }
+
+    #[test]
+    fn no_header_follows_tls_or_an_unknown_message() {
+        for header in [&b"IHAVEOPT\0\0\0\x05\0\0\0\0"[..], b"nonsense"] {
+            let mut decoder = opened();
+            decoder.take_header(header);
+            assert_eq!((decoder.data_left(), decoder.offset()), (u64::MAX, None));
+        }
     }
 }

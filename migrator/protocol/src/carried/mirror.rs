@@ -1,6 +1,6 @@
 //! Finds the blocks of a disk in the connection of QEMU's mirror.
 
-use crate::nbd::{self, Header, Request};
+use crate::nbd::{Decoder, Header};
 use crate::stream::{Item, PAGE_SIZE};
 
 const BLOCK: u64 = PAGE_SIZE as u64;
@@ -15,20 +15,14 @@ pub struct Writes {
     pub has_long: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Mirror {
-    /// Bytes before the next header.
-    data: u64,
-    /// Their place on the disk, if they are written to it.
-    offset: Option<u64>,
+    decoder: Decoder,
+    /// The write whose data comes now is shorter than a chunk.
     is_short: bool,
 }
 
 impl Mirror {
-    pub fn new() -> Self {
-        Self { data: nbd::GREETING_BYTES as u64, offset: None, is_short: false }
-    }
-
     /// Lists whole aligned blocks as pages, with their number on the disk. Returns the bytes that
     /// were consumed; none if they are not NBD.
     pub fn parse(
@@ -39,45 +33,32 @@ impl Mirror {
     ) -> Option<usize> {
         let mut at = 0;
         while at < buf.len() {
-            if self.data == 0 {
-                let Some((header, behind)) = Header::decode(&buf[at..]) else { break };
-                *self = Self::behind(header)?;
-                at = buf.len() - behind.len();
+            let rest = &buf[at..];
+            if self.decoder.data_left() == 0 {
+                match self.decoder.take_header(rest) {
+                    None => break,
+                    Some((Header::Unknown, _)) => return None,
+                    Some((_, length)) => at += length,
+                }
+                self.is_short = self.decoder.data_left() < CHUNK_BYTES;
                 continue;
             }
-            let part = self.offset.map_or(self.data, |it| self.data.min(BLOCK - it % BLOCK));
-            let here = part.min((buf.len() - at) as u64);
-            if let Some(offset) = &mut self.offset {
-                if here == BLOCK {
-                    let number = *offset / BLOCK;
-                    items.push(Item::Page {
-                        block: (number >> 32) as u16,
-                        page: number as u32,
-                        at,
-                    });
-                } else if part == BLOCK {
+            let Some(offset) = self.decoder.offset() else {
+                at += self.decoder.take_data(rest);
+                continue;
+            };
+            let part = self.decoder.data_left().min(BLOCK - offset % BLOCK) as usize;
+            if part == PAGE_SIZE {
+                if rest.len() < PAGE_SIZE {
                     break;
                 }
-                writes.has_short |= self.is_short;
-                writes.has_long |= !self.is_short;
-                *offset = offset.wrapping_add(here);
+                let number = offset / BLOCK;
+                items.push(Item::Page { block: (number >> 32) as u16, page: number as u32, at });
             }
-            self.data -= here;
-            at += here as usize;
+            writes.has_short |= self.is_short;
+            writes.has_long |= !self.is_short;
+            at += self.decoder.take_data(&rest[..part.min(rest.len())]);
         }
         Some(at)
-    }
-
-    fn behind(header: Header) -> Option<Self> {
-        let (data, offset) = match header {
-            Header::Option { kind: nbd::OPTION_START_TLS, .. } => (u64::MAX, None),
-            Header::Option { length, .. } => (length.into(), None),
-            Header::Request(Request { command: nbd::WRITE, offset, length, .. }) => {
-                (length, Some(offset))
-            }
-            Header::Request(_) => (0, None),
-            Header::Unknown => return None,
-        };
-        Some(Self { data, offset, is_short: data < CHUNK_BYTES })
     }
 }

@@ -159,7 +159,7 @@ impl Splitter {
             self.parser = match u32::from_be_bytes(*magic) {
                 STREAM_MAGIC => Parser::Main(Box::new(StreamParser::onlooker())),
                 multifd::MAGIC => Parser::Multifd(Box::new(ChannelParser::onlooker())),
-                _ if nbd::is_client(magic) => Parser::Nbd(Mirror::new()),
+                _ if nbd::is_client(magic) => Parser::Nbd(Mirror::default()),
                 _ => Parser::Other,
             };
         }

@@ -4,37 +4,31 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use super::CHUNK_BYTES;
-use crate::nbd::{self, Header, Request};
+use crate::nbd::{self, Decoder, Header, Request};
 
 /// The least that a guest writes.
 pub const SECTOR_BYTES: u64 = 512;
-/// The negotiation ends within so many bytes.
-const OPENING_BYTES: usize = 4096;
 /// Bounds the memory, which is 2 MiB per TiB.
 const DISK_BYTES: u64 = 64 << 40;
 
 #[derive(Clone, Debug)]
 pub struct Written {
-    opening: Vec<u8>,
+    decoder: Decoder,
     /// The part of a header that has come.
     header: Vec<u8>,
-    /// Bytes until the next header.
-    data: u64,
     /// While a mirror begins by zeroing its whole target: how far it has come. That copies nothing.
     zeroed: Option<u64>,
-    /// One bit for each that was written whole.
+    /// One bit for each chunk that was written whole.
     chunks: Vec<u64>,
-    /// One bit for each sector of the others. Only a synchronous mirror writes those.
+    /// One bit for each sector of the other chunks. Only a synchronous mirror writes those.
     sectors: HashMap<u64, u128>,
 }
 
 impl Default for Written {
     fn default() -> Self {
-        let data = nbd::GREETING_BYTES as u64;
         Self {
-            opening: Vec::new(),
+            decoder: Decoder::default(),
             header: Vec::new(),
-            data,
             zeroed: Some(0),
             chunks: Vec::new(),
             sectors: HashMap::new(),
@@ -57,25 +51,20 @@ fn sectors(chunk: u64, bytes: &Range<u64>) -> u128 {
 impl Written {
     /// Takes the next bytes of the client.
     pub fn follow(&mut self, mut bytes: &[u8]) {
-        self.opening.extend(bytes.iter().take(OPENING_BYTES - self.opening.len()));
         loop {
-            let skipped = self.data.min(bytes.len() as u64);
-            self.data -= skipped;
-            let Some((byte, rest)) = bytes[skipped as usize..].split_first() else { return };
+            let data = self.decoder.take_data(bytes);
+            let Some((byte, rest)) = bytes[data..].split_first() else { return };
             bytes = rest;
             self.header.push(*byte);
-            let Some((header, _)) = Header::decode(&self.header) else { continue };
-            self.data = match header {
-                Header::Option { kind: nbd::OPTION_START_TLS, .. } | Header::Unknown => u64::MAX,
-                Header::Option { length, .. } => length.into(),
-                Header::Request(request) => self.note(request),
-            };
+            let Some((header, _)) = self.decoder.take_header(&self.header) else { continue };
+            if let Header::Request(request) = header {
+                self.note(request);
+            }
             self.header.clear();
         }
     }
 
-    /// Returns the bytes of the request's data.
-    fn note(&mut self, Request { command, offset, length, .. }: Request) -> u64 {
+    fn note(&mut self, Request { command, offset, length, .. }: Request) {
         if matches!(command, nbd::WRITE | nbd::WRITE_ZEROES) {
             let bytes = offset..offset.saturating_add(length).min(DISK_BYTES);
             let unmaps = command == nbd::WRITE_ZEROES && nbd::may_unmap(&self.header);
@@ -84,7 +73,6 @@ impl Written {
                 chunks(&bytes).for_each(|chunk| self.add(chunk, sectors(chunk, &bytes)));
             }
         }
-        if command == nbd::WRITE { length } else { 0 }
     }
 
     fn add(&mut self, chunk: u64, sectors: u128) {
@@ -107,7 +95,7 @@ impl Written {
     }
 
     pub fn export(&self) -> Option<&str> {
-        nbd::export(&self.opening)
+        self.decoder.export()
     }
 
     /// Whether all these bytes were written.

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 
 use anyhow::Context as _;
 use rackferry_migrator::socket::Duplex;
-use rackferry_migrator_protocol::nbd::{self, Header, Request};
+use rackferry_migrator_protocol::nbd::{self, Decoder, Header, Request};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, BufReader, Chain, ReadBuf, Repeat, Take};
 
 use super::missed::MirroredImage;
@@ -23,8 +23,6 @@ const USUAL_HOLES: u64 = 8 << 20;
 /// Larger reads of data bypass the buffer.
 const BUFFER_BYTES: usize = 64 << 10;
 static ZEROS: [u8; BUFFER_BYTES] = [0; _];
-/// A client has chosen its export within so many bytes.
-const OPENING_BYTES: usize = 4096;
 
 /// The name of a raw image's export, and its path.
 pub type RawImage = (String, PathBuf);
@@ -34,7 +32,7 @@ pub type RawImage = (String, PathBuf);
 #[derive(Clone, Default)]
 pub struct Thinning {
     has_sparse_qcow2: bool,
-    /// By their exports.
+    /// The exports of the raw images that are sparse.
     sparse_raw: Vec<String>,
 }
 
@@ -66,9 +64,8 @@ impl Thinning {
         Box::new(tokio::io::join(Requests::new(read, self.clone()), write))
     }
 
-    /// For the connection that has begun with these bytes.
-    fn allows_holes(&self, opening: &[u8]) -> bool {
-        nbd::export(opening).is_some_and(|export| self.sparse_raw.iter().any(|it| it == export))
+    fn allows_holes(&self, export: Option<&str>) -> bool {
+        export.is_some_and(|export| self.sparse_raw.iter().any(|it| it == export))
     }
 }
 
@@ -77,103 +74,118 @@ async fn is_sparse(storage: &Storage, image: &Path) -> anyhow::Result<bool> {
     Ok(about.len() > about.blocks() * 512 + USUAL_HOLES)
 }
 
-struct Requests<R> {
-    /// Its limit is the bytes that pass unchanged before the next header.
-    client: Take<BufReader<R>>,
-    /// Held back, with the zeros that have followed it.
-    header: Vec<u8>,
-    zeros: u64,
-    /// Both once they are released.
-    released: Chain<Cursor<Vec<u8>>, Take<Repeat>>,
+/// The message that is held back until it is known what becomes of it.
+#[derive(Default)]
+struct Held {
     thinning: Thinning,
-    /// The first bytes that have passed.
-    opening: Vec<u8>,
+    decoder: Decoder,
+    header: Vec<u8>,
+    /// How many zeros have followed the header of a write.
+    zeros: u64,
+}
+
+impl Held {
+    /// Takes some of the client's next bytes; none come at the end of the connection. Gives how
+    /// many it has taken, and whether the message can be released.
+    fn take(&mut self, bytes: &[u8]) -> (usize, bool) {
+        let Some(first) = bytes.first() else {
+            self.decoder.give_up();
+            return (0, true);
+        };
+        let data = &bytes[..self.decoder.data_left().min(bytes.len() as u64) as usize];
+        if !data.is_empty() {
+            if data != &ZEROS[..data.len()] {
+                return (0, true);
+            }
+            self.zeros += self.decoder.take_data(data) as u64;
+            return (data.len(), self.thin_write());
+        }
+        self.header.push(*first);
+        let is_decided = match self.decoder.take_header(&self.header) {
+            None => false,
+            Some((Header::Request(request), _)) => self.begin(request),
+            Some(_) => true,
+        };
+        (1, is_decided)
+    }
+
+    /// Whether the request can be released without a look at its data.
+    fn begin(&mut self, request: Request) -> bool {
+        if !self.thinning.has_sparse_qcow2 && !self.allows_holes() {
+            self.decoder.give_up();
+            return true;
+        }
+        if request.command == nbd::WRITE_ZEROES && self.allows_holes() {
+            nbd::allow_holes(&mut self.header);
+        }
+        request.command != nbd::WRITE || self.thin_write()
+    }
+
+    /// Drops the data of a write once all of it has come as zeros. False while more is to come.
+    fn thin_write(&mut self) -> bool {
+        if self.decoder.data_left() > 0 {
+            return false;
+        }
+        self.zeros = 0;
+        nbd::turn_into_zeroes(&mut self.header);
+        if self.allows_holes() {
+            nbd::allow_holes(&mut self.header);
+        }
+        true
+    }
+
+    fn allows_holes(&self) -> bool {
+        self.thinning.allows_holes(self.decoder.export())
+    }
+
+    fn release(&mut self) -> Released {
+        let zeros = tokio::io::repeat(0).take(std::mem::take(&mut self.zeros));
+        Cursor::new(std::mem::take(&mut self.header)).chain(zeros)
+    }
+}
+
+/// A header, and the zeros that were held back with it.
+type Released = Chain<Cursor<Vec<u8>>, Take<Repeat>>;
+
+/// What a client sends, thinned.
+struct Requests<R> {
+    client: BufReader<R>,
+    held: Held,
+    released: Released,
 }
 
 impl<R: AsyncRead + Unpin> Requests<R> {
     fn new(client: R, thinning: Thinning) -> Self {
-        Self {
-            client: BufReader::with_capacity(BUFFER_BYTES, client).take(nbd::GREETING_BYTES as u64),
-            header: Vec::new(),
-            zeros: 0,
-            released: Cursor::default().chain(tokio::io::repeat(0).take(0)),
-            thinning,
-            opening: Vec::new(),
-        }
-    }
-
-    /// Reads until a message is decided. Returns the bytes of it that are still to come.
-    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<u64>> {
-        let mut client = Pin::new(self.client.get_mut());
-        let rest = loop {
-            let unread = match Header::decode(&self.header) {
-                None => None,
-                Some((Header::Request(_), _))
-                    if !self.thinning.has_sparse_qcow2
-                        && !self.thinning.allows_holes(&self.opening) =>
-                {
-                    break u64::MAX;
-                }
-                Some((Header::Request(Request { command: nbd::WRITE, length, .. }), _)) => {
-                    Some(length - self.zeros)
-                }
-                Some((Header::Request(_), _)) => break 0,
-                Some((Header::Option { length, .. }, _)) => break length.into(),
-                Some((Header::Unknown, _)) => break u64::MAX,
-            };
-            if unread == Some(0) {
-                nbd::turn_into_zeroes(&mut self.header);
-                self.zeros = 0;
-                break 0;
-            }
-            let bytes = ready!(client.as_mut().poll_fill_buf(cx))?;
-            let count = unread.unwrap_or(1).min(bytes.len() as u64) as usize;
-            match unread {
-                // The end of the connection passes like data.
-                _ if count == 0 => break u64::MAX,
-                None => self.header.push(bytes[0]),
-                Some(_) if bytes[..count] == ZEROS[..count] => self.zeros += count as u64,
-                Some(unread) => break unread,
-            }
-            client.as_mut().consume(count);
-        };
-        if let Some((Header::Request(Request { command: nbd::WRITE_ZEROES, .. }), _)) =
-            Header::decode(&self.header)
-            && self.thinning.allows_holes(&self.opening)
-        {
-            nbd::allow_holes(&mut self.header);
-        }
-        Poll::Ready(Ok(rest))
-    }
-
-    fn poll_bytes(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        while let room @ 1.. = buf.remaining() {
-            ready!(pin!(&mut self.released).poll_read(cx, buf))?;
-            if buf.remaining() < room {
-                break;
-            }
-            if self.client.limit() > 0 {
-                return pin!(&mut self.client).poll_read(cx, buf);
-            }
-            let rest = ready!(self.poll_message(cx))?;
-            self.client.set_limit(rest);
-            let zeros = tokio::io::repeat(0).take(std::mem::take(&mut self.zeros));
-            self.released = Cursor::new(std::mem::take(&mut self.header)).chain(zeros);
-        }
-        Poll::Ready(Ok(()))
+        let mut held = Held { thinning, ..Held::default() };
+        let released = held.release();
+        Self { client: BufReader::with_capacity(BUFFER_BYTES, client), held, released }
     }
 }
 
 impl<R: AsyncRead + Unpin> AsyncRead for Requests<R> {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let Self { client, held, released } = self.get_mut();
         let before = buf.filled().len();
-        ready!(self.poll_bytes(cx, buf))?;
-        let room = OPENING_BYTES - self.opening.len();
-        self.opening.extend(buf.filled()[before..].iter().take(room));
+        while buf.remaining() > 0 {
+            ready!(Pin::new(&mut *released).poll_read(cx, buf))?;
+            if buf.filled().len() > before {
+                break;
+            }
+            if held.header.is_empty() && held.decoder.data_left() > 0 {
+                ready!(pin!((&mut *client).take(held.decoder.data_left())).poll_read(cx, buf))?;
+                held.decoder.take_data(&buf.filled()[before..]);
+                break;
+            }
+            let (taken, is_decided) = held.take(ready!(Pin::new(&mut *client).poll_fill_buf(cx))?);
+            Pin::new(&mut *client).consume(taken);
+            if is_decided {
+                *released = held.release();
+            }
+        }
         Poll::Ready(Ok(()))
     }
 }
