@@ -5,7 +5,7 @@ use std::io::IoSlice;
 use std::time::Duration;
 
 use rackferry_migrator_protocol::frame::{
-    self, Checksums, FrameError, HEADER_LEN, Header, Hello, Kind, Role,
+    self, Checksums, Feature, FrameError, HEADER_LEN, Header, Hello, Kind, Role,
 };
 use rackferry_model::HostName;
 use rackferry_tls::admission::{Place, Refused, Ticket};
@@ -46,6 +46,9 @@ pub enum ConnError {
     /// The peer did not answer the greeting in time.
     #[error("no answer to the greeting within {0:?}")]
     Greeting(Duration),
+    /// The TLS handshake has shown that the peer does not know the role of the call.
+    #[error("its agent is of an earlier version")]
+    TooOld,
 }
 
 impl ConnError {
@@ -59,6 +62,12 @@ impl ConnError {
             }
             _ => false,
         }
+    }
+
+    /// Whether a call with this `tls` has failed because the peer does not know its role. With TLS
+    /// the handshake says so, and a hang-up is a failure like any other.
+    pub fn shows_older_agent(&self, tls: Option<&Tls>) -> bool {
+        matches!(self, Self::TooOld) || tls.is_none() && self.is_hang_up()
     }
 }
 
@@ -128,7 +137,7 @@ pub struct FrameWriter<W> {
     inner: W,
     checksums: Checksums,
     is_direct: bool,
-    /// Of the protocol; not known without TLS.
+    /// The version of the page protocol; not known without TLS.
     pub(crate) version: Option<usize>,
     /// Another descriptor of the socket, at the source of a manager's connection.
     pub(crate) socket: Option<std::net::TcpStream>,
@@ -140,7 +149,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         Self { inner, checksums, is_direct: false, version: None, socket: None }
     }
 
-    /// The same frames into something around its inside.
+    /// Wraps what the frames are written to.
     pub fn around<X>(self, around: impl FnOnce(W) -> X) -> FrameWriter<X> {
         let Self { inner, checksums, is_direct, version, socket } = self;
         FrameWriter { inner: around(inner), checksums, is_direct, version, socket }
@@ -151,7 +160,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         &self.inner
     }
 
-    /// The same, to change it.
+    /// What the frames are written to, to change it.
     pub fn get_mut(&mut self) -> &mut W {
         &mut self.inner
     }
@@ -170,22 +179,22 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
 
     /// In verify mode the peer hashes the digests of pages, not their bytes.
     pub fn verifies_by_page(&self) -> bool {
-        self.version >= Some(5)
+        Feature::VerifyByPage.is_in(self.version).unwrap_or(false)
     }
 
     /// An older carrier would take the blocks of a disk for memory.
     pub fn takes_blocks(&self) -> bool {
-        self.version.is_none_or(|version| version >= 6)
+        Feature::CarriedDisks.is_in(self.version).unwrap_or(true)
     }
 
     /// The peer knows [`Kind::PackedStream`].
     pub fn takes_packed_streams(&self) -> bool {
-        self.version >= Some(7)
+        Feature::PackedStreams.is_in(self.version).unwrap_or(false)
     }
 
     /// The peer knows [`Kind::ChainedBatch`].
     pub fn takes_chained_batches(&self) -> bool {
-        self.version >= Some(8)
+        Feature::ChainedBatches.is_in(self.version).unwrap_or(false)
     }
 
     /// Sends one frame whose payload is the concatenation of `parts`; returns the bytes written.
@@ -241,20 +250,20 @@ fn plain(stream: TcpStream) -> Framed {
 
 fn secured(stream: Secured) -> Framed {
     let version = rackferry_tls::links::pages_version(&stream);
-    let checksums = if version == 1 { Checksums::Xxh3 } else { Checksums::None };
+    let has = |feature: Feature| version >= feature.since();
+    let checksums = if has(Feature::NoChecksums) { Checksums::None } else { Checksums::Xxh3 };
     let (read, write) = tokio::io::split(stream);
     let (reader, writer) = framed(Either::Right(read), Either::Right(write), checksums);
-    (reader, FrameWriter { version: Some(version), ..writer.direct(version >= 3) })
+    (reader, FrameWriter { version: Some(version), ..writer.direct(has(Feature::DirectDigests)) })
 }
 
 /// The caller's side of a socket: over TLS with the agent of `host` and no other peer, or plain.
-/// With the version of the protocol that TLS has agreed on.
 async fn call(
     stream: TcpStream,
     host: &str,
     role: &Role,
     tls: Option<&Tls>,
-) -> Result<(Framed, Option<usize>), ConnError> {
+) -> Result<Framed, ConnError> {
     prepare(&stream)?;
     if matches!(
         role,
@@ -266,14 +275,13 @@ async fn call(
     ) {
         SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX)?;
     }
-    let Some(tls) = tls else { return Ok((plain(stream), None)) };
+    let Some(tls) = tls else { return Ok(plain(stream)) };
     let stream = BufReader::with_capacity(READ_AHEAD, stream);
     let (mut stream, peer) = tls.connect(stream, Who::Agent, Purpose::Pages).await?;
     if let (Role::Carried { .. }, Secured::Client(client)) = (role, &mut stream) {
         client.get_mut().1.set_buffer_limit(Some(WRITTEN_AT_ONCE));
     }
-    let version = Some(rackferry_tls::links::pages_version(&stream));
-    if peer.name == host { Ok((secured(stream), version)) } else { Err(ConnError::Stranger(peer)) }
+    if peer.name == host { Ok(secured(stream)) } else { Err(ConnError::Stranger(peer)) }
 }
 
 /// A caller of the page server.
@@ -326,7 +334,7 @@ pub async fn dial(
     dial_marked(addr, host, hello, tls, Dscp::default()).await.map(|(framed, _)| framed)
 }
 
-/// The same with marks for the connection's packets.
+/// Like [`dial`], with marks for the connection's packets.
 pub async fn dial_marked(
     addr: &str,
     host: &str,
@@ -339,38 +347,17 @@ pub async fn dial_marked(
         let marks = Marks::of(&stream, dscp)?;
         let is_carried = matches!(hello.role, Role::Carried { .. });
         let socket = is_carried.then(|| SockRef::from(&stream).try_clone()).transpose()?;
-        let (mut framed, _) = call(stream, host, &hello.role, tls).await?;
+        let mut framed = call(stream, host, &hello.role, tls).await?;
         framed.1.socket = socket.map(Into::into);
         Ok((greet(framed, hello).await?, marks))
     };
     in_time(greeting).await
 }
 
-/// As [`dial`], with a role that agents know `since` a version of the protocol; none if the peer is
-/// older. TLS says so in its handshake, so a broken connection is an error. Without TLS an earlier
-/// agent shows only by closing the connection in order.
-pub async fn dial_if_known(
-    addr: &str,
-    host: &str,
-    hello: &Hello,
-    tls: Option<&Tls>,
-    since: usize,
-) -> Result<Option<Framed>, ConnError> {
-    let greeting = async {
-        let (framed, version) =
-            call(TcpStream::connect(addr).await?, host, &hello.role, tls).await?;
-        if version.is_some_and(|version| version < since) {
-            return Ok(None);
-        }
-        match greet(framed, hello).await {
-            Err(ConnError::Closed) if version.is_none() => Ok(None),
-            greeted => greeted.map(Some),
-        }
-    };
-    in_time(greeting).await
-}
-
 async fn greet((mut reader, mut writer): Framed, hello: &Hello) -> Result<Framed, ConnError> {
+    if hello.role.needs().and_then(|feature| feature.is_in(writer.version)) == Some(false) {
+        return Err(ConnError::TooOld);
+    }
     let mut payload = Vec::new();
     hello.encode(&mut payload);
     writer.send(Kind::Hello, &[&payload]).await?;

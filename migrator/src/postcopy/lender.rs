@@ -168,11 +168,15 @@ impl Store {
         let hello =
             Hello { host_id: self.rack.own_host, role: Role::Postcopy { session: *session } };
         let dscp = Dscp { pages: *dscp, stopped: *dscp };
-        match conn::dial_marked(addr, name, &hello, self.rack.tls.as_ref(), dscp).await {
+        let tls = self.rack.tls.as_ref();
+        match conn::dial_marked(addr, name, &hello, tls, dscp).await {
             Ok((framed, _)) => Ok(Link::new(framed)),
-            Err(error) if error.is_hang_up() => Err(io::Error::other(format!(
+            Err(error) if error.shows_older_agent(tls) => Err(io::Error::other(format!(
                 "the agent of {name} is too old for post-copy, or does not expect it"
             ))),
+            Err(error) if error.is_hang_up() => {
+                Err(io::Error::other(format!("the agent of {name} does not expect the post-copy")))
+            }
             Err(error) => Err(io::Error::other(format!("cannot reach {name} at {addr}: {error}"))),
         }
     }

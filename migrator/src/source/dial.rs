@@ -44,9 +44,8 @@ pub(super) async fn dial(
         let addr = &spec.target_addr;
         let name = &spec.target_name;
         match conn::dial_marked(addr, name, &hello, tls, spec.dscp).await {
-            // An older agent hangs up on a greeting that it does not know. Similar pages are the
-            // newest.
-            Err(error) if error.is_hang_up() && greeting != Greeting::default() => {
+            // Similar pages are the newest.
+            Err(error) if error.shows_older_agent(tls) && greeting != Greeting::default() => {
                 greeting = Greeting { asks: asks && similar, similar: false };
             }
             called => return Ok((called?, greeting)),

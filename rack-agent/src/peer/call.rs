@@ -10,9 +10,6 @@ use rackferry_model::control::Member;
 use rackferry_tls::Tls;
 use tokio::time::timeout;
 
-/// The version of `rackferry-pages` from which agents compare disks.
-const COMPARES_SINCE: usize = 4;
-
 /// The page server of another agent.
 #[derive(Clone, Copy, Debug)]
 pub struct Address<'a> {
@@ -35,7 +32,7 @@ pub enum CallError {
     NotWelcomed,
     #[error("its agent is of an earlier version")]
     TooOld,
-    /// With the other agent's reason.
+    /// The other agent refuses, for this reason.
     #[error("{0}")]
     Refused(String),
     #[error("it does not answer")]
@@ -60,7 +57,7 @@ impl From<FrameError> for CallError {
 pub struct Dialer<'a> {
     pub host_id: u32,
     pub tls: Option<&'a Tls>,
-    /// For calls that go on to carry memory or disks.
+    /// The marks for calls that go on to carry memory or disks.
     pub dscp: Dscp,
 }
 
@@ -70,23 +67,33 @@ impl Dialer<'_> {
         let Self { host_id, tls, dscp } = self;
         let Address { host, page_addr } = to;
         let hello = Hello { host_id, role };
-        match hello.role {
-            Role::Compare { .. } => {
-                let framed =
-                    conn::dial_if_known(page_addr, host, &hello, tls, COMPARES_SINCE).await?;
-                framed.map(Call::new).ok_or(CallError::TooOld)
-            }
+        let carries_pages = matches!(
+            hello.role,
             Role::Blocks { .. }
-            | Role::Disk { .. }
-            | Role::File { .. }
-            | Role::Replica { .. }
-            | Role::Carried { .. } => {
-                let (framed, marks) = conn::dial_marked(page_addr, host, &hello, tls, dscp).await?;
-                Ok(Call { framed, marks: Some(marks) })
-            }
-            _ => Ok(Call::new(conn::dial(page_addr, host, &hello, tls).await?)),
+                | Role::Disk { .. }
+                | Role::File { .. }
+                | Role::Replica { .. }
+                | Role::Carried { .. }
+        );
+        let dscp = if carries_pages { dscp } else { Dscp::default() };
+        match conn::dial_marked(page_addr, host, &hello, tls, dscp).await {
+            Ok((framed, marks)) => Ok(Call { framed, marks: carries_pages.then_some(marks) }),
+            Err(error) if is_too_old(&hello.role, &error, tls) => Err(CallError::TooOld),
+            Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Whether the caller may go on as with an older agent. Over plain TCP that is a guess, which is
+/// made only for the roles that have a fallback.
+fn is_too_old(role: &Role, error: &ConnError, tls: Option<&Tls>) -> bool {
+    error.shows_older_agent(tls)
+        && match role {
+            Role::Blocks { .. } => true,
+            // The fallback leaves a check out, so a connection that has broken must not lead to it.
+            Role::Compare { .. } => matches!(error, ConnError::TooOld | ConnError::Closed),
+            _ => matches!(error, ConnError::TooOld),
+        }
 }
 
 /// Either end of a greeted connection. No method is cancel safe, so a call is of no further use
@@ -97,14 +104,10 @@ pub struct Call {
 }
 
 impl Call {
-    fn new(framed: Framed) -> Self {
-        Self { framed, marks: None }
-    }
-
     /// Answers the greeting of a caller.
     pub async fn accept(mut framed: Framed, own_host: u32) -> Result<Self, CallError> {
         conn::accept(&mut framed.1, own_host).await?;
-        Ok(Self::new(framed))
+        Ok(Self { framed, marks: None })
     }
 
     pub async fn send(&mut self, kind: Kind, payload: &[u8]) -> Result<(), CallError> {
@@ -159,24 +162,45 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
-    use rackferry_tls::Admission;
+    use rackferry_tls::authority::LIFE;
+    use rackferry_tls::{Admission, Authority, Identity, Role as Who};
     use tokio::net::TcpListener;
 
     use super::*;
 
     const LIMIT: Duration = Duration::from_secs(10);
 
-    /// Calls an agent without TLS, which hangs up unless it `knows` the role.
-    async fn compare(knows: bool) -> (Result<Call, CallError>, Option<Call>) {
+    /// Calls the agent of b1, which hangs up unless it `knows` the role.
+    async fn call(
+        role: Role,
+        tls: Option<&Tls>,
+        knows: bool,
+    ) -> (Result<Call, CallError>, Option<Call>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let to = Address { host: "b1", page_addr: &listener.local_addr().unwrap().to_string() };
         let called = async {
             let (stream, _, ticket) = Admission::default().accept(&listener).await;
-            let (_, _, framed) = conn::greeting(stream, None, ticket).await.unwrap();
+            let (_, _, framed) = conn::greeting(stream, tls, ticket).await.unwrap();
             Some(Call::accept(knows.then_some(framed)?, 2).await.unwrap())
         };
-        let role = Role::Compare { migration_id: "mig-1".to_owned() };
-        tokio::join!(Dialer::default().call(to, role), called)
+        tokio::join!(Dialer { tls, ..Dialer::default() }.call(to, role), called)
+    }
+
+    async fn compare(knows: bool) -> (Result<Call, CallError>, Option<Call>) {
+        call(Role::Compare { migration_id: "mig-1".to_owned() }, None, knows).await
+    }
+
+    #[tokio::test]
+    async fn a_hang_up_shows_an_older_agent_only_without_tls() {
+        let folder = tempfile::tempdir().unwrap();
+        let own = folder.path().join("b1");
+        let authority = Authority::create(folder.path()).unwrap();
+        authority.issue(&own, &Identity::new(Who::Agent, "b1"), LIFE).unwrap();
+        let tls = Tls::open(&own, &[Who::Agent]).unwrap();
+        let role = Role::Blocks { migration: 1, number: 0 };
+        assert!(matches!(call(role.clone(), None, false).await.0, Err(CallError::TooOld)));
+        let secured = call(role, Some(&tls), false).await.0;
+        assert!(matches!(secured, Err(CallError::Conn(error)) if error.is_hang_up()));
     }
 
     #[tokio::test]

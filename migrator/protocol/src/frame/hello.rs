@@ -11,7 +11,7 @@ pub const PROTOCOL_VERSION: u16 = 1;
 /// The lanes of a migration's first disks. Each locks memory, so further disks use TCP.
 pub const DISK_LANES: Range<u8> = 128..136;
 
-/// What a connection is for.
+/// What a connection is for. [`Role::needs`] says which agents know a role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
     /// One moving VM: the caller is its source.
@@ -53,8 +53,8 @@ pub enum Role {
     /// A disk that moves with its domain, as a carried connection. Older agents refuse it, and
     /// take [`Role::Disk`]. `number` counts the connections of the migration.
     Blocks { migration: u64, number: u8 },
-    /// The same as QEMU sends it. Agents that know nothing of it take no
-    /// such domain.
+    /// A disk that moves with its domain, in the bytes that QEMU sends. Agents that know nothing of
+    /// it take no such domain.
     Disk {
         /// The migration's name in the control plane.
         migration_id: String,

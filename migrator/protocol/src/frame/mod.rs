@@ -26,6 +26,7 @@ mod reads;
 mod session;
 pub mod sparse;
 mod supply;
+mod version;
 mod wire;
 
 pub use ask::{Ask, Present};
@@ -44,6 +45,7 @@ pub use reads::{
 };
 pub use session::{Ack, FromSource, FromTarget, Listener, Lost, MemoryDigest};
 pub use supply::{SupplyView, encode_supply};
+pub use version::Feature;
 pub use wire::{Put, Reader};
 
 pub use rackferry_dedup_index::{Digest, Holder};

@@ -211,9 +211,7 @@ impl DiskRoute {
         let lane = peers.open_disk_lane(*migration, number, Address::from(target)).await;
         let role = Role::Blocks { migration: migration.0, number };
         let mut call = match peers.call(Address::from(target), role).await {
-            Err(CallError::Conn(error)) if error.is_hang_up() => {
-                return self.relay(qemu, rack).await;
-            }
+            Err(CallError::TooOld) => return self.relay(qemu, rack).await,
             call => call?,
         };
         let marks = call.take_marks();

@@ -51,7 +51,7 @@ pub async fn receive_offer(
     framed: Framed,
 ) -> Result<(), CallError> {
     let peers = &context.peers;
-    // Every caller is greeted: it would take a hang-up for an older agent's.
+    // Every caller is greeted: a hang-up would not tell it why it is refused.
     let mut call = peers.accept(framed).await?;
     let offer = call.receive(Kind::Disk, PREPARED_WITHIN).await?;
     let Some(name) = peers.expected().take(Purpose::DiskOffer, id, peer) else {
