@@ -631,3 +631,33 @@ fn a_paused_vm_that_only_its_protection_keeps_from_moving_says_so() {
         assert_eq!(desk.fleet.candidate(&"db".into()).unwrap().obstacle.as_deref(), Some(why));
     }
 }
+
+#[test]
+fn doctor_never_advises_removing_what_may_be_a_backup() {
+    use crate::common::{domain, shut_off, unmanaged};
+    let mut desk = Desk::new();
+    join(&mut desk, "a1", vec![domain("db", "u1", RunState::Running)]);
+    let b1 = join(&mut desk, "b1", vec![]);
+    // Whether the fix for each problem of the VM on b1 has a command.
+    let commands = |desk: &Desk| -> Vec<bool> {
+        let all = desk.fleet.problems("0.1.0").into_iter();
+        let of_b1 = all.filter(|it| it.vm.is_some() && it.host.as_str() == "b1");
+        of_b1.map(|it| it.repairable || it.fix.contains("virsh") || it.fix.contains("destroy")).collect()
+    };
+    desk.say(b1, Said::Strangers(shut_off("db", "u1")));
+    assert_eq!(commands(&desk), [true], "a definition is left");
+
+    protect(&mut desk, Standby, &[]).unwrap();
+    assert_eq!(commands(&desk), [false; 0], "the backup is defined");
+    desk.say(b1, Said::Strangers(unmanaged("db", "u1")));
+    assert_eq!(commands(&desk), [false; 0], "its QEMU has started");
+
+    desk.say(b1, Said::Strangers(shut_off("db", "u1")));
+    say(&mut desk, b1, Failed, 0);
+    assert_eq!(pair(&desk), None);
+    assert_eq!(commands(&desk), [false], "the backup is being removed");
+    desk.say(b1, Said::Replicas(vec![]));
+    assert_eq!(commands(&desk), [false], "the next backup is due");
+    unprotect(&mut desk, true).unwrap();
+    assert_eq!(commands(&desk), [true], "no backup will come");
+}

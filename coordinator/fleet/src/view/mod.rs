@@ -1,6 +1,7 @@
 //! Views for clients: functions of read-only state, and the snapshot that is published of them.
 
 pub(crate) mod advice;
+mod backups;
 pub(crate) mod batches;
 mod dedup_domains;
 pub(crate) mod departure;

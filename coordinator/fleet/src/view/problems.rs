@@ -385,7 +385,7 @@ pub(crate) fn copy_problem(state: &State, host: &HostName, vm: &VmReport) -> Opt
     };
     let repairable = kind == ProblemCode::Leftover && removal(state, host, vm).is_some();
     let vm = Some(vm.name.clone());
-    Some(Problem { vm, repairable, ..about(kind, host, cause, fix) })
+    super::backups::spare(state, Problem { vm, repairable, ..about(kind, host, cause, fix) })
 }
 
 /// What to do about a dead copy that may be started again, unless the VM runs elsewhere.
@@ -441,6 +441,7 @@ pub(crate) fn removal(state: &State, host: &HostName, vm: &VmReport) -> Option<O
     let certain = record.owner != *host
         && !matches!(record.standing, OwnerState::Committed { .. })
         && adopt::runs_at_owner(state, &vm.name)
+        && !super::backups::may_be_backup(state, host, &vm.name)
         && !state.reports.astray.contains(&vm.name);
     let id = vm.migration.filter(|_| certain)?;
     if state.store.migration(id).is_some_and(MigrationRecord::is_active) {

@@ -6,7 +6,7 @@ use rackferry_model::{
 };
 
 use super::{
-    advice, managed,
+    advice, backups, managed,
     problems::{Problem, about},
 };
 use crate::{
@@ -154,7 +154,8 @@ pub(super) fn stranger_problems(state: &State, host: &HostName, agent: &Agent) -
         let passes = takes_part(state, host, &vm)
             || kind == ProblemCode::Leftover
                 && leftovers::is_being_removed(state, host, agent, &vm);
-        (!passes).then(|| Problem { vm: Some(vm), ..about(kind, host, why, fix) })
+        let problem = (!passes).then(|| Problem { vm: Some(vm), ..about(kind, host, why, fix) });
+        backups::spare(state, problem?)
     };
     let fix = "unless a VM uses it, rename the image to keep it; delete it only if its VM has newer \
                disks and nothing else needs it";
