@@ -81,6 +81,11 @@ impl Handle {
         self.put(Input::Disconnected(connection)).await
     }
 
+    /// Notes that an agent has ended while its host runs on. Cancel safe.
+    pub async fn agent_ended(&self, connection: Connection, was_stopped: bool) -> Result<(), Away> {
+        self.turn(move |fleet, now, out| fleet.agent_ended(connection, was_stopped, now, out)).await
+    }
+
     /// Passes on what an agent said. Cancel safe: said or not said.
     pub async fn said(&self, connection: Connection, said: Said) -> Result<(), Away> {
         self.put(Input::Said(connection, Box::new(said))).await

@@ -18,6 +18,7 @@ use crate::{
 };
 
 const EVERY: Duration = Duration::from_secs(1);
+const MS_NS: u64 = 1_000_000;
 
 /// Runs as long as the coordinator. Cancel safe.
 pub async fn run(handle: Handle, program: Option<Arc<Path>>) {
@@ -56,12 +57,17 @@ async fn carry_out(
             let digests = vms.into_iter().map(|(vm, digest)| (vm.to_string(), digest)).collect();
             RecoveryOrder { digests, ..about(v1::RecoveryStep::Save, "", None) }
         }
-        RecoveryStep::Start { vm, uuid, spec, packed, copy, is_repeated, .. } => {
+        RecoveryStep::Start { vm, uuid, spec, packed, copy, is_repeated, unwatched, .. } => {
             let step = copy.map_or(v1::RecoveryStep::Start, |_| v1::RecoveryStep::StartCopy);
             RecoveryOrder {
                 spec_toml: spec,
                 packed,
                 repeated: is_repeated,
+                unwatched: unwatched.map(|it| v1::Unwatched {
+                    began_ms_ago: it.began_ns_ago / MS_NS,
+                    ended_ms_ago: it.ended_ns_ago / MS_NS,
+                    certain: it.is_certain,
+                }),
                 session: copy.unwrap_or_default().0,
                 ..about(step, vm.as_str(), uuid)
             }
@@ -86,19 +92,14 @@ async fn carry_out(
 }
 
 fn saved(report: CheckReport) -> RecoveryAnswer {
-    let all = report.saved.into_iter().filter(|(_, it)| it.packed.len() <= PACKED_BYTES);
-    let one = |(vm, v1::SavedDefinition { digest, packed, obstacle, shared, .. }): (String, _)| {
-        (
-            VmName::new(vm),
-            SavedDefinition {
-                digest: cut(digest),
-                packed,
-                obstacle: cut(obstacle),
-                is_shared: shared,
-            },
-        )
+    let fits = |it: &v1::SavedDefinition| it.packed.len() + it.network_disks.len() <= PACKED_BYTES;
+    let one = |(vm, saved): (String, v1::SavedDefinition)| {
+        let v1::SavedDefinition { digest, packed, obstacle, shared: is_shared, network_disks } =
+            saved;
+        let (digest, obstacle) = (cut(digest), cut(obstacle));
+        (VmName::new(vm), SavedDefinition { digest, packed, obstacle, is_shared, network_disks })
     };
-    RecoveryAnswer::Saved(all.map(one).collect())
+    RecoveryAnswer::Saved(report.saved.into_iter().filter(|(_, it)| fits(it)).map(one).collect())
 }
 
 fn cut(mut text: String) -> String {

@@ -642,7 +642,9 @@ fn doctor_never_advises_removing_what_may_be_a_backup() {
     let commands = |desk: &Desk| -> Vec<bool> {
         let all = desk.fleet.problems("0.1.0").into_iter();
         let of_b1 = all.filter(|it| it.vm.is_some() && it.host.as_str() == "b1");
-        of_b1.map(|it| it.repairable || it.fix.contains("virsh") || it.fix.contains("destroy")).collect()
+        of_b1
+            .map(|it| it.repairable || it.fix.contains("virsh") || it.fix.contains("destroy"))
+            .collect()
     };
     desk.say(b1, Said::Strangers(shut_off("db", "u1")));
     assert_eq!(commands(&desk), [true], "a definition is left");

@@ -1,7 +1,7 @@
 //! Whether VMs can be protected: what the fleet, their agents and the hosts for backups would refuse.
 
 use futures::{StreamExt, future::join_all, stream};
-use rackferry_fleet::{Candidate, Connection, Fleet, HostName, ProtectionCheck, VmName};
+use rackferry_fleet::{Candidate, Connection, Fleet, Hindrance, HostName, ProtectionCheck, VmName};
 use rackferry_model::protection::ProtectionMode;
 use rackferry_proto::v1::{
     self, CheckReport, CheckSource, CheckTarget, FindingCode, TargetAddr, TargetCheck, VmCheck,
@@ -59,11 +59,9 @@ async fn one(handle: &Handle, Wish { candidate, known, targets }: Wish) -> VmChe
         Some(_) => CheckReport::default(),
         None => answer(handle, candidate.connection, question).await,
     };
-    let mut findings = Vec::from_iter(known.obstacle.map(|why| {
-        let otherwise = "change that, or choose other hosts with --to";
-        let parts = why.rsplit_once("; ").filter(|_| !why.starts_with("no host"));
-        let (cause, fix) = parts.unwrap_or((&why, otherwise));
-        blocker(FindingCode::VmState, cause, fix)
+    let mut findings = Vec::from_iter(known.obstacle.map(|Hindrance { cause, fix }| {
+        let fix = fix.as_deref().unwrap_or("change that, or choose other hosts with --to");
+        blocker(FindingCode::VmState, &cause, fix)
     }));
     findings.extend(report.findings.iter().cloned());
     let mut checks = Vec::new();

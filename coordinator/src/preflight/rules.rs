@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_fleet::{
     Fleet, HostName, Ruling, StayingVm, VmName,
-    placement::{Member, NO_TARGET, surplus},
+    placement::{Member, surplus},
 };
 use rackferry_proto::v1::{FindingCode::Policy, VmCheck};
 
@@ -100,8 +100,7 @@ pub async fn block_surplus(
 /// Checks without targets do not find what has kept VMs from the targets of a plan.
 pub fn add_reasons(checks: &mut [VmCheck], left_out: &[StayingVm]) {
     for check in checks.iter_mut().filter(|check| check.can_move) {
-        let is_it =
-            |one: &&StayingVm| one.vm.as_str() == check.vm && one.why.starts_with(NO_TARGET);
+        let is_it = |one: &&StayingVm| one.vm.as_str() == check.vm && one.has_no_target();
         if let Some(one) = left_out.iter().find(is_it) {
             check.findings.insert(0, blocker(Policy, &one.why, FIX));
             check.can_move = false;

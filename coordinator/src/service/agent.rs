@@ -1,6 +1,6 @@
 //! The gRPC service for the streams of agents.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rackferry_fleet::{
     Act, Action, Connection, Departure, Devices, Hello, HostName, MigrationId, Said, Strangers,
@@ -11,7 +11,7 @@ use rackferry_proto::{
     convert::{Invalid, cards, devices},
     refuse,
     v1::{
-        ConnectRequest, ConnectResponse, GetDepartureRequest, GetDepartureResponse,
+        ConnectRequest, ConnectResponse, Farewell, GetDepartureRequest, GetDepartureResponse,
         GetVmOwnerRequest, GetVmOwnerResponse, agent_service_server::AgentService,
         connect_request::Message,
     },
@@ -199,7 +199,6 @@ impl Says<'_> {
         let gone = |_| "shutdown".to_owned();
         let malformed = |invalid: Invalid| invalid.to_string();
         match message {
-            Message::Farewell(_) => Ok(()),
             Message::Redefined(changed) => {
                 let vms = changed.vms.into_iter().map(VmName::new).filter(|vm| self.owns(vm));
                 self.handle.redefined(vms.collect());
@@ -232,6 +231,17 @@ impl Says<'_> {
     }
 }
 
+/// Whether an agent whose stream is over has ended without its host, and if so, whether it was
+/// stopped. A host that dies or is cut off falls silent long before its stream times out.
+fn has_ended_alone(farewell: Option<Farewell>, silence: Duration) -> Option<bool> {
+    /// Agents report every 2 s.
+    const CLOSED_WITHIN: Duration = Duration::from_secs(5);
+    match farewell {
+        Some(Farewell { host_shuts_down }) => (!host_shuts_down).then_some(true),
+        None => (silence < CLOSED_WITHIN).then_some(false),
+    }
+}
+
 /// Passes on what the agent says until its stream or the link ends; returns why.
 async fn read(
     mut stream: Streaming<ConnectRequest>,
@@ -243,13 +253,25 @@ async fn read(
     let mut strangers = None;
     let mut free_devices = Devices::new();
     let mut known_cards = Vec::new();
+    let mut farewell = None;
     loop {
+        let heard = Instant::now();
         let message = tokio::select! {
             message = stream.message() => message,
             () = link.closed.cancelled() => return "its link was closed".to_owned(),
             () = shutdown.cancelled() => return "shutdown".to_owned(),
         };
+        if !matches!(message, Ok(Some(_)))
+            && let Some(was_stopped) = has_ended_alone(farewell, heard.elapsed())
+            && says.handle.agent_ended(link.connection, was_stopped).await.is_err()
+        {
+            return "it has ended while this coordinator did not lead".to_owned();
+        }
         let message = match message {
+            Ok(Some(ConnectRequest { message: Some(Message::Farewell(said)) })) => {
+                farewell = Some(said);
+                continue;
+            }
             Ok(Some(ConnectRequest { message: Some(message) })) => message,
             // A kind of message of a newer version.
             Ok(Some(ConnectRequest { message: None })) => continue,
@@ -274,6 +296,24 @@ async fn read(
         }
         if let Err(why) = says.pass_on(link.connection, message, &mut details).await {
             return why;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_closed_stream_shows_that_a_host_has_outlived_its_agent() {
+        for (case, host_shuts_down, seconds, expected) in [
+            ("a power cut", None, 15, None),
+            ("a shutdown", Some(true), 0, None),
+            ("a crash of the agent", None, 2, Some(false)),
+            ("a stopped agent", Some(false), 0, Some(true)),
+        ] {
+            let farewell = host_shuts_down.map(|host_shuts_down| Farewell { host_shuts_down });
+            assert_eq!(has_ended_alone(farewell, Duration::from_secs(seconds)), expected, "{case}");
         }
     }
 }

@@ -75,12 +75,16 @@ impl ProtectionService for Services {
         recorded(
             &self.handle,
             request,
-            |RecoverHostRequest { host, targets, force, .. }, act| async move {
+            |RecoverHostRequest { host, targets, force, as_saved }, act| async move {
                 let places = convert::places_or_none(targets, "targets")?;
                 agents_back(&self.handle).await?;
                 let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-                    fleet.recover(&HostName::new(host), places, force, now, out)?;
-                    Ok(Done::new(RecoverHostResponse {}, forced(force)))
+                    let host = HostName::new(host);
+                    fleet.recover(&host, places, force, now, out)?;
+                    if as_saved {
+                        fleet.trust_saved(&host, now, out);
+                    }
+                    Ok(Done::new(RecoverHostResponse {}, forced(force || as_saved)))
                 };
                 self.handle.act(act, turn).await
             },

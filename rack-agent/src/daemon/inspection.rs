@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
@@ -22,7 +22,10 @@ use crate::protection::unmerged;
 use crate::vm::{Role, Vm, VmManager};
 
 const TOPIC: &str = "files";
-const EVERY: Duration = Duration::from_secs(3);
+/// The pause between two rounds is so many times as long as the last one took, within [`PAUSE`]. So
+/// many VMs on slow storage are looked at more seldom.
+const IDLE_FACTOR: u32 = 30;
+const PAUSE: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(120)];
 /// One round uses one thread, and the next one does not begin while it hangs.
 const ROUND_LIMIT: Duration = Duration::from_secs(60);
 /// No more subfolders of a folder with local disks are searched.
@@ -41,8 +44,10 @@ const SUFFIXES: [(&str, &str); 5] = [
 pub async fn run(vms: &VmManager, folders: Vec<PathBuf>) {
     let round = vms.supervisor().config.state_dir.join(TOPIC);
     let (mut before, mut has_failed) = (Vec::new(), false);
+    let mut took = Duration::ZERO;
     loop {
-        sleep(EVERY).await;
+        sleep(pause(took, !before.is_empty())).await;
+        let began = Instant::now();
         let (own, folders) = (vms.clone(), folders.clone());
         let look = move |_: &Path| {
             let mut found = Vec::from_iter(own.all().iter().flat_map(|vm| of_qemu(&own, vm)));
@@ -62,7 +67,14 @@ pub async fn run(vms: &VmManager, folders: Vec<PathBuf>) {
             }
             Err(_) => {}
         }
+        took = began.elapsed();
     }
+}
+
+/// A finding is soon confirmed or withdrawn, because its advice must not be outdated.
+fn pause(took: Duration, has_findings: bool) -> Duration {
+    let factor = if has_findings { 1 } else { IDLE_FACTOR };
+    took.saturating_mul(factor).clamp(PAUSE[0], PAUSE[1])
 }
 
 /// Migrations and pairs watch the disks of their VMs themselves. Blocks.
@@ -214,5 +226,13 @@ mod tests {
             vms.supervisor().spare("db", &path, "it is written").await;
             assert_eq!(strays(&vms, &folders).unwrap(), [], "{name}");
         }
+    }
+
+    #[test]
+    fn slow_storage_is_looked_at_more_seldom_unless_something_is_amiss() {
+        let seconds =
+            |took, has_findings| pause(Duration::from_millis(took), has_findings).as_secs();
+        assert_eq!([5, 1000, 60_000].map(|took| seconds(took, false)), [3, 30, 120]);
+        assert_eq!([5, 1000, 60_000].map(|took| seconds(took, true)), [3, 3, 60]);
     }
 }

@@ -90,6 +90,7 @@ async fn end_on_signal(agent: &Agent) -> std::io::Result<()> {
             carrier.drain().await;
         }
         shutdown::wait_for_others(agent.vms()).await;
+        shutdown::say_farewell(agent).await;
     };
     tokio::select! { () = finished => {}, () = signalled() => {} }
     for (vm, _) in agent.vms().in_post_copy() {

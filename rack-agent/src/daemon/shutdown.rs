@@ -13,6 +13,8 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
+use super::Agent;
+use crate::migration::inputs::Input;
 use crate::vm::VmManager;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -21,10 +23,12 @@ const HANDOVER_LIMIT: Duration = Duration::from_secs(60);
 /// What systemd is asked for at each look.
 const MORE_TIME: Duration = Duration::from_secs(60);
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// The last message has left the process within this.
+const SENT_WITHIN: Duration = Duration::from_millis(200);
 
 /// Waits until the agent may end after a signal. Cancel safe.
 pub(super) async fn wait_for_others(vms: &VmManager) {
-    if needed(vms, Duration::ZERO).await.is_empty() || !is_shutting_down().await {
+    if needed(vms, Duration::ZERO).await.is_empty() || is_shutting_down().await == Some(false) {
         return;
     }
     let began = Instant::now();
@@ -45,6 +49,16 @@ pub(super) async fn wait_for_others(vms: &VmManager) {
     }
 }
 
+/// Tells the coordinator whether domains run on without an agent (decision 138). If that gets lost,
+/// the coordinator takes the end for a crash. Cancel safe.
+pub(super) async fn say_farewell(agent: &Agent) {
+    if agent.is_connected() && agent.vms().all().iter().any(|vm| vm.spec().is_domain()) {
+        let host_shuts_down = is_shutting_down().await == Some(true);
+        agent.context.inputs.send(Input::Farewell { host_shuts_down }).await;
+        sleep(SENT_WITHIN).await;
+    }
+}
+
 /// The VMs that a shutdown still waits for after so long a time.
 async fn needed(vms: &VmManager, waited: Duration) -> Vec<String> {
     let least = if waited < HANDOVER_LIMIT { Wait::ForHandover } else { Wait::ForPages };
@@ -56,15 +70,16 @@ async fn needed(vms: &VmManager, waited: Duration) -> Vec<String> {
     all.into_iter().map(|vm| vm.name).collect()
 }
 
-async fn is_shutting_down() -> bool {
+/// None if systemd does not say.
+async fn is_shutting_down() -> Option<bool> {
     let mut ask = Command::new("systemctl");
     ask.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
     match timeout(ANSWER_LIMIT, ask.output()).await {
-        Ok(Ok(output)) => output.stdout.trim_ascii() == b"stopping",
-        Ok(Err(error)) if error.kind() == ErrorKind::NotFound => false,
+        Ok(Ok(output)) => Some(output.stdout.trim_ascii() == b"stopping"),
+        Ok(Err(error)) if error.kind() == ErrorKind::NotFound => Some(false),
         unknown => {
             warn!(?unknown, "systemd does not say whether the host shuts down, so it may");
-            true
+            None
         }
     }
 }

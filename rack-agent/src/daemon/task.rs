@@ -150,16 +150,12 @@ impl Task {
                 }
                 self.handle(event, None);
             }
-            Next::Input(Input::Say(said)) => {
-                if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
-                    room.send(v1::ConnectRequest { message: message(said) });
-                }
-            }
+            Next::Input(Input::Say(said)) => self.try_send(message(said)),
             Next::Input(Input::Redefined(vms)) => {
-                let message = Some(Up::Redefined(v1::Redefined { vms }));
-                if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
-                    room.send(v1::ConnectRequest { message });
-                }
+                self.try_send(Some(Up::Redefined(v1::Redefined { vms })))
+            }
+            Next::Input(Input::Farewell { host_shuts_down }) => {
+                self.try_send(Some(Up::Farewell(v1::Farewell { host_shuts_down })));
             }
             Next::Input(Input::Report(sent)) => {
                 if self.up.is_some() {
@@ -188,6 +184,13 @@ impl Task {
             // Its end follows from the other direction.
             Next::Writable(false) => self.up = None,
             Next::Tick => self.handle(Event::Tick, None),
+        }
+    }
+
+    /// Drops the message if there is no stream, or no room in it.
+    fn try_send(&self, message: Option<Up>) {
+        if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
+            room.send(v1::ConnectRequest { message });
         }
     }
 

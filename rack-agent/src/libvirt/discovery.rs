@@ -10,8 +10,9 @@ use tokio::sync::broadcast::Receiver;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{Libvirt, changed_at, has_died, note_user};
+use super::{Libvirt, has_died, note_user, status_file};
 use crate::metrics::Fallback;
+use crate::recovery::changes;
 use crate::spec::VmSpec;
 use crate::vm::identity::vm_name;
 use crate::vm::manager::table::Entry;
@@ -133,10 +134,12 @@ async fn describe_changed(
 ) {
     loop {
         sleep(CHANGES_EVERY).await;
-        let of = |vm: &Vm| Some((vm.name().to_owned(), changed_at(libvirt.driver(vm)?.domain())?));
+        let of = |vm: &Vm| Some((vm.name().to_owned(), status_file(libvirt.driver(vm)?.domain())));
         // One that has arrived may have lost a medium: it is described once its migration is over.
         let settled = vms.all().into_iter().filter(|vm| vm.status().standing.mark.is_none());
-        let now: HashMap<_, _> = settled.filter_map(|vm| of(&vm)).collect();
+        let files = settled.filter_map(|vm| of(&vm)).collect();
+        // The watch of saved definitions reads the same folder, and reports what fails.
+        let Ok(now) = changes::newest(files).await else { continue };
         for (name, at) in &now {
             if seen.get(name) != Some(at) {
                 describe_again(vms, libvirt, name).await;

@@ -237,12 +237,6 @@ fn status_file(domain: &Domain) -> PathBuf {
     Path::new(PIDS).join(format!("{}.xml", domain.name))
 }
 
-/// When libvirt has last saved the state of a domain that runs.
-#[must_use]
-pub fn changed_at(domain: &Domain) -> Option<std::time::SystemTime> {
-    fs::metadata(status_file(domain)).ok()?.modified().ok()
-}
-
 /// Whether a domain's QEMU has ended. libvirt learns it a little later.
 #[must_use]
 pub fn has_died(domain: &Domain) -> bool {

@@ -1,8 +1,7 @@
 //! Restarts the domains of a dead host, and removes those that were restarted elsewhere.
 
-use std::fs;
-use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
@@ -25,7 +24,7 @@ use crate::vm::{Supervisor, Vm, VmManager, identity};
 
 /// Where libvirt keeps the definitions of persistent domains.
 const DEFINED: &str = "/etc/libvirt/qemu";
-/// Until a domain that runs is managed.
+/// The pauses until a domain that runs is managed.
 const WAITS: [Duration; 200] = [Duration::from_millis(50); _];
 
 #[async_trait]
@@ -53,10 +52,16 @@ impl RecoveryBackend for Domains {
         Ok(definition)
     }
 
-    fn changed_at(&self, vm: &Vm) -> Option<SystemTime> {
-        let driver = self.0.as_ref()?.driver(vm)?;
-        let file = Path::new(DEFINED).join(format!("{}.xml", driver.domain().name));
-        super::changed_at(driver.domain()).max(fs::metadata(file).and_then(|it| it.modified()).ok())
+    async fn network_disks(&self, vm: &Vm) -> Result<Vec<v1::NetworkDisk>> {
+        let (libvirt, driver) = (self.libvirt()?, self.driver(vm)?);
+        let xml = super::xml::live(&libvirt.connect().await?, driver.domain()).await?;
+        preflight::network_disks::list(libvirt, &xml, Some(driver.domain())).await
+    }
+
+    fn definition_files(&self, vm: &Vm) -> Vec<PathBuf> {
+        let Some(driver) = self.0.as_ref().and_then(|it| it.driver(vm)) else { return Vec::new() };
+        let domain = driver.domain();
+        vec![super::status_file(domain), Path::new(DEFINED).join(format!("{}.xml", domain.name))]
     }
 
     async fn start(
@@ -214,7 +219,7 @@ async fn take_back(
     definitions.undefine(&identity::vm_name(domain), client, domain, state.is_some()).await
 }
 
-/// Also one that libvirt has started a moment ago, and that is not managed yet.
+/// Removes a domain, also one that libvirt has just started and that is not managed yet.
 async fn remove_domain(
     supervisor: &Supervisor,
     libvirt: &Libvirt,

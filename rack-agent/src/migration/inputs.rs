@@ -25,6 +25,8 @@ pub enum Input {
     /// The definitions of these VMs may have changed. It is dropped if the stream has no room: the
     /// coordinator also asks by itself.
     Redefined(Vec<String>),
+    /// The agent is about to end. It is dropped if the stream has no room.
+    Farewell { host_shuts_down: bool },
     /// The source of a session calls.
     Called {
         migration: core::MigrationId,

@@ -1,7 +1,7 @@
 //! The steps of a recovery that depend on who runs the VM's QEMU.
 
 use std::fmt::Debug;
-use std::time::SystemTime;
+use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use async_trait::async_trait;
@@ -20,9 +20,14 @@ pub(crate) trait RecoveryBackend: Debug + Send + Sync {
     /// What another host needs to boot the VM, beside its spec.
     async fn save(&self, vms: &VmManager, vm: &Vm) -> Result<v1::Definition>;
 
-    /// When its definition has last changed, if that can happen without a change of its spec.
-    fn changed_at(&self, _vm: &Vm) -> Option<SystemTime> {
-        None
+    /// The network disks of a VM that can boot only from a kept copy, with their IDs.
+    async fn network_disks(&self, _vm: &Vm) -> Result<Vec<v1::NetworkDisk>> {
+        Ok(Vec::new())
+    }
+
+    /// The files that hold its definition, if that can change without a change of its spec.
+    fn definition_files(&self, _vm: &Vm) -> Vec<PathBuf> {
+        Vec::new()
     }
 
     /// Boots the VM. After an error without `MayRun`, it does not run here and will not.

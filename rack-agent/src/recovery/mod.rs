@@ -2,12 +2,15 @@
 
 mod backend;
 mod chains;
+pub mod changes;
 mod saved;
 mod start;
+mod unwatched;
 
 use std::collections::HashMap;
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use anyhow::{Error, anyhow};
 use rackferry_proto::v1::{self, FindingCode, RecoveryStep};
@@ -37,6 +40,8 @@ pub struct Recovery {
     backends: Backends<Arc<dyn RecoveryBackend>>,
     /// What the images of each VM have shown before its last boot, until the VM leaves this host.
     warnings: Arc<parking_lot::Mutex<HashMap<String, Vec<String>>>>,
+    /// What the order that this clone obeys says of the dead host's agent, and when it has arrived.
+    unwatched: Option<(v1::Unwatched, SystemTime)>,
 }
 
 impl Recovery {
@@ -49,6 +54,7 @@ impl Recovery {
             inputs,
             backends: Backends { direct: Arc::new(Direct), libvirt },
             warnings: Arc::default(),
+            unwatched: None,
         }
     }
 
@@ -59,6 +65,8 @@ impl Recovery {
 }
 
 pub async fn obey(recovery: Recovery, order: v1::RecoveryOrder) -> v1::CheckReport {
+    let recovery =
+        Recovery { unwatched: order.unwatched.map(|it| (it, SystemTime::now())), ..recovery };
     let step = order.step();
     let mut report = v1::CheckReport { check: order.check, ..Default::default() };
     if step == RecoveryStep::Save {

@@ -15,8 +15,9 @@ use rackferry_proto::v1::{Definition, DiskUsage, SavedDefinition};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::{Recovery, chains};
+use super::{Recovery, chains, changes};
 use crate::host::storage::disk_identity;
+use crate::metrics::Fallback;
 use crate::migration::inputs::Input;
 use crate::migration::preflight;
 use crate::vm::Vm;
@@ -34,14 +35,25 @@ pub const WITH_TPM: &str = "tpm:";
 
 /// Has the coordinator ask for a definition as soon as that may have changed. Never ends.
 pub async fn watch(recovery: Recovery) {
-    let mut seen = HashMap::new();
+    let (mut seen, mut has_failed) = (HashMap::new(), false);
     loop {
         sleep(CHANGES_EVERY).await;
+        let mut files = Vec::new();
         // Each checkpoint makes libvirt save its domain, and a pair ends when that changes.
-        let all = recovery.vms.all().into_iter().filter(|vm| !recovery.vms.is_paired(vm.name()));
-        let of =
-            |vm: &Vm| Some((vm.name().to_owned(), recovery.backends.of(vm.spec()).changed_at(vm)?));
-        let now: HashMap<_, _> = all.filter_map(|vm| of(&vm)).collect();
+        for vm in recovery.vms.all().iter().filter(|vm| !recovery.vms.is_paired(vm.name())) {
+            let own = recovery.backends.of(vm.spec()).definition_files(vm);
+            files.extend(own.into_iter().map(|file| (vm.name().to_owned(), file)));
+        }
+        let found = changes::newest(files).await;
+        let had_failed = std::mem::replace(&mut has_failed, found.is_err());
+        let now = match found {
+            Ok(now) => now,
+            Err(_) if had_failed => continue,
+            Err(error) => {
+                Fallback::DomainDescription.report("", format!("libvirt's files: {error}"));
+                continue;
+            }
+        };
         let changed = now.iter().filter(|(name, at)| seen.get(*name) != Some(*at));
         let changed = Vec::from_iter(changed.map(|(name, _)| name.clone()));
         if !changed.is_empty() {
@@ -89,11 +101,15 @@ async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
                     (saved.packed, saved.shared) = (packed, shared);
                 }
             }
-            Err(error) => {
-                let obstacle: Obstacle = error.downcast()?;
-                // This obstacle passes, and must not replace what is saved.
-                ensure!(obstacle.remedy != preflight::READS_ON, "{}", obstacle.cause);
-                saved.obstacle = obstacle.cause;
+            // This obstacle passes, and must not replace what is saved.
+            Err(error) if error.is::<preflight::disks::Unread>() => return Err(error),
+            Err(error) => saved.obstacle = error.downcast::<Obstacle>()?.cause,
+        }
+        // It can still boot from a kept copy, which has no IDs of its network disks.
+        if saved.packed.is_empty() {
+            let network_disks = recovery.backends.of(vm.spec()).network_disks(vm).await?;
+            if !network_disks.is_empty() {
+                saved.network_disks = pack(&Definition { network_disks, ..Default::default() })?;
             }
         }
     }

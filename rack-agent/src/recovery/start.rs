@@ -5,15 +5,14 @@
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rackferry_libvirt::passwords;
-use rackferry_proto::v1::{self, Severity};
+use rackferry_proto::v1::{self, Delay};
 use tracing::info;
 use uuid::Uuid;
 
 use super::saved::{WITH_TPM, unpack};
-use super::{Recovery, chains};
-use crate::host::storage::StorageError;
-use crate::host::storage::disk_identity;
-use crate::migration::preflight;
+use super::{Recovery, chains, unwatched};
+use crate::host::storage::{ImageLocked, StorageError, disk_identity};
+use crate::migration::preflight::{self, Blocked};
 use crate::spec::VmSpec;
 use crate::vm::{MigrationId, NotedDomain, Role, VmState};
 
@@ -25,7 +24,7 @@ pub struct MayRun;
 #[error("its backup has not ended yet; see that agent's log")]
 struct StillPaired;
 
-/// From disks that this host shares with the dead one.
+/// Boots a VM from disks that this host shares with the dead one.
 pub async fn start(recovery: &Recovery, order: &v1::RecoveryOrder) -> Result<()> {
     ensure_unpaired(recovery, &order.vm)?;
     if runs(recovery, order).await? && !recovery.backend(order).has_work_after_boot(order) {
@@ -63,6 +62,11 @@ pub async fn claim_disks(
     }
     recovery.vms.claim_saved_disks(name, shared).await?;
     let mut found = chains::verify(&recovery.vms, definition).await?;
+    // The images come first, because their verdict names the file. A kept copy lists none.
+    if let Some((unwatched, ordered)) = recovery.unwatched.filter(|_| !definition.disks.is_empty())
+    {
+        unwatched::refuse(&recovery.vms, &unwatched, ordered, definition).await?;
+    }
     let unlisted = preflight::network_disks::unlisted(&definition.xml, &definition.network_disks);
     found.extend(unlisted.into_iter().map(|finding| finding.cause));
     let mut warnings = recovery.warnings.lock();
@@ -71,7 +75,7 @@ pub async fn claim_disks(
     Ok(())
 }
 
-/// From the disks that a pair has left on this host.
+/// Boots a VM from the disks that a pair has left on this host.
 pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Result<()> {
     let vms = &recovery.vms;
     let name = order.vm.as_str();
@@ -142,26 +146,25 @@ pub async fn not_compared(recovery: &Recovery, order: &v1::RecoveryOrder) -> Str
 /// Whether the error is a lock on a disk, which a dead host may hold until its lease ends, or a
 /// backup until its QEMU is gone.
 pub fn is_locked(error: &anyhow::Error) -> bool {
-    /// Of the agent, QEMU, virtlockd and sanlock.
-    const WORDS: [&str; 5] = [
-        "is locked by another QEMU",
+    /// QEMU, virtlockd and sanlock have no code for a lock, so their words are read here alone.
+    const WORDS: [&str; 4] = [
         "Is another process using the image",
         "Failed to lock byte",
         "Lockspace resource",
         "Failed to acquire lock",
     ];
     let text = format!("{error:#}");
-    error.is::<StillPaired>()
-        || !error.is::<MayRun>() && WORDS.iter().any(|words| text.contains(words))
+    let is_locked = error.is::<ImageLocked>() || WORDS.iter().any(|words| text.contains(words));
+    error.is::<StillPaired>() || is_locked && !error.is::<MayRun>()
 }
 
 /// Whether a disk does not answer. NFS 4 holds up an `open` while it recalls the delegation of a
 /// dead client.
 pub fn hangs(error: &anyhow::Error) -> bool {
-    // Findings carry only its text.
-    let text = format!("{error:#}");
-    let has = |it: &StorageError| text.contains(&it.to_string());
-    !error.is::<MayRun>() && [StorageError::Hangs, StorageError::Full].iter().any(has)
+    let mut causes = error.chain().filter_map(|it| it.downcast_ref::<StorageError>());
+    let hangs = causes.any(|it| !matches!(it, StorageError::Failed(_)))
+        || Blocked::delay(error) == Delay::Storage;
+    hangs && !error.is::<MayRun>()
 }
 
 /// VNC takes eight characters.
@@ -188,12 +191,12 @@ async fn start_from(
     Ok(())
 }
 
+/// Fails with the first finding that blocks. The order is repeated while an image is being read.
 pub fn passes(findings: Vec<v1::Finding>) -> Result<()> {
-    match findings.iter().find(|finding| finding.severity() == Severity::Blocks) {
-        Some(it) if it.fix == preflight::READS_ON => Err(anyhow!("{}", it.cause).context(MayRun)),
-        Some(v1::Finding { cause, fix, .. }) => bail!("{cause}: {fix}"),
-        None => Ok(()),
-    }
+    preflight::ensure_unblocked(&findings).map_err(|error| match error.downcast_ref() {
+        Some(Blocked(it)) if it.delay() == Delay::Digest => anyhow!("{}", it.cause).context(MayRun),
+        _ => error,
+    })
 }
 
 #[cfg(test)]
@@ -208,5 +211,18 @@ mod tests {
         assert!(!is_locked(&anyhow!(of_qemu).context(MayRun)), "it may be its own lock");
         assert!(!is_locked(&anyhow!("cannot open tap0: Device or resource busy")));
         assert!(!is_locked(&anyhow!("Could not open '/a': No such file or directory")));
+    }
+
+    #[test]
+    fn a_restart_waits_by_codes_and_not_by_words() {
+        let said = StorageError::Hangs.to_string();
+        let finding = preflight::files::out_of_reach("/a".as_ref(), &StorageError::Hangs);
+        let reworded = v1::Finding { cause: "other words".into(), ..finding };
+        assert!(hangs(&passes(vec![reworded.clone()]).unwrap_err().context("its disks")));
+        assert!(hangs(&anyhow::Error::new(StorageError::Full).context("/a")));
+        assert!(!hangs(&anyhow!("there is no file {said:?}")));
+        let unread = v1::Finding { delay: Delay::Digest.into(), ..reworded };
+        assert!(passes(vec![unread]).unwrap_err().is::<MayRun>());
+        assert!(is_locked(&anyhow::Error::new(ImageLocked("/a".into())).context("its disks")));
     }
 }

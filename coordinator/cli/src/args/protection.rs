@@ -53,6 +53,9 @@ pub struct Recover {
     /// Do not fence the host. Power it off first, or its VMs may run twice.
     #[arg(long)]
     pub force: bool,
+    /// Nobody has changed the disks of its domains while its agent was down.
+    #[arg(long)]
+    pub as_saved: bool,
     #[command(flatten)]
     pub follow: Follow,
 }

@@ -53,11 +53,16 @@ async fn warn_of_limits(
         mode: options.mode.map(v1::ProtectionMode::from).unwrap_or_default().into(),
         ..Default::default()
     };
+    let unchecked = |why: &dyn std::fmt::Display| {
+        print::note(format_args!("The limits of protecting VM {vm} are not checked: {why}"));
+    };
     match rpc!(context.client, checks.check_vms, request).await {
         Ok(answer) if answer.of_protection => super::warn_of_checks(&convert::all(answer.vms)),
         Err(error) if error.code() == Code::Unreachable => return Err(error.into()),
-        // An older coordinator has no such check, and `protect` explains a wrong name better.
-        Ok(_) | Err(_) => {}
+        // `protect` explains a wrong name better.
+        Err(error) if error.code() == Code::Usage => {}
+        Ok(_) => unchecked(&"the coordinator is too old for that"),
+        Err(error) => unchecked(&error),
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use rackferry_model::protection::{Recovery, RestartState};
-use rackferry_proto::{Reason, refuse};
+use rackferry_proto::{Reason, refuse, v1};
 use rackferry_text::list::Names;
 
 use super::{Context, protection::POLL};
@@ -14,9 +14,11 @@ use crate::{
 };
 
 pub async fn run(context: &Context, args: Recover) -> Result<Code, Failure> {
-    let Recover { host, to, force, follow } = args;
+    let Recover { host, to, force, as_saved, follow } = args;
     let began = Instant::now();
-    context.client.recover(&host, Names::all(to), force).await?;
+    let request =
+        v1::RecoverHostRequest { host: host.clone(), targets: Names::all(to), force, as_saved };
+    context.client.recover_with(request).await?;
     loop {
         let Recovery { over, not_fenced, restarts } = context.client.recovery(&host).await?;
         if let Some(not_fenced) = not_fenced {

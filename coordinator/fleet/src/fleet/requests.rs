@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_model::{
-    BatchId, End, EvacuationId, HostName, Installation, LinkLimit, LinkName, MigrationId, VmName,
+    BatchId, Connection, End, EvacuationId, HostName, Installation, LinkLimit, LinkName,
+    MigrationId, VmName,
     control::Hello,
     manager::{ManagerAnswer, ManagerError},
 };
@@ -168,6 +169,24 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         self.request(now, out, |fleet| recovery::recover(&mut fleet.state, host, places, force))
+    }
+
+    /// An operator has made sure that no domain of a host has got other disks while its agent was down.
+    pub fn trust_saved(&mut self, host: &HostName, now: Moment, out: &mut Vec<Effect>) {
+        self.request(now, out, |it| recovery::unwatched::trust_saved(&mut it.state, host));
+    }
+
+    /// An agent has closed its connection while its host runs on. That precedes its disconnection.
+    pub fn agent_ended(
+        &mut self,
+        connection: Connection,
+        was_stopped: bool,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) {
+        self.request(now, out, |it| {
+            recovery::unwatched::begin(&mut it.state, connection, was_stopped)
+        });
     }
 
     /// The agents of these VMs have seen their definitions change.

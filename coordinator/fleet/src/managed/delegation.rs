@@ -12,6 +12,7 @@ use super::verdict::{SHOWS_WITHIN_NS, Seen, Shown, Verdict};
 use super::{Answer, SECOND_NS, under_way, vetoes};
 use crate::limits::WAIT_LIMIT_NS;
 use crate::ownership::reconcile::end_migration;
+use crate::records::wording::AT_THAT_TIME;
 use crate::records::{Before, Delegation, MigrationRecord, Moment, Stage};
 use crate::scheduling::{harm, managed::vm_gone};
 use crate::state::{Session, Setback, State, Wait};
@@ -331,7 +332,7 @@ impl Followed {
         let verdict = seen.verdict();
         let is_suspect = is_away && seen.ailment().is_some();
         let reason = its.map(|it| it.reason.clone());
-        let advice = state.manager.why_stuck(vm).map(|why| format!("at that time, {why}"));
+        let advice = state.manager.why_stuck(vm).map(|why| format!("{AT_THAT_TIME}{why}"));
         let live = state.live.get_mut(id)?;
         live.is_suspect = is_suspect;
         let mut verdict = verdict.filter(|it| it.end != End::RolledBack || !may_yet_begin)?;

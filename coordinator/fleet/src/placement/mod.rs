@@ -13,7 +13,7 @@ use rackferry_model::{HostName, VmName, counted_as};
 use thiserror::Error;
 
 pub use admission::{Demand, Room, lacking, take_devices};
-pub use rules::{Doubt, NO_TARGET, Quota, Rules};
+pub use rules::{Doubt, Quota, Rules};
 pub use surplus::{Member, surplus};
 
 pub(crate) use admission::{Obstacle, add_devices};

@@ -7,10 +7,7 @@ use std::{
 
 use rackferry_model::HostName;
 
-use crate::records::shorten;
-
-/// How the reason begins if rules keep a VM where it is.
-pub const NO_TARGET: &str = "its manager would refuse every target that has room";
+use crate::records::{shorten, wording::NO_TARGET};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{HostName, VmName};
 
-use super::{NO_TARGET, Quota};
+use super::Quota;
+use crate::records::wording::NO_TARGET;
 
 /// A VM with a quota, and the hosts that would take it alone.
 #[derive(Clone, Debug)]

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     hosts::places,
     ownership::{installation, unmanaged},
-    records::{EvacuationRecord, OwnerState, Remains, Stage, StayingVm},
+    records::{EvacuationRecord, OwnerState, Remains, Stage, StayingVm, wording},
     state::State,
     view::{
         unrecorded::{self, Stranger},
@@ -75,8 +75,8 @@ pub(super) fn remains_of(state: &State, evacuation: &EvacuationRecord) -> Remain
             Some(Stage::Ended { reason, .. }) => {
                 let managed = state.manager.vms().get(vm);
                 let is_well = managed.is_some_and(|it| state.manager.obstacle(it).is_none());
-                let why = match reason.split_once("; at that time, ").filter(|_| is_well) {
-                    Some((cause, _)) => {
+                let why = match wording::without_advice(reason).filter(|_| is_well) {
+                    Some(cause) => {
                         format!("it was not moved: {cause}; it can move now: evacuate again")
                     }
                     None => format!("it was not moved: {reason}"),

@@ -2,6 +2,7 @@
 
 use rackferry_model::{HostName, VmName, protection::ProtectionMode};
 
+pub use super::place::Hindrance;
 use super::{DOUBLINGS, ProtectRequest, place, requests};
 use crate::{refusal::Refusal, state::State};
 
@@ -9,7 +10,7 @@ use crate::{refusal::Refusal, state::State};
 pub struct ProtectionCheck {
     pub mode: ProtectionMode,
     /// Why the fleet itself would refuse.
-    pub obstacle: Option<String>,
+    pub obstacle: Option<Hindrance>,
     /// The hosts that would be asked for a backup, in that order.
     pub hosts: Vec<HostName>,
     /// An allowed host that has its backup already.
@@ -26,13 +27,16 @@ pub(crate) fn check(
         ProtectRequest { vm: vm.clone(), places: places.to_vec(), mode, budget_percent: None };
     let mode = mode.unwrap_or_default();
     let mut check = ProtectionCheck { mode, obstacle: None, hosts: Vec::new(), backup: None };
+    let hindrance = |why: String| place::unhindered(state, vm).err().unwrap_or(Hindrance::new(why));
     let record = match requests::wanted(state, request) {
         Ok(record) => record,
         Err(Refusal::Protection(_, why)) => {
             let why = why.trim_start_matches(requests::CANNOT).to_owned();
-            return ProtectionCheck { obstacle: Some(why), ..check };
+            return ProtectionCheck { obstacle: Some(hindrance(why)), ..check };
         }
-        Err(other) => return ProtectionCheck { obstacle: Some(other.to_string()), ..check },
+        Err(other) => {
+            return ProtectionCheck { obstacle: Some(Hindrance::new(other.to_string())), ..check };
+        }
     };
     let mut allowed = place::allowed(state, &record);
     check.mode = record.mode;
@@ -44,7 +48,7 @@ pub(crate) fn check(
                 check.hosts.push(host);
             }
             Err(why) => {
-                check.obstacle = check.hosts.is_empty().then_some(why);
+                check.obstacle = check.hosts.is_empty().then(|| hindrance(why));
                 break;
             }
         }

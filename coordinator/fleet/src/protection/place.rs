@@ -19,33 +19,64 @@ use crate::{
 const BACKUPS_PER_HOST: usize = 32;
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// The record of a VM that can get a backup now, or why it cannot.
+/// Why a VM cannot get a backup now.
+#[derive(Clone, Debug)]
+pub struct Hindrance {
+    pub cause: String,
+    /// None if the cause says it all.
+    pub fix: Option<String>,
+}
+
+impl Hindrance {
+    pub(super) fn new(cause: impl Into<String>) -> Self {
+        Self { cause: cause.into(), fix: None }
+    }
+
+    fn with_fix(cause: &str, fix: &str) -> Self {
+        Self { fix: Some(fix.to_owned()), ..Self::new(cause) }
+    }
+}
+
+/// Does what [`unhindered`] does, and gives cause and fix as one text.
 pub(super) fn protectable<'a>(state: &'a State, name: &VmName) -> Result<&'a VmRecord, String> {
-    let vm = state.store.vm(name).ok_or("it is not known")?;
+    unhindered(state, name).map_err(|Hindrance { cause, fix }| match fix {
+        Some(fix) => format!("{cause}; {fix}"),
+        None => cause,
+    })
+}
+
+/// The record of a VM that can get a backup now.
+pub(super) fn unhindered<'a>(state: &'a State, name: &VmName) -> Result<&'a VmRecord, Hindrance> {
+    let vm = state.store.vm(name).ok_or_else(|| Hindrance::new("it is not known"))?;
     if state.store.is_managed(name) {
-        return Err("it belongs to a manager, which would not follow a failover".into());
+        return Err(Hindrance::new("it belongs to a manager, which would not follow a failover"));
     }
     if !can_protect(state, &vm.owner) || state.mixes_dedup_domains(&vm.owner) {
-        return Err(away(&vm.owner));
+        return Err(Hindrance::new(away(&vm.owner)));
     }
-    if let Some(held) = orphans::refuse_start(state, name) {
-        return Err(held.advice);
+    if let Some(orphan) = orphans::open(state, name) {
+        let [cause, fix] = orphans::explain(state, name, orphan);
+        return Err(Hindrance::with_fix(&cause, &fix));
     }
     let has_begun =
         |id: &_| state.store.migrations().get(id).is_some_and(|it| it.stage != Stage::Queued);
     if let Some(migration) = state.move_of(name).filter(has_begun) {
-        return Err(format!("it takes part in {migration}"));
+        return Err(Hindrance::new(format!("it takes part in {migration}")));
     }
     let listed = state.listed_vm(&vm.owner, name).filter(|it| it.run_state == RunState::Running);
-    let listed = listed.ok_or("it is not running; start or resume it")?;
+    let listed =
+        listed.ok_or_else(|| Hindrance::with_fix("it is not running", "start or resume it"))?;
     if listed.lacks_pages() {
-        return Err("its post-copy is not complete".into());
+        return Err(Hindrance::new("its post-copy is not complete"));
     }
     if !listed.devices.is_empty() {
-        return Err("checkpoints do not cover the devices of its host".into());
+        return Err(Hindrance::new("checkpoints do not cover the devices of its host"));
     }
     if spec::spec_differs(state, &vm.owner, listed) || state.reports.astray.contains(name) {
-        return Err("its spec has changed, or it runs twice; see rackferry doctor".into());
+        return Err(Hindrance::with_fix(
+            "its spec has changed, or it runs twice",
+            "see rackferry doctor",
+        ));
     }
     Ok(vm)
 }

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use rackferry_model::{EvacuationId, Generation, HostId, HostName, Installation, RackName};
 use serde::{Deserialize, Serialize};
 
-use super::{name::Moment, recovery::Recovery};
+use super::{
+    name::Moment,
+    recovery::{AgentEnd, Recovery},
+};
 
 /// A host that has been connected at least once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +39,10 @@ pub struct HostRecord {
     /// that a later one does not list it proves nothing.
     #[serde(default)]
     pub lost_up_to: Generation,
-    /// The last one.
+    /// Since then nobody saves the changes of its domains.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent_end: Option<AgentEnd>,
+    /// Its last recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Arc<Recovery>>,
 }
@@ -54,6 +60,7 @@ impl HostRecord {
             cordon_note: None,
             installation: None,
             declared_dead: false,
+            agent_end: None,
             recovery: None,
             lost_up_to: Generation::default(),
         }

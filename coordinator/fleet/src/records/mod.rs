@@ -19,6 +19,7 @@ mod store;
 mod suspension;
 mod time;
 mod topology;
+pub(crate) mod wording;
 
 pub use batch::{
     Aside, BatchMove, BatchRecord, BatchRequest, Checked, Rejected, Verdict, Way, Wish,
@@ -38,7 +39,7 @@ pub use record::{
     MigrationRecord, MigrationResult, Numbers, OwnerState, Pages, PlannedFigures, Record, Stage,
     TokenRecord, VmRecord,
 };
-pub use recovery::{Recovery, RecoveryStage, Restart, SavedDefinition};
+pub use recovery::{AgentEnd, Recovery, RecoveryStage, Restart, SavedDefinition};
 pub use remains::{Remains, StayingVm};
 pub use revision::Revision;
 pub use suspension::{SuspensionRecord, SuspensionStage};

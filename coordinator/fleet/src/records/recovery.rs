@@ -20,6 +20,19 @@ pub struct SavedDefinition {
     /// All disks that it writes are files on shared storage.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_shared: bool,
+    /// What a boot from a kept copy compares, if nothing else is saved. Only agents read it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub network_disks: String,
+}
+
+/// The agent of a host with domains has ended, and has not returned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentEnd {
+    pub at: Moment,
+    /// It was told to stop, and has said that its host runs on.
+    pub was_stopped: bool,
+    /// When its host was declared dead for a recovery.
+    pub host_dead_at: Option<Moment>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,16 +17,6 @@ pub struct StayingVm {
     pub why: String,
 }
 
-impl StayingVm {
-    pub const EXCLUDED: &str = "excluded";
-    pub const NOT_SELECTED: &str = "its labels in the inventory do not match the selector";
-
-    /// The request leaves it out, though it may be able to move.
-    pub fn is_unwanted(&self) -> bool {
-        [Self::EXCLUDED, Self::NOT_SELECTED].contains(&self.why.as_str())
-    }
-}
-
 impl fmt::Display for StayingVm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "VM {} ({})", self.vm, self.why)

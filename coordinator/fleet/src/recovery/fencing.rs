@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rackferry_model::{Action, HostName, protection::RestartState};
 
-use super::{RecoveryAnswer, change, of};
+use super::{RecoveryAnswer, change, of, unwatched};
 use crate::{
     hosts::{cordoned, places},
     ownership::{dead, post_copy},
@@ -76,6 +76,7 @@ pub(super) fn leaving<'a>(
 
 fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
     dead::declare_dead(state, host, None)?;
+    unwatched::note_death(state, host);
     let may_return = leaving(state, host).filter(|vm| state.is_connected(&vm.owner));
     let vms = running(state, host).chain(may_return);
     let vms: Vec<_> = vms.map(|vm| (vm.name.clone(), vm.uuid.clone())).collect();
@@ -164,6 +165,7 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
         is_past(*outage)
             // It may only be cut off, and has part of the memory of a VM that runs elsewhere.
             && !post_copy::is_lender(state, &host.name)
+            && !unwatched::fence_may_harm(state, &host.name)
             && state.silent_for(&host.name) > Some(limits.after_ns)
             && running(state, &host.name).any(gains)
             && host.recovery.as_ref().is_none_or(|it| it.is_over() && is_past(it.since))

@@ -7,6 +7,7 @@ mod fencing;
 mod restarts;
 mod round;
 mod saved;
+pub(crate) mod unwatched;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::{
 
 pub(crate) use fencing::recover;
 pub(crate) use round::rank;
+pub use unwatched::Unwatched;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryTask {
@@ -33,9 +35,9 @@ pub struct RecoveryTask {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryStep {
-    /// For the recovery that began then.
+    /// Powers the host off for the recovery that began at this moment.
     Fence(Moment),
-    /// With the digests of what is saved.
+    /// Asks for the definitions that no longer have these digests.
     Save(BTreeMap<VmName, String>),
     Start {
         vm: VmName,
@@ -46,6 +48,7 @@ pub enum RecoveryStep {
         /// The VM boots from the disks that this pair has left on the host.
         copy: Option<MigrationId>,
         is_repeated: bool,
+        unwatched: Option<Unwatched>,
     },
     Remove {
         vm: VmName,
@@ -61,9 +64,9 @@ pub enum RecoveryAnswer {
     Saved(BTreeMap<VmName, SavedDefinition>),
     /// Nothing was done.
     Refused(String),
-    /// The same, because a disk is locked.
+    /// Nothing was done, because a disk is locked.
     Locked(String),
-    /// The same, because a disk does not answer, as while NFS recalls the dead host's delegation.
+    /// Nothing was done, because a disk does not answer, as while NFS recalls a delegation.
     Hung(String),
     Unknown(String),
 }
@@ -77,7 +80,7 @@ pub(crate) struct Recoverer {
     saving: BTreeSet<HostName>,
     /// When a removal has last failed there.
     rests: BTreeMap<HostName, Moment>,
-    /// Of open restarts.
+    /// The locks that open restarts have found.
     locked: BTreeMap<VmName, round::Lock>,
     outage: Moment,
 }
@@ -132,7 +135,7 @@ impl Recoverer {
                 self.saving.remove(host);
                 return saved::store(state, host, asked, answer);
             }
-            // Of an earlier term: this one may have repeated the order.
+            // The task is of an earlier term, and this one may have repeated the order.
             _ if self.open.get(host) != Some(task) => return,
             RecoveryStep::Fence(since) => fencing::answered(state, host, *since, answer),
             RecoveryStep::Start { vm, from, .. } => {

@@ -12,6 +12,7 @@ use super::{
     fencing::is_recent,
     of,
     round::{Round, rank},
+    unwatched,
 };
 use crate::{
     hosts::{capacity, cordoned, places},
@@ -278,8 +279,13 @@ impl Recoverer {
     ) {
         if can_protect(state, host) {
             let spec = vm.spec.clone().map(String::from).unwrap_or_default();
-            let packed = vm.saved.as_ref().map(|saved| saved.packed.clone()).unwrap_or_default();
             let copy = kept::usable(state, &vm.name).map(|kept| kept.session);
+            let packed = match vm.saved.as_deref() {
+                Some(saved) if saved.packed.is_empty() && copy.is_some() => {
+                    saved.network_disks.clone()
+                }
+                saved => saved.map(|it| it.packed.clone()).unwrap_or_default(),
+            };
             let step = RecoveryStep::Start {
                 vm: vm.name.clone(),
                 uuid: vm.uuid.clone(),
@@ -288,6 +294,7 @@ impl Recoverer {
                 packed,
                 copy,
                 is_repeated,
+                unwatched: unwatched::of(state, dead).filter(|_| vm.is_domain()),
             };
             self.order(state, host, step);
         }

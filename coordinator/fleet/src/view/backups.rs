@@ -10,7 +10,8 @@ use crate::{records::PairStage, state::State};
 pub(super) fn may_be_backup(state: &State, host: &HostName, vm: &VmName) -> bool {
     let is_owner = state.store.vm(vm).is_some_and(|it| it.owner == *host);
     !is_owner
-        && (state.store.pair(vm).is_some_and(|it| it.backup == *host) || state.has_replica(host, vm))
+        && (state.store.pair(vm).is_some_and(|it| it.backup == *host)
+            || state.has_replica(host, vm))
 }
 
 /// Drops a problem that is only a backup, and takes the removal out of a fix that might hit one.

@@ -2,6 +2,7 @@
 //! from a server.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use quick_xml::DeError;
 use serde::Deserialize;
@@ -31,6 +32,23 @@ pub struct Remote {
     /// libvirt's secret with that user's key, by its UUID or else by its usage.
     pub secret_uuid: String,
     pub secret_usage: String,
+}
+
+impl Remote {
+    /// Whether its server is named by a socket or a loopback address, so that each host has another.
+    #[must_use]
+    pub fn is_host_relative(&self) -> bool {
+        self.servers.iter().any(|server| {
+            let name = match server.strip_prefix('[') {
+                Some(rest) => rest.split(']').next(),
+                None => server.split(':').next(),
+            };
+            let name = name.unwrap_or_default().to_ascii_lowercase();
+            let address = name.parse::<IpAddr>().map(|it| it.to_canonical());
+            address.is_ok_and(|it| it.is_loopback() || it.is_unspecified())
+                || matches!(name.split('.').next(), Some("" | "localhost" | "ip6-localhost"))
+        })
+    }
 }
 
 impl fmt::Display for Remote {

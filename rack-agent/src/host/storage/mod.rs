@@ -58,6 +58,11 @@ pub enum StorageError {
     Failed(#[from] io::Error),
 }
 
+/// Another QEMU writes to the image at this path.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is locked by another QEMU")]
+pub struct ImageLocked(pub String);
+
 /// A file as it is: another one of its name, or other content, has another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileId {

@@ -18,7 +18,7 @@ use crate::host::storage::Storage;
 use crate::libvirt::{Libvirt, spec};
 use crate::migration::preflight::blocks;
 use crate::migration::preflight::network_disks::{
-    ONLY_CEPH, in_arguments, in_headers, not_compared,
+    ONLY_CEPH, host_relative, in_arguments, in_headers, not_compared,
 };
 
 /// What a restart needs is read every 30 s, but Ceph is asked again only after this time.
@@ -33,13 +33,17 @@ static ANSWERS: Mutex<BTreeMap<String, (Instant, Found)>> = Mutex::new(BTreeMap:
 pub async fn list(libvirt: &Libvirt, xml: &str, run: Option<&Domain>) -> Result<Vec<NetworkDisk>> {
     let one = async |remote: Remote| {
         let label = remote.to_string();
+        // A guest loses no writes on another CD-ROM, and the IDs of Ceph decide by themselves.
+        let host_relative = remote.is_host_relative()
+            && (remote.is_written || remote.is_base)
+            && remote.protocol != "rbd";
         let ceph = (remote.protocol == "rbd").then(|| at_ceph(remote));
         let found = match (&ceph, run) {
             (Some(image), Some(domain)) => remembered(libvirt, image, domain).await,
             (Some(image), None) => ceph::find(libvirt, image).await,
             (None, _) => Found::Unknown(ONLY_CEPH.to_owned()),
         };
-        let disk = NetworkDisk { label, ceph, ..Default::default() };
+        let disk = NetworkDisk { label, ceph, host_relative, ..Default::default() };
         match found {
             Found::Image(image_id) => NetworkDisk { image_id, ..disk },
             Found::Nothing(why_no_id) | Found::Unknown(why_no_id) => {
@@ -89,10 +93,12 @@ async fn remembered(libvirt: &Libvirt, image: &CephImage, run: &Domain) -> Found
     found
 }
 
-/// What this host has against the disks whose IDs their source knows.
+/// What this host has against the disks whose IDs their source knows, or whose server it cannot have.
 pub async fn compare(libvirt: &Libvirt, disks: &[NetworkDisk]) -> Vec<v1::Finding> {
     let one = async |disk: &NetworkDisk| {
-        let image = disk.ceph.as_ref().filter(|_| !disk.image_id.is_empty())?;
+        let Some(image) = disk.ceph.as_ref().filter(|_| !disk.image_id.is_empty()) else {
+            return host_relative(disk);
+        };
         verdict(disk, ceph::find(libvirt, image).await)
     };
     join_all(disks.iter().map(one)).await.into_iter().flatten().collect()
@@ -142,5 +148,27 @@ mod tests {
         let [warning] = &warnings(&disks)[..] else { panic!("{disks:?}") };
         assert!(warning.cause.contains("vdb (iscsi iqn/1) is not compared"), "{warning:?}");
         assert_eq!(compare(&Libvirt::default(), &disks).await, []);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_each_host_has_for_itself_blocks_unless_its_disk_is_only_read() {
+        for (host, more, expected) in [
+            ("name='localhost' port='10809'", "", Blocks),
+            ("name='127.0.0.2'", "", Blocks),
+            ("name='::1' port='1'", "", Blocks),
+            ("transport='unix' socket='/run/nbd'", "", Blocks),
+            ("name='localhost'", "<readonly/>", Warns),
+            ("name='san' port='10809'", "", Warns),
+            ("name='fd00::1'", "", Warns),
+        ] {
+            let xml = format!(
+                "<domain><devices><disk><source protocol='nbd'><host {host}/></source>{more}
+                <target dev='vdb'/></disk></devices></domain>"
+            );
+            let disks = list(&Libvirt::default(), &xml, None).await.unwrap();
+            assert_eq!(warnings(&disks)[0].severity(), expected, "{host}");
+            let at_target = compare(&Libvirt::default(), &disks).await;
+            assert_eq!(at_target.len(), usize::from(expected == Blocks), "{host}");
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use futures::future::join_all;
-use rackferry_proto::v1::{self, FindingCode};
+use rackferry_proto::v1::{self, Delay, FindingCode};
 
 use super::blocks;
 use crate::host::storage::image::Chain;
@@ -44,7 +44,7 @@ async fn read_by_qemu(
     let barrier = storage.barred(path, Access::Read).await.ok().flatten().filter(|_| confined)?;
     let cause = format!("{}{whose}: QEMU runs as its own user, which {barrier}", path.display());
     let fix = format!("chmod o+r {}, and o+x the folders above it", path.display());
-    Some(blocks(FindingCode::File, cause, fix))
+    Some(blocks_at(path, cause, fix))
 }
 
 /// What is wrong with the images that an image is based on.
@@ -59,7 +59,7 @@ async fn behind(storage: &Storage, image: &Path, confined: bool) -> Vec<v1::Find
     if let Some((path, why)) = broken {
         let cause = format!("{}{whose}: {why}", path.display());
         let fix = "make it available here under the same path: both hosts need the same storage";
-        findings.push(blocks(FindingCode::File, cause, fix));
+        findings.push(blocks_at(&path, cause, fix));
     }
     findings
 }
@@ -77,7 +77,14 @@ pub fn out_of_reach(path: &Path, error: &StorageError) -> v1::Finding {
             "check this host's mounts and its paths to storage (dmesg, mount, multipath -ll)"
         }
     };
-    blocks(FindingCode::File, cause, fix)
+    let delay =
+        if matches!(error, StorageError::Failed(_)) { Delay::Unspecified } else { Delay::Storage };
+    v1::Finding { delay: delay.into(), ..blocks_at(path, cause, fix) }
+}
+
+/// A finding that blocks because of the file at `path`.
+pub fn blocks_at(path: &Path, cause: impl Into<String>, fix: impl Into<String>) -> v1::Finding {
+    v1::Finding { path: path.display().to_string(), ..blocks(FindingCode::File, cause, fix) }
 }
 
 #[cfg(test)]

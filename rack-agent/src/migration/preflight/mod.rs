@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rackferry_migrator_protocol::frame::PROTOCOL_VERSION;
-use rackferry_proto::v1::{self, FindingCode, Severity};
+use rackferry_proto::v1::{self, Delay, FindingCode, Severity};
 use rackferry_tls::Tls;
 use tokio::time::{Instant, sleep};
 
@@ -39,7 +39,7 @@ use reach::Reach;
 
 pub(crate) use backend::{Advice, PreflightBackend, SourceCheck};
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_read_only};
-pub(crate) use disks::{READS_ON, refused as disks_refused};
+pub(crate) use disks::refused as disks_refused;
 pub(crate) use local::presumed as presumed_copies;
 pub use source::free_pages;
 pub(crate) use source::{crashes, loses_writes};
@@ -214,10 +214,22 @@ fn not_allowed(breach: &Breach) -> v1::Finding {
     blocks(FindingCode::Policy, breach.to_string(), breach.fix())
 }
 
+/// A finding that blocks, as an error.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {}", .0.cause, .0.fix)]
+pub(crate) struct Blocked(pub v1::Finding);
+
+impl Blocked {
+    /// What an error waits for, if it is such a finding.
+    pub(crate) fn delay(error: &anyhow::Error) -> Delay {
+        error.downcast_ref::<Self>().map_or(Delay::Unspecified, |it| it.0.delay())
+    }
+}
+
 /// Fails with the first finding that blocks.
 pub(crate) fn ensure_unblocked(findings: &[v1::Finding]) -> anyhow::Result<()> {
     match findings.iter().find(|finding| finding.severity() == Severity::Blocks) {
-        Some(v1::Finding { cause, fix, .. }) => anyhow::bail!("{cause}: {fix}"),
+        Some(finding) => Err(Blocked(finding.clone()).into()),
         None => Ok(()),
     }
 }

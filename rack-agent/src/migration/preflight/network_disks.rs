@@ -1,6 +1,7 @@
 //! Disks that QEMU reaches by the network. Their names may lead to other disks on another host.
 //!
-//! **Invariant:** each one is either compared by an ID of its storage, or named in a warning.
+//! **Invariant:** each one is either compared by an ID of its storage, or named in a warning, or
+//! refused because its address is relative to its host.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use futures::future::join_all;
 use rackferry_libvirt::disks::remotes;
 use rackferry_proto::v1::{self, FindingCode, NetworkDisk};
 
-use super::{PreflightBackend, disks_refused, warns};
+use super::{PreflightBackend, blocks, disks_refused, warns};
 use crate::host::storage::{STORAGE_LIMIT, Storage, image};
 use crate::spec::VmSpec;
 use crate::vm::{Vm, VmManager};
@@ -51,10 +52,24 @@ pub(super) async fn check(
     disks
 }
 
-/// The warnings of a source, for the disks that no target can compare.
+/// What a source says of the disks that no target can compare. Those that lead to another server on
+/// each host block.
 pub fn warnings(disks: &[NetworkDisk]) -> Vec<v1::Finding> {
     let unknown = disks.iter().filter(|disk| disk.image_id.is_empty());
-    unknown.map(|disk| not_compared(disk, &disk.why_no_id)).collect()
+    let finding = |disk: &NetworkDisk| {
+        host_relative(disk).unwrap_or_else(|| not_compared(disk, &disk.why_no_id))
+    };
+    unknown.map(finding).collect()
+}
+
+/// Refuses a disk whose server is the VM's own host, unless an ID proves that it is the same.
+pub fn host_relative(disk: &NetworkDisk) -> Option<v1::Finding> {
+    let cause = format!(
+        "its network disk {} is at localhost or a socket, so another host has another server there",
+        disk.label
+    );
+    let fix = "name its server by an address that all hosts share, or move the domain with virsh";
+    (disk.host_relative && disk.image_id.is_empty()).then(|| blocks(FindingCode::File, cause, fix))
 }
 
 /// The warnings of a target, for the disks in a domain's XML of which it was told nothing.

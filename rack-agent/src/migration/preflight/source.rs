@@ -1,14 +1,16 @@
 //! Preflight checks at the source.
 
+use std::path::Path;
+
 use rackferry_migrator::qmp::{Accelerator, Obstacle, QemuVersion, QmpError};
 use rackferry_migrator::sender::recorder::FreePages;
-use rackferry_proto::v1::{self, FindingCode, Severity};
+use rackferry_proto::v1::{self, DiskUsage, FindingCode, Severity};
 
 use super::{
     Advice, Preflight, SourceCheck, blocks, devices, free_space, hook, host, network,
     network_disks, post_copy, settled, unless_late, warns,
 };
-use crate::spec::VmSpec;
+use crate::spec::{DiskFormat, VmSpec};
 use crate::vm::{DriverError, Vm, VmState};
 
 /// Devices with which QEMU crashes as it sends or loads their state, seen with 7.2 and 10.0: the
@@ -74,7 +76,7 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
             "it hints free pages, which QEMU leaves out: --verify compares only what QEMU sends";
         findings.push(warns(FindingCode::VmState, cause, "none needed without --verify"));
     }
-    findings.extend(qemu(preflight, &vm, state).await);
+    findings.extend(qemu(preflight, &vm, state, &disks).await);
     if state == VmState::Running {
         findings.extend(running(preflight, &vm, group).await);
     }
@@ -138,9 +140,18 @@ async fn running(preflight: &Preflight, vm: &Vm, group: &str) -> Vec<v1::Finding
 }
 
 /// What its QEMU says against it, and what is known of such QEMUs.
-async fn qemu(preflight: &Preflight, vm: &Vm, state: VmState) -> Vec<v1::Finding> {
+async fn qemu(
+    preflight: &Preflight,
+    vm: &Vm,
+    state: VmState,
+    disks: &[v1::DiskPlace],
+) -> Vec<v1::Finding> {
     let mut findings = crashes(vm.spec());
-    match vm.check_source().await {
+    let checked = vm.check_source().await;
+    if let Ok((version, _)) = &checked {
+        findings.extend(misses_disk_writes(*version, vm.spec(), disks));
+    }
+    match checked {
         Err(DriverError::Qmp(QmpError::Blocked { mut reasons })) => {
             let given = devices::detached(vm);
             reasons.retain(|reason| !devices::is_about(&reason.to_string(), &given));
@@ -177,6 +188,32 @@ async fn qemu(preflight: &Preflight, vm: &Vm, state: VmState) -> Vec<v1::Finding
     findings
 }
 
+/// Warns if a QEMU whose mirrors miss writes would copy a qcow2 image (decision 95).
+fn misses_disk_writes(
+    version: QemuVersion,
+    spec: &VmSpec,
+    disks: &[v1::DiskPlace],
+) -> Option<v1::Finding> {
+    // No version of 10.2 is known to have the fix.
+    let is_mended = match (version.major, version.minor) {
+        (10, 0) => version.micro >= 9,
+        (10, 1) => version.micro >= 5,
+        _ => !version.at_least(8, 2) || version.at_least(11, 0),
+    };
+    // A spec does not name the volumes of pools.
+    let is_raw = |path: &str| {
+        spec.writable().any(|it| it.path == Path::new(path) && it.format() == DiskFormat::Raw)
+    };
+    let is_at_risk = |it: &&v1::DiskPlace| it.usage() == DiskUsage::Copied && !is_raw(&it.path);
+    let disk = disks.iter().find(is_at_risk).filter(|_| !is_mended)?;
+    let cause = format!(
+        "QEMU {version} can miss its guest's writes while it copies {}; the migration then rolls back",
+        disk.path
+    );
+    let fix = "move it while it writes little, or restart it under a QEMU with the fix, such as 10.0.9 or 10.1.5";
+    Some(warns(FindingCode::File, cause, fix))
+}
+
 pub fn crashes(spec: &VmSpec) -> Vec<v1::Finding> {
     let crash = |device| {
         let cause = format!("QEMU crashes when a VM with the device {device} migrates");
@@ -209,5 +246,25 @@ mod tests {
         assert_eq!(of_spec(",free-page-reporting=on,free-page-hint=on"), FreePages::Hinted);
         let of_xml = |is| free_pages("", &format!("<memballoon freePageReporting='{is}'/>"));
         assert_eq!([of_xml("on"), of_xml("off")], [FreePages::Reported, FreePages::Kept]);
+    }
+
+    #[test]
+    fn a_qemu_whose_mirror_misses_writes_is_named_if_it_copies_a_qcow2_image() {
+        let warns = |[major, minor, micro]: [u32; 3], format: &str, usage: DiskUsage| {
+            let spec =
+                format!("name = 'a'\nmemory = '64MiB'\n[[disk]]\npath = '/a'\nformat = '{format}'");
+            let disks =
+                [v1::DiskPlace { path: "/a".into(), usage: usage.into(), ..Default::default() }];
+            let version = QemuVersion { major, minor, micro };
+            misses_disk_writes(version, &VmSpec::parse(&spec).unwrap(), &disks).is_some()
+        };
+        for version in [[8, 2, 0], [9, 2, 4], [10, 0, 8], [10, 1, 4], [10, 2, 1]] {
+            assert!(warns(version, "qcow2", DiskUsage::Copied), "{version:?}");
+            assert!(!warns(version, "raw", DiskUsage::Copied), "{version:?}");
+            assert!(!warns(version, "qcow2", DiskUsage::Written), "{version:?}");
+        }
+        for version in [[7, 2, 22], [8, 1, 5], [10, 0, 9], [10, 1, 5], [11, 0, 0]] {
+            assert!(!warns(version, "qcow2", DiskUsage::Copied), "{version:?}");
+        }
     }
 }

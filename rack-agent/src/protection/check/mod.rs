@@ -89,9 +89,7 @@ pub async fn backup(context: ProtectionContext, mut order: v1::CheckTarget) -> v
         findings.extend(taken.map(|error| finding(FindingCode::File, &error)));
     }
     let mut report = Box::pin(preflight::check_target(context.preflight.clone(), order)).await;
-    report.findings.retain(|it| {
-        it.code() != FindingCode::File || !created.iter().any(|path| it.cause.contains(path))
-    });
+    report.findings.retain(|it| !created.contains(&it.path));
     report.findings.extend(findings);
     v1::CheckReport { of_protection: true, ..report }
 }

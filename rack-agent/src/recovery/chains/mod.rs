@@ -31,7 +31,8 @@ use crate::host::storage::{disk_identity, image, lock};
 use crate::metrics::Fallback;
 use crate::migration::preflight::disks::judge;
 use crate::vm::{Vm, VmManager};
-use look::{Memo, Neighbour, is_same_file, metadata};
+pub(super) use look::Memo;
+use look::{Neighbour, is_same_file, metadata};
 use rules::{BaseVerdict, FoundBase, Merge, Time};
 
 /// The coordinator waits a little longer for an answer.
@@ -45,7 +46,7 @@ static FOLDERS: Memo<Vec<Neighbour>> = Memo::new();
 /// The VM may have a newer disk than the one that its definition names.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Outdated(String);
+pub struct Outdated(pub(super) String);
 
 /// The images of a definition.
 #[derive(Default)]

@@ -16,7 +16,7 @@ use super::replicas::{IMAGE_LIMIT, ReplicaNote};
 use crate::host::files::unless_missing;
 use crate::host::storage::shared::cover::Cover;
 use crate::host::storage::shared::{self, OF_BACKUP, OF_PRIMARY, SharedFile};
-use crate::host::storage::{StorageError, disk_identity, open_files, writer};
+use crate::host::storage::{ImageLocked, StorageError, disk_identity, open_files, writer};
 use crate::metrics::Fallback;
 use crate::vm::{MigrationId, Supervisor, Vm, VmError, VmManager};
 
@@ -233,7 +233,7 @@ impl VmManager {
         for path in paths {
             let is_used = self.storage().ask(&path, writer::has_writer).await;
             let path = path.display();
-            ensure!(!is_used.context(path.to_string())?, "{path} is locked by another QEMU");
+            ensure!(!is_used.context(path.to_string())?, ImageLocked(path.to_string()));
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::libvirt::{Definitions, Domains, Libvirt, off, preflight};
 use crate::migration::moves::AgentContext;
-use crate::migration::preflight::{READS_ON, blocks, network_disks, warns};
+use crate::migration::preflight::{blocks, network_disks, warns};
 use crate::vm::identity::vm_name;
 use crate::vm::{MigrationId, VmManager};
 
@@ -193,7 +193,8 @@ impl Host<'_> {
             .extend(preflight::off::arrives(preflight, self.libvirt, &definition).await?);
         if listed.iter().any(disks::is_copied) && step != DefinitionStep::Define {
             // Such a move has the time to read large bases.
-            for unread in report.findings.iter_mut().filter(|one| one.fix == READS_ON) {
+            for unread in report.findings.iter_mut().filter(|one| one.delay() == v1::Delay::Digest)
+            {
                 *unread = warns(FindingCode::File, &unread.cause, "allow for the time");
                 report.copying = true;
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use rackferry_libvirt::disks::{Source, Volume};
-use rackferry_proto::v1::{self, DiskUsage, FindingCode};
+use rackferry_proto::v1::{self, Delay, DiskUsage, FindingCode};
 use tokio::time::timeout;
 
 use super::{DIGESTS_WITHIN, READ_OFF, READS_ON, bases, qualified};
@@ -121,9 +121,7 @@ fn finding(
     verdict: Verdict,
     known: &[v1::Finding],
 ) -> Option<v1::Finding> {
-    let is_about_it = |one: &v1::Finding| {
-        one.cause.strip_prefix(&disk.path).is_some_and(|rest| rest.starts_with([':', ',']))
-    };
+    let is_about_it = |one: &v1::Finding| one.path == disk.path;
     match verdict {
         Verdict::Same => None,
         Verdict::Open(path) => {
@@ -314,7 +312,8 @@ fn not_compared(disk: &v1::DiskPlace, path: &Path, looks_alike: bool) -> v1::Fin
         let cause = format!("{path} is not the image on shared storage that the VM reads");
         return blocks(FindingCode::File, cause, "mount that storage here under the same path");
     }
-    blocks(FindingCode::File, format!("the contents of {path} are not compared yet"), READS_ON)
+    let cause = format!("the contents of {path} are not compared yet");
+    v1::Finding { delay: Delay::Digest.into(), ..blocks(FindingCode::File, cause, READS_ON) }
 }
 
 #[cfg(test)]
@@ -325,7 +324,10 @@ mod tests {
     fn nobody_waits_for_the_digest_of_a_shared_image() {
         for (place, waits) in [(disk_identity::SHARED, false), ("own", true)] {
             let disk = v1::DiskPlace { place: place.to_owned(), ..Default::default() };
-            assert_eq!(not_compared(&disk, Path::new("/base"), false).fix == READS_ON, waits);
+            assert_eq!(
+                not_compared(&disk, Path::new("/base"), false).delay() == Delay::Digest,
+                waits
+            );
         }
     }
 }

@@ -30,11 +30,16 @@ const LISTED_WITHIN: Duration = Duration::from_secs(12);
 /// A check waits so long for the digests of images. They are read on, for the next check or the
 /// attempt.
 const DIGESTS_WITHIN: Duration = Duration::from_secs(2);
-/// The same for a domain that is shut off, whose move has no later comparison.
+/// A domain that is shut off waits so long for digests, because its move has no later comparison.
 pub(super) const READ_OFF: Duration = Duration::from_secs(15);
-pub const READS_ON: &str = "evacuate again in some minutes: the image is read meanwhile";
+const READS_ON: &str = "evacuate again in some minutes: the image is read meanwhile";
 /// Bytes of a read-only disk that a check reads.
 const READ_AHEAD_MAX: u64 = 128 << 20;
+
+/// The cause of an obstacle that passes by itself.
+#[derive(Debug, thiserror::Error)]
+#[error("a digest is not ready")]
+pub struct Unread;
 
 /// An image that a VM uses.
 #[derive(Clone, Debug)]
@@ -139,7 +144,7 @@ async fn add_digests(
     digests.into_iter().flatten().collect::<Result<()>>()?;
     if is_late && !asks_again {
         let cause = "its read-only images are not compared yet".to_owned();
-        bail!(Obstacle { cause, remedy: READS_ON });
+        return Err(Error::new(Unread).context(Obstacle { cause, remedy: READS_ON }));
     }
     Ok(())
 }
