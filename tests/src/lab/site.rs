@@ -363,13 +363,19 @@ impl<'a> Site<'a> {
         self.settings.agent = lines;
     }
 
-    /// Ends the agent of a host in order, and starts it again from the folder of programs of now.
-    pub fn restart_agent(&mut self, host: &str) -> Result<()> {
+    /// Ends the agent of a host in order; its VMs go on.
+    pub fn stop_agent(&mut self, host: &str) -> Result<()> {
         let index = self.index(host)?;
         if let Some(process) = self.agents[index].1.take() {
             process.terminate(END_WAIT)?;
         }
-        self.start_agent_at(index)
+        Ok(())
+    }
+
+    /// Ends the agent of a host in order, and starts it again from the folder of programs of now.
+    pub fn restart_agent(&mut self, host: &str) -> Result<()> {
+        self.stop_agent(host)?;
+        self.start_agent_at(self.index(host)?)
     }
 
     /// Ends a coordinator in order, and starts it again from the folder of programs of now.

@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use rackferry_tests::Lab;
 use rackferry_tests::lab::mounts;
@@ -98,8 +99,14 @@ fn a_restart_boots_no_image_that_its_domain_has_left() {
     for (name, _, unseen, _) in CASES {
         unseen.iter().for_each(|command| act(&hosts[0], name, command));
     }
+    // Writes of the first 2 s may be those of a host that dies with its agent.
+    let late = SystemTime::now() + Duration::from_secs(3);
+    wait_for(|| names.iter().all(|name| written(name).unwrap() > late));
     hosts[0].cut_power().unwrap();
     wait_for(|| site.cli_code(&["recover", "a-1", "--force"]).unwrap() == Some(4));
+    assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "", "a-1 outlived its agent");
+    // What the images show counts against an operator's word too.
+    assert_eq!(site.cli_code(&["recover", "a-1", "--force", "--as-saved"]).unwrap(), Some(4));
     for (name, _, _, image) in CASES {
         let disks = hosts[1].virsh(&["domblklist", name]).unwrap_or_default();
         let booted =
@@ -109,6 +116,31 @@ fn a_restart_boots_no_image_that_its_domain_has_left() {
 
     fs::remove_file(shared.join("backed-up.top")).unwrap();
     wait_for(|| site.cli_outcome(&["doctor"]).unwrap().to_string().contains("backed-up.top"));
+    drop((site, hosts, server));
+    lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn a_domain_whose_agent_was_stopped_is_restarted_only_by_an_operators_word() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [stored, shared] = ["stored", "shared"].map(|name| lab.folder().join(name));
+    fs::create_dir(&stored).unwrap();
+    let server = mounts::share(&lab, &stored, &shared).unwrap();
+    let mut hosts = two_libvirts(&lab);
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    start(&lab, &hosts[0], "db", [&stored, &shared]);
+    site.wait_listed(&["db"]).unwrap();
+    wait_for(|| lab.printed("agent-a-1").contains("saved for a restart"));
+    // No write of its guest shows that the host runs on.
+    hosts[0].virsh(&["suspend", "db"]).unwrap();
+    site.stop_agent("a-1").unwrap();
+    hosts[0].cut_power().unwrap();
+
+    wait_for(|| site.cli_code(&["recover", "a-1", "--force"]).unwrap() == Some(4));
+    assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "");
+    site.cli_json(&["recover", "a-1", "--force", "--as-saved"]).unwrap();
+    assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "db");
     drop((site, hosts, server));
     lab.down().unwrap();
 }
