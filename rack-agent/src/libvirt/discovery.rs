@@ -77,7 +77,7 @@ async fn follow(
                 continue;
             }
             // Read after that: one that is being detached is written down before it is let go.
-            if vms.left_alone().contains(name) || !is_chosen(libvirt, client, &domain).await {
+            if vms.is_left_alone(name) || !is_chosen(libvirt, client, &domain).await {
                 continue;
             }
             match client.call(call::state(&domain)).await {

@@ -19,7 +19,6 @@ use crate::recovery::{
 };
 use crate::vm::error::of_domain;
 use crate::vm::manager::restarted::ran_twice;
-use crate::vm::state_dir::DEFINITIONS;
 use crate::vm::{Supervisor, Vm, VmManager, identity};
 
 /// Where libvirt keeps the definitions of persistent domains.
@@ -122,8 +121,8 @@ async fn start_domain(
     let (state, client) = if order.repeated { found.await.context(MayRun)? } else { found.await? };
     let owners = match state {
         None | Some(DomainState::Off(_)) => {
-            let is_managed = libvirt.manages(&domain.name, &definition.xml)
-                && !vms.left_alone().contains(&order.vm);
+            let is_managed =
+                libvirt.manages(&domain.name, &definition.xml) && !vms.is_left_alone(&order.vm);
             ensure!(
                 is_managed,
                 "its agent would not manage the domain: see [libvirt] in agent.toml"
@@ -168,8 +167,8 @@ async fn boot(
     match claim_disks(recovery, &name, &mut definition).await {
         Err(error) if error.is::<Outdated>() => {
             definitions.keep_copy(&name, &definition.xml).await?;
-            let file = vms.supervisor().config.state_dir.join(DEFINITIONS).join(&name);
-            bail!("{error}; its definition is in {}.xml there", file.display());
+            let file = super::definitions::LAST.of(&vms.supervisor().config.state_dir, &name);
+            bail!("{error}; its definition is in {} there", file.path().display());
         }
         claimed => claimed?,
     }

@@ -37,10 +37,6 @@ impl VmManager {
     }
 
     /// The names of all domains that are left alone.
-    pub fn left_alone(&self) -> Vec<String> {
-        self.detached_domains().unwrap_or_default()
-    }
-
     pub fn detached_domains(&self) -> Result<Vec<String>, VmError> {
         Ok(DETACHED.names(&self.supervisor.config.state_dir)?)
     }

@@ -27,9 +27,6 @@ use crate::spec::{VmSpec, is_of};
 use crate::vm::error::blocking;
 use installation::Installation;
 
-/// The folder of the definitions that migrations hold.
-pub(crate) const DEFINITIONS: &str = "definitions";
-
 const SPEC: Note<String> = Note::text(&kinds::SPEC);
 const STATUS: Note<Status> = Note::pretty_json(&kinds::STATUS);
 const PROTECTED: Note<()> = Note::mark(&kinds::PROTECTED);
