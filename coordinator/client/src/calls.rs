@@ -148,7 +148,14 @@ impl Client {
         &self,
         request: v1::RestoreEvacuationRequest,
     ) -> Result<view::Plan, Error> {
-        let answer = rpc!(self, evacuations.restore_evacuation, request).await?;
+        let is_new = !request.homes.is_empty()
+            || request.clone().take_evacuation_options() != Default::default();
+        let level = if is_new { 3 } else { 0 };
+        let feature = "restores of hosts, or with the options of an evacuation";
+        let send = |to: Connection, request| async move {
+            to.evacuations().restore_evacuation(request).await
+        };
+        let answer = Box::pin(self.call_needing(level, feature, request, send)).await?;
         Ok(view::Plan {
             evacuation: view::Evacuation {
                 staying: all(answer.staying),
@@ -157,7 +164,7 @@ impl Client {
             blocked: all(answer.blocked),
             warned: all(answer.warned),
             uncordoned_hosts: Vec::new(),
-            warnings: Vec::new(),
+            warnings: answer.warnings,
         })
     }
 

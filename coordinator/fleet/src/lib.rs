@@ -74,7 +74,7 @@ pub use planning::{
     left_out::Plan,
     movable::{OTHER_SPEC, PAUSED_AND_PROTECTED},
     policy::Manner,
-    restore::{Restore, RestoreRequest},
+    restore::{Origin, Restore, RestoreRequest},
     ruling::Ruling,
     survey::{Leaving, Survey, Surveying},
 };

@@ -2,7 +2,7 @@
 
 use crate::common::{Desk, SECOND, moving, request, running, vm};
 use rackferry_fleet::{
-    AskedOptions, Connection, EvacuationId, EvacuationState, Event, Limits, MigrationId, Phase,
+    Connection, EvacuationId, EvacuationState, Event, Limits, MigrationId, Phase,
     RestoreRequest, RunState, Said,
 };
 
@@ -90,11 +90,7 @@ fn vms_whose_home_is_dead_are_not_brought_back() {
         b1,
         ["one", "two"].iter().zip(1..).map(|(vm, id)| moving(vm, RunState::Running, id)).collect(),
     );
-    let back = RestoreRequest {
-        request: "back".to_owned(),
-        evacuation: EvacuationId(1),
-        options: AskedOptions::default(),
-    };
+    let back = RestoreRequest::of("back".to_owned(), EvacuationId(1));
     desk.ask(|fleet, now, out| fleet.restore_evacuation(&back, now, out))
         .expect("nothing is in the way");
     declare_dead(&mut desk, "a1", a1);

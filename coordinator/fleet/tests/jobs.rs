@@ -313,7 +313,7 @@ fn migrate_does_not_take_the_home_from_a_vm_of_a_restore() {
         desk.agent("b1"),
         ["v1", "v2", "v3"].map(|name| vm(name, RunState::Running)).to_vec(),
     );
-    let back = RestoreRequest { request: String::new(), evacuation, options: Default::default() };
+    let back = RestoreRequest::of(String::new(), evacuation);
     desk.fleet.restore_evacuation(&back, desk.now, &mut Vec::new()).unwrap();
     let why = desk.migrate("v1", "c1").unwrap_err().to_string();
     assert!(why.contains("rackferry cancel mig-4"), "{why}");

@@ -226,11 +226,7 @@ fn vms_come_back_to_hosts_that_their_evacuation_has_cordoned() {
     end(&mut desk, agents);
     desk.report(agents[0], vec![]);
     desk.report(to, vec![moving("one", RunState::Running, 1)]);
-    let back = RestoreRequest {
-        request: "back".to_owned(),
-        evacuation: FIRST,
-        options: Default::default(),
-    };
+    let back = RestoreRequest::of("back".to_owned(), FIRST);
     let (id, staying) = desk
         .ask(|fleet, now, out| fleet.restore_evacuation(&back, now, out))
         .expect("it is possible");

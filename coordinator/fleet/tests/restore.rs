@@ -2,8 +2,8 @@
 
 use crate::common::{Desk, MIB, SECOND, moving, request, vm};
 use rackferry_fleet::{
-    AskedOptions, Connection, EvacuationId, EvacuationState, Event, MigrationId, Order, Outcome,
-    Refusal, RestoreRequest, RunState, Said, StayingVm,
+    Connection, EvacuationId, EvacuationState, Event, MigrationId, Move, Order, Origin, Outcome,
+    Refusal, Restore, RestoreRequest, RunState, Said, StayingVm,
 };
 
 const FIRST: EvacuationId = EvacuationId(1);
@@ -44,7 +44,7 @@ fn arrive(
 }
 
 fn wanted(id: &str) -> RestoreRequest {
-    RestoreRequest { request: id.to_owned(), evacuation: FIRST, options: AskedOptions::default() }
+    RestoreRequest::of(id.to_owned(), FIRST)
 }
 
 fn restore(desk: &mut Desk, id: &str) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
@@ -101,16 +101,83 @@ fn those_who_cannot_go_back_are_named_and_the_others_go() {
 }
 
 #[test]
-fn a_vm_that_has_left_or_ended_stays_what_it_is() {
+fn a_vm_returns_from_wherever_it_is_unless_it_has_ended() {
     let (mut desk, [_, _, b1]) = moved();
     let b2 = desk.connect("b2", "b", "boot-b2", vec![]);
     desk.report(b1, vec![]);
     desk.report(b2, vec![vm("two", RunState::Running)]);
-    let refused = restore(&mut desk, "back").expect_err("no VM is left");
-    assert_eq!(
-        refused.to_string(),
-        "no VM can be moved back: VM one (it is gone); VM two (it has moved from b1 to b2)"
-    );
+    let plan = desk.fleet.plan_restore(FIRST).expect("one is left");
+    assert_eq!(ways(&plan.moves), ["two: b2 -> a2"]);
+    assert_eq!(staying(&plan.staying), ["VM one (it is gone)"]);
+}
+
+fn ways(moves: &[Move]) -> Vec<String> {
+    moves.iter().map(|it| format!("{}: {} -> {}", it.vm, it.source, it.target)).collect()
+}
+
+fn home(place: &str) -> RestoreRequest {
+    RestoreRequest { origin: Origin::Homes(vec![place.to_owned()]), ..wanted(place) }
+}
+
+fn planned(desk: &Desk, request: &RestoreRequest) -> Restore {
+    desk.fleet.new_restore(request).expect("a VM can go").expect("the request is new")
+}
+
+/// `guest` has left a1 for b1. Then b1 was emptied onto c1, with its VM `own`.
+fn rolling() -> (Desk, [Connection; 3]) {
+    let mut desk = Desk::new();
+    let a1 = desk.connect("a1", "a", "boot-a1", vec![vm("guest", RunState::Running)]);
+    let b1 = desk.connect("b1", "b", "boot-b1", vec![vm("own", RunState::Running)]);
+    let c1 = desk.connect("c1", "c", "boot-c1", vec![]);
+    desk.evacuate("a", "b");
+    arrive(&mut desk, a1, b1, "guest", 1, &["own"], &[]);
+    let second = desk.evacuate("b", "c");
+    arrive(&mut desk, b1, c1, "guest", 2, &[], &["own"]);
+    arrive(&mut desk, b1, c1, "own", 3, &["guest"], &[]);
+    assert_eq!(desk.state(second), EvacuationState::Done);
+    (desk, [a1, b1, c1])
+}
+
+#[test]
+fn rolling_maintenance_brings_each_vm_home_in_one_move() {
+    let (mut desk, [a1, _, c1]) = rolling();
+    assert_eq!(ways(&planned(&desk, &wanted("back")).moves), ["guest: c1 -> a1"]);
+    let plan = planned(&desk, &home("b"));
+    assert_eq!(ways(&plan.moves), ["own: c1 -> b1"]);
+    assert!(plan.staying.is_empty() && plan.warnings[0].ends_with("guest (of a1)"), "{plan:?}");
+
+    let mut start = || desk.ask(|fleet, now, out| fleet.restore_evacuation(&home("a1"), now, out));
+    assert_eq!(start(), Ok((EvacuationId(3), vec![])));
+    assert_eq!(start(), Ok((EvacuationId(3), vec![])), "asked again it is the same");
+    arrive(&mut desk, c1, a1, "guest", 4, &[], &["own"]);
+    for request in [home("b"), RestoreRequest::of("second".to_owned(), EvacuationId(2))] {
+        let plan = planned(&desk, &request);
+        assert_eq!(ways(&plan.moves), ["own: c1 -> b1"], "the guest is at home");
+        assert!(plan.staying.is_empty() && plan.warnings.is_empty(), "{plan:?}");
+    }
+    assert_eq!(desk.fleet.new_restore(&home("a")), Err(Refusal::NothingToMove));
+}
+
+#[test]
+fn a_host_that_was_opened_without_its_vms_awaits_them_no_longer() {
+    let (mut desk, _) = rolling();
+    desk.cordon("a", false);
+    assert_eq!(ways(&planned(&desk, &home("b1")).moves), ["guest: c1 -> b1", "own: c1 -> b1"]);
+}
+
+#[test]
+fn an_excluded_vm_stays_and_a_misspelt_one_is_refused() {
+    let (desk, _) = moved();
+    let without = |vm: &str| {
+        let mut request = wanted("back");
+        request.evacuation_options.exclude.insert(vm.into());
+        request
+    };
+    let plan = planned(&desk, &without("one"));
+    assert_eq!(ways(&plan.moves), ["two: b1 -> a2"]);
+    assert_eq!(staying(&plan.staying), ["VM one (excluded)"]);
+    let refused = desk.fleet.new_restore(&without("won"));
+    assert_eq!(refused, Err(Refusal::NotOnSources(vec!["won".into()])));
 }
 
 #[test]
@@ -137,9 +204,8 @@ fn only_what_has_ended_is_restored() {
     desk.say(b1, Said::TargetDiscarded(MigrationId(1)));
     desk.pass(1);
     assert_eq!(restore(&mut desk, "back"), Err(Refusal::NothingToMove), "nothing was moved");
-    let unknown = RestoreRequest { evacuation: EvacuationId(9), ..wanted("back") };
     assert_eq!(
-        desk.fleet.plan_restore(unknown.evacuation),
+        desk.fleet.plan_restore(EvacuationId(9)),
         Err(Refusal::UnknownEvacuation(EvacuationId(9)))
     );
 }

@@ -29,5 +29,5 @@ pub use request::{
     REASON_LIMIT, evacuation_request, link_limits, migration_request, places, places_or_none,
     protect_request, refusal, restore_request,
 };
-pub use view::{evacuation, host, migration, plan, problem, restore_plan, staying, vm, vm_detail};
+pub use view::{evacuation, host, migration, plan, problem, staying, vm, vm_detail};
 pub use vms::Details;

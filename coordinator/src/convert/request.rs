@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, mem};
 
 use rackferry_fleet::{
     AskedOptions, EvacuationId, EvacuationOptions, EvacuationRequest, LinkLimit, LinkName,
-    MigrationRequest, Move, Plan, ProtectRequest, Refusal, RestoreRequest, StayingVm, VmName,
+    MigrationRequest, Move, Origin, Plan, ProtectRequest, Refusal, RestoreRequest, StayingVm, VmName,
 };
 use rackferry_model::label;
 use rackferry_model::name::{PLACES_LIMIT, RECEIVED_NAME_LIMIT, VMS_LIMIT};
@@ -130,14 +130,26 @@ pub fn planned_moves(moves: Vec<v1::PlannedMove>) -> Result<Vec<Move>, BadMoves>
     Ok(moves)
 }
 
-/// Checks a request to bring VMs back, except for its id.
+/// Checks a request to bring VMs back. `evacuation` is what its id names, if it has one.
 pub fn restore_request(
-    evacuation: EvacuationId,
-    options: Option<v1::MigrationOptions>,
-    request_id: String,
+    evacuation: Option<EvacuationId>,
+    mut message: v1::RestoreEvacuationRequest,
 ) -> Result<RestoreRequest, Invalid> {
-    let request = text(request_id, "request_id", 0)?;
-    Ok(RestoreRequest { request, evacuation, options: self::options(options)? })
+    let asked = message.take_evacuation_options();
+    let limits = link_limits(asked.link_limits.clone())?.into_iter();
+    let unlimited = limits.filter_map(|(link, limit)| limit.is_none().then_some(link)).collect();
+    let origin = match evacuation {
+        Some(id) if message.homes.is_empty() => Origin::Evacuation(id),
+        Some(_) => return Err(Invalid("homes: name an evacuation or hosts, not both")),
+        None => Origin::Homes(places(message.homes, "homes")?),
+    };
+    Ok(RestoreRequest {
+        request: text(message.request_id, "request_id", 0)?,
+        origin,
+        options: options(message.options)?,
+        evacuation_options: evacuation_options(asked)?,
+        unlimited,
+    })
 }
 
 /// Checks limits of links; none of a link is off.

@@ -1,7 +1,7 @@
 //! Conversion of views for clients.
 
 use rackferry_fleet::{
-    AskedOptions, Calendar, CopyView, DefinitionMove, DefinitionStage, EvacuationId,
+    Calendar, CopyView, DefinitionMove, DefinitionStage,
     EvacuationOptions, EvacuationRequest, EvacuationView, HostView, Listed, MigrationView, Move,
     OwnerState, Phase, Plan, Problem, Published, Stage, StayingVm, VmDetail, VmView, Wait,
 };
@@ -115,26 +115,6 @@ pub fn plan(shown: &Published, request: EvacuationRequest, plan: Plan) -> v1::Ev
         ..planned(shown, &plan.moves)
     }
     .with_evacuation_options(evacuation_options(&request.evacuation_options))
-}
-
-/// The way back of an evacuation's VMs as the evacuation it would become, without ids.
-pub fn restore_plan(
-    shown: &Published,
-    id: EvacuationId,
-    options: AskedOptions,
-    moves: &[Move],
-) -> v1::Evacuation {
-    let names = |host: fn(&Move) -> &rackferry_fleet::HostName| -> Vec<String> {
-        let names: std::collections::BTreeSet<_> = moves.iter().map(host).collect();
-        names.into_iter().map(ToString::to_string).collect()
-    };
-    v1::Evacuation {
-        sources: names(|step| &step.source),
-        targets: names(|step| &step.target),
-        options: Some(options.into()),
-        restores: id.to_string(),
-        ..planned(shown, moves)
-    }
 }
 
 /// A VM that is left in place.

@@ -63,11 +63,18 @@ pub struct Apply {
 /// Move VMs back.
 #[derive(Debug, clap::Args)]
 pub struct Restore {
-    /// The evacuation: evac-N.
-    pub evacuation: String,
+    /// Racks or hosts that get their VMs back, or one evacuation to undo (evac-N).
+    #[arg(required = true, value_name = "RACK|HOST|EVACUATION")]
+    pub homes: Vec<Names>,
+    /// Which VMs, and within which limits.
+    #[command(flatten)]
+    pub bounds: Bounds,
     /// How to move.
     #[command(flatten)]
     pub how: How,
+    /// Show the plan and its forecast, and move nothing.
+    #[arg(long)]
+    pub dry_run: bool,
     /// Start without asking. Only a person at a terminal is asked.
     #[arg(long, short)]
     pub yes: bool,
@@ -95,6 +102,20 @@ pub struct What {
     /// Racks or hosts to move to; default: all other racks, without their cordoned hosts.
     #[arg(long, value_name = "RACK|HOST,...")]
     pub to: Vec<Names>,
+    /// Do not cordon the sources. By default they accept no more VMs until `rackferry uncordon`.
+    #[arg(long)]
+    pub no_cordon: bool,
+    /// Which VMs, and within which limits.
+    #[command(flatten)]
+    pub bounds: Bounds,
+    /// How to move.
+    #[command(flatten)]
+    pub how: How,
+}
+
+/// The options that an evacuation shares with its way back.
+#[derive(Debug, clap::Args)]
+pub struct Bounds {
     /// Bandwidth limits for this evacuation, in addition to those of the links: core0=10Gbit or
     /// core0=40%.
     #[arg(long, value_delimiter = ',', value_name = "LINK=RATE|PERCENT,...")]
@@ -116,9 +137,6 @@ pub struct What {
     /// Move the other VMs if some cannot move, and list those at the end (exit code 4).
     #[arg(long)]
     pub skip_blocked: bool,
-    /// Do not cordon the sources. By default they accept no more VMs until `rackferry uncordon`.
-    #[arg(long)]
-    pub no_cordon: bool,
     /// Choose the fastest plan, or the one that sends least over links between racks.
     #[arg(long, value_enum, default_value_t)]
     pub prefer: Prefer,
@@ -126,9 +144,23 @@ pub struct What {
     /// Default: 24h.
     #[arg(long, value_name = "DURATION", value_parser = unit::duration)]
     pub job_window: Option<Duration>,
-    /// How to move.
-    #[command(flatten)]
-    pub how: How,
+}
+
+impl Bounds {
+    pub fn options(self) -> EvacuationOptions<Vec<v1::LinkLimit>> {
+        EvacuationOptions {
+            link_limits: self.link_limit.into_iter().map(Into::into).collect(),
+            deadline_ms: self.deadline.map_or(0, in_millis),
+            exclude: Names::all(self.exclude).into_iter().map(VmName::new).collect(),
+            skip_blocked: self.skip_blocked,
+            selector: self.selector.unwrap_or_default(),
+            max_failures: self.max_failures.unwrap_or_default(),
+            no_cordon: false,
+            prefer_bytes: self.prefer == Prefer::Bytes,
+            // 0 is the default: who wants no wait gets the shortest.
+            job_window_ms: self.job_window.map_or(0, |window| in_millis(window).max(1)),
+        }
+    }
 }
 
 impl What {
@@ -141,18 +173,7 @@ impl What {
             request_id,
             ..v1::CreateEvacuationRequest::default()
         }
-        .with_evacuation_options(EvacuationOptions {
-            link_limits: self.link_limit.into_iter().map(Into::into).collect(),
-            deadline_ms: self.deadline.map_or(0, in_millis),
-            exclude: Names::all(self.exclude).into_iter().map(VmName::new).collect(),
-            skip_blocked: self.skip_blocked,
-            selector: self.selector.unwrap_or_default(),
-            max_failures: self.max_failures.unwrap_or_default(),
-            no_cordon: self.no_cordon,
-            prefer_bytes: self.prefer == Prefer::Bytes,
-            // 0 is the default: who wants no wait gets the shortest.
-            job_window_ms: self.job_window.map_or(0, |window| in_millis(window).max(1)),
-        })
+        .with_evacuation_options(EvacuationOptions { no_cordon: self.no_cordon, ..self.bounds.options() })
     }
 }
 

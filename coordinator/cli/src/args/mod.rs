@@ -126,7 +126,10 @@ pub enum Command {
     Plan(Plan),
     /// Start the migrations of a plan file, unless the site has changed since.
     Apply(Apply),
-    /// Move the VMs of a finished evacuation back to their former hosts.
+    /// Bring the VMs that evacuations have moved back to their former hosts.
+    ///
+    /// Each VM returns from wherever it is now. The link limits of the evacuations hold again,
+    /// unless --link-limit names another limit for a link, or off.
     Restore(Restore),
     /// Balance the load of hosts, or empty some of them.
     Rebalance(Rebalance),

@@ -71,7 +71,7 @@ async fn explain_refusal(
     }
 }
 
-fn suggest_skipping(plan: &Plan) {
+pub fn suggest_skipping(plan: &Plan) {
     let how = render::plan::without_blocked(&plan.evacuation, &plan.blocked);
     if !how.is_empty() {
         print::note(how);

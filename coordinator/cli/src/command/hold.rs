@@ -1,6 +1,8 @@
 //! Commands `pause`, `resume`, `cordon` and `uncordon`.
 
-use rackferry_model::EvacuationId;
+use rackferry_client::rpc;
+use rackferry_model::{EvacuationId, view::Host};
+use rackferry_proto::{convert::all, v1};
 use rackferry_text::list::Names;
 
 use super::Context;
@@ -31,7 +33,10 @@ pub async fn cordon(context: &Context, Cordon { places, reason }: Cordon) -> Res
 }
 
 pub async fn uncordon(context: &Context, Places { places }: Places) -> Result<Code, Failure> {
-    let hosts = context.client.uncordon(Names::all(places)).await?;
+    let request = v1::UncordonHostsRequest { places: Names::all(places) };
+    let answer = rpc!(context.client, inventory.uncordon_hosts, request).await?;
+    super::warn(&answer.warnings);
+    let hosts: Vec<Host> = all(answer.hosts);
     context.print(|| render::site::cordoned(&hosts, false), || render::json::hosts(&hosts));
     Ok(Code::Done)
 }

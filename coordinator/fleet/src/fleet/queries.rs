@@ -29,9 +29,10 @@ use crate::{
         evacuate::{self, EvacuationRequest, MigrationRequest, Move},
         left_out::Plan,
         planned, remains,
-        restore::{self, Restore, RestoreRequest},
+        restore::{self, Origin, Restore, RestoreRequest},
         ruling::{self, Ruling},
         survey::{self, Survey, Surveying},
+        way_back,
     },
     protection::{
         self,
@@ -319,10 +320,18 @@ impl Fleet {
     }
 
     pub fn plan_restore(&self, id: EvacuationId) -> Result<Restore, Refusal> {
-        restore::plan_restore(&self.state, id)
+        way_back::plan_restore(&self.state, &RestoreRequest::of(String::new(), id))
     }
 
-    pub fn new_restore(&self, request: &RestoreRequest) -> Result<Restore, Refusal> {
+    pub fn restore_candidates(&self, origin: &Origin) -> Result<Vec<VmName>, Refusal> {
+        way_back::candidates(&self.state, origin)
+    }
+
+    pub fn survey_restore(&self, request: &EvacuationRequest, moves: &[Move]) -> Survey {
+        survey::survey_restore(&self.state, request, moves)
+    }
+
+    pub fn new_restore(&self, request: &RestoreRequest) -> Result<Option<Restore>, Refusal> {
         restore::new_restore(&self.state, request)
     }
 

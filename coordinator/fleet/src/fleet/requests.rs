@@ -479,15 +479,15 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
         self.request(now, out, |fleet| {
-            let moves = fleet.new_restore(request)?.moves;
-            fleet.planning.start_restore(&mut fleet.state, &mut fleet.scheduling, request, &moves)
+            let plan = fleet.new_restore(request)?.map(|it| it.plan()).unwrap_or_default();
+            fleet.planning.start_restore(&mut fleet.state, &mut fleet.scheduling, request, &plan)
         })
     }
 
     pub fn start_restore(
         &mut self,
         request: &RestoreRequest,
-        planned: &[Move],
+        planned: &Plan,
         now: Moment,
         out: &mut Vec<Effect>,
     ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {

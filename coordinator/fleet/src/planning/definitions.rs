@@ -123,38 +123,6 @@ pub(super) fn definitions_since(state: &State, record: &EvacuationRecord) -> Vec
     all
 }
 
-/// The way back of the definitions that an evacuation has moved, and those that are not where
-/// it has put them.
-pub(super) fn definitions_back(
-    state: &State,
-    record: &EvacuationRecord,
-) -> (Vec<DefinitionMove>, Vec<StayingVm>) {
-    let moved = || record.definitions.iter().filter(|one| one.stage == DefinitionStage::Moved);
-    let hosts: BTreeSet<_> = moved().filter_map(|one| one.target.clone()).collect();
-    let there = definitions_on(state, &Vec::from_iter(hosts), &EvacuationOptions::default(), &[]);
-    let mut back = Vec::new();
-    let mut staying = Vec::new();
-    for one in moved() {
-        let is_it = |now: &&DefinitionMove| {
-            now.uuid == one.uuid && Some(&now.source) == one.target.as_ref()
-        };
-        let is_home =
-            unmanaged::definitions_of(state, &one.vm, Some(&one.uuid)).any(|at| *at == one.source);
-        match there.iter().find(is_it) {
-            Some(now) => {
-                back.push(DefinitionMove { target: Some(one.source.clone()), ..now.clone() })
-            }
-            None if is_home => {}
-            None => {
-                let why = "it has been started or moved since, or its host is not connected";
-                let vm = one.vm.clone();
-                staying.push(StayingVm { vm, host: one.target.clone(), why: why.to_owned() });
-            }
-        }
-    }
-    (back, staying)
-}
-
 fn moves_definitions(state: &State, host: &HostName) -> bool {
     let strangers = state.reports.agents.get(host).and_then(|one| one.strangers.as_ref());
     strangers.is_some_and(|all| all.moves_definitions)

@@ -5,6 +5,7 @@ mod closing;
 pub(crate) mod definitions;
 pub(crate) mod evacuate;
 mod gather;
+mod homes;
 pub(crate) mod left_out;
 pub(crate) mod movable;
 mod obligations;
@@ -17,6 +18,7 @@ pub(crate) mod restore;
 pub(crate) mod ruling;
 mod selection;
 pub(crate) mod survey;
+pub(crate) mod way_back;
 pub(crate) mod yielding;
 
 use std::collections::BTreeSet;

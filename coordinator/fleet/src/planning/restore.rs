@@ -1,55 +1,110 @@
-//! Restores an evacuation: moves its VMs back to their former hosts.
+//! Requests to restore: to move the VMs that evacuations have moved back to their former hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use rackferry_model::{AskedOptions, End, EvacuationId, EvacuationOptions, HostName, VmName};
+use rackferry_model::{AskedOptions, EvacuationId, EvacuationOptions, LinkName, VmName};
 
 use super::{
-    Planning, definitions,
+    Planning,
     evacuate::{self, EvacuationRequest, Move, Resolved},
     left_out::Plan,
-    movable::movable,
-    policy,
+    way_back::plan_restore,
 };
 use crate::{
-    hosts::{capacity, cordoned},
-    placement::{Obstacle, Room},
-    records::{DefinitionMove, EvacuationRecord, MigrationRecord, Stage, StayingVm},
+    hosts::places,
+    records::{DefinitionMove, EvacuationRecord, StayingVm},
     refusal::{Difference, Refusal},
     scheduling::Scheduling,
     state::State,
 };
 
-/// Bring the VMs of this evacuation back.
+/// Which VMs a restore brings back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// Those that this evacuation has moved. It must have ended.
+    Evacuation(EvacuationId),
+    /// Those that any evacuation has taken from these racks or hosts.
+    Homes(Vec<String>),
+}
+
+/// Bring these VMs back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreRequest {
     /// The client's id: the same id gives the same evacuation.
     pub request: String,
-    /// The one that has ended.
-    pub evacuation: EvacuationId,
+    pub origin: Origin,
     /// How to move.
     pub options: AskedOptions,
+    /// Each of its limits replaces the one that the evacuations had for that link.
+    pub evacuation_options: EvacuationOptions,
+    /// Links whose limits are not taken over from the evacuations.
+    pub unlimited: BTreeSet<LinkName>,
+}
+
+impl RestoreRequest {
+    /// Undo this evacuation, with no options.
+    pub fn of(request: String, evacuation: EvacuationId) -> Self {
+        Self {
+            request,
+            origin: Origin::Evacuation(evacuation),
+            options: AskedOptions::default(),
+            evacuation_options: EvacuationOptions::default(),
+            unlimited: BTreeSet::new(),
+        }
+    }
 }
 
 /// What bringing VMs back would do.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restore {
+    /// The evacuation that it undoes; the latest, if there are several.
+    pub restores: EvacuationId,
+    /// As asked, and with the limits of those evacuations.
+    pub evacuation_options: EvacuationOptions,
     /// Each VM, from its host to the one it came from.
     pub moves: Vec<Move>,
     /// The same of domains that are shut off.
     pub definitions: Vec<DefinitionMove>,
     /// VMs that were moved and are not brought back.
     pub staying: Vec<StayingVm>,
-    /// VMs that are back already.
-    pub home: Vec<StayingVm>,
+    /// About VMs that an operator may expect to return, and that it is not meant for.
+    pub warnings: Vec<String>,
 }
 
-/// Why a VM is not brought back.
-enum Stays {
-    /// The VM is where it came from.
-    Home(StayingVm),
-    /// Something is in the way.
-    Away(StayingVm),
+impl Restore {
+    /// Its moves, and the VMs that stay.
+    pub fn plan(&self) -> Plan {
+        Plan { moves: self.moves.clone(), left_out: self.staying.clone() }
+    }
+
+    /// The same, but these VMs stay too.
+    ///
+    /// # Errors
+    /// If nothing is left to move.
+    pub fn without(self, blocked: &[StayingVm]) -> Result<Self, Refusal> {
+        let plan = self.plan().without(blocked.iter().map(|it| (it.vm.clone(), it.why.clone())));
+        if plan.moves.is_empty() && self.definitions.is_empty() {
+            return Err(Refusal::NoneRestorable(plan.left_out));
+        }
+        Ok(Self { moves: plan.moves, staying: plan.left_out, ..self })
+    }
+
+    /// The evacuation that carries it out.
+    pub fn evacuation(&self, asked: &RestoreRequest) -> EvacuationRequest {
+        let ways = self.moves.iter().map(|step| (&step.source, &step.target));
+        let off = self.definitions.iter().filter_map(|it| Some((&it.source, it.target.as_ref()?)));
+        let (sources, targets): (BTreeSet<_>, BTreeSet<_>) = ways.chain(off).unzip();
+        EvacuationRequest {
+            request: asked.request.clone(),
+            sources: sources.into_iter().map(ToString::to_string).collect(),
+            targets: match &asked.origin {
+                Origin::Homes(homes) => homes.clone(),
+                Origin::Evacuation(_) => targets.into_iter().map(ToString::to_string).collect(),
+            },
+            options: asked.options,
+            evacuation_options: self.evacuation_options.clone(),
+        }
+    }
 }
 
 /// What differs between the VMs that could go back and those that can.
@@ -69,8 +124,8 @@ fn changed(planned: &[Move], moves: &[Move], staying: &[StayingVm]) -> Vec<Diffe
 }
 
 impl Planning {
-    /// Brings exactly these moves about, which `new_restore` has planned, or finds the
-    /// evacuation this request has started already.
+    /// Brings exactly the moves about that `new_restore` has planned, or finds the evacuation this
+    /// request has started already. What `planned` leaves out stays.
     ///
     /// # Errors
     /// [`Refusal::PlanChanged`] if other VMs can go back than when it was planned; others as
@@ -80,58 +135,39 @@ impl Planning {
         state: &mut State,
         scheduling: &mut Scheduling,
         request: &RestoreRequest,
-        planned: &[Move],
+        planned: &Plan,
     ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
         if let Some(known) = restored(state, request)? {
             return Ok((known.id, known.left_out.clone()));
         }
-        let Restore { moves, definitions, staying, .. } = plan_restore(state, request.evacuation)?;
-        if moves != planned {
-            return Err(Refusal::PlanChanged(changed(planned, &moves, &staying)));
+        let restore = plan_restore(state, request)?.without(&planned.left_out)?;
+        let wanted = restore.evacuation(request);
+        let Restore { restores, moves, definitions, staying, .. } = restore;
+        if moves != planned.moves {
+            return Err(Refusal::PlanChanged(changed(&planned.moves, &moves, &staying)));
         }
-        let ways = moves.iter().map(|step| (&step.source, &step.target));
-        let off = definitions.iter().filter_map(|one| Some((&one.source, one.target.as_ref()?)));
-        let (sources, targets): (BTreeSet<_>, BTreeSet<_>) = ways.chain(off).unzip();
-        let wanted = EvacuationRequest {
-            request: request.request.clone(),
-            sources: sources.into_iter().map(ToString::to_string).collect(),
-            targets: targets.into_iter().map(ToString::to_string).collect(),
-            options: request.options,
-            evacuation_options: EvacuationOptions::default(),
-        };
+        // Hosts of a named rack that get no VM are open again, too.
+        if let Origin::Homes(homes) = &request.origin {
+            let hosts = places::resolve(state, homes)?;
+            scheduling.reopen(state, &hosts);
+        }
         // No host is emptied by it, and a VM has no home but its own. Who does not come back keeps
         // it from being done.
         let plan = Plan { moves, left_out: staying.clone() };
         let resolved =
             Resolved { source_hosts: Vec::new(), target_hosts: Vec::new(), plan, definitions };
-        let id = self.start(state, scheduling, &wanted, resolved, Some(request.evacuation));
-        Ok((id, staying))
+        Ok((self.start(state, scheduling, &wanted, resolved, Some(restores)), staying))
     }
 }
 
-/// What bringing back the VMs of an evacuation would do now.
-///
-/// # Errors
-/// If it is not known or has not ended, if it has moved nothing, or if nothing can be brought
-/// back.
-pub(crate) fn plan_restore(state: &State, id: EvacuationId) -> Result<Restore, Refusal> {
-    let mut plan = restorable(state, id)?;
-    if !plan.moves.is_empty() || !plan.definitions.is_empty() {
-        return Ok(plan);
-    }
-    plan.staying.append(&mut plan.home);
-    if plan.staying.is_empty() {
-        return Err(Refusal::NothingToMove);
-    }
-    plan.staying.sort_by(|a, b| a.vm.cmp(&b.vm));
-    Err(Refusal::NoneRestorable(plan.staying))
-}
-
-/// What a request would begin; without moves if it has begun them before.
-pub(crate) fn new_restore(state: &State, request: &RestoreRequest) -> Result<Restore, Refusal> {
+/// What a request would begin; none if it has begun before.
+pub(crate) fn new_restore(
+    state: &State,
+    request: &RestoreRequest,
+) -> Result<Option<Restore>, Refusal> {
     match restored(state, request)? {
-        Some(_) => Ok(Restore::default()),
-        None => plan_restore(state, request.evacuation),
+        Some(_) => Ok(None),
+        None => plan_restore(state, request).map(Some),
     }
 }
 
@@ -143,82 +179,18 @@ fn restored<'a>(
     let Some(known) = evacuate::evacuation_by_request(state, &request.request) else {
         return Ok(None);
     };
-    if known.restores != Some(request.evacuation) || !request.options.repeats(known.options) {
+    let has_origin = match &request.origin {
+        Origin::Evacuation(id) => known.restores == Some(*id),
+        Origin::Homes(homes) => known.restores.is_some() && known.targets == *homes,
+    };
+    // The record also has the limits that were taken over.
+    let asked = &request.evacuation_options;
+    let mut options = known.asked();
+    options.link_limits.retain(|link, _| {
+        asked.link_limits.contains_key(link) || request.unlimited.contains(link)
+    });
+    if !has_origin || options != *asked || !request.options.repeats(known.options) {
         return Err(Refusal::RequestReused(request.request.clone()));
     }
     Ok(Some(known))
-}
-
-/// The VMs that an ended evacuation has moved: which can go back and which cannot.
-fn restorable(state: &State, id: EvacuationId) -> Result<Restore, Refusal> {
-    let record = state.store.evacuation(id).ok_or(Refusal::UnknownEvacuation(id))?;
-    if record.ended.is_none() {
-        return Err(Refusal::Running(id));
-    }
-    let (definitions, staying) = definitions::definitions_back(state, record);
-    let mut plan = Restore { definitions, staying, ..Restore::default() };
-    let last = record.vms.values().filter_map(|ids| state.store.migrations().get(ids.last()?));
-    let homes: BTreeSet<HostName> = last.clone().map(|one| one.source.clone()).collect();
-    let rooms = capacity::rooms(state, &Vec::from_iter(homes)).into_iter();
-    let mut rooms = rooms.map(|room| (room.host.clone(), room)).collect();
-    for migration in last.filter(|one| matches!(one.stage, Stage::Ended { end: End::Moved, .. })) {
-        match way_back(state, migration, &mut rooms) {
-            Ok(step) => plan.moves.push(step),
-            Err(Stays::Home(one)) => plan.home.push(one),
-            Err(Stays::Away(one)) => plan.staying.push(one),
-        }
-    }
-    plan.moves
-        .sort_by_key(|step| policy::manner(state, &step.vm, AskedOptions::default()).priority);
-    Ok(plan)
-}
-
-/// One VM's way back; `rooms` is what homes can still take.
-fn way_back(
-    state: &State,
-    migration: &MigrationRecord,
-    rooms: &mut BTreeMap<HostName, Room>,
-) -> Result<Move, Stays> {
-    let name = migration.vm.clone();
-    let home = migration.source.clone();
-    let Some(vm) = state.store.vm(&name) else {
-        let gone = StayingVm { vm: name, host: None, why: "it is gone".to_owned() };
-        return Err(Stays::Away(gone));
-    };
-    let staying =
-        |why: String| StayingVm { vm: vm.name.clone(), host: Some(vm.owner.clone()), why };
-    let stays = |why: String| Err(Stays::Away(staying(why)));
-    if vm.owner == home {
-        return Err(Stays::Home(staying(format!("it is back on {home}"))));
-    }
-    if vm.owner != migration.target {
-        return stays(format!("it has moved from {} to {}", migration.target, vm.owner));
-    }
-    match movable(state, &name) {
-        Ok(None) => {}
-        Ok(Some(why)) => return stays(why.to_owned()),
-        Err(refusal) => return stays(refusal.to_string()),
-    }
-    let mut running = state.store.running_evacuations();
-    if running.any(|other| other.source_hosts.contains(&home)) {
-        return stays(format!("{home} is being emptied"));
-    }
-    // A cordon that an evacuation has left ends with the way back.
-    if cordoned::is_closed(state, &home) {
-        return stays(format!("{home} is cordoned"));
-    }
-    let Some(room) = rooms.get_mut(&home) else {
-        return stays(format!("the agent of {home} is not connected"));
-    };
-    let demand = capacity::demand_at(state, &name, vm.memory_bytes, &home);
-    match room.admit(&demand) {
-        Ok(()) => room.reserve(&demand),
-        Err(Obstacle::KeptApart { group, mate }) => {
-            return stays(format!(
-                "{home} has {mate} of its anti-affinity group {group}, or gets it back"
-            ));
-        }
-        Err(obstacle) => return stays(obstacle.explain(&home)),
-    }
-    Ok(Move { vm: name, memory_bytes: vm.memory_bytes, source: vm.owner.clone(), target: home })
 }

@@ -7,7 +7,7 @@ use std::{
     ops::ControlFlow,
 };
 
-use rackferry_model::{HostName, LinkLimit, LinkName, RackName, VmName};
+use rackferry_model::{AskedOptions, EvacuationOptions, HostName, LinkLimit, LinkName, RackName, VmName};
 
 use super::{
     definitions,
@@ -224,28 +224,45 @@ pub(super) fn disk_bytes(state: &State, vm: &VmRecord) -> u64 {
     state.listed_vm(&vm.owner, &vm.name).map_or(0, |listed| listed.copied_disk_bytes)
 }
 
-/// What a batch of moves has to forecast: its VMs, and every host that it names. Each host has
-/// room for all: which VM goes where is for verdicts to say.
+/// What a batch of moves has to forecast: its VMs, and every host that it names.
 pub(crate) fn survey_batch(state: &State, request: &BatchRequest) -> Survey {
     let places: BTreeSet<&String> = request.wishes.iter().flat_map(|one| &one.targets).collect();
     let hosts =
         places.into_iter().flat_map(|place| places::resolve(state, std::slice::from_ref(place)));
-    let hosts: BTreeSet<HostName> = hosts.flatten().collect();
+    let vms = request.wishes.iter().map(|wish| &wish.vm);
+    survey_of(state, vms, hosts.flatten().collect(), request.options, &Default::default())
+}
+
+/// What a restore has to forecast.
+pub(crate) fn survey_restore(state: &State, request: &EvacuationRequest, moves: &[Move]) -> Survey {
+    let homes = moves.iter().map(|step| step.target.clone()).collect();
+    let vms = moves.iter().map(|step| &step.vm);
+    survey_of(state, vms, homes, request.options, &request.evacuation_options)
+}
+
+/// Each host has room for all: which VM goes where is decided elsewhere.
+fn survey_of<'a>(
+    state: &State,
+    vms: impl Iterator<Item = &'a VmName>,
+    hosts: BTreeSet<HostName>,
+    options: AskedOptions,
+    own: &EvacuationOptions,
+) -> Survey {
     let room = |host| (state.rack_of(&host), Room::new(host, ANY_ROOM));
-    let vms = request.wishes.iter().filter_map(|wish| state.store.vm(&wish.vm));
+    let vms = vms.filter_map(|vm| state.store.vm(vm));
     let leaving = vms.map(|vm| Leaving {
         disk_bytes: disk_bytes(state, vm),
         demand: Demand::new(vm.name.clone(), vm.memory_bytes),
         source: vm.owner.clone(),
         rack: state.rack_of(&vm.owner),
-        manner: policy::manner(state, &vm.name, request.options),
+        manner: policy::manner(state, &vm.name, options),
     });
     let leaving: Vec<_> = leaving.collect();
     let rooms: Vec<_> = hosts.into_iter().map(room).collect();
     let from = leaving.iter().map(|one| &one.rack).collect();
     let to = rooms.iter().map(|(rack, _)| rack).collect();
     let routes = state.topology().map(|known| known.routes(&from, &to)).unwrap_or_default();
-    let lanes = lane_rates(state, &BTreeMap::new(), routes.values().flat_map(Route::keys));
+    let lanes = lane_rates(state, &own.link_limits, routes.values().flat_map(Route::keys));
     let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
     let residents = residents(state, &to, |vm| moving.contains(vm));
     let failovers = Vec::new();
@@ -253,7 +270,7 @@ pub(crate) fn survey_batch(state: &State, request: &BatchRequest) -> Survey {
     let limits = limits_for(state, &leaving);
     let survey =
         Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits, cores: 0 };
-    completed(state, survey, false)
+    completed(state, survey, own.prefer_bytes)
 }
 
 /// Adds the cores of hosts, and compression that is certain whichever targets are chosen.

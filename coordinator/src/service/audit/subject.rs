@@ -34,7 +34,7 @@ macro_rules! mutations {
 
 mutations! {
     CreateEvacuationRequest = Evacuate, evacuation, unless validate_only;
-    RestoreEvacuationRequest = Restore, |request| request.id.clone(), unless validate_only;
+    RestoreEvacuationRequest = Restore, restored, unless validate_only;
     SubmitMovesRequest = SubmitMoves, moves, unless validate_only;
     CancelEvacuationRequest = Cancel, |request| request.id.clone();
     CancelMigrationRequest = Cancel, |request| request.id.clone();
@@ -73,6 +73,11 @@ mutations! {
     // From any caller that reaches the port: what it says it is would make each attempt another
     // event.
     JoinRequest = Join, |_| String::new();
+}
+
+/// A request has an id or homes.
+fn restored(request: &RestoreEvacuationRequest) -> String {
+    request.id.clone() + &request.homes.join(", ")
 }
 
 fn certificate(name: &str, serial: &str) -> String {

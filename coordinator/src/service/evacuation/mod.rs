@@ -1,6 +1,7 @@
 //! The gRPC service for evacuations.
 
 mod plan;
+mod restore;
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +10,7 @@ use std::{
 
 use rackferry_fleet::{
     Act, Done, EvacuationId, EvacuationRequest, Fleet, Plan, Published, Refusal, Remains,
-    RestoreRequest, Revision, WaitCode,
+    Revision, WaitCode,
 };
 use rackferry_forecast::Transfer;
 use rackferry_model::label;
@@ -20,8 +21,8 @@ use rackferry_proto::{
         CreateEvacuationResponse, Evacuation, EvacuationState, GetEvacuationRequest,
         GetEvacuationResponse, ListEvacuationsRequest, ListEvacuationsResponse,
         PauseEvacuationRequest, PauseEvacuationResponse, RestoreEvacuationRequest,
-        RestoreEvacuationResponse, ResumeEvacuationRequest, ResumeEvacuationResponse, StayingVm,
-        VmCheck, WatchEvacuationRequest, WatchEvacuationResponse,
+        RestoreEvacuationResponse, ResumeEvacuationRequest, ResumeEvacuationResponse,
+        WatchEvacuationRequest, WatchEvacuationResponse,
         evacuation_service_server::EvacuationService,
     },
 };
@@ -35,7 +36,7 @@ use super::{
     planned_anew, reopened_as, reopening,
     watch::{Answers, Client, Looks, known_revision, serve},
 };
-use crate::{convert, definitions, driver::Handle, forecaster::Forecaster, jobs::Jobs, preflight};
+use crate::{convert, driver::Handle, forecaster::Forecaster, jobs::Jobs};
 
 /// The service for evacuations.
 pub struct Evacuations {
@@ -93,7 +94,10 @@ impl Evacuations {
     ) -> Result<CreateEvacuationResponse, Status> {
         let validate_only = message.validate_only;
         let (request, planned) = convert::evacuation_request(message)?;
-        let mut warnings = self.judge_selector(request.clone()).await?;
+        let wanted = request.clone();
+        let is_new = move |fleet: &Fleet| matches!(fleet.begun(&wanted), Ok(None));
+        let selector = request.evacuation_options.selector.clone();
+        let mut warnings = self.judge_selector(selector, is_new).await?;
         let wanted = request.clone();
         let short = self.handle.ask(move |fleet, _| fleet.reserve_warning(&wanted)).await?;
         match Box::pin(self.plan_or_start(request, planned, validate_only, act)).await {
@@ -119,15 +123,18 @@ impl Evacuations {
         }
     }
 
-    /// Warnings about its selector. A request that has begun before is not judged again.
-    async fn judge_selector(&self, request: EvacuationRequest) -> Result<Vec<String>, Status> {
-        let selector = request.evacuation_options.selector.clone();
+    /// Warnings about a selector. A request that has begun before is not judged again.
+    async fn judge_selector(
+        &self,
+        selector: String,
+        is_new: impl FnOnce(&Fleet) -> bool + Send + 'static,
+    ) -> Result<Vec<String>, Status> {
         if selector.is_empty() {
             return Ok(Vec::new());
         }
         let labels = move |fleet: &Fleet, _| {
             let all = fleet.inventory().into_iter().flat_map(|it| it.topology.labels.values());
-            matches!(fleet.begun(&request), Ok(None)).then(|| Vec::from_iter(all.cloned()))
+            is_new(fleet).then(|| Vec::from_iter(all.cloned()))
         };
         let Some(labels) = self.handle.ask(labels).await? else { return Ok(Vec::new()) };
         let judge = move || label::judge(&selector, labels.iter().map(|labels| &**labels));
@@ -185,58 +192,6 @@ impl Evacuations {
             uncordoned_hosts,
             warned,
             warnings,
-            ..Default::default()
-        })
-    }
-
-    async fn restore(
-        &self,
-        message: RestoreEvacuationRequest,
-        act: Act,
-    ) -> Result<RestoreEvacuationResponse, Status> {
-        let RestoreEvacuationRequest { id: text, options, request_id, validate_only, .. } = message;
-        let request = convert::restore_request(id(&text)?, options, request_id)?;
-        agents_back(&self.handle).await?;
-        let ended = request.evacuation;
-        let moved = move |fleet: &Fleet| {
-            Some(fleet.evacuation(ended)?.record.vms.keys().cloned().collect())
-        };
-        super::rules_read(&self.handle, moved).await?;
-        if validate_only {
-            let wanted = request.clone();
-            let restore = self.handle.ask(move |fleet, _| fleet.new_restore(&wanted)).await?;
-            let restore = answer(restore)?;
-            let moves = restore.moves.clone();
-            let preflight::Found { blocked, warned } =
-                preflight::of_moves(&self.handle, moves, &request.options).await?;
-            let RestoreRequest { evacuation, options, .. } = request;
-            let shown = self.handle.published().await?;
-            let plan = convert::restore_plan(&shown, evacuation, options, &restore.moves);
-            let off = move |fleet: &Fleet, _| fleet.definition_tasks(restore.definitions, &[]);
-            let (definitions, unfit) =
-                definitions::plan(&self.handle, &shown, self.handle.ask(off).await?).await;
-            let evacuation = Some(Evacuation { definitions, ..plan });
-            let stays = |check: &VmCheck| StayingVm {
-                vm: check.vm.clone(),
-                host: check.host.clone(),
-                reason: definitions::why_not(check),
-            };
-            let staying = restore.staying.into_iter().map(convert::staying);
-            let staying = staying.chain(unfit.iter().map(stays)).collect();
-            return Ok(RestoreEvacuationResponse {
-                evacuation,
-                staying,
-                blocked,
-                warned,
-                ..Default::default()
-            });
-        }
-        let begin = || self.begin_restore(request.clone(), act.clone());
-        let ((evacuation, warned), staying) = planned_anew(begin).await?;
-        Ok(RestoreEvacuationResponse {
-            evacuation: Some(evacuation),
-            staying: staying.into_iter().map(convert::staying).collect(),
-            warned,
             ..Default::default()
         })
     }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use rackferry_fleet::{
-    Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Refusal, RestoreRequest,
+    Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Refusal,
     StayingVm, Survey, VmName,
 };
 use rackferry_forecast::PlanForecast;
@@ -163,7 +163,7 @@ impl Evacuations {
 
     /// An evacuation that has begun; what was forecast for it is kept. Its answer is made here, not
     /// in the driver's turn, which thousands of moves would make longer.
-    async fn begun(
+    pub(super) async fn begun(
         &self,
         id: EvacuationId,
         forecast: Option<PlanForecast>,
@@ -358,24 +358,6 @@ impl Evacuations {
         };
         let id = self.handle.act(act, start).await?;
         Ok((self.begun(id, forecast).await?, warned))
-    }
-
-    /// Plans which VMs go back, looks at them, and starts that and nothing else.
-    pub(super) async fn begin_restore(
-        &self,
-        request: RestoreRequest,
-        act: Act,
-    ) -> Result<(Begun, Vec<StayingVm>), Status> {
-        let wanted = request.clone();
-        let restore = self.handle.ask(move |fleet, _| fleet.new_restore(&wanted)).await?;
-        let moves = answer(restore)?.moves;
-        let warned = preflight::before(&self.handle, moves.clone(), &request.options).await?;
-        let start = move |fleet: &mut Fleet, now, out: &mut _| {
-            let (id, staying) = fleet.start_restore(&request, &moves, now, out)?;
-            Ok(Done::new((id, staying), format!("as {id}")))
-        };
-        let (id, staying) = self.handle.act(act, start).await?;
-        Ok(((self.begun(id, None).await?, warned), staying))
     }
 }
 

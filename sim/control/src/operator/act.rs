@@ -87,7 +87,8 @@ impl World {
                 if let Some(evacuation) = self.dice.pick(&self.operator.evacuations) {
                     let request = self.request_id();
                     let options = self.options();
-                    self.call(Request::Restore(RestoreRequest { request, evacuation, options }));
+                    let plain = RestoreRequest::of(request, evacuation);
+                    self.call(Request::Restore(RestoreRequest { options, ..plain }));
                 }
             }
             18 => self.hand_out_token(),
