@@ -2,8 +2,8 @@
 
 use crate::common::{Desk, SECOND, moving, request, running, vm};
 use rackferry_fleet::{
-    Connection, EvacuationId, EvacuationState, Event, Limits, MigrationId, Phase,
-    RestoreRequest, RunState, Said,
+    Connection, EvacuationId, EvacuationState, Event, Limits, MigrationId, Phase, RestoreRequest,
+    RunState, Said,
 };
 
 const HOUR: u64 = 3600 * SECOND;

@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, mem};
 
 use rackferry_fleet::{
     AskedOptions, EvacuationId, EvacuationOptions, EvacuationRequest, LinkLimit, LinkName,
-    MigrationRequest, Move, Origin, Plan, ProtectRequest, Refusal, RestoreRequest, StayingVm, VmName,
+    MigrationRequest, Move, Origin, Plan, ProtectRequest, Refusal, RestoreRequest, StayingVm,
+    VmName,
 };
 use rackferry_model::label;
 use rackferry_model::name::{PLACES_LIMIT, RECEIVED_NAME_LIMIT, VMS_LIMIT};

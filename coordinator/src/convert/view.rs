@@ -1,9 +1,9 @@
 //! Conversion of views for clients.
 
 use rackferry_fleet::{
-    Calendar, CopyView, DefinitionMove, DefinitionStage,
-    EvacuationOptions, EvacuationRequest, EvacuationView, HostView, Listed, MigrationView, Move,
-    OwnerState, Phase, Plan, Problem, Published, Stage, StayingVm, VmDetail, VmView, Wait,
+    Calendar, CopyView, DefinitionMove, DefinitionStage, EvacuationOptions, EvacuationRequest,
+    EvacuationView, HostView, Listed, MigrationView, Move, OwnerState, Phase, Plan, Problem,
+    Published, Stage, StayingVm, VmDetail, VmView, Wait,
 };
 use rackferry_model::ResultCode;
 use rackferry_model::dedup_domain::{DedupDomain, NONE};

@@ -173,7 +173,10 @@ impl What {
             request_id,
             ..v1::CreateEvacuationRequest::default()
         }
-        .with_evacuation_options(EvacuationOptions { no_cordon: self.no_cordon, ..self.bounds.options() })
+        .with_evacuation_options(EvacuationOptions {
+            no_cordon: self.no_cordon,
+            ..self.bounds.options()
+        })
     }
 }
 

@@ -14,6 +14,7 @@ use super::{
     follow::{Next, follow},
 };
 use crate::{
+    args::Output,
     exit::{Code, Failure},
     progress::Progress,
     render,
@@ -49,9 +50,10 @@ pub async fn show(
     progress.finish();
     let evacuation = last.unwrap_or_else(|| unseen(id));
     let (code, staying) = ending_now(context, &evacuation, staying).await?;
+    let sources = sources_now(context, &evacuation, code).await;
     let text = || {
         if ending::is_over(&evacuation) {
-            render::evacuation::outcome(&evacuation)
+            render::evacuation::outcome(&evacuation) + &sources
         } else if ending::is_stuck(&evacuation) {
             render::evacuation::stuck(&evacuation)
         } else if until == Until::Deadline && evacuation.overdue {
@@ -83,6 +85,20 @@ pub async fn ending_now(
         Code::Done => Ok((Code::Incomplete, staying.to_vec())),
         code => Ok((code, staying.to_vec())),
     }
+}
+
+/// What a result says last: whether the sources are empty and cordoned now.
+async fn sources_now(context: &Context, evacuation: &Evacuation, code: Code) -> String {
+    let is_told = context.output == Output::Table && evacuation.restores.is_none();
+    if !is_told || !ending::is_over(evacuation) {
+        return String::new();
+    }
+    // Somebody may have lifted the cordon while it ran.
+    let hosts = context.client.hosts("").await.unwrap_or_else(|why| {
+        super::warn([format!("it is not known whether the sources are cordoned: {why}")]);
+        Vec::new()
+    });
+    render::left::sources(evacuation, code == Code::Done, &hosts)
 }
 
 /// An evacuation of which no snapshot came in time.

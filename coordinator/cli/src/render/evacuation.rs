@@ -2,7 +2,7 @@
 
 use rackferry_client::ending::{awaits_resume, is_over, is_stuck_one};
 use rackferry_model::{
-    Counters, End, EvacuationState, Phase, Saving, WaitCode, counted, counted_as,
+    Counters, End, EvacuationState, Phase, WaitCode, counted, counted_as,
     view::{Evacuation, Limit, Migration, WaitReason},
 };
 
@@ -10,11 +10,11 @@ use super::{
     dash,
     follow::goes_on,
     forecast,
-    left::{besides_moved, definitions, left_out, remaining, sources_stay_cordoned},
+    left::{besides_moved, definitions, left_out, remaining},
     migration::{COLUMNS, NUMBERS, cells, downtime, remark, stuck as stuck_one},
-    table,
+    table, transfer,
 };
-use crate::units::{bytes, millis, saved_percent};
+use crate::units::{bytes, millis};
 
 /// `2 of 3 VMs moved`.
 pub fn moved(evacuation: &Evacuation) -> String {
@@ -198,7 +198,7 @@ pub fn summary(evacuation: &Evacuation) -> String {
         bytes(totals.memory_done_bytes),
         bytes(totals.memory_bytes),
         bytes(counters.wire),
-        counters.known_saving().as_ref().map(saving_so_far).unwrap_or_default(),
+        transfer::so_far(&counters),
         forecast::rest(evacuation),
         limits(&evacuation.evacuation_options.link_limits)
             .map(|limits| format!("  limits  {limits}\n"))
@@ -217,8 +217,11 @@ pub fn limits(limits: &[Limit]) -> Option<String> {
 pub fn outcome(evacuation: &Evacuation) -> String {
     if evacuation.vms.is_empty() && evacuation.state == EvacuationState::Done {
         let moved = definitions(evacuation);
-        let moved = if moved.is_empty() { "Nothing to move." } else { moved.trim_start() };
-        return format!("{moved}{}", sources_stay_cordoned(evacuation));
+        return match (moved.trim_start(), evacuation.totals.counters.wire) {
+            ("", _) => "Nothing to move.".to_owned(),
+            (moved, 0) => moved.to_owned(),
+            (moved, _) => format!("{moved}\n{}", transfer::summary(&evacuation.totals.counters)),
+        };
     }
     let table = table(&OUTCOME, &OUTCOME_NUMBERS, evacuation.vms.iter().map(outcome_cells));
     format!("{table}\n\n{}", result(evacuation))
@@ -248,13 +251,13 @@ fn is_uncounted(one: &Migration) -> bool {
     one.managed && has_moved(one) && one.counters.wire == 0
 }
 
-/// [`transfer`], with a note if the counters omit some of these moves.
+/// [`transfer::summary`], with a note if the counters omit some of these moves.
 pub fn transfer_of(counters: &Counters, moves: &[Migration]) -> String {
     let note = "  not counted: what the manager sent without a carrier";
     match (moves.iter().any(is_uncounted), counters.wire) {
-        (false, _) => transfer(counters),
+        (false, _) => transfer::summary(counters),
         (true, 0) => note.to_owned(),
-        (true, _) => format!("{}\n{note}", transfer(counters)),
+        (true, _) => format!("{}\n{note}", transfer::summary(counters)),
     }
 }
 
@@ -264,7 +267,7 @@ pub fn result(evacuation: &Evacuation) -> String {
     let duration =
         evacuation.ended_unix_ms.unwrap_or_default().saturating_sub(evacuation.created_unix_ms);
     format!(
-        "{} {}: {} in {}{}\n{}{}{}{}",
+        "{} {}: {} in {}{}\n{}{}{}",
         evacuation.id,
         state(evacuation),
         moved(evacuation),
@@ -273,112 +276,7 @@ pub fn result(evacuation: &Evacuation) -> String {
         transfer_of(&totals.counters, &evacuation.vms),
         definitions(evacuation) + &left_out(evacuation),
         remaining(evacuation),
-        sources_stay_cordoned(evacuation),
     )
-}
-
-/// What went over the link, and what did not have to.
-pub fn transfer(counters: &Counters) -> String {
-    let line = |name: &str, value: u64| format!("  {name:<12}{:>11}\n", bytes(value));
-    let mut text = line("logical", counters.logical);
-    text += &line("zero", counters.zero);
-    text += &line("duplicate", counters.duplicate);
-    text += &line("raw", counters.raw);
-    text += &line("on the wire", counters.wire);
-    text + &against_stock(counters) + &excess(counters)
-}
-
-fn against_stock(counters: &Counters) -> String {
-    let line = |name: &str, value: &str, note: &str| {
-        format!("  {name:<12}{value:>11}  {note}").trim_end().to_owned()
-    };
-    let Some(saving) = counters.known_saving() else {
-        let why = if counters.wire > 0 { "not counted by an earlier version" } else { "" };
-        return line("saved", "-", why);
-    };
-    let mut lines = Vec::new();
-    if saving.disk_wire_bytes > 0 {
-        let note = format!("of that, left out below{}", stock_disks(&saving));
-        lines.push(line("disks", &bytes(saving.disk_wire_bytes), &note));
-    }
-    let note = "would send for this memory, without compression";
-    lines.push(line("stock QEMU", &bytes(saving.stock_bytes), note));
-    lines.push(line("saved", saved(&saving).as_deref().unwrap_or("-"), &causes(&saving)));
-    if saving.storage_bytes > 0 {
-        lines.push(line("storage", &bytes(saving.storage_bytes), FROM_STORAGE));
-    }
-    lines.join("\n")
-}
-
-const FROM_STORAGE: &str = "found in images by the target's rack";
-
-/// Lines below that about memory.
-fn saving_so_far(saving: &Saving) -> String {
-    let mut text = String::new();
-    if let Some(percent) = saved(saving) {
-        text += &format!("\n  saved   {percent} against stock QEMU: {}", causes(saving));
-    }
-    if saving.disk_wire_bytes > 0 {
-        let disks = bytes(saving.disk_wire_bytes);
-        text += &format!("\n  disks   {disks} of what was sent{}", stock_disks(saving));
-    }
-    if saving.storage_bytes > 0 {
-        text += &format!("\n  storage {} {FROM_STORAGE}", bytes(saving.storage_bytes));
-    }
-    text
-}
-
-fn stock_disks(saving: &Saving) -> String {
-    match saving.disk_stock_bytes {
-        0 => String::new(),
-        stock => format!("; stock QEMU would send {}", bytes(stock)),
-    }
-}
-
-fn causes(saving: &Saving) -> String {
-    let Saving { stock_bytes, memory_wire_bytes, deduplication_bytes, compression_bytes, .. } =
-        *saving;
-    let equal = bytes(deduplication_bytes);
-    let compressed = bytes(compression_bytes);
-    let text = format!("{equal} by deduplication, {compressed} by compression");
-    let parts = [memory_wire_bytes, deduplication_bytes, compression_bytes];
-    match parts.into_iter().fold(stock_bytes, u64::saturating_sub) {
-        rest if rest > stock_bytes / 100 => format!("{text}, {} of page headers", bytes(rest)),
-        _ => text,
-    }
-}
-
-/// Why more was sent than each new content once. Older agents report too little for that.
-fn excess(counters: &Counters) -> String {
-    let Counters { raw, wire, supplied, repeated, forgone, .. } = *counters;
-    let share = supplied as f64 / (raw as f64 + supplied as f64).max(1.0);
-    let causes = [
-        (repeated, "pages that guests wrote during their migration"),
-        (forgone, "not compressed, to save time; see --compress always"),
-        (
-            supplied.min((wire as f64 * share) as u64),
-            "duplicates that targets did not get in their rack",
-        ),
-    ];
-    let bound = causes.iter().fold(wire, |left, (part, _)| left.saturating_sub(*part));
-    if bound == 0 || (repeated, forgone) == (0, 0) {
-        return String::new();
-    }
-    let times = wire as f64 / bound as f64;
-    let head = format!(
-        "\n  {:<12}{:>11}  the least with these options, estimated; {times:.2} x that was sent",
-        "bound",
-        bytes(bound)
-    );
-    let shown = causes.iter().filter(|(part, _)| *part > bound / 200);
-    shown.fold(head, |text, (part, why)| format!("{text}\n    +{:>20}  {why}", bytes(*part)))
-}
-
-fn saved(saving: &Saving) -> Option<String> {
-    let percent = saved_percent(saving.stock_bytes, saving.memory_wire_bytes)?;
-    // Before the first pages, greetings alone would look like a loss.
-    (percent >= 0.0 || saving.stock_bytes >= 1 << 20)
-        .then(|| format!("{percent:.1} %").replace("-0.0", "0.0"))
 }
 
 /// A migration is also done if its VM has ended on the way.

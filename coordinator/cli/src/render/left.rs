@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rackferry_model::{
     End, EvacuationState, counted,
-    view::{Evacuation, Staying},
+    view::{Evacuation, Host, Staying},
 };
 
 use super::plan::{shut_off, stays};
@@ -74,14 +74,24 @@ pub fn since_end(vms: &[Staying]) -> String {
     format!("The sources are not empty any more, {}:{each}\n", counted(vms.len(), "VM"))
 }
 
-/// What lets the sources take VMs again.
-pub fn sources_stay_cordoned(evacuation: &Evacuation) -> String {
-    let cordons = !evacuation.evacuation_options.no_cordon && evacuation.restores.is_none();
-    if !cordons || evacuation.state == EvacuationState::Cancelled {
-        return String::new();
-    }
-    let sources = evacuation.sources.join(" ");
-    format!(
-        "\n\nThe sources stay cordoned. To let them accept VMs again: rackferry uncordon {sources}"
-    )
+/// Whether the sources are empty, and which of them are cordoned, by the `hosts` of the site.
+pub fn sources(evacuation: &Evacuation, are_empty: bool, hosts: &[Host]) -> String {
+    let empty = if are_empty {
+        "The sources are empty."
+    } else {
+        "The sources are not known to be empty: do not switch them off."
+    };
+    let is_named = |name: &str| evacuation.sources.iter().any(|it| it.eq_ignore_ascii_case(name));
+    let sources = hosts.iter().filter(|host| is_named(&host.name) || is_named(&host.rack));
+    let (cordoned, open): (Vec<_>, Vec<_>) = sources.partition(|host| host.cordoned);
+    let open = Vec::from_iter(open.into_iter().map(|host| host.name.as_str()));
+    let places = evacuation.sources.join(" ");
+    let cordon = match (cordoned.is_empty(), open.is_empty()) {
+        (true, true) => String::new(),
+        (false, true) => format!(
+            "\nThey stay cordoned until you run rackferry restore {places}, or rackferry uncordon {places}"
+        ),
+        (_, false) => format!("\nNo cordon keeps VMs from {}.", first_names(&open, NAMED)),
+    };
+    format!("\n\n{empty}{cordon}")
 }

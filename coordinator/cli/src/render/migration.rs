@@ -5,7 +5,7 @@ use rackferry_model::{End, Phase, view::Migration};
 use super::{
     dash, evacuation, fields,
     follow::{command, goes_on},
-    table,
+    table, transfer,
 };
 use crate::units::{bytes, millis};
 
@@ -69,7 +69,10 @@ pub fn detail(one: &Migration, now_unix_ms: u64) -> String {
         ("waits", one.wait_reason.as_ref().map(evacuation::wait).unwrap_or_default()),
         ("reason", one.reason.clone()),
     ]);
-    if one.counters.logical > 0 { text + "\n" + &evacuation::transfer(&one.counters) } else { text }
+    if one.counters.logical == 0 {
+        return text;
+    }
+    format!("{text}\n{}\n{}", transfer::summary(&one.counters), transfer::details(&one.counters))
 }
 
 /// What was started while the command does not wait.

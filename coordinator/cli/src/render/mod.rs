@@ -22,6 +22,7 @@ pub mod report;
 pub mod site;
 pub mod spec;
 pub mod trace;
+pub mod transfer;
 pub mod vm;
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};

@@ -116,11 +116,19 @@ pub fn text(one: &Evacuation, now_unix_ms: u64) -> String {
         evacuation::detail(one, now_unix_ms)
     };
     format!(
-        "{}{}\n\n{}\n\n{rest}",
+        "{}{}\n\n{}\n\n{rest}{}",
         heading(one),
         fields(dates(one)),
-        super::table(&["", "actual", "planned"], &["actual"], rows)
+        super::table(&["", "actual", "planned"], &["actual"], rows),
+        details(one)
     )
+}
+
+fn details(one: &Evacuation) -> String {
+    match one.totals.counters {
+        counters if counters.wire == 0 => String::new(),
+        counters => format!("\n\nThe bytes in detail:\n{}", super::transfer::details(&counters)),
+    }
 }
 
 pub fn html(one: &Evacuation, now_unix_ms: u64) -> String {
@@ -148,7 +156,7 @@ pub fn html(one: &Evacuation, now_unix_ms: u64) -> String {
         dates(one).map(|(what, when)| format!("{what} {when}")).join(", "),
         cards.concat(),
         charts(one, now_unix_ms),
-        escape(&result),
+        escape(&(result + &details(one))),
         row("th", OUTCOME.map(str::to_uppercase).into()),
         one.vms.iter().map(|vm| row("td", evacuation::outcome_cells(vm))).collect::<String>(),
     );

@@ -101,7 +101,8 @@ pub(super) fn journeys<'a>(state: &'a State, names: &BTreeSet<&'a VmName>) -> Ve
     let mut all = BTreeMap::new();
     for (_, (vm, uuid), [source, target], by) in steps {
         let journey = all.entry((vm, uuid.clone())).or_insert_with(|| {
-            let now = now(state, vm, uuid.as_ref(), shut_off.get(vm).map_or(&[][..], Vec::as_slice));
+            let now =
+                now(state, vm, uuid.as_ref(), shut_off.get(vm).map_or(&[][..], Vec::as_slice));
             Journey { vm, now, open: Vec::new(), moves: BTreeMap::new(), last: target }
         });
         // It may have returned by a move that is forgotten.

@@ -186,9 +186,9 @@ fn restored<'a>(
     // The record also has the limits that were taken over.
     let asked = &request.evacuation_options;
     let mut options = known.asked();
-    options.link_limits.retain(|link, _| {
-        asked.link_limits.contains_key(link) || request.unlimited.contains(link)
-    });
+    options
+        .link_limits
+        .retain(|link, _| asked.link_limits.contains_key(link) || request.unlimited.contains(link));
     if !has_origin || options != *asked || !request.options.repeats(known.options) {
         return Err(Refusal::RequestReused(request.request.clone()));
     }

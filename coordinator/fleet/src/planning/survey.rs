@@ -7,7 +7,9 @@ use std::{
     ops::ControlFlow,
 };
 
-use rackferry_model::{AskedOptions, EvacuationOptions, HostName, LinkLimit, LinkName, RackName, VmName};
+use rackferry_model::{
+    AskedOptions, EvacuationOptions, HostName, LinkLimit, LinkName, RackName, VmName,
+};
 
 use super::{
     definitions,

@@ -178,7 +178,9 @@ fn of_homes<'a>(state: &State, journeys: &'a [Journey<'a>], hosts: &[HostName]) 
         ));
     }
     if !gone.is_empty() {
-        chosen.warnings.push(format!("VMs that have left these hosts are gone: {}", shorten(&gone)));
+        chosen
+            .warnings
+            .push(format!("VMs that have left these hosts are gone: {}", shorten(&gone)));
     }
     chosen
 }
@@ -226,7 +228,8 @@ fn way(
         return Err(why.to_owned());
     }
     takes_vms(state, home)?;
-    let room = rooms.get_mut(home).ok_or_else(|| format!("the agent of {home} is not connected"))?;
+    let room =
+        rooms.get_mut(home).ok_or_else(|| format!("the agent of {home} is not connected"))?;
     let demand = capacity::demand_at(state, &vm.name, vm.memory_bytes, home);
     room.admit(&demand).map_err(|obstacle| match obstacle {
         Obstacle::KeptApart { group, mate } => {

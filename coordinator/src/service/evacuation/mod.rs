@@ -9,8 +9,8 @@ use std::{
 };
 
 use rackferry_fleet::{
-    Act, Done, EvacuationId, EvacuationRequest, Fleet, Plan, Published, Refusal, Remains,
-    Revision, WaitCode,
+    Act, Done, EvacuationId, EvacuationRequest, Fleet, Plan, Published, Refusal, Remains, Revision,
+    WaitCode,
 };
 use rackferry_forecast::Transfer;
 use rackferry_model::label;

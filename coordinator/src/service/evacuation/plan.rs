@@ -6,8 +6,8 @@ use std::{
 };
 
 use rackferry_fleet::{
-    Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Refusal,
-    StayingVm, Survey, VmName,
+    Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Refusal, StayingVm, Survey,
+    VmName,
 };
 use rackferry_forecast::PlanForecast;
 use rackferry_proto::v1::{CreateEvacuationResponse, Evacuation, VmCheck};

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     exit::Code,
-    render::{evacuation, follow, json, site},
+    render::{evacuation, follow, json, left, site},
 };
 
 #[test]
@@ -24,11 +24,6 @@ fn evacuations() {
     let mut remaining = v1::Evacuation { remaining: way_back().1[..1].into(), ..left_out };
     remaining.silent_hosts = vec!["r1-h2".to_owned()];
     assert_snapshot!("outcome_remaining", evacuation::outcome(&view(&remaining)));
-    let cancelled =
-        v1::Evacuation { state: v1::EvacuationState::Cancelled.into(), ..remaining.clone() };
-    assert!(!evacuation::outcome(&view(&cancelled)).contains("cordon"));
-    let open = v1::Evacuation { no_cordon: true, ..remaining };
-    assert!(!evacuation::outcome(&view(&open)).contains("cordon"));
     assert_snapshot!("list", evacuation::list(&views(&[incomplete(), running()])));
     assert_snapshot!("cancelled", evacuation::cancelled(&view(&running())));
     assert_snapshot!("detached", follow::goes_on("evac-1"));
@@ -36,6 +31,26 @@ fn evacuations() {
     assert_snapshot!("overdue", evacuation::overdue(&view(&late)));
     assert_snapshot!("late", evacuation::list(&views(&[late])));
     assert_eq!(evacuation::list(&[]), "No evacuations.");
+}
+
+#[test]
+fn a_result_says_whether_the_sources_are_empty_and_cordoned_now() {
+    let told = |are_empty, cordoned: [bool; 2]| {
+        let host = |(name, cordoned): (&str, bool)| v1::Host {
+            name: name.into(),
+            rack: name[..2].into(),
+            cordoned,
+            ..Default::default()
+        };
+        let all = [("r1-h1", cordoned[0]), ("r1-h2", cordoned[1]), ("r2-h1", false)].map(host);
+        left::sources(&view(&incomplete()), are_empty, &views(&all))
+    };
+    assert!(told(true, [true, true]).starts_with("\n\nThe sources are empty.\nThey stay cordoned"));
+    assert_eq!(
+        told(false, [true, false]),
+        "\n\nThe sources are not known to be empty: do not switch them off.\n\
+         No cordon keeps VMs from r1-h2."
+    );
 }
 
 #[test]

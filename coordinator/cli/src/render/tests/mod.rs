@@ -166,13 +166,13 @@ fn a_result_explains_what_was_sent_beyond_the_bound() {
         forgone_bytes,
         ..Default::default()
     };
-    let text = super::evacuation::transfer(&view(&counters));
-    assert!(text.contains("1.50 x") && text.contains("MiB  not compressed"), "{text}");
+    let text = super::transfer::details(&view(&counters));
+    assert!(text.contains("1.50 times") && text.contains("MiB  not compressed"), "{text}");
     assert!(!text.contains("duplicates that"), "{text}");
 }
 
 #[test]
-fn neither_zero_pages_nor_disks_count_as_saved() {
+fn disks_count_as_saved_and_zero_pages_do_not() {
     let shown = |saving| {
         let counters = v1::TransferCounters {
             logical_bytes: 4 * GIB,
@@ -183,7 +183,8 @@ fn neither_zero_pages_nor_disks_count_as_saved() {
         };
         let totals = Some(v1::EvacuationTotals { counters: Some(counters), ..Default::default() });
         let status = super::evacuation::summary(&view(&v1::Evacuation { totals, ..running() }));
-        [super::evacuation::transfer(&view(&counters)), status]
+        let counters = view(&counters);
+        [super::transfer::summary(&counters), status, super::transfer::details(&counters)]
     };
     let saving = v1::Saving {
         stock_bytes: 73 << 20,
@@ -193,15 +194,16 @@ fn neither_zero_pages_nor_disks_count_as_saved() {
         storage_bytes: 3 * GIB,
         ..Default::default()
     };
-    for text in shown(Some(saving)) {
-        assert!(text.contains("stock QEMU would send 5.0 GiB"), "{text}");
-        assert!(text.lines().any(|it| it.starts_with("  storage") && it.contains("3.0 GiB")));
-        assert!(text.contains(" 12.3 %") && text.contains("9.0 MiB of page headers"), "{text}");
-        assert!(
-            text.lines().any(|it| it.starts_with("  disks") && it.contains("1.0 GiB")),
-            "{text}"
-        );
+    let [result, status, text] = shown(Some(saving));
+    for all in [result, status] {
+        assert!(all.contains("5.1 GiB") && all.contains(" 79.0 %"), "{all}");
     }
+    assert!(text.contains("stock QEMU would send 5.0 GiB"), "{text}");
+    assert!(text.lines().any(|it| it.starts_with("  storage") && it.contains("3.0 GiB")));
+    assert!(text.contains(" 12.3 %") && text.contains("9.0 MiB of page headers"), "{text}");
+    assert!(text.lines().any(|it| it.starts_with("  disks") && it.contains("1.0 GiB")), "{text}");
+    let [uncounted, ..] = shown(Some(v1::Saving { disk_stock_bytes: 0, ..saving }));
+    assert!(uncounted.contains("the memory alone") && uncounted.contains(" 12.3 %"), "{uncounted}");
     for of_earlier_agent in shown(None) {
         assert!(!of_earlier_agent.contains('%'), "{of_earlier_agent}");
     }
@@ -212,7 +214,7 @@ fn a_loss_is_shown_unless_no_pages_were_sent() {
     let text = |stock_bytes, wire_bytes| {
         let saving =
             Some(v1::Saving { stock_bytes, memory_wire_bytes: wire_bytes, ..Default::default() });
-        super::evacuation::transfer(&view(&v1::TransferCounters {
+        super::transfer::summary(&view(&v1::TransferCounters {
             wire_bytes,
             saving,
             ..Default::default()

@@ -9,7 +9,8 @@ use crate::render::{evacuation, report};
 fn a_report_is_the_outcome_with_dates() {
     let ended = incomplete().into();
     let text = report::text(&ended, NOW);
-    assert!(text.ends_with(&evacuation::outcome(&ended)), "{text}");
+    assert!(text.contains(&evacuation::outcome(&ended)), "{text}");
+    assert!(text.ends_with("896.0 MiB by deduplication, 64.0 MiB by compression"), "{text}");
     assert!(text.contains("1970-01-01T00:16:40Z") && text.contains("1970-01-01T00:17:55Z"));
     assert!(report::text(&running().into(), NOW).contains("not yet"));
 }
