@@ -3,7 +3,7 @@
 //! libvirt replaces a file by renaming a new one. So one `stat` of a folder shows that none of its
 //! files has changed, however many domains the host has.
 
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,14 +31,17 @@ pub async fn newest(files: Vec<(String, PathBuf)>) -> io::Result<HashMap<String,
 
 /// Blocks.
 fn read(files: &[(String, PathBuf)]) -> io::Result<HashMap<String, SystemTime>> {
-    let (mut listings, mut newest) = (HashMap::new(), HashMap::new());
+    let mut listings = HashMap::<&Path, Listing>::new();
+    let mut newest = HashMap::<String, SystemTime>::new();
     for (vm, file) in files {
         let folder = file.parent().unwrap_or(file);
-        if !listings.contains_key(folder) {
-            listings
-                .insert(folder, unless_missing(LISTINGS.get(folder, list))?.unwrap_or_default());
-        }
-        if let Some(&at) = listings[folder].get(file) {
+        let listing = match listings.entry(folder) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                new.insert(unless_missing(LISTINGS.get(folder, list))?.unwrap_or_default())
+            }
+        };
+        if let Some(&at) = listing.get(file) {
             let known = newest.entry(vm.clone()).or_insert(at);
             *known = at.max(*known);
         }

@@ -19,10 +19,11 @@ pub(super) fn spare(state: &State, problem: Problem) -> Option<Problem> {
     let (host, Some(vm)) = (&problem.host, &problem.vm) else { return Some(problem) };
     let pair = state.store.pair(vm);
     let stage = pair.filter(|it| it.backup == *host).map(|it| it.stage);
-    // A host that lists a copy gets no backup.
+    // A host that lists a copy gets neither a backup nor the VM.
+    let is_unlisted = state.listed_vm(host, vm).is_none();
     let may_get_one = pair.is_none_or(|it| it.stage == PairStage::Seeding)
         && state.store.protections().get(vm).is_some_and(|it| it.is_wanted)
-        && state.listed_vm(host, vm).is_none();
+        && is_unlisted;
     let why = match (problem.kind, stage) {
         (ProblemCode::Leftover, Some(_)) | (ProblemCode::Astray, Some(PairStage::Seeding)) => {
             return None;
@@ -32,6 +33,9 @@ pub(super) fn spare(state: &State, problem: Problem) -> Option<Problem> {
         }
         (ProblemCode::Leftover, None) if may_get_one => {
             "its next backup may come to this host at any moment; ask again when it has a backup"
+        }
+        (ProblemCode::Leftover, None) if is_unlisted && state.move_of(vm).is_some() => {
+            "the VM is migrating, and may yet come to this host; ask again when that has ended"
         }
         _ => return Some(problem),
     };
