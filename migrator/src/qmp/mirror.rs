@@ -216,7 +216,12 @@ impl Qmp {
             self.stop().await?;
             self.remove_mirrors().await
         };
-        removed.await.and(self.cont().await)
+        let removed = removed.await;
+        // That may take long enough for somebody to migrate the paused VM.
+        if self.run_state().await?.is_migration() {
+            return removed;
+        }
+        removed.and(self.cont().await)
     }
 
     async fn remove_mirrors(&self) -> Result<(), QmpError> {

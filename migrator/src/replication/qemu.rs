@@ -212,7 +212,7 @@ pub(super) async fn may_save(qmp: &Qmp) -> Result<()> {
 }
 
 /// Does `work` while the VM is paused and its disks are idle. The VM resumes whatever fails, and
-/// also if this future is dropped.
+/// also if this future is dropped, unless it may have migrated.
 pub(super) async fn paused<T>(qmp: &Qmp, work: impl Future<Output = Result<T>>) -> Result<T> {
     let mut guard = ResumeOnDrop(Some(qmp.clone()));
     let began = Instant::now();
@@ -221,7 +221,7 @@ pub(super) async fn paused<T>(qmp: &Qmp, work: impl Future<Output = Result<T>>) 
         work.await
     }
     .await;
-    if began.elapsed() < SHORT_PAUSE || !has_migrated(qmp).await {
+    if began.elapsed() < SHORT_PAUSE || !has_migrated(qmp).await? {
         qmp.cont().await?;
     }
     guard.0 = None;
@@ -229,8 +229,8 @@ pub(super) async fn paused<T>(qmp: &Qmp, work: impl Future<Output = Result<T>>) 
 }
 
 /// Whether somebody has sent the paused VM to another host, so that this copy must not run.
-async fn has_migrated(qmp: &Qmp) -> bool {
-    qmp.run_state().await.is_ok_and(|state| state.is_migration())
+async fn has_migrated(qmp: &Qmp) -> Result<bool, QmpError> {
+    Ok(qmp.run_state().await?.is_migration())
 }
 
 struct ResumeOnDrop(Option<Qmp>);
@@ -239,9 +239,12 @@ impl Drop for ResumeOnDrop {
     fn drop(&mut self) {
         let Some(qmp) = self.0.take() else { return };
         tokio::spawn(async move {
-            if !has_migrated(&qmp).await
-                && let Err(error) = qmp.cont().await
-            {
+            // A QEMU that completes a migration answers only afterwards.
+            let resumed = match has_migrated(&qmp.within(Duration::MAX)).await {
+                Ok(false) => qmp.cont().await,
+                asked => asked.map(drop),
+            };
+            if let Err(error) = resumed {
                 error!(qmp = %qmp.path().display(), %error, "the VM may be left paused");
             }
         });
@@ -313,4 +316,38 @@ pub(super) fn closing(saved: &[u8]) -> Result<Vec<u8>> {
     let closing = synthetic::closing(saved).filter(|_| saved.len() < DEVICE_STATE_BYTES);
     let why = "it is too large, or has an unknown format";
     closing.ok_or_else(|| cannot(SAVE)(io::Error::other(why)))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::qmp::tests::Monitor;
+
+    /// The monitor fails the test at any command but the expected one.
+    #[tokio::test]
+    async fn a_long_pause_ends_only_when_qemu_says_that_the_vm_has_not_migrated() {
+        for (status, resumes) in [("paused", true), ("postmigrate", false)] {
+            let (qmp, mut monitor) = Monitor::connected().await;
+            let work = async {
+                sleep(SHORT_PAUSE).await;
+                Ok(())
+            };
+            let qemu = async {
+                monitor.answer("stop", "{}").await;
+                monitor.answer("query-status", "\"no state\"").await;
+            };
+            let (ended, ()) = tokio::join!(paused(&qmp, work), qemu);
+            ended.unwrap_err();
+            monitor.answer("query-status", &format!(r#"{{"status": "{status}"}}"#)).await;
+            if resumes {
+                monitor.answer("cont", "{}").await;
+            }
+            for _ in 0..2 {
+                let (stopped, ()) = tokio::join!(qmp.stop(), monitor.answer("stop", "{}"));
+                stopped.unwrap();
+            }
+        }
+    }
 }
