@@ -92,6 +92,8 @@ pub enum PlantedBug {
     RollbackSkipped,
     /// A pair ends with its backup's host, although that was rolling block devices back.
     RollbackGivenUp,
+    /// A backup takes over from a silent host, however long nobody has seen its primary run.
+    OldCheckpointTrusted,
     /// A backup takes over before its primary has begun to hold back packets.
     FailsOverUnseeded,
     /// A primary that was replaced continues alone.

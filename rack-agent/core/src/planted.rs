@@ -63,6 +63,18 @@ pub enum PlantedBug {
     SwapUnmarked,
     /// A VM boots from shared images that a backup can still replace.
     CopyNotRevoked,
+    /// A copy takes its image's name while another disk of the primary still has its own.
+    PlacedBesideImage,
+    /// Any file under the stale name passes for the second name of the image that is replaced.
+    AnyLinkCounts,
+    /// A backup whose QEMU has died swaps the VM's files, and leaves its block devices.
+    FilesRolledBackAlone,
+    /// Block devices are unsealed before the VM's files have gone back to the same checkpoint.
+    UnsealsBeforeSwap,
+    /// A primary that was started anew does not tell its backup.
+    RestartNotRevoked,
+    /// A backup takes over although another QEMU has had the shared images.
+    LaterWriterOverlooked,
 }
 
 thread_local! {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
+use rackferry_agent_core::protection::pause::Trace;
 use rackferry_libvirt::disks::drives;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Offer, may_leave};
-use rackferry_libvirt::wire::{Domain, call};
+use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::replication::{Image, OutputGate, Replicas};
 use rackferry_migrator::vm::ArrivingVm;
@@ -135,6 +136,13 @@ impl ProtectionBackend for Domains {
         let prepared = unmerged::name_outdated(session, &spec, prepared).await?;
         tpm::store(storage, &xml, tpm_files).await?;
         Ok(prepared)
+    }
+
+    async fn trace_pause(&self, vm: &Vm) -> Result<Trace> {
+        let domain = self.driver(vm)?.domain().clone();
+        let state = self.libvirt()?.connect().await?.call(call::state(&domain)).await?;
+        let names_operator = state == DomainState::Paused(Reason::Operator);
+        Ok(Trace { names_operator, saved_at: super::changed_at(&domain) })
     }
 
     async fn before_removal(&self, session: &Session) {

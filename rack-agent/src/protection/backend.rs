@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use async_trait::async_trait;
+use rackferry_agent_core::protection::pause::Trace;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas};
 use rackferry_migrator::socket::StreamSocket;
@@ -84,6 +85,11 @@ pub(crate) trait ProtectionBackend: Debug + Send + Sync {
         call: &mut Call,
         offered: &[v1::DiskPlace],
     ) -> Result<(Arc<Vm>, Replicas)>;
+
+    /// What shows whether an operator has suspended a primary that is paused.
+    async fn trace_pause(&self, _vm: &Vm) -> Result<Trace> {
+        Ok(Trace::default())
+    }
 
     /// Saves what would be deleted with a replaced primary, if that is of this backend.
     async fn before_removal(&self, _session: &Session) {}

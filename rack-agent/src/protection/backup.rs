@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, bail};
-use futures::future::OptionFuture;
 use rackferry_agent_core::protection::backup::{Backup, Effect, Event};
 use rackferry_agent_core::protection::custody::may_undo_confirmed;
 use rackferry_migrator::receiver::Receiver;
@@ -182,7 +181,7 @@ async fn check_again(session: &Session, vigil: &mut Option<Vigil>) -> Result<()>
         // After a boot of this host, its storage may not be there yet.
         match Vigil::start(session, ProtectionMode::default()).await {
             Ok(started) => *vigil = Some(started),
-            Err(error) if session.note()?.is_none_or(|note| note.is_destroyed) => {
+            Err(error) if session.note()?.is_none_or(|note| note.stage.is_destroyed()) => {
                 return Err(error);
             }
             Err(error) => {
@@ -191,7 +190,11 @@ async fn check_again(session: &Session, vigil: &mut Option<Vigil>) -> Result<()>
             }
         }
     }
-    OptionFuture::from(vigil.as_ref().map(|it| it.check(true))).await.transpose().map(drop)
+    let Some(vigil) = vigil else { return Ok(()) };
+    let evidence = vigil.check(true).await?;
+    // The note changes only if an image must be kept, and the load has not noted that.
+    session.retry_until_done(|| session.change_note(|note| evidence.keep_doubtful(note))).await;
+    Ok(())
 }
 
 /// Has the copies of shared files kept, and says so.
@@ -313,8 +316,8 @@ async fn check(session: &Session, mode: ProtectionMode, vigil: &Vigil) -> Result
     let is_lossless = mode == ProtectionMode::Full
         || session.wanted().device_writer == Some(DeviceWriter::Paused);
     let write = |note: &mut ReplicaNote| {
-        evidence.write_to(note);
         note.shared.iter_mut().for_each(|file| file.is_ahead = !is_lossless && !file.is_unmirrored);
+        evidence.write_to(note);
     };
     match session.change_note(write).await {
         // A full disk must not keep the VM down, unless confirmed writes would not be kept.

@@ -13,10 +13,14 @@ use futures::future::OptionFuture;
 use rackferry_agent_core::epochs::Pacer;
 use rackferry_agent_core::protection::Report;
 use rackferry_agent_core::protection::checkpoints::Effect;
+use rackferry_agent_core::protection::custody::OVERDUE_AFTER;
+use rackferry_agent_core::protection::note::{Pauser, Role, Stage};
 use rackferry_dedup_index::Holder;
 use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::rack::Scope;
-use rackferry_migrator::replication::{FirstCopy, Outcome, OutputGate, Primary, Settings};
+use rackferry_migrator::replication::{
+    FirstCopy, Outcome, OutputGate, Primary, ReplicationError, Settings,
+};
 use rackferry_migrator::sender::Route;
 use rackferry_migrator::sender::pump::Claiming;
 use rackferry_model::Compress;
@@ -27,7 +31,7 @@ use tracing::info;
 
 use super::backend::{Configuration, Offered};
 use super::session::Session;
-use super::{ProtectionContext, devices, offer, taps, witness};
+use super::{ProtectionContext, devices, offer, pause, taps, witness};
 use crate::host::watchdog;
 use crate::metrics::{self, Fallback};
 use crate::peer::Address;
@@ -37,9 +41,6 @@ use crate::vm::{ReplicaNote, Vm};
 /// Longest that clients wait for a backup that makes no progress: in full mode, and in a planned
 /// failover.
 const HOLD_LIMIT: Duration = Duration::from_secs(10);
-/// A mute primary on block devices is paused after so long without progress, before its backup
-/// begins to hash them.
-const STILL_AFTER: Duration = Duration::from_secs(2);
 /// Longest that a packet waits for further ones.
 const LULL_LIMIT: Duration = Duration::from_millis(20);
 /// So many spoiled epochs in a row end the replication.
@@ -190,8 +191,8 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
         images,
         shared,
         devices,
-        is_complete: true,
-        is_pausing: true,
+        role: Role::Primary(Pauser::Checkpoints),
+        stage: Stage::Complete,
         domain: noted,
         ..ReplicaNote::default()
     };
@@ -206,12 +207,6 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let totals = primary.totals();
     info!(vm = vm.name(), totals.disk_data_bytes, totals.disk_bytes, "the first copy is sent");
     Ok(primary)
-}
-
-pub async fn set_pausing(session: &Session, vm: &Vm, is_pausing: bool) -> Result<()> {
-    session.change_note(|note| note.is_pausing = is_pausing).await?;
-    vm.set_replicated(is_pausing);
-    Ok(())
 }
 
 struct Stream<'a> {
@@ -315,32 +310,32 @@ impl Stream<'_> {
         let _ = timeout(FLUSH_LIMIT, spawn_blocking(flush)).await;
     }
 
-    /// Completes an epoch, unless the backup makes no progress. A mute guest that went on writing to
-    /// block devices would then keep its backup from taking over, so it is paused (decision 125).
+    /// Completes an epoch, unless the backup makes no progress. A mute guest on block devices is
+    /// paused once its checkpoint is overdue, or its backup is lost (decision 125).
     async fn watch_epoch(&mut self, is_awaited: bool) -> Result<Option<Duration>> {
         let is_mute = self.gate.is_some();
+        let may_stall = is_mute && self.has_devices;
         let limit = if is_mute { HOLD_LIMIT } else { Duration::MAX };
-        let patience = if is_mute && self.has_devices { STILL_AFTER } else { Duration::MAX };
-        let (progress, vm) = (self.primary.progress(), self.vm);
-        let mut epoch = pin!(progress.watch(limit, self.complete_epoch(is_awaited)));
-        if let Some(ended) = progress.watch(patience, &mut epoch).await {
-            return ended.ok_or_else(too_slow)?;
+        let (progress, session, vm) = (self.primary.progress(), self.session, self.vm);
+        let mut epoch = pin!(async {
+            progress.watch(limit, self.complete_epoch(is_awaited)).await.ok_or_else(too_slow)?
+        });
+        if !may_stall {
+            return epoch.await;
         }
-        let qmp = vm.monitor();
-        let stop = async {
-            let runs = qmp.run_state().await? == RunState::Running;
-            if runs {
-                info!(vm = vm.name(), "it is paused, because its backup makes no progress");
-                qmp.stop().await?;
+        // Progress does not count here: a socket's buffer takes a guest's writes for a long time.
+        let (is_stalled, ended) = match timeout(OVERDUE_AFTER, &mut epoch).await {
+            Ok(Err(error)) if is_backup_lost(&error) => {
+                (pause::stall(session, vm).await, Err(error))
             }
-            anyhow::Ok(runs)
+            Ok(ended) => return ended,
+            Err(_) => tokio::join!(pause::stall(session, vm), epoch),
         };
-        let (is_stopped, ended) = tokio::join!(stop, epoch);
-        let pause = ended.ok_or_else(too_slow)??;
-        if is_stopped? && qmp.run_state().await? == RunState::Paused {
-            qmp.cont().await?;
+        let length = ended?;
+        if is_stalled? {
+            pause::resume(session, vm).await?;
         }
-        Ok(pause)
+        Ok(length)
     }
 
     /// None if others have paused the VM.
@@ -362,12 +357,12 @@ impl Stream<'_> {
     }
 
     async fn resumed(&self) -> Result<()> {
-        set_pausing(self.session, self.vm, false).await?;
+        pause::set_pausing(self.session, self.vm, false).await?;
         loop {
             let qmp = self.vm.monitor();
             let hands_over = self.session.wanted().task == Some(ReplicaTask::HandOver);
             match qmp.run_state().await? {
-                RunState::Running => return set_pausing(self.session, self.vm, true).await,
+                RunState::Running => return pause::set_pausing(self.session, self.vm, true).await,
                 // Its backup may take over from the last checkpoint.
                 RunState::IoError => self.session.publish(Some(Report::disk_error())),
                 _ => ensure!(!hands_over, "it is paused"),
@@ -398,11 +393,15 @@ impl Stream<'_> {
         }
         devices::flush(self.session).await?;
         // Before the coordinator learns of it: the next agent must not resume the VM.
-        self.session.change_note(|note| note.is_handed_over = true).await?;
+        self.session.change_note(|note| note.role = Role::Primary(Pauser::HandOver)).await?;
         rackferry_hold::hold!(HandedOver);
         self.vm.set_replicated(false);
         Ok(())
     }
+}
+
+fn is_backup_lost(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref::<ReplicationError>(), Some(ReplicationError::Peer(_)))
 }
 
 fn too_slow() -> anyhow::Error {

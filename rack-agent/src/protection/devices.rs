@@ -1,17 +1,15 @@
-//! The steps of a pair that shares block devices (decision 98).
-//!
-//! **Invariant:** a backup writes to the devices only after ownership has passed from a primary
-//! that is gone, and before its own guest runs.
-//!
-//! **Invariant:** a guest gets devices and files of one moment.
+//! The steps of a pair that shares block devices (decision 98). The rules of their rollback are in
+//! [`rollback`].
 
 use std::fs::File;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use rackferry_agent_core::protection::rollback::{
+    self, Facts, Files, RollbackStage, Seals, Verdict, Write,
+};
 use rackferry_migrator::replication::{Device, Image, Replicas, Rollback, check_image_tool};
-use rackferry_model::protection::DeviceWriter;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
@@ -22,7 +20,7 @@ use super::stale_device;
 use crate::host::files::with_suffix;
 use crate::host::storage::StorageError;
 use crate::spec::{DiskFormat, VmSpec};
-use crate::vm::{ReplicaNote, RollbackStage, SharedDevice, VmManager, VmState};
+use crate::vm::{ReplicaNote, SharedDevice, VmManager, VmState};
 
 /// The block devices among a VM's writable disks. With each disk comes its format, unless it is
 /// encrypted, sliced or shareable.
@@ -111,21 +109,17 @@ pub(super) async fn flush(session: &Session) -> Result<()> {
 /// Comes before a backup loads, so that any later agent can roll back.
 pub(super) async fn note_rollback(session: &Session) -> Result<()> {
     let devices = noted(session)?;
-    match session.wanted().device_writer {
-        _ if devices.is_empty() => return Ok(()),
-        Some(DeviceWriter::Paused) => return Ok(()),
-        Some(DeviceWriter::Gone) => {}
-        Some(DeviceWriter::Active) | None => {
-            bail!("its primary may still write to the block devices; update all coordinators")
-        }
+    if devices.is_empty() {
+        return Ok(());
     }
+    let Some(stage) = rollback::at_load(session.wanted().device_writer)? else { return Ok(()) };
     for (index, device) in devices.iter().enumerate() {
         open(session, device).await?;
         let copy = open_copy(session, index, device).await?;
         let flushed = spawn_blocking(move || copy.sync_all()).await?;
         flushed.with_context(|| format!("cannot flush the copy of {}", device.path.display()))?;
     }
-    session.change_note(|note| note.rollback = Some(RollbackStage::Due)).await
+    session.change_note(|note| note.rollback = Some(stage)).await
 }
 
 /// Takes the devices back to the checkpoint, if that is due. May be repeated. Not cancel safe.
@@ -142,7 +136,7 @@ pub(super) async fn roll_back(session: &Session, keeps: bool) -> Result<()> {
         let plan = plan.with_context(|| format!("cannot compare {}", device.path.display()))?;
         // A rollback that has begun has kept them already.
         let is_untouched = !session.note()?.is_some_and(|note| note.is_torn());
-        plans.push(match keeps && is_untouched && plan.has_differences() {
+        plans.push(match keeps && is_untouched && plan.bytes() > 0 {
             true => stale_device::keep(session, index, device, plan).await?,
             false => plan,
         });
@@ -159,47 +153,77 @@ pub(super) async fn roll_back(session: &Session, keeps: bool) -> Result<()> {
     // An operator's start of the VM takes the note away, but is refused from now on.
     ensure!(session.note()?.is_some(), "the VM was started anew");
     let (vms, vm, runtime) = (session.context.vms.clone(), name.to_owned(), Handle::current());
-    let swap = move || runtime.block_on(vms.swap_files(&vm)).map_err(std::io::Error::other);
-    let apply = move || Rollback::apply_all(plans, swap);
-    let bytes = spawn_blocking(apply).await?.context("cannot roll its block devices back")?;
+    let swap = move || runtime.block_on(vms.swap_files(&vm)).map_err(io::Error::other);
+    let bytes = spawn_blocking(move || apply(plans, swap))
+        .await?
+        .context("cannot roll its block devices back")?;
     info!(vm = name, bytes, "its block devices are rolled back");
     rackferry_hold::hold!(DevicesUnsealed);
     // Another rollback would undo the guest's writes.
     session.change_note(|note| note.rollback = None).await
 }
 
-/// Without the backup's memory, untouched devices are the better disks, unless the VM's files
-/// go back to the checkpoint.
-async fn is_due(session: &Session) -> Result<bool> {
-    let note = session.note()?.unwrap_or_default();
-    Ok(match note.rollback {
-        None => false,
-        Some(RollbackStage::Writing) => true,
-        Some(RollbackStage::Due) if note.is_mixed() => {
-            let mut are_there = true;
-            for file in &note.shared {
-                are_there &= session.context.vms.has_copy(file).await?;
-                ensure!(
-                    are_there || note.is_destroyed,
-                    "{} was deleted, so the backup cannot run; end it with rackferry-agent vm \
-                     destroy --force",
-                    file.copy_path().display()
-                );
-            }
-            are_there
+/// Returns the bytes that differed, and are durable now. Blocks.
+fn apply(mut plans: Vec<Rollback>, swap_files: impl Fn() -> io::Result<()>) -> io::Result<usize> {
+    let bytes: usize = plans.iter().map(Rollback::bytes).sum();
+    for write in rollback::writes(plans.len(), bytes > 0) {
+        match write {
+            Write::Seal(at) => plans[at].seal()?,
+            Write::Restore(at) => plans[at].restore()?,
+            Write::SwapFiles => swap_files()?,
+            Write::Unseal(at) => plans[at].unseal()?,
         }
-        Some(RollbackStage::Due) => backup_lives(session).await,
-    })
+        let last = plans.len().saturating_sub(1);
+        if write == Write::Seal(last) {
+            rackferry_hold::hold!(blocking DevicesSealed);
+        }
+        if write == Write::Restore(last) {
+            rackferry_hold::hold!(blocking DevicesWritten);
+        }
+    }
+    plans.into_iter().try_for_each(Rollback::close).map(|()| bytes)
 }
 
-/// Precedes a backup's removal. The VM may have booted elsewhere while this host was off, unless its
-/// devices are still sealed. A QEMU that lives proves that the host was not off.
+async fn is_due(session: &Session) -> Result<bool> {
+    let note = session.note()?.unwrap_or_default();
+    let facts = Facts {
+        stage: note.rollback,
+        files: files(session, &note).await?,
+        backup_lives: backup_lives(session).await,
+        is_destroyed: note.stage.is_destroyed(),
+    };
+    match rollback::verdict(facts) {
+        Verdict::Lost(file) => bail!(
+            "{} was deleted, so the backup cannot run; end it with rackferry-agent vm destroy \
+             --force",
+            note.shared[file].copy_path().display()
+        ),
+        verdict => Ok(verdict == Verdict::RollBack),
+    }
+}
+
+async fn files(session: &Session, note: &ReplicaNote) -> Result<Files> {
+    if !note.is_mixed() {
+        return Ok(Files::None);
+    }
+    // Once the rollback has begun, the swap renames the copies, and checks them itself.
+    if note.rollback == Some(RollbackStage::Due) {
+        for (at, file) in note.shared.iter().enumerate() {
+            if !session.context.vms.has_copy(file).await? {
+                return Ok(Files::Lost(at));
+            }
+        }
+    }
+    Ok(Files::Copied)
+}
+
+/// Precedes a backup's removal.
 pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     if !session.note()?.is_some_and(|note| note.session == session.id && note.is_torn()) {
         return Ok(());
     }
-    let is_sealed = seals(session).await.is_some_and(|all| !all.contains(&false));
-    if is_sealed || session.wanted().task.is_none() && backup_lives(session).await {
+    let (seals, lives) = (seals(session).await, backup_lives(session).await);
+    if seals.let_leaver_finish(lives, session.wanted().task.is_some()) {
         return roll_back(session, false).await;
     }
     warn!(
@@ -210,22 +234,22 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     Ok(())
 }
 
-/// Precedes the rest of a rollback that this host's failure has interrupted. Devices without any seal
-/// are whole, or somebody has unsealed them and may have started the VM.
+/// Precedes the rest of a rollback that this host's failure has interrupted.
 pub(super) async fn ensure_still_torn(session: &Session) -> Result<()> {
+    let seals = seals(session).await;
     ensure!(
-        backup_lives(session).await || seals(session).await.is_none_or(|all| all.contains(&true)),
+        seals.let_owner_go_on(backup_lives(session).await),
         "its block devices are not sealed, so it may have run since their rollback began"
     );
     Ok(())
 }
 
-/// Whether each device is sealed. None if that proves nothing, or is unknown.
-async fn seals(session: &Session) -> Option<Vec<bool>> {
-    let seals = read_seals(session).await.inspect_err(|error| session.step_failed(error));
-    seals.ok().filter(|all| !all.is_empty())
+async fn seals(session: &Session) -> Seals {
+    let sealed = read_seals(session).await.inspect_err(|error| session.step_failed(error));
+    sealed.map_or(Seals::Unknown, |sealed| Seals::of(&sealed))
 }
 
+/// Whether each device is sealed. The list is empty if seals would prove nothing.
 async fn read_seals(session: &Session) -> Result<Vec<bool>> {
     let mut seals = Vec::new();
     for (index, device) in noted(session)?.iter().enumerate() {
@@ -247,14 +271,14 @@ fn noted(session: &Session) -> Result<Vec<SharedDevice>> {
     Ok(session.note()?.map(|note| note.devices).unwrap_or_default())
 }
 
-/// With the size of its disk.
+/// Opens a device, and gives the size of its disk too.
 async fn open(session: &Session, device: &SharedDevice) -> Result<(File, u64)> {
     let vms = &session.context.vms;
     let file = vms.open_device(device).await.with_context(|| device.path.display().to_string())?;
     Ok((file, vms.examine_device(device).await?))
 }
 
-/// A device's copy, and its disk.
+/// Opens a device's copy, and its disk.
 async fn open_both(
     session: &Session,
     index: usize,

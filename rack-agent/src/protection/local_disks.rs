@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use rackferry_agent_core::protection::custody::{Custody, Lock, Look, Stamp, is_unwitnessed};
@@ -29,7 +29,7 @@ use crate::vm::ReplicaNote;
 pub struct Abandoned {
     witness: Witness,
     images: Vec<Custody>,
-    /// An image was written after the QEMU was last seen alive.
+    /// An image has a time that the QEMU cannot have given it.
     is_unwitnessed: bool,
 }
 
@@ -42,9 +42,13 @@ impl Abandoned {
     pub async fn look(&mut self, session: &Session) -> Result<()> {
         let note = session.note()?.unwrap_or_default();
         // Any other primary may be ahead of its backup by its own writes, and its images are kept.
-        let is_lossless = witness::of_pair(session)
-            .is_some_and(|it| it.backup.is_some() && (it.is_mute || note.is_handed_over));
-        let seen = is_lossless.then(|| self.witness.last_seen(session)).transpose()?;
+        let lossless = witness::of_pair(session)
+            .filter(|it| it.backup.is_some() && (it.is_mute || note.is_handed_over()));
+        let mut witnessed = None;
+        if let Some(record) = lossless {
+            let oldest = record.oldest_write.unwrap_or(SystemTime::UNIX_EPOCH);
+            witnessed = Some(oldest..=self.witness.last_seen(session)?);
+        }
         self.images.resize(note.images.len(), Custody::after_end());
         for (custody, path) in self.images.iter_mut().zip(note.images) {
             // Without this image, the backup has the only disk.
@@ -52,8 +56,8 @@ impl Abandoned {
             else {
                 continue;
             };
-            if let Some(seen) = seen {
-                self.is_unwitnessed |= is_unwitnessed(about.modified()?, seen);
+            if let Some(witnessed) = witnessed.clone() {
+                self.is_unwitnessed |= is_unwitnessed(about.modified()?, witnessed);
             }
             let modified = (about.mtime(), about.mtime_nsec());
             custody.see(Look {
@@ -81,9 +85,12 @@ fn look(path: &Path) -> io::Result<Option<(Metadata, bool)>> {
 /// Precedes the removal of a replaced primary. May be repeated.
 pub async fn keep_if_ahead(session: &Session, were_used: bool) -> Result<()> {
     let (vms, name) = (&session.context.vms, session.vm.as_str());
-    let note = session.note()?.filter(|note| note.session == session.id && note.is_complete);
+    let note =
+        session.note()?.filter(|note| note.session == session.id && note.stage.is_complete());
     let Some(note) = note else { return Ok(()) };
-    let is_lossless = witness::of_pair(session).is_some_and(|it| it.is_mute || note.is_handed_over);
+    // After a boot, nothing shows whether somebody had started the VM anew just before.
+    let is_lossless = witness::of_pair(session)
+        .is_some_and(|it| (it.is_mute || note.is_handed_over()) && !it.predates_boot());
     // The duty of another pair means that the VM has booted from that pair's copy.
     let is_of_pair = session.wanted().session == session.id;
     if is_lossless && is_of_pair && !were_used {
@@ -133,7 +140,8 @@ pub async fn disown(session: &Session, why: &str) -> Result<()> {
     let why = format!("{why}, so its images here keep their names; check which copy is the newest");
     Fallback::CopyNotNoted.report(session.vm.as_str(), why);
     let forget = |note: &mut ReplicaNote| {
-        (note.images, note.marks, note.is_complete) = (Vec::new(), Vec::new(), false);
+        (note.images, note.marks) = (Vec::new(), Vec::new());
+        note.stage.set_complete(false);
     };
     session.change_note(forget).await
 }

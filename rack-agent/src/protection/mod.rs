@@ -11,6 +11,7 @@ pub(crate) mod devices;
 pub(crate) mod local_disks;
 pub mod offer;
 mod patrol;
+mod pause;
 mod primary;
 mod revocation;
 pub mod session;
@@ -103,7 +104,7 @@ impl Protector {
             changed: Arc::default(),
         };
         for (vm, note) in context.vms.replica_notes()? {
-            sessions.start(VmName::new(vm), note.session, note.is_backup, note.origin, None);
+            sessions.start(VmName::new(vm), note.session, note.is_backup(), note.origin, None);
         }
         // A VM that was started anew has lost its note, and its backup may not know that yet.
         match witness::undecided(&context.vms) {

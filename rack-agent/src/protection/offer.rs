@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
+use rackferry_agent_core::protection::note;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas};
 use rackferry_migrator_protocol::frame::{Kind, Role};
@@ -116,7 +117,8 @@ pub async fn note_backup(
     ensure!(spec.name() == name, "its spec is of another VM");
     ensure!(context.vms.standing(name).is_none(), "there is already a VM of that name");
     preflight::ensure_allowed(&context.preflight, spec).await?;
-    let note = ReplicaNote { session: session.id, is_backup: true, domain, ..Default::default() };
+    let note =
+        ReplicaNote { session: session.id, role: note::Role::Backup, domain, ..Default::default() };
     session.set_note(Some(note)).await
 }
 

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::local_disks::{self, Abandoned};
 use super::session::Session;
 use super::witness::{self, Route};
-use super::{checkpoints, devices, revocation, taps};
+use super::{checkpoints, devices, pause, revocation, taps};
 use crate::metrics::Fallback;
 use crate::vm::VmState;
 
@@ -39,7 +39,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                 }
                 Effect::Examine => return Event::Examined(examine(&session, &mut abandoned).await),
                 Effect::EndPause => {
-                    if let Err(error) = end_pause(&session).await {
+                    if let Err(error) = pause::end(&session).await {
                         session.step_failed(&error);
                     }
                 }
@@ -136,9 +136,9 @@ async fn examine(session: &Session, abandoned: &mut Abandoned) -> Findings {
         note: match session.note() {
             Err(_) => Note::Unreadable,
             Ok(None) => Note::Absent,
-            Ok(Some(note)) if note.is_destroyed => Note::Destroyed,
+            Ok(Some(note)) if note.stage.is_destroyed() => Note::Destroyed,
             Ok(Some(_)) if abandoned.were_used() => Note::Overwritten,
-            Ok(Some(note)) if note.is_handed_over => Note::HandedOver,
+            Ok(Some(note)) if note.is_handed_over() => Note::HandedOver,
             Ok(Some(note))
                 if !note.devices.is_empty()
                     && witness::of_pair(session).is_some_and(|it| it.is_mute) =>
@@ -158,22 +158,6 @@ async fn run_state(session: &Session) -> Option<RunState> {
     monitor(session).ok()?.within(CHECK_EVERY).run_state().await.ok()
 }
 
-/// Resumes a VM whose last checkpoint was cut short.
-async fn end_pause(session: &Session) -> Result<()> {
-    if session.note()?.is_some_and(|note| note.is_pausing) {
-        let qmp = monitor(session)?;
-        if qmp.run_state().await? == RunState::Paused {
-            qmp.cont().await?;
-        }
-        session.context.vms.get(session.vm.as_str())?.set_replicated(false);
-        // A full disk must not keep the VM mute.
-        if let Err(error) = session.change_note(|note| note.is_pausing = false).await {
-            session.step_failed(&error);
-        }
-    }
-    Ok(())
-}
-
 async fn release(session: &Session, gate: Option<&OutputGate>) {
     if let Some(gate) = gate
         && !gate.open().await
@@ -186,27 +170,22 @@ async fn release(session: &Session, gate: Option<&OutputGate>) {
 /// Leaves the VM as it was before it was protected.
 async fn continue_alone(session: &Session) -> Result<()> {
     let vm = session.context.vms.summary(session.vm.as_str()).await;
-    let is_ours = session.note()?.is_some_and(|note| !note.is_destroyed);
+    let is_ours = session.note()?.is_some_and(|note| !note.stage.is_destroyed());
     if is_ours && vm.is_some_and(|vm| vm.run_state != VmState::Dead) {
         session.context.vms.ensure_not_replaced(session.vm.as_str()).await?;
-        end_pause(session).await?;
+        pause::end(session).await?;
         let vm = session.context.vms.get(session.vm.as_str())?;
         let pid = vm.process().context("its process is not known")?.id().pid;
         OutputGate::remove(&vm.monitor(), pid).await?;
         // The removal of mirrors pauses the guest once more.
-        if monitor(session)?.run_state().await? == RunState::Running
-            && let Err(error) = checkpoints::set_pausing(
-                session,
-                &*session.context.vms.get(session.vm.as_str())?,
-                true,
-            )
-            .await
+        if vm.monitor().run_state().await? == RunState::Running
+            && let Err(error) = pause::set_pausing(session, &vm, true).await
         {
             session.step_failed(&error);
         }
         let cleaned = replication::Primary::clean_up(&monitor(session)?).await;
         // Also after a failure, or the next try would undo an operator's pause.
-        end_pause(session).await?;
+        pause::end(session).await?;
         cleaned?;
         if let Err(error) = restore_ksm(session).await {
             Fallback::KsmNotRestored.report(session.vm.as_str(), format!("{error:#}"));

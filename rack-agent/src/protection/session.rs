@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use rackferry_agent_core::protection::pause::Trace;
 use rackferry_agent_core::protection::{Report, Wanted};
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::pace::Pace;
@@ -31,14 +32,16 @@ pub struct Session {
     pub id: MigrationId,
     pub is_backup: bool,
     pub pace: Arc<Pace>,
+    /// How libvirt showed the pause of a primary that waits for its backup, when that began.
+    pub stalled: parking_lot::Mutex<Option<Trace>>,
     wanted: watch::Sender<Wanted>,
-    /// With the time of the last checkpoint.
+    /// The report, and the time of the last checkpoint.
     report: watch::Sender<(ReplicaReport, Instant)>,
     /// Milliseconds by which the last checkpoint is older than this session.
     recalled: AtomicU64,
     changed: Arc<Notify>,
     call: (mpsc::Sender<Framed>, Mutex<mpsc::Receiver<Framed>>),
-    /// Of a backup: its primary has said that the checkpoint is outdated.
+    /// A backup's primary has said that the checkpoint is outdated.
     revoked: CancellationToken,
 }
 
@@ -68,6 +71,7 @@ impl Session {
             id,
             is_backup,
             pace: Arc::default(),
+            stalled: parking_lot::Mutex::default(),
             wanted: watch::Sender::new(Wanted::before_first_list(is_backup)),
             report: watch::Sender::new((report, Instant::now())),
             recalled: AtomicU64::new(0),

@@ -4,9 +4,8 @@
 //! the failover writes only those parts a second time.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -15,9 +14,17 @@ use tokio::task::spawn_blocking;
 
 use super::session::Session;
 use super::unmerged::{self, Stale};
-use crate::host::files::{unless_missing, with_suffix};
-use crate::host::storage::shared::UNMERGED;
+use crate::host::files::with_suffix;
+use crate::host::storage::folder::{self, Suffix};
 use crate::vm::SharedDevice;
+
+/// The files of one kept device.
+struct Kept {
+    /// The backup's copy of the device, of which `base` is a second name.
+    copy: PathBuf,
+    base: PathBuf,
+    overlay: PathBuf,
+}
 
 /// Precedes the first write of `plan`. May be repeated. Not cancel safe.
 pub async fn keep(
@@ -28,11 +35,11 @@ pub async fn keep(
 ) -> Result<Rollback> {
     let (vms, pair) = (&session.context.vms, session.id.0);
     let copy = vms.device_copy(session.vm.as_str(), index, device);
-    let folder = vms.supervisor().config.state_dir.join("devices");
-    let overlay = folder.join(format!("{}-{index}{UNMERGED}{pair}", session.vm));
+    let devices = vms.supervisor().config.state_dir.join("devices");
+    let overlay = Suffix::Unmerged.numbered(&devices.join(format!("{}-{index}", session.vm)), pair);
     // A hard link must be on the file system of the copy.
     let base = match device.copy {
-        Some(_) => with_suffix(&copy, &format!("{UNMERGED}{pair}.base")),
+        Some(_) => with_suffix(&Suffix::Unmerged.numbered(&copy, pair), ".base"),
         None => with_suffix(&overlay, ".base"),
     };
     let failed = format!(
@@ -45,25 +52,37 @@ pub async fn keep(
     unmerged::note(session, vec![stale]).await;
     let socket = with_suffix(&vms.rollback_socket(pair, index), ".stale");
     let keep = move || {
-        fs::create_dir_all(&folder)?;
-        match fs::hard_link(&copy, &base) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            linked => linked?,
-        }
-        create_overlay(&overlay, &base)?;
-        plan.save_differences(Device::qcow2(&overlay, &socket)?)?;
-        for folder in base.parent().into_iter().chain(folder.ancestors().take(2)) {
-            File::open(folder)?.sync_all()?;
-        }
-        io::Result::Ok(plan)
+        fs::create_dir_all(&devices)?;
+        Kept { copy, base, overlay }.save(&mut plan, &socket).map(|()| plan)
     };
     spawn_blocking(keep).await?.context(failed)
 }
 
-/// Replaces the file, which the tool of a killed agent may still have open. Blocks.
-fn create_overlay(overlay: &Path, base: &Path) -> io::Result<()> {
-    unless_missing(fs::remove_file(overlay))?;
-    File::options().write(true).create_new(true).mode(0o600).open(overlay)?;
+impl Kept {
+    /// Replaces no file. The overlay gets its name only once it is whole. Blocks.
+    fn save(&self, plan: &mut Rollback, socket: &Path) -> io::Result<()> {
+        let (parent, overlay) = folder::of(&self.overlay)?;
+        // Without its base, an overlay is not one of this copy.
+        if folder::is_free(&parent, &self.base)? {
+            folder::ensure_free(&parent, &self.overlay)?;
+        }
+        folder::link(&parent, &self.copy, &self.base)?;
+        folder::of(&self.base)?.0.sync_all()?;
+        if folder::is_free(&parent, overlay)? {
+            let unfinished = Suffix::Unfinished.of(&self.overlay);
+            // The device still has all that an earlier attempt had saved.
+            folder::make_way(&parent, &unfinished, |_| true)?;
+            folder::create(&parent, &unfinished)?;
+            format_overlay(&unfinished, &self.base)?;
+            plan.save_differences(Device::qcow2(&unfinished, socket)?)?;
+            folder::rename(&parent, &unfinished, overlay)?;
+        }
+        self.overlay.ancestors().skip(1).take(2).try_for_each(|it| File::open(it)?.sync_all())
+    }
+}
+
+/// Blocks.
+fn format_overlay(overlay: &Path, base: &Path) -> io::Result<()> {
     let mut create = Command::new("qemu-img");
     create.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]).args([base, overlay]);
     let output = create.output().map_err(|it| io::Error::other(format!("qemu-img: {it}")))?;
@@ -71,4 +90,55 @@ fn create_overlay(overlay: &Path, base: &Path) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// A device whose second MiB differs from its copy. The folder is on a disk, for `O_DIRECT`.
+    fn setup() -> (tempfile::TempDir, Kept) {
+        let temp = tempfile::Builder::new().tempdir_in("/var/tmp").unwrap();
+        let [copy, base, overlay] = ["copy", "base", "overlay"].map(|it| temp.path().join(it));
+        fs::write(&copy, vec![1; 2 * MIB]).unwrap();
+        fs::write(temp.path().join("device"), [vec![1; MIB], vec![2; MIB]].concat()).unwrap();
+        (temp, Kept { copy, base, overlay })
+    }
+
+    fn save(kept: &Kept) -> io::Result<()> {
+        let device = Device::Raw(File::open(kept.copy.with_file_name("device"))?);
+        let mut plan = Rollback::plan(File::open(&kept.copy)?, device)?;
+        kept.save(&mut plan, &kept.copy.with_file_name("socket"))
+    }
+
+    #[tokio::test]
+    async fn the_kept_image_has_the_contents_of_the_device_and_outlasts_the_copy() {
+        let test = || {
+            let (temp, kept) = setup();
+            fs::write(Suffix::Unfinished.of(&kept.overlay), "of a killed agent").unwrap();
+            (0..2).for_each(|_| save(&kept).unwrap());
+            fs::remove_file(&kept.copy).unwrap();
+            let [raw, device] = ["raw", "device"].map(|it| temp.path().join(it));
+            let converted =
+                Command::new("qemu-img").arg("convert").args([&kept.overlay, &raw]).status();
+            assert!(converted.unwrap().success());
+            assert!(fs::read(raw).unwrap() == fs::read(device).unwrap());
+        };
+        spawn_blocking(test).await.unwrap();
+    }
+
+    #[test]
+    fn the_files_of_an_earlier_pair_with_the_same_number_are_neither_used_nor_replaced() {
+        for names in [&["base"][..], &["overlay"], &["base", "overlay"]] {
+            let (temp, kept) = setup();
+            let paths = Vec::from_iter(names.iter().map(|it| temp.path().join(it)));
+            paths.iter().for_each(|it| fs::write(it, "earlier").unwrap());
+            for _ in 0..2 {
+                assert_eq!(save(&kept).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+            }
+            assert!(paths.iter().all(|it| fs::read(it).unwrap() == b"earlier"), "{names:?}");
+        }
+    }
 }

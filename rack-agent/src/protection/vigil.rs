@@ -28,7 +28,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const FRESH_AT_LEAST: Duration = Duration::from_secs(1);
 const FRESH_AT_MOST: Duration = Duration::from_secs(5);
 const CHUNK_BYTES: usize = 1 << 20;
-/// Of buffers for `O_DIRECT`.
+/// `O_DIRECT` needs buffers with this alignment.
 const ALIGNMENT: usize = 4096;
 
 /// Its thread ends when this is dropped.
@@ -63,6 +63,14 @@ impl Evidence {
             file.custody = self.files.iter().find(|it| it.0 == file.path).map(|it| it.1);
         }
         note.devices.clone_from(&self.devices);
+        self.keep_doubtful(note);
+    }
+
+    /// Has those shared images outlast later failovers that another program may have written.
+    pub fn keep_doubtful(&self, note: &mut ReplicaNote) {
+        for file in &mut note.shared {
+            file.is_ahead |= self.files.iter().any(|it| it.0 == file.path && it.1.may_be_ahead());
+        }
     }
 }
 
@@ -123,7 +131,7 @@ struct Disks {
 
 impl Disks {
     fn new(mode: ProtectionMode) -> Self {
-        let (files, devices) = Default::default();
+        let (files, devices) = (Vec::new(), Vec::new());
         Self { mode, began: Instant::now(), files, devices, read_after: None, fresh_until: None }
     }
 
@@ -265,7 +273,7 @@ struct Device {
     /// Open with `O_DIRECT`.
     file: File,
     noted: SharedDevice,
-    /// Of the part that was read, until that is the whole device.
+    /// Hashes the part that was read, until that is the whole device.
     hasher: Option<blake3::Hasher>,
 }
 

@@ -1,6 +1,7 @@
 //! What a primary's host knows of the VM's last pair, also after somebody has started the VM anew
 //! (decision 124). The record is `primaries/NAME.json` in the state directory. Its time of
-//! modification says when an agent last saw the pair's QEMU alive.
+//! modification says when an agent last saw the pair's QEMU alive. That time is not flushed, because
+//! no time of a file is trusted after a boot (decision 133).
 
 use std::fs::{self, File};
 use std::io;
@@ -21,7 +22,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::session::Session;
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteError, NoteFile, kinds};
+use crate::host::storage::users::permitted;
 use crate::metrics::Fallback;
+use crate::vm::process::boot_id;
 use crate::vm::{ImageMark, VmManager};
 
 const NOTE: Note<Record> = Note::json(&kinds::LAST_PRIMARY);
@@ -33,8 +36,25 @@ pub struct Record {
     pub backup: Option<Route>,
     /// The primary confirms no write that its backup lacks.
     pub is_mute: bool,
-    /// Its writable disks that are local files.
+    /// The primary's writable disks that are local files.
     pub images: Vec<(PathBuf, ImageMark)>,
+    /// The oldest time of modification among `images` when the pair began.
+    #[serde(default)]
+    pub oldest_write: Option<SystemTime>,
+    /// The boot ID of this host when the pair began.
+    #[serde(default)]
+    boot: String,
+    /// The process of libvirt when the pair began.
+    #[serde(default)]
+    pub daemon: Option<u32>,
+}
+
+impl Record {
+    /// Whether the host has booted since the pair began, or may have. A power cut loses the last
+    /// times of modification, even of writes that were flushed.
+    pub fn predates_boot(&self) -> bool {
+        !boot_id().is_ok_and(|boot| boot == self.boot)
+    }
 }
 
 /// What an agent needs to call the backup before any coordinator has welcomed it.
@@ -75,9 +95,21 @@ pub fn of_pair(session: &Session) -> Option<Record> {
 /// Precedes the first checkpoint.
 pub async fn begin(session: &Session, backup: &Member) -> Result<()> {
     let note = session.note()?.context("the VM was started anew")?;
-    let images = note.images.into_iter().zip(note.marks).collect();
-    let backup = Some(Route::to(session, backup)?);
-    write(session, Record { session: session.id, backup, is_mute: false, images }).await;
+    let vms = &session.context.vms;
+    let mut times = Vec::new();
+    for path in &note.images {
+        times.push(vms.on_storage(path, |it| permitted(|| fs::metadata(it))?.modified()).await?);
+    }
+    let record = Record {
+        session: session.id,
+        backup: Some(Route::to(session, backup)?),
+        is_mute: false,
+        images: note.images.into_iter().zip(note.marks).collect(),
+        oldest_write: times.into_iter().min(),
+        boot: boot_id()?,
+        daemon: vms.supervisor().daemon(),
+    };
+    write(session, record).await;
     Ok(())
 }
 
@@ -155,7 +187,7 @@ async fn store(session: Arc<Session>, mut seen: watch::Receiver<SystemTime>) {
         let (path, at) = (file(&session).path().to_owned(), *seen.borrow_and_update());
         let touch = move || {
             let Some(record) = unless_missing(File::open(path))? else { return Ok(()) };
-            record.set_modified(at).and_then(|()| record.sync_all())
+            record.set_modified(at)
         };
         let touched = spawn_blocking(touch).await.unwrap_or_else(|error| Err(error.into()));
         let had_failed = std::mem::replace(&mut has_failed, touched.is_err());

@@ -2,6 +2,7 @@
 //! away. Its backup does not take over, or `doctor` names the newer disk.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -56,7 +57,9 @@ fn a_returned_primarys_disk_is_named_only_if_somebody_else_may_have_written_it()
         site.kill_agent("a-1").unwrap();
         hosts[0].cut_power().unwrap();
         prints(site, &["protection", "list"], "\"host\":\"b-1\"");
+        // Only its programs have ended, so the times of its files are right.
         hosts[0].boot_again().unwrap();
+        hosts[0].keep_boot_id().unwrap();
         site.start_agent("a-1").unwrap();
         protect(site);
         wait_for(|| site.cli_code(&["doctor"]).unwrap() == Some(0));
@@ -71,6 +74,26 @@ fn a_returned_primarys_disk_is_named_only_if_somebody_else_may_have_written_it()
         prints(site, &["doctor"], "web.img.rackferry-stale-");
         let stale = hosts[1].disks().unwrap().join("web.img.rackferry-stale");
         assert!(fs::read(stale).unwrap().ends_with(NEWER));
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: a power cut"]
+fn a_write_whose_time_a_power_cut_has_lost_is_kept_and_named() {
+    with_local_disk(|site, hosts| {
+        site.kill_agent("a-1").unwrap();
+        hosts[0].cut_power().unwrap();
+        let image = fs::File::options().write(true).open(disk(&hosts[0])).unwrap();
+        let modified = image.metadata().unwrap().modified().unwrap();
+        image.write_all_at(NEWER, 0).unwrap();
+        image.set_modified(modified).unwrap();
+        drop(image);
+        prints(site, &["protection", "list"], "\"host\":\"b-1\"");
+        hosts[0].boot_again().unwrap();
+        site.start_agent("a-1").unwrap();
+        prints(site, &["doctor"], "web.img.rackferry-stale-");
+        let stale = hosts[0].disks().unwrap().join("web.img.rackferry-stale");
+        assert!(fs::read(stale).unwrap().starts_with(NEWER));
     });
 }
 

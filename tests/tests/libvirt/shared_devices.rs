@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::process::Command;
 
 use rackferry_tests::Lab;
 use rackferry_tests::lab::hold::Point;
@@ -160,6 +161,36 @@ fn interrupt_rollback(site: &mut Site<'_>, volume: &Volume) {
     lab.management().join(&ports).unwrap();
 }
 
+/// The guest writes all the time, and its host is cut off for longer than its agent waits.
+fn survives_a_cut(site: &mut Site<'_>, volume: &Volume) {
+    site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();
+    volume.counts_on(site, 0);
+    let lab = site.lab();
+    let ports = [lab.host("a", 1).port()];
+    lab.management().part(&ports).unwrap();
+    lab.core().cut().unwrap();
+    wait_for(|| listed(site)["checkpoint_age_ms"].as_u64() > Some(14_000));
+    site.kill_agent(HOSTS[0]).unwrap();
+    let qemu = qemus(lab).unwrap().into_iter().find(|it| it.host == HOSTS[0]).unwrap();
+    kill_process(qemu.pid, Signal::KILL).unwrap();
+    volume.devices[0].sync_data().unwrap();
+    let last = volume.word(512);
+
+    site.cli_json(&["failover", NAME, "--force"]).unwrap();
+    lab.core().heal().unwrap();
+    lab.management().join(&ports).unwrap();
+    site.start_agent(HOSTS[0]).unwrap();
+    volume.counts_on(site, 1);
+    let doctor = || site.cli_outcome(&["doctor"]).unwrap().to_string();
+    wait_for(|| doctor().contains("is its disk from before"));
+    let advice = doctor();
+    let kept = advice.split(' ').find(|word| word.contains("web-0.rackferry-stale-")).unwrap();
+    let raw = lab.folder().join("kept");
+    assert!(Command::new("qemu-img").args(["convert", kept]).arg(&raw).status().unwrap().success());
+    let kept = fs::read(raw).unwrap();
+    assert_eq!((&kept[..GUEST.len()], &kept[512..514]), (GUEST, &last.to_le_bytes()[..]));
+}
+
 fn with_own_vm(trial: fn(&mut Site<'_>, &Volume)) {
     let Some(lab) = test_lab(1) else { return };
     let mut site = Site::up(&lab, Settings { local_disks: true, ..Settings::default() }).unwrap();
@@ -185,6 +216,12 @@ fn with_own_vm(trial: fn(&mut Site<'_>, &Volume)) {
 }
 
 #[test]
+#[ignore = "waits for a silent host"]
+fn a_primary_that_is_cut_off_stops_writing_and_its_device_is_kept() {
+    with_own_vm(survives_a_cut);
+}
+
+#[test]
 fn a_device_is_rolled_back_after_a_crash_only() {
     with_own_vm(fails_over);
 }
@@ -204,6 +241,41 @@ fn restored_coordinators_let_a_rollback_finish() {
 #[test]
 #[ignore = "waits for a silent host"]
 fn a_domain_waits_for_its_silent_primary_and_finishes_its_rollback() {
+    with_domain(|site, volume, _| survives_faults(site, volume));
+}
+
+#[test]
+#[ignore = "waits for a silent host"]
+fn a_domain_that_waits_for_its_backup_is_resumed_unless_it_was_suspended() {
+    with_domain(|site, volume, primary| {
+        let lab = site.lab();
+        let count = |words: &str| lab.printed("agent-a-1").matches(words).count();
+        let state = || primary.virsh(&["domstate", NAME]).unwrap().trim().to_owned();
+        site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();
+        for is_suspended in [false, true] {
+            volume.counts_on(site, 0);
+            // The coordinators would give the backup up.
+            site.kill_coordinators();
+            let stalls = count("has confirmed no checkpoint");
+            site.agent(HOSTS[1]).unwrap().signal(Signal::STOP).unwrap();
+            wait_for(|| count("has confirmed no checkpoint") > stalls);
+            assert_eq!(state(), "paused");
+            if is_suspended {
+                primary.virsh(&["suspend", NAME]).unwrap();
+            }
+            site.agent(HOSTS[1]).unwrap().signal(Signal::CONT).unwrap();
+            site.start_coordinators().unwrap();
+        }
+        wait_for(|| count("may have suspended it") == 1);
+        let written = volume.word(512);
+        wait_for(|| site.cli_json(&["unprotect", NAME]).is_ok());
+        wait_for(|| listed(site).is_null());
+        assert_eq!((state().as_str(), volume.word(512)), ("paused", written));
+    });
+}
+
+/// The trial also gets the libvirt of the domain's first host.
+fn with_domain(trial: fn(&mut Site<'_>, &Volume, &Libvirt<'_>)) {
     let Some(lab) = libvirt_lab(1) else { return };
     let hosts = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let volume = Volume::new(&lab, hosts.each_ref().map(|host| host.disks().unwrap()));
@@ -215,7 +287,7 @@ fn a_domain_waits_for_its_silent_primary_and_finishes_its_rollback() {
     assert!(domain.contains(&format!("dev='{}", libvirt::DISKS)));
     hosts[0].start_xml(NAME, &domain).unwrap();
     site.wait_listed(&[NAME]).unwrap();
-    survives_faults(&mut site, &volume);
+    trial(&mut site, &volume, &hosts[0]);
     drop((site, hosts, volume));
     lab.down().unwrap();
 }

@@ -153,7 +153,9 @@ pub(crate) fn may_be_outdated(state: &State, vm: &VmName, pair: &Pair) -> bool {
         None if is_unheard(state, &pair.primary) => backup.age_ms,
         None => backup.age_ms.min(primary.silent_ms),
     };
-    unseen_ms > OUTDATED_MS && !shared::boots_from_shared(state, vm)
+    unseen_ms > OUTDATED_MS
+        && !shared::boots_from_shared(state, vm)
+        && !planted!(state, OldCheckpointTrusted)
 }
 
 /// A new leader counts a host's silence only from its own start.

@@ -14,9 +14,9 @@ use tokio::runtime::Handle;
 use super::files::check_room;
 use super::served::Served;
 
-/// Compared and written at a time.
+/// So many bytes are compared and written at a time.
 const EXTENT_BYTES: usize = 1 << 20;
-/// Of buffers for `O_DIRECT`.
+/// `O_DIRECT` needs buffers with this alignment.
 const ALIGNMENT: usize = 4096;
 
 pub struct DeviceCopy {
@@ -54,7 +54,7 @@ impl DeviceCopy {
 }
 
 /// Makes a device equal to its copy. Planning takes long, but only reads: a host that is lost
-/// meanwhile leaves the device whole.
+/// meanwhile leaves the device whole. After an interruption, plan again.
 pub struct Rollback {
     copy: File,
     device: Device,
@@ -80,8 +80,9 @@ impl Rollback {
         Ok(Self { copy, device, extents })
     }
 
-    pub fn has_differences(&self) -> bool {
-        !self.extents.is_empty()
+    /// The bytes of all extents that differ.
+    pub fn bytes(&self) -> usize {
+        self.extents.iter().map(|(_, length)| length).sum()
     }
 
     /// Makes `image`, which has the contents of the copy, durably equal to the device.
@@ -95,27 +96,28 @@ impl Rollback {
         image.close()
     }
 
-    /// Returns the bytes that differed, and are durable now. After an interruption, plan again.
-    ///
-    /// Meanwhile all devices of the VM are sealed, so that no guest boots from them (decision 103).
-    /// `with_files` takes its other disks back, before the seals go.
-    pub fn apply_all(
-        mut all: Vec<Self>,
-        with_files: impl FnOnce() -> io::Result<()>,
-    ) -> io::Result<usize> {
-        let bytes = all.iter().flat_map(|it| &it.extents).map(|(_, length)| length).sum();
-        if bytes > 0 {
-            all.iter_mut().try_for_each(|it| it.write_head(seal))?;
-            rackferry_hold::hold!(blocking DevicesSealed);
-            all.iter_mut().try_for_each(Self::write_rest)?;
-            rackferry_hold::hold!(blocking DevicesWritten);
+    /// Durably changes the device's first extent so that no guest boots from it (decision 103).
+    pub fn seal(&mut self) -> io::Result<()> {
+        self.write_head(seal)
+    }
+
+    /// Durably writes what differs, except for the first extent.
+    pub fn restore(&mut self) -> io::Result<()> {
+        let mut buffer = Buffer::new();
+        for &(offset, length) in self.extents.iter().filter(|(offset, _)| *offset > 0) {
+            self.device.write_all_at(buffer.read(&self.copy, offset, length)?, offset)?;
         }
-        with_files()?;
-        if bytes > 0 {
-            all.iter_mut().rev().try_for_each(|it| it.write_head(|_| ()))?;
-        }
-        // An earlier agent may have ended before its last flush.
-        all.into_iter().try_for_each(|it| it.device.close()).map(|()| bytes)
+        self.device.sync_data()
+    }
+
+    /// Durably gives the device the first extent of its copy.
+    pub fn unseal(&mut self) -> io::Result<()> {
+        self.write_head(|_| ())
+    }
+
+    /// Flushes the device, because an earlier agent may have ended before its last flush.
+    pub fn close(self) -> io::Result<()> {
+        self.device.close()
     }
 
     /// Whether an interrupted rollback has left this device sealed, so that no guest has used it
@@ -136,14 +138,6 @@ impl Rollback {
         let head = buffer.head(&self.copy)?;
         change(head);
         self.device.write_all_at(head, 0)?;
-        self.device.sync_data()
-    }
-
-    fn write_rest(&mut self) -> io::Result<()> {
-        let mut buffer = Buffer::new();
-        for &(offset, length) in self.extents.iter().filter(|(offset, _)| *offset > 0) {
-            self.device.write_all_at(buffer.read(&self.copy, offset, length)?, offset)?;
-        }
         self.device.sync_data()
     }
 }
@@ -250,12 +244,14 @@ mod tests {
         };
         let mut failing = plan().unwrap();
         failing.extents.push((9 << 20, 1));
-        Rollback::apply_all(vec![failing], || Ok(())).unwrap_err();
+        failing.seal().unwrap();
+        failing.restore().unwrap_err();
         assert_eq!(state(), (vec![0xaa, 0x55], Some(true)));
-        Rollback::apply_all(vec![plan().unwrap()], || Err(io::Error::other("no swap")))
-            .unwrap_err();
+        let mut again = plan().unwrap();
+        again.seal().unwrap();
+        again.restore().unwrap();
         assert_eq!(state(), (vec![0xaa, 0x55], Some(true)));
-        Rollback::apply_all(vec![plan().unwrap()], || Ok(())).unwrap();
+        again.unseal().unwrap();
         assert_eq!(state(), (vec![0x55, 0xaa], Some(false)));
     }
 
@@ -271,11 +267,11 @@ mod tests {
         copy.write(bytes as u64, &DiskData::Bytes(vec![1])).unwrap_err();
         let plan = || Rollback::plan(copy.file.try_clone()?, Device::Raw(device.try_clone()?));
         drop(plan().unwrap());
-        assert_eq!(
-            Rollback::apply_all(vec![plan().unwrap()], || Ok(())).unwrap(),
-            EXTENT_BYTES + 512
-        );
-        assert_eq!(Rollback::apply_all(vec![plan().unwrap()], || Ok(())).unwrap(), 0);
+        let mut first = plan().unwrap();
+        assert_eq!(first.bytes(), EXTENT_BYTES + 512);
+        first.restore().unwrap();
+        first.unseal().unwrap();
+        assert_eq!(plan().unwrap().bytes(), 0);
         assert_eq!(Buffer::new().read(&device, 0, 5).unwrap(), [7, 0, 0, 7, 0]);
     }
 }

@@ -3,6 +3,7 @@
 //! **Invariant:** a change of a disk counts as the primary's only if that QEMU was known to have the
 //! disk at about that time. Any other change makes the checkpoint outdated.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
 use rackferry_model::protection::ProtectionMode;
@@ -12,6 +13,9 @@ use serde::{Deserialize, Serialize};
 const LOOK_GAP: Duration = Duration::from_secs(3);
 /// A primary that lives takes its next checkpoint within this.
 const LONGEST_EPOCH: Duration = Duration::from_secs(6);
+/// A mute primary on block devices is paused when a checkpoint has taken so long. With the epoch
+/// before it, that is less than [`LONGEST_EPOCH`], after which its backup reads the devices.
+pub const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 /// A host has written its page cache to a device so long after the primary's stream has ended.
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 /// A device that is first read later than this after the checkpoint proves nothing.
@@ -23,9 +27,11 @@ const WITNESSED_FOR: Duration = Duration::from_secs(3);
 /// The failover after the crash of a QEMU begins its rollback within this.
 const PROMPT: Duration = Duration::from_secs(5);
 
-/// Whether a local image was written after its QEMU was last `seen` alive, and so perhaps by another.
-pub fn is_unwitnessed(modified: SystemTime, seen: SystemTime) -> bool {
-    modified.duration_since(seen).is_ok_and(|later| later > WITNESSED_FOR)
+/// Whether another program may have written a local image. Its QEMU has left it with a time in
+/// `witnessed`: from the time that it had when the pair began, to when that QEMU was last seen alive.
+pub fn is_unwitnessed(modified: SystemTime, witnessed: RangeInclusive<SystemTime>) -> bool {
+    modified < *witnessed.start()
+        || modified.duration_since(*witnessed.end()).is_ok_and(|later| later > WITNESSED_FOR)
 }
 
 /// Whether the rollback of a block device to a checkpoint of this age may undo confirmed writes. The
@@ -91,6 +97,12 @@ pub struct Custody {
     stamp: Option<Stamp>,
     /// The primary marks the image, and this host sees that. An older agent sets no mark.
     is_marked: bool,
+    /// The image has changed under its mark when the next checkpoint was overdue.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_late_write: bool,
+    /// When the image was last seen to change so late.
+    #[serde(skip)]
+    written_late_at: Option<Duration>,
     /// When the mark was seen, if that was in the last look.
     #[serde(skip)]
     marked_at: Option<Duration>,
@@ -102,7 +114,7 @@ pub struct Custody {
 }
 
 impl Custody {
-    /// Of an image whose QEMU is known to have ended.
+    /// Begins the custody of an image whose QEMU is known to have ended.
     pub fn after_end() -> Self {
         Self { is_marked: true, ..Self::default() }
     }
@@ -114,6 +126,9 @@ impl Custody {
             *self = Self::default();
         }
         self.free_at.take_if(|since| is_refuted(*since));
+        if self.written_late_at.take_if(|since| is_refuted(*since)).is_some() {
+            self.has_late_write = false;
+        }
         let within = |since: Option<Duration>, limit| since.is_some_and(|it| at <= it + limit);
         let marked_at =
             std::mem::replace(&mut self.marked_at, (lock == Lock::Marked).then_some(at));
@@ -128,14 +143,24 @@ impl Custody {
         if lock == Lock::Unmarked && (self.is_marked || self.free_at.is_some()) {
             self.doubt.get_or_insert((at, Doubt::Opened));
         } else if self.stamp.is_none_or(|earlier| is_of_primary && stamp.may_follow(earlier)) {
-            self.stamp = Some(stamp);
+            let has_changed = self.stamp.replace(stamp).is_some_and(|earlier| earlier != stamp);
+            if has_changed && !within(checkpoint, LONGEST_EPOCH) {
+                (self.has_late_write, self.written_late_at) = (true, Some(at));
+            }
         } else if self.stamp != Some(stamp) {
             self.doubt.get_or_insert((at, Doubt::Written));
         }
     }
 
     pub fn doubt(&self) -> Option<Doubt> {
-        self.doubt.map(|(_, doubt)| doubt)
+        self.doubt.map(|(_, doubt)| doubt).filter(|_| !planted!(LaterWriterOverlooked))
+    }
+
+    /// Whether a program that takes no lock may have written the image. A primary that is cut off
+    /// looks the same, and the mark of a dead host lasts until its lease ends. So the backup takes
+    /// over, but the image is kept.
+    pub fn may_be_ahead(&self) -> bool {
+        self.has_late_write
     }
 }
 

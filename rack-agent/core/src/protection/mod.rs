@@ -6,7 +6,10 @@
 pub mod backup;
 pub mod checkpoints;
 pub mod custody;
+pub mod note;
+pub mod pause;
 pub mod primary;
+pub mod rollback;
 pub mod swap;
 
 use rackferry_model::protection::{

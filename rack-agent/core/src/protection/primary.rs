@@ -68,7 +68,10 @@ pub struct Findings {
 impl Findings {
     /// Whether the VM has ended or gone on without its backup, which then must never take over.
     pub fn outdate_backup(self) -> bool {
-        self.vm.is_none() || matches!(self.note, Note::Absent | Note::Destroyed | Note::Overwritten)
+        let is_restarted = self.note == Note::Absent && !planted!(RestartNotRevoked);
+        self.vm.is_none()
+            || is_restarted
+            || matches!(self.note, Note::Destroyed | Note::Overwritten)
     }
 }
 

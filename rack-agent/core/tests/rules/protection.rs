@@ -3,7 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use rackferry_agent_core::protection::custody::{self, Custody, Doubt, Lock, Look, Reading, Stamp};
+use rackferry_agent_core::protection::pause::{Trace, is_suspended};
 use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
+use rackferry_agent_core::protection::rollback::{self, Seals, Write};
 use rackferry_agent_core::protection::{Wanted, backup};
 use rackferry_agent_core::{MigrationId, VmState};
 use rackferry_model::protection::ReplicaState::{Died, Done, Failed, Hung};
@@ -161,11 +163,71 @@ fn an_image_that_gets_shorter_is_not_the_primarys_until_the_next_checkpoint() {
 #[test]
 fn writes_may_be_another_qemus_once_there_was_time_to_start_one() {
     let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-    let found = [50, 102, 104].map(|modified| custody::is_unwitnessed(at(modified), at(100)));
-    assert_eq!(found, [false, false, true]);
+    let found = [39, 40, 102, 104].map(|time| custody::is_unwitnessed(at(time), at(40)..=at(100)));
+    assert_eq!(found, [true, false, false, true]);
     let rollbacks =
         [(ProtectionMode::Full, 2), (ProtectionMode::Full, 6), (ProtectionMode::Standby, 2)];
     let found =
         rollbacks.map(|(mode, age)| custody::may_undo_confirmed(mode, Duration::from_secs(age)));
     assert_eq!(found, [false, true, true]);
+}
+
+#[test]
+fn an_image_that_changes_under_its_mark_without_checkpoints_is_kept() {
+    let mut custody = Custody::default();
+    for (at, checkpoint, version, is_kept) in [
+        (1, 1, 1, false),
+        (5, 1, 2, false),
+        (20, 1, 2, false),
+        (21, 1, 3, true),
+        (22, 22, 3, false),
+    ] {
+        let stamp = Stamp { inode: 1, bytes: 1, modified: (version, 0) };
+        let [at, checkpoint] = [at, checkpoint].map(Duration::from_secs);
+        custody.see(Look { at, checkpoint: Some(checkpoint), lock: Lock::Marked, stamp });
+        assert_eq!((custody.doubt(), custody.may_be_ahead()), (None, is_kept), "{at:?}");
+    }
+}
+
+#[test]
+fn all_devices_are_sealed_while_any_disk_changes() {
+    use Write::{Restore, Seal, SwapFiles, Unseal};
+    let expected = [Seal(0), Seal(1), Restore(0), Restore(1), SwapFiles, Unseal(1), Unseal(0)];
+    assert_eq!(rollback::writes(2, true), expected);
+    assert_eq!(rollback::writes(2, false), [SwapFiles]);
+}
+
+#[test]
+fn the_rollback_of_a_dead_backup_goes_on_only_as_far_as_its_seals_allow() {
+    let table: [(&[bool], _); 4] = [
+        (&[true, true], [true, true]),
+        (&[true, false], [true, false]),
+        (&[false, false], [false, false]),
+        (&[], [true, false]),
+    ];
+    for (sealed, expected) in table {
+        let seals = Seals::of(sealed);
+        let found = [seals.let_owner_go_on(false), seals.let_leaver_finish(false, false)];
+        assert_eq!(found, expected, "{sealed:?}");
+        assert!(seals.let_owner_go_on(true) && seals.let_leaver_finish(true, false));
+        assert_eq!(seals.let_leaver_finish(true, true), seals == Seals::All);
+    }
+}
+
+#[test]
+fn a_pause_is_the_operators_if_the_same_libvirt_says_so_or_has_saved_it_again() {
+    let trace = |names_operator, seconds| Trace {
+        names_operator,
+        saved_at: Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)),
+    };
+    for (began, now, expected) in [
+        (None, trace(false, 2), false),
+        (None, trace(true, 2), true),
+        (Some(trace(false, 1)), trace(false, 1), false),
+        (Some(trace(false, 1)), trace(false, 2), true),
+        (Some(Trace::default()), Trace::default(), false),
+    ] {
+        let found = [true, false].map(|is_same_daemon| is_suspended(began, now, is_same_daemon));
+        assert_eq!(found, [expected, false], "{began:?} {now:?}");
+    }
 }

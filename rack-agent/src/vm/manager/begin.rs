@@ -232,7 +232,8 @@ impl Supervisor {
         let debug_threads = self.needs_debug_threads(spec).await;
         let log = dir.open_log()?;
         let policy = &self.config.policy;
-        let shared = self.replica_note(spec.name())?.filter(|it| it.is_backup).map(|it| it.shared);
+        let shared =
+            self.replica_note(spec.name())?.filter(|it| it.is_backup()).map(|it| it.shared);
         let shared = shared.unwrap_or_default();
         if !incoming {
             let written = spec.writable().map(|disk| disk.path.clone()).collect();

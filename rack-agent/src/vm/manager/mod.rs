@@ -36,7 +36,7 @@ pub(crate) use kept::ImageMark;
 pub(crate) use moving_images::{NewImage, end_mirrors};
 pub(crate) use replicas::{NotedDomain, ReplicaNote};
 pub(crate) use shared::DiskKind;
-pub(crate) use shared_devices::{RollbackStage, SharedDevice};
+pub(crate) use shared_devices::SharedDevice;
 pub(crate) use supervisor::Supervisor;
 
 use std::path::PathBuf;
@@ -266,7 +266,7 @@ impl VmManager {
         let name = name.to_owned();
         self.detached(async move |supervisor| {
             let taken = supervisor.table.take(&name).await;
-            if supervisor.replica_note(&name)?.is_some_and(|note| note.is_handed_over) {
+            if supervisor.replica_note(&name)?.is_some_and(|note| note.is_handed_over()) {
                 return Err(VmError::HandedOver { name });
             }
             match &taken {

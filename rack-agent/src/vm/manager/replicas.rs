@@ -11,6 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rackferry_agent_core::protection::note::{Pauser, Role, Stage};
+use rackferry_agent_core::protection::rollback::RollbackStage;
 use rackferry_agent_core::{Step, Writing};
 use rackferry_migrator::replication::{Files, Image};
 use rackferry_model::protection::ReplicaOrigin;
@@ -19,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::kept::ImageMark;
 use super::shared::failed;
-use super::{NewImage, RollbackStage, SharedDevice};
+use super::{NewImage, SharedDevice};
 use crate::host::files::{names_in, read_json, unless_missing};
 use crate::host::storage::folder;
 use crate::host::storage::shared::SharedFile;
@@ -40,7 +42,8 @@ pub(super) const IMAGE_LIMIT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaNote {
     pub session: MigrationId,
-    pub is_backup: bool,
+    #[serde(flatten)]
+    pub role: Role,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<ReplicaOrigin>,
     /// This copy's writable disks that are local files.
@@ -52,15 +55,9 @@ pub(crate) struct ReplicaNote {
     pub devices: Vec<SharedDevice>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<RollbackStage>,
-    /// The images have held whole disks.
-    pub is_complete: bool,
-    /// If the VM is paused, the agent has paused it.
-    pub is_pausing: bool,
-    /// The VM must stay paused until the log decides.
-    pub is_handed_over: bool,
-    /// An operator has ended it, which is no reason for a failover.
-    pub is_destroyed: bool,
-    /// Of `images`, once they are complete.
+    #[serde(flatten)]
+    pub stage: Stage,
+    /// The marks of `images`, once they are complete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub marks: Vec<ImageMark>,
     /// The versions of `images` while they were blank, unless the VM is a domain.
@@ -73,11 +70,22 @@ pub(crate) struct ReplicaNote {
     /// The VM's name, if the names of its kept images need it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_for: Option<String>,
-    /// Of a backup: the images as its journal numbers them.
+    /// A backup's images, as its journal numbers them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<Image>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain: Option<NotedDomain>,
+}
+
+impl ReplicaNote {
+    pub(crate) fn is_backup(&self) -> bool {
+        self.role == Role::Backup
+    }
+
+    /// Whether the VM must stay paused until the log decides.
+    pub(crate) fn is_handed_over(&self) -> bool {
+        self.role == Role::Primary(Pauser::HandOver)
+    }
 }
 
 /// What a domain needs to boot from the images.
@@ -238,14 +246,15 @@ impl VmManager {
         }
         let complete = |note: &mut Option<ReplicaNote>| {
             if let Some(note) = note {
-                (note.is_complete, note.marks) = (true, marks);
+                note.stage.set_complete(true);
+                note.marks = marks;
             }
         };
         // The note comes first: only by that does the next agent take the names away again.
         self.change_replica_note(name, complete).await?;
         let Some(note) = self.replica_note(name)? else { return Ok(()) };
         self.name_images(name, &note).await?;
-        if note.is_backup {
+        if note.is_backup() {
             self.supervisor.remove_older_copies(name, &note).await;
         }
         Ok(())
@@ -254,7 +263,7 @@ impl VmManager {
     /// Gives the images of a complete copy the names of their disks. May be repeated.
     async fn name_images(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
         let dir = self.supervisor.state.vm(name);
-        if note.is_backup && !copies::are_none(&dir) {
+        if note.is_backup() && !copies::are_none(&dir) {
             let dir = dir.clone();
             self.on_images(name, note, move || copies::give_names(&dir)).await?;
         }
@@ -273,13 +282,13 @@ impl VmManager {
         else {
             return Ok(());
         };
-        if note.is_backup && supervisor.table.standing(name).is_some_and(|it| !it.is_backup()) {
+        if note.is_backup() && supervisor.table.standing(name).is_some_and(|it| !it.is_backup()) {
             // The backup has become the VM.
             supervisor.remove_device_images(name).await?;
             return supervisor.remove_replica_note(name).await;
         }
         supervisor.set_elsewhere(name, true).await;
-        if note.is_complete {
+        if note.stage.is_complete() {
             match self.name_images(name, &note).await {
                 // Its primary has never heard that it is complete, and it goes with its QEMU.
                 Err(error @ VmError::Open { .. }) => {
@@ -294,7 +303,7 @@ impl VmManager {
             None => supervisor.withdraw_definition(name).await?,
         }
         supervisor.remove_device_copies(name).await?;
-        if note.is_complete {
+        if note.stage.is_complete() {
             return supervisor.keep(name, &note).await;
         }
         supervisor.leave_shared(name, &note).await?;
@@ -317,7 +326,7 @@ impl VmManager {
     pub(crate) async fn run_backup(&self, name: &str, generation: u64) -> Result<(), VmError> {
         let supervisor = &self.supervisor;
         let taken = supervisor.table.take(name).await;
-        if let Some(note) = supervisor.replica_note(name)?.filter(|note| note.is_backup) {
+        if let Some(note) = supervisor.replica_note(name)?.filter(|note| note.is_backup()) {
             supervisor.put_in_place(name, &note).await?;
         }
         if let Some((_busy, taken)) = taken
@@ -448,6 +457,25 @@ mod tests {
     fn a_note_of_fb0f86e1_is_read_and_written_unchanged() {
         let text = r#"{"session":7,"is_backup":true,"images":["/srv/db.img"],"is_complete":true,"is_pausing":false,"is_handed_over":false,"is_destroyed":false}"#;
         let note: ReplicaNote = serde_json::from_str(text).unwrap();
-        assert_eq!((note.journal(), serde_json::to_string(&note).unwrap().as_str()), (None, text));
+        let stored: serde_json::Value = serde_json::from_str(text).unwrap();
+        assert_eq!((note.journal(), serde_json::to_value(&note).unwrap()), (None, stored));
+    }
+
+    #[test]
+    fn role_and_stage_are_stored_as_the_flags_of_released_agents() {
+        use Pauser::{Checkpoints, HandOver, Others};
+        let keys = ["is_backup", "is_pausing", "is_handed_over", "is_complete", "is_destroyed"];
+        for (role, stage, flags) in [
+            (Role::Backup, Stage::Incomplete, [1, 0, 0, 0, 0]),
+            (Role::Backup, Stage::Destroyed { was_complete: false }, [1, 0, 0, 0, 1]),
+            (Role::Primary(Others), Stage::Complete, [0, 0, 0, 1, 0]),
+            (Role::Primary(Checkpoints), Stage::Complete, [0, 1, 0, 1, 0]),
+            (Role::Primary(HandOver), Stage::Destroyed { was_complete: true }, [0, 1, 1, 1, 1]),
+        ] {
+            let note = ReplicaNote { role, stage, ..ReplicaNote::default() };
+            let stored = serde_json::to_value(&note).unwrap();
+            assert_eq!(keys.map(|key| stored[key].as_bool()), flags.map(|it| Some(it == 1)));
+            assert_eq!(serde_json::from_value::<ReplicaNote>(stored).unwrap(), note);
+        }
     }
 }

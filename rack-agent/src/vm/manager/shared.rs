@@ -195,7 +195,7 @@ impl VmManager {
 
     /// Precedes the release of a primary: restored coordinators do not know of its failover.
     pub(crate) async fn ensure_not_replaced(&self, name: &str) -> Result<()> {
-        let note = self.replica_note(name)?.filter(|note| note.is_handed_over);
+        let note = self.replica_note(name)?.filter(|note| note.is_handed_over());
         for file in note.map(|note| note.shared).unwrap_or_default() {
             let path = file.real.clone();
             ensure!(
@@ -250,13 +250,13 @@ impl VmManager {
              start it here with virsh"
         );
         ensure!(
-            note.is_backup || note.images.is_empty() || !note.is_mixed(),
+            note.is_backup() || note.images.is_empty() || !note.is_mixed(),
             "its block devices may have changed since a failover replaced its local disks here; \
              bring its host back, or rename PATH{OF_PRIMARY} to PATH and check the guest's data"
         );
         for file in if note.images.is_empty() { Vec::new() } else { note.shared.clone() } {
             let path = file.real.clone();
-            let suffix = if note.is_backup { OF_BACKUP } else { OF_PRIMARY };
+            let suffix = if note.is_backup() { OF_BACKUP } else { OF_PRIMARY };
             ensure!(
                 self.on_storage(&path, move |_| file.is_in_place()).await?,
                 "{0} is newer than the copy of its local disks; to go back to that time, move it \
@@ -299,7 +299,7 @@ impl Supervisor {
     pub(super) async fn put_in_place(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
         self.uncover(name, note).await?;
         match self.with_shared(name, note, IMAGE_LIMIT, shared::put_in_place).await {
-            Err(error) if note.is_destroyed => {
+            Err(error) if note.stage.is_destroyed() => {
                 Fallback::SharedCopyStays.report(name, causes(&error));
                 Ok(())
             }
@@ -310,7 +310,7 @@ impl Supervisor {
     /// Precedes the end of a replaced primary's QEMU, which nothing may hold up for long.
     pub(super) async fn shield_successor(&self, name: &str, note: &ReplicaNote) {
         let runs = self.table.get(name).is_some_and(|vm| !vm.is_dead());
-        let is_due = runs && !note.is_backup && note.domain.is_some();
+        let is_due = runs && !note.is_backup() && note.domain.is_some();
         let Some(daemon) = self.daemon().filter(|_| is_due) else { return };
         let until = Instant::now() + SWAPPED_WITHIN;
         let cover = move |files: &[SharedFile]| {
@@ -335,10 +335,10 @@ impl Supervisor {
     /// Follows the end of a QEMU that the log has decided against. May be repeated.
     pub(super) async fn leave_shared(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
         self.uncover(name, note).await?;
-        if note.is_backup {
+        if note.is_backup() {
             // The images are newer, but fit no kept copy of local disks.
-            let are_wanted =
-                note.is_complete && !note.images.is_empty() || note.is_mixed() && note.is_torn();
+            let are_wanted = note.stage.is_complete() && !note.images.is_empty()
+                || note.is_mixed() && note.is_torn();
             let give_up = move |files: &[SharedFile]| {
                 // Their folder may be gone.
                 Ok(unless_missing(shared::give_up(files, are_wanted))? == Some(true))

@@ -8,15 +8,17 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use rackferry_agent_core::protection::rollback::RollbackStage;
 use rackferry_migrator::replication::DeviceCopy;
 use rackferry_proto::v1::DiskPlace;
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
 use serde::{Deserialize, Serialize};
 
 use super::kept::metadata;
-use super::replicas::{IMAGE_LIMIT, ReplicaNote, open};
+use super::replicas::{IMAGE_LIMIT, ReplicaNote};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::disk_identity::{is_same, place};
+use crate::host::storage::version::ImageMark;
 use crate::host::storage::{StorageError, blank, folder, image};
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
@@ -35,7 +37,10 @@ pub(crate) struct SharedDevice {
     /// A backup's copy, if that is among its images.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<PathBuf>,
-    /// Of a backup that has loaded: so many bytes of the device had this digest when the primary
+    /// Identifies that copy from its creation on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mark: Option<ImageMark>,
+    /// What a backup has noted when it loaded: so many bytes of the device had this digest when the primary
     /// was last known to have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seen: Option<(u64, String)>,
@@ -44,7 +49,13 @@ pub(crate) struct SharedDevice {
 impl SharedDevice {
     /// The primary's device, which this host should have at `path`.
     pub(crate) fn at(path: &Path, offered: &DiskPlace) -> Self {
-        Self { path: path.to_owned(), volume: offered.place.clone(), copy: None, seen: None }
+        Self {
+            path: path.to_owned(),
+            volume: offered.place.clone(),
+            copy: None,
+            mark: None,
+            seen: None,
+        }
     }
 
     /// `is_mixed`: its VM also has disks that are files.
@@ -52,7 +63,7 @@ impl SharedDevice {
         let mixed = if is_mixed { MIXED } else { "" };
         let format = if is_qcow2 { QCOW2 } else { "" };
         let volume = format!("{mixed}{format}{name}");
-        Self { path: path.to_owned(), volume, copy: None, seen: None }
+        Self { path: path.to_owned(), volume, copy: None, mark: None, seen: None }
     }
 
     pub(crate) fn is_mixed(&self) -> bool {
@@ -122,7 +133,7 @@ impl VmManager {
         Ok(bytes)
     }
 
-    /// Of the device with this index in the VM's note.
+    /// The path of the copy of the device with this index in the VM's note.
     pub(crate) fn device_copy(&self, name: &str, index: usize, device: &SharedDevice) -> PathBuf {
         let usual = || self.supervisor.device_copies(name).join(index.to_string());
         device.copy.clone().unwrap_or_else(usual)
@@ -169,10 +180,18 @@ impl VmManager {
                 self.supervisor.spare(name, &copy.with_file_name(file), why).await;
             }
             let create = move |parent: &File, file: &Path| {
-                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
-                DeviceCopy::new(&path, open(parent, file, flags)?, bytes)
+                let file = folder::create(parent, file)?;
+                let mark = ImageMark::of(&file.metadata()?);
+                Ok((mark, DeviceCopy::new(&path, file, bytes)))
             };
-            return self.supervisor.in_folder(name, copy, create).await;
+            let (mark, created) = self.supervisor.in_folder(name, copy, create).await?;
+            // A copy without room is marked too, so that it goes with the backup.
+            let add_mark = |note: &mut Option<ReplicaNote>| {
+                let devices = note.iter_mut().flat_map(|note| &mut note.devices);
+                devices.filter(|it| it.copy == device.copy).for_each(|it| it.mark = Some(mark));
+            };
+            self.change_replica_note(name, add_mark).await?;
+            return created.map_err(at(copy));
         }
         blocking(move || {
             fs::create_dir_all(&folder).map_err(at(&folder))?;
@@ -196,12 +215,13 @@ impl Supervisor {
         let Some(note) = self.replica_note(name)?.filter(|note| note.rollback.is_none()) else {
             return Ok(());
         };
-        for copy in note.devices.iter().filter_map(|device| device.copy.as_ref()) {
-            // An unfinished copy has no mark, and is of no use to anybody.
+        for device in &note.devices {
+            let Some(copy) = &device.copy else { continue };
+            // Older agents mark only a complete copy.
             let mut marks = note.images.iter().zip(&note.marks);
-            let mark = marks.find(|(path, _)| *path == copy).map(|(_, mark)| *mark);
+            let mark = marks.find(|(path, _)| *path == copy).map(|(_, mark)| *mark).or(device.mark);
             let remove = move |parent: &File, file: &Path| {
-                Ok(folder::delete(parent, file, |about| mark.is_none_or(|it| it.matches(about))))
+                Ok(folder::delete(parent, file, |about| mark.is_some_and(|it| it.matches(about))))
             };
             if let Err(why) = self.in_folder(name, copy, remove).await? {
                 self.spare(name, copy, why).await;
@@ -225,14 +245,6 @@ impl Supervisor {
         })
         .await
     }
-}
-
-/// Of a backup whose devices may be ahead of its checkpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum RollbackStage {
-    Due,
-    Writing,
 }
 
 impl ReplicaNote {

@@ -14,11 +14,11 @@ use crate::vm::manager::post_copy::Origin;
 fn notes_of_pairs_lead_to_their_images_and_shared_copies() {
     let notes: Vec<ReplicaNote> = reopened("replicas", ".json").unwrap();
     let kinds =
-        Vec::from_iter(notes.iter().map(|it| (it.is_backup, it.images.len(), it.shared.len())));
+        Vec::from_iter(notes.iter().map(|it| (it.is_backup(), it.images.len(), it.shared.len())));
     for kind in [(false, 1, 0), (true, 1, 0), (false, 0, 1), (true, 0, 1)] {
         assert!(kinds.contains(&kind), "{kinds:?}");
     }
-    let copies = notes.iter().filter(|it| it.is_backup).flat_map(|it| &it.shared);
+    let copies = notes.iter().filter(|it| it.is_backup()).flat_map(|it| &it.shared);
     for copy in copies.map(|file| file.copy_path()) {
         stored("../shared", copy.file_name().unwrap().to_str().unwrap()).unwrap();
     }

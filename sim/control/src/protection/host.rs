@@ -1,11 +1,11 @@
 //! A model of a host's QEMUs, disks and stream, and what clients see of its VM.
 
+use rackferry_agent_core::protection::rollback::RollbackStage;
 use rackferry_fleet::{
     Connection, HostName, MigrationId, Moment, RecoveryAnswer, RunState, Said, VmReport,
 };
 use rackferry_model::protection::{Duty, ProtectionMode, ReplicaOrigin};
 
-use super::device::Rollback;
 use super::session::Session;
 use crate::invariants::Violation;
 use crate::solo::{self, VM_BYTES};
@@ -42,8 +42,19 @@ pub struct Vm {
 pub struct Standby {
     pub is_dead: bool,
     pub is_loaded: bool,
-    pub rollback: Rollback,
+    /// The backup has learned that its primary's disks are newer than its checkpoint.
+    pub is_outdated: bool,
+    /// The life of the guest that its primary runs.
+    pub life: u32,
+    pub rollback: Option<RollbackStage>,
     pub checkpoint: Option<Disks>,
+}
+
+impl Standby {
+    /// The guest's count in the last checkpoint.
+    pub fn count(&self) -> u64 {
+        self.checkpoint.map_or(0, |disks| disks.count)
+    }
 }
 
 /// What an agent leaves to the next one.
@@ -224,7 +235,7 @@ impl Host {
     ) -> Result<(), Violation> {
         self.note = None;
         let Some(standby) = self.standby.take() else { return Ok(()) };
-        let count = standby.checkpoint.map_or(0, |disks| disks.count);
+        let count = standby.count();
         let may_lose = mode == ProtectionMode::Standby && clients.has_crashed;
         if count < clients.seen && !may_lose {
             let what = format!("{} resumes at {count}; clients saw {}", self.name, clients.seen);

@@ -3,6 +3,7 @@
 //! The fleet and the rules of primary and backup are the production ones. The log loses nothing.
 //! Clients watch a counter in the guest.
 
+mod by_hand;
 mod device;
 mod files;
 mod host;
@@ -49,7 +50,7 @@ struct World<'a> {
 pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
     play_on(None, None, seed, bug, trace)?;
     if seed % 4 == 3 {
-        play_on(Some(device::Device::default()), None, seed, bug, trace)?;
+        play_on(Some(device::Device::new(seed % 8 == 7)), None, seed, bug, trace)?;
     } else if seed % 4 == 1 {
         play_on(None, Some(files::Files::default()), seed, bug, trace)?;
     }
@@ -58,7 +59,7 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
 
 fn play_on(
     device: Option<device::Device>,
-    files: Option<files::Files>,
+    mut files: Option<files::Files>,
     seed: u64,
     bug: Option<Bug>,
     trace: &mut Trace,
@@ -67,6 +68,7 @@ fn play_on(
     let now = Moment(START);
     let log = Log::default();
     let mode = if dice.chance(500) { ProtectionMode::Full } else { ProtectionMode::Standby };
+    files.iter_mut().for_each(|files| files.are_ahead = mode == ProtectionMode::Standby);
     let policy = (seed % 5 == 4).then(policy::Policy::default);
     let mut hosts = ["a", "b", if policy.is_some() { "a2" } else { "c" }].map(Host::new);
     hosts.iter_mut().for_each(|host| host.has_device = device.is_some());
@@ -105,7 +107,11 @@ fn play_on(
             world.view().is_some_and(|it| it.state.0 == Some(ProtectionState::Protected));
         let copies = world.hosts.iter().filter(|host| host.vm.is_some()).count();
         if is_protected && world.is_placed() && copies == 1 && world.clients.answers > answers {
-            return if seed.is_multiple_of(3) { world.restore_in_failover(bug) } else { Ok(()) };
+            return match seed % 3 {
+                0 => world.restore_in_failover(bug),
+                1 => world.restart_by_hand(bug),
+                _ => Ok(()),
+            };
         }
     }
     Err(Violation { invariant: "protected again", what: format!("{:?}", world.view()) })

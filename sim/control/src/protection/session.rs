@@ -4,12 +4,14 @@
 
 use rackferry_agent_core::protection::backup::{self, Backup};
 use rackferry_agent_core::protection::primary::{self, Findings, Monitor, Primary};
-use rackferry_agent_core::protection::{Report, Wanted, checkpoints, is_of_backup, origin};
+use rackferry_agent_core::protection::{
+    Report, Wanted, checkpoints, is_of_backup, origin, rollback,
+};
 use rackferry_fleet::{HostName, MigrationId, Moment};
 use rackferry_model::protection::{Duty, ReplicaOrigin, ReplicaReport, ReplicaState};
 
 use super::World;
-use super::device::Rollback;
+use super::device::Writes;
 use super::host::{Disks, Host, Note, Standby, VM, Vm};
 use crate::invariants::Violation;
 
@@ -37,8 +39,11 @@ struct Pair {
     wanted: Wanted,
     report: Report,
     checkpointed: Moment,
-    /// Of a primary that has seeded its backup.
+    /// The next effect of a primary that has seeded its backup.
     checkpoints: Option<checkpoints::Effect>,
+    /// What a primary has last found when it examined its VM.
+    findings: Option<Findings>,
+    writes: Writes,
 }
 
 impl Session {
@@ -55,6 +60,8 @@ impl Session {
             report: Report::new(ReplicaState::Seeding, ""),
             checkpointed: now,
             checkpoints: None,
+            findings: None,
+            writes: Writes::new(),
         };
         Self { role, pair }
     }
@@ -71,6 +78,10 @@ impl Session {
             age_ms: now.since(self.pair.checkpointed) / 1_000_000,
             figures: Default::default(),
         }
+    }
+
+    pub fn findings(&self) -> Option<Findings> {
+        self.pair.findings
     }
 
     pub fn recall(&mut self, origin: Option<ReplicaOrigin>) {
@@ -118,7 +129,7 @@ impl World<'_> {
                     primary.effect() == primary::Effect::Exit
                 }
                 Role::Backup(backup) => {
-                    if let Some(event) = self.as_backup(at, backup.effect(), &pair)? {
+                    if let Some(event) = self.as_backup(at, backup.effect(), &mut pair)? {
                         self.trace.say(self.now.0, || format!("host {at}: {backup:?}: {event:?}"));
                         pair.publish(backup.handle(event));
                     }
@@ -156,7 +167,7 @@ impl World<'_> {
             }
             Effect::Examine => {
                 pair.origin.take_if(|_| host.note.is_none());
-                return Some(Event::Examined(Findings {
+                pair.findings = Some(Findings {
                     vm: host.vm.as_ref().map(Vm::run_state),
                     monitor: if is_dead || is_hung { Monitor::Silent } else { Monitor::Healthy },
                     note: match host.note {
@@ -164,7 +175,8 @@ impl World<'_> {
                         Some(note) if note.is_handed_over => primary::Note::HandedOver,
                         Some(_) => primary::Note::Paired,
                     },
-                }));
+                });
+                return pair.findings.map(Event::Examined);
             }
             Effect::EndPause => host.vm.iter_mut().for_each(|vm| vm.is_paused &= is_hung),
             Effect::Release if is_hung => return None,
@@ -208,9 +220,10 @@ impl World<'_> {
 
     fn seed(&mut self, at: usize, pair: &mut Pair) -> Option<()> {
         let note = Note { session: pair.id, is_backup: false, is_handed_over: false };
+        let life = self.hosts[at].vm.as_ref()?.life;
         let peer = self.reach_backup(at, pair).filter(|peer| peer.vm.is_none())?;
         peer.note = Some(Note { is_backup: true, ..note });
-        peer.standby = Some(Standby::default());
+        peer.standby = Some(Standby { life, ..Standby::default() });
         peer.origin = peer.session.as_ref()?.pair.origin.clone();
         self.hosts[at].origin.clone_from(&pair.origin);
         self.hosts[at].note = Some(note);
@@ -240,13 +253,20 @@ impl World<'_> {
         &mut self,
         at: usize,
         effect: backup::Effect,
-        pair: &Pair,
+        pair: &mut Pair,
     ) -> Result<Option<backup::Event>, Violation> {
         use backup::{Effect, Event};
-        if matches!(effect, Effect::Run(_)) {
-            self.hosts[at].origin.clone_from(&pair.origin);
-        }
-        if matches!(effect, Effect::Run(_)) && !(self.roll_back(at)? && self.swap(at, pair.id)) {
+        let are_disks_ready = match effect {
+            Effect::Run(_) => {
+                self.hosts[at].origin.clone_from(&pair.origin);
+                self.roll_back(at, &mut pair.writes)? && self.swap(at, pair.id)
+            }
+            Effect::Remove => {
+                self.finish_rollback(at, &mut pair.writes, pair.wanted.task.is_some())
+            }
+            _ => true,
+        };
+        if !are_disks_ready {
             return Ok(None);
         }
         let host = &mut self.hosts[at];
@@ -258,10 +278,15 @@ impl World<'_> {
             (Effect::Examine, standby) => Event::Examined {
                 is_loaded: standby.as_ref().is_some_and(|it| it.is_loaded && !it.is_dead),
             },
+            (Effect::Load, Some(it)) if it.is_outdated => Event::Failed("it is outdated".into()),
             (Effect::Load, Some(standby)) if standby.checkpoint.is_some() => {
-                standby.is_loaded = true;
-                standby.rollback = Rollback::at_load(pair.wanted);
-                Event::Done
+                match rollback::at_load(pair.wanted.device_writer) {
+                    Err(why) if host.has_device => Event::Failed(why.to_string()),
+                    stage => {
+                        (standby.is_loaded, standby.rollback) = (true, stage.unwrap_or_default());
+                        Event::Done
+                    }
+                }
             }
             (Effect::Load, _) => Event::Failed("no checkpoint".into()),
             (Effect::Run(_), _) => {

@@ -1,20 +1,20 @@
 //! The names that begin with an image's. QEMU's user may write the folder, so no link is followed.
 
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{
-    AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, linkat, openat2, renameat, statat, unlinkat,
-};
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, openat2, statat};
 use rustix::io::Errno;
 
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::own_path;
+use crate::host::storage::folder::{self, Suffix};
 
-/// Its functions take the suffixes of names.
+/// The folder of one image. Its functions take the suffixes of names, and flush what they change.
 pub struct Folder {
     folder: File,
     image: OsString,
@@ -68,12 +68,13 @@ impl Folder {
     }
 
     pub fn link(&self, from: &str, to: &str) -> io::Result<()> {
-        Ok(linkat(&self.folder, self.name(from), &self.folder, self.name(to), AtFlags::empty())?)
+        folder::link(&self.folder, &self.name(from), &self.name(to))?;
+        self.sync()
     }
 
     /// A failover must not be the first to find that the storage has no hard links.
     pub fn try_link(&self, suffix: &str) -> io::Result<()> {
-        const PROBE: &str = ".rackferry-link";
+        const PROBE: &str = Suffix::Link.text();
         self.remove(PROBE)?;
         self.link(suffix, PROBE).map_err(|error| {
             io::Error::new(error.kind(), format!("its storage must allow hard links: {error}"))
@@ -81,13 +82,45 @@ impl Folder {
         self.remove(PROBE)
     }
 
+    /// Replaces no file.
     pub fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        renameat(&self.folder, self.name(from), &self.folder, self.name(to))?;
+        folder::rename(&self.folder, &self.name(from), &self.name(to))?;
         self.sync()
     }
 
+    /// The file that has the name `to` must have another name too.
+    pub fn rename_over(&self, from: &str, to: &str) -> io::Result<()> {
+        folder::rename_over(&self.folder, &self.name(from), &self.name(to))?;
+        self.sync()
+    }
+
+    /// Frees a name, and keeps its file under that name with one or more `+`.
+    pub fn displace(&self, suffix: &str) -> io::Result<()> {
+        let name = self.name(suffix);
+        folder::rename(&self.folder, &name, &folder::free_name(&self.folder, &name)?)?;
+        self.sync()
+    }
+
+    /// Frees a name. Its file is displaced, unless it has another name, or is unused and untouched.
+    pub fn make_way(
+        &self,
+        suffix: &str,
+        is_untouched: impl Fn(&Metadata) -> bool,
+    ) -> io::Result<()> {
+        match unless_missing(self.open(suffix, OFlags::PATH).and_then(|file| file.metadata())) {
+            Ok(None) => Ok(()),
+            Ok(Some(about)) if about.nlink() > 1 => self.remove(suffix),
+            Ok(Some(_)) => {
+                folder::make_way(&self.folder, &self.name(suffix), is_untouched)?;
+                self.sync()
+            }
+            // The name may be a symbolic link, which is not followed.
+            Err(_) => self.displace(suffix),
+        }
+    }
+
     pub fn remove(&self, suffix: &str) -> io::Result<()> {
-        unless_missing(unlinkat(&self.folder, self.name(suffix), AtFlags::empty()))?;
+        folder::unlink(&self.folder, &self.name(suffix))?;
         self.sync()
     }
 

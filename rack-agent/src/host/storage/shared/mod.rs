@@ -5,6 +5,7 @@
 
 pub mod cover;
 mod folder;
+mod swap;
 #[cfg(test)]
 mod tests;
 pub mod watch;
@@ -15,44 +16,46 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rackferry_agent_core::protection::custody::Custody;
-use rackferry_agent_core::protection::swap::{self, CopyName, Revoke, Swap};
+use rackferry_agent_core::protection::swap::{CopyName, Revoke, revoke};
 use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use super::access;
+use super::folder::Suffix;
 use super::users::{is_denied, permitted, run_as};
 use super::version::Version;
-use super::{access, image};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::user::User;
 use folder::Folder;
+pub use swap::put_in_place;
 
 /// Appended to the names of outdated images. They differ, because a replaced primary may have the
 /// only copy of its last writes.
-pub const OF_PRIMARY: &str = ".rackferry-stale";
-pub const OF_BACKUP: &str = ".rackferry-backup";
+pub const OF_PRIMARY: &str = Suffix::Stale.text();
+pub const OF_BACKUP: &str = Suffix::Backup.text();
 /// The number of the pair follows these three. The first is a second name of a stale image that may
 /// have confirmed writes, which keeps it when the next one takes its place.
-pub const UNMERGED: &str = ".rackferry-stale-";
-const COPY: &str = ".rackferry-copy-";
-const MARKED: &str = ".rackferry-next-";
+pub const UNMERGED: &str = Suffix::Unmerged.text();
+const COPY: &str = Suffix::Copy.text();
+const MARKED: &str = Suffix::Next.text();
 const IMAGE: &str = "";
 
 /// A writable file that both hosts of a pair see.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedFile {
-    /// As the VM's definition has it.
+    /// The image's path in the VM's definition.
     pub path: PathBuf,
-    /// Without links, which stay as they are.
+    /// The image's path without symbolic links, which a swap leaves as they are.
     pub real: PathBuf,
     session: u64,
-    /// Of the file that this host's QEMU writes.
+    /// The inode of the file that this host's QEMU writes.
     pub inode: u64,
     uid: u32,
     gid: u32,
     /// UEFI variables that no mirror writes.
     pub is_unmirrored: bool,
-    /// Of a backup that has loaded: what it has seen of the primary's image.
+    /// What a backup that has loaded has seen of the primary's image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub custody: Option<Custody>,
     /// The image may have confirmed writes that the backup's copy lacks.
@@ -140,81 +143,22 @@ impl SharedFile {
         })
     }
 
-    fn copy_name(&self) -> io::Result<CopyName> {
-        let names = [
-            (self.numbered(COPY), CopyName::Own),
-            (self.numbered(MARKED), CopyName::Marked),
-            (IMAGE.to_owned(), CopyName::Placed),
-        ];
-        self.in_folder(|folder| {
-            for (suffix, name) in &names {
-                if folder.inode(suffix)? == Some(self.inode) {
-                    return Ok(*name);
-                }
-            }
-            Ok(CopyName::Missing)
-        })
-    }
-
-    fn mark(&self) -> io::Result<()> {
-        self.in_folder(|folder| folder.rename(&self.numbered(COPY), &self.numbered(MARKED)))
-    }
-
     /// Where the image stays after the swap, if it [is ahead](Self::is_ahead).
     pub fn unmerged_path(&self) -> Option<PathBuf> {
         self.is_ahead.then(|| with_suffix(&self.real, &self.numbered(UNMERGED)))
     }
 
-    fn keep_unmerged(&self) -> io::Result<()> {
-        let name = self.numbered(UNMERGED);
-        self.in_folder(|folder| {
-            if folder.inode(IMAGE)?.is_some_and(|it| it != self.inode)
-                && folder.inode(&name)?.is_none()
-            {
-                folder.link(IMAGE, &name)?;
-            }
-            folder.sync()
-        })
-    }
-
-    /// Takes the image's name away, so that nothing boots it beside the copy of another disk.
-    fn vacate(&self) -> io::Result<()> {
-        self.in_folder(|folder| {
-            if folder.inode(IMAGE)?.is_none() {
-                return Ok(());
-            }
-            // A rename between two names of one file does nothing.
-            self.make_way(folder, OF_PRIMARY)?;
-            folder.rename(IMAGE, OF_PRIMARY)
-        })
-    }
-
     /// Frees the name of an outdated image. If somebody has used that file since the pair began, and
     /// it has no other name, it gets one.
     fn make_way(&self, folder: &Folder, suffix: &str) -> io::Result<()> {
-        if folder.inode(suffix)?.is_none() {
-            return Ok(());
-        }
-        let about = folder.open(suffix, OFlags::PATH).and_then(|file| file.metadata());
-        let is_unused = |about: &fs::Metadata| {
-            self.older.contains(&Version::of(about))
-                && !folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked)
-        };
-        if about.is_ok_and(|about| about.nlink() > 1 || is_unused(&about)) {
-            return folder.remove(suffix);
-        }
-        let mut other = format!("{suffix}+");
-        while folder.inode(&other)?.is_some() {
-            other.push('+');
-        }
-        folder.rename(suffix, &other)
+        folder.make_way(suffix, |about| self.older.contains(&Version::of(about)))
     }
 
     /// The outdated images beside this one that have made way for newer ones.
     pub fn displaced(&self) -> io::Result<Vec<PathBuf>> {
         self.in_folder(|folder| {
             let mut found = Vec::new();
-            for suffix in [OF_PRIMARY, OF_BACKUP] {
+            for suffix in [OF_PRIMARY, OF_BACKUP, &self.numbered(UNMERGED)] {
                 let mut other = format!("{suffix}+");
                 while folder.inode(&other)?.is_some() {
                     found.push(with_suffix(&self.real, &other));
@@ -222,25 +166,6 @@ impl SharedFile {
                 }
             }
             Ok(found)
-        })
-    }
-
-    /// NFS cannot exchange two names, so the image gets its second name before it loses the first.
-    fn place(&self, from: CopyName) -> io::Result<()> {
-        let from = self.numbered(if from == CopyName::Marked { MARKED } else { COPY });
-        self.in_folder(|folder| {
-            if folder.inode(IMAGE)?.is_some() {
-                if self.is_unmirrored {
-                    update(
-                        &folder.open(IMAGE, OFlags::RDONLY)?,
-                        &folder.open(&from, OFlags::RDWR)?,
-                    )?;
-                }
-                self.make_way(folder, OF_PRIMARY)?;
-                folder.link(IMAGE, OF_PRIMARY)?;
-                rackferry_hold::hold!(blocking ImageLinked);
-            }
-            folder.rename(&from, IMAGE)
         })
     }
 
@@ -265,7 +190,7 @@ impl SharedFile {
         format!("{suffix}{}", self.session)
     }
 
-    /// As the agent, and if the storage denies that, as the image's owner.
+    /// Does `work` as the agent, and if the storage denies that, as the image's owner.
     fn in_folder<T: Send>(&self, work: impl Fn(&Folder) -> io::Result<T> + Sync) -> io::Result<T> {
         let call = || work(&Folder::of(&self.real)?);
         let own = call();
@@ -278,15 +203,6 @@ fn is_locked(file: File) -> bool {
     matches!(lock, Err(Errno::AGAIN | Errno::ACCESS))
 }
 
-/// QEMU writes the variables from its memory when it resumes, but it may die before that. It has
-/// cached the tables of a qcow2 file.
-fn update(mut image: &File, mut copy: &File) -> io::Result<()> {
-    if !image::is_qcow2(image)? {
-        io::copy(&mut image, &mut copy)?;
-    }
-    copy.sync_all()
-}
-
 /// Whether this is the name of a copy or an outdated image that a pair has made.
 pub fn is_copy(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -295,7 +211,7 @@ pub fn is_copy(path: &Path) -> bool {
 
 /// Refuses an image, local or shared, beside which a pair cannot name its files.
 pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
-    /// Of 255, the rest is for `.rackferry-journal-N`.
+    /// The rest of a name's 255 bytes is for `.rackferry-journal-N`.
     const NAME_BYTES: usize = 225;
     let real = permitted(|| fs::canonicalize(path))?;
     if [path, &real].iter().filter_map(|it| it.file_name()).all(|it| it.len() <= NAME_BYTES) {
@@ -306,51 +222,11 @@ pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
     )))
 }
 
-/// Gives a backup's copies the names of their images. May be repeated.
-pub fn put_in_place(files: &[SharedFile]) -> io::Result<()> {
-    files.iter().filter(|file| file.is_ahead).try_for_each(SharedFile::keep_unmerged)?;
-    while swap_once(files)? {
-        rackferry_hold::hold!(blocking SwapStepped);
-    }
-    Ok(())
-}
-
-/// False if nothing was left to do.
-fn swap_once(files: &[SharedFile]) -> io::Result<bool> {
-    let mut files = Vec::from_iter(files);
-    files.sort_by_key(|file| &file.real);
-    let names = files.iter().map(|file| file.copy_name()).collect::<io::Result<Vec<_>>>()?;
-    match swap::swap(&names) {
-        Swap::Mark(disk) => files[disk].mark()?,
-        Swap::Place(disk) => {
-            // libvirt would make new UEFI variables.
-            let is_disk = |at: &usize| !files[*at].is_unmirrored;
-            let later = (disk + 1..files.len()).filter(|at| is_disk(&disk) && is_disk(at));
-            later
-                .filter(|at| names[*at] == CopyName::Marked)
-                .try_for_each(|at| files[at].vacate())?;
-            files[disk].place(names[disk])?;
-        }
-        // An earlier agent may have ended between a rename and its flush.
-        Swap::Run => {
-            return files.iter().try_for_each(|it| it.in_folder(Folder::sync)).and(Ok(false));
-        }
-        Swap::Lost(disk) => {
-            return Err(io::Error::other(format!(
-                "{} was deleted or replaced, so the backup cannot run; end it with \
-                 rackferry-agent vm destroy --force, and boot the VM unless it runs elsewhere",
-                files[disk].copy_path().display()
-            )));
-        }
-    }
-    Ok(true)
-}
-
 /// Deletes the copies of a backup that will not run, or renames them if they are wanted. True if
 /// one stays that is not. May be repeated.
 pub fn give_up(files: &[SharedFile], are_wanted: bool) -> io::Result<bool> {
     let names = files.iter().map(SharedFile::copy_name).collect::<io::Result<Vec<_>>>()?;
-    if matches!(swap::revoke(&names), Revoke::HalfSwapped(_)) {
+    if matches!(revoke(&names), Revoke::HalfSwapped(_)) {
         return Ok(true);
     }
     files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted)? || stays))
@@ -381,7 +257,7 @@ pub fn revoke_copies(paths: &[PathBuf]) -> io::Result<()> {
         })
     };
     loop {
-        match swap::revoke(&copies.iter().map(name).collect::<io::Result<Vec<_>>>()?) {
+        match revoke(&copies.iter().map(name).collect::<io::Result<Vec<_>>>()?) {
             Revoke::Remove(at) => {
                 copies[at].in_folder(|it| it.remove(&copies[at].numbered(COPY)))?
             }

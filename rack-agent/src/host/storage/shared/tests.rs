@@ -1,6 +1,9 @@
 use std::os::unix::fs::{FileExt, symlink};
 use std::process::Command;
 
+use rackferry_agent_core::protection::swap::Swap;
+
+use super::swap::Swapper;
 use super::*;
 use crate::host::files::names_in;
 use crate::host::storage::blank;
@@ -31,10 +34,10 @@ fn boot(files: &[SharedFile]) -> io::Result<()> {
 
 #[test]
 fn half_a_swap_is_never_booted_nor_given_up_and_can_be_completed() {
-    for steps in 1..4 {
+    for steps in 1..6 {
         let (_folder, files) = pair(2);
         let before = fs::metadata(&files[1].path).unwrap().ino();
-        (0..steps).for_each(|_| assert!(swap_once(&files).unwrap()));
+        (0..steps).for_each(|_| assert_ne!(Swapper::new(&files).step().unwrap(), Swap::Run));
         assert!(boot(&files).unwrap_err().to_string().contains("PATH.rackferry-next-7"));
         assert!(give_up(&files, false).unwrap());
         let [first, second] = [0, 1].map(|at| fs::read(&files[at].path).ok());
@@ -92,6 +95,35 @@ fn an_outdated_image_is_replaced_only_if_nobody_has_written_it_since_the_pair_be
             }
         }
     }
+}
+
+#[test]
+fn no_image_is_lost_if_the_agent_dies_after_each_step_of_a_swap() {
+    let (_folder, mut files) = pair(2);
+    for file in &mut files {
+        file.is_ahead = true;
+        fs::write(with_suffix(&file.real, OF_PRIMARY), "in use").unwrap();
+        fs::write(file.unmerged_path().unwrap(), "of an earlier pair 7").unwrap();
+    }
+    let mut steps = 0;
+    while Swapper::new(&files).step().unwrap() != Swap::Run {
+        steps += 1;
+        for file in &files {
+            let read = |suffix| fs::read(with_suffix(&file.real, suffix)).unwrap_or_default();
+            assert!([IMAGE, OF_PRIMARY].map(read).contains(&b"primary".to_vec()), "step {steps}");
+        }
+    }
+    assert_eq!(steps, 12);
+    for (suffix, expected) in [
+        (IMAGE, "backup"),
+        (".rackferry-stale", "primary"),
+        (".rackferry-stale-7", "primary"),
+        (".rackferry-stale+", "in use"),
+        (".rackferry-stale-7+", "of an earlier pair 7"),
+    ] {
+        assert_eq!(contents(&files, suffix), [expected; 2], "{suffix}");
+    }
+    assert_eq!(files[0].displaced().unwrap().len(), 2);
 }
 
 #[test]

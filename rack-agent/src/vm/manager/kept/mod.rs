@@ -244,7 +244,7 @@ impl Supervisor {
 
 impl ReplicaNote {
     pub(super) fn suffix(&self) -> String {
-        let role = if self.is_backup { OF_BACKUP } else { OF_PRIMARY };
+        let role = if self.is_backup() { OF_BACKUP } else { OF_PRIMARY };
         self.kept_for.as_ref().map_or_else(|| role.to_owned(), |vm| format!("{role}.{vm}"))
     }
 

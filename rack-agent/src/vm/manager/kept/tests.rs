@@ -1,5 +1,6 @@
 use std::os::unix::fs::MetadataExt;
 
+use rackferry_agent_core::protection::note::{Pauser, Role, Stage};
 use rackferry_migrator::replication::Image;
 
 use super::*;
@@ -42,7 +43,8 @@ impl Host {
 
     async fn keep_as(&self, vm: &str, is_backup: bool) -> ReplicaNote {
         fs::write(self.path(""), vm).unwrap();
-        let note = ReplicaNote { is_backup, images: vec![self.path("")], ..Default::default() };
+        let role = if is_backup { Role::Backup } else { Role::default() };
+        let note = ReplicaNote { role, images: vec![self.path("")], ..Default::default() };
         self.vms.change_replica_note(vm, |old| *old = Some(note)).await.unwrap();
         self.vms.note_complete(vm).await.unwrap();
         self.vms.remove_replica(vm, MigrationId(0)).await.unwrap();
@@ -148,7 +150,7 @@ async fn a_backup_whose_agent_ends_between_its_note_and_its_names_is_kept() {
     fs::create_dir_all(dir.path()).unwrap();
     let made = [Made { path: disk.clone(), inode: about.ino(), ..Default::default() }];
     fs::write(dir.path().join(copies::FILE), serde_json::to_vec(&made).unwrap()).unwrap();
-    let note = ReplicaNote { is_backup: true, images: vec![disk.clone()], ..Default::default() };
+    let note = ReplicaNote { role: Role::Backup, images: vec![disk.clone()], ..Default::default() };
     host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
     // The name is taken, so the agent gets no further than the note.
     fs::write(&disk, "").unwrap();
@@ -183,6 +185,25 @@ async fn the_copy_of_a_device_replaces_no_file_and_goes_only_if_it_is_the_noted_
 }
 
 #[tokio::test]
+async fn the_unfinished_copy_of_a_device_goes_only_if_this_pair_has_made_it() {
+    for is_ours in [true, false] {
+        let host = Host::new().await;
+        let copy = host.path(".rackferry-device-0");
+        let device = SharedDevice::new("/dev/a".as_ref(), "a", false, true);
+        let device = SharedDevice { copy: Some(copy.clone()), ..device };
+        let note = ReplicaNote { devices: vec![device.clone()], ..Default::default() };
+        host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
+        if is_ours {
+            host.vms.create_device_copy("db", 0, &device, 512).await.unwrap();
+        } else {
+            fs::write(&copy, "of an earlier pair").unwrap();
+        }
+        host.vms.supervisor.remove_device_images("db").await.unwrap();
+        assert_eq!((copy.exists(), host.spared().await), (!is_ours, usize::from(!is_ours)));
+    }
+}
+
+#[tokio::test]
 async fn the_image_of_a_backup_that_others_have_used_keeps_its_name() {
     for (is_complete, (deed, act)) in
         [false, true].into_iter().flat_map(|it| DEEDS.map(|deed| (it, deed)))
@@ -193,8 +214,8 @@ async fn the_image_of_a_backup_that_others_have_used_keeps_its_name() {
         let about = fs::metadata(&path).unwrap();
         let image = Image { disk: 0, path: path.clone(), format: "raw".into() };
         let note = ReplicaNote {
-            is_backup: true,
-            is_complete,
+            role: Role::Backup,
+            stage: if is_complete { Stage::Complete } else { Stage::Incomplete },
             images: vec![path.clone()],
             marks: vec![ImageMark::of(&about)],
             blanks: vec![Version::of(&about)],
@@ -222,8 +243,8 @@ async fn a_backup_is_kept_although_its_qemu_has_written_lazy_refcounts() {
     create.args(["create", "-q", "-f", "qcow2", "-o", "lazy_refcounts=on"]).arg(&path);
     assert!(create.arg("1M").status().unwrap().success());
     let note = ReplicaNote {
-        is_backup: true,
-        is_complete: true,
+        role: Role::Backup,
+        stage: Stage::Complete,
         images: vec![path.clone()],
         marks: vec![ImageMark::of(&fs::metadata(&path).unwrap())],
         disks: vec![Image { disk: 0, path: path.clone(), format: "qcow2".into() }],
@@ -272,7 +293,7 @@ async fn no_old_definition_boots_shared_disks() {
 #[tokio::test]
 async fn a_primary_is_not_released_onto_a_replaced_image() {
     let host = Host::new().await;
-    let note = ReplicaNote { is_handed_over: true, ..host.with_shared_file() };
+    let note = ReplicaNote { role: Role::Primary(Pauser::HandOver), ..host.with_shared_file() };
     host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
     host.vms.ensure_not_replaced("db").await.unwrap();
     fs::rename(host.path(""), host.path(OF_PRIMARY)).unwrap();
