@@ -1,5 +1,6 @@
 //! A client of a site's coordinators. It finds the leader, follows it through failovers, and
 //! returns the [views](view) that the command line and the dashboard show.
+//! `docs/api/rust.md` says how to write a program that keeps compiling with later releases.
 //!
 //! A load balancer that moves one VM off a full host:
 //!

@@ -27,6 +27,7 @@ mod protect;
 mod quick;
 mod released;
 mod run;
+mod semver;
 mod setup;
 mod silence;
 mod simulate;
@@ -105,6 +106,8 @@ enum Command {
     /// Record the files and commands of a released commit, for the compatibility test.
     #[command(subcommand)]
     Released(released::Released),
+    /// Check that programs written against a released commit's crates still compile.
+    Semver(semver::Arguments),
     /// Compare a client's silence with that under `virsh migrate`, on busy hosts with systemd. Needs root.
     Silence(silence::Arguments),
     /// Simulate the control plane with faults; options: `simulate -- --help`.
@@ -136,6 +139,7 @@ fn main() -> Result<()> {
         Command::Tracking(arguments) => tracking::run(&arguments),
         Command::Upgrade(arguments) => upgrade::run(&arguments),
         Command::Released(command) => released::run(command),
+        Command::Semver(arguments) => semver::run(&arguments),
         Command::Silence(arguments) => silence::run(&arguments),
         Command::Simulate(arguments) => simulate::run(&arguments),
         Command::Verify(arguments) => verify::run(&arguments),
