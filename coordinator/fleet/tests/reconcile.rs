@@ -400,6 +400,19 @@ fn a_reason_that_comes_late_is_kept() {
 }
 
 #[test]
+fn no_copy_is_resumed_after_somebody_else_has_migrated_the_source() {
+    let (mut desk, a, b) = committed();
+    desk.report(b, list(RunState::Loaded));
+    desk.handle(Event::Disconnected(a));
+    desk.told();
+    let unmarked =
+        list(RunState::MovedOut).into_iter().map(|vm| VmReport { migration: None, ..vm });
+    desk.connect("a1", "a", "boot-a2", unmarked.collect());
+    let told = desk.move_orders();
+    assert!(matches!(&told[..], [Order::DiscardTarget(M1, _)]), "{told:?}");
+}
+
+#[test]
 fn what_is_left_of_a_source_is_removed_when_it_comes_back() {
     let (mut desk, a, b) = committed();
     desk.say(a, Said::SourceStopped(M1));

@@ -38,6 +38,7 @@ pub mod adopt;
 mod core;
 pub mod definition;
 pub mod disks;
+pub mod domain;
 pub mod epochs;
 mod event;
 pub mod loan;

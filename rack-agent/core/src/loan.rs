@@ -4,8 +4,8 @@
 //! the VM, whereas a loan that lasts too long only costs memory: each page is sent only if the guest
 //! has not run. So nothing but a guest that is known to run ends a loan.
 
-use crate::adopt::{Guest, Migration, Seen};
-use crate::{LocalRole, PostCopyPart, Side, VmState};
+use crate::adopt::{Guest, Migration, Seen, classify};
+use crate::{LocalRole, PostCopyPart, Role, Side, Step, VmState, Writing};
 
 /// What follows for a loan from one look at its guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +23,10 @@ pub enum Verdict {
 /// A [`VmState`] cannot decide this, because it counts the pause of a last pass as running.
 #[must_use]
 pub fn verdict(seen: Option<Seen>) -> Verdict {
+    if planted!(PauseEndsLoan) && seen.is_some_and(|it| classify(Role::Run, it) == VmState::Running)
+    {
+        return Verdict::End;
+    }
     match seen.map(|seen| (seen.guest, seen.migration)) {
         // libvirt may not have heard of the pause yet. Nobody can resume a guest that still migrates.
         Some((_, Migration::Active)) => Verdict::GoOn,
@@ -30,6 +34,18 @@ pub fn verdict(seen: Option<Seen>) -> Verdict {
         Some((Guest::PostMigrate, Migration::Completed)) => Verdict::Guard,
         _ => Verdict::GoOn,
     }
+}
+
+/// Whether a step of an act ends the VM's loan: a source that keeps its VM lends no more.
+#[must_use]
+pub fn ends_with(step: Step) -> bool {
+    matches!(step, Step::EndLoan | Step::Write(Writing::Owned(_) | Writing::Unmarked))
+}
+
+/// Whether an agent ends the loan of an earlier one, for a VM that it adopts in this state.
+#[must_use]
+pub fn ends_at_adoption(state: VmState) -> bool {
+    matches!(state, VmState::Running | VmState::Paused)
 }
 
 /// How long the shutdown of a host waits for one of its VMs.

@@ -52,6 +52,8 @@ pub enum Bug {
     InLog,
     /// A domain's definition travels in libvirt's last cookie alone.
     DefinedByCookie,
+    /// A target defines a domain so that `virsh start` can start it before it has arrived.
+    TargetNotBarred,
     /// A target compares disks in the first attempt only.
     DisksComparedOnce,
     /// A source hands its VM over without the answer to its request to commit.
@@ -76,7 +78,10 @@ impl Bug {
     pub fn name(self) -> String {
         match self {
             Self::InLog => "AcknowledgesUnwritten".to_owned(),
-            Self::DefinedByCookie | Self::DisksComparedOnce | Self::RequestIsGrant => {
+            Self::DefinedByCookie
+            | Self::TargetNotBarred
+            | Self::DisksComparedOnce
+            | Self::RequestIsGrant => {
                 format!("{self:?}")
             }
             Self::InFleet(bug) => format!("{bug:?}"),

@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 86] = [
+const BUGS: &[(Bug, u64)] = &[
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 0),
@@ -59,6 +59,12 @@ const BUGS: [(Bug, u64); 86] = [
     (Bug::InLibvirt(Libvirt::StoppedGoesOn), 823),
     (Bug::InLibvirt(Libvirt::PausedGoesOn), 9575),
     (Bug::InLibvirt(Libvirt::OffNeverRan), 6004),
+    (Bug::InAgent(Agent::LastPassIsSent), 0),
+    (Bug::InAgent(Agent::ForeignPauseIsOurs), 0),
+    (Bug::InAgent(Agent::OrphanNotBarred), 0),
+    (Bug::InAgent(Agent::ArrivingNeverRan), 0),
+    (Bug::InAgent(Agent::PauseEndsLoan), 0),
+    (Bug::TargetNotBarred, 0),
     (Bug::DefinedByCookie, 15),
     (Bug::DisksComparedOnce, 855),
     (Bug::RequestIsGrant, 0),
@@ -131,7 +137,7 @@ pub fn bug(name: &str) -> Result<Bug, String> {
 /// Plants one bug after the other. What becomes of each, and whether it was found; `anew`: by the
 /// first seed that does.
 pub fn find_all(threads: usize, anew: bool) -> impl Iterator<Item = (String, bool)> {
-    BUGS.into_iter().map(move |(bug, last)| {
+    BUGS.iter().map(move |&(bug, last)| {
         let known = if anew { None } else { finds(last, bug).map(|invariant| (last, invariant)) };
         match known.or_else(|| first(bug, threads)) {
             Some((seed, invariant)) => {

@@ -119,7 +119,10 @@ pub(super) fn notice_restart(state: &mut State, id: MigrationId, host: &HostName
 /// What a source's list says, or nothing new.
 fn source_word(listed: Option<&VmReport>, alive: bool, conclusive: bool) -> Option<Source> {
     let may_have_run = listed.is_some_and(|vm| vm.may_have_run);
+    let is_unmarked = listed.is_some_and(|vm| vm.migration.is_none());
     match listed.map(|vm| vm.run_state) {
+        // Somebody else's migration has stopped it, so it has run since our target's copy was made.
+        Some(RunState::MovedOut) if is_unmarked => conclusive.then_some(Source::Runs),
         Some(RunState::Dead) if may_have_run => Some(Source::Died),
         None | Some(RunState::Dead) => Some(Source::Gone),
         Some(RunState::MovedOut) => Some(Source::Stopped),

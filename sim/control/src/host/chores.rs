@@ -41,6 +41,8 @@ pub enum Chore {
     StreamOver(usize),
     /// Looks what such a domain does.
     LookAtSource(usize),
+    /// Looks whether a guest that lends its pages runs again.
+    LookAtLender(usize),
     /// Takes the next step of a domain that is to run where it arrives.
     Arrive(u64, usize, phases::Step),
     /// Writes down that an arriving VM may run.
@@ -93,6 +95,7 @@ impl World {
             }
             Chore::StreamOver(vm) => self.stream_over(host, vm),
             Chore::LookAtSource(vm) => self.look_at_source(host, vm),
+            Chore::LookAtLender(vm) => self.look_at_lender(host, vm),
             Chore::Arrive(id, vm, step) => self.arrive(host, Some(id), vm, step),
             Chore::CallFailed(id) => self.call_failed(host, id),
             Chore::Session(SessionEvent::Source(id, event)) => self.source_event(host, id, event),

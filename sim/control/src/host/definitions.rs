@@ -23,6 +23,8 @@ pub struct Domain {
     pub unmanaged: bool,
     /// The file under the path of its disk is not its disk: a mount is missing.
     pub other_disk: bool,
+    /// `virsh migrate` has defined it here, so no migration of ours holds that definition.
+    pub is_redefined: bool,
 }
 
 /// A definition. Every domain is meant to start with its host.
@@ -35,11 +37,26 @@ pub struct Definition {
     /// An operator has removed the agent's copy by force: the definition is that operator's to see
     /// to.
     pub by_hand: bool,
+    /// An agent has put it on a target, and has not heard that the domain belongs there.
+    pub awaits_domain: bool,
+    /// libvirt refuses to start it.
+    pub is_barred: bool,
 }
 
 impl Definition {
     /// As its user has made it.
-    pub const ORIGINAL: Self = Self { whole: true, autostart: true, by_hand: false };
+    pub const ORIGINAL: Self = Self {
+        whole: true,
+        autostart: true,
+        by_hand: false,
+        awaits_domain: false,
+        is_barred: false,
+    };
+
+    /// The definition is its operator's from now on.
+    pub fn lift_bar(&mut self) {
+        (self.awaits_domain, self.is_barred) = (false, false);
+    }
 }
 
 impl Host {
@@ -76,6 +93,7 @@ impl World {
         if may && std::mem::take(&mut definition.autostart) {
             domain.saved_in = Some(boots);
         }
+        domain.is_redefined &= !may;
         may
     }
 
@@ -91,11 +109,18 @@ impl World {
         let may = state.libvirt_is_up() && !state.full;
         let boots = state.boots;
         let domain = &mut state.domains[vm];
-        if !may || domain.unmanaged || domain.other_disk && compares {
+        if !may || domain.unmanaged || domain.is_redefined || domain.other_disk && compares {
             return false;
         }
         let whole = self.bug != Some(Bug::DefinedByCookie);
-        domain.definition = Some(Definition { whole, autostart: false, by_hand: false });
+        let is_barred = self.bug != Some(Bug::TargetNotBarred);
+        domain.definition = Some(Definition {
+            whole,
+            autostart: false,
+            by_hand: false,
+            awaits_domain: true,
+            is_barred,
+        });
         domain.saved_in = Some(boots);
         true
     }
@@ -113,7 +138,7 @@ impl World {
     /// An agent removes a definition; false if libvirt does not.
     pub(crate) fn undefines(&mut self, host: usize, vm: usize) -> bool {
         let state = &mut self.hosts[host];
-        if state.domains[vm].definition.is_none() {
+        if state.domains[vm].definition.is_none() || state.domains[vm].is_redefined {
             return true;
         }
         if !state.libvirt_is_up() || state.domains[vm].unmanaged {
@@ -138,6 +163,7 @@ impl World {
             return;
         };
         definition.autostart = true;
+        definition.lift_bar();
         if boot != state.boots {
             self.start_domain(host, vm);
         }
@@ -177,6 +203,7 @@ impl World {
         }
         self.trace.say(self.clock.now, || format!("  {host}/v{vm} boots"));
         self.hosts[host].domains[vm].unmanaged = true;
+        self.hosts[host].domains[vm].definition.iter_mut().for_each(Definition::lift_bar);
         // Its memory was lost, and it may be off record until its agent lists it.
         self.watch.killed_running[vm] = true;
         self.watch.memories[vm] += 1;

@@ -6,6 +6,7 @@
 //! afterwards. A daemon that starts again does the same at once.
 
 use rackferry_agent_core::Event as Happened;
+use rackferry_agent_core::domain::arriving::never_ran;
 use rackferry_libvirt::phases::{Copy as Known, Source, SourceEvent, Step, Target, TargetEvent};
 use rackferry_libvirt::wire::{DomainState, Reason};
 use rackferry_migrator_protocol::session::{source, target};
@@ -123,8 +124,17 @@ impl Host {
         }
     }
 
+    /// libvirt has not reported the end of a domain's stream yet.
+    pub(super) fn awaits_stream(&self, vm: usize) -> bool {
+        let part = self.agent.as_ref().and_then(|agent| agent.domains.get(&vm));
+        part.is_some_and(|part| matches!(part.rules, Rules::Leaves { sending: true, .. }))
+    }
+
     /// QEMU is about to be told that the target has everything.
     pub(super) fn tells_shut(&mut self, vm: usize) {
+        if let Some(copy) = &mut self.copies[vm] {
+            copy.notes.is_incomplete = false;
+        }
         if let Some((_, shut, _)) = self.leaving(vm) {
             *shut = true;
         }
@@ -176,6 +186,7 @@ impl World {
             return;
         }
         for vm in 0..self.plan.vms {
+            self.guard_monitor(host, vm);
             let Some(copy) = &self.hosts[host].copies[vm] else { continue };
             match copy.qemu {
                 Qemu::Incoming | Qemu::Receiving(_) | Qemu::Loaded if !copy.forgotten => {
@@ -193,6 +204,17 @@ impl World {
         (0..self.plan.vms).for_each(|vm| self.notice_loss(host, vm));
         self.autostarts(host);
         self.trace.say(self.clock.now, || format!("{}'s libvirt starts", self.hosts[host].name));
+    }
+
+    /// Between two daemons, the guard of a monitor asks a QEMU whose Finish has no answer. It ends a
+    /// guest that never ran, and notes that.
+    fn guard_monitor(&mut self, host: usize, vm: usize) {
+        let is_arriving = self.hosts[host].is_being_let_run(vm);
+        let Some(copy) = &mut self.hosts[host].copies[vm] else { return };
+        if copy.qemu != Qemu::Dead && never_ran(!copy.qemu.runs(), is_arriving) {
+            copy.noted = true;
+            self.abandon(host, vm);
+        }
     }
 
     /// The agent notices that a source that was stopped has lost its connection.
@@ -392,6 +414,9 @@ impl World {
 
     /// An act lets a domain run.
     pub(super) fn resume_domain(&mut self, host: usize, vm: usize) {
+        if self.hosts[host].is_sent_by_others(vm) {
+            return;
+        }
         if self.hosts[host].arriving(vm).is_some() {
             if let Some(step) = self.tell_to_run(host, vm) {
                 self.arrive(host, None, vm, step);
@@ -427,7 +452,8 @@ impl World {
             let is_newest = copy.memory == self.watch.memories[vm];
             let up = state.libvirt.is_some_and(|daemon| daemon.up);
             let stands = copy.qemu == Qemu::Postmigrate && !waits_for_a_person(self, vm, copy);
-            if stands && is_newest && up && !state.holds(vm) {
+            let runs_elsewhere = self.hosts.iter().any(|other| other.domains[vm].unmanaged);
+            if stands && is_newest && !runs_elsewhere && up && !state.holds(vm) {
                 self.trace.say(self.clock.now, || format!("virsh resume v{vm} on {}", state.name));
                 return self.goes_on(host, vm);
             }

@@ -1,11 +1,17 @@
 //! Model of post-copy: pages flow while both QEMUs and both agents live, and their link is up.
+//! The production rules say when a loan ends.
 
+use rackferry_agent_core::loan::{self, Verdict};
 use rackferry_agent_core::{Event, PostCopyPart, Side};
 use rackferry_migrator_protocol::session::source::Outcome;
 
+use super::Chore;
 use super::qemu::{Copy, Qemu};
 use crate::clock::MS;
 use crate::world::{Happening, World};
+
+/// Between two looks of an agent at a guest that lends its pages.
+const LOOK_EVERY: u64 = 200 * MS;
 
 /// What is written down about a QEMU's post-copy, with the number of its migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,14 +36,10 @@ pub struct Loan {
 }
 
 impl Copy {
-    /// What its agent reports. A source that keeps its VM lends no more.
+    /// What its agent reports.
     pub fn part(&self) -> Option<PostCopyPart> {
         match self.post_copy.filter(|_| self.qemu != Qemu::Dead)? {
-            Note::Lends(id) => self
-                .standing
-                .mark
-                .filter(|mark| mark.migration.0 == id)
-                .map(|_| PostCopyPart::Lends),
+            Note::Lends(_) => Some(PostCopyPart::Lends),
             Note::Repaid => None,
             Note::Lacks { is_connected: true, .. } => Some(PostCopyPart::Pulls),
             Note::Lacks { .. } => Some(PostCopyPart::Waits),
@@ -72,9 +74,31 @@ impl World {
         let Some(target) = target.filter(agrees) else { return false };
         self.note_post_copy(source, vm, Some(Note::Lends(id)));
         self.note_post_copy(target, vm, Some(Note::Lacks { id, is_connected: true }));
+        self.later(source, LOOK_EVERY, Chore::LookAtLender(vm));
         let batches = self.dice.between(1, 20);
         self.pull(Loan { id, vm, source, target, batches });
         true
+    }
+
+    /// An agent watches a guest for as long as that lends its pages.
+    pub(super) fn look_at_lender(&mut self, host: usize, vm: usize) {
+        let state = &self.hosts[host];
+        let lends = |copy: &&Copy| copy.part() == Some(PostCopyPart::Lends);
+        let Some(copy) = state.copies[vm].as_ref().filter(lends) else { return };
+        let is_handed_over = !matches!(copy.qemu, Qemu::Sending | Qemu::Finishing);
+        if is_handed_over
+            && loan::verdict(state.seen(vm).filter(|_| state.answers())) == Verdict::End
+        {
+            return self.end_loan(host, vm);
+        }
+        self.later(host, LOOK_EVERY, Chore::LookAtLender(vm));
+    }
+
+    pub(super) fn end_loan(&mut self, host: usize, vm: usize) {
+        let note = self.hosts[host].copies[vm].as_ref().and_then(|copy| copy.post_copy);
+        if matches!(note, Some(Note::Lends(_) | Note::Repaid)) {
+            self.note_post_copy(host, vm, None);
+        }
     }
 
     fn reach(&self, a: usize, b: usize) -> bool {
@@ -117,7 +141,7 @@ impl World {
     }
 
     /// What the agent reports of a post-copy whose VM runs on its target; none while it lends.
-    pub(super) fn end_of_loan(&self, host: usize, id: u64, vm: usize) -> Option<Outcome> {
+    pub(super) fn outcome_of_loan(&self, host: usize, id: u64, vm: usize) -> Option<Outcome> {
         match &self.hosts[host].copies[vm] {
             Some(copy) if copy.lends(id) => None,
             Some(copy) if copy.post_copy == Some(Note::Repaid) => Some(Outcome::Moved),

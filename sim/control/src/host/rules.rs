@@ -96,7 +96,10 @@ impl World {
                     self.hosts[host].copies[vm] = None;
                     // Forgotten before libvirt could restore its autostart.
                     let definition = self.hosts[host].domains[vm].definition.as_mut();
-                    definition.into_iter().for_each(|it| it.by_hand |= !it.autostart);
+                    if let Some(definition) = definition {
+                        definition.by_hand |= !definition.autostart;
+                        definition.lift_bar();
+                    }
                     self.agent_event(host, Event::Changed);
                 }
             }

@@ -5,6 +5,7 @@ mod act;
 mod balance;
 mod call;
 mod hold;
+mod unsafe_virsh;
 mod virsh;
 
 use rackferry_fleet::{

@@ -3,7 +3,8 @@
 //!
 //! Nothing can keep two copies apart that a person starts by hand while an order to resume one is
 //! on its way. So this operator starts a domain only where it ran last, and only if no such order
-//! can be under way.
+//! can be under way. He removes a bar that is in his way. The acts without such care are in
+//! [`super::unsafe_virsh`].
 
 use rackferry_agent_core::definition::{goes_when_destroyed, is_kept};
 use rackferry_agent_core::{Event, Role, Side, VmState};
@@ -96,6 +97,7 @@ impl World {
             && let Some(definition) = &mut self.hosts[host].domains[vm].definition
         {
             definition.by_hand = true;
+            definition.lift_bar();
         }
         self.hosts[host].copies[vm] = None;
         self.agent_event(host, Event::Changed);
@@ -184,13 +186,23 @@ impl World {
         starts
     }
 
+    /// After `virsh migrate` has overtaken a migration, the manual says to remove what that has left
+    /// on its source. True if there was anything.
+    fn remove_overtaken(&mut self, vm: usize) -> bool {
+        let is_left = |copy: &Copy| {
+            copy.qemu == Qemu::Dead && copy.standing.mark.is_some_and(|it| it.side == Side::Source)
+        };
+        let found = self.hosts.iter().position(|it| it.copies[vm].as_ref().is_some_and(is_left));
+        found.inspect(|&host| self.destroy_by_force(host, vm)).is_some()
+    }
+
     fn tend_domain(&mut self, vm: usize) -> bool {
         let runs = |host: &Host| {
             let copy = host.copies[vm].as_ref();
             host.domains[vm].unmanaged || copy.is_some_and(|copy| copy.qemu.may_run())
         };
         let Some(host) = self.hosts.iter().position(runs) else { return self.bring_back(vm) };
-        let mut any = false;
+        let mut any = self.hosts[host].domains[vm].is_redefined && self.remove_overtaken(vm);
         for (at, state) in self.hosts.iter_mut().enumerate() {
             let domain = &mut state.domains[vm];
             if let Some(left) = domain.definition.filter(|it| it.by_hand) {
