@@ -150,3 +150,26 @@ fn a_domain_with_a_tpm_is_recovered_as_doctor_says() {
         wait_for(|| shows(&hosts[1], NAME, 3));
     });
 }
+
+/// Shows that two limits of decision 123 are libvirt's, and that the manual's work-arounds help.
+#[test]
+#[ignore = "waits 30 s for libvirt's lock"]
+fn libvirt_refuses_the_guest_agent_in_any_pause_and_queries_in_any_arrival() {
+    const AGENT: &str =
+        "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
+    with_domain(AGENT, |site, hosts| {
+        let refusal = |host: usize, command| {
+            format!("{:#}", hosts[host].virsh(&[command, NAME]).unwrap_err())
+        };
+        // The guest has no agent, so a call that passes libvirt's test of the state fails later.
+        for (command, is_refused) in [("stop", true), ("cont", false)] {
+            hosts[0].virsh(&["qemu-monitor-command", "--hmp", NAME, command]).unwrap();
+            let why = refusal(0, "domfsthaw");
+            assert_eq!(why.contains("domain is not running"), is_refused, "{why}");
+        }
+        protect(site);
+        assert!(hosts[1].virsh(&["domstats", "--nowait"]).unwrap().contains(NAME));
+        let why = refusal(1, "dommemstat");
+        assert!(why.contains("MigratePrepare"), "{why}");
+    });
+}
