@@ -58,6 +58,9 @@ pub struct CopiedDisk {
     /// What its image has and a copy has not, such as `snapshot monday`. Only its source knows.
     #[serde(skip)]
     pub left_behind: Vec<String>,
+    /// The names of its internal snapshots. Only its source knows.
+    #[serde(skip)]
+    pub snapshots: Vec<String>,
     /// On a backup's host: the copy that is mounted over `path`, which is shared.
     #[serde(skip)]
     pub shared_copy: Option<PathBuf>,
@@ -181,6 +184,7 @@ impl CopiedDisk {
         let format = if luks.is_some() && drive.format == "raw" { "luks" } else { &drive.format };
         let told = Told::of(path, format)?;
         let layout = told.layout();
+        let snapshots = told.snapshots.iter().map(|one| one.name.clone()).collect();
         let mut left_behind = told.extras();
         if drive.is_slice {
             left_behind.push("the data outside its slice".to_owned());
@@ -212,6 +216,7 @@ impl CopiedDisk {
             access: access.ok(),
             ancestors: Vec::new(),
             left_behind,
+            snapshots,
             shared_copy: None,
         })
     }

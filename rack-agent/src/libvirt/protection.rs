@@ -261,9 +261,10 @@ async fn check_departure(domains: &Domains, vms: &VmManager, vm: &Vm) -> Result<
         let v1::Finding { cause, fix, .. } = refused(&error);
         bail!("{cause}; {fix}");
     }
-    let mut lost = copied.iter().flat_map(|disk| &disk.left_behind);
-    if let Some(snapshot) = lost.find(|it| it.starts_with("snapshot ")) {
-        bail!("a failover would lose the internal {snapshot}; shut it down: qemu-img snapshot -d");
+    if let Some(name) = copied.iter().flat_map(|disk| &disk.snapshots).next() {
+        bail!(
+            "a failover would lose the internal snapshot {name}; shut it down: qemu-img snapshot -d"
+        );
     }
     Ok(())
 }
