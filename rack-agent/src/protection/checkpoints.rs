@@ -331,11 +331,14 @@ impl Stream<'_> {
             Ok(ended) => return ended,
             Err(_) => tokio::join!(pause::stall(session, vm), epoch),
         };
-        let length = ended?;
-        if is_stalled? {
-            pause::resume(session, vm).await?;
+        match (is_stalled, &ended) {
+            (Ok(true), Ok(_)) => pause::resume(session, vm).await?,
+            // The guest may be paused, and only the end of the replication would resume it.
+            (Err(error), Ok(_)) => return Err(error),
+            (Err(error), Err(_)) => session.step_failed(&error),
+            (Ok(_), _) => {}
         }
-        Ok(length)
+        ended
     }
 
     /// None if others have paused the VM.

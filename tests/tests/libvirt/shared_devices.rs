@@ -252,6 +252,14 @@ fn a_domain_that_waits_for_its_backup_is_resumed_unless_it_was_suspended() {
         let count = |words: &str| lab.printed("agent-a-1").matches(words).count();
         let state = || primary.virsh(&["domstate", NAME]).unwrap().trim().to_owned();
         site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();
+        volume.counts_on(site, 0);
+        // The end of a pair must not pass for a command of the operator.
+        site.kill_coordinators();
+        site.kill_agent(HOSTS[1]).unwrap();
+        wait_for(|| count("has confirmed no checkpoint") > 0);
+        site.start_coordinators().unwrap();
+        site.start_agent(HOSTS[1]).unwrap();
+        wait_for(|| state() == "running");
         for is_suspended in [false, true] {
             volume.counts_on(site, 0);
             // The coordinators would give the backup up.

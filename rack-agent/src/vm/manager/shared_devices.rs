@@ -40,8 +40,8 @@ pub(crate) struct SharedDevice {
     /// Identifies that copy from its creation on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mark: Option<ImageMark>,
-    /// What a backup has noted when it loaded: so many bytes of the device had this digest when the primary
-    /// was last known to have it.
+    /// What a backup has noted when it loaded: so many bytes of the device had this digest when
+    /// the primary was last known to have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seen: Option<(u64, String)>,
 }
