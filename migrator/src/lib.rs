@@ -18,6 +18,7 @@ pub mod nbd;
 pub mod pace;
 pub mod postcopy;
 pub mod precedence;
+pub mod process;
 pub mod qemu;
 pub mod qmp;
 pub mod rack;

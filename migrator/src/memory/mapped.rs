@@ -7,10 +7,11 @@ use std::os::unix::fs::MetadataExt;
 
 use super::maps::{self, Mapping};
 use super::{BLOCK_BYTES_MIN, GuestMemory, HugePages, PAGE_BYTES};
+use crate::process::Process;
 
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Mapped {
-    /// Of each block, in QEMU.
+    /// Where each block lies in QEMU.
     pub addresses: Vec<Range<u64>>,
     /// Size of the host's pages.
     pub page_bytes: u64,
@@ -99,10 +100,11 @@ fn fills_holes(release: &str, smaps: &str, address: u64) -> bool {
 }
 
 fn text(pid: u32, name: &str) -> io::Result<String> {
-    let path = format!("/proc/{pid}/{name}");
-    let named =
-        |error: io::Error| io::Error::new(error.kind(), format!("cannot read {path}: {error}"));
-    Ok(String::from_utf8_lossy(&std::fs::read(&path).map_err(named)?).into_owned())
+    let process = Process::of(pid);
+    process.text(name).map_err(|error| {
+        let path = process.folder().join(name);
+        io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
+    })
 }
 
 /// The largest value of a field, in bytes.
@@ -120,8 +122,7 @@ fn other_user(pid: u32, smaps: &str, mappings: &[&Mapping]) -> io::Result<Option
     let starts = Vec::from_iter(mappings.iter().map(|it| format!("{:08x}-", it.addresses.start)));
     let heads = smaps.lines().filter(|line| starts.iter().any(|start| line.starts_with(start)));
     let files = Vec::from_iter(heads.filter_map(device_and_inode));
-    for entry in std::fs::read_dir("/proc")? {
-        let other = entry?.file_name().to_string_lossy().parse::<u32>().unwrap_or(pid);
+    for other in Process::all()?.iter().map(Process::pid) {
         if other == pid || other == std::process::id() {
             continue;
         }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::BLOCK_BYTES_MIN;
+use crate::process::Process;
 
 /// The mapping of a RAM block.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,8 +85,7 @@ pub(super) fn ram_blocks(smaps: &str) -> Vec<Mapping> {
 
 /// The RAM blocks of a process, each with whether KSM may merge some of it. Blocks.
 pub(crate) fn ram_addresses(pid: u32) -> std::io::Result<Vec<(Range<u64>, bool)>> {
-    let smaps = std::fs::read(format!("/proc/{pid}/smaps"))?;
-    let blocks = ram_blocks(&String::from_utf8_lossy(&smaps));
+    let blocks = ram_blocks(&Process::of(pid).text("smaps")?);
     Ok(blocks.into_iter().map(|block| (block.addresses, block.is_mergeable)).collect())
 }
 

@@ -19,6 +19,7 @@ use nix::unistd::Pid;
 use super::file::is_hole;
 use super::maps::{self, MappedFile, Mapping};
 use super::{MemoryError, PAGE_BYTES, filled_runs};
+use crate::process::Process;
 
 const PAGE: u64 = PAGE_BYTES as u64;
 /// Entries of the page map that are read at a time.
@@ -133,7 +134,7 @@ impl ProcessMemory {
         guest_bytes: u64,
         choose: impl FnOnce(Vec<Mapping>) -> Vec<Mapping>,
     ) -> Result<Self, MemoryError> {
-        let folder = PathBuf::from(format!("/proc/{pid}"));
+        let folder = Process::of(pid).folder().to_owned();
         let open = |name| File::open(folder.join(name)).map_err(unopened(folder.join(name)));
         let mem = open("mem")?;
         let pagemap = open("pagemap")?;
@@ -420,7 +421,7 @@ fn clear(bytes: &mut [u8]) {
 /// A page fault follows the policy of the mapping, but the cpuset of the process that causes it.
 fn is_confined(folder: &Path, mappings: &[Mapping]) -> Result<bool, MemoryError> {
     let theirs = text(folder.join("status"))?;
-    let ours = text("/proc/self/status".into())?;
+    let ours = text(Process::own().folder().join("status"))?;
     if maps::allowed_nodes(&theirs) == maps::allowed_nodes(&ours) {
         return Ok(false);
     }

@@ -15,6 +15,7 @@ use rustix::io::{Errno, read, write};
 use rustix::process::{Pid, geteuid, getpriority_process, setpriority_process};
 use serde::{Deserialize, Serialize};
 
+use crate::process;
 use weight::Weight;
 
 /// Nice value of a QEMU that goes first. No other value of this project, so that it is known again
@@ -172,7 +173,7 @@ impl Precedence {
 }
 
 fn weight_of(pid: u32) -> Option<Weight> {
-    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+    let groups = process::Process::of(pid).control_groups().ok()?;
     Weight::of_unit(Path::new("/sys/fs/cgroup"), &groups)
 }
 
@@ -198,7 +199,7 @@ impl Process {
         let main = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let main = main.ok_or(io::ErrorKind::InvalidInput)?;
         let folder =
-            open(format!("/proc/{pid}"), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+            open(process::Process::of(pid).folder(), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let mut process = Self { main, folder, has_session: false };
         // Not getsid(2): it says 0 for a leader outside of the agent's container, and rustix 1.1
         // has no place for that.
@@ -208,7 +209,7 @@ impl Process {
         let session = ids.next().unwrap_or("0");
         // libvirt and `-daemonize` start QEMU from the leader of a new session, which ends at once.
         let is_daemon =
-            session != "0" && group == Some(session) && !Path::new("/proc").join(session).exists();
+            session != "0" && group == Some(session) && !Path::new(process::PROC).join(session).exists();
         process.has_session = session == main.to_string() || is_daemon;
         Ok(process)
     }

@@ -8,6 +8,7 @@ use rackferry_userfault::Split;
 
 use super::error::ReplicationError::Refused;
 use super::error::{Result, cannot};
+use crate::process::Process;
 
 type Version = [u32; 3];
 
@@ -76,7 +77,7 @@ fn may_have_huge_pages(pid: u32) -> io::Result<bool> {
         Err(error) => return Err(error),
     };
     let has_none = |line: &str| line.split_whitespace().eq(["AnonHugePages:", "0", "kB"]);
-    Ok(!is_off || !fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?.lines().any(has_none))
+    Ok(!is_off || !Process::of(pid).text("smaps_rollup")?.lines().any(has_none))
 }
 
 /// The commit that a kernel lacks. A trial counts more than the version, because distributions

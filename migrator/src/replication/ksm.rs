@@ -17,6 +17,7 @@ use super::error::ReplicationError::{Changed, Refused};
 use super::error::{Result, cannot};
 use super::qemu::blocking;
 use crate::memory::ram_addresses;
+use crate::process::Process;
 use crate::qmp::Qmp;
 
 /// Has the addresses at which the mergeable blocks begin.
@@ -29,15 +30,16 @@ const RESPITE: Duration = Duration::from_millis(1);
 /// Refuses a VM whose pages the host has no memory to unmerge. Changes nothing.
 pub(super) fn check(pid: u32) -> Result<()> {
     let [merged, stat] = counters(pid)?;
-    check_room(&merged, &stat, &read("/proc/meminfo")?)
+    check_room(&merged, &stat, &counted(fs::read_to_string("/proc/meminfo"))?)
 }
 
 fn counters(pid: u32) -> Result<[String; 2]> {
-    Ok([read(&format!("/proc/{pid}/ksm_merging_pages"))?, read(&format!("/proc/{pid}/ksm_stat"))?])
+    let qemu = Process::of(pid);
+    Ok([counted(qemu.text("ksm_merging_pages"))?, counted(qemu.text("ksm_stat"))?])
 }
 
-fn read(path: &str) -> Result<String> {
-    match fs::read_to_string(path) {
+fn counted(read: io::Result<String>) -> Result<String> {
+    match read {
         // A kernel without KSM.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         read => read.map_err(cannot("count the pages that KSM has merged")),

@@ -1,11 +1,12 @@
 //! Where QEMU's RAM blocks lie in its address space: main memory, video memory, ROMs and tables.
 
-use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
 
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_text::unit;
+
+use crate::process::Process;
 
 const PAGE: u64 = PAGE_SIZE as u64;
 
@@ -56,13 +57,12 @@ pub(super) fn locate(pid: u32, blocks: &[RamBlock]) -> io::Result<Vec<Range<u64>
 }
 
 fn heap(pid: u32) -> io::Result<impl Read> {
-    let maps = fs::read(format!("/proc/{pid}/maps"))?;
-    let maps = String::from_utf8_lossy(&maps);
+    let maps = Process::of(pid).text("maps")?;
     let parts = maps.lines().filter(|line| line.ends_with("[heap]"));
     let bounds = parts.flat_map(|line| line.split(['-', ' ']).take(2));
     let mut bounds = bounds.filter_map(|bound| u64::from_str_radix(bound, 16).ok());
     let (start, end) = bounds.next().zip(bounds.last()).unwrap_or_default();
-    let mut memory = File::open(format!("/proc/{pid}/mem"))?;
+    let mut memory = Process::of(pid).open("mem")?;
     memory.seek(SeekFrom::Start(start))?;
     Ok(BufReader::new(memory.take(end - start)))
 }

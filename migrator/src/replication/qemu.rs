@@ -18,6 +18,7 @@ use super::quick_pause::Saved;
 use super::tracker::Tracker;
 use crate::limits::DEVICE_STATE_BYTES;
 use crate::memory::ProcessMemory;
+use crate::process::Process;
 use crate::qmp::{LentFile, Qmp, QmpError, RunState};
 
 /// Nobody migrates a VM within this, so a shorter pause ends without asking QEMU for its state.
@@ -103,7 +104,7 @@ impl Hardware {
 
     /// The size of QEMU's address space, which a new RAM block changes. Needs no command.
     pub fn mapped(&self) -> Result<String> {
-        let sizes = fs::read_to_string(format!("/proc/{}/statm", self.pid));
+        let sizes = Process::of(self.pid).text("statm");
         Ok(sizes.map_err(cannot("read QEMU's size"))?.split(' ').take(1).collect())
     }
 
@@ -159,7 +160,7 @@ pub(super) fn untrackable(pid: u32) -> Vec<ReplicationError> {
     // A kernel without a feature has no file for it.
     let says =
         |path: &str, end: &str| fs::read_to_string(path).is_ok_and(|it| it.trim().ends_with(end));
-    let label = fs::read_to_string(format!("/proc/{pid}/attr/current")).unwrap_or_default();
+    let label = Process::of(pid).text("attr/current").unwrap_or_default();
     let has_device = cfg!(target_arch = "x86_64") && File::open(DEVICE).is_ok();
     let lacks = [
         (

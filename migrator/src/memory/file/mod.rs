@@ -7,7 +7,7 @@
 //! know no `pwrite` and are mapped when first written. Pages that are known to be there are read
 //! through a view of their chunk, which costs less than `pread` ([`MemoryFile::read_present`]).
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::mem;
 use std::ops::Range;
@@ -26,6 +26,7 @@ use rustix::fs::{
 use vm_memory::mmap::MmapRegion;
 use vm_memory::{FileOffset, VolatileMemory};
 
+use crate::process::Process;
 use super::{MemoryError, PAGE_BYTES};
 
 /// Bytes mapped or reserved at a time; small enough that a thread holds up no other.
@@ -116,12 +117,12 @@ impl MemoryFile {
     /// # Errors
     /// There is none of that name and size, or it may not be opened.
     pub fn open_of_process(pid: u32, name: &str, bytes: u64) -> Result<Self, MemoryError> {
-        let dir = PathBuf::from(format!("/proc/{pid}/fd"));
+        let process = Process::of(pid);
         let wanted = format!("/memfd:{name} (deleted)");
-        let entries =
-            fs::read_dir(&dir).map_err(|source| MemoryError::Open { path: dir, source })?;
-        for path in entries.flatten().map(|entry| entry.path()) {
-            if fs::read_link(&path).is_ok_and(|link| link.as_os_str() == wanted.as_str()) {
+        let unlisted = |source| MemoryError::Open { path: process.folder().join("fd"), source };
+        for descriptor in process.descriptors().map_err(unlisted)? {
+            if descriptor.name().is_ok_and(|link| link.as_os_str() == wanted.as_str()) {
+                let path = descriptor.link();
                 let file = File::options().read(true).write(true).open(&path);
                 let file = file.map_err(|source| MemoryError::Open { path, source })?;
                 if size(&file)? == bytes {
@@ -191,7 +192,7 @@ impl MemoryFile {
     /// Path by which the memory can be opened anew as long as this process lives.
     #[must_use]
     pub fn proc_path(&self) -> PathBuf {
-        format!("/proc/{}/fd/{}", std::process::id(), self.file().as_raw_fd()).into()
+        Process::of(std::process::id()).descriptor(self.file().as_raw_fd()).link()
     }
 
     /// Writes a whole page.

@@ -1,9 +1,8 @@
 //! Chooses how the packets of each network card reach the gate.
 
-use std::fs;
 use std::io;
-use std::path::Path;
 
+use crate::process::{Descriptor, Process, unless_gone};
 use crate::qmp::{Netdev, Qmp};
 use crate::replication::error::ReplicationError::Refused;
 use crate::replication::error::{Result, cannot};
@@ -23,11 +22,10 @@ pub async fn of(qmp: &Qmp, pid: u32) -> Result<Vec<Card>> {
 pub fn of_process(pid: u32) -> Result<Vec<Card>> {
     let list = || {
         let mut queues = Vec::new();
-        for file in fs::read_dir(format!("/proc/{pid}/fd"))? {
-            let file = file?;
-            let fd = file.file_name().to_string_lossy().into_owned();
-            let tap = unless_gone(tap_of(format!("/proc/{pid}/fdinfo/{fd}").as_ref()))?.flatten();
-            let path = unless_gone(fs::read_link(file.path()))?.map(|it| it.display().to_string());
+        for file in Process::of(pid).descriptors()? {
+            let fd = file.number;
+            let tap = unless_gone(tap_of(&file))?.flatten();
+            let path = unless_gone(file.name())?.map(|it| it.display().to_string());
             let id = tap.or(path.filter(|path| path.starts_with("/dev/tap")));
             queues.extend(id.map(|id| Netdev { id, about: format!("type=tap,fd={fd}") }));
         }
@@ -53,7 +51,7 @@ fn choose(mut queues: Vec<Netdev>, pid: u32) -> Result<Vec<Card>> {
             return Err(Refused(why.into()));
         }
         let tap = match netdev.get("fd") {
-            Some(fd) => tap_of(format!("/proc/{pid}/fdinfo/{fd}").as_ref())
+            Some(fd) => fd.parse().map_err(io::Error::other).and_then(|fd| tap_of(&Process::of(pid).descriptor(fd)))
                 .map_err(cannot("find the VM's tap"))?,
             None => netdev.get("ifname").map(String::from),
         };
@@ -70,18 +68,18 @@ fn choose(mut queues: Vec<Netdev>, pid: u32) -> Result<Vec<Card>> {
 }
 
 fn has_vhost(pid: u32) -> io::Result<bool> {
-    let mut files = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
-    Ok(files.any(|file| fs::read_link(file.path()).is_ok_and(|it| it.ends_with("vhost-net"))))
+    let files = Process::of(pid).descriptors()?;
+    Ok(files.iter().any(|file| file.name().is_ok_and(|it| it.ends_with("vhost-net"))))
 }
 
 fn shares_network(pid: u32) -> io::Result<bool> {
-    Ok(fs::read_link(format!("/proc/{pid}/ns/net"))? == fs::read_link("/proc/self/ns/net")?)
+    Ok(Process::of(pid).network()? == Process::own().network()?)
 }
 
-/// False also if the process is gone.
+/// Whether a process has this tap open; false also if the process is gone.
 pub fn has_tap(pid: u32, tap: &str) -> io::Result<bool> {
-    for file in unless_gone(fs::read_dir(format!("/proc/{pid}/fdinfo")))?.into_iter().flatten() {
-        let found = unless_gone(file.and_then(|file| tap_of(&file.path())))?;
+    for file in unless_gone(Process::of(pid).descriptors())?.into_iter().flatten() {
+        let found = unless_gone(tap_of(&file))?;
         if found.flatten().is_some_and(|found| found == tap) {
             return Ok(true);
         }
@@ -89,14 +87,7 @@ pub fn has_tap(pid: u32, tap: &str) -> io::Result<bool> {
     Ok(false)
 }
 
-fn tap_of(fdinfo: &Path) -> io::Result<Option<String>> {
-    let about = fs::read_to_string(fdinfo)?;
+fn tap_of(file: &Descriptor) -> io::Result<Option<String>> {
+    let about = file.details()?;
     Ok(about.lines().find_map(|line| Some(line.strip_prefix("iff:")?.trim().to_owned())))
-}
-
-pub fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }

@@ -15,8 +15,8 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::gettid;
 use tun_rs::{DeviceBuilder, Layer};
 
-use super::cards::unless_gone;
 use super::filter::{self, MATCH, bytecode, run};
+use crate::process::unless_gone;
 use crate::replication::error::ReplicationError::Refused;
 use crate::replication::error::{Result, cannot};
 

@@ -4,7 +4,8 @@
 use std::io;
 use std::process::Command;
 
-use super::cards::{has_tap, unless_gone};
+use super::cards::has_tap;
+use crate::process::unless_gone;
 
 /// Before all others, so that they see each packet once: when it is released.
 const FIRST: &str = "ingress pref 1 protocol all";

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::{fs, io};
 
-use super::cards::unless_gone;
 use super::filter::run;
+use crate::process::{Process, unless_gone};
 
 /// The packet sockets of this network namespace.
 const SOCKETS: &str = "/proc/thread-self/net/packet";
@@ -107,13 +107,12 @@ fn early_sockets(listed: &str, index: &str) -> BTreeSet<String> {
 fn holders(inode: &str) -> io::Result<Vec<(u32, String)>> {
     let socket = format!("socket:[{inode}]");
     // A process that ends meanwhile, or is hidden, counts as none. Its socket is then unknown.
-    let holder = |process: fs::DirEntry| {
-        let pid = process.file_name().to_str()?.parse().ok()?;
-        let mut files = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        files.find(|file| fs::read_link(file.path()).is_ok_and(|it| *it.as_os_str() == *socket))?;
-        Some((pid, fs::read_to_string(process.path().join("comm")).ok()?.trim().to_owned()))
+    let holder = |process: Process| {
+        let files = process.descriptors().ok()?;
+        files.iter().find(|file| file.name().is_ok_and(|it| *it.as_os_str() == *socket))?;
+        Some((process.pid(), process.name().ok()?))
     };
-    Ok(fs::read_dir("/proc")?.flatten().filter_map(holder).collect())
+    Ok(Process::all()?.into_iter().filter_map(holder).collect())
 }
 
 #[cfg(test)]
