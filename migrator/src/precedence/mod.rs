@@ -198,8 +198,11 @@ impl Process {
     fn open(pid: u32) -> io::Result<Self> {
         let main = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let main = main.ok_or(io::ErrorKind::InvalidInput)?;
-        let folder =
-            open(process::Process::of(pid).folder(), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        let folder = open(
+            process::Process::of(pid).folder(),
+            OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
         let mut process = Self { main, folder, has_session: false };
         // Not getsid(2): it says 0 for a leader outside of the agent's container, and rustix 1.1
         // has no place for that.
@@ -208,8 +211,9 @@ impl Process {
         let group = ids.next();
         let session = ids.next().unwrap_or("0");
         // libvirt and `-daemonize` start QEMU from the leader of a new session, which ends at once.
-        let is_daemon =
-            session != "0" && group == Some(session) && !Path::new(process::PROC).join(session).exists();
+        let is_daemon = session != "0"
+            && group == Some(session)
+            && !Path::new(process::PROC).join(session).exists();
         process.has_session = session == main.to_string() || is_daemon;
         Ok(process)
     }

@@ -2,8 +2,8 @@
 
 use std::os::fd::{OwnedFd, RawFd};
 
+use qapi::qmp::{add_fd, human_monitor_command, query_fdsets, remove_fd, xen_save_devices_state};
 use serde::Deserialize;
-use serde_json::json;
 
 use super::{Qmp, QmpError};
 
@@ -34,21 +34,22 @@ struct Fd {
 }
 
 impl Qmp {
+    /// Gives QEMU a descriptor in a set of its own.
     pub async fn lend(&self, file: OwnedFd) -> Result<LentFile, QmpError> {
-        let sets: Vec<FdSet> = self.query("query-fdsets").await?;
+        let sets: Vec<FdSet> = self.call(query_fdsets {}).await?;
         let fdset_id = sets.iter().map(|set| set.fdset_id + 1).chain([FIRST_SET]).max();
-        self.call_with("add-fd", json!({"fdset-id": fdset_id, "opaque": LENT}), Some(file)).await
+        self.call_with(add_fd { fdset_id, opaque: Some(LENT.into()) }.into(), Some(file)).await
     }
 
     pub async fn take_back(&self, file: LentFile) -> Result<(), QmpError> {
-        self.execute("remove-fd", json!({"fdset-id": file.set})).await
+        self.execute(remove_fd { fdset_id: file.set, fd: None }).await
     }
 
     /// Takes back what a killed agent has lent.
     pub async fn take_all_back(&self) -> Result<(), QmpError> {
-        for set in self.query::<Vec<FdSet>>("query-fdsets").await? {
+        for set in self.call::<Vec<FdSet>>(query_fdsets {}).await? {
             if set.fds.iter().any(|fd| fd.opaque.as_deref() == Some(LENT)) {
-                self.execute("remove-fd", json!({"fdset-id": set.fdset_id})).await?;
+                self.execute(remove_fd { fdset_id: set.fdset_id, fd: None }).await?;
             }
         }
         Ok(())
@@ -60,7 +61,7 @@ impl Qmp {
         self.save_devices_as(format!("/dev/fdset/{}", to.set)).await
     }
 
-    /// The same to a pipe. QEMU would try to truncate one of a set, and fail.
+    /// Writes the state of all devices to a pipe. QEMU would try to truncate one of a set, and fail.
     pub async fn save_devices_to_pipe(&self, to: LentFile) -> Result<(), QmpError> {
         self.save_devices_as(format!("/proc/self/fd/{}", to.fd)).await
     }
@@ -68,16 +69,16 @@ impl Qmp {
     /// Has a paused VM close its images as at the end of a migration. `cont` opens them again.
     pub async fn give_up_disks(&self, scratch: LentFile) -> Result<(), QmpError> {
         let filename = format!("/dev/fdset/{}", scratch.set);
-        self.execute("xen-save-devices-state", json!({"filename": filename, "live": true})).await
+        self.execute(xen_save_devices_state { filename, live: Some(true) }).await
     }
 
     async fn save_devices_as(&self, filename: String) -> Result<(), QmpError> {
         // `live` would make QEMU give up its disks.
-        self.execute("xen-save-devices-state", json!({"filename": filename, "live": false})).await
+        self.execute(xen_save_devices_state { filename, live: Some(false) }).await
     }
 
     /// Runs a command of the human monitor, for what QMP does not report.
     pub async fn human(&self, command: &str) -> Result<String, QmpError> {
-        self.call::<String>("human-monitor-command", json!({"command-line": command})).await
+        self.call(human_monitor_command { command_line: command.into(), cpu_index: None }).await
     }
 }

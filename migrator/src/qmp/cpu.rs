@@ -2,10 +2,14 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use qapi::qmp::{
+    CpuModelExpansionType, CpuModelInfo, qmp_capabilities, query_cpu_definitions,
+    query_cpu_model_expansion, query_cpus_fast, quit,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Qmp, QmpError};
+use super::{Command, Qmp, QmpError};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -47,20 +51,37 @@ impl Expansion {
     }
 }
 
+fn expand(model: &str, type_: CpuModelExpansionType) -> Command {
+    query_cpu_model_expansion { type_, model: CpuModelInfo { name: model.into(), props: None } }
+        .into()
+}
+
+/// The input for a QEMU that is only started to describe a CPU model. After its greeting it gives an
+/// empty answer, the static and the full [`Expansion`], and all [`CpuDefinition`]s; then it ends.
+#[must_use]
+pub fn cpu_questions(model: &str) -> String {
+    let all = [
+        qmp_capabilities { enable: None }.into(),
+        expand(model, CpuModelExpansionType::static_),
+        expand(model, CpuModelExpansionType::full),
+        query_cpu_definitions {}.into(),
+        quit {}.into(),
+    ];
+    all.map(|command| command.line(None)).concat()
+}
+
 impl Qmp {
     /// Names of the features that the guest's CPU has, sorted: the same in all versions of QEMU.
     /// Cancel safe.
     pub async fn cpu_features(&self) -> Result<Vec<String>, QmpError> {
-        let cpus: Vec<Cpu> = self.query("query-cpus-fast").await?;
+        let cpus: Vec<Cpu> = self.call(query_cpus_fast {}).await?;
         let Some(Cpu { qom_path }) = cpus.into_iter().next() else { return Ok(Vec::new()) };
-        let name: Value =
-            self.call("qom-get", json!({"path": qom_path, "property": "type"})).await?;
+        let name: Value = self.property(&qom_path, "type").await?;
         let name = name.as_str().and_then(|name| name.strip_suffix("-x86_64-cpu"));
         let name = name.unwrap_or_default();
         // With the options that this QEMU was started with.
-        let model = json!({"type": "static", "model": {"name": name}});
-        let expansion: Expansion = self.call("query-cpu-model-expansion", model).await?;
-        let definitions: Vec<CpuDefinition> = self.query("query-cpu-definitions").await?;
+        let expansion: Expansion = self.call(expand(name, CpuModelExpansionType::static_)).await?;
+        let definitions: Vec<CpuDefinition> = self.call(query_cpu_definitions {}).await?;
         Ok(expansion.available(name, &definitions))
     }
 }

@@ -3,13 +3,17 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use qapi::qmp::{
+    ShutdownAction, device_add, device_del, device_list_properties, set_action, system_powerdown,
+    system_reset,
+};
+use serde_json::Value;
 use tokio::time::timeout;
 
 use super::hardware::Child;
 use super::{DEFAULT_TIMEOUT, Event, Qmp, QmpError, RunState};
 
-/// Devices with an id.
+/// The place of devices with an id in QEMU's tree.
 const NAMED: &str = "/machine/peripheral";
 /// QEMU maps all guest memory for a device of the host before it answers, which takes long for a
 /// large VM with small pages.
@@ -37,7 +41,7 @@ fn typed(value: &str, kind: &str) -> Value {
 impl Qmp {
     /// Ids of the VM's devices. Cancel safe.
     pub async fn devices(&self) -> Result<Vec<String>, QmpError> {
-        let found: Vec<Child> = self.call("qom-list", json!({"path": NAMED})).await?;
+        let found = self.children(NAMED).await?;
         Ok(found.into_iter().map(|child| child.name).collect())
     }
 
@@ -46,19 +50,15 @@ impl Qmp {
         let mut words = device.split(',');
         let driver = words.next().unwrap_or_default();
         // If QEMU does not know the driver, it says so below.
-        let known: Vec<Child> = self
-            .call("device-list-properties", json!({"typename": driver}))
-            .await
-            .unwrap_or_default();
+        let known: Vec<Child> =
+            self.call(device_list_properties { typename: driver.into() }).await.unwrap_or_default();
         let kind_of = |key| known.iter().find(|one| one.name == key).map_or("", |one| &one.r#type);
-        let mut arguments: Value = words
+        let properties = words
             .map(|word| word.split_once('=').unwrap_or((word, "on")))
-            .map(|(key, value)| (key.to_owned(), typed(value, kind_of(key))))
-            .collect();
-        arguments["driver"] = driver.into();
-        arguments["id"] = id.into();
-        arguments["bus"] = bus.into();
-        self.within(PLUG_LIMIT).execute("device_add", arguments).await
+            .filter(|(key, _)| !["driver", "id", "bus"].contains(key))
+            .map(|(key, value)| (key.to_owned(), typed(value, kind_of(key))));
+        let device = device_add::new(driver, id.to_owned(), bus.to_owned(), properties);
+        self.within(PLUG_LIMIT).execute(device).await
     }
 
     /// Asks the guest to release a device. It may take its time, or never do it. A VM that is shut
@@ -67,7 +67,7 @@ impl Qmp {
     /// # Errors
     /// QEMU refuses: the guest is being asked already, or the device cannot be unplugged.
     pub async fn unplug(&self, id: &str) -> Result<(), QmpError> {
-        self.execute("device_del", json!({"id": id})).await
+        self.execute(device_del { id: id.into() }).await
     }
 
     /// Waits until none of these devices is left. Cancel safe.
@@ -82,19 +82,19 @@ impl Qmp {
     /// What becomes of QEMU when its guest shuts down: it ends, or stays with the VM's devices as
     /// they are.
     pub async fn outlives_guest(&self, stays: bool) -> Result<(), QmpError> {
-        let shutdown = if stays { "pause" } else { "poweroff" };
-        self.execute("set-action", json!({"shutdown": shutdown})).await
+        let shutdown = Some(if stays { ShutdownAction::pause } else { ShutdownAction::poweroff });
+        self.execute(set_action { shutdown, panic: None, reboot: None, watchdog: None }).await
     }
 
     /// Presses the VM's power button.
     pub async fn press_power_button(&self) -> Result<(), QmpError> {
-        self.execute("system_powerdown", json!({})).await
+        self.execute(system_powerdown {}).await
     }
 
     /// Resets a stopped VM. It stays stopped, as before its first start.
     pub async fn reset(&self) -> Result<(), QmpError> {
         let mut events = self.events();
-        self.execute("system_reset", json!({})).await?;
+        self.execute(system_reset {}).await?;
         let is_reset = async { while !matches!(events.recv().await, Ok(Event::Reset) | Err(_)) {} };
         let _ = timeout(DEFAULT_TIMEOUT, is_reset).await;
         self.wait_run_state(DEFAULT_TIMEOUT, |state| *state == RunState::Prelaunch).await.map(drop)

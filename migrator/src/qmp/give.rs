@@ -7,8 +7,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 use bytes::Buf;
+use qapi::qmp::{FdSocketAddress, FdSocketAddressWrapper, SocketAddressLegacy, getfd};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use serde_json::json;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::unix::OwnedWriteHalf;
 
@@ -22,7 +22,7 @@ const STREAM: &str = "rackferry-stream";
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     pub(super) line: Cursor<Vec<u8>>,
-    /// Goes with the first bytes.
+    /// A descriptor that goes with the line's first bytes.
     pub(super) fd: Option<OwnedFd>,
 }
 
@@ -31,7 +31,7 @@ impl Outbox {
         self.line.has_remaining()
     }
 
-    /// Writes some of it. Cancel safe.
+    /// Writes some of the line. Cancel safe.
     pub(super) async fn write(&mut self, writer: &mut OwnedWriteHalf) -> io::Result<usize> {
         let Some(fd) = &self.fd else { return writer.write_buf(&mut self.line).await };
         let socket = writer.as_ref();
@@ -51,10 +51,15 @@ fn send_with(socket: &impl AsFd, line: &[u8], fd: &OwnedFd) -> io::Result<usize>
     Ok(sendmsg(socket, &[IoSlice::new(line)], &mut control, SendFlags::NOSIGNAL)?)
 }
 
+/// The address of a socket that QEMU was [given](Qmp::give) under this name.
+pub(super) fn given_socket(name: &str) -> SocketAddressLegacy {
+    SocketAddressLegacy::fd(FdSocketAddressWrapper { data: FdSocketAddress { str: name.into() } })
+}
+
 impl Qmp {
     /// Gives QEMU a descriptor, which later commands refer to by this name.
     pub(super) async fn give(&self, name: &str, fd: OwnedFd) -> Result<(), QmpError> {
-        self.call_with::<Empty>("getfd", json!({"fdname": name}), Some(fd)).await.map(drop)
+        self.call_with::<Empty>(getfd { fdname: name.into() }.into(), Some(fd)).await.map(drop)
     }
 
     /// Starts a migration whose stream QEMU writes to the other end of this connection: it has no

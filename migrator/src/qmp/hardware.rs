@@ -3,8 +3,10 @@
 
 use std::path::PathBuf;
 
+use qapi::qmp::{qom_get, qom_list, query_named_block_nodes};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::{Qmp, QmpError};
 
@@ -46,18 +48,35 @@ pub(super) struct Node {
 }
 
 impl Qmp {
+    /// The children and the properties of an object in QEMU's tree.
+    pub(super) async fn children(&self, path: &str) -> Result<Vec<Child>, QmpError> {
+        self.call(qom_list { path: path.into() }).await
+    }
+
+    /// A property of an object in QEMU's tree.
+    pub(super) async fn property<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        name: &str,
+    ) -> Result<T, QmpError> {
+        self.call(qom_get { path: path.into(), property: name.into() }).await
+    }
+
+    /// All block nodes, each without those below it.
+    pub(super) async fn block_nodes<T: DeserializeOwned>(&self) -> Result<Vec<T>, QmpError> {
+        self.call(query_named_block_nodes { flat: Some(true) }).await
+    }
+
     /// How the VM's CPUs are arranged. Cancel safe.
     pub async fn topology(&self) -> Result<Topology, QmpError> {
-        self.call("qom-get", json!({"path": "/machine", "property": "smp"})).await
+        self.property("/machine", "smp").await
     }
 
     /// QOM paths and types of the devices that are not part of the machine type. Cancel safe.
     pub async fn peripherals(&self) -> Result<Vec<(String, String)>, QmpError> {
         let mut found = Vec::new();
         for path in ["/machine/peripheral", "/machine/peripheral-anon"] {
-            for Child { name, r#type } in
-                self.call::<Vec<Child>>("qom-list", json!({"path": path})).await?
-            {
+            for Child { name, r#type } in self.children(path).await? {
                 let kind = r#type.strip_prefix("child<").and_then(|rest| rest.strip_suffix('>'));
                 found.extend(kind.map(|kind| (format!("{path}/{name}"), kind.to_owned())));
             }
@@ -70,10 +89,7 @@ impl Qmp {
         let mut found = Vec::new();
         for (path, kind) in self.peripherals().await? {
             let name = path.rsplit('/').next().unwrap_or_default().to_owned();
-            match self
-                .call::<Value>("qom-get", json!({"path": path, "property": "hotplugged"}))
-                .await
-            {
+            match self.property(&path, "hotplugged").await {
                 Ok(Value::Bool(true)) => found.push((name, kind)),
                 // No device, or one that has just gone.
                 Ok(_) | Err(QmpError::Refused { .. }) => {}
@@ -86,7 +102,7 @@ impl Qmp {
     /// Files and devices that the VM's disks are written to, by the names that QEMU has for them.
     /// Cancel safe.
     pub async fn written_files(&self) -> Result<Vec<PathBuf>, QmpError> {
-        let nodes: Vec<Node> = self.call("query-named-block-nodes", json!({"flat": true})).await?;
+        let nodes: Vec<Node> = self.block_nodes().await?;
         let is_file = |node: &Node| !node.ro && matches!(&*node.drv, "file" | "host_device");
         Ok(nodes.into_iter().filter(is_file).map(|node| node.file).collect())
     }

@@ -1,9 +1,10 @@
 //! Keeps QEMU from stopping the VM, and from searching for dirty pages in the middle of a pass;
 //! decision 15 explains the latter.
 
-use serde_json::json;
+use qapi::qmp::{MigrateSetParameters, query_kvm};
 
 use super::answers::{AcceleratorInfo, KvmInfo};
+use super::commands::QueryAccelerators;
 use super::{QemuVersion, Qmp, QmpError};
 
 /// The longest stop QEMU takes as a limit: 2000 s.
@@ -40,12 +41,17 @@ impl Rest {
     /// Less than a page: QEMU looks for dirty pages only when it has sent all that it knew.
     pub const LESS_THAN_A_PAGE: Self = Self::Bytes(1);
 
-    /// As QEMU's `downtime-limit` and `avail-switchover-bandwidth`: it multiplies the former with a
+    /// The rest as QEMU's `downtime-limit` and `avail-switchover-bandwidth`: it multiplies the former with a
     /// thousandth of the latter.
-    pub(super) fn parameters(self) -> (u64, Option<u64>) {
-        match self {
+    pub(super) fn parameters(self) -> MigrateSetParameters {
+        let (limit, avail_switchover_bandwidth) = match self {
             Self::Bytes(bytes) => (1, Some(bytes.max(1).saturating_mul(1000))),
             Self::Millis(ms) => (ms.min(LIMIT_MAX_MS), None),
+        };
+        MigrateSetParameters {
+            downtime_limit: Some(limit),
+            avail_switchover_bandwidth,
+            ..Default::default()
         }
     }
 }
@@ -53,17 +59,15 @@ impl Rest {
 impl Qmp {
     /// Changes what QEMU may have left to send when it stops the VM; acts within about 100 ms.
     pub async fn allow_rest(&self, rest: Rest) -> Result<(), QmpError> {
-        let (limit, bandwidth) = rest.parameters();
-        let parameters = json!({"downtime-limit": limit, "avail-switchover-bandwidth": bandwidth});
-        self.set_parameters(parameters).await
+        self.set_parameters(rest.parameters()).await
     }
 
     /// What runs the VM's CPUs. Cancel safe.
     pub async fn accelerator(&self) -> Result<Accelerator, QmpError> {
-        let kvm = match self.query::<AcceleratorInfo>("query-accelerators").await {
+        let kvm = match self.call::<AcceleratorInfo>(QueryAccelerators {}).await {
             Ok(accelerators) => accelerators.enabled == "kvm",
             Err(error) if error.is_unknown_command() => {
-                self.query::<KvmInfo>("query-kvm").await?.enabled
+                self.call::<KvmInfo>(query_kvm {}).await?.enabled
             }
             Err(error) => return Err(error),
         };

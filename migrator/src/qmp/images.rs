@@ -2,6 +2,7 @@
 
 use std::iter::successors;
 
+use qapi::qmp::query_block;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -16,10 +17,26 @@ pub struct ImageFacts {
     /// What it takes on storage with its bases, bytes.
     pub used: u64,
     pub cluster_size: Option<u64>,
-    /// Those of its format, named as by `qemu-img info`; null for a raw image.
+    /// The options of its format, named as by `qemu-img info`; null for a raw image.
     pub options: Value,
     /// What it has, and a full mirror has not.
     pub left_behind: Vec<String>,
+}
+
+/// A bitmap with a name, which somebody has added to a block node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bitmap {
+    /// The node's path, or `json:{...}` with the path in it.
+    pub file: String,
+    pub name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct NodeBitmaps {
+    file: String,
+    #[serde(default)]
+    dirty_bitmaps: Vec<Named>,
 }
 
 #[derive(Deserialize)]
@@ -86,8 +103,18 @@ impl From<Node> for ImageFacts {
 impl Qmp {
     /// The images that the guest's devices use directly.
     pub async fn images(&self) -> Result<Vec<ImageFacts>, QmpError> {
-        let drives: Vec<Drive> = self.query("query-block").await?;
+        let drives: Vec<Drive> = self.call(query_block {}).await?;
         Ok(drives.into_iter().filter_map(|drive| drive.inserted).map(Into::into).collect())
+    }
+
+    /// The bitmaps of all block nodes, also those that are not in their images yet.
+    pub async fn bitmaps(&self) -> Result<Vec<Bitmap>, QmpError> {
+        let mut all = Vec::new();
+        for NodeBitmaps { file, dirty_bitmaps } in self.block_nodes().await? {
+            let names = dirty_bitmaps.into_iter().filter_map(|bitmap| bitmap.name);
+            all.extend(names.map(|name| Bitmap { file: file.clone(), name }));
+        }
+        Ok(all)
     }
 }
 

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use qapi::qmp::{closefd, dump_guest_memory, query_dump};
 use serde::Deserialize;
-use serde_json::json;
 use tokio::time::sleep;
 
 use super::{DEFAULT_TIMEOUT, Qmp, QmpError};
@@ -28,12 +28,19 @@ impl Qmp {
     pub async fn latch(&self) -> Result<(), QmpError> {
         let failed = |source| QmpError::Connect { path: self.path().to_owned(), source };
         let (reader, writer) = std::io::pipe().map_err(failed)?;
-        let dump = json!({"paging": false, "detach": true, "protocol": format!("fd:{WRITER}")});
+        let dump = dump_guest_memory {
+            protocol: format!("fd:{WRITER}"),
+            paging: false,
+            detach: Some(true),
+            begin: None,
+            length: None,
+            format: None,
+        };
         // All are queued at once and in this order, because a paused VM may wait for them.
         let queued = futures::try_join!(
             self.give(READER, reader.into()),
             self.give(WRITER, writer.into()),
-            self.execute("dump-guest-memory", dump),
+            self.execute(dump),
         );
         queued.map(drop)
     }
@@ -51,7 +58,7 @@ impl Qmp {
     }
 
     pub async fn is_latched(&self) -> Result<bool, QmpError> {
-        Ok(self.query::<Dump>("query-dump").await?.status == "active")
+        Ok(self.call::<Dump>(query_dump {}).await?.status == "active")
     }
 
     /// Lifts the latch, if there is one. **Crashes libvirt 9.0** unless that has a job for the
@@ -60,7 +67,7 @@ impl Qmp {
         if !self.is_latched().await? {
             return Ok(());
         }
-        match self.execute("closefd", json!({"fdname": READER})).await {
+        match self.execute(closefd { fdname: READER.into() }).await {
             // It was closed a moment ago, or the dump is somebody else's and ends by itself.
             Ok(()) | Err(QmpError::Refused { .. }) => {}
             Err(error) => return Err(error),

@@ -4,10 +4,18 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 
+use qapi::qmp::{
+    BlockExportOptions, BlockExportOptionsBase, BlockExportOptionsNbd, BlockExportOptionsNbdBase,
+    BlockJobChangeOptions, BlockJobChangeOptionsMirror, BlockdevDiscardOptions, BlockdevOnError,
+    BlockdevOptions, BlockdevOptionsBase, BlockdevOptionsNbd, MirrorCopyMode, MirrorSyncMode,
+    SocketAddress, UnixSocketAddress, block_export_add, block_job_cancel, block_job_change,
+    blockdev_add, blockdev_del, blockdev_mirror, job_dismiss, nbd_server_start, nbd_server_stop,
+    query_block, query_block_jobs,
+};
 use serde::Deserialize;
-use serde_json::{Value, json};
 
-use super::{DEFAULT_TIMEOUT, Qmp, QmpError, RunState};
+use super::give::given_socket;
+use super::{Command, DEFAULT_TIMEOUT, Qmp, QmpError, RunState};
 
 const SOCKET: &str = "rackferry-nbd";
 /// The names of our jobs and of their targets begin with this.
@@ -89,19 +97,19 @@ pub struct WritableDisk {
     pub device: String,
     pub bytes: u64,
     pub node: String,
-    /// Internal ones, which a mirror does not copy.
+    /// Its internal snapshots, which a mirror does not copy.
     pub snapshots: Vec<String>,
 }
 
 impl Qmp {
-    /// In an order that is the same for every QEMU with these devices.
+    /// The disks that the guest can write, in an order that is the same for every QEMU with these devices.
     pub async fn writable_disks(&self) -> Result<Vec<WritableDisk>, QmpError> {
         let writable = |Drive { qdev, inserted }| {
             let Node { node_name: node, image, .. } = inserted.filter(|node| !node.ro)?;
             let snapshots = image.snapshots.into_iter().map(|it| it.name).collect();
             Some(WritableDisk { device: qdev?, bytes: image.virtual_size, node, snapshots })
         };
-        let drives: Vec<Drive> = self.query("query-block").await?;
+        let drives: Vec<Drive> = self.call(query_block {}).await?;
         let mut disks: Vec<_> = drives.into_iter().filter_map(writable).collect();
         disks.sort();
         Ok(disks)
@@ -114,9 +122,8 @@ impl Qmp {
         disk: &WritableDisk,
         socket: &Path,
     ) -> Result<(), QmpError> {
-        let (target, job) = mirror_arguments(number.into(), &disk.node, socket);
-        self.execute("blockdev-add", target).await?;
-        self.execute("blockdev-mirror", job).await
+        self.execute(add_target(number.into(), socket, None, None)).await?;
+        self.execute(job(number.into(), &disk.node)).await
     }
 
     /// Mirrors these nodes to the [exports](Self::export) of another QEMU. The jobs keep their
@@ -127,18 +134,14 @@ impl Qmp {
         socket: &Path,
     ) -> Result<(), QmpError> {
         for (number, (node, is_raw)) in nodes.iter().enumerate() {
-            let (mut target, mut job) = mirror_arguments(number, node, socket);
-            target["export"] = number.to_string().into();
             // QEMU would scan other formats for allocated clusters, and miss writes meanwhile.
-            if *is_raw {
-                target["discard"] = "unmap".into();
-            }
-            job["auto-dismiss"] = false.into();
+            let discard = is_raw.then_some(BlockdevDiscardOptions::unmap);
+            self.execute(add_target(number, socket, Some(number.to_string()), discard)).await?;
+            let mut job = blockdev_mirror { auto_dismiss: Some(false), ..job(number, node) };
             if self.can_synchronize_mirrors() {
-                job["copy-mode"] = "background".into();
+                job.copy_mode = Some(MirrorCopyMode::background);
             }
-            self.execute("blockdev-add", target).await?;
-            self.execute("blockdev-mirror", job).await?;
+            self.execute(job).await?;
         }
         Ok(())
     }
@@ -157,8 +160,10 @@ impl Qmp {
     pub async fn synchronize_mirrors(&self, count: usize) -> Result<(), QmpError> {
         if self.can_synchronize_mirrors() {
             for Job { device, .. } in intact(self.mirror_jobs().await?.collect(), count)? {
-                let change = json!({"id": device, "type": "mirror", "copy-mode": "write-blocking"});
-                self.execute("block-job-change", change).await?;
+                let mirror =
+                    BlockJobChangeOptionsMirror { copy_mode: MirrorCopyMode::write_blocking };
+                let change = BlockJobChangeOptions::mirror { id: device, mirror };
+                self.execute(block_job_change(change)).await?;
             }
         }
         let is_done = |job: &Job| job.is_synchronous.unwrap_or(job.ready) || job.has_ended();
@@ -175,7 +180,7 @@ impl Qmp {
     pub async fn finish_mirrors(&self, count: usize) -> Result<(), QmpError> {
         for Job { device, .. } in intact(self.mirror_jobs().await?.collect(), count)? {
             // QEMU refuses this for a job that somebody else has ended.
-            self.execute("block-job-cancel", json!({"device": device})).await?;
+            self.execute(block_job_cancel { device, force: None }).await?;
         }
         self.wait_for_jobs(count, self.timeout, Job::has_ended).await
     }
@@ -200,7 +205,7 @@ impl Qmp {
     }
 
     async fn mirror_jobs(&self) -> Result<impl Iterator<Item = Job>, QmpError> {
-        let jobs: Vec<Job> = self.query("query-block-jobs").await?;
+        let jobs: Vec<Job> = self.call(query_block_jobs {}).await?;
         Ok(jobs.into_iter().filter(|job| job.device.starts_with(MIRROR)))
     }
 
@@ -226,7 +231,7 @@ impl Qmp {
 
     async fn remove_mirrors(&self) -> Result<(), QmpError> {
         for Job { device, .. } in self.mirror_jobs().await? {
-            match self.execute("block-job-cancel", json!({"device": device, "force": true})).await {
+            match self.execute(block_job_cancel { device, force: Some(true) }).await {
                 // The job is ending by itself.
                 Ok(()) | Err(QmpError::Refused { .. }) => {}
                 Err(error) => return Err(error),
@@ -237,12 +242,11 @@ impl Qmp {
             Ok(jobs.iter().all(Job::has_ended).then_some(jobs))
         };
         for job in self.wait_until("the end of disk mirrors", DEFAULT_TIMEOUT, ended).await? {
-            self.execute("job-dismiss", json!({"id": job.device})).await?;
+            self.execute(job_dismiss { id: job.device }).await?;
         }
-        let nodes: Vec<Node> = self.call("query-named-block-nodes", json!({"flat": true})).await?;
-        for Node { node_name, .. } in nodes {
+        for Node { node_name, .. } in self.block_nodes().await? {
             if node_name.starts_with(MIRROR) {
-                self.execute("blockdev-del", json!({"node-name": node_name})).await?;
+                self.execute(blockdev_del { node_name }).await?;
             }
         }
         Ok(())
@@ -251,39 +255,97 @@ impl Qmp {
     /// Serves disks for writing by NBD. The name of each is its position.
     pub async fn export(&self, disks: &[WritableDisk], listener: OwnedFd) -> Result<(), QmpError> {
         self.give(SOCKET, listener).await?;
-        self.execute("nbd-server-start", json!({"addr": {"type": "fd", "data": {"str": SOCKET}}}))
-            .await?;
+        let addr = given_socket(SOCKET);
+        self.execute(nbd_server_start {
+            addr,
+            max_connections: None,
+            tls_authz: None,
+            tls_creds: None,
+        })
+        .await?;
         for (number, disk) in disks.iter().enumerate() {
-            let export = json!({
-                "type": "nbd", "id": format!("rackferry-export-{number}"),
-                "name": number.to_string(), "node-name": disk.node, "writable": true,
-            });
-            self.execute("block-export-add", export).await?;
+            self.execute(add_export(number, &disk.node)).await?;
         }
         Ok(())
     }
 
     pub async fn end_exports(&self) -> Result<(), QmpError> {
-        self.execute("nbd-server-stop", json!({})).await
+        self.execute(nbd_server_stop {}).await
     }
 }
 
-/// For `blockdev-add` and `blockdev-mirror`.
-fn mirror_arguments(number: usize, node: &str, socket: &Path) -> (Value, Value) {
-    let name = format!("{MIRROR}{number}");
+/// Adds the node that the mirror with this number writes to.
+fn add_target(
+    number: usize,
+    socket: &Path,
+    export: Option<String>,
+    discard: Option<BlockdevDiscardOptions>,
+) -> Command {
     // Not a descriptor: after an error QEMU would reconnect to whatever has its number then.
-    let server = json!({"type": "unix", "path": socket.to_string_lossy()});
-    let job = json!({
-        "job-id": name, "device": node, "target": name,
-        "sync": "full", "copy-mode": "write-blocking",
-        // It must not end by itself: see `end_mirrors`.
-        "on-source-error": "stop", "on-target-error": "stop",
-    });
-    (json!({"driver": "nbd", "node-name": name, "server": server}), job)
+    let path = socket.to_string_lossy().into_owned();
+    let server = SocketAddress::unix(UnixSocketAddress { path, abstract_: None, tight: None });
+    let nbd = BlockdevOptionsNbd {
+        server,
+        export,
+        open_timeout: None,
+        reconnect_delay: None,
+        tls_creds: None,
+        tls_hostname: None,
+        x_dirty_bitmap: None,
+    };
+    let base = BlockdevOptionsBase {
+        node_name: Some(format!("{MIRROR}{number}")),
+        discard,
+        auto_read_only: None,
+        cache: None,
+        detect_zeroes: None,
+        force_share: None,
+        read_only: None,
+    };
+    blockdev_add(BlockdevOptions::nbd { base, nbd }).into()
+}
+
+/// The synchronous mirror with this number, which copies all of `node`.
+fn job(number: usize, node: &str) -> blockdev_mirror {
+    let name = format!("{MIRROR}{number}");
+    blockdev_mirror {
+        job_id: Some(name.clone()),
+        device: node.into(),
+        target: name,
+        sync: MirrorSyncMode::full,
+        copy_mode: Some(MirrorCopyMode::write_blocking),
+        // The job must not end by itself: see `end_mirrors`.
+        on_source_error: Some(BlockdevOnError::stop),
+        on_target_error: Some(BlockdevOnError::stop),
+        auto_dismiss: None,
+        auto_finalize: None,
+        buf_size: None,
+        filter_node_name: None,
+        granularity: None,
+        replaces: None,
+        speed: None,
+    }
+}
+
+/// Serves `node` for writing, under its number.
+fn add_export(number: usize, node: &str) -> Command {
+    let base = BlockExportOptionsBase {
+        id: format!("rackferry-export-{number}"),
+        node_name: node.into(),
+        writable: Some(true),
+        fixed_iothread: None,
+        iothread: None,
+        writethrough: None,
+    };
+    let named = BlockExportOptionsNbdBase { name: Some(number.to_string()), description: None };
+    let nbd = BlockExportOptionsNbd { base: named, allocation_depth: None, bitmaps: None };
+    block_export_add(BlockExportOptions::nbd { base, nbd }).into()
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::qmp::tests::Monitor;
 

@@ -4,12 +4,13 @@
 //! a caller that stops waiting (a QEMU in its completion phase holds its big lock and answers no
 //! command) leaves the connection intact, its late answer is dropped.
 //!
-//! Commands are plain JSON. The schema of the crate `qapi` is slow to compile and differs between
-//! QEMU versions. Its connection closes on an unknown event or enum value, and a command that is
-//! given up breaks it.
+//! Commands and their arguments are types of the crate `qapi`, listed in `commands`. The connection,
+//! the errors and the answers are our own: `qapi` knows only those of one QEMU, closes its connection
+//! on an unknown event or value, and breaks it when a command is given up.
 
 mod answers;
 mod checkpoint;
+mod commands;
 mod connection;
 mod cpu;
 mod devices;
@@ -38,19 +39,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::TryFutureExt;
+use qapi::qmp::qmp_capabilities;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use checkpoint::LentFile;
-pub use cpu::{CpuDefinition, Expansion};
+pub use cpu::{CpuDefinition, Expansion, cpu_questions};
 pub use error::{Obstacle, QmpError};
 pub use event::Event;
 pub use hardware::Topology;
 pub use hold::{Accelerator, Rest};
-pub use images::ImageFacts;
+pub use images::{Bitmap, ImageFacts};
 pub use mirror::WritableDisk;
 pub use names::FdSets;
 pub use redirect::Netdev;
@@ -58,6 +61,7 @@ pub use settings::MigrationSettings;
 pub use source::{SourceCaps, SourceFacts};
 pub use types::{MigrationInfo, MigrationStatus, QemuVersion, RamInfo, RunState, Valve};
 
+use commands::Command;
 use connection::{Connection, Ends, Request};
 
 /// How long a command may take unless [`Qmp::within`] says otherwise.
@@ -106,7 +110,7 @@ impl Qmp {
             waited: DEFAULT_TIMEOUT,
         })??;
         let qmp = Self::new(path.to_owned(), version, peer_pid, connection.spawn());
-        qmp.execute("qmp_capabilities", json!({})).await?;
+        qmp.execute(qmp_capabilities { enable: None }).await?;
         Ok(qmp)
     }
 
@@ -116,8 +120,8 @@ impl Qmp {
         let (connection, version) = Connection::greet(stream).await?;
         let qmp =
             Self::new(path.to_owned(), version, None, connection.spawn()).within(Duration::MAX);
-        match qmp.execute("qmp_capabilities", json!({})).await {
-            // That command may have been the same.
+        match qmp.execute(qmp_capabilities { enable: None }).await {
+            // The command that libvirt has left may have been this one.
             Ok(()) | Err(QmpError::Refused { .. }) => Ok(qmp),
             Err(error) => Err(error),
         }
@@ -207,51 +211,35 @@ impl Qmp {
     }
 
     /// Runs a command that returns nothing.
-    async fn execute(&self, command: &'static str, arguments: Value) -> Result<(), QmpError> {
-        self.call::<answers::Empty>(command, arguments).await.map(drop)
+    fn execute(&self, command: impl Into<Command>) -> impl Future<Output = Result<(), QmpError>> {
+        self.call::<answers::Empty>(command).map_ok(drop)
     }
 
-    /// Runs a command without arguments.
-    async fn query<T: DeserializeOwned>(&self, command: &'static str) -> Result<T, QmpError> {
-        self.call(command, json!({})).await
-    }
-
-    /// Runs one command.
+    /// Runs one command. This is no `async fn`, which would keep `qapi`'s large types in its future.
     ///
     /// Cancel safe for the connection; QEMU may still carry the command out.
-    async fn call<T: DeserializeOwned>(
+    fn call<T: DeserializeOwned>(
         &self,
-        command: &'static str,
-        arguments: Value,
-    ) -> Result<T, QmpError> {
-        self.call_with(command, arguments, None).await
+        command: impl Into<Command>,
+    ) -> impl Future<Output = Result<T, QmpError>> {
+        self.call_with(command.into(), None)
     }
 
-    /// The same; QEMU is given a descriptor with it.
+    /// Runs one command, with which QEMU may be given a descriptor.
     async fn call_with<T: DeserializeOwned>(
         &self,
-        command: &'static str,
-        arguments: Value,
+        command: Command,
         fd: Option<OwnedFd>,
     ) -> Result<T, QmpError> {
-        let value = self.exchange(command, arguments, fd).await?;
-        serde_json::from_value(value).map_err(|source| QmpError::Answer { command, source })
+        let name = command.name();
+        let value = self.exchange(command, fd).await?;
+        serde_json::from_value(value).map_err(|source| QmpError::Answer { command: name, source })
     }
 
-    /// Not generic, so that it is compiled once for all commands.
-    async fn exchange(
-        &self,
-        command: &'static str,
-        arguments: Value,
-        fd: Option<OwnedFd>,
-    ) -> Result<Value, QmpError> {
+    /// Sends a command and waits for its answer. It is not generic, so that it is compiled once.
+    async fn exchange(&self, command: Command, fd: Option<OwnedFd>) -> Result<Value, QmpError> {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
-        let mut message = json!({"execute": command, "id": id});
-        // QEMU takes a turn of its event loop for each byte, and a stopped VM may wait.
-        if arguments != json!({}) {
-            message["arguments"] = arguments;
-        }
-        let line = format!("{message}\n").into_bytes();
+        let (command, line) = (command.name(), command.line(Some(id)).into_bytes());
         let (reply, answer) = oneshot::channel();
         let request = Request { id, line, fd, reply };
         self.shared.ends.requests.try_send(request).map_err(|error| match error {

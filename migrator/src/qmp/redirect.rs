@@ -2,11 +2,15 @@
 
 use std::os::fd::OwnedFd;
 
+use qapi::qmp::{
+    ChardevBackend, ChardevSocket, ChardevSocketWrapper, FilterRedirectorProperties,
+    NetFilterDirection, NetfilterProperties, ObjectOptions, chardev_add, chardev_remove,
+    object_add, object_del, query_chardev,
+};
 use serde::Deserialize;
-use serde_json::json;
 
-use super::hardware::Child;
-use super::{Qmp, QmpError};
+use super::give::given_socket;
+use super::{Command, Qmp, QmpError};
 
 /// The names of our filters and sockets begin with this.
 const GATE: &str = "rackferry-gate";
@@ -24,7 +28,7 @@ pub struct Netdev {
 }
 
 impl Netdev {
-    /// Such as `type`, and a tap's `fd` or `ifname`.
+    /// A property of the back end, such as `type`, and a tap's `fd` or `ifname`.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.about.split(',').find_map(|it| it.strip_prefix(key)?.strip_prefix('='))
     }
@@ -47,29 +51,60 @@ impl Qmp {
         let [id, outdev, indev] = ["filter", "out", "in"].map(|it| format!("{GATE}-{it}-{netdev}"));
         for (id, socket) in [(&outdev, out), (&indev, back)] {
             self.give(GATE, socket).await?;
-            let data = json!({"addr": {"type": "fd", "data": {"str": GATE}}, "server": false});
-            let backend = json!({"type": "socket", "data": data});
-            self.execute("chardev-add", json!({"id": id, "backend": backend})).await?;
+            self.execute(add_given_socket(id)).await?;
         }
-        let filter = json!({
-            "qom-type": "filter-redirector", "id": id, "netdev": netdev,
-            "queue": "rx", "outdev": outdev, "indev": indev,
-        });
-        self.execute("object-add", filter).await
+        self.execute(add_filter(id, netdev, outdev, indev)).await
     }
 
     /// Removes all redirections, also those that a killed agent has left.
     pub async fn end_redirections(&self) -> Result<(), QmpError> {
-        let objects: Vec<Child> = self.call("qom-list", json!({"path": "/objects"})).await?;
+        let objects = self.children("/objects").await?;
         for id in objects.into_iter().map(|it| it.name).filter(|id| id.starts_with(GATE)) {
-            self.execute("object-del", json!({"id": id})).await?;
+            self.execute(object_del { id }).await?;
         }
-        let sockets: Vec<Chardev> = self.query("query-chardev").await?;
+        let sockets: Vec<Chardev> = self.call(query_chardev {}).await?;
         for id in sockets.into_iter().map(|it| it.label).filter(|id| id.starts_with(GATE)) {
-            self.execute("chardev-remove", json!({"id": id})).await?;
+            self.execute(chardev_remove { id }).await?;
         }
         Ok(())
     }
+}
+
+/// Makes a character device of the socket that QEMU was given last.
+fn add_given_socket(id: &str) -> Command {
+    let data = ChardevSocket {
+        addr: given_socket(GATE),
+        server: Some(false),
+        base: Default::default(),
+        nodelay: None,
+        reconnect: None,
+        telnet: None,
+        tls_authz: None,
+        tls_creds: None,
+        tn3270: None,
+        wait: None,
+        websocket: None,
+    };
+    chardev_add { id: id.into(), backend: ChardevBackend::socket(ChardevSocketWrapper { data }) }
+        .into()
+}
+
+/// Leads what a back end receives from its guest through two character devices.
+fn add_filter(id: String, netdev: &str, outdev: String, indev: String) -> Command {
+    let base = NetfilterProperties {
+        netdev: netdev.into(),
+        queue: Some(NetFilterDirection::rx),
+        insert: None,
+        position: None,
+        status: None,
+    };
+    let filter_redirector = FilterRedirectorProperties {
+        base,
+        outdev: Some(outdev),
+        indev: Some(indev),
+        vnet_hdr_support: None,
+    };
+    object_add(ObjectOptions::filter_redirector { id, filter_redirector }).into()
 }
 
 fn netdevs(network: &str) -> Vec<Netdev> {

@@ -8,17 +8,17 @@
 
 use std::time::Duration;
 
-use serde_json::json;
+use qapi::qmp::MigrateSetParameters;
 use tokio::io::{copy, sink};
 use tracing::warn;
 
 use super::source::ALWAYS_OFF;
-use super::{MigrationStatus, Qmp, QmpError, RunState};
+use super::{MigrationStatus, Qmp, QmpError, Rest, RunState};
 
 /// QEMU needs a moment after a failure. What has lasted so long lasts.
 const LASTS_AFTER: Duration = Duration::from_secs(1);
-/// The longest stop that QEMU takes as a limit, milliseconds: it sends everything at once.
-const AT_ONCE_MS: u64 = 2_000_000;
+/// With the longest stop that QEMU takes as a limit, it sends everything at once.
+const AT_ONCE: Rest = Rest::Millis(u64::MAX);
 
 impl Qmp {
     /// Ends the migration, if one is under way, and waits until QEMU has done what follows from
@@ -68,7 +68,7 @@ impl Qmp {
     }
 
     /// Has QEMU complete a migration that nobody reads.
-    async fn complete_for_nobody(&self) -> Result<(), QmpError> {
+    pub(super) async fn complete_for_nobody(&self) -> Result<(), QmpError> {
         warn!(qmp = %self.path().display(), "a failed migration has left the VM stopped: QEMU is freed");
         let found = self.migration_settings().await?;
         let known = self.capabilities().await?;
@@ -78,7 +78,11 @@ impl Qmp {
         states.retain(|(name, _)| *name != "x-ignore-shared");
         states.push(("x-ignore-shared", true));
         self.set_capabilities(&known, &states).await?;
-        self.set_parameters(json!({"max-bandwidth": 0, "downtime-limit": AT_ONCE_MS})).await?;
+        self.set_parameters(MigrateSetParameters {
+            max_bandwidth: Some(0),
+            ..AT_ONCE.parameters()
+        })
+        .await?;
         let mut stream = self.migrate_to_connection().await?;
         // Never given up: QEMU would end.
         let qmp = self.clone();

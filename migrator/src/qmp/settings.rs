@@ -1,32 +1,36 @@
 //! Saves the operator's migration settings of a QEMU before a migration, and restores them if the
 //! VM stays.
 
+use qapi::qmp::{
+    MigrateSetParameters, migrate_set_parameters, query_migrate_capabilities,
+    query_migrate_parameters,
+};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
 
 use super::answers::Capability;
+use super::commands::{SavedParameters, SetCapabilities};
 use super::{Qmp, QmpError};
 
 /// Capabilities and parameters of a QEMU's migrations, in its own words.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationSettings {
     capabilities: Vec<Capability>,
-    parameters: Map<String, Value>,
+    parameters: SavedParameters,
 }
 
 impl Qmp {
-    /// Sets parameters of migrations; those that are null stay as they are.
-    pub(super) async fn set_parameters(&self, mut parameters: Value) -> Result<(), QmpError> {
-        if let Value::Object(parameters) = &mut parameters {
-            parameters.retain(|_, value| !value.is_null());
-        }
-        self.execute("migrate-set-parameters", parameters).await
+    /// Sets parameters of migrations; those that are `None` stay as they are.
+    pub(super) fn set_parameters(
+        &self,
+        parameters: MigrateSetParameters,
+    ) -> impl Future<Output = Result<(), QmpError>> {
+        self.execute(migrate_set_parameters(parameters))
     }
 
     /// How QEMU would migrate now. Cancel safe.
     pub async fn migration_settings(&self) -> Result<MigrationSettings, QmpError> {
-        let capabilities: Vec<Capability> = self.query("query-migrate-capabilities").await?;
-        let parameters: Map<String, Value> = self.query("query-migrate-parameters").await?;
+        let capabilities = self.call(query_migrate_capabilities {}).await?;
+        let parameters = self.call(query_migrate_parameters {}).await?;
         Ok(MigrationSettings { capabilities, parameters })
     }
 
@@ -36,7 +40,7 @@ impl Qmp {
         settings: MigrationSettings,
     ) -> Result<(), QmpError> {
         let MigrationSettings { capabilities, parameters } = settings;
-        self.execute("migrate-set-capabilities", json!({"capabilities": capabilities})).await?;
-        self.execute("migrate-set-parameters", parameters.into()).await
+        self.execute(SetCapabilities { capabilities }).await?;
+        self.execute(parameters).await
     }
 }

@@ -3,9 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use qapi::qmp::{
+    MigrateSetParameters, MultiFDCompression, ZeroPageDetection, cont, migrate, migrate_cancel,
+    query_memory_size_summary, query_migrate, query_migrate_capabilities, query_migrate_parameters,
+    query_status, quit, stop,
+};
+use serde_json::Value;
 
 use super::answers::{Capabilities, Capability, MemorySize, Parameters, StatusInfo};
+use super::commands::SetCapabilities;
 use super::{
     Accelerator, MigrationInfo, MigrationStatus, Obstacle, QemuVersion, Qmp, QmpError, Rest,
     RunState, Valve,
@@ -107,7 +113,7 @@ impl Qmp {
     /// Asks everything that could forbid a migration. Changes nothing. Cancel safe.
     pub async fn check_can_migrate(&self) -> Result<SourceFacts, QmpError> {
         let caps = self.capabilities().await?;
-        let parameters: Parameters = self.query("query-migrate-parameters").await?;
+        let parameters: Parameters = self.call(query_migrate_parameters {}).await?;
         let migration = self.migration_status().await?;
         let run_state = self.run_state().await?;
         let mut reasons = migration.blocked_reasons.clone();
@@ -154,30 +160,32 @@ impl Qmp {
             ("switchover-ack", wanted.valve == Valve::SwitchoverAck),
         ]);
         self.set_capabilities(&known, &states).await?;
-        let (downtime_limit, avail_switchover_bandwidth) = wanted.rest.parameters();
         // The capability cannot be set later, so what it does is held down until it is wanted.
         let throttle = |percent: u8| wanted.auto_converge.then_some(percent);
-        self.set_parameters(json!({
-            "max-bandwidth": 0,
-            "downtime-limit": downtime_limit,
-            "avail-switchover-bandwidth": avail_switchover_bandwidth,
-            "throttle-trigger-threshold": throttle(THROTTLE_FROM),
-            "cpu-throttle-initial": throttle(THROTTLE_OFF),
-            "cpu-throttle-increment": throttle(THROTTLE_STEP),
-            "max-cpu-throttle": throttle(THROTTLE_OFF),
-        }))
+        self.set_parameters(MigrateSetParameters {
+            max_bandwidth: Some(0),
+            throttle_trigger_threshold: throttle(THROTTLE_FROM),
+            cpu_throttle_initial: throttle(THROTTLE_OFF),
+            cpu_throttle_increment: throttle(THROTTLE_STEP),
+            max_cpu_throttle: throttle(THROTTLE_OFF),
+            ..wanted.rest.parameters()
+        })
         .await
     }
 
     /// After [`Qmp::prepare_source`]: pages leave by so many multifd channels.
     pub async fn use_channels(&self, count: u8) -> Result<(), QmpError> {
         self.set_capabilities(&Capabilities::new(), &[("multifd", true)]).await?;
-        self.set_parameters(json!({
-            "multifd-channels": count,
-            "multifd-compression": "none",
+        self.set_parameters(MigrateSetParameters {
+            multifd_channels: Some(count),
+            multifd_compression: Some(MultiFDCompression::none),
             // With older machine types the migration thread would look at every page.
-            "zero-page-detection": self.version().at_least(9, 0).then_some("multifd"),
-        }))
+            zero_page_detection: self
+                .version()
+                .at_least(9, 0)
+                .then_some(ZeroPageDetection::multifd),
+            ..Default::default()
+        })
         .await
     }
 
@@ -187,18 +195,30 @@ impl Qmp {
     }
 
     pub(super) async fn migrate_to(&self, uri: String) -> Result<(), QmpError> {
-        self.execute("migrate", json!({"uri": uri})).await
+        self.execute(migrate { uri: Some(uri), channels: None, detach: None, resume: None }).await
     }
 
     /// Lets QEMU take up to half of a guest's time, in steps, as long as it writes faster than is
     /// sent. Does nothing without [`SourceCaps::auto_converge`].
     pub async fn slow_guest_down(&self) -> Result<(), QmpError> {
-        self.set_parameters(json!({"max-cpu-throttle": THROTTLE_MAX})).await
+        let max_cpu_throttle = Some(THROTTLE_MAX);
+        self.set_parameters(MigrateSetParameters { max_cpu_throttle, ..Default::default() }).await
+    }
+
+    /// Sets the most of its time that a migration may take from a guest that writes too fast, and the
+    /// steps to that, in percent.
+    pub async fn limit_throttle(&self, most: u8, step: u8) -> Result<(), QmpError> {
+        self.set_parameters(MigrateSetParameters {
+            max_cpu_throttle: Some(most),
+            cpu_throttle_increment: Some(step),
+            ..Default::default()
+        })
+        .await
     }
 
     /// State and counters of the migration. Cancel safe.
     pub async fn migration_status(&self) -> Result<MigrationInfo, QmpError> {
-        let mut info: MigrationInfo = self.query("query-migrate").await?;
+        let mut info: MigrationInfo = self.call(query_migrate {}).await?;
         for said in info.error_desc.iter_mut().chain(&mut info.blocked_reasons) {
             *said = self.files.explain(said);
         }
@@ -209,12 +229,12 @@ impl Qmp {
     ///
     /// In the completion phase QEMU may hang until its socket is read or closed.
     pub async fn cancel(&self) -> Result<(), QmpError> {
-        self.execute("migrate_cancel", json!({})).await
+        self.execute(migrate_cancel {}).await
     }
 
     /// Run state of the VM. Cancel safe.
     pub async fn run_state(&self) -> Result<RunState, QmpError> {
-        Ok(self.query::<StatusInfo>("query-status").await?.status)
+        Ok(self.call::<StatusInfo>(query_status {}).await?.status)
     }
 
     /// Waits until the migration's state fulfils `wanted`. Cancel safe.
@@ -264,17 +284,17 @@ impl Qmp {
 
     /// Lets the VM run.
     pub async fn cont(&self) -> Result<(), QmpError> {
-        self.execute("cont", json!({})).await
+        self.execute(cont {}).await
     }
 
     /// Stops the VM.
     pub async fn stop(&self) -> Result<(), QmpError> {
-        self.execute("stop", json!({})).await
+        self.execute(stop {}).await
     }
 
     /// Asks QEMU to end. A connection that closes instead of an answer counts as done.
     pub async fn quit(&self) -> Result<(), QmpError> {
-        match self.execute("quit", json!({})).await {
+        match self.execute(quit {}).await {
             Ok(()) | Err(QmpError::Closed { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -282,20 +302,19 @@ impl Qmp {
 
     /// Machine type with its version, e.g. `pc-q35-7.2`. Cancel safe.
     pub async fn machine_type(&self) -> Result<String, QmpError> {
-        let value: Value =
-            self.call("qom-get", json!({"path": "/machine", "property": "type"})).await?;
+        let value: Value = self.property("/machine", "type").await?;
         let name = value.as_str().unwrap_or_default();
         Ok(name.strip_suffix("-machine").unwrap_or(name).to_owned())
     }
 
     /// Guest memory in bytes. Cancel safe.
     pub async fn memory_bytes(&self) -> Result<u64, QmpError> {
-        let size: MemorySize = self.query("query-memory-size-summary").await?;
+        let size: MemorySize = self.call(query_memory_size_summary {}).await?;
         Ok(size.base_memory.saturating_add(size.plugged_memory))
     }
 
     pub(super) async fn capabilities(&self) -> Result<Capabilities, QmpError> {
-        let list: Vec<Capability> = self.query("query-migrate-capabilities").await?;
+        let list: Vec<Capability> = self.call(query_migrate_capabilities {}).await?;
         Ok(list.into_iter().map(|cap| (cap.capability, cap.state)).collect())
     }
 
@@ -310,7 +329,7 @@ impl Qmp {
             .filter(|(name, state)| *state != known.get(*name).is_some_and(|is_on| *is_on))
             .map(|(name, state)| Capability { capability: (*name).to_owned(), state: *state })
             .collect();
-        self.execute("migrate-set-capabilities", json!({"capabilities": capabilities})).await
+        self.execute(SetCapabilities { capabilities }).await
     }
 }
 

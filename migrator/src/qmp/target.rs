@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use serde_json::json;
+use qapi::qmp::{AnnounceParameters, announce_self, migrate_incoming};
 
 use super::source::unix_uri;
 use super::{Qmp, QmpError, RunState};
@@ -28,11 +28,9 @@ impl Qmp {
     /// Lets QEMU listen for the stream; it listens when this returns. From 9.1 on a failed load
     /// leaves QEMU alive to be asked why, before that it exits.
     pub async fn incoming(&self, socket: &Path) -> Result<(), QmpError> {
-        let mut arguments = json!({"uri": unix_uri(socket)?});
-        if self.version().at_least(9, 1) {
-            arguments["exit-on-error"] = false.into();
-        }
-        self.execute("migrate-incoming", arguments).await
+        let uri = Some(unix_uri(socket)?);
+        let exit_on_error = self.version().at_least(9, 1).then_some(false);
+        self.execute(migrate_incoming { uri, exit_on_error, channels: None }).await
     }
 
     /// Waits until everything is loaded and the VM is stopped, ready for [`Qmp::cont`]. Gives the
@@ -53,7 +51,14 @@ impl Qmp {
     /// Tells the network where the VM now is; to be called after [`Qmp::cont`], since what QEMU
     /// sends by itself goes out before the VM runs.
     pub async fn announce_self(&self) -> Result<(), QmpError> {
-        let timing = json!({"initial": 50, "max": 550, "rounds": 5, "step": 100});
-        self.execute("announce-self", timing).await
+        let timing = AnnounceParameters {
+            initial: 50,
+            max: 550,
+            rounds: 5,
+            step: 100,
+            id: None,
+            interfaces: None,
+        };
+        self.execute(announce_self(timing)).await
     }
 }

@@ -53,10 +53,10 @@ impl<'a> Running<'a> {
         Ok(all)
     }
 
-    /// Only a domain that has a standby card needs it.
-    async fn announce(&self) -> Result<(), Error> {
+    /// Has the guest announce its addresses if it has a standby card. That taints the domain.
+    async fn announce(&self) -> anyhow::Result<()> {
         if self.client.call(call::migratable_xml(&self.domain)).await?.contains("<teaming ") {
-            self.client.call(call::announce(&self.domain)).await?;
+            self.vm.monitor().announce_self().await?;
         }
         Ok(())
     }

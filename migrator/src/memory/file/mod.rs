@@ -26,8 +26,8 @@ use rustix::fs::{
 use vm_memory::mmap::MmapRegion;
 use vm_memory::{FileOffset, VolatileMemory};
 
-use crate::process::Process;
 use super::{MemoryError, PAGE_BYTES};
+use crate::process::Process;
 
 /// Bytes mapped or reserved at a time; small enough that a thread holds up no other.
 const CHUNK_BYTES: u64 = 32 << 20;

@@ -51,7 +51,10 @@ fn choose(mut queues: Vec<Netdev>, pid: u32) -> Result<Vec<Card>> {
             return Err(Refused(why.into()));
         }
         let tap = match netdev.get("fd") {
-            Some(fd) => fd.parse().map_err(io::Error::other).and_then(|fd| tap_of(&Process::of(pid).descriptor(fd)))
+            Some(fd) => fd
+                .parse()
+                .map_err(io::Error::other)
+                .and_then(|fd| tap_of(&Process::of(pid).descriptor(fd)))
                 .map_err(cannot("find the VM's tap"))?,
             None => netdev.get("ifname").map(String::from),
         };

@@ -458,7 +458,7 @@ impl LeavingVm for Leaving {
     async fn slow_down(&self) {
         if self.converges
             && !self.is_throttled.swap(true, Ordering::SeqCst)
-            && let Err(error) = limits::throttle(&self.link, &self.domain, &self.dir).await
+            && let Err(error) = limits::throttle(&self.monitor, &self.dir).await
         {
             Fallback::Throttle.report(&self.domain.name, format!("{error:#}"));
         }

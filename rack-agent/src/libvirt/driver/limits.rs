@@ -5,8 +5,11 @@
 //! | of the pause | libvirt, which restores what it has read at the beginning of Perform |
 //! | of the CPU throttle, and of disk writes | the keeper of the status file, or else the next agent |
 
+use std::time::Duration;
+
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, call};
+use rackferry_migrator::qmp::Qmp;
 
 use super::link::Link;
 use crate::host::note::{Note, kinds};
@@ -25,17 +28,21 @@ const THROTTLE_DEFAULT: (u8, u8) = (99, 10);
 const THROTTLED: Note<()> = Note::mark(&kinds::THROTTLE_LIMITED);
 
 /// Lets QEMU slow the guest down in larger steps, but only by half.
-pub(super) async fn throttle(link: &Link, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
+pub(super) async fn throttle(monitor: &Qmp, dir: &VmDir) -> anyhow::Result<()> {
     THROTTLED.at(dir).save(&()).await?;
-    link.call(call::limit_throttle(domain, THROTTLE.0, THROTTLE.1)).await?;
-    Ok(())
+    set_throttle(monitor, THROTTLE).await
+}
+
+async fn set_throttle(monitor: &Qmp, (most, step): (u8, u8)) -> anyhow::Result<()> {
+    // After a time-out QEMU might still carry the command out.
+    Ok(monitor.within(Duration::MAX).limit_throttle(most, step).await?)
 }
 
 /// Undoes [`throttle`], if that was done. libvirt does not know the limit.
-pub(super) async fn unthrottle(link: &Link, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
+pub(super) async fn unthrottle(monitor: &Qmp, dir: &VmDir) -> anyhow::Result<()> {
     let note = THROTTLED.at(dir);
     if note.exists() {
-        link.call(call::limit_throttle(domain, THROTTLE_DEFAULT.0, THROTTLE_DEFAULT.1)).await?;
+        set_throttle(monitor, THROTTLE_DEFAULT).await?;
         note.remove()?;
     }
     Ok(())
@@ -49,10 +56,10 @@ pub(super) fn are_set(dir: &VmDir) -> bool {
 /// For a keeper whose domain stays: its agent may be dead.
 pub(super) async fn lift_all(client: Client, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
     let version = qemu_version(client.call(call::qemu_version()).await?);
-    let link = Link::new(client).await?;
+    let monitor = Link::new(client).await?.monitor(domain, pid(domain), version);
     if dir.limits_writes() {
         // The note stays, for the agent may be setting a limit at this moment.
-        link.monitor(domain, pid(domain), version).limit_writes(0).await?;
+        monitor.limit_writes(0).await?;
     }
-    unthrottle(&link, domain, dir).await
+    unthrottle(&monitor, dir).await
 }

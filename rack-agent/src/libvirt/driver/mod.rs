@@ -316,7 +316,7 @@ impl Driver for DomainDriver {
     async fn announce(&self) -> Result<(), DriverError> {
         within(SETTINGS_LIMIT, async {
             if self.saved()?.is_backup() {
-                self.link.call(call::announce(&self.domain)).await?;
+                self.monitor().within(SETTINGS_LIMIT).announce_self().await?;
             }
             Ok(())
         })
@@ -378,7 +378,7 @@ impl Driver for DomainDriver {
             {
                 self.link.call(call::set_max_downtime(&self.domain, millis)).await?;
             }
-            let unthrottled = limits::unthrottle(&self.link, &self.domain, &self.dir).await;
+            let unthrottled = limits::unthrottle(&self.monitor(), &self.dir).await;
             unthrottled.map_err(|error| DriverError::State(format!("{error:#}")))
         })
         .await

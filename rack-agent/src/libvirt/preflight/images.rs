@@ -31,7 +31,7 @@ pub async fn check(
     survey: &Survey,
 ) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
     let mut copied = survey.copied(vms, libvirt, vm).await?;
-    if let Err(why) = survey.add_new_bitmaps(&mut copied).await {
+    if let Err(why) = survey.add_new_bitmaps(&vm.monitor(), &mut copied).await {
         Fallback::BitmapsUnknown.report(vm.name(), format!("{why:#}"));
     }
     let mut disks = list(vms, vm, survey).await?;

@@ -6,9 +6,9 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
-use rackferry_migrator::qmp::{CpuDefinition, Expansion};
+use rackferry_migrator::qmp::{CpuDefinition, Expansion, cpu_questions};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
@@ -17,7 +17,7 @@ use crate::host::storage::Storage;
 use crate::host::user::{QemuUids, User};
 use crate::spec::{Needs, Qemu};
 
-/// Bytes of its answers; ten times what QEMU 10.0 says.
+/// The most bytes of QEMU's answers; ten times what QEMU 10.0 says.
 const ANSWER_BYTES_MAX: u64 = 4 << 20;
 /// QEMU's own choice where a spec names no model.
 const DEFAULT_MODEL: &str = "qemu64";
@@ -102,7 +102,7 @@ async fn ask(model: Model, user: Option<User>) -> Result<Properties> {
     let mut qemu = command.spawn().with_context(|| format!("cannot start {program}"))?;
     let mut said = Vec::new();
     let mut complaints = Vec::new();
-    let questions = questions(name);
+    let questions = cpu_questions(name);
     let talk = async {
         let mut input = qemu.stdin.take()?;
         let mut output = qemu.stdout.take()?.take(ANSWER_BYTES_MAX);
@@ -128,23 +128,6 @@ fn asked(cpu: &str) -> (&str, String) {
     };
     let options: Vec<&str> = cpu.split(',').map(str::trim).filter(says_what_a_lack_does).collect();
     (options.first().copied().unwrap_or_default(), options.join(","))
-}
-
-fn questions(model: &str) -> String {
-    let expansion = |kind| {
-        json!({
-            "execute": "query-cpu-model-expansion",
-            "arguments": { "type": kind, "model": { "name": model } },
-        })
-    };
-    let all = [
-        json!({ "execute": "qmp_capabilities" }),
-        expansion("static"),
-        expansion("full"),
-        json!({ "execute": "query-cpu-definitions" }),
-        json!({ "execute": "quit" }),
-    ];
-    all.iter().map(|one| format!("{one}\n")).collect()
 }
 
 #[derive(Deserialize)]
@@ -182,6 +165,8 @@ fn is_reported(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -189,7 +174,8 @@ mod tests {
         let cpu = "EPYC, hv_relaxed,hv-spinlocks=0x1fff,+avx,-svm,enforce,check=off";
         let (name, cpu) = asked(cpu);
         assert_eq!((name, cpu.as_str()), ("EPYC", "EPYC,hv_relaxed,hv-spinlocks=0x1fff,+avx,-svm"));
-        let asked: Value = serde_json::from_str(questions(name).lines().nth(1).unwrap()).unwrap();
+        let asked: Value =
+            serde_json::from_str(cpu_questions(name).lines().nth(1).unwrap()).unwrap();
         let arguments = json!({ "type": "static", "model": { "name": "EPYC" } });
         assert_eq!(asked["arguments"], arguments);
     }

@@ -171,28 +171,14 @@ pub fn detach(domain: &Domain, device: &str) -> Call<()> {
     call("DomainDetachDeviceFlags", 161, domain.write().string(device).u32(LIVE), nothing)
 }
 
-/// Has the guest of a running domain announce its addresses on its virtio cards. Taints the domain.
-pub fn announce(domain: &Domain) -> Call<String> {
-    let command =
-        r#"{"execute":"announce-self","arguments":{"initial":50,"max":550,"rounds":5,"step":100}}"#;
-    monitor(domain, command)
-}
-
-/// Sets how much of its time a migration may take from a guest that writes too fast, and in what
-/// steps, percent. Taints the domain.
-pub fn limit_throttle(domain: &Domain, most: u8, step: u8) -> Call<String> {
-    let arguments = format!(r#"{{"max-cpu-throttle":{most},"cpu-throttle-increment":{step}}}"#);
-    monitor(domain, &format!(r#"{{"execute":"migrate-set-parameters","arguments":{arguments}}}"#))
-}
-
-/// A QMP command without an id, and QEMU's answer. It marks the domain as tainted.
+/// Passes on a line of `Qmp::through`, and gives QEMU's answer. It marks the domain as tainted.
 pub fn monitor(domain: &Domain, command: &str) -> Call<String> {
     let arguments = domain.write().string(command).u32(0);
     let call = call("DomainMonitorCommand", 1, arguments, |r| r.string());
     Call { program: Program::Qemu, ..call }
 }
 
-/// The same with a descriptor for QEMU. Since libvirt 8.2.
+/// [`monitor`] with a descriptor for QEMU. libvirt has it since 8.2.
 pub fn monitor_with_file(domain: &Domain, command: &str) -> Call<String> {
     Call { name: "DomainMonitorCommandWithFiles", procedure: 7, ..monitor(domain, command) }
 }
