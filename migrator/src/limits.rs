@@ -12,7 +12,8 @@ pub const STREAMING: usize = 16 << 10;
 /// How long a batch may then wait to become a full one.
 pub const GATHER: Duration = Duration::from_millis(4);
 
-/// The same in the first pass: on busy CPUs, QEMU needs several turns to fill a batch.
+/// How long a batch may wait to become a full one in the first pass: on busy CPUs, QEMU needs
+/// several turns to fill a batch.
 pub const GATHER_FIRST: Duration = Duration::from_millis(20);
 
 /// After so many zero pages in a row (8 MiB), a channel's batches always wait for [`GATHER`].
@@ -103,8 +104,8 @@ pub const NEIGHBOUR_REQUESTS: usize = 64;
 /// Pause after a failed connection to a neighbour, during which it counts as dead.
 pub const NEIGHBOUR_BACKOFF: Duration = Duration::from_millis(300);
 
-/// The same where the connection is for READs: the neighbour may be an agent that knows nothing of
-/// them, and TCP does meanwhile.
+/// The pause after a failed connection for READs: the neighbour may be an agent that knows nothing
+/// of them, and TCP does meanwhile.
 pub const READER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Data of a batch for which a READ is worth its round trip; less goes over the session's

@@ -22,7 +22,7 @@ const STRUCTURED_REPLY: u32 = 0x668e_33ef;
 const LAST_CHUNK_IS_ERROR: u32 = 1 << 16 | 1 << 15 | 1;
 const HAS_FLAGS_SEND_FLUSH: u16 = 1 | 1 << 2;
 const EIO: u32 = 5;
-/// Of a name or a message.
+/// The most bytes of a name or a message.
 const TEXT_BYTES: usize = 4096;
 /// Reads under way. Their requests fit the socket's buffer.
 const READS: usize = 256;
@@ -49,7 +49,7 @@ pub enum Command {
 /// Takes the writes of a mirror, or of a [`Client`].
 pub struct Server {
     socket: BufStream<Box<dyn Duplex>>,
-    /// Of the last request.
+    /// The cookie of the last request.
     cookie: u64,
 }
 

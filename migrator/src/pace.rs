@@ -513,7 +513,7 @@ mod tests {
         }
     }
 
-    /// The same without a socket, or anything else that may take time.
+    /// A link is not short if it has no socket, or anything else that may take time.
     #[tokio::test]
     async fn a_link_that_is_always_ready_is_not_short() {
         let link = async || Free::default();

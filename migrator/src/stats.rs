@@ -10,7 +10,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// What a page takes in QEMU's stream, with its address.
 pub(crate) const PAGE_RECORD: usize = PAGE_SIZE + 8;
-/// The same of a zero page.
+/// What a zero page takes in QEMU's stream.
 pub(crate) const ZERO_RECORD: usize = 9;
 
 macro_rules! counters {
@@ -105,24 +105,27 @@ counters! {
     zero_bytes,
     /// Sent as references, bytes.
     duplicate_bytes,
-    /// Of them: contents that the target's rack had before any session brought them, bytes.
+    /// The part of `duplicate_bytes` that the target's rack had before any session brought it.
     present_bytes,
     /// Sent as content, bytes before compression.
     raw_bytes,
-    /// Of them: sent as what differs from a similar content of another VM, bytes of whole pages.
+    /// The part of `raw_bytes` that was sent as what differs from a similar content of another VM,
+    /// in bytes of whole pages.
     similar_bytes,
-    /// Of them: sent as what differs from their own last versions, bytes of whole pages.
+    /// The part of `raw_bytes` that was sent as what differs from the pages' own last versions, in
+    /// bytes of whole pages.
     delta_bytes,
     /// Read from guest memory and sent before QEMU's stream, bytes. Counted as raw or duplicate,
     /// too.
     seeded_bytes,
     /// Everything written to the session's connection, bytes.
     wire_bytes,
-    /// Of them: copied disks.
+    /// The part of `wire_bytes` that has copied disks.
     disk_bytes,
-    /// Of them: pages after the first pass.
+    /// The part of `wire_bytes` that has pages after the first pass.
     repeated_bytes,
-    /// Of them: what compression would have saved where it was left out for time; an estimate.
+    /// The part of `wire_bytes` that compression would have saved where it was left out for time;
+    /// an estimate.
     forgone_bytes,
     /// By which compression has shrunk the pages that were written, bytes.
     compression_bytes,
@@ -170,7 +173,8 @@ counters! {
     local_ns,
     /// All that the pump (source) or the frame reader (target) does, nanoseconds of CPU.
     input_task,
-    /// The same of the emitter, or of the task that places pages.
+    /// All that the emitter (source) or the task that places pages (target) does, nanoseconds of
+    /// CPU.
     output_task,
 }
 

@@ -52,7 +52,7 @@ pub struct Priority {
 }
 
 impl Priority {
-    /// Of a session whose VM runs.
+    /// The priority of a session whose VM runs.
     #[must_use]
     pub fn new(rack: Arc<Rack>) -> Self {
         Self { rack, stopped: Mutex::default() }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 const GIB: f64 = (1u64 << 30) as f64;
 
-/// Of one process, from its first page to its last.
+/// The figures of one process, from its first page to its last.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Figures {
     pub cpu_s: f64,

@@ -50,7 +50,7 @@ impl Mtu {
         (1..=5).contains(&number).then_some(Self(number as u8))
     }
 
-    /// Of these bytes.
+    /// The MTU of so many bytes, if there is one.
     #[must_use]
     pub fn from_bytes(bytes: u32) -> Option<Self> {
         (1..=5).map(Self).find(|mtu| mtu.bytes() == bytes)

@@ -15,7 +15,7 @@ use crate::memory::guest_blocks;
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     pub memory_bytes: u64,
-    /// Of the first pass.
+    /// The bytes that the first pass has yet to send.
     pub remaining_bytes: u64,
     /// Passes that have ended. Short ones may be missed.
     pub passes: u32,

@@ -19,7 +19,7 @@ pub(super) struct Pacing {
     pub remaining: u64,
     /// Seconds for which QEMU has seen no more than the rate of the link.
     honest: f64,
-    /// Of the next read.
+    /// When the next read may begin.
     pub due: Duration,
 }
 

@@ -13,7 +13,8 @@ const DELAY: Duration = Duration::from_millis(20);
 const MIN_BYTES: usize = 96 << 10;
 /// Reading, sending and delivering overlap.
 const PIECES: usize = 3;
-/// The same as [`DELAY`] for a free link, in bytes: its pieces are to stay in the caches.
+/// What the queue holds on a free link, in place of [`DELAY`]: its pieces are to stay in the
+/// caches.
 const BYPASS_BYTES: usize = 1536 << 10;
 
 #[derive(Debug, Default)]
@@ -39,7 +40,7 @@ impl Queue {
         self.room_within(allowed.max((self.rate * delay.as_secs_f64()) as usize))
     }
 
-    /// The same for pages that bypass deduplication, with at most `window` bytes.
+    /// The size of the next read for pages that bypass deduplication, with at most `window` bytes.
     pub fn room_to_bypass(&self, window: usize) -> Option<usize> {
         let on_link = 2.0 * self.rate * self.round_trip.unwrap_or_default().as_secs_f64();
         self.room_within(window.min(BYPASS_BYTES + on_link as usize))

@@ -38,7 +38,7 @@ use crate::uplink::STOP_MAX;
 const HOLD: Duration = Duration::from_millis(50);
 /// In the first pass a piece may take so long to fill.
 const GATHER: Duration = Duration::from_millis(25);
-/// The same on a free link.
+/// On a free link a piece may take only so long to fill.
 const GATHER_BRIEFLY: Duration = Duration::from_millis(1);
 /// So often it is checked whether deduplication still shortens a pause.
 const RACE: Duration = Duration::from_millis(20);
@@ -60,7 +60,7 @@ enum Purpose {
     Migration,
     /// Its short writes are short extents, and no guest waits for them.
     File,
-    /// Of a protected VM's disks.
+    /// The connection carries the first copy of a protected VM's disks.
     FirstCopy,
 }
 

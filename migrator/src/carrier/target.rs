@@ -54,7 +54,7 @@ impl Inbound {
         Self::with_lane(framed, Awaited::None, rack, session, placed)
     }
 
-    /// The same if the source may have set up RDMA.
+    /// Like [`Self::start`], if the source may have set up RDMA.
     pub fn with_lane(
         framed: Framed,
         lane: Awaited,

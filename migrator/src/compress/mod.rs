@@ -87,7 +87,7 @@ pub fn compress<'a>(
     compress_parts(pages.map(|page| &page[..]), effort, output)
 }
 
-/// The same for any bytes.
+/// Like [`Self::compress`], for bytes that need not be pages.
 pub fn compress_parts<'a>(
     parts: impl Iterator<Item = &'a [u8]>,
     effort: Effort,
@@ -111,8 +111,8 @@ pub fn compress_parts<'a>(
 /// Pages before a page that it is compressed with. More change little: what a page saves in a batch
 /// is mostly tables, which zstd writes once for 128 KiB.
 const NEIGHBOURS: usize = 7;
-/// Of so many pages of a kind one is compressed with them, which takes fifteen times as long as
-/// alone.
+/// One in so many pages of a kind is compressed with its neighbours, which takes fifteen times as
+/// long as alone.
 const WITH_NEIGHBOURS: u32 = 8;
 /// Kinds of pages, by their size alone: what shrinks little gains little from its neighbours.
 const KINDS: usize = 4;

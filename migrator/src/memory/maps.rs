@@ -12,7 +12,7 @@ pub(super) struct Mapping {
     pub(super) addresses: Range<u64>,
     /// What it has where the process has not touched it; none: zeros.
     pub(super) file: Option<MappedFile>,
-    /// Of hugetlbfs.
+    /// The mapping is of hugetlbfs.
     pub(super) is_huge: bool,
     /// KSM may merge some of it.
     pub(super) is_mergeable: bool,

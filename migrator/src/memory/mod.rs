@@ -215,7 +215,7 @@ impl GuestMemory {
         self.write_runs(&[(first, content)])
     }
 
-    /// The same for several runs, in their order.
+    /// Writes several runs of pages, in their order.
     pub fn write_runs(&self, runs: &[(u64, &[[u8; PAGE_BYTES]])]) -> Result<(), MemoryError> {
         match (self, runs) {
             (Self::File(file), _) => runs.iter().try_for_each(|run| file.write_pages(run.0, run.1)),

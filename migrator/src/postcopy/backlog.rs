@@ -32,7 +32,7 @@ pub(super) struct Backlog {
     end: u32,
     untold: Vec<u32>,
     untold_cost: u64,
-    /// Of the one message that is not answered.
+    /// The cost of the one message that is not answered.
     open_cost: Option<u64>,
     most: u64,
     held: Duration,

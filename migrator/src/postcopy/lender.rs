@@ -49,7 +49,8 @@ pub(crate) struct Loan {
     pub blocks: Vec<Range<u64>>,
 }
 
-/// Of a guest that somebody may resume by hand. Its changed pages would corrupt the target.
+/// Tells whether a guest still stands that somebody may resume by hand. Its changed pages would
+/// corrupt the target.
 #[async_trait]
 pub trait Standstill: std::fmt::Debug + Send + Sync {
     /// True only if the guest has not run until this call.

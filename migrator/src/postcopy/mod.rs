@@ -52,7 +52,7 @@ pub struct Figures {
     pub faults_source: u64,
     /// Summed over these faults. 0 if the guest may have waited while nobody measured it.
     pub waited_us: u64,
-    /// Of one fault.
+    /// The longest that one fault has waited, microseconds.
     pub longest_wait_us: u64,
     /// The guest may have waited while nobody measured it.
     pub has_missed_waits: bool,
@@ -60,7 +60,7 @@ pub struct Figures {
     pub pages_host: u64,
     pub pages_rack: u64,
     pub pages_source: u64,
-    /// Of digests and contents.
+    /// The bytes of digests and contents that have crossed the core link.
     pub core_bytes: u64,
     pub reconnects: u64,
 }

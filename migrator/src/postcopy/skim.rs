@@ -34,7 +34,7 @@ pub(crate) struct Control {
     pub is_wanted: AtomicBool,
     /// Skimming has begun, or why it cannot.
     pub begun: OnceLock<Result<(), String>>,
-    /// Of dropped pages.
+    /// The bytes of the dropped pages.
     pub bytes: AtomicU64,
     /// QEMU's stream has waited for the target's discards.
     pub has_waited: AtomicBool,

@@ -61,8 +61,8 @@ struct Nice {
 }
 
 impl Precedence {
-    /// Of the QEMU with this pid, which must be known to live. Without one, and without the rights,
-    /// nothing is done.
+    /// The precedence of the QEMU with this pid, which must be known to live. Without one, and
+    /// without the rights, nothing is done.
     #[must_use]
     pub fn of(pid: Option<u32>) -> Self {
         let pid = pid.filter(|_| geteuid().is_root());

@@ -27,7 +27,7 @@ pub(super) struct Weight {
 }
 
 impl Weight {
-    /// Of the scope or service that a process is in. `groups`: its `/proc/PID/cgroup`.
+    /// The weight of the scope or service that a process is in. `groups`: its `/proc/PID/cgroup`.
     ///
     /// Not of slices: all VMs in there would then go before the kernel's threads.
     pub fn of_unit(mounts: &Path, groups: &str) -> Option<Self> {

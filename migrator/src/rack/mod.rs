@@ -69,7 +69,7 @@ pub struct Rack {
     pub shard: IndexShard,
     /// This host's shard of what the rack has already.
     pub present: PresentIndex,
-    /// The same for blocks of disks that are on their way, so that they displace no pages.
+    /// This host's shard for blocks of disks that are on their way, so that they displace no pages.
     arriving: PresentIndex,
     /// None on a host that uses no images.
     search: Option<Mutex<images::Search>>,

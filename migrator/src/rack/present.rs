@@ -14,7 +14,7 @@ use super::{Rack, Scope};
 /// theirs from 1.
 pub const PRESENT: u64 = u64::MAX;
 
-/// The same for blocks of disks that are on their way to the rack.
+/// The crossing for blocks of disks that are on their way to the rack.
 pub const ARRIVING: u64 = u64::MAX - 1;
 
 /// The epoch of sketches: all agents of a site have the same.
@@ -72,7 +72,8 @@ impl Rack {
         self.holders(index, session, digests, &self.store.knows(digests)).await
     }
 
-    /// The same for a session that is not barred, if this host has just the `known` ones.
+    /// Like [`Self::whereabouts`], for a session that is not barred, if this host has just the
+    /// `known` ones.
     pub(crate) async fn holders(
         self: &Arc<Self>,
         index: u64,

@@ -50,7 +50,7 @@ pub(crate) async fn start() -> Neighbour {
     start_as(HOST).await
 }
 
-/// The same with another number.
+/// Starts one that answers, with this number of a host.
 pub(crate) async fn start_as(host_id: u32) -> Neighbour {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let page_addr = listener.local_addr().unwrap().to_string();

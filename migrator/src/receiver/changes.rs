@@ -16,7 +16,7 @@ pub struct Changes {
 
 #[derive(Debug)]
 struct Change {
-    /// Of the whole page.
+    /// The digest of the whole page.
     digest: Digest,
     at: usize,
 }
@@ -44,7 +44,7 @@ impl Changes {
         digest
     }
 
-    /// The same, but the change goes on waiting.
+    /// Like [`Self::take`], but the change goes on waiting.
     pub fn apply(&self, reference: &ReferenceId, content: &mut [u8; PAGE_SIZE]) -> Option<Digest> {
         let Change { digest, at } = self.waiting.get(reference)?;
         xor(content, &self.pages[*at]);

@@ -25,7 +25,7 @@ pub struct Frame {
     pub kind: Kind,
     /// All of it but the kind.
     pub payload: Vec<u8>,
-    /// Of a batch.
+    /// The contents of the frame, if it is a batch.
     pub contents: Contents,
 }
 

@@ -111,8 +111,9 @@ impl Receiver {
         self.questions.index = ARRIVING;
     }
 
-    /// The same for a backup. Its images serve no blocks yet, so it claims them under a number that
-    /// is never opened: whoever does not find one asks its own source at once.
+    /// Its pages are the blocks of a backup's disks. Its images serve no blocks yet, so it claims
+    /// them under a number that is never opened: whoever does not find one asks its own source at
+    /// once.
     pub(crate) fn begin_first_copy(&mut self) {
         self.set_disk();
         self.questions.session = session::of_first_copy(self.session);

@@ -82,7 +82,7 @@ pub struct Placer {
     placed: Option<Placed>,
     /// The way and the number of pages of each block.
     blocks: Vec<(Way, u32)>,
-    /// The same for pages that come before QEMU's stream.
+    /// The way and the number of the pages that come before QEMU's stream.
     seeded: (Way, u32),
     /// The blocks that are main memory.
     main: Vec<u16>,
@@ -96,9 +96,9 @@ pub struct Placer {
     journal: Option<Journal>,
     /// If the session has pipelines.
     pub junction: Option<Arc<Junction>>,
-    /// Of the pages that are placed next.
+    /// The interval of the pages that are placed next.
     pub interval: u32,
-    /// Of a carried connection: takes all pages.
+    /// Takes all pages, if the connection is a carried one.
     pub pieces: Option<Reassembly>,
     /// Bytes for QEMU.
     pub out: Vec<u8>,
@@ -326,7 +326,7 @@ impl Placer {
         })
     }
 
-    /// The same for several runs, in their order and with few system calls.
+    /// Places several runs of pages, in their order and with few system calls.
     pub fn runs(&mut self, runs: &[(PageId, &[[u8; PAGE_SIZE]])]) -> Result<(), PlaceError> {
         // A junction locks each run against other pipelines, and a journal saves it first.
         let is_plain = self.junction.is_none() && self.journal.is_none();

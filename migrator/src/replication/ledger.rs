@@ -63,7 +63,7 @@ impl Ledger {
         self.keep(page)
     }
 
-    /// The same for a page that becomes hot.
+    /// A page becomes hot. Returns where to copy it first, if it is owed.
     pub fn keep(&mut self, page: u32) -> Option<&mut [u8]> {
         let is_owed = page >= self.next && self.epoch.contains(page);
         if !is_owed || self.spoiled.is_some() || self.copies.contains_key(&page) {

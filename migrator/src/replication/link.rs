@@ -32,7 +32,7 @@ pub(super) struct Link {
     copied: Totals,
     /// None until the first checkpoint, and of an older backup.
     pub patchable: Option<Vec<u16>>,
-    /// Of the last checkpoint.
+    /// The device state of the last checkpoint.
     devices: Vec<u8>,
     /// Pages that were sent as patches.
     pub patched: u64,

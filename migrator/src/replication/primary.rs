@@ -226,12 +226,13 @@ impl Primary {
         self.end_epoch(in_pause, Pause::Ordinary).await
     }
 
-    /// The same with fewer commands, for a VM that has just run. `in_pause` must not use QEMU.
+    /// Like [`Self::epoch`], but with fewer commands, for a VM that has just run. `in_pause` must
+    /// not use QEMU.
     pub async fn quick_epoch(&mut self, in_pause: impl Future<Output = ()>) -> Result<Outcome> {
         self.end_epoch(in_pause, Pause::Quick).await
     }
 
-    /// The same, but the VM stays paused, also after an error.
+    /// Like [`Self::epoch`], but the VM stays paused, also after an error.
     pub async fn last_epoch(&mut self) -> Result<Outcome> {
         self.end_epoch(async {}, Pause::Last).await
     }
@@ -390,7 +391,7 @@ impl Primary {
         Self::clean_up(&self.qmp).await
     }
 
-    /// The same for a primary that was dropped, or whose process died.
+    /// Leaves the VM as it was found by a primary that was dropped, or whose process died.
     pub async fn clean_up(qmp: &Qmp) -> Result<()> {
         let ended = qmp.end_mirrors().await;
         Ok(ended.and(qmp.take_all_back().await)?)

@@ -166,7 +166,7 @@ impl Tracker {
         self.shared.state.lock().ledger.written()
     }
 
-    /// Of this epoch, by [`Tracker::read`].
+    /// How many pages [`Tracker::read`] has read in this epoch.
     pub fn pages_read(&self) -> u64 {
         self.shared.state.lock().ledger.settled()
     }

@@ -201,7 +201,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Of its frame, once it is packed.
+    /// The kind of the batch's frame, once it is packed.
     pub fn kind(&self) -> Kind {
         if self.meta.is_empty() { Kind::ChainedBatch } else { Kind::Batch }
     }

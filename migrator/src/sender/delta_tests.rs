@@ -25,7 +25,7 @@ async fn moves(
     moves_by(None, hurry, again, write).await
 }
 
-/// The same over a slow link, if a `version` of the protocol is given.
+/// Like [`moves`], over a slow link if a `version` of the protocol is given.
 async fn moves_by(
     version: Option<usize>,
     hurry: Hurry,

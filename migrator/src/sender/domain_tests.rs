@@ -34,7 +34,7 @@ struct Hosts {
     options: MoveOptions,
     /// Digests are sent, and not their root.
     is_direct: bool,
-    /// Of the last VM.
+    /// The session of the last VM.
     session: u64,
     arrived: Vec<Placed>,
 }

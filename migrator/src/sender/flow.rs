@@ -342,7 +342,7 @@ impl Flow {
         self.references(|open| open.take_due(self.began.elapsed()))
     }
 
-    /// The same for those that have been open for `limit`, however far the VM's stop is.
+    /// The references that have been open for `limit`, however far the VM's stop is.
     pub fn take_open_for(&self, limit: Duration) -> Vec<Lost> {
         self.references(|open| open.take_open_for(limit, self.began.elapsed()))
     }

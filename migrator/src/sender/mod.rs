@@ -212,7 +212,7 @@ impl Sender {
         self.hurry_along().await;
     }
 
-    /// The same for a pipeline, whose session holds the priority.
+    /// Like [`Self::hurry`], for a pipeline, whose session holds the priority.
     pub async fn hurry_along(&self) {
         self.reading.go_straight();
         self.flow.hurry(Hurry::Stopped);

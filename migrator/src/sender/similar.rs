@@ -46,7 +46,7 @@ impl Departing {
         Ok(Self { rack, vm, copies: None, has_moved: false })
     }
 
-    /// The same for a VM whose memory ends with its QEMU.
+    /// Like [`Self::new`], for a VM whose memory ends with its QEMU.
     pub fn copied(rack: Arc<Rack>, holder: Holder) -> Result<Self, MemoryError> {
         let bytes = u64::from(COPIED_BASES) * PAGE_SIZE as u64;
         let copies = Arc::new(MemoryFile::create("rackferry.bases", bytes, None)?);
@@ -59,7 +59,7 @@ impl Departing {
         self.moved_before(Duration::ZERO);
     }
 
-    /// The same if the next VM may follow only after a `gap`.
+    /// Like [`Self::moved`], if the next VM may follow only after a `gap`.
     pub fn moved_before(mut self, gap: Duration) {
         self.has_moved = true;
         let rack = self.rack.clone();

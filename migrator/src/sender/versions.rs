@@ -20,7 +20,7 @@ const PATIENCE: usize = 8;
 /// Block and page.
 type Id = (u16, u32);
 
-/// Of one VM, for all its pipelines.
+/// The last versions of the pages that one VM has sent, for all its pipelines.
 pub struct Versions {
     /// One permit per page, for all sessions of the host.
     room: Arc<Semaphore>,

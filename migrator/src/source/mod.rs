@@ -82,7 +82,7 @@ enum Input {
     NotAllowed(String),
     /// QEMU's stream cannot be carried on, or a command has failed.
     Trouble(String),
-    /// The same, and the stream was not understood.
+    /// QEMU's stream cannot be carried on, because it was not understood.
     Unreadable(String),
     PipelineLost(String),
     /// The move was taken back, and the VM cannot be let run.

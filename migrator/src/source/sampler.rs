@@ -18,7 +18,8 @@ use crate::vm::{LeavingVm, Pages, Sent};
 /// Time between two looks: short beside a pass, long beside a query.
 const INTERVAL: Duration = Duration::from_millis(60);
 
-/// The same while the end of the first pass is far: queries cost QEMU and libvirt CPU time.
+/// The time between two looks while the end of the first pass is far: queries cost QEMU and libvirt
+/// CPU time.
 const LONG_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Rates are taken over about this time.
@@ -68,7 +69,7 @@ pub struct Progress {
 }
 
 pub(super) struct Sampler {
-    /// Of the main stream, then of the pipelines.
+    /// The flows of the main stream, then of the pipelines.
     pub flows: Vec<Arc<Flow>>,
     pub counters: Vec<Arc<Counters>>,
     pub pace: Arc<Pace>,

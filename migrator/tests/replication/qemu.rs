@@ -96,7 +96,7 @@ pub struct Qemu {
     folder: TempDir,
     pub qmp: Qmp,
     pub bytes: u64,
-    /// Of main memory. A quick pause cannot ask for it.
+    /// The address of main memory. A quick pause cannot ask for it.
     address: OnceCell<u64>,
 }
 

@@ -16,7 +16,7 @@ pub enum PlantedBug {
     DiscardedInPrepare,
     /// The VM of a source session whose task was lost is taken for stopped.
     LostIsStopped,
-    /// Of a QEMU that does not answer, what it did when it last did is said.
+    /// A QEMU that does not answer is said to do what it did when it last answered.
     SilentIsAsBefore,
     /// An order is carried out though the VM's QEMU does not answer.
     UnknownObeyed,

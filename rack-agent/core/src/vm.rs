@@ -46,19 +46,19 @@ pub struct LocalRole {
 }
 
 impl LocalRole {
-    /// Of a VM that belongs here and takes part in no migration.
+    /// The role of a VM that belongs here and takes part in no migration.
     #[must_use]
     pub const fn owned(generation: u64) -> Self {
         Self { role: Role::Run, generation, mark: None, about_to_run: false, destroyed: false }
     }
 
-    /// Of a VM that arrives.
+    /// The role of a VM that arrives.
     #[must_use]
     pub fn incoming(mark: Mark) -> Self {
         Self { role: Role::Incoming, mark: Some(mark), ..Self::owned(0) }
     }
 
-    /// Of the backup of a protected VM: it arrives, but by no migration.
+    /// The role of the backup of a protected VM: it arrives, but by no migration.
     pub const BACKUP: Self = Self { role: Role::Incoming, ..Self::owned(0) };
 
     #[must_use]

@@ -20,7 +20,8 @@ use crate::log;
 const LINE_MAX: u64 = (GROUP_VMS_MAX * GUEST_TEXT_MAX * 3) as u64;
 /// A port without a host reads as its end at once, so it is read again after this time.
 const LOOK_IDLE: Duration = Duration::from_millis(500);
-/// The same for [`BUSY_FOR`] after a line: the host changes in the middle of a suspension.
+/// The port is read again after this time for [`BUSY_FOR`] after a line: the host changes in the
+/// middle of a suspension.
 const LOOK_BUSY: Duration = Duration::from_millis(50);
 const BUSY_FOR: Duration = Duration::from_secs(60);
 

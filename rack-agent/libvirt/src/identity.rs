@@ -63,7 +63,7 @@ pub fn user(xml: &str) -> Option<String> {
     user_and_group(xml).map(|(user, _)| user)
 }
 
-/// The same with its group, which is written in the same way.
+/// The domain's [`user`] with its group, which is written in the same way.
 #[must_use]
 pub fn user_and_group(xml: &str) -> Option<(String, String)> {
     let mut labels = quick_xml::de::from_str::<Head>(xml).ok()?.seclabel.into_iter();

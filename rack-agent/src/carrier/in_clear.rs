@@ -22,7 +22,7 @@ use crate::metrics::Fallback;
 const MEMORY: &str = "64 0x5145564d00000003";
 /// `IHAVEOPT` and `NBD_OPT_GO`, which a client with TLS encrypts.
 const DISK: &str = "96 0x49484156454f505400000007";
-/// Of a TCP header without and with timestamps.
+/// The length in words of a TCP header without and with timestamps.
 const HEADER_WORDS: [u32; 2] = [5, 8];
 /// Connections that each set keeps while no agent runs.
 const NOTED: usize = 1024;

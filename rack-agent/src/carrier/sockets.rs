@@ -46,7 +46,7 @@ pub(super) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     connect_by(socket(to.ip())?, to).await
 }
 
-/// The same to a QEMU of this host.
+/// Like [`connect`], to a QEMU of this host.
 pub(super) async fn connect_here(to: SocketAddr) -> io::Result<TcpStream> {
     let socket = socket(to.ip())?;
     SockRef::from(&socket).set_tcp_congestion(UNPACED)?;

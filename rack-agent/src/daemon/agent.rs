@@ -70,7 +70,7 @@ impl Agent {
         Self::with_libvirt(config, vms, tls, None)
     }
 
-    /// The same with the libvirt that `vms` was opened with.
+    /// Like [`Self::new`], with the libvirt that `vms` was opened with.
     pub(super) fn with_libvirt(
         config: Config,
         vms: VmManager,

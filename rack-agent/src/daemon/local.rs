@@ -73,7 +73,7 @@ pub enum Order {
 pub enum Answer {
     /// The agent has carried the order out.
     Done,
-    /// The same, with a warning for the operator.
+    /// The agent has carried the order out, and has a warning for the operator.
     Warning(String),
     /// Name and state of each VM.
     Vms(Vec<(String, String)>),

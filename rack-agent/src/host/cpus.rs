@@ -24,7 +24,7 @@ const ROUNDS: usize = 5;
 pub struct CpuMeter {
     cpus: Cpus,
     last: Ticks,
-    /// Of the readings that count, older ones less.
+    /// The sum of the readings that count, in which older ones weigh less.
     sum: Ticks,
 }
 

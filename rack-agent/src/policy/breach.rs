@@ -101,7 +101,7 @@ impl Breach {
         }
     }
 
-    /// The same on a host without a policy, where it is allowed.
+    /// The text of the breach on a host without a policy, where it is allowed.
     #[must_use]
     pub fn without_policy(&self) -> String {
         format!("only a warning, as this host has no {FILE}; with its defaults: {self}")

@@ -47,7 +47,7 @@ impl Hashed {
         self.read_named(memory, piece, hasher, |_| {}, collector)
     }
 
-    /// The same, with digests that `name` turns into those of a dedup domain.
+    /// Like [`Self::read`], with digests that `name` turns into those of a dedup domain.
     pub fn read_named(
         &mut self,
         memory: &GuestMemory,
@@ -99,7 +99,7 @@ impl Hashed {
 
 /// Collects what one pass over a memory or an image finds.
 pub struct Collector {
-    /// Of the whole memory.
+    /// The number of pages of the whole memory.
     pages: u64,
     sketch: SketchBuilder,
     sizes: Sizes,

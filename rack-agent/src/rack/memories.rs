@@ -120,7 +120,7 @@ impl Memories {
         Some(self.place(rack, vm.name(), vm.memory()?, session))
     }
 
-    /// The same for a VM that may not be adopted yet.
+    /// Like [`Self::placed`], for a VM that may not be adopted yet.
     pub fn place(&self, rack: &Rack, vm: &str, memory: Arc<GuestMemory>, session: u64) -> Placed {
         let id = rack.store.add_memory(memory.clone());
         self.memory_added(vm, id, session);

@@ -25,7 +25,7 @@ const WINDOWS: [Duration; 3] =
 pub struct Sampling {
     began: Instant,
     seed: u64,
-    /// Of each page, as it was read first.
+    /// The hash of each page, as it was read first.
     hashes: Vec<u64>,
     sample: MemorySample,
 }
@@ -124,7 +124,7 @@ fn read<const LENGTH: usize>(
     Ok(())
 }
 
-/// Of single pages: neighbours are often written together.
+/// The hashes of single pages, not of runs: neighbours are often written together.
 fn hashes(memory: &GuestMemory, seed: u64) -> Result<Vec<u64>> {
     let mut hashes = Vec::with_capacity(PAGES as usize);
     read::<1>(memory, seed, |page| {

@@ -74,7 +74,7 @@ pub fn start(
     Ok(())
 }
 
-/// Of the calling thread.
+/// Lowers the priority of the calling thread.
 pub fn lower_priority() {
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
         warn!(%error, "scans run at the agent's own priority");

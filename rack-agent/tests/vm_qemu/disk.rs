@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 const SECTOR: usize = 512;
-/// Of the qcow2 images: 64 KiB.
+/// The cluster size of the qcow2 images: 64 KiB.
 const CLUSTER: usize = 1 << 16;
 const BYTES: u64 = 1 << 20;
 

@@ -132,7 +132,7 @@ impl Reassembly {
         self.waiting.is_empty()
     }
 
-    /// Of all pieces that were taken.
+    /// The checksum of all pieces that were taken.
     pub fn checksum(&self) -> u64 {
         self.checksum
     }

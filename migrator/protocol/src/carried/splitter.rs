@@ -114,7 +114,7 @@ impl Splitter {
         unconsumed.len() > self.flushed
     }
 
-    /// Of all pieces so far.
+    /// The checksum of all pieces so far.
     pub fn checksum(&self) -> u64 {
         self.checksum
     }

@@ -268,7 +268,7 @@ pub struct BatchView<'a> {
     pub zstd: bool,
     /// Digest of the raw pages' digests.
     pub root: Option<Digest>,
-    /// Of all its digests that are not public.
+    /// The dedup domain of all its digests that are not public.
     pub domain: DomainId,
     pub raw_pages: usize,
     /// Those of them that came as deltas: they are whole once the target's own pages are added.
@@ -297,7 +297,8 @@ impl<'a> BatchView<'a> {
         Ok(view)
     }
 
-    /// The same for a payload that was compressed as a whole, so that its similar pages are not.
+    /// Like [`Self::decode`], for a payload that was compressed as a whole, so that its similar
+    /// pages are not.
     pub fn decode_chained(payload: &'a [u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
         let seq = r.u64()?;

@@ -15,7 +15,7 @@ pub struct Patch<'a> {
     pub id: PageId,
     /// A bit for each of `lines`.
     mask: u64,
-    /// Of the patched page.
+    /// The checksum of the patched page.
     checksum: u64,
     lines: &'a [u8],
 }

@@ -16,8 +16,8 @@ use std::time::Duration;
 /// several round trips in a rack, and a small part of any stop.
 pub const OPEN_LIMIT: Duration = Duration::from_millis(5);
 
-/// The same for a batch of which the target has asked for something: it probably waits only for
-/// that supply, which queues behind other batches.
+/// References may stay open for so long if the target has asked for something of their batch: it
+/// probably waits only for that supply, which queues behind other batches.
 const ASKED_LIMIT: Duration = Duration::from_millis(250);
 
 /// So long the stop is put off for what was supplied to arrive. What is open then is waited for at
@@ -88,7 +88,7 @@ impl Open {
         self.take_open_for(limit, at)
     }
 
-    /// The same by a limit of the caller's.
+    /// Like [`Self::take_due`], with the caller's limit.
     pub fn take_open_for(&mut self, limit: Duration, at: Duration) -> Vec<u64> {
         let due = self.batches.iter_mut().filter(|(_, batch)| {
             let is_patient = batch.is_asked_for && self.hurry == Hurry::StopsSoon;

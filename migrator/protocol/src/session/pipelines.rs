@@ -1,7 +1,7 @@
 //! How many pipelines a VM gets, and how fast that makes it. Agents, forecasts and the simulator
 //! share this rule.
 
-/// Of one session.
+/// The most pipelines that one session has.
 pub const MOST: u8 = 16;
 /// Guest bytes per second of one pipeline, or of a session without any.
 pub const RATE: f64 = 800e6;
@@ -24,7 +24,7 @@ pub fn of_vm(memory_bytes: u64, cores: u32, link: f64) -> u32 {
     count(memory_bytes, cores / 2, link).max(1).into()
 }
 
-/// The same for all migrations of a host together.
+/// What all migrations of a host together are expected to reach, in multiples of [`RATE`].
 pub fn of_host(cores: u32) -> u32 {
     (cores / 2 / CORES).max(1)
 }

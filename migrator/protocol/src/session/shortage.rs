@@ -9,8 +9,8 @@ use std::time::Duration;
 const PACKING: f64 = 20e-6;
 /// Part of the latest measurement in what is expected of the next one.
 const SMOOTHING: f64 = 0.1;
-/// The same if the link was waited for less than before. Compressed batches may not fill it; whole
-/// pages still would.
+/// Takes the place of [`SMOOTHING`] if the link was waited for less than before. Compressed batches
+/// may not fill it; whole pages still would.
 const CALMING: f64 = 0.003;
 /// So many measurements of the link count alike at first: a first long wait is soon forgotten, too.
 const FIRST: u32 = 10;
@@ -50,7 +50,7 @@ pub enum Effort {
 }
 
 impl Effort {
-    /// Of zstd.
+    /// The compression level of zstd.
     pub const fn level(self) -> i32 {
         match self {
             Self::Fast => -4,

@@ -19,8 +19,8 @@ pub const DECISION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// cut link. A longer limit raises it: see [`timeout_of`].
 pub const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same in verify mode at most: there the target hashes the whole memory before it says that it
-/// has loaded.
+/// In verify mode a target has at most so long to load: it hashes the whole memory before it says
+/// that it has loaded.
 pub const LOAD_TIMEOUT_VERIFY: Duration = Duration::from_secs(60);
 
 /// Memory that a target hashes in a second at least, on a host that is busy with much else, bytes.
@@ -254,8 +254,9 @@ impl Stop {
         bytes.clamp(REST_LEAST, memory_bytes.max(REST_LEAST))
     }
 
-    /// The same for a QEMU that takes only milliseconds. It multiplies them by its rate of the last
-    /// 100 ms, or two looks, and so would stop the VM after any burst of cheap pages.
+    /// What may be left to send, for a QEMU that takes only milliseconds. It multiplies them by its
+    /// rate of the last 100 ms, or two looks, and so would stop the VM after any burst of cheap
+    /// pages.
     pub fn qemu_ms(&self, share: Share) -> u64 {
         let spans = self.sent.iter().zip(self.sent.iter().skip(2));
         let per_ms = spans.filter_map(|(new, old)| {

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Smallest window: two small batches, so that the pipeline never runs dry.
 pub const MIN_BYTES: usize = 128 << 10;
 
-/// The same on a short link, if a paused VM may soon have to wait for all of it.
+/// The smallest window on a short link, if a paused VM may soon have to wait for all of it.
 const NEAR_STOP_BYTES: usize = 32 << 10;
 
 /// Largest window: 25 Gbit/s x 10 ms, and the most a session may hold on the sender's side.
@@ -68,7 +68,8 @@ impl Window {
         self.rate
     }
 
-    /// The same, weighted by bytes: small batches of references show the link's delay, not its rate.
+    /// Like [`Self::rate`], weighted by bytes: small batches of references show the link's delay,
+    /// not its rate.
     pub fn bulk_rate(&self) -> f64 {
         self.weighted.1 / self.weighted.0.max(1.0)
     }

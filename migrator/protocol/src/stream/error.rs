@@ -98,7 +98,7 @@ pub enum Refusal {
     /// More than a limit of this program allows.
     #[error("too many {what}: the limit is {limit}")]
     TooMany {
-        /// Of what there are too many.
+        /// What the stream has too many of.
         what: &'static str,
         limit: usize,
     },

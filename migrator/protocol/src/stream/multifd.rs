@@ -85,7 +85,8 @@ impl ChannelParser {
         Self::default()
     }
 
-    /// Of an onlooker: the block's name and the highest page of the latest packet with pages.
+    /// The block's name and the highest page of the latest packet with pages. Only an onlooker
+    /// knows them.
     pub(crate) fn last_page(&self) -> Option<(&[u8], u32)> {
         let PageId { block, page } = self.last?;
         Some((&**self.named.get(usize::from(block))?, page))

@@ -101,7 +101,7 @@ pub fn carry(data: &[u8], cuts: impl Iterator<Item = (usize, bool)>) -> (usize, 
     (pages, layouts)
 }
 
-/// The same with cuts that depend on the input, which is also tried as a layout.
+/// Like [`carry`], with cuts that depend on the input, which is also tried as a layout.
 pub fn carried(data: &[u8]) {
     carry(
         data,

@@ -208,7 +208,7 @@ impl MemoryFile {
         self.in_chunks(offset, bytes.len(), |at, range| self.write_at(at, &bytes[range]))
     }
 
-    /// The same for pages that lie apart, with one system call. Not for huge pages.
+    /// Writes pages that lie apart, with one system call. Not for huge pages.
     pub fn write_gathered(
         &self,
         first: u64,

@@ -64,9 +64,9 @@ pub enum Leased {
 pub struct ArenaUse {
     /// Slots it may have.
     pub slots: u32,
-    /// Of them, those with a content.
+    /// The slots that have a content.
     pub filled: u32,
-    /// Of them, those that are leased.
+    /// The filled slots that are leased.
     pub leased: u32,
 }
 
@@ -138,7 +138,7 @@ impl Open {
         written.map(|()| Some(slot))
     }
 
-    /// The same for many, with one write for each run of slots.
+    /// Like [`Self::put`] for many contents, with one write for each run of slots.
     fn put_all(
         &mut self,
         digests: &[Digest],

@@ -75,8 +75,8 @@ impl Link {
         Self::with(hello, neighbour, tls, NEIGHBOUR_BACKOFF)
     }
 
-    /// The same for a connection that carries leases for READs. An agent that knows nothing of them
-    /// refuses it, and is not asked again soon.
+    /// Like [`Self::start`], for a connection that carries leases for READs. An agent that knows
+    /// nothing of them refuses it, and is not asked again soon.
     pub fn for_reads(own_host: u32, neighbour: Member, tls: Option<Tls>) -> Self {
         let hello = Hello { host_id: own_host, role: Role::Reader };
         Self::with(hello, neighbour, tls, READER_BACKOFF)

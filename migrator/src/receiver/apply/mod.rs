@@ -104,7 +104,7 @@ pub struct Applier {
     /// References that wait, whether the source was asked or not: it may supply them unasked.
     /// Each with the interval of its batch.
     open: HashMap<ReferenceId, (Digest, u32)>,
-    /// Of the next batch.
+    /// The interval of the next batch.
     interval: u32,
     /// Contents that the host's map had refused when the session began.
     refused: u64,

@@ -53,7 +53,7 @@ impl Replicas {
         Self::export_except(qmp, socket, &[]).await
     }
 
-    /// The same, but QEMU leaves the disks with these numbers inactive.
+    /// Like [`Self::export`], but QEMU leaves the disks with these numbers inactive.
     pub async fn export_except(qmp: Qmp, socket: &Path, shared: &[u16]) -> Result<Self> {
         let (mut disks, mut names) = (Vec::new(), Vec::new());
         for (number, disk) in (0..).zip(qmp.writable_disks().await?) {

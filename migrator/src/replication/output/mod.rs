@@ -70,7 +70,7 @@ impl OutputGate {
         Self::check_cards(cards::of(qmp, pid).await?).await
     }
 
-    /// The same for a QEMU whose monitor must not be used.
+    /// Like [`Self::check`], for a QEMU whose monitor must not be used.
     pub async fn check_process(pid: u32) -> Result<()> {
         Self::check_cards(cards::of_process(pid)?).await
     }

@@ -41,7 +41,7 @@ impl Readers {
         self.find_quickly()
     }
 
-    /// The same without XDP programs. This is cheap enough to be repeated often.
+    /// Like [`Self::find`], but without XDP programs. This is cheap enough to be repeated often.
     pub fn find_quickly(&mut self) -> io::Result<Option<String>> {
         if rackferry_tcx::ingress_programs(self.index)? > 0 {
             return Ok(Some(self.refusal("a TCX program")));

@@ -138,8 +138,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         Self { cores, ..self }
     }
 
-    /// Of pages that are similar to what other VMs have sent to the target it sends what differs.
-    /// The target must know that.
+    /// The emitter sends only what differs of pages that are similar to what other VMs have sent to
+    /// the target. The target must know that.
     pub fn with_similar(self, similar: Similar) -> Self {
         Self { versions: similar.versions.clone(), similar: Some(similar), ..self }
     }

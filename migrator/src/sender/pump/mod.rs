@@ -214,7 +214,8 @@ impl<R: AsyncRead + Unpin> Pump<R> {
         self.next_sifted(|_, _, _| false).await
     }
 
-    /// The same, but `sift` may take items out first. If it returns true, the piece may be empty.
+    /// Like [`Self::next`], but `sift` may take items out first. If it returns true, the piece may
+    /// be empty.
     pub async fn next_sifted(
         &mut self,
         mut sift: impl FnMut(&Blocks, &PageBuf, &mut Vec<Item>) -> bool,

@@ -85,7 +85,7 @@ pub fn is_of_backup(task: ReplicaTask) -> bool {
     matches!(task, ReplicaTask::StandBy | ReplicaTask::Load | ReplicaTask::Run)
 }
 
-/// Of the copy that this duty begins.
+/// The origin of the copy that this duty begins.
 pub fn origin(duty: &Duty) -> Option<ReplicaOrigin> {
     let role = match duty.task {
         ReplicaTask::Replicate | ReplicaTask::HandOver => ReplicaRole::Primary,

@@ -89,7 +89,7 @@ impl Group {
         Self::at(std::env::var_os("RACKFERRY_GUEST_SOCKET").unwrap_or_else(|| SOCKET.into()), name)
     }
 
-    /// The same with another socket.
+    /// Like [`Group::new`], with another socket.
     pub fn at(socket: impl Into<PathBuf>, name: &str) -> io::Result<Self> {
         let is_inner = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         if name.len() > 63

@@ -211,7 +211,7 @@ impl Departure {
         &self.client
     }
 
-    /// Of a stopped domain: no other client can resume it.
+    /// Whether the stopped domain is locked, so that no other client can resume it.
     #[must_use]
     pub fn is_locked(&self) -> bool {
         self.rules.is_held() && !self.client.is_closed()

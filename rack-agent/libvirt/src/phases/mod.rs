@@ -87,8 +87,8 @@ impl Default for Source {
 }
 
 impl Source {
-    /// Of a copy that an earlier connection has left stopped after its stream. `held`: the domain is
-    /// locked.
+    /// The phases of a copy that an earlier connection has left stopped after its stream. `held`:
+    /// the domain is locked.
     #[must_use]
     pub fn left(held: bool) -> Self {
         Self { copy: Copy::Stopped, held, shut: true }
@@ -183,7 +183,7 @@ pub enum TargetEvent {
     Failed,
     /// The connection that prepared the copy is lost.
     Lost,
-    /// The same during [`Step::Finish`], and QEMU was ended before its guest ran.
+    /// The connection was lost during [`Step::Finish`], and QEMU was ended before its guest ran.
     Withdrawn,
     /// In answer to [`Step::Look`]; None: there is no such domain.
     Seen(Option<DomainState>),
@@ -202,7 +202,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// Of a copy that libvirt has prepared.
+    /// The phases of a copy that libvirt has prepared.
     #[must_use]
     pub fn new(was_defined: bool) -> Self {
         Self { copy: Copy::Stopped, held: true, may_run: false, was_defined }

@@ -32,7 +32,7 @@ pub enum Kind {
     Event = 2,
     /// Its payload begins with the number of descriptors that follow it.
     CallWithFiles = 4,
-    /// The same.
+    /// A reply whose payload begins with the number of descriptors that follow it.
     ReplyWithFiles = 5,
 }
 

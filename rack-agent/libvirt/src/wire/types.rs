@@ -8,7 +8,7 @@ use super::xdr::{Reader, Writer};
 pub struct Domain {
     /// Unique on its host.
     pub name: String,
-    /// The same on every host that it moves to.
+    /// The domain keeps its UUID on every host that it moves to.
     pub uuid: [u8; 16],
     /// Another one with each start; -1 while it is off.
     pub id: i32,

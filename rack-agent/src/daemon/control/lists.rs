@@ -10,7 +10,7 @@ use prost::Message;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::{Hello, HostDetails, HostReport, VmDetails, VmState};
 
-/// Of the 4 MiB that gRPC takes.
+/// A message takes at most so much of the 4 MiB that gRPC allows.
 const MESSAGE_BYTES: usize = 3 << 20;
 
 /// What one stream has sent of VMs.

@@ -31,14 +31,14 @@ const SUBCLUSTER_ZEROS: u64 = 1 << 32;
 
 pub struct Blocks {
     file: File,
-    /// Of the disk; 0 if it cannot be read.
+    /// The size of the disk; 0 if it cannot be read.
     bytes: u64,
     qcow2: Option<Qcow2>,
 }
 
 #[derive(Clone, Copy)]
 struct Qcow2 {
-    /// Of the disk.
+    /// The size of the disk.
     bytes: u64,
     cluster_bits: u64,
     l1_table: u64,

@@ -194,7 +194,7 @@ fn volume(place: &str) -> String {
 /// What tells a disk from others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
-    /// The same on every host that reaches it; empty if nothing tells.
+    /// The disk has this name on every host that reaches it; empty if nothing tells.
     pub name: String,
     /// The number of a file in its file system.
     pub inode: u64,

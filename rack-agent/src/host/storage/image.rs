@@ -189,7 +189,7 @@ pub(crate) fn protocol_of_base(path: &Path) -> io::Result<Option<String>> {
     Ok(word.map(|word| word[..word.len().min(SHOWN)].escape_ascii().to_string()))
 }
 
-/// Of a name such as `nbd://host/disk` or `json:{...}`, which QEMU resolves by itself.
+/// The protocol in a name such as `nbd://host/disk` or `json:{...}`, which QEMU resolves by itself.
 fn protocol(name: &[u8]) -> Option<&[u8]> {
     let end = name.iter().position(|byte| b":/".contains(byte))?;
     (name[end] == b':').then_some(&name[..end])

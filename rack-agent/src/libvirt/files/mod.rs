@@ -53,7 +53,8 @@ pub struct Permit {
     pub vm: String,
     pub source: Option<HostName>,
     pub xml: String,
-    /// Of a shut-off domain: its images, and the record of their copies. Others send only bases.
+    /// The images of a shut-off domain, and the record of their copies. Other domains send only
+    /// bases.
     pub disks: Option<(Vec<v1::DiskPlace>, Arrived)>,
 }
 

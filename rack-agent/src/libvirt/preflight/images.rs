@@ -23,7 +23,7 @@ pub async fn list(vms: &VmManager, vm: &Vm, survey: &Survey) -> Result<Vec<v1::D
     Ok(disks)
 }
 
-/// The same for a check, with warnings about the disks that are copied.
+/// Lists the images for a check, with warnings about the disks that are copied.
 pub async fn check(
     vms: &VmManager,
     libvirt: &Libvirt,

@@ -27,7 +27,7 @@ pub struct Race {
     backlog: Option<u64>,
     /// In a row.
     lost_laps: u32,
-    /// Of lost laps only: the others may have sent references, which equal disks do not.
+    /// The best rate of a lost lap: other laps may have sent references, which equal disks do not.
     best_rate: u64,
     limit: Option<u64>,
 }
@@ -52,7 +52,7 @@ impl Race {
         }
     }
 
-    /// The same for disks that have been equal, and need only stay close.
+    /// Like [`Self::judge`], for disks that have been equal, and need only stay close.
     pub fn judge_equal(&mut self, copied: u64, backlog: u64) -> Verdict {
         let lag = LAG_BYTES + copied.saturating_sub(self.copied) / LAG_PART;
         self.judge(copied, if backlog > lag { backlog } else { 0 })
@@ -71,7 +71,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Of a copy at 16 MiB/s.
+    /// The verdicts on a copy at 16 MiB/s.
     fn verdicts(backlogs_mib: &[u64]) -> Vec<Verdict> {
         let mut race = Race::default();
         (1..).zip(backlogs_mib).map(|(lap, mib)| race.judge(lap * 80 * MIB, mib * MIB)).collect()

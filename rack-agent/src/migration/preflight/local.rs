@@ -64,8 +64,8 @@ pub async fn arrive(
     findings
 }
 
-/// The same without the source's list: disks that would be this host's own are taken to be copied,
-/// with so many `bytes` in all.
+/// Like [`arrive`], but without the source's list: disks that would be this host's own are taken to
+/// be copied, with so many `bytes` in all.
 pub async fn presumed(preflight: &Preflight, spec: &VmSpec, bytes: u64) -> Vec<v1::Finding> {
     let copied = take_out(&preflight.vms, spec, &mut spec.needs());
     let looks = copied.iter().map(async |path| match preflight.vms.is_own_disk(path).await {

@@ -106,7 +106,8 @@ fn cpu_differs(fewer: &[&str], lacks: String, more: &[&str]) -> Vec<v1::Finding>
     findings
 }
 
-/// The same by the names of the kernel: all that sources of an earlier version tell.
+/// Judges the CPU's features by the names of the kernel, which is all that sources of an earlier
+/// version tell.
 fn features(order: &v1::CheckTarget) -> Vec<v1::Finding> {
     let wanted = &order.cpu_features;
     let own = host::cpu_features();

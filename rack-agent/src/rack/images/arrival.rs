@@ -39,7 +39,7 @@ const PIECES: usize = 32;
 pub struct Arrival {
     pub rack: Arc<Rack>,
     pub vm: String,
-    /// Of the QEMU that writes the disk.
+    /// Process id of the QEMU that writes the disk.
     pub pid: u32,
     pub session: u64,
 }

@@ -69,7 +69,7 @@ struct Known {
     about: Metadata,
     /// None until the scanner has read it.
     content: Option<Arc<VmContent>>,
-    /// Of the image, before it was read.
+    /// When the image was last modified before it was read.
     modified: SystemTime,
     since: Instant,
 }

@@ -137,7 +137,7 @@ mod tests {
         }
     }
 
-    /// Of an image that takes ten blocks on its storage.
+    /// The sketch of an image that takes ten blocks on its storage.
     fn read(bytes: &[u8]) -> VmContent {
         let rack = Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None);
         let image = tempfile::NamedTempFile::new().unwrap();

@@ -25,7 +25,8 @@ pub enum Fabric {
 pub struct Settings {
     /// Whether it is used, and what keeps it confidential.
     pub fabric: Fabric,
-    /// The same for the way from a VM's source to its target, which crosses core links.
+    /// Whether RDMA is used on the way from a VM's source to its target, which crosses core links,
+    /// and what keeps it confidential there.
     pub core: Fabric,
     /// Disks that leave this host take that way too. Otherwise they stay within TLS.
     pub core_disks: bool,

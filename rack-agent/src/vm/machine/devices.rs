@@ -140,7 +140,7 @@ impl Vm {
         self.devices_change.lock().await
     }
 
-    /// The same; and it gets no device back before its move is over.
+    /// Like [`Self::lock_devices`]; and the VM gets no device back before its move is over.
     pub async fn begin_release(&self) -> MutexGuard<'_, ()> {
         let alone = self.lock_devices().await;
         self.without_devices.store(true, Ordering::SeqCst);

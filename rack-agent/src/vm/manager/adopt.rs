@@ -101,7 +101,7 @@ async fn adopt_at_start(
     found.unwrap_or_else(|_| Err(VmError::InPostCopy { name: name.to_owned() }))
 }
 
-/// Of a VM whose status cannot be read.
+/// The role of a VM whose status cannot be read.
 const UNREADABLE: LocalRole = LocalRole::owned(0);
 
 /// All that can be said of a VM whose QEMU does not answer, or is gone.

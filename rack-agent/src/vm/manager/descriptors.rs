@@ -244,7 +244,7 @@ impl Opening<'_> {
     }
 }
 
-/// The same in memory that any user may read who is given it.
+/// Copies a file into memory that any user may read who is given it.
 fn copied(file: File) -> io::Result<File> {
     let bytes = file.metadata()?.len();
     if bytes > COPY_BYTES_MAX {

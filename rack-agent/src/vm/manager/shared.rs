@@ -34,7 +34,7 @@ pub(crate) enum DiskKind {
 }
 
 impl DiskKind {
-    /// Of a disk in a primary's offer.
+    /// The kind of a disk in a primary's offer.
     pub(crate) fn of(disk: &v1::DiskPlace) -> Self {
         match disk.usage() {
             _ if disk.device => Self::Device,

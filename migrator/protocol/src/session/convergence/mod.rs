@@ -28,7 +28,8 @@ const BETTER: f64 = 0.1;
 /// So many full passes without progress are needed: a forecast swings by a factor of two with the
 /// link's rate, and a guest that is busy for a moment is busy for a few passes only.
 const PASSES: u32 = 8;
-/// The same if post-copy follows instead of a rollback. Deltas show their gain within two.
+/// So many passes without progress are enough if post-copy follows instead of a rollback. Deltas
+/// show their gain within two.
 const PASSES_BEFORE_POST_COPY: u32 = 3;
 
 /// And so much time, for a small VM makes eight passes in 50 ms. It is more than the 3 s after

@@ -78,7 +78,7 @@ impl StreamParser {
         Self::default()
     }
 
-    /// The same for a QEMU that also sends by multifd channels.
+    /// A parser for a QEMU that also sends by multifd channels.
     pub fn with_channels() -> Self {
         Self { ram: RamReader { interval: Some(0), ..RamReader::default() }, ..Self::default() }
     }

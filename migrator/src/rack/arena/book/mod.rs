@@ -72,7 +72,7 @@ pub(super) struct Book {
 }
 
 impl Book {
-    /// Of an arena with so many empty slots, at least one.
+    /// The book of an arena with so many empty slots, at least one.
     pub(super) fn new(capacity: u32) -> Self {
         Self {
             slots: Vec::new(),

@@ -83,7 +83,8 @@ async fn keys(storage: &Storage, paths: &[PathBuf]) -> Result<Vec<Option<FileKey
     named.map(|(key, path)| key.with_context(|| path.display().to_string())).collect()
 }
 
-/// The same for a backup, which gets copies of the writable disks.
+/// Compares the disks that a VM only reads with those of its backup's host. The backup gets copies
+/// of the writable disks.
 pub async fn compare_read_only(
     vms: &VmManager,
     peers: &Peers,

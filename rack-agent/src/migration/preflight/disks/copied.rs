@@ -75,7 +75,7 @@ pub async fn list(vms: &VmManager, vm: &Vm) -> Result<Vec<v1::DiskPlace>> {
     super::list(vms, vm, chains).await
 }
 
-/// The same for a check, with warnings about the copies.
+/// Lists the images for a check, with warnings about the copies.
 pub async fn check(vms: &VmManager, vm: &Vm) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
     let mut places = list(vms, vm).await?;
     let mut findings = Vec::new();
