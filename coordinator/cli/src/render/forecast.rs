@@ -80,6 +80,10 @@ pub fn time_left(evacuation: &Evacuation) -> Option<String> {
         _ if forecast.busy_jobs > 0 => jobs(forecast).map(|jobs| format!("waiting for {jobs}")),
         0 if forecast.seconds.is_some() => None,
         _ if is_paused => Some("paused".to_owned()),
+        0 if forecast.vms_unknown > 0 => {
+            let vms = counted(forecast.vms_unknown, "VM");
+            Some(format!("the memory of {vms} was not scanned before the start, or nothing is sent"))
+        }
         0 => Some("migrations are blocked, or no progress is measured".to_owned()),
         _ => Some("migrations are blocked".to_owned()),
     };

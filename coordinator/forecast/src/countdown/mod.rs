@@ -28,6 +28,10 @@ const HOSTS_OFF: f64 = 4.0;
 const LAG: f64 = 1.0;
 /// The last VM may need so many seconds to converge and switch over.
 const TAIL: f64 = 3.0;
+/// An interval whose upper end is more than so many times its lower end tells an operator nothing,
+const USEFUL: f64 = 3.0;
+/// and is not shown if VMs that were not scanned may send this part of the remaining bytes.
+const GUESSED: f64 = 0.25;
 /// Bytes per second that limit nothing.
 const UNLIMITED: f64 = 1e15;
 
@@ -94,7 +98,8 @@ impl Countdown {
     }
 
     /// Takes the state of all migrations at `now` seconds. The time left is unknown if one was
-    /// not planned, or if none makes progress. One that is blocked counts as if it were queued.
+    /// not planned, if none makes progress, or if it would be a mere guess. One that is blocked
+    /// counts as if it were queued.
     pub fn observe(&mut self, now: f64, all: &BTreeMap<&VmName, Transfer>) -> Option<TimeLeft> {
         let plan = &self.plan;
         let rest = |vm| Rest::new(&plan.vms[vm], all.get(vm).unwrap_or(&Transfer::Over(0)));
@@ -124,6 +129,9 @@ impl Countdown {
         open.sort_by_key(|(_, rest)| !rest.is_sending());
         let (names, open): (Vec<_>, Vec<_>) = open.into_iter().unzip();
         let (all, ends) = self.estimate(&open, sent / due, speed);
+        if all.high > all.low * USEFUL && is_guessed(&open) {
+            return None;
+        }
         let sending = open.iter().filter(|rest| rest.is_sending()).count();
         Some(TimeLeft { all, vms: names.into_iter().cloned().zip(ends).take(sending).collect() })
     }
@@ -213,4 +221,13 @@ impl Countdown {
         let jobs: Vec<Job> = open.iter().map(job).collect();
         timetable(&site, &jobs).iter().map(|span| span.end).collect()
     }
+}
+
+/// Whether the rest depends on memories that nobody has read. While a VM is blocked, clients show
+/// the time as unknown anyway, and scripts rely on getting a number.
+fn is_guessed(open: &[&Rest<'_>]) -> bool {
+    let most = |rest: &&Rest<'_>| rest.planned.before.core_bytes.high;
+    let guessed: f64 = open.iter().filter(|rest| rest.planned.cost.is_none()).map(most).sum();
+    guessed > open.iter().map(most).sum::<f64>() * GUESSED
+        && open.iter().all(|rest| *rest.transfer != Transfer::Blocked)
 }

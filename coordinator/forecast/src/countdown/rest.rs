@@ -227,6 +227,20 @@ mod tests {
     }
 
     #[test]
+    fn a_rest_of_unscanned_vms_is_a_guess_unless_one_is_blocked() {
+        let small = planned(1e6, 0.0);
+        let large = planned(1e8, 0.0);
+        let scanned = |vm: &VmForecast| VmForecast { cost: Some(Default::default()), ..vm.clone() };
+        let is_guessed = |vms: [&VmForecast; 2], transfer: Transfer| {
+            let [one, other] = vms.map(|vm| Rest::new(vm, &transfer));
+            crate::countdown::is_guessed(&[&one, &other])
+        };
+        assert!(is_guessed([&large, &scanned(&small)], Transfer::Queued));
+        assert!(!is_guessed([&small, &scanned(&large)], Transfer::Queued));
+        assert!(!is_guessed([&small, &large], Transfer::Blocked));
+    }
+
+    #[test]
     fn disks_advance_by_copied_bytes_and_cost_what_they_have_so_far() {
         let planned = planned(108e6, 100e6);
         let mut counters = Counters { wire: 5_000_000, ..Counters::default() };
