@@ -86,6 +86,23 @@ fn a_vm_that_cannot_move_is_explained_and_not_counted() {
 }
 
 #[test]
+fn the_disks_of_a_shut_off_domain_count_and_stock_has_a_time() {
+    let mut both = host("a");
+    both["vms"].as_array_mut().unwrap().push(json!({
+        "name": "archive", "uuid": "off", "is_shut_off": true, "memory": null, "scan": null,
+        "local_disk_bytes": 10 * GIB, "is_checked": false, "findings": [],
+    }));
+    let hosts = [both];
+    let report: Value = serde_json::from_str(&assess("json", &hosts).1).unwrap();
+    let (archive, seconds) = (&report["vms"][0], &report["stock_seconds"]["expected"]);
+    let sent = archive["core_bytes"]["stock"].as_u64().unwrap() as f64 / GIB as f64;
+    assert!(sent.round() == 10.0 && archive["memory_bytes"].is_null(), "{report:#}");
+    assert!(seconds.as_f64().unwrap() > 14.0 * GIB as f64 / 1.25e9, "{report:#}");
+    let (code, text) = assess("table", &hosts);
+    assert!(code == 0 && text.contains("shut off") && !text.contains("not checked"), "{text}");
+}
+
+#[test]
 fn a_wrong_file_is_named_with_its_fault() {
     let other = |pointer, value| with(host("bb"), pointer, value);
     for (wrong, fault) in [

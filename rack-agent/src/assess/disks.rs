@@ -91,7 +91,8 @@ impl DiskReader {
 fn count_bases(vms: &mut [VmSample], images: &mut [LocalImages]) {
     let mut counted = HashSet::new();
     for (vm, images) in vms.iter_mut().zip(images) {
-        let moves = vm.memory.is_some() && !vm.findings.iter().any(|finding| finding.blocks);
+        let is_counted = vm.memory.is_some() || vm.is_shut_off;
+        let moves = is_counted && !vm.findings.iter().any(|finding| finding.blocks);
         images.bases.retain(|(path, _)| moves && counted.insert(path.clone()));
         vm.local_disk_bytes += images.bases.iter().map(|(_, bytes)| bytes).sum::<u64>();
     }

@@ -12,7 +12,7 @@ use rackferry_model::sample::{HostSample, VERSION};
 use tokio::task::spawn_blocking;
 
 use crate::host::cpus::CpuMeter;
-use crate::libvirt::assess::check_all;
+use crate::libvirt::assess::{check_all, shut_off};
 use crate::vm::foreign::ForeignQemu;
 use disks::DiskReader;
 use memories::Reader;
@@ -43,9 +43,14 @@ pub async fn sample(options: Options) -> Result<HostSample> {
             contained.len()
         ));
     }
-    let (mut vms, images) = check_all(&qemus).await;
+    let (mut vms, mut images) = check_all(&qemus).await;
+    let off = shut_off().await.unwrap_or_else(|why| {
+        warnings.push(format!("domains that are shut off are left out: {why:#}"));
+        Vec::new()
+    });
+    let (mut off, off_images): (Vec<_>, Vec<_>) = off.into_iter().unzip();
     if options.one_dedup_domain {
-        vms.iter_mut().for_each(|vm| vm.dedup_domain = None);
+        vms.iter_mut().chain(&mut off).for_each(|vm| vm.dedup_domain = None);
     }
     let reader = Reader::new(&options.secret, share);
     let key_id = reader.key_id();
@@ -53,6 +58,8 @@ pub async fn sample(options: Options) -> Result<HostSample> {
     let mut vms = spawn_blocking(move || reader.read(&qemus, vms, options.max_time)).await?;
     // Before the disks, whose reads would count as the host's load.
     let cpus = cpus.read(false)?;
+    vms.append(&mut off);
+    images.extend(off_images);
     disks.read(&mut vms, images).await;
     Ok(HostSample { rackferry_sample: VERSION, host, cpus, key_id, vms, warnings })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::{StreamExt, stream};
-use rackferry_libvirt::client::Client;
+use rackferry_libvirt::client::{Client, SOCKETS};
 use rackferry_libvirt::domain::{Description, Obstacle, nova_project};
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::wire::{Domain, call};
@@ -25,6 +25,7 @@ use crate::host::storage::Storage;
 use crate::migration::preflight::{crashes, disks_refused, loses_writes, warns};
 use crate::vm::Toolstack;
 use crate::vm::foreign::ForeignQemu;
+use crate::vm::identity::uuid;
 
 const ANSWERED_WITHIN: Duration = Duration::from_secs(20);
 const BY_MANAGER: &str =
@@ -80,6 +81,39 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages
         (vm, images)
     };
     stream::iter(qemus).map(check).buffered(AT_A_TIME).unzip().await
+}
+
+/// The domains that are shut off, with the local disks that an evacuation would copy.
+pub async fn shut_off() -> Result<Vec<(VmSample, LocalImages)>> {
+    if !SOCKETS.iter().any(|socket| Path::new(socket).exists()) {
+        return Ok(Vec::new());
+    }
+    let libvirt = Libvirt::without_settings();
+    let storage = Storage::default();
+    let list = async {
+        let client = libvirt.connect().await?;
+        libvirt.find_pools(&client).await;
+        let domains = client.call(call::list_inactive()).await?;
+        anyhow::Ok((client, domains))
+    };
+    let (client, domains) = in_time(list).await?;
+    let measure = async |domain: &Domain| {
+        let name = domain.name.clone();
+        let mut vm = VmSample { name, uuid: uuid(domain), is_shut_off: true, ..Default::default() };
+        let mut images = LocalImages::default();
+        let measured = async {
+            let xml = super::xml::live(&client, domain).await?;
+            vm.dedup_domain = nova_project(&xml).map(|it| DedupDomain::of_project(&it).to_string());
+            local_disks(&libvirt, &storage, domain, &mut vm, &mut images).await
+        };
+        let failure = in_time(measured).await.err();
+        vm.findings.extend(failure.map(|why| {
+            let cause = format!("its disks are not counted: {why:#}");
+            warning(cause, "assess again when its disks exist and answer")
+        }));
+        (vm, images)
+    };
+    Ok(stream::iter(&domains).map(measure).buffered(AT_A_TIME).collect().await)
 }
 
 async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {

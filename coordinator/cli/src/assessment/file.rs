@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use rackferry_dedup_index::{EncodedSketch, PAGE_SIZE, Sketch, VmContent};
+use rackferry_dedup_index::{EncodedSketch, PAGE_SIZE, Sketch, VmContent, threshold_bits};
 use rackferry_forecast::windows;
-use rackferry_model::sample::{HostSample, Scan, VERSION, VmSample};
+use rackferry_model::sample::{HostSample, MemorySample, Scan, VERSION, VmSample};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -53,7 +53,7 @@ impl Host {
         if rackferry_sample != VERSION {
             return Err(SampleError::Version(rackferry_sample));
         }
-        let sample: HostSample = serde_json::from_str(text).map_err(SampleError::Syntax)?;
+        let mut sample: HostSample = serde_json::from_str(text).map_err(SampleError::Syntax)?;
         if !sample.cpus.is_valid() {
             return Err(SampleError::Damaged(sample.host));
         }
@@ -70,6 +70,8 @@ impl Host {
                 return Err(SampleError::SameHost(sample.host));
             }
         }
+        let off = sample.vms.iter_mut().filter(|vm| vm.is_shut_off && vm.local_disk_bytes > 0);
+        off.for_each(give_empty_memory);
         let contents = sample.vms.iter().map(|vm| content(vm, sample.key_id));
         let disks = sample.vms.iter().map(|vm| disks(vm, sample.key_id));
         Ok(Self {
@@ -78,6 +80,14 @@ impl Host {
             sample,
         })
     }
+}
+
+/// Forecasts know only migrations, so a shut-off domain counts as one with next to no memory.
+fn give_empty_memory(vm: &mut VmSample) {
+    const PAGES: u64 = 16;
+    vm.memory = Some(MemorySample { pages: PAGES, zero_pages: PAGES, ..MemorySample::default() });
+    let threshold_bits = threshold_bits(PAGES).into();
+    vm.scan = Some(Scan { zero_pages: PAGES, threshold_bits, ..Scan::default() });
 }
 
 fn content(vm: &VmSample, epoch: u32) -> Result<Option<Arc<VmContent>>, SampleError> {

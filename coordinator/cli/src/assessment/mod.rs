@@ -30,6 +30,9 @@ pub struct Report {
     pub disk_wire_bytes: u64,
     /// With Rackferry.
     pub seconds: Option<Estimate>,
+    /// With stock QEMU, without and with multifd and zstd.
+    pub stock_seconds: Option<Estimate>,
+    pub stock_zstd_seconds: Option<Estimate>,
     /// `link` or `hosts`.
     pub bottleneck: Option<&'static str>,
     pub vms: Vec<Vm>,
@@ -47,6 +50,8 @@ pub struct CoreBytes {
 pub struct Vm {
     pub vm: String,
     pub host: String,
+    /// It is a domain that does not run, so only its local disks cross.
+    pub shut_off: bool,
     /// None if it was not checked.
     pub can_move: Option<bool>,
     pub memory_bytes: Option<u64>,
@@ -72,6 +77,7 @@ impl Report {
                 // The VM has moved between the samples, and would share all pages with itself.
                 if !vm.uuid.is_empty()
                     && vm.memory.is_some()
+                    && !vm.is_shut_off
                     && let Some(first) = uuids.insert(vm.uuid.clone(), host.host.clone())
                 {
                     warn(&format!("{} was also sampled on {first}, and counts once", vm.name));
@@ -99,11 +105,17 @@ impl Report {
 
     fn add(&mut self, comparison: &Comparison) {
         let ours = &comparison.rackferry;
-        let seconds = ours.all.seconds;
         self.disk_bytes = comparison.stock.disk_bytes() as u64;
         self.disk_wire_bytes = ours.disk_bytes() as u64;
-        self.seconds =
-            Some(Estimate { expected: seconds.expected, low: seconds.low, high: seconds.high });
+        self.seconds = Some(seconds(ours));
+        // The model of hosts is that of Rackferry, and QEMU alone may need less of them.
+        let of_stock = |plan: &PlanForecast| {
+            let on_link = plan.all.core_bytes.low / self.link_bytes_per_second.max(1) as f64;
+            let all = seconds(plan);
+            Some(Estimate { low: all.low.min(on_link), ..all })
+        };
+        let stock = [&comparison.stock, &comparison.stock_zstd].map(of_stock);
+        [self.stock_seconds, self.stock_zstd_seconds] = stock;
         self.bottleneck = Some(if ours.bottleneck == Bottleneck::Link { "link" } else { "hosts" });
         for vm in &mut self.vms {
             let Some(name) = &vm.name else { continue };
@@ -130,7 +142,7 @@ impl Report {
                 fix: "raise --max-time or --cpu".into(),
             }));
         }
-        let unchecked = self.vms.iter().filter(|vm| vm.can_move.is_none()).count();
+        let unchecked = self.vms.iter().filter(|vm| vm.can_move.is_none() && !vm.shut_off).count();
         if unchecked > 0 {
             self.warnings.push(format!(
                 "VMs that were not checked count as movable, without local disks: {unchecked}"
@@ -146,12 +158,18 @@ impl Vm {
             vm: vm.name.clone(),
             host: host.to_owned(),
             can_move: (is_blocked || vm.is_checked).then_some(!is_blocked),
-            memory_bytes: vm.memory.as_ref().map(|memory| memory.pages * PAGE_SIZE as u64),
+            shut_off: vm.is_shut_off,
+            memory_bytes: vm.memory.as_ref().filter(|_| !vm.is_shut_off).map(|memory| memory.pages * PAGE_SIZE as u64),
             core_bytes: None,
             findings: vm.findings.clone(),
             name: None,
         }
     }
+}
+
+fn seconds(plan: &PlanForecast) -> Estimate {
+    let seconds = plan.all.seconds;
+    Estimate { expected: seconds.expected, low: seconds.low, high: seconds.high }
 }
 
 fn separated(hosts: &[Host]) -> Option<String> {

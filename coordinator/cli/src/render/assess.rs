@@ -18,7 +18,7 @@ const COLUMNS: [&str; 7] = ["vm", "host", "memory", "stock", "with zstd", "rackf
 
 pub fn report(report: &Report) -> String {
     let mut text = match report.vms.is_empty() {
-        true => "No running VMs.".to_owned(),
+        true => "No VMs.".to_owned(),
         false => table(&COLUMNS, &COLUMNS[2..6], report.vms.iter().map(row)),
     };
     // VMs of a host that have the same finding are named together; blockers come last.
@@ -43,6 +43,7 @@ fn row(vm: &Vm) -> Vec<String> {
     let result = match vm.can_move {
         Some(true) => "can move",
         Some(false) => "cannot move",
+        None if vm.shut_off => "shut off",
         None => "not checked",
     };
     vec![
@@ -72,11 +73,16 @@ fn totals(report: &Report, sent: CoreBytes) -> String {
         let [stock, ours] = [report.disk_bytes, report.disk_wire_bytes].map(bytes);
         line("local disks", format!("{stock} of QEMU's bytes, {ours} of Rackferry's"));
     }
+    line("stock QEMU's time", with_interval(report.stock_seconds, time));
+    line("with multifd and zstd", with_interval(report.stock_zstd_seconds, time));
     let limit = report.bottleneck.unwrap_or_default();
     line(
         "Rackferry's time",
         format!("{}, limited by the {limit}", with_interval(report.seconds, time)),
     );
+    if limit == "hosts" {
+        text += "\nThe link is not the limit here, so stock QEMU may well be faster.";
+    }
     text
 }
 
