@@ -38,6 +38,38 @@ const field = (label, name, more = {}) => h("label", {}, label, h("input", { nam
 /** @param {string} label @param {string} name */
 const choice = (label, name) => h("label", {}, h("input", { name, type: "checkbox" }), ` ${label}`);
 
+/** The first option leaves the choice to the policies. @param {string} label @param {string} name @param {[string, string][]} options */
+const menu = (label, name, options) => h("label", {}, label,
+  h("select", { name }, h("option", { value: "" }, "as the policies of the inventory say"), options.map(([value, text]) => h("option", { value }, text))));
+
+/** The fields of every dialog that starts migrations. */
+const howFields = () => [
+  menu("If a VM writes faster than it is copied (--disruption)", "disruption", [
+    ["none", "none: leave it on its host"], ["brief", "brief: slow it down, and allow 1 s of downtime"], ["allow", "allow: accept any downtime"]]),
+  menu("Post-copy for such a VM (--post-copy)", "post", [["false", "never"], ["true", "allowed: the death of either host then loses the VM"]]),
+  choice("Compare all memory while a VM is paused (adds downtime that the forecast omits)", "verify"),
+];
+
+/** @typedef {(name: string) => string} Value */
+
+/** @param {Value} value */
+const how = (value) => ({ disruption: value("disruption") || null, post_copy: value("post") ? value("post") === "true" : null, verify: Boolean(value("verify")) });
+
+/** The fields that an evacuation shares with its way back. @param {string} limits */
+const boundFields = (limits) => [
+  field("VMs to leave in place", "exclude"),
+  field("Limits of links for this evacuation", "limits", { placeholder: limits }),
+  choice("Send the fewest bytes, even if that takes longer", "bytes"),
+];
+
+/** @param {Value} value */
+const bounds = (value) => ({
+  exclude: [value("exclude")].filter(Boolean),
+  link_limits: value("limits") ? value("limits").split(",") : [],
+  skip_blocked: Boolean(value("skip")),
+  prefer_bytes: Boolean(value("bytes")),
+});
+
 /**
  * Opens a dialog. It stays open if `submit` fails or returns false. Without fields the focus is on
  * "Back", so that Enter declines, as it does in the terminal.
@@ -78,25 +110,19 @@ export function evacuate(source) {
     field("Stop after so many failures", "failures", { type: "number", min: "1", placeholder: "no limit" }),
     choice("Leave VMs behind that cannot move", "skip"),
     h("details", {}, h("summary", {}, "More options"),
-      field("VMs to leave in place", "exclude"),
-      field("Limits of links for this evacuation", "limits", { placeholder: "core0=10Gbit, core1=40%" }),
+      boundFields("core0=10Gbit, core1=40%"),
       field("Downtime to aim for, ms", "downtime", { type: "number", min: "1", placeholder: "by policy, else 300" }),
-      choice("Send the fewest bytes, even if that takes longer", "bytes"),
-      choice("Compare all memory while a VM is paused (adds downtime that the forecast omits)", "verify"),
+      howFields(),
       choice("Do not cordon the sources", "open")),
   ];
   const options = ask("Plan an evacuation", fields, "Show the plan", async (value) => {
-    const [sources, targets, exclude] = ["sources", "targets", "exclude"].map((name) => [value(name)].filter(Boolean));
+    const [sources, targets] = ["sources", "targets"].map((name) => [value(name)].filter(Boolean));
     /** @type {Partial<Schemas["Evacuate"]>} */
     const request = {
-      sources, targets, exclude,
+      sources, targets, ...bounds(value), ...how(value),
       selector: value("selector") || null,
-      link_limits: value("limits") ? value("limits").split(",") : [],
       max_failures: Number(value("failures")),
       max_downtime_ms: Number(value("downtime")) || null,
-      skip_blocked: Boolean(value("skip")),
-      prefer_bytes: Boolean(value("bytes")),
-      verify: Boolean(value("verify")),
       no_cordon: Boolean(value("open")),
     };
     /** @type {Schemas["Planned"]} */
@@ -115,14 +141,21 @@ export function evacuate(source) {
   });
 }
 
-/** @param {string} id */
-export async function restore(id) {
+/** @param {string} id @param {object} options */
+export async function restore(id, options = {}) {
   const [path, request_id] = [`/evacuations/${id}/restore`, crypto.randomUUID()];
   /** @type {Schemas["Planned"]} */
-  const { text, blocked } = await post(path, { validate_only: true });
-  ask(`Bring the VMs of ${id} back?`, [h("pre", { tabIndex: 0 }, text)], blocked.length ? null : "Start", async () => {
-    location.hash = `#/evacuations/${(await post(path, { request_id })).evacuation.id}`;
+  const { text, blocked } = await post(path, { ...options, validate_only: true });
+  const change = h("button", { type: "button", onclick: () => { plan.close(); restoreOptions(id); } }, "Options…");
+  const plan = ask(`Bring the VMs of ${id} back?`, [h("pre", { tabIndex: 0 }, text), change], blocked.length ? null : "Start", async () => {
+    location.hash = `#/evacuations/${(await post(path, { ...options, request_id })).evacuation.id}`;
   });
+}
+
+/** @param {string} id */
+function restoreOptions(id) {
+  const fields = [choice("Leave VMs behind that cannot move", "skip"), ...boundFields("those of the evacuation"), ...howFields()];
+  ask(`Options for bringing the VMs of ${id} back`, fields, "Show the plan", (value) => restore(id, { ...bounds(value), ...how(value) }));
 }
 
 /** @param {string} id */
@@ -164,9 +197,9 @@ export function limit(link) {
 
 /** @param {string} vm */
 export function migrate(vm) {
-  ask(`Migrate ${vm}`, [field("Target host", "host", { required: true })], "Migrate", async (value) => {
+  ask(`Migrate ${vm}`, [field("Target host", "host", { required: true }), h("details", {}, h("summary", {}, "More options"), howFields())], "Migrate", async (value) => {
     /** @type {Schemas["StartedMigration"]} */
-    const { uncordoned_hosts: opened } = await post("/migrations", { vm, target_host: value("host") });
+    const { uncordoned_hosts: opened } = await post("/migrations", { vm, target_host: value("host"), ...how(value) });
     if (opened.length) notify(`${opened.join(", ")} is no longer cordoned.`);
     location.hash = `#/vms/${encodeURIComponent(vm)}`;
   });
@@ -180,6 +213,12 @@ export function cancelMigration(id, vm) {
     const { phase, target_host } = await post(`/migrations/${id}/cancel`);
     if (["switching", "post_copy", "post_copy_paused", "announcing", "done"].includes(phase)) notify(`Too late: the migration of ${vm} to ${target_host} is ${phase}.`);
   });
+}
+
+/** @param {string} id @param {string} vm */
+export function forceSwitchover(id, vm) {
+  const effect = `${vm} is paused once all its memory has been copied, for as long as the rest takes. If its migration allows post-copy, that begins instead.`;
+  ask(`Force the switchover of ${vm}?`, [h("p", {}, effect)], "Accept any downtime", () => post(`/migrations/${id}/force-switchover`));
 }
 
 /** @param {string} host */

@@ -30,8 +30,16 @@ export const date = (unixMs) => (unixMs ? `${new Date(unixMs).toISOString().slic
 /** @param {number} number @param {string} noun */
 export const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 
-/** Against stock QEMU; greetings alone are no loss. @param {{stock_bytes: number, memory_wire_bytes: number} | null} saving */
-export const saved = (saving) => (saving?.stock_bytes && saving.stock_bytes >= Math.min(saving.memory_wire_bytes, 2 ** 20) ? `${Math.round(100 * (1 - saving.memory_wire_bytes / saving.stock_bytes))} %` : "–");
+/**
+ * Against stock QEMU, with disks if its bytes for them are known. Greetings alone are no loss.
+ * @param {{stock_bytes: number, memory_wire_bytes: number, disk_stock_bytes: number, disk_wire_bytes: number} | null} saving
+ */
+export function saved(saving) {
+  if (!saving) return "–";
+  const stock = saving.stock_bytes + saving.disk_stock_bytes;
+  const sent = saving.memory_wire_bytes + (saving.disk_stock_bytes ? saving.disk_wire_bytes : 0);
+  return stock && stock >= Math.min(sent, 2 ** 20) ? `${Math.round(100 * (1 - sent / stock))} %` : "–";
+}
 
 /** @param {{deduplication_bytes: number, compression_bytes: number}} saving */
 export const savedBy = (saving) => `${bytes(saving.deduplication_bytes)} by deduplication, ${bytes(saving.compression_bytes)} by compression`;

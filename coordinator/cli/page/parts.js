@@ -1,6 +1,6 @@
 // The cards and tables that screens are made of.
 
-import { action, cancel, cancelMigration, cordon, evacuate, limit, migrate, pause, restore, resume, uncordon } from "./actions.js";
+import { action, cancel, cancelMigration, cordon, evacuate, forceSwitchover, limit, migrate, pause, restore, resume, uncordon } from "./actions.js";
 import { box, chart, h } from "./dom.js";
 import { bytes, count, date, duration, rate, saved, savedBy } from "./format.js";
 import { naturally, note, sorted, table } from "./table.js";
@@ -54,7 +54,7 @@ export function evacuation(one) {
       !ended && `${moving} moving · ${totals.queued} queued · `, leftBehind > 0 && `${leftBehind} not moved · `,
       totals.ended > 0 && `${totals.ended} ended · `,
       `sent ${bytes(totals.wire_bytes)} · started ${date(one.created_unix_ms)}`),
-    saving && h("p", { className: "note" }, `Memory: saved ${saved(saving)} against stock QEMU; ${savedBy(saving)}`),
+    saving && h("p", { className: "note" }, `Saved ${saved(saving)} against stock QEMU; of memory ${savedBy(saving)}`),
     saving && saving.disk_wire_bytes > 0 && h("p", { className: "note" }, `Disks: sent ${bytes(saving.disk_wire_bytes)}`,
       saving.disk_stock_bytes > 0 && `; stock QEMU would send ${bytes(saving.disk_stock_bytes)}`),
     saving && saving.storage_bytes > 0 && h("p", { className: "note" }, `Storage: the targets found ${bytes(saving.storage_bytes)} in images`),
@@ -78,10 +78,15 @@ function phase(one) {
 /** @param {{id: string, vm: string}} migration */
 const cancelButton = ({ id, vm }) => action("Cancel…", id, () => cancelMigration(id, vm));
 
+/** @param {Schemas["MigrationRow"]} migration */
+const steerButtons = (migration) => [
+  migration.phase === "copying" && !migration.forced && action("Force…", migration.id, () => forceSwitchover(migration.id, migration.vm)),
+  " ", cancelButton(migration)];
+
 /** @param {Schemas["MigrationRow"][]} rows */
 export const moving = (rows) => table(rows, "No VM is moving.", [
   ["VM", "", (one) => link("vms", one.vm)], ["State", "", phase], ["Hosts", "", way], ["Rate", "", (one) => rate(one.send_bytes_per_second), "number"],
-  ["", "", cancelButton, "number"],
+  ["", "", steerButtons, "number"],
 ]);
 
 /** @param {string} actual @param {string | null | undefined} planned */
@@ -97,7 +102,7 @@ export const migrations = (rows, hasOneVm = false) => table(rows, "No migration.
   ["Downtime", "downtime", (one) => beside(duration(one.blackout_ms || null), one.forecast && duration(one.forecast.stop_ms.expected || null)), "number"],
   ["Sent", "sent", (one) => beside(bytes(one.wire_bytes || null), one.forecast && bytes(one.forecast.core_bytes.expected)), "number"],
   ["Wait or reason", "reason", (one) => one.why, "long"],
-  ["", "", (one) => !hasOneVm && !one.ended_unix_ms && cancelButton(one), "number"],
+  ["", "", (one) => !hasOneVm && !one.ended_unix_ms && steerButtons(one), "number"],
 ]);
 
 /** @param {Schemas["Wait"][]} rows */

@@ -167,8 +167,10 @@ pub fn serves_scripts<'a>(site: &Site<'_>, address: &'a Address) -> Script<'a> {
         script.id = migration.into();
         script.post("/migrations/{id}/cancel", json!({}), status);
     }
-    script.id = "evac-1".into();
     assert_eq!(site.cli_code(&["migration", "show", id, "--watch"]).unwrap(), Some(5));
+    assert_eq!(script.post("/migrations/{id}/force-switchover", json!({}), 200)["id"], id);
+    script.id = "evac-1".into();
+    script.post("/plans", json!({"sources": ["a"], "disruption": "some"}), 400);
     script.read_all();
     wait_until("b is empty", || site.cli_code(&["plan", "b"]).unwrap() == Some(0));
     let of_nothing = script.post("/plans", json!({"sources": ["b"]}), 200)["start"].take();

@@ -159,7 +159,11 @@ impl Vm {
             host: host.to_owned(),
             can_move: (is_blocked || vm.is_checked).then_some(!is_blocked),
             shut_off: vm.is_shut_off,
-            memory_bytes: vm.memory.as_ref().filter(|_| !vm.is_shut_off).map(|memory| memory.pages * PAGE_SIZE as u64),
+            memory_bytes: vm
+                .memory
+                .as_ref()
+                .filter(|_| !vm.is_shut_off)
+                .map(|memory| memory.pages * PAGE_SIZE as u64),
             core_bytes: None,
             findings: vm.findings.clone(),
             name: None,

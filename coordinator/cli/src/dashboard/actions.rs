@@ -6,7 +6,7 @@ use axum::{
 };
 use rackferry_client::v1;
 use rackferry_model::{
-    AskedOptions, label,
+    AskedOptions, Disruption, label,
     name::{PLACES_LIMIT, VMS_LIMIT},
     protection::Recovery,
     view::{self, Evacuation, Host, Link, Migration, PlannedMove, Staying},
@@ -39,6 +39,10 @@ pub struct Evacuate {
     no_cordon: bool,
     prefer_bytes: bool,
     verify: bool,
+    /// `none`, `brief` or `allow`; default: by the policies.
+    disruption: Option<String>,
+    /// Default: by the policies.
+    post_copy: Option<bool>,
     /// The same id starts nothing twice.
     request_id: Option<String>,
     /// From a plan: exactly these start, or none.
@@ -96,6 +100,12 @@ pub struct Migrate {
     vm: String,
     target_host: String,
     request_id: Option<String>,
+    #[serde(default)]
+    verify: bool,
+    /// `none`, `brief` or `allow`; default: by the policies.
+    disruption: Option<String>,
+    /// Default: by the policies.
+    post_copy: Option<bool>,
 }
 
 #[derive(Default, Deserialize)]
@@ -105,6 +115,16 @@ pub struct Restore {
     /// Only plan.
     validate_only: bool,
     request_id: Option<String>,
+    exclude: Vec<String>,
+    /// Each replaces the limit that the evacuation had for its link.
+    link_limits: Vec<String>,
+    skip_blocked: bool,
+    prefer_bytes: bool,
+    verify: bool,
+    /// `none`, `brief` or `allow`; default: by the policies.
+    disruption: Option<String>,
+    /// Default: by the policies.
+    post_copy: Option<bool>,
 }
 
 #[derive(Default, Deserialize)]
@@ -135,13 +155,26 @@ fn link_limits(texts: &[String]) -> Result<Vec<limit::LinkLimit>, Refusal> {
     texts.iter().map(|text| text.parse().map_err(Refusal::usage)).collect()
 }
 
+fn options(
+    verify: bool,
+    disruption: Option<&str>,
+    post_copy: Option<bool>,
+) -> Result<AskedOptions, Refusal> {
+    if verify && post_copy == Some(true) {
+        return Err(Refusal::usage("verify compares whole memories, so it rules out post_copy"));
+    }
+    let disruption = disruption.map(str::parse::<Disruption>).transpose();
+    let disruption = disruption.map_err(|why| Refusal::usage(format!("disruption: {why}")))?;
+    Ok(AskedOptions { verify, disruption, post_copy, ..Default::default() })
+}
+
 fn new_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
 impl Evacuate {
     async fn request(self, mirror: &Mirror) -> Result<v1::CreateEvacuationRequest, Refusal> {
-        let Self { max_downtime_ms, verify, .. } = self;
+        let options = options(self.verify, self.disruption.as_deref(), self.post_copy)?;
         if self.selector.as_deref().is_some_and(|text| !label::is_selector(text)) {
             return Err(Refusal::usage(label::NOT_A_SELECTOR));
         }
@@ -151,7 +184,7 @@ impl Evacuate {
             exclude: names("exclude", &self.exclude, VMS_LIMIT)?,
             link_limits: limit::of_each_link(&mirror.client, link_limits(&self.link_limits)?)
                 .await?,
-            options: Some(AskedOptions { max_downtime_ms, verify, ..Default::default() }.into()),
+            options: Some(AskedOptions { max_downtime_ms: self.max_downtime_ms, ..options }.into()),
             request_id: self.request_id.unwrap_or_else(new_id),
             moves: self.moves.into_iter().map(Into::into).collect(),
             left_out: self.left_out.into_iter().map(Into::into).collect(),
@@ -205,11 +238,19 @@ pub async fn evacuate(
 pub async fn restore(
     mirror: State<Mirror>,
     Path(id): Path<String>,
-    Json(Restore { validate_only, request_id }): Json<Restore>,
+    Json(asked): Json<Restore>,
 ) -> Answer<Planned> {
-    let request_id = request_id.unwrap_or_else(new_id);
-    let request =
-        v1::RestoreEvacuationRequest { id, request_id, validate_only, ..Default::default() };
+    let request = v1::RestoreEvacuationRequest {
+        id,
+        options: Some(options(asked.verify, asked.disruption.as_deref(), asked.post_copy)?.into()),
+        request_id: asked.request_id.unwrap_or_else(new_id),
+        validate_only: asked.validate_only,
+        exclude: names("exclude", &asked.exclude, VMS_LIMIT)?,
+        link_limits: limit::of_each_link(&mirror.client, link_limits(&asked.link_limits)?).await?,
+        skip_blocked: asked.skip_blocked,
+        prefer_bytes: asked.prefer_bytes,
+        ..Default::default()
+    };
     let plan = mirror.client.restore(request).await?;
     let text = render::plan::preview(&plan);
     Ok(Json(Planned { plan, text, start: None }))
@@ -245,9 +286,10 @@ pub async fn migrate(
     mirror: State<Mirror>,
     Json(asked): Json<Migrate>,
 ) -> Answer<Started<Migration>> {
-    let Migrate { vm, target_host, request_id } = asked;
+    let options = Some(options(asked.verify, asked.disruption.as_deref(), asked.post_copy)?.into());
+    let Migrate { vm, target_host, request_id, .. } = asked;
     let request_id = request_id.unwrap_or_else(new_id);
-    let request = v1::CreateMigrationRequest { vm, target_host, request_id, options: None };
+    let request = v1::CreateMigrationRequest { vm, target_host, request_id, options };
     let started = mirror.client.start_migration(request).await?;
     let findings = started.warned.iter().flat_map(|vm| {
         vm.findings.iter().chain(vm.targets.iter().flat_map(|target| &target.findings))
@@ -259,6 +301,10 @@ pub async fn migrate(
 
 pub async fn cancel_migration(mirror: State<Mirror>, id: Path<String>) -> Answer<Migration> {
     Ok(Json(mirror.client.cancel_migration(&id).await?))
+}
+
+pub async fn force_switchover(mirror: State<Mirror>, id: Path<String>) -> Answer<Migration> {
+    Ok(Json(mirror.client.force_switchover(&id).await?))
 }
 
 pub async fn recover(

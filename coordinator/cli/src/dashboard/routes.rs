@@ -73,6 +73,7 @@ endpoints! {
     post "/evacuations/{id}/restore" actions::restore, "Brings its VMs back";
     post "/migrations" actions::migrate, "Starts the migration of one VM";
     post "/migrations/{id}/cancel" actions::cancel_migration, "Cancels one migration";
+    post "/migrations/{id}/force-switchover" actions::force_switchover, "Accepts any downtime for one migration";
     post "/hosts/{name}/recovery" actions::recover, "Restarts the VMs of a dead host elsewhere";
     post "/cordon" actions::cordon, "Cordons racks or hosts";
     post "/uncordon" actions::uncordon, "Uncordons racks or hosts";

@@ -34,6 +34,29 @@ fn a_list_is_searched_and_sorted_before_it_is_cut() {
 }
 
 #[test]
+fn a_search_understands_a_selector_or_says_why_not() {
+    let labelled = |(name, tier): (&str, &str)| v1::Vm {
+        labels: [("tier".to_owned(), tier.to_owned())].into(),
+        ..vm(name, "a", 1)
+    };
+    let vms = [("db-1", "db"), ("web-1", "web"), ("web-2", "web shop")].map(labelled).into();
+    let site = Site::default().after(v1::WatchSiteResponse { vms, ..Default::default() });
+    for (search, wanted, warns) in [
+        ("tier != db", "web-1 web-2", false),
+        ("tier= db", "db-1", false),
+        ("tier, tier!=web", "db-1 web-2", false),
+        ("tier=web shop", "web-2", false),
+        ("-2 tier!=db", "web-2", false),
+        ("web tier != db", "", true),
+        ("tier in (db)", "", true),
+    ] {
+        let found = views::vms(&site, None, &window(json!({"search": search})));
+        let names = Vec::from_iter(found.rows.iter().map(|vm| &*vm.name)).join(" ");
+        assert_eq!((&*names, !found.warnings.is_empty()), (wanted, warns), "{search}");
+    }
+}
+
+#[test]
 fn an_unknown_column_is_refused_with_the_known_ones() {
     for sort in ["downtime", "", "-", "--memory"] {
         let refusal = window(json!({"sort": sort})).checked::<Vm>().err().unwrap();

@@ -190,15 +190,16 @@ pub fn problems(site: &Site, window: &Window) -> Option<Rows<Problem>> {
 
 /// Of a host, or of all.
 pub fn vms(site: &Site, host: Option<&str>, window: &Window) -> Rows<Arc<Vm>> {
+    let labels = || site.vms.values().map(|vm| &vm.labels);
+    let (selector, words) = window.selector_and_words(|it| label::doubts(it, labels()).is_empty());
     let has = |vm: &Vm, word: &str| {
         let condition = vm.condition.0.map_or("", rackferry_model::Word::as_str);
         label::selects(word, &vm.labels) || occurs(word, &[&vm.name, &vm.host, &vm.rack, condition])
     };
     let all = site.vms.values().filter(|vm| host.is_none_or(|host| vm.host == host));
-    let found = all.filter(|vm| window.words().all(|word| has(vm, word)));
-    let selector =
-        Vec::from_iter(window.words().filter(|word| word.contains(['=', '!']))).join(",");
-    let doubts = label::doubts(&selector, site.vms.values().map(|vm| &vm.labels));
+    let selected = all.filter(|vm| label::selects(&selector, &vm.labels));
+    let found = selected.filter(|vm| words.iter().all(|word| has(vm, word)));
+    let doubts = label::doubts(&selector, labels());
     Rows {
         warnings: doubts.iter().map(ToString::to_string).collect(),
         ..window.cut(window.sorted(found.cloned()), |vm| vm)

@@ -2,6 +2,7 @@
 
 use std::{cmp::Reverse, ops::Deref};
 
+use rackferry_model::label;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -12,6 +13,8 @@ use super::{
 /// Rows of each list of the overview.
 pub const GLANCE: Window = Window { offset: None, limit: Some(12), search: None, sort: None };
 const ROWS: usize = 100;
+/// Only selectors have these, also those of Kubernetes that are refused: `tier in (a,b)`.
+const OPERATORS: [char; 4] = ['=', '!', ',', '('];
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -43,8 +46,11 @@ impl Window {
     pub fn cut<T, U>(&self, all: impl IntoIterator<Item = T>, show: impl FnMut(T) -> U) -> Rows<U> {
         let all: Vec<T> = all.into_iter().collect();
         let total = all.len();
+        let is_misplaced = total == 0 && self.words().any(|word| word.contains('='));
+        let warning = "only lists of VMs are searched by labels";
+        let warnings = Vec::from_iter(is_misplaced.then(|| warning.to_owned()));
         let rows = all.into_iter().skip(self.offset.unwrap_or(0)).take(self.limit.unwrap_or(ROWS));
-        Rows { total, rows: rows.map(show).collect(), warnings: Vec::new() }
+        Rows { total, rows: rows.map(show).collect(), warnings }
     }
 
     /// Refuses a column that rows of this type do not have.
@@ -80,6 +86,19 @@ impl Window {
 
     pub fn words(&self) -> impl Iterator<Item = &str> {
         self.search.as_deref().unwrap_or_default().split_whitespace()
+    }
+
+    /// The selector in a search of VMs, and its other words. A selector may have spaces, so the
+    /// whole search is one if it `is_known` as such, or if its words would tear a term apart:
+    /// `tier != db` must not find the VMs that have `db` in their names.
+    pub fn selector_and_words(&self, is_known: impl Fn(&str) -> bool) -> (String, Vec<&str>) {
+        let whole = self.search.as_deref().unwrap_or_default().trim();
+        let (terms, words): (Vec<_>, Vec<_>) = self.words().partition(|it| it.contains(OPERATORS));
+        let is_torn = |term: &&str| !label::is_selector(term) || term.ends_with('=');
+        if !terms.is_empty() && (terms.iter().any(is_torn) || is_known(whole)) {
+            return (whole.to_owned(), Vec::new());
+        }
+        (terms.join(","), words)
     }
 
     pub fn finds(&self, texts: &[&str]) -> bool {

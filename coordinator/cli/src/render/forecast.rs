@@ -82,7 +82,9 @@ pub fn time_left(evacuation: &Evacuation) -> Option<String> {
         _ if is_paused => Some("paused".to_owned()),
         0 if forecast.vms_unknown > 0 => {
             let vms = counted(forecast.vms_unknown, "VM");
-            Some(format!("the memory of {vms} was not scanned before the start, or nothing is sent"))
+            Some(format!(
+                "the memory of {vms} was not scanned before the start, or nothing is sent"
+            ))
         }
         0 => Some("migrations are blocked, or no progress is measured".to_owned()),
         _ => Some("migrations are blocked".to_owned()),
