@@ -13,6 +13,7 @@
 //! * [`loan`] says when a source stops lending its pages, and what its shutdown waits for.
 //! * [`protection`] has the machines of a protected VM's primary and backup.
 //! * [`epochs`] says how long a protected VM runs between two checkpoints.
+//! * [`sharing`] says which dedup domain may use the blocks of an image.
 //! * [`silent`] says what is known of one that does not answer, or whose session was lost.
 //!
 //! Two shells drive it: the daemon (`rack-agent`) with QEMU, files and streams, and the simulation
@@ -46,6 +47,7 @@ pub mod loan;
 mod planted;
 pub mod protection;
 pub mod scan;
+pub mod sharing;
 pub mod silent;
 mod sources;
 mod stream;

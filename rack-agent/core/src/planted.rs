@@ -29,6 +29,12 @@ pub enum PlantedBug {
     EvidenceReplaced,
     /// An agent adopts a VM whose migration goes on without a session.
     AdoptsMoving,
+    /// An unused image keeps its dedup domain although somebody has written to it since.
+    ModifiedKeepsDomain,
+    /// An image that is declared public stays so although a VM could write to it.
+    WrittenIsPublic,
+    /// What a VM has left behind stays in the site's one domain after the site has separated VMs.
+    RemainsStayInSite,
     /// A VM that was let run where it arrived is said never to have run.
     NeverRan,
     /// A source keeps a domain's autostart while it migrates.

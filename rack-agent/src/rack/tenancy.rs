@@ -8,8 +8,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
+pub use rackferry_agent_core::sharing::Guest;
+use rackferry_agent_core::sharing::{Audience, Look, Owner, Tenants};
 use rackferry_dedup_index::DomainId;
-use rackferry_model::{Dedup, DedupDomain, DedupDomains};
+use rackferry_model::{Dedup, DedupDomains};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 
@@ -17,24 +19,6 @@ use crate::host::note::{Note, kinds};
 use crate::metrics::Fallback;
 
 const OFF: Note<BTreeSet<String>> = Note::json(&kinds::DEDUP_OFF);
-
-/// A VM, as the coordinator's table knows it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Guest {
-    pub name: String,
-    /// Only a QEMU that a manager runs has a UUID.
-    uuid: Option<String>,
-}
-
-impl Guest {
-    pub fn own(name: &str) -> Self {
-        Self { name: name.to_owned(), uuid: None }
-    }
-
-    pub fn foreign(name: &str, uuid: &str) -> Self {
-        Self { name: name.to_owned(), uuid: Some(uuid.to_owned()) }
-    }
-}
 
 #[derive(Debug, Default)]
 pub struct Tenancy {
@@ -46,9 +30,7 @@ pub struct Tenancy {
 
 #[derive(Debug, Default)]
 struct State {
-    table: Option<Arc<DedupDomains>>,
-    /// VMs whose last migration to or from this host had no dedup.
-    off: BTreeSet<String>,
+    tenants: Tenants,
     /// The domains in which own VMs have begun to leave: the table drops them at the commit.
     left: HashMap<String, DomainId>,
 }
@@ -56,10 +38,6 @@ struct State {
 /// A domain that no session has, for the sketch of a memory or an image that shares nothing.
 pub fn solitary(name: &str) -> DomainId {
     DomainId::named(&format!("solitary:{name}"))
-}
-
-fn id(domain: DedupDomain) -> DomainId {
-    if domain.is_site() { DomainId::SITE } else { DomainId::named(domain.as_str()) }
 }
 
 impl Tenancy {
@@ -71,13 +49,14 @@ impl Tenancy {
                 note.path().display()
             )
         })?;
-        let state = State { off: off.unwrap_or_default(), ..State::default() };
+        let tenants = Tenants { table: None, off: off.unwrap_or_default() };
+        let state = State { tenants, left: HashMap::new() };
         let state_dir = Some(state_dir.to_owned()).into();
         Ok(Self { state: state.into(), changed: watch::Sender::default(), state_dir })
     }
 
     pub fn set_table(&self, table: Arc<DedupDomains>) {
-        self.state.lock().table = Some(table);
+        self.state.lock().tenants.table = Some(table);
         self.changed.send_replace(());
     }
 
@@ -89,21 +68,21 @@ impl Tenancy {
     }
 
     pub fn has_table(&self) -> bool {
-        self.state.lock().table.is_some()
+        self.state.lock().tenants.table.is_some()
     }
 
     /// The site separates no VMs.
     pub fn is_one(&self) -> bool {
-        self.state.lock().table.as_ref().is_some_and(|table| table.is_one)
+        self.state.lock().tenants.is_one()
     }
 
     /// Every VM shares with every other.
     pub fn all_share(&self) -> bool {
-        self.is_one() && self.state.lock().off.is_empty()
+        self.is_one() && self.state.lock().tenants.off.is_empty()
     }
 
     pub fn is_off(&self, vm: &str) -> bool {
-        self.state.lock().off.contains(vm)
+        self.state.lock().tenants.off.contains(vm)
     }
 
     pub fn changes(&self) -> watch::Receiver<()> {
@@ -111,21 +90,17 @@ impl Tenancy {
     }
 
     pub fn of(&self, guest: &Guest) -> Option<DomainId> {
-        let state = self.state.lock();
-        let table = state.table.as_ref().filter(|_| !state.off.contains(&guest.name))?;
-        match &guest.uuid {
-            Some(uuid) => table.of_foreign(uuid).map(id),
-            None => table.of_vm(&guest.name).map(id),
-        }
+        self.state.lock().tenants.of(guest)
     }
 
-    /// For what a VM has left behind, when it was in the domain `was`.
+    /// The domain of what a VM has left behind, when it was in the domain `was`.
     pub fn of_remains(&self, vm: &str, was: Option<DomainId>) -> Option<DomainId> {
-        match self.is_one() {
-            _ if self.is_off(vm) => None,
-            true => Some(DomainId::SITE),
-            false => was.filter(|domain| *domain != DomainId::SITE),
-        }
+        self.state.lock().tenants.of_remains(vm, was)
+    }
+
+    /// Who may use the blocks of this owner's image.
+    pub fn audience(&self, owner: &mut Owner, look: Look<'_>) -> Audience {
+        owner.audience(&self.state.lock().tenants, look)
     }
 
     /// The domain of a VM's last departure, once.
@@ -159,8 +134,8 @@ impl Tenancy {
     /// Holds until the VM's next migration, also for later agents.
     pub async fn set_off(self: &Arc<Self>, vm: &str, is_off: bool) {
         let has_changed = match is_off {
-            true => self.state.lock().off.insert(vm.to_owned()),
-            false => self.state.lock().off.remove(vm),
+            true => self.state.lock().tenants.off.insert(vm.to_owned()),
+            false => self.state.lock().tenants.off.remove(vm),
         };
         if !has_changed {
             return;
@@ -175,7 +150,7 @@ impl Tenancy {
 
     fn save(&self) -> io::Result<()> {
         let state_dir = self.state_dir.lock();
-        let off = self.state.lock().off.clone();
+        let off = self.state.lock().tenants.off.clone();
         Ok(state_dir.iter().try_for_each(|state_dir| OFF.at(state_dir).write(&off))?)
     }
 }
@@ -184,7 +159,8 @@ impl Tenancy {
 impl Tenancy {
     /// Separates the site, with these VMs and domains.
     pub fn separate(&self, vms: &[(&str, &str)]) {
-        let vms = vms.iter().map(|(vm, domain)| ((*vm).into(), DedupDomain::named(*domain)));
+        let named = rackferry_model::DedupDomain::named;
+        let vms = vms.iter().map(|(vm, domain)| ((*vm).into(), named(*domain)));
         self.set_table(DedupDomains { vms: vms.collect(), ..DedupDomains::default() }.into());
     }
 }

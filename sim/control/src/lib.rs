@@ -12,7 +12,7 @@
 //!   QEMUs; [`net`]: what connects them.
 //! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what
 //!   runs in the VMs.
-//! * [`protection`], [`manager`], [`recovery`]: small further worlds of a seed.
+//! * [`protection`], [`manager`], [`recovery`], [`sharing`]: small further worlds of a seed.
 //! * [`sweep`]: many seeds on all cores; [`replay`]: one seed with everything that happened.
 
 pub mod clock;
@@ -35,6 +35,7 @@ pub mod planted;
 pub mod protection;
 pub mod raft;
 pub mod recovery;
+pub mod sharing;
 mod solo;
 pub mod sweep;
 pub mod trace;
@@ -148,5 +149,6 @@ fn live(seed: u64, bug: Option<Bug>, traced: bool) -> Report {
     let violation = violation.or_else(|| protection::play(seed, bug, &mut trace).err());
     let violation = violation.or_else(|| manager::play(seed, bug, &mut trace).err());
     let violation = violation.or_else(|| recovery::play(seed, bug, &mut trace).err());
+    let violation = violation.or_else(|| sharing::play(seed, &mut trace).err());
     Report { seed, violation, coverage, trace: trace.into_lines() }
 }

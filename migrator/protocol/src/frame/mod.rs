@@ -48,7 +48,7 @@ pub use supply::{SupplyView, encode_supply};
 pub use version::Feature;
 pub use wire::{Put, Reader};
 
-pub use rackferry_dedup_index::{Digest, Holder};
+pub use rackferry_dedup_index::{Digest, DomainId, Holder};
 
 use thiserror::Error;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};

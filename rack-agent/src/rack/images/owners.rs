@@ -1,30 +1,30 @@
-//! Who may use the blocks of an image: all if it is public, else the dedup domain of the VM that
-//! uses it or has left it.
+//! Remembers whose each image is. [`sharing`] decides from that who may use its blocks.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime};
 
+use rackferry_agent_core::Moment;
+pub(super) use rackferry_agent_core::sharing::User;
+use rackferry_agent_core::sharing::{self, Look, Owner};
 use rackferry_dedup_index::DomainId;
 use serde::{Deserialize, Serialize};
 
 use crate::metrics::Fallback;
+use crate::rack::Tenancy;
 use crate::rack::tenancy::solitary;
-use crate::rack::{Guest, Tenancy};
 
-/// The table has a VM that a manager has brought within this,
-const LISTED_WITHIN: Duration = Duration::from_secs(120);
-/// and the QEMU of a VM that has left the table ends within this.
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
 /// The record of an image is kept for so long after it was last seen.
 const KEPT_FOR: Duration = Duration::from_secs(3600);
 
+/// Who may use the blocks of an image, with the domain in which they are indexed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Audience {
     Public,
     Domain(DomainId),
-    /// It is indexed for its sketch, in a domain of its own.
+    /// The image is indexed only for its sketch, in a domain of its own.
     Nobody(DomainId),
 }
 
@@ -37,52 +37,38 @@ impl Audience {
     }
 }
 
-pub(super) struct User {
-    pub guest: Guest,
-    pub writes: bool,
-}
-
-/// By device and inode.
+/// The users of each open file, by its device and inode.
 pub(super) type Users = HashMap<(u64, u64), Vec<User>>;
 
 /// Images are known by [`identity`](super::identity).
 #[derive(Default)]
 pub(super) struct Owners {
     pub users: Users,
-    /// As `scan.public_images` names them.
+    /// The images that `scan.public_images` names.
     pub declared: HashSet<String>,
     pub records: BTreeMap<String, Record>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
+#[serde(transparent)]
 pub(super) struct Record {
-    vm: String,
-    domain: Option<[u8; 16]>,
-    /// A VM could write to it at some time.
-    was_written: bool,
-    /// Since when no VM of this host has used it.
-    unused: Option<SystemTime>,
-    /// When a source named its domain, until the table does.
-    #[serde(skip)]
-    arrived: Option<Instant>,
-    /// When the table last did.
-    #[serde(skip)]
-    listed: Option<Instant>,
+    owner: Owner,
     #[serde(skip)]
     seen: Option<Instant>,
     #[serde(skip)]
     has_warned: bool,
 }
 
+fn now() -> Moment {
+    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+    Moment::default().after(EPOCH.elapsed())
+}
+
 impl Owners {
     /// An image was copied to this host. `is_disk`: it is no base.
     pub fn arrived(&mut self, image: String, vm: String, domain: Option<DomainId>, is_disk: bool) {
-        let domain = domain.map(|it| it.0);
-        let arrived = Some(Instant::now());
-        self.records.insert(
-            image,
-            Record { vm, domain, was_written: is_disk, arrived, ..Record::default() },
-        );
+        let owner = Owner::of_copy(vm, domain, is_disk, now());
+        self.records.insert(image, Record { owner, ..Record::default() });
     }
 
     pub fn audience(&mut self, tenancy: &Tenancy, image: &str, about: &Metadata) -> Audience {
@@ -93,55 +79,24 @@ impl Owners {
             _ => self.records.entry(image.to_owned()).or_default(),
         };
         record.seen = Some(Instant::now());
-        let domain = record.follow(tenancy, users, about);
-        if self.declared.contains(image) {
-            if !record.was_written {
-                return Audience::Public;
-            }
-            if !std::mem::replace(&mut record.has_warned, true) {
-                Fallback::ImageNotPublic.report(&record.vm, "scan.public_images names its disk");
-            }
+        let is_declared = self.declared.contains(image);
+        let modified = about.modified().ok();
+        let look = Look { users, is_declared, modified, clock: SystemTime::now(), now: now() };
+        let private = match tenancy.audience(&mut record.owner, look) {
+            sharing::Audience::Public => return Audience::Public,
+            sharing::Audience::Domain(domain) => Audience::Domain(domain),
+            sharing::Audience::Nobody => Audience::Nobody(solitary(image)),
+        };
+        if is_declared && !std::mem::replace(&mut record.has_warned, true) {
+            let vm = &record.owner.record.vm;
+            Fallback::ImageNotPublic.report(vm, "scan.public_images names its disk");
         }
-        domain.map_or_else(|| Audience::Nobody(solitary(image)), Audience::Domain)
+        private
     }
 
     /// Call it when all images were just seen.
     pub fn forget_unseen(&mut self) {
         self.records.retain(|_, it| it.seen.get_or_insert_with(Instant::now).elapsed() < KEPT_FOR);
-    }
-}
-
-impl Record {
-    fn follow(&mut self, tenancy: &Tenancy, users: &[User], about: &Metadata) -> Option<DomainId> {
-        let was = self.domain.map(DomainId);
-        // Each reader of a base has all its contents, so any of their domains will do.
-        let rank = |user: &&User| {
-            let domain = tenancy.of(&user.guest);
-            (user.writes, domain.is_some(), domain == was, user.guest.name == self.vm)
-        };
-        let Some(User { guest, writes }) = users.iter().max_by_key(rank) else {
-            // On shared storage it may be another tenant's by now.
-            let since = *self.unused.get_or_insert_with(SystemTime::now);
-            let is_unchanged = about.modified().is_ok_and(|at| at <= since);
-            return tenancy.of_remains(&self.vm, was.filter(|_| is_unchanged));
-        };
-        if self.vm != guest.name {
-            (self.vm, self.arrived, self.listed) = (guest.name.clone(), None, None);
-        }
-        self.unused = None;
-        self.was_written |= writes;
-        let agrees = |it: &DomainId| {
-            users.iter().all(|user| !user.writes || tenancy.of(&user.guest) == Some(*it))
-        };
-        let domain = tenancy.of(guest).filter(agrees);
-        if let Some(domain) = domain {
-            (self.domain, self.arrived, self.listed) = (Some(domain.0), None, Some(Instant::now()));
-        } else if self.arrived.is_some_and(|at| at.elapsed() < LISTED_WITHIN) {
-            return tenancy.of_remains(&self.vm, was);
-        } else if self.listed.is_none_or(|at| at.elapsed() > ENDS_WITHIN) {
-            self.domain = None;
-        }
-        domain
     }
 }
 
@@ -151,6 +106,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::rack::Guest;
 
     struct Host {
         tenancy: Arc<Tenancy>,
@@ -209,6 +165,13 @@ mod tests {
         assert_eq!(host.audience(&[]), of("a"));
         host.image.set_modified(SystemTime::now() + KEPT_FOR).unwrap();
         assert_eq!(host.audience(&[]), nobody());
+    }
+
+    #[test]
+    fn records_keep_their_stored_form() {
+        let stored = r#"{"image":{"vm":"web","domain":[1,0,0,0,0,0,0,0,0,0,0,0,0,0,0,2],"was_written":true,"unused":{"secs_since_epoch":9,"nanos_since_epoch":1}}}"#;
+        let records: BTreeMap<String, Record> = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&records).unwrap(), stored);
     }
 
     #[test]
