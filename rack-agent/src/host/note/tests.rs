@@ -75,3 +75,24 @@ fn a_note_does_not_bring_the_folder_of_a_removed_vm_back() {
     }
     assert_eq!(names_in(state.path()).unwrap(), [""; 0]);
 }
+
+#[test]
+fn the_manual_has_the_table_of_all_kinds() {
+    let mut table =
+        "| path | survives a power cut | if unreadable | content |\n|---|---|---|---|\n".to_owned();
+    for Kind { path, durability, unreadable, content } in kinds::ALL {
+        let survives = match durability {
+            Durability::Nothing => "no",
+            Durability::Write => "yes",
+            Durability::WriteAndRemoval => "yes, and its removal",
+        };
+        let meaning = match unreadable {
+            Unreadable::Fails => "error",
+            Unreadable::Holds => "holds",
+            Unreadable::Absent => "absent",
+        };
+        table += &format!("| `{path}` | {survives} | {meaning} | {content} |\n");
+    }
+    let manual = include_str!("../../../../docs/internals/files.md");
+    assert!(manual.contains(&format!("\n{table}\n")), "the table should be:\n{table}");
+}

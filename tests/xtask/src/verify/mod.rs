@@ -5,6 +5,7 @@ mod domains;
 mod layers;
 mod limits;
 mod metadata;
+mod one_place;
 mod unlisted;
 mod unused;
 mod watching;
@@ -105,6 +106,7 @@ pub fn consistency() -> Result<()> {
     let mut found = diagram::differences(&page("ARCHITECTURE.md")?, &packages);
     found.extend(layers::breaches(root())?);
     found.extend(domains::breach(root())?);
+    found.extend(one_place::breaches(root())?);
     found.extend(unused::found(&packages)?);
     for package in packages.values() {
         found.extend(unlisted::found(package)?);
