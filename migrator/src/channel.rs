@@ -17,12 +17,16 @@ use tracing::warn;
 
 /// Its input is a pipe from the agent, its output the channel. A dead agent leaves the channel
 /// non-blocking, so `cat` fails whenever that is empty.
-const KEEPER: &str = "read -r _; exec <&1 >/dev/null; until cat; do sleep 0.02 || exit; done";
+const HOLDER: &str = "read -r _; exec <&1 >/dev/null; until cat; do sleep 0.02 || exit; done";
+
+/// The process that empties a channel once the agent has let go of it.
+#[derive(Debug)]
+struct ChannelHolder(Child);
 
 #[derive(Debug)]
 pub struct Channel {
     socket: UnixStream,
-    keeper: Child,
+    holder: ChannelHolder,
 }
 
 impl Channel {
@@ -36,15 +40,18 @@ impl Channel {
     }
 
     /// The pid of the process that must outlive the agent.
-    pub fn keeper(&self) -> Option<u32> {
-        self.keeper.id()
+    pub fn holder(&self) -> Option<u32> {
+        self.holder.0.id()
     }
 
     pub(crate) fn keep(socket: UnixStream) -> io::Result<Self> {
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", KEEPER, "rackferry-channel"]).env("PATH", "/usr/bin:/bin");
+        command.args(["-c", HOLDER, "rackferry-channel"]).env("PATH", "/usr/bin:/bin");
         command.stdin(Stdio::piped()).stdout(socket.as_fd().try_clone_to_owned()?);
-        Ok(Self { keeper: command.stderr(Stdio::null()).process_group(0).spawn()?, socket })
+        Ok(Self {
+            holder: ChannelHolder(command.stderr(Stdio::null()).process_group(0).spawn()?),
+            socket,
+        })
     }
 }
 
@@ -81,6 +88,6 @@ mod tests {
         drop(channel);
         qemu.write_all(&vec![0; 4 << 20]).await.unwrap();
         qemu.shutdown().await.unwrap();
-        assert_eq!(qemu.read(&mut [0]).await.unwrap(), 0, "the keeper has ended");
+        assert_eq!(qemu.read(&mut [0]).await.unwrap(), 0, "the holder has ended");
     }
 }

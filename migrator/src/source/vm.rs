@@ -77,7 +77,7 @@ impl Session {
             };
             let carried = Box::pin(stream::carry(pump, out, &mut pumps, refuses, skimmer));
             match timed(&counters.input_task, carried).await {
-                // Not dropped yet: the channels' keepers would start programs during the downtime.
+                // Not dropped yet: the channels' holders would start programs during the downtime.
                 Ok(None) => std::future::pending().await,
                 Err(error @ (PumpError::Opaque(_) | PumpError::Stream(_)))
                     if !error.is_of_qemu() =>

@@ -82,7 +82,7 @@ points! {
     CommitDue: Source in Migration,
     /// The source has the commit. Its QEMU does not know, and can still go back.
     Committed: Source in Migration,
-    /// libvirt has stopped the domain for good. No note or keeper guards it yet.
+    /// libvirt has stopped the domain for good. No note or guard guards it yet.
     Performed: Source in DomainMigration,
     /// The VM is stopped for good, and the source has not said so.
     SourceStopped: Source in Migration,

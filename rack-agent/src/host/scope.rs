@@ -32,17 +32,17 @@ pub async fn for_vm(name: &str, pid: u32) {
     }
 }
 
-/// Takes the keepers of multifd channels out of the service, without delaying the migration.
-pub fn for_keepers(channels: &[Channel]) {
-    for pid in channels.iter().filter_map(Channel::keeper) {
-        tokio::spawn(for_keeper("channel", pid));
+/// Takes the holders of multifd channels out of the service, without delaying the migration.
+pub fn for_channel_holders(channels: &[Channel]) {
+    for pid in channels.iter().filter_map(Channel::holder) {
+        tokio::spawn(for_guard("channel", pid));
     }
 }
 
-/// Takes the keeper of a QEMU's channel, monitor or status out of the service.
-pub async fn for_keeper(of: &str, pid: u32) {
+/// Takes a process that must outlive the agent, such as the guard of a QEMU's monitor, out of the service.
+pub async fn for_guard(of: &str, pid: u32) {
     if let Err(error) = enter(&format!("rackferry-{of}-{pid}.scope"), pid).await {
-        report(Fallback::NoScope, "", pid, &error.context(format!("the keeper of a {of}")));
+        report(Fallback::NoScope, "", pid, &error.context(format!("the guard of a {of}")));
     }
 }
 

@@ -67,7 +67,7 @@ struct Held {
     /// libvirt writes the file again only for somebody else, or for a bar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     defined: Option<SystemTime>,
-    /// The agent has given the definition a [`bar`]. A keeper does so without a note.
+    /// The agent has given the definition a [`bar`]. A guard does so without a note.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     barred: bool,
 }
@@ -445,7 +445,7 @@ impl Held {
     }
 }
 
-/// For a keeper: the file of a held definition, and whether its domain has autostart.
+/// For a guard: the file of a held definition, and whether its domain has autostart.
 pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(PathBuf, bool)>> {
     let note = HELD.of(state_dir, name);
     Ok(note.read()?.map(|held| (note.path().to_owned(), held.autostart)))

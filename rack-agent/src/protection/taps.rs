@@ -17,19 +17,19 @@ use crate::vm::Vm;
 
 /// More than a tap's queue holds. A flood must not delay the failover.
 const FRAMES_MAX: usize = 1 << 16;
-const KEEPER: &str = include_str!("keep_tap.sh");
+const GUARD: &str = include_str!("keep_tap.sh");
 
-/// Starts a keeper for each filter of a gate, so that the next VM at that tap is not mute if the agent
+/// Starts a guard for each filter of a gate, so that the next VM at that tap is not mute if the agent
 /// is away. `qemu` is the primary's process.
 pub fn keep(vm: &Vm, gate: &OutputGate, qemu: u32) {
     for tap in gate.taps() {
         let mut command = Command::new("sh");
-        command.args(["-c", KEEPER, "rackferry-keep-tap", tap]);
+        command.args(["-c", GUARD, "rackferry-keep-tap", tap]);
         command.args([qemu, std::process::id()].map(|pid| pid.to_string()));
         match command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0).spawn() {
-            Ok(keeper) => drop(keeper.id().map(|pid| tokio::spawn(scope::for_keeper("tap", pid)))),
+            Ok(guard) => drop(guard.id().map(|pid| tokio::spawn(scope::for_guard("tap", pid)))),
             Err(error) => {
-                let why = format!("cannot start the keeper of the filter at {tap}: {error}");
+                let why = format!("cannot start the guard of the filter at {tap}: {error}");
                 Fallback::GuardMissing.report(vm.name(), why);
             }
         }

@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::keeper;
+use super::guards;
 use super::withdrawal::withdraw;
 use crate::libvirt::{has_died, pid, sockets, variables};
 use crate::metrics::Fallback;
@@ -63,7 +63,7 @@ struct Held {
     let_run: Arc<AtomicBool>,
     /// Finish was begun, though it may not be sent yet.
     is_finishing: bool,
-    has_keeper: bool,
+    has_guard: bool,
 }
 
 impl Arriving {
@@ -86,8 +86,8 @@ impl Arriving {
     }
 
     pub(super) async fn keep_monitor(&self) -> anyhow::Result<()> {
-        keeper::monitor::start(&self.domain, &self.dir).await?;
-        self.held.lock().has_keeper = true;
+        guards::monitor::start(&self.domain, &self.dir).await?;
+        self.held.lock().has_guard = true;
         Ok(())
     }
 
@@ -122,7 +122,7 @@ impl Arriving {
         let let_run = held.let_run.clone();
         // Before libvirt is told it has not run, whatever its caller assumes.
         let is_sending = held.is_finishing && *self.stage.borrow() == Stage::Ending;
-        let_run.store(is_sending || !note::holds(&self.dir), Ordering::SeqCst);
+        let_run.store(is_sending || !note::never_resumed(&self.dir), Ordering::SeqCst);
         let Some(arrival) = &mut held.arrival else { return Ok(()) };
         // Checked before the note goes: what was never resumed has written nothing that its source
         // lacks.
@@ -141,7 +141,7 @@ impl Arriving {
         let stage = self.stage.clone();
         let dir = self.dir.clone();
         let name = self.domain.name.clone();
-        let (domain, has_keeper) = (self.domain.clone(), held.has_keeper);
+        let (domain, has_guard) = (self.domain.clone(), held.has_guard);
         stage.send_replace(Stage::Ending);
         tokio::spawn(async move {
             let Some(mut arrival) = arrival else { return };
@@ -150,8 +150,8 @@ impl Arriving {
                 Fallback::LastCookie.report(&name, "it has not come from the source");
             }
             let withdrawal = async {
-                match has_keeper {
-                    true => keeper::monitor::has_withdrawn(&domain, &dir).await,
+                match has_guard {
+                    true => guards::monitor::has_withdrawn(&domain, &dir).await,
                     false => withdraw(domain).await,
                 }
             };
@@ -159,9 +159,9 @@ impl Arriving {
             let copy = arrival.finish(cookie, withdrawal).await;
             rackferry_hold::hold!(Finished);
             // Else its source would wait for a person, though nothing is newer than what it has.
-            if copy == Copy::Gone && note::make(&dir).is_ok() {
+            if copy == Copy::Gone && note::mark_never_resumed(&dir).is_ok() {
                 let_run.store(false, Ordering::SeqCst);
-            } else if (copy == Copy::Runs || !note::holds(&dir))
+            } else if (copy == Copy::Runs || !note::never_resumed(&dir))
                 && let Err(error) = note::remove(&dir)
             {
                 warn!(vm = name, %error, "cannot remove a void note");

@@ -25,7 +25,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::abort::Job;
-use super::keeper::Keeper;
+use super::guards::Guard;
 use super::limits::{self, HOLDING_MS};
 use super::link::Link;
 use super::stopped::{guard, unguard};
@@ -70,7 +70,7 @@ pub struct Departs {
     /// QEMU may slow its guest down.
     pub converges: bool,
     /// Of its status file.
-    pub keeper: Keeper,
+    pub status_guard: Guard,
 }
 
 /// How far the stream of a domain is.
@@ -230,7 +230,7 @@ impl Leaving {
             (why, _) = self.failure() => Err(why),
         };
         remove_if_there(&socket).map_err(failed)?;
-        let connected = connected.inspect(|(_, channels)| scope::for_keepers(channels))?;
+        let connected = connected.inspect(|(_, channels)| scope::for_channel_holders(channels))?;
         self.held.lock().has_stream = true;
         // Only now, so that libvirt restores the operator's limit even without this agent. QEMU gets
         // nowhere while its stream is not read, unless it is at its end already and answers late.
@@ -291,8 +291,8 @@ impl Leaving {
                 return Ok(has_ended);
             }
             if !self.is_locked() {
-                // A keeper may have locked it again, and lets go with the note.
-                note::unsend(&self.dir).map_err(|error| error.to_string())?;
+                // A guard may have locked it again, and lets go with the note.
+                note::clear_stream_sent(&self.dir).map_err(|error| error.to_string())?;
             }
             // Before it runs: it must not be reported as moved out any more.
             let why = "it was rolled back".to_owned();
@@ -302,7 +302,7 @@ impl Leaving {
                 // The task outlasts the time-out, because nobody can resume a latched domain.
                 let unguarded = tokio::spawn(async move {
                     unguard(&mut departure, &monitor, &dir, qemu).await;
-                    note::unsend(&dir).map(|()| departure)
+                    note::clear_stream_sent(&dir).map(|()| departure)
                 });
                 let unguarded = unguarded.await.map_err(io::Error::other).flatten();
                 unguarded.map_err(|error| error.to_string())?.stays().await;
@@ -316,7 +316,7 @@ impl Leaving {
 
 /// Perform, and what follows from it.
 async fn perform(
-    Departs { mut departure, cookie, hand, is_paused, keeper, .. }: Departs,
+    Departs { mut departure, cookie, hand, is_paused, status_guard, .. }: Departs,
     socket: std::path::PathBuf,
     stage: watch::Sender<Stage>,
     held: Arc<Mutex<Held>>,
@@ -340,7 +340,7 @@ async fn perform(
     };
     let settled = async {
         // libvirt resumes no domain that its operator has paused.
-        if departure.settle().await == Copy::Stopped && !is_paused && !keeper.runs() {
+        if departure.settle().await == Copy::Stopped && !is_paused && !status_guard.runs() {
             if !has_died(departure.domain()) && departure.is_locked() {
                 Fallback::StatusNotKept.report(&departure.domain().name, "its lock is renewed");
             }

@@ -3,7 +3,7 @@
 //! | limit | taken away by |
 //! |---|---|
 //! | of the pause | libvirt, which restores what it has read at the beginning of Perform |
-//! | of the CPU throttle, and of disk writes | the keeper of the status file, or else the next agent |
+//! | of the CPU throttle, and of disk writes | the guard of the status file, or else the next agent |
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub(super) fn are_set(dir: &VmDir) -> bool {
     dir.limits_writes() || THROTTLED.at(dir).exists()
 }
 
-/// For a keeper whose domain stays: its agent may be dead.
+/// For a guard whose domain stays: its agent may be dead.
 pub(super) async fn lift_all(client: Client, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
     let version = qemu_version(client.call(call::qemu_version()).await?);
     let monitor = Link::new(client).await?.monitor(domain, pid(domain), version);

@@ -2,8 +2,8 @@
 
 mod abort;
 mod arriving;
+pub mod guards;
 pub mod jobs;
-pub mod keeper;
 pub mod leaving;
 mod limits;
 mod link;
@@ -40,7 +40,7 @@ use crate::spec::VmSpec;
 use crate::vm::driver::{Driver, Event, SessionSetup, may_crash};
 use crate::vm::{DriverError, Role, Vm, VmDir, VmError, identity};
 use arriving::Arriving;
-use keeper::Keeper;
+use guards::Guard;
 use leaving::{Departs, Leaving, Stage};
 use link::Link;
 
@@ -106,7 +106,7 @@ impl DomainDriver {
         let version = client.call(call::qemu_version()).await.unwrap_or_default();
         let standing = dir.read_status()?.standing;
         let arrives = standing.role == Role::Incoming;
-        keeper::adopt(&domain, dir, standing.mark.map(|mark| mark.side));
+        guards::adopt(&domain, dir, standing.mark.map(|mark| mark.side));
         Ok(libvirt.register(Self {
             libvirt: libvirt.clone(),
             pid: pid(&domain),
@@ -138,15 +138,15 @@ impl DomainDriver {
         self.accelerator == Accelerator::Kvm
     }
 
-    /// Waits until the keeper of its last migration has ended: that may be restoring its autostart.
-    pub async fn await_last_keeper(&self) {
-        keeper::status::await_end(&self.domain, &self.dir).await;
+    /// Waits until the guard of its last migration has ended: that may be restoring its autostart.
+    pub async fn await_last_guard(&self) {
+        guards::status::await_end(&self.domain, &self.dir).await;
     }
 
-    /// Starts the keeper of a migration that has just locked the domain.
+    /// Starts the guard of a migration that has just locked the domain.
     #[must_use]
-    pub fn keep_status(&self) -> Keeper {
-        keeper::status::start(&self.domain, &self.dir)
+    pub fn keep_status(&self) -> Guard {
+        guards::status::start(&self.domain, &self.dir)
     }
 
     /// Its target is prepared.
@@ -277,7 +277,7 @@ impl Driver for DomainDriver {
         let Part::Arrives(arriving) = self.current() else {
             anyhow::bail!("libvirt does not wait for the domain");
         };
-        arriving.keep_monitor().await.context("cannot start the keeper of its monitor")
+        arriving.keep_monitor().await.context("cannot start the guard of its monitor")
     }
 
     fn events(&self) -> BoxStream<'static, Event> {

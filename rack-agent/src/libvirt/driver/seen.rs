@@ -70,7 +70,7 @@ impl DomainDriver {
                 return Ok(if waits { LOADED } else { RUNS });
             }
             // A daemon that was killed early does not know any more that it must kill it.
-            DomainState::Paused(Reason::Migration) if note::holds(&self.dir) => {
+            DomainState::Paused(Reason::Migration) if note::never_resumed(&self.dir) => {
                 self.link.call(call::destroy(&self.domain)).await?;
             }
             _ => {}
@@ -83,7 +83,7 @@ impl DomainDriver {
     async fn settled(&self) -> Result<DomainState, DriverError> {
         let client = self.link.client().await?;
         client.wait_for_commands(&self.domain).await?;
-        // A keeper's job is only the lock of a migration that has ended.
+        // A guard's job is only the lock of a migration that has ended.
         if client.call(call::job_statistics(&self.domain)).await?.0 != 0 && !self.is_lock_kept() {
             return Err("libvirt has not ended the domain's migration yet".into());
         }

@@ -3,7 +3,7 @@
 //! | guard | keeps others from | lasts without |
 //! |---|---|---|
 //! | libvirt's lock (decision 116) | changing the domain | the agent |
-//! | QEMU's latch (decision 128) | resuming, saving or migrating it | the agent, its keepers and libvirt |
+//! | QEMU's latch (decision 128) | resuming, saving or migrating it | the agent, its guards and libvirt |
 //! | the bar in its definition (decision 128) | starting it anew | all those, and the host's power |
 
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use rackferry_migrator::qmp::Qmp;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{DomainDriver, Part, keeper};
+use super::{DomainDriver, Part, guards};
 use crate::host::note::{Note, kinds};
 use crate::libvirt::{has_died, pid};
 use crate::metrics::Fallback;
@@ -48,8 +48,8 @@ pub(super) async fn guard(
         return Ok(());
     }
     LATCHED.at(dir).write(&())?;
-    note::send(dir).await?;
-    keeper::lock::start(departure, dir);
+    note::mark_stream_sent(dir).await?;
+    guards::lock::start(departure, dir);
     if let Err(error) = monitor.latch().await
         && is_alive()
     {
@@ -77,7 +77,7 @@ pub(super) async fn unguard(
     dir: &VmDir,
     qemu: Option<u32>,
 ) {
-    keeper::definition::decide(departure.domain(), dir).await;
+    guards::definition::decide(departure.domain(), dir).await;
     let mut is_logged = false;
     while let Err(error) = unlatch(departure, monitor, dir).await {
         let domain = departure.domain();
@@ -93,7 +93,7 @@ pub(super) async fn unguard(
 
 impl DomainDriver {
     pub(super) fn unsend(&self) -> Result<(), DriverError> {
-        note::unsend(&self.dir).map_err(|error| DriverError::State(error.to_string()))
+        note::clear_stream_sent(&self.dir).map_err(|error| DriverError::State(error.to_string()))
     }
 
     /// Sets the guards that a restart of libvirt has ended, or that an earlier agent has not set.
@@ -102,13 +102,13 @@ impl DomainDriver {
         if !self.has_first_lock() && !self.is_lock_kept() {
             if is_adopted {
                 // A session's rollback removes the note, so only an adopted domain gets it here.
-                let noted = note::send(&self.dir).await;
+                let noted = note::mark_stream_sent(&self.dir).await;
                 noted.map_err(|error| DriverError::State(format!("{error:#}")))?;
             }
             let client = self.link.client().await?;
             let mut departure = Departure::left(client, &self.domain, false).await?;
             departure.lock_again().await?;
-            keeper::lock::start(&departure, &self.dir);
+            guards::lock::start(&departure, &self.dir);
         }
         if is_adopted && !self.is_latch_seen_to.load(Ordering::SeqCst) {
             LATCHED
@@ -137,7 +137,7 @@ impl DomainDriver {
     }
 
     pub(super) fn is_lock_kept(&self) -> bool {
-        keeper::lock::holds(&self.domain, &self.dir)
+        guards::lock::holds(&self.domain, &self.dir)
     }
 
     /// Whether the connection of this agent's own migration still locks the stopped domain.
@@ -165,7 +165,7 @@ impl DomainDriver {
             return arriving.let_run().await.map_err(DriverError::State);
         }
         if let Some(mut departure) = self.stopped().await? {
-            // First, because the keeper's lock ends with the note.
+            // First, because the guard's lock ends with the note.
             unguard(&mut departure, &self.monitor(), &self.dir, self.pid).await;
             self.unsend()?;
             *self.part.lock() = Part::None;
@@ -198,7 +198,7 @@ impl DomainDriver {
         let Some(mut departure) = stopped else {
             return Ok(self.link.call(call::destroy(&self.domain)).await?);
         };
-        keeper::definition::decide(&self.domain, &self.dir).await;
+        guards::definition::decide(&self.domain, &self.dir).await;
         if !has_moved {
             departure.keeps_definition();
         }

@@ -120,14 +120,14 @@ async fn offer(
     let images = disks::images(&survey)?;
     drop(survey);
     make_socket_folder(domain, &vm.driver().description(vm).await?)?;
-    driver.await_last_keeper().await;
+    driver.await_last_guard().await;
     let autostart = definitions.hold(name, domain).await?;
     // Under emulation QEMU would look for dirty pages in the middle of a pass.
     let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
     let along = CopiedDisk::along(&copied, disk_socket(domain));
     let begun = Departure::begin(libvirt.connect().await?, domain, along, converges).await;
     let (mut departure, offer) = begun?;
-    let keeper = driver.keep_status();
+    let status_guard = driver.keep_status();
     let is_paused = offer.paused;
     let offered = async {
         let described = Description::read(&offer.xml)?;
@@ -172,7 +172,8 @@ async fn offer(
     }
     let name = name.to_owned();
     let hand = Box::new(move |cookie| hand_last(name, call, cookie));
-    let departs = Departs { departure, cookie, hand, definition, is_paused, converges, keeper };
+    let departs =
+        Departs { departure, cookie, hand, definition, is_paused, converges, status_guard };
     Ok((driver.departs(departs), bytes, images))
 }
 

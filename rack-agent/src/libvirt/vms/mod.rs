@@ -255,7 +255,7 @@ impl Launcher<'_> {
         let definitions = libvirt.definitions(self.supervisor);
         libvirt::note_user(&offer.xml);
         let socket = libvirt::sockets::make_way(&domain, &offer.xml)?;
-        note::make(dir)?;
+        note::mark_never_resumed(dir)?;
         identity::write(dir, &domain).await?;
         let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain)).arriving();
         let own = self.make_disks(name, &offer.xml, copied, is_backup).await?;

@@ -205,7 +205,7 @@ impl Driver for QemuDriver {
         qemu.is_off = setup.is_off;
         qemu.is_paused = Arc::new(setup.is_paused.into());
         qemu.rolls_back = self.rolls_back.clone();
-        qemu.on_channels = scope::for_keepers;
+        qemu.on_channels = scope::for_channel_holders;
         qemu.on_throttle_error = |error| Fallback::Throttle.report("", error);
         qemu.on_latch_error = |error| Fallback::NotLatched.report("", error);
         self.is_latch_seen_to.store(true, Ordering::SeqCst);

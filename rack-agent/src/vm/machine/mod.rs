@@ -338,7 +338,7 @@ impl Vm {
     /// Its guest may have run on this host.
     pub(super) fn may_have_run(&self) -> bool {
         // An order to resume a dead domain sets the flag for a moment.
-        let is_unsent = self.is_dead() && note::holds(&self.dir);
+        let is_unsent = self.is_dead() && note::never_resumed(&self.dir);
         self.status().standing.may_have_run(self.let_run.load(Ordering::SeqCst) && !is_unsent)
     }
 

@@ -314,7 +314,7 @@ impl VmDir {
 
     pub fn read_status(&self) -> Result<Status, VmError> {
         let mut status = STATUS.at(self).require()?;
-        if status.standing.about_to_run && note::holds(self) {
+        if status.standing.about_to_run && note::never_resumed(self) {
             status.standing.about_to_run = false;
         }
         Ok(status)

@@ -7,7 +7,7 @@
 //! source must not go on.
 //!
 //! Of one that leaves: its stream is sent. If its user or its guest has stopped it, libvirt reports
-//! the same state before and after. A keeper holds the domain's lock for as long as this note lasts.
+//! the same state before and after. A guard holds the domain's lock for as long as this note lasts.
 
 use std::{fs, io};
 
@@ -28,7 +28,7 @@ const SENT: Note<String> = Note::text(&kinds::STREAM_SENT);
 pub(in crate::vm) const PAUSED: Note<String> = Note::text(&kinds::PAUSED);
 
 /// The note holds until the host boots again: its removal may not have reached the disk by then.
-pub fn make(dir: &VmDir) -> io::Result<()> {
+pub fn mark_never_resumed(dir: &VmDir) -> io::Result<()> {
     NEVER_RESUMED.at(dir).write(&fs::read_to_string(BOOT_ID)?)?;
     remove_if_there(&dir.path().join(RECEIPT))
 }
@@ -45,13 +45,13 @@ pub fn remove(dir: &VmDir) -> io::Result<()> {
 
 /// Whether the domain has a note that holds.
 #[must_use]
-pub fn holds(dir: &VmDir) -> bool {
+pub fn never_resumed(dir: &VmDir) -> bool {
     fs::read_to_string(BOOT_ID).is_ok_and(|boot| NEVER_RESUMED.at(dir).says(&boot))
         && !may_be_sent(&dir.path().join(RECEIPT))
 }
 
 /// Notes that the stream of a domain is sent. No flush: a power cut ends its QEMU too.
-pub(crate) async fn send(dir: &VmDir) -> anyhow::Result<()> {
+pub(crate) async fn mark_stream_sent(dir: &VmDir) -> anyhow::Result<()> {
     name_migration(dir, SENT).await
 }
 
@@ -70,7 +70,7 @@ async fn name_migration(dir: &VmDir, note: Note<String>) -> anyhow::Result<()> {
 }
 
 /// Its migration is taken back.
-pub(crate) fn unsend(dir: &VmDir) -> io::Result<()> {
+pub(crate) fn clear_stream_sent(dir: &VmDir) -> io::Result<()> {
     Ok(SENT.at(dir).remove().map(drop)?)
 }
 
@@ -115,18 +115,18 @@ mod tests {
         let dir = state.create("web", "", &status).unwrap();
         let may_have_run = || dir.read_status().unwrap().standing.may_have_run(true);
         assert!(may_have_run());
-        make(&dir).unwrap();
+        mark_never_resumed(&dir).unwrap();
         assert!(!may_have_run());
         fs::write(NEVER_RESUMED.at(&dir).path(), "another boot").unwrap();
         assert!(may_have_run());
-        make(&dir).unwrap();
+        mark_never_resumed(&dir).unwrap();
         let mut finish = receipt(&dir).unwrap();
         finish.queue(b"Finish").unwrap();
         assert!(!may_have_run());
         let (ours, _libvirt) = std::os::unix::net::UnixStream::pair().unwrap();
         finish.send(ours).unwrap();
         assert!(may_have_run());
-        make(&dir).unwrap();
+        mark_never_resumed(&dir).unwrap();
         assert!(!may_have_run());
         remove(&dir).unwrap();
         remove(&dir).unwrap();

@@ -2,8 +2,8 @@
 //! file, on this host only. `daemon` is the process of libvirt, which may have mounts of its own.
 //!
 //! **Invariant:** a mount ends with the QEMU that it was made for, also without the agent. Else the
-//! next QEMU would get an outdated file. So each mount has a keeper, a process that removes it.
-//! In case the keeper is killed too, a second mount on top keeps other QEMUs from writing the copy.
+//! next QEMU would get an outdated file. So each mount has a guard, a process that removes it.
+//! In case the guard is killed too, a second mount on top keeps other QEMUs from writing the copy.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -28,9 +28,9 @@ const UNMOUNT: MntFlags = MntFlags::MNT_DETACH.union(MntFlags::UMOUNT_NOFOLLOW);
 /// The cover, and the read-only mount on top of it.
 const LAYERS: usize = 2;
 /// A script, so that it also outlives a signal to all processes of the agent's program.
-const KEEPER: &str = include_str!("keep_mount.sh");
+const GUARD: &str = include_str!("keep_mount.sh");
 
-/// A mount that has no keeper yet. The descriptor is of its root.
+/// A mount that has no guard yet. The descriptor is of its root.
 #[derive(Debug)]
 #[must_use]
 pub struct Cover {
@@ -39,17 +39,17 @@ pub struct Cover {
 }
 
 impl Cover {
-    /// Starts the keeper. libvirt has `pid_file` while the domain has a QEMU.
+    /// Starts the guard. libvirt has `pid_file` while the domain has a QEMU.
     pub fn keep(self, pid_file: &Path) -> io::Result<()> {
         let about = Process::own().descriptor(self.root.as_raw_fd()).details()?;
         let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"));
         let id = id.ok_or_else(|| io::Error::other("the kernel does not name its mount"))?;
         let mut command = Command::new("nsenter");
-        command.args(["--target", &self.daemon.to_string(), "--mount", "sh", "-c", KEEPER]);
+        command.args(["--target", &self.daemon.to_string(), "--mount", "sh", "-c", GUARD]);
         command.args(["rackferry-keep-mount", id.trim(), &std::process::id().to_string()]);
         command.arg(pid_file).stdin(self.root).stdout(Stdio::null());
         if let Some(pid) = command.process_group(0).spawn()?.id() {
-            tokio::spawn(scope::for_keeper("mount", pid));
+            tokio::spawn(scope::for_guard("mount", pid));
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! Keepers guard a migrating domain against libvirt's next daemon (decision 113), and against other
+//! Guards shield a migrating domain from libvirt's next daemon (decision 113), and from other
 //! clients. They are processes, to outlive the agent, and the agent replaces one that dies.
 //!
-//! A keeper's standard output is a locked file in its VM's folder. So there is at most one of each
+//! A guard's standard output is a locked file in its VM's folder. So there is at most one of each
 //! kind, and every agent can see whether it lives.
 
 pub(super) mod definition;
@@ -31,7 +31,7 @@ use crate::metrics::Fallback;
 use crate::vm::{Side, VmDir};
 
 const NAME: &std::ffi::CStr = c"rackferry-keep";
-/// Between two attempts to start a keeper. Each failure doubles it.
+/// Between two attempts to start a guard. Each failure doubles it.
 const AGAIN: Duration = Duration::from_millis(50);
 const AGAIN_MAX: Duration = Duration::from_secs(10);
 
@@ -43,9 +43,9 @@ struct Kind {
     is_needed: fn(&VmDir, &Path) -> bool,
 }
 
-/// The keeper of one kind for one domain, whether its process lives or not.
+/// The guard of one kind for one domain, whether its process lives or not.
 #[derive(Clone, Debug)]
-pub struct Keeper {
+pub struct Guard {
     kind: Kind,
     vm: String,
     dir: VmDir,
@@ -56,24 +56,24 @@ pub struct Keeper {
     connection: Option<Arc<OwnedFd>>,
 }
 
-/// Watches the keepers of an earlier agent. `side`: the domain's part in a migration.
+/// Watches the guards of an earlier agent. `side`: the domain's part in a migration.
 pub(super) fn adopt(domain: &Domain, dir: &VmDir, side: Option<Side>) {
-    let keeper = match side {
-        _ if dir.lacks_pages() => Keeper::new(monitor::KIND, domain, dir),
-        Some(Side::Source) => Keeper::new(status::KIND, domain, dir),
+    let guard = match side {
+        _ if dir.lacks_pages() => Guard::new(monitor::KIND, domain, dir),
+        Some(Side::Source) => Guard::new(status::KIND, domain, dir),
         _ => return,
     };
     tokio::spawn(async move {
         // An adoption is repeated for as long as its domain does not answer.
-        match keeper.lock("watcher") {
-            Ok(Some(_lock)) => keeper.supervise(Ok(None)).await,
+        match guard.lock("watcher") {
+            Ok(Some(_lock)) => guard.supervise(Ok(None)).await,
             Ok(None) => {}
-            Err(error) => keeper.kind.failure.report(&keeper.vm, error),
+            Err(error) => guard.kind.failure.report(&guard.vm, error),
         }
     });
 }
 
-impl Keeper {
+impl Guard {
     fn new(kind: Kind, domain: &Domain, dir: &VmDir) -> Self {
         Self {
             kind,
@@ -111,8 +111,8 @@ impl Keeper {
         command.arg(self.dir.path()).arg(&self.status);
         let child = command.stdin(input).stdout(lock).process_group(0).spawn()?;
         if let Some(pid) = child.id() {
-            info!(vm = self.vm, of, pid, "a keeper is started");
-            tokio::spawn(scope::for_keeper(of, pid));
+            info!(vm = self.vm, of, pid, "a guard is started");
+            tokio::spawn(scope::for_guard(of, pid));
         }
         Ok(Some(child))
     }
@@ -153,7 +153,7 @@ impl Keeper {
         if let Some(mut child) = spawned? {
             let end = child.wait().await?;
             self.has_failed.fetch_or(matches!(end.code(), Some(1..)), Ordering::SeqCst);
-            ensure!(end.success(), "its keeper has ended with {end}");
+            ensure!(end.success(), "its guard has ended with {end}");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! What the keeper of a source's status file does to the domain's definition (decision 128).
+//! What the guard of a source's status file does to the domain's definition (decision 128).
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -15,7 +15,7 @@ use crate::libvirt::definitions::{held_in, set_autostart, sync_definitions};
 use crate::vm::VmDir;
 use crate::vm::state_dir::{note, remove_if_there};
 
-/// Has the number of the last migration whose end the agent has begun to carry out. The keeper locks
+/// Has the number of the last migration whose end the agent has begun to carry out. The guard locks
 /// it while it bars the definition.
 const DECIDED: &str = "decided";
 
@@ -32,7 +32,7 @@ async fn lock(dir: &VmDir) -> Result<(File, String)> {
     spawn_blocking(lock).await?
 }
 
-/// The agent is about to resume or remove a stopped domain, so no keeper may bar it after this.
+/// The agent is about to resume or remove a stopped domain, so no guard may bar it after this.
 pub(in super::super) async fn decide(domain: &Domain, dir: &VmDir) {
     let noted = async {
         let (mut file, migration) = lock(dir).await?;
@@ -41,7 +41,7 @@ pub(in super::super) async fn decide(domain: &Domain, dir: &VmDir) {
     };
     if let Err(error) = noted.await {
         let error = format!("{error:#}");
-        warn!(domain = domain.name, error, "its keeper may still bar its definition");
+        warn!(domain = domain.name, error, "its guard may still bar its definition");
     }
 }
 

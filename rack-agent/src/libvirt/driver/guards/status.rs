@@ -1,7 +1,7 @@
-//! The keeper of a source's status file: no daemon finds the migration saved as cancelled, for it
+//! The guard of a source's status file: no daemon finds the migration saved as cancelled, for it
 //! would resume the domain.
 //!
-//! This keeper lives for as long as libvirt migrates the domain, so it also stands in for an agent
+//! This guard lives for as long as libvirt migrates the domain, so it also stands in for an agent
 //! that dies meanwhile (decision 129).
 
 use std::fs::{self, File};
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::super::limits;
-use super::{Keeper, Kind, NAME, definition};
+use super::{Guard, Kind, NAME, definition};
 use crate::metrics::Fallback;
 use crate::vm::state_dir::note;
 use crate::vm::{LocalRole, VmDir, precedence};
@@ -36,21 +36,21 @@ const LOOKS: u32 = 25;
 const BARRED_AFTER: Duration = Duration::from_secs(2);
 /// A post-copy lasts, so its source is barred as soon as that is unlikely to lengthen the downtime.
 const RESUMED_WITHIN: Duration = Duration::from_millis(300);
-/// A keeper gives up a step that libvirt has not done by then.
+/// A guard gives up a step that libvirt has not done by then.
 const DONE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Starts the keeper of a locked source.
-pub(in super::super) fn start(domain: &Domain, dir: &VmDir) -> Keeper {
-    let keeper = Keeper::new(KIND, domain, dir);
-    tokio::spawn(keeper.clone().supervise(keeper.spawn(Stdio::null())));
-    keeper
+/// Starts the guard of a locked source.
+pub(in super::super) fn start(domain: &Domain, dir: &VmDir) -> Guard {
+    let guard = Guard::new(KIND, domain, dir);
+    tokio::spawn(guard.clone().supervise(guard.spawn(Stdio::null())));
+    guard
 }
 
-/// Waits until an earlier keeper has ended, unless libvirt still has its migration.
+/// Waits until an earlier guard has ended, unless libvirt still has its migration.
 pub(in super::super) async fn await_end(domain: &Domain, dir: &VmDir) {
-    let keeper = Keeper::new(KIND, domain, dir);
+    let guard = Guard::new(KIND, domain, dir);
     let until = Instant::now() + 2 * DONE_WITHIN;
-    while keeper.runs() && !is_needed(dir, &keeper.status) && Instant::now() < until {
+    while guard.runs() && !is_needed(dir, &guard.status) && Instant::now() < until {
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
@@ -68,7 +68,7 @@ pub fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
     let dir = VmDir::at(folder);
     let Some(qemu) = dir.process()? else { return Ok(()) };
     let name = path.file_stem().and_then(|name| name.to_str()).context("the domain has no name")?;
-    let source = Source { name: name.to_owned(), dir, qemu: qemu.id().pid, agent: getppid() };
+    let source = StatusGuard { name: name.to_owned(), dir, qemu: qemu.id().pid, agent: getppid() };
     let guard = tokio::spawn(source.clone().guard());
     let mut is_suspended = false;
     let mut kept = correct(&path).with_context(|| format!("cannot keep {}", path.display()))?;
@@ -101,9 +101,9 @@ pub fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
     Ok(())
 }
 
-/// A domain that leaves, as its keeper knows it.
+/// What the process that guards a status file knows of its domain.
 #[derive(Clone)]
-struct Source {
+struct StatusGuard {
     name: String,
     dir: VmDir,
     qemu: u32,
@@ -111,7 +111,7 @@ struct Source {
     agent: Option<Pid>,
 }
 
-impl Source {
+impl StatusGuard {
     fn has_lost_agent(&self) -> bool {
         getppid() != self.agent
     }

@@ -1,6 +1,6 @@
-//! The keeper of a stopped source's lock (decision 116). libvirt unlocks a domain when the connection
+//! The guard of a stopped source's lock (decision 116). libvirt unlocks a domain when the connection
 //! that has locked it closes, and then runs the commands that have waited, such as `virsh resume`.
-//! So the keeper shares that connection, and it outlives the agent.
+//! So the guard shares that connection, and it outlives the agent.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -16,17 +16,17 @@ use nix::sys::socket::{MsgFlags, send};
 use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::wire::{Domain, Packet};
 
-use super::{Keeper, Kind, NAME};
+use super::{Guard, Kind, NAME};
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
 use crate::vm::state_dir::note;
 
 pub(super) const KIND: Kind = Kind { name: "lock", failure: Fallback::LockNotKept, is_needed };
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// libvirt hears of the keeper after so many looks. By default it asks a client after 5 s of silence.
+/// libvirt hears of the guard after so many looks. By default it asks a client after 5 s of silence.
 const LOOKS: u32 = 20;
 
-/// Starts the keeper of a locked domain whose stream is noted as sent. It holds the lock when this
+/// Starts the guard of a locked domain whose stream is noted as sent. It holds the lock when this
 /// returns, unless a fallback is reported.
 pub(in super::super) fn start(departure: &Departure, dir: &VmDir) {
     let domain = departure.domain();
@@ -34,13 +34,13 @@ pub(in super::super) fn start(departure: &Departure, dir: &VmDir) {
         Ok(connection) => Some(Arc::new(connection)),
         Err(error) => return KIND.failure.report(&domain.name, error),
     };
-    let keeper = Keeper { connection, ..Keeper::new(KIND, domain, dir) };
-    tokio::spawn(keeper.clone().supervise(keeper.spawn_again()));
+    let guard = Guard { connection, ..Guard::new(KIND, domain, dir) };
+    tokio::spawn(guard.clone().supervise(guard.spawn_again()));
 }
 
-/// Whether a keeper holds the domain's lock, for this agent or an earlier one.
+/// Whether a guard holds the domain's lock, for this agent or an earlier one.
 pub(in super::super) fn holds(domain: &Domain, dir: &VmDir) -> bool {
-    Keeper::new(KIND, domain, dir).runs() && is_sent(dir)
+    Guard::new(KIND, domain, dir).runs() && is_sent(dir)
 }
 
 fn is_needed(dir: &VmDir, _: &Path) -> bool {
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_keeper_shows_that_it_lives_until_it_is_not_needed_or_libvirt_hangs_up() {
+    fn a_guard_shows_that_it_lives_until_it_is_not_needed_or_libvirt_hangs_up() {
         let (ours, mut libvirt) = UnixStream::pair().unwrap();
         let mut needed = [true, false].into_iter();
         keep(ours.as_fd(), || needed.next().unwrap()).unwrap();
