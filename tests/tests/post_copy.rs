@@ -76,6 +76,14 @@ fn a_guest_that_had_stopped_itself_is_lent_again_after_restarts() {
 }
 
 #[test]
+#[ignore = "waits 30 s for libvirt's lock"]
+fn a_lender_without_its_agent_cannot_be_reset_after_a_restart_of_libvirt() {
+    if libvirt::is_here("post-copy") {
+        survives(&[(Fault::SourceReset, Step::Running)], Some(Release::default()));
+    }
+}
+
+#[test]
 #[ignore = "cuts the link twice for 70 s"]
 fn a_long_cut_only_pauses() {
     kinds().for_each(|libvirt| survives(&[(Fault::Cut, Step::Resuming)], libvirt));

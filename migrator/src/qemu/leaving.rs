@@ -16,7 +16,7 @@ use tracing::warn;
 
 use crate::channel::Channel;
 use crate::qmp::{
-    Accelerator, Event, MigrationInfo, MigrationStatus, Obstacle, Qmp, QmpError, Rest, RunState,
+    Accelerator, Event, Latch, MigrationInfo, MigrationStatus, Obstacle, Qmp, QmpError, Rest, RunState,
     SourceCaps, SourceFacts, Valve,
 };
 use crate::socket::StreamSocket;
@@ -40,6 +40,7 @@ const RESUMED: &str = "the VM was resumed during its migration";
 #[derive(Debug)]
 pub struct LeavingQemu {
     qmp: Qmp,
+    latch: Latch,
     /// Where it connects to; none if it reaches no socket of the agent.
     socket: Option<StreamSocket>,
     /// Its guest was shut down for the move.
@@ -68,6 +69,7 @@ impl LeavingQemu {
     #[must_use]
     pub fn new(qmp: Qmp, socket: Option<StreamSocket>) -> Self {
         Self {
+            latch: Latch::new(qmp.clone()),
             qmp,
             socket,
             is_off: false,
@@ -150,20 +152,17 @@ impl LeavingQemu {
         false
     }
 
-    /// Keeps a guest that has moved out stopped beyond this agent's end. The downtime does not wait
-    /// for that: nobody else can reach the monitor while this agent lives.
-    fn latch(&self) {
+    /// Keeps a guest that has moved out stopped beyond this agent's end. Its target may run only
+    /// after this.
+    async fn close_latch(&self) {
         if self.is_off || self.rolls_back.load(Ordering::SeqCst) {
             return;
         }
-        let (qmp, report) = (self.qmp.clone(), self.on_latch_error);
-        tokio::spawn(async move {
-            match qmp.latch_unless_resumed().await {
-                // The old copy was removed meanwhile.
-                Ok(()) | Err(QmpError::Closed { .. }) => {}
-                Err(error) => report(error),
-            }
-        });
+        match self.latch.close_unless_resumed().await {
+            // The old copy was removed meanwhile.
+            Ok(()) | Err(QmpError::Closed { .. }) => {}
+            Err(error) => (self.on_latch_error)(error),
+        }
     }
 
     /// Waits until the VM does again what it did before its migration. One that others have stopped
@@ -235,6 +234,9 @@ impl LeavingVm for LeavingQemu {
     }
 
     async fn allow_stop(&self, left: Left) -> Result<(), VmFailure> {
+        if !self.is_off {
+            self.latch.prepare().await;
+        }
         let counts_bytes = self.facts.get().is_some_and(SourceFacts::counts_bytes);
         let rest = if counts_bytes { Rest::Bytes(left.bytes) } else { Rest::Millis(left.ms) };
         self.qmp.allow_rest(rest).await.map_err(VmFailure::Monitor)
@@ -250,13 +252,13 @@ impl LeavingVm for LeavingQemu {
 
     async fn moved_out(&self) -> Result<(), VmFailure> {
         if timeout(ASKED_AFTER, self.hears_completion()).await == Ok(true) {
-            self.latch();
+            self.close_latch().await;
             return Ok(());
         }
         loop {
             match self.qmp.wait_moved_out(Duration::from_secs(60)).await {
                 Ok(()) => {
-                    self.latch();
+                    self.close_latch().await;
                     return Ok(());
                 }
                 Err(error @ QmpError::Ended { .. }) => return Err(VmFailure::Monitor(error)),
@@ -336,6 +338,31 @@ fn reason(status: &MigrationStatus, desc: Option<String>) -> String {
 mod tests {
     use super::*;
     use crate::qmp::tests::Monitor;
+
+    /// The report that it has moved out lets its target run.
+    #[tokio::test]
+    async fn a_vm_has_moved_out_only_when_it_is_latched_by_a_pipe_from_before_its_pause() {
+        const STOPPED: &str = r#"{"status": "postmigrate", "running": false}"#;
+        let (qmp, mut monitor) = Monitor::connected().await;
+        let vm = LeavingQemu::new(qmp, None);
+        let before_the_pause = async {
+            monitor.answer("getfd", "{}").await;
+            monitor.answer("getfd", "{}").await;
+            monitor.answer("migrate-set-parameters", "{}").await;
+        };
+        let (allowed, ()) = tokio::join!(vm.allow_stop(Left { bytes: 1, ms: 1 }), before_the_pause);
+        allowed.unwrap();
+        let (events, heard) = broadcast::channel(1);
+        events.send(Event::Migration(MigrationStatus::Completed)).unwrap();
+        *vm.events.lock().await = Some(heard);
+        let mut moved_out = vm.moved_out();
+        tokio::select! {
+            _ = &mut moved_out => panic!("its target may run, and it is not latched"),
+            () = monitor.answer("dump-guest-memory", "{}") => {}
+        }
+        let (moved_out, ()) = tokio::join!(moved_out, monitor.answer("query-status", STOPPED));
+        moved_out.unwrap();
+    }
 
     /// QEMU 7.2 leaves it in this state.
     #[tokio::test]

@@ -4,11 +4,14 @@
 //! QEMU refuses all that while it dumps the guest's memory. So it is told to dump into a pipe that
 //! nobody reads. It has both ends of that pipe, so the latch needs no other process.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use qapi::qmp::{closefd, dump_guest_memory, query_dump};
 use serde::Deserialize;
+use tokio::sync::OnceCell;
 use tokio::time::sleep;
+use tracing::debug;
 
 use super::{DEFAULT_TIMEOUT, Qmp, QmpError};
 
@@ -23,40 +26,69 @@ struct Dump {
     status: String,
 }
 
-impl Qmp {
+/// The latch of one migration. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Latch {
+    qmp: Qmp,
+    /// Set once QEMU has both ends of the pipe.
+    has_pipe: Arc<OnceCell<()>>,
+}
+
+impl Latch {
+    #[must_use]
+    pub fn new(qmp: Qmp) -> Self {
+        Self { qmp, has_pipe: Arc::default() }
+    }
+
+    /// Gives QEMU the pipe while its guest still runs, so that the downtime has only one command.
+    /// The pipe has no effect by itself, and the next migration replaces it.
+    pub async fn prepare(&self) {
+        if let Err(error) = self.give_pipe(&self.qmp).await {
+            debug!(%error, "the pipe of the latch is given again when that is closed");
+        }
+    }
+
     /// Latches a QEMU that is not latched, and whose guest nobody can have resumed.
-    pub async fn latch(&self) -> Result<(), QmpError> {
-        let failed = |source| QmpError::Connect { path: self.path().to_owned(), source };
-        let (reader, writer) = std::io::pipe().map_err(failed)?;
-        let dump = dump_guest_memory {
-            protocol: format!("fd:{WRITER}"),
-            paging: false,
-            detach: Some(true),
-            begin: None,
-            length: None,
-            format: None,
-        };
-        // All are queued at once and in this order, because a paused VM may wait for them.
-        let queued = futures::try_join!(
-            self.give(READER, reader.into()),
-            self.give(WRITER, writer.into()),
-            self.execute(dump),
-        );
-        queued.map(drop)
+    pub async fn close(&self) -> Result<(), QmpError> {
+        self.give_pipe(&self.qmp).await?;
+        dump(&self.qmp).await
     }
 
     /// Latches a QEMU if its migration has stopped its guest. A dump pauses a guest that runs, and
     /// resumes it at its end.
-    pub async fn latch_unless_resumed(&self) -> Result<(), QmpError> {
+    pub async fn close_unless_resumed(&self) -> Result<(), QmpError> {
         // A time-out would leave the commands queued, and their outcome unchecked.
-        let qmp = self.within(Duration::MAX);
-        qmp.latch().await?;
-        match qmp.run_state().await?.is_migration() {
-            true => Ok(()),
-            false => qmp.unlatch().await,
-        }
+        let qmp = self.qmp.within(Duration::MAX);
+        self.give_pipe(&qmp).await?;
+        // Both are queued at once and in this order, because a paused VM waits for them.
+        let ((), state) = futures::try_join!(dump(&qmp), qmp.run_state())?;
+        if state.is_migration() { Ok(()) } else { qmp.unlatch().await }
     }
 
+    async fn give_pipe(&self, qmp: &Qmp) -> Result<(), QmpError> {
+        let give = || async {
+            let failed = |source| QmpError::Connect { path: qmp.path().to_owned(), source };
+            let (reader, writer) = std::io::pipe().map_err(failed)?;
+            futures::try_join!(qmp.give(READER, reader.into()), qmp.give(WRITER, writer.into()))?;
+            Ok::<(), QmpError>(())
+        };
+        self.has_pipe.get_or_try_init(give).await.copied()
+    }
+}
+
+async fn dump(qmp: &Qmp) -> Result<(), QmpError> {
+    let dump = dump_guest_memory {
+        protocol: format!("fd:{WRITER}"),
+        paging: false,
+        detach: Some(true),
+        begin: None,
+        length: None,
+        format: None,
+    };
+    qmp.execute(dump).await
+}
+
+impl Qmp {
     pub async fn is_latched(&self) -> Result<bool, QmpError> {
         Ok(self.call::<Dump>(query_dump {}).await?.status == "active")
     }

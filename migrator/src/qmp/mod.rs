@@ -54,6 +54,7 @@ pub use event::Event;
 pub use hardware::Topology;
 pub use hold::{Accelerator, Rest};
 pub use images::{Bitmap, ImageFacts};
+pub use latch::Latch;
 pub use mirror::WritableDisk;
 pub use names::FdSets;
 pub use redirect::Netdev;

@@ -77,6 +77,11 @@ pub fn is_leaving(status: &str) -> bool {
     root(status).starts_with("state='paused' reason='migration'") || outgoing_job(status).is_some()
 }
 
+#[must_use]
+pub fn is_running(status: &str) -> bool {
+    root(status).starts_with("state='running'")
+}
+
 /// Whether libvirt has resumed a source because its migration failed, and nobody has paused it since.
 #[must_use]
 pub fn was_resumed_by_rollback(status: &str) -> bool {

@@ -1,4 +1,4 @@
-//! A line in a definition that keeps libvirt from starting the domain (decisions 103 and 128).
+//! A line in a definition that keeps libvirt from starting the domain (decisions 103, 128 and 134).
 //!
 //! libvirt defines a domain with an unknown security model, but refuses to start it, before it
 //! touches any disk. Its error quotes the model.
@@ -7,9 +7,12 @@ const OF_PAIR: &str = "  <seclabel type='none' model='rackferry: this copy of a 
                     not start, see rackferry doctor'/>\n";
 const OF_MOVE: &str = "  <seclabel type='none' model='rackferry: this domain was handed over to another \
                        host and must not start here, see rackferry doctor'/>\n";
+const OF_ARRIVAL: &str = "  <seclabel type='none' model='rackferry: this domain may still be on another \
+                          host and must not start here, see rackferry doctor'/>\n";
+const ALL: [&str; 3] = [OF_PAIR, OF_MOVE, OF_ARRIVAL];
 
 pub fn is_in(xml: &str) -> bool {
-    xml.contains(OF_PAIR) || is_moved(xml)
+    ALL.into_iter().any(|line| xml.contains(line))
 }
 
 /// Whether it has the bar of a migration's source.
@@ -27,8 +30,13 @@ pub fn set_moved(xml: &str) -> String {
     with(xml, OF_MOVE)
 }
 
+/// Bars the target of a migration.
+pub fn set_arriving(xml: &str) -> String {
+    with(xml, OF_ARRIVAL)
+}
+
 fn with(xml: &str, line: &str) -> String {
-    let mut xml = xml.replace(OF_PAIR, "").replace(OF_MOVE, "");
+    let mut xml = ALL.into_iter().fold(xml.to_owned(), |xml, bar| xml.replace(bar, ""));
     if let Some(end) = xml.rfind("</domain>") {
         xml.insert_str(end, line);
     }

@@ -184,7 +184,7 @@ impl<'a> Definitions<'a> {
         Ok(Definition { xml, variables: variables.unwrap_or_default() })
     }
 
-    /// Defines a domain that arrives, without autostart. Durable when this returns.
+    /// Defines a domain that arrives, barred and without autostart. Durable when this returns.
     pub(crate) async fn accept(
         &self,
         name: &str,
@@ -217,9 +217,9 @@ impl<'a> Definitions<'a> {
             },
         };
         self.keep_copy(name, &xml).await?;
-        let held = Held { barred: bar::is_in(&xml), ..Held::new(domain, autostart, leaves)? };
+        let held = Held { barred: true, ..Held::new(domain, autostart, leaves)? };
         self.write(name, &held).await?;
-        client.call(call::define(&xml)).await.context("cannot define it")?;
+        define_barred(&client, name, &xml).await.context("cannot define it")?;
         set_autostart(&client, domain, false).await?;
         self.write(name, &Held { defined: defined(domain), ..held }).await?;
         if let Some(path) = variables::file(live).filter(|_| !variables.is_empty()) {
@@ -449,6 +449,19 @@ impl Held {
 pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(PathBuf, bool)>> {
     let note = HELD.of(state_dir, name);
     Ok(note.read()?.map(|held| (note.path().to_owned(), held.autostart)))
+}
+
+/// Defines a domain that is still on another host, so that nobody can start a second copy here.
+async fn define_barred(client: &Client, name: &str, xml: &str) -> Result<()> {
+    // The definition of a backup has its bar already.
+    if bar::is_in(xml) {
+        client.call(call::define(xml)).await?;
+    } else if let Err(error) = client.call(call::define(&bar::set_arriving(xml))).await {
+        // libvirt takes no second `<seclabel>` beside one without a model.
+        client.call(call::define(xml)).await?;
+        Fallback::NotBarred.report(name, error);
+    }
+    Ok(())
 }
 
 fn autostarted() -> Option<SystemTime> {

@@ -60,6 +60,7 @@ kinds! {
     NoDedupDomain = "no_dedup_domain",
     NoPostCopy = "no_post_copy",
     NoScope = "no_scope",
+    NotBarred = "not_barred",
     NotCarried = "not_carried",
     NotDiverting = "not_diverting",
     NotLatched = "not_latched",

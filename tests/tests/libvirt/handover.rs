@@ -2,6 +2,11 @@
 //! libvirt restarts.
 
 use std::fs;
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::process::Command;
+use std::thread;
 
 use rackferry_tests::Lab;
 use rackferry_tests::lab::hold::Point;
@@ -25,6 +30,44 @@ fn start(lab: &Lab) -> (Site<'_>, [Libvirt<'_>; 2], String) {
     wait_for(|| is_settled(&site, &hosts[0]));
     let defined = definition(&hosts[0]);
     (site, hosts, defined)
+}
+
+/// The domain without its disk, which `virsh migrate` would have to copy.
+fn diskless(lab: &Lab) -> String {
+    xml(lab).lines().filter(|line| !line.contains("<disk ")).collect()
+}
+
+/// Runs `virsh migrate`, and cuts its connection to the source instead of passing Confirm on.
+fn cut_virsh_migrate([from, to]: &[Libvirt<'_>; 2]) {
+    const CONFIRM: [u8; 4] = 307_u32.to_be_bytes();
+    let relay = from.folder().join("cut");
+    let listener = UnixListener::bind(&relay).unwrap();
+    let mut daemon = UnixStream::connect(from.socket()).unwrap();
+    let source = format!("qemu+unix:///system?socket={}", relay.display());
+    let stream = format!("unix://{}", to.listening("stock").unwrap().display());
+    let mut virsh = Command::new("virsh");
+    virsh.args(["--connect", &source, "migrate", "--live", "--persistent", "--undefinesource"]);
+    let target = format!("qemu:///system?socket={}", to.socket().display());
+    let mut virsh = virsh.args([NAME, &target, "--migrateuri", &stream]).spawn().unwrap();
+    let mut client = listener.accept().unwrap().0;
+    let (mut answers, mut asker) = (daemon.try_clone().unwrap(), client.try_clone().unwrap());
+    thread::spawn(move || io::copy(&mut answers, &mut asker));
+    loop {
+        // A packet begins with its length, its program, its version and its procedure.
+        let mut packet = vec![0; 16];
+        client.read_exact(&mut packet).expect("virsh comes to Confirm");
+        if packet[12..] == CONFIRM {
+            break;
+        }
+        packet.resize(u32::from_be_bytes(packet[..4].try_into().unwrap()) as usize, 0);
+        client.read_exact(&mut packet[16..]).unwrap();
+        daemon.write_all(&packet).unwrap();
+    }
+    virsh.kill().unwrap();
+    virsh.wait().unwrap();
+    daemon.shutdown(Shutdown::Both).unwrap();
+    let states = [from, to].map(|host| host.state_of(NAME).unwrap());
+    assert_eq!(states, ["paused", "running"]);
 }
 
 fn definition(host: &Libvirt<'_>) -> String {
@@ -63,6 +106,50 @@ fn ends_on(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], at: usize, defined: &str) 
     wait_for(|| is_settled(site, &hosts[at]));
     wait_for(|| hosts[at].virsh(&["list", "--autostart", "--name"]).unwrap() == NAME);
     assert_eq!(definition(&hosts[at]), defined);
+}
+
+/// The manual names this hazard of a source as one that Rackferry shares with libvirt.
+#[test]
+#[ignore = "restarts libvirt"]
+fn without_rackferry_too_a_source_that_loses_power_before_confirm_can_start_a_second_copy() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let mut hosts = two_libvirts(&lab);
+    hosts[0].start_xml(NAME, &diskless(&lab)).unwrap();
+    cut_virsh_migrate(&hosts);
+    hosts[0].cut_power().unwrap();
+    hosts[0].boot_again().unwrap();
+    hosts[0].virsh(&["start", NAME]).unwrap();
+    assert_eq!(hosts.each_ref().map(|host| host.state_of(NAME).unwrap()), ["running"; 2]);
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
+fn a_copy_whose_agents_have_died_lets_neither_its_target_nor_a_later_source_run() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let mut hosts = two_libvirts(&lab);
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    hosts[0].start_xml(NAME, &diskless(&lab)).unwrap();
+    wait_for(|| is_settled(&site, &hosts[0]));
+    let hold = lab.arm("a-1", Point::Copying).unwrap();
+    migrate(&site);
+    hold.wait(CHECK).unwrap();
+    site.kill_agent("b-1").unwrap();
+    site.kill_agent("a-1").unwrap();
+    drop(hold);
+    wait_for(|| hosts[1].state_of(NAME).as_deref() == Some("shut off"));
+    refuses(&hosts[1], &["start", NAME], "must not start");
+    hosts[1].cut_power().unwrap();
+    hosts[1].boot_again().unwrap();
+    refuses(&hosts[1], &["start", NAME], "must not start");
+
+    wait_for(|| hosts[0].virsh(&["domjobinfo", NAME]).unwrap().contains("None"));
+    cut_virsh_migrate(&hosts);
+    site.start_agent("a-1").unwrap();
+    // An agent that took the pause for its own would forget the migration only after a resume.
+    let status = lab.folder().join("a-1/state/vms").join(NAME).join("status.json");
+    wait_for(|| !fs::read_to_string(&status).unwrap().contains("mig-"));
+    assert_eq!(running(&hosts), [false, true]);
+    assert!(!definition(&hosts[1]).contains("must not start"));
 }
 
 #[test]

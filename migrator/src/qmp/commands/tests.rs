@@ -90,7 +90,7 @@ async fn migrate(qmp: &Qmp) -> Result<(), QmpError> {
     qmp.slow_guest_down().await?;
     qmp.limit_throttle(50, 20).await?;
     qmp.cancel().await?;
-    qmp.latch().await?;
+    crate::qmp::Latch::new(qmp.clone()).close().await?;
     qmp.unlatch().await?;
     qmp.complete_for_nobody().await?;
     qmp.prepare_target().await?;

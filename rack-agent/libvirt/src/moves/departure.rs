@@ -1,6 +1,7 @@
 //! The source's phases: Begin, Perform and Confirm.
 
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -28,6 +29,12 @@ const UNLOCKED_WITHIN: Duration = Duration::from_secs(2);
 const SPICE: &[u8] = b"<graphics type='spice'";
 const SPICE_SWITCH: Duration = Duration::from_millis(500);
 
+/// Asks a domain's QEMU whether a completed migration has stopped it.
+pub trait SentProbe: std::fmt::Debug + Send + Sync {
+    /// None if QEMU does not answer.
+    fn is_sent(&self) -> Pin<Box<dyn Future<Output = Option<bool>> + Send + '_>>;
+}
+
 /// A domain that leaves this host. Its connection to libvirt must have no other use.
 #[derive(Debug)]
 pub struct Departure {
@@ -50,6 +57,7 @@ pub struct Departure {
     awaits_ack: bool,
     /// Why libvirt has not confirmed the migration.
     unconfirmed: Option<Error>,
+    probe: Option<Box<dyn SentProbe>>,
 }
 
 fn has(cookie: &[u8], text: &[u8]) -> bool {
@@ -159,6 +167,7 @@ impl Departure {
             stays_paused: Arc::default(),
             awaits_ack: false,
             unconfirmed: None,
+            probe: None,
         }
     }
 
@@ -166,6 +175,11 @@ impl Departure {
     /// stopped, needs no definition.
     pub fn is_defined_at_target(&mut self) {
         self.flags &= !PERSIST_DEST;
+    }
+
+    /// No rollback resumes the domain if the probe shows that somebody else has migrated it.
+    pub fn use_probe(&mut self, probe: Box<dyn SentProbe>) {
+        self.probe = Some(probe);
     }
 
     /// QEMU sends pages by so many multifd channels. The target's libvirt does not learn of them: its
@@ -359,6 +373,9 @@ impl Departure {
 
     async fn carry_out(&mut self, step: Option<Step>) {
         match step {
+            Some(Step::Back) if self.is_sent_by_others().await => {
+                warn!(domain = self.domain.name, "another migration has stopped it; it stays paused");
+            }
             Some(Step::Back) => {
                 if self.rules.is_held() {
                     // Refused after a failed Perform, which has unlocked the domain itself.
@@ -382,6 +399,23 @@ impl Departure {
             Some(Step::Look) => sleep(AGAIN).await,
             _ => {}
         }
+    }
+
+    /// Whether the domain is paused by a completed migration that cannot be this one. An agent that
+    /// was frozen may find that: libvirt has rolled its migration back, and `virsh migrate` has
+    /// followed.
+    async fn is_sent_by_others(&mut self) -> bool {
+        let Some(probe) = self.probe.as_ref().filter(|_| !self.shut.load(Ordering::SeqCst)) else {
+            return false;
+        };
+        let paused = Some(DomainState::Paused(Reason::Migration));
+        while look(&mut self.client, &self.domain, None).await == paused {
+            match probe.is_sent().await {
+                Some(is_sent) => return is_sent,
+                None => sleep(AGAIN).await,
+            }
+        }
+        false
     }
 
     /// Confirm takes no cookie of this host, and needs none of the target.
@@ -486,6 +520,57 @@ mod tests {
         rules.handle(SourceEvent::Lost);
         let mut departure = Departure::new(client, Domain::new("web".into(), [0; 16]), 0, rules);
         assert_eq!(departure.settle().await, Copy::Runs);
+    }
+
+    #[derive(Debug)]
+    struct Sent;
+
+    impl SentProbe for Sent {
+        fn is_sent(&self) -> Pin<Box<dyn Future<Output = Option<bool>> + Send + '_>> {
+            Box::pin(async { Some(true) })
+        }
+    }
+
+    /// A daemon whose domain is paused by a migration. Gives whether it was told to resume that.
+    async fn keep_paused(listener: UnixListener) -> bool {
+        let mut stream = listener.accept().await.unwrap().0;
+        let mut packets = Packets::default();
+        while let Ok(byte) = stream.read_u8().await {
+            packets.push(&[byte]);
+            let Some(Packet { header, .. }) = packets.next_packet().unwrap() else { continue };
+            let words: &[i32] = match header.procedure {
+                // DomainResume, DomainGetState, DomainLookupByUUID, ConnectOpen.
+                28 => return true,
+                212 => &[3, 2],
+                24 => &[0; 6],
+                1 => &[],
+                _ => &[0],
+            };
+            let header = Header { kind: Kind::Reply, ..header };
+            let payload = words.iter().flat_map(|word| word.to_be_bytes()).collect();
+            stream.write_all(&Packet { header, payload }.encode()).await.unwrap();
+        }
+        false
+    }
+
+    #[tokio::test]
+    async fn a_rollback_does_not_resume_a_domain_that_somebody_else_has_migrated() {
+        for has_probe in [false, true] {
+            let folder = tempfile::tempdir().unwrap();
+            let socket = folder.path().join("libvirt");
+            let daemon = tokio::spawn(keep_paused(UnixListener::bind(&socket).unwrap()));
+            let client = Client::connect(&socket).await.unwrap();
+            let mut rules = Source::default();
+            rules.handle(SourceEvent::Lost);
+            let mut departure =
+                Departure::new(client, Domain::new("web".into(), [0; 16]), 0, rules);
+            if has_probe {
+                departure.use_probe(Box::new(Sent));
+            }
+            let rollback = tokio::spawn(async move { departure.settle().await });
+            assert_eq!(daemon.await.unwrap(), !has_probe);
+            rollback.abort();
+        }
     }
 
     #[tokio::test]

@@ -18,7 +18,7 @@ use crate::wire::{Domain, DomainState, Parameter, Value};
 
 pub use crate::disks::Disks;
 pub use arrival::Arrival;
-pub use departure::Departure;
+pub use departure::{Departure, SentProbe};
 
 /// Flags of a migration, by libvirt's names.
 const LIVE: u32 = 1;

@@ -79,6 +79,8 @@ kinds! {
         "a migration has changed how far QEMU may throttle a domain's CPUs";
     PAUSED = "VM/paused", Nothing, Holds,
         "somebody has paused the VM, and the migration with this number leaves it so";
+    STREAM_INCOMPLETE = "VM/incomplete", Nothing, Holds,
+        "the migration with this number has not stopped the domain for good, whatever libvirt shows";
     STREAM_SENT = "VM/sent", Nothing, Holds,
         "the migration with this number has sent a domain to its target";
     LATCHED = "VM/latched", Nothing, Holds,

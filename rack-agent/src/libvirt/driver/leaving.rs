@@ -15,7 +15,7 @@ use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Call, Domain, Lifecycle, Parameter, Value};
 use rackferry_migrator::channel::Channel;
-use rackferry_migrator::qmp::{Qmp, RunState};
+use rackferry_migrator::qmp::{Latch, Qmp, RunState};
 use rackferry_migrator::vm::{
     LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped, VmFailure,
 };
@@ -23,6 +23,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
+use tracing::warn;
 
 use super::abort::Job;
 use super::guards::Guard;
@@ -69,7 +70,7 @@ pub struct Departs {
     pub is_paused: bool,
     /// QEMU may slow its guest down.
     pub converges: bool,
-    /// Of its status file.
+    /// The guard of the domain's status file.
     pub status_guard: Guard,
 }
 
@@ -104,6 +105,7 @@ pub struct Leaving {
     /// Process id of the domain's QEMU.
     pid: Option<u32>,
     monitor: Qmp,
+    latch: Latch,
     dir: VmDir,
     memory_bytes: u64,
     definition: Option<String>,
@@ -146,6 +148,7 @@ impl Leaving {
             domain: driver.domain.clone(),
             pid: driver.pid,
             monitor: driver.monitor(),
+            latch: Latch::new(driver.monitor()),
             dir: driver.dir.clone(),
             memory_bytes: driver.memory_bytes,
             definition: departs.definition.take(),
@@ -221,7 +224,7 @@ impl Leaving {
             stage,
             self.held.clone(),
             self.dir.clone(),
-            self.monitor.clone(),
+            self.latch.clone(),
         ));
         let all =
             async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
@@ -321,7 +324,7 @@ async fn perform(
     stage: watch::Sender<Stage>,
     held: Arc<Mutex<Held>>,
     dir: VmDir,
-    monitor: Qmp,
+    latch: Latch,
 ) {
     let (handed, mut why) = match departure.perform(&socket, &cookie).await {
         // QEMU cannot complete without the target's word: libvirt has mistaken a pause for that.
@@ -350,7 +353,7 @@ async fn perform(
         }
         let copy = departure.settle().await;
         if copy == Copy::Stopped
-            && let Err(error) = guard(&mut departure, &monitor, &dir).await
+            && let Err(error) = guard(&mut departure, &latch, &dir).await
         {
             why = format!("{error:#}");
             return departure.stays().await;
@@ -445,7 +448,10 @@ impl LeavingVm for Leaving {
         let name = self.domain.name.clone();
         let limit = self.pause_limit(left.ms);
         let stage = self.stage.subscribe();
+        let latch = self.latch.clone();
         tokio::spawn(async move {
+            // The guest runs until it has the limit.
+            latch.prepare().await;
             if let Err(error) = link.call(limit).await
                 && *stage.borrow() == Stage::Sending
             {
@@ -461,6 +467,12 @@ impl LeavingVm for Leaving {
             && let Err(error) = limits::throttle(&self.monitor, &self.dir).await
         {
             Fallback::Throttle.report(&self.domain.name, format!("{error:#}"));
+        }
+    }
+
+    fn will_complete(&self) {
+        if let Err(error) = note::clear_stream_incomplete(&self.dir) {
+            warn!(vm = self.domain.name, %error, "the next agent would leave it paused");
         }
     }
 

@@ -21,6 +21,7 @@ use anyhow::Context;
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
+use rackferry_agent_core::MigrationId;
 use rackferry_agent_core::adopt::Seen;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::{Source, remotes};
@@ -38,6 +39,7 @@ use tracing::warn;
 use super::{Libvirt, functions, pid};
 use crate::spec::VmSpec;
 use crate::vm::driver::{Driver, Event, SessionSetup, may_crash};
+use crate::vm::state_dir::note;
 use crate::vm::{DriverError, Role, Vm, VmDir, VmError, identity};
 use arriving::Arriving;
 use guards::Guard;
@@ -58,14 +60,14 @@ const DOWNTIME: &str = "downtime-limit";
 pub struct DomainDriver {
     libvirt: Libvirt,
     domain: Domain,
-    /// Of its QEMU.
+    /// Process id of the domain's QEMU.
     pid: Option<u32>,
     dir: VmDir,
     link: Link,
     version: QemuVersion,
     accelerator: Accelerator,
     memory_bytes: u64,
-    /// Held for a copy only.
+    /// The lock is held only to copy or replace the value.
     part: Mutex<Part>,
     /// libvirt has ended its QEMU as migrated.
     is_confirmed: AtomicBool,
@@ -77,7 +79,7 @@ pub struct DomainDriver {
     has_quit: Arc<AtomicBool>,
     /// One for all callers, so that their commands keep their order.
     monitor: OnceLock<Qmp>,
-    /// Of a domain that arrives: the media that it can do without.
+    /// The media that an arriving domain can do without.
     optional_media: OnceLock<Vec<Source>>,
 }
 
@@ -102,7 +104,7 @@ impl DomainDriver {
         spec: &VmSpec,
         dir: &VmDir,
     ) -> anyhow::Result<Arc<Self>> {
-        // Of the QEMU that libvirt takes unless a domain names one. Not known where there is none.
+        // This is the version of libvirt's default QEMU. It is unknown on a host without one.
         let version = client.call(call::qemu_version()).await.unwrap_or_default();
         let standing = dir.read_status()?.standing;
         let arrives = standing.role == Role::Incoming;
@@ -257,12 +259,21 @@ impl Driver for DomainDriver {
             let client = self.link.client().await?;
             client.wait_for_commands(&self.domain).await?;
             Ok(match client.call(call::state(&self.domain)).await? {
-                DomainState::Paused(Reason::Migration) => true,
                 DomainState::Running | DomainState::Off(_) => false,
-                _ => self.has_first_lock() || self.is_still_sent().await?,
+                _ if self.has_first_lock() => true,
+                // libvirt shows no trace of `virsh reset`, which may have changed the memory.
+                DomainState::Paused(Reason::Migration) => {
+                    self.monitor().run_state().await?.is_migration()
+                }
+                state => self.source(state, None).await?.qemu_agrees,
             })
         })
         .await
+    }
+
+    fn prepare_to_leave(&self, migration: MigrationId) -> Result<(), DriverError> {
+        let noted = note::mark_stream_incomplete(&self.dir, migration);
+        noted.map_err(|error| DriverError::State(error.to_string()))
     }
 
     async fn guard_stopped(&self) -> Result<(), DriverError> {

@@ -1,8 +1,15 @@
-//! What a domain does, by libvirt's state, the stage of its migration and the notes in its folder.
+//! Gathers what libvirt, QEMU and the notes say of a domain. The rules of
+//! [`rackferry_agent_core::domain`] make of that what the domain does.
 
-use rackferry_agent_core::adopt::{Guest, Migration, Seen};
+use futures::future::BoxFuture;
+use rackferry_agent_core::adopt::Seen;
+use rackferry_agent_core::domain::Shown;
+use rackferry_agent_core::domain::arriving::{Fate, Orphan};
+use rackferry_agent_core::domain::leaving::{Noted, Question, Source, Stream};
+use rackferry_libvirt::moves::SentProbe;
 use rackferry_libvirt::wire::{DomainState, Reason, call};
-use rackferry_migrator::qmp::RunState;
+use rackferry_migrator::qmp::{MigrationStatus, Qmp, QmpError, RunState};
+use tracing::warn;
 
 use super::leaving::Stage;
 use super::{DomainDriver, Part};
@@ -10,70 +17,104 @@ use crate::vm::driver::Driver;
 use crate::vm::state_dir::note;
 use crate::vm::{DriverError, Role};
 
+#[derive(Debug)]
+struct Monitor(Qmp);
+
+impl SentProbe for Monitor {
+    fn is_sent(&self) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(async {
+            let answers = tokio::try_join!(self.0.run_state(), self.0.migration_status());
+            let silent = |error: &QmpError| warn!(%error, "a paused domain is not resumed until QEMU answers");
+            let (state, migration) = answers.inspect_err(silent).ok()?;
+            // The migration by which it came has completed too, but has not stopped it.
+            Some(state == RunState::PostMigrate && migration.status() == MigrationStatus::Completed)
+        })
+    }
+}
+
 impl DomainDriver {
+    /// Asks this domain's QEMU whether a migration has sent it away.
+    #[must_use]
+    pub fn sent_probe(&self) -> Box<dyn SentProbe> {
+        Box::new(Monitor(self.monitor()))
+    }
+
     pub(super) async fn seen(&self) -> Result<Seen, DriverError> {
         // Before the state: a domain runs on a moment after its migration has failed.
-        let stage = match self.current() {
+        let stream = match self.current() {
             Part::Arrives(arriving) => return arriving.seen(),
             Part::Orphaned => return self.seen_orphan().await,
-            Part::Leaves(leaving) => Some(leaving.stage()),
+            Part::Leaves(leaving) => Some(stream(&leaving.stage())),
             Part::None => None,
         };
-        let mut standing = self.link.call(call::state(&self.domain)).await?;
-        if stage.is_none() && standing == DomainState::Paused(Reason::Migration) {
-            standing = self.settled().await?;
+        let mut state = self.link.call(call::state(&self.domain)).await?;
+        if stream.is_none() && state == DomainState::Paused(Reason::Migration) {
+            state = self.settled().await?;
         }
         if self.is_replaced() {
             return Err("its QEMU has ended".into());
         }
-        let stage = match (stage, standing) {
+        let source = match (stream, shown(state)) {
             // Its operator has resumed it after libvirt lost its lock: its next pause is not its
             // migration's.
-            (Some(Stage::Sent), DomainState::Running) => {
+            (Some(Stream::Sent), Shown::Running) => {
                 *self.part.lock() = Part::None;
-                self.unsend()?;
-                Stage::Prepared
+                self.clear_stream_sent()?;
+                self.source(state, None).await?
             }
-            (Some(stage), _) => stage,
-            // An earlier agent has left it so.
-            (None, DomainState::Paused(Reason::Migration)) => Stage::Sent,
-            (None, DomainState::Paused(Reason::Operator)) => match self.saved()? {
-                saved if saved.is_backup() => return Ok(LOADED),
-                // The domain has arrived, though that is not saved yet.
-                saved if saved.role == Role::Incoming => return Ok(RUNS),
-                _ if self.is_still_sent().await? => Stage::Sent,
-                _ => Stage::Prepared,
-            },
-            (None, DomainState::Paused(_) | DomainState::Other(_))
-                if self.is_still_sent().await? =>
-            {
-                Stage::Sent
+            // The domain has arrived, though that is not saved yet.
+            (None, Shown::PausedByOperator) if self.saved()?.role == Role::Incoming => {
+                return self.follow_fate(state).await;
             }
-            (None, _) => Stage::Prepared,
+            _ => self.source(state, stream).await?,
         };
-        seen(standing, &stage).ok_or_else(|| "libvirt reports that its QEMU is ending".into())
+        source.seen().ok_or_else(|| "libvirt reports that its QEMU is ending".into())
     }
 
-    /// Whether a domain that its user or its guest had stopped was sent, and has not run since.
-    /// libvirt's state does not show that, so QEMU is asked, which taints the old copy.
-    pub(super) async fn is_still_sent(&self) -> Result<bool, DriverError> {
-        Ok(note::is_sent(&self.dir, &self.saved()?)
-            && self.monitor().run_state().await? == RunState::PostMigrate)
+    /// The facts about a domain that belongs here, and has this state in libvirt.
+    pub(super) async fn source(
+        &self,
+        state: DomainState,
+        stream: Option<Stream>,
+    ) -> Result<Source, DriverError> {
+        let noted = match (stream, state) {
+            (Some(_), _) | (_, DomainState::Running | DomainState::Off(_)) => Noted::Nothing,
+            _ => note::of_stream(&self.dir, &self.saved()?),
+        };
+        let source = Source { shown: shown(state), stream, noted, qemu_agrees: false };
+        let qemu = self.monitor();
+        let qemu_agrees = match source.question() {
+            Some(Question::HasCompleted) => {
+                qemu.migration_status().await?.status() == MigrationStatus::Completed
+            }
+            Some(Question::IsPostMigrate) => qemu.run_state().await? == RunState::PostMigrate,
+            None => false,
+        };
+        Ok(Source { qemu_agrees, ..source })
     }
 
     async fn seen_orphan(&self) -> Result<Seen, DriverError> {
-        match self.settled().await? {
-            _ if self.is_replaced() => {}
-            state @ (DomainState::Running | DomainState::Paused(Reason::Operator)) => {
+        let state = self.settled().await?;
+        if self.is_replaced() {
+            return Err("its QEMU has ended".into());
+        }
+        self.follow_fate(state).await
+    }
+
+    /// What a domain does whose arrival this agent has not driven, or not recorded yet.
+    async fn follow_fate(&self, state: DomainState) -> Result<Seen, DriverError> {
+        let orphan = Orphan {
+            shown: shown(state),
+            never_resumed: note::never_resumed(&self.dir),
+            is_backup: self.saved()?.is_backup(),
+        };
+        match orphan.fate() {
+            Fate::Arrived(seen) => {
                 *self.part.lock() = Part::None;
-                let waits = state != DomainState::Running && self.saved()?.is_backup();
-                return Ok(if waits { LOADED } else { RUNS });
+                return Ok(seen);
             }
-            // A daemon that was killed early does not know any more that it must kill it.
-            DomainState::Paused(Reason::Migration) if note::never_resumed(&self.dir) => {
-                self.link.call(call::destroy(&self.domain)).await?;
-            }
-            _ => {}
+            Fate::Kill => self.link.call(call::destroy(&self.domain)).await?,
+            Fate::Undecided => {}
         }
         Err("libvirt has not let the domain run yet".into())
     }
@@ -91,52 +132,20 @@ impl DomainDriver {
     }
 }
 
-/// A backup is paused from its Finish until it takes over.
-const LOADED: Seen = Seen { guest: Guest::Stopped, migration: Migration::Completed };
-const RUNS: Seen = Seen { guest: Guest::Running, migration: Migration::None };
-
-/// What a domain of this host does, by libvirt's state and the stage of its migration; none while
-/// its QEMU ends.
-fn seen(standing: DomainState, stage: &Stage) -> Option<Seen> {
-    let migration = match stage {
-        Stage::Sending => Migration::Active,
-        Stage::Sent => Migration::Completed,
-        Stage::Prepared | Stage::Failing(_) | Stage::Failed { .. } => Migration::None,
-    };
-    let guest = match (standing, stage) {
-        (DomainState::Running, _) => Guest::Running,
-        (DomainState::Paused(_) | DomainState::Other(_), Stage::Sent) => Guest::PostMigrate,
-        (DomainState::Paused(Reason::Migration), Stage::Sending) => Guest::FinishMigrate,
-        // libvirt keeps a guest that has crashed or suspended itself.
-        (DomainState::Paused(_) | DomainState::Other(_), _) => Guest::Stopped,
-        (DomainState::Off(_), _) => return None,
-    };
-    Some(Seen { guest, migration })
+fn shown(state: DomainState) -> Shown {
+    match state {
+        DomainState::Running => Shown::Running,
+        DomainState::Paused(Reason::Migration) => Shown::PausedByMigration,
+        DomainState::Paused(Reason::Operator) => Shown::PausedByOperator,
+        DomainState::Paused(_) | DomainState::Other(_) => Shown::Stopped,
+        DomainState::Off(_) => Shown::Off,
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use rackferry_agent_core::VmState;
-    use rackferry_agent_core::adopt::classify;
-
-    use super::*;
-
-    /// A source that is reported as moved out has its target resumed.
-    #[test]
-    fn only_a_domain_whose_stream_is_sent_has_moved_out() {
-        let failed = Stage::Failed { why: String::new(), has_ended: false };
-        let unsent = [Stage::Prepared, Stage::Sending, Stage::Failing(String::new()), failed];
-        let state = |standing, stage: &Stage| Some(classify(Role::Run, seen(standing, stage)?));
-        for reason in [Reason::Migration, Reason::Operator, Reason::Other(5)] {
-            let paused = DomainState::Paused(reason);
-            assert_eq!(state(paused, &Stage::Sent), Some(VmState::MovedOut), "{reason:?}");
-            for stage in &unsent {
-                assert_ne!(state(paused, stage), Some(VmState::MovedOut), "{reason:?} {stage:?}");
-            }
-        }
-        let asleep = DomainState::Other(7);
-        assert_eq!(state(asleep, &Stage::Sent), Some(VmState::MovedOut));
-        assert_eq!(state(DomainState::Running, &Stage::Sent), Some(VmState::Running));
-        assert_eq!(state(DomainState::Off(Reason::Migration), &Stage::Sent), None);
+fn stream(stage: &Stage) -> Stream {
+    match stage {
+        Stage::Sending => Stream::Sending,
+        Stage::Sent => Stream::Sent,
+        Stage::Prepared | Stage::Failing(_) | Stage::Failed { .. } => Stream::Idle,
     }
 }

@@ -14,7 +14,7 @@ use rackferry_agent_core::adopt::Guest;
 use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::{DomainState, Reason, call};
-use rackferry_migrator::qmp::Qmp;
+use rackferry_migrator::qmp::{Latch, Qmp};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -36,7 +36,7 @@ const LATCHED: Note<()> = Note::mark(&kinds::LATCHED);
 /// only after this.
 pub(super) async fn guard(
     departure: &mut Departure,
-    monitor: &Qmp,
+    latch: &Latch,
     dir: &VmDir,
 ) -> anyhow::Result<()> {
     rackferry_hold::hold!(Performed);
@@ -50,7 +50,7 @@ pub(super) async fn guard(
     LATCHED.at(dir).write(&())?;
     note::mark_stream_sent(dir).await?;
     guards::lock::start(departure, dir);
-    if let Err(error) = monitor.latch().await
+    if let Err(error) = latch.close().await
         && is_alive()
     {
         Fallback::NotLatched.report(&domain.name, error);
@@ -92,7 +92,7 @@ pub(super) async fn unguard(
 }
 
 impl DomainDriver {
-    pub(super) fn unsend(&self) -> Result<(), DriverError> {
+    pub(super) fn clear_stream_sent(&self) -> Result<(), DriverError> {
         note::clear_stream_sent(&self.dir).map_err(|error| DriverError::State(error.to_string()))
     }
 
@@ -106,9 +106,7 @@ impl DomainDriver {
                 noted.map_err(|error| DriverError::State(format!("{error:#}")))?;
             }
             let client = self.link.client().await?;
-            let mut departure = Departure::left(client, &self.domain, false).await?;
-            departure.lock_again().await?;
-            guards::lock::start(&departure, &self.dir);
+            guards::lock::take_again(client, &self.domain, &self.dir).await?;
         }
         if is_adopted && !self.is_latch_seen_to.load(Ordering::SeqCst) {
             LATCHED
@@ -117,7 +115,7 @@ impl DomainDriver {
                 .map_err(|error| DriverError::State(rackferry_text::causes(&error)))?;
             let monitor = self.monitor();
             if !monitor.is_latched().await?
-                && let Err(error) = monitor.latch_unless_resumed().await
+                && let Err(error) = Latch::new(monitor).close_unless_resumed().await
             {
                 Fallback::NotLatched.report(&self.domain.name, error);
             }
@@ -167,7 +165,7 @@ impl DomainDriver {
         if let Some(mut departure) = self.stopped().await? {
             // First, because the guard's lock ends with the note.
             unguard(&mut departure, &self.monitor(), &self.dir, self.pid).await;
-            self.unsend()?;
+            self.clear_stream_sent()?;
             *self.part.lock() = Part::None;
             if note::is_paused(&self.dir, &self.saved()?) {
                 departure.stays_paused().store(true, Ordering::SeqCst);
@@ -179,7 +177,12 @@ impl DomainDriver {
             DomainState::Running => Ok(()),
             // Its move is taken back, and it stays as its operator has left it.
             DomainState::Paused(Reason::Operator) if self.saved()?.mark.is_some() => Ok(()),
-            _ => Ok(self.link.call(call::resume(&self.domain)).await?),
+            state => {
+                if self.source(state, None).await?.is_sent_by_others() {
+                    return Err("another migration has stopped it, so it may run elsewhere".into());
+                }
+                Ok(self.link.call(call::resume(&self.domain)).await?)
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
+use rackferry_agent_core::domain::arriving;
 use rackferry_libvirt::status::Status;
 use rackferry_libvirt::wire::Domain;
 use rackferry_migrator::qmp::{Qmp, RunState};
@@ -40,11 +41,10 @@ async fn end_if_paused(domain: &Domain) -> Result<bool> {
     Ok(true)
 }
 
-/// Nobody can pause a domain during libvirt's job. A guest that has run and stopped by itself has
-/// another state, such as `io-error`.
+/// Asks QEMU, and then libvirt's status `file`, whether the guest has never run.
 pub(super) async fn never_ran(qemu: &Qmp, file: &Path) -> Result<bool> {
     let is_paused = matches!(qemu.run_state().await?, RunState::Paused | RunState::InMigrate);
-    Ok(is_paused && status(file)?.is_arriving())
+    Ok(arriving::never_ran(is_paused, is_arriving(file)?))
 }
 
 pub(super) fn status(file: &Path) -> Result<Status> {

@@ -127,6 +127,7 @@ async fn offer(
     let along = CopiedDisk::along(&copied, disk_socket(domain));
     let begun = Departure::begin(libvirt.connect().await?, domain, along, converges).await;
     let (mut departure, offer) = begun?;
+    departure.use_probe(driver.sent_probe());
     let status_guard = driver.keep_status();
     let is_paused = offer.paused;
     let offered = async {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
+use rackferry_agent_core::MigrationId;
 use rackferry_agent_core::adopt::{Guest, Seen};
 use rackferry_libvirt::disks::Source;
 use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
@@ -75,6 +76,11 @@ pub(crate) trait Driver: Debug + Send + Sync {
     async fn is_stopped_by_move(&self) -> Result<bool, DriverError> {
         let seen = self.look(ANSWER_LIMIT).await?;
         Ok(matches!(seen.guest, Guest::FinishMigrate | Guest::PostMigrate))
+    }
+
+    /// The VM is about to be marked as the source of this migration.
+    fn prepare_to_leave(&self, _migration: MigrationId) -> Result<(), DriverError> {
+        Ok(())
     }
 
     /// Keeps others from resuming or changing a guest that its migration has stopped for good, if

@@ -10,7 +10,7 @@ use futures::stream::{BoxStream, StreamExt, unfold};
 use parking_lot::Mutex;
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_migrator::qemu::{ArrivingQemu, LeavingQemu};
-use rackferry_migrator::qmp::{self, Accelerator, MigrationStatus, QemuVersion, Qmp, RunState};
+use rackferry_migrator::qmp::{self, Accelerator, Latch, MigrationStatus, QemuVersion, Qmp, RunState};
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
@@ -121,7 +121,7 @@ impl Driver for QemuDriver {
         let qmp = self.monitor();
         if !self.is_latch_seen_to.swap(true, Ordering::SeqCst)
             && !qmp.is_latched().await?
-            && let Err(error) = qmp.latch_unless_resumed().await
+            && let Err(error) = Latch::new(qmp).close_unless_resumed().await
         {
             Fallback::NotLatched.report("", error);
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use rackferry_agent_core::{Act, Facts, Step, What, Writing, definition};
+use rackferry_agent_core::{Act, Facts, Step, What, Writing, definition, loan};
 use rackferry_text::causes;
 use tracing::warn;
 
@@ -74,7 +74,7 @@ impl Supervisor {
                 vm.doubt(false);
                 vm.give_settings_back().await;
             }
-            Step::EndLoan => self.end_loan(vm.name())?,
+            Step::EndLoan => {}
             Step::Crash => self.crash(vm.name()).await?,
             Step::Announce => {
                 if let Err(error) = vm.driver.announce().await {
@@ -95,6 +95,10 @@ impl Supervisor {
                 }
                 self.remove(vm.name()).await?;
             }
+            Step::Write(writing @ Writing::Marked(mark)) => {
+                vm.driver.prepare_to_leave(mark.migration).of_vm(vm.name())?;
+                vm.write(writing).await?;
+            }
             Step::Write(writing) => match vm.write(writing).await {
                 Err(error) if writing.is_fact() => {
                     warn!(vm = vm.name(), error = %causes(&error), "cannot save the VM's new state");
@@ -104,6 +108,8 @@ impl Supervisor {
         }
         if matches!(step, Step::Write(Writing::Owned(_) | Writing::Unmarked)) {
             vm.has_devices_again();
+        }
+        if loan::ends_with(step) {
             self.end_loan(vm.name())?;
         }
         Ok(())

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use rackferry_agent_core::adopt::{Adoption as Next, Guest, adoption};
+use rackferry_agent_core::loan;
 use rackferry_text::causes;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -179,8 +180,10 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
         guard(&*driver, name, &status.standing).await?;
     }
     let memory = Memory::find(&spec, memfd.as_deref(), process.as_ref()).await?;
-    if matches!(state, VmState::Running | VmState::Paused) {
+    if loan::ends_at_adoption(state) {
         supervisor.end_loan(name)?;
+    }
+    if matches!(state, VmState::Running | VmState::Paused) {
         let given = saved_settings::give_back(&*driver, name, dir).await;
         given.unwrap_or_else(|error| warn!(vm = name, %error, "migration settings not given back"));
     }

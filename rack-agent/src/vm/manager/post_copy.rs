@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::standstill::StoppedCpus;
+use super::standstill::{StoppedCpus, report_spoiled};
 use crate::host::note::{Note, kinds};
 use crate::host::process::Process;
 use crate::metrics::Fallback;
@@ -171,7 +171,8 @@ impl VmManager {
         let (memory, process) =
             vm.memory().zip(vm.process()).context("the agent cannot read its memory")?;
         let pid = process.id().pid;
-        let cpus = Box::new(StoppedCpus::new(vm, pid, is_handed_over.clone()));
+        let problems = self.supervisor.problems.clone();
+        let cpus = Box::new(StoppedCpus::new(vm, pid, is_handed_over.clone(), problems));
         self.supervisor.post_copies.paces.lock().insert(vm.name().to_owned(), pace.clone());
         let note = LENDS.at(vm.dir()).path().to_owned();
         let lender = Lender::new(note, rack, pace, memory, pid, Some(cpus));
@@ -205,6 +206,7 @@ impl VmManager {
             _ = changes.wait_for(is_ended) => {}
         }
         lenders.lock().retain(|_, it| !Arc::ptr_eq(it, &lender));
+        report_spoiled(&self.supervisor.problems, vm.name(), false);
         self.supervisor.table.changed();
     }
 

@@ -12,15 +12,19 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use rackferry_migrator::postcopy::Standstill;
+use rackferry_model::ProblemCode;
+use rackferry_model::control::HostProblem;
 use tracing::warn;
 
 use crate::host::process::Process;
+use crate::host::problems::Problems;
 use crate::metrics::Fallback;
 use crate::vm::Vm;
 
 #[derive(Debug)]
 pub(super) struct StoppedCpus {
     vm: Weak<Vm>,
+    problems: Problems,
     /// Before the handover, a guest runs again only if its target never will.
     is_handed_over: Arc<AtomicBool>,
     threads: io::Result<Vec<File>>,
@@ -31,9 +35,10 @@ pub(super) struct StoppedCpus {
 }
 
 impl StoppedCpus {
-    pub(super) fn new(vm: &Arc<Vm>, pid: u32, is_handed_over: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(vm: &Arc<Vm>, pid: u32, is_handed_over: Arc<AtomicBool>, problems: Problems) -> Self {
         Self {
             vm: Arc::downgrade(vm),
+            problems,
             is_handed_over,
             threads: cpu_threads(&Process::of(pid)),
             is_reported: AtomicBool::new(false),
@@ -52,6 +57,17 @@ impl StoppedCpus {
         }
         None
     }
+}
+
+/// Tells `doctor` whether the memory of a lender may have changed since its handover.
+pub(super) fn report_spoiled(problems: &Problems, vm: &str, is_spoiled: bool) {
+    let problem = is_spoiled.then(|| HostProblem {
+        code: ProblemCode::Halted,
+        vm: Some(vm.into()),
+        cause: "its old copy was reset or resumed, so its target gets no more pages".to_owned(),
+        fix: "end both QEMUs, and boot the VM on its target from its disks".to_owned(),
+    });
+    problems.set(&format!("loan of {vm}"), Vec::from_iter(problem));
 }
 
 /// The `schedstat` of every CPU thread.
@@ -87,11 +103,15 @@ impl Standstill for StoppedCpus {
         if turns.is_some() && turns == *self.harmless.lock() {
             return true;
         }
-        let holds = !self.is_handed_over.load(Ordering::SeqCst)
-            || vm.driver().is_stopped_by_move().await.unwrap_or_else(|error| {
-                warn!(vm = vm.name(), %error, "its state is unknown, so its target waits for pages");
-                false
-            });
+        let is_stopped = match self.is_handed_over.load(Ordering::SeqCst) {
+            true => vm.driver().is_stopped_by_move().await,
+            false => Ok(true),
+        };
+        report_spoiled(&self.problems, vm.name(), matches!(is_stopped, Ok(false)));
+        let holds = is_stopped.unwrap_or_else(|error| {
+            warn!(vm = vm.name(), %error, "its state is unknown, so its target waits for pages");
+            false
+        });
         if holds {
             *self.harmless.lock() = turns;
         }

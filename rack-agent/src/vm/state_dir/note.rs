@@ -8,22 +8,28 @@
 //!
 //! Of one that leaves: its stream is sent. If its user or its guest has stopped it, libvirt reports
 //! the same state before and after. A guard holds the domain's lock for as long as this note lasts.
+//!
+//! Before that: its stream is incomplete. A `virsh migrate` that is cut before its end leaves the
+//! domain paused just as our own stream would.
 
 use std::{fs, io};
 
+use rackferry_agent_core::domain::leaving::Noted;
 use rackferry_receipt::{Receipt, may_be_sent};
 use tokio::task::spawn_blocking;
 
 use super::remove_if_there;
 use crate::host::BOOT_ID;
 use crate::host::note::{Note, kinds};
-use crate::vm::{LocalRole, VmDir};
+use crate::vm::{LocalRole, MigrationId, VmDir};
 
 /// Holds the id of the host's boot.
 const NEVER_RESUMED: Note<String> = Note::text(&kinds::NEVER_RESUMED);
 const RECEIPT: &str = "finish-sent";
 /// Holds the number of the migration that has sent the domain.
 const SENT: Note<String> = Note::text(&kinds::STREAM_SENT);
+/// Holds the number of the migration whose stream cannot have stopped the domain.
+const INCOMPLETE: Note<String> = Note::text(&kinds::STREAM_INCOMPLETE);
 /// Holds the number of the migration that leaves the VM paused.
 pub(in crate::vm) const PAUSED: Note<String> = Note::text(&kinds::PAUSED);
 
@@ -43,7 +49,7 @@ pub fn remove(dir: &VmDir) -> io::Result<()> {
     Ok(NEVER_RESUMED.at(dir).remove().map(drop)?)
 }
 
-/// Whether the domain has a note that holds.
+/// Whether a note proves that libvirt was not told to resume the domain.
 #[must_use]
 pub fn never_resumed(dir: &VmDir) -> bool {
     fs::read_to_string(BOOT_ID).is_ok_and(|boot| NEVER_RESUMED.at(dir).says(&boot))
@@ -52,7 +58,29 @@ pub fn never_resumed(dir: &VmDir) -> bool {
 
 /// Notes that the stream of a domain is sent. No flush: a power cut ends its QEMU too.
 pub(crate) async fn mark_stream_sent(dir: &VmDir) -> anyhow::Result<()> {
+    clear_stream_incomplete(dir)?;
     name_migration(dir, SENT).await
+}
+
+/// Notes that a migration has not stopped the domain for good.
+pub(crate) fn mark_stream_incomplete(dir: &VmDir, migration: MigrationId) -> io::Result<()> {
+    Ok(INCOMPLETE.at(dir).write(&migration.to_string())?)
+}
+
+/// QEMU is about to be told that the domain's target has everything.
+pub(crate) fn clear_stream_incomplete(dir: &VmDir) -> io::Result<()> {
+    Ok(INCOMPLETE.at(dir).remove().map(drop)?)
+}
+
+/// What is noted about the stream of the migration that a domain takes part in.
+pub(crate) fn of_stream(dir: &VmDir, standing: &LocalRole) -> Noted {
+    if names_migration(dir, INCOMPLETE, standing) {
+        Noted::Incomplete
+    } else if is_sent(dir, standing) {
+        Noted::Sent
+    } else {
+        Noted::Nothing
+    }
 }
 
 /// Notes that somebody has paused a domain that leaves: it is to stay so if it does not move.
@@ -69,7 +97,7 @@ async fn name_migration(dir: &VmDir, note: Note<String>) -> anyhow::Result<()> {
     spawn_blocking(write).await?
 }
 
-/// Its migration is taken back.
+/// The domain's migration is taken back.
 pub(crate) fn clear_stream_sent(dir: &VmDir) -> io::Result<()> {
     Ok(SENT.at(dir).remove().map(drop)?)
 }

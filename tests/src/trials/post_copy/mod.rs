@@ -68,6 +68,9 @@ pub enum Fault {
     /// The source's agent and libvirt, whose next daemon finds the guest paused by its watchdog.
     #[value(skip)]
     StoppedGuest,
+    /// An operator tries `virsh reset` on the source, whose libvirt has restarted without its agent.
+    #[value(skip)]
+    SourceReset,
     /// An operator resumes the source's copy of an own VM, while the link is cut.
     #[value(skip)]
     SourceResumed,

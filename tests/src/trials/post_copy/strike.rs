@@ -18,7 +18,7 @@ use crate::trials::faults::strike::qemus;
 
 pub(super) fn killed_agents<'a, 'b>(hosts: &'a [&'b Host; 2], fault: Fault) -> &'a [&'b Host] {
     match fault {
-        Fault::SourceAgent | Fault::StoppedGuest => &hosts[..1],
+        Fault::SourceAgent | Fault::StoppedGuest | Fault::SourceReset => &hosts[..1],
         Fault::TargetAgent | Fault::TargetDaemons | Fault::OwedAnswer => &hosts[1..],
         Fault::BothAgents => hosts,
         _ => &[],
@@ -88,6 +88,12 @@ pub(super) fn strike(
             blame_watchdog(site, source.context("no libvirt")?)?;
             kill_agents()?;
         }
+        Fault::SourceReset => {
+            site.lab().core().cut()?;
+            kill_agents()?;
+            let source = libvirts.iter_mut().find(|libvirt| libvirt.host == *hosts[0]);
+            try_reset(source.context("no libvirt")?)?;
+        }
         Fault::Upgrade => {
             site.lab().core().cut()?;
             libvirts.iter_mut().try_for_each(Libvirt::stop_daemon)?;
@@ -103,6 +109,19 @@ pub(super) fn strike(
         }
         Fault::SourceAgent | Fault::TargetAgent | Fault::BothAgents => kill_agents()?,
     }
+    Ok(())
+}
+
+/// Restarts the libvirt of a lender, which ends its lock, and then tries to reset the lender.
+fn try_reset(source: &mut Libvirt) -> Result<()> {
+    source.kill_daemon();
+    source.start_daemon()?;
+    // libvirt answers this when it has taken the domain over.
+    source.virsh(&["dommemstat", "busy-1"])?;
+    Wait::within(END).try_until("the lender is locked again", || {
+        Ok(!source.virsh(&["domjobinfo", "busy-1"])?.contains("None"))
+    })?;
+    ensure!(source.virsh(&["reset", "busy-1"]).is_err(), "the lender was reset");
     Ok(())
 }
 

@@ -47,9 +47,10 @@ impl Seen {
         let is_kept = |line: &&str| {
             !["Id:", "CPU time:", "Autostart:"].iter().any(|one| line.starts_with(one))
         };
-        // The target is sent the definition earlier.
+        // The target is sent the definition earlier, and defines it again to lift its bar.
         let [source, target] = events.map(|mut events| {
             events.sort_by_key(|event| !event.starts_with("Defined"));
+            events.dedup_by(|later, first| later.starts_with("Defined Updated") && first.starts_with("Defined"));
             events.join(", ")
         });
         let texts = [

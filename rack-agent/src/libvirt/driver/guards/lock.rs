@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, send};
+use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::wire::{Domain, Packet};
 
@@ -36,6 +37,18 @@ pub(in super::super) fn start(departure: &Departure, dir: &VmDir) {
     };
     let guard = Guard { connection, ..Guard::new(KIND, domain, dir) };
     tokio::spawn(guard.clone().supervise(guard.spawn_again()));
+}
+
+/// Locks a domain that was sent and has lost its lock, and starts the guard of the new lock.
+pub(in super::super) async fn take_again(
+    client: Client,
+    domain: &Domain,
+    dir: &VmDir,
+) -> Result<(), Error> {
+    let mut departure = Departure::left(client, domain, false).await?;
+    departure.lock_again().await?;
+    start(&departure, dir);
+    Ok(())
 }
 
 /// Whether a guard holds the domain's lock, for this agent or an earlier one.

@@ -31,6 +31,10 @@ use crate::metrics::Fallback;
 use crate::vm::{Side, VmDir};
 
 const NAME: &std::ffi::CStr = c"rackferry-keep";
+/// The holders of a guard's two lock files: its process, and an agent that has adopted it. Released
+/// agents use these names too.
+const PROCESS: &str = "keeper";
+const WATCHER: &str = "watcher";
 /// Between two attempts to start a guard. Each failure doubles it.
 const AGAIN: Duration = Duration::from_millis(50);
 const AGAIN_MAX: Duration = Duration::from_secs(10);
@@ -65,7 +69,7 @@ pub(super) fn adopt(domain: &Domain, dir: &VmDir, side: Option<Side>) {
     };
     tokio::spawn(async move {
         // An adoption is repeated for as long as its domain does not answer.
-        match guard.lock("watcher") {
+        match guard.lock(WATCHER) {
             Ok(Some(_lock)) => guard.supervise(Ok(None)).await,
             Ok(None) => {}
             Err(error) => guard.kind.failure.report(&guard.vm, error),
@@ -87,7 +91,7 @@ impl Guard {
 
     /// Whether its process is known to live, and can be relied on.
     pub(super) fn runs(&self) -> bool {
-        !self.has_failed.load(Ordering::SeqCst) && matches!(self.lock("keeper"), Ok(None))
+        !self.has_failed.load(Ordering::SeqCst) && matches!(self.lock(PROCESS), Ok(None))
     }
 
     /// None if such a holder has the lock already.
@@ -103,7 +107,7 @@ impl Guard {
 
     /// None if it runs already.
     fn spawn(&self, input: Stdio) -> io::Result<Option<Child>> {
-        let Some(lock) = self.lock("keeper")? else { return Ok(None) };
+        let Some(lock) = self.lock(PROCESS)? else { return Ok(None) };
         let of = self.kind.name;
         // An upgrade may have replaced the program's file.
         let mut command = Command::new(OWN_PROGRAM);

@@ -13,16 +13,19 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use rackferry_agent_core::Moment;
+use rackferry_agent_core::domain::leaving::Handover;
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::status::{is_leaving, outgoing_job, undecided, was_resumed_by_rollback};
+use rackferry_libvirt::status::{is_leaving, is_running, outgoing_job, undecided, was_resumed_by_rollback};
 use rackferry_libvirt::wire::{Domain, DomainState, call};
 use rustix::process::{Pid, getppid};
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::super::limits;
-use super::{Guard, Kind, NAME, definition};
+use super::{Guard, Kind, NAME, definition, lock};
 use crate::metrics::Fallback;
 use crate::vm::state_dir::note;
 use crate::vm::{LocalRole, VmDir, precedence};
@@ -32,10 +35,8 @@ pub(super) const KIND: Kind = Kind { name: "status", failure: Fallback::StatusNo
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// A file that was not replaced is read again after so many looks.
 const LOOKS: u32 = 25;
-/// Most handovers are confirmed by then, and their definitions are never barred.
-const BARRED_AFTER: Duration = Duration::from_secs(2);
-/// A post-copy lasts, so its source is barred as soon as that is unlikely to lengthen the downtime.
-const RESUMED_WITHIN: Duration = Duration::from_millis(300);
+/// Between two attempts to bar a definition.
+const BAR_AGAIN: Duration = Duration::from_secs(2);
 /// A guard gives up a step that libvirt has not done by then.
 const DONE_WITHIN: Duration = Duration::from_secs(10);
 
@@ -69,7 +70,7 @@ pub fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
     let Some(qemu) = dir.process()? else { return Ok(()) };
     let name = path.file_stem().and_then(|name| name.to_str()).context("the domain has no name")?;
     let source = StatusGuard { name: name.to_owned(), dir, qemu: qemu.id().pid, agent: getppid() };
-    let guard = tokio::spawn(source.clone().guard());
+    let tasks = [tokio::spawn(source.clone().bar_when_due()), tokio::spawn(source.clone().keep_lender_locked())];
     let mut is_suspended = false;
     let mut kept = correct(&path).with_context(|| format!("cannot keep {}", path.display()))?;
     while let Some(file) = kept.as_ref().filter(|_| !qemu.has_ended()) {
@@ -87,11 +88,14 @@ pub fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
             Err(error) => warn!(status = %path.display(), %error, "cannot read or write it"),
         }
     }
+    if let Err(error) = source.note_rollback(&path) {
+        warn!(domain = name, error = format!("{error:#}"), "it is not noted that it runs again");
+    }
     // A domain that its operator had paused stays so when it is sent, and still needs its bar.
     if source.has_note(note::is_sent) && !qemu.has_ended() {
         Handle::current().block_on(source.bar());
     }
-    guard.abort();
+    tasks.iter().for_each(JoinHandle::abort);
     source.end_precedence();
     if !qemu.has_ended()
         && let Err(error) = Handle::current().block_on(source.stays(&path, is_suspended))
@@ -133,22 +137,70 @@ impl StatusGuard {
     }
 
     /// Bars the definition of a domain that was sent, as soon as its handover is known to last.
-    async fn guard(self) {
+    async fn bar_when_due(self) {
         while !self.has_note(note::is_sent) {
             tokio::time::sleep(2 * LOOK_EVERY).await;
         }
-        let due =
-            Instant::now() + if self.dir.lends_pages() { RESUMED_WITHIN } else { BARRED_AFTER };
-        while Instant::now() < due && !self.has_lost_agent() {
+        let (sent, lends_pages) = (Instant::now(), self.dir.lends_pages());
+        let is_due = || {
+            let has_agent = !self.has_lost_agent();
+            let handover = Handover { sent_at: Moment(0), lends_pages, has_agent };
+            handover.is_bar_due(Moment(0).after(sent.elapsed()))
+        };
+        while !is_due() {
             tokio::time::sleep(LOOK_EVERY).await;
         }
         self.end_precedence();
         while !self.bar().await {
-            tokio::time::sleep(BARRED_AFTER).await;
+            tokio::time::sleep(BAR_AGAIN).await;
         }
     }
 
-    /// False if that has failed.
+    /// Locks a lender again whenever libvirt has restarted while no agent runs. `virsh reset` would
+    /// spoil the pages that its target still needs.
+    async fn keep_lender_locked(self) {
+        let mut is_logged = false;
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            if self.has_lost_agent()
+                && self.dir.lends_pages()
+                && self.has_note(note::is_sent)
+                && let Err(error) = within(self.lock_again()).await
+                && !std::mem::replace(&mut is_logged, true)
+            {
+                warn!(domain = self.name, error = format!("{error:#}"), "it is not locked for now");
+            }
+        }
+    }
+
+    async fn lock_again(&self) -> Result<()> {
+        // Only its name is needed to find its guards.
+        let named = Domain::new(self.name.clone(), [0; 16]);
+        if lock::holds(&named, &self.dir) {
+            return Ok(());
+        }
+        // An agent that has adopted the domain has this file locked, and sees to libvirt's lock.
+        let Some(_alone) = Guard::new(KIND, &named, &self.dir).lock(super::WATCHER)? else {
+            return Ok(());
+        };
+        let (client, domain) = self.find().await?;
+        lock::take_again(client, &domain, &self.dir).await?;
+        info!(domain = self.name, "it lends pages, and is locked again");
+        Ok(())
+    }
+
+    /// Notes that no later pause is our migration's, if the domain runs again.
+    fn note_rollback(&self, status: &Path) -> Result<()> {
+        // libvirt removes the file when the domain ends.
+        if fs::read_to_string(status).is_ok_and(|text| is_running(&text))
+            && let Some(mark) = self.dir.read_status()?.standing.mark
+        {
+            note::mark_stream_incomplete(&self.dir, mark.migration)?;
+        }
+        Ok(())
+    }
+
+    /// Bars the definition now. False if that has failed.
     async fn bar(&self) -> bool {
         let barred = within(async {
             let (client, domain) = self.find().await?;
