@@ -16,8 +16,8 @@ use tracing::warn;
 
 use crate::channel::Channel;
 use crate::qmp::{
-    Accelerator, Event, Latch, MigrationInfo, MigrationStatus, Obstacle, Qmp, QmpError, Rest, RunState,
-    SourceCaps, SourceFacts, Valve,
+    Accelerator, Event, Latch, MigrationInfo, MigrationStatus, Obstacle, Qmp, QmpError, Rest,
+    RunState, SourceCaps, SourceFacts, Valve,
 };
 use crate::socket::StreamSocket;
 use crate::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped, VmFailure};

@@ -374,7 +374,10 @@ impl Departure {
     async fn carry_out(&mut self, step: Option<Step>) {
         match step {
             Some(Step::Back) if self.is_sent_by_others().await => {
-                warn!(domain = self.domain.name, "another migration has stopped it; it stays paused");
+                warn!(
+                    domain = self.domain.name,
+                    "another migration has stopped it; it stays paused"
+                );
             }
             Some(Step::Back) => {
                 if self.rules.is_held() {

@@ -10,7 +10,9 @@ use futures::stream::{BoxStream, StreamExt, unfold};
 use parking_lot::Mutex;
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_migrator::qemu::{ArrivingQemu, LeavingQemu};
-use rackferry_migrator::qmp::{self, Accelerator, Latch, MigrationStatus, QemuVersion, Qmp, RunState};
+use rackferry_migrator::qmp::{
+    self, Accelerator, Latch, MigrationStatus, QemuVersion, Qmp, RunState,
+};
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;

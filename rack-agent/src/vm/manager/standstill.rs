@@ -16,8 +16,8 @@ use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
 use tracing::warn;
 
-use crate::host::process::Process;
 use crate::host::problems::Problems;
+use crate::host::process::Process;
 use crate::metrics::Fallback;
 use crate::vm::Vm;
 
@@ -35,7 +35,12 @@ pub(super) struct StoppedCpus {
 }
 
 impl StoppedCpus {
-    pub(super) fn new(vm: &Arc<Vm>, pid: u32, is_handed_over: Arc<AtomicBool>, problems: Problems) -> Self {
+    pub(super) fn new(
+        vm: &Arc<Vm>,
+        pid: u32,
+        is_handed_over: Arc<AtomicBool>,
+        problems: Problems,
+    ) -> Self {
         Self {
             vm: Arc::downgrade(vm),
             problems,

@@ -50,7 +50,9 @@ impl Seen {
         // The target is sent the definition earlier, and defines it again to lift its bar.
         let [source, target] = events.map(|mut events| {
             events.sort_by_key(|event| !event.starts_with("Defined"));
-            events.dedup_by(|later, first| later.starts_with("Defined Updated") && first.starts_with("Defined"));
+            events.dedup_by(|later, first| {
+                later.starts_with("Defined Updated") && first.starts_with("Defined")
+            });
             events.join(", ")
         });
         let texts = [

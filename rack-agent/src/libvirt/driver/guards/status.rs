@@ -16,7 +16,9 @@ use anyhow::{Context, Result};
 use rackferry_agent_core::Moment;
 use rackferry_agent_core::domain::leaving::Handover;
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::status::{is_leaving, is_running, outgoing_job, undecided, was_resumed_by_rollback};
+use rackferry_libvirt::status::{
+    is_leaving, is_running, outgoing_job, undecided, was_resumed_by_rollback,
+};
 use rackferry_libvirt::wire::{Domain, DomainState, call};
 use rustix::process::{Pid, getppid};
 use tokio::runtime::Handle;
@@ -70,7 +72,10 @@ pub fn keep_status(folder: PathBuf, path: PathBuf) -> Result<()> {
     let Some(qemu) = dir.process()? else { return Ok(()) };
     let name = path.file_stem().and_then(|name| name.to_str()).context("the domain has no name")?;
     let source = StatusGuard { name: name.to_owned(), dir, qemu: qemu.id().pid, agent: getppid() };
-    let tasks = [tokio::spawn(source.clone().bar_when_due()), tokio::spawn(source.clone().keep_lender_locked())];
+    let tasks = [
+        tokio::spawn(source.clone().bar_when_due()),
+        tokio::spawn(source.clone().keep_lender_locked()),
+    ];
     let mut is_suspended = false;
     let mut kept = correct(&path).with_context(|| format!("cannot keep {}", path.display()))?;
     while let Some(file) = kept.as_ref().filter(|_| !qemu.has_ended()) {
