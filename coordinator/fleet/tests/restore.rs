@@ -2,8 +2,8 @@
 
 use crate::common::{Desk, MIB, SECOND, moving, request, vm};
 use rackferry_fleet::{
-    Connection, EvacuationId, EvacuationState, Event, MigrationId, Move, Order, Origin, Outcome,
-    Refusal, Restore, RestoreRequest, RunState, Said, StayingVm,
+    Connection, EvacuationId, EvacuationState, Event, Link, LinkLimit, MigrationId, Move, Order,
+    Origin, Outcome, Refusal, Restore, RestoreRequest, RunState, Said, StayingVm, Topology,
 };
 
 const FIRST: EvacuationId = EvacuationId(1);
@@ -163,6 +163,33 @@ fn a_host_that_was_opened_without_its_vms_awaits_them_no_longer() {
     let (mut desk, _) = rolling();
     desk.cordon("a", false);
     assert_eq!(ways(&planned(&desk, &home("b1")).moves), ["guest: c1 -> b1", "own: c1 -> b1"]);
+}
+
+#[test]
+fn the_limit_of_a_link_holds_on_the_way_back_unless_another_is_named() {
+    let mut desk = Desk::new();
+    let a1 = desk.connect("a1", "a", "boot-a1", vec![vm("one", RunState::Running)]);
+    let b1 = desk.connect("b1", "b", "boot-b1", vec![]);
+    let core = Link { name: "core0".into(), a: "a".into(), b: "b".into(), rate: 1 << 30, cost: 1 };
+    desk.import("core0", Topology { links: vec![core], ..Topology::default() });
+    let mut there = request("a", "b");
+    there.evacuation_options.link_limits.insert("core0".into(), LinkLimit::Percent(10));
+    desk.try_evacuate(&there).expect("it is possible");
+    arrive(&mut desk, a1, b1, "one", 1, &[], &[]);
+
+    let limits = |request: &RestoreRequest| {
+        Vec::from_iter(planned(&desk, request).evacuation_options.link_limits.into_values())
+    };
+    let (mut faster, mut free) = (home("a"), wanted("free"));
+    faster.evacuation_options.link_limits.insert("core0".into(), LinkLimit::Percent(80));
+    free.unlimited.insert("core0".into());
+    assert_eq!(limits(&home("a")), [LinkLimit::Percent(10)]);
+    assert_eq!(limits(&faster), [LinkLimit::Percent(80)]);
+    assert_eq!(limits(&free), []);
+
+    let (id, _) = restore(&mut desk, "back").expect("nothing is in the way");
+    assert_eq!(desk.evacuation(id).record.evacuation_options, there.evacuation_options);
+    assert_eq!(restore(&mut desk, "back"), Ok((id, vec![])), "asked again it is the same");
 }
 
 #[test]

@@ -82,9 +82,7 @@ pub fn time_left(evacuation: &Evacuation) -> Option<String> {
         _ if is_paused => Some("paused".to_owned()),
         0 if forecast.vms_unknown > 0 => {
             let vms = counted(forecast.vms_unknown, "VM");
-            Some(format!(
-                "the memory of {vms} was not scanned before the start, or nothing is sent"
-            ))
+            Some(format!("migrations are blocked, or the memory of {vms} was not scanned in time"))
         }
         0 => Some("migrations are blocked, or no progress is measured".to_owned()),
         _ => Some("migrations are blocked".to_owned()),
