@@ -160,7 +160,12 @@ fn recover(site: &Site<'_>, hosts: &mut [Libvirt<'_>; 2], strike: Strike) -> Vec
             None if may_crash && !is_moving => {
                 let mut defined = hosts.iter().filter(|host| host.state_of(NAME).is_some());
                 let only = defined.next().filter(|_| defined.next().is_none());
-                if let Some(host) = owner.or(only).filter(|host| is_off(host)) {
+                // Its host lifts the bar a moment after the migration has ended.
+                let is_free = |host: &Libvirt<'_>| {
+                    host.virsh(&["dumpxml", "--inactive", NAME])
+                        .is_ok_and(|xml| !xml.contains("must not start"))
+                };
+                if let Some(host) = owner.or(only).filter(|host| is_off(host) && is_free(host)) {
                     host.virsh(&["start", NAME]).unwrap();
                     steps.push("virsh start");
                 }
