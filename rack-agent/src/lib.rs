@@ -7,6 +7,7 @@
 //! | [`host`] | storage, devices, QEMU programs and their users |
 //! | [`spec`] | the description of a VM, and its command line |
 //! | [`policy`] | what specs may have on this host |
+//! | `disks` | the life cycles of copies of local disks |
 //! | [`vm`] | the VMs of this host, and the driver of plain QEMUs |
 //! | `peer` | calls between agents |
 //! | [`rack`] | pages for and from rack neighbours: scans and RDMA |
@@ -30,6 +31,7 @@ pub mod carrier;
 pub mod config;
 pub mod daemon;
 pub mod host;
+mod disks;
 mod libvirt;
 pub mod metrics;
 pub mod migration;

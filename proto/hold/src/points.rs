@@ -72,10 +72,6 @@ points! {
     DisksCopied: Source in DiskCopy,
     /// QEMU has begun to send memory.
     Copying: Source in Migration,
-    /// A copy is whole, and is about to get the name of its disk.
-    NamingDue: Target in DiskCopy,
-    /// All copies have the names of their disks. The guest has not run on them.
-    CopiesNamed: Target in DiskCopy,
     /// The target has loaded the VM, and has not said so.
     Loaded: Target in Migration,
     /// The guest is paused, and the commit is about to be requested.
@@ -90,6 +86,10 @@ points! {
     GoSent: Source in Migration,
     /// The target may resume the guest, and has not begun to.
     ResumeDue: Target in Migration,
+    /// The copies are committed, and are about to get the names of their disks.
+    NamingDue: Target in DiskCopy,
+    /// All copies have the names of their disks. The guest has not run on them.
+    CopiesNamed: Target in DiskCopy,
     /// The receipt for libvirt's Finish is ready, and the call is not sent.
     FinishDue: Target in DomainMigration,
     /// Finish is sent. Its answer is still read, so a test freezes libvirt before it.

@@ -223,7 +223,7 @@ mod tests {
             let path = folders[0].join(name);
             fs::write(&path, "").unwrap();
             assert_eq!(strays(&vms, &folders).unwrap().len(), count, "{name}");
-            vms.supervisor().spare("db", &path, "it is written").await;
+            vms.supervisor().disks.spare("db", &path, "it is written").await;
             assert_eq!(strays(&vms, &folders).unwrap(), [], "{name}");
         }
     }

@@ -6,7 +6,7 @@ mod agent;
 pub mod control;
 mod expelled;
 mod inspection;
-mod keeper;
+mod image_collector;
 pub mod local;
 mod serve;
 pub mod server;

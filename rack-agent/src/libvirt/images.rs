@@ -21,9 +21,9 @@ use crate::host::storage::layout::Layout;
 use crate::host::storage::{Storage, blank, folder, image, users};
 use crate::metrics::Fallback;
 use crate::policy;
-use crate::vm::copies::{self, FILE, Made, Placeholder, in_the_way, not_own, room, unfinished};
-use crate::vm::state_dir::sync_dir;
-use crate::vm::{StateDir, write_durably};
+use crate::disks::arriving::{self, Made, Placeholder};
+use crate::disks::{in_the_way, not_own, unfinished};
+use crate::vm::StateDir;
 
 /// Makes and describes images of every format.
 const TOOL: &str = "qemu-img";
@@ -243,7 +243,7 @@ pub fn make(
     folders: &[PathBuf],
     xml: &str,
 ) -> Result<()> {
-    let dir = state.vm(name);
+    let copies = state.vm(name).copies();
     let user = owner(xml)?;
     let mut made = Vec::new();
     let mut used = BTreeSet::new();
@@ -260,19 +260,13 @@ pub fn make(
             _ => anyhow::Error::from(error).context(format!("cannot make {shown}")),
         };
         let (parent, own_name) = (File::open(parts.0).map_err(failed)?, Path::new(parts.1));
-        let file = copies::create(&parent, own_name).map_err(failed)?;
-        let placeholder = Some(disk.placeholder());
-        made.push(Made {
-            inode: file.metadata()?.ino(),
-            path: real.clone(),
-            bytes: disk.takes,
-            placeholder,
-        });
+        let file = arriving::create(&parent, own_name).map_err(failed)?;
+        made.push(Made::new(real.clone(), &file.metadata()?, disk.takes, Some(disk.placeholder())));
         // Written down and sealed before it has its name: what is not would stay, and be in the way.
-        write_durably(dir.path(), FILE, &serde_json::to_vec(&made)?)?;
+        copies.note(made.clone())?;
         format(name, disk, &file, &real, user)?;
         file.sync_all()?;
-        copies::seal(&dir, &file.metadata()?)?.sync_all()?;
+        copies.seal(&file.metadata()?)?.sync_all()?;
         folder::rename(&parent, &unfinished(own_name), own_name).map_err(failed)?;
         if let Err(why) = give_access(disk.access.as_ref(), &file, xml) {
             Fallback::ImageDefaults.report(name, format!("the owner of {shown}: {why:#}"));
@@ -283,8 +277,8 @@ pub fn make(
     for folder in used {
         let shown = folder.display();
         // The source may delete its images, so the new names must outlast a power cut.
-        sync_dir(&folder)?;
-        let room = room(state, &folder).with_context(|| format!("cannot use {shown}"))?;
+        let room = File::open(&folder).and_then(|it| it.sync_all()).and_then(|()| state.room(&folder));
+        let room = room.with_context(|| format!("cannot use {shown}"))?;
         ensure!(
             room.to_come <= room.free,
             "disks that are copied to {shown} need {}, and {} are free",
@@ -454,16 +448,13 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let state = StateDir::open(temp.path()).unwrap();
         let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
-        let to_come = || room(&state, temp.path()).unwrap().to_come;
+        let to_come = || state.room(temp.path()).unwrap().to_come;
         for name in ["db", "web"] {
             let dir = state.create(name, "", &status(LocalRole::incoming(mark))).unwrap();
             let path = temp.path().join(name);
             fs::write(&path, "").unwrap();
-            let inode = fs::metadata(&path).unwrap().ino();
-            let made =
-                serde_json::to_vec(&[Made { path, inode, bytes: 1 << 30, placeholder: None }])
-                    .unwrap();
-            fs::write(dir.path().join(FILE), made).unwrap();
+            let about = fs::metadata(&path).unwrap();
+            dir.copies().note(vec![Made::new(path, &about, 1 << 30, None)]).unwrap();
         }
         assert_eq!(to_come(), 2 << 30);
         fs::write(temp.path().join("db"), vec![1; 1 << 20]).unwrap();

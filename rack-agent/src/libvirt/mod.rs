@@ -63,7 +63,7 @@ use crate::config::LibvirtSettings;
 use crate::vm::error::NO_LIBVIRT;
 use crate::vm::{Supervisor, Vm};
 
-pub use copied::users::any as user_of_image;
+pub use copied::users::ensure_unused as ensure_image_unused;
 pub use definitions::{Definition, Definitions};
 pub use driver::DomainDriver;
 pub use driver::guards::lock::keep_lock;

@@ -32,7 +32,7 @@ use crate::protection::backend::{Configuration, Offered, ProtectionBackend};
 use crate::protection::session::Session;
 use crate::protection::{ProtectionContext, devices, local_disks, offer, unmerged};
 use crate::spec::VmSpec;
-use crate::vm::{DiskKind, NotedDomain, ReplicaNote, Vm, VmManager, copies};
+use crate::vm::{DiskKind, NotedDomain, ReplicaNote, Vm, VmManager};
 
 /// The guest changes these lines, and its checkpoints have what they say.
 const VOLATILE: [&str; 2] = ["<currentMemory", "<clock"];
@@ -332,7 +332,7 @@ async fn prepare(
     let libvirt = domains.libvirt()?;
     let vm = libvirt.prepare_backup(vms, spec, &mut handover, &shared).await?;
     let copied = handover.copied;
-    let paths = copies::made(vm.dir());
+    let paths = vm.dir().copies().disks();
     session.change_note(|note| note.images.clone_from(&paths)).await?;
     let driver = domains.driver(&vm)?;
     let domain = driver.domain();

@@ -32,7 +32,7 @@ use crate::migration::preflight::compare_read_only;
 use crate::migration::preflight::disks::not_open;
 use crate::peer::{Address, Call};
 use crate::spec::{DiskFormat, VmSpec};
-use crate::vm::manager::NewImage;
+use crate::disks::moving::NewImage;
 use crate::vm::{Direct, DiskKind, LocalRole, NotedDomain, SharedDevice, Vm, VmManager};
 
 /// A VM whose backup is prepared.

@@ -151,7 +151,7 @@ async fn spare_displaced(session: &Session, files: Vec<SharedFile>) {
             Ok(displaced) => {
                 for path in displaced.unwrap_or_default() {
                     let why = "a newer copy has taken its name, and somebody may have used it";
-                    vms.supervisor().spare(name, &path, why).await;
+                    vms.supervisor().disks.spare(name, &path, why).await;
                 }
             }
             Err(error) => Fallback::CopyNotNoted.report(name, format!("{error:#}")),

@@ -105,7 +105,7 @@ pub async fn keep_if_ahead(session: &Session, were_used: bool) -> Result<()> {
             folder::link(parent, file, &with_suffix(file, &suffix))
         };
         // A full or failed disk must not keep a second copy of the VM running.
-        if let Err(error) = vms.supervisor().in_folder(name, path, link).await {
+        if let Err(error) = vms.supervisor().disks.in_folder(name, path, link).await {
             let error = anyhow::Error::from(error);
             let why =
                 format!("the next failover may replace the old {}: {error:#}", path.display());

@@ -25,7 +25,8 @@ use crate::host::note::{Note, NoteError, NoteFile, kinds};
 use crate::host::storage::users::permitted;
 use crate::metrics::Fallback;
 use crate::vm::process::boot_id;
-use crate::vm::{ImageMark, VmManager};
+use crate::host::storage::version::ImageMark;
+use crate::vm::VmManager;
 
 const NOTE: Note<Record> = Note::json(&kinds::LAST_PRIMARY);
 

@@ -8,6 +8,7 @@ use rackferry_migrator::qmp::{QmpError, RunState};
 use rackferry_text::unit::show_size;
 use tokio::task::spawn_blocking;
 
+use crate::disks::DiskError;
 use crate::host::devices::NoDevice;
 use crate::host::note::NoteError;
 use crate::host::storage::StorageError;
@@ -388,6 +389,15 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, VmError> + Send + 'static,
 ) -> Result<T, VmError> {
     spawn_blocking(work).await.unwrap_or(Err(VmError::Ending))
+}
+
+impl From<DiskError> for VmError {
+    fn from(error: DiskError) -> Self {
+        match error {
+            DiskError::Image { vm, path, source } => Self::Open { name: vm, path, source },
+            DiskError::Note(error) => error.into(),
+        }
+    }
 }
 
 impl From<NoteError> for VmError {

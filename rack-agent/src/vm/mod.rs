@@ -9,7 +9,6 @@
 //! What depends on who runs a QEMU is behind two traits: `Driver` for a VM that has one, and
 //! `VmBackend` for the time before and after.
 
-pub(crate) mod copies;
 pub(crate) mod driver;
 pub(crate) mod error;
 pub(crate) mod foreign;
@@ -28,7 +27,7 @@ pub(crate) use machine::devices::{RELEASE_LIMIT, is_of_host};
 pub use machine::{Vm, VmSummary};
 pub(crate) use manager::backend::{Backends, Direct, Toolstack, VmBackend};
 pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager, duties};
-pub(crate) use manager::{DiskKind, ImageMark, NotedDomain, ReplicaNote, SharedDevice, Supervisor};
+pub(crate) use manager::{DiskKind, NotedDomain, ReplicaNote, SharedDevice, Supervisor};
 pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{
     Act, LocalRole, Mark, MigrationId, Role, Side, VmState, What, Writing,

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::owner::ask_leader;
-use crate::daemon::keeper::{Coordinator, Keeper, Limits};
+use crate::daemon::image_collector::{Coordinator, ImageCollector, Limits};
 use crate::daemon::{Agent, inspection};
 use crate::libvirt::Libvirt;
 use crate::vm::Vm;
@@ -25,7 +25,7 @@ pub async fn keep_images(agent: Arc<Agent>, libvirt: Option<Libvirt>) {
     let libvirt = libvirt.as_ref();
     let of_domains =
         config.libvirt.as_ref().map(|it| Limits { mib: it.left_images_mib, days: it.left_days });
-    let keeper = Keeper {
+    let collector = ImageCollector {
         vms,
         libvirt,
         of_domains: of_domains.unwrap_or_default(),
@@ -35,7 +35,7 @@ pub async fn keep_images(agent: Arc<Agent>, libvirt: Option<Libvirt>) {
     let guest = |vm: &Vm| libvirt.and_then(|it| it.guest(vms, vm)).or_else(|| vms.guest(vm));
     let of_domains = libvirt.map(Libvirt::local_disks).unwrap_or_default();
     let local = [&config.local_disks[..], of_domains].concat();
-    tokio::join!(keeper.run(), lineage::check_all(vms, guest), inspection::run(vms, local));
+    tokio::join!(collector.run(), lineage::check_all(vms, guest), inspection::run(vms, local));
 }
 
 #[async_trait]

@@ -89,6 +89,8 @@ kinds! {
         "an arriving domain has not been resumed during the boot with this id";
     COPIED_DISKS = "VM/copied-disks.json", Write, Fails,
         "images created for an arriving VM";
+    COPIES_WHOLE = "VM/copies-whole", Nothing, Fails,
+        "the copies of an arriving domain's disks are whole, and wait for the commit to get their names";
     MOVING_IMAGES = "VM/moving-images.json", Write, Fails,
         "local images of a migrating VM without libvirt";
     OFFERED_IMAGES = "VM/offered-images.json", Write, Fails,

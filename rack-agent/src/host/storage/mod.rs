@@ -8,7 +8,7 @@ pub(crate) mod blank;
 pub(crate) mod blocks;
 mod digests;
 pub(crate) mod disk_identity;
-pub mod folder;
+pub(crate) mod folder;
 pub mod image;
 pub(crate) mod layout;
 mod local;
@@ -16,7 +16,7 @@ pub(crate) mod lock;
 pub(crate) mod open_files;
 pub(crate) mod shared;
 pub(crate) mod users;
-pub mod version;
+pub(crate) mod version;
 pub(crate) mod writer;
 
 use std::fs::{self, File, Metadata, OpenOptions};

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context, Error, Result};
+use anyhow::{Context, Error, Result, bail};
 use futures::{StreamExt, stream};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::{PoolError, drives};
@@ -13,6 +14,7 @@ use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
 use rustix::io::Errno;
+use tokio::time::timeout;
 use tracing::info;
 
 use super::{Located, Survey};
@@ -97,8 +99,22 @@ async fn places_of(storage: &Storage, path: &Path, used: &Use) -> Result<Vec<Pla
     Ok(places)
 }
 
+/// Fails if the definition of a domain or VM leads to an image, or if that is not known `within` this
+/// time. Open files and locks are looked at later, under the lock that changes the image.
+pub async fn ensure_unused(
+    vms: &VmManager,
+    libvirt: Option<&Libvirt>,
+    image: &Path,
+    within: Duration,
+) -> Result<()> {
+    match timeout(within, any(vms, libvirt, image)).await.context("libvirt does not answer")?? {
+        Some(user) => bail!("{user} uses it"),
+        None => Ok(()),
+    }
+}
+
 /// A domain or VM that has this image, or one whose header leads to it. Fails if one cannot be read.
-pub async fn any(
+async fn any(
     vms: &VmManager,
     libvirt: Option<&Libvirt>,
     image: &Path,

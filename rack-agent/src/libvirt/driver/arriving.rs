@@ -22,10 +22,11 @@ use tracing::warn;
 
 use super::guards;
 use super::withdrawal::withdraw;
+use crate::disks::arriving::Copies;
 use crate::libvirt::{has_died, pid, sockets, variables};
 use crate::metrics::Fallback;
 use crate::vm::state_dir::note;
-use crate::vm::{DriverError, VmDir, copies};
+use crate::vm::{DriverError, VmDir};
 
 /// QEMU listens before libvirt has answered Prepare, so this is for a machine under heavy load
 /// only.
@@ -142,6 +143,7 @@ impl Arriving {
         let dir = self.dir.clone();
         let name = self.domain.name.clone();
         let (domain, has_guard) = (self.domain.clone(), held.has_guard);
+        let is_finishing = held.is_finishing;
         stage.send_replace(Stage::Ending);
         tokio::spawn(async move {
             let Some(mut arrival) = arrival else { return };
@@ -155,8 +157,14 @@ impl Arriving {
                     false => withdraw(domain).await,
                 }
             };
-            rackferry_hold::hold!(FinishDue);
-            let copy = arrival.finish(cookie, withdrawal).await;
+            // QEMU opens its disks by name when it resumes, so it must not resume without them.
+            let copy = if is_finishing && let Err(error) = on_copies(&dir, Copies::give_names).await {
+                warn!(vm = name, %error, "the domain is ended, as a copy cannot get its name");
+                arrival.discard().await
+            } else {
+                rackferry_hold::hold!(FinishDue);
+                arrival.finish(cookie, withdrawal).await
+            };
             rackferry_hold::hold!(Finished);
             // Else its source would wait for a person, though nothing is newer than what it has.
             if copy == Copy::Gone && note::mark_never_resumed(&dir).is_ok() {
@@ -177,11 +185,7 @@ impl Arriving {
         if let Some(mut arrival) = arrival {
             let stage = self.stage.clone();
             stage.send_replace(Stage::Ending);
-            let dir = self.dir.clone();
-            tokio::spawn(async move {
-                let copy = copies::while_closing(&dir, arrival.discard()).await;
-                stage.send_replace(Stage::Over(copy))
-            });
+            tokio::spawn(async move { stage.send_replace(Stage::Over(arrival.discard().await)) });
         }
         self.over().await != Copy::Runs
     }
@@ -203,6 +207,11 @@ impl Arriving {
     }
 }
 
+async fn on_copies(dir: &VmDir, work: fn(&Copies) -> io::Result<()>) -> io::Result<()> {
+    let copies = dir.copies();
+    spawn_blocking(move || work(&copies)).await?
+}
+
 #[async_trait]
 impl ArrivingVm for Arriving {
     async fn connect(&self) -> io::Result<UnixStream> {
@@ -218,14 +227,9 @@ impl ArrivingVm for Arriving {
                 VmFailure::Storage(format!("cannot save the state of its TPM: {error}"))
             })?;
         }
-        let dir = self.dir.clone();
-        // Its source has ended the mirrors, and QEMU opens its disks by name when it resumes.
-        let named = spawn_blocking(move || copies::give_names(&dir)).await;
-        named
-            .map_err(io::Error::other)
-            .flatten()
-            .map_err(|error| VmFailure::Storage(error.to_string()))?;
-        rackferry_hold::hold!(CopiesNamed);
+        // Its source has ended the mirrors, but may still go on, so the copies keep their hidden names.
+        let noted = on_copies(&self.dir, Copies::note_whole).await;
+        noted.map_err(|error| VmFailure::Storage(error.to_string()))?;
         if self.connection.is_closed() {
             return Err(VmFailure::Hypervisor(LOST.to_owned()));
         }

@@ -1,29 +1,26 @@
 //! The record of the disks that one move of a shut-off domain has brought here. Only those count as
 //! copied, and only those are deleted if the move is undone.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_proto::v1;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 use tracing::info;
 use uuid::Uuid;
 
 use super::Version;
-use crate::host::files::read_json;
+use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder;
 use crate::libvirt::copied::users;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::migration::preflight::disks::judge::{self, Verdict};
-use crate::vm::copies::in_the_way;
-use crate::vm::state_dir::{remove_if_there, sync_dir};
-use crate::vm::{MigrationId, VmManager, write_durably};
+use crate::disks::in_the_way;
+use crate::vm::{MigrationId, VmManager};
 
-/// In the state directory.
-const FOLDER: &str = "arrived-disks";
+const ARRIVED: Note<Vec<Entry>> = Note::json(&kinds::ARRIVED_DISKS);
 
 #[derive(Clone, Debug)]
 pub struct Arrived {
@@ -52,17 +49,16 @@ impl Arrived {
     pub fn new(state: &Path, uuid: [u8; 16], copy: MigrationId) -> Self {
         Self {
             state: state.to_owned(),
-            name: format!("{}-{}.json", Uuid::from_bytes(uuid), copy.0),
+            name: format!("{}-{}", Uuid::from_bytes(uuid), copy.0),
         }
     }
 
-    fn file(&self) -> PathBuf {
-        self.state.join(FOLDER).join(&self.name)
+    fn note(&self) -> NoteFile<Vec<Entry>> {
+        ARRIVED.of(&self.state, &self.name)
     }
 
     fn entries(&self) -> Result<Vec<Entry>> {
-        let file = self.file();
-        Ok(read_json(&file).with_context(|| file.display().to_string())?.unwrap_or_default())
+        Ok(self.note().read()?.unwrap_or_default())
     }
 
     /// Notes a copy before it gets its name.
@@ -70,13 +66,7 @@ impl Arrived {
         let mut entries = self.entries()?;
         entries.retain(|known| known.path != entry.path);
         entries.push(entry);
-        let Self { state, name } = self.clone();
-        let save = move || {
-            fs::create_dir_all(state.join(FOLDER))?;
-            sync_dir(&state)?;
-            Ok(write_durably(&state.join(FOLDER), &name, &serde_json::to_vec(&entries)?)?)
-        };
-        spawn_blocking(save).await?
+        Ok(self.note().save(&entries).await?)
     }
 
     /// Where the copy of a disk is to be made; none if it is there. Fails if another file is.
@@ -116,24 +106,21 @@ impl Arrived {
                 continue;
             }
             let stays = || format!("the copy {} stays", path.display());
-            let user = timeout(FILES_WITHIN, users::any(vms, Some(libvirt), &path)).await;
-            if let Some(user) = user.with_context(stays)?.with_context(stays)? {
-                bail!("{}: {user} uses it", stays());
-            }
+            users::ensure_unused(vms, Some(libvirt), &path, FILES_WITHIN).await.with_context(stays)?;
             let delete = move |parent: &File, name: &Path| {
                 Ok(folder::delete(parent, name, |about| entry.is_untouched(about)))
             };
-            match vms.supervisor().in_folder(&vm, &path, delete).await.with_context(stays)? {
+            match vms.supervisor().disks.in_folder(&vm, &path, delete).await.with_context(stays)? {
                 Ok(_) => info!(vm, path = %path.display(), "the copy of a disk is removed"),
-                Err(why) => vms.supervisor().spare(&vm, &path, why).await,
+                Err(why) => vms.supervisor().disks.spare(&vm, &path, why).await,
             }
         }
         Ok(())
     }
 
     pub async fn forget(&self) -> Result<()> {
-        let file = self.file();
-        Ok(spawn_blocking(move || remove_if_there(&file)).await??)
+        let note = self.note();
+        Ok(spawn_blocking(move || note.remove()).await?.map(drop)?)
     }
 }
 
@@ -145,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_records_of_released_agents_open_whole() {
-        for entries in reopened::<Vec<Entry>>(FOLDER, ".json").unwrap() {
+        for entries in reopened::<Vec<Entry>>("arrived-disks", ".json").unwrap() {
             let found = Vec::from_iter(entries.iter().map(|it| (it.vm.as_str(), it.copy.bytes)));
             assert_eq!(found, [("off", (IMAGE_BLOCKS as u64) << 12)]);
         }

@@ -34,7 +34,7 @@ use crate::migration::preflight::disks::bases;
 use crate::peer::{CallError, not_expected};
 use crate::policy;
 use crate::rack::Guest;
-use crate::vm::copies::{in_the_way, not_own};
+use crate::disks::{in_the_way, not_own};
 use crate::vm::{MigrationId, VmManager};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -106,7 +106,7 @@ impl Offer<'_> {
         self.check_place(&path).await?;
         let header = self.header.clone();
         let create = move |folder: &File, name: &Path| Unnamed::create(folder, name, &header);
-        let file = self.vms.supervisor().in_folder(&self.permit.vm, &path, create).await?;
+        let file = self.vms.supervisor().disks.in_folder(&self.permit.vm, &path, create).await?;
         Ok(Some(Incoming { offer: self, path, file: Arc::new(Mutex::new(file)) }))
     }
 

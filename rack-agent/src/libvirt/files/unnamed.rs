@@ -3,19 +3,15 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{
-    AtFlags, CWD, FallocateFlags, Mode, OFlags, Timespec, Timestamps, fallocate, futimens, linkat,
-    openat,
-};
+use rustix::fs::{FallocateFlags, Mode, OFlags, Timespec, Timestamps, fallocate, futimens, openat};
 use rustix::io::Errno;
 
 use super::{Header, Version};
-use crate::host::own_path;
+use crate::host::storage::folder;
 
 /// So much is written between two syncs: the last one must not take long.
 const SYNC_BYTES: u64 = 128 << 20;
@@ -81,12 +77,10 @@ impl Unnamed {
 
     /// Gives it its name, durably. False if that is taken.
     pub fn link(&mut self) -> io::Result<bool> {
-        let own = own_path(self.file.as_raw_fd());
-        match linkat(CWD, own, &self.folder, &self.name, AtFlags::SYMLINK_FOLLOW) {
-            Err(Errno::EXIST) => return Ok(false),
-            linked => linked?,
+        if !folder::link_open(&self.file, &self.folder, &self.name)? {
+            return Ok(false);
         }
-        // For its count of links.
+        // The count of its links must be durable too.
         self.file.sync_all()?;
         self.folder.sync_all()?;
         Ok(true)
@@ -96,9 +90,11 @@ impl Unnamed {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::fd::AsRawFd;
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
+    use crate::host::own_path;
     use crate::libvirt::files::Original;
 
     fn sparse() -> (File, Original) {

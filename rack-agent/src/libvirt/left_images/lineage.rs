@@ -12,9 +12,9 @@ use super::OFFERED;
 use crate::host::files::read_json;
 use crate::host::storage::Storage;
 use crate::libvirt::{CopiedDisk, FILES_WITHIN, Libvirt, xml};
-use crate::vm::copies::unfinished;
+use crate::disks::unfinished;
 use crate::vm::left_images::lineage::{Drive, Drives, Guest};
-use crate::vm::left_images::record::Record;
+use crate::disks::left::Record;
 use crate::vm::{MigrationId, Vm, VmManager};
 
 impl Libvirt {

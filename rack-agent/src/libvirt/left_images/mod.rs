@@ -18,8 +18,8 @@ use super::{FILES_WITHIN, Libvirt};
 use crate::host::files::read_json;
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
-use crate::vm::left_images::record::{Quota, Record};
-use crate::vm::manager::ImageMark;
+use crate::disks::left::{Quota, Record};
+use crate::host::storage::version::ImageMark;
 use crate::vm::{MigrationId, Supervisor, write_durably};
 
 /// In the folder of a VM: the images of its last offer.
@@ -60,7 +60,7 @@ impl Libvirt {
                 while read_json::<Record>(&file)?.is_some_and(|it| !it.is_renamed)
                     && Instant::now() < deadline
                 {
-                    supervisor.left_images.wake.notify_one();
+                    supervisor.disks.news.notify_one();
                     sleep(LOOK_AGAIN).await;
                 }
             }
@@ -101,7 +101,7 @@ async fn note(
 fn record(offered: &Path, state: &Path, is_confirmed: bool) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for record in read_json::<Vec<Record>>(offered)?.unwrap_or_default() {
-        files.push(record.file(state));
+        files.push(record.note(state).path().to_owned());
         record.leave(state, is_confirmed)?;
     }
     Ok(files)

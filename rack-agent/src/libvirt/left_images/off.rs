@@ -5,18 +5,18 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use rackferry_agent_core::disks::Left;
 use rackferry_libvirt::wire::Domain;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::libvirt::copied::users;
 use crate::libvirt::files::Version;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
-use crate::vm::left_images::record::{Quota, Record};
-use crate::vm::manager::ImageMark;
+use crate::disks::left::{Quota, Record};
+use crate::host::storage::version::ImageMark;
 use crate::vm::{MigrationId, VmManager};
 
 impl Libvirt {
@@ -33,7 +33,7 @@ impl Libvirt {
                 let why = format!("{} is not renamed: {why:#}", path.display());
                 Fallback::LeftImageStays.report(&vm_name(domain), why);
             }
-            vms.supervisor().left_images.wake.notify_one();
+            vms.supervisor().disks.news.notify_one();
         }
     }
 
@@ -52,12 +52,12 @@ impl Libvirt {
             uuid: uuid(domain),
             quota: Quota::Libvirt,
             pinned: Some("its domain has left while it was shut off".to_owned()),
-            // Beforehand, as the keeper knows of no migration by which it could rename it.
+            // Beforehand, as the image collector knows of no migration by which it could rename it.
             is_renamed: true,
             ..Record::new(&vm_name(domain), copy, path.to_owned(), ImageMark::of(&about))
         };
         let Err(why) = self.rename_file(vms, record.clone(), copied).await else { return Ok(()) };
-        // The keeper reports it for as long as the image is in the way.
+        // The image collector reports it for as long as the image is in the way.
         let why = format!("{why:#}");
         let record = Record { is_renamed: false, rename_error: Some(why.clone()), ..record };
         save(vms, record).await.context(why)
@@ -65,15 +65,12 @@ impl Libvirt {
 
     async fn rename_file(&self, vms: &VmManager, record: Record, copied: Version) -> Result<()> {
         let Record { vm, path, .. } = record.clone();
-        let user = timeout(FILES_WITHIN, users::any(vms, Some(self), &path)).await;
-        if let Some(user) = user.context("libvirt does not answer")?? {
-            bail!("{user} uses it");
-        }
+        users::ensure_unused(vms, Some(self), &path, FILES_WITHIN).await?;
         let about = vms.storage().ask_within(FILES_WITHIN, &path, |it| fs::metadata(it)).await?;
         ensure!(copied.matches(&about), "it has changed since it was copied");
         save(vms, record.clone()).await?;
-        let rename = move |folder: &File, file: &Path| record.rename(folder, file);
-        Ok(vms.supervisor().in_folder(&vm, &path, rename).await?)
+        let rename = move |folder: &File, file: &Path| record.follow(Left::Copied, folder, file);
+        Ok(vms.supervisor().disks.in_folder(&vm, &path, rename).await?)
     }
 }
 

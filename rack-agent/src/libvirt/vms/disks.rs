@@ -12,7 +12,7 @@ use super::Launcher;
 use crate::libvirt::CopiedDisk;
 use crate::libvirt::images::{self, New};
 use crate::vm::Toolstack;
-use crate::vm::copies::not_own;
+use crate::disks::not_own;
 
 impl Launcher<'_> {
     /// Makes the disks of an offered domain ready for libvirt to open. The policy judges those that

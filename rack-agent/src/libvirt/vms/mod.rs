@@ -267,7 +267,7 @@ impl Launcher<'_> {
         // A backup hides its copies when it has opened them, too.
         if !is_backup {
             let dir = dir.clone();
-            tokio::task::spawn_blocking(move || crate::vm::copies::hide(&dir)).await??;
+            tokio::task::spawn_blocking(move || dir.copies().hide()).await??;
         }
         let driver =
             DomainDriver::new(libvirt, libvirt.connect().await?, domain, spec, dir).await?;

@@ -185,7 +185,7 @@ pub async fn receive(
         has_devices: vm.spec().migrating_devices() > 0,
         // A VM that boots here is reset after its load. Copies of disks are kept once it may have
         // run.
-        notes_early: !vm.spec().moves_off() && crate::vm::copies::are_none(vm.dir()),
+        notes_early: !vm.spec().moves_off() && vm.dir().copies().are_none(),
     };
     let puller = post_copy::puller(context, &order, &vm, spec.placed.clone()).await;
     // Its source may call as soon as the VM runs.

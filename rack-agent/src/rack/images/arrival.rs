@@ -27,7 +27,7 @@ use crate::host::process::Process;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::open_files::{self, OpenFile};
 use crate::metrics::Fallback;
-use crate::vm::copies::{finished, unfinished};
+use crate::disks::{finished, unfinished};
 
 /// Blocks by which the disk's file is recognized.
 const SAMPLES: usize = 64;

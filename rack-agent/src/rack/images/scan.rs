@@ -32,7 +32,7 @@ use crate::policy::Policy;
 use crate::rack::contents::Collector;
 use crate::rack::scan::lower_priority;
 use crate::rack::{Memories, Peers};
-use crate::vm::copies::unfinished;
+use crate::disks::unfinished;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 const MOMENT: Duration = Duration::from_millis(500);

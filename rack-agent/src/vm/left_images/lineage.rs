@@ -13,10 +13,10 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::record::Record;
+use crate::disks::left::Record;
 use crate::host::files::read_json;
 use crate::metrics::Fallback;
-use crate::vm::manager::ImageMark;
+use crate::host::storage::version::ImageMark;
 use crate::vm::{ProcessId, QemuProcess, Vm, VmDir, VmManager};
 
 /// In the folder of a VM.
@@ -222,8 +222,8 @@ impl<'a> Guest<'a> {
 mod tests {
     use std::fs;
 
-    use super::super::record::tests::left;
     use super::*;
+    use crate::disks::left::tests::left;
 
     #[test]
     fn only_a_disk_that_stayed_attached_passes_its_ancestors_on() {

@@ -35,7 +35,7 @@ impl Supervisor {
         }
         match act.what {
             What::Resume(_) => self.take_over_images(&name).await?,
-            What::KeepDead(_) => self.set_unnamed_images_aside(&name).await?,
+            What::KeepDead(_) => self.keep_unnamed_images(&name).await?,
             What::Release => self.state.vm(&name).note_images_sent()?,
             What::Discard => self.discard_images(&name).await,
             _ => {}

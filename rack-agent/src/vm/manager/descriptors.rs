@@ -16,6 +16,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tracing::warn;
 use tun_rs::{DeviceBuilder, Layer};
 
+use crate::disks::unfinished;
 use crate::host::own_path;
 use crate::host::storage::Storage;
 use crate::host::storage::image::{Base, is_qcow2, relative_base};
@@ -23,7 +24,7 @@ use crate::host::storage::shared::SharedFile;
 use crate::policy::{Policy, folder_beneath, open_beneath};
 use crate::spec::{Boot, Descriptors, Disk, DiskFormat, Firmware, OpenDisk, Serial, VmSpec};
 use crate::vm::state_dir::at;
-use crate::vm::{VmDir, VmError, copies};
+use crate::vm::{VmDir, VmError};
 
 /// Longest kernel or initrd that is copied.
 const COPY_BYTES_MAX: u64 = 1 << 30;
@@ -52,7 +53,7 @@ impl Opened {
         arrives: Option<&[SharedFile]>,
     ) -> Result<Self, VmError> {
         let (incoming, shared) = (arrives.is_some(), arrives.unwrap_or_default());
-        let copied = &copies::made(dir);
+        let copied = &dir.copies().disks();
         let opening = Opening { vm: spec.name(), storage, policy, incoming, copied, shared };
         let mut opened = Self::default();
         let qmp = dir.qmp_socket();
@@ -179,7 +180,7 @@ impl Opening<'_> {
             let base = if is_chained { relative_base(&read, path)? } else { None };
             Ok(DiskFiles { read, write, is_device, discards, base })
         };
-        let path = if is_copied { copies::unfinished(&disk.path) } else { disk.path.clone() };
+        let path = if is_copied { unfinished(&disk.path) } else { disk.path.clone() };
         self.ask(&path, open).await
     }
 

@@ -1,16 +1,33 @@
 //! What checks ask this host about the path of a disk.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use rackferry_libvirt::disks::{PoolError, Volume};
 
+use crate::disks::arriving::{Copies, Room};
 use crate::host::storage::{STORAGE_LIMIT, StorageError};
 use crate::policy::Breach;
 use crate::spec::{Disk, VmSpec};
-use crate::vm::VmManager;
-use crate::vm::copies::{self, Room};
+use crate::vm::{Role, StateDir, VmDir, VmManager};
+
+impl VmDir {
+    /// The copies of disks that were made for the VM.
+    pub(crate) fn copies(&self) -> Copies {
+        Copies::of(self.path())
+    }
+}
+
+impl StateDir {
+    /// What the file system of a path has for the disks of all VMs that arrive. Blocks.
+    pub(crate) fn room(&self, path: &Path) -> io::Result<Room> {
+        let mut all = self.all().map_err(io::Error::other)?;
+        all.retain(|(_, dir)| dir.read_status().is_ok_and(|it| it.standing.role == Role::Incoming));
+        Room::at(path, &Vec::from_iter(all.iter().map(|(_, dir)| dir.copies())))
+    }
+}
 
 impl VmManager {
     /// What an enforced policy has against the path of a disk. Cancel safe.
@@ -21,7 +38,7 @@ impl VmManager {
     /// What the file system of a folder has for disks that are copied along. Cancel safe.
     pub async fn room_for_disks(&self, folder: &Path) -> Result<Room, StorageError> {
         let state = Arc::clone(&self.supervisor.state);
-        let look = move |folder: &Path| copies::room(&state, folder);
+        let look = move |folder: &Path| state.room(folder);
         self.storage().ask_within(STORAGE_LIMIT, folder, look).await
     }
 

@@ -32,8 +32,7 @@ pub(super) mod unmanaged;
 
 pub use adopt::{Adoption, DeadVm};
 pub use duties::duties;
-pub(crate) use kept::ImageMark;
-pub(crate) use moving_images::{NewImage, end_mirrors};
+pub(crate) use moving_images::end_mirrors;
 pub(crate) use replicas::{NotedDomain, ReplicaNote};
 pub(crate) use shared::DiskKind;
 pub(crate) use shared_devices::SharedDevice;

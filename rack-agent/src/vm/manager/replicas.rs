@@ -7,36 +7,33 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use rackferry_agent_core::protection::note::{Pauser, Role, Stage};
 use rackferry_agent_core::protection::rollback::RollbackStage;
 use rackferry_agent_core::{Step, Writing};
 use rackferry_migrator::replication::{Files, Image};
 use rackferry_model::protection::ReplicaOrigin;
-use rustix::fs::{Mode, OFlags, fsync, openat};
+use rustix::fs::{Mode, OFlags, openat};
 use serde::{Deserialize, Serialize};
 
-use super::kept::ImageMark;
 use super::shared::failed;
-use super::{NewImage, SharedDevice};
+use super::SharedDevice;
+use crate::disks::IMAGE_LIMIT;
+use crate::disks::arriving::Made;
+use crate::disks::moving::NewImage;
 use crate::host::files::{names_in, read_json, unless_missing};
 use crate::host::storage::folder;
 use crate::host::storage::shared::SharedFile;
 use crate::host::storage::users::permitted;
-use crate::host::storage::version::Version;
+use crate::host::storage::version::{ImageMark, Version};
 use crate::metrics::Fallback;
-use crate::vm::copies::Made;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
-use crate::vm::{MigrationId, Supervisor, VmError, VmManager, VmState, copies};
+use crate::vm::{MigrationId, Supervisor, VmError, VmManager, VmState};
 
 pub(super) const FOLDER: &str = "replicas";
 const NOTE: &str = ".json";
-/// Freeing a large image takes a while.
-pub(super) const IMAGE_LIMIT: Duration = Duration::from_secs(60);
 
 /// What the next agent needs to know. Without it, the VM of this name is in no pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,7 +136,7 @@ impl VmManager {
     pub(crate) async fn create_image(&self, name: &str, new: NewImage) -> Result<(), VmError> {
         let path = new.path.clone();
         let create = move |parent: &fs::File, file: &Path| {
-            let image = open(parent, file, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+            let image = folder::create(parent, file)?;
             let made = new.format(&image);
             let about = image.metadata()?;
             if made.is_err() {
@@ -147,7 +144,7 @@ impl VmManager {
             }
             made.map(|()| about)
         };
-        let about = self.supervisor.in_folder(name, &path, create).await?;
+        let about = self.supervisor.disks.in_folder(name, &path, create).await?;
         let add = |note: &mut Option<ReplicaNote>| {
             if let Some(note) = note {
                 note.images.push(path);
@@ -181,7 +178,7 @@ impl VmManager {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
                 open(folder, path.file_name().unwrap_or_default().as_ref(), flags)
             };
-            journal = Some(self.supervisor.in_folder(name, &last.path, create).await?);
+            journal = Some(self.supervisor.disks.in_folder(name, &last.path, create).await?);
         } else {
             // They are of no use without local disks, and their room may be needed.
             self.supervisor.remove_older_copies(name, &note).await;
@@ -197,19 +194,15 @@ impl VmManager {
 
     /// Takes their names from the local images of a backup, until they hold whole disks.
     async fn hide_images(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
-        let dir = self.supervisor.state.vm(name);
+        let copies = self.supervisor.state.vm(name).copies();
         // Those of a domain were noted when they were made.
         let unnoted = note.domain.is_none().then(|| note.images.clone());
         let hide = move || {
             if let Some(images) = unnoted {
-                let made = |path: PathBuf| {
-                    Ok(Made { inode: fs::metadata(&path)?.ino(), path, ..Made::default() })
-                };
-                let made: Vec<_> = images.into_iter().map(made).collect::<io::Result<_>>()?;
-                let text = serde_json::to_vec(&made)?;
-                write_durably(dir.path(), copies::FILE, &text).map_err(io::Error::other)?;
+                let made = |path: PathBuf| fs::metadata(&path).map(|it| Made::new(path, &it, 0, None));
+                copies.note(images.into_iter().map(made).collect::<io::Result<_>>()?)?;
             }
-            copies::hide(&dir)
+            copies.hide()
         };
         self.on_images(name, note, hide).await
     }
@@ -235,9 +228,8 @@ impl VmManager {
     pub(crate) async fn note_complete(&self, name: &str) -> Result<(), VmError> {
         let mut marks = Vec::new();
         for path in self.replica_note(name)?.into_iter().flat_map(|note| note.images) {
-            let dir = self.supervisor.state.vm(name);
-            let copy =
-                self.storage().ask_within(IMAGE_LIMIT, &path, move |it| copies::find(&dir, it));
+            let copies = self.supervisor.state.vm(name).copies();
+            let copy = self.storage().ask_within(IMAGE_LIMIT, &path, move |it| copies.find(it));
             let about = match copy.await.map_err(failed(name, &path))? {
                 Some(about) => about,
                 None => self.open_image(name, &path).await?.metadata().map_err(at(&path))?,
@@ -262,12 +254,12 @@ impl VmManager {
 
     /// Gives the images of a complete copy the names of their disks. May be repeated.
     async fn name_images(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
-        let dir = self.supervisor.state.vm(name);
-        if note.is_backup() && !copies::are_none(&dir) {
-            let dir = dir.clone();
-            self.on_images(name, note, move || copies::give_names(&dir)).await?;
+        let copies = self.supervisor.state.vm(name).copies();
+        if note.is_backup() && !copies.are_none() {
+            let copies = copies.clone();
+            self.on_images(name, note, move || copies.give_names()).await?;
         }
-        copies::keep(&dir).map_err(at(dir.path()))
+        Ok(copies.forget()?)
     }
 
     /// Ends the copy of a pair that the log has decided against. May be repeated. Not cancel safe.
@@ -315,8 +307,8 @@ impl VmManager {
             let remove = move |parent: &fs::File, file: &Path| {
                 Ok(folder::delete(parent, file, |about| blanks.contains(&Version::of(about))))
             };
-            if let Err(why) = supervisor.in_folder(name, path, remove).await? {
-                supervisor.spare(name, path, why).await;
+            if let Err(why) = supervisor.disks.in_folder(name, path, remove).await? {
+                supervisor.disks.spare(name, path, why).await;
             }
         }
         supervisor.remove_replica_note(name).await
@@ -404,32 +396,9 @@ impl Supervisor {
         };
         blocking(remove).await
     }
-
-    /// Changes the folder of an image durably, as far as the policy allows.
-    pub(crate) async fn in_folder<T: Send + 'static>(
-        &self,
-        name: &str,
-        path: &Path,
-        change: impl FnOnce(&fs::File, &Path) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, VmError> {
-        let policy = self.config.policy.clone();
-        let work = move |path: &Path| {
-            // A link is renamed itself, so that its name is free. A policy may allow only the file.
-            let flags = OFlags::PATH | OFlags::DIRECTORY;
-            let named = path.parent().and_then(|it| policy.open(it, flags, Mode::empty()).ok());
-            let (folder, file) = match named.zip(path.file_name()) {
-                Some((folder, file)) => (folder, file.to_owned()),
-                None => policy.open_folder(path)?,
-            };
-            let changed = change(&folder, file.as_ref())?;
-            fsync(open(&folder, ".".as_ref(), OFlags::RDONLY)?)?;
-            Ok(changed)
-        };
-        self.storage.ask_within(IMAGE_LIMIT, path, work).await.map_err(failed(name, path))
-    }
 }
 
-pub(super) fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
+fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(openat(folder, file, flags, Mode::RUSR | Mode::WUSR)?.into())
 }

@@ -12,7 +12,8 @@ use anyhow::{Context, Result, ensure};
 use rackferry_proto::v1;
 use rackferry_text::causes;
 
-use super::replicas::{IMAGE_LIMIT, ReplicaNote};
+use super::replicas::ReplicaNote;
+use crate::disks::IMAGE_LIMIT;
 use crate::host::files::unless_missing;
 use crate::host::storage::shared::cover::Cover;
 use crate::host::storage::shared::{self, OF_BACKUP, OF_PRIMARY, SharedFile};

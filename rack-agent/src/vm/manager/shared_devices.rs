@@ -14,8 +14,9 @@ use rackferry_proto::v1::DiskPlace;
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
 use serde::{Deserialize, Serialize};
 
-use super::kept::metadata;
-use super::replicas::{IMAGE_LIMIT, ReplicaNote};
+use super::replicas::ReplicaNote;
+use crate::disks::IMAGE_LIMIT;
+use crate::host::storage::folder::metadata;
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::disk_identity::{is_same, place};
 use crate::host::storage::version::ImageMark;
@@ -154,7 +155,7 @@ impl VmManager {
             let (path, kept) = (&device.path, with_suffix(copy, &note.suffix()));
             let format = if device.is_qcow2() { "qcow2" } else { "raw" };
             ensure!(
-                self.supervisor.in_folder(name, copy, find).await?.is_some(),
+                self.supervisor.disks.in_folder(name, copy, find).await?.is_some(),
                 "{} may be newer than the copy of its local disks; to go back to that time, give it \
                  room for its whole disk, run this there, and recover again: qemu-img convert -n \
                  -t none -f raw -O {format} {kept:?} {path:?} && touch {receipt:?}",
@@ -176,15 +177,15 @@ impl VmManager {
         if let Some(copy) = &device.copy {
             // A file of this name may be all that a torn device can be restored from.
             let clear = |parent: &File, file: &Path| folder::make_way(parent, file, |_| false);
-            if let Some((file, why)) = self.supervisor.in_folder(name, copy, clear).await? {
-                self.supervisor.spare(name, &copy.with_file_name(file), why).await;
+            if let Some((file, why)) = self.supervisor.disks.in_folder(name, copy, clear).await? {
+                self.supervisor.disks.spare(name, &copy.with_file_name(file), why).await;
             }
             let create = move |parent: &File, file: &Path| {
                 let file = folder::create(parent, file)?;
                 let mark = ImageMark::of(&file.metadata()?);
                 Ok((mark, DeviceCopy::new(&path, file, bytes)))
             };
-            let (mark, created) = self.supervisor.in_folder(name, copy, create).await?;
+            let (mark, created) = self.supervisor.disks.in_folder(name, copy, create).await?;
             // A copy without room is marked too, so that it goes with the backup.
             let add_mark = |note: &mut Option<ReplicaNote>| {
                 let devices = note.iter_mut().flat_map(|note| &mut note.devices);
@@ -223,8 +224,8 @@ impl Supervisor {
             let remove = move |parent: &File, file: &Path| {
                 Ok(folder::delete(parent, file, |about| mark.is_some_and(|it| it.matches(about))))
             };
-            if let Err(why) = self.in_folder(name, copy, remove).await? {
-                self.spare(name, copy, why).await;
+            if let Err(why) = self.disks.in_folder(name, copy, remove).await? {
+                self.disks.spare(name, copy, why).await;
             }
         }
         Ok(())

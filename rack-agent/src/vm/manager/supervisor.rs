@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use super::ManagerConfig;
 use super::disk_sizes::Sizes;
 use super::post_copy::PostCopies;
 use super::table::{Entry, Table};
 use super::unmanaged::{Managed, Unmanaged};
+use crate::disks::{Disks, unfinished};
 use crate::host::problems::Problems;
 use crate::host::programs::Programs;
 use crate::host::storage::Storage;
@@ -18,7 +18,7 @@ use crate::metrics::Fallback;
 use crate::policy::{Breach, Unseen};
 use crate::spec::VmSpec;
 use crate::vm::error::{NO_LIBVIRT, blocking};
-use crate::vm::{Direct, StateDir, Toolstack, VmBackend, VmError, copies, left_images};
+use crate::vm::{Direct, StateDir, Toolstack, VmBackend, VmError, left_images};
 
 /// Starts, adopts and ends VMs. Its work is not cancel safe, so the manager runs it in tasks.
 #[derive(Debug)]
@@ -26,6 +26,7 @@ pub(crate) struct Supervisor {
     pub config: ManagerConfig,
     pub state: Arc<StateDir>,
     pub storage: Storage,
+    pub disks: Disks,
     pub table: Table,
     pub(super) programs: Programs,
     pub(super) unmanaged: Unmanaged,
@@ -37,8 +38,6 @@ pub(crate) struct Supervisor {
     pub(super) local_disks: Vec<PathBuf>,
     pub left_images: left_images::Shared,
     pub problems: Problems,
-    /// No agent may have watched the host before this.
-    pub(super) started: SystemTime,
 }
 
 impl Supervisor {
@@ -48,11 +47,13 @@ impl Supervisor {
         toolstack: Option<Arc<dyn Toolstack>>,
         local_disks: Vec<PathBuf>,
     ) -> Self {
+        let storage = Storage::default();
         Self {
+            disks: Disks::new(config.state_dir.clone(), storage.clone(), config.policy.clone()),
             programs: Programs::new(config.qemu_uids),
             config,
             state,
-            storage: Storage::default(),
+            storage,
             table: Table::default(),
             unmanaged: Unmanaged::default(),
             disk_sizes: Sizes::default(),
@@ -61,7 +62,6 @@ impl Supervisor {
             local_disks,
             left_images: left_images::Shared::default(),
             problems: Problems::default(),
-            started: SystemTime::now(),
         }
     }
 
@@ -102,10 +102,14 @@ impl Supervisor {
     /// Removes the copies of disks that a VM has not run from, before its folder goes.
     pub(super) async fn remove_copies(&self, name: &str) -> Result<(), VmError> {
         let dir = self.state.vm(name);
-        let unknown = match blocking(move || Ok(copies::remove_unused(&dir))).await? {
+        let remove = move || {
+            let status = || dir.read_status().map_err(std::io::Error::other);
+            Ok(dir.copies().remove_unused(|| Ok(status()?.standing.may_have_run(true))))
+        };
+        let unknown = match blocking(remove).await? {
             Ok(spared) => {
                 for (path, why) in spared {
-                    self.spare(name, &path, why).await;
+                    self.disks.spare(name, &path, why).await;
                 }
                 return Ok(());
             }
@@ -121,8 +125,8 @@ impl Supervisor {
         let backend = self.backend(&spec)?;
         for disk in Vec::from_iter(spec.writable()) {
             if backend.may_copy(self, &spec, &disk.path) {
-                self.spare(name, &disk.path, &unknown).await;
-                self.spare(name, &copies::unfinished(&disk.path), &unknown).await;
+                self.disks.spare(name, &disk.path, &unknown).await;
+                self.disks.spare(name, &unfinished(&disk.path), &unknown).await;
             }
         }
         Ok(())

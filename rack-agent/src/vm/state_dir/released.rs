@@ -7,7 +7,7 @@ use rackferry_migrator::rack::images::DigestFile;
 use rackferry_tests::released::agents::{IMAGE_BLOCKS, reopened, stored};
 
 use crate::vm::ReplicaNote;
-use crate::vm::left_images::record::{self, Record};
+use crate::disks::left::{Quota, Record};
 use crate::vm::manager::post_copy::Origin;
 
 #[test]
@@ -34,9 +34,9 @@ fn a_kept_copy_has_what_its_boot_needs() {
 
 #[test]
 fn left_images_keep_their_paths_and_limits() {
-    for left in reopened::<Record>(record::FOLDER, ".json").unwrap() {
+    for left in reopened::<Record>("left-images", ".json").unwrap() {
         assert_eq!(left.path, Path::new(rackferry_tests::libvirt::DISKS).join(&left.vm));
-        assert_eq!((left.quota, left.is_doubted), (record::Quota::Libvirt, false));
+        assert_eq!((left.quota, left.is_doubted), (Quota::Libvirt, false));
     }
 }
 

@@ -9,7 +9,7 @@ use anyhow::Result;
 const LAYERS: [(&str, &str); 2] = [
     (
         "rack-agent/src",
-        "metrics host spec policy vm peer rack config migration protection recovery \
+        "metrics host spec policy disks vm peer rack config migration protection recovery \
          carrier libvirt assess daemon",
     ),
     (

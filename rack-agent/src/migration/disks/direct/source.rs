@@ -42,7 +42,7 @@ pub async fn offer(
         return Ok(None);
     }
     let marks = disks.iter().map(|disk| (&disk.copy, disk.mark)).collect();
-    let offered = context.vms.supervisor().note_images(vm.name(), marks).await?;
+    let offered = context.vms.supervisor().moving_images(vm.name())?.note(marks).await?;
     context.vms.supervisor().note_unsent(vm.name()).await?;
     if let Some(guest) = context.vms.guest(vm) {
         for disk in &mut disks {

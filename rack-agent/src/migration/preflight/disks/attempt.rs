@@ -25,7 +25,6 @@ use crate::metrics::Fallback;
 use crate::migration::preflight::{Preflight, blocks, files};
 use crate::peer::{Address, Call, CallError, Purpose};
 use crate::rack::Peers;
-use crate::vm::copies::is_made;
 use crate::vm::{MigrationId, Vm, VmManager};
 
 /// An agent answers within this, unless it has to read images.
@@ -267,9 +266,9 @@ async fn verdict(vms: &VmManager, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
         Ok(path) => path,
         Err(verdict) => return verdict,
     };
-    let dir = vm.dir().clone();
-    let is_made = vms.storage().ask_within(ANSWERED_WITHIN, &path, move |path| is_made(&dir, path));
-    match is_made.await {
+    let copies = vm.dir().copies();
+    let is_made = move |path: &std::path::Path| Ok(copies.find(path)?.is_some());
+    match vms.storage().ask_within(ANSWERED_WITHIN, &path, is_made).await {
         Ok(true) => Verdict::Same,
         Ok(false) => {
             let cause = format!("{} is not the file that was made for the copy", path.display());

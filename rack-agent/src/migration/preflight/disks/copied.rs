@@ -12,7 +12,8 @@ use crate::host::storage::access::{self, Access};
 use crate::host::storage::layout::Layout;
 use crate::host::storage::{STORAGE_LIMIT, image};
 use crate::migration::preflight::{listed, warns};
-use crate::vm::manager::{ImageMark, NewImage};
+use crate::disks::moving::NewImage;
+use crate::host::storage::version::ImageMark;
 use crate::vm::{Vm, VmManager};
 
 /// A disk that goes along.

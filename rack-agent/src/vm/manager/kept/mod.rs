@@ -6,24 +6,18 @@ mod boot;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata};
-use std::io;
-use std::os::unix::fs::FileExt;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use rackferry_migrator::replication::redo;
-use rustix::fs::{AtFlags, unlinkat};
 use tokio::time::timeout;
 
-use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes};
+use super::replicas::{ReplicaNote, read_note, read_notes};
+use crate::disks::IMAGE_LIMIT;
+use crate::disks::kept::{Journal, KeptImage, Seal};
 use crate::host::files::{unless_missing, with_suffix};
-use crate::host::storage::folder;
-pub(super) use crate::host::storage::folder::metadata;
-use crate::host::storage::lock::{Against, is_busy};
-use crate::host::storage::shared::{OF_BACKUP, OF_PRIMARY};
-pub(crate) use crate::host::storage::version::ImageMark;
+use crate::host::storage::folder::{Suffix, metadata};
 use crate::host::storage::version::changed;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
@@ -31,10 +25,6 @@ use crate::vm::state_dir::{at, sync_dir};
 use crate::vm::{Supervisor, VmError};
 
 pub(super) const FOLDER: &str = "kept";
-/// Of a copy that has lost an image. It must not replace one that is whole.
-const OF_PART: &str = ".rackferry-partial";
-/// A QEMU that loses its agent has closed its images within this.
-const CLOSED_WITHIN: Duration = Duration::from_secs(2);
 
 impl Supervisor {
     fn kept_path(&self, name: &str) -> Result<PathBuf, VmError> {
@@ -56,9 +46,13 @@ impl Supervisor {
         }
         let note = &note;
         self.leave_shared(name, note).await?;
-        for (at, path) in note.images.iter().enumerate().filter(|_| !is_used) {
-            let suffix = if is_whole { note.suffix() } else { OF_PART.to_owned() };
-            self.keep_image(name, path, note.marks.get(at).copied(), suffix).await?;
+        for mut image in note.each_image().into_iter().filter(|_| !is_used) {
+            if !is_whole {
+                // A part of a copy must not replace one that is whole.
+                image.suffix = Suffix::Partial.to_string();
+            }
+            let older = self.older_seal(name, &image)?;
+            image.keep(&self.disks, name, older).await?;
         }
         if !is_whole {
             return self.remove_replica_note(name).await;
@@ -101,75 +95,34 @@ impl Supervisor {
         read_note(&self.kept_path(name).ok()?).ok()?
     }
 
+    /// The seal of the kept image that this one is to replace.
+    fn older_seal(&self, name: &str, image: &KeptImage) -> Result<Seal, VmError> {
+        match self.older_note(name) {
+            Some(older) if older.seals.is_empty() => self.time_of_note(name),
+            older => Ok(older.and_then(|it| it.seal_of(image)).unwrap_or(Seal::Missing)),
+        }
+    }
+
+    /// What stands in for the seals that older agents have not made.
+    fn time_of_note(&self, name: &str) -> Result<Seal, VmError> {
+        let file = self.kept_path(name)?;
+        let about = unless_missing(fs::metadata(&file)).map_err(at(&file))?;
+        Ok(about.map_or(Seal::Missing, |about| Seal::NotedAt(changed(&about))))
+    }
+
     /// Spares all images of a copy if somebody else has taken one of them for a disk.
     async fn spare_if_used(&self, name: &str, note: &ReplicaNote) -> Result<bool, VmError> {
-        let started = self.started;
-        // The journal of an encrypted backup does not show when a checkpoint is being stored.
         let is_encrypted = note.domain.as_ref().is_some_and(|it| it.xml.contains("<encryption"));
-        for (at, path) in note.images.iter().enumerate() {
-            let (journal, mark) = (note.journal(), note.marks.get(at).copied());
-            let look = move |parent: &File, file: &Path| {
-                let lock = match folder::lock(parent, file, Against::Writers) {
-                    Err(why) if is_busy(&why) => return Ok(Some(why.to_string())),
-                    lock => lock?,
-                };
-                // The backup's own QEMU may have closed such an image at any later time.
-                let lock = match lock {
-                    Some(lock) if lock.is_written_on_close()? => None,
-                    lock => lock,
-                };
-                let about = lock.map(|lock| lock.metadata()).transpose()?;
-                let about = about.filter(|about| mark.is_some_and(|it| it.is_same_file(about)));
-                let is_later = about
-                    .zip(journal)
-                    .map(|(it, journal)| is_after_journal(&it, &journal, started, is_encrypted));
-                let why = "it was written after the backup's last checkpoint";
-                Ok(is_later.transpose()?.unwrap_or(false).then(|| why.to_owned()))
-            };
-            if let Some(why) = self.in_folder(name, path, look).await? {
+        let journal = note.journal().map(|path| Journal { path, is_encrypted });
+        for (path, image) in note.images.iter().zip(note.each_image()) {
+            if let Some(why) = image.foreign_use(&self.disks, name, journal.clone()).await? {
                 for image in &note.images {
-                    self.spare(name, image, format!("{}: {why}", path.display())).await;
+                    self.disks.spare(name, image, format!("{}: {why}", path.display())).await;
                 }
                 return Ok(true);
             }
         }
         Ok(false)
-    }
-
-    /// Renames one image, unless another file has taken its name. Earlier agents have no marks.
-    async fn keep_image(
-        &self,
-        name: &str,
-        path: &Path,
-        mark: Option<ImageMark>,
-        suffix: String,
-    ) -> Result<(), VmError> {
-        let (older_note, older) = (self.kept_path(name)?, self.older_note(name));
-        let whole = with_suffix(path, &suffix);
-        let rename = move |parent: &File, file: &Path| {
-            let Some(lock) = folder::lock(parent, file, Against::Writers)? else { return Ok(None) };
-            let about = lock.metadata()?;
-            if mark.is_some_and(|mark| !mark.is_same_file(&about)) {
-                return Ok(Some((
-                    file.to_owned(),
-                    "it has replaced the image of a pair".to_owned(),
-                )));
-            }
-            let kept = with_suffix(file, &suffix);
-            let kept_at = unless_missing(fs::metadata(older_note))?.as_ref().map(changed);
-            let is_untouched = |about: &Metadata| match older {
-                // Older agents have sealed nothing.
-                Some(it) if it.seals.is_empty() => kept_at.is_some_and(|at| changed(about) <= at),
-                Some(it) => it.seals.get(&whole).is_some_and(|seal| seal.matches(about)),
-                None => false,
-            };
-            let spared = folder::make_way(parent, &kept, is_untouched)?;
-            folder::rename(parent, file, &kept).map(|()| spared)
-        };
-        if let Some((file, why)) = self.in_folder(name, path, rename).await? {
-            self.spare(name, &path.with_file_name(file), why).await;
-        }
-        Ok(())
     }
 
     /// VMs of different hosts may have disks of the same path, and no copy may replace another VM's.
@@ -189,7 +142,7 @@ impl Supervisor {
             let is_folder = move |folder: &File, file: &Path| {
                 Ok(metadata(folder, &with_suffix(file, &suffix))?.is_some_and(|it| it.is_dir()))
             };
-            is_taken |= self.in_folder(name, path, is_folder).await?;
+            is_taken |= self.disks.in_folder(name, path, is_folder).await?;
         }
         if is_taken && note.kept_for.is_none() {
             note.kept_for = Some(name.to_owned());
@@ -200,12 +153,8 @@ impl Supervisor {
 
     /// Whether each image is the file that was noted, under its name or renamed already.
     async fn is_whole(&self, name: &str, note: &ReplicaNote) -> Result<bool, VmError> {
-        for (path, &mark) in note.images.iter().zip(&note.marks) {
-            let suffix = note.suffix();
-            let find = move |folder: &File, file: &Path| {
-                Ok(mark.is_at(folder, file)? || mark.is_at(folder, &with_suffix(file, &suffix))?)
-            };
-            if !self.in_folder(name, path, find).await? {
+        for image in note.each_image().into_iter().take(note.marks.len()) {
+            if image.version(&self.disks, name).await?.is_none() {
                 return Ok(false);
             }
         }
@@ -233,22 +182,30 @@ impl Supervisor {
         note: &ReplicaNote,
     ) -> Result<(), VmError> {
         let Some((image, journal)) = note.disks.last().zip(note.journal()) else { return Ok(()) };
-        let remove = move |folder: &File, _: &Path| {
-            let removed =
-                unlinkat(folder, journal.file_name().unwrap_or_default(), AtFlags::empty());
-            unless_missing(removed).map(drop)
-        };
-        self.in_folder(name, &image.path, remove).await
+        Ok(self.disks.remove_journal(name, &image.path, journal).await?)
     }
 }
 
 impl ReplicaNote {
     pub(super) fn suffix(&self) -> String {
-        let role = if self.is_backup() { OF_BACKUP } else { OF_PRIMARY };
-        self.kept_for.as_ref().map_or_else(|| role.to_owned(), |vm| format!("{role}.{vm}"))
+        let role = if self.is_backup() { Suffix::Backup } else { Suffix::Stale };
+        self.kept_for.as_ref().map_or_else(|| role.to_string(), |vm| format!("{role}.{vm}"))
     }
 
-    /// Once its shared copies have the names of their images.
+    fn each_image(&self) -> Vec<KeptImage> {
+        let image = |(at, path): (usize, &PathBuf)| KeptImage {
+            path: path.clone(),
+            suffix: self.suffix(),
+            mark: self.marks.get(at).copied(),
+        };
+        self.images.iter().enumerate().map(image).collect()
+    }
+
+    fn seal_of(&self, image: &KeptImage) -> Option<Seal> {
+        self.seals.get(&with_suffix(&image.path, &image.suffix)).copied().map(Seal::Version)
+    }
+
+    /// The note as it is once its shared copies have the names of their images.
     fn in_place(&self) -> Self {
         let mut note = self.clone();
         for disk in note.disks.iter_mut().filter(|_| self.journal().is_some()) {
@@ -263,12 +220,11 @@ impl ReplicaNote {
         self.images.iter().map(|image| with_suffix(image, &self.suffix()))
     }
 
-    /// Beside the last image. Its name has the session, so that no other copy gets its writes. None
-    /// if all are shared: no VM boots from copies of those alone.
+    /// The journal lies beside the last image. Its name has the session, so that no other copy gets
+    /// its writes. None if all are shared: no VM boots from copies of those alone.
     pub(crate) fn journal(&self) -> Option<PathBuf> {
-        let suffix = format!(".rackferry-journal-{}", self.session.0);
         let last = self.disks.last().filter(|it| !self.is_shared_copy(&it.path))?;
-        Some(with_suffix(&last.path, &suffix))
+        Some(Suffix::Journal.numbered(&last.path, self.session.0))
     }
 
     pub(super) fn is_shared_copy(&self, path: &Path) -> bool {
@@ -284,25 +240,4 @@ impl ReplicaNote {
     pub(crate) fn is_shared(&self, path: &Path) -> bool {
         self.shared.iter().any(|file| file.path == path)
     }
-}
-
-/// Whether a backup's image was written after the backup had ended, and before this agent `started`.
-/// A backup touches its journal before and after the writes of each checkpoint. Blocks.
-fn is_after_journal(
-    image: &Metadata,
-    journal: &Path,
-    started: SystemTime,
-    may_be_storing: bool,
-) -> io::Result<bool> {
-    let Some(journal) = unless_missing(File::open(journal))? else { return Ok(false) };
-    let touched = changed(&journal.metadata()?);
-    // A journal begins with a hash for as long as its checkpoint is being stored.
-    let mut hash = [0; blake3::OUT_LEN];
-    let is_storing = journal.read_at(&mut hash, 0)? < hash.len() || hash != [0; blake3::OUT_LEN];
-    let ended = touched + if is_storing || may_be_storing { IMAGE_LIMIT } else { CLOSED_WITHIN };
-    // The image's ctime says nothing, as libvirt changes its owner. But `cp -p` sets the other time
-    // back to before the image was made.
-    let modified = image.modified()?;
-    let is_restored = image.created().is_ok_and(|created| modified < created);
-    Ok(touched < started && (modified > ended || is_restored))
 }

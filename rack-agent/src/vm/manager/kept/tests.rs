@@ -1,13 +1,15 @@
-use std::os::unix::fs::MetadataExt;
+use std::time::SystemTime;
 
 use rackferry_agent_core::protection::note::{Pauser, Role, Stage};
 use rackferry_migrator::replication::Image;
 
 use super::*;
+use crate::disks::arriving::Made;
+use crate::disks::kept::CLOSED_WITHIN;
+use crate::disks::unfinished;
 use crate::host::storage::folder::tests::DEEDS;
-use crate::host::storage::shared::SharedFile;
-use crate::host::storage::version::Version;
-use crate::vm::copies::{self, Made};
+use crate::host::storage::shared::{OF_BACKUP, OF_PRIMARY, SharedFile};
+use crate::host::storage::version::{ImageMark, Version};
 use crate::vm::manager::SharedDevice;
 use crate::vm::manager::tests::open_in;
 use crate::vm::{MigrationId, NotedDomain, VmManager};
@@ -143,13 +145,12 @@ async fn a_copy_that_an_operator_has_named_and_written_boots_without_its_journal
 #[tokio::test]
 async fn a_backup_whose_agent_ends_between_its_note_and_its_names_is_kept() {
     let host = Host::new().await;
-    let (disk, hidden) = (host.path(""), copies::unfinished(&host.path("")));
+    let (disk, hidden) = (host.path(""), unfinished(&host.path("")));
     fs::write(&hidden, "db").unwrap();
     let about = fs::metadata(&hidden).unwrap();
     let dir = host.vms.supervisor.state.vm("db");
     fs::create_dir_all(dir.path()).unwrap();
-    let made = [Made { path: disk.clone(), inode: about.ino(), ..Default::default() }];
-    fs::write(dir.path().join(copies::FILE), serde_json::to_vec(&made).unwrap()).unwrap();
+    dir.copies().note(vec![Made::new(disk.clone(), &about, 0, None)]).unwrap();
     let note = ReplicaNote { role: Role::Backup, images: vec![disk.clone()], ..Default::default() };
     host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
     // The name is taken, so the agent gets no further than the note.

@@ -1,33 +1,32 @@
 //! The names that an image has during a migration. All of it blocks, and nothing replaces a file.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, unlinkat};
+use rackferry_agent_core::MigrationId;
+use rackferry_agent_core::disks::{Arrival, Copy, Name, Whose};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
+use crate::disks::left::left_name;
+use crate::disks::unfinished;
 use crate::host::storage::access::{self, Access};
 use crate::host::storage::blank;
-use crate::host::storage::folder::{self, ensure_free, is_free};
+use crate::host::storage::folder::{Files, Proofs, is_free};
 use crate::host::storage::layout::Layout;
-use crate::host::storage::lock::Against;
+use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
 use crate::spec::DiskFormat;
-use crate::vm::MigrationId;
-use crate::vm::copies::unfinished;
-use crate::vm::left_images::record::left_name;
-use crate::vm::manager::ImageMark;
 
 /// An image that a source asks its target to create.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct NewImage {
+pub struct NewImage {
     pub path: PathBuf,
     pub format: DiskFormat,
-    /// What the guest sees.
+    /// The size that the guest sees.
     pub bytes: u64,
-    /// What it will take on storage, bytes.
+    /// The bytes that the image will take on storage.
     pub used: u64,
     /// Counts for qcow2 only.
     pub layout: Layout,
@@ -37,7 +36,7 @@ pub(crate) struct NewImage {
 }
 
 impl NewImage {
-    pub(crate) fn format(&self, file: &File) -> io::Result<()> {
+    pub fn format(&self, file: &File) -> io::Result<()> {
         match self.format {
             DiskFormat::Raw => blank::write_raw(file, self.bytes)?,
             DiskFormat::Qcow2 => blank::write_qcow2(file, self.bytes, &self.layout)?,
@@ -62,7 +61,7 @@ impl NewImage {
 /// A noted image.
 pub(super) struct Image<'a> {
     pub folder: &'a File,
-    /// As in the spec.
+    /// The name that the spec gives the image.
     pub name: &'a Path,
     pub mark: ImageMark,
     pub migration: MigrationId,
@@ -70,50 +69,44 @@ pub(super) struct Image<'a> {
 
 impl Image<'_> {
     pub fn check(&self) -> io::Result<()> {
-        if !self.is_at(&unfinished(self.name))? {
-            return Err(io::Error::other("its copy was deleted or replaced"));
-        }
-        ensure_free(self.folder, self.name)
+        self.arrive(self.files(), Arrival::Whole)
     }
 
     pub fn take_name(&self) -> io::Result<()> {
-        if self.is_at(self.name)? {
-            return Ok(());
-        }
-        self.check()?;
-        folder::rename(self.folder, &unfinished(self.name), self.name)
+        self.arrive(self.files(), Arrival::Committed)
     }
 
-    /// For a copy that its QEMU still keeps others from.
+    /// Deletes a copy that its QEMU still keeps others from.
     pub fn discard_open(&self) -> io::Result<()> {
-        let new = unfinished(self.name);
-        if self.is_at(&new)? {
-            unlinkat(self.folder, &new, AtFlags::empty())?;
-        }
-        Ok(())
+        self.arrive(self.files().held(Name::Unfinished), Arrival::Discarded)
     }
 
     pub fn discard(&self) -> io::Result<()> {
-        folder::delete(self.folder, &unfinished(self.name), |it| self.mark.matches(it)).map(drop)
+        self.arrive(self.files(), Arrival::Discarded)
     }
 
     pub fn set_aside(&self) -> io::Result<()> {
-        self.set_aside_from(self.name)?;
+        self.set_aside_from(Name::Disk)?;
         self.set_unnamed_aside()
     }
 
     pub fn set_unnamed_aside(&self) -> io::Result<()> {
-        self.set_aside_from(&unfinished(self.name))
+        self.set_aside_from(Name::Unfinished)
     }
 
-    fn set_aside_from(&self, name: &Path) -> io::Result<()> {
-        if !self.is_at(name)? {
-            return Ok(());
-        }
+    fn files(&self) -> Files<'_> {
+        Files::new(self.folder).at(Name::Disk, self.name).at(Name::Unfinished, unfinished(self.name))
+    }
+
+    fn arrive(&self, files: Files<'_>, stage: Arrival) -> io::Result<()> {
+        files.run(Copy::Arriving { has_placeholder: false, stage }, self)?.strict().map(drop)
+    }
+
+    fn set_aside_from(&self, name: Name) -> io::Result<()> {
         let (_, aside) = self.aside()?;
-        let _lock = folder::lock(self.folder, name, Against::Writers)?;
-        folder::rename(self.folder, name, &aside)?;
-        info!(image = %aside.display(), "a left image is renamed");
+        if self.files().at(Name::Aside, &aside).run(Copy::Departing(name), self)?.has_changed {
+            info!(image = %aside.display(), "a left image is renamed");
+        }
         Ok(())
     }
 
@@ -142,6 +135,17 @@ impl Image<'_> {
     }
 }
 
+impl Proofs for Image<'_> {
+    fn whose(&self, _: Name, about: &Metadata) -> Whose {
+        if self.mark.matches(about) { Whose::Copy } else { Whose::Foreign }
+    }
+
+    /// The rule deletes such an image only under its hidden name, which no spec has.
+    fn prove(&self, _: Name, _: &Metadata) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -149,7 +153,7 @@ mod tests {
 
     use super::*;
     use crate::host::storage::lock::tests::writer;
-    use crate::vm::copies::create;
+    use crate::disks::arriving::create;
 
     #[test]
     fn no_step_replaces_a_file_and_a_named_image_is_never_deleted() {

@@ -1,4 +1,4 @@
-//! The record of one left image, and the changes to its file. All file access here blocks.
+//! The record of one left image (decision 89), and the changes to its file. All calls block.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -7,25 +7,22 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use rustix::fs::{Mode, OFlags, openat};
+use rackferry_agent_core::MigrationId;
+use rackferry_agent_core::disks::{Copy, Doubt, Left, Name, Whose};
 use serde::{Deserialize, Serialize};
 
-use crate::host::files::{unless_missing, with_suffix};
-use crate::host::storage::folder;
-use crate::host::storage::lock::Against;
-use crate::host::storage::version::changed;
-use crate::vm::manager::ImageMark;
-use crate::vm::state_dir::sync_dir;
-use crate::vm::{MigrationId, write_durably};
+use crate::host::files::unless_missing;
+use crate::host::note::{Note, NoteFile, kinds};
+use crate::host::storage::folder::{Files, Proofs, Suffix};
+use crate::host::storage::version::{ImageMark, changed};
 
-/// In the state directory.
-pub const FOLDER: &str = "left-images";
+pub const LEFT_IMAGE: Note<Record> = Note::json(&kinds::LEFT_IMAGE);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// Of the record's file. A recovered cluster may repeat the numbers of migrations.
+    /// The name of the record's file. A recovered cluster may repeat the numbers of migrations.
     pub name: String,
-    /// Random. The copies of the image name it among their ancestors.
+    /// A random number. The copies of the image name it among their ancestors.
     pub id: Option<u64>,
     pub vm: String,
     /// Empty unless the VM is a domain.
@@ -33,13 +30,13 @@ pub struct Record {
     #[serde(default)]
     pub quota: Quota,
     pub migration: MigrationId,
-    /// Where the VM had it.
+    /// Where the VM had the image.
     pub path: PathBuf,
     pub is_qcow2: bool,
     pub mark: ImageMark,
-    /// Its QEMU was gone by then.
+    /// The VM's QEMU was gone by then.
     pub left_at: SystemTime,
-    /// Why no limit may delete it.
+    /// Why no limit may delete the image.
     pub pinned: Option<String>,
     pub is_renamed: bool,
     /// Why the image of a shut-off domain was not renamed. That is tried only once.
@@ -61,13 +58,13 @@ pub struct Record {
 pub enum Quota {
     /// `left_images_mib` and `left_days`.
     Agent,
-    /// The same below `libvirt`.
+    /// The settings of those names in the section `libvirt`.
     #[default]
     Libvirt,
 }
 
 impl Record {
-    /// Of an image that its VM still has.
+    /// The record of an image that its VM still has.
     pub fn new(vm: &str, migration: MigrationId, path: PathBuf, mark: ImageMark) -> Self {
         let id = uuid::Uuid::new_v4().as_u64_pair().1;
         Self {
@@ -93,7 +90,7 @@ impl Record {
     /// Saves it once its QEMU is gone. The first call counts. `is_confirmed`: that QEMU has ended
     /// as migrated.
     pub fn leave(mut self, state: &Path, is_confirmed: bool) -> Result<()> {
-        if self.file(state).try_exists()? {
+        if self.note(state).exists() {
             return Ok(());
         }
         self.left_at = SystemTime::now();
@@ -104,15 +101,12 @@ impl Record {
         self.save(state)
     }
 
-    pub fn file(&self, state: &Path) -> PathBuf {
-        state.join(FOLDER).join(&self.name)
+    pub fn note(&self, state: &Path) -> NoteFile<Self> {
+        LEFT_IMAGE.of(state, self.name.strip_suffix(".json").unwrap_or(&self.name))
     }
 
     pub fn save(&self, state: &Path) -> Result<()> {
-        let folder = state.join(FOLDER);
-        fs::create_dir_all(&folder)?;
-        sync_dir(state)?;
-        Ok(write_durably(&folder, &self.name, &serde_json::to_vec(self)?)?)
+        Ok(self.note(state).write(self)?)
     }
 
     pub fn age(&self) -> Duration {
@@ -133,33 +127,14 @@ impl Record {
         Ok(about.filter(|it| self.mark.matches(it)).map(|it| it.blocks() * 512))
     }
 
-    pub fn rename(&self, parent: &File, file: &Path) -> io::Result<()> {
-        let _lock = folder::lock(parent, file, Against::Writers)?;
-        self.check_untouched(parent, file)?;
-        folder::rename(parent, file, &self.aside(file))
-    }
-
-    pub fn delete(&self, parent: &File, file: &Path) -> io::Result<()> {
-        self.check_untouched(parent, file)?;
-        folder::delete(parent, file, |about| self.is_untouched(about)).map(drop)
-    }
-
-    fn check_untouched(&self, parent: &File, file: &Path) -> io::Result<()> {
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let about = File::from(openat(parent, file, flags, Mode::empty())?).metadata()?;
-        if !about.is_file() || about.nlink() != 1 {
-            return Err(io::Error::other("it is a link"));
-        }
-        if !self.is_untouched(&about) {
-            return Err(io::Error::other("it has changed since its VM left"));
-        }
-        Ok(())
-    }
-
-    fn is_untouched(&self, about: &Metadata) -> bool {
-        self.mark.matches(about)
-            && about.modified().is_ok_and(|at| at <= self.left_at)
-            && self.handled_at.is_none_or(|at| changed(about) <= at)
+    /// Renames or deletes the image, as far as `left` allows that. `file` is its present name.
+    pub fn follow(&self, left: Left, parent: &File, file: &Path) -> io::Result<()> {
+        let files = match left {
+            Left::Expired { .. } => Files::new(parent).at(Name::Aside, file),
+            _ => Files::new(parent).at(Name::Disk, file).at(Name::Aside, self.aside(file)),
+        };
+        let has_changed = files.run(Copy::Left(left), self)?.strict()?;
+        if has_changed { Ok(()) } else { Err(io::Error::other(Doubt::Lost)) }
     }
 
     /// What to tell an operator of a doubted image: a cause, and a fix.
@@ -176,13 +151,35 @@ impl Record {
     }
 }
 
+impl Proofs for Record {
+    const FOLLOWS_LINKS: bool = false;
+
+    fn whose(&self, _: Name, about: &Metadata) -> Whose {
+        if self.mark.matches(about) { Whose::Copy } else { Whose::Foreign }
+    }
+
+    fn prove(&self, _: Name, about: &Metadata) -> io::Result<()> {
+        if !about.is_file() || about.nlink() != 1 {
+            return Err(io::Error::other("it is a link"));
+        }
+        let is_untouched = self.mark.matches(about)
+            && about.modified().is_ok_and(|at| at <= self.left_at)
+            && self.handled_at.is_none_or(|at| changed(about) <= at);
+        if is_untouched { Ok(()) } else { Err(io::Error::other("it has changed since its VM left")) }
+    }
+}
+
 pub fn left_name(image: &Path, migration: MigrationId, namesakes: usize) -> PathBuf {
-    with_suffix(image, &format!(".rackferry-left-{}{}", migration.0, "+".repeat(namesakes)))
+    Suffix::Left.numbered(image, format!("{}{}", migration.0, "+".repeat(namesakes)))
 }
 
 #[cfg(test)]
 pub mod tests {
     use super::*;
+    use crate::host::storage::folder;
+
+    const MOVED: Left = Left::Named { has_moved: true, is_alive: true };
+    const EXPIRED: Left = Left::Expired { is_pinned: false, is_settled: true };
 
     pub fn left(path: PathBuf) -> Record {
         fs::write(&path, "disk").unwrap();
@@ -198,8 +195,8 @@ pub mod tests {
             let parent = File::open(temp.path()).unwrap();
             let record = left(temp.path().join("a"));
             let _user = act(&record.path);
-            assert!(record.rename(&parent, "a".as_ref()).is_err(), "{deed}");
-            assert!(record.delete(&parent, "a".as_ref()).is_err(), "{deed}");
+            assert!(record.follow(MOVED, &parent, "a".as_ref()).is_err(), "{deed}");
+            assert!(record.follow(EXPIRED, &parent, "a".as_ref()).is_err(), "{deed}");
             assert!(record.path.exists(), "{deed}");
         }
     }
@@ -220,8 +217,8 @@ pub mod tests {
             let folder = File::open(temp.path()).unwrap();
             let record = left(temp.path().join("a"));
             change(&record.path).unwrap();
-            assert!(record.rename(&folder, "a".as_ref()).is_err());
-            assert!(record.delete(&folder, "a".as_ref()).is_err());
+            assert!(record.follow(MOVED, &folder, "a".as_ref()).is_err());
+            assert!(record.follow(EXPIRED, &folder, "a".as_ref()).is_err());
         }
     }
 
@@ -232,9 +229,9 @@ pub mod tests {
         let record = left(temp.path().join("a"));
         let aside = record.aside(&record.path);
         fs::write(&aside, "mine").unwrap();
-        assert!(record.rename(&folder, "a".as_ref()).is_err());
+        assert!(record.follow(MOVED, &folder, "a".as_ref()).is_err());
         fs::remove_file(&aside).unwrap();
-        record.rename(&folder, "a".as_ref()).unwrap();
+        record.follow(MOVED, &folder, "a".as_ref()).unwrap();
         assert!(record.bytes_at(&aside).unwrap().is_some());
     }
 }

@@ -1,32 +1,33 @@
 //! The task that renames left images, and deletes superseded ones and those beyond the limits.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use async_trait::async_trait;
+use rackferry_agent_core::disks::Left;
 use rackferry_model::ProblemCode;
 use rackferry_model::control::{HostProblem, LeftImages};
 use rackferry_proto::v1::{GetDepartureRequest, GetDepartureResponse};
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{debug, info};
 
-use crate::host::files::{names_in, read_json};
+use crate::disks::left::{LEFT_IMAGE, Quota, Record};
+use crate::host::note::NoteFile;
 use crate::libvirt::left_images::RENAMED_WITHIN;
-use crate::libvirt::{Libvirt, extras, user_of_image};
+use crate::libvirt::{Libvirt, ensure_image_unused, extras};
 use crate::metrics::Fallback;
 use crate::vm::VmManager;
 use crate::vm::left_images::LOOKED_AT_WITHIN;
-use crate::vm::left_images::record::{FOLDER, Quota, Record};
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// After the agent's start, until libvirt and the coordinator are likely to answer.
+/// The first look waits until libvirt and the coordinator are likely to answer.
 const FIRST_LOOK: Duration = Duration::from_secs(5);
-/// While images need an operator, so that `doctor` follows what that does.
+/// The pause while images need an operator, so that `doctor` follows what that does.
 const LOOK_SOON: Duration = Duration::from_secs(2);
 /// The coordinator has heard of the end of a VM within this.
 const HEARD_WITHIN: Duration = Duration::from_secs(20);
@@ -46,22 +47,22 @@ pub struct Limits {
     pub days: u32,
 }
 
-pub struct Keeper<'a> {
+pub struct ImageCollector<'a> {
     pub vms: &'a VmManager,
     pub libvirt: Option<&'a Libvirt>,
     pub of_domains: Limits,
-    /// Without space, the images of these are counted and never deleted.
+    /// The limits for other VMs. Without space, their images are counted and never deleted.
     pub of_others: Limits,
     pub coordinator: &'a dyn Coordinator,
 }
 
-impl Keeper<'_> {
+impl ImageCollector<'_> {
     /// Runs until the agent ends.
     pub async fn run(self) {
         let shared = &self.vms.supervisor().left_images;
         let mut pause = FIRST_LOOK;
         loop {
-            tokio::select! { () = shared.wake.notified() => {}, () = sleep(pause) => {} }
+            tokio::select! { () = self.vms.supervisor().disks.news.notified() => {}, () = sleep(pause) => {} }
             let report = self.look().await;
             let (mut problems, has_doubts) = self.doubted().await;
             problems.extend(self.vms.supervisor().spared_images().await);
@@ -157,23 +158,22 @@ impl Keeper<'_> {
 
     /// The recorded images that are there, with the bytes that they take.
     async fn find_all(&self, problems: &mut Vec<String>) -> Vec<(Record, u64)> {
-        let folder = self.state().join(FOLDER);
-        let names = names_in(&folder).unwrap_or_else(|why| {
-            problems.push(format!("cannot list {}: {why}", folder.display()));
+        let names = LEFT_IMAGE.names(self.state()).unwrap_or_else(|why| {
+            problems.push(format!("cannot list {}: {}", why.path.display(), why.source));
             Vec::new()
         });
         let mut found = Vec::new();
-        for file in names.iter().filter(|it| it.ends_with(".json")).map(|it| folder.join(it)) {
+        for file in names.iter().map(|name| LEFT_IMAGE.of(self.state(), name)) {
             match self.find(&file).await {
                 Ok(image) => found.extend(image),
-                Err(why) => problems.push(format!("the image in {}: {why:#}", file.display())),
+                Err(why) => problems.push(format!("the image in {}: {why:#}", file.path().display())),
             }
         }
         found
     }
 
-    async fn find(&self, file: &Path) -> Result<Option<(Record, u64)>> {
-        let Some(mut record) = read_json::<Record>(file)? else { return Ok(None) };
+    async fn find(&self, file: &NoteFile<Record>) -> Result<Option<(Record, u64)>> {
+        let Some(mut record) = file.read()? else { return Ok(None) };
         if record.quota == Quota::Libvirt && self.of_domains.mib == 0 {
             return Ok(None);
         }
@@ -186,17 +186,16 @@ impl Keeper<'_> {
         let bytes = self.bytes_at(&record, &record.present_path()).await?;
         // Not sooner: its file system may not be mounted yet.
         if bytes.is_none() && self.has_expired(&record) {
-            fs::remove_file(file)?;
+            file.remove()?;
         }
         Ok(bytes.map(|bytes| (record, bytes)))
     }
 
     async fn rename(&self, record: &mut Record) -> Result<()> {
-        let departure = self.departure(record).await?;
-        ensure!(departure.has_moved, "{} is not known to have moved the VM", record.migration);
-        ensure!(departure.is_alive, "the VM is not known to run");
+        let GetDepartureResponse { has_moved, is_alive, .. } = self.departure(record).await?;
+        let left = without_doubt(Left::Named { has_moved, is_alive })?;
         self.check_unused(record).await?;
-        self.change(record, Record::rename).await?;
+        self.follow(record, left).await?;
         info!(vm = record.vm, image = %record.path.display(), "a left image is renamed");
         self.note_renamed(record).await
     }
@@ -205,7 +204,7 @@ impl Keeper<'_> {
         if let Some(why) = &record.pinned {
             bail!("{why}");
         }
-        self.check_settled(record).await?;
+        self.expired(record).await?;
         let path = record.present_path();
         if record.is_qcow2 {
             let look = |path: &Path| extras(path).map_err(io::Error::other);
@@ -214,10 +213,9 @@ impl Keeper<'_> {
         }
         self.check_unused(record).await?;
         // Those checks may have taken a minute.
-        self.check_settled(record).await?;
-        self.change(record, Record::delete).await?;
+        self.follow(record, self.expired(record).await?).await?;
         info!(vm = record.vm, image = %path.display(), "a left image is deleted");
-        Ok(fs::remove_file(record.file(self.state()))?)
+        Ok(record.note(self.state()).remove().map(drop)?)
     }
 
     async fn departure(&self, record: &Record) -> Result<GetDepartureResponse> {
@@ -227,31 +225,20 @@ impl Keeper<'_> {
         self.coordinator.departure(request).await
     }
 
-    async fn check_settled(&self, record: &Record) -> Result<()> {
-        ensure!(
-            self.departure(record).await?.is_settled,
-            "the VM is migrating, or not known to run from a copy of it"
-        );
-        Ok(())
+    /// What the rule needs to know before it deletes the image. Fails if that rule would refuse.
+    async fn expired(&self, record: &Record) -> Result<Left> {
+        let is_settled = self.departure(record).await?.is_settled;
+        without_doubt(Left::Expired { is_pinned: record.pinned.is_some(), is_settled })
     }
 
     async fn check_unused(&self, record: &Record) -> Result<()> {
-        let path = record.present_path();
-        let user = timeout(USERS_WITHIN, user_of_image(self.vms, self.libvirt, &path)).await;
-        match user.context("libvirt does not answer")?? {
-            Some(user) => bail!("{user} uses it"),
-            None => Ok(()),
-        }
+        ensure_image_unused(self.vms, self.libvirt, &record.present_path(), USERS_WITHIN).await
     }
 
-    async fn change(
-        &self,
-        record: &Record,
-        change: fn(&Record, &File, &Path) -> io::Result<()>,
-    ) -> Result<()> {
+    async fn follow(&self, record: &Record, left: Left) -> Result<()> {
         let own = record.clone();
-        let change = move |folder: &File, file: &Path| change(&own, folder, file);
-        Ok(self.vms.supervisor().in_folder(&record.vm, &record.present_path(), change).await?)
+        let follow = move |folder: &File, file: &Path| own.follow(left, folder, file);
+        Ok(self.vms.supervisor().disks.in_folder(&record.vm, &record.present_path(), follow).await?)
     }
 
     async fn bytes_at(&self, record: &Record, path: &Path) -> Result<Option<u64>> {
@@ -291,6 +278,11 @@ impl Keeper<'_> {
     }
 }
 
+/// Spares the slow checks of an image that the rule would not touch anyway.
+fn without_doubt(left: Left) -> Result<Left> {
+    left.doubt().map_or(Ok(left), |doubt| Err(doubt.into()))
+}
+
 fn problem(record: &Record, what: &str, why: &anyhow::Error) -> String {
     let path = record.present_path();
     format!("the old image {} of {} {what}: {why:#}", path.display(), record.vm)
@@ -298,10 +290,12 @@ fn problem(record: &Record, what: &str, why: &anyhow::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::policy::Policy;
     use crate::vm::ManagerConfig;
-    use crate::vm::left_images::record::tests::left;
+    use crate::disks::left::tests::left;
 
     #[async_trait]
     impl Coordinator for GetDepartureResponse {
@@ -343,14 +337,14 @@ mod tests {
         {
             let coordinator = &GetDepartureResponse { has_moved: true, is_alive: true, is_settled };
             let of_others = Limits { mib, days: 7 };
-            let keeper = Keeper {
+            let collector = ImageCollector {
                 vms,
                 libvirt: None,
                 of_domains: Limits::default(),
                 of_others,
                 coordinator,
             };
-            let report = keeper.look().await;
+            let report = collector.look().await;
             assert_eq!((report.problems.len(), sent.exists()), (problems, stays), "{report:?}");
             assert!(doubtful.exists() && report.bytes > 0);
         }
@@ -373,9 +367,9 @@ mod tests {
         ] {
             let coordinator = &GetDepartureResponse { has_moved, is_alive, is_settled: false };
             let none = Limits::default();
-            let keeper =
-                Keeper { vms, libvirt: None, of_domains: none, of_others: none, coordinator };
-            assert_eq!(keeper.doubted().await.0.len(), named);
+            let collector =
+                ImageCollector { vms, libvirt: None, of_domains: none, of_others: none, coordinator };
+            assert_eq!(collector.doubted().await.0.len(), named);
             assert_eq!(vms.doubts_about_images("web").is_some(), is_warned);
         }
     }
@@ -385,7 +379,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let vms = manager(&temp.path().join("state")).await;
         let image = left(temp.path().join("a")).path;
-        vms.supervisor().spare("web", &image, "it is in use").await;
+        vms.supervisor().disks.spare("web", &image, "it is in use").await;
         fs::write(&image, "").unwrap();
         assert_eq!(vms.supervisor().spared_images().await.len(), 1);
         fs::remove_file(&image).unwrap();
@@ -403,11 +397,11 @@ mod tests {
         let coordinator =
             &GetDepartureResponse { has_moved: true, is_alive: true, is_settled: true };
         let limits = Limits { mib: 1, days: 7 };
-        let keeper =
-            Keeper { vms, libvirt: None, of_domains: limits, of_others: limits, coordinator };
-        assert!(keeper.look().await.problems.concat().ends_with("is not renamed: it is a link"));
+        let collector =
+            ImageCollector { vms, libvirt: None, of_domains: limits, of_others: limits, coordinator };
+        assert!(collector.look().await.problems.concat().ends_with("is not renamed: it is a link"));
         fs::rename(&record.path, temp.path().join("b")).unwrap();
-        assert!(keeper.look().await.problems.is_empty());
+        assert!(collector.look().await.problems.is_empty());
     }
 
     #[tokio::test]
@@ -424,14 +418,14 @@ mod tests {
         record.save(&state).unwrap();
         let problems = async |has_moved, is_alive| {
             let coordinator = &GetDepartureResponse { has_moved, is_alive, is_settled: false };
-            let keeper = Keeper {
+            let collector = ImageCollector {
                 vms,
                 libvirt: None,
                 of_domains,
                 of_others: Limits::default(),
                 coordinator,
             };
-            keeper.look().await.problems.concat()
+            collector.look().await.problems.concat()
         };
         assert!(problems(false, true).await.contains("not known to have moved"));
         assert!(problems(true, false).await.contains("not renamed: the VM is not known to run"));
@@ -442,6 +436,6 @@ mod tests {
         // An operator takes it back.
         fs::rename(&aside, &record.path).unwrap();
         assert_eq!(problems(true, false).await, "");
-        assert!(record.path.exists() && !record.file(&state).exists());
+        assert!(record.path.exists() && !record.note(&state).exists());
     }
 }

@@ -1,0 +1,217 @@
+//! How a copy loses the name of its disk while it is written, gets it after the commit, and is
+//! removed if no guest has used it.
+//!
+//! libvirt's QEMU opens a disk by its name when it starts, and again when its guest is resumed. In
+//! between it writes to its descriptor, whatever the file is called.
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::{Path, PathBuf};
+
+use rackferry_agent_core::disks::{Arrival, Copy, Doubt, Name, Whose};
+use serde::{Deserialize, Serialize};
+use tracing::info;
+
+use super::{Copies, Made, WHOLE};
+use crate::disks::unfinished;
+use crate::host::files::unless_missing;
+use crate::host::note::NoteError;
+use crate::host::storage::blank;
+use crate::host::storage::folder::{self, Done, Files, Proofs, Suffix, proof};
+use crate::host::storage::layout::Layout;
+
+/// A file without data that has the name of a domain's disk during its copy. It keeps other domains
+/// from that name, and keeps the volume in its pool. Nothing of ours writes to it, so any change is
+/// somebody else's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Placeholder {
+    /// So many zeros, which no guest boots from, and which `virsh migrate` can fill.
+    Raw(u64),
+    /// A qcow2 image of so many zeros.
+    Qcow2(u64),
+    /// No image at all. A blank overlay would boot its base, and one without its base would corrupt
+    /// an incremental copy.
+    Empty,
+}
+
+/// Makes the empty file of a copy that is to get this name.
+pub fn create(parent: &File, name: &Path) -> io::Result<File> {
+    folder::ensure_free(parent, name)?;
+    let new = unfinished(name);
+    // An agent has ended before it could note this file.
+    if folder::metadata(parent, &new)?.is_some_and(|about| about.len() == 0) {
+        folder::delete(parent, &new, |about| about.len() == 0)?;
+    }
+    folder::create(parent, &new)
+}
+
+impl Copies {
+    /// Takes their names from the copies that a QEMU has just opened, before anything is written to
+    /// them.
+    pub fn hide(&self) -> io::Result<()> {
+        self.for_each(|copy, parent, name| {
+            if let Some(placeholder) = copy.made.placeholder {
+                copy.make_blank(parent, name, placeholder)?;
+            }
+            // In two runs, so that a test can stop the agent between both renames.
+            let unnamed = Copy::Arriving { has_placeholder: false, stage: Arrival::Opened };
+            files(parent, name).run(unnamed, copy)?;
+            rackferry_hold::hold!(blocking CopyHidden);
+            copy.run(files(parent, name), Arrival::Opened)?;
+            parent.sync_all()
+        })
+    }
+
+    /// Notes that the copies equal their disks. Fails if one of them could not get its name.
+    pub fn note_whole(&self) -> io::Result<()> {
+        if self.are_none() {
+            return Ok(());
+        }
+        self.check_names()?;
+        Ok(WHOLE.at(&self.vm_folder).write(&())?)
+    }
+
+    /// Notes that the VM stays at its source, so that its copies here are not the last ones.
+    pub fn note_outdated(&self) -> Result<(), NoteError> {
+        WHOLE.at(&self.vm_folder).remove().map(drop)
+    }
+
+    fn check_names(&self) -> io::Result<()> {
+        self.for_each(|copy, parent, name| {
+            copy.run(files(parent, name).hurried(), Arrival::Whole).map(drop)
+        })
+    }
+
+    /// Gives whole copies the names of their disks, durably. May be repeated.
+    pub fn give_names(&self) -> io::Result<()> {
+        if self.are_none() {
+            return Ok(());
+        }
+        self.seal_unfinished()?;
+        rackferry_hold::hold!(blocking NamingDue);
+        self.for_each(|copy, parent, name| {
+            copy.run(files(parent, name).hurried(), Arrival::Committed)?;
+            parent.sync_all()
+        })?;
+        rackferry_hold::hold!(blocking CopiesNamed);
+        Ok(WHOLE.at(&self.vm_folder).remove().map(drop)?)
+    }
+
+    /// Names the whole copies of a domain that has died before its agent could, and that stays on
+    /// this host. If one name is in use, no copy gets its own. Gives the files that have to stay
+    /// without their names, each with the reason.
+    pub fn give_names_late(&self) -> io::Result<Vec<(PathBuf, io::Error)>> {
+        if WHOLE.at(&self.vm_folder).read()?.is_none() {
+            return Ok(Vec::new());
+        }
+        let Err(why) = self.check_names().and_then(|()| self.give_names()) else {
+            return Ok(Vec::new());
+        };
+        let why = format!("{}, but it cannot get the disk's name: {why}", Doubt::MayBeLast);
+        let spare = |made: Made| (unfinished(&made.path), io::Error::other(why.clone()));
+        Ok(self.noted()?.into_iter().map(spare).collect())
+    }
+
+    /// Removes the files that were made for a VM that has not run from them. Its QEMU must be gone.
+    /// Gives the files that have to stay, each with the reason.
+    ///
+    /// # Errors
+    /// It is not known which files were made, or whether the VM has run.
+    pub fn remove_unused(
+        &self,
+        may_have_run: impl FnOnce() -> io::Result<bool>,
+    ) -> io::Result<Vec<(PathBuf, io::Error)>> {
+        let all = self.noted()?;
+        let mut spared = Vec::new();
+        if all.is_empty() {
+            return Ok(spared);
+        }
+        let is_whole = WHOLE.at(&self.vm_folder).exists();
+        let stage = Arrival::Removed { may_have_run: may_have_run()?, is_whole };
+        for made in &all {
+            match (OneCopy { copies: self, made }).remove(stage) {
+                Ok(done) => {
+                    let whole = |(name, why): (PathBuf, _)| (made.path.with_file_name(name), why);
+                    spared.extend(done.spared.into_iter().map(whole));
+                }
+                Err(why) => {
+                    let both = [made.path.clone(), unfinished(&made.path)];
+                    spared.extend(both.map(|path| (path, io::Error::other(why.to_string()))));
+                }
+            }
+        }
+        Ok(spared)
+    }
+
+    fn for_each(&self, work: impl Fn(&OneCopy<'_>, &File, &Path) -> io::Result<()>) -> io::Result<()> {
+        self.noted()?.iter().try_for_each(|made| {
+            let copy = OneCopy { copies: self, made };
+            let done = folder::of(&made.path).and_then(|(parent, name)| work(&copy, &parent, name));
+            done.map_err(|why| io::Error::new(why.kind(), format!("{}: {why}", made.path.display())))
+        })
+    }
+}
+
+fn files<'a>(parent: &'a File, name: &Path) -> Files<'a> {
+    let files = Files::new(parent).at(Name::Disk, name);
+    files.at(Name::Unfinished, unfinished(name)).at(Name::Blank, Suffix::Blank.of(name))
+}
+
+/// The copy of one disk, with the seals of its VM.
+struct OneCopy<'a> {
+    copies: &'a Copies,
+    made: &'a Made,
+}
+
+impl OneCopy<'_> {
+    fn run(&self, files: Files<'_>, stage: Arrival) -> io::Result<Done> {
+        files.run(Copy::Arriving { has_placeholder: self.made.placeholder.is_some(), stage }, self)
+    }
+
+    fn make_blank(&self, parent: &File, name: &Path, placeholder: Placeholder) -> io::Result<()> {
+        let copy = self.made.at(&self.made.path)?.ok_or_else(|| io::Error::other(Doubt::Lost))?;
+        let name = Suffix::Blank.of(name);
+        folder::delete(parent, &name, |_| true)?;
+        let file = folder::create(parent, &name)?;
+        match placeholder {
+            Placeholder::Raw(bytes) => blank::write_raw(&file, bytes)?,
+            Placeholder::Qcow2(bytes) => blank::write_qcow2(&file, bytes, &Layout::default())?,
+            Placeholder::Empty => {}
+        }
+        fchown(&file, Some(copy.uid()), Some(copy.gid()))?;
+        file.sync_all()?;
+        self.copies.seal(&file.metadata()?)?.sync_all()
+    }
+
+    fn remove(&self, stage: Arrival) -> io::Result<Done> {
+        let path = &self.made.path;
+        let Some((parent, name)) = unless_missing(folder::of(path))? else {
+            return Ok(Done::default());
+        };
+        let done = self.run(files(&parent, name), stage)?;
+        if done.has_changed {
+            info!(path = %path.display(), "the copy of a disk is removed");
+        }
+        Ok(done)
+    }
+}
+
+impl Proofs for OneCopy<'_> {
+    const FOLLOWS_LINKS: bool = false;
+
+    fn whose(&self, name: Name, about: &Metadata) -> Whose {
+        match name {
+            Name::Blank => Whose::Forerunner,
+            _ if self.made.is(about) => Whose::Copy,
+            Name::Disk if self.made.placeholder.is_some() => Whose::Forerunner,
+            _ => Whose::Foreign,
+        }
+    }
+
+    /// Anybody may have taken a file with the disk's name for the disk. No definition has the others.
+    fn prove(&self, name: Name, about: &Metadata) -> io::Result<()> {
+        proof(name != Name::Disk || self.copies.is_sealed(about))
+    }
+}

@@ -1,0 +1,147 @@
+use super::*;
+use crate::disks::finished;
+use crate::host::storage::folder::tests::{DEEDS, let_the_clock_tick};
+
+const HIDDEN: &str = ".disk.rackferry-new";
+
+/// How far a copy has come when its agent dies.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+enum Stage {
+    Opened,
+    HalfWritten,
+    Whole,
+    Named,
+}
+
+const STAGES: [Stage; 4] = [Stage::Opened, Stage::HalfWritten, Stage::Whole, Stage::Named];
+
+struct Arrival {
+    temp: tempfile::TempDir,
+    copies: Copies,
+    path: PathBuf,
+}
+
+impl Arrival {
+    fn at(stage: Stage) -> Self {
+        let temp = tempfile::tempdir().unwrap();
+        fs::create_dir(temp.path().join("state")).unwrap();
+        let copies = Copies::of(&temp.path().join("state"));
+        let path = temp.path().join("disk");
+        let mut file = File::create(&path).unwrap();
+        let about = file.metadata().unwrap();
+        copies.note(vec![Made::new(path.clone(), &about, 0, Some(Placeholder::Raw(4)))]).unwrap();
+        copies.seal(&about).unwrap();
+        if stage >= Stage::HalfWritten {
+            copies.hide().unwrap();
+            let_the_clock_tick();
+            file.write_all(b"data").unwrap();
+        }
+        if stage >= Stage::Whole {
+            copies.note_whole().unwrap();
+        }
+        if stage == Stage::Named {
+            copies.give_names().unwrap();
+        }
+        Self { temp, copies, path }
+    }
+
+    fn spared(&self, may_have_run: bool) -> Vec<PathBuf> {
+        let spared = self.copies.remove_unused(|| Ok(may_have_run)).unwrap();
+        spared.into_iter().map(|(path, _)| path).collect()
+    }
+
+    fn files(&self) -> Vec<String> {
+        let mut names = crate::host::files::names_in(self.temp.path()).unwrap();
+        names.retain(|name| name != "state");
+        names
+    }
+}
+
+#[test]
+fn only_a_committed_copy_has_the_name_of_its_disk() {
+    for stage in [Stage::HalfWritten, Stage::Whole] {
+        let arrival = Arrival::at(stage);
+        assert_eq!(fs::read(&arrival.path).unwrap(), [0; 4], "{stage:?}");
+        assert!(arrival.copies.find(&arrival.path).unwrap().is_some());
+        assert_eq!(finished(&unfinished(&arrival.path)), arrival.path);
+        for _ in 0..2 {
+            arrival.copies.give_names().unwrap();
+            assert_eq!(fs::read(&arrival.path).unwrap(), b"data");
+            assert_eq!(arrival.files(), ["disk"]);
+        }
+    }
+}
+
+#[test]
+fn a_copy_that_nobody_has_touched_is_removed() {
+    for stage in STAGES {
+        let arrival = Arrival::at(stage);
+        assert_eq!((arrival.spared(false).len(), arrival.files().len()), (0, 0), "{stage:?}");
+    }
+}
+
+#[test]
+fn what_others_have_used_stays_and_is_reported() {
+    for stage in STAGES {
+        for (deed, act) in DEEDS {
+            let arrival = Arrival::at(stage);
+            let _user = act(&arrival.path);
+            let theirs = fs::read(&arrival.path).unwrap();
+            if matches!(stage, Stage::HalfWritten | Stage::Whole) {
+                assert!(arrival.copies.note_whole().is_err(), "{deed}");
+                assert!(arrival.copies.give_names().is_err(), "{deed}");
+            }
+            assert_eq!(arrival.spared(false), [&*arrival.path], "{stage:?}: {deed}");
+            assert_eq!(arrival.files(), ["disk"], "{stage:?}: {deed}");
+            assert_eq!(fs::read(&arrival.path).unwrap(), theirs, "{stage:?}: {deed}");
+        }
+    }
+}
+
+#[test]
+fn a_dead_domain_that_stays_gets_its_copy_only_if_that_is_whole() {
+    for (stage, disk) in [(Stage::HalfWritten, &[0; 4]), (Stage::Whole, b"data")] {
+        let arrival = Arrival::at(stage);
+        assert!(arrival.copies.give_names_late().unwrap().is_empty());
+        assert_eq!(fs::read(&arrival.path).unwrap(), disk, "{stage:?}");
+    }
+    for (deed, act) in DEEDS {
+        let arrival = Arrival::at(Stage::Whole);
+        let _user = act(&arrival.path);
+        let spared = arrival.copies.give_names_late().unwrap();
+        assert_eq!(spared[0].0, unfinished(&arrival.path), "{deed}");
+        assert_eq!(fs::read(&spared[0].0).unwrap(), b"data", "{deed}");
+    }
+}
+
+#[test]
+fn a_whole_copy_that_may_be_the_last_one_stays_until_its_source_goes_on() {
+    let arrival = Arrival::at(Stage::Whole);
+    assert_eq!(arrival.spared(true), [unfinished(&arrival.path)]);
+    assert_eq!(arrival.files(), [HIDDEN]);
+    arrival.copies.note_outdated().unwrap();
+    assert_eq!((arrival.spared(true).len(), arrival.files().len()), (0, 0));
+}
+
+#[test]
+fn a_new_file_with_the_inode_of_a_copy_is_not_that_copy() {
+    let arrival = Arrival::at(Stage::HalfWritten);
+    let mut made = arrival.copies.noted().unwrap();
+    made[0].created = Some(SystemTime::UNIX_EPOCH);
+    arrival.copies.note(made).unwrap();
+    arrival.spared(false);
+    assert_eq!(arrival.files(), [HIDDEN]);
+}
+
+#[test]
+fn nothing_is_removed_without_its_records_or_after_the_guest_has_run() {
+    let arrival = Arrival::at(Stage::Named);
+    assert!(arrival.spared(true).is_empty());
+    // Earlier agents have sealed nothing.
+    fs::remove_file(arrival.copies.vm_folder.join(SEALS)).unwrap();
+    assert_eq!(arrival.spared(false), [&*arrival.path]);
+    fs::write(MADE.at(&arrival.copies.vm_folder).path(), "[{").unwrap();
+    assert!(arrival.copies.remove_unused(|| Ok(false)).is_err());
+    assert!(arrival.copies.give_names().is_err());
+    assert_eq!(arrival.files(), ["disk"]);
+}

@@ -1,0 +1,45 @@
+//! Images that the agent has *spared*: it would have deleted or renamed them, but could not prove
+//! that nobody else has used them (decision 114). Each has a note, and `doctor` names it until it is
+//! gone or has become the disk of its VM.
+
+use std::fmt::Display;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use super::Disks;
+use crate::host::note::{Note, kinds};
+use crate::host::storage::version::ImageMark;
+use crate::metrics::Fallback;
+
+pub const SPARED: Note<Spared> = Note::json(&kinds::SPARED_IMAGE);
+
+#[derive(Serialize, Deserialize)]
+pub struct Spared {
+    pub vm: String,
+    pub path: PathBuf,
+    pub why: String,
+    /// None if the image's storage did not answer.
+    pub mark: Option<ImageMark>,
+}
+
+impl Disks {
+    /// Has `doctor` name an image that stays as it is. A full disk must not keep a VM from ending,
+    /// so a failure is only logged.
+    pub async fn spare(&self, vm: &str, path: &Path, why: impl Display) {
+        let why = why.to_string();
+        let mark = match self.storage.find(path).await {
+            Ok(None) => return,
+            about => about.ok().flatten().as_ref().map(ImageMark::of),
+        };
+        Fallback::LeftImageStays.report(vm, format!("{}: {why}", path.display()));
+        let name = blake3::hash(path.as_os_str().as_bytes()).to_hex();
+        let note = Spared { vm: vm.to_owned(), path: path.to_owned(), why, mark };
+        if let Err(error) = SPARED.of(&self.state_dir, &name[..16]).save(&note).await {
+            warn!(vm, error = %rackferry_text::causes(&error), "doctor will not name that image");
+        }
+        self.news.notify_one();
+    }
+}
