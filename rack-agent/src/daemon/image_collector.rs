@@ -166,7 +166,9 @@ impl ImageCollector<'_> {
         for file in names.iter().map(|name| LEFT_IMAGE.of(self.state(), name)) {
             match self.find(&file).await {
                 Ok(image) => found.extend(image),
-                Err(why) => problems.push(format!("the image in {}: {why:#}", file.path().display())),
+                Err(why) => {
+                    problems.push(format!("the image in {}: {why:#}", file.path().display()))
+                }
             }
         }
         found
@@ -238,7 +240,12 @@ impl ImageCollector<'_> {
     async fn follow(&self, record: &Record, left: Left) -> Result<()> {
         let own = record.clone();
         let follow = move |folder: &File, file: &Path| own.follow(left, folder, file);
-        Ok(self.vms.supervisor().disks.in_folder(&record.vm, &record.present_path(), follow).await?)
+        Ok(self
+            .vms
+            .supervisor()
+            .disks
+            .in_folder(&record.vm, &record.present_path(), follow)
+            .await?)
     }
 
     async fn bytes_at(&self, record: &Record, path: &Path) -> Result<Option<u64>> {
@@ -293,9 +300,9 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::disks::left::tests::left;
     use crate::policy::Policy;
     use crate::vm::ManagerConfig;
-    use crate::disks::left::tests::left;
 
     #[async_trait]
     impl Coordinator for GetDepartureResponse {
@@ -367,8 +374,13 @@ mod tests {
         ] {
             let coordinator = &GetDepartureResponse { has_moved, is_alive, is_settled: false };
             let none = Limits::default();
-            let collector =
-                ImageCollector { vms, libvirt: None, of_domains: none, of_others: none, coordinator };
+            let collector = ImageCollector {
+                vms,
+                libvirt: None,
+                of_domains: none,
+                of_others: none,
+                coordinator,
+            };
             assert_eq!(collector.doubted().await.0.len(), named);
             assert_eq!(vms.doubts_about_images("web").is_some(), is_warned);
         }
@@ -397,8 +409,13 @@ mod tests {
         let coordinator =
             &GetDepartureResponse { has_moved: true, is_alive: true, is_settled: true };
         let limits = Limits { mib: 1, days: 7 };
-        let collector =
-            ImageCollector { vms, libvirt: None, of_domains: limits, of_others: limits, coordinator };
+        let collector = ImageCollector {
+            vms,
+            libvirt: None,
+            of_domains: limits,
+            of_others: limits,
+            coordinator,
+        };
         assert!(collector.look().await.problems.concat().ends_with("is not renamed: it is a link"));
         fs::rename(&record.path, temp.path().join("b")).unwrap();
         assert!(collector.look().await.problems.is_empty());

@@ -13,6 +13,7 @@ use rackferry_model::control::HostProblem;
 use tokio::time::sleep;
 
 use crate::host::files::unless_missing;
+use crate::host::storage::folder::Suffix;
 use crate::host::storage::open_files::{self, Named};
 use crate::host::storage::users::permitted;
 use crate::host::storage::{real, shared};
@@ -32,12 +33,12 @@ const ROUND_LIMIT: Duration = Duration::from_secs(60);
 const SUBFOLDERS: usize = 1000;
 
 /// The parts of names that no disk has, and what such a file is.
-const SUFFIXES: [(&str, &str); 5] = [
-    (".rackferry-new", "a copy of a disk that may be unfinished"),
-    (".rackferry-blank", "a placeholder without data"),
-    (".rackferry-left-", "a disk that a VM has left here"),
-    (shared::UNMERGED, "a disk from before a failover"),
-    (".rackferry-partial", "a part of a protected VM's disks"),
+const SUFFIXES: [(Suffix, &str); 5] = [
+    (Suffix::Unfinished, "a copy of a disk that may be unfinished"),
+    (Suffix::Blank, "a placeholder without data"),
+    (Suffix::Left, "a disk that a VM has left here"),
+    (Suffix::Unmerged, "a disk from before a failover"),
+    (Suffix::Partial, "a part of a protected VM's disks"),
 ];
 
 /// Runs until the agent ends. `folders` have the host's own disks.
@@ -132,7 +133,7 @@ fn lost_disks(pid: u32, disks: &[PathBuf]) -> io::Result<Vec<(String, &'static s
 
 fn kind_of(path: &Path) -> Option<&'static str> {
     let name = path.file_name()?.to_string_lossy();
-    SUFFIXES.iter().find(|(suffix, _)| name.contains(suffix)).map(|(_, kind)| *kind)
+    SUFFIXES.iter().find(|(suffix, _)| name.contains(suffix.text())).map(|(_, kind)| *kind)
 }
 
 /// Only folders of local disks are searched: on shared storage, other hosts have the records. Blocks.

@@ -5,8 +5,8 @@
 mod agent;
 pub mod control;
 mod expelled;
-mod inspection;
 mod image_collector;
+mod inspection;
 pub mod local;
 mod serve;
 pub mod server;

@@ -71,7 +71,13 @@ impl KeptImage {
         self.mark.is_some_and(|mark| mark.matches(about))
     }
 
-    fn run(&self, parent: &File, file: &Path, copy: Copy, proofs: &impl Proofs) -> io::Result<Done> {
+    fn run(
+        &self,
+        parent: &File,
+        file: &Path,
+        copy: Copy,
+        proofs: &impl Proofs,
+    ) -> io::Result<Done> {
         let files = Files::new(parent).at(Name::Disk, file);
         files.at(Name::Aside, with_suffix(file, &self.suffix)).run(copy, proofs)
     }
@@ -229,8 +235,10 @@ impl Journal {
         let touched = changed(&journal.metadata()?);
         // A journal begins with a hash for as long as its checkpoint is being stored.
         let mut hash = [0; blake3::OUT_LEN];
-        let is_storing = journal.read_at(&mut hash, 0)? < hash.len() || hash != [0; blake3::OUT_LEN];
-        let ended = touched + if is_storing || self.is_encrypted { IMAGE_LIMIT } else { CLOSED_WITHIN };
+        let is_storing =
+            journal.read_at(&mut hash, 0)? < hash.len() || hash != [0; blake3::OUT_LEN];
+        let ended =
+            touched + if is_storing || self.is_encrypted { IMAGE_LIMIT } else { CLOSED_WITHIN };
         // The image's ctime says nothing, as libvirt changes its owner. But `cp -p` sets the other
         // time back to before the image was made.
         let modified = image.modified()?;
@@ -241,7 +249,12 @@ impl Journal {
 
 impl Disks {
     /// Deletes the journal beside an image. Its name has the number of its pair, so it is no other's.
-    pub async fn remove_journal(&self, vm: &str, image: &Path, journal: PathBuf) -> Result<(), DiskError> {
+    pub async fn remove_journal(
+        &self,
+        vm: &str,
+        image: &Path,
+        journal: PathBuf,
+    ) -> Result<(), DiskError> {
         let remove = move |parent: &File, _: &Path| {
             folder::unlink(parent, journal.file_name().unwrap_or_default().as_ref())
         };

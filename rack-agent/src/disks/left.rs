@@ -165,7 +165,11 @@ impl Proofs for Record {
         let is_untouched = self.mark.matches(about)
             && about.modified().is_ok_and(|at| at <= self.left_at)
             && self.handled_at.is_none_or(|at| changed(about) <= at);
-        if is_untouched { Ok(()) } else { Err(io::Error::other("it has changed since its VM left")) }
+        if is_untouched {
+            Ok(())
+        } else {
+            Err(io::Error::other("it has changed since its VM left"))
+        }
     }
 }
 

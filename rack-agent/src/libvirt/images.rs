@@ -15,14 +15,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{OF_QEMU, luks, qemu_conf, user};
+use crate::disks::arriving::{self, Made, Placeholder};
+use crate::disks::{in_the_way, not_own, unfinished};
 use crate::host::process::Process;
 use crate::host::storage::access::Access;
 use crate::host::storage::layout::Layout;
 use crate::host::storage::{Storage, blank, folder, image, users};
 use crate::metrics::Fallback;
 use crate::policy;
-use crate::disks::arriving::{self, Made, Placeholder};
-use crate::disks::{in_the_way, not_own, unfinished};
 use crate::vm::StateDir;
 
 /// Makes and describes images of every format.
@@ -277,7 +277,8 @@ pub fn make(
     for folder in used {
         let shown = folder.display();
         // The source may delete its images, so the new names must outlast a power cut.
-        let room = File::open(&folder).and_then(|it| it.sync_all()).and_then(|()| state.room(&folder));
+        let room =
+            File::open(&folder).and_then(|it| it.sync_all()).and_then(|()| state.room(&folder));
         let room = room.with_context(|| format!("cannot use {shown}"))?;
         ensure!(
             room.to_come <= room.free,

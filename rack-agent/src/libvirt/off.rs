@@ -3,7 +3,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -17,6 +17,7 @@ use super::variables::{self, TPMS};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::Storage;
 use crate::host::storage::disk_identity::place;
+use crate::host::storage::folder::{self, Suffix};
 use crate::vm::identity::uuid;
 
 pub use super::definitions::set_autostart;
@@ -25,8 +26,6 @@ pub use super::definitions::set_autostart;
 /// XML.
 const XML_BYTES_MAX: usize = 512 << 10;
 const TPM_BYTES_MAX: u64 = 512 << 10;
-/// Follows the name of the UEFI variables or the TPM that this host had for a domain before.
-const REPLACED: &str = ".rackferry-replaced";
 
 /// The file of a domain's UEFI variables if it does not go along: its target must have it.
 #[must_use]
@@ -119,12 +118,26 @@ pub(super) fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
     }
 }
 
+/// Frees the name of a kept state for a newer one. Nothing proves that the earlier one is of no use,
+/// so that gets the time of its last change appended, in seconds since 1970.
+pub(super) fn keep_earlier(kept: &Path) -> io::Result<()> {
+    let Some(about) = unless_missing(fs::symlink_metadata(kept))? else { return Ok(()) };
+    let (parent, name) = folder::of(kept)?;
+    let dated = with_suffix(name, &format!(".{}", about.ctime()));
+    folder::rename(&parent, name, &folder::free_name(&parent, &dated)?)?;
+    parent.sync_all()
+}
+
 /// Somebody may have run the domain here, so the variables that others replace are kept. Those on
 /// shared storage are never replaced.
 fn keep_variables(path: &Path, new: &[u8]) -> io::Result<()> {
     match variables::read(path)? {
         Some(old) if old != new && !place(path)?.is_shared() => {
-            rackferry_text::file::replace(&with_suffix(path, REPLACED), &old, 0o600)
+            let kept = Suffix::Replaced.of(path);
+            if variables::read(&kept)?.as_ref() != Some(&old) {
+                keep_earlier(&kept)?;
+            }
+            rackferry_text::file::replace(&kept, &old, 0o600)
         }
         _ => Ok(()),
     }
@@ -133,7 +146,15 @@ fn keep_variables(path: &Path, new: &[u8]) -> io::Result<()> {
 /// Keeps the state of a TPM that another one replaces. It may have the only key to a disk.
 fn keep_tpm(folder: &Path, new: &[TpmFile]) -> io::Result<()> {
     let old = if new.is_empty() { Vec::new() } else { read_tpm(folder)? };
-    if old == new { Ok(()) } else { write_tpm(&with_suffix(folder, REPLACED), &old) }
+    if old.is_empty() || old == new {
+        return Ok(());
+    }
+    let kept = Suffix::Replaced.of(folder);
+    // A state that cannot be read is another one.
+    if !read_tpm(&kept).is_ok_and(|earlier| earlier == old) {
+        keep_earlier(&kept)?;
+    }
+    write_tpm(&kept, &old)
 }
 
 /// Defines a domain without autostart. Durable when this returns.
@@ -177,9 +198,34 @@ mod tests {
         for (new, kept) in [(1, None), (2, Some(1))] {
             keep_variables(&variables, &[new]).unwrap();
             keep_tpm(&tpm, &state(new)).unwrap();
-            assert_eq!(fs::read(with_suffix(&variables, REPLACED)).ok(), kept.map(|it| vec![it]));
-            let tpm = read_tpm(&with_suffix(&tpm, REPLACED)).unwrap();
+            assert_eq!(fs::read(Suffix::Replaced.of(&variables)).ok(), kept.map(|it| vec![it]));
+            let tpm = read_tpm(&Suffix::Replaced.of(&tpm)).unwrap();
             assert_eq!(tpm, kept.map(state).unwrap_or_default());
+        }
+    }
+
+    #[test]
+    fn a_later_replacement_keeps_each_earlier_state_once() {
+        let all = tempfile::tempdir().unwrap();
+        let [variables, tpm] = ["vars", "uuid"].map(|name| all.path().join(name));
+        let state = |byte| vec![TpmFile { path: "tpm2/state".to_owned(), content: vec![byte] }];
+        for old in [1, 2, 2, 3] {
+            fs::write(&variables, [old]).unwrap();
+            write_tpm(&tpm, &state(old)).unwrap();
+            keep_variables(&variables, &[9]).unwrap();
+            keep_tpm(&tpm, &state(9)).unwrap();
+        }
+        let (mut kept_variables, mut kept_tpms) = (Vec::new(), Vec::new());
+        for path in fs::read_dir(all.path()).unwrap().map(|entry| entry.unwrap().path()) {
+            match path.extension() {
+                None => {}
+                Some(_) if path.is_dir() => kept_tpms.push(read_tpm(&path).unwrap()[0].content[0]),
+                Some(_) => kept_variables.push(fs::read(&path).unwrap()[0]),
+            }
+        }
+        for mut kept in [kept_variables, kept_tpms] {
+            kept.sort_unstable();
+            assert_eq!(kept, [1, 2, 3]);
         }
     }
 

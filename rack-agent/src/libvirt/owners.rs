@@ -2,12 +2,13 @@
 //! them back when a QEMU ends in any other way than by a migration: also from the other host's
 //! QEMU, if the files are shared.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, fstat, open};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -15,6 +16,7 @@ use super::FILES_WITHIN;
 use crate::host::process::Process;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::users::permitted;
+use crate::host::storage::version::ImageMark;
 use crate::host::storage::{Storage, StorageError, real};
 use crate::metrics::Fallback;
 
@@ -64,6 +66,9 @@ impl Owners {
 struct Owner {
     path: PathBuf,
     inode: u64,
+    /// Tells the file from a new one with its inode. Earlier agents have not noted it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    created: Option<SystemTime>,
     uid: u32,
     gid: u32,
 }
@@ -78,7 +83,13 @@ fn of_process(process: &Process, copied: &[PathBuf]) -> io::Result<Vec<Owner>> {
         // QEMU closes files at any time.
         let (Ok(path), Ok(about)) = (open.name(), fs::metadata(open.link())) else { continue };
         let is_image = about.is_file() && about.nlink() > 0 && path.to_str().is_some();
-        let owner = Owner { path, inode: about.ino(), uid: about.uid(), gid: about.gid() };
+        let owner = Owner {
+            path,
+            inode: about.ino(),
+            created: about.created().ok(),
+            uid: about.uid(),
+            gid: about.gid(),
+        };
         if is_image
             && owner.uid == user
             && !copied.contains(&owner.path)
@@ -97,10 +108,11 @@ impl Owner {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = match permitted(|| Ok(open(path, flags, Mode::empty())?)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-            file => file?,
+            file => File::from(file?),
         };
-        let now = fstat(&file)?;
-        if now.st_ino != self.inode || (now.st_uid, now.st_gid) == (self.uid, self.gid) {
+        let now = file.metadata()?;
+        let is_same = ImageMark::noted(self.inode, self.created).is_same_file(&now);
+        if !is_same || (now.uid(), now.gid()) == (self.uid, self.gid) {
             return Ok(false);
         }
         let uid = Uid::from_raw(self.uid);
@@ -131,6 +143,8 @@ mod tests {
             chown(&shared, Some(7), Some(7)).unwrap();
             symlink(&shared, &other).unwrap();
             assert!(!owner.restore(&other).unwrap(), "a link is not followed");
+            let earlier = Owner { created: Some(SystemTime::UNIX_EPOCH), ..owner.clone() };
+            assert!(!earlier.restore(&shared).unwrap(), "a new file has its inode");
             assert!(owner.restore(&shared).unwrap());
             assert_eq!(fs::metadata(&shared).unwrap().uid(), owner.uid);
         }

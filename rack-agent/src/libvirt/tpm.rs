@@ -16,20 +16,21 @@ use rackferry_proto::v1::{Definition, TpmFile};
 
 use super::FILES_WITHIN;
 use super::migration::dialogue::{FromPrimary, ToBackup};
-use super::off::{read_tpm, write_tpm};
+use super::off::{keep_earlier, read_tpm, write_tpm};
 use super::preflight::domain::shared_tpm;
 use super::variables::TPMS;
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::Storage;
+use crate::host::storage::folder::{self, Suffix};
 use crate::metrics::Fallback;
 use crate::migration::preflight::ensure_unblocked;
 use crate::peer::{Call, CallError};
 use crate::vm::identity::uuid;
 
 /// The state when the last pair began.
-const OF_PAIR: &str = ".rackferry-backup";
+const OF_PAIR: &str = Suffix::Backup.text();
 /// The last state of a domain that was replaced.
-const OF_REPLACED: &str = ".rackferry-stale";
+const OF_REPLACED: &str = Suffix::Stale.text();
 
 /// None if the domain has no TPM.
 fn folder(xml: &str) -> Result<Option<PathBuf>> {
@@ -93,10 +94,10 @@ async fn rename(storage: &Storage, xml: &str) -> Result<()> {
         if !folder.try_exists()? {
             return Ok(());
         }
-        let aside = with_suffix(folder, OF_REPLACED);
-        unless_missing(fs::remove_dir_all(&aside))?;
-        fs::rename(folder, aside)?;
-        fs::File::open(TPMS)?.sync_all()
+        keep_earlier(&with_suffix(folder, OF_REPLACED))?;
+        let (parent, name) = folder::of(folder)?;
+        folder::rename(&parent, name, &with_suffix(name, OF_REPLACED))?;
+        parent.sync_all()
     };
     at(storage, &folder, rename).await
 }

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::offer::{self, READ_WITHIN};
 use super::session::Session;
 use super::{ProtectionContext, devices, unmerged};
+use crate::disks::moving::NewImage;
 use crate::host::storage::access::{self, Access};
 use crate::host::storage::layout::Layout;
 use crate::host::storage::open_files::Named;
@@ -32,7 +33,6 @@ use crate::migration::preflight::compare_read_only;
 use crate::migration::preflight::disks::not_open;
 use crate::peer::{Address, Call};
 use crate::spec::{DiskFormat, VmSpec};
-use crate::disks::moving::NewImage;
 use crate::vm::{Direct, DiskKind, LocalRole, NotedDomain, SharedDevice, Vm, VmManager};
 
 /// A VM whose backup is prepared.

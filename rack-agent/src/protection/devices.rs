@@ -17,8 +17,8 @@ use tracing::{info, warn};
 use super::offer::READ_WITHIN;
 use super::session::Session;
 use super::stale_device;
-use crate::host::files::with_suffix;
 use crate::host::storage::StorageError;
+use crate::host::storage::folder::Suffix;
 use crate::spec::{DiskFormat, VmSpec};
 use crate::vm::{ReplicaNote, SharedDevice, VmManager, VmState};
 
@@ -79,7 +79,7 @@ pub(crate) async fn prepare(
         let (_, bytes) = open(session, &device).await?;
         check_image_tool().await?;
         if let Some(local) = local.as_ref().filter(|_| device.is_mixed()) {
-            let path = with_suffix(local, &format!(".rackferry-device-{index}"));
+            let path = Suffix::Device.numbered(local, index);
             session.change_note(|note| note.images.push(path.clone())).await?;
             device.copy = Some(path.clone());
             images.push((Image { disk, path, format: "raw".to_owned() }, bytes));

@@ -50,7 +50,12 @@ pub struct Made {
 }
 
 impl Made {
-    pub fn new(path: PathBuf, file: &Metadata, bytes: u64, placeholder: Option<Placeholder>) -> Self {
+    pub fn new(
+        path: PathBuf,
+        file: &Metadata,
+        bytes: u64,
+        placeholder: Option<Placeholder>,
+    ) -> Self {
         Self { path, inode: file.ino(), created: file.created().ok(), bytes, placeholder }
     }
 
@@ -124,7 +129,8 @@ impl Copies {
     /// The names of the disks for which files were made, for a QEMU that is about to open them.
     /// Without a readable record it finds no copy, and its VM does not arrive.
     pub fn disks(&self) -> Vec<PathBuf> {
-        let all = self.noted().inspect_err(|error| warn!(%error, "the copies of disks are not known"));
+        let all =
+            self.noted().inspect_err(|error| warn!(%error, "the copies of disks are not known"));
         all.into_iter().flatten().map(|made| made.path).collect()
     }
 

@@ -145,11 +145,16 @@ impl Copies {
         Ok(spared)
     }
 
-    fn for_each(&self, work: impl Fn(&OneCopy<'_>, &File, &Path) -> io::Result<()>) -> io::Result<()> {
+    fn for_each(
+        &self,
+        work: impl Fn(&OneCopy<'_>, &File, &Path) -> io::Result<()>,
+    ) -> io::Result<()> {
         self.noted()?.iter().try_for_each(|made| {
             let copy = OneCopy { copies: self, made };
             let done = folder::of(&made.path).and_then(|(parent, name)| work(&copy, &parent, name));
-            done.map_err(|why| io::Error::new(why.kind(), format!("{}: {why}", made.path.display())))
+            done.map_err(|why| {
+                io::Error::new(why.kind(), format!("{}: {why}", made.path.display()))
+            })
         })
     }
 }

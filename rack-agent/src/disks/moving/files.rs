@@ -95,7 +95,9 @@ impl Image<'_> {
     }
 
     fn files(&self) -> Files<'_> {
-        Files::new(self.folder).at(Name::Disk, self.name).at(Name::Unfinished, unfinished(self.name))
+        Files::new(self.folder)
+            .at(Name::Disk, self.name)
+            .at(Name::Unfinished, unfinished(self.name))
     }
 
     fn arrive(&self, files: Files<'_>, stage: Arrival) -> io::Result<()> {
@@ -152,8 +154,8 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-    use crate::host::storage::lock::tests::writer;
     use crate::disks::arriving::create;
+    use crate::host::storage::lock::tests::writer;
 
     #[test]
     fn no_step_replaces_a_file_and_a_named_image_is_never_deleted() {

@@ -38,7 +38,10 @@ pub struct Moving<'a> {
 
 impl Moving<'_> {
     /// Notes which files the migration copies from, or to.
-    pub async fn note(&self, images: Vec<(&NewImage, ImageMark)>) -> Result<Vec<Record>, DiskError> {
+    pub async fn note(
+        &self,
+        images: Vec<(&NewImage, ImageMark)>,
+    ) -> Result<Vec<Record>, DiskError> {
         let record = |(image, mark): (&NewImage, _)| Record {
             is_qcow2: image.format == DiskFormat::Qcow2,
             ..Record::new(self.vm, self.migration, image.path.clone(), mark)
@@ -80,7 +83,9 @@ impl Moving<'_> {
                 let room = room(&unfinished(&image.path))?;
                 if room.to_come > room.free {
                     let [needed, free] = [room.to_come, room.free].map(show_size);
-                    return Err(io::Error::other(format!("copies need {needed}, and {free} are free")));
+                    return Err(io::Error::other(format!(
+                        "copies need {needed}, and {free} are free"
+                    )));
                 }
                 Ok(())
             };

@@ -114,11 +114,7 @@ pub async fn ensure_unused(
 }
 
 /// A domain or VM that has this image, or one whose header leads to it. Fails if one cannot be read.
-async fn any(
-    vms: &VmManager,
-    libvirt: Option<&Libvirt>,
-    image: &Path,
-) -> Result<Option<String>> {
+async fn any(vms: &VmManager, libvirt: Option<&Libvirt>, image: &Path) -> Result<Option<String>> {
     let wanted = vms.storage().place(image).await?.file();
     let used = match libvirt {
         Some(libvirt) => images(&libvirt.connect().await?, None, &vms.all()).await?,

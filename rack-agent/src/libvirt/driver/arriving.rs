@@ -158,7 +158,8 @@ impl Arriving {
                 }
             };
             // QEMU opens its disks by name when it resumes, so it must not resume without them.
-            let copy = if is_finishing && let Err(error) = on_copies(&dir, Copies::give_names).await {
+            let copy = if is_finishing && let Err(error) = on_copies(&dir, Copies::give_names).await
+            {
                 warn!(vm = name, %error, "the domain is ended, as a copy cannot get its name");
                 arrival.discard().await
             } else {

@@ -12,12 +12,12 @@ use tracing::info;
 use uuid::Uuid;
 
 use super::Version;
+use crate::disks::in_the_way;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder;
 use crate::libvirt::copied::users;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::migration::preflight::disks::judge::{self, Verdict};
-use crate::disks::in_the_way;
 use crate::vm::{MigrationId, VmManager};
 
 const ARRIVED: Note<Vec<Entry>> = Note::json(&kinds::ARRIVED_DISKS);
@@ -47,10 +47,7 @@ impl Entry {
 
 impl Arrived {
     pub fn new(state: &Path, uuid: [u8; 16], copy: MigrationId) -> Self {
-        Self {
-            state: state.to_owned(),
-            name: format!("{}-{}", Uuid::from_bytes(uuid), copy.0),
-        }
+        Self { state: state.to_owned(), name: format!("{}-{}", Uuid::from_bytes(uuid), copy.0) }
     }
 
     fn note(&self) -> NoteFile<Vec<Entry>> {
@@ -106,7 +103,9 @@ impl Arrived {
                 continue;
             }
             let stays = || format!("the copy {} stays", path.display());
-            users::ensure_unused(vms, Some(libvirt), &path, FILES_WITHIN).await.with_context(stays)?;
+            users::ensure_unused(vms, Some(libvirt), &path, FILES_WITHIN)
+                .await
+                .with_context(stays)?;
             let delete = move |parent: &File, name: &Path| {
                 Ok(folder::delete(parent, name, |about| entry.is_untouched(about)))
             };

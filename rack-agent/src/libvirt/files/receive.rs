@@ -26,6 +26,7 @@ use super::arrived::Entry;
 use super::dialogue::FromSender;
 use super::unnamed::Unnamed;
 use super::{Header, PIECE_BYTES, Permit, SILENCE, STORED_WITHIN, Version};
+use crate::disks::{in_the_way, not_own};
 use crate::host::storage::{image, real};
 use crate::libvirt::{Domains, FILES_WITHIN, Libvirt, images};
 use crate::metrics::Fallback;
@@ -34,7 +35,6 @@ use crate::migration::preflight::disks::bases;
 use crate::peer::{CallError, not_expected};
 use crate::policy;
 use crate::rack::Guest;
-use crate::disks::{in_the_way, not_own};
 use crate::vm::{MigrationId, VmManager};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(200);

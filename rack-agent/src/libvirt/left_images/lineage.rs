@@ -9,12 +9,12 @@ use rackferry_libvirt::disks::drives;
 use rackferry_libvirt::wire::Domain;
 
 use super::OFFERED;
+use crate::disks::left::Record;
+use crate::disks::unfinished;
 use crate::host::files::read_json;
 use crate::host::storage::Storage;
 use crate::libvirt::{CopiedDisk, FILES_WITHIN, Libvirt, xml};
-use crate::disks::unfinished;
 use crate::vm::left_images::lineage::{Drive, Drives, Guest};
-use crate::disks::left::Record;
 use crate::vm::{MigrationId, Vm, VmManager};
 
 impl Libvirt {

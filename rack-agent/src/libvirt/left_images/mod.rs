@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep};
 
 use super::copied::{Located, Survey};
 use super::{FILES_WITHIN, Libvirt};
+use crate::disks::left::{Quota, Record};
 use crate::host::files::read_json;
+use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
-use crate::disks::left::{Quota, Record};
-use crate::host::storage::version::ImageMark;
 use crate::vm::{MigrationId, Supervisor, write_durably};
 
 /// In the folder of a VM: the images of its last offer.

@@ -10,13 +10,13 @@ use rackferry_agent_core::disks::Left;
 use rackferry_libvirt::wire::Domain;
 use tokio::task::spawn_blocking;
 
+use crate::disks::left::{Quota, Record};
+use crate::host::storage::version::ImageMark;
 use crate::libvirt::copied::users;
 use crate::libvirt::files::Version;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
-use crate::disks::left::{Quota, Record};
-use crate::host::storage::version::ImageMark;
 use crate::vm::{MigrationId, VmManager};
 
 impl Libvirt {

@@ -9,10 +9,10 @@ use rackferry_libvirt::disks::{Drive, Source, Startup, drives};
 use tokio::task::spawn_blocking;
 
 use super::Launcher;
+use crate::disks::not_own;
 use crate::libvirt::CopiedDisk;
 use crate::libvirt::images::{self, New};
 use crate::vm::Toolstack;
-use crate::disks::not_own;
 
 impl Launcher<'_> {
     /// Makes the disks of an offered domain ready for libvirt to open. The policy judges those that

@@ -10,12 +10,12 @@ use rackferry_text::causes;
 use rackferry_text::unit::show_size;
 
 use super::{Preflight, blocks, files, warns};
+use crate::disks::arriving::Room;
+use crate::disks::{in_the_way, not_own};
 use crate::host::storage::{StorageError, disk_identity};
 use crate::migration::hooks::Hooks;
 use crate::spec::{Needs, VmSpec};
 use crate::vm::VmManager;
-use crate::disks::arriving::Room;
-use crate::disks::{in_the_way, not_own};
 
 /// Takes what may be copied here out of what must be here already: the source's list says which
 /// disks are.

@@ -22,12 +22,12 @@ use tracing::info;
 
 use super::owners::Audience;
 use super::{ImageFile, Images, Known, READ_WITHIN, identity};
+use crate::disks::{finished, unfinished};
 use crate::host::files::unless_missing;
 use crate::host::process::Process;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::open_files::{self, OpenFile};
 use crate::metrics::Fallback;
-use crate::disks::{finished, unfinished};
 
 /// Blocks by which the disk's file is recognized.
 const SAMPLES: usize = 64;

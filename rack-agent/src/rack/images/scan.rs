@@ -24,6 +24,7 @@ use super::{
     ImageFile, Images, Known, READ_WITHIN, described_by, identity, remove_digests, sharing,
     sketches,
 };
+use crate::disks::unfinished;
 use crate::host::files::unless_missing;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::users::permitted;
@@ -32,7 +33,6 @@ use crate::policy::Policy;
 use crate::rack::contents::Collector;
 use crate::rack::scan::lower_priority;
 use crate::rack::{Memories, Peers};
-use crate::disks::unfinished;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 const MOMENT: Duration = Duration::from_millis(500);

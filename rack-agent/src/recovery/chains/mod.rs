@@ -10,9 +10,9 @@ mod rules;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fs::Metadata;
+use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use crate::host::files::unless_missing;
 use crate::host::process::Process;
 use crate::host::storage::disk_identity::times;
 use crate::host::storage::open_files::{self, FileKey, OpenFile};
-use crate::host::storage::users::is_denied;
+use crate::host::storage::users::{is_denied, permitted};
 use crate::host::storage::{disk_identity, image, lock};
 use crate::metrics::Fallback;
 use crate::migration::preflight::disks::judge;
@@ -102,7 +102,7 @@ pub async fn verify(vms: &VmManager, definition: &mut Definition) -> Result<Vec<
 /// The users of a VM's disks before its boot. libvirt changes them if the start fails, which the next
 /// attempt would take for the end of a block copy.
 #[derive(Default)]
-pub struct DiskOwners(Vec<(PathBuf, Metadata)>);
+pub struct DiskOwners(Vec<(PathBuf, DiskOwner)>);
 
 impl DiskOwners {
     pub async fn read(vms: &VmManager, disks: &[DiskPlace]) -> Result<Self> {
@@ -110,8 +110,8 @@ impl DiskOwners {
         for disk in disks.iter().filter(|disk| is_written(disk) && !disk.device) {
             // The comparison of disks has reported those that are not here.
             let Ok(path) = judge::locate(vms, disk).await else { continue };
-            let about = vms.storage().metadata(&path).await;
-            all.push((path, about.with_context(|| disk.path.clone())?));
+            let owner = vms.storage().ask(&path, DiskOwner::of).await;
+            all.push((path, owner.with_context(|| disk.path.clone())?));
         }
         Ok(Self(all))
     }
@@ -119,7 +119,7 @@ impl DiskOwners {
     /// Follows a start that has failed.
     pub async fn restore(self, vms: &VmManager, vm: &str) {
         for (path, before) in self.0 {
-            let restore = move |path: &Path| restore_owner(path, &before);
+            let restore = move |path: &Path| before.restore(path);
             if let Err(error) = vms.storage().ask(&path, restore).await {
                 Fallback::FileOwner.report(vm, format!("{}: {error}", path.display()));
             }
@@ -127,14 +127,34 @@ impl DiskOwners {
     }
 }
 
-/// Leaves a file alone that has replaced the one that was described. Blocks.
-fn restore_owner(path: &Path, before: &Metadata) -> io::Result<()> {
-    let file = image::open(path)?;
-    let now = file.metadata()?;
-    if FileKey::of(&now) != FileKey::of(before) || now.uid() == before.uid() {
-        return Ok(());
+/// A disk, and who owned it.
+struct DiskOwner {
+    /// While the file is held, no new one gets its inode. On NFS it becomes stale instead.
+    held: File,
+    uid: u32,
+    gid: u32,
+}
+
+impl DiskOwner {
+    /// Blocks.
+    fn of(path: &Path) -> io::Result<Self> {
+        let held =
+            permitted(|| File::options().read(true).custom_flags(nix::libc::O_PATH).open(path))?;
+        let about = held.metadata()?;
+        Ok(Self { held, uid: about.uid(), gid: about.gid() })
     }
-    fchown(&file, Some(before.uid()), Some(before.gid()))
+
+    /// Leaves a file alone that has replaced this one, or that another QEMU has by now. Blocks.
+    fn restore(&self, path: &Path) -> io::Result<()> {
+        let file = image::open(path)?;
+        let now = file.metadata()?;
+        let is_same = FileKey::of(&now) == FileKey::of(&self.held.metadata()?);
+        if !is_same || now.uid() == self.uid {
+            return Ok(());
+        }
+        lock::ensure_no_qemu_writes(&file)?;
+        fchown(&file, Some(self.uid), Some(self.gid))
+    }
 }
 
 fn is_written(disk: &DiskPlace) -> bool {

@@ -86,13 +86,15 @@ fn a_failed_start_leaves_a_disk_its_owner() {
     if !rustix::process::geteuid().is_root() {
         return rackferry_test_support::skip("only root changes owners");
     }
-    for (script, owner) in [("chown 0 top", 64_901), ("touch new; mv new top", 0)] {
+    for (script, owner) in
+        [("chown 0 top", 64_901), ("touch new; mv new top", 0), ("rm top; touch top", 0)]
+    {
         let temp = tempfile::tempdir().unwrap();
         let top = temp.path().join("top");
         run(temp.path(), "touch top; chown 64901 top");
-        let before = metadata(&top).unwrap();
+        let before = DiskOwner::of(&top).unwrap();
         run(temp.path(), script);
-        restore_owner(&top, &before).unwrap();
+        before.restore(&top).unwrap();
         assert_eq!(metadata(&top).unwrap().uid(), owner, "{script}");
     }
 }

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::disks::left::Record;
 use crate::host::files::read_json;
-use crate::metrics::Fallback;
 use crate::host::storage::version::ImageMark;
+use crate::metrics::Fallback;
 use crate::vm::{ProcessId, QemuProcess, Vm, VmDir, VmManager};
 
 /// In the folder of a VM.

@@ -12,8 +12,8 @@ use tracing::{info, warn};
 
 use super::confine::Hold;
 use super::descriptors::Opened;
-use super::table::used_devices;
 use super::process_behind;
+use super::table::used_devices;
 use crate::disks::moving::NewImage;
 use crate::host::scope;
 use crate::host::user::User;

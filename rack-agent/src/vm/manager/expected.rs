@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rackferry_agent_core::{Preparation, preparation};
 
-use super::table::Taken;
 use super::left;
+use super::table::Taken;
 use crate::disks::moving::NewImage;
 use crate::spec::VmSpec;
 use crate::vm::{LocalRole, MigrationId, Status, Supervisor, Vm, VmError, VmState, VmSummary};

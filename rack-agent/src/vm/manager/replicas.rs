@@ -17,8 +17,8 @@ use rackferry_model::protection::ReplicaOrigin;
 use rustix::fs::{Mode, OFlags, openat};
 use serde::{Deserialize, Serialize};
 
-use super::shared::failed;
 use super::SharedDevice;
+use super::shared::failed;
 use crate::disks::IMAGE_LIMIT;
 use crate::disks::arriving::Made;
 use crate::disks::moving::NewImage;
@@ -199,7 +199,8 @@ impl VmManager {
         let unnoted = note.domain.is_none().then(|| note.images.clone());
         let hide = move || {
             if let Some(images) = unnoted {
-                let made = |path: PathBuf| fs::metadata(&path).map(|it| Made::new(path, &it, 0, None));
+                let made =
+                    |path: PathBuf| fs::metadata(&path).map(|it| Made::new(path, &it, 0, None));
                 copies.note(images.into_iter().map(made).collect::<io::Result<_>>()?)?;
             }
             copies.hide()

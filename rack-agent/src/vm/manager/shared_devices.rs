@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use super::replicas::ReplicaNote;
 use crate::disks::IMAGE_LIMIT;
-use crate::host::storage::folder::metadata;
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::disk_identity::{is_same, place};
+use crate::host::storage::folder::metadata;
 use crate::host::storage::version::ImageMark;
 use crate::host::storage::{StorageError, blank, folder, image};
 use crate::vm::error::blocking;

@@ -6,8 +6,8 @@ use std::path::Path;
 use rackferry_migrator::rack::images::DigestFile;
 use rackferry_tests::released::agents::{IMAGE_BLOCKS, reopened, stored};
 
-use crate::vm::ReplicaNote;
 use crate::disks::left::{Quota, Record};
+use crate::vm::ReplicaNote;
 use crate::vm::manager::post_copy::Origin;
 
 #[test]

@@ -15,11 +15,11 @@ use tokio::net::UnixStream;
 use tracing::warn;
 
 use super::PREPARED_WITHIN;
+use crate::disks::moving::NewImage;
+use crate::disks::not_own;
 use crate::migration::moves::AgentContext;
 use crate::peer::{CallError, Purpose};
 use crate::spec::VmSpec;
-use crate::disks::not_own;
-use crate::disks::moving::NewImage;
 use crate::vm::{LocalRole, Mark, MigrationId, Side, Vm, VmError, VmManager};
 
 /// Whether the VM's QEMU cannot start here before its source has told the sizes of its disks.
@@ -127,7 +127,9 @@ impl ArrivingVm for WithImages {
 
     async fn loaded(&self) -> Result<(), VmFailure> {
         self.qemu.loaded().await?;
-        self.vms.supervisor().check_images(&self.name)
+        self.vms
+            .supervisor()
+            .check_images(&self.name)
             .await
             .map_err(|error| VmFailure::Storage(causes(&error)))
     }

@@ -8,12 +8,12 @@ use rackferry_text::unit::show_size;
 use serde::Deserialize;
 
 use super::{Image, of_spec};
+use crate::disks::moving::NewImage;
 use crate::host::storage::access::{self, Access};
 use crate::host::storage::layout::Layout;
+use crate::host::storage::version::ImageMark;
 use crate::host::storage::{STORAGE_LIMIT, image};
 use crate::migration::preflight::{listed, warns};
-use crate::disks::moving::NewImage;
-use crate::host::storage::version::ImageMark;
 use crate::vm::{Vm, VmManager};
 
 /// A disk that goes along.

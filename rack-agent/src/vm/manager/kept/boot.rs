@@ -65,7 +65,10 @@ impl VmManager {
         }
         for (image, seal) in named {
             if is_written {
-                supervisor.disks.spare(name, &image.path, "its kept copy has been written since").await;
+                supervisor
+                    .disks
+                    .spare(name, &image.path, "its kept copy has been written since")
+                    .await;
             } else {
                 image.put_aside(&supervisor.disks, name, seal).await?;
             }

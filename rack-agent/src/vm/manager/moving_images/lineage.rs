@@ -7,10 +7,10 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use rackferry_migrator::qmp::{Qmp, QmpError};
 
+use crate::disks::unfinished;
 use crate::host::files::unless_missing;
 use crate::host::storage::Storage;
 use crate::spec::VmSpec;
-use crate::disks::unfinished;
 use crate::vm::left_images::LOOKED_AT_WITHIN;
 use crate::vm::left_images::lineage::{Drive, Drives, Guest};
 use crate::vm::{Vm, VmManager};

@@ -49,7 +49,11 @@ impl Supervisor {
     }
 
     /// Creates the empty images of a target, under names that no spec has.
-    pub(super) async fn create_images(&self, name: &str, images: &[NewImage]) -> Result<(), VmError> {
+    pub(super) async fn create_images(
+        &self,
+        name: &str,
+        images: &[NewImage],
+    ) -> Result<(), VmError> {
         if images.is_empty() {
             return Ok(());
         }
@@ -103,7 +107,9 @@ impl Supervisor {
     pub(super) async fn set_images_aside(&self, name: &str, is_sent: bool) -> Result<(), VmError> {
         let may_have_run = self.table.standing(name).is_some_and(|it| it.may_have_run(true));
         match self.moving(name) {
-            Some(images) if may_have_run && !is_unsent(&images) => Ok(images.set_aside(is_sent).await?),
+            Some(images) if may_have_run && !is_unsent(&images) => {
+                Ok(images.set_aside(is_sent).await?)
+            }
             _ => Ok(()),
         }
     }
