@@ -51,7 +51,7 @@ pub struct Definition {
 
 /// What a migration has done to a domain's definition on this host.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Held {
+pub(super) struct Held {
     domain: Saved,
     /// The domain starts with the host that keeps it.
     autostart: bool,
@@ -446,9 +446,9 @@ impl Held {
 }
 
 /// For a guard: the file of a held definition, and whether its domain has autostart.
-pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(PathBuf, bool)>> {
+pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(NoteFile<Held>, bool)>> {
     let note = HELD.of(state_dir, name);
-    Ok(note.read()?.map(|held| (note.path().to_owned(), held.autostart)))
+    Ok(note.read()?.map(|held| (note, held.autostart)))
 }
 
 /// Defines a domain that is still on another host, so that nobody can start a second copy here.

@@ -32,5 +32,4 @@ pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{
     Act, LocalRole, Mark, MigrationId, Role, Side, VmState, What, Writing,
 };
-pub(crate) use state_dir::write_durably;
 pub use state_dir::{StateDir, Status, VmDir};

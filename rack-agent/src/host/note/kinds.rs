@@ -1,5 +1,5 @@
 //! All kinds of note. Released agents read these files too, so no name changes. A test compares the
-//! table in docs/internals/files.md with this list, and prints the table that is due.
+//! table in docs/internals/files.md with this list, and rewrites it under `RACKFERRY_UPDATE=1`.
 
 use super::{Durability, Kind, Unreadable};
 

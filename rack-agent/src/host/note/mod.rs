@@ -227,6 +227,16 @@ impl<T> NoteFile<T> {
         self.note.kind.remove(&self.path).map_err(|source| self.failed(source))
     }
 
+    /// Turns the note into another one in one durable step. Its time of modification stays.
+    pub fn rename_to(&self, other: &Self) -> Result<(), NoteError> {
+        let rename = || {
+            other.note.kind.make_folder_of(&other.path)?;
+            fs::rename(&self.path, &other.path)?;
+            flush_folder_of(&other.path).and_then(|()| flush_folder_of(&self.path))
+        };
+        rename().map_err(|source| other.failed(source))
+    }
+
     /// Gives a failed look at the note the meaning that its kind declares.
     fn unless_absent<U>(&self, look: io::Result<Option<U>>) -> Result<Option<U>, NoteError> {
         match look.map_err(|source| self.failed(source)) {
@@ -252,12 +262,17 @@ impl Kind {
         self.path.contains('*')
     }
 
-    fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        // The folder of a VM is never made here: it would come back without its status.
+    /// The folder of a VM is never made here: it would come back without its status.
+    fn make_folder_of(&self, path: &Path) -> io::Result<()> {
         if let Some(folder) = path.parent().filter(|it| self.is_one_of_several() && !it.is_dir()) {
             DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(folder)?;
             flush_folder_of(folder)?;
         }
+        Ok(())
+    }
+
+    fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        self.make_folder_of(path)?;
         if self.durability != Durability::Nothing {
             return rackferry_text::file::replace(path, bytes, MODE);
         }

@@ -78,8 +78,9 @@ fn a_note_does_not_bring_the_folder_of_a_removed_vm_back() {
 
 #[test]
 fn the_manual_has_the_table_of_all_kinds() {
-    let mut table =
-        "| path | survives a power cut | if unreadable | content |\n|---|---|---|---|\n".to_owned();
+    const HEAD: &str =
+        "| path | survives a power cut | if unreadable | content |\n|---|---|---|---|\n";
+    let mut table = String::new();
     for Kind { path, durability, unreadable, content } in kinds::ALL {
         let survives = match durability {
             Durability::Nothing => "no",
@@ -94,5 +95,12 @@ fn the_manual_has_the_table_of_all_kinds() {
         table += &format!("| `{path}` | {survives} | {meaning} | {content} |\n");
     }
     let manual = include_str!("../../../../docs/internals/files.md");
-    assert!(manual.contains(&format!("\n{table}\n")), "the table should be:\n{table}");
+    let (before, rest) = manual.split_once(HEAD).unwrap();
+    let (rows, after) = rest.split_once("\n\n").unwrap();
+    if std::env::var_os("RACKFERRY_UPDATE").is_some() {
+        let page = format!("{before}{HEAD}{table}\n{after}");
+        return fs::write("../docs/internals/files.md", page).unwrap();
+    }
+    let (rows, table) = (Vec::from_iter(rows.lines()), Vec::from_iter(table.lines()));
+    assert_eq!(rows, table, "run this test with RACKFERRY_UPDATE=1");
 }

@@ -9,9 +9,7 @@ use rackferry_libvirt::disks::drives;
 use rackferry_libvirt::wire::Domain;
 
 use super::OFFERED;
-use crate::disks::left::Record;
 use crate::disks::unfinished;
-use crate::host::files::read_json;
 use crate::host::storage::Storage;
 use crate::libvirt::{CopiedDisk, FILES_WITHIN, Libvirt, xml};
 use crate::vm::left_images::lineage::{Drive, Drives, Guest};
@@ -27,7 +25,7 @@ impl Libvirt {
         copied: &mut [CopiedDisk],
     ) {
         let Some(guest) = self.guest(vms, vm) else { return };
-        let mut offered: Vec<Record> = match read_json(&vm.dir().path().join(OFFERED)) {
+        let mut offered = match OFFERED.at(vm.dir()).read() {
             Ok(offered) => offered.unwrap_or_default(),
             Err(why) => return guest.report(&why.into()),
         };

@@ -1,11 +1,11 @@
 //! The local images that domains have left on this host (decision 89). Migrations only record them;
-//! the daemon's keeper renames and deletes.
+//! the daemon's image collector renames and deletes.
 
 mod lineage;
 mod off;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -16,14 +16,14 @@ use tokio::time::{Instant, sleep};
 use super::copied::{Located, Survey};
 use super::{FILES_WITHIN, Libvirt};
 use crate::disks::left::{Quota, Record};
-use crate::host::files::read_json;
+use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
-use crate::vm::{MigrationId, Supervisor, write_durably};
+use crate::vm::{MigrationId, Supervisor};
 
-/// In the folder of a VM: the images of its last offer.
-const OFFERED: &str = "offered-images.json";
+/// The images of a VM's last offer.
+const OFFERED: Note<Vec<Record>> = Note::json(&kinds::OFFERED_IMAGES);
 /// The end of a migration waits so long for the new names, so that the VM can return at once.
 pub const RENAMED_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -48,18 +48,16 @@ impl Libvirt {
         }
     }
 
-    /// Hands them to the keeper once the domain's QEMU and definition are gone. May be repeated. A
-    /// failure is only reported: a full disk must not keep a migration from ending.
+    /// Hands the noted images to the collector once the domain's QEMU and definition are gone. May be
+    /// repeated. A failure is only reported: a full disk must not keep a migration from ending.
     pub(super) async fn leave_images(&self, supervisor: &Supervisor, vm: &str, is_confirmed: bool) {
-        let offered = supervisor.state.vm(vm).path().join(OFFERED);
+        let offered = OFFERED.at(supervisor.state.vm(vm));
         let state = supervisor.config.state_dir.clone();
         let leave = async {
             let files = spawn_blocking(move || record(&offered, &state, is_confirmed)).await??;
             let deadline = Instant::now() + RENAMED_WITHIN;
             for file in files {
-                while read_json::<Record>(&file)?.is_some_and(|it| !it.is_renamed)
-                    && Instant::now() < deadline
-                {
+                while file.read()?.is_some_and(|it| !it.is_renamed) && Instant::now() < deadline {
                     supervisor.disks.news.notify_one();
                     sleep(LOOK_AGAIN).await;
                 }
@@ -93,15 +91,18 @@ async fn note(
         });
     }
     let dir = supervisor.state.vm(&vm_name(domain));
-    let text = serde_json::to_vec(&records)?;
-    Ok(spawn_blocking(move || write_durably(dir.path(), OFFERED, &text)).await??)
+    Ok(OFFERED.at(dir).save(&records).await?)
 }
 
 /// Gives the files of the records. Blocks.
-fn record(offered: &Path, state: &Path, is_confirmed: bool) -> Result<Vec<PathBuf>> {
+fn record(
+    offered: &NoteFile<Vec<Record>>,
+    state: &Path,
+    is_confirmed: bool,
+) -> Result<Vec<NoteFile<Record>>> {
     let mut files = Vec::new();
-    for record in read_json::<Vec<Record>>(offered)?.unwrap_or_default() {
-        files.push(record.note(state).path().to_owned());
+    for record in offered.read()?.unwrap_or_default() {
+        files.push(record.note(state));
         record.leave(state, is_confirmed)?;
     }
     Ok(files)

@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::disks::left::Record;
-use crate::host::files::read_json;
+use crate::host::note::{Note, kinds};
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
 use crate::vm::{ProcessId, QemuProcess, Vm, VmDir, VmManager};
 
-/// In the folder of a VM.
-const FILE: &str = "lineage.json";
+/// The lineages with which a VM's disks have arrived.
+const ARRIVED: Note<Vec<Lineage>> = Note::json(&kinds::LINEAGE);
 /// Of one disk. Older images are left to the operator.
 const ANCESTORS_MAX: usize = 64;
 const CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -174,7 +174,7 @@ impl<'a> Guest<'a> {
             }
         }
         if !arrived.is_empty() {
-            self.dir.save(FILE, serde_json::to_vec(&arrived)?).await?;
+            ARRIVED.at(&self.dir).save(&arrived).await?;
         }
         self.check().await
     }
@@ -194,7 +194,7 @@ impl<'a> Guest<'a> {
     }
 
     fn arrived(&self) -> Result<Vec<Lineage>> {
-        Ok(read_json(&self.dir.path().join(FILE))?.unwrap_or_default())
+        Ok(ARRIVED.at(&self.dir).read()?.unwrap_or_default())
     }
 
     /// None if this QEMU has ended, or has no such disk.

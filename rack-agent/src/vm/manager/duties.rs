@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use super::kept;
-use super::replicas::{self, read_notes};
+use super::kept::KEPT;
+use super::replicas::REPLICA;
 use crate::host::note::{Note, kinds};
 use crate::vm::state_dir::{at, find_process};
 use crate::vm::{StateDir, VmError};
@@ -26,12 +26,12 @@ pub fn duties(state_dir: &Path) -> Result<Vec<String>, VmError> {
     }
     let held = Note::text(&kinds::HELD_DEFINITION).names(state_dir)?;
     found.extend(held.iter().map(|vm| migrates(vm)));
-    for (vm, _) in read_notes(&state_dir.join(replicas::FOLDER))? {
+    for (vm, _) in REPLICA.read_all(state_dir)? {
         found.push(format!(
             "{vm} is protected here: evacuate this host, or rackferry unprotect {vm}"
         ));
     }
-    for (vm, note) in read_notes(&state_dir.join(kept::FOLDER))? {
+    for (vm, note) in KEPT.read_all(state_dir)? {
         // The note stays when its images are deleted.
         for image in note.kept_images() {
             if image.try_exists().map_err(at(&image))? {

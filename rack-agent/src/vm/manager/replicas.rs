@@ -22,18 +22,17 @@ use super::shared::failed;
 use crate::disks::IMAGE_LIMIT;
 use crate::disks::arriving::Made;
 use crate::disks::moving::NewImage;
-use crate::host::files::{names_in, read_json, unless_missing};
+use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder;
 use crate::host::storage::shared::SharedFile;
 use crate::host::storage::users::permitted;
 use crate::host::storage::version::{ImageMark, Version};
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
-use crate::vm::state_dir::{at, sync_dir, write_durably};
+use crate::vm::state_dir::at;
 use crate::vm::{MigrationId, Supervisor, VmError, VmManager, VmState};
 
-pub(super) const FOLDER: &str = "replicas";
-const NOTE: &str = ".json";
+pub(super) const REPLICA: Note<ReplicaNote> = Note::json(&kinds::REPLICA);
 
 /// What the next agent needs to know. Without it, the VM of this name is in no pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +95,7 @@ pub(crate) struct NotedDomain {
 impl VmManager {
     /// The notes that an earlier agent has left.
     pub(crate) fn replica_notes(&self) -> Result<Vec<(String, ReplicaNote)>, VmError> {
-        read_notes(&self.supervisor.replicas())
+        Ok(REPLICA.read_all(&self.supervisor.config.state_dir)?)
     }
 
     pub(crate) fn replica_note(&self, name: &str) -> Result<Option<ReplicaNote>, VmError> {
@@ -352,22 +351,17 @@ impl VmManager {
 }
 
 impl Supervisor {
-    fn replicas(&self) -> PathBuf {
-        self.config.state_dir.join(FOLDER)
-    }
-
-    /// None for names that would lead out of the folder.
-    pub(super) fn replica_path(&self, name: &str) -> Option<PathBuf> {
-        (!name.contains('/')).then(|| self.replicas().join(format!("{name}{NOTE}")))
+    pub(super) fn replica_file(&self, name: &str) -> NoteFile<ReplicaNote> {
+        REPLICA.of(&self.config.state_dir, name)
     }
 
     pub(super) fn replica_note(&self, name: &str) -> Result<Option<ReplicaNote>, VmError> {
-        self.replica_path(name).map_or(Ok(None), |path| read_note(&path))
+        Ok(self.replica_file(name).read()?)
     }
 
-    /// The VM is a primary or a backup, or may be.
+    /// Whether the VM is a primary or a backup, or may be.
     pub(super) fn is_paired(&self, name: &str) -> bool {
-        self.replica_path(name).is_some_and(|note| note.try_exists().unwrap_or(true))
+        self.replica_file(name).exists()
     }
 
     pub(super) async fn write_replica_note(
@@ -375,48 +369,23 @@ impl Supervisor {
         name: &str,
         note: ReplicaNote,
     ) -> Result<(), VmError> {
-        let state = self.config.state_dir.clone();
-        let folder = self.replicas();
-        let name = format!("{name}{NOTE}");
-        blocking(move || {
-            fs::create_dir_all(&folder).map_err(at(&folder))?;
-            let text = serde_json::to_vec(&note).map_err(|error| at(&folder)(error.into()))?;
-            write_durably(&folder, &name, &text)?;
-            sync_dir(&state)
-        })
-        .await
+        Ok(self.replica_file(name).save(&note).await?)
     }
 
     pub(super) async fn remove_replica_note(&self, name: &str) -> Result<(), VmError> {
-        let Some(path) = self.replica_path(name) else { return Ok(()) };
+        // Such a name is no VM's, and would lead out of the folder of the copies.
+        if name.contains('/') {
+            return Ok(());
+        }
         self.remove_device_copies(name).await?;
-        let folder = self.replicas();
-        let remove = move || {
-            let removed = unless_missing(fs::remove_file(&path)).map_err(at(&path))?;
-            removed.map_or(Ok(()), |()| sync_dir(&folder))
-        };
-        blocking(remove).await
+        let note = self.replica_file(name);
+        blocking(move || Ok(note.remove().map(drop)?)).await
     }
 }
 
 fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(openat(folder, file, flags, Mode::RUSR | Mode::WUSR)?.into())
-}
-
-/// By VM.
-pub(super) fn read_notes(folder: &Path) -> Result<Vec<(String, ReplicaNote)>, VmError> {
-    let mut notes = Vec::new();
-    for file in names_in(folder).map_err(at(folder))? {
-        if let Some(name) = file.strip_suffix(NOTE) {
-            notes.extend(read_note(&folder.join(&file))?.map(|note| (name.to_owned(), note)));
-        }
-    }
-    Ok(notes)
-}
-
-pub(super) fn read_note(path: &Path) -> Result<Option<ReplicaNote>, VmError> {
-    read_json(path).map_err(at(path))
 }
 
 #[cfg(test)]

@@ -24,7 +24,6 @@ use super::{ProcessId, QemuProcess, VmError};
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, kinds};
 use crate::spec::{VmSpec, is_of};
-use crate::vm::error::blocking;
 use installation::Installation;
 
 const SPEC: Note<String> = Note::text(&kinds::SPEC);
@@ -329,12 +328,6 @@ impl VmDir {
     pub(crate) async fn save_status(&self, status: &Status) -> Result<(), VmError> {
         Ok(STATUS.at(self).save(status).await?)
     }
-
-    /// Replaces a file of the folder durably, on a thread that may block.
-    pub(crate) async fn save(&self, file: &'static str, content: Vec<u8>) -> Result<(), VmError> {
-        let path = self.path.clone();
-        blocking(move || write_durably(&path, file, &content)).await
-    }
 }
 
 fn folders(vms: &Path) -> Result<Vec<(String, VmDir)>, VmError> {
@@ -353,12 +346,6 @@ fn entries(vms: &Path) -> Result<Vec<String>, VmError> {
 pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> VmError {
     let path = path.to_owned();
     move |source| VmError::State { path: path.clone(), source }
-}
-
-/// The file is the old or the new one, whatever happens, and the new one when this returns.
-pub(crate) fn write_durably(dir: &Path, name: &str, content: &[u8]) -> Result<(), VmError> {
-    let path = dir.join(name);
-    rackferry_text::file::replace(&path, content, 0o600).map_err(at(&path))
 }
 
 fn make_dir(path: &Path, mode: u32) -> io::Result<()> {

@@ -10,7 +10,7 @@ const SEARCHED: [&str; 3] = ["migrator/src", "rack-agent/libvirt/src", "rack-age
 struct Rule {
     /// Texts by which a line is known to do it.
     signs: &'static [&'static str],
-    /// The files that may have them.
+    /// The files and folders that may have them.
     homes: &'static [&'static str],
     advice: &'static str,
 }
@@ -25,6 +25,20 @@ const RULES: &[Rule] = &[
         signs: &["\"execute\":", "call::monitor"],
         homes: &["migrator/src/qmp/commands/mod.rs", "rack-agent/src/libvirt/driver/link.rs"],
         advice: "send a QMP command through a method of `Qmp`",
+    },
+    Rule {
+        signs: &["file::replace(", "fs::write("],
+        homes: &[
+            "rack-agent/src/host/note/mod.rs",
+            // These write for libvirt or the operator, or beside a digest file.
+            "rack-agent/src/libvirt/off.rs",
+            "rack-agent/src/libvirt/variables.rs",
+            "rack-agent/src/rack/images/sketches.rs",
+            "rack-agent/src/setup.rs",
+            // The migrator writes to the kernel, and its notes to paths that the agent gives it.
+            "migrator/src",
+        ],
+        advice: "write a state file as a `Note`",
     },
 ];
 
@@ -54,7 +68,7 @@ fn in_source(path: &Path, source: &str) -> Vec<String> {
     for (code, number) in lines.filter_map(|line| line.split("//").next()).zip(1..) {
         let broken = RULES.iter().filter(|rule| {
             rule.signs.iter().any(|sign| code.contains(sign))
-                && !rule.homes.iter().any(|home| path.ends_with(home))
+                && !rule.homes.iter().any(|home| path.ancestors().any(|it| it.ends_with(home)))
         });
         found.extend(broken.map(|rule| format!("{}:{number}: {}", path.display(), rule.advice)));
     }

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use rackferry_libvirt::client::Client;
@@ -10,10 +9,11 @@ use rackferry_libvirt::wire::{Domain, call};
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
+use crate::host::note::NoteFile;
 use crate::libvirt::bar;
-use crate::libvirt::definitions::{held_in, set_autostart, sync_definitions};
+use crate::libvirt::definitions::{Held, held_in, set_autostart, sync_definitions};
 use crate::vm::VmDir;
-use crate::vm::state_dir::{note, remove_if_there};
+use crate::vm::state_dir::note;
 
 /// Has the number of the last migration whose end the agent has begun to carry out. The guard locks
 /// it while it bars the definition.
@@ -46,7 +46,7 @@ pub(in super::super) async fn decide(domain: &Domain, dir: &VmDir) {
 }
 
 /// The agent's file of the held definition, and whether the domain has autostart.
-fn held(dir: &VmDir) -> Result<Option<(PathBuf, bool)>> {
+fn held(dir: &VmDir) -> Result<Option<(NoteFile<Held>, bool)>> {
     let name = dir.path().file_name().and_then(|name| name.to_str());
     let (state_dir, name) =
         dir.path().ancestors().nth(2).zip(name).context("it is no VM's folder")?;
@@ -89,5 +89,5 @@ pub(super) async fn give_back(client: &Client, domain: &Domain, dir: &VmDir) -> 
             set_autostart(client, domain, true).await?;
         }
     }
-    Ok(remove_if_there(&file)?)
+    Ok(file.remove().map(drop)?)
 }

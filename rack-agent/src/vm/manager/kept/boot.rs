@@ -5,15 +5,13 @@ use anyhow::{Context, Result, bail};
 use crate::disks::kept::{KeptImage, Seal};
 use crate::host::files::with_suffix;
 use crate::host::storage::folder::metadata;
-use crate::vm::error::blocking;
-use crate::vm::manager::replicas::{ReplicaNote, read_note};
-use crate::vm::state_dir::write_durably;
+use crate::vm::manager::replicas::ReplicaNote;
 use crate::vm::{MigrationId, Supervisor, VmError, VmManager};
 
 impl VmManager {
     /// The copy that this pair, or a later one, has left.
     pub(crate) fn kept_copy(&self, name: &str, pair: MigrationId) -> Result<ReplicaNote> {
-        let note = read_note(&self.supervisor.kept_path(name)?)?;
+        let note = self.supervisor.kept_file(name).read()?;
         // Earlier agents have not flushed their backups, and have noted no marks.
         let is_usable = |it: &ReplicaNote| it.session >= pair && it.marks.len() == it.images.len();
         note.filter(is_usable).context("its agent has no record of a usable copy")
@@ -80,7 +78,7 @@ impl VmManager {
 impl Supervisor {
     /// The seal of an image in the stored note of the VM's kept copy.
     fn seal_of(&self, name: &str, image: &KeptImage) -> Result<Seal, VmError> {
-        let sealed = read_note(&self.kept_path(name)?)?.and_then(|note| note.seal_of(image));
+        let sealed = self.kept_file(name).read()?.and_then(|note| note.seal_of(image));
         sealed.map_or_else(|| self.time_of_note(name), Ok)
     }
 
@@ -97,12 +95,9 @@ impl Supervisor {
 
     /// Follows the agent's own writes to a kept copy.
     async fn seal_again(&self, name: &str) -> Result<()> {
-        let file = self.kept_path(name)?;
-        let mut note = read_note(&file)?.context("the note of its copy is gone")?;
+        let file = self.kept_file(name);
+        let mut note = file.read()?.context("the note of its copy is gone")?;
         self.seal(name, &mut note).await?;
-        let text = serde_json::to_vec(&note)?;
-        let folder = self.config.state_dir.join(super::FOLDER);
-        let file = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Ok(blocking(move || write_durably(&folder, &file, &text)).await?)
+        Ok(file.save(&note).await?)
     }
 }

@@ -13,25 +13,23 @@ use anyhow::{Context, Result, ensure};
 use rackferry_migrator::replication::redo;
 use tokio::time::timeout;
 
-use super::replicas::{ReplicaNote, read_note, read_notes};
+use super::replicas::ReplicaNote;
 use crate::disks::IMAGE_LIMIT;
 use crate::disks::kept::{Journal, KeptImage, Seal};
 use crate::host::files::{unless_missing, with_suffix};
+use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder::{Suffix, metadata};
 use crate::host::storage::version::changed;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
-use crate::vm::state_dir::{at, sync_dir};
+use crate::vm::state_dir::at;
 use crate::vm::{Supervisor, VmError};
 
-pub(super) const FOLDER: &str = "kept";
+pub(super) const KEPT: Note<ReplicaNote> = Note::json(&kinds::KEPT_COPY);
 
 impl Supervisor {
-    fn kept_path(&self, name: &str) -> Result<PathBuf, VmError> {
-        let note = self.replica_path(name);
-        let file = note.as_deref().and_then(Path::file_name);
-        let file = file.ok_or_else(|| VmError::Unknown { name: name.to_owned() })?;
-        Ok(self.config.state_dir.join(FOLDER).join(file))
+    fn kept_file(&self, name: &str) -> NoteFile<ReplicaNote> {
+        KEPT.of(&self.config.state_dir, name)
     }
 
     /// Renames the images of a copy whose QEMU is gone, and keeps its note. May be repeated.
@@ -57,17 +55,8 @@ impl Supervisor {
         if !is_whole {
             return self.remove_replica_note(name).await;
         }
-        let from = self.replica_path(name).unwrap_or_default();
-        let to = self.kept_path(name)?;
-        let state = self.config.state_dir.clone();
-        let keep = move || {
-            let folder = state.join(FOLDER);
-            fs::create_dir_all(&folder).map_err(at(&folder))?;
-            sync_dir(&state)?;
-            fs::rename(&from, &to).map_err(at(&to))?;
-            [folder.as_path()].into_iter().chain(from.parent()).try_for_each(sync_dir)
-        };
-        if let Err(error) = blocking(keep).await {
+        let (from, to) = (self.replica_file(name), self.kept_file(name));
+        if let Err(error) = blocking(move || Ok(from.rename_to(&to)?)).await {
             // A full disk must not keep the pair from ending.
             Fallback::CopyNotNoted.report(name, rackferry_text::causes(&error));
         }
@@ -92,7 +81,7 @@ impl Supervisor {
 
     /// A note that cannot be read proves nothing, so its images are spared.
     fn older_note(&self, name: &str) -> Option<ReplicaNote> {
-        read_note(&self.kept_path(name).ok()?).ok()?
+        self.kept_file(name).read().ok()?
     }
 
     /// The seal of the kept image that this one is to replace.
@@ -105,8 +94,8 @@ impl Supervisor {
 
     /// What stands in for the seals that older agents have not made.
     fn time_of_note(&self, name: &str) -> Result<Seal, VmError> {
-        let file = self.kept_path(name)?;
-        let about = unless_missing(fs::metadata(&file)).map_err(at(&file))?;
+        let file = self.kept_file(name);
+        let about = unless_missing(fs::metadata(file.path())).map_err(at(file.path()))?;
         Ok(about.map_or(Seal::Missing, |about| Seal::NotedAt(changed(&about))))
     }
 
@@ -131,9 +120,8 @@ impl Supervisor {
         name: &str,
         mut note: ReplicaNote,
     ) -> Result<ReplicaNote, VmError> {
-        let folder = self.config.state_dir.join(FOLDER);
         let mut is_taken = false;
-        for (other, kept) in read_notes(&folder)? {
+        for (other, kept) in KEPT.read_all(&self.config.state_dir)? {
             let has_path = kept.images.iter().any(|path| note.images.contains(path));
             is_taken |= other != name && has_path && kept.suffix() == note.suffix();
         }

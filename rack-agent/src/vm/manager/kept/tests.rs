@@ -116,8 +116,7 @@ async fn a_copy_that_others_have_used_neither_boots_nor_moves() {
         let mut note = host.keep("db").await;
         if !is_sealed {
             note.seals.clear();
-            let file = host.vms.supervisor.kept_path("db").unwrap();
-            fs::write(file, serde_json::to_vec(&note).unwrap()).unwrap();
+            host.vms.supervisor.kept_file("db").write(&note).unwrap();
         }
         host.assert_comes_back("db", &note).await;
         let _user = act(&host.path(OF_BACKUP));
