@@ -90,7 +90,7 @@ impl Record {
     /// Saves it once its QEMU is gone. The first call counts. `is_confirmed`: that QEMU has ended
     /// as migrated.
     pub fn leave(mut self, state: &Path, is_confirmed: bool) -> Result<()> {
-        if self.note(state).exists() {
+        if self.note(state).read()?.is_some() {
             return Ok(());
         }
         self.left_at = SystemTime::now();

@@ -36,7 +36,7 @@ use super::{
 };
 use crate::metrics::Fallback;
 use crate::migration::disks::DiskRoute;
-use crate::migration::hooks::Note;
+use crate::migration::hooks::HookedMove;
 use crate::migration::moves::backend::{MigrationBackend, Offered};
 use crate::migration::moves::runner::StepRunner;
 use crate::migration::moves::{AgentContext, expect_source};
@@ -298,7 +298,7 @@ async fn take(
     if handover.offer.persistent && handover.definition.is_none() {
         Fallback::LateDefinition.report(name, "its source's agent is of an earlier version");
     }
-    let note = Note {
+    let note = HookedMove {
         vm: name.to_owned(),
         migration,
         other: peer.name().map_or_else(|| "-".to_owned(), |name| name.to_string()),

@@ -6,8 +6,8 @@ use rackferry_agent_core::Side;
 use rackferry_hook::Call;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::{Note, When};
-use crate::host::note::NoteFile;
+use super::{HookedMove, When};
+use crate::host::NoteFile;
 use crate::vm::{ProcessId, QemuProcess, VmError};
 
 /// Calls the program. Its process is named in the file `running` until it has ended.
@@ -16,7 +16,7 @@ use crate::vm::{ProcessId, QemuProcess, VmError};
 /// It cannot be run, does not end, or says that it has failed: its last line, if it has one.
 pub(super) async fn call(
     program: &Path,
-    note: &Note,
+    note: &HookedMove,
     when: When,
     running: &NoteFile<ProcessId>,
 ) -> Result<(), String> {
@@ -76,7 +76,7 @@ mod tests {
         write_script(&program, script);
         let migration = Mark { migration: MigrationId(7), generation: 3, side: Side::Target };
         let [vm, other] = names.map(str::to_owned);
-        let note = Note { vm, migration, other, description: "<domain/>".to_owned() };
+        let note = HookedMove { vm, migration, other, description: "<domain/>".to_owned() };
         fs::create_dir_all(folder.join("hooks")).unwrap();
         call(&program, &note, When::Begin, &crate::migration::hooks::RUNNING.at(folder)).await
     }

@@ -20,12 +20,12 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::host::note::{self, NoteError, kinds};
+use crate::host::note::{Note, NoteError, kinds};
 use crate::metrics;
 use crate::vm::{ProcessId, VmManager};
 
-const DUE: note::Note<Note> = note::Note::json(&kinds::HOOK_DUE);
-const RUNNING: note::Note<ProcessId> = note::Note::json(&kinds::HOOK_RUNNING);
+const DUE: Note<HookedMove> = Note::json(&kinds::HOOK_DUE);
+const RUNNING: Note<ProcessId> = Note::json(&kinds::HOOK_RUNNING);
 /// Pause between two looks at VMs that move.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -52,7 +52,7 @@ impl When {
 
 /// A move, as it is written down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct HookedMove {
     pub vm: String,
     /// The migration, and what this host is in it.
     pub migration: Mark,
@@ -69,7 +69,7 @@ pub struct Note {
 pub struct Begun(Arc<()>);
 
 /// Moves whose last call was not made yet.
-type Open = BTreeMap<MigrationId, (Note, Weak<()>)>;
+type Open = BTreeMap<MigrationId, (HookedMove, Weak<()>)>;
 
 /// The program, and what it is still to be told.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ impl Hooks {
 
     /// Calls the program before a move; nothing without one. The move is undone unless the VM takes
     /// part in it when what this gives is dropped.
-    pub async fn begin(&self, vms: &VmManager, note: Note) -> Result<Begun, String> {
+    pub async fn begin(&self, vms: &VmManager, note: HookedMove) -> Result<Begun, String> {
         let begun = Begun::default();
         let Some(program) = &self.program else { return Ok(begun) };
         let mut open = self.open.lock().await;
@@ -148,7 +148,7 @@ impl Hooks {
 
 /// What the program is to be told of a move, given what this host has of the VM; nothing while it
 /// is under way.
-fn due(note: &Note, here: Option<LocalRole>) -> Option<When> {
+fn due(note: &HookedMove, here: Option<LocalRole>) -> Option<When> {
     let Mark { migration, generation, side } = note.migration;
     let moves = |mark: Mark| mark.migration == migration;
     if here.and_then(|vm| vm.mark).is_some_and(moves) {
@@ -192,10 +192,10 @@ mod tests {
 
     use super::*;
 
-    fn note(side: Side) -> Note {
+    fn note(side: Side) -> HookedMove {
         let migration = Mark { migration: MigrationId(7), generation: 3, side };
         let [vm, other, description] = ["web", "r13-h01", "name = 'web'"].map(str::to_owned);
-        Note { vm, migration, other, description }
+        HookedMove { vm, migration, other, description }
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
         fs::write(notes.join("mig-8"), "{").unwrap();
         fs::write(notes.join("running"), "{}").unwrap();
         let open = Hooks::open(Some(&settings), folder.path()).open.into_inner();
-        let open: Vec<Note> = open.into_values().map(|(note, _)| note).collect();
+        let open: Vec<HookedMove> = open.into_values().map(|(note, _)| note).collect();
         assert_eq!(open, [note(Side::Source)]);
         assert!(!notes.join("mig-8").exists());
         assert!(notes.join("running").exists(), "its program may run still");

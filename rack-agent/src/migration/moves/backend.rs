@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::runner::StepRunner;
 use super::{AgentContext, expect_source};
 use crate::migration::disks::direct;
-use crate::migration::hooks::{Begun, Note};
+use crate::migration::hooks::{Begun, HookedMove};
 use crate::migration::preflight;
 use crate::spec::VmSpec;
 use crate::vm::{Direct, Side, Vm};
@@ -158,7 +158,7 @@ async fn begins_to_arrive(
     preflight::ensure_allowed(&context.preflight, spec).await?;
     let migration = order.migration;
     let generation = order.generation.0;
-    let note = Note {
+    let note = HookedMove {
         vm: order.vm.to_string(),
         migration: Mark { migration, generation, side: Side::Target },
         other: order.source.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),

@@ -29,7 +29,7 @@ use super::backend::{DiskCopy, MirroredDisks, Offered};
 use super::memory::MemoryPlan;
 use super::runner::{REPORT_EVERY, StepRunner};
 use super::{AgentContext, ending, here};
-use crate::migration::hooks::{Begun, Note};
+use crate::migration::hooks::{Begun, HookedMove};
 use crate::migration::preflight;
 use crate::peer::Address;
 use crate::rack::Guest;
@@ -122,7 +122,7 @@ impl<'a> Source<'a> {
         }
         let migration = order.migration;
         let generation = order.generation.0;
-        let note = Note {
+        let note = HookedMove {
             vm: order.vm.to_string(),
             migration: Mark { migration, generation, side: Side::Source },
             other: order.target.host.to_string(),

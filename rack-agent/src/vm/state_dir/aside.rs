@@ -45,7 +45,7 @@ impl StateDir {
             let is_known = status.attached || status.process.is_some();
             is_known || !matches!(find_process(&dir, &status), Ok(None))
         };
-        dir.path().exists() && dir.read_status().ok().is_none_or(was_started)
+        dir.may_exist() && dir.read_status().ok().is_none_or(was_started)
     }
 
     /// Renames a folder, if somebody has not removed it.

@@ -209,6 +209,11 @@ impl VmDir {
         &self.path
     }
 
+    /// Whether the folder is not known to be missing.
+    pub(crate) fn may_exist(&self) -> bool {
+        self.path.try_exists().unwrap_or(true)
+    }
+
     /// QMP socket of a QEMU we start.
     #[must_use]
     pub fn qmp_socket(&self) -> PathBuf {

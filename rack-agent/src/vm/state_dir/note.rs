@@ -127,6 +127,20 @@ mod tests {
     use crate::vm::{Mark, MigrationId, Side, StateDir, Status};
 
     #[test]
+    fn notes_that_cannot_be_read_keep_a_domain_stopped_and_prove_nothing() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = VmDir::at(temp.path().to_owned());
+        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Source };
+        let standing = LocalRole { mark: Some(mark), ..LocalRole::owned(1) };
+        let found = || [is_sent(&dir, &standing), is_paused(&dir, &standing), never_resumed(&dir)];
+        assert_eq!(found(), [false; 3]);
+        for note in [SENT, PAUSED, NEVER_RESUMED] {
+            fs::create_dir(note.at(&dir).path()).unwrap();
+        }
+        assert_eq!(found(), [true, true, false]);
+    }
+
+    #[test]
     fn a_domain_that_libvirt_was_not_told_to_let_run_has_not_run() {
         let temp = tempfile::tempdir().unwrap();
         let state = StateDir::open(temp.path()).unwrap();

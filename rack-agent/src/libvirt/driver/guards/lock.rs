@@ -62,7 +62,7 @@ fn is_needed(dir: &VmDir, _: &Path) -> bool {
 
 /// The note goes before the domain is resumed. A status that cannot be read proves nothing.
 fn is_sent(dir: &VmDir) -> bool {
-    dir.read_status().map_or_else(|_| dir.path().exists(), |it| note::is_sent(dir, &it.standing))
+    dir.read_status().map_or_else(|_| dir.may_exist(), |it| note::is_sent(dir, &it.standing))
 }
 
 pub(super) fn is_open(connection: BorrowedFd<'_>) -> bool {

@@ -142,8 +142,7 @@ impl Guard {
             }
             sleep(pause).await;
             // A detached domain has no folder.
-            if qemu.has_ended() || !self.dir.path().exists() || !is_needed(&self.dir, &self.status)
-            {
+            if qemu.has_ended() || !self.dir.may_exist() || !is_needed(&self.dir, &self.status) {
                 return;
             }
             if self.connection.as_ref().is_some_and(|it| !lock::is_open(it.as_fd())) {
