@@ -12,12 +12,13 @@
 //!   QEMUs; [`net`]: what connects them.
 //! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what
 //!   runs in the VMs.
-//! * [`protection`], [`manager`], [`recovery`], [`sharing`]: small further worlds of a seed.
+//! * [`protection`], [`manager`], [`recovery`], [`sharing`], [`disks`]: small further worlds of a seed.
 //! * [`sweep`]: many seeds on all cores; [`replay`]: one seed with everything that happened.
 
 pub mod clock;
 pub mod coverage;
 pub mod dice;
+pub mod disks;
 pub mod faults;
 pub mod group;
 pub mod heal;
@@ -150,5 +151,6 @@ fn live(seed: u64, bug: Option<Bug>, traced: bool) -> Report {
     let violation = violation.or_else(|| manager::play(seed, bug, &mut trace).err());
     let violation = violation.or_else(|| recovery::play(seed, bug, &mut trace).err());
     let violation = violation.or_else(|| sharing::play(seed, &mut trace).err());
+    let violation = violation.or_else(|| disks::play(seed, &mut trace).err());
     Report { seed, violation, coverage, trace: trace.into_lines() }
 }

@@ -91,6 +91,10 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InFleet(Fleet::BackupGoesWithLabel), 454),
     (Bug::InFleet(Fleet::BackupDiscarded), 2),
     (Bug::InFleet(Fleet::OwnerOfCopyNotFenced), 23),
+    (Bug::InAgent(Agent::DeletesUnproven), 0),
+    (Bug::InAgent(Agent::ReplacesUnproven), 8),
+    (Bug::InAgent(Agent::NamesBeforeCommit), 3),
+    (Bug::InAgent(Agent::DeletesUnsettled), 23),
     (Bug::InAgent(Agent::HungIsDead), 17),
     (Bug::InAgent(Agent::HandedOverResumes), 98),
     (Bug::InAgent(Agent::FailureReleases), 1),
@@ -147,7 +151,7 @@ pub fn bug(name: &str) -> Result<Bug, String> {
 /// Plants one bug after the other. What becomes of each, and whether it was found; `anew`: by the
 /// first seed that does.
 pub fn find_all(threads: usize, anew: bool) -> impl Iterator<Item = (String, bool)> {
-    BUGS.iter().map(move |&(bug, last)| {
+    let by_seeds = BUGS.iter().map(move |&(bug, last)| {
         let known = if anew { None } else { finds(last, bug).map(|invariant| (last, invariant)) };
         match known.or_else(|| first(bug, threads)) {
             Some((seed, invariant)) => {
@@ -158,7 +162,8 @@ pub fn find_all(threads: usize, anew: bool) -> impl Iterator<Item = (String, boo
             }
             None => (format!("{}: not found in {SEEDS} seeds", bug.name()), false),
         }
-    })
+    });
+    by_seeds.chain(crate::disks::crashes::find_planted())
 }
 
 /// By which invariant a seed finds a bug, if it does.

@@ -1,0 +1,252 @@
+//! A small world for the copies of a domain's local disk. The domain moves back and forth between
+//! two hosts, whose agents follow the production rule [`rackferry_agent_core::disks::next`].
+//!
+//! An agent may die before any step, and a host may be lost. While an agent is down, an operator
+//! finishes the move with `virsh migrate`, or copies an image to the disk's name.
+//!
+//! **Invariants:** no agent destroys the newest whole copy, an image in use, or an operator's. A copy
+//! whose source runs on does not have the name of its disk. One that its domain needs gets that name.
+
+#[cfg(any(test, feature = "planted-bugs"))]
+pub mod crashes;
+mod folder;
+
+use rackferry_agent_core::disks::{Arrival, Copy, Left, Name, Step};
+
+use crate::dice::Dice;
+use crate::invariants::Violation;
+use crate::trace::Trace;
+use crate::world::START;
+use folder::{Data, Folder, Image, Record};
+
+const MIGRATIONS: usize = 6;
+/// An agent dies before so many of a thousand steps.
+const DEATHS: u64 = 80;
+
+/// How a run of the rule has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Done,
+    Refused,
+    Died,
+}
+
+struct Site<'a> {
+    dice: Dice,
+    trace: &'a mut Trace,
+    folders: [Folder; 2],
+    /// The host on which the domain has run last.
+    home: usize,
+    /// The writes that its guest has confirmed.
+    confirmed: u32,
+    inodes: u32,
+}
+
+/// Runs the world of a seed.
+pub fn play(seed: u64, trace: &mut Trace) -> Result<(), Violation> {
+    let (dice, folders) = (Dice::new(seed ^ 0xd15c), Default::default());
+    let mut site = Site { dice, trace, folders, home: 0, confirmed: 0, inodes: 0 };
+    site.create(0, Name::Disk, Data::Whole(0));
+    for _ in 0..MIGRATIONS {
+        if !site.migrate()? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn violated<T>(invariant: &'static str, what: String) -> Result<T, Violation> {
+    Err(Violation { invariant, what })
+}
+
+fn arriving(stage: Arrival) -> Copy {
+    Copy::Arriving { has_placeholder: true, stage }
+}
+
+/// The agents.
+impl Site<'_> {
+    /// Moves the domain, or fails to. False if a host is lost.
+    fn migrate(&mut self) -> Result<bool, Violation> {
+        let (source, target) = (self.home, 1 - self.home);
+        self.run_guest();
+        // The operator follows `doctor`, and moves away what is in the way.
+        self.folders[target] = Folder::default();
+        let copy = self.create(target, Name::Disk, Data::Blank);
+        let mut record = Record::new(copy.inode, Some(Name::Disk));
+        record.seal(copy);
+        record.seal(self.create(target, Name::Blank, Data::Blank));
+        let is_committed = self.copy(target, &mut record)?;
+        if is_committed && self.follow(target, arriving(Arrival::Committed), &record)? == End::Done {
+            let left = self.folders[source].get(Name::Disk);
+            self.stop_guest();
+            self.home = target;
+            self.run_guest();
+            return left.map_or(Ok(true), |image| self.leave(source, image));
+        }
+        if is_committed && self.dice.chance(500) {
+            return self.take_over(target, &record).map(|()| false);
+        }
+        self.roll_back(target, &record, is_committed).map(|()| true)
+    }
+
+    /// Copies the disk. True if the migration gets as far as its commit.
+    fn copy(&mut self, target: usize, record: &mut Record) -> Result<bool, Violation> {
+        if self.follow(target, arriving(Arrival::Opened), record)? != End::Done {
+            return Ok(false);
+        }
+        self.write(target, Name::Unfinished, Data::Partial);
+        self.run_guest();
+        if self.dice.chance(DEATHS) {
+            return Ok(false);
+        }
+        self.write(target, Name::Unfinished, Data::Whole(self.confirmed));
+        self.folders[target].get(Name::Unfinished).into_iter().for_each(|it| record.seal(it));
+        if self.dice.chance(100) {
+            self.copy_an_image(target);
+        }
+        let is_whole = self.follow(target, arriving(Arrival::Whole), record)? == End::Done;
+        if is_whole && self.dice.chance(100) {
+            self.copy_an_image(target);
+        }
+        Ok(is_whole && !self.dice.chance(DEATHS))
+    }
+
+    /// The source is lost after the commit, so the domain stays dead on its target.
+    fn take_over(&mut self, target: usize, record: &Record) -> Result<(), Violation> {
+        self.lose(1 - target);
+        self.home = target;
+        let end = loop {
+            match self.follow(target, arriving(Arrival::Committed), record)? {
+                End::Died => {}
+                end => break end,
+            }
+        };
+        let named = self.folders[target].get(Name::Disk).map(|image| image.data);
+        if named != Some(Data::Whole(self.confirmed)) && named != Some(Data::Theirs) {
+            return violated("the only copy is named", format!("the disk's name has {named:?}"));
+        }
+        let removed = Arrival::Removed { may_have_run: true, is_whole: end != End::Done };
+        self.follow(target, arriving(removed), record).map(drop)
+    }
+
+    /// The target's agent is down, and the domain goes on at its source.
+    fn roll_back(&mut self, target: usize, record: &Record, was_committed: bool) -> Result<(), Violation> {
+        // After a commit the source goes on only once the target's next agent has answered.
+        if !was_committed {
+            self.run_guest();
+            let named = self.folders[target].get(Name::Disk).map(|image| image.data);
+            if matches!(named, Some(Data::Partial | Data::Whole(_))) {
+                return violated("no outdated copy is named", format!("the disk's name has {named:?}"));
+            }
+        }
+        let removed = arriving(Arrival::Removed { may_have_run: false, is_whole: false });
+        loop {
+            self.operate(target);
+            if self.follow(target, removed, record)? != End::Died {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The source sets its image aside, and deletes it later. False if a host is lost.
+    fn leave(&mut self, source: usize, image: Image) -> Result<bool, Violation> {
+        let mut record = Record::new(image.inode, None);
+        record.seal(image);
+        let named = Copy::Left(Left::Named { has_moved: true, is_alive: true });
+        while self.follow(source, named, &record)? == End::Died {
+            self.operate(source);
+        }
+        let is_lost = self.home != source && self.dice.chance(100);
+        if is_lost {
+            self.lose(self.home);
+        }
+        let expired = Copy::Left(Left::Expired { is_pinned: false, is_settled: !is_lost });
+        self.follow(source, expired, &record).map(|_| !is_lost)
+    }
+
+    /// Follows the rule until it ends, or its agent dies.
+    fn follow(&mut self, host: usize, copy: Copy, record: &Record) -> Result<End, Violation> {
+        while !self.dice.chance(DEATHS) {
+            let newest = self.newest();
+            let (step, destroyed) = self.folders[host].step(copy, record);
+            self.trace.say(START, || format!("disks: host {host}, {copy:?}: {step:?}"));
+            if let Some(image) = destroyed
+                && (image.is_used || image.data == Data::Theirs || self.newest() < newest)
+            {
+                return violated("disks kept", format!("{step:?} on host {host} destroys {image:?}"));
+            }
+            match step {
+                Step::Done => return Ok(End::Done),
+                Step::Refuse(..) => return Ok(End::Refused),
+                _ => {}
+            }
+        }
+        self.trace.say(START, || format!("disks: the agent of host {host} dies"));
+        self.folders[host].end_run();
+        Ok(End::Died)
+    }
+}
+
+/// The guest, the operator and the faults.
+impl Site<'_> {
+    /// Does what an operator may do on a host whose agent is down.
+    fn operate(&mut self, host: usize) {
+        match self.dice.below(4) {
+            0 if host != self.home => {
+                self.trace.say(START, || format!("disks: virsh migrate to host {host}"));
+                self.stop_guest();
+                self.home = host;
+                self.run_guest();
+            }
+            1 => self.copy_an_image(host),
+            2 => self.stop_guest(),
+            _ => {}
+        }
+    }
+
+    /// `cp` fills the file at the disk's name, or makes a new one, unless the domain has that disk.
+    fn copy_an_image(&mut self, host: usize) {
+        if host != self.home {
+            self.trace.say(START, || format!("disks: cp to the disk on host {host}"));
+            self.write(host, Name::Disk, Data::Theirs);
+        }
+    }
+
+    /// The guest runs on its home, and confirms a write.
+    fn run_guest(&mut self) {
+        self.confirmed += 1;
+        self.write(self.home, Name::Disk, Data::Whole(self.confirmed));
+        self.folders[self.home].at(Name::Disk).iter_mut().for_each(|it| it.is_used = true);
+    }
+
+    fn stop_guest(&mut self) {
+        self.folders[self.home].at(Name::Disk).iter_mut().for_each(|it| it.is_used = false);
+    }
+
+    fn lose(&mut self, host: usize) {
+        self.trace.say(START, || format!("disks: host {host} is lost"));
+        self.folders[host] = Folder::default();
+    }
+
+    fn write(&mut self, host: usize, name: Name, data: Data) {
+        if let Some(image) = self.folders[host].at(name) {
+            return image.write(data);
+        }
+        self.create(host, name, data);
+    }
+
+    fn create(&mut self, host: usize, name: Name, data: Data) -> Image {
+        self.inodes += 1;
+        *self.folders[host].at(name).insert(Image::new(self.inodes, data))
+    }
+
+    /// The most confirmed writes that any image has.
+    fn newest(&self) -> Option<u32> {
+        let images = self.folders.iter().flat_map(Folder::images);
+        let writes = images.filter_map(|image| match image.data {
+            Data::Whole(writes) => Some(writes),
+            _ => None,
+        });
+        writes.max()
+    }
+}
