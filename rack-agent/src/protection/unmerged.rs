@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use super::session::Session;
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::note::{Note, kinds};
+use crate::host::storage::folder::free_bytes;
 use crate::host::storage::real;
 use crate::host::storage::shared::{OF_PRIMARY, UNMERGED};
 use crate::host::storage::users::permitted;
@@ -151,8 +152,8 @@ fn outdated_beside(disks: &[PathBuf], is_full: bool) -> Vec<String> {
     let disks = disks.iter().map(|disk| real(disk).unwrap_or_else(|| disk.clone()));
     let stale = disks.map(|disk| with_suffix(&disk, OF_PRIMARY));
     let is_in_the_way = |path: &PathBuf| {
-        let (about, room) = (fs::metadata(path)?, rustix::fs::statvfs(path)?);
-        let is_larger = about.blocks() * 512 > room.f_bavail * room.f_frsize;
+        let about = fs::metadata(path)?;
+        let is_larger = about.blocks() * 512 > free_bytes(path)?;
         Ok(about.nlink() == 1 && (is_full || is_larger))
     };
     stale

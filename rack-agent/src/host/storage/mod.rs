@@ -25,7 +25,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, oneshot};
@@ -34,6 +34,7 @@ use tokio::time::{Instant, timeout_at};
 use super::user::{self, Access};
 use digests::Digests;
 use image::Chain;
+use version::Version;
 
 pub(crate) use digests::READ_WITHIN;
 
@@ -63,29 +64,18 @@ pub enum StorageError {
 #[error("{0} is locked by another QEMU")]
 pub struct ImageLocked(pub String);
 
-/// A file as it is: another one of its name, or other content, has another.
+/// The [`Version`] of a file among those of all file systems. It holds only until the host boots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileId {
     device: u64,
-    inode: u64,
-    bytes: u64,
-    /// Nanoseconds since 1970.
-    modified: i128,
-    /// Its ctime. `cp -p` sets the other time back, but no program can set this one.
-    changed: i128,
+    version: Version,
+    /// The file's ctime. `cp -p` sets the other time back, but no program can set this one.
+    changed: SystemTime,
 }
 
 impl FileId {
     fn of(about: &Metadata) -> Self {
-        let time =
-            |seconds, nanoseconds| i128::from(seconds) * 1_000_000_000 + i128::from(nanoseconds);
-        Self {
-            device: about.dev(),
-            inode: about.ino(),
-            bytes: about.len(),
-            modified: time(about.mtime(), about.mtime_nsec()),
-            changed: time(about.ctime(), about.ctime_nsec()),
-        }
+        Self { device: about.dev(), version: Version::of(about), changed: version::changed(about) }
     }
 }
 

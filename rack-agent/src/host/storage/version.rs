@@ -52,7 +52,7 @@ impl ImageMark {
 }
 
 /// Changes when a file is written or replaced. It has no device, whose number a boot may change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// The number of the file; in a strict version, a hash of that and of its ctime.
     inode: u64,

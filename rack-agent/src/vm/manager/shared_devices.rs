@@ -237,10 +237,11 @@ impl Supervisor {
         let unfinished = self.replica_note(name).ok().flatten().filter(|note| note.is_torn());
         blocking(move || {
             let removed = match unfinished {
-                Some(note) => {
-                    fs::rename(&folder, folder.with_extension(format!("kept-{}", note.session.0)))
-                }
-                None => fs::remove_dir_all(&folder),
+                Some(note) => folder::of(&folder).and_then(|(parent, name)| {
+                    let kept = name.with_extension(format!("kept-{}", note.session.0));
+                    folder::rename(&parent, name, &folder::free_name(&parent, &kept)?)
+                }),
+                None => folder::unlink_all(&folder),
             };
             unless_missing(removed).map(drop).map_err(at(&folder))
         })

@@ -103,7 +103,8 @@ impl Trial<'_> {
             died.explore()?;
         }
         for name in [Disk, Aside] {
-            for deed in DEEDS.iter().filter(|_| self.deeds < FAULTS && !self.folder.is_locked(name)) {
+            for deed in DEEDS.iter().filter(|_| self.deeds < FAULTS && !self.folder.is_locked(name))
+            {
                 let mut touched = Self { deeds: self.deeds + 1, ..self.clone() };
                 deed(touched.folder.at(name));
                 touched.explore()?;
@@ -157,13 +158,15 @@ pub fn find_planted() -> impl Iterator<Item = (String, bool)> {
         DeletesUnproven, DeletesUnsettled, NamesBeforeCommit, ReplacesUnproven,
     };
 
-    [DeletesUnproven, ReplacesUnproven, NamesBeforeCommit, DeletesUnsettled].into_iter().map(|bug| {
-        rackferry_agent_core::plant(Some(bug));
-        let found = try_all().err();
-        rackferry_agent_core::plant(None);
-        let how = found.as_deref().unwrap_or("not found");
-        (format!("{bug:?}, in the model folder: {how}"), found.is_some())
-    })
+    [DeletesUnproven, ReplacesUnproven, NamesBeforeCommit, DeletesUnsettled].into_iter().map(
+        |bug| {
+            rackferry_agent_core::plant(Some(bug));
+            let found = try_all().err();
+            rackferry_agent_core::plant(None);
+            let how = found.as_deref().unwrap_or("not found");
+            (format!("{bug:?}, in the model folder: {how}"), found.is_some())
+        },
+    )
 }
 
 #[cfg(test)]

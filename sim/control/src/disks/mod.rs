@@ -76,7 +76,8 @@ impl Site<'_> {
         record.seal(copy);
         record.seal(self.create(target, Name::Blank, Data::Blank));
         let is_committed = self.copy(target, &mut record)?;
-        if is_committed && self.follow(target, arriving(Arrival::Committed), &record)? == End::Done {
+        if is_committed && self.follow(target, arriving(Arrival::Committed), &record)? == End::Done
+        {
             let left = self.folders[source].get(Name::Disk);
             self.stop_guest();
             self.home = target;
@@ -130,13 +131,21 @@ impl Site<'_> {
     }
 
     /// The target's agent is down, and the domain goes on at its source.
-    fn roll_back(&mut self, target: usize, record: &Record, was_committed: bool) -> Result<(), Violation> {
+    fn roll_back(
+        &mut self,
+        target: usize,
+        record: &Record,
+        was_committed: bool,
+    ) -> Result<(), Violation> {
         // After a commit the source goes on only once the target's next agent has answered.
         if !was_committed {
             self.run_guest();
             let named = self.folders[target].get(Name::Disk).map(|image| image.data);
             if matches!(named, Some(Data::Partial | Data::Whole(_))) {
-                return violated("no outdated copy is named", format!("the disk's name has {named:?}"));
+                return violated(
+                    "no outdated copy is named",
+                    format!("the disk's name has {named:?}"),
+                );
             }
         }
         let removed = arriving(Arrival::Removed { may_have_run: false, is_whole: false });
@@ -173,7 +182,10 @@ impl Site<'_> {
             if let Some(image) = destroyed
                 && (image.is_used || image.data == Data::Theirs || self.newest() < newest)
             {
-                return violated("disks kept", format!("{step:?} on host {host} destroys {image:?}"));
+                return violated(
+                    "disks kept",
+                    format!("{step:?} on host {host} destroys {image:?}"),
+                );
             }
             match step {
                 Step::Done => return Ok(End::Done),

@@ -27,6 +27,56 @@ const RULES: &[Rule] = &[
         advice: "send a QMP command through a method of `Qmp`",
     },
     Rule {
+        signs: &[
+            "fs::rename",
+            "renameat",
+            "hard_link(",
+            "linkat",
+            "remove_file",
+            "fs::remove_dir",
+            "remove_dir_all",
+            ".persist(",
+        ],
+        homes: &[
+            "rack-agent/src/host/storage/folder/mod.rs",
+            // These have no images, but notes,
+            "migrator/src/postcopy/mod.rs",
+            "migrator/src/precedence/mod.rs",
+            "rack-agent/src/host/note/mod.rs",
+            // the folders of VMs,
+            "rack-agent/src/vm/state_dir/aside.rs",
+            "rack-agent/src/vm/state_dir/mod.rs",
+            // logs and digest files,
+            "rack-agent/src/migration/console/leaving.rs",
+            "rack-agent/src/rack/images/mod.rs",
+            "rack-agent/src/vm/logs.rs",
+            // and sockets.
+            "migrator/src/replication/disks/journal.rs",
+            "migrator/src/replication/disks/replicas.rs",
+            "migrator/src/socket.rs",
+            "rack-agent/src/daemon/local.rs",
+            "rack-agent/src/libvirt/sockets.rs",
+            "rack-agent/src/vm/manager/descriptors.rs",
+        ],
+        advice: "rename, link or delete an image through `host::storage::folder`, and a note through `Note`",
+    },
+    Rule {
+        signs: &["rename_over", "unlink(", "unlink_all"],
+        homes: &[
+            "rack-agent/src/host/storage/folder/mod.rs",
+            // The rule of `core::disks` has asked for a proof under QEMU's lock.
+            "rack-agent/src/host/storage/folder/steps.rs",
+            // The rule of a swap has given the image a second name, or the file is this pair's copy.
+            "rack-agent/src/host/storage/shared/folder.rs",
+            "rack-agent/src/host/storage/shared/swap.rs",
+            // The name of a journal has the number of its pair.
+            "rack-agent/src/disks/kept.rs",
+            // The copies of devices are in the state directory, and no rollback needs them any more.
+            "rack-agent/src/vm/manager/shared_devices.rs",
+        ],
+        advice: "these prove nothing; call `folder::delete`, or follow the rule with `folder::Files`",
+    },
+    Rule {
         signs: &["file::replace(", "fs::write("],
         homes: &[
             "rack-agent/src/host/note/mod.rs",
@@ -78,6 +128,22 @@ fn in_source(path: &Path, source: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_way_to_rename_link_or_delete_is_found() {
+        for call in [
+            "fs::rename(a, b)",
+            "tokio::fs::remove_file(a)",
+            "fs::remove_dir_all(a)",
+            "fs::hard_link(a, b)",
+            "renameat_with(f, a, f, b, flags)",
+            "unlinkat(f, a, flags)",
+            "folder::unlink(f, a)",
+        ] {
+            assert_eq!(in_source("a.rs".as_ref(), call).len(), 1, "{call}");
+        }
+        assert_eq!(in_source("a.rs".as_ref(), "folder::rename(f, a, b)"), [""; 0]);
+    }
 
     #[test]
     fn only_product_code_outside_the_home_counts() {

@@ -2,8 +2,8 @@
 //! `cargo xtask verify` checks that no other does. All calls block, and the caller syncs the folder.
 //!
 //! [`create`], [`rename`] and the links replace no file. [`Files`] follows the core's rule through
-//! the life of a copy; [`delete`] and [`make_way`] do that for one file. [`rename_over`] and
-//! [`unlink`] prove nothing, so `verify` lists their callers with the proof that each has.
+//! the life of a copy; [`delete`] and [`make_way`] do that for one file. [`rename_over`],
+//! [`unlink`] and [`unlink_all`] prove nothing, so `verify` lists their callers with the proof that each has.
 
 mod steps;
 mod suffix;
@@ -127,6 +127,12 @@ pub fn rename_over(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
 /// Removes a name, if a file has it. The caller must have proved that nobody needs that file.
 pub fn unlink(folder: &File, name: &Path) -> io::Result<()> {
     unless_missing(unlinkat(folder, name, AtFlags::empty())).map(drop)
+}
+
+/// Removes a folder of the agent's own with its images, if it exists. The caller must have proved
+/// that nobody needs them.
+pub fn unlink_all(folder: &Path) -> io::Result<()> {
+    unless_missing(std::fs::remove_dir_all(folder)).map(drop)
 }
 
 /// Opens what a name leads to, for its lock.
