@@ -16,6 +16,7 @@ use crate::run::{cargo, root, run as run_command, target};
 use crate::test::daemons;
 
 const VIOLATION: &str = "VIOLATION in ";
+const TALLY: &str = "tally.json";
 
 #[derive(Args)]
 pub struct Arguments {
@@ -51,6 +52,9 @@ pub struct Arguments {
     /// Only print the schedules.
     #[arg(long)]
     list: bool,
+    /// Only print the sum of all seeds whose logs lie below this folder, also of several runs.
+    #[arg(long, value_name = "FOLDER")]
+    sum: Option<PathBuf>,
     /// This process is the one that runs the seed.
     #[arg(long, hide = true)]
     inside: bool,
@@ -70,8 +74,7 @@ impl Arguments {
     }
 
     /// Runs a seed in namespaces of its own, because agents report every QEMU that they can see.
-    /// Returns its tally, and whether it has passed.
-    fn isolated(&self, seed: u64, seconds: Option<u64>, logs: &Path) -> Result<(Tally, bool)> {
+    fn isolated(&self, seed: u64, seconds: Option<u64>, logs: &Path) -> Result<Tally> {
         let logs = logs.join(format!("seed-{seed}"));
         if logs.exists() {
             fs::remove_dir_all(&logs)?;
@@ -92,18 +95,36 @@ impl Arguments {
         let steps = File::create(logs.join("steps.log"))?;
         let has_passed = command.stdout(steps.try_clone()?).stderr(steps).status()?.success();
         // A process that was killed leaves none.
-        let tally = fs::read(logs.join("tally.json")).ok();
-        let tally: Tally = tally.map_or(Ok(Tally::default()), |it| serde_json::from_slice(&it))?;
+        let mut tally = sum_below(&logs)?;
+        (tally.seeds, tally.violations) = ([seed].into(), usize::from(!has_passed));
+        fs::write(logs.join(TALLY), serde_json::to_vec(&tally)?)?;
         let steps = fs::read_to_string(logs.join("steps.log"))?;
         let violation = steps.find(VIOLATION).map_or("", |at| &steps[at..]);
         let result = if has_passed { "passed" } else { "FAILED" };
         println!("seed {seed} {result} after {} steps; see {}", tally.steps(), logs.display());
         print!("{violation}");
-        Ok((tally, has_passed))
+        Ok(tally)
     }
 }
 
+fn sum_below(folder: &Path) -> Result<Tally> {
+    let mut sum = Tally::default();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            sum.merge(sum_below(&path)?);
+        } else if path.ends_with(TALLY) {
+            sum.merge(serde_json::from_slice(&fs::read(path)?)?);
+        }
+    }
+    Ok(sum)
+}
+
 pub fn run(mut arguments: Arguments) -> Result<()> {
+    if let Some(folder) = &arguments.sum {
+        println!("{}", sum_below(folder)?);
+        return Ok(());
+    }
     let seeds = arguments.seed..arguments.seed.saturating_add(arguments.seeds);
     if arguments.list {
         seeds.flat_map(|seed| arguments.options(seed).schedule()).for_each(|it| println!("{it}"));
@@ -114,7 +135,7 @@ pub fn run(mut arguments: Arguments) -> Result<()> {
     if arguments.inside {
         let mut tally = Tally::default();
         let done = soak::run(&arguments.options(arguments.seed), &mut tally);
-        fs::write(logs.join("tally.json"), serde_json::to_vec(&tally)?)?;
+        fs::write(logs.join(TALLY), serde_json::to_vec(&tally)?)?;
         if let Err(error) = done {
             println!("{VIOLATION}{error:#}");
             std::process::exit(1);
@@ -134,22 +155,18 @@ pub fn run(mut arguments: Arguments) -> Result<()> {
         if !seeds.contains(&seed) || left == Some(0) {
             return anyhow::Ok(());
         }
-        let (tally, has_passed) = arguments.isolated(seed, left, &logs)?;
+        let tally = arguments.isolated(seed, left, &logs)?;
         let (sum, failed) = &mut *results.lock().expect("adding does not panic");
+        failed.extend((tally.violations > 0).then_some(seed));
         sum.merge(tally);
-        failed.extend((!has_passed).then_some(seed));
     };
     thread::scope(|scope| {
         let jobs: Vec<_> = (0..arguments.jobs.max(1)).map(|_| scope.spawn(job)).collect();
         jobs.into_iter().try_for_each(|job| job.join().expect("a job does not panic"))
     })?;
     let (tally, failed) = results.into_inner()?;
-    let (steps, minutes) = (tally.steps(), began.elapsed().as_secs_f64() / 60.0);
-    println!(
-        "{tally}\n{steps} steps and {} clean episodes in {minutes:.1} min: {:.0} steps a minute",
-        tally.episodes,
-        steps as f64 / minutes
-    );
+    let minutes = began.elapsed().as_secs_f64() / 60.0;
+    println!("{tally} in {minutes:.1} min: {:.0} steps a minute", tally.steps() as f64 / minutes);
     ensure!(failed.is_empty(), "these seeds failed: {failed:?}");
     Ok(())
 }

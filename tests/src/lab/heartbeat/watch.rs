@@ -33,12 +33,19 @@ pub(super) fn run(host: &Host, shared: &Arc<Shared>) {
     }
     // The socket's inode tells a QEMU from the one of the same name before it.
     let mut known = BTreeSet::new();
+    // Parsing a table costs a debug build more than all else that an idle lab does.
+    let mut settled = String::new();
     while !shared.stop.load(Ordering::Relaxed) {
         let began = Instant::now();
         let table = std::fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
-        for (inode, vm) in listeners(&table) {
-            if !known.contains(&inode) && connect(host, vm, shared).is_ok() {
-                known.insert(inode);
+        if table != settled {
+            for (inode, vm) in listeners(&table) {
+                if !known.contains(&inode) && connect(host, vm, shared).is_ok() {
+                    known.insert(inode);
+                }
+            }
+            if listeners(&table).all(|(inode, _)| known.contains(&inode)) {
+                settled = table;
             }
         }
         // In Lab B a look is so slow that it would take a quarter of a CPU.

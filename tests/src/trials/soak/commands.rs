@@ -80,7 +80,7 @@ impl Soak<'_> {
         let output = self.site.cli(&line.split(' ').collect::<Vec<_>>())?;
         let said = [output.stderr, output.stdout].concat();
         let said = String::from_utf8_lossy(&said);
-        let lines = said.lines().filter(|line| !line.starts_with("warning: "));
+        let lines = said.lines().filter(|line| !line.trim_start().starts_with("warning: "));
         let said: Vec<_> = lines.flat_map(str::split_whitespace).take(50).collect();
         ensure!(output.status.success(), "{}: {}", output.status, said.join(" "));
         Ok(())
@@ -217,11 +217,14 @@ impl Soak<'_> {
             let flows = || source.sent_bytes().is_ok_and(|now| now > before + COPYING_BYTES);
             return self.migrates_until(flows).map(drop);
         }
-        let is_over = |it: Value| {
-            Phase::deserialize(&it["phase"]).ok().is_none_or(|now| now >= wanted) || is_retried(&it)
-        };
-        let look = || anyhow::Ok(self.unended()?.is_none_or(is_over).then_some(()));
-        MOMENT_WITHIN.wait().every_ms(200).try_find(look).map(drop)
+        let mut phase = None;
+        MOMENT_WITHIN.wait().every_ms(250).try_find(|| {
+            let migration = self.unended()?.filter(|it| !is_retried(it));
+            phase = migration.and_then(|it| Phase::deserialize(&it["phase"]).ok());
+            anyhow::Ok(phase.is_none_or(|now| now >= wanted).then_some(()))
+        })?;
+        self.history.has_switched = phase == Some(Phase::PostCopy);
+        Ok(())
     }
 
     pub(super) fn arm(&mut self, point: Point) -> Result<()> {

@@ -236,15 +236,18 @@ impl Soak<'_> {
     pub(super) fn mend(&mut self, mend: Mend) -> Result<()> {
         match mend {
             Mend::Hold => self.hold = None,
+            Mend::Cuts => {
+                for at in std::mem::take(&mut self.broken.cut) {
+                    self.link(at).heal()?;
+                    self.consoles[at].is_isolated = false;
+                }
+            }
             Mend::Links => {
                 self.broken.delay = None;
                 if let Some(at) = self.broken.crawling.take() {
                     self.link(at).shape(LINK)?;
                 }
-                for at in std::mem::take(&mut self.broken.cut) {
-                    self.link(at).heal()?;
-                    self.consoles[at].is_isolated = false;
-                }
+                self.mend(Mend::Cuts)?;
             }
             Mend::Storage => {
                 self.storage.speed_up()?;

@@ -2,7 +2,6 @@
 //! asked only whether it is still at work, and what it reports.
 
 use std::fs;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -11,12 +10,13 @@ use rustix::process::Pid;
 
 use super::console::{Console, Copies};
 use super::ledger::{self, Allowed};
-use super::patience::Patience;
+use super::patience::{Patience, pause};
 use super::step::{Mode, Outcome};
-use super::storage::{self, CONTENTS_AT, Layout, MARK_AT};
+use super::storage::{CONTENTS, CONTENTS_AT, Layout, MARK_AT};
 use super::{REST_WITHIN, Soak, VM};
 
-pub const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The operator looks at the hosts again if a running guest has not answered within this.
+const ANSWERS_WITHIN: Wait = Wait::within(Duration::from_secs(4)).every_ms(50);
 /// Each new QEMU prolongs the time in which a site comes to rest, but not beyond this.
 const REST_AT_LAST: Patience = Patience::seconds(300);
 const REPORTED_WITHIN: Patience = Patience::seconds(20);
@@ -119,7 +119,7 @@ impl Soak<'_> {
                 self.resume(&copies)?;
             }
             let answers = || self.client.since(looked).len() > 2;
-            if runs && is_at_rest && Wait::within(LOOK_EVERY * 8).every_ms(20).sees(answers) {
+            if runs && is_at_rest && ANSWERS_WITHIN.sees(answers) {
                 return Ok(());
             }
             if copies.0.is_empty() {
@@ -133,7 +133,7 @@ impl Soak<'_> {
             if self.allowed().boot && self.qemus() == qemus {
                 self.boot_again(booted);
             }
-            sleep(LOOK_EVERY);
+            pause(began);
         }
         bail!("the site does not come to rest with a guest that answers")
     }
@@ -193,7 +193,7 @@ impl Soak<'_> {
         })
     }
 
-    fn end_protection(&self) -> Result<()> {
+    pub(super) fn end_protection(&self) -> Result<()> {
         if self.has_protection()? {
             self.cli(&format!("unprotect {VM}"))?;
         }
@@ -219,7 +219,7 @@ impl Soak<'_> {
         let seen = fs::read(seen)?;
         let stored = seen.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
         ensure!(stored >= confirmed, "{image} has {stored} of {confirmed} entries");
-        let is_whole = seen.get(CONTENTS_AT..) == Some(&storage::contents()[CONTENTS_AT..]);
+        let is_whole = seen.get(CONTENTS_AT..) == Some(&CONTENTS[CONTENTS_AT..]);
         ensure!(is_whole, "{image} has lost contents that nobody has written to");
         let is_repaired = self.notes.mark.is_none_or(|mark| seen[MARK_AT] == mark);
         ensure!(is_repaired, "{image} lacks what was written while the domain was shut off");

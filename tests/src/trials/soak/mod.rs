@@ -7,6 +7,7 @@ mod advice;
 mod commands;
 mod console;
 mod faults;
+mod hiccups;
 mod judge;
 mod ledger;
 mod operator;
@@ -123,6 +124,8 @@ struct History {
     /// Migrations and evacuations that were ordered.
     moves: usize,
     is_post_copy: bool,
+    /// The migration has been listed in its post-copy. Its guest may be too slow to show that.
+    has_switched: bool,
     /// The mode in which a protection was ordered.
     protection: Option<Mode>,
     /// `protect` has exited with 0, and nobody has ended the protection.
@@ -263,7 +266,7 @@ impl Soak<'_> {
     fn met(&self) -> Met {
         let has_two = self.consoles.iter().filter_map(Console::qemu).count() > 1;
         let checkpoints = has_two && self.history.protection.is_some();
-        let has_moved = self.ran_last() == self.host(Role::Peer);
+        let has_moved = self.history.has_switched || self.ran_last() == self.host(Role::Peer);
         Met {
             migration: has_two && !checkpoints,
             post_copy: has_two && self.history.is_post_copy && has_moved,

@@ -1,6 +1,7 @@
 //! The soak's time limits. They only end what would hang, so they grow with the machine's load.
 
 use std::fs;
+use std::thread::{available_parallelism, sleep};
 use std::time::{Duration, Instant};
 
 use rackferry_test_support::Wait;
@@ -17,7 +18,7 @@ impl Patience {
     /// The limit under the present load.
     pub fn limit(self) -> Duration {
         let averages = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let cores = available_parallelism().map_or(1, usize::from);
         self.0.mul_f64(slowdown(&averages, cores))
     }
 
@@ -28,6 +29,11 @@ impl Patience {
     pub fn wait(self) -> Wait {
         Wait::within(self.limit()).every_ms(500)
     }
+}
+
+/// Waits between two looks. Each look starts programs, so they get rarer as a wait lasts.
+pub fn pause(since: Instant) {
+    sleep((since.elapsed() / 4).clamp(Duration::from_millis(300), Duration::from_secs(3)));
 }
 
 /// The average of five minutes counts too, so that a limit does not shrink as soon as load ends.

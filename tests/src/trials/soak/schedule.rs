@@ -1,5 +1,6 @@
 //! What happens in a soak. The seed alone decides it.
 
+use super::hiccups::hiccups;
 use super::step::Role::{Home, Peer, Third};
 use super::step::{Act, Command, Fault, Mend, Mode, Phase, Role, Step, Way};
 use super::storage::Layout;
@@ -17,13 +18,20 @@ pub struct Episode {
 /// Endless episodes.
 pub struct Schedule {
     random: Random,
+    /// Hiccups have their own numbers, so that a change of them leaves a seed's other steps alone.
+    for_hiccups: Random,
     layout: Layout,
     steps: Vec<Step>,
 }
 
 impl Schedule {
     pub fn of(seed: u64) -> Self {
-        Self { random: Random(seed), layout: Layout::of(seed), steps: Vec::new() }
+        Self {
+            random: Random(seed),
+            for_hiccups: Random(!seed),
+            layout: Layout::of(seed),
+            steps: Vec::new(),
+        }
     }
 
     /// The daemons of a release are replaced in the manual's order, in the middle of their work.
@@ -82,6 +90,11 @@ impl Schedule {
         }
     }
 
+    fn hiccups(&mut self) {
+        let is_suspended = self.steps.contains(&Step::Operator(Act::Suspend));
+        self.steps.extend(hiccups(&mut self.for_hiccups, is_suspended));
+    }
+
     /// The state in which the product's work finds the site.
     fn prepare(&mut self) {
         if self.percent(20) {
@@ -133,6 +146,7 @@ impl Schedule {
         let moment =
             if self.percent(50) { self.arm(&occasions) } else { Step::Reach(self.one(&phases)) };
         self.steps.extend([Step::Product(command), moment]);
+        self.hiccups();
         if !is_post_copy && self.percent(10) {
             let held = self.arm(&[Occasion::LogWrite]);
             self.steps.push(held);
@@ -144,9 +158,11 @@ impl Schedule {
         if self.percent(20) {
             self.run(Command::BeginProtection(mode));
             let ms = self.one(&[500, 2000]);
-            return self.steps.push(Step::SleepMs(ms));
+            self.steps.push(Step::SleepMs(ms));
+            return self.hiccups();
         }
         self.run(Command::Protect(mode));
+        self.hiccups();
         if self.percent(25) {
             let held = self.arm(&[Occasion::Checkpoint]);
             self.steps.push(held);

@@ -24,6 +24,8 @@ const MEMORY_MIB: u32 = 88;
 /// Freed pages become zeros, which leaves 51 MiB to move. The other words shorten the boot.
 const KERNEL: &str =
     "init_on_free=1 nokaslr cryptomgr.notests tsc=reliable noreplace-smp rf.counter=1";
+/// An emulated HPET doubles what an idle guest costs.
+const CLOCK: &str = "<clock offset='utc'><timer name='hpet' present='no'/></clock>";
 const CLIENT_PATIENCE: Duration = Duration::from_secs(2);
 const CLIENT_PAUSE: Duration = Duration::from_millis(150);
 
@@ -96,6 +98,7 @@ impl<'a> Soak<'a> {
         let xml = (self.hosts[0].xml(&def))
             .replace(&text(&image::disk(def.disk)), &paths.system())
             .replace("rf.hb=", &format!("{KERNEL} rf.hb="))
+            .replace("<devices>", &format!("{CLOCK}<devices>"))
             .replace("</interface>", &(card + &paths.devices()));
         self.hosts[0].start_xml(VM, &xml)?;
         // libvirt would start a QEMU on each host to ask what it can do.

@@ -119,6 +119,8 @@ pub enum Way {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mend {
     Hold,
+    /// Leaves a delay, and the slow link of a post-copy.
+    Cuts,
     Links,
     Storage,
     Coordinator,

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use anyhow::Result;
 
@@ -12,7 +13,6 @@ use crate::lab::volume::{Lun, Volume};
 use crate::lab::{Lab, mounts};
 use crate::libvirt::DISKS;
 use crate::procs::{Process, shell};
-use crate::real::data::Random;
 
 pub const DISK_BYTES: usize = 8 << 20;
 /// The guest has its counter in the first block. The operator's repairs write the second one.
@@ -51,13 +51,11 @@ impl Layout {
 }
 
 /// What the domain's disk has at first.
-pub fn contents() -> Vec<u8> {
-    let mut random = Random(0);
-    let mut disk = vec![0; CONTENTS_AT];
-    disk.extend((0..NOISE_BYTES / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()));
-    disk.resize(DISK_BYTES, 0);
+pub static CONTENTS: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut disk = vec![0; DISK_BYTES];
+    blake3::Hasher::new().finalize_xof().fill(&mut disk[CONTENTS_AT..][..NOISE_BYTES]);
     disk
-}
+});
 
 /// The names of the domain's files, as each host sees them.
 #[derive(Clone, Debug)]
@@ -171,7 +169,7 @@ impl<'a> Storage<'a> {
         let shared = Volume::mount(&folder.join("stored"), VOLUME_MIB)?;
         let server = mounts::share(lab, shared.folder(), &folder.join("shared"))?;
         for name in ["original", "lun"] {
-            fs::write(folder.join(name), contents())?;
+            fs::write(folder.join(name), &*CONTENTS)?;
         }
         let others = r#"cd "$0"; truncate -s 4M system; mkfs.ext4 -q -O ^has_journal system
                         truncate -s 1M shared/spare"#;

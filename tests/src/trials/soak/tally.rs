@@ -1,6 +1,6 @@
 //! Counts the steps that were carried out. Waits, repairs and steps that were ruled out are none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use comfy_table::{Table, presets};
@@ -23,7 +23,12 @@ const COLUMNS: [&str; 6] =
     ["tried", "refused", "in a migration", "in post-copy", "in checkpoints", "at a hold point"];
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Tally {
+    pub seeds: BTreeSet<u64>,
+    /// Each ends its seed.
+    pub violations: usize,
+    /// Those that were judged clean.
     pub episodes: usize,
     kinds: BTreeMap<String, [usize; COLUMNS.len()]>,
 }
@@ -35,6 +40,8 @@ impl Tally {
     }
 
     pub fn merge(&mut self, other: Self) {
+        self.seeds.extend(other.seeds);
+        self.violations += other.violations;
         self.episodes += other.episodes;
         for (kind, row) in other.kinds {
             add(self.kinds.entry(kind).or_default(), row);
@@ -64,6 +71,9 @@ impl fmt::Display for Tally {
         for (kind, row) in rows.chain([("all", self.total())]) {
             table.add_row([kind.to_owned()].into_iter().chain(row.map(|it| it.to_string())));
         }
-        write!(f, "{table}")
+        let Self { seeds, violations, episodes, .. } = self;
+        let (steps, seeds) = (self.steps(), seeds.len());
+        write!(f, "{table}\n{steps} steps, {episodes} clean episodes, {seeds} seeds, ")?;
+        write!(f, "{violations} violations")
     }
 }

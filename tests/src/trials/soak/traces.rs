@@ -2,15 +2,13 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::thread::sleep;
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
 
 use super::commands::Problem;
-use super::judge::LOOK_EVERY;
 use super::operator::SNAPSHOT;
-use super::patience::Patience;
+use super::patience::{Patience, pause};
 use super::step::Outcome;
 use super::{REST_WITHIN, Soak, VM};
 
@@ -28,7 +26,7 @@ impl Soak<'_> {
                 let merged = Outcome::of(merged);
                 ensure!(!REST_WITHIN.is_over(began), "a snapshot cannot be merged: {merged:?}");
                 has_acted = true;
-                sleep(LOOK_EVERY / 2);
+                pause(began);
                 continue;
             }
             let (traces, problems) = (self.traces(home)?, self.doctor()?);
@@ -43,13 +41,17 @@ impl Soak<'_> {
                     let is_in_time = !REST_WITHIN.is_over(began);
                     ensure!(is_in_time || !is_clean, "the hosts are clean, and doctor is not");
                     ensure!(is_in_time, "doctor's advice does not remove {traces:?}");
+                    // A protection is not listed while the coordinator does not know its domain.
+                    if let Err(why) = self.end_protection() {
+                        self.tell(&format!("the protection does not end: {why:#}"));
+                    }
                     self.site.cli(&["doctor", "--repair"])?;
                     let problems = self.doctor()?;
                     self.follow(&problems)?;
                     (told, has_acted) = (Instant::now(), true);
                 }
             }
-            sleep(LOOK_EVERY);
+            pause(began);
         }
     }
 
