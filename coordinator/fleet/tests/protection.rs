@@ -220,6 +220,27 @@ fn a_lost_backup_is_a_problem_and_is_made_again() {
 }
 
 #[test]
+fn doctor_names_another_host_only_if_the_allowed_ones_can_never_take_the_backup() {
+    let (mut desk, _, b1) = site();
+    join(&mut desk, "c1", vec![]);
+    protect(&mut desk, Full, &["b1"]).unwrap();
+    say(&mut desk, b1, Failed, 0);
+    desk.handle(Event::Disconnected(b1));
+    let fix = |desk: &mut Desk| {
+        desk.pass(4 * SECOND);
+        let mut problems = desk.fleet.problems("0.1.0").into_iter();
+        problems.find(|it| it.kind == ProblemCode::Unprotected).unwrap().fix
+    };
+    assert_eq!(fix(&mut desk), "it is retried; to retry now: rackferry protect db");
+    desk.declare_dead("b1").unwrap();
+    desk.pass(SECOND);
+    desk.ask(|fleet, now, out| fleet.forget_host(&"b1".into(), now, out)).unwrap();
+    assert_eq!(fix(&mut desk), "allow another host: rackferry protect db --to c1");
+    protect(&mut desk, Full, &["c1"]).unwrap();
+    assert_eq!(pair(&desk).unwrap().backup.as_str(), "c1");
+}
+
+#[test]
 fn a_new_installation_of_the_primarys_host_does_not_cost_the_backup() {
     let (mut desk, a1, b1) = protected(Standby);
     lose_primary(&mut desk, a1, b1);

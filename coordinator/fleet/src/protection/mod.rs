@@ -32,6 +32,7 @@ use crate::{
 };
 
 pub(crate) use duties::can_protect;
+pub(crate) use place::way_out;
 pub use requests::ProtectRequest;
 
 /// Each is checked every second, and one message lists all.

@@ -93,6 +93,16 @@ pub(super) fn allowed(state: &State, record: &ProtectionRecord) -> Vec<HostName>
     record.places.chunks(1).flat_map(|place| places::resolve(state, place)).flatten().collect()
 }
 
+/// A host for the backup, if no retry can find one: the VM has been moved to the only host that
+/// `--to` allows, or those hosts have been forgotten.
+pub(crate) fn way_out(state: &State, record: &ProtectionRecord) -> Option<HostName> {
+    let owner = &state.store.vm(&record.vm)?.owner;
+    if allowed(state, record).iter().any(|host| host != owner) {
+        return None;
+    }
+    choose(state, record, &Vec::from_iter(state.store.hosts().keys().cloned())).ok()
+}
+
 /// Prefers a host that has not failed, then another rack, then free memory.
 pub(super) fn choose(
     state: &State,

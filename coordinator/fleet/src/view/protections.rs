@@ -12,6 +12,7 @@ use crate::{
     protection::{
         devices, down, kept, orphans, policy, shared,
         verdict::{OUTDATED_MS, Side, awaits_operator, is_silent, may_be_outdated},
+        way_out,
     },
     records::{KeptCopy, Pair, PairStage, ProtectionRecord, shorten},
     recovery,
@@ -110,7 +111,10 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
         None => (
             ProblemCode::Unprotected,
             format!("it has no backup: {reason}"),
-            format!("it is retried; to retry now: rackferry protect {vm}"),
+            match way_out(state, record) {
+                Some(to) => format!("allow another host: rackferry protect {vm} --to {to}"),
+                None => format!("it is retried; to retry now: rackferry protect {vm}"),
+            },
         ),
     };
     let cause = match policy::of(state, &vm) {
