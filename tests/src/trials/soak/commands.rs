@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::advice::{self, Facts};
+use super::bystander::BYSTANDER;
 use super::console::Copies;
 use super::patience::Patience;
 use super::step::{Command, Fault, Mode, Outcome, Phase, Role, Step};
@@ -285,17 +286,21 @@ impl Soak<'_> {
 
     /// Runs the commands that the fixes name, and says how many there were.
     pub(super) fn follow(&mut self, problems: &[Problem]) -> Result<usize> {
-        let (consoles, mut count) = (self.consoles.clone(), 0);
+        let mut count = 0;
         for problem in problems {
+            self.watch_bystander();
+            let bystander = self.bystander.filter(|_| problem.vm.as_deref() == Some(BYSTANDER));
+            let consoles =
+                if bystander.is_some() { self.bystander_consoles() } else { self.consoles.clone() };
             let running = Copies::on(&consoles).running();
             let name = |at: usize| consoles[at].name.as_str();
             let facts = Facts {
                 hosts: (0..consoles.len()).map(name).collect(),
                 runs_on: running.iter().copied().map(name).collect(),
-                ran_last: name(self.ran_last()),
+                ran_last: name(bystander.map_or_else(|| self.ran_last(), |it| it.ran_last)),
                 is_persistent: matches!(running[..], [at] if consoles[at].is_defined()),
-                is_suspended: self.notes.suspension.is_some(),
-                has_changed_disks: self.has_changed_disks,
+                is_suspended: bystander.is_none() && self.notes.suspension.is_some(),
+                has_changed_disks: bystander.is_none() && self.has_changed_disks,
             };
             let host = problem.host.as_deref().unwrap_or(facts.ran_last);
             for (host, command) in advice::commands(&problem.fix, host, &facts) {

@@ -24,6 +24,8 @@ pub struct Console {
     pub management: Ipv4Addr,
     pub has_power: bool,
     pub is_isolated: bool,
+    /// The domain that the questions about a domain mean.
+    domain: &'static str,
     folder: PathBuf,
     prefix: String,
 }
@@ -36,9 +38,14 @@ impl Console {
             management: libvirt.host.management,
             has_power: true,
             is_isolated: false,
+            domain: VM,
             folder: libvirt.folder().to_owned(),
             prefix: lab.prefix().to_owned(),
         }
+    }
+
+    pub fn showing(&self, domain: &'static str) -> Self {
+        Self { domain, ..self.clone() }
     }
 
     pub fn virsh(&self, line: &str) -> Result<String> {
@@ -70,25 +77,26 @@ impl Console {
 
     /// The domain's QEMU. This and [`Self::is_defined`] read files, which costs less than `virsh`.
     pub fn qemu(&self) -> Option<Pid> {
-        let pid = fs::read_to_string(self.folder.join(format!("run/qemu/{VM}.pid"))).ok()?;
+        let pid =
+            fs::read_to_string(self.folder.join(format!("run/qemu/{}.pid", self.domain))).ok()?;
         let pid = Pid::from_raw(pid.trim().parse().ok()?)?;
         (self.has_power && lives(pid)).then_some(pid)
     }
 
     pub fn is_defined(&self) -> bool {
-        self.has_power && self.folder.join(format!("etc/qemu/{VM}.xml")).exists()
+        self.has_power && self.folder.join(format!("etc/qemu/{}.xml", self.domain)).exists()
     }
 
     /// With its reason; none without a QEMU.
     pub fn state(&self) -> Option<String> {
         self.qemu()?;
-        let state = self.virsh(&format!("domstate {VM} --reason"));
+        let state = self.virsh(&format!("domstate {} --reason", self.domain));
         Some(state.unwrap_or_else(|why| format!("unknown ({why})")))
     }
 
     /// The file of one of the domain's disks. `which` is empty, or `--inactive` for the next boot.
     pub fn source(&self, device: &str, which: &str) -> Result<Option<String>> {
-        let list = self.virsh(&format!("domblklist {VM} {which}"))?;
+        let list = self.virsh(&format!("domblklist {} {which}", self.domain))?;
         Ok(list.lines().find_map(|it| Some(it.trim().strip_prefix(device)?.trim().to_owned())))
     }
 
@@ -107,7 +115,7 @@ impl Console {
     }
 
     pub fn has_job(&self) -> Result<bool> {
-        Ok(!self.virsh(&format!("domjobinfo {VM}"))?.contains("None"))
+        Ok(!self.virsh(&format!("domjobinfo {}", self.domain))?.contains("None"))
     }
 }
 

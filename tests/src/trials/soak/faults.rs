@@ -92,6 +92,7 @@ impl Soak<'_> {
             Fault::CutPower(_) => {
                 self.join_before_a_crash();
                 let had_qemu = self.consoles[at].qemu().is_some();
+                self.excuse_bystander(at);
                 let cut_at = self.power_off(at)?;
                 if had_qemu || self.ran_last() == at {
                     self.note_crash(at, cut_at, false);
@@ -203,6 +204,7 @@ impl Soak<'_> {
     fn shut_down(&mut self, at: usize) -> Result<()> {
         self.join_before_a_crash();
         self.close_nbd();
+        self.excuse_bystander(at);
         let began = Instant::now();
         // libvirt ends the QEMU of an incoming migration with its agent.
         let (agent, had_qemu) = (self.agent(at), self.consoles[at].qemu().is_some());
@@ -227,6 +229,7 @@ impl Soak<'_> {
         if had_qemu || qemu.is_some() {
             self.note_crash(at, began, agent.is_some());
         }
+        self.excuse_bystander(at);
         self.hosts[at].stop_daemon()?;
         self.storage.speed_up()?;
         self.storage.flush(at)?;

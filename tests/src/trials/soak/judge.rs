@@ -62,13 +62,16 @@ impl Soak<'_> {
         let home = REST_WITHIN.wait().retry(|| self.only_copy())?;
         self.check_disk(home)?;
         self.check_changes(home)?;
+        self.bring_bystander_up()?;
         if self.tidy(home)? {
+            self.bring_bystander_up()?;
             self.answers()?;
             self.check_disk(home)?;
         }
         REST_WITHIN.wait().every_ms(200).try_until("the domain is listed on its host", || {
             let list = self.ask(&["vm", "list"])?;
-            Ok(list["vms"][0]["host"] == self.consoles[home].name)
+            let mut vms = list["vms"].as_array().into_iter().flatten();
+            Ok(vms.any(|vm| vm["name"] == VM && vm["host"] == self.consoles[home].name))
         })?;
         Ok(home)
     }

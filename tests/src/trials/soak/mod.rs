@@ -4,6 +4,7 @@
 //! After each episode the site is repaired, and `judge` looks at the hosts.
 
 mod advice;
+mod bystander;
 mod commands;
 mod console;
 mod faults;
@@ -31,6 +32,7 @@ use crate::lab::hold::{Hold, Point};
 use crate::lab::rate::Rate;
 use crate::lab::site::Site;
 use crate::libvirt::Libvirt;
+use bystander::Bystander;
 use console::{Console, Copies};
 use faults::Broken;
 use operator::{Notes, Operator};
@@ -52,7 +54,8 @@ const PROMPT_WITHIN: Wait = Wait::within(Duration::from_millis(2500)).every_ms(1
 
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// It also chooses the kind of the disk, and the number of coordinators.
+    /// It also chooses the kind of the disk, the number of coordinators, and whether there is a
+    /// bystander.
     pub seed: u64,
     /// Episodes that are left out, to repeat a later one sooner.
     pub skip: usize,
@@ -70,6 +73,10 @@ pub struct Options {
 impl Options {
     fn coordinators(&self) -> u8 {
         if self.seed % 4 == 3 { 3 } else { 1 }
+    }
+
+    fn has_bystander(&self) -> bool {
+        self.seed % 3 == 2
     }
 
     /// The episodes with their numbers. The upgrade has none.
@@ -94,6 +101,7 @@ impl Options {
 
 struct Soak<'a> {
     broken: Broken,
+    bystander: Option<Bystander>,
     hold: Option<(Point, Hold)>,
     client: Client,
     site: Site<'a>,
@@ -189,6 +197,7 @@ impl Soak<'_> {
     }
 
     fn step(&mut self, step: Step) -> Result<()> {
+        self.watch_bystander();
         let met = self.met();
         let outcome = match step {
             Step::Product(command) => self.command(command)?,
@@ -293,6 +302,7 @@ impl Soak<'_> {
     /// Prints the state in which a violation has left the site.
     fn show(&self) {
         println!("  copies: {:?}", Copies::on(&self.consoles).0);
+        println!("  {:?}: {:?}", self.bystander, Copies::on(&self.bystander_consoles()).0);
         for (at, host) in self.consoles.iter().enumerate() {
             let files = self.files(at).unwrap_or_default().into_iter().map(|(_, name)| name);
             let files: Vec<_> = files.collect();

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
+use super::bystander::BYSTANDER;
 use super::console::Console;
 use super::storage::{Layout, Storage};
 use super::{LINK, Options, Soak, Tally, VM};
@@ -36,7 +37,8 @@ pub fn run(options: &Options, tally: &mut Tally) -> Result<()> {
     let lab = Lab::up(&Topology { hosts_per_rack: 1, coordinators, third_rack: true })?;
     let storage = Storage::make(&lab, Layout::of(options.seed), throttle.as_ref())?;
     let mut soak = Soak::up(&lab, storage, options, tally)?;
-    let done = soak.boot().context("the domain does not boot").and_then(|()| soak.run(options));
+    let done =
+        soak.boot(options).context("the domain does not boot").and_then(|()| soak.run(options));
     match &options.logs {
         _ if done.is_ok() => {}
         None => soak.site.show_logs(),
@@ -68,6 +70,7 @@ impl<'a> Soak<'a> {
         let outside = topology::management(lab.prefix());
         Ok(Self {
             broken: Default::default(),
+            bystander: None,
             hold: None,
             site: Site::up(lab, settings)?,
             client: Client::start(&outside, network::address(0), CLIENT_PATIENCE, CLIENT_PAUSE),
@@ -88,7 +91,7 @@ impl<'a> Soak<'a> {
         })
     }
 
-    fn boot(&self) -> Result<()> {
+    fn boot(&mut self, options: &Options) -> Result<()> {
         (0..self.hosts.len()).try_for_each(|at| self.link(at).shape(LINK))?;
         let paths = &self.storage.paths;
         self.consoles[0].shell(&paths.install())?;
@@ -106,6 +109,10 @@ impl<'a> Soak<'a> {
         for other in others {
             let copy = r#"cp -ru "$0/cache/qemu/capabilities" "$1/cache/qemu/" 2>&1 || true"#;
             shell(copy, &[first.folder(), other.folder()])?;
+        }
+        if options.has_bystander() {
+            self.start_bystander()?;
+            self.site.wait_listed(&[BYSTANDER])?;
         }
         self.answers()?;
         self.site.wait_listed(&[VM])

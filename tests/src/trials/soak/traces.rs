@@ -89,7 +89,7 @@ impl Soak<'_> {
 
     /// What the hosts have that a site without Rackferry would not have.
     fn traces(&self, home: usize) -> Result<Vec<String>> {
-        let mut found = Vec::new();
+        let mut found = self.traces_of_bystander();
         for (at, host) in self.consoles.iter().enumerate() {
             let mut note = |is_so: bool, what: &str| {
                 found.extend(is_so.then(|| format!("{what} on {}", host.name)));
