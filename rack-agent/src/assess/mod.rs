@@ -19,7 +19,7 @@ use memories::Reader;
 
 #[derive(Debug)]
 pub struct Options {
-    /// Of one core.
+    /// The share of one core that may be used, in percent.
     pub cpu_percent: f64,
     /// Memory that is not scanned by then is estimated from its sample; disks count raw.
     pub max_time: Duration,

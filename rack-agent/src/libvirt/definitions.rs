@@ -250,7 +250,7 @@ impl<'a> Definitions<'a> {
         self.save_owners_of(name, copied, false).await
     }
 
-    /// The same, also for a backup.
+    /// Like [`Self::save_owners`], also for a backup.
     pub async fn save_owners_of(
         &self,
         name: &str,

@@ -350,7 +350,7 @@ impl Driver for DomainDriver {
         self.has_quit.load(Ordering::SeqCst)
     }
 
-    /// Of a QEMU that dies during Finish, only libvirt's answer shows that its guest has not run.
+    /// If QEMU dies during Finish, only libvirt's answer shows that its guest has not run.
     async fn finished(&self) {
         if let Part::Arrives(arriving) = self.current()
             && timeout(SETTINGS_LIMIT, arriving.finished()).await.is_err()

@@ -26,7 +26,7 @@ const ASKED_AFTER: Duration = Duration::from_millis(500);
 /// QEMU answers only when it has flushed the disks.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(600);
 
-/// Of one migration. Clones share it.
+/// Knows whether somebody has suspended a domain during one migration. Clones share it.
 #[derive(Clone)]
 pub(super) struct Suspension {
     pub link: Link,

@@ -21,7 +21,7 @@ use crate::vm::{ProcessId, QemuProcess, Vm, VmDir, VmManager};
 
 /// The lineages with which a VM's disks have arrived.
 const ARRIVED: Note<Vec<Lineage>> = Note::json(&kinds::LINEAGE);
-/// Of one disk. Older images are left to the operator.
+/// A disk remembers at most so many ancestors. Older images are left to the operator.
 const ANCESTORS_MAX: usize = 64;
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 const CHECKED_WITHIN: Duration = Duration::from_secs(10);

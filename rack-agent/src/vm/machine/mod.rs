@@ -49,7 +49,7 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmSummary {
     pub name: String,
-    /// Of a domain: what tells it from others of its name.
+    /// What tells a domain from others of its name. Other VMs have none.
     pub uuid: Option<String>,
     /// Bytes of guest memory.
     pub memory_bytes: u64,
