@@ -7,7 +7,7 @@ use rackferry_hook::Call;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{HookedMove, When};
-use crate::host::NoteFile;
+use crate::host::note::NoteFile;
 use crate::vm::{ProcessId, QemuProcess, VmError};
 
 /// Calls the program. Its process is named in the file `running` until it has ended.
