@@ -40,22 +40,17 @@ impl Soak<'_> {
         self.repair()?;
         self.bring_up()?;
         if self.check_guest()? {
-            REPORTED_WITHIN.wait().try_until(
-                "the failover that lost entries is reported",
-                || {
-                    let since = format!("{}s", self.began.elapsed().as_secs() + 1);
-                    let events =
-                        self.site.cli(&["events", "--since", &since, "--output", "json"])?;
-                    let events = String::from_utf8_lossy(&events.stdout);
-                    Ok(events.contains("\"failed-over\"") || events.contains("\"restarted\""))
-                },
-            )?;
+            let is_reported = || {
+                let since = format!("{}s", self.began.elapsed().as_secs() + 1);
+                let events = self.site.cli(&["events", "--since", &since, "--output", "json"])?;
+                let events = String::from_utf8_lossy(&events.stdout);
+                Ok(events.contains("\"failed-over\"") || events.contains("\"restarted\""))
+            };
+            let what = "the failover that lost entries is reported";
+            REPORTED_WITHIN.wait().try_until(what, is_reported)?;
         }
         if self.history.protection.is_some() {
-            REST_WITHIN
-                .wait()
-                .retry(|| self.end_protection())
-                .context("the protection does not end")?;
+            self.end_protection()?;
             self.history.is_promised = false;
             self.bring_up()?;
         }
@@ -196,11 +191,13 @@ impl Soak<'_> {
         })
     }
 
-    pub(super) fn end_protection(&self) -> Result<()> {
-        if self.has_protection()? {
-            self.cli(&format!("unprotect {VM}"))?;
-        }
-        Ok(())
+    /// Says whether there was one.
+    pub(super) fn end_protection(&self) -> Result<bool> {
+        let end = || {
+            let has_one = self.has_protection()?;
+            has_one.then(|| self.cli(&format!("unprotect {VM}"))).transpose().map(|_| has_one)
+        };
+        REST_WITHIN.wait().retry(end).context("the protection does not end")
     }
 
     /// Waits until the guest confirms further entries.

@@ -22,6 +22,10 @@ impl Soak<'_> {
     pub(super) fn tidy(&mut self, home: usize) -> Result<bool> {
         let (began, mut told, mut has_acted) = (Instant::now(), Instant::now(), false);
         loop {
+            // A protection is listed again only when the coordinator has found its domain.
+            if self.history.protection.is_some() {
+                has_acted |= self.end_protection()?;
+            }
             if let Some(merged) = self.operator().commit(home) {
                 let merged = Outcome::of(merged);
                 ensure!(!REST_WITHIN.is_over(began), "a snapshot cannot be merged: {merged:?}");
@@ -41,10 +45,6 @@ impl Soak<'_> {
                     let is_in_time = !REST_WITHIN.is_over(began);
                     ensure!(is_in_time || !is_clean, "the hosts are clean, and doctor is not");
                     ensure!(is_in_time, "doctor's advice does not remove {traces:?}");
-                    // A protection is not listed while the coordinator does not know its domain.
-                    if let Err(why) = self.end_protection() {
-                        self.tell(&format!("the protection does not end: {why:#}"));
-                    }
                     self.site.cli(&["doctor", "--repair"])?;
                     let problems = self.doctor()?;
                     self.follow(&problems)?;
