@@ -122,8 +122,14 @@ impl QemuProcess {
     /// written down.
     pub fn with_argument(wanted: impl Fn(&[u8]) -> bool) -> Result<Option<Self>, VmError> {
         for process in Process::all().map_err(|source| VmError::Process { pid: 0, source })? {
-            if process.arguments().unwrap_or_default().iter().any(&wanted) {
-                return Self::of_pid(process.pid());
+            let pid = process.pid();
+            let arguments = match unless_gone(process.arguments()) {
+                // `hidepid` hides no process that the agent has started.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => None,
+                read => read.map_err(|source| VmError::Process { pid, source })?,
+            };
+            if arguments.is_some_and(|arguments| arguments.iter().any(&wanted)) {
+                return Self::of_pid(pid);
             }
         }
         Ok(None)
