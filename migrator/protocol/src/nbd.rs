@@ -200,7 +200,8 @@ mod tests {
         assert_eq!(decoder.take_data(OPENING), GREETING_BYTES);
         let option = Header::Option { kind: OPTION_EXPORT_NAME, length: 3 };
         assert_eq!(decoder.take_header(&OPENING[GREETING_BYTES..]), Some((option, 16)));
-        assert_eq!((decoder.export(), decoder.take_data(b"vda and more")), (None, 3));
+        assert_eq!(decoder.export(), None);
+        assert_eq!(decoder.take_data(b"vda and more"), 3);
         decoder
     }
 
