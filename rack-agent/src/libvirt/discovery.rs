@@ -189,7 +189,7 @@ async fn forget_ended(vms: &VmManager) {
 
 fn has_ended(vms: &VmManager, vm: &Vm) -> bool {
     let standing = vm.status().standing;
-    // Of one in doubt the coordinator must know: its source may have the only copy.
+    // The coordinator must know of a domain in doubt: its source may have the only copy.
     let is_noted = standing.mark.is_some() || standing.destroyed || vm.is_in_doubt();
     // `doctor` reports this, and the protection continues after the next start.
     let is_missed = || !vm.powered_off() && !vm.has_quit() && vm.dir().was_protected();

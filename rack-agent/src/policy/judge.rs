@@ -136,7 +136,7 @@ impl Judge<'_> {
         if let Some((key, _)) = argument.pairs.iter().find(program) {
             return Some(Breach::Program { option: name.to_owned(), key: key.clone() });
         }
-        // Of options that are one word its commas are not taken apart.
+        // An option that is one path is not taken apart at its commas.
         let whole = text.starts_with('/').then_some(text);
         let values = argument.pairs.iter().flat_map(|(key, value)| [key.as_str(), value.as_str()]);
         let is_firmware = is_firmware(name, text);
@@ -185,7 +185,7 @@ fn guest_data(text: &str) -> Option<Option<PathBuf>> {
 /// Whether an option names firmware that its VM only reads.
 fn is_firmware(option: &str, text: &str) -> bool {
     let pairs = split("", text);
-    // Of a key that is given twice QEMU takes the last.
+    // QEMU takes the last value of a key that is given twice.
     let is = |key: &str, value: &str| {
         pairs.iter().rfind(|(k, _)| k == key).is_some_and(|(_, v)| v == value)
     };

@@ -97,7 +97,7 @@ impl Supervisor {
         if replaces && status.attached {
             status.attached = !self.came_from_attached(&spec).await;
         }
-        // Of a QEMU that runs already nothing can be refused any more.
+        // Nothing can be refused to a QEMU that runs already.
         let confined = !status.attached && self.is_confined(&spec).await?;
         if status.standing.role == Role::Run {
             // An unreadable note must not keep a VM from starting.

@@ -91,7 +91,7 @@ impl VmManager {
         Self::open_with(config, None, Vec::new()).await
     }
 
-    /// The same, on a host with domains to manage, or with folders of local disks.
+    /// Like [`Self::open`], on a host with domains to manage, or with folders of local disks.
     pub(crate) async fn open_with(
         config: ManagerConfig,
         toolstack: Option<Arc<dyn Toolstack>>,

@@ -1,13 +1,14 @@
 //! Notes in the folder of a VM, of what QEMU and libvirt do not know after its agent has ended.
 //!
-//! Of a VM that moves paused: it is to stay so.
+//! For a VM that moves paused, a note says that it is to stay so.
 //!
-//! Of a domain that arrives: libvirt was not told to let it run. libvirt kills such a one when its
-//! agent ends. Without the note the next agent would take it for one that may have run, whose
-//! source must not go on.
+//! For a domain that arrives, a note says that libvirt was not told to let it run. libvirt kills
+//! such a one when its agent ends. Without the note the next agent would take it for one that may
+//! have run, whose source must not go on.
 //!
-//! Of one that leaves: its stream is sent. If its user or its guest has stopped it, libvirt reports
-//! the same state before and after. A guard holds the domain's lock for as long as this note lasts.
+//! For a domain that leaves, a note says that its stream is sent. If its user or its guest has
+//! stopped it, libvirt reports the same state before and after. A guard holds the domain's lock for
+//! as long as this note lasts.
 //!
 //! Before that: its stream is incomplete. A `virsh migrate` that is cut before its end leaves the
 //! domain paused just as our own stream would.

@@ -229,7 +229,7 @@ impl Host<'_> {
     async fn define(&self, domain: &Domain, definition: v1::Definition) -> Result<()> {
         let name = vm_name(domain);
         self.definitions.keep_copy(&name, &definition.xml).await?;
-        // Of a domain that its operator has ended in mid-move, and undefined since.
+        // A hold is left if its operator has ended the domain in mid-move, and undefined it since.
         self.definitions.release(&name).await?;
         off::define(self.client, self.vms.storage(), domain, definition).await?;
         info!(vm = name, "a domain that is shut off is defined");
