@@ -80,7 +80,7 @@ fn a_site_is_made_upgraded_and_removed_as_the_manual_says() {
     }
     let packages = tempfile::tempdir().unwrap();
     make(&programs, packages.path(), "1.0").unwrap();
-    try_out(&programs, packages.path(), Accel::Tcg).unwrap();
+    try_out(&programs, None, packages.path(), Accel::Tcg).unwrap();
 }
 
 #[test]
