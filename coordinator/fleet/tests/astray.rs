@@ -43,6 +43,25 @@ fn a_stray_is_reported_once_and_of_its_own_host() {
     assert_eq!(strays(&desk).0, ["c1"]);
 }
 
+#[test]
+fn the_advice_to_remove_a_dead_copy_has_force_exactly_if_its_agent_demands_that() {
+    for (dead, end) in [
+        (vm("db", RunState::Dead), "vm destroy db"),
+        (moving("db", RunState::Dead, 7), "vm destroy db --force"),
+    ] {
+        for (elsewhere, count) in [(runs("db"), 2), (vec![], 1)] {
+            let mut desk = Desk::new();
+            let a = desk.connect("a1", "a", "a1", runs("db"));
+            desk.connect("e1", "e", "e1", elsewhere);
+            desk.report(a, vec![dead.clone()]);
+            let mut problems = desk.fleet.problems("0.1.0");
+            problems.retain(|it| it.fix.contains("vm destroy"));
+            assert_eq!(problems.len(), count, "{problems:?}");
+            assert!(problems.iter().all(|it| it.fix.ends_with(end)), "{problems:?}");
+        }
+    }
+}
+
 /// An agent lists a VM of another host, and waits for that to die.
 #[test]
 fn a_stray_does_not_inherit_when_the_owners_copy_dies() {

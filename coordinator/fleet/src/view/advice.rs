@@ -41,6 +41,12 @@ pub(crate) fn add_uuid(fix: &mut String, vm: &VmName, uuid: Option<&String>) {
     }
 }
 
+/// The command that removes a copy. Its agent demands `--force` while it counts the copy to a
+/// migration, which it may do long after that has ended.
+fn destroy(vm: &VmName, is_marked: bool) -> String {
+    format!("rackferry-agent vm destroy {vm}{}", if is_marked { " --force" } else { "" })
+}
+
 /// Two copies that both run, of which one must go.
 pub(crate) fn two_copies(vm: &VmName, first: &HostName, second: &HostName, kind: Kind) -> String {
     match kind {
@@ -237,9 +243,15 @@ pub(crate) fn runs_on(there: &HostName) -> String {
 }
 
 /// A dead copy of a VM that runs on another host.
-pub(crate) fn runs_elsewhere(vm: &VmName, host: &HostName, there: &HostName) -> String {
+pub(crate) fn runs_elsewhere(
+    vm: &VmName,
+    host: &HostName,
+    there: &HostName,
+    is_marked: bool,
+) -> String {
     format!(
-        "do not start it: it runs on {there}, or may. If it does, remove the remains on {host}: rackferry-agent vm destroy {vm}"
+        "do not start it: it runs on {there}, or may. If it does, remove the remains on {host}: {}",
+        destroy(vm, is_marked)
     )
 }
 
@@ -277,10 +289,15 @@ pub(crate) fn two_installations(host: &HostName) -> String {
 }
 
 /// A VM that its owner has not, or only dead or stopped, runs elsewhere.
-pub(crate) fn runs_here_alone(vm: &VmName, owner: &HostName, host: &HostName) -> String {
+pub(crate) fn runs_here_alone(
+    vm: &VmName,
+    owner: &HostName,
+    host: &HostName,
+    is_marked: bool,
+) -> String {
     format!(
-        "do not end it on {host}: it is the only copy that runs. Remove the remains on {owner}: rackferry-agent vm destroy \
-         {vm} (--force if it takes part in a migration)"
+        "do not end it on {host}: it is the only copy that runs. Remove the remains on {owner}: {}",
+        destroy(vm, is_marked)
     )
 }
 
@@ -302,16 +319,13 @@ pub(crate) fn hung_target(vm: &VmName, source: &HostName, target: &HostName) -> 
     )
 }
 
-/// A copy that has to go if it is not needed. `marked`: its agent still counts it to a migration.
-pub(crate) fn unneeded_copy(vm: &VmName, host: &HostName, marked: bool) -> String {
-    let force = if marked { " --force" } else { "" };
-    format!(
-        "if the VM runs elsewhere or is not needed, on {host}: rackferry-agent vm destroy {vm}{force}"
-    )
+/// A copy that has to go if it is not needed.
+pub(crate) fn unneeded_copy(vm: &VmName, host: &HostName, is_marked: bool) -> String {
+    format!("if the VM runs elsewhere or is not needed, on {host}: {}", destroy(vm, is_marked))
 }
 
 /// A dead VM whose spec or definition is on its host.
-pub(crate) fn start_again(vm: &VmName, host: &HostName, kind: Kind) -> String {
+pub(crate) fn start_again(vm: &VmName, host: &HostName, kind: Kind, is_marked: bool) -> String {
     let start = match kind {
         Kind::Own => {
             format!("rackferry-agent vm start STATE/vms/{vm}/spec.toml (STATE: its state_dir)")
@@ -319,15 +333,21 @@ pub(crate) fn start_again(vm: &VmName, host: &HostName, kind: Kind) -> String {
         Kind::Domain { .. } => format!("virsh start {vm}"),
     };
     format!(
-        "on {host}, to start it again: {start}; if it is not needed: rackferry-agent vm destroy {vm}"
+        "on {host}, to start it again: {start}; if it is not needed: {}",
+        destroy(vm, is_marked)
     )
 }
 
 /// The same, if no record says that it belongs there.
-pub(crate) fn start_unrecorded(vm: &VmName, host: &HostName, kind: Kind) -> String {
+pub(crate) fn start_unrecorded(
+    vm: &VmName,
+    host: &HostName,
+    kind: Kind,
+    is_marked: bool,
+) -> String {
     format!(
         "wait until all agents are connected; only if it runs on no host, and ran here last: {}",
-        start_again(vm, host, kind)
+        start_again(vm, host, kind, is_marked)
     )
 }
 

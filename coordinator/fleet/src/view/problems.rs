@@ -268,7 +268,9 @@ fn kind(state: &State, vm: &VmName, hosts: &[&HostName]) -> Kind {
 
 fn stray(state: &State, vm: &VmName, host: &HostName) -> Problem {
     let owner = state.store.vm(vm).map_or(host, |vm| &vm.owner);
-    let (cause, fix) = match state.listed_vm(owner, vm).map(|vm| vm.run_state) {
+    let of_owner = state.listed_vm(owner, vm);
+    let is_marked = of_owner.is_some_and(|it| it.migration.is_some());
+    let (cause, fix) = match of_owner.map(|it| it.run_state) {
         _ if !state.is_connected(owner) => {
             let cause =
                 format!("it runs here, but belongs to {owner}, whose agent is not connected");
@@ -281,7 +283,7 @@ fn stray(state: &State, vm: &VmName, host: &HostName) -> Problem {
         }
         None | Some(RunState::Dead | RunState::MovedOut) => (
             format!("it runs here, but belongs to {owner}, where it does not run"),
-            advice::runs_here_alone(vm, owner, host),
+            advice::runs_here_alone(vm, owner, host, is_marked),
         ),
         Some(RunState::Running | RunState::Paused) => {
             (format!("it runs here, but belongs to {owner}"), both_run(state, vm, [host, owner]))
@@ -393,13 +395,14 @@ fn dead_copy(
     state: &State,
     host: &HostName,
     vm: &VmReport,
-    start: fn(&VmName, &HostName, Kind) -> String,
+    start: fn(&VmName, &HostName, Kind, bool) -> String,
 ) -> String {
+    let is_marked = vm.migration.is_some();
     match astray::alive_beside(state, &vm.name, &[host])
         .filter(|_| !unmanaged::is_namesake(state, host, vm))
     {
-        Some(there) => advice::runs_elsewhere(&vm.name, host, there),
-        None => start(&vm.name, host, kind(state, &vm.name, &[host])),
+        Some(there) => advice::runs_elsewhere(&vm.name, host, there, is_marked),
+        None => start(&vm.name, host, kind(state, &vm.name, &[host]), is_marked),
     }
 }
 
