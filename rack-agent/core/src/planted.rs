@@ -61,16 +61,6 @@ pub enum PlantedBug {
     ArrivingNeverRan,
     /// A lender counts the pause of its last pass as running, and ends its loan.
     PauseEndsLoan,
-    /// A domain that is paused for its last pass is reported as moved out.
-    LastPassIsSent,
-    /// A domain that `virsh migrate` has left paused counts as stopped by our own migration.
-    ForeignPauseIsOurs,
-    /// A source whose agent has died is barred no sooner than any other.
-    OrphanNotBarred,
-    /// A guest counts as never run as long as libvirt's status file has its incoming migration.
-    ArrivingNeverRan,
-    /// A lender counts the pause of its last pass as running, and ends its loan.
-    PauseEndsLoan,
     /// A primary whose QEMU does not answer is reported as dead.
     HungIsDead,
     /// A primary that has handed over is resumed by the next agent.
