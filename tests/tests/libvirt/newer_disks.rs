@@ -58,8 +58,7 @@ fn a_returned_primarys_disk_is_named_only_if_somebody_else_may_have_written_it()
         hosts[0].cut_power().unwrap();
         prints(site, &["protection", "list"], "\"host\":\"b-1\"");
         // Only its programs have ended, so the times of its files are right.
-        hosts[0].boot_again().unwrap();
-        hosts[0].keep_boot_id().unwrap();
+        hosts[0].start_daemon().unwrap();
         site.start_agent("a-1").unwrap();
         protect(site);
         wait_for(|| site.cli_code(&["doctor"]).unwrap() == Some(0));
