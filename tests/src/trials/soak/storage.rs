@@ -188,9 +188,11 @@ impl<'a> Storage<'a> {
         Ok(Self { paths, throttle, slow_devices: Vec::new(), hosts, _server: server, shared })
     }
 
-    /// The folders in which a host has images.
-    pub fn folders(&self, at: usize) -> [&Path; 2] {
-        [self.hosts[at].images.folder(), self.shared.folder()]
+    /// The folders in which a host has images. Its agent keeps those of block devices with its state.
+    pub fn folders(&self, at: usize) -> impl Iterator<Item = PathBuf> {
+        let Own { images, state, .. } = &self.hosts[at];
+        let devices = Some(state.folder().join("devices")).filter(|it| it.exists());
+        [images.folder(), self.shared.folder()].map(Path::to_owned).into_iter().chain(devices)
     }
 
     /// Where a host puts copies of the disk.
