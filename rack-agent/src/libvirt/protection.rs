@@ -142,7 +142,8 @@ impl ProtectionBackend for Domains {
         let domain = self.driver(vm)?.domain().clone();
         let state = self.libvirt()?.connect().await?.call(call::state(&domain)).await?;
         let names_operator = state == DomainState::Paused(Reason::Operator);
-        Ok(Trace { names_operator, saved_at: super::changed_at(&domain) })
+        let status = tokio::fs::metadata(super::status_file(&domain)).await;
+        Ok(Trace { names_operator, saved_at: status.and_then(|it| it.modified()).ok() })
     }
 
     async fn before_removal(&self, session: &Session) {
