@@ -90,8 +90,37 @@ impl Schedule {
         }
     }
 
+    fn is_suspended(&self) -> bool {
+        let last = |act| self.steps.iter().rposition(|it| *it == Step::Operator(act));
+        last(Act::Suspend) > last(Act::Resume)
+    }
+
+    /// Orders the episode's work. If what the operator has prepared makes the product refuse that,
+    /// the operator ends it, and orders the work again.
+    fn begin(&mut self, command: Command) {
+        self.run(command);
+        let merges = self.steps.contains(&Step::Operator(Act::Blockcommit));
+        let is_migration = matches!(command, Command::Migrate | Command::PostCopy);
+        if !merges && (is_migration || !self.is_suspended()) {
+            return;
+        }
+        if self.is_suspended() {
+            self.act(Act::Resume);
+        }
+        if merges {
+            self.act(Act::Blockcommit);
+            self.accept_spec();
+        }
+        self.run(command);
+    }
+
+    fn accept_spec(&mut self) {
+        self.steps.push(Step::SleepMs(2000));
+        self.run(Command::AcceptSpec);
+    }
+
     fn hiccups(&mut self) {
-        let is_suspended = self.steps.contains(&Step::Operator(Act::Suspend));
+        let is_suspended = self.is_suspended();
         self.steps.extend(hiccups(&mut self.for_hiccups, is_suspended));
     }
 
@@ -101,8 +130,7 @@ impl Schedule {
             let changes: [&[Act]; 3] =
                 [&[Act::AttachDisk], &[Act::Snapshot], &[Act::Snapshot, Act::Blockcommit]];
             self.one(&changes).iter().for_each(|act| self.act(*act));
-            self.steps.push(Step::SleepMs(2000));
-            self.run(Command::AcceptSpec);
+            self.accept_spec();
         }
         if self.percent(40) {
             let act = self.one(&[Act::Describe, Act::Describe, Act::Suspend]);
@@ -145,7 +173,8 @@ impl Schedule {
         };
         let moment =
             if self.percent(50) { self.arm(&occasions) } else { Step::Reach(self.one(&phases)) };
-        self.steps.extend([Step::Product(command), moment]);
+        self.begin(command);
+        self.steps.push(moment);
         self.hiccups();
         if !is_post_copy && self.percent(10) {
             let held = self.arm(&[Occasion::LogWrite]);
@@ -156,12 +185,12 @@ impl Schedule {
     fn protect(&mut self) {
         let mode = self.mode();
         if self.percent(20) {
-            self.run(Command::BeginProtection(mode));
+            self.begin(Command::BeginProtection(mode));
             let ms = self.one(&[500, 2000]);
             self.steps.push(Step::SleepMs(ms));
             return self.hiccups();
         }
-        self.run(Command::Protect(mode));
+        self.begin(Command::Protect(mode));
         self.hiccups();
         if self.percent(25) {
             let held = self.arm(&[Occasion::Checkpoint]);
