@@ -160,7 +160,7 @@ impl Tenancy {
     /// Separates the site, with these VMs and domains.
     pub fn separate(&self, vms: &[(&str, &str)]) {
         let named = rackferry_model::DedupDomain::named;
-        let vms = vms.iter().map(|(vm, domain)| ((*vm).into(), named(*domain)));
+        let vms = vms.iter().map(|&(vm, domain)| (vm.into(), named(domain)));
         self.set_table(DedupDomains { vms: vms.collect(), ..DedupDomains::default() }.into());
     }
 }
