@@ -54,6 +54,31 @@ fn a_domain_with_autostart_outlives_every_fault_in_finish_and_confirm() {
     run(|it| it.point >= Point::FinishDue);
 }
 
+#[test]
+fn a_whole_copy_does_not_have_the_name_of_its_disk_while_its_source_runs_on() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let hosts = two_libvirts(&lab);
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    let (target, named) = (hosts[TARGET].host.name(), disk(&hosts[TARGET]));
+    let hidden = named.with_file_name(".web.img.rackferry-new");
+    fs::write(disk(&hosts[SOURCE]), guest::disk()).unwrap();
+    hosts[SOURCE].start_xml(NAME, &xml(&lab)).unwrap();
+    wait_for(|| is_settled(&site, &hosts[SOURCE]));
+    let hold = lab.arm(&target, Point::Loaded).unwrap();
+    site.cli_json(&["migrate", NAME, "--to", &target, "--detach"]).unwrap();
+    hold.wait(CHECK).unwrap();
+    site.kill_agent(&target).unwrap();
+    drop(hold);
+    wait_for(|| running(&hosts) == [true, false]);
+    let has_data = |path| fs::read(path).unwrap().iter().any(|byte| *byte != 0);
+    assert_eq!([&named, &hidden].map(has_data), [false, true]);
+    site.start_agent(&target).unwrap();
+    wait_for(|| !hidden.exists());
+    drop(site);
+    drop(hosts);
+    lab.down().unwrap();
+}
+
 /// Gives the fallbacks that were taken; none if the test cannot run here.
 fn run(is_wanted: impl Fn(Strike) -> bool) -> Option<Vec<String>> {
     let lab = libvirt_lab(1)?;
