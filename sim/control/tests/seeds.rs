@@ -53,6 +53,11 @@ fn a_vm_on_a_block_device_is_not_forgotten_when_its_backup_dies_in_taking_over()
 }
 
 #[test]
+fn no_order_resumes_a_copy_that_a_cut_virsh_migrate_has_left_paused() {
+    [223, 551, 559].into_iter().for_each(assert_holds);
+}
+
+#[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {
         let (once, again) = (replay(seed, None), replay(seed, None));

@@ -286,7 +286,8 @@ fn sweep_destroyed(state: &mut State, host: &HostName, vm: &VmReport) {
 
 /// A copy that cannot run by itself any more.
 fn sweep_moved_out(state: &mut State, host: &HostName, vm: &VmReport, migration: &MigrationRecord) {
-    if migration.source != *host || migration.is_ordered() {
+    // A copy that counts to no migration was stopped by somebody else's, and may run anywhere.
+    if vm.migration.is_none() || migration.source != *host || migration.is_ordered() {
         return;
     }
     let resume = reconcile::source_goes_on(state, migration);
