@@ -81,8 +81,9 @@ impl Soak<'_> {
         let output = self.site.cli(&line.split(' ').collect::<Vec<_>>())?;
         let said = [output.stderr, output.stdout].concat();
         let said = String::from_utf8_lossy(&said);
-        let lines = said.lines().filter(|line| !line.trim_start().starts_with("warning: "));
-        let said: Vec<_> = lines.flat_map(str::split_whitespace).take(50).collect();
+        // Warnings come before the reason.
+        let reason = &said[said.find("rackferry: ").unwrap_or_default()..];
+        let said: Vec<_> = reason.split_whitespace().take(50).collect();
         ensure!(output.status.success(), "{}: {}", output.status, said.join(" "));
         Ok(())
     }
