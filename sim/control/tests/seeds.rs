@@ -58,6 +58,11 @@ fn no_order_resumes_a_copy_that_a_cut_virsh_migrate_has_left_paused() {
 }
 
 #[test]
+fn a_migration_ends_that_virsh_migrate_has_overtaken() {
+    assert_holds(1055);
+}
+
+#[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {
         let (once, again) = (replay(seed, None), replay(seed, None));

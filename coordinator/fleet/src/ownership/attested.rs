@@ -37,6 +37,8 @@ pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hel
     let early_counts = planted!(state, EarlyListsCount);
     let may_roll_back =
         matches!(reconcile::passed(state, id), Some(Passed::Copying | Passed::Committed));
+    let is_uncommitted =
+        matches!(reconcile::passed(state, id), Some(Passed::Preparing | Passed::Copying));
     let Some(migration) = state.store.migration(id) else { return };
     let Some(agent) = state.reports.agents.get(host) else { return };
     let lost = state.store.lost(host, migration.generation);
@@ -71,7 +73,10 @@ pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hel
             None => {}
         }
     } else {
-        let ours = listed.filter(|vm| vm.migration.is_none_or(|other| other == id));
+        // Our copy loses its mark only after a commit. Before that, `virsh migrate` has brought one
+        // without a mark, and ours is gone.
+        let is_foreign = |vm: &VmReport| is_uncommitted && vm.is_domain();
+        let ours = listed.filter(|vm| vm.migration.map_or(!is_foreign(vm), |other| other == id));
         let (boot, conclusive) = match &migration.stage {
             Stage::Preparing { target_boot } => (Some(target_boot), live.ready),
             Stage::Started { target_boot, .. } => (Some(target_boot), true),
