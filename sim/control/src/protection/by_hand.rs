@@ -79,6 +79,8 @@ impl World<'_> {
 
     fn step_watched(&mut self, scene: &mut Scene) -> Result<(), Violation> {
         self.watch_images(scene);
+        // A failover would also break the invariant of copies, whose words would hide the cause.
+        self.newest = None;
         self.step()?;
         let backup = &self.hosts[scene.backup];
         if backup.vm.is_some() {
