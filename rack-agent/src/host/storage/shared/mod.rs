@@ -151,7 +151,9 @@ impl SharedFile {
     /// Frees the name of an outdated image. If somebody has used that file since the pair began, and
     /// it has no other name, it gets one.
     fn make_way(&self, folder: &Folder, suffix: &str) -> io::Result<()> {
-        folder.make_way(suffix, |about| self.older.contains(&Version::of(about)))
+        // Some NFS 3 servers hide a QEMU's locks from a test, but refuse a write lock (decision 102).
+        let is_used = folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked);
+        folder.make_way(suffix, |about| !is_used && self.older.contains(&Version::of(about)))
     }
 
     /// The outdated images beside this one that have made way for newer ones.
