@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
-use rackferry_agent_core::protection::pause::Trace;
 use rackferry_libvirt::disks::drives;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Offer, may_leave};
@@ -138,12 +137,10 @@ impl ProtectionBackend for Domains {
         Ok(prepared)
     }
 
-    async fn trace_pause(&self, vm: &Vm) -> Result<Trace> {
+    async fn is_suspended(&self, vm: &Vm) -> Result<bool> {
         let domain = self.driver(vm)?.domain().clone();
         let state = self.libvirt()?.connect().await?.call(call::state(&domain)).await?;
-        let names_operator = state == DomainState::Paused(Reason::Operator);
-        let status = tokio::fs::metadata(super::status_file(&domain)).await;
-        Ok(Trace { names_operator, saved_at: status.and_then(|it| it.modified()).ok() })
+        Ok(state == DomainState::Paused(Reason::Operator))
     }
 
     async fn before_removal(&self, session: &Session) {

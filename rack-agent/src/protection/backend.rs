@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use async_trait::async_trait;
-use rackferry_agent_core::protection::pause::Trace;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas};
 use rackferry_migrator::socket::StreamSocket;
@@ -86,9 +85,9 @@ pub(crate) trait ProtectionBackend: Debug + Send + Sync {
         offered: &[v1::DiskPlace],
     ) -> Result<(Arc<Vm>, Replicas)>;
 
-    /// What shows whether an operator has suspended a primary that is paused.
-    async fn trace_pause(&self, _vm: &Vm) -> Result<Trace> {
-        Ok(Trace::default())
+    /// Whether the VM's manager says that an operator has paused it.
+    async fn is_suspended(&self, _vm: &Vm) -> Result<bool> {
+        Ok(false)
     }
 
     /// Saves what would be deleted with a replaced primary, if that is of this backend.

@@ -325,11 +325,9 @@ impl Stream<'_> {
         }
         // Progress does not count here: a socket's buffer takes a guest's writes for a long time.
         let (is_stalled, ended) = match timeout(OVERDUE_AFTER, &mut epoch).await {
-            Ok(Err(error)) if is_backup_lost(&error) => {
-                (pause::stall(session, vm).await, Err(error))
-            }
+            Ok(Err(error)) if is_backup_lost(&error) => (pause::stall(vm).await, Err(error)),
             Ok(ended) => return ended,
-            Err(_) => tokio::join!(pause::stall(session, vm), epoch),
+            Err(_) => tokio::join!(pause::stall(vm), epoch),
         };
         match (is_stalled, &ended) {
             (Ok(true), Ok(_)) => pause::resume(session, vm).await?,

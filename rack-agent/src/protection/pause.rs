@@ -2,7 +2,6 @@
 
 use anyhow::Result;
 use rackferry_agent_core::protection::note::{Pauser, Role};
-use rackferry_agent_core::protection::pause::{Trace, is_suspended};
 use rackferry_migrator::qmp::RunState;
 use tracing::{info, warn};
 
@@ -20,14 +19,12 @@ pub async fn set_pausing(session: &Session, vm: &Vm, is_pausing: bool) -> Result
 
 /// Pauses a mute guest, whose writes to block devices would keep its backup from taking over. False
 /// if the guest did not run.
-pub async fn stall(session: &Session, vm: &Vm) -> Result<bool> {
+pub async fn stall(vm: &Vm) -> Result<bool> {
     let qmp = vm.monitor();
     if qmp.run_state().await? != RunState::Running {
         return Ok(false);
     }
     qmp.stop().await?;
-    let began = trace(session, vm).await?;
-    *session.stalled.lock() = Some(began);
     info!(vm = vm.name(), "it is paused, because its backup has confirmed no checkpoint");
     Ok(true)
 }
@@ -35,22 +32,14 @@ pub async fn stall(session: &Session, vm: &Vm) -> Result<bool> {
 /// Ends a pause that the agent may have begun, unless an operator has suspended the guest.
 pub async fn resume(session: &Session, vm: &Vm) -> Result<()> {
     let qmp = vm.monitor();
-    if qmp.run_state().await? == RunState::Paused {
-        let now = trace(session, vm).await?;
-        let daemon = session.context.vms.supervisor().daemon();
-        let is_same_daemon = witness::of_pair(session).is_some_and(|it| it.daemon == daemon);
-        let began = *session.stalled.lock();
-        if is_suspended(began, now, is_same_daemon) {
-            warn!(
-                vm = vm.name(),
-                "somebody may have suspended it, so only virsh resume lets it run"
-            );
-        } else {
-            qmp.cont().await?;
-        }
+    if qmp.run_state().await? != RunState::Paused {
+        return Ok(());
     }
-    *session.stalled.lock() = None;
-    Ok(())
+    if is_suspended(session, vm).await? {
+        warn!(vm = vm.name(), "an operator has suspended it, so only virsh resume lets it run");
+        return Ok(());
+    }
+    Ok(qmp.cont().await?)
 }
 
 /// Resumes a VM whose replication has ended in a pause, and leaves all later pauses to others.
@@ -68,6 +57,10 @@ pub async fn end(session: &Session) -> Result<()> {
     Ok(())
 }
 
-async fn trace(session: &Session, vm: &Vm) -> Result<Trace> {
-    session.context.backends.of(vm.spec()).trace_pause(vm).await
+/// A libvirt that has restarted blames an operator for any pause that it has missed, so only the
+/// daemon from the beginning of the pair is believed.
+async fn is_suspended(session: &Session, vm: &Vm) -> Result<bool> {
+    let says_so = session.context.backends.of(vm.spec()).is_suspended(vm).await?;
+    let daemon = session.context.vms.supervisor().daemon();
+    Ok(says_so && witness::of_pair(session).is_some_and(|record| record.daemon == daemon))
 }

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use rackferry_agent_core::protection::pause::Trace;
 use rackferry_agent_core::protection::{Report, Wanted};
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::pace::Pace;
@@ -32,8 +31,6 @@ pub struct Session {
     pub id: MigrationId,
     pub is_backup: bool,
     pub pace: Arc<Pace>,
-    /// How libvirt showed the pause of a primary that waits for its backup, when that began.
-    pub stalled: parking_lot::Mutex<Option<Trace>>,
     wanted: watch::Sender<Wanted>,
     /// The report, and the time of the last checkpoint.
     report: watch::Sender<(ReplicaReport, Instant)>,
@@ -71,7 +68,6 @@ impl Session {
             id,
             is_backup,
             pace: Arc::default(),
-            stalled: parking_lot::Mutex::default(),
             wanted: watch::Sender::new(Wanted::before_first_list(is_backup)),
             report: watch::Sender::new((report, Instant::now())),
             recalled: AtomicU64::new(0),

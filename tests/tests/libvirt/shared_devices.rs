@@ -269,12 +269,14 @@ fn a_domain_that_waits_for_its_backup_is_resumed_unless_it_was_suspended() {
             wait_for(|| count("has confirmed no checkpoint") > stalls);
             assert_eq!(state(), "paused");
             if is_suspended {
+                // libvirt ignores the suspension of a domain that it shows as paused.
+                primary.virsh(&["resume", NAME]).unwrap();
                 primary.virsh(&["suspend", NAME]).unwrap();
             }
             site.agent(HOSTS[1]).unwrap().signal(Signal::CONT).unwrap();
             site.start_coordinators().unwrap();
         }
-        wait_for(|| count("may have suspended it") == 1);
+        wait_for(|| count("an operator has suspended it") == 1);
         let written = volume.word(512);
         wait_for(|| site.cli_json(&["unprotect", NAME]).is_ok());
         wait_for(|| listed(site).is_null());

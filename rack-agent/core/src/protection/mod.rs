@@ -7,7 +7,6 @@ pub mod backup;
 pub mod checkpoints;
 pub mod custody;
 pub mod note;
-pub mod pause;
 pub mod primary;
 pub mod rollback;
 pub mod swap;

@@ -3,7 +3,6 @@
 use std::time::{Duration, SystemTime};
 
 use rackferry_agent_core::protection::custody::{self, Custody, Doubt, Lock, Look, Reading, Stamp};
-use rackferry_agent_core::protection::pause::{Trace, is_suspended};
 use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
 use rackferry_agent_core::protection::rollback::{self, Seals, Write};
 use rackferry_agent_core::protection::{Wanted, backup};
@@ -211,23 +210,5 @@ fn the_rollback_of_a_dead_backup_goes_on_only_as_far_as_its_seals_allow() {
         assert_eq!(found, expected, "{sealed:?}");
         assert!(seals.let_owner_go_on(true) && seals.let_leaver_finish(true, false));
         assert_eq!(seals.let_leaver_finish(true, true), seals == Seals::All);
-    }
-}
-
-#[test]
-fn a_pause_is_the_operators_if_the_same_libvirt_says_so_or_has_saved_it_again() {
-    let trace = |names_operator, seconds| Trace {
-        names_operator,
-        saved_at: Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)),
-    };
-    for (began, now, expected) in [
-        (None, trace(false, 2), false),
-        (None, trace(true, 2), true),
-        (Some(trace(false, 1)), trace(false, 1), false),
-        (Some(trace(false, 1)), trace(false, 2), true),
-        (Some(Trace::default()), Trace::default(), false),
-    ] {
-        let found = [true, false].map(|is_same_daemon| is_suspended(began, now, is_same_daemon));
-        assert_eq!(found, [expected, false], "{began:?} {now:?}");
     }
 }

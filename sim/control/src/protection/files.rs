@@ -154,7 +154,7 @@ impl World<'_> {
         let Some(files) = self.files.as_mut().filter(|_| self.hosts[at].standby.is_some()) else {
             return true;
         };
-        let runs = self.dice.chance(800) && files.swap_once(session) == Swap::Run;
+        let runs = self.dice.chance(500) && files.swap_once(session) == Swap::Run;
         files.swapping = (!runs).then_some((at, session));
         if runs {
             files.open.insert(self.clients.life + 1, Some(session));
