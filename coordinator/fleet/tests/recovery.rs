@@ -596,8 +596,7 @@ fn a_restart_is_told_if_the_host_has_outlived_its_agent() {
     for (case, end, seconds, expected) in [
         ("a power cut", None, 40, None),
         ("a stopped agent", Some(true), 1, Some(true)),
-        ("a crash long before", Some(false), 40, Some(true)),
-        ("a crash with its host", Some(false), 1, Some(false)),
+        ("a crash of its agent", Some(false), 40, Some(false)),
     ] {
         let mut desk = without_agent(end);
         desk.pass(seconds * SECOND);
@@ -612,8 +611,8 @@ fn a_restart_is_told_if_the_host_has_outlived_its_agent() {
 }
 
 #[test]
-fn a_host_whose_agent_has_ended_is_fenced_only_by_hand_until_that_has_returned() {
-    let mut desk = without_agent(Some(false));
+fn a_host_whose_agent_was_stopped_is_fenced_only_by_hand_until_that_has_returned() {
+    let mut desk = without_agent(Some(true));
     desk.pass(100 * SECOND);
     assert_eq!(task(&mut desk), None);
     let a1 = join(&mut desk, "a1", vec![domain("db", "u1", Running)]);
@@ -621,4 +620,22 @@ fn a_host_whose_agent_has_ended_is_fenced_only_by_hand_until_that_has_returned()
     desk.handle(Event::Disconnected(a1));
     desk.pass(100 * SECOND);
     assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Fence(_)));
+}
+
+#[test]
+fn a_host_whose_agent_has_crashed_is_recovered_without_an_operator() {
+    let mut desk = without_agent(Some(false));
+    desk.pass(100 * SECOND);
+    assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Fence(_)));
+    assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { unwatched: None, .. }));
+}
+
+#[test]
+fn an_operators_word_expires_if_the_fence_fails() {
+    let mut desk = without_agent(Some(true));
+    desk.pass(SECOND);
+    recover(&mut desk, false).unwrap();
+    desk.ask(|fleet, now, out| fleet.trust_saved(&"a1".into(), now, out));
+    obey(&mut desk, "a1", Refused("no route".into()));
+    assert_eq!(is_unwatched(&mut desk), Some(true));
 }

@@ -33,6 +33,9 @@ pub struct AgentEnd {
     pub was_stopped: bool,
     /// When its host was declared dead for a recovery.
     pub host_dead_at: Option<Moment>,
+    /// An operator has made sure that the saved definitions are current.
+    #[serde(default)]
+    pub is_checked: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -42,6 +42,7 @@ pub(crate) fn recover(
 }
 
 fn begin(state: &mut State, host: &HostName, places: Vec<String>, is_automatic: bool) {
+    unwatched::forget_check(state, host);
     let earlier = of(state, host);
     let is_fencing = |it: &&Recovery| it.stage == RecoveryStage::Fencing;
     let since = earlier.filter(is_fencing).map_or(state.now, |it| it.since);

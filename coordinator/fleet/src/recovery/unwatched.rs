@@ -2,17 +2,15 @@
 //! disks, and the saved definitions would not show that.
 //!
 //! A host without power closes no connection. So an agent that has closed its own has ended first.
+//! But a crash may have ended its host a moment later, and is no reason to keep VMs down.
 
 use rackferry_model::{Connection, HostName, VmName};
 
 use crate::{
     protection::kept,
-    records::{AgentEnd, MINUTE_NS, Moment, VmRecord},
+    records::{AgentEnd, VmRecord},
     state::State,
 };
-
-/// A host that is dead so soon after a crash of its agent may have died of the same cause.
-const TOGETHER_NS: u64 = MINUTE_NS / 2;
 
 /// The time in which a dead host may have run without its agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,17 +23,6 @@ pub struct Unwatched {
     pub is_certain: bool,
 }
 
-impl Unwatched {
-    fn since(end: AgentEnd, now: Moment) -> Self {
-        let dead = end.host_dead_at.unwrap_or(now);
-        Self {
-            began_ns_ago: now.since(end.at),
-            ended_ns_ago: now.since(dead),
-            is_certain: end.was_stopped || dead.since(end.at) > TOGETHER_NS,
-        }
-    }
-}
-
 /// The agent's own VMs change only through their agent, and those of a manager are not restarted.
 fn domains<'a>(state: &'a State, host: &'a HostName) -> impl Iterator<Item = &'a VmName> {
     let is_domain = |vm: &&VmName| state.store.vm(vm).is_some_and(VmRecord::is_domain);
@@ -46,33 +33,62 @@ fn domains<'a>(state: &'a State, host: &'a HostName) -> impl Iterator<Item = &'a
 pub(crate) fn begin(state: &mut State, connection: Connection, was_stopped: bool) {
     let Some(host) = state.reports.agents.host_of(connection).cloned() else { return };
     if domains(state, &host).next().is_some() {
-        let end = AgentEnd { at: state.now, was_stopped, host_dead_at: None };
+        let end = AgentEnd { at: state.now, was_stopped, host_dead_at: None, is_checked: false };
         state.store.change_host(&host, |host| host.agent_end = Some(end));
+    }
+}
+
+fn change(state: &mut State, host: &HostName, change: impl FnOnce(&mut AgentEnd)) {
+    state.store.change_host(host, |host| _ = host.agent_end.as_mut().map(change));
+}
+
+/// A recovery begins. An operator's earlier word has expired if the host may have run since.
+pub(super) fn forget_check(state: &mut State, host: &HostName) {
+    if !state.is_declared_dead(host) {
+        change(state, host, |end| end.is_checked = false);
     }
 }
 
 /// A repeated recovery keeps the time of the first one.
 pub(super) fn note_death(state: &mut State, host: &HostName) {
     let now = state.now;
-    state.store.change_host(host, |host| {
-        if let Some(end) = &mut host.agent_end {
-            end.host_dead_at.get_or_insert(now);
-        }
-    });
+    change(state, host, |end| _ = end.host_dead_at.get_or_insert(now));
+    if end_of(state, host).is_some_and(|end| !end.was_stopped) && is_automatic(state, host) {
+        let warning = format!(
+            "the agent of {host} has crashed before its host was fenced: its domains are restarted \
+             without any disk that they have got since"
+        );
+        state.note(true, warning);
+    }
 }
 
 /// An operator has made sure that the saved definitions of a host are current.
 pub(crate) fn trust_saved(state: &mut State, host: &HostName) {
-    state.store.change_host(host, |host| host.agent_end = None);
+    change(state, host, |end| end.is_checked = true);
 }
 
+fn end_of(state: &State, host: &HostName) -> Option<AgentEnd> {
+    state.store.host(host)?.agent_end
+}
+
+fn is_automatic(state: &State, host: &HostName) -> bool {
+    super::of(state, host).is_some_and(|recovery| recovery.is_automatic)
+}
+
+/// What the host of a restart is told. After a crash, an automatic recovery must not leave down
+/// what its own fence has ended.
 pub(super) fn of(state: &State, host: &HostName) -> Option<Unwatched> {
-    Some(Unwatched::since(state.store.host(host)?.agent_end?, state.now))
+    let end = end_of(state, host).filter(|end| !end.is_checked)?;
+    (end.was_stopped || !is_automatic(state, host)).then(|| Unwatched {
+        began_ns_ago: state.now.since(end.at),
+        ended_ns_ago: state.now.since(end.host_dead_at.unwrap_or(state.now)),
+        is_certain: end.was_stopped,
+    })
 }
 
 /// Whether a fence might end domains that run, and that no host would then restart by itself.
 pub(super) fn fence_may_harm(state: &State, host: &HostName) -> bool {
     let has_no_copy =
         |vm: &VmName| state.store.pair(vm).is_none() && kept::usable(state, vm).is_none();
-    of(state, host).is_some() && domains(state, host).any(has_no_copy)
+    end_of(state, host).is_some_and(|end| end.was_stopped) && domains(state, host).any(has_no_copy)
 }
