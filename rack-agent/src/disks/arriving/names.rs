@@ -197,7 +197,7 @@ impl OneCopy<'_> {
         };
         let done = self.run(files(&parent, name), stage)?;
         if done.has_changed {
-            info!(path = %path.display(), "the copy of a disk is removed");
+            info!(for_disk = %path.display(), "an unused copy or its placeholder is removed");
         }
         Ok(done)
     }
