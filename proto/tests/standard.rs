@@ -212,15 +212,15 @@ fn each_rule_finds_what_breaks_it() {
     assert_eq!(broken_by(field), ["FIELD_LOWER_SNAKE_CASE"]);
     let message = |file: &mut FileDescriptorProto| file.message_type[3].name = name("target_check");
     assert_eq!(broken_by(message), ["MESSAGE_PASCAL_CASE"]);
-    let zero =
-        |file: &mut FileDescriptorProto| file.enum_type[0].value[0].name = name("SEVERITY_NONE");
-    assert_eq!(broken_by(zero), ["ENUM_ZERO_VALUE_SUFFIX"]);
-    let prefix = |file: &mut FileDescriptorProto| file.enum_type[0].value[1].name = name("BLOCKS");
-    assert_eq!(broken_by(prefix), ["ENUM_VALUE_PREFIX"]);
-    let lower = |file: &mut FileDescriptorProto| {
-        file.enum_type[0].value[1].name = name("SEVERITY_blocks");
+    let severity = |value: usize, text: &str| {
+        broken_by(|file| {
+            let severity = file.enum_type.iter_mut().find(|it| it.name() == "Severity");
+            severity.unwrap().value[value].name = name(text);
+        })
     };
-    assert_eq!(broken_by(lower), ["ENUM_VALUE_UPPER_SNAKE_CASE"]);
+    assert_eq!(severity(0, "SEVERITY_NONE"), ["ENUM_ZERO_VALUE_SUFFIX"]);
+    assert_eq!(severity(1, "BLOCKS"), ["ENUM_VALUE_PREFIX"]);
+    assert_eq!(severity(1, "SEVERITY_blocks"), ["ENUM_VALUE_UPPER_SNAKE_CASE"]);
     let service = |file: &mut FileDescriptorProto| file.service[0].name = name("Checks");
     assert_eq!(broken_by(service), ["SERVICE_SUFFIX"]);
     let other = |file: &mut FileDescriptorProto| {
