@@ -223,7 +223,7 @@ impl Qmp {
         };
         let removed = removed.await;
         // That may take long enough for somebody to migrate the paused VM.
-        if self.run_state().await?.is_migration() {
+        if self.run_state().await.inspect_err(|_| self.resume_later())?.is_migration() {
             return removed;
         }
         removed.and(self.cont().await)
@@ -369,5 +369,24 @@ mod tests {
             };
             assert_eq!(tokio::join!(qmp.finish_mirrors(1), serve).0.is_ok(), is_whole, "{end}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_guest_resumes_although_its_state_was_unknown_when_its_mirrors_ended() {
+        let (qmp, mut monitor) = Monitor::connected().await;
+        let jobs = json!([{"device": MIRROR, "ready": true, "status": "ready"}]).to_string();
+        let serve = async {
+            monitor.answer("query-block-jobs", &jobs).await;
+            monitor.answer("query-status", r#"{"status": "running"}"#).await;
+            monitor.answer("stop", "{}").await;
+            monitor.answer("query-block-jobs", r#""no jobs""#).await;
+            monitor.answer("query-status", r#""no state""#).await;
+        };
+        let (ended, ()) = tokio::join!(qmp.end_mirrors(), serve);
+        ended.unwrap_err();
+        // The monitor fails the test if the connection closes before these commands.
+        drop(qmp);
+        monitor.answer("query-status", r#"{"status": "paused"}"#).await;
+        monitor.answer("cont", "{}").await;
     }
 }

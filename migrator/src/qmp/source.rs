@@ -9,6 +9,7 @@ use qapi::qmp::{
     query_status, quit, stop,
 };
 use serde_json::Value;
+use tracing::error;
 
 use super::answers::{Capabilities, Capability, MemorySize, Parameters, StatusInfo};
 use super::commands::SetCapabilities;
@@ -285,6 +286,21 @@ impl Qmp {
     /// Lets the VM run.
     pub async fn cont(&self) -> Result<(), QmpError> {
         self.execute(cont {}).await
+    }
+
+    /// Lets a paused VM run as soon as QEMU says that it has not migrated, however late that is.
+    pub(crate) fn resume_later(&self) {
+        let qmp = self.clone();
+        tokio::spawn(async move {
+            // A QEMU that completes a migration, or waits for its storage, answers only afterwards.
+            let resumed = match qmp.within(Duration::MAX).run_state().await {
+                Ok(state) if !state.is_migration() => qmp.cont().await,
+                asked => asked.map(drop),
+            };
+            if let Err(error) = resumed {
+                error!(qmp = %qmp.path().display(), %error, "the VM may be left paused");
+            }
+        });
     }
 
     /// Stops the VM.

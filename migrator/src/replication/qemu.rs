@@ -9,7 +9,7 @@ use rackferry_migrator_protocol::stream::synthetic;
 use rackferry_userfault::{DEVICE, Userfault};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::task::spawn_blocking;
-use tracing::{error, info};
+use tracing::info;
 
 use super::error::ReplicationError::{self, Changed, Refused};
 use super::error::{Result, cannot};
@@ -238,17 +238,9 @@ struct ResumeOnDrop(Option<Qmp>);
 
 impl Drop for ResumeOnDrop {
     fn drop(&mut self) {
-        let Some(qmp) = self.0.take() else { return };
-        tokio::spawn(async move {
-            // A QEMU that completes a migration answers only afterwards.
-            let resumed = match has_migrated(&qmp.within(Duration::MAX)).await {
-                Ok(false) => qmp.cont().await,
-                asked => asked.map(drop),
-            };
-            if let Err(error) = resumed {
-                error!(qmp = %qmp.path().display(), %error, "the VM may be left paused");
-            }
-        });
+        if let Some(qmp) = &self.0 {
+            qmp.resume_later();
+        }
     }
 }
 
