@@ -52,7 +52,7 @@ pub(super) async fn wait_for_others(vms: &VmManager) {
 /// Tells the coordinator whether domains run on without an agent (decision 138). If that gets lost,
 /// the coordinator takes the end for a crash. Cancel safe.
 pub(super) async fn say_farewell(agent: &Agent) {
-    if agent.is_connected() && agent.vms().all().iter().any(|vm| vm.spec().is_domain()) {
+    if agent.is_connected() && agent.domains.0.is_some() {
         let host_shuts_down = is_shutting_down().await == Some(true);
         agent.context.inputs.send(Input::Farewell { host_shuts_down }).await;
         sleep(SENT_WITHIN).await;
