@@ -105,7 +105,7 @@ fn rename_without_flag(folder: &File, from: &Path, to: &Path) -> io::Result<()> 
 pub fn link(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
     let inode = |name: &Path| statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map(|it| it.st_ino);
     match linkat(folder, from, folder, to, AtFlags::empty()) {
-        Err(Errno::NOENT) => Ok(()),
+        Err(Errno::NOENT) if inode(from) == Err(Errno::NOENT) => Ok(()),
         Err(Errno::EXIST) if inode(from)? == inode(to)? => Ok(()),
         linked => Ok(linked?),
     }
@@ -229,8 +229,8 @@ pub mod tests {
         let folder = File::open(temp.path()).unwrap();
         ["a", "b"].iter().for_each(|name| fs::write(temp.path().join(name), name).unwrap());
         let works = |(from, to): (&str, &str)| link(&folder, from.as_ref(), to.as_ref()).is_ok();
-        let found = [("a", "c"), ("a", "c"), ("b", "c"), ("gone", "d")].map(works);
-        assert_eq!(found, [true, true, false, true]);
+        let found = [("a", "c"), ("a", "c"), ("b", "c"), ("gone", "d"), ("a", "no/d")].map(works);
+        assert_eq!(found, [true, true, false, true, false]);
     }
 
     /// The times of files advance in steps of up to 10 ms.
