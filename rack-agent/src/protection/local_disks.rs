@@ -46,7 +46,9 @@ impl Abandoned {
             .filter(|it| it.backup.is_some() && (it.is_mute || note.is_handed_over()));
         let mut witnessed = None;
         if let Some(record) = lossless {
-            let oldest = record.oldest_write.unwrap_or(SystemTime::UNIX_EPOCH);
+            // A power cut can set the time of an image back to before the pair.
+            let oldest = record.oldest_write.filter(|_| !record.predates_boot());
+            let oldest = oldest.unwrap_or(SystemTime::UNIX_EPOCH);
             witnessed = Some(oldest..=self.witness.last_seen(session)?);
         }
         self.images.resize(note.images.len(), Custody::after_end());

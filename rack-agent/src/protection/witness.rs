@@ -1,7 +1,7 @@
 //! What a primary's host knows of the VM's last pair, also after somebody has started the VM anew
 //! (decision 124). The record is `primaries/NAME.json` in the state directory. Its time of
-//! modification says when an agent last saw the pair's QEMU alive. That time is not flushed, because
-//! no time of a file is trusted after a boot (decision 133).
+//! modification says when an agent last saw the pair's QEMU alive. That time is flushed, or the QEMU's
+//! own last writes would look like somebody else's after a power cut.
 
 use std::fs::{self, File};
 use std::io;
@@ -188,7 +188,7 @@ async fn store(session: Arc<Session>, mut seen: watch::Receiver<SystemTime>) {
         let (path, at) = (file(&session).path().to_owned(), *seen.borrow_and_update());
         let touch = move || {
             let Some(record) = unless_missing(File::open(path))? else { return Ok(()) };
-            record.set_modified(at)
+            record.set_modified(at).and_then(|()| record.sync_all())
         };
         let touched = spawn_blocking(touch).await.unwrap_or_else(|error| Err(error.into()));
         let had_failed = std::mem::replace(&mut has_failed, touched.is_err());
