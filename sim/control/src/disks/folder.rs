@@ -90,6 +90,7 @@ impl Folder {
     }
 
     /// Whether the agent's lock keeps others from the file of this name.
+    #[cfg(any(test, feature = "planted-bugs"))]
     pub fn is_locked(&self, name: Name) -> bool {
         self.run[name as usize].0 == Locking::Held
     }
