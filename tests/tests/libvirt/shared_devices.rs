@@ -279,7 +279,8 @@ fn a_domain_that_waits_for_its_backup_is_resumed_unless_it_was_suspended() {
         wait_for(|| count("an operator has suspended it") == 1);
         let written = volume.word(512);
         wait_for(|| site.cli_json(&["unprotect", NAME]).is_ok());
-        wait_for(|| listed(site).is_null());
+        let protections = || site.cli_json(&["protection", "list"]).unwrap()["protections"].take();
+        wait_for(|| protections().as_array().is_some_and(Vec::is_empty));
         assert_eq!((state().as_str(), volume.word(512)), ("paused", written));
     });
 }
