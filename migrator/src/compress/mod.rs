@@ -87,7 +87,7 @@ pub fn compress<'a>(
     compress_parts(pages.map(|page| &page[..]), effort, output)
 }
 
-/// Like [`Self::compress`], for bytes that need not be pages.
+/// Like [`compress`], for bytes that need not be pages.
 pub fn compress_parts<'a>(
     parts: impl Iterator<Item = &'a [u8]>,
     effort: Effort,

@@ -64,7 +64,7 @@ pub enum StorageError {
 #[error("{0} is locked by another QEMU")]
 pub struct ImageLocked(pub String);
 
-/// The [`Version`] of a file among those of all file systems. It holds only until the host boots.
+/// The version of a file among those of all file systems. It holds only until the host boots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileId {
     device: u64,
