@@ -52,7 +52,7 @@ impl Cores {
 /// Something that is done, or under way on another core.
 #[derive(Debug)]
 pub enum Work<T> {
-    /// Its result.
+    /// The result of work that is done.
     Done(T),
     /// Another core has it.
     Begun(JoinHandle<T>),

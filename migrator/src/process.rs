@@ -163,7 +163,7 @@ impl Process {
         Ok(self.text("smaps")?.lines().any(is_registered))
     }
 
-    /// Its threads.
+    /// The threads of the process.
     pub fn threads(&self) -> io::Result<Vec<Self>> {
         Self::all_within(&self.folder.join("task"))
     }

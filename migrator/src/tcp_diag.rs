@@ -12,7 +12,7 @@ const INET_DIAG_INFO: u16 = 2;
 /// Sets of states.
 const LISTENING: u32 = 1 << 10;
 const CONNECTED: u32 = 0xfff & !LISTENING;
-/// Of `nlmsghdr`.
+/// Size of `nlmsghdr`.
 const HEADER: usize = 16;
 /// Of `inet_diag_msg`, which attributes follow.
 const MESSAGE: usize = 72;

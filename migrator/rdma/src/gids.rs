@@ -13,7 +13,7 @@ const ROCE_V2: &str = "RoCE v2";
 /// An address and its place in the port's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Address {
-    /// Its place.
+    /// The place of the address in the table.
     pub index: u8,
     /// The address.
     pub gid: Gid,

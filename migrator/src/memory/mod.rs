@@ -63,7 +63,7 @@ pub enum MemoryError {
         pid: u32,
         /// Name of the memfd.
         name: String,
-        /// Its size.
+        /// Size of the memfd.
         bytes: u64,
     },
     /// No mapping of a process can be the memory of its guest.

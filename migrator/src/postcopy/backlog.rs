@@ -95,7 +95,7 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    /// Of 64 GiB.
+    /// The pages of 64 GiB.
     const PAGES: u32 = 1 << 24;
 
     fn backlog() -> Backlog {

@@ -24,7 +24,7 @@ use crate::replication::layout::Layout;
 pub(super) struct Holes {
     pub guest: Arc<Guest>,
     userfault: Userfault,
-    /// Of QEMU's descriptor.
+    /// The number that the userfault descriptor has in QEMU.
     number: RawFd,
     readable: AsyncFd<OwnedFd>,
     pub mapped: Mapped,

@@ -31,11 +31,11 @@ const LOADED_LIMIT: Duration = Duration::from_secs(30);
 /// A QEMU that waits for its VM.
 #[derive(Debug)]
 pub struct ArrivingQemu {
-    /// Its monitor.
+    /// The monitor of this QEMU.
     pub qmp: Qmp,
     /// Where it listens for the stream.
     pub socket: StreamSocket,
-    /// Its output.
+    /// The file that takes QEMU's output.
     pub log: PathBuf,
     /// Becomes true just before it is told to let the guest run.
     pub let_run: Arc<AtomicBool>,

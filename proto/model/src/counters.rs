@@ -24,9 +24,9 @@ words! {
         Wire = "wire",
         /// References that the target could not resolve, sent again as content.
         Supplied = "supplied",
-        /// Of the wire: pages after the first pass.
+        /// The part of the wire that is pages after the first pass.
         Repeated = "repeated",
-        /// Of the wire: what compression would have saved where it was left out for time.
+        /// The part of the wire that compression would have saved where it was left out for time.
         Forgone = "forgone",
     }
 }
@@ -63,9 +63,9 @@ pub struct Counters {
 pub struct Saving {
     /// What stock QEMU sends: 9 bytes for a zero page, other pages whole. Without disks.
     pub stock_bytes: u64,
-    /// Of the wire: memory and the state of devices.
+    /// The bytes on the wire for memory and the state of devices.
     pub memory_wire_bytes: u64,
-    /// Of the wire: copied disks.
+    /// The bytes on the wire for copied disks.
     pub disk_wire_bytes: u64,
     /// What stock QEMU sends for these disks. Earlier agents count none.
     #[serde(default)]

@@ -20,7 +20,7 @@ words! {
 pub struct Metric {
     /// Its name, with the prefix `rackferry_`.
     pub name: &'static str,
-    /// Its type.
+    /// The type of the metric.
     pub kind: MetricKind,
     /// Its meaning, for `# HELP`.
     pub help: &'static str,

@@ -203,7 +203,7 @@ fn open_if_zero<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Er
 pub enum LinkLimit {
     /// Bytes per second, headers included.
     Rate(u64),
-    /// Of what the link can carry, 1 to 100.
+    /// A share of what the link can carry, 1 to 100.
     Percent(u8),
 }
 

@@ -40,7 +40,7 @@ words! {
         Unknown = "unknown",
     }
 
-    /// Of a VM whose host is recovered.
+    /// How far the restart of a VM is whose host is recovered.
     #[serde(rename_all = "snake_case")]
     RestartState {
         /// The VM has no new host yet.
@@ -160,7 +160,7 @@ pub struct Duty {
 /// What restored coordinators need to know of a copy, as their log lacks its pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaOrigin {
-    /// Of the cluster that has made the pair.
+    /// The incarnation of the cluster that has made the pair.
     pub incarnation: u64,
     pub peer: HostName,
     pub role: ReplicaRole,

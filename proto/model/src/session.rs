@@ -2,9 +2,9 @@
 //! share one. A migration or a pair uses its id, which is below 2^48; the highest bit tells the
 //! other kinds apart.
 
-/// Of contents that no session has brought.
+/// The number for contents that no session has brought.
 pub const SCANNED: u64 = 0;
-/// Of the holders of blocks in images, by which a source counts them. A claim with this number as
+/// The number by which a source counts the holders of blocks in images. A claim with this number as
 /// its crossing claims nothing: it asks for contents of the called host's images.
 pub const IN_IMAGES: u64 = u64::MAX - 2;
 /// Set in numbers that stand for a scanned memory.
@@ -22,17 +22,17 @@ pub fn of_carrier(random: u64) -> u64 {
     CARRIED | random & (CARRIED - 1)
 }
 
-/// Of a file that is copied whole.
+/// The number for a file that is copied whole.
 pub fn of_file(random: u64) -> u64 {
     FILE | random & (FILE - 1)
 }
 
-/// Of the blocks that a pair's backup gets first.
+/// The number for the blocks that a pair's backup gets first.
 pub fn of_first_copy(pair: u64) -> u64 {
     FIRST_COPY | pair
 }
 
-/// Of the connection of a mirrored disk.
+/// The number for the connection of a mirrored disk.
 pub fn of_disk(migration: u64, number: u8) -> u64 {
     (1 + u64::from(number)) << 48 | migration
 }

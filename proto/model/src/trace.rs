@@ -81,7 +81,7 @@ pub struct SharedContents {
     pub compressed_bytes: Option<u64>,
     /// The VMs that have them in memory, by their places in the list, ascending.
     pub vms: Vec<u32>,
-    /// Likewise, those that have them on their disks.
+    /// The VMs that have them on their disks, by their places in the list, ascending.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<u32>,
     /// Racks that have them already.

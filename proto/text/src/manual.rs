@@ -33,7 +33,7 @@ pub enum Manual {
 pub struct Unwritten {
     /// The page.
     pub path: PathBuf,
-    /// Why.
+    /// Why the page cannot be written.
     #[source]
     pub source: io::Error,
 }

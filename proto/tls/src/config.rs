@@ -33,7 +33,7 @@ pub struct Loaded {
     pub expires: i64,
     /// When the first of its CAs expires, in seconds of Unix.
     pub ca_expires: i64,
-    /// Its CAs.
+    /// The CAs that the configuration trusts.
     pub authorities: Authorities,
     control: Ends,
     pages: Ends,

@@ -65,7 +65,7 @@ pub(crate) struct Trust {
 struct Inner {
     /// Held for a look only, never over an await.
     expelled: RwLock<Arc<BTreeSet<Expelled>>>,
-    /// The same.
+    /// The open connections. The lock is never held over an await.
     open: Mutex<HashMap<u64, Open>>,
     last: AtomicU64,
 }

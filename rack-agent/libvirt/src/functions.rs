@@ -21,7 +21,7 @@ pub struct Interface {
     /// Its hardware address, which tells it from others.
     pub mac: String,
     pub network: String,
-    /// Its element.
+    /// The element of the interface in the domain's XML.
     pub xml: String,
     /// The domain has it now.
     pub is_attached: bool,

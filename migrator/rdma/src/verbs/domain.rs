@@ -89,7 +89,7 @@ impl Mr {
         Ok(Self { raw, pd: Arc::clone(pd) })
     }
 
-    /// Its domain.
+    /// The protection domain that this belongs to.
     pub(crate) fn pd(&self) -> &Arc<Pd> {
         &self.pd
     }

@@ -57,9 +57,9 @@ pub struct GuestOrder {
 /// each change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestReport {
-    /// Of that order; 0: there was none.
+    /// The suspension that the order belongs to; 0: there was no order.
     pub suspension: u64,
-    /// Of that order.
+    /// The step that the order asks for.
     pub step: Step,
     /// What became of it.
     #[serde(flatten)]

@@ -26,7 +26,7 @@ pub struct Hello {
     pub agent_version: String,
     /// It keeps dedup domains apart.
     pub dedup_domains: bool,
-    /// Its start.
+    /// Tells this start of the agent from all others.
     pub boot: BootId,
     /// Its installation; none if it is from before these were told apart.
     pub installation: Option<Installation>,

@@ -9,9 +9,9 @@ use crate::{Counters, Outcome};
 pub struct Progress {
     /// What it does.
     pub activity: Activity,
-    /// Of the first pass, 0 to 1.
+    /// The share of the first pass that is done, 0 to 1.
     pub pass1_ratio: f64,
-    /// Of the pre-copy.
+    /// The round of the pre-copy.
     pub round: u32,
     /// Left in this round.
     pub remaining_bytes: u64,
@@ -61,7 +61,7 @@ pub struct SessionEnd {
     pub reason: String,
     /// All in all.
     pub counters: Counters,
-    /// Of a source.
+    /// What only a source measures.
     pub figures: SessionFigures,
     /// Hex, verify mode only.
     pub memory_digest: String,

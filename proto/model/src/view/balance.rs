@@ -81,13 +81,13 @@ pub struct Rebalance {
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct HostLoad {
     pub host: String,
-    /// Of its memory, now.
+    /// The share of its memory before the moves.
     pub memory_before: f64,
-    /// Of its memory, then.
+    /// The share of its memory after the moves.
     pub memory_after: f64,
-    /// Of its processors, now; none: not known.
+    /// The share of its processors before the moves; none: not known.
     pub cpus_before: Option<f64>,
-    /// Of its processors, then.
+    /// The share of its processors after the moves.
     pub cpus_after: Option<f64>,
 }
 

@@ -33,7 +33,7 @@ pub struct TargetCheck {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmCheck {
     pub vm: String,
-    /// Its owner.
+    /// The host that owns the VM.
     pub host: String,
     /// Nothing blocks it there, and a target takes it.
     pub can_move: bool,

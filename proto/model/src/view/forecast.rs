@@ -23,7 +23,7 @@ pub struct EvacuationForecast {
     /// From its start to its end, or from now on while it runs; without the waits of `busy_jobs`
     /// and `vms_waiting`. None if migrations make no progress.
     pub seconds: Option<Estimate>,
-    /// Of any of its VMs.
+    /// The longest stop of any of its VMs.
     pub longest_stop_ms: Estimate,
     /// No plan sends less.
     pub bound_bytes: u64,
@@ -43,7 +43,7 @@ pub struct EvacuationForecast {
     /// What stock QEMU would send between racks for one pass over the memory, without zero pages;
     /// none if contents are not known.
     pub stock_bytes: Option<u64>,
-    /// Of `core_bytes`: copied disks.
+    /// The part of `core_bytes` that is copied disks.
     pub disk_bytes: u64,
     #[serde(skip)]
     pub fewer_bytes: Option<FewerBytes>,

@@ -19,10 +19,10 @@ pub struct Migration {
     /// The batch of moves it belongs to.
     pub batch_id: Option<String>,
     pub source_host: String,
-    /// The rack of that.
+    /// The rack of that host.
     pub source_rack: String,
     pub target_host: String,
-    /// The rack of that.
+    /// The rack of that host.
     pub target_rack: String,
     /// Guest memory.
     pub memory_bytes: u64,
@@ -32,7 +32,7 @@ pub struct Migration {
     pub attempt: u32,
     /// How far it is.
     pub phase: Received<Phase>,
-    /// Of the first pass, 0 to 1; only rises.
+    /// The share of the first pass that is done, 0 to 1; only rises.
     pub pass1_ratio: f64,
     /// The pass.
     pub round: u32,
@@ -54,7 +54,7 @@ pub struct Migration {
     pub started_unix_ms: Option<u64>,
     /// When it ended.
     pub ended_unix_ms: Option<u64>,
-    /// Of its source session.
+    /// What the session of its source has counted.
     #[serde(flatten)]
     pub figures: SessionFigures,
     /// In verify mode.

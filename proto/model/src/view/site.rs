@@ -11,13 +11,13 @@ use crate::{
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Vm {
     pub name: String,
-    /// Its owner.
+    /// The host that owns the VM.
     pub host: String,
-    /// The rack of that.
+    /// The rack of that host.
     pub rack: String,
     /// Guest memory.
     pub memory_bytes: u64,
-    /// Of its ownership.
+    /// The generation of the VM's ownership.
     pub generation: u64,
     /// How sure its ownership is.
     pub ownership: Received<Ownership>,
@@ -41,9 +41,9 @@ pub struct Vm {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct VmCopy {
     pub host: String,
-    /// The rack of that.
+    /// The rack of that host.
     pub rack: String,
-    /// Its part.
+    /// The part that the copy plays.
     pub role: Received<CopyRole>,
     /// The agent of its host is connected.
     pub connected: bool,
@@ -122,7 +122,7 @@ pub struct RackDetail {
     pub vms_known: u32,
     /// What each of them has, added up.
     pub alone_bytes: u64,
-    /// The same with each content once.
+    /// What they have together, with each content counted once.
     pub together_bytes: u64,
     /// Of that, what other racks have already, the most first.
     pub elsewhere: Vec<ServedPart>,
@@ -158,7 +158,7 @@ pub struct Host {
     pub page_addr: String,
     /// Memory for guests.
     pub memory_bytes: u64,
-    /// Of it, free.
+    /// The memory for guests that is free.
     pub memory_free_bytes: u64,
     /// Its agent is connected.
     pub connected: bool,
@@ -235,7 +235,7 @@ pub struct Limit {
     pub link: String,
     /// In each direction.
     pub bytes_per_second: Option<u64>,
-    /// Of the link's rate.
+    /// A share of the link's rate.
     pub percent: Option<u32>,
 }
 
@@ -270,7 +270,7 @@ pub struct Link {
     pub limit: Option<Limit>,
     /// The lower of its own limit and those of the evacuations that use it.
     pub in_force: Option<LimitInForce>,
-    /// Of evacuations that have not ended.
+    /// The limits of evacuations that have not ended.
     pub evacuation_limits: Vec<EvacuationLimit>,
     /// From a to b.
     pub forth: Lane,
@@ -330,7 +330,7 @@ pub struct Summary {
 pub struct Rack {
     pub name: String,
     pub hosts: Vec<String>,
-    /// Of them, those without an agent.
+    /// Those of its hosts that have no agent.
     pub away: Vec<String>,
 }
 
@@ -352,9 +352,9 @@ pub struct Inventory {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Node {
     pub id: u64,
-    /// Its address.
+    /// The address of the coordinator.
     pub addr: String,
-    /// Its part.
+    /// The part that the coordinator plays.
     pub role: Received<NodeRole>,
     /// Its log up to here is the leader's; known to the leader alone.
     pub matched_index: Option<u64>,
@@ -368,14 +368,14 @@ pub struct Cluster {
     /// The coordinator that answers.
     pub node_id: u64,
     pub leader_id: Option<u64>,
-    /// Its address.
+    /// The address of the leader.
     pub leader_addr: String,
     pub term: u64,
-    /// Of the coordinator that answers.
+    /// The last entry in the log of the coordinator that answers.
     pub last_log_index: u64,
-    /// Of the coordinator that answers.
+    /// The last entry that the coordinator that answers has applied.
     pub applied_index: u64,
-    /// Of the coordinator that answers.
+    /// The last entry in the snapshot of the coordinator that answers.
     pub snapshot_index: u64,
     /// The log begins after it.
     pub purged_index: u64,

@@ -20,7 +20,7 @@ pub enum Error {
     /// The daemon wants a password or a policy's consent.
     #[error("libvirt at {} asks who calls: run the agent as root, or set auth_unix_rw = \"none\"", path.display())]
     Authentication {
-        /// Its socket.
+        /// The socket of libvirt.
         path: PathBuf,
     },
     /// libvirt has answered that it does not do it.

@@ -61,7 +61,7 @@ pub struct Drive {
     pub alias: Option<String>,
     /// libvirt numbers each image anew that it gives to a running QEMU.
     pub index: Option<String>,
-    /// Its image.
+    /// The image in the drive.
     pub source: Source,
     /// QEMU's name of its format.
     pub format: String,

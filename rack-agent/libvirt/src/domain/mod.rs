@@ -30,7 +30,7 @@ pub struct Description {
     pub kvm: bool,
     /// The guest sees the CPU of its host. An emulated one is the same everywhere.
     pub has_host_cpu: bool,
-    /// Its QEMU.
+    /// The program of the domain's QEMU.
     pub emulator: PathBuf,
     /// The kernel that it boots without a disk, and that kernel's initrd.
     pub boot: Option<(PathBuf, Option<PathBuf>)>,

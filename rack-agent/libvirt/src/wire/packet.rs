@@ -54,7 +54,7 @@ pub struct Header {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
     pub header: Header,
-    /// Its values.
+    /// The encoded values that follow the header.
     pub payload: Vec<u8>,
 }
 
