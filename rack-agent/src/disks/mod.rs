@@ -10,13 +10,15 @@
 //! | [`arriving`] | one that a migration or a backup writes |
 //! | [`moving`] | the images of a migrating VM that is no domain, on both of its hosts |
 //! | [`left`] | the image of a VM that has left |
-//! | [`kept`] | an image that a pair has left |
+//! | [`kept`] | the images that a pair has left |
+//! | [`replica`] | the disks of a pair that lasts |
 //! | [`spared`] | any file that stays because somebody else may have used it |
 
 pub mod arriving;
 pub mod kept;
 pub mod left;
 pub mod moving;
+pub mod replica;
 pub mod spared;
 
 use std::fs::File;

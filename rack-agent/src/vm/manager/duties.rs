@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use super::kept::KEPT;
-use super::replicas::REPLICA;
+use crate::disks::kept::KEPT;
+use crate::disks::replica::REPLICA;
 use crate::host::note::{Note, kinds};
 use crate::vm::state_dir::{at, find_process};
 use crate::vm::{StateDir, VmError};

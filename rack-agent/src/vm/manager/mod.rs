@@ -33,9 +33,7 @@ pub(super) mod unmanaged;
 pub use adopt::{Adoption, DeadVm};
 pub use duties::duties;
 pub(crate) use moving_images::end_mirrors;
-pub(crate) use replicas::{NotedDomain, ReplicaNote};
 pub(crate) use shared::DiskKind;
-pub(crate) use shared_devices::SharedDevice;
 pub(crate) use supervisor::Supervisor;
 
 use std::path::PathBuf;

@@ -1,96 +1,29 @@
-//! Primaries and backups of protected VMs: their notes, `replicas/NAME.json` in the state
-//! directory, their images, and how they end.
+//! Primaries and backups of protected VMs: their [notes](crate::disks::replica), their images, and
+//! how they end.
 //!
 //! **Invariant:** no existing image is overwritten, no image that held a whole disk is deleted
 //! unless a newer one replaces it, and no outdated image stays where a spec would boot it.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rackferry_agent_core::protection::note::{Pauser, Role, Stage};
-use rackferry_agent_core::protection::rollback::RollbackStage;
 use rackferry_agent_core::{Step, Writing};
 use rackferry_migrator::replication::{Files, Image};
-use rackferry_model::protection::ReplicaOrigin;
 use rustix::fs::{Mode, OFlags, openat};
-use serde::{Deserialize, Serialize};
 
-use super::SharedDevice;
 use super::shared::failed;
 use crate::disks::IMAGE_LIMIT;
 use crate::disks::arriving::Made;
 use crate::disks::moving::NewImage;
-use crate::host::note::{Note, NoteFile, kinds};
+use crate::disks::replica::{REPLICA, ReplicaNote};
 use crate::host::storage::folder;
-use crate::host::storage::shared::SharedFile;
 use crate::host::storage::users::permitted;
 use crate::host::storage::version::{ImageMark, Version};
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::at;
 use crate::vm::{MigrationId, Supervisor, VmError, VmManager, VmState};
-
-pub(super) const REPLICA: Note<ReplicaNote> = Note::json(&kinds::REPLICA);
-
-/// What the next agent needs to know. Without it, the VM of this name is in no pair.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReplicaNote {
-    pub session: MigrationId,
-    #[serde(flatten)]
-    pub role: Role,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub origin: Option<ReplicaOrigin>,
-    /// This copy's writable disks that are local files.
-    pub images: Vec<PathBuf>,
-    /// Apart from `images`, which older agents rename and delete.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub shared: Vec<SharedFile>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub devices: Vec<SharedDevice>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rollback: Option<RollbackStage>,
-    #[serde(flatten)]
-    pub stage: Stage,
-    /// The marks of `images`, once they are complete.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub marks: Vec<ImageMark>,
-    /// The versions of `images` while they were blank, unless the VM is a domain.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub blanks: Vec<Version>,
-    /// The versions of the VM's kept images on this host, by their kept names, after the agent's last
-    /// write to them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub seals: BTreeMap<PathBuf, Version>,
-    /// The VM's name, if the names of its kept images need it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub kept_for: Option<String>,
-    /// A backup's images, as its journal numbers them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub disks: Vec<Image>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub domain: Option<NotedDomain>,
-}
-
-impl ReplicaNote {
-    pub(crate) fn is_backup(&self) -> bool {
-        self.role == Role::Backup
-    }
-
-    /// Whether the VM must stay paused until the log decides.
-    pub(crate) fn is_handed_over(&self) -> bool {
-        self.role == Role::Primary(Pauser::HandOver)
-    }
-}
-
-/// What a domain needs to boot from the images.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NotedDomain {
-    pub xml: String,
-    pub autostart: bool,
-    pub transient: bool,
-}
 
 impl VmManager {
     /// The notes that an earlier agent has left.
@@ -276,7 +209,7 @@ impl VmManager {
         };
         if note.is_backup() && supervisor.table.standing(name).is_some_and(|it| !it.is_backup()) {
             // The backup has become the VM.
-            supervisor.remove_device_images(name).await?;
+            supervisor.disks.remove_device_images(name).await?;
             return supervisor.remove_replica_note(name).await;
         }
         supervisor.set_elsewhere(name, true).await;
@@ -295,21 +228,14 @@ impl VmManager {
             None => supervisor.withdraw_definition(name).await?,
         }
         supervisor.remove_device_copies(name).await?;
+        let disks = &supervisor.disks;
         if note.stage.is_complete() {
-            return supervisor.keep(name, &note).await;
-        }
-        supervisor.leave_shared(name, &note).await?;
-        supervisor.remove_journal(name, &note).await?;
-        supervisor.remove_device_images(name).await?;
-        for path in &note.images {
-            // The copy itself has gone with the VM, unless it was never opened.
-            let blanks = note.blanks.clone();
-            let remove = move |parent: &fs::File, file: &Path| {
-                Ok(folder::delete(parent, file, |about| blanks.contains(&Version::of(about))))
-            };
-            if let Err(why) = supervisor.disks.in_folder(name, path, remove).await? {
-                supervisor.disks.spare(name, path, why).await;
-            }
+            let closed = disks.close_copy(name, note.clone()).await?;
+            supervisor.leave_shared(name, &note).await?;
+            disks.keep(name, closed).await?;
+        } else {
+            supervisor.leave_shared(name, &note).await?;
+            disks.discard(name, &note).await?;
         }
         supervisor.remove_replica_note(name).await
     }
@@ -326,7 +252,7 @@ impl VmManager {
         {
             // A redo would undo the guest's writes. Only a copy that is set aside gets one.
             if let Some(note) = supervisor.replica_note(name)?
-                && let Err(error) = supervisor.remove_journal(name, &note).await
+                && let Err(error) = supervisor.disks.remove_journal(name, &note).await
             {
                 Fallback::JournalStays.report(name, rackferry_text::causes(&error));
             }
@@ -341,7 +267,7 @@ impl VmManager {
             supervisor.step_of(&taken, Step::Write(Writing::Owned(generation))).await?;
         }
         supervisor.set_elsewhere(name, false).await;
-        supervisor.remove_device_images(name).await?;
+        supervisor.disks.remove_device_images(name).await?;
         supervisor.remove_replica_note(name).await?;
         if let Some(toolstack) = &supervisor.toolstack {
             toolstack.restore_definitions(supervisor).await;
@@ -351,17 +277,13 @@ impl VmManager {
 }
 
 impl Supervisor {
-    pub(super) fn replica_file(&self, name: &str) -> NoteFile<ReplicaNote> {
-        REPLICA.of(&self.config.state_dir, name)
-    }
-
     pub(super) fn replica_note(&self, name: &str) -> Result<Option<ReplicaNote>, VmError> {
-        Ok(self.replica_file(name).read()?)
+        Ok(self.disks.replica_file(name).read()?)
     }
 
     /// Whether the VM is a primary or a backup, or may be.
     pub(super) fn is_paired(&self, name: &str) -> bool {
-        self.replica_file(name).exists()
+        self.disks.replica_file(name).exists()
     }
 
     pub(super) async fn write_replica_note(
@@ -369,7 +291,7 @@ impl Supervisor {
         name: &str,
         note: ReplicaNote,
     ) -> Result<(), VmError> {
-        Ok(self.replica_file(name).save(&note).await?)
+        Ok(self.disks.replica_file(name).save(&note).await?)
     }
 
     pub(super) async fn remove_replica_note(&self, name: &str) -> Result<(), VmError> {
@@ -378,7 +300,7 @@ impl Supervisor {
             return Ok(());
         }
         self.remove_device_copies(name).await?;
-        let note = self.replica_file(name);
+        let note = self.disks.replica_file(name);
         blocking(move || Ok(note.remove().map(drop)?)).await
     }
 }
@@ -386,35 +308,4 @@ impl Supervisor {
 fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(openat(folder, file, flags, Mode::RUSR | Mode::WUSR)?.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_note_of_fb0f86e1_is_read_and_written_unchanged() {
-        let text = r#"{"session":7,"is_backup":true,"images":["/srv/db.img"],"is_complete":true,"is_pausing":false,"is_handed_over":false,"is_destroyed":false}"#;
-        let note: ReplicaNote = serde_json::from_str(text).unwrap();
-        let stored: serde_json::Value = serde_json::from_str(text).unwrap();
-        assert_eq!((note.journal(), serde_json::to_value(&note).unwrap()), (None, stored));
-    }
-
-    #[test]
-    fn role_and_stage_are_stored_as_the_flags_of_released_agents() {
-        use Pauser::{Checkpoints, HandOver, Others};
-        let keys = ["is_backup", "is_pausing", "is_handed_over", "is_complete", "is_destroyed"];
-        for (role, stage, flags) in [
-            (Role::Backup, Stage::Incomplete, [1, 0, 0, 0, 0]),
-            (Role::Backup, Stage::Destroyed { was_complete: false }, [1, 0, 0, 0, 1]),
-            (Role::Primary(Others), Stage::Complete, [0, 0, 0, 1, 0]),
-            (Role::Primary(Checkpoints), Stage::Complete, [0, 1, 0, 1, 0]),
-            (Role::Primary(HandOver), Stage::Destroyed { was_complete: true }, [0, 1, 1, 1, 1]),
-        ] {
-            let note = ReplicaNote { role, stage, ..ReplicaNote::default() };
-            let stored = serde_json::to_value(&note).unwrap();
-            assert_eq!(keys.map(|key| stored[key].as_bool()), flags.map(|it| Some(it == 1)));
-            assert_eq!(serde_json::from_value::<ReplicaNote>(stored).unwrap(), note);
-        }
-    }
 }

@@ -12,11 +12,11 @@ use anyhow::{Context, Result, ensure};
 use rackferry_proto::v1;
 use rackferry_text::causes;
 
-use super::replicas::ReplicaNote;
 use crate::disks::IMAGE_LIMIT;
+use crate::disks::replica::ReplicaNote;
 use crate::host::files::unless_missing;
 use crate::host::storage::shared::cover::Cover;
-use crate::host::storage::shared::{self, OF_BACKUP, OF_PRIMARY, SharedFile};
+use crate::host::storage::shared::{self, SharedFile};
 use crate::host::storage::{ImageLocked, StorageError, disk_identity, open_files, writer};
 use crate::metrics::Fallback;
 use crate::vm::{MigrationId, Supervisor, Vm, VmError, VmManager};
@@ -229,7 +229,7 @@ impl VmManager {
         self.claim_unlocked(name, paths).await
     }
 
-    async fn claim_unlocked(&self, name: &str, paths: Vec<PathBuf>) -> Result<()> {
+    pub(super) async fn claim_unlocked(&self, name: &str, paths: Vec<PathBuf>) -> Result<()> {
         self.supervisor.claim_images(name, paths.clone()).await?;
         for path in paths {
             let is_used = self.storage().ask(&path, writer::has_writer).await;
@@ -237,36 +237,6 @@ impl VmManager {
             ensure!(!is_used.context(path.to_string())?, ImageLocked(path.to_string()));
         }
         Ok(())
-    }
-
-    /// Precedes a boot from a kept copy. Its local disks fit only its own shared ones.
-    pub(super) async fn claim_for_kept(&self, name: &str, note: &ReplicaNote) -> Result<()> {
-        let has_live_disks = note.images.is_empty()
-            && (!note.devices.is_empty() || note.shared.iter().any(|file| !file.is_unmirrored));
-        ensure!(
-            note.domain.is_none() || !has_live_disks,
-            "its definition in STATE/kept/{name}.json may be older than its shared disks, and name \
-             the base of a snapshot; check its disks, copy the newer of UUID.rackferry-backup and \
-             UUID.rackferry-stale in /var/lib/libvirt/swtpm to UUID if it has a TPM, then define and \
-             start it here with virsh"
-        );
-        ensure!(
-            note.is_backup() || note.images.is_empty() || !note.is_mixed(),
-            "its block devices may have changed since a failover replaced its local disks here; \
-             bring its host back, or rename PATH{OF_PRIMARY} to PATH and check the guest's data"
-        );
-        for file in if note.images.is_empty() { Vec::new() } else { note.shared.clone() } {
-            let path = file.real.clone();
-            let suffix = if note.is_backup() { OF_BACKUP } else { OF_PRIMARY };
-            ensure!(
-                self.on_storage(&path, move |_| file.is_in_place()).await?,
-                "{0} is newer than the copy of its local disks; to go back to that time, move it \
-                 away, rename {0}{suffix} to it, and recover again",
-                path.display()
-            );
-        }
-        let paths = note.shared.iter().map(|file| file.path.clone()).collect();
-        self.claim_unlocked(name, paths).await
     }
 
     pub(crate) async fn on_storage<T: Send + 'static>(

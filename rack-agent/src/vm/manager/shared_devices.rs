@@ -7,18 +7,15 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
-use rackferry_agent_core::protection::rollback::RollbackStage;
+use anyhow::{Context, Result, bail};
 use rackferry_migrator::replication::DeviceCopy;
 use rackferry_proto::v1::DiskPlace;
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
-use serde::{Deserialize, Serialize};
 
-use super::replicas::ReplicaNote;
 use crate::disks::IMAGE_LIMIT;
-use crate::host::files::{unless_missing, with_suffix};
+use crate::disks::replica::{ReplicaNote, SharedDevice};
+use crate::host::files::unless_missing;
 use crate::host::storage::disk_identity::{is_same, place};
-use crate::host::storage::folder::metadata;
 use crate::host::storage::version::ImageMark;
 use crate::host::storage::{StorageError, blank, folder, image};
 use crate::vm::error::blocking;
@@ -26,67 +23,12 @@ use crate::vm::state_dir::{at, sync_dir};
 use crate::vm::{Supervisor, VmError, VmManager};
 
 const FOLDER: &str = "devices";
-const MIXED: &str = "mixed:";
-const QCOW2: &str = "qcow2:";
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SharedDevice {
-    pub path: PathBuf,
-    /// The name that it has by itself: after a reboot its path may lead to another device.
-    /// [`MIXED`] and [`QCOW2`] precede it, so that agents that lack them refuse the device.
-    pub volume: String,
-    /// A backup's copy, if that is among its images.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copy: Option<PathBuf>,
-    /// Identifies that copy from its creation on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mark: Option<ImageMark>,
-    /// What a backup has noted when it loaded: so many bytes of the device had this digest when
-    /// the primary was last known to have it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seen: Option<(u64, String)>,
-}
-
-impl SharedDevice {
-    /// The primary's device, which this host should have at `path`.
-    pub(crate) fn at(path: &Path, offered: &DiskPlace) -> Self {
-        Self {
-            path: path.to_owned(),
-            volume: offered.place.clone(),
-            copy: None,
-            mark: None,
-            seen: None,
-        }
-    }
-
-    /// `is_mixed`: its VM also has disks that are files.
-    pub(crate) fn new(path: &Path, name: &str, is_qcow2: bool, is_mixed: bool) -> Self {
-        let mixed = if is_mixed { MIXED } else { "" };
-        let format = if is_qcow2 { QCOW2 } else { "" };
-        let volume = format!("{mixed}{format}{name}");
-        Self { path: path.to_owned(), volume, copy: None, mark: None, seen: None }
-    }
-
-    pub(crate) fn is_mixed(&self) -> bool {
-        self.volume.starts_with(MIXED)
-    }
-
-    /// Else a QEMU elsewhere may run its guest from a file, or have cached the image's tables.
-    pub(crate) fn is_idle_while_sealed(&self) -> bool {
-        !self.is_mixed() && !self.is_qcow2()
-    }
-
-    pub(crate) fn is_qcow2(&self) -> bool {
-        self.volume.trim_start_matches(MIXED).starts_with(QCOW2)
-    }
-}
 
 impl VmManager {
     /// Opens a device past the page cache, if it is still that volume.
     pub(crate) async fn open_device(&self, device: &SharedDevice) -> Result<File, StorageError> {
         let policy = self.supervisor.config.policy.clone();
-        let volume = device.volume.trim_start_matches(MIXED).trim_start_matches(QCOW2);
-        let wanted = DiskPlace { place: volume.to_owned(), ..DiskPlace::default() };
+        let wanted = DiskPlace { place: device.bare_volume().to_owned(), ..DiskPlace::default() };
         let open = move |path: &Path| {
             let found = place(path)?.of("");
             if !found.device || !is_same(&found, &wanted) {
@@ -144,27 +86,6 @@ impl VmManager {
         self.supervisor.config.state_dir.join(format!("rollback-{session}-{index}.sock"))
     }
 
-    /// Precedes a boot from a kept copy. Its local disks fit only the devices of their checkpoint.
-    pub(super) async fn ensure_devices_fit(&self, name: &str, note: &ReplicaNote) -> Result<()> {
-        for device in &note.devices {
-            let Some(copy) = &device.copy else { continue };
-            let suffix = format!(".written-{}", note.session.0);
-            let receipt = with_suffix(copy, &suffix);
-            let find =
-                move |folder: &File, file: &Path| metadata(folder, &with_suffix(file, &suffix));
-            let (path, kept) = (&device.path, with_suffix(copy, &note.suffix()));
-            let format = if device.is_qcow2() { "qcow2" } else { "raw" };
-            ensure!(
-                self.supervisor.disks.in_folder(name, copy, find).await?.is_some(),
-                "{} may be newer than the copy of its local disks; to go back to that time, give it \
-                 room for its whole disk, run this there, and recover again: qemu-img convert -n \
-                 -t none -f raw -O {format} {kept:?} {path:?} && touch {receipt:?}",
-                path.display()
-            );
-        }
-        Ok(())
-    }
-
     pub(crate) async fn create_device_copy(
         &self,
         name: &str,
@@ -211,26 +132,6 @@ impl Supervisor {
         self.config.state_dir.join(FOLDER).join(format!("{name}.copies"))
     }
 
-    /// A backup has become the VM, and the copies among its images are outdated.
-    pub(super) async fn remove_device_images(&self, name: &str) -> Result<(), VmError> {
-        let Some(note) = self.replica_note(name)?.filter(|note| note.rollback.is_none()) else {
-            return Ok(());
-        };
-        for device in &note.devices {
-            let Some(copy) = &device.copy else { continue };
-            // Older agents mark only a complete copy.
-            let mut marks = note.images.iter().zip(&note.marks);
-            let mark = marks.find(|(path, _)| *path == copy).map(|(_, mark)| *mark).or(device.mark);
-            let remove = move |parent: &File, file: &Path| {
-                Ok(folder::delete(parent, file, |about| mark.is_some_and(|it| it.matches(about))))
-            };
-            if let Err(why) = self.disks.in_folder(name, copy, remove).await? {
-                self.disks.spare(name, copy, why).await;
-            }
-        }
-        Ok(())
-    }
-
     /// Keeps them while a rollback is unfinished: the devices may hold no whole disk.
     pub(super) async fn remove_device_copies(&self, name: &str) -> Result<(), VmError> {
         let folder = self.device_copies(name);
@@ -246,25 +147,5 @@ impl Supervisor {
             unless_missing(removed).map(drop).map_err(at(&folder))
         })
         .await
-    }
-}
-
-impl ReplicaNote {
-    /// Its VM has disks on devices and in files, which fit only if they are of one moment.
-    pub(crate) fn is_mixed(&self) -> bool {
-        self.devices.iter().any(SharedDevice::is_mixed)
-    }
-
-    /// Only the copies of devices among its images.
-    pub(super) fn device_images(&self) -> Self {
-        let is_copy = |path: &PathBuf| self.devices.iter().any(|it| it.copy.as_ref() == Some(path));
-        let all = self.images.iter().cloned().zip(self.marks.iter().copied());
-        let (images, marks) = all.filter(|(path, _)| is_copy(path)).unzip();
-        Self { images, marks, ..self.clone() }
-    }
-
-    /// Its devices may be rolled back in part.
-    pub(crate) fn is_torn(&self) -> bool {
-        self.rollback == Some(RollbackStage::Writing)
     }
 }

@@ -70,7 +70,7 @@ const RULES: &[Rule] = &[
             "rack-agent/src/host/storage/shared/folder.rs",
             "rack-agent/src/host/storage/shared/swap.rs",
             // The name of a journal has the number of its pair.
-            "rack-agent/src/disks/kept.rs",
+            "rack-agent/src/disks/kept/mod.rs",
             // The copies of devices are in the state directory, and no rollback needs them any more.
             "rack-agent/src/vm/manager/shared_devices.rs",
         ],

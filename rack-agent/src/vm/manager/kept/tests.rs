@@ -1,3 +1,5 @@
+use std::fs::{self, File};
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use rackferry_agent_core::protection::note::{Pauser, Role, Stage};
@@ -5,14 +7,13 @@ use rackferry_migrator::replication::Image;
 
 use super::*;
 use crate::disks::arriving::Made;
-use crate::disks::kept::CLOSED_WITHIN;
+use crate::disks::kept::image::CLOSED_WITHIN;
 use crate::disks::unfinished;
 use crate::host::storage::folder::tests::DEEDS;
 use crate::host::storage::shared::{OF_BACKUP, OF_PRIMARY, SharedFile};
 use crate::host::storage::version::{ImageMark, Version};
-use crate::vm::manager::SharedDevice;
 use crate::vm::manager::tests::open_in;
-use crate::vm::{MigrationId, NotedDomain, VmManager};
+use crate::vm::{NotedDomain, SharedDevice};
 
 struct Host {
     folder: tempfile::TempDir,
@@ -116,7 +117,7 @@ async fn a_copy_that_others_have_used_neither_boots_nor_moves() {
         let mut note = host.keep("db").await;
         if !is_sealed {
             note.seals.clear();
-            host.vms.supervisor.kept_file("db").write(&note).unwrap();
+            host.vms.supervisor.disks.kept_file("db").write(&note).unwrap();
         }
         host.assert_comes_back("db", &note).await;
         let _user = act(&host.path(OF_BACKUP));
@@ -177,10 +178,10 @@ async fn the_copy_of_a_device_replaces_no_file_and_goes_only_if_it_is_the_noted_
     };
     host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
     let user = DEEDS[0].1(&copy);
-    host.vms.supervisor.remove_device_images("db").await.unwrap();
+    host.vms.supervisor.disks.remove_device_images("db").await.unwrap();
     assert_eq!((copy.exists(), host.spared().await), (true, 2));
     drop(user);
-    host.vms.supervisor.remove_device_images("db").await.unwrap();
+    host.vms.supervisor.disks.remove_device_images("db").await.unwrap();
     assert!(!copy.exists());
 }
 
@@ -198,7 +199,7 @@ async fn the_unfinished_copy_of_a_device_goes_only_if_this_pair_has_made_it() {
         } else {
             fs::write(&copy, "of an earlier pair").unwrap();
         }
-        host.vms.supervisor.remove_device_images("db").await.unwrap();
+        host.vms.supervisor.disks.remove_device_images("db").await.unwrap();
         assert_eq!((copy.exists(), host.spared().await), (!is_ours, usize::from(!is_ours)));
     }
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Result, ensure};
 use rackferry_agent_core::disks::{Against, Copy, Name, Whose};
 
-use super::{DiskError, Disks, IMAGE_LIMIT};
+use crate::disks::{DiskError, Disks, IMAGE_LIMIT};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::folder::{self, Done, Files, Proofs, proof};
 use crate::host::storage::image;
@@ -244,20 +244,5 @@ impl Journal {
         let modified = image.modified()?;
         let is_restored = image.created().is_ok_and(|created| modified < created);
         Ok(touched < started && (modified > ended || is_restored))
-    }
-}
-
-impl Disks {
-    /// Deletes the journal beside an image. Its name has the number of its pair, so it is no other's.
-    pub async fn remove_journal(
-        &self,
-        vm: &str,
-        image: &Path,
-        journal: PathBuf,
-    ) -> Result<(), DiskError> {
-        let remove = move |parent: &File, _: &Path| {
-            folder::unlink(parent, journal.file_name().unwrap_or_default().as_ref())
-        };
-        self.in_folder(vm, image, remove).await
     }
 }
