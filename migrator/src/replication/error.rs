@@ -8,10 +8,27 @@ use crate::qmp::QmpError;
 use crate::receiver::PlaceError;
 use crate::receiver::apply::ReceiveError;
 
+/// What keeps a VM from being protected until its operator acts.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{cause}; {fix}")]
+pub struct Unfit {
+    pub cause: String,
+    /// What the operator can do.
+    pub fix: String,
+}
+
+impl Unfit {
+    pub fn new(cause: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { cause: cause.into(), fix: fix.into() }
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
     #[error("{0}")]
     Refused(String),
+    #[error("{0}")]
+    Unfit(Unfit),
     #[error("the VM's {0} changed, so it needs a new backup")]
     Changed(&'static str),
     #[error("cannot {what}")]
@@ -37,6 +54,10 @@ pub(super) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 
 pub(super) fn cannot<E: Into<io::Error>>(what: &'static str) -> impl Fn(E) -> ReplicationError {
     move |source| ReplicationError::Io { what, source: source.into() }
+}
+
+pub(super) fn unfit(cause: impl Into<String>, fix: impl Into<String>) -> ReplicationError {
+    ReplicationError::Unfit(Unfit::new(cause, fix))
 }
 
 pub(super) fn silent() -> ReplicationError {

@@ -6,8 +6,7 @@ use std::{fs, io};
 
 use rackferry_userfault::Split;
 
-use super::error::ReplicationError::Refused;
-use super::error::{Result, cannot};
+use super::error::{Result, cannot, unfit};
 use crate::process::Process;
 
 type Version = [u32; 3];
@@ -55,12 +54,17 @@ pub(super) fn check(pid: u32) -> Result<()> {
     };
     match found().map_err(cannot("try whether the kernel keeps write protection"))? {
         None => Ok(()),
-        Some((release, commit)) => Err(Refused(format!(
-            "the kernel of its host, {}, can drop the write protection of guest memory, so that a \
-             failover would corrupt the guest; boot that host with a kernel that has commit \
-             {commit}, such as 6.12.54 or later in its series, or 6.18 or later",
-            release.trim()
-        ))),
+        Some((release, commit)) => Err(unfit(
+            format!(
+                "the kernel of its host, {}, can drop the write protection of guest memory, so \
+                 that a failover would corrupt the guest",
+                release.trim()
+            ),
+            format!(
+                "boot that host with a kernel that has commit {commit}, such as 6.12.54 or later \
+                 in its series, or 6.18 or later"
+            ),
+        )),
     }
 }
 

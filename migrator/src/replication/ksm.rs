@@ -13,8 +13,8 @@ use rackferry_text::unit::show_size;
 use rackferry_userfault::set_mergeable;
 use tokio::time::sleep;
 
-use super::error::ReplicationError::{Changed, Refused};
-use super::error::{Result, cannot};
+use super::error::ReplicationError::Changed;
+use super::error::{Result, cannot, unfit};
 use super::qemu::blocking;
 use crate::memory::ram_addresses;
 use crate::process::Process;
@@ -81,10 +81,10 @@ fn check_room(merged: &str, stat: &str, meminfo: &str) -> Result<()> {
         return Ok(());
     }
     let [needed, available] = [needed, available].map(show_size);
-    Err(Refused(format!(
-        "unmerging its pages from KSM takes {needed}, and its host has {available} available; move \
-         VMs away from that host"
-    )))
+    let cause = format!(
+        "unmerging its pages from KSM takes {needed}, and its host has {available} available"
+    );
+    Err(unfit(cause, "move VMs away from that host"))
 }
 
 /// Unmerges the VM's memory, and hides it from KSM until [`restore`], whether or not KSM runs.

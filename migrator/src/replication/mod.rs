@@ -33,7 +33,7 @@ pub use disks::{
     Device, DeviceCopy, Files, FirstCopy, Image, Replicas, Rollback, check_image_tool, check_room,
     redo,
 };
-pub use error::ReplicationError;
+pub use error::{ReplicationError, Unfit};
 pub use ledger::Spoiled;
 pub use output::OutputGate;
 pub use primary::{Epoch, Outcome, Primary, Settings};

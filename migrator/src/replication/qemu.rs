@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tracing::info;
 
 use super::error::ReplicationError::{self, Changed, Refused};
-use super::error::{Result, cannot};
+use super::error::{Result, cannot, unfit};
 use super::layout::{self, Layout, RamBlock};
 use super::quick_pause::Saved;
 use super::tracker::Tracker;
@@ -55,7 +55,7 @@ impl Hardware {
     /// Refuses a VM that cannot be protected. Changes nothing.
     pub async fn check(qmp: &Qmp, pid: u32) -> Result<Self> {
         if !can_pause(qmp).await? {
-            return Err(Refused("it is not running; resume it".into()));
+            return Err(unfit("it is not running", "resume it"));
         }
         let hardware = Self::of(qmp, pid).await?;
         let network = qmp.human("info network").await? + &qmp.human("info tpm").await?;
@@ -75,10 +75,10 @@ impl Hardware {
         devices.sort();
         let disks = qmp.writable_disks().await?;
         if let Some(name) = disks.iter().flat_map(|disk| &disk.snapshots).next() {
-            return Err(Refused(format!(
-                "a failover would lose the internal snapshot {name:?} of its disk; shut it down, \
-                 and delete that: qemu-img snapshot -d"
-            )));
+            return Err(unfit(
+                format!("a failover would lose the internal snapshot {name:?} of its disk"),
+                "shut it down, and delete that: qemu-img snapshot -d",
+            ));
         }
         let disks = disks.into_iter().map(|it| (it.device, it.bytes));
         Ok(Self { pid, blocks, devices, disks: disks.collect() })
@@ -149,10 +149,10 @@ impl Hardware {
 /// By QEMU's types of a VM's devices, and its largest pages.
 pub(super) fn unsupported(kinds: &[&str], page_bytes: u64) -> Vec<ReplicationError> {
     let kinds = kinds.iter().filter(|kind| UNSUPPORTED.iter().any(|part| kind.contains(part)));
-    let devices =
-        kinds.map(|kind| format!("checkpoints do not cover its {kind}; remove that device"));
-    let pages = "it uses huge pages of 1 GiB; give it pages of 2 MiB";
-    devices.chain((page_bytes > HUGE_PAGE).then(|| pages.to_owned())).map(Refused).collect()
+    let devices = kinds
+        .map(|kind| unfit(format!("checkpoints do not cover its {kind}"), "remove that device"));
+    let pages = || unfit("it uses huge pages of 1 GiB", "give it pages of 2 MiB");
+    devices.chain((page_bytes > HUGE_PAGE).then(pages)).collect()
 }
 
 /// What would keep [`Hardware::track`] from working on this host.
@@ -165,20 +165,24 @@ pub(super) fn untrackable(pid: u32) -> Vec<ReplicationError> {
     let lacks = [
         (
             !has_device,
-            "its agent cannot use /dev/userfaultfd; run it as root on x86-64, with Linux 6.1 or later",
+            "its agent cannot use /dev/userfaultfd",
+            "run it as root on x86-64, with Linux 6.1 or later",
         ),
         (
             says("/proc/sys/kernel/yama/ptrace_scope", "3"),
-            "its host forbids ptrace; boot it with sysctl kernel.yama.ptrace_scope=2",
+            "its host forbids ptrace",
+            "boot it with sysctl kernel.yama.ptrace_scope=2",
         ),
         (
             label.starts_with("libvirt-")
                 && label.contains("(enforce)")
                 && says("/proc/sys/vm/unprivileged_userfaultfd", "0"),
-            "AppArmor denies its QEMU /dev/userfaultfd; sysctl vm.unprivileged_userfaultfd=1",
+            "AppArmor denies its QEMU /dev/userfaultfd",
+            "sysctl vm.unprivileged_userfaultfd=1",
         ),
     ];
-    let lacks = lacks.into_iter().filter(|(is_so, _)| *is_so).map(|(_, why)| Refused(why.into()));
+    let lacks =
+        lacks.into_iter().filter(|(is_so, ..)| *is_so).map(|(_, cause, fix)| unfit(cause, fix));
     let kernel = has_device.then(|| super::kernel::check(pid)).and_then(Result::err);
     lacks.chain(kernel).chain(super::ksm::check(pid).err()).collect()
 }

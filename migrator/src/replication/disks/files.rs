@@ -10,6 +10,7 @@ use rackferry_text::unit::show_size;
 use rustix::fs::fstatvfs;
 
 use super::Image;
+use crate::replication::error::Unfit;
 
 /// A backup leaves an eighth of a file system to other VMs, but no more than this.
 const RESERVE_BYTES: u64 = 1 << 30;
@@ -64,11 +65,12 @@ pub fn check_room(path: &Path, file: &File, needed: u64) -> io::Result<()> {
     // Some file systems report no size.
     if about.f_blocks > 0 && needed > 0 && needed.saturating_add(reserve) > free {
         let [needed, free, reserve] = [needed, free, reserve].map(show_size);
-        let why = format!(
+        let cause = format!(
             "no space for {}: {needed} are needed and {free} are free, of which {reserve} \
-             are left to other VMs; free space there, or choose another host",
+             are left to other VMs",
             path.display()
         );
+        let why = Unfit::new(cause, "free space there, or choose another host");
         return Err(io::Error::new(io::ErrorKind::StorageFull, why));
     }
     Ok(())

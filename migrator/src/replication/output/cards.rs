@@ -4,8 +4,7 @@ use std::io;
 
 use crate::process::{Descriptor, Process, unless_gone};
 use crate::qmp::{Netdev, Qmp};
-use crate::replication::error::ReplicationError::Refused;
-use crate::replication::error::{Result, cannot};
+use crate::replication::error::{Result, cannot, unfit};
 
 pub enum Card {
     /// QEMU redirects the packets of this back end.
@@ -46,9 +45,8 @@ fn choose(mut queues: Vec<Netdev>, pid: u32) -> Result<Vec<Card>> {
         }
         // The tap's name would be that of another device here.
         if !shares_network(pid).map_err(cannot("find the VM's tap"))? {
-            let why =
-                "its taps are in another network namespace than the agent; use --mode standby";
-            return Err(Refused(why.into()));
+            let cause = "its taps are in another network namespace than the agent";
+            return Err(unfit(cause, "use --mode standby"));
         }
         let tap = match netdev.get("fd") {
             Some(fd) => fd
@@ -59,12 +57,15 @@ fn choose(mut queues: Vec<Netdev>, pid: u32) -> Result<Vec<Card>> {
             None => netdev.get("ifname").map(String::from),
         };
         tap.map(Card::Diverted).ok_or_else(|| {
-            Refused(format!(
-                "full mode needs taps for vhost-net and several queues, and {} is a macvtap or \
-                 another back end; connect it to a bridge, give each <interface> a <driver \
-                 name='qemu'/> with one queue, or use --mode standby",
-                netdev.id
-            ))
+            unfit(
+                format!(
+                    "full mode needs taps for vhost-net and several queues, and {} is a macvtap \
+                     or another back end",
+                    netdev.id
+                ),
+                "connect it to a bridge, give each <interface> a <driver name='qemu'/> with one \
+                 queue, or use --mode standby",
+            )
         })
     };
     queues.chunk_by(|one, other| one.id == other.id).map(card).collect()

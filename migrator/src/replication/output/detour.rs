@@ -17,8 +17,7 @@ use tun_rs::{DeviceBuilder, Layer};
 
 use super::filter::{self, MATCH, bytecode, run};
 use crate::process::unless_gone;
-use crate::replication::error::ReplicationError::Refused;
-use crate::replication::error::{Result, cannot};
+use crate::replication::error::{Result, cannot, unfit};
 
 /// The most that a tap takes.
 const MTU: u32 = 65_521;
@@ -31,11 +30,11 @@ const TC_ACT_SHOT: u32 = 2;
 pub fn check(tap: &str) -> Result<()> {
     let address = address_of(tap).map_err(cannot("find the VM's tap"))?;
     in_new_namespace(|| build("lo", &address)).map_err(|error| {
-        Refused(format!(
+        unfit(
             "for vhost-net and several queues, full mode needs the program tc and the kernel \
-             modules veth, sch_ingress, cls_bpf and act_mirred; install them, or use --mode \
-             standby ({error})"
-        ))
+             modules veth, sch_ingress, cls_bpf and act_mirred",
+            format!("install them, or use --mode standby ({error})"),
+        )
     })?;
     Ok(())
 }

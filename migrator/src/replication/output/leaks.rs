@@ -12,8 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::filter::Filters;
 use super::readers::Readers;
-use crate::replication::error::ReplicationError::Refused;
-use crate::replication::error::{Result, cannot};
+use crate::replication::error::{ReplicationError, Result, Unfit, cannot};
 
 /// Between two looks. The kernel announces no new packet socket or TCX program.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -25,14 +24,14 @@ const THOROUGH_EVERY: Duration = Duration::from_secs(2);
 pub fn check(tap: &str) -> Result<()> {
     let find = || find_rival(tap, &Filters::of(tap)?, &mut Readers::of(tap)?);
     let rival = find().map_err(cannot("find out who else reads the VM's tap"))?;
-    rival.map_or(Ok(()), |why| Err(Refused(why)))
+    rival.map_or(Ok(()), |why| Err(ReplicationError::Unfit(why)))
 }
 
-fn find_rival(tap: &str, filters: &Filters, readers: &mut Readers) -> io::Result<Option<String>> {
+fn find_rival(tap: &str, filters: &Filters, readers: &mut Readers) -> io::Result<Option<Unfit>> {
     if filters.is_occupied {
-        return Ok(Some(format!(
-            "{tap} has an ingress filter of priority 1, which full mode needs; give it another \
-             one, or use --mode standby"
+        return Ok(Some(Unfit::new(
+            format!("{tap} has an ingress filter of priority 1, which full mode needs"),
+            "give it another one, or use --mode standby",
         )));
     }
     readers.find()
@@ -61,10 +60,10 @@ fn look(readers: &mut Readers, is_thorough: bool) -> io::Result<()> {
     let leak = if is_thorough {
         let tap = readers.tap.clone();
         let filters = Filters::of(&tap)?;
-        match filters.has_ours() {
-            true => find_rival(&tap, &filters, readers)?,
-            false => Some(format!("another program removed the filter of {tap}")),
+        if !filters.has_ours() {
+            return Err(io::Error::other(format!("another program removed the filter of {tap}")));
         }
+        find_rival(&tap, &filters, readers)?
     } else {
         readers.find_quickly()?
     };

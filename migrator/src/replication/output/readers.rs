@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use super::filter::run;
 use crate::process::{Process, unless_gone};
+use crate::replication::error::Unfit;
 
 /// The packet sockets of this network namespace.
 const SOCKETS: &str = "/proc/thread-self/net/packet";
@@ -34,7 +35,7 @@ impl Readers {
     }
 
     /// Why packets cannot be held, if there is a reader of any kind.
-    pub fn find(&mut self) -> io::Result<Option<String>> {
+    pub fn find(&mut self) -> io::Result<Option<Unfit>> {
         if has_xdp(&link(&self.tap)?) {
             return Ok(Some(self.refusal("an XDP program")));
         }
@@ -42,7 +43,7 @@ impl Readers {
     }
 
     /// Like [`Self::find`], but without XDP programs. This is cheap enough to be repeated often.
-    pub fn find_quickly(&mut self) -> io::Result<Option<String>> {
+    pub fn find_quickly(&mut self) -> io::Result<Option<Unfit>> {
         if rackferry_tcx::ingress_programs(self.index)? > 0 {
             return Ok(Some(self.refusal("a TCX program")));
         }
@@ -72,12 +73,12 @@ impl Readers {
     }
 
     /// Says what a reader means for full mode, and what the operator can do.
-    fn refusal(&self, reader: &str) -> String {
-        format!(
-            "{reader} gets the packets of {} before full mode can hold them back; take it off that \
-             tap, give each card one queue without vhost-net (in a domain: <driver name='qemu'/>), \
-             or use --mode standby",
-            self.tap
+    fn refusal(&self, reader: &str) -> Unfit {
+        let tap = &self.tap;
+        Unfit::new(
+            format!("{reader} gets the packets of {tap} before full mode can hold them back"),
+            "take it off that tap, give each card one queue without vhost-net (in a domain: \
+             <driver name='qemu'/>), or use --mode standby",
         )
     }
 }
