@@ -54,23 +54,36 @@ fn a_restart_is_told_if_the_host_has_outlived_its_agent() {
 }
 
 #[test]
-fn a_host_whose_agent_was_stopped_is_fenced_only_by_hand_until_that_has_returned() {
-    let mut desk = without_agent(Some(true));
-    desk.pass(100 * SECOND);
-    assert_eq!(task(&mut desk), None);
-    let a1 = join(&mut desk, "a1", vec![domain("db", "u1", Running)]);
-    assert_eq!(task(&mut desk), None);
-    desk.handle(Event::Disconnected(a1));
-    desk.pass(100 * SECOND);
-    assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Fence(_)));
+fn a_host_whose_agent_has_ended_is_fenced_only_by_hand_until_that_has_returned() {
+    for was_stopped in [true, false] {
+        let mut desk = without_agent(Some(was_stopped));
+        desk.pass(100 * SECOND);
+        assert_eq!(task(&mut desk), None, "stopped: {was_stopped}");
+        let a1 = join(&mut desk, "a1", vec![domain("db", "u1", Running)]);
+        assert_eq!(task(&mut desk), None);
+        desk.handle(Event::Disconnected(a1));
+        desk.pass(100 * SECOND);
+        assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Fence(_)));
+    }
 }
 
 #[test]
-fn a_host_whose_agent_has_crashed_is_recovered_without_an_operator() {
-    let mut desk = without_agent(Some(false));
+fn a_host_without_power_is_recovered_without_an_operator() {
+    let mut desk = without_agent(None);
     desk.pass(100 * SECOND);
     assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Fence(_)));
     assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { unwatched: None, .. }));
+}
+
+#[test]
+fn doctor_says_why_a_host_is_not_recovered() {
+    for (end, is_said) in [(None, false), (Some(false), true)] {
+        let mut desk = without_agent(end);
+        desk.pass(40 * SECOND);
+        let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
+        assert!(advice.contains("rackferry recover a1"), "{advice}");
+        assert_eq!(advice.contains("not recovered automatically"), is_said, "{advice}");
+    }
 }
 
 #[test]

@@ -45,7 +45,7 @@ pub async fn refuse(
             vms.storage().ask(&path, modified).await.with_context(|| disk.path.clone())?;
         is_outlived |= window.as_ref().zip(modified).is_some_and(|(it, at)| it.contains(&at));
     }
-    let why = "its host has run on without its agent, so a snapshot, a block copy or an attached \
+    let why = "its host may have run on without its agent, so a snapshot, a block copy or an attached \
                disk may be missing from its definition; if so, start it by hand, else recover with \
                --as-saved";
     ensure!(!is_outlived, Outdated(why.to_owned()));

@@ -2,12 +2,13 @@
 //! disks, and the saved definitions would not show that.
 //!
 //! A host without power closes no connection. So an agent that has closed its own has ended first.
-//! But a crash may have ended its host a moment later, and is no reason to keep VMs down.
+//! After a crash, its host may have died a moment later, but only an operator can know that
+//! (decision 156).
 
 use rackferry_model::{Connection, HostName, VmName};
 
 use crate::{
-    protection::kept,
+    protection::shared,
     records::{AgentEnd, VmRecord},
     state::State,
 };
@@ -19,7 +20,7 @@ pub struct Unwatched {
     pub began_ns_ago: u64,
     /// The host was dead by then.
     pub ended_ns_ago: u64,
-    /// The host has outlived its agent. Otherwise only its disks can show that.
+    /// The host counts as having outlived its agent. Otherwise only its disks can show that.
     pub is_certain: bool,
 }
 
@@ -53,10 +54,10 @@ pub(super) fn forget_check(state: &mut State, host: &HostName) {
 pub(super) fn note_death(state: &mut State, host: &HostName) {
     let now = state.now;
     change(state, host, |end| _ = end.host_dead_at.get_or_insert(now));
-    if end_of(state, host).is_some_and(|end| !end.was_stopped) && is_automatic(state, host) {
+    if of(state, host).is_some_and(|it| !it.is_certain) {
         let warning = format!(
-            "the agent of {host} has crashed before its host was fenced: its domains are restarted \
-             without any disk that they have got since"
+            "the agent of {host} has crashed before its host was declared dead: a domain whose \
+             images do not show later writes is restarted without any disk that it has got since"
         );
         state.note(true, warning);
     }
@@ -75,20 +76,20 @@ fn is_automatic(state: &State, host: &HostName) -> bool {
     super::of(state, host).is_some_and(|recovery| recovery.is_automatic)
 }
 
-/// What the host of a restart is told. After a crash, an automatic recovery must not leave down
-/// what its own fence has ended.
+/// What the host of a restart is told. The images may show nothing although the host has run on, so
+/// only an operator's recovery leaves the verdict to them.
 pub(super) fn of(state: &State, host: &HostName) -> Option<Unwatched> {
     let end = end_of(state, host).filter(|end| !end.is_checked)?;
-    (end.was_stopped || !is_automatic(state, host)).then(|| Unwatched {
+    Some(Unwatched {
         began_ns_ago: state.now.since(end.at),
         ended_ns_ago: state.now.since(end.host_dead_at.unwrap_or(state.now)),
-        is_certain: end.was_stopped,
+        is_certain: end.was_stopped || is_automatic(state, host),
     })
 }
 
 /// Whether a fence might end domains that run, and that no host would then restart by itself.
-pub(super) fn fence_may_harm(state: &State, host: &HostName) -> bool {
-    let has_no_copy =
-        |vm: &VmName| state.store.pair(vm).is_none() && kept::usable(state, vm).is_none();
-    end_of(state, host).is_some_and(|end| end.was_stopped) && domains(state, host).any(has_no_copy)
+pub(crate) fn fence_may_harm(state: &State, host: &HostName) -> bool {
+    let must_boot =
+        |vm: &VmName| state.store.pair(vm).is_none() || shared::is_ahead_of_backup(state, vm);
+    end_of(state, host).is_some() && domains(state, host).any(must_boot)
 }

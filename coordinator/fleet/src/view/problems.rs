@@ -139,7 +139,17 @@ fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
 
 fn or_recover(state: &State, host: &HostName) -> String {
     let can = state.store.index().vms_of_host(host).any(|vm| state.store.vms()[vm].saved.is_some());
-    if can { format!("; if the host is dead: rackferry recover {host}") } else { String::new() }
+    let first = if recovery::unwatched::fence_may_harm(state, host) {
+        "; its agent has ended first, so the host is not recovered automatically, and a domain \
+         that has got other disks since must be started by hand"
+    } else {
+        ""
+    };
+    if can {
+        format!("{first}; if the host is dead: rackferry recover {host}")
+    } else {
+        String::new()
+    }
 }
 
 fn recover_first(state: &State, vm: &VmRecord) -> String {
