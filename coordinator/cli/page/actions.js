@@ -229,10 +229,12 @@ export function recover(host) {
     field("Restart on", "targets", { placeholder: "any rack or host" }),
     choice(`I have powered ${host} off (--force). Otherwise the site's fence program does that.`, "off"),
     field(`Type ${host} to continue`, "host", { required: true }),
+    choice("I have made sure that no domain has got other disks while its agent was down (--as-saved).", "saved"),
   ];
   ask(`Restart the VMs of ${host} elsewhere?`, content, "Restart the VMs", async (value) => {
     if (value("host") !== host) throw new Error(`That is not ${host}. Nothing was started.`);
-    await post(`/hosts/${encodeURIComponent(host)}/recovery`, { targets: [value("targets")].filter(Boolean), force: Boolean(value("off")) });
+    const asked = { targets: [value("targets")].filter(Boolean), force: Boolean(value("off")), as_saved: Boolean(value("saved")) };
+    await post(`/hosts/${encodeURIComponent(host)}/recovery`, asked);
   });
 }
 

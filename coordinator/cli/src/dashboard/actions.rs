@@ -135,6 +135,8 @@ pub struct Recover {
     targets: Vec<String>,
     /// Do not fence the host. Power it off first, or its VMs may run twice.
     force: bool,
+    /// No domain has got other disks while the host's agent was down.
+    as_saved: bool,
 }
 
 /// The names in a field of a request.
@@ -313,6 +315,8 @@ pub async fn recover(
     Json(asked): Json<Recover>,
 ) -> Answer<Recovery> {
     let targets = names("targets", &asked.targets, PLACES_LIMIT)?;
-    mirror.client.recover(&host, targets, asked.force).await?;
+    let Recover { force, as_saved, .. } = asked;
+    let request = v1::RecoverHostRequest { host: host.0.clone(), targets, force, as_saved };
+    mirror.client.recover_with(request).await?;
     Ok(Json(mirror.client.recovery(&host).await?))
 }
