@@ -19,6 +19,7 @@ use tracing::info;
 
 use super::shared::{NoMigration, Shared};
 use super::sockets;
+use crate::host::addresses::own_addresses;
 use crate::metrics::{Fallback, Meter};
 use crate::peer::Call;
 use crate::rack::images::Arrival;
@@ -69,7 +70,7 @@ async fn connect(
     ensure!(!shared.connections.is_closed() || shared.connections.len() > 1, "it is stopping");
     ensure!(session / CARRIED == 1, "{session} is not the session of a carrier");
     ensure!(shared.settings.ports.contains(&to.port()), "carrier.ports lacks port {}", to.port());
-    ensure!(sockets::own_addresses()?.contains(&to.ip()), "its host does not have this address");
+    ensure!(own_addresses()?.contains(&to.ip()), "its host does not have this address");
     let memories = shared.memories.clone();
     let find = move || {
         let qemu = ForeignQemu::listening(to)?.context(NoMigration)?;

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use nix::ifaddrs::getifaddrs;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -57,16 +56,4 @@ async fn connect_by(socket: TcpSocket, to: SocketAddr) -> io::Result<TcpStream> 
     SockRef::from(&socket).set_mark(MARK)?;
     SockRef::from(&socket).set_tcp_notsent_lowat(4 * UNSENT_BYTES)?;
     socket.connect(to).await
-}
-
-/// Those that other hosts may reach, IPv4 first.
-pub(super) fn own_addresses() -> io::Result<Vec<IpAddr>> {
-    let all = getifaddrs()?.filter_map(|card| {
-        let address = card.address?;
-        let old = address.as_sockaddr_in().map(|it| it.ip()).filter(|ip| !ip.is_link_local());
-        let new =
-            address.as_sockaddr_in6().map(|it| it.ip()).filter(|ip| !ip.is_unicast_link_local());
-        old.map(IpAddr::V4).or(new.map(IpAddr::V6)).filter(|ip| !ip.is_loopback())
-    });
-    Ok(all.collect::<std::collections::BTreeSet<_>>().into_iter().collect())
 }

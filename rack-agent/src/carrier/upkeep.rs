@@ -15,8 +15,8 @@ use tracing::warn;
 
 use super::rules::Rules;
 use super::shared::{CONNECTIONS, Shared};
-use super::sockets;
 use crate::config::{Divert, Undiverted};
+use crate::host::addresses::own_addresses;
 use crate::metrics::Fallback;
 use crate::vm::foreign::ForeignQemu;
 
@@ -114,8 +114,8 @@ fn notice_risk(shared: &Shared) {
 
 fn addresses(shared: &Shared) -> Vec<IpAddr> {
     let wanted = &shared.settings.addresses;
-    let own = sockets::own_addresses()
-        .inspect_err(|error| warn!(%error, "cannot list this host's addresses"));
+    let own =
+        own_addresses().inspect_err(|error| warn!(%error, "cannot list this host's addresses"));
     let own = own.into_iter().flatten().filter(|ip| wanted.is_empty() || wanted.contains(ip));
     own.filter(|_| !shared.connections.is_closed()).collect()
 }

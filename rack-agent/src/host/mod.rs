@@ -1,6 +1,7 @@
 //! What this host has, whatever VMs run on it: storage, devices, processes, notes, QEMU
 //! programs and their users.
 
+pub(crate) mod addresses;
 pub(crate) mod cpus;
 pub mod devices;
 pub(crate) mod files;

@@ -5,6 +5,7 @@ pub mod domain;
 pub mod images;
 pub mod network_disks;
 pub mod off;
+mod servers;
 
 use async_trait::async_trait;
 use rackferry_libvirt::disks::{Source, Startup};

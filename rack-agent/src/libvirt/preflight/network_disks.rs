@@ -1,5 +1,5 @@
-//! The network disks of a domain: its source lists them, with the IDs of those at Ceph, and its
-//! target compares these.
+//! The network disks of a domain: its source lists them, with the IDs of those at Ceph and the
+//! servers of the others, and its target compares these.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +10,12 @@ use parking_lot::Mutex;
 use rackferry_libvirt::disks::{Remote, remotes};
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::wire::Domain;
-use rackferry_proto::v1::{self, CephImage, FindingCode, NetworkDisk};
+use rackferry_proto::v1::{self, CephImage, DiskServer, FindingCode, NetworkDisk};
 use tokio::time::Instant;
+use tracing::warn;
 
 use super::ceph::{self, Found};
+use super::servers;
 use crate::host::storage::Storage;
 use crate::libvirt::{Libvirt, spec};
 use crate::migration::preflight::blocks;
@@ -21,37 +23,62 @@ use crate::migration::preflight::network_disks::{
     ONLY_CEPH, host_relative, in_arguments, in_headers, not_compared,
 };
 
-/// What a restart needs is read every 30 s, but Ceph is asked again only after this time.
+/// What a restart needs is read every 30 s, but Ceph and name servers are asked again only after this time.
 const ASKED_AGAIN: Duration = Duration::from_secs(120);
 /// An answer that nobody has renewed for so long is of a domain that has ended or left.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
 
-/// Ceph's last answers, by the run of a domain and the image. Held for look-ups only.
+/// Their last answers, by the run of a domain and the question. Held for look-ups only.
 static ANSWERS: Mutex<BTreeMap<String, (Instant, Found)>> = Mutex::new(BTreeMap::new());
 
-/// Those that `xml` names. `run`: if Ceph's earlier answers for this run of the domain will do.
+/// Those that `xml` names. `run`: if earlier answers for this run of the domain will do.
 pub async fn list(libvirt: &Libvirt, xml: &str, run: Option<&Domain>) -> Result<Vec<NetworkDisk>> {
-    let one = async |remote: Remote| {
-        let label = remote.to_string();
-        // A guest loses no writes on another CD-ROM, and the IDs of Ceph decide by themselves.
-        let host_relative = remote.is_host_relative()
-            && (remote.is_written || remote.is_base)
-            && remote.protocol != "rbd";
-        let ceph = (remote.protocol == "rbd").then(|| at_ceph(remote));
-        let found = match (&ceph, run) {
-            (Some(image), Some(domain)) => remembered(libvirt, image, domain).await,
-            (Some(image), None) => ceph::find(libvirt, image).await,
-            (None, _) => Found::Unknown(ONLY_CEPH.to_owned()),
-        };
-        let disk = NetworkDisk { label, ceph, host_relative, ..Default::default() };
-        match found {
-            Found::Image(image_id) => NetworkDisk { image_id, ..disk },
-            Found::Nothing(why_no_id) | Found::Unknown(why_no_id) => {
-                NetworkDisk { why_no_id, ..disk }
-            }
+    let all = remotes(xml)?.into_iter().map(|remote| describe(libvirt, remote, run));
+    join_all(all).await.into_iter().collect()
+}
+
+async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Result<NetworkDisk> {
+    let mut disk = NetworkDisk { label: remote.to_string(), ..Default::default() };
+    if remote.protocol == "rbd" {
+        let image = at_ceph(remote);
+        match remembered(run, format!("{image:?}"), ceph::find(libvirt, &image)).await {
+            Found::Image(id) => disk.image_id = id,
+            Found::Nothing(why) | Found::Unknown(why) => disk.why_no_id = why,
+        }
+        disk.ceph = Some(image);
+        return Ok(disk);
+    }
+    disk.why_no_id = ONLY_CEPH.to_owned();
+    // A guest loses no writes on another CD-ROM.
+    let matters = remote.is_written || remote.is_base;
+    if matters && remote.is_host_relative() {
+        disk.host_relative = true;
+    } else if matters {
+        let all = remote.servers.iter().map(|it| locate(servers::without_port(it), run));
+        disk.servers = join_all(all).await.into_iter().collect::<Result<_>>()?;
+        disk.host_relative = disk.servers.iter().any(servers::is_host_relative);
+    }
+    Ok(disk)
+}
+
+async fn locate(name: &str, run: Option<&Domain>) -> Result<DiskServer> {
+    // The addresses are to a server what its ID is to an image.
+    let find = async {
+        match servers::resolve(name).await {
+            Ok(addresses) => Found::Image(addresses.join(" ")),
+            Err(error) => Found::Unknown(error.to_string()),
         }
     };
-    Ok(join_all(remotes(xml)?.into_iter().map(one)).await)
+    let addresses: Vec<String> = match remembered(run, name.to_owned(), find).await {
+        Found::Image(addresses) => addresses.split_whitespace().map(str::to_owned).collect(),
+        // Each target refuses a server without addresses.
+        Found::Nothing(why) | Found::Unknown(why) => {
+            warn!(server = name, why, "the server of a network disk is not found");
+            Vec::new()
+        }
+    };
+    let own_addresses = servers::own(&addresses)?;
+    Ok(DiskServer { name: name.to_owned(), addresses, own_addresses })
 }
 
 /// All that a boot by this definition would open. It may leave bases to the headers of its images.
@@ -77,13 +104,18 @@ fn at_ceph(remote: Remote) -> CephImage {
     CephImage { name, monitors, config, user, secret_uuid, secret_usage }
 }
 
-/// A known ID outlasts a Ceph that does not answer, so that a restart can still compare it.
-async fn remembered(libvirt: &Libvirt, image: &CephImage, run: &Domain) -> Found {
-    let key = format!("{run:?} {image:?}");
+/// A known answer outlasts a server that falls silent, so that a restart can still compare it.
+async fn remembered(
+    run: Option<&Domain>,
+    question: String,
+    find: impl Future<Output = Found>,
+) -> Found {
+    let Some(run) = run else { return find.await };
+    let key = format!("{run:?} {question}");
     let before = ANSWERS.lock().get(&key).cloned();
     let found = match before {
         Some((at, found)) if at.elapsed() < ASKED_AGAIN => return found,
-        before => match (ceph::find(libvirt, image).await, before) {
+        before => match (find.await, before) {
             (Found::Unknown(_), Some((_, known @ Found::Image(_)))) | (known, _) => known,
         },
     };
@@ -93,15 +125,28 @@ async fn remembered(libvirt: &Libvirt, image: &CephImage, run: &Domain) -> Found
     found
 }
 
-/// What this host has against the disks whose IDs their source knows, or whose server it cannot have.
+/// What this host has against the disks whose IDs their source knows, and against the servers
+/// of the others.
 pub async fn compare(libvirt: &Libvirt, disks: &[NetworkDisk]) -> Vec<v1::Finding> {
     let one = async |disk: &NetworkDisk| {
         let Some(image) = disk.ceph.as_ref().filter(|_| !disk.image_id.is_empty()) else {
-            return host_relative(disk);
+            return other_server(disk).await;
         };
         verdict(disk, ceph::find(libvirt, image).await)
     };
     join_all(disks.iter().map(one)).await.into_iter().flatten().collect()
+}
+
+async fn other_server(disk: &NetworkDisk) -> Option<v1::Finding> {
+    if let Some(refusal) = host_relative(disk) {
+        return Some(refusal);
+    }
+    let doubts = join_all(disk.servers.iter().map(servers::doubt)).await;
+    let why = doubts.into_iter().flatten().next()?;
+    let cause = format!("its network disk {} may be on another server here: {why}", disk.label);
+    let fix =
+        "let the server's name lead to the same machine on all hosts, or choose another target";
+    Some(blocks(FindingCode::File, cause, fix))
 }
 
 fn verdict(disk: &NetworkDisk, here: Found) -> Option<v1::Finding> {
@@ -151,6 +196,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_server_that_its_source_has_found_elsewhere_blocks() {
+        let xml =
+            "<domain><devices><disk><source protocol='nbd'><host name='203.0.113.7'/></source>
+            <target dev='vdb'/></disk></devices></domain>";
+        let mut disks = list(&Libvirt::default(), xml, None).await.unwrap();
+        assert_eq!(disks[0].servers[0].addresses, ["203.0.113.7"]);
+        disks[0].servers[0].addresses = vec!["203.0.113.8".into()];
+        let found = compare(&Libvirt::default(), &disks).await;
+        assert_eq!(Vec::from_iter(found.iter().map(v1::Finding::severity)), [Blocks]);
+    }
+
+    #[tokio::test]
     async fn a_server_that_each_host_has_for_itself_blocks_unless_its_disk_is_only_read() {
         for (host, more, expected) in [
             ("name='localhost' port='10809'", "", Blocks),
@@ -158,8 +215,11 @@ mod tests {
             ("name='::1' port='1'", "", Blocks),
             ("transport='unix' socket='/run/nbd'", "", Blocks),
             ("name='localhost'", "<readonly/>", Warns),
-            ("name='san' port='10809'", "", Warns),
-            ("name='fd00::1'", "", Warns),
+            ("name='2130706433'", "", Blocks),
+            ("name='169.254.2.2' port='3260'", "", Blocks),
+            ("name='fe80::1'", "", Blocks),
+            ("name='203.0.113.7' port='10809'", "", Warns),
+            ("name='2001:db8::1'", "", Warns),
         ] {
             let xml = format!(
                 "<domain><devices><disk><source protocol='nbd'><host {host}/></source>{more}

@@ -1,7 +1,7 @@
 //! Disks that QEMU reaches by the network. Their names may lead to other disks on another host.
 //!
 //! **Invariant:** each one is either compared by an ID of its storage, or named in a warning, or
-//! refused because its address is relative to its host.
+//! refused because its server may be another one on the target.
 
 use std::path::Path;
 
@@ -65,7 +65,8 @@ pub fn warnings(disks: &[NetworkDisk]) -> Vec<v1::Finding> {
 /// Refuses a disk whose server is the VM's own host, unless an ID proves that it is the same.
 pub fn host_relative(disk: &NetworkDisk) -> Option<v1::Finding> {
     let cause = format!(
-        "its network disk {} is at localhost or a socket, so another host has another server there",
+        "its network disk {} is at localhost, a socket or a link-local address, so another host \
+         has another server there",
         disk.label
     );
     let fix = "name its server by an address that all hosts share, or move the domain with virsh";

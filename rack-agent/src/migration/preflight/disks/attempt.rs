@@ -22,7 +22,7 @@ use super::{add_digest, describe_all, is_nameless, nameless, not_open, of_spec, 
 use crate::host::storage::open_files::FileKey;
 use crate::host::storage::{READ_WITHIN, Storage, disk_identity};
 use crate::metrics::Fallback;
-use crate::migration::preflight::{Preflight, blocks, files};
+use crate::migration::preflight::{Preflight, blocks, ensure_unblocked, files, network_disks};
 use crate::peer::{Address, Call, CallError, Purpose};
 use crate::rack::Peers;
 use crate::vm::{MigrationId, Vm, VmManager};
@@ -46,7 +46,9 @@ pub async fn compare_disks(
     for disk in network.iter().filter(|disk| disk.ceph.is_some() && disk.image_id.is_empty()) {
         Fallback::DisksNotCompared.report(vm.name(), format!("{}: {}", disk.label, disk.why_no_id));
     }
-    network.retain(|disk| !disk.image_id.is_empty());
+    // The disk may have been attached since the check, and an older target would not refuse it.
+    ensure_unblocked(&network_disks::warnings(&network))?;
+    network.retain(|disk| !disk.image_id.is_empty() || !disk.servers.is_empty());
     let last_look = last_look(vms.storage().clone(), &disks).await?;
     compare(vms, peers, id, vm, target, disks, network).await?;
     Ok(last_look)
