@@ -67,17 +67,21 @@ fn cases() -> Vec<Case> {
         // A kept copy.
         (Copy::Kept, LAST, &[(Disk, COPY), (Aside, OLDER)], aside),
         (Copy::Recovered, LAST, aside, at_disk),
-        // An older file beside a shared image. The simulation of protection runs the swap itself.
+        (Copy::Recovered, LAST, at_disk, at_disk),
+        (Copy::Kept, LAST, at_disk, aside),
+        // The copy of a shared image that is given up, and an older file beside that image. The swap
+        // has a rule of its own, which the simulation of protection runs.
+        (Copy::Surplus, Data::Partial, aside, &[]),
         (Copy::Superseded, OUTDATED, older, &[]),
     ]
 }
 
 /// What somebody else does to the file of a name.
 const DEEDS: [fn(&mut Option<Image>); 4] = [
-    // A tool writes it, and ends.
-    |file| file.iter_mut().for_each(|image| image.write(Data::Theirs)),
     // A QEMU opens it, and has not written yet.
     |file| file.iter_mut().for_each(|image| image.is_used = true),
+    // A tool writes it, and ends.
+    |file| file.iter_mut().for_each(|image| image.write(Data::Theirs)),
     // A new file gets its name.
     |file| *file = Some(Image::new(7, Data::Theirs)),
     // A new file gets its name and its inode.
@@ -102,12 +106,18 @@ impl Trial<'_> {
             died.folder.end_run();
             died.explore()?;
         }
-        for name in [Disk, Aside] {
-            for deed in DEEDS.iter().filter(|_| self.deeds < FAULTS && !self.folder.is_locked(name))
+        // No definition has the hidden names, so only a lock protects their files.
+        let opens = &DEEDS[..1];
+        for (name, deeds) in
+            [(Disk, &DEEDS[..]), (Aside, &DEEDS[..]), (Unfinished, opens), (Blank, opens)]
+        {
+            for deed in deeds.iter().filter(|_| self.deeds < FAULTS && !self.folder.is_locked(name))
             {
                 let mut touched = Self { deeds: self.deeds + 1, ..self.clone() };
                 deed(touched.folder.at(name));
-                touched.explore()?;
+                if touched.folder.get(name) != self.folder.get(name) {
+                    touched.explore()?;
+                }
             }
         }
         let (step, destroyed) = self.folder.step(copy, self.record);
