@@ -9,14 +9,14 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 pub use rackferry_agent_core::disks::Against;
 
+use super::open_files::FileKey;
 use crate::host::process::{Process, own_path};
 
 /// The byte of a program that writes.
@@ -129,14 +129,8 @@ fn is_locked(file: &File, range: Range<i64>) -> io::Result<bool> {
 }
 
 fn ensure_not_open(image: &File) -> io::Result<()> {
-    let about = image.metadata()?;
     let path = fs::read_link(own_path(image.as_raw_fd()))?;
-    // Only files of its name are looked at: others may be on storage that hangs.
-    let is_it = |name: &Path, link: &Path| {
-        name.file_name() == path.file_name()
-            && fs::metadata(link).is_ok_and(|it| (it.dev(), it.ino()) == (about.dev(), about.ino()))
-    };
-    match writing_process(&is_it)?.or_else(|| writable_loop_device(&is_it)) {
+    match Writers::of(&[path])?.find(&image.metadata()?) {
         Some(user) => {
             Err(io::Error::new(ErrorKind::ResourceBusy, format!("{user} has it open for writing")))
         }
@@ -144,34 +138,64 @@ fn ensure_not_open(image: &File) -> io::Result<()> {
     }
 }
 
-/// Processes end and close files at any time, so what cannot be read is not there.
-fn writing_process(is_it: &dyn Fn(&Path, &Path) -> bool) -> io::Result<Option<String>> {
-    let agent = Process::own().program()?;
-    for process in Process::all()? {
-        // The agent's children have its descriptors until they run their programs.
-        if process.program().is_ok_and(|program| program == agent) {
-            continue;
+/// The processes and loop devices that have some images open for writing.
+pub struct Writers(Vec<(FileKey, String)>);
+
+impl Writers {
+    /// Reads the open files of all processes, once for all images. That takes long on a busy host.
+    pub fn of(images: &[PathBuf]) -> io::Result<Self> {
+        let mut writers = Self(Vec::new());
+        // Only files of these names are looked at: others may be on storage that hangs.
+        let names = Vec::from_iter(images.iter().filter_map(|path| path.file_name()));
+        let is_named = |path: &Path| path.file_name().is_some_and(|it| names.contains(&it));
+        if !names.is_empty() {
+            writers.add_processes(is_named)?;
+            writers.add_loop_devices(is_named);
         }
-        let writes = process.descriptors().into_iter().flatten().any(|open| {
-            open.name().is_ok_and(|name| is_it(&name, &open.link()))
-                && open.is_written().unwrap_or(false)
-        });
-        if writes {
-            let name = process.name().unwrap_or_default();
-            return Ok(Some(format!("process {} ({name})", process.pid())));
+        Ok(writers)
+    }
+
+    /// Names one of those that write this image.
+    pub fn find(&self, image: &Metadata) -> Option<&str> {
+        self.0.iter().find(|(key, _)| *key == FileKey::of(image)).map(|(_, user)| user.as_str())
+    }
+
+    fn add_processes(&mut self, is_named: impl Fn(&Path) -> bool) -> io::Result<()> {
+        let agent = Process::own().program()?;
+        for process in Process::all()? {
+            // The agent's children have its descriptors until they run their programs.
+            if process.program().is_ok_and(|program| program == agent) {
+                continue;
+            }
+            for open in process.descriptors().into_iter().flatten() {
+                if open.name().is_ok_and(|name| is_named(&name))
+                    && open.is_written().unwrap_or(false)
+                {
+                    let name = process.name().unwrap_or_default();
+                    self.add(&open.link(), format!("process {} ({name})", process.pid()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add_loop_devices(&mut self, is_named: impl Fn(&Path) -> bool) {
+        for device in fs::read_dir("/sys/block").into_iter().flatten().flatten() {
+            let read = |name| fs::read_to_string(device.path().join(name)).unwrap_or_default();
+            let file = read("loop/backing_file");
+            let file = Path::new(file.trim_end_matches('\n'));
+            if is_named(file) && read("ro").trim() != "1" {
+                self.add(file, format!("/dev/{}", device.file_name().display()));
+            }
         }
     }
-    Ok(None)
-}
 
-fn writable_loop_device(is_it: &dyn Fn(&Path, &Path) -> bool) -> Option<String> {
-    let found = fs::read_dir("/sys/block").into_iter().flatten().flatten().find(|device| {
-        let read = |name| fs::read_to_string(device.path().join(name)).unwrap_or_default();
-        let file = read("loop/backing_file");
-        let file = Path::new(file.trim_end_matches('\n'));
-        is_it(file, file) && read("ro").trim() != "1"
-    });
-    found.map(|device| format!("/dev/{}", device.file_name().display()))
+    /// Processes end and close files at any time, so what cannot be read is not there.
+    fn add(&mut self, file: &Path, user: String) {
+        if let Ok(about) = fs::metadata(file) {
+            self.0.push((FileKey::of(&about), user));
+        }
+    }
 }
 
 #[cfg(test)]
@@ -192,10 +216,15 @@ pub mod tests {
     }
 
     /// Has the file open for writing, without a lock, until it is waited for.
-    fn unlocked_writer(path: &Path) -> Child {
+    pub fn unlocked_writer(path: &Path) -> Child {
         let file = File::options().append(true).open(path).unwrap();
         let mut cat = Command::new("cat");
-        cat.stdin(Stdio::piped()).stdout(file).spawn().unwrap()
+        let cat = cat.stdin(Stdio::piped()).stdout(file).spawn().unwrap();
+        // Until it runs its program, the child counts as this process.
+        while Process::of(cat.id()).program().ok() == std::env::current_exe().ok() {
+            std::thread::yield_now();
+        }
+        cat
     }
 
     #[test]
@@ -217,10 +246,6 @@ pub mod tests {
             assert_eq!(refusals(), expected, "{user}");
         }
         let mut cat = unlocked_writer(&image);
-        // Until it runs its program, the child counts as this process.
-        while Process::of(cat.id()).program().ok() == std::env::current_exe().ok() {
-            std::thread::yield_now();
-        }
         assert_eq!(refusals(), [true; 3]);
         cat.wait().unwrap();
         assert_eq!(refusals(), [false; 3]);

@@ -25,8 +25,7 @@ use rustix::io::Errno;
 use super::lock::{Against, Lock, is_busy};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::own_path;
-use steps::OneFile;
-pub use steps::{Done, Files, Proofs, proof};
+pub use steps::{Done, Files, OneFile, Proofs, proof};
 pub use suffix::Suffix;
 
 /// A QEMU that has just ended may hold its locks for a moment.

@@ -186,7 +186,7 @@ impl<'a> Files<'a> {
 }
 
 /// The proof of a caller who has one file in mind.
-pub(super) struct OneFile<F>(pub F);
+pub struct OneFile<F>(pub F);
 
 impl<F: Fn(&Metadata) -> bool> Proofs for OneFile<F> {
     fn whose(&self, _: Name, _: &Metadata) -> Whose {

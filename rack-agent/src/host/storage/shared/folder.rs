@@ -7,12 +7,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use rackferry_agent_core::disks::{Copy, Name};
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, openat2, statat};
 use rustix::io::Errno;
 
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::own_path;
-use crate::host::storage::folder::{self, Suffix};
+use crate::host::storage::folder::{self, Done, Files, OneFile, Suffix};
 
 /// The folder of one image. Its functions take the suffixes of names, and flush what they change.
 pub struct Folder {
@@ -110,13 +111,28 @@ impl Folder {
         match unless_missing(self.open(suffix, OFlags::PATH).and_then(|file| file.metadata())) {
             Ok(None) => Ok(()),
             Ok(Some(about)) if about.nlink() > 1 => self.remove(suffix),
-            Ok(Some(_)) => {
-                folder::make_way(&self.folder, &self.name(suffix), is_untouched)?;
-                self.sync()
-            }
+            Ok(Some(_)) => self.follow(suffix, Copy::Superseded, is_untouched).map(drop),
             // The name may be a symbolic link, which is not followed.
             Err(_) => self.displace(suffix),
         }
+    }
+
+    /// Deletes a copy that only this pair knows by its name. False if it stays: a QEMU has it.
+    pub fn delete(&self, suffix: &str) -> io::Result<bool> {
+        Ok(self.follow(suffix, Copy::Surplus, |_| true)?.spared.is_empty())
+    }
+
+    /// Follows the rule of all images for one file. A guest may wait, so programs that take no lock
+    /// are left to `is_untouched`.
+    fn follow(
+        &self,
+        suffix: &str,
+        copy: Copy,
+        is_untouched: impl Fn(&Metadata) -> bool,
+    ) -> io::Result<Done> {
+        let files = Files::new(&self.folder).at(Name::Aside, self.name(suffix)).hurried();
+        let done = files.run(copy, &OneFile(is_untouched))?;
+        self.sync().map(|()| done)
     }
 
     pub fn remove(&self, suffix: &str) -> io::Result<()> {

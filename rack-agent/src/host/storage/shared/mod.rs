@@ -10,7 +10,8 @@ mod swap;
 mod tests;
 pub mod watch;
 
-use std::fs::{self, File, Permissions};
+use std::cell::OnceCell;
+use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access;
 use super::folder::Suffix;
+use super::lock::Writers;
 use super::users::{is_denied, permitted, run_as};
 use super::version::Version;
 use crate::host::files::{unless_missing, with_suffix};
@@ -148,14 +150,6 @@ impl SharedFile {
         self.is_ahead.then(|| with_suffix(&self.real, &self.numbered(UNMERGED)))
     }
 
-    /// Frees the name of an outdated image. If somebody has used that file since the pair began, and
-    /// it has no other name, it gets one.
-    fn make_way(&self, folder: &Folder, suffix: &str) -> io::Result<()> {
-        // Some NFS 3 servers hide a QEMU's locks from a test, but refuse a write lock (decision 102).
-        let is_used = folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked);
-        folder.make_way(suffix, |about| !is_used && self.older.contains(&Version::of(about)))
-    }
-
     /// The outdated images beside this one that have made way for newer ones.
     pub fn displaced(&self) -> io::Result<Vec<PathBuf>> {
         self.in_folder(|folder| {
@@ -172,20 +166,21 @@ impl SharedFile {
     }
 
     /// True if the copy is kept although it is not `wanted`: its image is gone, or a QEMU has it.
-    fn give_up(&self, is_wanted: bool) -> io::Result<bool> {
+    fn give_up(&self, is_wanted: bool, outdated: &Outdated<'_>) -> io::Result<bool> {
         let name = self.numbered(COPY);
-        self.in_folder(|folder| {
+        let is_wanted = is_wanted || self.is_refused;
+        let stays = self.in_folder(|folder| {
             let Some(copy) = unless_missing(folder.open(&name, OFlags::RDWR))? else {
                 return Ok(false);
             };
-            let is_used = is_locked(copy);
-            let is_wanted = is_wanted || self.is_refused;
-            if is_wanted || is_used || folder.inode(IMAGE)?.is_none() {
-                self.make_way(folder, OF_BACKUP)?;
-                return folder.rename(&name, OF_BACKUP).map(|()| !is_wanted);
-            }
-            folder.remove(&name).map(|()| false)
-        })
+            let is_needed = is_wanted || is_locked(copy) || folder.inode(IMAGE)?.is_none();
+            Ok(is_needed || !folder.delete(&name)?)
+        })?;
+        if stays {
+            outdated.make_way(self)?;
+            self.in_folder(|folder| folder.rename(&name, OF_BACKUP))?;
+        }
+        Ok(stays && !is_wanted)
     }
 
     fn numbered(&self, suffix: &str) -> String {
@@ -197,6 +192,39 @@ impl SharedFile {
         let call = || work(&Folder::of(&self.real)?);
         let own = call();
         if is_denied(&own) { run_as(User { uid: self.uid, gid: self.gid }, call) } else { own }
+    }
+}
+
+/// The outdated images that have one suffix, beside all shared files of a VM.
+struct Outdated<'a> {
+    files: &'a [SharedFile],
+    suffix: &'static str,
+    /// A failover waits for the search, so one serves all disks.
+    writers: OnceCell<io::Result<Writers>>,
+}
+
+impl<'a> Outdated<'a> {
+    fn new(files: &'a [SharedFile], suffix: &'static str) -> Self {
+        Self { files, suffix, writers: OnceCell::new() }
+    }
+
+    /// Frees the name of the outdated image beside `file`. If somebody may have used that since the
+    /// pair began, and it has no other name, it gets one.
+    fn make_way(&self, file: &SharedFile) -> io::Result<()> {
+        let suffix = self.suffix;
+        let writers = self.writers.get_or_init(|| {
+            let replaceable = self.files.iter().filter(|it| !it.older.is_empty());
+            Writers::of(&Vec::from_iter(replaceable.map(|it| with_suffix(&it.real, suffix))))
+        });
+        let is_untouched = |about: &Metadata| {
+            file.older.contains(&Version::of(about))
+                && writers.as_ref().is_ok_and(|it| it.find(about).is_none())
+        };
+        file.in_folder(|folder| {
+            // Some NFS 3 servers hide a QEMU's locks from a test, but refuse a write lock (decision 102).
+            let is_used = folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked);
+            folder.make_way(suffix, |about| !is_used && is_untouched(about))
+        })
     }
 }
 
@@ -231,7 +259,8 @@ pub fn give_up(files: &[SharedFile], are_wanted: bool) -> io::Result<bool> {
     if matches!(revoke(&names), Revoke::HalfSwapped(_)) {
         return Ok(true);
     }
-    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted)? || stays))
+    let outdated = Outdated::new(files, OF_BACKUP);
+    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted, &outdated)? || stays))
 }
 
 /// Makes sure that these images are of one moment, and that no backup replaces them any more.

@@ -6,7 +6,7 @@ use std::io;
 use rackferry_agent_core::protection::swap::{Aside, CopyName, Holder, Names, Swap, swap};
 use rustix::fs::OFlags;
 
-use super::{COPY, Folder, IMAGE, MARKED, OF_PRIMARY, SharedFile, UNMERGED};
+use super::{COPY, Folder, IMAGE, MARKED, OF_PRIMARY, Outdated, SharedFile, UNMERGED};
 use crate::host::storage::image;
 
 /// Gives a backup's copies the names of their images. May be repeated.
@@ -30,13 +30,15 @@ pub(super) struct Swapper<'a> {
     files: Vec<&'a SharedFile>,
     /// The links that this swapper has made. Some FUSE storage gives each name its own inode.
     linked: Vec<(usize, Aside)>,
+    stale: Outdated<'a>,
 }
 
 impl<'a> Swapper<'a> {
     pub(super) fn new(files: &'a [SharedFile]) -> Self {
+        let stale = Outdated::new(files, OF_PRIMARY);
         let mut files = Vec::from_iter(files);
         files.sort_by_key(|file| &file.real);
-        Self { files, linked: Vec::new() }
+        Self { files, linked: Vec::new(), stale }
     }
 
     /// Carries out the next step, and returns it.
@@ -45,7 +47,12 @@ impl<'a> Swapper<'a> {
             (0..self.files.len()).map(|at| self.names(at)).collect::<io::Result<Vec<_>>>()?;
         let (files, step) = (&self.files, swap(&names));
         match step {
-            Swap::Free(at, aside) => files[at].free(aside)?,
+            Swap::Free(at, Aside::Stale) => self.stale.make_way(files[at])?,
+            // Restored coordinators use the numbers of pairs again.
+            Swap::Free(at, Aside::Unmerged) => {
+                let suffix = files[at].suffix(Aside::Unmerged);
+                files[at].in_folder(|folder| folder.displace(&suffix))?;
+            }
             Swap::Link(at, aside) => {
                 let suffix = files[at].suffix(aside);
                 files[at].in_folder(|folder| folder.link(IMAGE, &suffix))?;
@@ -114,14 +121,6 @@ impl SharedFile {
             Aside::Stale => OF_PRIMARY.to_owned(),
             Aside::Unmerged => self.numbered(UNMERGED),
         }
-    }
-
-    fn free(&self, aside: Aside) -> io::Result<()> {
-        self.in_folder(|folder| match aside {
-            Aside::Stale => self.make_way(folder, OF_PRIMARY),
-            // Restored coordinators use the numbers of pairs again.
-            Aside::Unmerged => folder.displace(&self.suffix(aside)),
-        })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

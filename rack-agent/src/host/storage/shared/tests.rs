@@ -1,3 +1,4 @@
+use std::io::Write;
 use std::os::unix::fs::{FileExt, symlink};
 use std::process::Command;
 
@@ -7,6 +8,7 @@ use super::swap::Swapper;
 use super::*;
 use crate::host::files::names_in;
 use crate::host::storage::blank;
+use crate::host::storage::lock::tests::{unlocked_writer, writer};
 
 /// Images behind links, with the copies of pair 7.
 fn pair(disks: usize) -> (tempfile::TempDir, Vec<SharedFile>) {
@@ -21,6 +23,16 @@ fn pair(disks: usize) -> (tempfile::TempDir, Vec<SharedFile>) {
         SharedFile { inode, ..file }
     };
     let files = (0..disks).map(make).collect();
+    (folder, files)
+}
+
+/// A pair that has begun beside the stale images of an earlier failover.
+fn pair_beside_older(disks: usize) -> (tempfile::TempDir, Vec<SharedFile>) {
+    let (folder, mut files) = pair(disks);
+    for file in &mut files {
+        fs::write(with_suffix(&file.real, OF_PRIMARY), "older").unwrap();
+        file.older = SharedFile::find(&file.path, 7).unwrap().older;
+    }
     (folder, files)
 }
 
@@ -124,6 +136,48 @@ fn no_image_is_lost_if_the_agent_dies_after_each_step_of_a_swap() {
         assert_eq!(contents(&files, suffix), [expected; 2], "{suffix}");
     }
     assert_eq!(files[0].displaced().unwrap().len(), 2);
+}
+
+#[test]
+fn no_foreign_write_is_lost_between_any_two_steps_of_a_swap() {
+    for (disks, steps) in [(1, 3), (2, 8)] {
+        for before in 0..steps {
+            let (folder, files) = pair_beside_older(disks);
+            (0..before).for_each(|_| assert_ne!(Swapper::new(&files).step().unwrap(), Swap::Run));
+            for file in &files {
+                let stale = with_suffix(&file.real, OF_PRIMARY);
+                let stale = File::options().append(true).create(true).open(stale);
+                stale.unwrap().write_all(b" theirs").unwrap();
+            }
+            put_in_place(&files).unwrap();
+            assert_eq!(contents(&files, IMAGE), vec!["backup"; disks]);
+            let read = |name: &String| fs::read_to_string(folder.path().join(name)).unwrap();
+            let all = String::from_iter(names_in(folder.path()).unwrap().iter().map(read));
+            let counts = ["primary", "theirs"].map(|it| all.matches(it).count());
+            assert_eq!(counts, [disks; 2], "after {before} steps: {all}");
+        }
+    }
+}
+
+#[test]
+fn one_search_for_writers_spares_the_outdated_image_of_any_disk() {
+    for used in 0..3 {
+        let (_folder, files) = pair_beside_older(3);
+        let mut cat = unlocked_writer(&with_suffix(&files[used].real, OF_PRIMARY));
+        put_in_place(&files).unwrap();
+        cat.wait().unwrap();
+        let displaced = Vec::from_iter(files.iter().map(|it| it.displaced().unwrap().len()));
+        assert_eq!(displaced, [0, 1, 2].map(|at| usize::from(at == used)));
+    }
+}
+
+#[test]
+fn a_copy_that_a_qemu_has_is_not_deleted() {
+    let (_folder, files) = pair(1);
+    let _qemu = writer(&files[0].copy_path());
+    assert!(!files[0].in_folder(|folder| folder.delete(&files[0].numbered(COPY))).unwrap());
+    assert!(give_up(&files, false).unwrap());
+    assert_eq!(contents(&files, OF_BACKUP), ["backup"]);
 }
 
 #[test]
