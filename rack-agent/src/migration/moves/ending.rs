@@ -25,7 +25,7 @@ const END_LIMIT: Duration = Duration::from_secs(1);
 
 impl Source<'_> {
     /// Ends a migration whose session is over. The old copy of a VM that has moved stays until the
-    /// coordinator releases it.
+    /// core, which gets this event, releases it.
     pub async fn finish(&self, mut sent: Sent) -> Event {
         let Self { context, vm, .. } = self;
         let id = self.order.migration;
