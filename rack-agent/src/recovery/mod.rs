@@ -7,7 +7,7 @@ mod saved;
 mod start;
 mod unwatched;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -40,6 +40,8 @@ pub struct Recovery {
     backends: Backends<Arc<dyn RecoveryBackend>>,
     /// What the images of each VM have shown before its last boot, until the VM leaves this host.
     warnings: Arc<parking_lot::Mutex<HashMap<String, Vec<String>>>>,
+    /// The VMs whose definitions the coordinator has last asked for in vain.
+    unsaved: Arc<parking_lot::Mutex<BTreeSet<String>>>,
     /// What the order that this clone obeys says of the dead host's agent, and when it has arrived.
     unwatched: Option<(v1::Unwatched, SystemTime)>,
 }
@@ -54,6 +56,7 @@ impl Recovery {
             inputs,
             backends: Backends { direct: Arc::new(Direct), libvirt },
             warnings: Arc::default(),
+            unsaved: Arc::default(),
             unwatched: None,
         }
     }

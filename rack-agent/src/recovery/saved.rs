@@ -1,7 +1,7 @@
 //! What the coordinator keeps for the restart of a VM: the identity of its disks, and of a domain
 //! its XML and UEFI variables.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::future::ready;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use prost::Message;
 use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_model::protection::PACKED_BYTES;
 use rackferry_proto::v1::{Definition, DiskUsage, SavedDefinition};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::{Recovery, chains, changes};
@@ -27,6 +27,8 @@ const READ_FOR: Duration = Duration::from_secs(20);
 const ANSWER_BYTES: usize = 2 << 20;
 /// libvirt has no event for many changes of a domain, so the times of its files are watched.
 const CHANGES_EVERY: Duration = Duration::from_millis(200);
+/// A definition that was not read is offered again so soon, because the saved one may be outdated.
+const OFFERED_AGAIN: Duration = Duration::from_secs(2);
 const AT_A_TIME: usize = 4;
 const UNPACKED_BYTES: usize = 4 << 20;
 /// Begins a definition that needs the state of its TPM from a kept copy. Older agents cannot read
@@ -36,8 +38,13 @@ pub const WITH_TPM: &str = "tpm:";
 /// Has the coordinator ask for a definition as soon as that may have changed. Never ends.
 pub async fn watch(recovery: Recovery) {
     let (mut seen, mut has_failed) = (HashMap::new(), false);
+    let mut offered = Instant::now();
     loop {
         sleep(CHANGES_EVERY).await;
+        if offered.elapsed() >= OFFERED_AGAIN {
+            offered = Instant::now();
+            offer_unsaved(&recovery).await;
+        }
         let mut files = Vec::new();
         // Each checkpoint makes libvirt save its domain, and a pair ends when that changes.
         for vm in recovery.vms.all().iter().filter(|vm| !recovery.vms.is_paired(vm.name())) {
@@ -63,27 +70,68 @@ pub async fn watch(recovery: Recovery) {
     }
 }
 
+async fn offer_unsaved(recovery: &Recovery) {
+    let names = {
+        let mut unsaved = recovery.unsaved.lock();
+        unsaved.retain(|name| recovery.vms.get(name).is_ok());
+        Vec::from_iter(unsaved.iter().cloned())
+    };
+    if !names.is_empty() {
+        recovery.inputs.send(Input::Redefined(names)).await;
+    }
+}
+
 /// The definitions that have other digests than these.
 pub async fn changed(
     recovery: &Recovery,
     digests: impl IntoIterator<Item = (String, String)>,
 ) -> Vec<(String, SavedDefinition)> {
+    let digests = Vec::from_iter(digests);
+    let asked = Vec::from_iter(digests.iter().map(|(name, _)| name.clone()));
     let one = |(name, digest): (String, String)| async move {
-        let vm = recovery.vms.get(&name).ok().filter(|vm| !vm.is_dead() || vm.powered_off())?;
-        let saved = save(recovery, &vm).await.inspect_err(|error| {
-            warn!(vm = name, error = format!("{error:#}"), "cannot read what a restart needs");
-        });
-        let saved = saved.ok().filter(|saved| saved.digest != digest)?;
-        info!(vm = name, obstacle = saved.obstacle, "its definition is saved for a restart");
-        Some((name, saved))
+        let vm = recovery.vms.get(&name).ok().filter(|vm| !vm.is_dead() || vm.powered_off());
+        let Some(vm) = vm else { return Some((name, None)) };
+        match save(recovery, &vm).await {
+            Ok(saved) if saved.digest == digest => Some((name, None)),
+            Ok(saved) => {
+                info!(
+                    vm = name,
+                    obstacle = saved.obstacle,
+                    "its definition is saved for a restart"
+                );
+                Some((name, Some(saved)))
+            }
+            Err(error) => {
+                if !recovery.unsaved.lock().contains(&name) {
+                    let error = format!("{error:#}");
+                    warn!(vm = name, error, "cannot read what a restart needs");
+                }
+                None
+            }
+        }
     };
     let mut bytes = 0;
     let all = stream::iter(digests).map(one).buffer_unordered(AT_A_TIME).filter_map(ready);
     let fitting = all.take_while(|(_, saved)| {
-        bytes += saved.encoded_len();
+        bytes += saved.as_ref().map_or(0, SavedDefinition::encoded_len);
         ready(bytes < ANSWER_BYTES)
     });
-    fitting.take_until(sleep(READ_FOR)).collect().await
+    let read = fitting.take_until(sleep(READ_FOR)).collect().await;
+    settle(&mut recovery.unsaved.lock(), asked, read)
+}
+
+/// Gives the new definitions among those that were `read`, and notes the other VMs that were `asked`
+/// for. A VM without news is read as `None`.
+fn settle(
+    unsaved: &mut BTreeSet<String>,
+    asked: Vec<String>,
+    read: Vec<(String, Option<SavedDefinition>)>,
+) -> Vec<(String, SavedDefinition)> {
+    unsaved.extend(asked);
+    for (name, _) in &read {
+        unsaved.remove(name);
+    }
+    read.into_iter().filter_map(|(name, saved)| Some((name, saved?))).collect()
 }
 
 async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
@@ -159,4 +207,21 @@ fn pack(definition: &Definition) -> Result<String> {
 pub fn unpack(packed: &str) -> Result<Definition> {
     let bytes = zstd::bulk::decompress(&BASE64_STANDARD.decode(packed)?, UNPACKED_BYTES)?;
     Ok(Definition::decode(&bytes[..])?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_definition_that_was_not_read_is_offered_until_it_is() {
+        let mut unsaved = BTreeSet::new();
+        let asked = ["failed", "new", "same"].map(str::to_owned).to_vec();
+        let read = vec![("new".into(), Some(SavedDefinition::default())), ("same".into(), None)];
+        let answer = settle(&mut unsaved, asked, read);
+        assert_eq!(answer, [("new".to_owned(), SavedDefinition::default())]);
+        assert_eq!(unsaved, BTreeSet::from(["failed".to_owned()]));
+        settle(&mut unsaved, vec!["failed".into()], vec![("failed".into(), None)]);
+        assert!(unsaved.is_empty());
+    }
 }
