@@ -66,3 +66,13 @@ impl Shared {
         self.state.lock()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_that_released_agents_compare_stays_as_it_is() {
+        assert_eq!(NoMigration.to_string(), "no QEMU awaits a migration there");
+    }
+}

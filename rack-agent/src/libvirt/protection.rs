@@ -11,7 +11,7 @@ use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Offer, may_leave};
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::replication::{Image, OutputGate, Replicas};
+use rackferry_migrator::replication::{Image, OutputGate, Replicas, Unfit};
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::protection::{Duty, ProtectionMode};
 use rackferry_proto::v1;
@@ -257,12 +257,11 @@ async fn check_departure(domains: &Domains, vms: &VmManager, vm: &Vm) -> Result<
     let along = CopiedDisk::along(&copied, disk_socket(driver.domain()));
     if let Err(error) = may_leave(&libvirt.connect().await?, driver.domain(), &along).await {
         let v1::Finding { cause, fix, .. } = refused(&error);
-        bail!("{cause}; {fix}");
+        bail!(Unfit { cause, fix });
     }
     if let Some(name) = copied.iter().flat_map(|disk| &disk.snapshots).next() {
-        bail!(
-            "a failover would lose the internal snapshot {name}; shut it down: qemu-img snapshot -d"
-        );
+        let cause = format!("a failover would lose the internal snapshot {name}");
+        bail!(Unfit::new(cause, "shut it down: qemu-img snapshot -d"));
     }
     Ok(())
 }

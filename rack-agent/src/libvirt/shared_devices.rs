@@ -4,6 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::Drive;
+use rackferry_migrator::replication::Unfit;
 use rackferry_proto::v1::DiskPlace;
 
 use super::copied::{Located, Survey};
@@ -86,8 +87,10 @@ async fn check_bases(vms: &VmManager, disk: &Located) -> Result<()> {
     }
     ensure!(
         are_same,
-        "the header of {} names other bases than the domain; shut it down: qemu-img rebase -u",
-        disk.path.display()
+        Unfit::new(
+            format!("the header of {} names other bases than the domain", disk.path.display()),
+            "shut it down: qemu-img rebase -u"
+        )
     );
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_libvirt::disks::drives;
 use rackferry_libvirt::identity::nvram;
+use rackferry_migrator::replication::Unfit;
 use rackferry_proto::v1;
 
 use super::copied::Located;
@@ -23,7 +24,10 @@ pub fn check(disk: &Located) -> Result<()> {
     );
     ensure!(
         matches!(&*disk.drive.format, "raw" | "qcow2") && !disk.drive.is_slice,
-        "{path} is not in libvirt.local_disks, and no whole raw or qcow2 image; convert it: qemu-img convert"
+        Unfit::new(
+            format!("{path} is not in libvirt.local_disks, and no whole raw or qcow2 image"),
+            "convert it: qemu-img convert"
+        )
     );
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! What keeps a domain from being protected, apart from its images. Asks no monitor: that would
 //! taint the domain.
 
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Error, Result};
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::needs::Needs;
-use rackferry_migrator::replication::Primary;
+use rackferry_migrator::replication::{Primary, Unfit};
 
 use super::preflight::domain::shared_tpm;
 use super::{Libvirt, qemu_conf};
@@ -32,23 +32,19 @@ pub async fn all(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<Erro
         .iter()
         .map(|it| Error::from(it.to_protection()))
         .collect();
-    all.extend(shared.map(|it| anyhow!("{}; {}", it.cause, it.fix)));
+    all.extend(shared.map(|it| Error::from(Unfit::new(it.cause, it.fix))));
     if qemu_conf::has_lock_manager() {
-        all.push(anyhow!(
-            "libvirt would release its disk leases at the first checkpoint; unset lock_manager in {}",
-            qemu_conf::PATH
-        ));
+        all.push(Error::from(Unfit::new(
+            "libvirt would release its disk leases at the first checkpoint",
+            format!("unset lock_manager in {}", qemu_conf::PATH),
+        )));
     }
     if xml.contains(" device='lun'") {
-        all.push(anyhow!(
-            "checkpoints would miss SCSI commands to its <disk device='lun'>; use device='disk'"
-        ));
+        all.push(Error::from(Unfit::new("checkpoints would miss SCSI commands to its <disk device='lun'>", "use device='disk'")));
     }
     let disks = xml.split("<disk type='network'").skip(1);
     if disks.filter_map(|rest| rest.split("</disk>").next()).any(|it| !it.contains("<readonly/>")) {
-        all.push(anyhow!(
-            "it writes to a disk on the network; move that to a file or block device"
-        ));
+        all.push(Error::from(Unfit::new("it writes to a disk on the network", "move that to a file or block device")));
     }
     let mut devices: Vec<&str> = vm.spec().more_devices().collect();
     devices.extend(DEVICES.iter().filter(|(part, _)| xml.contains(part)).map(|(_, kind)| *kind));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context, Error, Result, bail, ensure};
 use async_trait::async_trait;
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas};
+use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas, Unfit};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::protection::{Duty, ProtectionMode};
@@ -112,11 +112,11 @@ impl ProtectionBackend for Direct {
     async fn begin(&self, vm: &Vm) -> Result<Option<Box<dyn Configuration>>> {
         ensure!(
             !vm.status().attached,
-            "its agent has not started it; use rackferry-agent vm start"
+            Unfit::new("its agent has not started it", "use rackferry-agent vm start")
         );
         ensure!(
             !vm.spec().more_devices().any(|device| device.starts_with("tpm")),
-            "only libvirt starts a TPM for a backup; run it as a domain, or remove its TPM"
+            Unfit::new("only libvirt starts a TPM for a backup", "run it as a domain, or remove its TPM")
         );
         Ok(None)
     }
@@ -259,7 +259,8 @@ async fn writable_disks(vms: &VmManager, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::D
                 place.make = serde_json::to_string(&make.with_context(|| place.path.clone())?)?;
             }
             DiskKind::Device if vm.spec().disks().iter().all(|it| it.path != disk.path) => {
-                bail!("its UEFI variables are on the block device {}; use a file", place.path)
+                let cause = format!("its UEFI variables are on the block device {}", place.path);
+bail!(Unfit::new(cause, "use a file"))
             }
             DiskKind::SharedFile | DiskKind::Device => {
                 // A failover replaces what is at the path.
@@ -336,9 +337,9 @@ pub(super) async fn ensure_free(vms: &VmManager, path: &Path) -> Result<()> {
     match vms.storage().place(path).await {
         Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => bail!("{shown}: {error}"),
-        Ok(_) => bail!(
-            "{shown} already exists, and the backup needs its own file there; choose another \
-                 host, or move that file away if no VM uses it"
-        ),
+        Ok(_) => bail!(Unfit::new(
+            format!("{shown} already exists, and the backup needs its own file there"),
+            "choose another host, or move that file away if no VM uses it"
+        )),
     }
 }

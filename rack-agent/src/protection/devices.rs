@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rackferry_agent_core::protection::rollback::{
     self, Facts, Files, RollbackStage, Seals, Verdict, Write,
 };
-use rackferry_migrator::replication::{Device, Image, Replicas, Rollback, check_image_tool};
+use rackferry_migrator::replication::{Device, Image, Replicas, Rollback, Unfit, check_image_tool};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
@@ -41,7 +41,10 @@ pub(crate) async fn among(
         );
         ensure!(
             !place.name.is_empty() && !place.is_shared(),
-            "the block device {shown} has no WWID or UUID; use a whole LUN or a logical volume"
+            Unfit::new(
+                format!("the block device {shown} has no WWID or UUID"),
+                "use a whole LUN or a logical volume"
+            )
         );
         found.push((path, place.name, *format == Some(DiskFormat::Qcow2)));
     }

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use rackferry_migrator::replication::Unfit;
+
 use super::image::{BACKING_FORMAT, DATA_FILE, extension, first, is_qcow2, number};
 use super::layout::Layout;
 
@@ -76,7 +78,8 @@ pub fn write_qcow2_like(image: &File, copy: &File, is_for_luks: bool) -> io::Res
     let header = first(image)?;
     let damaged = || io::Error::other("its qcow2 header is damaged");
     if extension(&header, DATA_FILE).is_some() {
-        return Err(io::Error::other("it has an external data file; merge both: qemu-img convert"));
+        let why = Unfit::new("it has an external data file", "merge both: qemu-img convert");
+        return Err(io::Error::other(why));
     }
     let layout = layout_of(&header).ok_or_else(damaged)?;
     let layout = if is_for_luks { layout.for_luks() } else { layout };

@@ -6,11 +6,12 @@ mod drawbacks;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io;
 use std::path::Path;
 
 use anyhow::Error;
 use rackferry_libvirt::domain::Obstacle;
-use rackferry_migrator::replication::{Primary, check_room};
+use rackferry_migrator::replication::{Primary, ReplicationError, Unfit, check_room};
 use rackferry_model::protection::ProtectionMode;
 use rackferry_proto::convert::word;
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
@@ -18,6 +19,7 @@ use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use super::ProtectionContext;
 use super::backend::ensure_free;
 use super::offer::READ_WITHIN;
+use crate::host::storage::StorageError;
 use crate::migration::preflight::{self, blocks};
 use crate::spec::VmSpec;
 use crate::vm::{DiskKind, VmManager};
@@ -116,12 +118,66 @@ async fn lack_of_room(vms: &VmManager, disks: &[v1::DiskPlace]) -> Vec<v1::Findi
     findings
 }
 
-/// Refusals have their fix behind a semicolon.
+/// The fix is that of the refusal within the error, if there is one.
 fn finding(code: FindingCode, error: &Error) -> v1::Finding {
     if let Some(Obstacle { cause, remedy }) = error.downcast_ref::<Obstacle>() {
         return blocks(code, cause, *remedy);
     }
-    let text = format!("{error:#}");
-    let (cause, fix) = text.split_once("; ").unwrap_or((&text, "change that, and check again"));
-    blocks(code, cause, fix)
+    let mut causes = Vec::new();
+    let mut fix = "change that, and check again";
+    for link in error.chain() {
+        if let Some(unfit) = as_unfit(link) {
+            causes.push(unfit.cause.clone());
+            fix = &unfit.fix;
+            break;
+        }
+        causes.push(link.to_string());
+    }
+    blocks(code, causes.join(": "), fix)
+}
+
+/// Looks into the errors that carry a refusal without naming it as their source.
+fn as_unfit<'a>(link: &'a (dyn std::error::Error + 'static)) -> Option<&'a Unfit> {
+    if let Some(ReplicationError::Unfit(unfit)) = link.downcast_ref::<ReplicationError>() {
+        return Some(unfit);
+    }
+    let failed = match link.downcast_ref::<StorageError>() {
+        Some(StorageError::Failed(failed)) => Some(failed),
+        _ => link.downcast_ref::<io::Error>(),
+    };
+    match failed {
+        Some(failed) => failed.get_ref()?.downcast_ref::<Unfit>(),
+        None => link.downcast_ref::<Unfit>(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    fn parts(error: &Error) -> [String; 2] {
+        let found = finding(FindingCode::File, error);
+        [found.cause, found.fix]
+    }
+
+    #[test]
+    fn a_refusal_keeps_its_fix_whatever_carries_it_and_whatever_its_texts_hold() {
+        let unfit = || Unfit::new("a; b is full", "free it; or wait");
+        for error in [
+            anyhow!(unfit()),
+            Error::from(ReplicationError::Unfit(unfit())),
+            Error::from(io::Error::other(unfit())),
+            Error::from(StorageError::Failed(io::Error::other(unfit()))),
+        ] {
+            assert_eq!(parts(&error.context("/x; y")), ["/x; y: a; b is full", "free it; or wait"]);
+        }
+    }
+
+    #[test]
+    fn another_error_is_a_cause_as_a_whole() {
+        let error = anyhow!("one; two").context("/x");
+        assert_eq!(parts(&error), ["/x: one; two", "change that, and check again"]);
+    }
 }

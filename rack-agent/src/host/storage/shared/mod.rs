@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use rackferry_agent_core::protection::custody::Custody;
 use rackferry_agent_core::protection::swap::{CopyName, Revoke, revoke};
+use rackferry_migrator::replication::Unfit;
 use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -247,8 +248,9 @@ pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
     if [path, &real].iter().filter_map(|it| it.file_name()).all(|it| it.len() <= NAME_BYTES) {
         return Ok(());
     }
-    Err(io::Error::other(format!(
-        "the names of its copies would be too long; give it a name of at most {NAME_BYTES} bytes"
+    Err(io::Error::other(Unfit::new(
+        "the names of its copies would be too long",
+        format!("give it a name of at most {NAME_BYTES} bytes"),
     )))
 }
 
