@@ -47,7 +47,7 @@ impl Coordinator {
         Self::start_with(dir, port, "").await
     }
 
-    /// The same with more settings.
+    /// Starts a coordinator with more settings.
     pub async fn start_with(dir: &Path, port: u16, settings: &str) -> Self {
         let coordinator = Self { child: spawn(dir, port, settings), port };
         let channel = coordinator.channel().await;
@@ -211,7 +211,7 @@ impl Agent {
         Self::of_installation(channel, host, rack, "", vms).await
     }
 
-    /// The same, of an installation of its own.
+    /// Connects an agent that has an installation of its own.
     pub async fn of_installation(
         channel: Channel,
         host: &str,
@@ -339,7 +339,7 @@ pub fn vm(name: &str, run_state: RunState, migration_id: &str) -> VmState {
     }
 }
 
-/// Of rack `a` to rack `b`.
+/// A request to evacuate rack `a` to rack `b`.
 pub fn request(request_id: &str) -> CreateEvacuationRequest {
     CreateEvacuationRequest {
         sources: vec!["a".to_owned()],

@@ -40,11 +40,17 @@ pub async fn all(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<Erro
         )));
     }
     if xml.contains(" device='lun'") {
-        all.push(Error::from(Unfit::new("checkpoints would miss SCSI commands to its <disk device='lun'>", "use device='disk'")));
+        all.push(Error::from(Unfit::new(
+            "checkpoints would miss SCSI commands to its <disk device='lun'>",
+            "use device='disk'",
+        )));
     }
     let disks = xml.split("<disk type='network'").skip(1);
     if disks.filter_map(|rest| rest.split("</disk>").next()).any(|it| !it.contains("<readonly/>")) {
-        all.push(Error::from(Unfit::new("it writes to a disk on the network", "move that to a file or block device")));
+        all.push(Error::from(Unfit::new(
+            "it writes to a disk on the network",
+            "move that to a file or block device",
+        )));
     }
     let mut devices: Vec<&str> = vm.spec().more_devices().collect();
     devices.extend(DEVICES.iter().filter(|(part, _)| xml.contains(part)).map(|(_, kind)| *kind));

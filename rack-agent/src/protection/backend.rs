@@ -116,7 +116,10 @@ impl ProtectionBackend for Direct {
         );
         ensure!(
             !vm.spec().more_devices().any(|device| device.starts_with("tpm")),
-            Unfit::new("only libvirt starts a TPM for a backup", "run it as a domain, or remove its TPM")
+            Unfit::new(
+                "only libvirt starts a TPM for a backup",
+                "run it as a domain, or remove its TPM"
+            )
         );
         Ok(None)
     }
@@ -260,7 +263,7 @@ async fn writable_disks(vms: &VmManager, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::D
             }
             DiskKind::Device if vm.spec().disks().iter().all(|it| it.path != disk.path) => {
                 let cause = format!("its UEFI variables are on the block device {}", place.path);
-bail!(Unfit::new(cause, "use a file"))
+                bail!(Unfit::new(cause, "use a file"))
             }
             DiskKind::SharedFile | DiskKind::Device => {
                 // A failover replaces what is at the path.

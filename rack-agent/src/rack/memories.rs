@@ -38,7 +38,7 @@ pub struct Memories {
     left_ceiling: u64,
     /// By VM.
     known: DashMap<String, Known>,
-    /// Of QEMUs that a manager runs, by process.
+    /// The memories of QEMUs that a manager runs, by process.
     foreign: DashMap<u32, Foreign>,
     left: Mutex<Vec<Left>>,
     /// Memories whose VMs had a dedup domain at the last look. Locked during a look.

@@ -65,7 +65,7 @@ impl Release {
         }
     }
 
-    /// Its daemon.
+    /// The program of this release's daemon.
     pub fn program(self) -> PathBuf {
         match self {
             Self::Modular => image::cache().join("libvirt-modular").join(MODULAR[0]),

@@ -27,7 +27,7 @@ pub fn http(url: &str, headers: &[(&str, &str)], body: Option<Value>) -> (u16, V
 
 /// Keeps all requests and answers with their schemas.
 pub struct Script<'a> {
-    /// Of the evacuation or migration in paths.
+    /// The id of the evacuation or migration in paths.
     id: String,
     address: &'a Address,
     description: Value,

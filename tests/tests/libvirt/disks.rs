@@ -15,7 +15,7 @@ use super::{BEAT, BOOT, CHECK, GUEST, has_ended, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
 
 const MIB: usize = 1 << 20;
-/// Of each disk; the rest is empty.
+/// The bytes that are written to each disk; the rest is empty.
 const WRITTEN: usize = 16 * MIB;
 /// Each by its format.
 const IMAGES: [(&str, &str); 2] = [("raw", "vdb"), ("qcow2", "vdc")];

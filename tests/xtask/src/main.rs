@@ -71,7 +71,7 @@ enum Command {
     /// Inject faults while guests move, and check that no VM is lost or runs twice. Needs
     /// root.
     Faults(faults::Arguments),
-    /// The same at each step of post-copy. Needs root.
+    /// Inject faults at each step of post-copy. Needs root.
     PostCopy(post_copy::Arguments),
     /// Mix commands, faults and an operator's `virsh` by a seed, and check that no confirmed write
     /// is lost. Needs root.

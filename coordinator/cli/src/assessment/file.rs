@@ -37,7 +37,7 @@ pub enum SampleError {
 /// A sample whose figures are possible.
 pub struct Host {
     pub sample: HostSample,
-    /// Of each VM.
+    /// The contents of each VM's memory, if they are known.
     pub contents: Vec<Option<Arc<VmContent>>>,
     pub disks: Vec<Option<Arc<VmContent>>>,
 }

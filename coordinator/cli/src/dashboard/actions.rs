@@ -80,7 +80,7 @@ pub struct Started<T> {
 pub struct Cordon {
     /// Racks or hosts.
     places: Vec<String>,
-    /// Of a cordon.
+    /// The reason for a cordon.
     #[serde(default)]
     reason: String,
 }

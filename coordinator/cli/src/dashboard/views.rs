@@ -28,10 +28,10 @@ pub struct Overview {
     moving: Rows<MigrationRow>,
     /// Those first that do not end by themselves.
     waits: Rows<Wait>,
-    /// Of all migrations in the history.
+    /// The bytes of pages in all migrations of the history.
     logical_bytes: u64,
     wire_bytes: u64,
-    /// Of those migrations that have counted it.
+    /// What those migrations have saved that have counted it.
     saving: Saving,
     protections: Rows<Protection>,
     /// None until they were checked.
@@ -58,7 +58,7 @@ pub struct EvacuationRow {
     evacuation: Evacuation,
     /// As `status` prints it.
     time_left: Option<String>,
-    /// Of its guest memory, 0 to 1.
+    /// The share of its guest memory that has moved, 0 to 1.
     progress: f64,
 }
 
@@ -188,7 +188,7 @@ pub fn problems(site: &Site, window: &Window) -> Option<Rows<Problem>> {
     Some(window.cut(window.sorted(site.problems.as_ref()?.iter().filter(is_found)), Clone::clone))
 }
 
-/// Of a host, or of all.
+/// The VMs of a host, or of all hosts.
 pub fn vms(site: &Site, host: Option<&str>, window: &Window) -> Rows<Arc<Vm>> {
     let labels = || site.vms.values().map(|vm| &vm.labels);
     let (selector, words) = window.selector_and_words(|it| label::doubts(it, labels()).is_empty());

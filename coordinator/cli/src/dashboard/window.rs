@@ -34,7 +34,7 @@ pub struct Window {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "{T}Rows"))]
 pub struct Rows<T> {
-    /// Of all pages.
+    /// The number of rows on all pages.
     pub total: usize,
     pub rows: Vec<T>,
     /// Selectors in the search that name what no VM has.

@@ -12,7 +12,7 @@ use crate::units::{bytes, millis};
 /// Columns of every list of migrations: what identifies one and how far it is.
 pub const COLUMNS: [&str; 11] =
     ["id", "vm", "from", "to", "phase", "attempt", "age", "pass1", "remain", "rate", "eta"];
-/// Of them, those that hold numbers.
+/// The columns that hold numbers.
 pub const NUMBERS: [&str; 6] = ["attempt", "age", "pass1", "remain", "rate", "eta"];
 
 /// The cells of [`COLUMNS`].
@@ -184,7 +184,7 @@ pub fn stuck(one: &Migration) -> String {
     format!("{}: VM {} is {}{why}", one.id, one.vm, one.phase)
 }
 
-/// The same of a migration that is watched alone.
+/// Says that a migration that is watched alone is stuck, and where advice is.
 pub fn stuck_alone(one: &Migration) -> String {
     format!("{}\nFor advice: rackferry doctor\n{}", stuck(one), goes_on(&one.id))
 }

@@ -155,7 +155,7 @@ impl Fleet {
         check::check(&self.state, vm, places, mode)
     }
 
-    /// Of one VM, or of all.
+    /// The protection of one VM, or of all.
     pub fn protections(&self, vm: Option<&VmName>) -> Vec<Protection> {
         let all = self.state.store.protections().values();
         let asked = all.filter(|one| vm.is_none_or(|vm| *vm == one.vm));

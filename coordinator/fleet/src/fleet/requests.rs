@@ -255,7 +255,7 @@ impl Fleet {
         self.cordon_as("", "", places, cordoned, now, out)
     }
 
-    /// The same, with the caller's name and reason.
+    /// Cordons or opens hosts, and notes the caller's name and reason.
     pub fn cordon_as(
         &mut self,
         by: &str,

@@ -19,7 +19,7 @@ pub(crate) struct Reserve {
 
 impl Reserve {
     pub(crate) fn of(state: &State) -> Self {
-        let hosts = keepers(state);
+        let hosts = hosts_with_share(state);
         let sizes = || hosts.iter().map(|host| u128::from(host.memory_bytes));
         let largest = sizes().take(state.limits.recovery.reserve_hosts as usize);
         Self { largest_bytes: largest.sum(), site_bytes: sizes().sum() }
@@ -43,7 +43,7 @@ impl Reserve {
 }
 
 /// The hosts that keep the reserve, the largest first; none if the site has no reserve.
-pub(crate) fn keepers(state: &State) -> Vec<&HostRecord> {
+pub(crate) fn hosts_with_share(state: &State) -> Vec<&HostRecord> {
     if state.limits.recovery.reserve_hosts == 0 {
         return Vec::new();
     }

@@ -89,7 +89,7 @@ pub(super) fn watch(state: &mut State, id: MigrationId) {
     }
 }
 
-/// Of a migration that awaits pages.
+/// The phase of a migration that awaits pages.
 pub(crate) fn phase(state: &State, migration: &MigrationRecord) -> Phase {
     match state.listed_vm(&migration.target, &migration.vm).map(|copy| copy.post_copy) {
         None | Some(Some(PostCopyPart::Waits)) => Phase::PostCopyPaused,

@@ -20,7 +20,7 @@ pub const PAUSED_AND_PROTECTED: &str = "it is paused, so its backup gets no last
 
 /// Why a VM with a second copy does not move.
 pub(super) const ASTRAY: &str = "it runs on a host that does not own it";
-/// The same, if that copy is silent.
+/// Why a VM does not move whose second copy is silent.
 pub(super) const UNCLEAR: &str = "another copy of it, whose QEMU does not answer, may run";
 /// Why a VM cannot move whose QEMU died.
 pub(crate) const DEAD: &str = "its QEMU is gone";

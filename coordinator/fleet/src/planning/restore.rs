@@ -63,7 +63,7 @@ pub struct Restore {
     pub evacuation_options: EvacuationOptions,
     /// Each VM, from its host to the one it came from.
     pub moves: Vec<Move>,
-    /// The same of domains that are shut off.
+    /// Each domain that is shut off, from its host to the one it came from.
     pub definitions: Vec<DefinitionMove>,
     /// VMs that were moved and are not brought back.
     pub staying: Vec<StayingVm>,
@@ -77,7 +77,7 @@ impl Restore {
         Plan { moves: self.moves.clone(), left_out: self.staying.clone() }
     }
 
-    /// The same, but these VMs stay too.
+    /// This restore without the moves of these VMs, which stay too.
     ///
     /// # Errors
     /// If nothing is left to move.

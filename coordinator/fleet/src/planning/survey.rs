@@ -64,7 +64,7 @@ pub struct Leaving {
     /// Bytes of disks that go along.
     pub disk_bytes: u64,
     pub source: HostName,
-    /// The rack of that.
+    /// The rack of the source.
     pub rack: RackName,
     /// How it is moved.
     pub manner: Manner,
@@ -162,7 +162,7 @@ pub(crate) fn new_survey(
     begin_survey(state, request)?.map(|surveying| surveying.finish(state)).transpose()
 }
 
-/// The same, to be done in several turns.
+/// Begins a survey that is done in several turns.
 pub(crate) fn begin_survey(
     state: &State,
     request: &EvacuationRequest,

@@ -26,7 +26,7 @@ pub struct HostRecord {
     /// The evacuation that has cordoned it; none: an operator.
     #[serde(default)]
     pub cordoned_by: Option<EvacuationId>,
-    /// Of an operator's cordon.
+    /// The note of the operator who has cordoned the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cordon_note: Option<Box<CordonNote>>,
     /// The installation of an agent that speaks for it; none until one has said which it is.

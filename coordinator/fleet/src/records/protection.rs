@@ -73,7 +73,7 @@ pub struct ProtectPolicy {
     pub budget_percent: Option<u32>,
 }
 
-/// Of a VM that a policy protects.
+/// What is noted of a VM that a policy protects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ByPolicy {
     /// It was protected before it had the policy, and stays so without it.
@@ -151,7 +151,7 @@ impl Pair {
 }
 
 impl ProtectionRecord {
-    /// Of a VM that is not protected.
+    /// The record of a VM that is not protected.
     pub(crate) fn new(vm: VmName) -> Self {
         let mode = ProtectionMode::default();
         Self {

@@ -177,7 +177,7 @@ impl WallClock {
         self.unix_ns(moment) / 1_000_000
     }
 
-    /// The same; 0 for none.
+    /// A moment in milliseconds of Unix; 0 for none.
     pub fn unix_ms_or_0(self, moment: Option<Moment>) -> u64 {
         moment.map_or(0, |moment| self.unix_ms(moment))
     }

@@ -148,7 +148,7 @@ pub(crate) fn unmanaged() -> String {
      the way".to_owned()
 }
 
-/// The same, with the name of a VM of another host.
+/// A QEMU that Rackferry does not know, with the name of a VM of another host.
 pub(crate) fn unmanaged_copy(
     vm: &VmName,
     owner: &HostName,

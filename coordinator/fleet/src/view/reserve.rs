@@ -23,7 +23,8 @@ pub(super) struct Rehearsal<'a> {
 
 impl<'a> Rehearsal<'a> {
     pub(super) fn new(state: &'a State) -> Self {
-        let largest: Vec<_> = reserve::keepers(state).into_iter().map(|it| &it.name).collect();
+        let largest: Vec<_> =
+            reserve::hosts_with_share(state).into_iter().map(|it| &it.name).collect();
         let rooms = largest.iter().map(|&it| (anti_affinity::room_bytes(state, it, None), it));
         let mut rooms: Vec<_> = rooms.collect();
         rooms.sort_by_key(|(bytes, _)| Reverse(*bytes));
@@ -115,7 +116,7 @@ pub(crate) fn warning_without(state: &State, sources: &[String]) -> Option<Strin
     let failures = Some(state.limits.recovery.reserve_hosts as usize).filter(|it| *it > 0)?;
     // The request itself is refused for an unknown place.
     let emptied = places::resolve(state, sources).ok()?;
-    let left = reserve::keepers(state).into_iter().map(|host| host.name.clone());
+    let left = reserve::hosts_with_share(state).into_iter().map(|host| host.name.clone());
     let left: Vec<_> = left.filter(|host| !emptied.contains(host)).collect();
     let (failed, others) = left.split_at(failures.min(left.len()));
     let vms = state.owned_by(&emptied).into_iter().chain(to_restart(state, failed));

@@ -25,7 +25,7 @@ const AGAIN: u64 = 100 * MS;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Daemon {
     pub up: bool,
-    /// Its starts.
+    /// Counts the daemon's starts.
     life: u64,
 }
 
@@ -36,7 +36,7 @@ impl Default for Daemon {
 }
 
 impl Daemon {
-    /// The same after it was killed.
+    /// This daemon after it was killed.
     pub(super) const fn killed(self) -> Self {
         Self { up: false, life: self.life + 1 }
     }

@@ -48,7 +48,7 @@ impl World {
         self.agent_event_of(host, event, None);
     }
 
-    /// The same, with the connection of a caller.
+    /// Gives a host's agent an event, with the connection of a caller.
     pub(super) fn agent_event_of(&mut self, host: usize, event: Event, caller: Option<ConnId>) {
         let now = Moment(self.clock.now);
         let Some(agent) = &mut self.hosts[host].agent else { return };

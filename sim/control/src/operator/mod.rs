@@ -75,9 +75,9 @@ pub enum Request {
 pub enum Reply {
     /// It is under way, or was already.
     Evacuation(EvacuationId),
-    /// The same for a single move.
+    /// A single move is under way, or was already.
     Migration(MigrationId),
-    /// The same for a batch.
+    /// A batch is under way, or was already.
     Batch(BatchId),
     /// It is stopped, or will be.
     Cancelled,
