@@ -102,7 +102,7 @@ pub(super) fn read_tpm(folder: &Path) -> io::Result<Vec<TpmFile>> {
 }
 
 /// libvirt gives the files to the user of swtpm when it starts the domain.
-pub(super) fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
+fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
     for TpmFile { path, content } in files {
         let parts: Vec<_> = Path::new(path).components().collect();
         let [Component::Normal(version), Component::Normal(name)] = parts[..] else {
@@ -149,12 +149,23 @@ fn keep_tpm(folder: &Path, new: &[TpmFile]) -> io::Result<()> {
     if old.is_empty() || old == new {
         return Ok(());
     }
-    let kept = Suffix::Replaced.of(folder);
+    keep_tpm_as(&Suffix::Replaced.of(folder), &old)
+}
+
+/// Saves a state in the folder `kept`. Another state that lies there gives up that name only when
+/// the new one is whole, and is kept too.
+pub(super) fn keep_tpm_as(kept: &Path, files: &[TpmFile]) -> io::Result<()> {
     // A state that cannot be read is another one.
-    if !read_tpm(&kept).is_ok_and(|earlier| earlier == old) {
-        keep_earlier(&kept)?;
+    if files.is_empty() || read_tpm(kept).is_ok_and(|earlier| earlier == files) {
+        return Ok(());
     }
-    write_tpm(&kept, &old)
+    let unfinished = Suffix::Unfinished.of(kept);
+    folder::unlink_all(&unfinished)?;
+    write_tpm(&unfinished, files)?;
+    keep_earlier(kept)?;
+    let (parent, name) = folder::of(kept)?;
+    folder::rename(&parent, &Suffix::Unfinished.of(name), name)?;
+    parent.sync_all()
 }
 
 /// Defines a domain without autostart. Durable when this returns.

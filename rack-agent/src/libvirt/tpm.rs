@@ -1,8 +1,8 @@
 //! The TPM that belongs to the kept disks of a protected domain (decision 100). A failover needs
 //! none of this: checkpoints have the TPM's state.
 //!
-//! **Invariant:** no domain boots from kept disks with a new TPM, and the state of a replaced
-//! primary is not deleted with its definition.
+//! **Invariant:** no domain boots from kept disks with a new TPM, the state of a replaced primary is
+//! not deleted with its definition, and no kept state is overwritten.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use rackferry_proto::v1::{Definition, TpmFile};
 
 use super::FILES_WITHIN;
 use super::migration::dialogue::{FromPrimary, ToBackup};
-use super::off::{keep_earlier, read_tpm, write_tpm};
+use super::off::{keep_earlier, keep_tpm_as, read_tpm};
 use super::preflight::domain::shared_tpm;
 use super::variables::TPMS;
 use crate::host::files::{unless_missing, with_suffix};
@@ -70,14 +70,16 @@ pub async fn store(storage: &Storage, xml: &str, files: Vec<TpmFile>) -> Result<
 }
 
 async fn keep(storage: &Storage, folder: &Path, files: Vec<TpmFile>) -> Result<()> {
-    let write = move |kept: &Path| {
-        write_tpm(kept, &files)?;
-        // Makes it the newest.
-        let folder = fs::File::open(kept)?;
-        folder.set_modified(std::time::SystemTime::now())?;
-        folder.sync_all()
-    };
-    at(storage, &with_suffix(folder, OF_PAIR), write).await
+    at(storage, &with_suffix(folder, OF_PAIR), move |kept| keep_as_newest(kept, &files)).await
+}
+
+/// The domain may have got a new TPM since the last pair, whose state is then the only key to its
+/// disks. Blocks.
+fn keep_as_newest(kept: &Path, files: &[TpmFile]) -> io::Result<()> {
+    keep_tpm_as(kept, files)?;
+    let folder = fs::File::open(kept)?;
+    folder.set_modified(std::time::SystemTime::now())?;
+    folder.sync_all()
 }
 
 /// Saves the state of a domain that is about to be removed. Needs no space. May be repeated.
@@ -126,4 +128,27 @@ async fn at<T: Send + 'static>(
 ) -> Result<T> {
     let done = storage.ask_within(FILES_WITHIN, folder, work).await;
     done.with_context(|| format!("the state of its TPM in {}", folder.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_pair_keeps_each_earlier_state_once_and_a_failed_one_changes_nothing() {
+        let all = tempfile::tempdir().unwrap();
+        let kept = Suffix::Backup.of(&all.path().join("uuid"));
+        let file = |path: &str, byte| TpmFile { path: path.to_owned(), content: vec![byte] };
+        keep_as_newest(&kept, &[file("tpm2/state", 1)]).unwrap();
+        keep_as_newest(&kept, &[file("tpm2/state", 9), file("../outside", 9)]).unwrap_err();
+        assert_eq!(read_tpm(&kept).unwrap(), [file("tpm2/state", 1)]);
+        for byte in [2, 2, 3] {
+            keep_as_newest(&kept, &[file("tpm2/state", byte)]).unwrap();
+            assert_eq!(read_tpm(&kept).unwrap(), [file("tpm2/state", byte)]);
+        }
+        let folders = fs::read_dir(all.path()).unwrap().map(|entry| entry.unwrap().path());
+        let mut states = Vec::from_iter(folders.map(|it| read_tpm(&it).unwrap()[0].content[0]));
+        states.sort_unstable();
+        assert_eq!(states, [1, 2, 3]);
+    }
 }
