@@ -187,10 +187,15 @@ impl Primary {
         Ok(())
     }
 
-    /// Prepares for short epochs, after the first checkpoint. Returns QEMU's refusal if
-    /// [`Primary::quick_epoch`] will need ordinary pauses.
+    /// Prepares for short epochs: allows hot pages, and calls [`Primary::try_quick_pause`].
     pub async fn quicken(&mut self) -> Result<Option<QmpError>> {
         self.hot_bytes = self.hot_bytes.max(SMALL_HOT_BYTES);
+        self.try_quick_pause().await
+    }
+
+    /// Prepares for pauses of one command, after the first checkpoint. Returns QEMU's refusal if
+    /// [`Primary::quick_epoch`] will need ordinary pauses.
+    pub async fn try_quick_pause(&mut self) -> Result<Option<QmpError>> {
         let Some((watched, (_, (state_bytes, _)))) =
             self.watched.as_mut().zip(self.compared.as_ref())
         else {

@@ -234,11 +234,11 @@ impl Stream<'_> {
                 Effect::CatchUp | Effect::Checkpoint => {
                     epoch = std::mem::replace(&mut began, Instant::now()).elapsed();
                     pause = self.checkpoint(is_awaited).await?;
+                    if *effect == Effect::CatchUp {
+                        self.quicken(mode).await?;
+                    }
                 }
                 Effect::HoldPackets => {
-                    if let Some(refusal) = self.primary.quicken().await? {
-                        Fallback::SlowPauses.report(self.vm.name(), refusal.to_string());
-                    }
                     let pid = self.vm.process().context("its process is not known")?.id().pid;
                     let gate = OutputGate::close(qmp, pid).await?;
                     taps::keep(self.vm, self.gate.insert(gate), pid);
@@ -253,6 +253,18 @@ impl Stream<'_> {
             }
             self.session.publish(effect.advance(mode, self.session.wanted().task));
         }
+    }
+
+    /// Both modes pause by one command, which no `virsh suspend` can fall into (decision 132).
+    async fn quicken(&mut self, mode: ProtectionMode) -> Result<()> {
+        let refusal = match mode {
+            ProtectionMode::Full => self.primary.quicken().await?,
+            ProtectionMode::Standby => self.primary.try_quick_pause().await?,
+        };
+        if let Some(refusal) = refusal {
+            Fallback::SlowPauses.report(self.vm.name(), refusal.to_string());
+        }
+        Ok(())
     }
 
     /// True if packets wait for its end.
@@ -342,8 +354,11 @@ impl Stream<'_> {
     /// None if others have paused the VM.
     async fn complete_epoch(&mut self, is_awaited: bool) -> Result<Option<Duration>> {
         for attempt in 0..ATTEMPTS {
+            // A guest that has just sent a packet need not be asked.
+            let runs = is_awaited && attempt == 0
+                || self.vm.monitor().run_state().await? == RunState::Running;
             let cut = async { self.gate.iter().for_each(OutputGate::cut) };
-            let outcome = match is_awaited && attempt == 0 {
+            let outcome = match runs {
                 true => self.primary.quick_epoch(cut).await?,
                 false => self.primary.epoch(cut).await?,
             };

@@ -55,6 +55,21 @@ fn definition(host: &Libvirt<'_>) -> String {
 }
 
 #[test]
+fn a_suspension_that_falls_into_a_checkpoint_holds() {
+    with_domain("", |site, hosts| {
+        let virsh = |words: &[&str]| hosts[0].virsh(words).unwrap();
+        let state = || virsh(&["domstate", "--reason", NAME]);
+        site.cli_json(&["protect", NAME]).unwrap();
+        for _ in 0..3 {
+            // `event` returns at the start of the next pause, and the same virsh acts at once.
+            virsh(&[&format!("event {NAME} lifecycle --timeout 20; suspend {NAME}")]);
+            assert_eq!(state().trim(), "paused (user)");
+            virsh(&["resume", NAME]);
+        }
+    });
+}
+
+#[test]
 fn no_dead_copy_starts_before_the_pair_has_ended_and_the_loss_of_both_is_reported() {
     with_domain("", |site, hosts| {
         let defined = definition(&hosts[0]);

@@ -34,8 +34,9 @@ const DRAWBACKS: [Drawback; 4] = [
         sign: EVERY_DOMAIN,
         code: FindingCode::VmState,
         cause: "during each checkpoint libvirt shows it as paused, refuses virsh shutdown and virsh \
-                reboot, and ignores virsh suspend",
-        fix: "repeat a refused command, and unprotect it before you suspend it",
+                reboot, and may ignore virsh suspend",
+        fix: "repeat a refused command; after virsh suspend, check that virsh domstate --reason \
+              shows paused (user)",
     },
     Drawback {
         sign: EVERY_DOMAIN,
