@@ -411,10 +411,8 @@ fn a_vm_that_a_disk_error_has_paused_fails_over() {
     }
 }
 
-#[test]
-fn block_devices_wait_for_the_end_of_their_writer_and_of_their_rollback() {
-    let (mut desk, a1, b1) = protected(Full);
-    let session = pair(&desk).unwrap().session;
+fn report_devices(desk: &mut Desk, backup: Connection) {
+    let session = pair(desk).unwrap().session;
     let (reason, figures, age_ms) = Default::default();
     let report = ReplicaReport {
         vm: "db".into(),
@@ -427,7 +425,27 @@ fn block_devices_wait_for_the_end_of_their_writer_and_of_their_rollback() {
         age_ms,
         figures,
     };
-    desk.say(b1, Said::Replicas(vec![report]));
+    desk.say(backup, Said::Replicas(vec![report]));
+}
+
+#[test]
+fn a_backup_that_rolls_back_hears_of_a_start_on_a_third_host() {
+    use rackferry_model::protection::{DeviceWriter::Gone, ReplicaTask};
+    let (mut desk, a1, b1) = protected(Full);
+    report_devices(&mut desk, b1);
+    say(&mut desk, a1, Died, 0);
+    say(&mut desk, b1, Loaded, 0);
+    let order = |desk: &Desk| duties(desk, b1).map(|all| (all[0].task, all[0].device_writer));
+    assert_eq!(order(&desk), Some((ReplicaTask::Run, Some(Gone))));
+    join(&mut desk, "c1", db(RunState::Running));
+    desk.pass(SECOND);
+    assert_eq!(order(&desk), Some((ReplicaTask::Run, None)));
+}
+
+#[test]
+fn block_devices_wait_for_the_end_of_their_writer_and_of_their_rollback() {
+    let (mut desk, a1, b1) = protected(Full);
+    report_devices(&mut desk, b1);
     say(&mut desk, a1, Hung, 0);
     refused(fail_over(&mut desk, true), "first end its QEMU");
     lose_primary(&mut desk, a1, b1);

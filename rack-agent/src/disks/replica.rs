@@ -129,6 +129,9 @@ pub(crate) struct SharedDevice {
     /// the primary was last known to have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seen: Option<(u64, String)>,
+    /// The digest of the first plan of its rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub planned: Option<String>,
 }
 
 impl SharedDevice {
@@ -140,6 +143,7 @@ impl SharedDevice {
             copy: None,
             mark: None,
             seen: None,
+            planned: None,
         }
     }
 
@@ -148,7 +152,7 @@ impl SharedDevice {
         let mixed = if is_mixed { MIXED } else { "" };
         let format = if is_qcow2 { QCOW2 } else { "" };
         let volume = format!("{mixed}{format}{name}");
-        Self { path: path.to_owned(), volume, copy: None, mark: None, seen: None }
+        Self { path: path.to_owned(), volume, copy: None, mark: None, seen: None, planned: None }
     }
 
     /// The volume's name without the words that precede it.

@@ -20,7 +20,7 @@ use tracing::info;
 use super::session::{RETRY, Session};
 use super::unmerged::{self, Stale};
 use super::vigil::Vigil;
-use super::{devices, offer, revocation, taps};
+use super::{devices, offer, other_writer, revocation, taps};
 use crate::host::files::unless_missing;
 use crate::host::storage::shared::{OF_BACKUP, SharedFile};
 use crate::metrics::Fallback;
@@ -122,13 +122,20 @@ async fn take_over(
     let files = shared_files(session);
     if let Err(why) = check_again(session, &mut vigil).await {
         vigil = None;
-        Fallback::SharedCopyStays.report(name, refuse(session, why).await);
-        session.retry_until_done(|| Box::pin(give_way(session))).await;
+        stand_back(session, why).await;
     }
     let kept = shared_files(session).into_iter().filter_map(|file| file.unmerged_path());
     unmerged::note(session, kept.map(Stale::Renamed).collect()).await;
     let keeps = || may_undo_confirmed(mode, Duration::from_millis(session.report().age_ms));
-    session.retry_until_done(|| Box::pin(devices::roll_back(session, keeps()))).await;
+    while let Err(error) = Box::pin(devices::roll_back(session, keeps())).await {
+        if error.is::<other_writer::Used>() {
+            vigil = None;
+            stand_back(session, error).await;
+            break;
+        }
+        session.step_failed(&error);
+        sleep(RETRY).await;
+    }
     if let Ok(vm) = vms.get(name)
         && vm.status().standing.is_backup()
         && !vm.is_dead()
@@ -195,6 +202,12 @@ async fn check_again(session: &Session, vigil: &mut Option<Vigil>) -> Result<()>
     // The note changes only if an image must be kept, and the load has not noted that.
     session.retry_until_done(|| session.change_note(|note| evidence.keep_doubtful(note))).await;
     Ok(())
+}
+
+/// Ends a backup that has got the order to run, because somebody else has used its disks.
+async fn stand_back(session: &Session, why: Error) {
+    Fallback::SharedCopyStays.report(session.vm.as_str(), refuse(session, why).await);
+    session.retry_until_done(|| Box::pin(give_way(session))).await;
 }
 
 /// Has the copies of shared files kept, and says so.

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use super::offer::READ_WITHIN;
 use super::session::Session;
-use super::stale_device;
+use super::{other_writer, stale_device};
 use crate::host::storage::StorageError;
 use crate::host::storage::folder::Suffix;
 use crate::spec::{DiskFormat, VmSpec};
@@ -126,20 +126,29 @@ pub(super) async fn note_rollback(session: &Session) -> Result<()> {
 }
 
 /// Takes the devices back to the checkpoint, if that is due. May be repeated. Not cancel safe.
-/// `keeps`: what this undoes may have been confirmed, so an image of each device is kept.
+/// `keeps`: what this undoes may have been confirmed, so an image of each device is kept. Fails
+/// with [`other_writer::Used`] if the devices must stay as they are.
 pub(super) async fn roll_back(session: &Session, keeps: bool) -> Result<()> {
     let name = session.vm.as_str();
-    let mut plans = Vec::new();
-    for (index, device) in noted(session)?.iter().enumerate() {
+    let ReplicaNote { devices, rollback: stage, .. } = session.note()?.unwrap_or_default();
+    let has_begun = stage == Some(RollbackStage::Writing);
+    let mut found = Vec::new();
+    for (index, device) in devices.iter().enumerate() {
         if !is_due(session).await? {
             return Ok(());
         }
         let (copy, disk) = open_both(session, index, device).await?;
         let plan = spawn_blocking(move || Rollback::plan(copy, disk)).await?;
-        let plan = plan.with_context(|| format!("cannot compare {}", device.path.display()))?;
+        found.push(plan.with_context(|| format!("cannot compare {}", device.path.display()))?);
+    }
+    if !has_begun && !found.is_empty() {
+        let digests = found.iter().map(Rollback::digest).collect();
+        other_writer::note(session, digests).await?;
+    }
+    let mut plans = Vec::new();
+    for (index, (device, plan)) in devices.iter().zip(found).enumerate() {
         // A rollback that has begun has kept them already.
-        let is_untouched = !session.note()?.is_some_and(|note| note.is_torn());
-        plans.push(match keeps && is_untouched && plan.bytes() > 0 {
+        plans.push(match keeps && !has_begun && plan.bytes() > 0 {
             true => stale_device::keep(session, index, device, plan).await?,
             false => plan,
         });
@@ -155,6 +164,14 @@ pub(super) async fn roll_back(session: &Session, keeps: bool) -> Result<()> {
     rackferry_hold::hold!(RollbackNoted);
     // An operator's start of the VM takes the note away, but is refused from now on.
     ensure!(session.note()?.is_some(), "the VM was started anew");
+    let plans = match other_writer::ensure_none(session, devices, plans, has_begun).await {
+        Ok(plans) => plans,
+        Err(error) => {
+            // This attempt has written nothing.
+            session.change_note(|note| note.rollback = stage).await?;
+            return Err(error);
+        }
+    };
     let (vms, vm, runtime) = (session.context.vms.clone(), name.to_owned(), Handle::current());
     let swap = move || runtime.block_on(vms.swap_files(&vm)).map_err(io::Error::other);
     let bytes = spawn_blocking(move || apply(plans, swap))
@@ -227,7 +244,10 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     }
     let (seals, lives) = (seals(session).await, backup_lives(session).await);
     if seals.let_leaver_finish(lives, session.wanted().task.is_some()) {
-        return roll_back(session, false).await;
+        match roll_back(session, false).await {
+            Err(why) if why.is::<other_writer::Used>() => info!(vm = %session.vm, "{why}"),
+            ended => return ended,
+        }
     }
     warn!(
         vm = %session.vm,

@@ -10,6 +10,7 @@ mod checkpoints;
 pub(crate) mod devices;
 pub(crate) mod local_disks;
 pub mod offer;
+mod other_writer;
 mod patrol;
 mod pause;
 mod primary;

@@ -191,6 +191,40 @@ fn survives_a_cut(site: &mut Site<'_>, volume: &Volume) {
     assert_eq!((&kept[..GUEST.len()], &kept[512..514]), (GUEST, &last.to_le_bytes()[..]));
 }
 
+/// The write stands for a guest that somebody starts on a host without an agent.
+fn gives_way(site: &mut Site<'_>, volume: &Volume, point: Point, is_agent_killed: bool) {
+    site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();
+    volume.counts_on(site, 0);
+    let lab = site.lab();
+    let hold = lab.arm(HOSTS[1], point).unwrap();
+    volume.crash(lab, 0);
+    hold.wait(CHECK).unwrap();
+    if is_agent_killed {
+        site.kill_agent(HOSTS[1]).unwrap();
+    }
+    volume.file.write_all_at(&[7, 0], 1024).unwrap();
+    let late_writes = volume.late_writes();
+    drop(hold);
+    if is_agent_killed {
+        site.start_agent(HOSTS[1]).unwrap();
+    }
+    wait_for(|| lab.printed("agent-b-1").contains("have changed during the failover"));
+    wait_for(|| site.cli_outcome(&["doctor"]).unwrap().to_string().contains("vm_down"));
+    assert!(qemus(lab).unwrap().is_empty());
+    assert_eq!([volume.word(510), volume.word(1024)], [0xaa55, 7]);
+    assert_eq!(volume.late_writes(), late_writes);
+}
+
+#[test]
+fn a_device_that_is_written_after_the_plan_of_its_rollback_is_left_alone() {
+    with_own_vm(|site, volume| gives_way(site, volume, Point::RollbackNoted, false));
+}
+
+#[test]
+fn a_device_that_is_written_after_its_rollback_is_not_rolled_back_by_the_next_agent() {
+    with_own_vm(|site, volume| gives_way(site, volume, Point::DevicesUnsealed, true));
+}
+
 fn with_own_vm(trial: fn(&mut Site<'_>, &Volume)) {
     let Some(lab) = test_lab(1) else { return };
     let mut site = Site::up(&lab, Settings { local_disks: true, ..Settings::default() }).unwrap();

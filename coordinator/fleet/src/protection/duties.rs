@@ -8,6 +8,7 @@ use rackferry_model::{
     protection::{DeviceWriter, Duty, ReplicaTask},
 };
 
+use super::verdict::third_host;
 use crate::{
     records::{OrphanStage, Pair, PairStage, ProtectionRecord},
     state::{Signal, State},
@@ -36,6 +37,12 @@ pub(super) fn send(state: &mut State, hosts: BTreeSet<HostName>) {
 /// Its agent is connected, and knows duties.
 pub(crate) fn can_protect(state: &State, host: &HostName) -> bool {
     state.reports.agents.get(host).is_some_and(|agent| agent.replicas.is_some())
+}
+
+/// Whether a third host runs the VM on the devices that its backup is about to roll back. The order
+/// to run then names no writer, and the backup leaves the devices alone unless it has sealed them.
+pub(super) fn is_contested(state: &State, record: &ProtectionRecord, pair: &Pair) -> bool {
+    pair.is_rolling_back() && third_host(state, record, pair).is_some()
 }
 
 fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Duty> {
@@ -90,6 +97,9 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
         PairStage::TakenOver => ReplicaTask::Run,
     };
     let mut duty = duty(pair.session, task, &pair.primary, pair.crossing);
+    if is_contested(state, record, pair) {
+        duty.device_writer = None;
+    }
     let listed = state.listed_vm(&pair.primary, &record.vm);
     if let Some(listed) = listed.filter(|_| pair.stage == PairStage::Seeding) {
         duty.spec_toml = crate::ownership::spec::spec_for_target(state, listed);

@@ -132,6 +132,9 @@ impl Protector {
             devices::learn(state, &mut record);
             match record.pair.clone() {
                 Some(pair) => {
+                    if duties::is_contested(state, &record, &pair) {
+                        self.outdated.insert(pair.backup.clone());
+                    }
                     let verdict = verdict::of(state, &record, &pair);
                     apply(state, &mut record, pair, verdict);
                 }

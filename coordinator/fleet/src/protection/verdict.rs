@@ -182,7 +182,7 @@ pub(crate) fn awaits_operator(state: &State, vm: &VmName, pair: &Pair) -> bool {
 }
 
 /// A host on which somebody has started the VM, or to which somebody has moved it.
-fn third_host<'a>(
+pub(super) fn third_host<'a>(
     state: &'a State,
     record: &'a ProtectionRecord,
     pair: &Pair,

@@ -18,6 +18,9 @@ use super::served::Served;
 const EXTENT_BYTES: usize = 1 << 20;
 /// `O_DIRECT` needs buffers with this alignment.
 const ALIGNMENT: usize = 4096;
+const SECTOR_BYTES: usize = 512;
+/// The first file system of a disk begins within this, and a guest that boots writes to that.
+const START_BYTES: u64 = 64 << 20;
 
 pub struct DeviceCopy {
     path: PathBuf,
@@ -60,24 +63,42 @@ pub struct Rollback {
     device: Device,
     /// Offsets and lengths of what differs.
     extents: Vec<(u64, usize)>,
+    /// Of the offsets and contents of those extents.
+    digest: blake3::Hash,
 }
 
 impl Rollback {
     pub fn plan(copy: File, mut device: Device) -> io::Result<Self> {
-        let bytes = copy.metadata()?.len();
-        let mut wanted = vec![0; EXTENT_BYTES];
-        let mut buffer = Buffer::new();
-        let mut extents = Vec::new();
-        for offset in (0..bytes).step_by(EXTENT_BYTES) {
-            let length = (bytes - offset).min(EXTENT_BYTES as u64) as usize;
-            copy.read_exact_at(&mut wanted[..length], offset)?;
-            let found = buffer.part(length);
-            device.read_exact_at(found, offset)?;
-            if *found != wanted[..length] {
-                extents.push((offset, length));
-            }
-        }
-        Ok(Self { copy, device, extents })
+        let all = (0..copy.metadata()?.len()).step_by(EXTENT_BYTES);
+        let (extents, digest) = compare(&copy, &mut device, all)?;
+        Ok(Self { copy, device, extents, digest })
+    }
+
+    /// Two plans of one copy have the same digest if the device had the same contents for both.
+    pub fn digest(&self) -> String {
+        self.digest.to_string()
+    }
+
+    /// Whether the device has changed since the plan, at its start or where it differed. A second
+    /// pass over all of it would give another guest as much time to start as the first.
+    pub fn is_outdated(&mut self) -> io::Result<bool> {
+        let start = (0..self.copy.metadata()?.len().min(START_BYTES)).step_by(EXTENT_BYTES);
+        let later = self.extents.iter().map(|(offset, _)| *offset).filter(|it| *it >= START_BYTES);
+        Ok(compare(&self.copy, &mut self.device, start.chain(later))?.1 != self.digest)
+    }
+
+    /// Whether any sector of the device is sealed, as after half a seal. None if no seal would show.
+    pub fn has_seal(&mut self) -> io::Result<Option<bool>> {
+        let (mut open, mut found) = (Buffer::new(), Buffer::new());
+        let open = &*open.head(&self.copy)?;
+        let mut sealed = open.to_vec();
+        seal(&mut sealed);
+        let found = found.part(open.len());
+        self.device.read_exact_at(found, 0)?;
+        let sectors = sealed.chunks(SECTOR_BYTES).zip(open.chunks(SECTOR_BYTES));
+        let sectors = sectors.zip(found.chunks(SECTOR_BYTES));
+        let telling = sectors.filter(|((sealed, open), _)| sealed != open);
+        Ok(telling.map(|((sealed, _), found)| sealed == found).max())
     }
 
     /// The bytes of all extents that differ.
@@ -140,6 +161,27 @@ impl Rollback {
         self.device.write_all_at(head, 0)?;
         self.device.sync_data()
     }
+}
+
+/// Gives those of the extents at these offsets that differ, and their digest.
+fn compare(
+    copy: &File,
+    device: &mut Device,
+    offsets: impl Iterator<Item = u64>,
+) -> io::Result<(Vec<(u64, usize)>, blake3::Hash)> {
+    let bytes = copy.metadata()?.len();
+    let (mut wanted, mut buffer) = (Buffer::new(), Buffer::new());
+    let (mut extents, mut hasher) = (Vec::new(), blake3::Hasher::new());
+    for offset in offsets {
+        let length = (bytes - offset).min(EXTENT_BYTES as u64) as usize;
+        let found = buffer.part(length);
+        device.read_exact_at(found, offset)?;
+        if *found != *wanted.read(copy, offset, length)? {
+            extents.push((offset, length));
+            hasher.update(&offset.to_le_bytes()).update(found);
+        }
+    }
+    Ok((extents, hasher.finalize()))
 }
 
 /// Hides partition tables and superblocks, but loses nothing: `dd conv=swab` undoes it.
@@ -253,6 +295,43 @@ mod tests {
         assert_eq!(state(), (vec![0xaa, 0x55], Some(true)));
         again.unseal().unwrap();
         assert_eq!(state(), (vec![0x55, 0xaa], Some(false)));
+    }
+
+    #[test]
+    fn a_later_write_changes_the_digest_and_outdates_the_plan_at_the_start_or_where_it_differs() {
+        let [equal, differing] = [1, 2].map(|at| START_BYTES + at * EXTENT_BYTES as u64);
+        let [copy, device] = [7, 9].map(|byte| {
+            let file = tempfile().unwrap();
+            file.write_all_at(&[byte, 0], differing).unwrap();
+            file
+        });
+        let plan = || Rollback::plan(copy.try_clone()?, Device::Raw(device.try_clone()?));
+        for (offset, shows) in [(START_BYTES - 1, true), (differing + 1, true), (equal, false)] {
+            let mut earlier = plan().unwrap();
+            assert!(!earlier.is_outdated().unwrap());
+            device.write_all_at(&[1], offset).unwrap();
+            assert_eq!(earlier.is_outdated().unwrap(), shows, "{offset}");
+            assert_ne!(plan().unwrap().digest(), earlier.digest(), "{offset}");
+        }
+    }
+
+    #[test]
+    fn one_sealed_sector_shows() {
+        for (wanted, found, expected) in [
+            ([1, 2, 3, 4], [1, 2, 9, 4], Some(false)),
+            ([1, 2, 3, 4], [2, 1, 3, 4], Some(true)),
+            ([0, 0, 3, 4], [0, 0, 3, 4], Some(false)),
+            ([0, 0, 5, 5], [1, 2, 5, 5], None),
+        ] {
+            let [copy, device] = [wanted, found].map(|bytes: [u8; 4]| {
+                let file = tempfile().unwrap();
+                file.write_all_at(&bytes[..2], 0).unwrap();
+                file.write_all_at(&bytes[2..], SECTOR_BYTES as u64).unwrap();
+                file
+            });
+            let mut plan = Rollback::plan(copy, Device::Raw(device)).unwrap();
+            assert_eq!(plan.has_seal().unwrap(), expected, "{found:?}");
+        }
     }
 
     #[test]

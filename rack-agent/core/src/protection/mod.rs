@@ -64,6 +64,11 @@ impl Wanted {
         }
     }
 
+    /// Whether a third host runs the VM on the block devices of a backup (decision 152).
+    pub fn runs_elsewhere(self) -> bool {
+        self.task == Some(ReplicaTask::Run) && self.device_writer.is_none()
+    }
+
     /// What a list of duties wants of this pair's copy.
     pub fn of(duties: &[Duty], vm: &VmName, session: MigrationId) -> Self {
         // A host that was dead may not know the last pair of a VM that has booted elsewhere.

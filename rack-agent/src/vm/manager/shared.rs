@@ -115,10 +115,10 @@ impl VmManager {
     /// For a backup that owns its VM, but must not replace the images. May be repeated.
     pub(crate) async fn give_up_copies(&self, name: &str) -> Result<(), VmError> {
         let _taken = self.supervisor.table.take(name).await;
-        match self.replica_note(name)? {
-            Some(note) => self.supervisor.leave_shared(name, &note).await,
-            None => Ok(()),
-        }
+        let Some(note) = self.replica_note(name)? else { return Ok(()) };
+        self.supervisor.leave_shared(name, &note).await?;
+        // The copies of torn devices get the name under which they stay.
+        self.supervisor.remove_device_copies(name).await
     }
 
     /// Creates a backup's copy of the image that its primary has `there`. Not cancel safe.
