@@ -435,6 +435,7 @@ fn ended(size: Size, n: usize) -> MigrationRecord {
         stage: Stage::Ended { end: End::Moved, reason: String::new(), at: Moment(SECOND) },
         cancelled: false,
         forced: false,
+        given_back: None,
         created: Moment(SECOND),
         started: Some(Moment(SECOND)),
         result: Default::default(),

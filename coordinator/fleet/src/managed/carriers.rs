@@ -255,6 +255,7 @@ fn observe(state: &mut State, host: &HostName, vm: &CarriedVm) -> Option<Migrati
         stage: Stage::Managed(Delegation::Observed(vm.session)),
         cancelled: false,
         forced: false,
+        given_back: None,
         created: state.now,
         started: Some(state.now),
         result: Default::default(),

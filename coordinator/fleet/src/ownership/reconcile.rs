@@ -186,6 +186,7 @@ fn abort(state: &mut State, id: MigrationId) {
     let kept = planted!(state, AbortKeepsGeneration);
     let generation = if kept { migration.generation } else { generation };
     state.store.change_vm(&migration.vm, |vm| vm.generation = generation);
+    state.store.change_migration(id, |record| record.given_back = Some(generation));
     leave_source(state, &migration, reason, End::RolledBack);
 }
 

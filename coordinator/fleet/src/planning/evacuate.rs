@@ -406,6 +406,7 @@ pub(crate) fn queue(
         stage: Stage::Queued,
         cancelled: false,
         forced: false,
+        given_back: None,
         created: state.now,
         started: None,
         result: Default::default(),

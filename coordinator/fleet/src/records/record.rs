@@ -328,6 +328,9 @@ pub struct MigrationRecord {
     pub options: MoveOptions,
     /// The generation the target owns the VM with, if it commits; 0 while queued.
     pub generation: Generation,
+    /// The generation with which the source has got the VM back, if the commit was undone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub given_back: Option<Generation>,
     /// How far it is.
     pub stage: Stage,
     /// Asked to stop by a client.

@@ -1,9 +1,11 @@
 //! What a host must know before it renames or deletes the images that a VM has left there
-//! (decision 89).
+//! (decision 89), or the copies of a migration that was undone (decision 148).
 
 use rackferry_model::{HostName, MigrationId, RunState, VmName};
 
-use crate::{ownership::adopt, records::OwnerState, state::State};
+use crate::ownership::adopt;
+use crate::records::{MigrationRecord, OwnerState, VmRecord};
+use crate::state::State;
 
 /// What has become of a VM. Whatever is not known is false.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,6 +16,7 @@ pub struct Departure {
     pub is_alive: bool,
     /// It runs there and nowhere else, and does not migrate. A paused VM may have a disk error.
     /// It has come there by migrations alone, and its owner vouches that a disk continues the image.
+    /// For the target of an undone migration: the VM runs on from the disks that were copied.
     pub is_settled: bool,
 }
 
@@ -29,6 +32,13 @@ pub(crate) fn of(
     let record = state.store.vm(vm).filter(|it| it.uuid.as_deref().unwrap_or_default() == uuid);
     let Some(record) = record else { return Departure::default() };
     let migration = state.store.migration(id);
+    // A left image of that host has an id, and a recovered cluster may repeat its migration's number.
+    let undone = migration.filter(|it| it.vm == *vm && it.target == *source && image.is_none());
+    if let Some(undone) = undone {
+        let is_alive = adopt::runs_at_owner(state, vm);
+        let is_settled = has_gone_on(state, record, undone);
+        return Departure { has_moved: false, is_alive, is_settled };
+    }
     let listed = state.listed_vm(&record.owner, vm);
     let later = state.store.migrations().range(id..).map(|(_, it)| it);
     let mut moves = later.filter(|it| it.vm == *vm && it.has_moved());
@@ -51,4 +61,24 @@ pub(crate) fn of(
             && record.standing == OwnerState::Stable
             && !state.reports.astray.contains(vm),
     }
+}
+
+/// Whether a VM runs from the disks of a migration's source although that migration has ended: on
+/// the source, or where the next attempt has taken it.
+fn has_gone_on(state: &State, vm: &VmRecord, undone: &MigrationRecord) -> bool {
+    // A VM that was started anew has a later generation, and may have been restored from a backup.
+    let has_stayed = vm.owner == undone.source
+        && (vm.generation < undone.generation || Some(vm.generation) == undone.given_back);
+    let is_retry = |it: &MigrationRecord| {
+        (&it.vm, &it.source, it.evacuation) == (&undone.vm, &undone.source, undone.evacuation)
+            && it.attempt > undone.attempt
+            && it.has_moved()
+            && it.generation == vm.generation
+    };
+    // A list that still names the migration may be the last one of a host that is lost.
+    let listed = state.listed_vm(&vm.owner, &undone.vm);
+    listed.is_some_and(|it| it.run_state == RunState::Running && it.migration != Some(undone.id))
+        && !undone.is_active()
+        && !undone.is_lost()
+        && (has_stayed || state.store.migrations().range(undone.id..).any(|(_, it)| is_retry(it)))
 }
