@@ -56,6 +56,11 @@ impl Lock {
         if is_locked(&lock.0, theirs)? { Err(locked()) } else { Ok(lock) }
     }
 
+    /// Looks again for programs that write the image without a lock.
+    pub fn ensure_not_open(&self) -> io::Result<()> {
+        ensure_not_open(&self.0)
+    }
+
     /// Describes the image as it is under the lock.
     pub fn metadata(&self) -> io::Result<Metadata> {
         self.0.metadata()

@@ -177,11 +177,12 @@ pub fn make_way(
 #[cfg(test)]
 pub mod tests {
     use std::any::Any;
+    use std::cell::{Cell, OnceCell};
     use std::fs;
     use std::time::SystemTime;
 
     use super::*;
-    use crate::host::storage::lock::tests::writer;
+    use crate::host::storage::lock::tests::{unlocked_writer, writer};
 
     /// Does something to an image. What it gives lasts as long as its user does.
     pub type Deed = fn(&Path) -> Box<dyn Any>;
@@ -219,6 +220,26 @@ pub mod tests {
             assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
             rename(&folder, "a".as_ref(), "c".as_ref()).unwrap();
             assert_eq!(fs::read(temp.path().join("c")).unwrap(), b"a");
+        }
+    }
+
+    #[test]
+    fn an_image_stays_if_a_program_without_a_lock_comes_just_after_the_proof() {
+        let opens: Deed = |path| Box::new(unlocked_writer(path));
+        for (deed, act) in DEEDS.into_iter().skip(1).chain([("dd has opened it", opens)]) {
+            let temp = tempfile::tempdir().unwrap();
+            let (folder, path) = (File::open(temp.path()).unwrap(), temp.path().join("a"));
+            fs::write(&path, "disk").unwrap();
+            let (user, proofs) = (OnceCell::new(), Cell::new(0));
+            // The second proof is the one under the lock.
+            let is_untouched = |_: &Metadata| {
+                if proofs.replace(proofs.get() + 1) == 1 {
+                    user.get_or_init(|| act(&path));
+                }
+                true
+            };
+            assert!(delete(&folder, "a".as_ref(), is_untouched).is_err(), "{deed}");
+            assert_eq!(crate::host::files::names_in(temp.path()).unwrap(), ["a"], "{deed}");
         }
     }
 

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use rackferry_agent_core::disks::{self, Against, Copy, Doubt, Facts, Locking, Name, Step, Whose};
 use rustix::fs::OFlags;
 
-use super::{describe, free_name, in_the_way, lock, open, rename, rename_over, unlink};
+use super::{Suffix, describe, free_name, in_the_way, lock, open, rename, rename_over, unlink};
 use crate::host::storage::lock::Lock;
-use crate::host::storage::version::ImageMark;
+use crate::host::storage::version::{ImageMark, Version};
 
 /// What the record of a copy tells of the files in its folder.
 pub trait Proofs {
@@ -50,6 +50,8 @@ struct Slot {
     name: Option<PathBuf>,
     locking: Locking,
     lock: Option<Lock>,
+    /// The version that the rule has last been told of.
+    seen: Option<Version>,
     /// Why the lock was refused, or else why the file is not untouched.
     why: Option<io::Error>,
     is_spared: bool,
@@ -116,12 +118,39 @@ impl<'a> Files<'a> {
                     rename_over(self.folder, self.name(from), self.name(to))?;
                     self.vacated(to, &mut done);
                 }
-                Step::Delete(name) => {
-                    unlink(self.folder, self.name(name))?;
-                    self.vacated(name, &mut done);
-                }
+                Step::Delete(name) => self.delete(name, &mut done)?,
             }
         }
+    }
+
+    /// A lock does not keep `cp` or `dd` from a file, but a name that they do not know does. So the
+    /// file gets such a name, and is deleted only if its proof still holds then.
+    fn delete(&mut self, name: Name, done: &mut Done) -> io::Result<()> {
+        let mut file = self.name(name).to_owned();
+        if matches!(name, Name::Disk | Name::Aside) {
+            file = free_name(self.folder, &Suffix::Doomed.of(&file))?;
+            rename(self.folder, self.name(name), &file)?;
+            if let Err(why) = self.prove_again(name, &file) {
+                if rename(self.folder, &file, self.name(name)).is_ok() {
+                    let slot = &mut self.slots[name as usize];
+                    (slot.locking, slot.why) = (Locking::Refused, Some(why));
+                } else {
+                    done.spared.push((file, why));
+                    self.vacated(name, done);
+                }
+                return Ok(());
+            }
+        }
+        unlink(self.folder, &file)?;
+        self.vacated(name, done);
+        Ok(())
+    }
+
+    /// The writers come first: one that ends meanwhile has changed the version.
+    fn prove_again(&self, name: Name, file: &Path) -> io::Result<()> {
+        let slot = &self.slots[name as usize];
+        slot.lock.iter().filter(|_| !self.is_hurried).try_for_each(Lock::ensure_not_open)?;
+        proof(describe(self.folder, file, OFlags::empty())?.as_ref().map(Version::of) == slot.seen)
     }
 
     fn name(&self, name: Name) -> &Path {
@@ -136,6 +165,7 @@ impl<'a> Files<'a> {
             true => describe(self.folder, file, OFlags::empty())?.unwrap_or(own),
             false => own,
         };
+        slot.seen = Some(Version::of(&about));
         let mut proven = proofs.prove(name, &about);
         if let Some(lock) = &slot.lock {
             // Another file may have got the name since the lock was taken.

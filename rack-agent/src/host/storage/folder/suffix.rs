@@ -12,6 +12,8 @@ pub enum Suffix {
     Unfinished,
     /// A placeholder that is being made. Its name also begins with a dot.
     Blank,
+    /// An image that is about to be deleted. Its name also begins with a dot.
+    Doomed,
     /// The image of a VM that has left, with the number of its migration.
     Left,
     /// The kept copy of a backup.
@@ -41,6 +43,7 @@ impl Suffix {
         match self {
             Self::Unfinished => ".rackferry-new",
             Self::Blank => ".rackferry-blank",
+            Self::Doomed => ".rackferry-doomed",
             Self::Left => ".rackferry-left-",
             Self::Backup => ".rackferry-backup",
             Self::Stale => ".rackferry-stale",
@@ -58,7 +61,7 @@ impl Suffix {
     /// The name of such a file beside an image.
     pub fn of(self, image: &Path) -> PathBuf {
         match self {
-            Self::Unfinished | Self::Blank => {
+            Self::Unfinished | Self::Blank | Self::Doomed => {
                 let name = image.file_name().unwrap_or_default().to_string_lossy();
                 image.with_file_name(format!(".{name}{self}"))
             }
