@@ -55,6 +55,9 @@ pub enum Command {
     /// Started by the agent: guard QEMU's monitor against restarts of libvirt.
     #[command(hide = true)]
     KeepMonitor { folder: PathBuf, status: PathBuf },
+    /// Started by the agent: hide the copied disks of a domain that has ended before it ran.
+    #[command(hide = true)]
+    KeepNames { folder: PathBuf, status: PathBuf },
     /// Started by the agent: keep a restarted libvirt from resuming a source.
     #[command(hide = true)]
     KeepStatus { folder: PathBuf, status: PathBuf },

@@ -18,7 +18,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rackferry_agent::config::Config;
 use rackferry_agent::daemon::control::enrol;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::{assess, daemon, keep_lock, keep_monitor, keep_status};
+use rackferry_agent::{assess, daemon, keep_lock, keep_monitor, keep_names, keep_status};
 use rackferry_text::{print, settings};
 
 /// Threads of the runtime on a small host: sessions compress and hash on them, and sockets must be
@@ -38,7 +38,10 @@ fn main() -> ExitCode {
     let args = rackferry_text::manual::or_exit(Args::try_parse());
     let workers = match args.command {
         Some(
-            Command::KeepMonitor { .. } | Command::KeepStatus { .. } | Command::KeepLock { .. },
+            Command::KeepMonitor { .. }
+            | Command::KeepNames { .. }
+            | Command::KeepStatus { .. }
+            | Command::KeepLock { .. },
         ) => 1,
         _ => workers,
     };
@@ -72,6 +75,9 @@ fn main() -> ExitCode {
             }
             Some(Command::KeepMonitor { folder, status }) => {
                 runtime.block_on(keep_monitor(folder, status))
+            }
+            Some(Command::KeepNames { folder, status }) => {
+                runtime.block_on(keep_names(folder, status))
             }
             Some(Command::KeepStatus { folder, status }) => {
                 let _runtime = runtime.enter();

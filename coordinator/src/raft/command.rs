@@ -266,7 +266,7 @@ mod tests {
             stage: Stage::Queued,
             cancelled: false,
             forced: false,
-        given_back: None,
+            given_back: None,
             created: Moment(1_790_000_000_000_000_000),
             started: None,
             result: MigrationResult::default(),

@@ -370,7 +370,7 @@ impl Session {
             }
             Effect::ForwardShut => {
                 rackferry_hold::hold!(Committed);
-                self.parts.vm.will_complete();
+                self.parts.vm.will_complete().await;
                 self.parts.shut.store(true, Ordering::SeqCst);
                 self.write_return_path(&SHUT_OK).await;
                 self.await_postmigrate();

@@ -100,6 +100,8 @@ pub struct TargetReport {
     pub busiest_task: Duration,
     /// Why QEMU had to load main memory itself, although the session was given that memory.
     pub unplaced: Option<String>,
+    /// The source itself has called the move off, so that host lives and keeps the VM.
+    pub is_called_off: bool,
 }
 
 /// Everything the session's task is woken by, besides frames.
@@ -121,6 +123,7 @@ struct Session {
     about_to_run: Option<BoxFuture<'static, Result<(), String>>>,
     verifies_by_page: bool,
     outcome: Option<TargetOutcome>,
+    is_called_off: bool,
     over: bool,
     /// See [`Offer::loaded`].
     loading: Option<DropGuard>,
@@ -159,6 +162,7 @@ pub async fn run(
         about_to_run: Some(Box::pin(about_to_run)),
         verifies_by_page,
         outcome: None,
+        is_called_off: false,
         over: false,
         loading: None,
     };
@@ -241,7 +245,10 @@ impl Session {
             Ok(None) => return,
             Ok(Some(FromSource::RamEnd)) => Event::Placed,
             Ok(Some(FromSource::Go)) => Event::Go,
-            Ok(Some(FromSource::Abort(why))) => Event::PeerAbort(why),
+            Ok(Some(FromSource::Abort(why))) => {
+                self.is_called_off = true;
+                Event::PeerAbort(why)
+            }
             Ok(Some(_)) => Event::QemuFailed("the source sent an unexpected frame".into()),
             Err(error) => failed(&error, &*self.parts.vm).await,
         };
@@ -378,6 +385,7 @@ impl Session {
             self.pipelines.counters.iter().chain([&self.receiver.counters]).map(|it| it.totals());
         let busiest_task =
             all.clone().map(|totals| totals.busiest_task()).max().unwrap_or_default();
-        TargetReport { outcome, totals: all.sum(), busiest_task, unplaced }
+        let is_called_off = self.is_called_off && is_discarded;
+        TargetReport { outcome, totals: all.sum(), busiest_task, unplaced, is_called_off }
     }
 }

@@ -111,9 +111,12 @@ pub enum Arrival {
     Whole,
     /// The VM belongs to this host, or the copy is a complete backup.
     Committed,
+    /// It may have got its name, but its QEMU has ended before the guest ran.
+    Withdrawn,
     /// The VM stays at its source.
     Discarded,
-    /// Its QEMU is gone, and its host forgets the VM.
+    /// Its QEMU is gone, and its host forgets the VM. `is_whole` is false once the source has
+    /// proved that it keeps its disk.
     Removed { may_have_run: bool, is_whole: bool },
 }
 
@@ -211,6 +214,10 @@ impl Facts {
                 matches!(step, Step::Lock(..) | Step::Refuse(..)) || planted!(NamesBeforeCommit)
             }),
             Arrival::Committed => self.name(has_placeholder),
+            Arrival::Withdrawn if self.is_copy(Name::Disk) => {
+                self.move_untouched(Name::Disk, Name::Unfinished)
+            }
+            Arrival::Withdrawn => None,
             Arrival::Discarded => self.delete(Name::Unfinished),
             Arrival::Removed { may_have_run, is_whole } => {
                 self.remove(has_placeholder, may_have_run, is_whole)
@@ -243,18 +250,20 @@ impl Facts {
 
     fn remove(&self, has_placeholder: bool, may_have_run: bool, is_whole: bool) -> Option<Step> {
         let is_unnamed = self.is_copy(Name::Unfinished);
-        let spare = || self.spare(Name::Unfinished, Doubt::MayBeLast).filter(|_| is_unnamed);
         // A domain cannot have run from a copy that has never had its name.
         if may_have_run && !(is_unnamed && has_placeholder) {
-            return spare();
+            return self.spare(Name::Unfinished, Doubt::MayBeLast).filter(|_| is_unnamed);
         }
+        let give_up = |name| match is_whole && self.is_copy(name) {
+            true => self.spare(name, Doubt::MayBeLast),
+            false => self.delete(name),
+        };
         // The disk's name comes first: after a crash the unfinished copy shows that work is left.
         let has_put = has_placeholder || self.is_copy(Name::Disk);
-        let named = self.delete(Name::Disk).filter(|_| has_put);
-        named.or_else(|| self.delete(Name::Blank)).or_else(|| match may_have_run && is_whole {
-            true => spare(),
-            false => self.delete(Name::Unfinished).filter(|_| is_unnamed),
-        })
+        let named = give_up(Name::Disk).filter(|_| has_put);
+        named
+            .or_else(|| self.delete(Name::Blank))
+            .or_else(|| give_up(Name::Unfinished).filter(|_| is_unnamed))
     }
 
     fn leave(&self, left: Left) -> Option<Step> {

@@ -78,7 +78,8 @@ impl ImageCollector<'_> {
 
     async fn look(&self) -> LeftImages {
         let mut problems = Vec::new();
-        let mut found = self.find_all(&mut problems).await;
+        let found = self.find_all(&mut problems).await;
+        let mut found = self.delete_undone(found).await;
         for (record, _) in found.iter_mut().filter(|(record, _)| !record.is_renamed) {
             if let Some(why) = &record.rename_error {
                 problems.push(problem(record, "is not renamed", &anyhow!("{why}")));
@@ -101,6 +102,20 @@ impl ImageCollector<'_> {
             }
         }
         LeftImages { bytes, problems, ..LeftImages::default() }
+    }
+
+    /// Deletes the copies of undone migrations whose VMs have gone on, and gives all other images.
+    async fn delete_undone(&self, found: Vec<(Record, u64)>) -> Vec<(Record, u64)> {
+        let mut others = Vec::new();
+        for (record, takes) in found {
+            if record.is_undone {
+                // For as long as such a copy may be needed, `doubted` names it.
+                let Err(why) = self.delete(&record).await else { continue };
+                debug!("{}", problem(&record, "stays", &why));
+            }
+            others.push((record, takes));
+        }
+        others
     }
 
     /// The images that may be the current disks of their VMs, and whether that is still open for
@@ -383,6 +398,33 @@ mod tests {
             };
             assert_eq!(collector.doubted().await.0.len(), named);
             assert_eq!(vms.doubts_about_images("web").is_some(), is_warned);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_copy_of_an_undone_migration_goes_without_limits_once_its_vm_has_gone_on() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let record = Record { is_renamed: true, is_undone: true, ..left(temp.path().join("a")) };
+        let image = record.present_path();
+        fs::rename(&record.path, &image).unwrap();
+        record.leave(&state, true).unwrap();
+        fs::write(LEFT_IMAGE.of(&state, "damaged").path(), "{").unwrap();
+        assert_eq!(vms.recorded_images().unwrap(), [&*image]);
+        for is_settled in [false, true] {
+            let coordinator =
+                &GetDepartureResponse { has_moved: false, is_alive: true, is_settled };
+            let none = Limits::default();
+            let collector = ImageCollector {
+                vms,
+                libvirt: None,
+                of_domains: none,
+                of_others: none,
+                coordinator,
+            };
+            assert_eq!(collector.look().await.problems.len(), 1, "the damaged record is named");
+            assert_eq!(image.exists(), !is_settled);
         }
     }
 

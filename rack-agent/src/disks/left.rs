@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
-use crate::host::storage::folder::{Files, Proofs, Suffix};
+use crate::host::storage::folder::{Files, Proofs, Suffix, is_free};
 use crate::host::storage::version::{ImageMark, changed};
 
 pub const LEFT_IMAGE: Note<Record> = Note::json(&kinds::LEFT_IMAGE);
@@ -50,6 +50,10 @@ pub struct Record {
     /// It was renamed before its VM was known to have run elsewhere, so it may be the current disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_doubted: bool,
+    /// It is the whole copy of a migration to this host that was undone. It goes, whatever the
+    /// limits are, once the VM runs on from its source's disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_undone: bool,
 }
 
 /// The settings that limit an image.
@@ -84,13 +88,14 @@ impl Record {
             namesakes: 0,
             handled_at: None,
             is_doubted: false,
+            is_undone: false,
         }
     }
 
-    /// Saves it once its QEMU is gone. The first call counts. `is_confirmed`: that QEMU has ended
-    /// as migrated.
+    /// Saves it once its QEMU is gone. The first call counts, even if its record is damaged: the
+    /// image collector reports that. `is_confirmed`: no guest has run here since the copy.
     pub fn leave(mut self, state: &Path, is_confirmed: bool) -> Result<()> {
-        if self.note(state).read()?.is_some() {
+        if self.note(state).path().try_exists()? {
             return Ok(());
         }
         self.left_at = SystemTime::now();
@@ -177,6 +182,25 @@ pub fn left_name(image: &Path, migration: MigrationId, namesakes: usize) -> Path
     Suffix::Left.numbered(image, format!("{}{}", migration.0, "+".repeat(namesakes)))
 }
 
+/// Where the image of the disk `name` is set aside, or is to be: how many other files are in the way,
+/// and the first name that none of them has. A recovered cluster may repeat the numbers of migrations.
+pub(super) fn place_aside(
+    folder: &File,
+    name: &Path,
+    migration: MigrationId,
+    mark: ImageMark,
+) -> io::Result<(usize, PathBuf)> {
+    let mut namesakes = 0;
+    loop {
+        let aside = left_name(name, migration, namesakes);
+        // A link to the image is in the way too, until the image has lost its name.
+        if is_free(folder, &aside)? || mark.is_at(folder, &aside)? && !mark.is_at(folder, name)? {
+            return Ok((namesakes, aside));
+        }
+        namesakes += 1;
+    }
+}
+
 #[cfg(test)]
 pub mod tests {
     use super::*;
@@ -224,6 +248,17 @@ pub mod tests {
             assert!(record.follow(MOVED, &folder, "a".as_ref()).is_err());
             assert!(record.follow(EXPIRED, &folder, "a".as_ref()).is_err());
         }
+    }
+
+    #[test]
+    fn a_damaged_record_stays_and_is_no_failure_to_record() {
+        let temp = tempfile::tempdir().unwrap();
+        let record = left(temp.path().join("a"));
+        let note = record.note(temp.path());
+        record.save(temp.path()).unwrap();
+        fs::write(note.path(), "{").unwrap();
+        record.leave(temp.path(), true).unwrap();
+        assert_eq!(fs::read(note.path()).unwrap(), b"{");
     }
 
     #[test]

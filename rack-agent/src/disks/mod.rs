@@ -71,6 +71,21 @@ impl Disks {
         path: &Path,
         change: impl FnOnce(&File, &Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, DiskError> {
+        let durably = move |folder: &File, file: &Path| {
+            let changed = change(folder, file)?;
+            fsync(openat(folder, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)?;
+            Ok(changed)
+        };
+        self.look_in_folder(vm, path, durably).await
+    }
+
+    /// As [`Self::in_folder`], but without a flush.
+    async fn look_in_folder<T: Send + 'static>(
+        &self,
+        vm: &str,
+        path: &Path,
+        look: impl FnOnce(&File, &Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, DiskError> {
         let policy = self.policy.clone();
         let work = move |path: &Path| {
             // A link is renamed itself, so that its name is free. A policy may allow only the file.
@@ -80,9 +95,7 @@ impl Disks {
                 Some((folder, file)) => (folder, file.to_owned()),
                 None => policy.open_folder(path)?,
             };
-            let changed = change(&folder, file.as_ref())?;
-            fsync(openat(&folder, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)?;
-            Ok(changed)
+            look(&folder, file.as_ref())
         };
         let done = self.storage.ask_within(IMAGE_LIMIT, path, work).await;
         done.map_err(|source| DiskError::Image { vm: vm.to_owned(), path: path.to_owned(), source })

@@ -57,6 +57,7 @@ kinds! {
     MemoryNotKept = "memory_not_kept",
     MemoryUnreachable = "memory_unreachable",
     MonitorNotKept = "monitor_not_kept",
+    NamesNotKept = "names_not_kept",
     NoDedupDomain = "no_dedup_domain",
     NoPostCopy = "no_post_copy",
     NoScope = "no_scope",

@@ -79,6 +79,40 @@ fn a_whole_copy_does_not_have_the_name_of_its_disk_while_its_source_runs_on() {
     lab.down().unwrap();
 }
 
+#[test]
+fn a_named_copy_is_hidden_without_its_agent_and_goes_only_once_its_source_runs_on() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let hosts = two_libvirts(&lab);
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    let [source, target] = hosts.each_ref().map(|it| it.host.name());
+    let named = disk(&hosts[TARGET]);
+    let files = || {
+        let all = fs::read_dir(named.parent().unwrap()).unwrap();
+        let names = all.map(|it| it.unwrap().file_name().into_string().unwrap());
+        Vec::from_iter(names.filter(|name| name.contains("web.img")))
+    };
+    fs::write(disk(&hosts[SOURCE]), guest::disk()).unwrap();
+    hosts[SOURCE].start_xml(NAME, &xml(&lab)).unwrap();
+    wait_for(|| is_settled(&site, &hosts[SOURCE]));
+    let hold = lab.arm(&target, Point::CopiesNamed).unwrap();
+    site.cli_json(&["migrate", NAME, "--to", &target, "--detach"]).unwrap();
+    hold.wait(CHECK).unwrap();
+    assert_eq!(files(), ["web.img"]);
+    site.kill_agent(&target).unwrap();
+    site.kill_agent(&source).unwrap();
+    drop(hold);
+    wait_for(|| files() == [".web.img.rackferry-new"]);
+    site.start_agent(&target).unwrap();
+    let advice = || String::from_utf8(site.cli(&["doctor"]).unwrap().stdout).unwrap();
+    wait_for(|| advice().contains("web.img.rackferry-left-1"));
+    assert_eq!(files(), ["web.img.rackferry-left-1"]);
+    site.start_agent(&source).unwrap();
+    wait_for(|| running(&hosts) == [true, false] && files().is_empty());
+    drop(site);
+    drop(hosts);
+    lab.down().unwrap();
+}
+
 /// Gives the fallbacks that were taken; none if the test cannot run here.
 fn run(is_wanted: impl Fn(Strike) -> bool) -> Option<Vec<String>> {
     let lab = libvirt_lab(1)?;

@@ -1,9 +1,10 @@
-//! The files that are made for disks which are copied to this host (decisions 114 and 137). All
-//! calls block.
+//! The files that are made for disks which are copied to this host (decisions 114, 137 and 148).
+//! All calls block.
 //!
 //! **Invariant:** a copy is called `.NAME.rackferry-new` from its first write until its VM belongs to
 //! this host, or until it is a complete backup. A file with the name of a disk is deleted only if it
-//! has a version that was *sealed* while the file was this agent's alone.
+//! has a version that was *sealed* while the file was this agent's alone. A whole copy is
+//! deleted only if its source has proved that it keeps its disk.
 
 mod names;
 #[cfg(test)]
@@ -59,8 +60,12 @@ impl Made {
         Self { path, inode: file.ino(), created: file.created().ok(), bytes, placeholder }
     }
 
+    pub fn mark(&self) -> ImageMark {
+        ImageMark::noted(self.inode, self.created)
+    }
+
     fn is(&self, about: &Metadata) -> bool {
-        ImageMark::noted(self.inode, self.created).is_same_file(about)
+        self.mark().is_same_file(about)
     }
 
     /// Describes the copy if it has this name.
@@ -117,7 +122,7 @@ impl Copies {
         MADE.at(&self.vm_folder).write(&made)
     }
 
-    fn noted(&self) -> io::Result<Vec<Made>> {
+    pub fn noted(&self) -> io::Result<Vec<Made>> {
         Ok(MADE.at(&self.vm_folder).read()?.unwrap_or_default())
     }
 

@@ -9,11 +9,13 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
+use rackferry_agent_core::MigrationId;
 use rackferry_agent_core::disks::{Arrival, Copy, Doubt, Name, Whose};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::{Copies, Made, WHOLE};
+use crate::disks::left::place_aside;
 use crate::disks::unfinished;
 use crate::host::files::unless_missing;
 use crate::host::note::NoteError;
@@ -64,13 +66,17 @@ impl Copies {
         })
     }
 
-    /// Notes that the copies equal their disks. Fails if one of them could not get its name.
+    /// Notes that the copies equal their disks.
     pub fn note_whole(&self) -> io::Result<()> {
         if self.are_none() {
             return Ok(());
         }
-        self.check_names()?;
         Ok(WHOLE.at(&self.vm_folder).write(&())?)
+    }
+
+    /// Whether the copies may be the last whole ones of their disks.
+    pub fn are_whole(&self) -> bool {
+        WHOLE.at(&self.vm_folder).exists()
     }
 
     /// Notes that the VM stays at its source, so that its copies here are not the last ones.
@@ -78,7 +84,8 @@ impl Copies {
         WHOLE.at(&self.vm_folder).remove().map(drop)
     }
 
-    fn check_names(&self) -> io::Result<()> {
+    /// Fails if a copy could not get its name.
+    pub fn check_names(&self) -> io::Result<()> {
         self.for_each(|copy, parent, name| {
             copy.run(files(parent, name).hurried(), Arrival::Whole).map(drop)
         })
@@ -86,24 +93,64 @@ impl Copies {
 
     /// Gives whole copies the names of their disks, durably. May be repeated.
     pub fn give_names(&self) -> io::Result<()> {
+        self.give_names_unflushed()?;
+        self.flush_names()
+    }
+
+    /// The part of [`Self::give_names`] that a guest must wait for.
+    pub fn give_names_unflushed(&self) -> io::Result<()> {
         if self.are_none() {
             return Ok(());
         }
         self.seal_unfinished()?;
         rackferry_hold::hold!(blocking NamingDue);
         self.for_each(|copy, parent, name| {
-            copy.run(files(parent, name).hurried(), Arrival::Committed)?;
-            parent.sync_all()
+            copy.run(files(parent, name).hurried(), Arrival::Committed).map(drop)
         })?;
         rackferry_hold::hold!(blocking CopiesNamed);
-        Ok(WHOLE.at(&self.vm_folder).remove().map(drop)?)
+        Ok(())
+    }
+
+    /// Makes the names of the copies durable. Until then a power cut may undo them, and
+    /// [`Self::give_names_late`] gives them again.
+    pub fn flush_names(&self) -> io::Result<()> {
+        self.for_each(|_, parent, _| parent.sync_all())
+    }
+
+    /// Hides the whole copies again if their QEMU has ended before its guest ran, because the source
+    /// is about to outdate them. One that fails does not keep the others from it. May be repeated.
+    pub fn take_names_back(&self) -> io::Result<()> {
+        if !self.are_whole() {
+            return Ok(());
+        }
+        let mut all = Ok(());
+        for made in self.noted()? {
+            all = all.and(self.for_one(&made, |copy, parent, name| {
+                let done = copy.run(files(parent, name), Arrival::Withdrawn)?;
+                if done.has_changed { parent.sync_all() } else { Ok(()) }
+            }));
+        }
+        all
+    }
+
+    /// Gives a hidden copy the name of a left image. Its QEMU must be gone. If it has such a name
+    /// then, this tells how many files were in the way. May be repeated.
+    pub fn set_aside(&self, made: &Made, migration: MigrationId) -> io::Result<Option<usize>> {
+        self.for_one(made, |copy, parent, name| {
+            let (namesakes, aside) = place_aside(parent, name, migration, made.mark())?;
+            let files = files(parent, name).at(Name::Aside, &aside);
+            files.run(Copy::Departing(Name::Unfinished), copy)?;
+            parent.sync_all()?;
+            Ok(made.mark().is_at(parent, &aside)?.then_some(namesakes))
+        })
     }
 
     /// Names the whole copies of a domain that has died before its agent could, and that stays on
     /// this host. If one name is in use, no copy gets its own. Gives the files that have to stay
     /// without their names, each with the reason.
     pub fn give_names_late(&self) -> io::Result<Vec<(PathBuf, io::Error)>> {
-        if WHOLE.at(&self.vm_folder).read()?.is_none() {
+        let is_domain = |made: &Made| made.placeholder.is_some();
+        if !self.are_whole() || !self.noted()?.iter().any(is_domain) {
             return Ok(Vec::new());
         }
         let Err(why) = self.check_names().and_then(|()| self.give_names()) else {
@@ -128,7 +175,7 @@ impl Copies {
         if all.is_empty() {
             return Ok(spared);
         }
-        let is_whole = WHOLE.at(&self.vm_folder).exists();
+        let is_whole = self.are_whole();
         let stage = Arrival::Removed { may_have_run: may_have_run()?, is_whole };
         for made in &all {
             match (OneCopy { copies: self, made }).remove(stage) {
@@ -149,13 +196,17 @@ impl Copies {
         &self,
         work: impl Fn(&OneCopy<'_>, &File, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.noted()?.iter().try_for_each(|made| {
-            let copy = OneCopy { copies: self, made };
-            let done = folder::of(&made.path).and_then(|(parent, name)| work(&copy, &parent, name));
-            done.map_err(|why| {
-                io::Error::new(why.kind(), format!("{}: {why}", made.path.display()))
-            })
-        })
+        self.noted()?.iter().try_for_each(|made| self.for_one(made, &work))
+    }
+
+    fn for_one<T>(
+        &self,
+        made: &Made,
+        work: impl FnOnce(&OneCopy<'_>, &File, &Path) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let copy = OneCopy { copies: self, made };
+        let done = folder::of(&made.path).and_then(|(parent, name)| work(&copy, &parent, name));
+        done.map_err(|why| io::Error::new(why.kind(), format!("{}: {why}", made.path.display())))
     }
 }
 

@@ -1,3 +1,5 @@
+use rackferry_agent_core::MigrationId;
+
 use super::*;
 use crate::disks::finished;
 use crate::host::storage::folder::tests::{DEEDS, let_the_clock_tick};
@@ -76,6 +78,7 @@ fn only_a_committed_copy_has_the_name_of_its_disk() {
 fn a_copy_that_nobody_has_touched_is_removed() {
     for stage in STAGES {
         let arrival = Arrival::at(stage);
+        arrival.copies.note_outdated().unwrap();
         assert_eq!((arrival.spared(false).len(), arrival.files().len()), (0, 0), "{stage:?}");
     }
 }
@@ -85,10 +88,11 @@ fn what_others_have_used_stays_and_is_reported() {
     for stage in STAGES {
         for (deed, act) in DEEDS {
             let arrival = Arrival::at(stage);
+            arrival.copies.note_outdated().unwrap();
             let _user = act(&arrival.path);
             let theirs = fs::read(&arrival.path).unwrap();
             if matches!(stage, Stage::HalfWritten | Stage::Whole) {
-                assert!(arrival.copies.note_whole().is_err(), "{deed}");
+                assert!(arrival.copies.check_names().is_err(), "{deed}");
                 assert!(arrival.copies.give_names().is_err(), "{deed}");
             }
             assert_eq!(arrival.spared(false), [&*arrival.path], "{stage:?}: {deed}");
@@ -124,6 +128,35 @@ fn a_whole_copy_that_may_be_the_last_one_stays_until_its_source_goes_on() {
 }
 
 #[test]
+fn a_whole_copy_is_set_aside_and_never_deleted_without_its_sources_word() {
+    for stage in [Stage::Whole, Stage::Named] {
+        let arrival = Arrival::at(stage);
+        let spared = arrival.spared(false);
+        assert_eq!(fs::read(&spared[0]).unwrap(), b"data", "{stage:?}");
+        let made = &arrival.copies.noted().unwrap()[0];
+        for _ in 0..2 {
+            arrival.copies.take_names_back().unwrap();
+            assert_eq!(arrival.copies.set_aside(made, MigrationId(7)).unwrap(), Some(0));
+        }
+        assert!(arrival.spared(false).is_empty());
+        assert_eq!(arrival.files(), ["disk.rackferry-left-7"], "{stage:?}");
+    }
+}
+
+#[test]
+fn a_copy_loses_its_name_again_unless_somebody_has_used_it() {
+    let arrival = Arrival::at(Stage::Named);
+    arrival.copies.take_names_back().unwrap();
+    assert_eq!(arrival.files(), [HIDDEN]);
+    for (deed, act) in DEEDS {
+        let arrival = Arrival::at(Stage::Named);
+        let _user = act(&arrival.path);
+        drop(arrival.copies.take_names_back());
+        assert_eq!(arrival.files(), ["disk"], "{deed}");
+    }
+}
+
+#[test]
 fn a_new_file_with_the_inode_of_a_copy_is_not_that_copy() {
     let arrival = Arrival::at(Stage::HalfWritten);
     let mut made = arrival.copies.noted().unwrap();
@@ -138,6 +171,7 @@ fn nothing_is_removed_without_its_records_or_after_the_guest_has_run() {
     let arrival = Arrival::at(Stage::Named);
     assert!(arrival.spared(true).is_empty());
     // Earlier agents have sealed nothing.
+    arrival.copies.note_outdated().unwrap();
     fs::remove_file(arrival.copies.vm_folder.join(SEALS)).unwrap();
     assert_eq!(arrival.spared(false), [&*arrival.path]);
     fs::write(MADE.at(&arrival.copies.vm_folder).path(), "[{").unwrap();

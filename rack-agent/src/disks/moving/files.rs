@@ -9,11 +9,11 @@ use rackferry_agent_core::disks::{Arrival, Copy, Name, Whose};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use crate::disks::left::left_name;
+use crate::disks::left::place_aside;
 use crate::disks::unfinished;
 use crate::host::storage::access::{self, Access};
 use crate::host::storage::blank;
-use crate::host::storage::folder::{Files, Proofs, is_free};
+use crate::host::storage::folder::{Files, Proofs};
 use crate::host::storage::layout::Layout;
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
@@ -118,18 +118,8 @@ impl Image<'_> {
         Ok(self.is_at(&aside)?.then_some(namesakes))
     }
 
-    /// The first name that no other file has: a recovered cluster may repeat the numbers of
-    /// migrations.
     fn aside(&self) -> io::Result<(usize, PathBuf)> {
-        let mut namesakes = 0;
-        loop {
-            let aside = left_name(self.name, self.migration, namesakes);
-            // A link to the image is in the way too, until the image has lost its name.
-            if is_free(self.folder, &aside)? || self.is_at(&aside)? && !self.is_at(self.name)? {
-                return Ok((namesakes, aside));
-            }
-            namesakes += 1;
-        }
+        place_aside(self.folder, self.name, self.migration, self.mark)
     }
 
     fn is_at(&self, name: &Path) -> io::Result<bool> {

@@ -94,9 +94,14 @@ impl Moving<'_> {
         self.note(images.iter().zip(marks).collect()).await.map(drop)
     }
 
-    /// Fails if [`Self::give_names`] would.
+    /// Fails if [`Self::give_names`] would. The guest waits, so nothing is flushed.
     pub async fn check(&self) -> Result<(), DiskError> {
-        self.for_each(|image| image.check()).await
+        for Record { path, mark, migration, .. } in self.noted()? {
+            let check =
+                move |folder: &File, name: &Path| Image { folder, name, mark, migration }.check();
+            self.disks.look_in_folder(self.vm, &path, check).await?;
+        }
+        Ok(())
     }
 
     /// Gives the copies their names. Only after the commit. May be repeated.
@@ -138,20 +143,22 @@ impl Moving<'_> {
     /// Hands the renamed images to the image collector. A full disk must not keep a migration from
     /// ending.
     async fn record_left(&self, is_sent: bool) {
-        let record_all = async {
-            for noted in self.noted()? {
-                if let Some(namesakes) = self.with_image(&noted, |it| it.namesakes()).await? {
-                    let record = Record { is_renamed: true, is_doubted: true, namesakes, ..noted };
-                    let state = self.disks.state_dir.clone();
-                    spawn_blocking(move || record.leave(&state, is_sent)).await??;
-                    self.disks.news.notify_one();
-                }
-            }
-            anyhow::Ok(())
-        };
-        if let Err(why) = record_all.await {
+        let report = |why: anyhow::Error| {
             Fallback::LeftImageStays.report(self.vm, format!("{why:#}"));
+        };
+        for noted in self.noted().map_err(|why| report(why.into())).unwrap_or_default() {
+            self.record(noted, is_sent).await.unwrap_or_else(report);
         }
+    }
+
+    async fn record(&self, noted: Record, is_sent: bool) -> anyhow::Result<()> {
+        if let Some(namesakes) = self.with_image(&noted, |it| it.namesakes()).await? {
+            let record = Record { is_renamed: true, is_doubted: true, namesakes, ..noted };
+            let state = self.disks.state_dir.clone();
+            spawn_blocking(move || record.leave(&state, is_sent)).await??;
+            self.disks.news.notify_one();
+        }
+        Ok(())
     }
 
     async fn for_each(&self, work: fn(Image<'_>) -> io::Result<()>) -> Result<(), DiskError> {

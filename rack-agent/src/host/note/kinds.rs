@@ -90,7 +90,7 @@ kinds! {
     COPIED_DISKS = "VM/copied-disks.json", Write, Fails,
         "images created for an arriving VM";
     COPIES_WHOLE = "VM/copies-whole", Nothing, Fails,
-        "the copies of an arriving domain's disks are whole, and wait for the commit to get their names";
+        "the copies of an arriving VM's disks are whole, and its source has not called the move off";
     MOVING_IMAGES = "VM/moving-images.json", Write, Fails,
         "local images of a migrating VM without libvirt";
     OFFERED_IMAGES = "VM/offered-images.json", Write, Fails,

@@ -22,7 +22,6 @@ use tracing::warn;
 
 use super::guards;
 use super::withdrawal::withdraw;
-use crate::disks::arriving::Copies;
 use crate::libvirt::{has_died, pid, sockets, variables};
 use crate::metrics::Fallback;
 use crate::vm::state_dir::note;
@@ -158,22 +157,22 @@ impl Arriving {
                 }
             };
             // QEMU opens its disks by name when it resumes, so it must not resume without them.
-            let copy = if is_finishing && let Err(error) = on_copies(&dir, Copies::give_names).await
+            let copy = if is_finishing
+                && let Err(error) = in_folder(&dir, |dir| dir.copies().give_names_unflushed()).await
             {
                 warn!(vm = name, %error, "the domain is ended, as a copy cannot get its name");
                 arrival.discard().await
             } else {
                 rackferry_hold::hold!(FinishDue);
-                arrival.finish(cookie, withdrawal).await
+                // The guest need not wait for the flush, but the report that it has arrived must.
+                let flush = in_folder(&dir, |dir| dir.copies().flush_names());
+                let (flushed, copy) = tokio::join!(flush, arrival.finish(cookie, withdrawal));
+                flushed.unwrap_or_else(|error| Fallback::NamesNotKept.report(&name, error));
+                copy
             };
             rackferry_hold::hold!(Finished);
-            // Else its source would wait for a person, though nothing is newer than what it has.
-            if copy == Copy::Gone && note::mark_never_resumed(&dir).is_ok() {
+            if note_outcome(&name, &dir, copy).await {
                 let_run.store(false, Ordering::SeqCst);
-            } else if (copy == Copy::Runs || !note::never_resumed(&dir))
-                && let Err(error) = note::remove(&dir)
-            {
-                warn!(vm = name, %error, "cannot remove a void note");
             }
             stage.send_replace(Stage::Over(copy));
         });
@@ -208,14 +207,51 @@ impl Arriving {
     }
 }
 
-async fn on_copies(dir: &VmDir, work: fn(&Copies) -> io::Result<()>) -> io::Result<()> {
-    let copies = dir.copies();
-    spawn_blocking(move || work(&copies)).await?
+/// Notes what has come of Finish. True if a note now proves that the domain is gone and never ran:
+/// without that its source would wait for a person, though nothing is newer than what it has.
+async fn note_outcome(name: &str, dir: &VmDir, copy: Copy) -> bool {
+    if copy == Copy::Gone {
+        let hidden = in_folder(dir, |dir| dir.copies().take_names_back()).await;
+        hidden.unwrap_or_else(|error| Fallback::NamesNotKept.report(name, error));
+        let Err(error) = in_folder(dir, note::mark_never_resumed).await else { return true };
+        Fallback::ArrivalUnknown.report(name, format!("cannot note that it never ran: {error}"));
+    }
+    let remove_void = move |dir: &VmDir| match copy == Copy::Runs || !note::never_resumed(dir) {
+        true => note::remove(dir),
+        false => Ok(()),
+    };
+    if let Err(error) = in_folder(dir, remove_void).await {
+        warn!(vm = name, %error, "cannot remove a void note");
+    }
+    false
+}
+
+/// Does something with the files of a VM, where that may block.
+async fn in_folder<T: Send + 'static>(
+    dir: &VmDir,
+    work: impl FnOnce(&VmDir) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let dir = dir.clone();
+    spawn_blocking(move || work(&dir)).await?
+}
+
+/// Whether a migration copies disks of the domain. Those of a backup have a life of their own.
+fn moves_disks(dir: &VmDir) -> io::Result<bool> {
+    let status = || dir.read_status().map_err(io::Error::other);
+    Ok(!dir.copies().are_none() && !status()?.standing.is_backup())
+}
+
+fn note_whole(dir: &VmDir) -> io::Result<()> {
+    dir.copies().check_names()?;
+    if moves_disks(dir)? { dir.copies().note_whole() } else { Ok(()) }
 }
 
 #[async_trait]
 impl ArrivingVm for Arriving {
     async fn connect(&self) -> io::Result<UnixStream> {
+        if in_folder(&self.dir, moves_disks).await? {
+            guards::names::start(&self.domain, &self.dir);
+        }
         let connect = UnixStream::connect(sockets::arrival(&self.domain));
         timeout(CONNECT_LIMIT, connect).await?
     }
@@ -229,7 +265,7 @@ impl ArrivingVm for Arriving {
             })?;
         }
         // Its source has ended the mirrors, but may still go on, so the copies keep their hidden names.
-        let noted = on_copies(&self.dir, Copies::note_whole).await;
+        let noted = in_folder(&self.dir, note_whole).await;
         noted.map_err(|error| VmFailure::Storage(error.to_string()))?;
         if self.connection.is_closed() {
             return Err(VmFailure::Hypervisor(LOST.to_owned()));

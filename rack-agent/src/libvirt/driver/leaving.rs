@@ -470,8 +470,10 @@ impl LeavingVm for Leaving {
         }
     }
 
-    fn will_complete(&self) {
-        if let Err(error) = note::clear_stream_incomplete(&self.dir) {
+    async fn will_complete(&self) {
+        let dir = self.dir.clone();
+        let cleared = tokio::task::spawn_blocking(move || note::clear_stream_incomplete(&dir));
+        if let Err(error) = cleared.await.map_err(std::io::Error::from).flatten() {
             warn!(vm = self.domain.name, %error, "the next agent would leave it paused");
         }
     }

@@ -94,7 +94,7 @@ async fn note(
     Ok(OFFERED.at(dir).save(&records).await?)
 }
 
-/// Gives the files of the records. Blocks.
+/// Gives the files of the records. One that fails does not keep the others from being saved. Blocks.
 fn record(
     offered: &NoteFile<Vec<Record>>,
     state: &Path,
@@ -102,8 +102,11 @@ fn record(
 ) -> Result<Vec<NoteFile<Record>>> {
     let mut files = Vec::new();
     for record in offered.read()?.unwrap_or_default() {
-        files.push(record.note(state));
-        record.leave(state, is_confirmed)?;
+        let (vm, file) = (record.vm.clone(), record.note(state));
+        match record.leave(state, is_confirmed) {
+            Ok(()) => files.push(file),
+            Err(why) => Fallback::LeftImageStays.report(&vm, format!("{why:#}")),
+        }
     }
     Ok(files)
 }

@@ -210,6 +210,9 @@ pub async fn receive(
     if let Some(why) = &report.unplaced {
         Fallback::MemoryAsRecords.report(vm.name(), why);
     }
+    if report.is_called_off {
+        context.vms.supervisor().note_source_stays(vm.name()).await;
+    }
     if matches!(report.outcome, TargetOutcome::Stuck(_)) {
         vm.doubt(true);
     }

@@ -6,7 +6,7 @@ mod spared;
 
 use std::collections::HashMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,6 +14,7 @@ use rackferry_model::control::LeftImages;
 
 use crate::disks::left::LEFT_IMAGE;
 use crate::disks::spared::SPARED;
+use crate::host::note::Note;
 use crate::vm::VmManager;
 
 /// An image is looked at within this, or its storage counts as hung.
@@ -35,23 +36,23 @@ impl VmManager {
     /// records that cannot be read.
     pub(crate) fn doubts_about_images(&self, vm: &str) -> Option<String> {
         let state = &self.supervisor().config.state_dir;
-        let names = LEFT_IMAGE.names(state).ok()?;
-        let records = names.iter().filter_map(|name| LEFT_IMAGE.of(state, name).read().ok()?);
+        let records = readable(&LEFT_IMAGE, state).ok()?.into_iter();
         let doubted = records.filter(|it| it.vm == vm && it.is_doubted && it.age() < JUST_NOW);
         let doubts: Vec<_> =
             doubted.map(|it| it.doubt()).map(|(cause, fix)| format!("{cause}: {fix}")).collect();
         (!doubts.is_empty()).then(|| doubts.join("\n"))
     }
 
-    /// The paths of all left, spared and unfinished images that a record names. Blocks.
+    /// The paths of all left, spared and unfinished images that a readable record names. So the
+    /// image of a damaged record counts as unexplained, and no other does. Blocks.
     pub(crate) fn recorded_images(&self) -> io::Result<Vec<PathBuf>> {
         let supervisor = self.supervisor();
         let state = &supervisor.config.state_dir;
-        let left = LEFT_IMAGE.read_all(state)?;
-        let mut all = Vec::from_iter(left.iter().map(|(_, record)| record.aside(&record.path)));
-        all.extend(SPARED.read_all(state)?.into_iter().map(|(_, note)| note.path));
+        let left = readable(&LEFT_IMAGE, state)?;
+        let mut all = Vec::from_iter(left.iter().map(|record| record.aside(&record.path)));
+        all.extend(readable(&SPARED, state)?.into_iter().map(|note| note.path));
         for (_, dir) in supervisor.state.all().map_err(io::Error::other)? {
-            all.extend(dir.copies().hidden_names()?);
+            all.extend(dir.copies().hidden_names().unwrap_or_default());
         }
         Ok(all)
     }
@@ -61,4 +62,10 @@ impl VmManager {
         let continued = lineage::continued(self);
         LeftImages { continued, ..self.supervisor().left_images.report.lock().clone() }
     }
+}
+
+/// The records of a kind that can be read. The image collector reports the others.
+fn readable<T>(kind: &Note<T>, state: &Path) -> io::Result<Vec<T>> {
+    let names = kind.names(state)?;
+    Ok(names.iter().filter_map(|name| kind.of(state, name).read().ok()?).collect())
 }

@@ -182,7 +182,8 @@ pub(super) fn keeper(site: &Site, host: &Host, old: Option<Pid>) -> Result<Pid> 
     let keeper = |process: fs::DirEntry| {
         let line = fs::read_to_string(process.path().join("cmdline")).ok()?;
         let pid = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
-        let is_keeper = line.starts_with("rackferry-keep\0") && !line.contains("\0keep-lock\0");
+        let is_keeper = line.starts_with("rackferry-keep\0")
+            && ["\0keep-monitor\0", "\0keep-status\0"].iter().any(|it| line.contains(it));
         (is_keeper && line.contains(&vm)).then_some(pid)
     };
     Wait::within(END).retry(|| {

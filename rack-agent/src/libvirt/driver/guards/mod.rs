@@ -7,6 +7,7 @@
 pub(super) mod definition;
 pub mod lock;
 pub mod monitor;
+pub mod names;
 pub mod status;
 
 use std::fs::{File, TryLockError};

@@ -132,7 +132,8 @@ impl DiskCopy for Mirrors {
 }
 
 async fn finish(qmp: Qmp, dir: VmDir, count: usize) -> Result<(), String> {
-    dir.note_images_sent().map_err(|error| causes(&error))?;
+    let noted = tokio::task::spawn_blocking(move || dir.note_images_sent()).await;
+    noted.map_err(|error| causes(&error))?.map_err(|error| causes(&error))?;
     let finished = qmp.finish_mirrors(count).await;
     finished.map_err(|error| format!("the target's disks may lack a write: {}", causes(&error)))
 }

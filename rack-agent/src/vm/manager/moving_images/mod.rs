@@ -1,6 +1,7 @@
 //! Tells [`crate::disks`] what has become of a VM whose local images are copied, and ends its mirrors.
 
 mod lineage;
+mod undone;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -61,10 +62,12 @@ impl Supervisor {
         Ok(self.moving_images(name)?.create(images, move |path: &Path| state.room(path)).await?)
     }
 
-    /// Fails if [`Self::take_over_images`] would.
+    /// Notes that the copies are whole. Fails if [`Self::take_over_images`] would.
     pub(crate) async fn check_images(&self, name: &str) -> Result<(), VmError> {
         let Some(images) = self.moving(name) else { return Ok(()) };
-        Ok(images.check().await?)
+        images.check().await?;
+        let dir = self.state.vm(name);
+        blocking(move || dir.copies().note_whole().map_err(at(dir.path()))).await
     }
 
     /// Gives the copies their names, and ends the source's access. Only after the commit. May be
@@ -86,14 +89,15 @@ impl Supervisor {
         }
     }
 
-    /// Gives up the copies that never had their names. A failure must not keep their QEMU alive.
+    /// Gives up the copies that never had their names, unless they may be the last whole ones. A
+    /// failure must not keep their QEMU alive.
     pub(super) async fn discard_images(&self, name: &str) {
         let is_open = self.table.get(name).is_some_and(|vm| !vm.is_dead());
         let discard = async {
             // The copies of a domain go with its folder.
             let copies = self.state.vm(name).copies();
-            blocking(move || Ok(copies.note_outdated()?)).await?;
-            let Some(images) = self.moving(name) else { return Ok(()) };
+            let are_whole = blocking(move || Ok(copies.are_whole())).await?;
+            let Some(images) = self.moving(name).filter(|_| !are_whole) else { return Ok(()) };
             images.discard(is_open).await.map_err(VmError::from)
         };
         if let Err(error) = discard.await {
@@ -105,6 +109,7 @@ impl Supervisor {
     /// failure the VM must stay listed, which keeps it from being started. `is_sent`: its QEMU has
     /// ended as migrated.
     pub(super) async fn set_images_aside(&self, name: &str, is_sent: bool) -> Result<(), VmError> {
+        self.keep_whole_copies(name).await;
         let may_have_run = self.table.standing(name).is_some_and(|it| it.may_have_run(true));
         match self.moving(name) {
             Some(images) if may_have_run && !is_unsent(&images) => {

@@ -1,0 +1,67 @@
+//! The whole copies of a migration that is undone (decision 148). The source's host may be lost for
+//! good, so they become left images unless that host has called the move off itself.
+
+use std::path::Path;
+
+use anyhow::Result;
+use rackferry_text::causes;
+use tokio::task::spawn_blocking;
+
+use crate::disks::left::Record;
+use crate::disks::moving::MOVING_IMAGES;
+use crate::metrics::Fallback;
+use crate::vm::error::blocking;
+use crate::vm::{MigrationId, Side, Supervisor, VmDir, identity};
+
+impl Supervisor {
+    /// The source has said that it keeps the VM, so the copies here go with the VM's folder.
+    pub(crate) async fn note_source_stays(&self, name: &str) {
+        let copies = self.state.vm(name).copies();
+        if let Err(why) = blocking(move || Ok(copies.note_outdated()?)).await {
+            Fallback::LeftImageStays.report(name, causes(&why));
+        }
+    }
+
+    /// Hands the whole copies that no guest has run from to the image collector. Their QEMU must be
+    /// gone. Those for which this fails are spared when the VM's folder goes. May be repeated.
+    pub(super) async fn keep_whole_copies(&self, name: &str) {
+        let mark = self.table.standing(name).and_then(|standing| standing.mark);
+        let Some(mark) = mark.filter(|mark| mark.side == Side::Target) else { return };
+        let (vm, dir, state) =
+            (name.to_owned(), self.state.vm(name), self.config.state_dir.clone());
+        let kept = spawn_blocking(move || keep(&vm, &dir, &state, mark.migration)).await;
+        match kept.map_err(anyhow::Error::from).flatten() {
+            Ok(false) => {}
+            Ok(true) => self.disks.news.notify_one(),
+            Err(why) => Fallback::LeftImageStays.report(name, format!("{why:#}")),
+        }
+    }
+}
+
+/// False if the VM has no whole copies. Blocks.
+fn keep(vm: &str, dir: &VmDir, state: &Path, migration: MigrationId) -> Result<bool> {
+    let copies = dir.copies();
+    if !copies.are_whole() {
+        return Ok(false);
+    }
+    let report = |why: anyhow::Error| Fallback::LeftImageStays.report(vm, format!("{why:#}"));
+    if !dir.read_status()?.standing.may_have_run(true) {
+        copies.take_names_back().unwrap_or_else(|why| report(why.into()));
+    }
+    let uuid = identity::read(dir)?.as_ref().map(identity::uuid).unwrap_or_default();
+    // A VM that is no domain has records already, and each image must get only one.
+    let noted = MOVING_IMAGES.at(dir.path()).read()?.unwrap_or_default();
+    for made in copies.noted()? {
+        let known = noted.iter().find(|it| it.path == made.path).cloned();
+        let record =
+            known.unwrap_or_else(|| Record::new(vm, migration, made.path.clone(), made.mark()));
+        let leave = || -> Result<()> {
+            let Some(namesakes) = copies.set_aside(&made, migration)? else { return Ok(()) };
+            let record = Record { id: None, uuid: uuid.clone(), migration, namesakes, ..record };
+            Record { is_renamed: true, is_doubted: true, is_undone: true, ..record }
+                .leave(state, true)
+        };
+        leave().unwrap_or_else(report);
+    }
+    Ok(true)
+}
