@@ -90,8 +90,8 @@ pub use records::{
     Moment, MovePolicy, Numbers, Orphan, OrphanStage, OwnerState, Pages, Pair, PairFailure,
     PairStage, PlannedFigures, ProtectPolicy, ProtectionRecord, RecentMove, RecentRecord, Record,
     Recovery, RecoveryStage, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, SavedDefinition,
-    Stage, StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY,
-    Verdict, VmRecord, WallClock, Way, Wish, log_version, shorten,
+    Stage, StayCause, StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology,
+    USUAL_PRIORITY, Verdict, VmRecord, WallClock, Way, Wish, log_version, shorten,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask, Unwatched};
 pub use refusal::{Difference, Refusal};

@@ -97,11 +97,8 @@ fn left_out(vms: Vec<v1::StayingVm>) -> Result<Vec<StayingVm>, Invalid> {
             return Err(Invalid("left_out.reason"));
         }
         let host = text(one.host, "left_out.host", 0)?;
-        Ok(StayingVm {
-            vm: text(one.vm, "left_out.vm", 1)?.as_str().into(),
-            host: (!host.is_empty()).then(|| host.as_str().into()),
-            why: one.reason,
-        })
+        let vm = text(one.vm, "left_out.vm", 1)?.as_str().into();
+        Ok(StayingVm::new(vm, (!host.is_empty()).then(|| host.as_str().into()), one.reason))
     };
     vms.into_iter().map(staying).collect()
 }
@@ -251,7 +248,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::Installation(_) | Refusal::DeclaredDead(_) => Reason::InstallationRefused,
         Refusal::VmMayRun(..) | Refusal::NotFenced(_) => Reason::VmMayRun,
         Refusal::OfManager(..) => Reason::VmNotMovable,
-        Refusal::Protection(..) => Reason::ProtectionRefused,
+        Refusal::Protection(..) | Refusal::Unprotectable(..) => Reason::ProtectionRefused,
         Refusal::SpecDiffers(..) => Reason::SpecDiffers,
         Refusal::DoesNotFit(_) | Refusal::NoDevice(_) => Reason::DoesNotFit,
         Refusal::KeptApart(_) => Reason::KeptApart,

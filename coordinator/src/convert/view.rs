@@ -119,7 +119,7 @@ pub fn plan(shown: &Published, request: EvacuationRequest, plan: Plan) -> v1::Ev
 
 /// A VM that is left in place.
 pub fn staying(one: StayingVm) -> v1::StayingVm {
-    let StayingVm { vm, host, why } = one;
+    let StayingVm { vm, host, why, .. } = one;
     let host = host.map(|host| host.to_string()).unwrap_or_default();
     v1::StayingVm { vm: vm.to_string(), host, reason: why }
 }

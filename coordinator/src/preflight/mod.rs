@@ -387,7 +387,7 @@ fn correct_name_taken(candidate: &Candidate, target: &mut TargetCheck) {
 
 /// What Rackferry does not move.
 pub fn stranger(stranger: Stranger) -> VmCheck {
-    let Stranger { staying: StayingVm { vm, host, why }, fix, is_unknown, .. } = stranger;
+    let Stranger { staying: StayingVm { vm, host, why, .. }, fix, is_unknown, .. } = stranger;
     let code = if is_unknown { FindingCode::Silent } else { FindingCode::VmState };
     VmCheck {
         vm: vm.to_string(),

@@ -350,10 +350,8 @@ pub fn wait(reason: &WaitReason) -> String {
         WaitCode::EvacuationPaused => {
             format!("{detail} is paused ({} running)", counted(used, "migration"))
         }
-        // The rest is about another VM.
-        WaitCode::EvacuationOnHold => {
-            detail.split_once(": ").map_or(&**detail, |(held, _)| held).to_owned()
-        }
+        // The detail is about another VM.
+        WaitCode::EvacuationOnHold => "its evacuation is on hold".to_owned(),
         WaitCode::TargetCordoned => format!("{detail} is cordoned"),
         WaitCode::RetryBackoff => {
             format!("will retry, {used} of {limit} attempts rolled back: {detail}")

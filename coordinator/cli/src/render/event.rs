@@ -1,6 +1,6 @@
 //! Table of events.
 
-use rackferry_model::{EventOutcome, view::Event};
+use rackferry_model::{Action, EventOutcome, Word, view::Event};
 
 use super::table;
 use crate::units::utc;
@@ -49,6 +49,13 @@ fn some(text: Option<&str>) -> String {
     text.map_or_else(|| "-".to_owned(), plain)
 }
 
+/// Whether the detail goes on with the sentence of the outcome: "accepted as evac-1".
+fn goes_on(event: &Event) -> bool {
+    use Action::{Evacuate, Migrate, Restore, SubmitMoves, VmAcceptSpec};
+    let actions = [Evacuate, Restore, Migrate, SubmitMoves, VmAcceptSpec];
+    actions.into_iter().any(|action| action.as_str() == event.action)
+}
+
 fn outcome(event: &Event) -> String {
     let word = event.outcome.to_string();
     let detail = plain(event.detail.as_deref().unwrap_or_default());
@@ -58,7 +65,7 @@ fn outcome(event: &Event) -> String {
             format!("{word}: {}: {detail}", event.reason.as_deref().unwrap_or_default())
         }
         (_, "") => word,
-        (_, detail) if detail.starts_with("as ") => format!("{word} {detail}"),
+        (Some(EventOutcome::Accepted), detail) if goes_on(event) => format!("{word} {detail}"),
         (_, detail) => format!("{word}: {detail}"),
     };
     if event.count > 1 {

@@ -12,7 +12,6 @@ use super::verdict::{SHOWS_WITHIN_NS, Seen, Shown, Verdict};
 use super::{Answer, SECOND_NS, under_way, vetoes};
 use crate::limits::WAIT_LIMIT_NS;
 use crate::ownership::reconcile::end_migration;
-use crate::records::wording::AT_THAT_TIME;
 use crate::records::{Before, Delegation, MigrationRecord, Moment, Stage};
 use crate::scheduling::{harm, managed::vm_gone};
 use crate::state::{Session, Setback, State, Wait};
@@ -126,11 +125,13 @@ impl Delegations {
                     end,
                     why,
                     setback: Setback::Lasting,
+                    advice: None,
                 })
             }
             _ => None,
         };
-        let (Some(Verdict { end, why, setback }), Some(live)) = (end, state.live.get_mut(&id))
+        let (Some(Verdict { end, why, setback, advice }), Some(live)) =
+            (end, state.live.get_mut(&id))
         else {
             return;
         };
@@ -138,11 +139,17 @@ impl Delegations {
         if setback == Setback::Veto && matches!(call, ManagerCall::Status { .. }) {
             vetoes::learn(state, &record);
         }
-        if end == End::RolledBack && record.cancelled {
-            end_migration(state, id, End::Cancelled, format!("cancelled; {why}"));
+        let (end, mut why) = if end == End::RolledBack && record.cancelled {
+            (End::Cancelled, format!("cancelled; {why}"))
         } else {
-            end_migration(state, id, end, why);
+            (end, why)
+        };
+        if let Some(advice) = advice {
+            let plain = Some(why.clone());
+            state.store.change_migration(id, |it| it.result.reason_without_advice = plain);
+            why += &format!("; at that time, {advice}");
         }
+        end_migration(state, id, end, why);
     }
 }
 
@@ -332,14 +339,15 @@ impl Followed {
         let verdict = seen.verdict();
         let is_suspect = is_away && seen.ailment().is_some();
         let reason = its.map(|it| it.reason.clone());
-        let advice = state.manager.why_stuck(vm).map(|why| format!("{AT_THAT_TIME}{why}"));
+        let advice = state.manager.why_stuck(vm);
         let live = state.live.get_mut(id)?;
         live.is_suspect = is_suspect;
         let mut verdict = verdict.filter(|it| it.end != End::RolledBack || !may_yet_begin)?;
         if matches!(verdict.end, End::RolledBack | End::Lost) {
-            let more = [reason, live.reason.clone(), advice].into_iter().flatten();
+            let more = [reason, live.reason.clone()].into_iter().flatten();
             more.filter(|text| !text.is_empty())
                 .for_each(|text| verdict.why += &format!("; {text}"));
+            verdict.advice = advice;
         }
         Some(verdict)
     }

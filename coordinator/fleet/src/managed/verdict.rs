@@ -24,6 +24,8 @@ pub(super) struct Verdict {
     pub end: End,
     pub why: String,
     pub setback: Setback,
+    /// Why the manager could not move the VM at that time, and what it advised.
+    pub advice: Option<String>,
 }
 
 impl Verdict {
@@ -32,15 +34,15 @@ impl Verdict {
     }
 
     pub const fn ended(why: String) -> Self {
-        Self { end: End::Ended, why, setback: Setback::Lasting }
+        Self { end: End::Ended, why, setback: Setback::Lasting, advice: None }
     }
 
     pub const fn stays(setback: Setback, why: String) -> Self {
-        Self { end: End::RolledBack, why, setback }
+        Self { end: End::RolledBack, why, setback, advice: None }
     }
 
     const fn lost(why: String) -> Self {
-        Self { end: End::Lost, why, setback: Setback::Lasting }
+        Self { end: End::Lost, why, setback: Setback::Lasting, advice: None }
     }
 }
 

@@ -7,7 +7,9 @@ use std::{
 
 use rackferry_model::HostName;
 
-use crate::records::{shorten, wording::NO_TARGET};
+use crate::records::shorten;
+
+pub(super) const NO_TARGET: &str = "its manager would refuse every target that has room";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{HostName, VmName};
 
-use super::Quota;
-use crate::records::wording::NO_TARGET;
+use super::{Quota, rules::NO_TARGET};
 
 /// A VM with a quota, and the hosts that would take it alone.
 #[derive(Clone, Debug)]

@@ -349,7 +349,7 @@ impl EvacuationRecord {
                 }
                 _ => "it is shut off; its definition moves when both hosts answer".to_owned(),
             };
-            let stays = StayingVm { vm: one.vm.clone(), host: Some(one.source.clone()), why };
+            let stays = StayingVm::new(one.vm.clone(), Some(one.source.clone()), why);
             match remains.vms.iter_mut().find(|it| (&it.vm, &it.host) == (&stays.vm, &stays.host)) {
                 Some(known) => *known = stays,
                 None if self.restores.is_some() => self.left_out.push(stays),

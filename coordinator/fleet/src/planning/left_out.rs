@@ -16,7 +16,7 @@ use crate::{
     hosts::{capacity, rules},
     ownership::unmanaged,
     placement::{Member, Room, surplus},
-    records::StayingVm,
+    records::{StayCause, StayingVm},
     refusal::Refusal,
     state::State,
 };
@@ -31,7 +31,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The same, but these VMs stay, each for its reason.
+    /// This plan without the moves of these VMs: they stay, each for its reason.
     #[must_use]
     pub fn without(mut self, blocked: impl IntoIterator<Item = (VmName, String)>) -> Self {
         let mut blocked: BTreeMap<VmName, String> = blocked.into_iter().collect();
@@ -39,7 +39,7 @@ impl Plan {
             let Some(why) = blocked.remove(&step.vm) else { return true };
             let vm = step.vm.clone();
             let host = Some(step.source.clone());
-            self.left_out.push(StayingVm { vm, host, why });
+            self.left_out.push(StayingVm::new(vm, host, why));
             false
         });
         self.left_out.sort_by(|a, b| a.vm.cmp(&b.vm));
@@ -78,7 +78,8 @@ impl Sorted {
         for (vm, why) in surplus(members) {
             let host = self.leaving.remove(&vm).map(|one| one.source);
             if skip_blocked {
-                self.left_out.insert(vm.clone(), StayingVm { vm, host, why });
+                let cause = Some(StayCause::NoTarget);
+                self.left_out.insert(vm.clone(), StayingVm { vm, host, why, cause });
             } else {
                 self.blocked.insert(vm.clone(), Refusal::NotMovable(vec![(vm, why)]));
             }
@@ -117,20 +118,24 @@ pub(super) fn sort_out(
 ) {
     let options = &request.evacuation_options;
     for vm in state.owned_by(source_hosts) {
-        let mut stays = |why: String| {
-            let staying = StayingVm { vm: vm.name.clone(), host: Some(vm.owner.clone()), why };
+        let mut stays = |why: String, cause: Option<StayCause>| {
+            let staying =
+                StayingVm { vm: vm.name.clone(), host: Some(vm.owner.clone()), why, cause };
             sorted.left_out.insert(vm.name.clone(), staying);
         };
         if let Some(why) = why_unwanted(state, options, &vm.name) {
-            stays(why.to_owned());
+            stays(why.to_owned(), Some(StayCause::Unwanted));
             continue;
         }
         let targets = || rooms.iter().map(|room| &room.host);
         let demand = capacity::demand_among(state, &vm.name, vm.memory_bytes, targets());
-        let verdict =
+        let (verdict, cause) =
             match (movable(state, &vm.name), rules::against_all(state, &demand.rules, targets())) {
-                (Ok(None), Some(why)) => Err(Refusal::NotMovable(vec![(vm.name.clone(), why)])),
-                (verdict, _) => verdict,
+                (Ok(None), Some(why)) => {
+                    let refusal = Refusal::NotMovable(vec![(vm.name.clone(), why)]);
+                    (Err(refusal), Some(StayCause::NoTarget))
+                }
+                (verdict, _) => (verdict, None),
             };
         match verdict {
             Ok(None) => {
@@ -152,7 +157,7 @@ pub(super) fn sort_out(
             Err(Refusal::VmBusy { migration, .. })
                 if yielding::can_be_adopted(state, migration) => {}
             stuck => {
-                let cause = match stuck {
+                let refusal = match stuck {
                     Ok(why) => {
                         let why = why.unwrap_or_default().to_owned();
                         Refusal::NotMovable(vec![(vm.name.clone(), why)])
@@ -160,9 +165,9 @@ pub(super) fn sort_out(
                     Err(refusal) => refusal,
                 };
                 if options.skip_blocked {
-                    stays(why_stuck(&cause));
+                    stays(why_stuck(&refusal), cause);
                 } else {
-                    sorted.blocked.insert(vm.name.clone(), cause);
+                    sorted.blocked.insert(vm.name.clone(), refusal);
                 }
             }
         }

@@ -48,10 +48,9 @@ pub(crate) fn still_planned(
 /// refuses it.
 pub(crate) fn without_changed(state: &State, request: &EvacuationRequest, mut plan: Plan) -> Plan {
     let Ok((sources, _)) = evacuate::plan_hosts(state, request) else { return plan };
-    let late = unplanned(state, &plan, &sources).map(|vm| StayingVm {
-        vm: vm.name.clone(),
-        host: Some(vm.owner.clone()),
-        why: "it arrived after the plan was made".to_owned(),
+    let late = unplanned(state, &plan, &sources).map(|vm| {
+        let why = "it arrived after the plan was made".to_owned();
+        StayingVm::new(vm.name.clone(), Some(vm.owner.clone()), why)
     });
     let late: Vec<StayingVm> = late.collect();
     plan.left_out.extend(late);

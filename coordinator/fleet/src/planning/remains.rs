@@ -15,7 +15,7 @@ use super::{
 use crate::{
     hosts::places,
     ownership::{installation, unmanaged},
-    records::{EvacuationRecord, OwnerState, Remains, Stage, StayingVm, wording},
+    records::{EvacuationRecord, OwnerState, Remains, Stage, StayingVm},
     state::State,
     view::{
         unrecorded::{self, Stranger},
@@ -48,7 +48,7 @@ pub(super) fn hosts_among(state: &State, places: &[String]) -> BTreeSet<HostName
         .collect()
 }
 
-/// The same of one host, as part of its remains.
+/// The strangers of one host, as part of its remains.
 fn strangers_left(state: &State, host: &HostName) -> Vec<StayingVm> {
     let all = unrecorded::strangers_of(state, host).into_iter();
     let mut all: Vec<StayingVm> = all.map(|one| one.staying).collect();
@@ -56,7 +56,7 @@ fn strangers_left(state: &State, host: &HostName) -> Vec<StayingVm> {
         let vm = VmName::new(format!("{} more", all.len() - NAMED));
         all.truncate(NAMED);
         let why = "rackferry check lists them".to_owned();
-        all.push(StayingVm { vm, host: Some(host.clone()), why });
+        all.push(StayingVm::new(vm, Some(host.clone()), why));
     }
     all
 }
@@ -70,12 +70,13 @@ pub(super) fn remains_of(state: &State, evacuation: &EvacuationRecord) -> Remain
     let mut whys = BTreeMap::new();
     for (vm, attempts) in &evacuation.vms {
         let last = attempts.last().and_then(|id| state.store.migrations().get(id));
-        match last.map(|last| &last.stage) {
-            Some(Stage::Ended { end: End::Moved | End::Ended, .. }) => {}
-            Some(Stage::Ended { reason, .. }) => {
+        let Some(last) = last else { continue };
+        match &last.stage {
+            Stage::Ended { end: End::Moved | End::Ended, .. } => {}
+            Stage::Ended { reason, .. } => {
                 let managed = state.manager.vms().get(vm);
                 let is_well = managed.is_some_and(|it| state.manager.obstacle(it).is_none());
-                let why = match wording::without_advice(reason).filter(|_| is_well) {
+                let why = match last.result.reason_without_advice.as_ref().filter(|_| is_well) {
                     Some(cause) => {
                         format!("it was not moved: {cause}; it can move now: evacuate again")
                     }
@@ -195,7 +196,7 @@ pub(super) fn remains_on(
         for one in coming.filter(|one| one.target.as_ref() == Some(host)) {
             here.insert(one.vm.clone(), format!("its definition comes from {}", one.source));
         }
-        let at = |(vm, why)| StayingVm { vm, host: Some(host.clone()), why };
+        let at = |(vm, why)| StayingVm::new(vm, Some(host.clone()), why);
         let here = here.into_iter().map(|(vm, why)| {
             let why = whys.get(&vm).cloned().unwrap_or(why);
             (vm, why + &doubt_of_rack(state, host))

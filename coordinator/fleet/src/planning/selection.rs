@@ -26,7 +26,7 @@ pub(super) fn why_unwanted(
     } else if selects(&options.selector, labels.map_or(&Labels::new(), |labels| labels)) {
         None
     } else {
-        Some(StayingVm::NOT_SELECTED)
+        Some("its labels in the inventory do not match the selector")
     }
 }
 

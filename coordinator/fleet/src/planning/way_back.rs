@@ -186,7 +186,7 @@ fn of_homes<'a>(state: &State, journeys: &'a [Journey<'a>], hosts: &[HostName]) 
 }
 
 fn stays(journey: &Journey<'_>, why: String) -> StayingVm {
-    StayingVm { vm: journey.vm.clone(), host: journey.host().cloned(), why }
+    StayingVm::new(journey.vm.clone(), journey.host().cloned(), why)
 }
 
 /// The way back sends the same bytes over the same links, so their limits still hold. Of several

@@ -30,8 +30,7 @@ pub(crate) fn check(
     let hindrance = |why: String| place::unhindered(state, vm).err().unwrap_or(Hindrance::new(why));
     let record = match requests::wanted(state, request) {
         Ok(record) => record,
-        Err(Refusal::Protection(_, why)) => {
-            let why = why.trim_start_matches(requests::CANNOT).to_owned();
+        Err(Refusal::Unprotectable(_, why)) => {
             return ProtectionCheck { obstacle: Some(hindrance(why)), ..check };
         }
         Err(other) => {

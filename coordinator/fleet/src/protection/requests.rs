@@ -16,8 +16,6 @@ use crate::{
     state::State,
 };
 
-pub(super) const CANNOT: &str = "cannot be protected: ";
-
 /// What is not given stays as it was.
 #[derive(Clone, Debug)]
 pub struct ProtectRequest {
@@ -38,7 +36,7 @@ impl Protector {
         policy::permits(state, &record)?;
         let vm = record.vm.clone();
         let pair = record.pair.clone();
-        let refused = |why| Refusal::Protection(vm.clone(), format!("{CANNOT}{why}"));
+        let refused = |why| Refusal::Unprotectable(vm.clone(), why);
         let old = record_of(state, &vm)?;
         let old = old.as_ref().filter(|old| old.is_wanted);
         let fits = |pair: &Pair| {
@@ -205,7 +203,7 @@ fn explain_unproven(host: &HostName) -> String {
 /// The record that a request asks for, still with the pair that the VM has.
 pub(super) fn wanted(state: &State, request: ProtectRequest) -> Result<ProtectionRecord, Refusal> {
     let ProtectRequest { vm, places, mode, budget_percent } = request;
-    let refused = |why| Refusal::Protection(vm.clone(), format!("{CANNOT}{why}"));
+    let refused = |why| Refusal::Unprotectable(vm.clone(), why);
     let old = record_of(state, &vm)?;
     let promised = state.topology().map_or(0, |it| policy::count(state, it));
     match state.store.protections().len().max(promised) {

@@ -19,7 +19,6 @@ mod store;
 mod suspension;
 mod time;
 mod topology;
-pub(crate) mod wording;
 
 pub use batch::{
     Aside, BatchMove, BatchRecord, BatchRequest, Checked, Rejected, Verdict, Way, Wish,
@@ -40,7 +39,7 @@ pub use record::{
     TokenRecord, VmRecord,
 };
 pub use recovery::{AgentEnd, Recovery, RecoveryStage, Restart, SavedDefinition};
-pub use remains::{Remains, StayingVm};
+pub use remains::{Remains, StayCause, StayingVm};
 pub use revision::Revision;
 pub use suspension::{SuspensionRecord, SuspensionStage};
 pub use time::{Calendar, Clocks, Mark, WallClock};

@@ -136,16 +136,16 @@ pub struct Numbers {
     pub host: HostId,
     pub migration: MigrationId,
     pub evacuation: EvacuationId,
-    /// Of batches of moves.
+    /// The last number of a batch of moves.
     #[serde(default)]
     pub batch: BatchId,
     pub crossing: Crossing,
     /// Of generations: one counter for all VMs, so that a VM known again after it was forgotten
     /// gets a higher one.
     pub generation: Generation,
-    /// Of rack views.
+    /// The last epoch of rack views.
     pub epoch: u64,
-    /// Of suspensions of groups.
+    /// The last number of a suspension of a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspension: Option<u64>,
     /// Of the cluster of coordinators: it rises when one begins anew from a log that may miss
@@ -162,7 +162,7 @@ pub struct Numbers {
 
 /// Far more than a cluster hands out between a backup and its end.
 const JUMP: u64 = 1_000_000_000;
-/// The same of hosts.
+/// Far more hosts than a cluster adds between a backup and its end.
 const HOSTS_JUMP: u32 = 1_000_000;
 
 impl Numbers {
@@ -382,7 +382,7 @@ pub enum Stage {
 pub struct MigrationResult {
     /// What was transferred.
     pub counters: Counters,
-    /// Of its source session.
+    /// What the session of its source has counted.
     #[serde(flatten)]
     pub figures: SessionFigures,
     /// Digest of the whole guest memory at the source (verify mode).
@@ -391,6 +391,9 @@ pub struct MigrationResult {
     pub target_digest: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pages: Option<Pages>,
+    /// Set if the reason of its end has a manager's advice, which is outdated once the VM is well.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason_without_advice: Option<String>,
 }
 
 /// What is known of the memory of a VM that has run on its target, if post-copy was allowed.

@@ -13,8 +13,36 @@ pub struct StayingVm {
     pub vm: VmName,
     /// Where it is, if anywhere.
     pub host: Option<HostName>,
-    /// Why it stays.
+    /// Why it stays, for people.
     pub why: String,
+    /// Only a plan that the fleet has just made has this. Clients and older coordinators lose it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<StayCause>,
+}
+
+/// The reasons for a VM to stay that something is decided by.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StayCause {
+    /// The request leaves the VM out, though it may be able to move.
+    Unwanted,
+    /// The rules of the VM's manager keep it from all targets.
+    NoTarget,
+}
+
+impl StayingVm {
+    pub const EXCLUDED: &str = "excluded";
+
+    pub const fn new(vm: VmName, host: Option<HostName>, why: String) -> Self {
+        Self { vm, host, why, cause: None }
+    }
+
+    pub fn is_unwanted(&self) -> bool {
+        self.cause == Some(StayCause::Unwanted)
+    }
+
+    pub fn has_no_target(&self) -> bool {
+        self.cause == Some(StayCause::NoTarget)
+    }
 }
 
 impl fmt::Display for StayingVm {

@@ -123,6 +123,9 @@ pub enum Refusal {
     /// With the rest of a sentence about the VM.
     #[error("VM {0} {1}")]
     Protection(VmName, String),
+    /// With what keeps the VM from getting a backup.
+    #[error("VM {0} cannot be protected: {1}")]
+    Unprotectable(VmName, String),
     #[error("VM {0} belongs to a manager: {1}")]
     OfManager(VmName, &'static str),
     #[error(

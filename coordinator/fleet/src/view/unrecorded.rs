@@ -37,7 +37,7 @@ pub struct Stranger {
 
 impl Stranger {
     fn new(vm: &VmName, host: &HostName, why: impl Into<String>, fix: impl ToString) -> Self {
-        let staying = StayingVm { vm: vm.clone(), host: Some(host.clone()), why: why.into() };
+        let staying = StayingVm::new(vm.clone(), Some(host.clone()), why.into());
         let fix = fix.to_string();
         Self { staying, fix, is_unknown: false, problem: None, is_only_definition: false }
     }

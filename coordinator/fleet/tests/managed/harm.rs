@@ -50,6 +50,25 @@ fn a_broken_link_does_not_put_every_server_in_error() {
 }
 
 #[test]
+fn what_remains_has_the_managers_advice_only_while_the_vm_needs_it() {
+    for is_mended in [false, true] {
+        let mishap: fn(usize) -> Option<(Its, Vm, bool)> =
+            |start| (start == 1).then_some((Its::Failed, Vm::Blocked, false));
+        let mut cloud = Cloud { mishap, ..Cloud::new(2, (Its::Running, Vm::Busy)) };
+        let id = cloud.evacuate(90);
+        if is_mended {
+            cloud.vms.iter_mut().find(|vm| vm.state == Vm::Blocked).unwrap().state = Vm::Running;
+        }
+        cloud.end_one(Vm::Running);
+        cloud.pass(120);
+        assert!(cloud.desk.reason(1).ends_with("mend it"), "{}", cloud.desk.reason(1));
+        let why = &cloud.desk.evacuation(id).record.remains.vms[0].why;
+        let said = [why.contains("mend it"), why.contains("evacuate again")];
+        assert_eq!(said, [!is_mended, is_mended], "{why}");
+    }
+}
+
+#[test]
 fn vms_that_break_on_their_targets_have_not_moved_and_hold_the_rest_until_it_is_resumed() {
     let mut cloud = Cloud { mishap: |_| BREAKS_ON_TARGET, ..Cloud::new(6, WORKS) };
     let id = cloud.evacuate(1800);

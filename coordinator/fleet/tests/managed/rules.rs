@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rackferry_fleet::{EvacuationState::Done, HostName, Limits};
+use rackferry_fleet::{EvacuationState::Done, HostName, Limits, Refusal, StayCause};
 use rackferry_model::manager::{ManagedMigrationState as Its, ManagedVmState as Vm, ManagerCall};
 use rackferry_model::rules::{Group, GroupPolicy, Rule};
 
@@ -112,9 +112,23 @@ fn members_that_do_not_fit_can_be_skipped() {
     assert!(refusal.contains("v3") && refusal.contains("v4"), "{refusal}");
     let mut skipping = request("a", "b");
     skipping.evacuation_options.skip_blocked = true;
-    cloud.desk.try_evacuate(&skipping).unwrap();
+    let id = cloud.desk.try_evacuate(&skipping).unwrap();
+    let causes = cloud.desk.evacuation(id).record.left_out.iter().map(|one| one.cause);
+    assert_eq!(Vec::from_iter(causes), [Some(StayCause::NoTarget); 2]);
     cloud.pass(100);
     assert_eq!(cloud.starts, 3);
+}
+
+#[test]
+fn a_vm_that_a_firm_rule_keeps_from_all_targets_stays_with_that_cause() {
+    let mut cloud = cloud(1);
+    cloud.exclude(&["b1", "b2", "b3"], true);
+    cloud.read();
+    let mut skipping = request("a", "b");
+    skipping.evacuation_options.skip_blocked = true;
+    let refused = cloud.desk.try_evacuate(&skipping);
+    let Err(Refusal::NoneMovable(staying)) = refused else { panic!("{refused:?}") };
+    assert_eq!(staying[0].cause, Some(StayCause::NoTarget));
 }
 
 #[test]

@@ -135,8 +135,8 @@ fn every_reason_to_wait_has_words() {
         let reason =
             v1::WaitReason { code: code.into(), detail: "host h1".to_owned(), limit: 4, used: 4 };
         let words = evacuation::wait(&view(&reason));
-        // This wait is about no single host.
-        let everywhere = code == v1::WaitCode::FleetBusy;
+        // These waits are about no single host.
+        let everywhere = matches!(code, v1::WaitCode::FleetBusy | v1::WaitCode::EvacuationOnHold);
         assert!(everywhere || words.contains("h1"), "{code:?}");
         assert!(words.len() > 6, "{code:?}: {words}");
     }
