@@ -14,7 +14,7 @@ use rackferry_model::name::is_received_name;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use uuid::Uuid;
 
-use super::manager::unmanaged::{as_vm, is_qemu, name, runs_no_guest};
+use super::manager::unmanaged::{are_apart, as_vm, is_qemu, name, runs_no_guest};
 use crate::host::process::Process;
 
 /// For loopback, where the timers of BBR only cost time. Every kernel has it, for every user.
@@ -51,7 +51,7 @@ impl ForeignQemu {
         let pid = is_qemu(&process.program_name()).then_some(process.pid())?;
         let pidfd = pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()?;
         let arguments = process.arguments().ok()?;
-        let is_here = process.network().ok() == Process::own().network().ok();
+        let is_here = !are_apart(&process.network().ok(), &Process::own().network().ok());
         let uuid =
             arguments.value("uuid").and_then(|it| Some(Uuid::parse_str(&it).ok()?.to_string()));
         let is_of_nova = arguments.mention(",product=OpenStack");

@@ -141,21 +141,21 @@ fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<UnmanagedQemu> {
     let all = Process::all_within(proc).into_iter().flatten();
     let (agents, qemus): (Vec<_>, Vec<_>) = all.filter_map(candidate).partition(|one| one.is_agent);
     let others: BTreeSet<_> =
-        agents.into_iter().map(|one| one.network).filter(|network| *network != own).collect();
+        agents.into_iter().map(|one| one.network).filter(|network| are_apart(network, &own)).collect();
     let settled = uptime(proc).saturating_sub(SETTLED);
     let is_strange = |one: &Candidate| {
         let birth = one.process.birth().ok()?.filter(|birth| birth.start_time <= settled)?;
         let arguments = one.process.arguments().ok()?;
         let strange = if arguments.iter().any(is_of_an_agent) {
             // QEMU runs where its agent does, or did.
-            one.network == own && !managed.has(&arguments)
+            !are_apart(&one.network, &own) && !managed.has(&arguments)
         } else {
             birth.parent != agent && !runs_no_guest(&arguments)
         };
         let pid = one.process.pid();
         let manager = foreign_managers::of_command(&arguments);
         let uuid = arguments.value("uuid");
-        let is_contained = one.network != own;
+        let is_contained = are_apart(&one.network, &own);
         let name = name(pid, &arguments);
         let name = as_vm(&name, uuid.as_deref().filter(|_| manager.is_none())).unwrap_or(name);
         strange.then_some(UnmanagedQemu { name, manager, uuid, is_contained, pid })
@@ -165,6 +165,12 @@ fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<UnmanagedQemu> {
     let mut seen: Vec<UnmanagedQemu> = here.filter_map(is_strange).collect();
     seen.sort_unstable();
     seen
+}
+
+/// Whether two network namespaces are known to differ. A QEMU whose namespace cannot be read counts
+/// as this agent's concern, because nothing shows that another agent reports it.
+pub(in crate::vm) fn are_apart(one: &Option<PathBuf>, other: &Option<PathBuf>) -> bool {
+    one.is_some() && other.is_some() && one != other
 }
 
 fn candidate(process: Process) -> Option<Candidate> {
@@ -279,6 +285,20 @@ mod tests {
         with(proc, 8, "/usr/bin/rackferry-agent", "net:[3]", &["rackferry-agent"]);
         with(proc, AGENT, "/usr/bin/rackferry-agent", "net:[1]", &["rackferry-agent"]);
         assert_eq!(seen_by_new_agent(proc), ["QEMU 2", "old"]);
+    }
+
+    #[test]
+    fn a_qemu_is_not_left_to_an_agent_because_neither_namespace_can_be_read() {
+        let host = host("net:[1]");
+        let proc = host.path();
+        with(proc, 1, QEMU, "net:[1]", &["qemu", "-name", "web"]);
+        with(proc, 8, "/usr/bin/rackferry-agent", "net:[3]", &["rackferry-agent"]);
+        for link in ["1/ns/net", "8/ns/net"] {
+            fs::remove_file(proc.join(link)).unwrap();
+        }
+        let seen = seen(proc, AGENT, &Managed::default());
+        let found = Vec::from_iter(seen.iter().map(|one| (one.name.as_str(), one.is_contained)));
+        assert_eq!(found, [("web", false)]);
     }
 
     #[test]
