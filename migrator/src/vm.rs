@@ -59,7 +59,10 @@ pub trait LeavingVm: Debug + Send + Sync {
     async fn slow_down(&self);
 
     /// Its QEMU is about to be told that the target has everything. The VM is paused meanwhile.
-    async fn will_complete(&self) {}
+    /// After an error QEMU is not told so, and the migration rolls back.
+    async fn will_complete(&self) -> Result<(), VmFailure> {
+        Ok(())
+    }
 
     /// Completes when it cannot run by itself any more, or with the reason for which its migration
     /// has failed. Waits as long as neither is known.

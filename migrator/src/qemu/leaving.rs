@@ -61,6 +61,8 @@ pub struct LeavingQemu {
     pub on_throttle_error: fn(QmpError),
     /// Called when QEMU is not latched after its migration. The handover goes on.
     pub on_latch_error: fn(QmpError),
+    /// Called when the latch cannot be prepared before the downtime, which is longer then.
+    pub on_late_latch: fn(QmpError),
 }
 
 impl LeavingQemu {
@@ -80,6 +82,7 @@ impl LeavingQemu {
             on_channels: |_| (),
             on_throttle_error: drop,
             on_latch_error: drop,
+            on_late_latch: drop,
         }
     }
 
@@ -235,7 +238,11 @@ impl LeavingVm for LeavingQemu {
 
     async fn allow_stop(&self, left: Left) -> Result<(), VmFailure> {
         if !self.is_off {
-            self.latch.prepare().await;
+            match self.latch.prepare().await {
+                // The next command reports that QEMU has ended.
+                Ok(()) | Err(QmpError::Closed { .. }) => {}
+                Err(error) => (self.on_late_latch)(error),
+            }
         }
         let counts_bytes = self.facts.get().is_some_and(SourceFacts::counts_bytes);
         let rest = if counts_bytes { Rest::Bytes(left.bytes) } else { Rest::Millis(left.ms) };

@@ -11,7 +11,6 @@ use qapi::qmp::{closefd, dump_guest_memory, query_dump};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
-use tracing::debug;
 
 use super::{DEFAULT_TIMEOUT, Qmp, QmpError};
 
@@ -41,11 +40,10 @@ impl Latch {
     }
 
     /// Gives QEMU the pipe while its guest still runs, so that the downtime has only one command.
-    /// The pipe has no effect by itself, and the next migration replaces it.
-    pub async fn prepare(&self) {
-        if let Err(error) = self.give_pipe(&self.qmp).await {
-            debug!(%error, "the pipe of the latch is given again when that is closed");
-        }
+    /// The pipe has no effect by itself, and the next migration replaces it. After an error, the
+    /// pipe is given when the latch is closed.
+    pub async fn prepare(&self) -> Result<(), QmpError> {
+        self.give_pipe(&self.qmp).await
     }
 
     /// Latches a QEMU that is not latched, and whose guest nobody can have resumed.
@@ -108,5 +106,44 @@ impl Qmp {
         self.wait_until("the end of QEMU's dump", DEFAULT_TIMEOUT, has_ended).await?;
         sleep(CLEANED_UP_WITHIN).await;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use parking_lot::Mutex;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::qmp::QemuVersion;
+
+    #[tokio::test]
+    async fn only_a_latch_that_is_not_prepared_needs_its_pipe_during_the_downtime() {
+        for (is_refused, expected) in [
+            (false, &["dump-guest-memory"][..]),
+            (true, &["getfd", "getfd", "dump-guest-memory"][..]),
+        ] {
+            let qemu = Arc::new(Mutex::new((is_refused, Vec::<Value>::new())));
+            let shared = qemu.clone();
+            let version = QemuVersion { major: 10, minor: 0, micro: 0 };
+            let qmp = Qmp::through("recorder".into(), version, move |line, _| {
+                let (refuses, sent) = &mut *shared.lock();
+                sent.push(serde_json::from_str::<Value>(&line).unwrap()["execute"].clone());
+                let answer = match *refuses {
+                    true => json!({"error": {"class": "GenericError", "desc": "no"}}),
+                    false => json!({"return": {}}),
+                };
+                ready(Ok(answer.to_string()))
+            });
+            let latch = Latch::new(qmp.clone());
+            assert_eq!(latch.prepare().await.is_err(), is_refused);
+            // Commands keep their order, so none of the preparation is left after this one.
+            assert_eq!(qmp.stop().await.is_err(), is_refused);
+            *qemu.lock() = (false, Vec::new());
+            latch.close().await.unwrap();
+            assert_eq!(qemu.lock().1, expected);
+        }
     }
 }

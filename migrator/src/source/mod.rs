@@ -344,7 +344,7 @@ impl Session {
                 end = Some(outcome);
             } else if let Err(error) = self.carry_out(effect).await {
                 warn!(id = %self.spec.migration_id, error, "source QEMU");
-                let _ = self.inputs.try_send(Input::Trouble(error));
+                self.later(Duration::ZERO, Input::Trouble(error));
             }
         }
         end
@@ -370,7 +370,12 @@ impl Session {
             }
             Effect::ForwardShut => {
                 rackferry_hold::hold!(Committed);
-                self.parts.vm.will_complete().await;
+                if let Err(failure) = self.parts.vm.will_complete().await {
+                    // QEMU cannot complete without `SHUT`, so the way back is still open.
+                    let failed = Event::QemuFailed(failure.to_string());
+                    self.later(Duration::ZERO, Input::Event(failed));
+                    return Ok(());
+                }
                 self.parts.shut.store(true, Ordering::SeqCst);
                 self.write_return_path(&SHUT_OK).await;
                 self.await_postmigrate();

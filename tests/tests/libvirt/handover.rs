@@ -108,7 +108,7 @@ fn ends_on(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], at: usize, defined: &str) 
     assert_eq!(definition(&hosts[at]), defined);
 }
 
-/// The manual names this hazard of a source as one that Rackferry shares with libvirt.
+/// The manual names this hazard of `virsh migrate`, which the next test shows to be closed.
 #[test]
 #[ignore = "restarts libvirt"]
 fn without_rackferry_too_a_source_that_loses_power_before_confirm_can_start_a_second_copy() {
@@ -124,7 +124,30 @@ fn without_rackferry_too_a_source_that_loses_power_before_confirm_can_start_a_se
 
 #[test]
 #[ignore = "restarts an agent and libvirt"]
+fn a_source_that_loses_power_as_its_target_may_run_cannot_be_started() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts, _) = start(&lab);
+    let hold = lab.arm("a-1", Point::SourceStopped).unwrap();
+    migrate(&site);
+    hold.wait(CHECK).unwrap();
+    // This does not wait, because the guard would bar the definition a moment later.
+    let file = hosts[0].folder().join(format!("etc/qemu/{NAME}.xml"));
+    assert!(fs::read_to_string(file).unwrap().contains("must not start"));
+    site.kill_agent("a-1").unwrap();
+    hosts[0].cut_power().unwrap();
+    hosts[0].boot_again().unwrap();
+    refuses(&hosts[0], &["start", NAME], "must not start");
+    assert_eq!(lab.fallbacks(), [""; 0]);
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
 fn a_copy_whose_agents_have_died_lets_neither_its_target_nor_a_later_source_run() {
+    // An agent of 0.5 does not note that its stream is incomplete.
+    [true, false].into_iter().for_each(virsh_migrate_follows_dead_agents);
+}
+
+fn virsh_migrate_follows_dead_agents(has_note: bool) {
     let Some(lab) = libvirt_lab(1) else { return };
     let mut hosts = two_libvirts(&lab);
     let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
@@ -144,11 +167,18 @@ fn a_copy_whose_agents_have_died_lets_neither_its_target_nor_a_later_source_run(
 
     wait_for(|| hosts[0].virsh(&["domjobinfo", NAME]).unwrap().contains("None"));
     cut_virsh_migrate(&hosts);
+    let folder = lab.folder().join("a-1/state/vms").join(NAME);
+    if !has_note {
+        fs::remove_file(folder.join("incomplete")).unwrap();
+    }
     site.start_agent("a-1").unwrap();
     // An agent that took the pause for its own would forget the migration only after a resume.
-    let status = lab.folder().join("a-1/state/vms").join(NAME).join("status.json");
-    wait_for(|| !fs::read_to_string(&status).unwrap().contains("mig-"));
+    wait_for(|| !fs::read_to_string(folder.join("status.json")).unwrap().contains("mig-"));
     assert_eq!(running(&hosts), [false, true]);
+    assert_eq!(lab.fallbacks().iter().any(|line| line.contains("left_paused")), !has_note);
+    wait_for(|| hosts[0].virsh(&["domjobinfo", NAME]).unwrap().contains("None"));
+    let dump = hosts[0].virsh(&["qemu-monitor-command", NAME, "query-dump"]).unwrap();
+    assert!(!dump.contains("active"), "its operator could not resume it: {dump}");
     assert!(!definition(&hosts[1]).contains("must not start"));
 }
 
@@ -225,6 +255,38 @@ fn a_suspended_domain_can_be_resumed_after_a_rollback_that_was_cut_short() {
     refuses(&hosts[0], &["resume", NAME], "dump in process");
     site.start_agent("a-1").unwrap();
     wait_for(|| hosts[0].virsh(&["resume", NAME]).is_ok());
+    ends_on(&site, &hosts, 0, &defined);
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
+fn a_suspended_source_that_is_reset_still_counts_as_handed_over() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts, defined) = start(&lab);
+    hosts[0].virsh(&["suspend", NAME]).unwrap();
+    wait_for(|| site.cli_json(&["vm", "list"]).unwrap()["vms"][0]["condition"] == "paused");
+    abandon(&mut site, &mut hosts[0], Point::ReleaseDue);
+    hosts[0].virsh(&["reset", NAME]).unwrap();
+    site.start_agent("a-1").unwrap();
+    wait_for(|| hosts[0].state_of(NAME).is_none());
+    hosts[1].virsh(&["resume", NAME]).unwrap();
+    ends_on(&site, &hosts, 1, &defined);
+}
+
+#[test]
+#[ignore = "starts two libvirts for one rare fault"]
+fn a_source_that_cannot_note_its_handover_does_not_complete_it() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (site, hosts, defined) = start(&lab);
+    let hold = lab.arm("a-1", Point::Committed).unwrap();
+    migrate(&site);
+    hold.wait(CHECK).unwrap();
+    let note = lab.folder().join("a-1/state/vms").join(NAME).join("incomplete");
+    fs::remove_file(&note).unwrap();
+    fs::create_dir(&note).unwrap();
+    // A migration that went on would wait here for ever.
+    let _stopped = lab.arm("a-1", Point::Performed).unwrap();
+    drop(hold);
     ends_on(&site, &hosts, 0, &defined);
 }
 

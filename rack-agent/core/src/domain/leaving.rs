@@ -9,9 +9,9 @@ use super::Shown;
 use crate::Moment;
 use crate::adopt::{Guest, Migration, Seen};
 
-/// Most handovers are confirmed by then, and their definitions are never barred.
+/// Most handovers are confirmed by then, so their guards need not check the agent's bar.
 const BARRED_AFTER: Duration = Duration::from_secs(2);
-/// A post-copy lasts, so its source is barred as soon as that is unlikely to lengthen the downtime.
+/// A post-copy lasts, so its guard checks as soon as that is unlikely to lengthen the downtime.
 const LENDER_BARRED_AFTER: Duration = Duration::from_millis(300);
 
 /// How far the stream of a domain is.
@@ -27,11 +27,20 @@ pub enum Stream {
 /// What the source has written down about the stream of the domain's present migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Noted {
-    /// The stream may be complete. Agents before 0.6 note nothing.
+    /// The stream may be complete. Agents before 0.6 note only a stream that is sent.
     Nothing,
     /// QEMU was not told that the target has everything, or the guest has run since.
     Incomplete,
     Sent,
+}
+
+impl Noted {
+    /// Whether an agent that adopts a source cannot know which migration has stopped it. Its guard
+    /// ends when the domain runs again, so one that still lives proves that no other has begun.
+    #[must_use]
+    pub fn is_unproven(self, has_guard: bool) -> bool {
+        self == Self::Nothing && !has_guard
+    }
 }
 
 /// What QEMU must be asked. A question taints the domain, so it is put only where it decides.
@@ -39,7 +48,7 @@ pub enum Noted {
 pub enum Question {
     /// Has its last migration completed?
     HasCompleted,
-    /// Is it still stopped by a migration?
+    /// Is it still stopped by a migration, or has it only been reset since?
     IsPostMigrate,
 }
 
@@ -118,7 +127,7 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Whether the handover lasts, so that libvirt must refuse to start the domain on its source.
+    /// Whether the handover lasts, so that the guard bars the definition if the agent has not.
     #[must_use]
     pub fn is_bar_due(&self, now: Moment) -> bool {
         let patience = if self.lends_pages { LENDER_BARRED_AFTER } else { BARRED_AFTER };

@@ -83,6 +83,8 @@ kinds! {
         "the migration with this number has not stopped the domain for good, whatever libvirt shows";
     STREAM_SENT = "VM/sent", Nothing, Holds,
         "the migration with this number has sent a domain to its target";
+    STREAM_UNPROVEN = "VM/unproven", Nothing, Holds,
+        "somebody else's migration may have stopped the domain, so the one with this number does not resume it";
     LATCHED = "VM/latched", Nothing, Holds,
         "the domain's QEMU may be latched";
     NEVER_RESUMED = "VM/not-let-run", Nothing, Absent,

@@ -23,13 +23,13 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
 
 use super::abort::Job;
 use super::guards::Guard;
+use super::guards::definition::Bar;
 use super::limits::{self, HOLDING_MS};
 use super::link::Link;
-use super::stopped::{guard, unguard};
+use super::stopped::{guard, is_alive, unguard};
 use super::suspension::Suspension;
 use crate::host::scope;
 use crate::libvirt::{bar, has_died, sockets};
@@ -106,6 +106,7 @@ pub struct Leaving {
     pid: Option<u32>,
     monitor: Qmp,
     latch: Latch,
+    bar: Bar,
     dir: VmDir,
     memory_bytes: u64,
     definition: Option<String>,
@@ -149,6 +150,7 @@ impl Leaving {
             pid: driver.pid,
             monitor: driver.monitor(),
             latch: Latch::new(driver.monitor()),
+            bar: Bar::new(&driver.link, &driver.domain, &driver.dir),
             dir: driver.dir.clone(),
             memory_bytes: driver.memory_bytes,
             definition: departs.definition.take(),
@@ -225,6 +227,7 @@ impl Leaving {
             self.held.clone(),
             self.dir.clone(),
             self.latch.clone(),
+            self.bar.clone(),
         ));
         let all =
             async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
@@ -313,7 +316,8 @@ impl Leaving {
             Ok(false)
         };
         let late = || Err(NOT_ENDED.to_owned());
-        timeout(ROLLBACK_LIMIT, back).await.unwrap_or_else(|_| late())
+        let (back, ()) = tokio::join!(timeout(ROLLBACK_LIMIT, back), self.bar.forgo());
+        back.unwrap_or_else(|_| late())
     }
 }
 
@@ -325,6 +329,7 @@ async fn perform(
     held: Arc<Mutex<Held>>,
     dir: VmDir,
     latch: Latch,
+    bar: Bar,
 ) {
     let (handed, mut why) = match departure.perform(&socket, &cookie).await {
         // QEMU cannot complete without the target's word: libvirt has mistaken a pause for that.
@@ -353,7 +358,7 @@ async fn perform(
         }
         let copy = departure.settle().await;
         if copy == Copy::Stopped
-            && let Err(error) = guard(&mut departure, &latch, &dir).await
+            && let Err(error) = guard(&mut departure, &latch, &bar, &dir).await
         {
             why = format!("{error:#}");
             return departure.stays().await;
@@ -445,17 +450,22 @@ impl LeavingVm for Leaving {
         // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
         // for the session.
         let link = self.link.clone();
-        let name = self.domain.name.clone();
+        let domain = self.domain.clone();
         let limit = self.pause_limit(left.ms);
         let stage = self.stage.subscribe();
-        let latch = self.latch.clone();
+        let (latch, bar) = (self.latch.clone(), self.bar.clone());
         tokio::spawn(async move {
-            // The guest runs until it has the limit.
-            latch.prepare().await;
+            // The guest runs until it has the limit, so these two stay out of the downtime.
+            if let (Err(error), ()) = tokio::join!(latch.prepare(), bar.set())
+                && *stage.borrow() == Stage::Sending
+                && is_alive(&domain)
+            {
+                Fallback::LateLatch.report(&domain.name, error);
+            }
             if let Err(error) = link.call(limit).await
                 && *stage.borrow() == Stage::Sending
             {
-                Fallback::DowntimeLimit.report(&name, error);
+                Fallback::DowntimeLimit.report(&domain.name, error);
             }
         });
         Ok(())
@@ -470,12 +480,12 @@ impl LeavingVm for Leaving {
         }
     }
 
-    async fn will_complete(&self) {
+    async fn will_complete(&self) -> Result<(), VmFailure> {
+        // With that note, the next agent would take the pause for another migration's.
         let dir = self.dir.clone();
         let cleared = tokio::task::spawn_blocking(move || note::clear_stream_incomplete(&dir));
-        if let Err(error) = cleared.await.map_err(std::io::Error::from).flatten() {
-            warn!(vm = self.domain.name, %error, "the next agent would leave it paused");
-        }
+        let cleared = cleared.await.map_err(io::Error::from).flatten();
+        cleared.map_err(|error| VmFailure::Storage(error.to_string()))
     }
 
     async fn moved_out(&self) -> Result<(), VmFailure> {

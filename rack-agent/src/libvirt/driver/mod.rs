@@ -108,7 +108,7 @@ impl DomainDriver {
         let version = client.call(call::qemu_version()).await.unwrap_or_default();
         let standing = dir.read_status()?.standing;
         let arrives = standing.role == Role::Incoming;
-        guards::adopt(&domain, dir, standing.mark.map(|mark| mark.side));
+        guards::adopt(&domain, dir, &standing)?;
         Ok(libvirt.register(Self {
             libvirt: libvirt.clone(),
             pid: pid(&domain),
@@ -261,11 +261,12 @@ impl Driver for DomainDriver {
             Ok(match client.call(call::state(&self.domain)).await? {
                 DomainState::Running | DomainState::Off(_) => false,
                 _ if self.has_first_lock() => true,
-                // libvirt shows no trace of `virsh reset`, which may have changed the memory.
-                DomainState::Paused(Reason::Migration) => {
-                    self.monitor().run_state().await?.is_migration()
+                state => {
+                    let is_sent = state == DomainState::Paused(Reason::Migration)
+                        || self.source(state, None).await?.qemu_agrees;
+                    // libvirt shows no trace of `virsh reset`, which may have changed the memory.
+                    is_sent && self.monitor().run_state().await?.is_migration()
                 }
-                state => self.source(state, None).await?.qemu_agrees,
             })
         })
         .await

@@ -87,7 +87,12 @@ impl DomainDriver {
             Some(Question::HasCompleted) => {
                 qemu.migration_status().await?.status() == MigrationStatus::Completed
             }
-            Some(Question::IsPostMigrate) => qemu.run_state().await? == RunState::PostMigrate,
+            Some(Question::IsPostMigrate) => match qemu.run_state().await? {
+                RunState::PostMigrate => true,
+                // `virsh reset` has got through, but the latch shows that the guest has not run.
+                RunState::Prelaunch => qemu.is_latched().await?,
+                _ => false,
+            },
             None => false,
         };
         Ok(Source { qemu_agrees, ..source })

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | libvirt's lock (decision 116) | changing the domain | the agent |
 //! | QEMU's latch (decision 128) | resuming, saving or migrating it | the agent, its guards and libvirt |
-//! | the bar in its definition (decision 128) | starting it anew | all those, and the host's power |
+//! | the bar in its definition (decision 150) | starting it anew | all those, and the host's power |
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,11 +13,12 @@ use anyhow::ensure;
 use rackferry_agent_core::adopt::Guest;
 use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::phases::Copy;
-use rackferry_libvirt::wire::{DomainState, Reason, call};
+use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_migrator::qmp::{Latch, Qmp};
 use tokio::time::sleep;
 use tracing::warn;
 
+use super::guards::definition::Bar;
 use super::{DomainDriver, Part, guards};
 use crate::host::note::{Note, kinds};
 use crate::libvirt::{has_died, pid};
@@ -32,26 +33,33 @@ const AGAIN: Duration = Duration::from_millis(200);
 /// taint the domain.
 const LATCHED: Note<()> = Note::mark(&kinds::LATCHED);
 
-/// Keeps a domain stopped beyond the end of this agent and of libvirt's daemon. Its target may run
-/// only after this.
+/// Whether a domain still has a QEMU.
+pub(super) fn is_alive(domain: &Domain) -> bool {
+    pid(domain).is_some() && !has_died(domain)
+}
+
+/// Keeps a domain stopped beyond the end of this agent, of libvirt's daemon and of the host's power.
+/// Its target may run only after this.
 pub(super) async fn guard(
     departure: &mut Departure,
     latch: &Latch,
+    bar: &Bar,
     dir: &VmDir,
 ) -> anyhow::Result<()> {
     rackferry_hold::hold!(Performed);
     let domain = departure.domain().clone();
-    // A target whose source has died goes on.
-    let is_alive = || pid(&domain).is_some() && !has_died(&domain);
     if let Err(error) = departure.lock_again().await {
-        ensure!(!is_alive(), "cannot lock the stopped domain for its handover: {error}");
+        // A target whose source has died goes on.
+        ensure!(!is_alive(&domain), "cannot lock the stopped domain for its handover: {error}");
+        bar.set().await;
         return Ok(());
     }
     LATCHED.at(dir).write(&())?;
     note::mark_stream_sent(dir).await?;
     guards::lock::start(departure, dir);
-    if let Err(error) = latch.close().await
-        && is_alive()
+    // The bar is there already, unless QEMU has stopped the guest without waiting for its limit.
+    if let (Err(error), ()) = tokio::join!(latch.close(), bar.set())
+        && is_alive(&domain)
     {
         Fallback::NotLatched.report(&domain.name, error);
     }
@@ -119,6 +127,7 @@ impl DomainDriver {
             {
                 Fallback::NotLatched.report(&self.domain.name, error);
             }
+            Bar::new(&self.link, &self.domain, &self.dir).set().await;
             self.is_latch_seen_to.store(true, Ordering::SeqCst);
         }
         Ok(())
@@ -162,11 +171,18 @@ impl DomainDriver {
         if let Part::Arrives(arriving) = self.current() {
             return arriving.let_run().await.map_err(DriverError::State);
         }
+        let is_adopted = matches!(self.current(), Part::None);
         if let Some(mut departure) = self.stopped().await? {
             // First, because the guard's lock ends with the note.
             unguard(&mut departure, &self.monitor(), &self.dir, self.pid).await;
             self.clear_stream_sent()?;
             *self.part.lock() = Part::None;
+            if is_adopted && note::is_unproven(&self.dir, &self.saved()?) {
+                // libvirt unlocks the domain when the departure closes its connection.
+                let why = "another migration may have stopped it, so it is not resumed";
+                Fallback::LeftPaused.report(&self.domain.name, why);
+                return Ok(());
+            }
             if note::is_paused(&self.dir, &self.saved()?) {
                 departure.stays_paused().store(true, Ordering::SeqCst);
             }

@@ -209,6 +209,7 @@ impl Driver for QemuDriver {
         qemu.rolls_back = self.rolls_back.clone();
         qemu.on_channels = scope::for_channel_holders;
         qemu.on_throttle_error = |error| Fallback::Throttle.report("", error);
+        qemu.on_late_latch = |error| Fallback::LateLatch.report("", error);
         qemu.on_latch_error = |error| Fallback::NotLatched.report("", error);
         self.is_latch_seen_to.store(true, Ordering::SeqCst);
         Ok(Arc::new(qemu))

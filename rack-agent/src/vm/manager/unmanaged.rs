@@ -140,8 +140,11 @@ fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<UnmanagedQemu> {
     let own = Process::own_within(proc).network().ok();
     let all = Process::all_within(proc).into_iter().flatten();
     let (agents, qemus): (Vec<_>, Vec<_>) = all.filter_map(candidate).partition(|one| one.is_agent);
-    let others: BTreeSet<_> =
-        agents.into_iter().map(|one| one.network).filter(|network| are_apart(network, &own)).collect();
+    let others: BTreeSet<_> = agents
+        .into_iter()
+        .map(|one| one.network)
+        .filter(|network| are_apart(network, &own))
+        .collect();
     let settled = uptime(proc).saturating_sub(SETTLED);
     let is_strange = |one: &Candidate| {
         let birth = one.process.birth().ok()?.filter(|birth| birth.start_time <= settled)?;

@@ -11,7 +11,8 @@
 //! as long as this note lasts.
 //!
 //! Before that: its stream is incomplete. A `virsh migrate` that is cut before its end leaves the
-//! domain paused just as our own stream would.
+//! domain paused just as our own stream would. With neither note and no guard, nothing tells the two
+//! apart, and a third note says that the pause is unproven.
 
 use std::{fs, io};
 
@@ -31,6 +32,8 @@ const RECEIPT: &str = "finish-sent";
 const SENT: Note<String> = Note::text(&kinds::STREAM_SENT);
 /// Holds the number of the migration whose stream cannot have stopped the domain.
 const INCOMPLETE: Note<String> = Note::text(&kinds::STREAM_INCOMPLETE);
+/// Holds the number of the migration that may not be the one that has stopped the domain.
+const UNPROVEN: Note<String> = Note::text(&kinds::STREAM_UNPROVEN);
 /// Holds the number of the migration that leaves the VM paused.
 pub(in crate::vm) const PAUSED: Note<String> = Note::text(&kinds::PAUSED);
 
@@ -82,6 +85,24 @@ pub(crate) fn of_stream(dir: &VmDir, standing: &LocalRole) -> Noted {
     } else {
         Noted::Nothing
     }
+}
+
+/// Notes if nothing proves which migration has stopped an adopted source. `has_guard`: the guard of
+/// its status file has outlived the last agent.
+pub(crate) fn mark_if_unproven(
+    dir: &VmDir,
+    standing: &LocalRole,
+    has_guard: bool,
+) -> io::Result<()> {
+    match migration(standing).filter(|_| of_stream(dir, standing).is_unproven(has_guard)) {
+        Some(migration) => Ok(UNPROVEN.at(dir).write(&migration)?),
+        None => Ok(()),
+    }
+}
+
+/// Whether somebody else's migration may have stopped the domain, so that it may run elsewhere.
+pub(crate) fn is_unproven(dir: &VmDir, standing: &LocalRole) -> bool {
+    names_migration(dir, UNPROVEN, standing)
 }
 
 /// Notes that somebody has paused a domain that leaves: it is to stay so if it does not move.
@@ -139,6 +160,28 @@ mod tests {
             fs::create_dir(note.at(&dir).path()).unwrap();
         }
         assert_eq!(found(), [true, true, false]);
+    }
+
+    #[test]
+    fn a_pause_without_a_note_or_a_guard_stays_unproven_for_later_agents() {
+        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Source };
+        let standing = LocalRole { mark: Some(mark), ..LocalRole::owned(1) };
+        let (this, other) = (mark.migration.to_string(), MigrationId(2).to_string());
+        for (note, names, has_guard, expected) in [
+            (SENT, &other, false, true),
+            (SENT, &other, true, false),
+            (SENT, &this, false, false),
+            (INCOMPLETE, &this, false, false),
+        ] {
+            let temp = tempfile::tempdir().unwrap();
+            let dir = VmDir::at(temp.path().to_owned());
+            note.at(&dir).write(names).unwrap();
+            mark_if_unproven(&dir, &standing, has_guard).unwrap();
+            // The agent that adopts the domain notes it as sent, and starts a guard.
+            SENT.at(&dir).write(&this).unwrap();
+            mark_if_unproven(&dir, &standing, true).unwrap();
+            assert_eq!(is_unproven(&dir, &standing), expected, "{note:?} {names} {has_guard}");
+        }
     }
 
     #[test]

@@ -36,7 +36,7 @@ impl Seen {
         kind: &Kind,
         [left, at]: [&Libvirt<'_>; 2],
         files: &Files,
-        events: [Vec<String>; 2],
+        mut events: [Vec<String>; 2],
     ) -> Self {
         let (name, disk) = (kind.name, files.disk(kind, at));
         let said = |host: &Libvirt<'_>, arguments: &[&str]| {
@@ -47,6 +47,8 @@ impl Seen {
         let is_kept = |line: &&str| {
             !["Id:", "CPU time:", "Autostart:"].iter().any(|one| line.starts_with(one))
         };
+        // The source defines the domain to bar it.
+        events[0].retain(|event| !event.starts_with("Defined Updated"));
         // The target is sent the definition earlier, and defines it again to lift its bar.
         let [source, target] = events.map(|mut events| {
             events.sort_by_key(|event| !event.starts_with("Defined"));

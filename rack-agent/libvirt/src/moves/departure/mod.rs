@@ -28,6 +28,8 @@ const UNLOCKED_WITHIN: Duration = Duration::from_secs(2);
 /// In the cookie of a target that SPICE clients switch to, and their time for that.
 const SPICE: &[u8] = b"<graphics type='spice'";
 const SPICE_SWITCH: Duration = Duration::from_millis(500);
+/// In the line by which an agent keeps libvirt from starting a domain.
+const BAR: &str = "<seclabel type='none' model='rackferry: ";
 
 /// Asks a domain's QEMU whether a completed migration has stopped it.
 pub trait SentProbe: std::fmt::Debug + Send + Sync {
@@ -84,8 +86,13 @@ async fn definition(
     if !has_one {
         return Ok(None);
     }
-    tokio::try_join!(client.call(call::definition(domain)), client.call(call::autostart(domain)))
-        .map(Some)
+    let (xml, autostart) = tokio::try_join!(
+        client.call(call::definition(domain)),
+        client.call(call::autostart(domain))
+    )?;
+    // The agent bars the definition itself, just before the downtime.
+    let lines = xml.lines().filter(|line| !line.contains(BAR));
+    Ok(Some((lines.collect(), autostart)))
 }
 
 /// Locks a domain that is stopped after its stream. Its QEMU may be latched, and only the Begin of

@@ -1,17 +1,24 @@
-//! What the guard of a source's status file does to the domain's definition (decision 128).
+//! The bar in a source's definition (decisions 128 and 150), which the agent and the guard of the
+//! status file set and lift.
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, call};
+use tokio::sync::OnceCell;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
+use super::super::link::Link;
+use super::super::stopped::is_alive;
+use super::within;
 use crate::host::note::NoteFile;
 use crate::libvirt::bar;
 use crate::libvirt::definitions::{Held, held_in, set_autostart, sync_definitions};
+use crate::metrics::Fallback;
 use crate::vm::VmDir;
 use crate::vm::state_dir::note;
 
@@ -56,21 +63,59 @@ fn held(dir: &VmDir) -> Result<Option<(NoteFile<Held>, bool)>> {
 /// Keeps libvirt from starting a domain that was sent, unless the agent has decided on it.
 pub(super) async fn bar(client: &Client, domain: &Domain, dir: &VmDir) -> Result<()> {
     let (file, migration) = lock(dir).await?;
-    // The agent lifts only the bars of definitions that it holds.
-    if io::read_to_string(&file)? == migration
-        || !note::is_sent(dir, &dir.read_status()?.standing)
-        || held(dir)?.is_none()
-        || !client.call(call::is_persistent(domain)).await?
+    if io::read_to_string(&file)? == migration || !note::is_sent(dir, &dir.read_status()?.standing)
     {
+        return Ok(());
+    }
+    set_bar(client, domain, dir).await
+}
+
+/// The bar is durable when this returns.
+async fn set_bar(client: &Client, domain: &Domain, dir: &VmDir) -> Result<()> {
+    // The agent lifts only the bars of definitions that it holds.
+    if held(dir)?.is_none() || !client.call(call::is_persistent(domain)).await? {
         return Ok(());
     }
     let xml = client.call(call::definition(domain)).await?;
     if !bar::is_in(&xml) {
         client.call(call::define(&bar::set_moved(&xml))).await.context("cannot define it")?;
-        sync_definitions().await?;
-        info!(domain = domain.name, "it was handed over, so libvirt will not start it here");
+        info!(domain = domain.name, "it is handed over, so libvirt will not start it here");
     }
-    Ok(())
+    sync_definitions().await
+}
+
+/// The bar that the agent sets for one migration, before the target may run. Clones share it.
+#[derive(Clone, Debug)]
+pub(in super::super) struct Bar {
+    link: Link,
+    domain: Domain,
+    dir: VmDir,
+    /// Set once the bar is durable, or is no longer wanted.
+    is_settled: Arc<OnceCell<()>>,
+}
+
+impl Bar {
+    pub(in super::super) fn new(link: &Link, domain: &Domain, dir: &VmDir) -> Self {
+        let (link, domain, dir) = (link.clone(), domain.clone(), dir.clone());
+        Self { link, domain, dir, is_settled: Arc::default() }
+    }
+
+    /// Bars the definition, unless that is done. After a failure the guard tries again.
+    pub(in super::super) async fn set(&self) {
+        let Self { link, domain, dir, is_settled } = self;
+        let bar = || within(async { set_bar(&link.client().await?, domain, dir).await });
+        // A domain whose QEMU has ended may be unknown to libvirt by now.
+        if let Err(error) = is_settled.get_or_try_init(bar).await
+            && is_alive(domain)
+        {
+            Fallback::NotBarred.report(&domain.name, format!("{error:#}"));
+        }
+    }
+
+    /// Waits for a bar that is under way, and allows no later one, which nobody would lift.
+    pub(in super::super) async fn forgo(&self) {
+        self.is_settled.get_or_init(|| async {}).await;
+    }
 }
 
 /// Gives the definition of a domain that has stayed back to its operator. The next agent finds

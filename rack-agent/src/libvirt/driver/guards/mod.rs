@@ -19,17 +19,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rackferry_libvirt::wire::Domain;
 use tokio::process::{Child, Command};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use crate::host::process::OWN_PROGRAM;
 use crate::host::scope;
 use crate::libvirt::status_file;
 use crate::metrics::Fallback;
-use crate::vm::{Side, VmDir};
+use crate::vm::state_dir::note;
+use crate::vm::{LocalRole, Side, VmDir};
 
 const NAME: &std::ffi::CStr = c"rackferry-keep";
 /// The holders of a guard's two lock files: its process, and an agent that has adopted it. Released
@@ -39,6 +40,8 @@ const WATCHER: &str = "watcher";
 /// Between two attempts to start a guard. Each failure doubles it.
 const AGAIN: Duration = Duration::from_millis(50);
 const AGAIN_MAX: Duration = Duration::from_secs(10);
+/// A step that libvirt has not done by then is given up.
+const DONE_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 struct Kind {
@@ -61,12 +64,17 @@ pub struct Guard {
     connection: Option<Arc<OwnedFd>>,
 }
 
-/// Watches the guards of an earlier agent. `side`: the domain's part in a migration.
-pub(super) fn adopt(domain: &Domain, dir: &VmDir, side: Option<Side>) {
-    let guard = match side {
+/// Watches the guards of an earlier agent.
+pub(super) fn adopt(domain: &Domain, dir: &VmDir, standing: &LocalRole) -> io::Result<()> {
+    let guard = match standing.mark.map(|mark| mark.side) {
         _ if dir.lacks_pages() => Guard::new(monitor::KIND, domain, dir),
-        Some(Side::Source) => Guard::new(status::KIND, domain, dir),
-        _ => return,
+        Some(Side::Source) => {
+            let guard = Guard::new(status::KIND, domain, dir);
+            // This comes first, because a new guard would hide that there was none.
+            note::mark_if_unproven(dir, standing, guard.runs())?;
+            guard
+        }
+        _ => return Ok(()),
     };
     tokio::spawn(async move {
         // An adoption is repeated for as long as its domain does not answer.
@@ -76,6 +84,11 @@ pub(super) fn adopt(domain: &Domain, dir: &VmDir, side: Option<Side>) {
             Err(error) => guard.kind.failure.report(&guard.vm, error),
         }
     });
+    Ok(())
+}
+
+async fn within(step: impl Future<Output = Result<()>>) -> Result<()> {
+    timeout(DONE_WITHIN, step).await.context("libvirt does not answer")?
 }
 
 impl Guard {

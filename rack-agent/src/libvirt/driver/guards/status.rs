@@ -23,11 +23,10 @@ use rackferry_libvirt::wire::{Domain, DomainState, call};
 use rustix::process::{Pid, getppid};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::super::limits;
-use super::{Guard, Kind, NAME, definition, lock};
+use super::{DONE_WITHIN, Guard, Kind, NAME, definition, lock, within};
 use crate::metrics::Fallback;
 use crate::vm::state_dir::note;
 use crate::vm::{LocalRole, VmDir, precedence};
@@ -39,8 +38,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 const LOOKS: u32 = 25;
 /// Between two attempts to bar a definition.
 const BAR_AGAIN: Duration = Duration::from_secs(2);
-/// A guard gives up a step that libvirt has not done by then.
-const DONE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Starts the guard of a locked source.
 pub(in super::super) fn start(domain: &Domain, dir: &VmDir) -> Guard {
@@ -141,7 +138,8 @@ impl StatusGuard {
         }
     }
 
-    /// Bars the definition of a domain that was sent, as soon as its handover is known to last.
+    /// Bars the definition of a domain whose handover lasts, in case its agent could not, or somebody
+    /// has defined it anew.
     async fn bar_when_due(self) {
         while !self.has_note(note::is_sent) {
             tokio::time::sleep(2 * LOOK_EVERY).await;
@@ -238,10 +236,6 @@ impl StatusGuard {
         })
         .await
     }
-}
-
-async fn within(step: impl Future<Output = Result<()>>) -> Result<()> {
-    timeout(DONE_WITHIN, step).await.context("libvirt does not answer")?
 }
 
 /// Gives the file, if the domain is leaving.
