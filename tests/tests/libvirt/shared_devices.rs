@@ -36,7 +36,7 @@ const GUEST: &[u8] = &[
 
 struct Volume {
     file: File,
-    /// Of each host.
+    /// The device of each host.
     devices: [File; 2],
 }
 

@@ -43,7 +43,7 @@ pub(super) enum Verdict {
 pub(crate) struct Side {
     /// None unless it was reported just now.
     pub state: Option<ReplicaState>,
-    /// Of its last checkpoint, when it was reported.
+    /// The age of the copy's last checkpoint, when it was reported.
     pub age_ms: u64,
     silent_ms: u64,
 }
