@@ -14,7 +14,7 @@ const LOOK_GAP: Duration = Duration::from_secs(3);
 /// A primary that lives takes its next checkpoint within this.
 const LONGEST_EPOCH: Duration = Duration::from_secs(6);
 /// A mute primary on block devices is paused when a checkpoint has taken so long. With the epoch
-/// before it, that is less than [`LONGEST_EPOCH`], after which its backup reads the devices.
+/// before it, that is less than `LONGEST_EPOCH`, after which its backup reads the devices.
 pub const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 /// A host has written its page cache to a device so long after the primary's stream has ended.
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
