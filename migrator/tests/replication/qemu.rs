@@ -91,6 +91,27 @@ impl Machine {
     }
 }
 
+/// While this lives, the host makes huge pages on demand.
+pub struct HugePages {
+    before: Vec<u8>,
+}
+
+impl HugePages {
+    const SURPLUS: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_overcommit_hugepages";
+
+    pub fn allow() -> Self {
+        let before = std::fs::read(Self::SURPLUS).unwrap();
+        std::fs::write(Self::SURPLUS, "256").unwrap();
+        Self { before }
+    }
+}
+
+impl Drop for HugePages {
+    fn drop(&mut self) {
+        std::fs::write(Self::SURPLUS, &self.before).unwrap();
+    }
+}
+
 pub struct Qemu {
     child: Daemon,
     folder: TempDir,

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::failures::{assert_as_found, protected};
 use crate::pair::{Hosts, Standby, checkpoint, complete};
-use crate::qemu::{Contents, LIMIT, Machine, PAGE, Qemu};
+use crate::qemu::{Contents, HugePages, LIMIT, Machine, PAGE, Qemu};
 use crate::runs_here;
 
 async fn quickened(machine: &Machine) -> (Qemu, Primary, Standby) {
@@ -67,19 +67,12 @@ async fn hot_pages_and_devices_cross_as_patches() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "lets the host make huge pages"]
 async fn huge_pages_cross_as_patches() {
-    const SURPLUS: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_overcommit_hugepages";
     if runs_here() {
-        let before = fs::read(SURPLUS).unwrap();
-        fs::write(SURPLUS, "256").unwrap();
-        let both = async {
-            for backend in ["memfd,hugetlb=on", "memfd,hugetlb=on,share=off,prealloc=on"] {
-                Box::pin(patches(Machine { backend, ..Machine::default() })).await;
-            }
-            Box::pin(scattered_writes()).await;
-        };
-        let ended = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(both)).await;
-        fs::write(SURPLUS, before).unwrap();
-        ended.unwrap();
+        let _allowed = HugePages::allow();
+        for backend in ["memfd,hugetlb=on", "memfd,hugetlb=on,share=off,prealloc=on"] {
+            Box::pin(patches(Machine { backend, ..Machine::default() })).await;
+        }
+        Box::pin(scattered_writes()).await;
     }
 }
 

@@ -33,7 +33,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::qemu::{Contents, MIB, Machine, NOBODY, PAGE, Qemu};
+use crate::qemu::{Contents, HugePages, MIB, Machine, NOBODY, PAGE, Qemu};
 
 const SESSION: u64 = 2;
 const DOMAIN: DomainId = DomainId([3; 16]);
@@ -311,8 +311,9 @@ async fn reading_shared_memory_hides_no_missing_page() {
 }
 
 #[test]
-#[ignore = "needs 64 free huge pages"]
+#[ignore = "lets the host make huge pages"]
 fn huge_pages_are_filled_whole() {
+    let _allowed = HugePages::allow();
     for backend in ["memfd,hugetlb=on", "memfd,hugetlb=on,share=off,prealloc=on"] {
         // Its end frees the huge pages.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
