@@ -10,11 +10,11 @@ mod swap;
 mod tests;
 pub mod watch;
 
-use std::cell::OnceCell;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use rackferry_agent_core::protection::custody::Custody;
 use rackferry_agent_core::protection::swap::{CopyName, Revoke, revoke};
@@ -201,12 +201,12 @@ struct Outdated<'a> {
     files: &'a [SharedFile],
     suffix: &'static str,
     /// A failover waits for the search, so one serves all disks.
-    writers: OnceCell<io::Result<Writers>>,
+    writers: OnceLock<io::Result<Writers>>,
 }
 
 impl<'a> Outdated<'a> {
     fn new(files: &'a [SharedFile], suffix: &'static str) -> Self {
-        Self { files, suffix, writers: OnceCell::new() }
+        Self { files, suffix, writers: OnceLock::new() }
     }
 
     /// Frees the name of the outdated image beside `file`. If somebody may have used that since the
