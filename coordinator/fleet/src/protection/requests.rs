@@ -134,7 +134,7 @@ impl Protector {
         let stage = match (pair.stage, primary.state) {
             (PairStage::Loading, _) if awaits_operator(state, vm, pair) => force
                 .then_some(PairStage::Loading)
-                .ok_or_else(|| refused(explain_unproven(host)))?,
+                .ok_or_else(|| refused(explain_unproven(host, may_write)))?,
             (PairStage::Loading | PairStage::TakenOver, _) => return Ok(()),
             (PairStage::Seeding, _) => return Err(not_ready()),
             _ if backup.state != Some(ReplicaState::Ready) => return Err(not_ready()),
@@ -151,7 +151,7 @@ impl Protector {
                 && record.mode == ProtectionMode::Full
                 && may_be_outdated(state, vm, pair) =>
             {
-                return Err(refused(explain_unproven(host)));
+                return Err(refused(explain_unproven(host, may_write)));
             }
             (_, Some(ReplicaState::Died)) => PairStage::Loading,
             (_, Some(_)) if may_write => {
@@ -193,10 +193,16 @@ impl Protector {
     }
 }
 
-fn explain_unproven(host: &HostName) -> String {
+/// The same `--force` also vouches that nothing writes the block devices, so the refusal says both.
+fn explain_unproven(host: &HostName, may_write: bool) -> String {
+    let first = if may_write {
+        format!("power {host} off, as it may still write to its block devices")
+    } else {
+        "make sure that it does not run".to_owned()
+    };
     format!(
         "may have much newer disks on {host} than its backup, if somebody has started it there; to \
-         lose those writes, make sure that it does not run, then add --force"
+         lose those writes, {first}, then add --force"
     )
 }
 

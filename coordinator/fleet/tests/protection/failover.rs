@@ -163,6 +163,18 @@ fn an_old_checkpoint_of_local_disks_waits_for_an_operator() {
 }
 
 #[test]
+fn an_old_checkpoint_does_not_hide_that_the_primary_may_write_its_block_devices() {
+    let (mut desk, _, b1) = protected(Full);
+    report_devices(&mut desk, b1);
+    desk.restart();
+    let b1 = join(&mut desk, "b1", vec![]);
+    desk.pass(4 * SECOND);
+    say(&mut desk, b1, Ready, 16_000);
+    refused(fail_over(&mut desk, false), "much newer");
+    refused(fail_over(&mut desk, false), "power a1 off");
+}
+
+#[test]
 fn the_policy_allows_for_the_time_in_which_a_power_cut_is_noticed() {
     // By how many seconds the checkpoint is older than the end of the host's connection.
     for (older, is_fenced) in [(20, true), (40, false)] {
