@@ -52,6 +52,12 @@ fn a_vm_on_a_block_device_is_not_forgotten_when_its_backup_dies_in_taking_over()
     assert_holds(10_135_236_737_498_886_659);
 }
 
+/// The primary is cut off and runs on, and its backup's checkpoint is old.
+#[test]
+fn an_operator_who_follows_a_refusal_puts_no_second_writer_on_a_block_device() {
+    [28_399, 40_807].into_iter().for_each(assert_holds);
+}
+
 #[test]
 fn no_order_resumes_a_copy_that_a_cut_virsh_migrate_has_left_paused() {
     [223, 551, 559].into_iter().for_each(assert_holds);

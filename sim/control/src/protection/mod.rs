@@ -208,16 +208,22 @@ impl World<'_> {
         self.hosts.iter_mut().for_each(|host| host.stream = None);
     }
 
+    /// The operator reads a refusal, and accepts the loss that it names. He powers the primary's
+    /// host off only if he is told so for the sake of block devices: else the VM may run on there.
     fn fail_over(&mut self) {
-        if let Some(to) = self.view().and_then(|view| view.backup_host) {
-            let asked =
-                self.turn(|fleet, now, out| fleet.fail_over(&VM.into(), &to, false, now, out));
-            // The primary is known to be dead, and the operator accepts the loss.
-            if asked.is_err_and(|why| why.to_string().contains("much newer")) {
-                self.turn(|fleet, now, out| {
-                    fleet.fail_over(&VM.into(), &to, true, now, out).is_ok()
-                });
-            }
+        let Some(Protection { host, backup_host: Some(to), .. }) = self.view() else { return };
+        let ask = |world: &mut Self, force| {
+            world.turn(|fleet, now, out| fleet.fail_over(&VM.into(), &to, force, now, out))
+        };
+        let Err(why) = ask(self, false).map_err(|why| why.to_string()) else { return };
+        let must_power_off = why.contains("block devices") && why.contains("--force");
+        if must_power_off && let Some(primary) = self.hosts.iter_mut().find(|it| it.name == host) {
+            self.trace.say(self.now.0, || format!("protection: the operator powers {host} off"));
+            primary.kill_agent();
+            primary.kill_qemus(&mut self.clients);
+        }
+        if must_power_off || why.contains("much newer") {
+            _ = ask(self, true);
         }
     }
 
