@@ -239,7 +239,8 @@ impl Facts {
             return None;
         }
         self.find(Name::Unfinished).or_else(|| {
-            if !has_placeholder {
+            // A copy that was withdrawn has replaced its placeholder already.
+            if !has_placeholder || self[Name::Disk].is_none() {
                 return self.rename(Name::Unfinished, Name::Disk);
             }
             let proof = self.prove(Name::Disk, Against::Everybody);

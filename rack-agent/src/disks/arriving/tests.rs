@@ -157,6 +157,14 @@ fn a_copy_loses_its_name_again_unless_somebody_has_used_it() {
 }
 
 #[test]
+fn a_copy_that_has_lost_its_name_gets_it_again_if_its_dead_domain_stays() {
+    let arrival = Arrival::at(Stage::Named);
+    arrival.copies.take_names_back().unwrap();
+    assert!(arrival.copies.give_names_late().unwrap().is_empty());
+    assert_eq!(fs::read(&arrival.path).unwrap(), b"data");
+}
+
+#[test]
 fn a_new_file_with_the_inode_of_a_copy_is_not_that_copy() {
     let arrival = Arrival::at(Stage::HalfWritten);
     let mut made = arrival.copies.noted().unwrap();

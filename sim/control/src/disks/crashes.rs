@@ -49,6 +49,7 @@ fn cases() -> Vec<Case> {
         (arriving(Arrival::Opened), Data::Blank, opened, behind_placeholder),
         (arriving(Arrival::Whole), OUTDATED, behind_placeholder, behind_placeholder),
         (arriving(Arrival::Committed), LAST, behind_placeholder, at_disk),
+        (arriving(Arrival::Committed), LAST, hidden, at_disk),
         (arriving(removed(false, false)), Data::Blank, opened, &[]),
         (arriving(Arrival::Withdrawn), LAST, at_disk, hidden),
         (arriving(Arrival::Withdrawn), LAST, behind_placeholder, behind_placeholder),
