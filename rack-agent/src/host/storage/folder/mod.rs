@@ -244,6 +244,15 @@ pub mod tests {
     }
 
     #[test]
+    fn an_image_with_the_longest_name_is_deleted() {
+        let temp = tempfile::tempdir().unwrap();
+        let name = "ä".repeat(127);
+        fs::write(temp.path().join(&name), "disk").unwrap();
+        assert!(delete(&File::open(temp.path()).unwrap(), name.as_ref(), |_| true).unwrap());
+        assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
+    }
+
+    #[test]
     fn a_link_does_not_take_another_file_for_its_own() {
         let temp = tempfile::tempdir().unwrap();
         let folder = File::open(temp.path()).unwrap();

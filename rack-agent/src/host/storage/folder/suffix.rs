@@ -60,11 +60,13 @@ impl Suffix {
 
     /// The name of such a file beside an image.
     pub fn of(self, image: &Path) -> PathBuf {
+        /// The name of a doomed file may have another suffix already, and must stay within 255 bytes.
+        const DOOMED_BYTES: usize = 225;
+        let name = image.file_name().unwrap_or_default().to_string_lossy();
+        let hidden = |name: &str| image.with_file_name(format!(".{name}{self}"));
         match self {
-            Self::Unfinished | Self::Blank | Self::Doomed => {
-                let name = image.file_name().unwrap_or_default().to_string_lossy();
-                image.with_file_name(format!(".{name}{self}"))
-            }
+            Self::Unfinished | Self::Blank => hidden(&name),
+            Self::Doomed => hidden(&name[..name.floor_char_boundary(DOOMED_BYTES)]),
             _ => with_suffix(image, self.text()),
         }
     }
