@@ -22,7 +22,7 @@ impl Supervisor {
         }
     }
 
-    /// Hands the whole copies that no guest has run from to the image collector. Their QEMU must be
+    /// Hands the whole copies without names to the image collector. Their QEMU must be
     /// gone. Those for which this fails are spared when the VM's folder goes. May be repeated.
     pub(super) async fn keep_whole_copies(&self, name: &str) {
         let mark = self.table.standing(name).and_then(|standing| standing.mark);
@@ -45,7 +45,8 @@ fn keep(vm: &str, dir: &VmDir, state: &Path, migration: MigrationId) -> Result<b
         return Ok(false);
     }
     let report = |why: anyhow::Error| Fallback::LeftImageStays.report(vm, format!("{why:#}"));
-    if !dir.read_status()?.standing.may_have_run(true) {
+    let may_have_run = dir.read_status()?.standing.may_have_run(true);
+    if !may_have_run {
         copies.take_names_back().unwrap_or_else(|why| report(why.into()));
     }
     let uuid = identity::read(dir)?.as_ref().map(identity::uuid).unwrap_or_default();
@@ -55,13 +56,55 @@ fn keep(vm: &str, dir: &VmDir, state: &Path, migration: MigrationId) -> Result<b
         let known = noted.iter().find(|it| it.path == made.path).cloned();
         let record =
             known.unwrap_or_else(|| Record::new(vm, migration, made.path.clone(), made.mark()));
+        // Only a domain's QEMU cannot run from a copy that has not got its name.
+        let is_unused = !may_have_run || made.placeholder.is_some();
         let leave = || -> Result<()> {
             let Some(namesakes) = copies.set_aside(&made, migration)? else { return Ok(()) };
             let record = Record { id: None, uuid: uuid.clone(), migration, namesakes, ..record };
             Record { is_renamed: true, is_doubted: true, is_undone: true, ..record }
-                .leave(state, true)
+                .leave(state, is_unused)
         };
         leave().unwrap_or_else(report);
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::disks::arriving::{Made, Placeholder};
+    use crate::disks::left::LEFT_IMAGE;
+    use crate::disks::unfinished;
+    use crate::vm::{LocalRole, Mark, StateDir, Status};
+
+    #[test]
+    fn a_copy_that_a_guest_may_have_written_is_pinned() {
+        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
+        for (about_to_run, placeholder, is_pinned) in
+            [(false, None, false), (true, None, true), (true, Some(Placeholder::Empty), false)]
+        {
+            let temp = tempfile::tempdir().unwrap();
+            let status = Status {
+                standing: LocalRole { about_to_run, ..LocalRole::incoming(mark) },
+                process: None,
+                memfd: None,
+                attached: false,
+                uid: None,
+                powered_off: false,
+                devices: Vec::new(),
+            };
+            let dir = StateDir::open(temp.path()).unwrap().create("web", "", &status).unwrap();
+            let disk = temp.path().join("disk");
+            fs::write(unfinished(&disk), "data").unwrap();
+            let about = fs::metadata(unfinished(&disk)).unwrap();
+            dir.copies().note(vec![Made::new(disk, &about, 0, placeholder)]).unwrap();
+            dir.copies().note_whole().unwrap();
+            assert!(keep("web", &dir, temp.path(), mark.migration).unwrap());
+            let (_, record) = LEFT_IMAGE.read_all(temp.path()).unwrap().remove(0);
+            assert_eq!(fs::read(record.present_path()).unwrap(), b"data");
+            assert_eq!(record.pinned.is_some(), is_pinned, "{about_to_run} {placeholder:?}");
+        }
+    }
 }
