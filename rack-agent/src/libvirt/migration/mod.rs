@@ -173,8 +173,16 @@ async fn offer(
     }
     let name = name.to_owned();
     let hand = Box::new(move |cookie| hand_last(name, call, cookie));
-    let departs =
-        Departs { departure, cookie, hand, definition, is_paused, converges, status_guard };
+    let departs = Departs {
+        departure,
+        cookie,
+        hand,
+        definition,
+        is_defined_at_target: has_definition,
+        is_paused,
+        converges,
+        status_guard,
+    };
     Ok((driver.departs(departs), bytes, images))
 }
 

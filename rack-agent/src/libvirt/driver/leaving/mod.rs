@@ -56,6 +56,8 @@ pub struct Departs {
     pub hand: Hand,
     /// The definition that its target was sent.
     pub definition: Option<String>,
+    /// Otherwise libvirt puts the definition into its last cookie, with any bar that it has by then.
+    pub is_defined_at_target: bool,
     /// Its operator has paused it.
     pub is_paused: bool,
     /// QEMU may slow its guest down.
@@ -100,6 +102,7 @@ pub struct Leaving {
     dir: VmDir,
     memory_bytes: u64,
     definition: Option<String>,
+    is_defined_at_target: bool,
     awaits_ack: bool,
     converges: bool,
     is_throttled: AtomicBool,
@@ -144,6 +147,7 @@ impl Leaving {
             dir: driver.dir.clone(),
             memory_bytes: driver.memory_bytes,
             definition: departs.definition.take(),
+            is_defined_at_target: departs.is_defined_at_target,
             awaits_ack: departs.departure.awaits_ack(&departs.cookie),
             converges: departs.converges,
             is_throttled: AtomicBool::new(false),

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::future::OptionFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_libvirt::wire::{Lifecycle, Parameter, call};
@@ -15,6 +16,7 @@ use rackferry_migrator::vm::{
 };
 use tokio::time::{sleep, timeout};
 
+use super::super::guards::definition::Bar;
 use super::super::limits;
 use super::super::stopped::is_alive;
 use super::{ANSWER_LIMIT, Leaving, Stage, figure};
@@ -108,10 +110,12 @@ impl LeavingVm for Leaving {
         let domain = self.domain.clone();
         let limit = self.pause_limit(left.ms);
         let stage = self.stage.subscribe();
-        let (latch, bar) = (self.latch.clone(), self.bar.clone());
+        let latch = self.latch.clone();
+        let bar = self.is_defined_at_target.then(|| self.bar.clone());
         tokio::spawn(async move {
+            let barred = OptionFuture::from(bar.as_ref().map(Bar::set));
             // The guest runs until it has the limit, so these two stay out of the downtime.
-            if let (Err(error), ()) = tokio::join!(latch.prepare(), bar.set())
+            if let (Err(error), _) = tokio::join!(latch.prepare(), barred)
                 && *stage.borrow() == Stage::Sending
                 && is_alive(&domain)
             {
