@@ -139,14 +139,14 @@ fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
 
 fn or_recover(state: &State, host: &HostName) -> String {
     let can = state.store.index().vms_of_host(host).any(|vm| state.store.vms()[vm].saved.is_some());
-    let first = if recovery::unwatched::fence_may_harm(state, host) {
-        "; its agent has ended first, so the host is not recovered automatically, and a domain \
-         that has got other disks since must be started by hand"
+    let but = if recovery::unwatched::fence_may_harm(state, host) {
+        " (it is not recovered automatically, because its agent has ended first: if a domain has \
+         got other disks since, start that one by hand before)"
     } else {
         ""
     };
     if can {
-        format!("{first}; if the host is dead: rackferry recover {host}")
+        format!("; if the host is dead: rackferry recover {host}{but}")
     } else {
         String::new()
     }
