@@ -132,4 +132,8 @@ pub enum PlantedBug {
     SilentLenderIsGone,
     /// A post-copy ends by the time-outs of other migrations.
     PostCopyTimesOut,
+    /// A host counts as empty although a migration still needs it, or brings a VM to it.
+    ObligationsOverlooked,
+    /// A domain is restarted as it was saved, although its host has outlived its agent.
+    AgentEndForgotten,
 }

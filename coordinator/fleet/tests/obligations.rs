@@ -40,6 +40,15 @@ fn stopped_before_its_target_runs() -> Desk {
     desk
 }
 
+/// The target may have run, so the copy on a1 waits for a person.
+fn lost_on_its_target() -> Desk {
+    let (mut desk, a, b) = committed(false);
+    desk.say(a, Said::SourceStopped(M1));
+    desk.report(a, vec![moving("web", RunState::MovedOut, 1)]);
+    desk.report(b, vec![VmReport { may_have_run: true, ..moving("web", RunState::Dead, 1) }]);
+    desk
+}
+
 fn unrecorded(run_state: RunState, post_copy: Option<PostCopyPart>) -> Desk {
     two_hosts(vec![VmReport { post_copy, ..moving("web", run_state, 7) }]).0
 }
@@ -154,6 +163,7 @@ fn a_host_that_a_vm_needs_is_not_empty() {
         (unrecorded(RunState::MovedOut, lends), "a1", "may still need its pages"),
         (unrecorded(RunState::MovedOut, None), "a1", "may be the only copy"),
         (unrecorded(RunState::Loaded, None), "a1", "may be the only copy"),
+        (lost_on_its_target(), "a1", "its target has died"),
         (carrying(), "a1", "has not finished moving it"),
         (carrying(), "b1", "brings it here"),
         (sending_a_definition(), "a1", "are being sent from here"),

@@ -65,8 +65,10 @@ pub fn at_shutdown(standing: &LocalRole, state: VmState, part: Option<PostCopyPa
     let leaves = standing.mark.is_some_and(|mark| mark.side == Side::Source);
     match state {
         VmState::Dead => Wait::No,
-        _ if part == Some(PostCopyPart::Lends) => Wait::ForPages,
-        VmState::MovedOut | VmState::Unknown if leaves => Wait::ForHandover,
+        _ if part == Some(PostCopyPart::Lends) && !planted!(LenderShutsDown) => Wait::ForPages,
+        VmState::MovedOut | VmState::Unknown if leaves && !planted!(HandoverNotAwaited) => {
+            Wait::ForHandover
+        }
         _ => Wait::No,
     }
 }

@@ -61,6 +61,12 @@ pub enum PlantedBug {
     ArrivingNeverRan,
     /// A lender counts the pause of its last pass as running, and ends its loan.
     PauseEndsLoan,
+    /// A shutdown waits for a post-copy no longer than for any handover.
+    LenderShutsDown,
+    /// A shutdown does not wait for a handover.
+    HandoverNotAwaited,
+    /// A pause counts as that of our own migration, although no guard has watched the domain.
+    UnguardedIsProven,
     /// A primary whose QEMU does not answer is reported as dead.
     HungIsDead,
     /// A primary that has handed over is resumed by the next agent.

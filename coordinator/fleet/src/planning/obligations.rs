@@ -8,7 +8,7 @@ use rackferry_model::{HostName, RunState, VmName, control::VmReport, protection:
 use super::definitions;
 use crate::{
     hosts::cordoned,
-    ownership::adopt,
+    ownership::{adopt, leftovers},
     protection::kept,
     records::{MigrationRecord, OwnerState, Pages, ProtectionRecord, Stage},
     state::State,
@@ -62,7 +62,7 @@ fn of_migrations<'a>(state: &'a State, host: &'a HostName) -> Vec<Obligation<'a>
     leaving.chain(coming.map(|one| (host, &one.vm, format!("{} brings it here", one.id)))).collect()
 }
 
-/// What a host's list shows or lacks, although no migration on record explains it.
+/// What a host's list shows or lacks, although no running migration explains it.
 fn of_copies<'a>(state: &'a State, host: &'a HostName) -> Vec<Obligation<'a>> {
     let Some(agent) = state.reports.agents.get(host) else { return Vec::new() };
     let needed = |copy: &'a VmReport| Some((host, &copy.name, why_needed(state, copy)?.to_owned()));
@@ -88,6 +88,10 @@ fn why_needed(state: &State, copy: &VmReport) -> Option<&'static str> {
     let migration = copy.migration.and_then(|id| state.store.migration(id));
     if lends(state, copy) {
         return Some("its target may still need its pages");
+    }
+    let is_loss = copy.migration.is_some_and(|id| leftovers::is_loss(state, id));
+    if is_loss && copy.run_state == RunState::MovedOut {
+        return Some("its target has died, and it may be the only copy: see rackferry doctor");
     }
     let is_stopped = matches!(copy.run_state, RunState::Loaded | RunState::MovedOut);
     (is_stopped && migration.is_none() && !adopt::runs_at_owner(state, &copy.name))

@@ -160,7 +160,11 @@ pub(super) fn remains_on(
     whys: &BTreeMap<&VmName, String>,
 ) -> Remains {
     let mut remains = Remains::default();
-    let obligations = obligations::of(state, hosts);
+    let obligations = if planted!(state, ObligationsOverlooked) {
+        Vec::new()
+    } else {
+        obligations::of(state, hosts)
+    };
     for host in hosts {
         let mut here: BTreeMap<VmName, String> = BTreeMap::new();
         let agent = state.reports.agents.get(host);

@@ -33,7 +33,7 @@ fn domains<'a>(state: &'a State, host: &'a HostName) -> impl Iterator<Item = &'a
 /// An agent has closed its connection, and its host is not shutting down.
 pub(crate) fn begin(state: &mut State, connection: Connection, was_stopped: bool) {
     let Some(host) = state.reports.agents.host_of(connection).cloned() else { return };
-    if domains(state, &host).next().is_some() {
+    if domains(state, &host).next().is_some() && !planted!(state, AgentEndForgotten) {
         let end = AgentEnd { at: state.now, was_stopped, host_dead_at: None, is_checked: false };
         state.store.change_host(&host, |host| host.agent_end = Some(end));
     }

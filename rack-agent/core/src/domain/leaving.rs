@@ -39,7 +39,7 @@ impl Noted {
     /// ends when the domain runs again, so one that still lives proves that no other has begun.
     #[must_use]
     pub fn is_unproven(self, has_guard: bool) -> bool {
-        self == Self::Nothing && !has_guard
+        self == Self::Nothing && !has_guard && !planted!(UnguardedIsProven)
     }
 }
 
