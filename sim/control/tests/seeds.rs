@@ -68,6 +68,12 @@ fn a_migration_ends_that_virsh_migrate_has_overtaken() {
     assert_holds(1055);
 }
 
+/// The VM has died on its target, and its source has the only copy of its memory.
+#[test]
+fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {
+    assert_holds(3056);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {

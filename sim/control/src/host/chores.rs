@@ -43,6 +43,11 @@ pub enum Chore {
     LookAtSource(usize),
     /// Looks whether a guest that lends its pages runs again.
     LookAtLender(usize),
+    /// Looks whether its host may shut down.
+    ShutDown {
+        began: u64,
+        pause: u64,
+    },
     /// Takes the next step of a domain that is to run where it arrives.
     Arrive(u64, usize, phases::Step),
     /// Writes down that an arriving VM may run.
@@ -96,6 +101,7 @@ impl World {
             Chore::StreamOver(vm) => self.stream_over(host, vm),
             Chore::LookAtSource(vm) => self.look_at_source(host, vm),
             Chore::LookAtLender(vm) => self.look_at_lender(host, vm),
+            Chore::ShutDown { began, pause } => self.shut_down(host, began, pause),
             Chore::Arrive(id, vm, step) => self.arrive(host, Some(id), vm, step),
             Chore::CallFailed(id) => self.call_failed(host, id),
             Chore::Session(SessionEvent::Source(id, event)) => self.source_event(host, id, event),

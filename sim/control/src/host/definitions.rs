@@ -66,6 +66,11 @@ impl Host {
         self.domains[vm].unmanaged || self.copies[vm].as_ref().is_some_and(lives)
     }
 
+    /// The VM runs here, managed or not, or would without a further order.
+    pub fn runs(&self, vm: usize) -> bool {
+        self.domains[vm].unmanaged || self.copies[vm].as_ref().is_some_and(|it| it.qemu.may_run())
+    }
+
     /// libvirt answers.
     pub fn libvirt_is_up(&self) -> bool {
         self.libvirt.is_some_and(|daemon| daemon.up)

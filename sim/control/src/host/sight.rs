@@ -21,7 +21,7 @@ impl Copy {
         }
     }
 
-    fn noted(&self) -> Noted {
+    pub(super) fn noted(&self) -> Noted {
         match self.standing.mark {
             Some(_) if self.notes.is_incomplete => Noted::Incomplete,
             Some(_) if self.notes.sent_at.is_some() => Noted::Sent,

@@ -7,6 +7,7 @@ mod generations_rise;
 mod gone_is_gone;
 pub(crate) mod groups_kept;
 mod holds_kept;
+pub(crate) mod hosts_spared;
 mod intents_reached;
 mod jobs_left_alone;
 mod kept_apart;

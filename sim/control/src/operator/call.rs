@@ -65,6 +65,7 @@ impl World {
         match (&reply, request) {
             (Reply::Evacuation(evacuation), request) => {
                 self.operator.evacuations.push(*evacuation);
+                self.follow(*evacuation);
                 if let Some((request, sources)) = request_of(request) {
                     self.acknowledged(Acknowledged::Evacuation(*evacuation, request, sources));
                 }
@@ -73,6 +74,7 @@ impl World {
                 self.operator.batches.push(*batch);
                 self.acknowledged(Acknowledged::Batch(*batch, Box::new(request)));
             }
+            (Reply::Empty(hosts), _) => self.switch_off_empty(hosts),
             (Reply::Planned(plan), Request::Plan(request)) => {
                 self.operator.plans.push((request, plan.clone()));
             }
@@ -99,8 +101,8 @@ impl World {
             Reply::Evacuation(id) => Key::Evacuation(*id),
             Reply::Migration(id) => Key::Migration(*id),
             Reply::Batch(id) => Key::Batch(*id),
-            // A plan is of its moment.
-            Reply::Planned(_) => return true,
+            // These are of their moment.
+            Reply::Planned(_) | Reply::Empty(_) => return true,
             _ => return false,
         };
         self.watch.forgotten.contains(&key)

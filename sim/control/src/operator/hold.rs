@@ -31,6 +31,7 @@ impl World {
         // Specs come last: one is refused while its VM's migration waits behind an uncertain one.
         self.declare_lost_hosts()
             || self.remove_dead_sources()
+            || self.resume_left_paused()
             || self.give_up_loaded_copies()
             || self.accept_specs()
             || any

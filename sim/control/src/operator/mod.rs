@@ -5,6 +5,7 @@ mod act;
 mod balance;
 mod call;
 mod hold;
+mod maintenance;
 mod unsafe_virsh;
 mod virsh;
 
@@ -64,6 +65,8 @@ pub enum Request {
     Apply(EvacuationRequest, Plan),
     /// Bring the VMs of an evacuation back.
     Restore(RestoreRequest),
+    /// Say which hosts an evacuation has emptied, if they are still empty.
+    Emptied(EvacuationId),
     /// Hand out a token with this digest to a host.
     Token(HostName, String),
     /// A host uses a token up.
@@ -85,6 +88,8 @@ pub enum Reply {
     Done,
     /// It would do this.
     Planned(Plan),
+    /// These hosts are empty.
+    Empty(Vec<HostName>),
     /// No.
     Refused(String),
 }
@@ -176,6 +181,7 @@ impl Operator {
                 let restored = fleet.restore_evacuation(request, now, out);
                 restored.map(|(id, _)| Reply::Evacuation(id))
             }
+            Request::Emptied(id) => Ok(maintenance::emptied(fleet, *id)),
             Request::Token(host, digest) => {
                 let host = host.clone();
                 let digest = digest.clone();

@@ -100,6 +100,8 @@ impl World {
         let state = &self.hosts[host];
         let is_left = |copy: &&Copy| {
             let is_ours = copy.standing.mark.is_some() && !copy.notes.is_incomplete;
+            // Without a guard, the pause may be that of his own `virsh migrate`.
+            let is_ours = is_ours && !copy.notes.has_lost_guard;
             copy.qemu == Qemu::Postmigrate && is_ours && state.agent.is_none()
         };
         let Some(copy) = state.copies[vm].as_ref().filter(is_left) else { return };

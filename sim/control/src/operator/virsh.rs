@@ -48,7 +48,7 @@ impl World {
         }
     }
 
-    fn fleet(&self) -> Option<&Fleet> {
+    pub(super) fn fleet(&self) -> Option<&Fleet> {
         self.nodes.iter().find_map(|node| node.leader()?.fleet())
     }
 
@@ -197,10 +197,7 @@ impl World {
     }
 
     fn tend_domain(&mut self, vm: usize) -> bool {
-        let runs = |host: &Host| {
-            let copy = host.copies[vm].as_ref();
-            host.domains[vm].unmanaged || copy.is_some_and(|copy| copy.qemu.may_run())
-        };
+        let runs = |host: &Host| host.runs(vm);
         let Some(host) = self.hosts.iter().position(runs) else { return self.bring_back(vm) };
         let mut any = self.hosts[host].domains[vm].is_redefined && self.remove_overtaken(vm);
         for (at, state) in self.hosts.iter_mut().enumerate() {

@@ -15,13 +15,24 @@ pub struct Host {
     pub is_reachable: bool,
     pub connection: Option<Connection>,
     pub vms: BTreeMap<VmName, RunState>,
+    /// Its VMs are domains.
+    pub has_libvirt: bool,
+    /// Its operator has stopped its agent.
+    pub is_agent_stopped: bool,
 }
 
 impl Host {
     /// With one VM, which has the host's name.
-    pub fn new(name: &str) -> Self {
+    pub fn new(name: &str, has_libvirt: bool) -> Self {
         let vms = [(name.into(), RunState::Running)].into();
-        Self { name: name.into(), is_reachable: true, connection: None, vms }
+        Self {
+            name: name.into(),
+            is_reachable: true,
+            connection: None,
+            vms,
+            has_libvirt,
+            is_agent_stopped: false,
+        }
     }
 
     pub fn power_off(&mut self) {
@@ -29,12 +40,20 @@ impl Host {
         self.vms.values_mut().for_each(|state| *state = RunState::Dead);
     }
 
+    pub fn answers(&self) -> bool {
+        self.is_reachable && !self.is_agent_stopped
+    }
+
     pub fn runs(&self, vm: &VmName) -> bool {
         self.vms.get(vm) == Some(&RunState::Running)
     }
 
     pub fn list(&self) -> Vec<VmReport> {
-        self.vms.iter().map(|(name, state)| solo::vm_report(name.clone(), *state)).collect()
+        let report = |(name, state): (&VmName, &RunState)| VmReport {
+            uuid: self.has_libvirt.then(|| name.to_string()),
+            ..solo::vm_report(name.clone(), *state)
+        };
+        self.vms.iter().map(report).collect()
     }
 
     /// `failure` is the answer if the step fails.

@@ -2,6 +2,9 @@
 //! from shared disks.
 
 mod host;
+mod unwatched;
+
+use std::collections::BTreeMap;
 
 use rackferry_fleet::{
     Connection, Effect, Event, Fleet, Limits, Moment, RecoveryAnswer, RecoveryLimits, RecoveryStep,
@@ -34,6 +37,8 @@ struct World<'a> {
     connections: u64,
     /// Under way: to a host, or back with its answer. They outlive their leader.
     calls: Vec<(RecoveryTask, Option<RecoveryAnswer>)>,
+    /// Domains that have got other disks on a host whose agent has not returned since.
+    changed: BTreeMap<VmName, usize>,
 }
 
 pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
@@ -48,9 +53,10 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
         now,
         fleet: log.elect(limits(), now, bug),
         log,
-        hosts: NAMES.map(Host::new),
+        hosts: NAMES.map(|name| Host::new(name, seed % 16 == 10)),
         connections: 0,
         calls: Vec::new(),
+        changed: BTreeMap::new(),
     };
     (0..CALM_STEPS).try_for_each(|_| world.step(false))?;
     for _ in 0..FAULTY_STEPS {
@@ -58,7 +64,10 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
         world.step(true)?;
     }
     for _ in 0..HEALED_STEPS {
-        world.hosts.iter_mut().for_each(|host| host.is_reachable = true);
+        world
+            .hosts
+            .iter_mut()
+            .for_each(|host| (host.is_reachable, host.is_agent_stopped) = (true, false));
         world.step(false)?;
         if world.hosts.iter().any(|host| host.connection.is_none()) {
             continue;
@@ -98,6 +107,8 @@ impl World<'_> {
                 self.fleet = self.log.elect(limits(), self.now, bug);
                 self.hosts.iter_mut().for_each(|host| host.connection = None);
             }
+            21..25 if self.hosts[at].has_libvirt => self.change_disks_unwatched(at),
+            25..27 => self.hosts[at].is_agent_stopped = false,
             _ => {}
         }
     }
@@ -123,6 +134,7 @@ impl World<'_> {
             if answer.is_none() && !(is_faulty && self.dice.chance(300)) {
                 answer = Some(self.carry_out(&task, is_faulty)?);
                 self.check_copies()?;
+                self.check_disks()?;
             }
             match answer.take_if(|_| !(is_faulty && self.dice.chance(300))) {
                 None => self.calls.push((task, answer)),
@@ -153,9 +165,10 @@ impl World<'_> {
             return host.obey(&task.step, failure);
         }
         let silence = RecoveryAnswer::Unknown("its agent does not answer".into());
-        if !host.is_reachable || host.connection != task.connection {
+        if !host.answers() || host.connection != task.connection {
             return Ok(silence);
         }
+        let failure = failure.or_else(|| unwatched::refusal(&task.step));
         let answer = host.obey(&task.step, failure)?;
         if fault == Some(2) && !matches!(task.step, RecoveryStep::Save(_)) {
             host.is_reachable = false;
@@ -190,7 +203,7 @@ impl World<'_> {
     /// A host connects, reports, or is found to be gone.
     fn exchange(&mut self, at: usize) {
         let host = &mut self.hosts[at];
-        match (host.connection, host.is_reachable) {
+        match (host.connection, host.answers()) {
             (None, false) => {}
             (Some(connection), false) => {
                 host.connection = None;
@@ -205,6 +218,7 @@ impl World<'_> {
                 if self.fleet.admit(&hello, self.now).is_err() {
                     return;
                 }
+                self.changed.retain(|_, on| *on != at);
                 self.connections += 1;
                 let connection = Connection(self.connections);
                 host.connection = Some(connection);
