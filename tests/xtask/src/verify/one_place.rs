@@ -73,6 +73,8 @@ const RULES: &[Rule] = &[
             "rack-agent/src/disks/kept/mod.rs",
             // The copies of devices are in the state directory, and no rollback needs them any more.
             "rack-agent/src/vm/manager/shared_devices.rs",
+            // The unfinished copy of a TPM's state has a hidden name, and its original still exists.
+            "rack-agent/src/libvirt/off.rs",
         ],
         advice: "these prove nothing; call `folder::delete`, or follow the rule with `folder::Files`",
     },
