@@ -327,12 +327,13 @@ impl<'a> Definitions<'a> {
             return self.leave(name, "somebody has started the domain here").await;
         }
         held.owners.restore(name, self.storage).await;
-        if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now)
-            && (standing.is_none()
-                || !bar::is_moved(&client.call(call::definition(&domain)).await?))
-        {
-            // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
-            return self.leave(name, "somebody has defined the domain here").await;
+        if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now) {
+            if standing.is_none() || !bar::is_moved(&client.call(call::definition(&domain)).await?)
+            {
+                // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
+                return self.leave(name, "somebody has defined the domain here").await;
+            }
+            keep_late_change(&client, &self.state_dir, name, &domain).await?;
         }
         match held.leaves {
             Leaves::AsItIs => {}
@@ -449,6 +450,31 @@ impl Held {
 pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(NoteFile<Held>, bool)>> {
     let note = HELD.of(state_dir, name);
     Ok(note.read()?.map(|held| (note, held.autostart)))
+}
+
+/// Saves a source's definition that differs from the one that was sent. Its domain has moved, so the
+/// migration cannot begin again, and the change would be removed with the definition.
+pub(super) async fn keep_late_change(
+    client: &Client,
+    state_dir: &Path,
+    name: &str,
+    domain: &Domain,
+) -> Result<()> {
+    let was_sent = HELD.of(state_dir, name).read()?.is_some_and(|held| held.defined.is_some());
+    if !was_sent || !client.call(call::is_persistent(domain)).await? {
+        return Ok(());
+    }
+    let xml = bar::set(&client.call(call::definition(domain)).await?, false);
+    if LAST.of(state_dir, name).read()?.is_none_or(|sent| sent == xml) {
+        return Ok(());
+    }
+    let hash = blake3::hash(xml.as_bytes()).to_hex();
+    let file = LAST.of(state_dir, format!("{name}.changed-{}", &hash[..8]));
+    file.save(&xml).await?;
+    let path = file.path().display();
+    let why = format!("its target lacks a late change of its definition, which is saved in {path}");
+    Fallback::DefinitionChanged.report(name, why);
+    Ok(())
 }
 
 /// Defines a domain that is still on another host, so that nobody can start a second copy here.

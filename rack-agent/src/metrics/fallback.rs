@@ -29,6 +29,7 @@ kinds! {
     CopyNotNoted = "copy_not_noted",
     CpuPriority = "cpu_priority",
     CpusUnmeasured = "cpus_unmeasured",
+    DefinitionChanged = "definition_changed",
     DefinitionNotCompared = "definition_not_compared",
     DefinitionStays = "definition_stays",
     DiskNotMeasured = "disk_not_measured",

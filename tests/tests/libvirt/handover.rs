@@ -322,3 +322,23 @@ fn a_source_keeps_a_definition_that_its_operator_has_given_it_since() {
     wait_for(|| lab.fallbacks().iter().any(|line| line.contains("definition_stays")));
     assert_eq!(definition(&hosts[0]), defined);
 }
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
+fn a_change_of_a_definition_after_its_handover_is_saved() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts, defined) = start(&lab);
+    abandon(&mut site, &mut hosts[0], Point::ReleaseDue);
+    let file = lab.folder().join("web.xml");
+    let changed = defined.replacen("</uuid>", "</uuid>\n  <description>late</description>", 1);
+    fs::write(&file, &changed).unwrap();
+    hosts[0].virsh(&["define", file.to_str().unwrap()]).unwrap();
+    site.start_agent("a-1").unwrap();
+    ends_on(&site, &hosts, 1, &defined);
+    assert!(lab.fallbacks().iter().any(|line| line.contains("definition_changed")));
+    let files = fs::read_dir(lab.folder().join("a-1/state/definitions")).unwrap();
+    let files = files.map(|entry| entry.unwrap().path());
+    let saved = files.filter(|path| path.to_string_lossy().contains(".changed-"));
+    let saved: Vec<_> = saved.map(|path| fs::read_to_string(path).unwrap()).collect();
+    assert_eq!(saved.iter().map(|xml| xml.trim()).collect::<Vec<_>>(), [changed]);
+}

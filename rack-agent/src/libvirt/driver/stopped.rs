@@ -218,7 +218,9 @@ impl DomainDriver {
             return Ok(self.link.call(call::destroy(&self.domain)).await?);
         };
         guards::definition::decide(&self.domain, &self.dir).await;
-        if !has_moved {
+        if has_moved {
+            guards::definition::before_removal(&self.link, &self.domain, &self.dir).await;
+        } else {
             departure.keeps_definition();
         }
         departure.moved().await;

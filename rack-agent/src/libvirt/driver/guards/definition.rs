@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
@@ -17,7 +18,9 @@ use super::super::stopped::is_alive;
 use super::within;
 use crate::host::note::NoteFile;
 use crate::libvirt::bar;
-use crate::libvirt::definitions::{Held, held_in, set_autostart, sync_definitions};
+use crate::libvirt::definitions::{
+    Held, held_in, keep_late_change, set_autostart, sync_definitions,
+};
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
 use crate::vm::state_dir::note;
@@ -52,12 +55,27 @@ pub(in super::super) async fn decide(domain: &Domain, dir: &VmDir) {
     }
 }
 
+/// The agent's state directory, and the VM's name.
+fn place(dir: &VmDir) -> Result<(&Path, &str)> {
+    let name = dir.path().file_name().and_then(|name| name.to_str());
+    dir.path().ancestors().nth(2).zip(name).context("it is no VM's folder")
+}
+
 /// The agent's file of the held definition, and whether the domain has autostart.
 fn held(dir: &VmDir) -> Result<Option<(NoteFile<Held>, bool)>> {
-    let name = dir.path().file_name().and_then(|name| name.to_str());
-    let (state_dir, name) =
-        dir.path().ancestors().nth(2).zip(name).context("it is no VM's folder")?;
+    let (state_dir, name) = place(dir)?;
     Ok(held_in(state_dir, name)?)
+}
+
+/// Confirm is about to remove the definition of a domain that has moved.
+pub(in super::super) async fn before_removal(link: &Link, domain: &Domain, dir: &VmDir) {
+    let kept = within(async {
+        let (state_dir, name) = place(dir)?;
+        keep_late_change(&link.client().await?, state_dir, name, domain).await
+    });
+    if let Err(error) = kept.await {
+        Fallback::DefinitionNotCompared.report(&domain.name, format!("{error:#}"));
+    }
 }
 
 /// Keeps libvirt from starting a domain that was sent, unless the agent has decided on it.
