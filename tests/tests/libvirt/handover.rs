@@ -337,8 +337,8 @@ fn a_change_of_a_definition_after_its_handover_is_saved() {
     ends_on(&site, &hosts, 1, &defined);
     assert!(lab.fallbacks().iter().any(|line| line.contains("definition_changed")));
     let files = fs::read_dir(lab.folder().join("a-1/state/definitions")).unwrap();
-    let files = files.map(|entry| entry.unwrap().path());
-    let saved = files.filter(|path| path.to_string_lossy().contains(".changed-"));
-    let saved: Vec<_> = saved.map(|path| fs::read_to_string(path).unwrap()).collect();
-    assert_eq!(saved.iter().map(|xml| xml.trim()).collect::<Vec<_>>(), [changed]);
+    let mut files = files.map(|entry| entry.unwrap().path().display().to_string());
+    let saved = files.find(|path| path.contains(".changed-")).unwrap();
+    hosts[1].virsh(&["define", &saved]).unwrap();
+    assert_eq!(definition(&hosts[1]), changed);
 }
