@@ -7,8 +7,10 @@ use rackferry_model::{BatchId, Crossing, EvacuationId, HostName, MigrationId, Ra
 
 use super::{
     batch::BatchRecord,
+    evacuation::EvacuationRecord,
     host::HostRecord,
-    record::{EvacuationRecord, MigrationRecord, Stage, VmRecord},
+    migration::{MigrationRecord, Stage},
+    vm::VmRecord,
 };
 
 /// Moves at one end, those that wait behind those that have begun.

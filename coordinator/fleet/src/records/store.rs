@@ -9,18 +9,19 @@ use rackferry_model::{
 
 use super::{
     batch::BatchRecord,
+    evacuation::EvacuationRecord,
     event::History,
     host::HostRecord,
     index::{Index, Place},
+    migration::MigrationRecord,
     name::Moment,
+    numbers::{Numbered, Numbers},
     protection::{Pair, ProtectionRecord},
     recent::RecentRecord,
-    record::{
-        Change, EvacuationRecord, ExpelledRecord, InventoryRecord, Key, LimitRecord,
-        MigrationRecord, Numbered, Numbers, Record, TokenRecord, VmRecord,
-    },
+    record::{Change, ExpelledRecord, InventoryRecord, Key, LimitRecord, Record, TokenRecord},
     suspension::SuspensionRecord,
     time::{Calendar, Clocks, Mark},
+    vm::VmRecord,
 };
 
 /// Every record. Each change marks its record, and keeps what it is found by.

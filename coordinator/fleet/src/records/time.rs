@@ -8,10 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    name::Moment,
-    record::{Record, Stage},
-};
+use super::{migration::Stage, name::Moment, record::Record};
 
 const SECOND_NS: u64 = 1_000_000_000;
 pub(crate) const MINUTE_NS: u64 = 60 * SECOND_NS;
