@@ -148,6 +148,8 @@ pub struct Duty {
     pub crossing: Crossing,
     /// None from an older coordinator.
     pub device_writer: Option<DeviceWriter>,
+    /// A third host runs the VM on the block devices that this backup is about to roll back.
+    pub runs_elsewhere: bool,
     /// For [`ReplicaTask::Run`].
     pub generation: Generation,
     /// For a backup that is seeded.

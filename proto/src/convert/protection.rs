@@ -43,6 +43,7 @@ impl From<Duty> for v1::Duty {
                 .map(v1::DeviceWriter::from)
                 .unwrap_or_default()
                 .into(),
+            runs_elsewhere: duty.runs_elsewhere,
             generation: duty.generation.0,
             incarnation: duty.incarnation,
             spec_toml: duty.spec_toml,
@@ -64,6 +65,7 @@ impl TryFrom<v1::Duty> for Duty {
             peer: duty.peer.ok_or(Invalid("peer"))?.into(),
             crossing: Crossing(duty.crossing),
             device_writer: word(duty.device_writer),
+            runs_elsewhere: duty.runs_elsewhere,
             generation: Generation(duty.generation),
             incarnation: duty.incarnation,
             spec_toml: duty.spec_toml,

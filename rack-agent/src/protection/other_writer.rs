@@ -41,7 +41,7 @@ pub async fn ensure_none(
     let look = move || io::Result::Ok((look(&devices, &mut plans, has_begun)?, plans));
     let (found, plans) = spawn_blocking(look).await?.context("cannot read its block devices")?;
     ensure!(found != Found::Written, Used::Written);
-    ensure!(found == Found::Torn || !session.wanted().runs_elsewhere(), Used::RunsElsewhere);
+    ensure!(found == Found::Torn || !session.wanted().runs_elsewhere, Used::RunsElsewhere);
     Ok(plans)
 }
 

@@ -39,8 +39,8 @@ pub(crate) fn can_protect(state: &State, host: &HostName) -> bool {
     state.reports.agents.get(host).is_some_and(|agent| agent.replicas.is_some())
 }
 
-/// Whether a third host runs the VM on the devices that its backup is about to roll back. The order
-/// to run then names no writer, and the backup leaves the devices alone unless it has sealed them.
+/// Whether a third host runs the VM on the devices that its backup is about to roll back. The backup
+/// then leaves the devices alone, unless it has sealed them.
 pub(super) fn is_contested(state: &State, record: &ProtectionRecord, pair: &Pair) -> bool {
     pair.is_rolling_back() && third_host(state, record, pair).is_some()
 }
@@ -63,6 +63,7 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
         },
         crossing,
         device_writer: device_writer.or(Some(DeviceWriter::Active)),
+        runs_elsewhere: false,
         generation: vm.map(|vm| vm.generation).unwrap_or_default(),
         spec_toml: String::new(),
         cpu_properties: Vec::new(),
@@ -97,9 +98,7 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
         PairStage::TakenOver => ReplicaTask::Run,
     };
     let mut duty = duty(pair.session, task, &pair.primary, pair.crossing);
-    if is_contested(state, record, pair) {
-        duty.device_writer = None;
-    }
+    duty.runs_elsewhere = is_contested(state, record, pair);
     let listed = state.listed_vm(&pair.primary, &record.vm);
     if let Some(listed) = listed.filter(|_| pair.stage == PairStage::Seeding) {
         duty.spec_toml = crate::ownership::spec::spec_for_target(state, listed);

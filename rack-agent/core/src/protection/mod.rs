@@ -48,6 +48,8 @@ pub struct Wanted {
     pub generation: Generation,
     pub session: MigrationId,
     pub device_writer: Option<DeviceWriter>,
+    /// A third host runs the VM on the block devices of this backup (decision 152).
+    pub runs_elsewhere: bool,
 }
 
 impl Wanted {
@@ -64,11 +66,6 @@ impl Wanted {
         }
     }
 
-    /// Whether a third host runs the VM on the block devices of a backup (decision 152).
-    pub fn runs_elsewhere(self) -> bool {
-        self.task == Some(ReplicaTask::Run) && self.device_writer.is_none()
-    }
-
     /// What a list of duties wants of this pair's copy.
     pub fn of(duties: &[Duty], vm: &VmName, session: MigrationId) -> Self {
         // A host that was dead may not know the last pair of a VM that has booted elsewhere.
@@ -80,8 +77,18 @@ impl Wanted {
 }
 
 impl From<&Duty> for Wanted {
-    fn from(&Duty { task, budget_percent, generation, session, device_writer, .. }: &Duty) -> Self {
-        Self { task: Some(task), budget_percent, generation, session, device_writer }
+    fn from(duty: &Duty) -> Self {
+        let Duty {
+            task, budget_percent, generation, session, device_writer, runs_elsewhere, ..
+        } = *duty;
+        Self {
+            task: Some(task),
+            budget_percent,
+            generation,
+            session,
+            device_writer,
+            runs_elsewhere,
+        }
     }
 }
 
