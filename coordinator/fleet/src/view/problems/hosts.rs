@@ -1,0 +1,133 @@
+//! Problems of hosts, and of the VMs that were lost with one.
+
+use rackferry_model::{Generation, HostName, ProblemCode, VmName};
+
+use super::{Problem, about, kind};
+use crate::{
+    ownership::{astray, dead, installation, reconcile},
+    protection::kept,
+    records::{VmRecord, shorten},
+    recovery,
+    state::State,
+    view::{advice, views::{self, Listed}},
+};
+
+/// Hosts without agents, and those that are not as the inventory says.
+pub(super) fn hosts_amiss(state: &State) -> Vec<Problem> {
+    let mut found = Vec::new();
+    for record in state.store.hosts().values() {
+        let host = &record.name;
+        if !state.is_connected(host) && !record.declared_dead {
+            let seconds = state.silent_for(host).unwrap_or_default() / 1_000_000_000;
+            let vms: Vec<&VmName> = state.store.index().vms_of_host(host).collect();
+            let named = if vms.is_empty() { String::new() } else { format!(": {}", shorten(&vms)) };
+            let returns = reconcile::may_return(state, host);
+            let cause = if returns {
+                "this coordinator has just taken over, and the agent has not connected to it yet"
+                    .to_owned()
+            } else {
+                format!(
+                    "its agent has been disconnected for at least {seconds} s; it owns {}{named}",
+                    rackferry_model::counted(vms.len(), "VM")
+                )
+            };
+            let fix = match state.check_not_expelled(host.as_str()) {
+                Ok(()) if returns => "wait 10 s, then: rackferry doctor".to_owned(),
+                Ok(()) => advice::find_agent(host) + &or_recover(state, host),
+                Err(_) => advice::readmit(host),
+            };
+            found.push(about(ProblemCode::AgentAway, host, cause, fix));
+        }
+        match views::listed_as(state, record) {
+            Listed::NoInventory | Listed::Yes => {}
+            Listed::No => {
+                let cause = "it is not in the inventory".to_owned();
+                found.push(about(ProblemCode::HostUnlisted, host, cause, advice::list_host()));
+            }
+            Listed::Elsewhere(rack) => {
+                let cause =
+                    format!("it reports rack {}, the inventory has it in {rack}", record.rack);
+                let fix = advice::other_rack(host);
+                found.push(about(ProblemCode::HostElsewhere, host, cause, fix));
+            }
+        }
+    }
+    for (host, installation) in installation::refused_installations(state) {
+        let (cause, fix) = if state.is_declared_dead(host) {
+            (
+                format!(
+                    "it was declared dead, but an agent with its installation {installation} tries to connect"
+                ),
+                advice::not_dead(host),
+            )
+        } else {
+            (
+                format!(
+                    "an agent with another installation, {installation}, tries to connect for it"
+                ),
+                advice::two_installations(host),
+            )
+        };
+        found.push(about(ProblemCode::HostDuplicate, host, cause, fix));
+    }
+    let listed = state.inventory().into_iter().flat_map(|known| &known.topology.racks);
+    for (rack, hosts) in listed {
+        for host in hosts.iter().filter(|host| !state.store.hosts().contains_key(*host)) {
+            let cause =
+                format!("the inventory has it in rack {rack}, but its agent has never connected");
+            let fix = advice::missing_host(host);
+            found.push(about(ProblemCode::HostMissing, host, cause, fix));
+        }
+    }
+    found
+}
+
+/// VMs that no agent lists any more because their host died, or has a new installation since.
+pub(super) fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
+    let hosts = state.store.hosts().values();
+    let hosts = hosts.filter(|host| host.declared_dead || host.lost_up_to > Generation(0));
+    let vms = hosts.flat_map(|host| state.store.index().vms_of_host(&host.name));
+    let vms = vms.filter_map(|vm| state.store.vm(vm));
+    let lost = vms.filter(|vm| state.store.pair(&vm.name).is_none()).filter(|vm| {
+        dead::is_lost_with_its_host(state, vm) && state.listed_vm(&vm.owner, &vm.name).is_none()
+    });
+    lost.map(|vm| {
+        let cause = format!("it ran on {} when that host was declared dead", vm.owner);
+        let fix = match astray::alive_beside(state, &vm.name, &[]) {
+            Some(there) => advice::runs_on(there),
+            None => {
+                recover_first(state, vm)
+                    + &advice::start_elsewhere(&vm.name, kind(state, &vm.name, &[]))
+            }
+        };
+        let down = about(ProblemCode::VmDown, &vm.owner, cause, fix);
+        Problem { vm: Some(vm.name.clone()), ..down }
+    })
+}
+
+fn or_recover(state: &State, host: &HostName) -> String {
+    let can = state.store.index().vms_of_host(host).any(|vm| state.store.vms()[vm].saved.is_some());
+    let but = if recovery::unwatched::fence_may_harm(state, host) {
+        " (it is not recovered automatically, because its agent has ended first: if a domain has \
+         got other disks since, start that one by hand before)"
+    } else {
+        ""
+    };
+    if can {
+        format!("; if the host is dead: rackferry recover {host}{but}")
+    } else {
+        String::new()
+    }
+}
+
+fn recover_first(state: &State, vm: &VmRecord) -> String {
+    let restart = recovery::of(state, &vm.owner).and_then(|it| it.restarts.get(&vm.name));
+    if let Some(restart) = restart.filter(|it| !it.is_over() && !it.reason.is_empty()) {
+        return format!("wait: its restart is retried ({}); or ", restart.reason);
+    }
+    let has_disks = vm.is_restartable() || kept::usable(state, &vm.name).is_some();
+    let can = has_disks && state.is_declared_dead(&vm.owner);
+    let failed = restart.filter(|it| it.is_over() && it.host.is_none());
+    let last = failed.map(|it| format!(" (the last attempt: {})", it.reason)).unwrap_or_default();
+    if can { format!("rackferry recover {}{last}; or ", vm.owner) } else { String::new() }
+}
