@@ -17,7 +17,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::shared::{NoMigration, Shared};
+use super::refusal::{self, NoMigration};
+use super::shared::Shared;
 use super::sockets;
 use crate::host::addresses::own_addresses;
 use crate::metrics::{Fallback, Meter};
@@ -39,7 +40,7 @@ pub(super) async fn receive(
         match connect(shared, session, to, &mut call).await {
             Ok(connected) => connected,
             Err(why) => {
-                return send(&mut call, &FromTarget::Abort(format!("{why:#}"))).await.and(Err(why));
+                return send(&mut call, &refusal::encode(&why)).await.and(Err(why));
             }
         };
     let _moving = shared.memories.traffic.begin();

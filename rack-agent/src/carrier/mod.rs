@@ -12,6 +12,7 @@ mod inbound;
 mod migration;
 mod mirrors;
 mod outbound;
+mod refusal;
 mod rules;
 mod shared;
 mod sockets;

@@ -23,7 +23,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
 use super::migration::CarriedMigration;
-use super::shared::{CONNECTIONS, NoMigration, Shared};
+use super::refusal::{self, NoMigration};
+use super::shared::{CONNECTIONS, Shared};
 use super::sockets::{self, UNSENT_BYTES};
 use crate::config::Undiverted;
 use crate::metrics::Fallback;
@@ -159,11 +160,7 @@ async fn answer(call: &mut Call) -> Result<FromTarget> {
         frame => frame?,
     };
     match FromTarget::decode(kind, &payload)? {
-        // The frame has no code for its reason.
-        FromTarget::Abort(why) if why == NoMigration.to_string() => {
-            Err(NoMigration).context("its agent")
-        }
-        FromTarget::Abort(why) => bail!("its agent: {why}"),
+        FromTarget::Abort(why) => Err(refusal::decode(why).context("its agent")),
         frame => Ok(frame),
     }
 }

@@ -18,11 +18,6 @@ use crate::vm::VmManager;
 /// Connections that a host carries or passes on at a time.
 pub(super) const CONNECTIONS: usize = 1024;
 
-/// A target's refusal of a connection that is no migration. Its text is part of the protocol.
-#[derive(Debug, thiserror::Error)]
-#[error("no QEMU awaits a migration there")]
-pub(super) struct NoMigration;
-
 #[derive(Debug)]
 pub(super) struct Shared {
     pub config: Arc<Config>,
@@ -64,15 +59,5 @@ impl State {
 impl Shared {
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_refusal_that_released_agents_compare_stays_as_it_is() {
-        assert_eq!(NoMigration.to_string(), "no QEMU awaits a migration there");
     }
 }
