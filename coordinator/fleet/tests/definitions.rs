@@ -268,11 +268,14 @@ fn a_target_gives_up_its_definition_though_the_domain_is_off_record() {
 
 #[test]
 fn advice_has_the_uuid_of_a_domain_whose_name_is_made_up() {
-    let mut desk = Desk::new();
-    let name = "My-Web-000000ab";
-    let a = desk.connect("a1", "a", "boot-a", vec![domain(name, "the-uuid", RunState::Running)]);
-    desk.report(a, vec![domain(name, "the-uuid", RunState::Dead)]);
-    assert!(problems(&desk)[0].fix.ends_with(": the-uuid)"), "{:?}", problems(&desk));
+    let uuid = "c0ffee00-0000-0000-0000-000000000001";
+    // The names that Nova gives end in eight digits too.
+    for (name, is_made_up) in [("Windows-11-B-ro-c0ffee01", true), ("instance-0000001a", false)] {
+        let mut desk = Desk::new();
+        let a = desk.connect("a1", "a", "boot-a", vec![domain(name, uuid, RunState::Running)]);
+        desk.report(a, vec![domain(name, uuid, RunState::Dead)]);
+        assert_eq!(problems(&desk)[0].fix.contains(uuid), is_made_up, "{:?}", problems(&desk));
+    }
 }
 
 /// It was paused when its target's agent was restarted, so that agent did not take it for one that

@@ -29,16 +29,20 @@ fn identity(vm: &VmName, is_certain: bool) -> String {
     )
 }
 
-/// Adds how `virsh` knows a domain whose name no VM can have: its agent has made one up, which ends
-/// in eight digits.
+/// Adds how `virsh` knows a domain whose name its agent has made up.
 pub(crate) fn add_uuid(fix: &mut String, vm: &VmName, uuid: Option<&String>) {
-    let is_number = |end: &str| end.len() == 8 && end.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_made_up = vm.as_str().rsplit_once('-').is_some_and(|(_, end)| is_number(end));
-    if let Some(uuid) =
-        uuid.filter(|uuid| is_made_up && fix.contains("virsh") && !fix.contains(*uuid))
-    {
+    if let Some(uuid) = uuid.filter(|uuid| is_made_of(vm, uuid)) {
         *fix += &format!(" (in virsh, use its UUID for {vm}: {uuid})");
     }
+}
+
+/// Whether a name is made up. The agent's `vm_name` ends such a name with the four quarters of the
+/// domain's UUID, folded into one.
+fn is_made_of(vm: &VmName, uuid: &str) -> bool {
+    u128::from_str_radix(&uuid.replace('-', ""), 16).is_ok_and(|bits| {
+        let number = (bits ^ (bits >> 32) ^ (bits >> 64) ^ (bits >> 96)) as u32;
+        vm.as_str().ends_with(&format!("-{number:08x}"))
+    })
 }
 
 /// The command that removes a copy. Its agent demands `--force` while it counts the copy to a
