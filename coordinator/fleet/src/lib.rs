@@ -94,7 +94,7 @@ pub use records::{
     USUAL_PRIORITY, Verdict, VmRecord, WallClock, Way, Wish, log_version, shorten,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask, Unwatched};
-pub use refusal::{Difference, Refusal};
+pub use refusal::{Difference, Refusal, Risk};
 pub use scheduling::{
     fair,
     jobs::{JOB_CALLS, JobCall, JobOrder, JobState, job_window},

@@ -248,7 +248,9 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::Installation(_) | Refusal::DeclaredDead(_) => Reason::InstallationRefused,
         Refusal::VmMayRun(..) | Refusal::NotFenced(_) => Reason::VmMayRun,
         Refusal::OfManager(..) => Reason::VmNotMovable,
-        Refusal::Protection(..) | Refusal::Unprotectable(..) => Reason::ProtectionRefused,
+        Refusal::Protection(..) | Refusal::RiskyFailover(..) | Refusal::Unprotectable(..) => {
+            Reason::ProtectionRefused
+        }
         Refusal::SpecDiffers(..) => Reason::SpecDiffers,
         Refusal::DoesNotFit(_) | Refusal::NoDevice(_) => Reason::DoesNotFit,
         Refusal::KeptApart(_) => Reason::KeptApart,

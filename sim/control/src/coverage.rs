@@ -95,18 +95,23 @@ impl Coverage {
     }
 }
 
+// Faults and the operator wait for these three phases.
+pub const COPYING: &str = "copying";
+pub const STOPPING: &str = "stopping";
+pub const HANDED_OVER: &str = "handed over";
+
 /// Phases of a session, from the least to the furthest.
 pub const PHASES: [&str; 10] = [
     "none",
     "calling",
-    "copying",
+    COPYING,
     "awaiting slot",
     "rolling back",
     "switching",
     "verifying",
     "committing",
-    "stopping",
-    "handed over",
+    STOPPING,
+    HANDED_OVER,
 ];
 
 impl fmt::Display for Coverage {

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     hosts::places,
     records::{ByPolicy, Pair, PairStage, ProtectionRecord, log_version},
-    refusal::Refusal,
+    refusal::{Refusal, Risk},
     state::State,
 };
 
@@ -107,6 +107,7 @@ impl Protector {
         force: bool,
     ) -> Result<(), Refusal> {
         let refused = |why: String| Refusal::Protection(vm.clone(), why);
+        let risky = |risk, why: String| Refusal::RiskyFailover(vm.clone(), risk, why);
         let record = record_of(state, vm)?;
         let mut record =
             record.ok_or_else(|| refused(format!("is not protected: rackferry protect {vm}")))?;
@@ -134,7 +135,7 @@ impl Protector {
         let stage = match (pair.stage, primary.state) {
             (PairStage::Loading, _) if awaits_operator(state, vm, pair) => force
                 .then_some(PairStage::Loading)
-                .ok_or_else(|| refused(explain_unproven(host, may_write)))?,
+                .ok_or_else(|| refuse_unproven(vm, host, may_write))?,
             (PairStage::Loading | PairStage::TakenOver, _) => return Ok(()),
             (PairStage::Seeding, _) => return Err(not_ready()),
             _ if backup.state != Some(ReplicaState::Ready) => return Err(not_ready()),
@@ -145,13 +146,13 @@ impl Protector {
             }
             (_, Some(ReplicaState::Ready | ReplicaState::HandedOver)) => PairStage::HandingOver,
             (_, Some(ReplicaState::Died)) if !force && shared::is_ahead_of_backup(state, vm) => {
-                return Err(refused(shared::explain_ahead(vm)));
+                return Err(risky(Risk::NewerDisks, shared::explain_ahead(vm)));
             }
             _ if !force
                 && record.mode == ProtectionMode::Full
                 && may_be_outdated(state, vm, pair) =>
             {
-                return Err(refused(explain_unproven(host, may_write)));
+                return Err(refuse_unproven(vm, host, may_write));
             }
             (_, Some(ReplicaState::Died)) => PairStage::Loading,
             (_, Some(_)) if may_write => {
@@ -161,11 +162,12 @@ impl Protector {
                 )));
             }
             _ if may_write && !force => {
-                return Err(refused(format!(
+                let why = format!(
                     "does not answer on {host}, but may still write to its block devices; power \
                      {host} off, then add --force; if it has written to them since its backup lost \
                      it, it can only boot anew: rackferry recover {host} --force"
-                )));
+                );
+                return Err(risky(Risk::SecondWriter, why));
             }
             _ if is_safe || force => PairStage::Loading,
             _ if state
@@ -194,16 +196,20 @@ impl Protector {
 }
 
 /// The same `--force` also vouches that nothing writes the block devices, so the refusal says both.
-fn explain_unproven(host: &HostName, may_write: bool) -> String {
-    let first = if may_write {
-        format!("power {host} off, as it may still write to its block devices")
+fn refuse_unproven(vm: &VmName, host: &HostName, may_write: bool) -> Refusal {
+    let (risk, first) = if may_write {
+        (
+            Risk::SecondWriter,
+            format!("power {host} off, as it may still write to its block devices"),
+        )
     } else {
-        "make sure that it does not run".to_owned()
+        (Risk::NewerDisks, "make sure that it does not run".to_owned())
     };
-    format!(
+    let why = format!(
         "may have much newer disks on {host} than its backup, if somebody has started it there; to \
          lose those writes, {first}, then add --force"
-    )
+    );
+    Refusal::RiskyFailover(vm.clone(), risk, why)
 }
 
 /// The record that a request asks for, still with the pair that the VM has.

@@ -123,6 +123,10 @@ pub enum Refusal {
     /// With the rest of a sentence about the VM.
     #[error("VM {0} {1}")]
     Protection(VmName, String),
+    /// A failover would take a risk for the VM's disks, which the rest of the sentence explains.
+    /// `--force` accepts it.
+    #[error("VM {0} {2}")]
+    RiskyFailover(VmName, Risk, String),
     /// With what keeps the VM from getting a backup.
     #[error("VM {0} cannot be protected: {1}")]
     Unprotectable(VmName, String),
@@ -176,6 +180,15 @@ pub enum Refusal {
     /// The request id was used for something else.
     #[error("request id {0} was already used for another request")]
     RequestReused(String),
+}
+
+/// What a forced failover may do to the disks of a VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Risk {
+    /// The disks may be much newer than the backup, and would lose those writes.
+    NewerDisks,
+    /// The primary may still write to the block devices, unless its host is powered off first.
+    SecondWriter,
 }
 
 impl From<Unplaceable> for Refusal {

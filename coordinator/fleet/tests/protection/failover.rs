@@ -1,6 +1,8 @@
 //! Which copy of a protected VM continues.
 
-use rackferry_fleet::{Event, Limits, PairStage, ProblemCode, RecoveryLimits, RunState, Said};
+use rackferry_fleet::{
+    Event, Limits, PairStage, ProblemCode, RecoveryLimits, Refusal, Risk, RunState, Said,
+};
 use rackferry_model::protection::ProtectionMode::{Full, Standby};
 use rackferry_model::protection::ReplicaState::{Died, Failed, HandedOver, Hung, Loaded, Ready};
 use rackferry_model::protection::{ReplicaCause, ReplicaReport};
@@ -172,6 +174,8 @@ fn an_old_checkpoint_does_not_hide_that_the_primary_may_write_its_block_devices(
     say(&mut desk, b1, Ready, 16_000);
     refused(fail_over(&mut desk, false), "much newer");
     refused(fail_over(&mut desk, false), "power a1 off");
+    let refusal = fail_over(&mut desk, false).unwrap_err();
+    assert!(matches!(refusal, Refusal::RiskyFailover(_, Risk::SecondWriter, _)), "{refusal:?}");
 }
 
 #[test]

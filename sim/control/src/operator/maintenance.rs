@@ -5,6 +5,7 @@ use rackferry_fleet::{EvacuationId, EvacuationState, Fleet, HostName, Key, Recor
 
 use super::{Reply, Request, vm_name};
 use crate::clock::{MS, SECOND};
+use crate::coverage::{COPYING, HANDED_OVER};
 use crate::faults::Kind;
 use crate::invariants::hosts_spared;
 use crate::world::{Happening, World};
@@ -23,8 +24,8 @@ impl World {
     /// A source has come to a phase. Random faults would too seldom meet the rules for these acts.
     pub fn maintain_at(&mut self, host: usize, vm: usize, phase: &str) {
         let kind = match phase {
-            "copying" => Kind::KillGuards,
-            "handed over" => Kind::ShutDown,
+            COPYING => Kind::KillGuards,
+            HANDED_OVER => Kind::ShutDown,
             _ => return,
         };
         if self.plan.kinds.contains(&kind) && self.dice.chance(200) {

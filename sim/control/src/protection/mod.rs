@@ -14,6 +14,7 @@ mod session;
 
 use rackferry_fleet::{
     Change, Connection, Effect, Event, Fleet, Limits, Moment, Order, ProtectRequest, Record,
+    Refusal, Risk,
 };
 use rackferry_model::protection::{Protection, ProtectionMode, ProtectionState};
 
@@ -215,16 +216,15 @@ impl World<'_> {
         let ask = |world: &mut Self, force| {
             world.turn(|fleet, now, out| fleet.fail_over(&VM.into(), &to, force, now, out))
         };
-        let Err(why) = ask(self, false).map_err(|why| why.to_string()) else { return };
-        let must_power_off = why.contains("block devices") && why.contains("--force");
-        if must_power_off && let Some(primary) = self.hosts.iter_mut().find(|it| it.name == host) {
+        let Err(Refusal::RiskyFailover(_, risk, _)) = ask(self, false) else { return };
+        if risk == Risk::SecondWriter
+            && let Some(primary) = self.hosts.iter_mut().find(|it| it.name == host)
+        {
             self.trace.say(self.now.0, || format!("protection: the operator powers {host} off"));
             primary.kill_agent();
             primary.kill_qemus(&mut self.clients);
         }
-        if must_power_off || why.contains("much newer") {
-            _ = ask(self, true);
-        }
+        _ = ask(self, true);
     }
 
     /// An operator tries both ways to bring back a dead VM, and removes a dead copy that is left over.

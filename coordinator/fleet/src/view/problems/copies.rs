@@ -1,6 +1,9 @@
 //! Problems of copies that do not run, and which of them can be removed without asking a person.
 
-use rackferry_model::{HostName, ProblemCode, RunState, VmName, control::{Order, VmReport}};
+use rackferry_model::{
+    HostName, ProblemCode, RunState, VmName,
+    control::{Order, VmReport},
+};
 
 use super::{Problem, about, kind};
 use crate::{
@@ -8,7 +11,10 @@ use crate::{
     protection::orphans,
     records::{MigrationRecord, OwnerState},
     state::State,
-    view::{advice::{self, Kind}, backups, unrecorded},
+    view::{
+        advice::{self, Kind},
+        backups, unrecorded,
+    },
 };
 
 /// What is wrong with a copy that a host lists and that no move takes care of.

@@ -9,7 +9,10 @@ use crate::{
     records::{VmRecord, shorten},
     recovery,
     state::State,
-    view::{advice, views::{self, Listed}},
+    view::{
+        advice,
+        views::{self, Listed},
+    },
 };
 
 /// Hosts without agents, and those that are not as the inventory says.

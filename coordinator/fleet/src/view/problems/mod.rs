@@ -6,9 +6,21 @@ mod owners;
 
 use rackferry_model::{HostName, ProblemCode, VmName, control::VmReport};
 
-use self::{hosts::{hosts_amiss, lost_with_hosts}, owners::{stray, uncertain}};
-use super::{advice::{self, Kind}, old_agents, post_copy, protections, reserve::Rehearsal, unrecorded};
-use crate::{ownership::spec, records::VmRecord, state::{Agent, State}};
+use self::{
+    hosts::{hosts_amiss, lost_with_hosts},
+    owners::{stray, uncertain},
+};
+use super::{
+    advice::{self, Kind},
+    old_agents, post_copy, protections,
+    reserve::Rehearsal,
+    unrecorded,
+};
+use crate::{
+    ownership::spec,
+    records::VmRecord,
+    state::{Agent, State},
+};
 
 pub(crate) use copies::{copy_problem, removal};
 

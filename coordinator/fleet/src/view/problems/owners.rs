@@ -7,7 +7,10 @@ use crate::{
     ownership::unmanaged,
     records::MigrationRecord,
     state::{Source, State},
-    view::{advice, post_copy, views::{self, MigrationView}},
+    view::{
+        advice, post_copy,
+        views::{self, MigrationView},
+    },
 };
 
 /// Moves that only a human can decide, or that wait for an agent with their VM stopped.
