@@ -176,7 +176,7 @@ async fn an_evacuation_that_begins_in_the_middle_of_a_batch_ends_clean() {
     watched(&mut client, &batch.id).await;
     let mut evacuations = EvacuationServiceClient::new(coordinator.channel().await);
     let evacuation = loop {
-        let get = GetEvacuationRequest { id: id.clone() };
+        let get = GetEvacuationRequest { id: id.clone(), ask_sources: false };
         let answer = evacuations.get_evacuation(get).await.unwrap().into_inner();
         let evacuation = answer.evacuation.unwrap();
         if evacuation.ended_unix_ms > 0 {

@@ -69,7 +69,7 @@ async fn vms_are_left_out_as_planned_and_after_a_restart() {
     coordinator.kill();
     let coordinator = Coordinator::start(dir.path(), port).await;
     let mut client = Evacuations::new(coordinator.channel().await);
-    let get = GetEvacuationRequest { id: started.id.clone() };
+    let get = GetEvacuationRequest { id: started.id.clone(), ask_sources: false };
     let again = client.get_evacuation(get).await.unwrap().into_inner().evacuation.unwrap();
     assert_eq!(left_out(&again), stay);
 }

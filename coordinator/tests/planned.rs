@@ -78,7 +78,7 @@ async fn what_cannot_move_is_in_the_plan_with_its_cause() {
 async fn done(client: &mut Evacuations, id: &str) {
     let begin = std::time::Instant::now();
     loop {
-        let get = GetEvacuationRequest { id: id.to_owned() };
+        let get = GetEvacuationRequest { id: id.to_owned(), ask_sources: false };
         let evacuation = client.get_evacuation(get).await.unwrap().into_inner().evacuation.unwrap();
         if evacuation.state() == EvacuationState::Done {
             return;

@@ -58,7 +58,7 @@ async fn sources_stay_cordoned_and_what_is_left_there_is_named() {
     coordinator.kill();
     let coordinator = Coordinator::start(dir.path(), port).await;
     let mut client = EvacuationServiceClient::new(coordinator.channel().await);
-    let get = GetEvacuationRequest { id };
+    let get = GetEvacuationRequest { id, ask_sources: false };
     let again = client.get_evacuation(get).await.unwrap().into_inner().evacuation.unwrap();
     assert_eq!((again.remaining, again.result_code), (ended.remaining, 4));
     assert_eq!(cordoned(&coordinator).await, ["a1", "a2"]);

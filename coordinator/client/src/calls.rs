@@ -175,13 +175,13 @@ impl Client {
     }
 
     pub async fn evacuation(&self, id: &str) -> Result<view::Evacuation, Error> {
-        let request = v1::GetEvacuationRequest { id: id.into() };
+        let request = v1::GetEvacuationRequest { id: id.into(), ask_sources: false };
         one(rpc!(self, evacuations.get_evacuation, request).await?.evacuation, "evacuation")
     }
 
     /// What is on the sources of an evacuation by now, if that has ended with them empty.
     pub async fn since_end(&self, id: &str) -> Result<Vec<view::Staying>, Error> {
-        let request = v1::GetEvacuationRequest { id: id.into() };
+        let request = v1::GetEvacuationRequest { id: id.into(), ask_sources: false };
         Ok(all(rpc!(self, evacuations.get_evacuation, request).await?.since_end))
     }
 
