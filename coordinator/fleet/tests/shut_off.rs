@@ -2,7 +2,7 @@
 
 use crate::common::{Desk, SECOND, domain, request, shut_off, two_hosts};
 use rackferry_fleet::{
-    Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, Reach,
+    Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, ProblemCode, Reach,
     RunState, Said, Strangers,
 };
 
@@ -130,6 +130,23 @@ fn an_evacuation_that_has_lost_a_definition_is_not_done() {
     desk.handle(Event::Disconnected(b));
     advance(&mut desk, DefinitionStage::Stays { why: "neither host has it any more".to_owned() });
     assert_ne!(desk.state(ID), EvacuationState::Done);
+}
+
+#[test]
+fn two_definitions_are_a_problem_once_their_move_is_over() {
+    let (mut desk, _) = begun();
+    let b = stream_of(&desk, "b1");
+    let leftovers = |desk: &Desk| {
+        let all = desk.fleet.problems("0.1.0").into_iter();
+        Vec::from_iter(all.filter(|it| it.kind == ProblemCode::Leftover).map(|it| it.host.to_string()))
+    };
+    advance(&mut desk, committed());
+    lists(&mut desk, b, shut_off("web", "1"));
+    assert_eq!(leftovers(&desk).len(), 0);
+    advance(&mut desk, DefinitionStage::Stays { why: "it was used on both".to_owned() });
+    assert_eq!(leftovers(&desk), ["a1", "b1"]);
+    lists(&mut desk, b, Strangers::default());
+    assert_eq!(leftovers(&desk).len(), 0);
 }
 
 /// Its source has removed it, and its target is gone before it has got autostart.

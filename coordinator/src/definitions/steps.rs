@@ -2,7 +2,9 @@
 //! stage may be done again.
 //!
 //! Invariants: a host removes the definition only after the other one was seen to have it, and at
-//! most one has autostart. The same holds for local disks, which only a target ever deletes.
+//! most one has autostart. The same holds for local disks, which only a target ever deletes. A
+//! target's definition is barred until that host is told its autostart, which it is only when the
+//! source has no definition any more.
 
 use rackferry_fleet::{
     Connection, DefinitionMove, DefinitionStage, DefinitionTask, Digests, DiskCopy, HostName, Reach,
@@ -363,12 +365,38 @@ impl<A: Agents> Ends<'_, A> {
             Ok(found) => match self.target.remove(digests, !found.disks_lost).await {
                 Ok(()) => why,
                 Err(Failure::Unknown(_)) => return None,
-                Err(failure) => failure.text(self.to),
+                Err(failure) => self.keep_both(failure.text(self.to)).await?,
             },
             // Its operator has chosen: what the target has may be the last definition.
-            Err(Failure::Absent) => why,
+            Err(Failure::Absent) => self.lift_bar().await.map(|()| why)?,
             Err(_) => return None,
         };
         Some(DefinitionStage::Stays { why })
+    }
+
+    /// The target has refused to remove something. If that is the definition, the domain may have
+    /// run there, so the source may be outdated and must not start with its host.
+    async fn keep_both(&self, why: String) -> Option<String> {
+        if self.task.used_on.contains(&self.task.of.source) {
+            return Some(why);
+        }
+        let turned_off = async {
+            self.target.find().await?;
+            self.source.set_autostart(false).await
+        };
+        match turned_off.await {
+            Ok(()) => Some(format!("{why}. Both hosts have it, so its autostart stays off")),
+            Err(Failure::Unknown(_)) => None,
+            Err(_) => Some(why),
+        }
+    }
+
+    /// Leaves the target's definition to its operator, with the autostart that it has.
+    async fn lift_bar(&self) -> Option<()> {
+        let lifted = async {
+            let (definition, _) = self.target.read().await?;
+            self.target.set_autostart(definition.autostart).await
+        };
+        (!matches!(lifted.await, Err(Failure::Unknown(_)))).then_some(())
     }
 }

@@ -31,6 +31,7 @@ enum Fault {
 struct Defined {
     version: u32,
     autostart: bool,
+    is_barred: bool,
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +45,8 @@ struct World {
     /// Polls until the source has sent its disk.
     sending: Option<u32>,
     has_copy: bool,
+    /// Somebody has run the domain on its target, whose agent sets no bar.
+    is_used_on_target: bool,
 }
 
 impl World {
@@ -61,10 +64,10 @@ impl World {
             (DefinitionStep::Expect, _) => report.copying = !self.has_copy,
             (DefinitionStep::Define, here) => {
                 let version = order.definition.as_ref().unwrap().xml_digest.parse().unwrap();
-                *here = Some(Defined { version, autostart: false });
+                *here = Some(Defined { version, autostart: false, is_barred: true });
             }
             (_, None) => report.no_domain = true,
-            (DefinitionStep::Read, Some(Defined { version, autostart })) => {
+            (DefinitionStep::Read, Some(Defined { version, autostart, .. })) => {
                 let (xml_digest, autostart) = (version.to_string(), *autostart);
                 let disk = DiskPlace { usage: DiskUsage::Copied.into(), ..Default::default() };
                 let disks = Vec::from_iter(self.has_disks.then_some(disk));
@@ -79,7 +82,12 @@ impl World {
                 self.sending = self.sending.and_then(|polls| polls.checked_sub(1));
                 report.copying = self.sending.is_some();
             }
-            (DefinitionStep::Autostart, Some(here)) => here.autostart = order.autostart,
+            (DefinitionStep::Autostart, Some(here)) => {
+                (here.autostart, here.is_barred) = (order.autostart, false);
+            }
+            (DefinitionStep::Remove, _) if host == TARGET && self.is_used_on_target => {
+                report.findings.push(blocker(FindingCode::VmState, "it was used", ""));
+            }
             (_, Some(here)) if !["", &here.version.to_string()].contains(&&*order.xml_digest) => {
                 report.findings.push(blocker(FindingCode::VmState, "", ""));
             }
@@ -119,15 +127,15 @@ impl Agents for Mutex<World> {
         let all = || world.hosts.iter().flatten();
         assert!(all().any(|one| one.version == world.latest), "it is lost: {world:?}");
         assert!(all().filter(|one| one.autostart).count() <= 1, "it starts twice: {world:?}");
+        assert!(all().filter(|one| !one.is_barred).count() <= 1, "both can start it: {world:?}");
         assert!(world.hosts[TARGET].is_none() || world.has_copy == world.has_disks, "{world:?}");
         (!faults.contains(&Fault::AnswerLost)).then_some(report)
     }
 }
 
-/// The host that has the definition in the end, and the orders until then.
-async fn moved_with(has_disks: bool, faults: Vec<(usize, Fault)>) -> (usize, usize) {
-    let hosts = [Some(Defined { version: 0, autostart: true }), None];
-    let world = Mutex::new(World { hosts, faults, has_disks, ..World::default() });
+const AT_FIRST: Defined = Defined { version: 0, autostart: true, is_barred: false };
+
+fn waiting() -> DefinitionTask {
     let [source, target] = [SOURCE, TARGET].map(|host| Reach::At(Connection(host as u64)));
     let of = DefinitionMove {
         vm: "web".into(),
@@ -140,7 +148,14 @@ async fn moved_with(has_disks: bool, faults: Vec<(usize, Fault)>) -> (usize, usi
         sent: None,
     };
     let (targets, used_on) = (vec![("b1".into(), target)], Default::default());
-    let mut task = DefinitionTask { of, source, targets, used_on, is_patient: true, copy: None };
+    DefinitionTask { of, source, targets, used_on, is_patient: true, copy: None }
+}
+
+/// The host that has the definition in the end, and the orders until then.
+async fn moved_with(has_disks: bool, faults: Vec<(usize, Fault)>) -> (usize, usize) {
+    let hosts = [Some(AT_FIRST), None];
+    let world = Mutex::new(World { hosts, faults, has_disks, ..World::default() });
+    let mut task = waiting();
     while !task.of.is_over() {
         let next = advance(&world, &task).await;
         let mut world = world.lock();
@@ -157,7 +172,7 @@ async fn moved_with(has_disks: bool, faults: Vec<(usize, Fault)>) -> (usize, usi
     let was_chosen = world.hosts[SOURCE].is_none() && task.of.stage != DefinitionStage::Moved;
     assert!(!was_chosen || world.faults.iter().any(|(_, it)| *it == Fault::Undefined(SOURCE)));
     let host = if task.of.stage == DefinitionStage::Moved || was_chosen { TARGET } else { SOURCE };
-    let whole = Defined { version: world.latest, autostart: !was_chosen };
+    let whole = Defined { version: world.latest, autostart: !was_chosen, is_barred: false };
     assert_eq!((world.hosts[host], world.hosts[1 - host]), (Some(whole), None), "{world:?}");
     assert_eq!((world.has_copy, world.sending), (has_disks && host == TARGET, None), "{world:?}");
     (host, world.orders)
@@ -182,6 +197,21 @@ async fn a_definition_ends_whole_on_one_host_whatever_fails() {
 #[tokio::test]
 async fn a_target_has_the_disks_of_its_definition_and_no_others() {
     try_all_faults(true).await;
+}
+
+#[tokio::test]
+async fn a_source_has_no_autostart_beside_a_target_that_was_used() {
+    let hosts = [Some(AT_FIRST), None];
+    let world = Mutex::new(World { hosts, is_used_on_target: true, ..World::default() });
+    let mut task = waiting();
+    while !task.of.is_over() {
+        if matches!(task.of.stage, DefinitionStage::Committed { .. }) {
+            world.lock().hosts[SOURCE].as_mut().unwrap().version += 1;
+        }
+        task.of = advance(&world, &task).await.unwrap();
+    }
+    let autostarts = world.into_inner().hosts.map(|host| host.map(|it| it.autostart));
+    assert_eq!(autostarts, [Some(false); 2], "{task:?}");
 }
 
 async fn try_all_faults(has_disks: bool) {

@@ -238,7 +238,8 @@ fn shut_off(state: &State, host: &HostName, name: &VmName, uuid: Option<&String>
     match unmanaged::definitions_of(state, name, uuid).find(|other| *other != host) {
         Some(other) => {
             let why = format!("it is shut off, and {other} has a definition of it, too");
-            Stranger::new(name, host, why, advice::two_definitions(name))
+            let problem = is_left_by_move(state, name, host).then_some(ProblemCode::Leftover);
+            Stranger { problem, ..Stranger::new(name, host, why, advice::two_definitions(name)) }
         }
         None => {
             let why = "it is shut off, and its definition is on this host alone";
@@ -246,6 +247,15 @@ fn shut_off(state: &State, host: &HostName, name: &VmName, uuid: Option<&String>
             Stranger { is_only_definition: true, ..stranger }
         }
     }
+}
+
+/// Whether a host was an end of a move of this shut-off domain, and no such move goes on. Otherwise
+/// a second definition is in passing, or the site's own choice.
+fn is_left_by_move(state: &State, name: &VmName, host: &HostName) -> bool {
+    let all = state.store.evacuations().values().flat_map(|record| &record.definitions);
+    let moves = Vec::from_iter(all.filter(|one| one.vm == *name));
+    let mut ways = moves.iter().filter_map(|one| Some([&one.source, one.target.as_ref()?]));
+    moves.iter().all(|one| one.is_over()) && ways.any(|ends| ends.contains(&host))
 }
 
 /// Another host that runs what may be this domain, with the UUID that it has there.
