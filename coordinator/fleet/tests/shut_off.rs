@@ -2,8 +2,8 @@
 
 use crate::common::{Desk, SECOND, domain, request, shut_off, two_hosts};
 use rackferry_fleet::{
-    Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, ProblemCode, Reach,
-    RunState, Said, Strangers,
+    Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, ProblemCode,
+    Reach, RunState, Said, Strangers,
 };
 
 const ID: EvacuationId = EvacuationId(1);
@@ -138,7 +138,9 @@ fn two_definitions_are_a_problem_once_their_move_is_over() {
     let b = stream_of(&desk, "b1");
     let leftovers = |desk: &Desk| {
         let all = desk.fleet.problems("0.1.0").into_iter();
-        Vec::from_iter(all.filter(|it| it.kind == ProblemCode::Leftover).map(|it| it.host.to_string()))
+        Vec::from_iter(
+            all.filter(|it| it.kind == ProblemCode::Leftover).map(|it| it.host.to_string()),
+        )
     };
     advance(&mut desk, committed());
     lists(&mut desk, b, shut_off("web", "1"));

@@ -1,5 +1,5 @@
 //! Looks at this host's images for what no record shows: a QEMU whose disk has lost its name, and
-//! files with Rackferry's suffixes that nothing explains.
+//! files with Rackferry's suffixes that nothing explains. Also names saved changes of definitions.
 
 use std::collections::HashSet;
 use std::fs;
@@ -17,6 +17,7 @@ use crate::host::storage::folder::Suffix;
 use crate::host::storage::open_files::{self, Named};
 use crate::host::storage::users::permitted;
 use crate::host::storage::{real, shared};
+use crate::libvirt::late_changes;
 use crate::metrics::Fallback;
 use crate::migration::preflight::disks::not_open;
 use crate::protection::unmerged;
@@ -54,6 +55,7 @@ pub async fn run(vms: &VmManager, folders: Vec<PathBuf>) {
         let look = move |_: &Path| {
             let mut found = Vec::from_iter(own.all().iter().flat_map(|vm| of_qemu(&own, vm)));
             found.extend(strays(&own, &folders)?);
+            found.extend(late_changes(&own.supervisor().config.state_dir)?);
             Ok(found)
         };
         match vms.storage().ask_within(ROUND_LIMIT, &round, look).await {

@@ -20,6 +20,11 @@ pub fn is_moved(xml: &str) -> bool {
     xml.contains(OF_MOVE)
 }
 
+/// Whether it has the bar of a move's target.
+pub fn is_arriving(xml: &str) -> bool {
+    xml.contains(OF_ARRIVAL)
+}
+
 /// Bars a copy of a protected domain, or lifts any bar. `xml` is as libvirt writes it.
 pub fn set(xml: &str, is_barred: bool) -> String {
     with(xml, if is_barred { OF_PAIR } else { "" })
@@ -30,9 +35,9 @@ pub fn set_moved(xml: &str) -> String {
     with(xml, OF_MOVE)
 }
 
-/// Bars the target of a migration.
+/// Bars the target of a move. The definition of a backup keeps the bar that it has.
 pub fn set_arriving(xml: &str) -> String {
-    with(xml, OF_ARRIVAL)
+    if is_in(xml) { xml.to_owned() } else { with(xml, OF_ARRIVAL) }
 }
 
 fn with(xml: &str, line: &str) -> String {

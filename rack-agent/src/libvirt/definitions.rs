@@ -2,8 +2,7 @@
 //!
 //! `definitions/NAME.json` in the state directory says what was done to a domain's definition here.
 //! It is durable before that is done, and goes when the definition is
-//! [restored](Definitions::restore) or [removed](Definitions::remove). `NAME.xml` beside it is the
-//! last definition that has left or come; it stays.
+//! [restored](Definitions::restore) or [removed](Definitions::remove).
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -19,7 +18,9 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::owners::Owners;
-use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
+pub(super) use super::saved_xml::LAST;
+use super::{FILES_WITHIN, Libvirt, bar, pid, saved_xml, variables};
+use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::Storage;
 use crate::metrics::Fallback;
@@ -28,8 +29,6 @@ use crate::vm::process::boot_id;
 use crate::vm::state_dir::sync_dir;
 
 const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);
-pub(super) const LAST: Note<String> = Note::text(&kinds::LAST_DEFINITION);
-const SNAPSHOTS: Note<String> = Note::text(&kinds::SNAPSHOTS);
 /// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
 const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
 /// libvirt creates it when it starts those.
@@ -162,7 +161,8 @@ impl<'a> Definitions<'a> {
         sync_definitions().await
     }
 
-    /// Holds the definition of a domain whose migration an agent of an earlier version has begun.
+    /// Holds a definition without changing it: an agent of an earlier version has begun its
+    /// migration, or it has a bar that is to be lifted.
     pub(crate) async fn hold_late(&self, name: &str, domain: &Domain) -> Result<()> {
         self.write(name, &Held::new(domain, false, Leaves::Nothing)?).await
     }
@@ -219,7 +219,7 @@ impl<'a> Definitions<'a> {
         self.keep_copy(name, &xml).await?;
         let held = Held { barred: true, ..Held::new(domain, autostart, leaves)? };
         self.write(name, &held).await?;
-        define_barred(&client, name, &xml).await.context("cannot define it")?;
+        client.call(call::define(&bar::set_arriving(&xml))).await.context("cannot define it")?;
         set_autostart(&client, domain, false).await?;
         self.write(name, &Held { defined: defined(domain), ..held }).await?;
         if let Some(path) = variables::file(live).filter(|_| !variables.is_empty()) {
@@ -358,24 +358,6 @@ impl<'a> Definitions<'a> {
         Ok(LAST.of(&self.state_dir, name).save(&bar::set(xml, false)).await?)
     }
 
-    /// Saves libvirt's descriptions of a domain's snapshots, which no other host has. False if it
-    /// has none.
-    async fn keep_snapshots(&self, name: &str, client: &Client, domain: &Domain) -> Result<bool> {
-        let count = client.call(call::snapshots(domain)).await?;
-        if count == 0 {
-            return Ok(false);
-        }
-        let mut all = String::new();
-        for snapshot in client.call(call::snapshot::names(domain, count)).await? {
-            all += &client.call(call::snapshot::xml(domain, &snapshot)).await?;
-        }
-        // The hash keeps an earlier file, whose snapshots may still be in the images.
-        let file = format!("{name}.snapshots-{}", &blake3::hash(all.as_bytes()).to_hex()[..8]);
-        warn!(vm = name, file, "libvirt is to forget the domain's snapshots, so they are saved");
-        SNAPSHOTS.of(&self.state_dir, file).save(&all).await?;
-        Ok(true)
-    }
-
     /// Removes a definition for good; `is`: libvirt still knows it.
     pub(crate) async fn undefine(
         &self,
@@ -387,10 +369,11 @@ impl<'a> Definitions<'a> {
         if is {
             let xml = client.call(call::definition(domain)).await?;
             self.keep_copy(name, &xml).await?;
-            let undefine = match self.keep_snapshots(name, client, domain).await? {
-                true => call::snapshot::undefine(domain),
-                false => call::undefine(domain),
-            };
+            let undefine =
+                match saved_xml::keep_snapshots(&self.state_dir, name, client, domain).await? {
+                    true => call::snapshot::undefine(domain),
+                    false => call::undefine(domain),
+                };
             client.call(undefine).await.context("cannot undefine it")?;
         }
         // Confirm does not report that it could not delete the file, by which the domain comes back
@@ -468,26 +451,14 @@ pub(super) async fn keep_late_change(
     if LAST.of(state_dir, name).read()?.is_none_or(|sent| sent == xml) {
         return Ok(());
     }
-    let hash = blake3::hash(xml.as_bytes()).to_hex();
-    let file = LAST.of(state_dir, format!("{name}.changed-{}", &hash[..8]));
-    file.save(&xml).await?;
-    let path = file.path().display();
-    let why = format!("its target lacks a late change of its definition, which is saved in {path}");
-    Fallback::DefinitionChanged.report(name, why);
-    Ok(())
+    saved_xml::keep_change(state_dir, name, &xml).await
 }
 
-/// Defines a domain that is still on another host, so that nobody can start a second copy here.
-async fn define_barred(client: &Client, name: &str, xml: &str) -> Result<()> {
-    // The definition of a backup has its bar already.
-    if bar::is_in(xml) {
-        client.call(call::define(xml)).await?;
-    } else if let Err(error) = client.call(call::define(&bar::set_arriving(xml))).await {
-        // libvirt takes no second `<seclabel>` beside one without a model.
-        client.call(call::define(xml)).await?;
-        Fallback::NotBarred.report(name, error);
-    }
-    Ok(())
+/// Whether libvirt's file of a domain has the bar of a migration's source.
+pub(super) async fn is_barred_as_moved(domain: &Domain) -> Result<bool> {
+    let file = file_of_libvirt(domain);
+    let xml = spawn_blocking(move || unless_missing(fs::read_to_string(file))).await??;
+    Ok(xml.is_some_and(|xml| bar::is_moved(&xml)))
 }
 
 fn autostarted() -> Option<SystemTime> {

@@ -339,6 +339,59 @@ fn a_change_of_a_definition_after_its_handover_is_saved() {
     let files = fs::read_dir(lab.folder().join("a-1/state/definitions")).unwrap();
     let mut files = files.map(|entry| entry.unwrap().path().display().to_string());
     let saved = files.find(|path| path.contains(".changed-")).unwrap();
+    let is_named = || site.cli_outcome(&["doctor"]).unwrap().to_string().contains(".changed-");
+    wait_for(is_named);
     hosts[1].virsh(&["define", &saved]).unwrap();
     assert_eq!(definition(&hosts[1]), changed);
+    fs::remove_file(saved).unwrap();
+    wait_for(|| !is_named());
+}
+
+#[test]
+#[ignore = "waits for every attempt of a migration"]
+fn a_domain_stays_if_its_bar_fails_and_loses_a_bar_that_comes_late() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (site, hosts, defined) = start(&lab);
+    // libvirt writes a definition under this name first.
+    let obstacle = hosts[0].folder().join(format!("etc/qemu/{NAME}.xml.new"));
+    fs::create_dir(&obstacle).unwrap();
+    let ended = site.cli_outcome(&["migrate", NAME, "--to", "b-1"]).unwrap();
+    assert!(ended.to_string().contains("cannot bar its definition"), "{ended:#}");
+    ends_on(&site, &hosts, 0, &defined);
+
+    fs::remove_dir(obstacle).unwrap();
+    let bar = "<seclabel type='none' model='rackferry: this domain was handed over to another \
+               host and must not start here, see rackferry doctor'/></domain>";
+    let file = lab.folder().join("web.xml");
+    fs::write(&file, defined.replace("</domain>", bar)).unwrap();
+    hosts[0].virsh(&["define", file.to_str().unwrap()]).unwrap();
+    wait_for(|| definition(&hosts[0]) == defined);
+}
+
+/// The manual names this hazard of `virsh migrate`.
+#[test]
+#[ignore = "shows a limit of libvirt"]
+fn without_rackferry_too_a_definition_is_lost_that_comes_during_a_migration() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let hosts = two_libvirts(&lab);
+    let [from, to] = &hosts;
+    from.start_xml(NAME, &diskless(&lab)).unwrap();
+    let file = lab.folder().join("late.xml");
+    let changed = definition(from).replacen("</uuid>", "</uuid><title>too late</title>", 1);
+    fs::write(&file, changed).unwrap();
+    // QEMU cannot complete within these limits.
+    from.virsh(&["migrate-setspeed", NAME, "1"]).unwrap();
+    from.virsh(&["migrate-setmaxdowntime", NAME, "1"]).unwrap();
+    let stream = format!("unix://{}", to.listening("stock").unwrap().display());
+    let mut virsh = Command::new("virsh");
+    virsh.args(["--connect", &from.uri(), "migrate", "--live", "--persistent", "--undefinesource"]);
+    let mut virsh = virsh.args([NAME, &to.uri(), "--migrateuri", &stream]).spawn().unwrap();
+    wait_for(|| from.virsh(&["domjobinfo", NAME]).unwrap().contains("Memory processed"));
+    from.virsh(&["define", file.to_str().unwrap()]).unwrap();
+    assert!(definition(from).contains("too late"));
+    // The migration may have ended by now.
+    let _ = from.virsh(&["migrate-setspeed", NAME, "1000"]);
+    let _ = from.virsh(&["migrate-setmaxdowntime", NAME, "1000"]);
+    assert!(virsh.wait().unwrap().success());
+    assert_eq!((from.state_of(NAME), definition(to).contains("too late")), (None, false));
 }

@@ -122,6 +122,32 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     lab.down().unwrap();
 }
 
+#[test]
+fn a_target_cannot_start_a_shut_off_domain_while_its_source_has_it() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [here, there] = two_libvirts(&lab);
+    // libvirt gives this label a model, so it takes a bar beside it.
+    define_with(&lab, &here, "web", ["", "", "<seclabel type='none'/>"]);
+    here.virsh(&["autostart", "web"]).unwrap();
+    let defined = here.virsh(&["dumpxml", "web"]).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    let check = || site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
+    wait_for(|| !names(&check()["vms"]).is_empty());
+    // The source can neither save its definition nor get its autostart back, so the move stalls.
+    fs::create_dir_all(lab.folder().join("a-1/state/definitions/web.xml")).unwrap();
+    let links = here.folder().join("etc/qemu/autostart");
+    fs::remove_dir_all(&links).unwrap();
+    fs::write(&links, "").unwrap();
+    site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap();
+    wait_for(|| lab.printed("agent-a-1").matches("a definition stays").count() >= 2);
+    let why = format!("{:#}", there.virsh(&["start", "web"]).unwrap_err());
+    assert!(why.contains("must not start here"), "{why}");
+
+    here.virsh(&["undefine", "web"]).unwrap();
+    wait_for(|| there.virsh(&["list", "--all", "--autostart", "--name"]).unwrap() == "web");
+    assert_eq!(there.virsh(&["dumpxml", "web"]).unwrap(), defined);
+}
+
 /// While a move is undone, its operator starts the domain on the target, or migrates it there: that
 /// QEMU may be its only one.
 #[test]

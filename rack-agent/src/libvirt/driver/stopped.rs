@@ -51,14 +51,15 @@ pub(super) async fn guard(
     if let Err(error) = departure.lock_again().await {
         // A target whose source has died goes on.
         ensure!(!is_alive(&domain), "cannot lock the stopped domain for its handover: {error}");
-        bar.set().await;
-        return Ok(());
+        return bar.set().await;
     }
+    // The bar is there already, unless QEMU has stopped the guest without waiting for its limit. It
+    // comes first, because after its failure the domain must be free to run again.
+    bar.set().await?;
     LATCHED.at(dir).write(&())?;
     note::mark_stream_sent(dir).await?;
     guards::lock::start(departure, dir);
-    // The bar is there already, unless QEMU has stopped the guest without waiting for its limit.
-    if let (Err(error), ()) = tokio::join!(latch.close(), bar.set())
+    if let Err(error) = latch.close().await
         && is_alive(&domain)
     {
         Fallback::NotLatched.report(&domain.name, error);
@@ -127,7 +128,8 @@ impl DomainDriver {
             {
                 Fallback::NotLatched.report(&self.domain.name, error);
             }
-            Bar::new(&self.link, &self.domain, &self.dir).set().await;
+            // Its target may run already, so a failure is left to the guard.
+            Bar::new(&self.link, &self.domain, &self.dir).try_set().await;
             self.is_latch_seen_to.store(true, Ordering::SeqCst);
         }
         Ok(())

@@ -12,6 +12,7 @@ use tracing::warn;
 use super::find_domain;
 use crate::host::storage::{Storage, StorageError};
 use crate::libvirt::Libvirt;
+use crate::libvirt::definitions::is_barred_as_moved;
 use crate::spec::{Device, VmSpec};
 use crate::vm::error::of_domain;
 use crate::vm::manager::backend::Connected;
@@ -110,6 +111,7 @@ impl Toolstack for Libvirt {
 
     async fn restore_definitions(&self, supervisor: &Supervisor) {
         self.hold_adopted(supervisor).await;
+        self.hold_barred(supervisor).await;
         for name in self.definitions(supervisor).held() {
             let is_kept =
                 supervisor.table.standing(&name).is_some_and(|vm| definition::is_kept(&vm));
@@ -175,6 +177,30 @@ impl Libvirt {
             };
             if let Err(error) = held.await {
                 warn!(vm = name, error = format!("{error:#}"), "its definition is not held");
+            }
+        }
+    }
+
+    /// Holds each definition again that has a source's bar although its domain has stayed, so that
+    /// the bar is lifted. libvirt completes a slow define even after the rollback.
+    async fn hold_barred(&self, supervisor: &Supervisor) {
+        let definitions = self.definitions(supervisor);
+        let has_stayed = |vm: &Vm| !vm.is_dead() && definition::is_kept(&vm.status().standing);
+        for vm in supervisor.table.all().into_iter().filter(|vm| has_stayed(vm)) {
+            let Some(driver) = self.driver(&vm) else { continue };
+            let name = vm.name();
+            let held = async {
+                if is_barred_as_moved(driver.domain()).await?
+                    && let Some(_taken) = supervisor.table.take(name).await
+                    && has_stayed(&vm)
+                    && !definitions.is_held(name)
+                {
+                    definitions.hold_late(name, driver.domain()).await?;
+                }
+                anyhow::Ok(())
+            };
+            if let Err(error) = held.await {
+                warn!(vm = name, error = format!("{error:#}"), "its definition may keep a bar");
             }
         }
     }

@@ -28,6 +28,9 @@ pub struct Seen {
     texts: BTreeMap<&'static str, String>,
     /// What must not be larger by more than a tenth, bytes.
     sizes: BTreeMap<&'static str, u64>,
+    /// How often the old host has defined the domain again.
+    bars: usize,
+    is_persistent: bool,
 }
 
 impl Seen {
@@ -36,7 +39,7 @@ impl Seen {
         kind: &Kind,
         [left, at]: [&Libvirt<'_>; 2],
         files: &Files,
-        mut events: [Vec<String>; 2],
+        events: [Vec<String>; 2],
     ) -> Self {
         let (name, disk) = (kind.name, files.disk(kind, at));
         let said = |host: &Libvirt<'_>, arguments: &[&str]| {
@@ -47,24 +50,20 @@ impl Seen {
         let is_kept = |line: &&str| {
             !["Id:", "CPU time:", "Autostart:"].iter().any(|one| line.starts_with(one))
         };
-        // The source defines the domain to bar it.
-        events[0].retain(|event| !event.starts_with("Defined Updated"));
+        let [mut source, mut target] = events;
+        let is_bar = |event: &mut String| event.starts_with("Defined Updated");
+        let bars = source.extract_if(.., is_bar).count();
         // The target is sent the definition earlier, and defines it again to lift its bar.
-        let [source, target] = events.map(|mut events| {
-            events.sort_by_key(|event| !event.starts_with("Defined"));
-            events.dedup_by(|later, first| {
-                later.starts_with("Defined Updated") && first.starts_with("Defined")
-            });
-            events.join(", ")
-        });
+        target.sort_by_key(|event| !event.starts_with("Defined"));
+        target.dedup_by(|later, first| is_bar(later) && first.starts_with("Defined"));
         let texts = [
             ("state", said(at, &["domstate", "--reason"])),
             ("dominfo", info.lines().filter(is_kept).collect::<Vec<_>>().join("\n")),
             ("definition", definition(at, name)),
             ("live XML", unnumbered(&said(at, &["dumpxml", "--security-info"]))),
             ("state on the old host", said(left, &["domstate"])),
-            ("events on the old host", source),
-            ("events on the new host", target),
+            ("events on the old host", source.join(", ")),
+            ("events on the new host", target.join(", ")),
             ("owner of the disk", owner(&disk)),
             ("files on the old host", own_files(left, kind, &uuid)),
             ("files on the new host", own_files(at, kind, &uuid)),
@@ -78,7 +77,7 @@ impl Seen {
             ("resident memory", memory.resident),
             ("memory outside of huge pages", memory.resident - memory.huge),
         ];
-        Self { texts: texts.into(), sizes: sizes.into() }
+        Self { texts: texts.into(), sizes: sizes.into(), bars, is_persistent: kind.persistent }
     }
 
     /// How this differs from what `virsh migrate` has left.
@@ -94,7 +93,10 @@ impl Seen {
         let sizes = sizes.filter(|(_, size, theirs)| **size > theirs + theirs / 10 + SLACK_BYTES);
         let sizes =
             sizes.map(|(what, size, theirs)| format!("{what}: {size}, with virsh {theirs}"));
-        texts.chain(sizes).collect()
+        // Rackferry's source defines the domain once, to bar it.
+        let bars = (self.bars != oracle.bars + usize::from(self.is_persistent))
+            .then(|| format!("defined again: {} times, with virsh {}", self.bars, oracle.bars));
+        texts.chain(sizes).chain(bars).collect()
     }
 }
 

@@ -118,15 +118,21 @@ impl Bar {
         Self { link, domain, dir, is_settled: Arc::default() }
     }
 
-    /// Bars the definition, unless that is done. After a failure the guard tries again.
-    pub(in super::super) async fn set(&self) {
+    /// Bars the definition, unless that is done. A domain whose QEMU has ended may be unknown to
+    /// libvirt by now, and its target goes on, so that is no failure.
+    pub(in super::super) async fn set(&self) -> Result<()> {
         let Self { link, domain, dir, is_settled } = self;
         let bar = || within(async { set_bar(&link.client().await?, domain, dir).await });
-        // A domain whose QEMU has ended may be unknown to libvirt by now.
-        if let Err(error) = is_settled.get_or_try_init(bar).await
-            && is_alive(domain)
-        {
-            Fallback::NotBarred.report(&domain.name, format!("{error:#}"));
+        match is_settled.get_or_try_init(bar).await {
+            Err(error) if is_alive(domain) => Err(error.context("cannot bar its definition")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Like [`Self::set`], where a later attempt follows a failure.
+    pub(in super::super) async fn try_set(&self) {
+        if let Err(error) = self.set().await {
+            Fallback::NotBarred.report(&self.domain.name, format!("{error:#}"));
         }
     }
 

@@ -113,7 +113,7 @@ impl LeavingVm for Leaving {
         let latch = self.latch.clone();
         let bar = self.is_defined_at_target.then(|| self.bar.clone());
         tokio::spawn(async move {
-            let barred = OptionFuture::from(bar.as_ref().map(Bar::set));
+            let barred = OptionFuture::from(bar.as_ref().map(Bar::try_set));
             // The guest runs until it has the limit, so these two stay out of the downtime.
             if let (Err(error), _) = tokio::join!(latch.prepare(), barred)
                 && *stage.borrow() == Stage::Sending

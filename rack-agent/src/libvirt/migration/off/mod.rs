@@ -12,7 +12,7 @@ use rackferry_proto::v1::{self, DefinitionStep, FindingCode};
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use crate::libvirt::{Definitions, Domains, Libvirt, off, preflight};
+use crate::libvirt::{Definitions, Domains, Libvirt, bar, off, preflight};
 use crate::migration::moves::AgentContext;
 use crate::migration::preflight::{blocks, network_disks, warns};
 use crate::vm::identity::vm_name;
@@ -98,6 +98,7 @@ async fn do_step(
             report.no_domain = !client.call(call::is_persistent(&domain)).await?;
             if !report.no_domain && step == DefinitionStep::Autostart {
                 ensure!(!host.definitions.is_held(&vm_name(&domain)), HELD);
+                host.lift_bar(&domain).await?;
                 off::set_autostart(&client, &domain, order.autostart).await?;
                 host.keep_disks().await?;
             } else if !report.no_domain {
@@ -226,14 +227,26 @@ impl Host<'_> {
         bail!(Obstacle { cause: cause.to_owned(), remedy })
     }
 
-    async fn define(&self, domain: &Domain, definition: v1::Definition) -> Result<()> {
+    /// The definition is barred, because its source still has the domain.
+    async fn define(&self, domain: &Domain, mut definition: v1::Definition) -> Result<()> {
         let name = vm_name(domain);
         self.definitions.keep_copy(&name, &definition.xml).await?;
         // A hold is left if its operator has ended the domain in mid-move, and undefined it since.
         self.definitions.release(&name).await?;
+        definition.xml = bar::set_arriving(&definition.xml);
         off::define(self.client, self.vms.storage(), domain, definition).await?;
         info!(vm = name, "a domain that is shut off is defined");
         self.report().await
+    }
+
+    /// A host is told a domain's autostart only when the domain belongs to it.
+    async fn lift_bar(&self, domain: &Domain) -> Result<()> {
+        let xml = self.client.call(call::definition(domain)).await?;
+        if bar::is_arriving(&xml) {
+            let lifted = self.client.call(call::define(&bar::set(&xml, false))).await;
+            lifted.context("cannot lift its bar")?;
+        }
+        Ok(())
     }
 
     async fn remove(&self, domain: &Domain, order: &v1::DefinitionOrder) -> Result<()> {

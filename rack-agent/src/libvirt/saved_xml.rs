@@ -1,0 +1,103 @@
+//! XML that stays in `definitions` in the state directory when libvirt forgets it.
+
+use std::io;
+use std::path::Path;
+
+use anyhow::Result;
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::wire::{Domain, call};
+use rackferry_model::ProblemCode;
+use rackferry_model::control::HostProblem;
+use tracing::warn;
+
+use crate::host::note::{Note, kinds};
+use crate::metrics::Fallback;
+
+/// The last definition that has left or come. Late changes are of this kind too.
+pub(super) const LAST: Note<String> = Note::text(&kinds::LAST_DEFINITION);
+const SNAPSHOTS: Note<String> = Note::text(&kinds::SNAPSHOTS);
+/// Stands between a VM's name and the hash in the name of a late change.
+const CHANGED: &str = ".changed-";
+const HASH_DIGITS: usize = 8;
+
+/// The name of a file that replaces no earlier one with another text.
+fn hashed(name: &str, kind: &str, text: &str) -> String {
+    format!("{name}{kind}{}", &blake3::hash(text.as_bytes()).to_hex()[..HASH_DIGITS])
+}
+
+/// Saves libvirt's descriptions of a domain's snapshots, which no other host has. False if it has
+/// none.
+pub(super) async fn keep_snapshots(
+    state_dir: &Path,
+    name: &str,
+    client: &Client,
+    domain: &Domain,
+) -> Result<bool> {
+    let count = client.call(call::snapshots(domain)).await?;
+    if count == 0 {
+        return Ok(false);
+    }
+    let mut all = String::new();
+    for snapshot in client.call(call::snapshot::names(domain, count)).await? {
+        all += &client.call(call::snapshot::xml(domain, &snapshot)).await?;
+    }
+    let file = hashed(name, ".snapshots-", &all);
+    warn!(vm = name, file, "libvirt is to forget the domain's snapshots, so they are saved");
+    SNAPSHOTS.of(state_dir, file).save(&all).await?;
+    Ok(true)
+}
+
+/// Saves a definition that was changed too late for its target.
+pub(super) async fn keep_change(state_dir: &Path, name: &str, xml: &str) -> Result<()> {
+    let file = LAST.of(state_dir, hashed(name, CHANGED, xml));
+    file.save(&xml.to_owned()).await?;
+    Fallback::DefinitionChanged.report(name, why_kept(name, file.path()));
+    Ok(())
+}
+
+fn why_kept(name: &str, path: &Path) -> String {
+    let path = path.display();
+    format!(
+        "the definition of {name} was changed here too late for its target; {path} has the change"
+    )
+}
+
+/// A problem for each saved change, until its operator deletes the file. Blocks.
+pub(crate) fn late_changes(state_dir: &Path) -> io::Result<Vec<HostProblem>> {
+    let problem = |file: &String| {
+        let (name, hash) = file.rsplit_once(CHANGED)?;
+        let is_hash = hash.len() == HASH_DIGITS && hash.bytes().all(|it| it.is_ascii_hexdigit());
+        is_hash.then(|| HostProblem {
+            code: ProblemCode::Leftover,
+            vm: None,
+            cause: why_kept(name, LAST.of(state_dir, file).path()),
+            fix: "compare that file with the definition on the host that has the domain now, and \
+                  make the change there. Then delete the file"
+                .to_owned(),
+        })
+    };
+    Ok(LAST.names(state_dir)?.iter().filter_map(problem).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_late_change_is_a_problem_and_no_other_copy_is() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path();
+        for name in ["web", "db.changed-once"] {
+            LAST.of(state, name).save(&"<sent/>".to_owned()).await.unwrap();
+        }
+        assert_eq!(late_changes(state).unwrap(), []);
+        for xml in ["<one/>", "<other/>", "<one/>"] {
+            keep_change(state, "web", xml).await.unwrap();
+        }
+        let found = late_changes(state).unwrap();
+        assert_eq!(found.len(), 2);
+        let file = LAST.of(state, hashed("web", CHANGED, "<other/>"));
+        assert_eq!(file.read().unwrap().unwrap(), "<other/>");
+        assert!(found.iter().any(|it| it.cause.contains(file.path().to_str().unwrap())));
+    }
+}
