@@ -80,3 +80,32 @@ async fn a_source_without_vms_and_with_one_that_does_not_answer_is_not_empty() {
     assert_eq!(reason_of(&refused), Some(Reason::NotEmpty));
     assert!(refused.message().contains("VM dumb (its QEMU does not answer)"), "{refused:?}");
 }
+
+#[tokio::test]
+async fn a_source_is_called_empty_only_by_a_list_that_follows_the_question() {
+    let dir = tempfile::tempdir().unwrap();
+    let coordinator = Coordinator::start(dir.path(), free_port()).await;
+    let source = Agent::connect(&coordinator, "a1", "a", vec![]).await;
+    let _target = Agent::connect(&coordinator, "b1", "b", vec![]).await;
+    source.report(vec![]).await;
+    let id = create(&coordinator, request("r")).await.id;
+    assert_eq!(watched(&coordinator, &id).await.state(), EvacuationState::Done);
+
+    let mut client = EvacuationServiceClient::new(coordinator.channel().await);
+    let mut other = client.clone();
+    let get = other.get_evacuation(GetEvacuationRequest { id, ask_sources: true });
+    let asked = async { tokio::join!(get, client.create_evacuation(request("again"))) };
+    // The agent's lists come late, as after a freeze.
+    let lists = async {
+        loop {
+            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+            source.report(vec![vm("new", RunState::Unknown, "")]).await;
+        }
+    };
+    let (got, again) = tokio::select! {
+        answers = asked => answers,
+        () = lists => unreachable!(),
+    };
+    assert_eq!(got.unwrap().into_inner().since_end[0].vm, "new");
+    assert_eq!(reason_of(&again.unwrap_err()), Some(Reason::NotEmpty));
+}

@@ -37,6 +37,8 @@ enum Acts {
     Stuck,
     /// Names a VM that cannot move, or that stays.
     Keep,
+    /// The evacuation is done, and the agent of a source has disconnected since.
+    Silent,
 }
 
 struct Fake(Acts);
@@ -55,7 +57,7 @@ impl Fake {
             Acts::Refuse(reason) => return Err(refuse(reason, "because")),
             Acts::End(state, result_code) => (state, result_code),
             Acts::Never | Acts::Late | Acts::Stuck => (EvacuationState::Running, 0),
-            Acts::Keep => (EvacuationState::Done, 0),
+            Acts::Keep | Acts::Silent => (EvacuationState::Done, 0),
         };
         let one = |vm: &str, phase: v1::Phase| v1::Migration {
             vm: vm.to_owned(),
@@ -144,11 +146,15 @@ impl EvacuationService for Fake {
 
     async fn get_evacuation(
         &self,
-        _: Request<GetEvacuationRequest>,
+        request: Request<GetEvacuationRequest>,
     ) -> Reply<GetEvacuationResponse> {
         let come = v1::StayingVm { vm: "new".to_owned(), ..v1::StayingVm::default() };
         let since_end = Vec::from_iter(matches!(self.0, Acts::Keep).then_some(come));
-        Ok(Response::new(GetEvacuationResponse { evacuation: Some(self.evacuation()?), since_end }))
+        let mut evacuation = self.evacuation()?;
+        if matches!(self.0, Acts::Silent) && request.get_ref().ask_sources {
+            evacuation.silent_hosts.push("a1".to_owned());
+        }
+        Ok(Response::new(GetEvacuationResponse { evacuation: Some(evacuation), since_end }))
     }
 
     async fn list_evacuations(
@@ -381,6 +387,20 @@ async fn what_is_not_over_is_6() {
     }
     let list = rackferry(&serve(Acts::Never).await, &["status"]).await;
     assert_eq!(list.status.code(), Some(0), "a list is complete");
+}
+
+#[tokio::test]
+async fn a_silent_source_is_named_and_fails_whatever_waits_for_the_end() {
+    let address = serve(Acts::Silent).await;
+    for (args, code) in
+        [(&EVACUATE[..], 4), (&["status", "evac-7", "--watch"], 4), (&["status", "evac-7"], 0)]
+    {
+        let output = rackferry(&address, args).await;
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{text}");
+        assert!(text.contains("No agent is connected on a1"), "{text}");
+        assert!(!text.contains("The sources are empty"), "{text}");
+    }
 }
 
 #[tokio::test]

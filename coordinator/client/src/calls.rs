@@ -179,10 +179,13 @@ impl Client {
         one(rpc!(self, evacuations.get_evacuation, request).await?.evacuation, "evacuation")
     }
 
-    /// What is on the sources of an evacuation by now, if that has ended with them empty.
-    pub async fn since_end(&self, id: &str) -> Result<Vec<view::Staying>, Error> {
-        let request = v1::GetEvacuationRequest { id: id.into(), ask_sources: false };
-        Ok(all(rpc!(self, evacuations.get_evacuation, request).await?.since_end))
+    /// An evacuation, after the agents of its sources were asked what is there now. The sources can
+    /// be switched off only if it is done, and `staying` and `silent_hosts` are empty.
+    pub async fn ask_sources(&self, id: &str) -> Result<view::Evacuation, Error> {
+        let request = v1::GetEvacuationRequest { id: id.into(), ask_sources: true };
+        let answer = rpc!(self, evacuations.get_evacuation, request).await?;
+        let evacuation: view::Evacuation = one(answer.evacuation, "evacuation")?;
+        Ok(view::Evacuation { staying: all(answer.since_end), ..evacuation })
     }
 
     pub async fn pause(&self, id: &str) -> Result<view::Evacuation, Error> {

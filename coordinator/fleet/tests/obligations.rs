@@ -244,3 +244,40 @@ fn what_comes_after_an_evacuation_is_named_but_a_host_that_is_switched_off_is_no
     desk.connect("a1", "a", "again", vec![vm("new", RunState::Running)]);
     assert_eq!(desk.fleet.since_end(id).vms[0].vm, "new".into());
 }
+
+#[test]
+fn a_source_is_empty_only_by_its_second_list_after_an_answer() {
+    let (mut desk, a, _) = two_hosts(vec![]);
+    let id = desk.evacuate("a", "b");
+    desk.pass(SECOND);
+    desk.report(a, vec![]);
+    desk.report(a, vec![]);
+    let unanswered = desk.fleet.remains_after_roll_call(id, &[].into());
+    assert_eq!(unanswered.vms[0].why, "its agent does not answer, so they are not known");
+    let answered = desk.now;
+    let answers = [("a1".into(), answered)].into();
+    for _ in 0..2 {
+        assert_eq!(desk.fleet.agent_to_ask(&"a1".into(), Some(answered)), Some(a));
+        assert_eq!(desk.fleet.remains_after_roll_call(id, &answers), unanswered);
+        desk.pass(SECOND);
+        desk.report(a, vec![]);
+    }
+    assert_eq!(desk.fleet.agent_to_ask(&"a1".into(), Some(answered)), None);
+    assert!(desk.fleet.remains_after_roll_call(id, &answers).is_empty());
+}
+
+#[test]
+fn only_a_source_that_was_heard_after_the_end_may_have_been_switched_off() {
+    for is_heard in [true, false] {
+        let (mut desk, a, _) = two_hosts(vec![]);
+        let id = desk.evacuate("a", "b");
+        desk.pass(SECOND);
+        if is_heard {
+            desk.report(a, vec![]);
+        }
+        desk.handle(Event::Disconnected(a));
+        let remains = desk.fleet.remains_after_roll_call(id, &[].into());
+        let expected = if is_heard { (1, 0) } else { (0, 1) };
+        assert_eq!((remains.silent.len(), remains.vms.len()), expected, "{remains}");
+    }
+}

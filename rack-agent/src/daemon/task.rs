@@ -250,6 +250,10 @@ impl Task {
                 self.answer(check::backup(self.agent.protector.context(), order));
             }
             Down::CheckSource(order) => {
+                // A coordinator that asks about the whole host may wait for new lists.
+                if order.vm.is_empty() {
+                    self.handle(Event::Changed, None);
+                }
                 self.answer(preflight::check_source(self.agent.context.preflight.clone(), order));
             }
             Down::CheckTarget(order) => {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rackferry_fleet::{Hello, Order, Said};
+use rackferry_fleet::{EvacuationId, Hello, Order, Said};
 
 use crate::clock::{MS, SECOND};
 use crate::world::{Happening, World};
@@ -29,6 +29,10 @@ pub enum Frame {
     Said(Box<Said>),
     /// A coordinator's order.
     Order(Box<Order>),
+    /// A question of the roll call after an evacuation.
+    Question(EvacuationId),
+    /// The agent of this host answers it.
+    Answer(EvacuationId, usize),
     /// A source session calls its target: migration and generation.
     Call(u64, u64),
     /// It was expected.

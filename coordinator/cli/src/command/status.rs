@@ -14,8 +14,8 @@ pub async fn run(context: &Context, args: Status) -> Result<Code, Failure> {
     if args.watch {
         return watch::show(context, &id, &[], None, watch::Until::End).await;
     }
-    let evacuation = context.client.evacuation(&id).await?;
-    let (code, since_end) = watch::ending_now(context, &evacuation, &[]).await?;
+    let mut evacuation = context.client.evacuation(&id).await?;
+    let (code, since_end) = watch::ending_now(context, &mut evacuation, &[]).await?;
     let mut lower = String::new();
     if !evacuation.evacuation_options.link_limits.is_empty() && !ending::is_over(&evacuation) {
         lower = render::site::lower_limits(&context.client.links().await?, &evacuation.id);

@@ -48,8 +48,11 @@ pub async fn show(
     });
     let last = last.await?;
     progress.finish();
-    let evacuation = last.unwrap_or_else(|| unseen(id));
-    let (code, staying) = ending_now(context, &evacuation, staying).await?;
+    let mut evacuation = last.unwrap_or_else(|| unseen(id));
+    let (code, staying) = ending_now(context, &mut evacuation, staying).await?;
+    // Whoever waits for the end may cut the power next.
+    let is_unknown = code == Code::Done && !evacuation.silent_hosts.is_empty();
+    let code = if is_unknown { Code::Incomplete } else { code };
     let sources = sources_now(context, &evacuation, code).await;
     let text = || {
         if ending::is_over(&evacuation) {
@@ -67,15 +70,17 @@ pub async fn show(
 }
 
 /// The exit code of an evacuation, and the VMs that it leaves behind: `staying`, or else those that
-/// have come since its end. Exit code 0 says that the sources are empty now, not that they once were.
+/// have come since its end. Sources that may have been switched off become its `silent_hosts`.
 pub async fn ending_now(
     context: &Context,
-    evacuation: &Evacuation,
+    evacuation: &mut Evacuation,
     staying: &[Staying],
 ) -> Result<(Code, Vec<Staying>), Failure> {
     match ending::of_evacuation(evacuation) {
         Code::Done if staying.is_empty() => {
-            let come = context.client.since_end(&evacuation.id).await?;
+            let Evacuation { staying: come, silent_hosts, .. } =
+                context.client.ask_sources(&evacuation.id).await?;
+            evacuation.silent_hosts = silent_hosts;
             if come.is_empty() {
                 return Ok((Code::Done, come));
             }

@@ -60,6 +60,16 @@ pub fn remaining(evacuation: &Evacuation) -> String {
     if none || evacuation.state == EvacuationState::Cancelled {
         return String::new();
     }
+    if evacuation.state == EvacuationState::Done && remaining.is_empty() {
+        let hosts = Vec::from_iter(silent_hosts.iter().map(String::as_str));
+        return format!(
+            "\n\nNo agent is connected on {}, so it is not known what runs there now.\nThat is \
+             normal after a power-off. Switch no host off that is still on until this exits with \
+             0: rackferry status {} --watch",
+            first_names(&hosts, NAMED),
+            evacuation.id
+        );
+    }
     let mut text = format!("\n\nThe sources may not be empty, {}:", counted(remaining.len(), "VM"));
     remaining.iter().for_each(|one| text += &stays(one));
     for host in silent_hosts {
@@ -68,10 +78,10 @@ pub fn remaining(evacuation: &Evacuation) -> String {
     text
 }
 
-/// What has come to the sources after they were empty.
+/// What has come to the sources after they were empty, or may have.
 pub fn since_end(vms: &[Staying]) -> String {
     let each: String = vms.iter().map(stays).collect();
-    format!("The sources are not empty any more, {}:{each}\n", counted(vms.len(), "VM"))
+    format!("The sources are not empty any more, or not known to be:{each}\n")
 }
 
 /// Whether the sources are empty, and which of them are cordoned, by the `hosts` of the site.

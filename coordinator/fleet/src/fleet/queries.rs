@@ -30,6 +30,7 @@ use crate::{
         left_out::Plan,
         planned, remains,
         restore::{self, Origin, Restore, RestoreRequest},
+        roll_call::{self, Answers},
         ruling::{self, Ruling},
         survey::{self, Survey, Surveying},
         way_back,
@@ -317,6 +318,26 @@ impl Fleet {
 
     pub fn since_end(&self, id: EvacuationId) -> Remains {
         remains::since_end(&self.state, id)
+    }
+
+    pub fn hosts_to_empty(&self, places: &[String]) -> BTreeSet<HostName> {
+        roll_call::hosts_of(&self.state, places)
+    }
+
+    pub fn emptied_by(&self, id: EvacuationId) -> BTreeSet<HostName> {
+        roll_call::emptied_by(&self.state, id)
+    }
+
+    pub fn agent_to_ask(&self, host: &HostName, answered: Option<Moment>) -> Option<Connection> {
+        roll_call::to_ask(&self.state, host, answered)
+    }
+
+    pub fn unheard(&self, hosts: BTreeSet<HostName>, answers: &Answers) -> Vec<HostName> {
+        roll_call::unheard(&self.state, hosts, answers)
+    }
+
+    pub fn remains_after_roll_call(&self, id: EvacuationId, answers: &Answers) -> Remains {
+        roll_call::remains_after(&self.state, id, answers)
     }
 
     pub fn plan_restore(&self, id: EvacuationId) -> Result<Restore, Refusal> {

@@ -150,6 +150,7 @@ impl Ownership {
 
     /// Everything that follows from a host's complete list.
     fn listed(&mut self, state: &mut State, host: &HostName, hello: bool) {
+        state.reports.note_list(host, state.now);
         for id in state.active_on(host) {
             attested::hear_list(state, id, host, hello);
             attested::notice_restart(state, id, host);

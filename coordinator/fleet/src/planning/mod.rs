@@ -15,6 +15,7 @@ pub(crate) mod prune;
 pub(crate) mod remains;
 pub(crate) mod repair;
 pub(crate) mod restore;
+pub(crate) mod roll_call;
 pub(crate) mod ruling;
 mod selection;
 pub(crate) mod survey;

@@ -91,15 +91,17 @@ pub(super) fn remains_of(state: &State, evacuation: &EvacuationRecord) -> Remain
     remains_on(state, &hosts, &whys)
 }
 
-/// What needs the sources of an evacuation now, although it has ended with them empty. A host that
-/// has been switched off since does not count.
+/// What is known to need the sources of an evacuation, although it has ended with them empty. Only
+/// a roll call shows that nothing else does.
 pub(crate) fn since_end(state: &State, id: EvacuationId) -> Remains {
-    match views::evacuation(state, id) {
-        Some(view) if view.state == EvacuationState::Done => {
-            Remains { silent: Vec::new(), ..remains_of(state, view.record) }
-        }
-        _ => Remains::default(),
-    }
+    let remains = done(state, id).map(|record| remains_of(state, record));
+    Remains { silent: Vec::new(), ..remains.unwrap_or_default() }
+}
+
+/// An evacuation, if it has ended with its sources empty.
+pub(super) fn done(state: &State, id: EvacuationId) -> Option<&EvacuationRecord> {
+    let view = views::evacuation(state, id)?;
+    (view.state == EvacuationState::Done).then_some(view.record)
 }
 
 /// Backups leave these hosts once the request has cordoned them.

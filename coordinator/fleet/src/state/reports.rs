@@ -204,6 +204,13 @@ impl Astray {
     }
 }
 
+/// When a host's last two lists of VMs arrived.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Lists {
+    pub(crate) last: Moment,
+    before: Option<Moment>,
+}
+
 /// What agents have reported to this leader. The rules of ownership write it; all others read it.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
@@ -212,6 +219,10 @@ pub(crate) struct Reports {
     pub(crate) began: Moment,
     /// Since when a host is without agent, as far as this process has seen.
     pub(crate) silent_since: BTreeMap<HostName, Moment>,
+    /// These outlast the connections of their agents.
+    pub(crate) lists: BTreeMap<HostName, Lists>,
+    /// When domains of suspend groups last went off record.
+    pub(crate) vanished: BTreeMap<VmName, Moment>,
     /// VMs that run where they should not.
     pub(crate) astray: Astray,
     /// Copies of VMs that other hosts own, and whose QEMUs do not say whether they run.
@@ -232,5 +243,15 @@ impl Reports {
     pub(crate) fn new(store: &Store, now: Moment) -> Self {
         let silent_since = store.hosts().keys().map(|host| (host.clone(), now)).collect();
         Self { began: now, silent_since, ..Self::default() }
+    }
+
+    pub(crate) fn note_list(&mut self, host: &HostName, now: Moment) {
+        let before = self.lists.get(host).map(|lists| lists.last);
+        self.lists.insert(host.clone(), Lists { last: now, before });
+    }
+
+    /// Whether a host's agent began its last list after a list that arrived after this moment.
+    pub(crate) fn has_listed_since(&self, host: &HostName, moment: Moment) -> bool {
+        self.lists.get(host).is_some_and(|lists| lists.before > Some(moment))
     }
 }

@@ -2,6 +2,7 @@
 
 mod plan;
 mod restore;
+mod roll_call;
 
 use std::{
     collections::BTreeSet,
@@ -10,7 +11,7 @@ use std::{
 
 use rackferry_fleet::{
     Act, Done, EvacuationId, EvacuationRequest, Fleet, Plan, Published, Refusal, Remains, Revision,
-    WaitCode,
+    WaitCode, shorten,
 };
 use rackferry_forecast::Transfer;
 use rackferry_model::label;
@@ -54,6 +55,10 @@ pub(super) fn id(text: &str) -> Result<EvacuationId, Status> {
 fn view(fleet: &Fleet, id: EvacuationId) -> Result<Evacuation, Refusal> {
     let view = fleet.evacuation(id).ok_or(Refusal::UnknownEvacuation(id))?;
     Ok(convert::evacuation(&view, fleet.calendar()))
+}
+
+fn is_nothing_to_move<T>(outcome: &Result<T, Status>) -> bool {
+    outcome.as_ref().err().and_then(reason_of) == Some(Reason::NothingToMove)
 }
 
 fn is_over(evacuation: &Evacuation) -> bool {
@@ -100,7 +105,22 @@ impl Evacuations {
         let mut warnings = self.judge_selector(selector, is_new).await?;
         let wanted = request.clone();
         let short = self.handle.ask(move |fleet, _| fleet.reserve_warning(&wanted)).await?;
-        match Box::pin(self.plan_or_start(request, planned, validate_only, act)).await {
+        let attempt = || {
+            let (request, planned) = (request.clone(), planned.clone());
+            Box::pin(self.plan_or_start(request, planned, validate_only, act.clone()))
+        };
+        let mut outcome = attempt().await;
+        // This answer says that the sources can be switched off, so their last lists will not do.
+        if !validate_only && is_nothing_to_move(&outcome) {
+            let unheard = roll_call::unheard(&self.handle, request.sources.clone()).await?;
+            outcome = attempt().await;
+            if !unheard.is_empty() && is_nothing_to_move(&outcome) {
+                let hosts = shorten(&unheard);
+                let why = format!("the sources may not be empty: no agent answers on {hosts}");
+                outcome = Err(refuse(Reason::NotEmpty, why));
+            }
+        }
+        match outcome {
             Ok(mut answer) => {
                 warnings.append(&mut answer.warnings);
                 warnings.extend(short);
@@ -219,9 +239,16 @@ impl EvacuationService for Evacuations {
         &self,
         request: Request<GetEvacuationRequest>,
     ) -> Reply<GetEvacuationResponse> {
-        let evacuation = self.get(id(&request.into_inner().id)?).await?;
-        let since_end = self.since_end(&evacuation).await?.vms;
-        let since_end = since_end.into_iter().map(convert::staying).collect();
+        let GetEvacuationRequest { id: text, ask_sources } = request.into_inner();
+        let id = id(&text)?;
+        let mut evacuation = self.get(id).await?;
+        let remains = if ask_sources && evacuation.state() == EvacuationState::Done {
+            roll_call::remains(&self.handle, id).await?
+        } else {
+            self.since_end(&evacuation).await?
+        };
+        evacuation.silent_hosts.extend(remains.silent.iter().map(ToString::to_string));
+        let since_end = remains.vms.into_iter().map(convert::staying).collect();
         Ok(Response::new(GetEvacuationResponse { evacuation: Some(evacuation), since_end }))
     }
 

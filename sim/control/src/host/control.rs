@@ -104,6 +104,10 @@ impl World {
             }
             Frame::NotLeader(Some(leader)) => agent.dial_next = leader,
             Frame::Order(order) => self.obey(host, *order),
+            Frame::Question(evacuation) => {
+                self.send(id, 0, Frame::Answer(evacuation, host));
+                self.agent_event(host, Event::Changed);
+            }
             _ => {}
         }
     }

@@ -6,7 +6,7 @@ mod out;
 use std::collections::{BTreeMap, VecDeque};
 
 use rackferry_fleet::{
-    Connection, Decision, Fleet, Hello, JobCall, JobState, Leader as Turns, Mark, Outputs, Record,
+    Connection, Decision, EvacuationId, Fleet, Hello, JobCall, JobState, Leader as Turns, Mark, Outputs, Record,
     Said,
 };
 
@@ -25,6 +25,8 @@ pub enum Input {
     Disconnected(ConnId),
     /// It says something.
     Said(ConnId, Box<Said>),
+    /// The agent of this host answers the roll call after an evacuation.
+    Answer(EvacuationId, usize),
     /// A client asks.
     Call(CallId),
     /// Time passes.
@@ -111,6 +113,7 @@ impl World {
         match frame {
             Frame::Hello(hello) => self.input(node, Input::Connected(id, hello)),
             Frame::Said(said) => self.input(node, Input::Said(id, said)),
+            Frame::Answer(evacuation, host) => self.input(node, Input::Answer(evacuation, host)),
             _ => {}
         }
     }
@@ -227,6 +230,10 @@ impl World {
             Input::Said(id, said) => {
                 let connection = leader.connection_of(id)?;
                 leader.turns.as_mut()?.hear(connection, *said, now);
+            }
+            Input::Answer(evacuation, host) => {
+                let answers = &mut self.operator.roll_calls.get_mut(&evacuation)?.answers;
+                answers.entry(self.hosts[host].name.clone()).or_insert(now);
             }
             Input::Tick => {
                 if let Some(clocks) = clocks {

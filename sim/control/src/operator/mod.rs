@@ -9,12 +9,15 @@ mod maintenance;
 mod unsafe_virsh;
 mod virsh;
 
+use std::collections::BTreeMap;
+
 use rackferry_fleet::{
     BatchId, BatchRequest, Effect, EvacuationId, EvacuationRequest, Fleet, HostName, Installation,
     Link, LinkLimit, MigrationId, MigrationRequest, Moment, Plan, RestoreRequest, TokenRecord,
     Topology, VmName,
 };
 
+pub use self::maintenance::RollCall;
 use crate::clock::SECOND;
 use crate::jobs::members;
 
@@ -66,7 +69,7 @@ pub enum Request {
     /// Bring the VMs of an evacuation back.
     Restore(RestoreRequest),
     /// Say which hosts an evacuation has emptied, if they are still empty.
-    Emptied(EvacuationId),
+    Emptied(EvacuationId, RollCall),
     /// Hand out a token with this digest to a host.
     Token(HostName, String),
     /// A host uses a token up.
@@ -115,6 +118,10 @@ pub struct Operator {
     pub migrations: Vec<MigrationId>,
     /// Batches that balancers were told of.
     pub batches: Vec<BatchId>,
+    /// Roll calls that its commands wait for.
+    pub roll_calls: BTreeMap<EvacuationId, RollCall>,
+    /// When it last moved a domain to a host by `virsh migrate`.
+    arrivals: BTreeMap<usize, u64>,
     /// Evacuations it has planned and not started.
     plans: Vec<(EvacuationRequest, Plan)>,
     /// Tokens it has handed out, each to a host.
@@ -181,7 +188,7 @@ impl Operator {
                 let restored = fleet.restore_evacuation(request, now, out);
                 restored.map(|(id, _)| Reply::Evacuation(id))
             }
-            Request::Emptied(id) => Ok(maintenance::emptied(fleet, *id)),
+            Request::Emptied(id, roll_call) => Ok(maintenance::emptied(fleet, *id, roll_call)),
             Request::Token(host, digest) => {
                 let host = host.clone();
                 let digest = digest.clone();

@@ -37,6 +37,7 @@ impl World {
         self.trace.say(self.clock.now, || {
             format!("virsh migrate v{vm} from host {from} to host {to}, cut: {is_cut}")
         });
+        self.operator.arrivals.insert(to, self.clock.now);
         let left = std::mem::take(&mut self.hosts[from].domains[vm]);
         let whole = left.definition.is_some_and(|it| it.whole);
         let arrived = &mut self.hosts[to].domains[vm];

@@ -1,0 +1,60 @@
+//! Asks the agents of hosts that are about to be called empty. The fleet judges the answers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures::future::try_join_all;
+use rackferry_fleet::{EvacuationId, HostName, Moment, Remains};
+use rackferry_proto::v1::CheckSource;
+
+use crate::{driver::Handle, gate::Away, questions::Question, service::agents_back};
+
+/// How long an agent has for its answer and its lists. One that is frozen or cut off has been
+/// disconnected by then.
+const WITHIN: Duration = Duration::from_secs(20);
+/// The pause between two questions. Each brings a list forward, except from agents of 0.5.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// What is on the sources of an evacuation that is done, or may be. Cancel safe.
+pub(super) async fn remains(handle: &Handle, id: EvacuationId) -> Result<Remains, Away> {
+    let hosts = handle.ask(move |fleet, _| fleet.emptied_by(id)).await?;
+    let answers = answers(handle, &hosts).await?;
+    handle.ask(move |fleet, _| fleet.remains_after_roll_call(id, &answers)).await
+}
+
+/// Gets new lists of the hosts of some places, and returns the hosts that give none. Cancel safe.
+pub(super) async fn unheard(handle: &Handle, places: Vec<String>) -> Result<Vec<HostName>, Away> {
+    let hosts = handle.ask(move |fleet, _| fleet.hosts_to_empty(&places)).await?;
+    let answers = answers(handle, &hosts).await?;
+    handle.ask(move |fleet, _| fleet.unheard(hosts, &answers)).await
+}
+
+async fn answers(
+    handle: &Handle,
+    hosts: &BTreeSet<HostName>,
+) -> Result<BTreeMap<HostName, Moment>, Away> {
+    agents_back(handle).await?;
+    let answers = try_join_all(hosts.iter().map(|host| answer_in_time(handle, host))).await?;
+    Ok(hosts.iter().zip(answers).filter_map(|(host, at)| Some((host.clone(), at?))).collect())
+}
+
+async fn answer_in_time(handle: &Handle, host: &HostName) -> Result<Option<Moment>, Away> {
+    tokio::time::timeout(WITHIN, answer(handle, host)).await.unwrap_or(Ok(None))
+}
+
+/// Asks an agent for as long as the fleet wants that, and returns when it answered first.
+async fn answer(handle: &Handle, host: &HostName) -> Result<Option<Moment>, Away> {
+    let mut answered = None;
+    loop {
+        let host = host.clone();
+        let whom = handle.ask(move |fleet, _| fleet.agent_to_ask(&host, answered)).await?;
+        let Some(whom) = whom else { return Ok(answered) };
+        let answer = handle.check(whom, Question::Source(CheckSource::default())).await;
+        if answer.is_some() && answered.is_none() {
+            answered = Some(handle.ask(|_, now| now).await?);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
