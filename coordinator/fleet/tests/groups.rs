@@ -8,7 +8,7 @@ use rackferry_fleet::{
 };
 use rackferry_model::control::{GuestOrder, GuestReport, Step, StepState};
 
-use crate::common::{Desk, SECOND, ended, moving, vm};
+use crate::common::{Desk, SECOND, domain, ended, moving, unmanaged, vm};
 
 /// v1 and v2 are on a1 and move to b1; v3 is on c1 and stays. All are one group.
 struct Group {
@@ -472,4 +472,81 @@ fn a_paused_member_is_named_at_once() {
     assert_eq!(obstacle.unwrap(), "its group mpi cannot be suspended: v3 is paused");
     group.desk.pass(SECOND);
     assert!(group.reasons()[0].ends_with("in v3, prepare failed: the VM is paused"));
+}
+
+/// v3 is a domain, and vanishes from c1 while the moves of v1 and v2 get ready.
+fn without_v3(before: impl FnOnce(&mut Group)) -> Group {
+    let mut group = Group::new();
+    group.desk.report(group.c, vec![]);
+    group.desk.report(group.c, vec![domain("v3", "3", RunState::Running)]);
+    before(&mut group);
+    group.desk.report(group.c, vec![]);
+    group.seeded(1);
+    group.seeded(2);
+    group
+}
+
+impl Group {
+    /// For some seconds v1 and v2 are prepared and the agents list their VMs. Returns v1's step.
+    fn after_seconds(&mut self, seconds: u32) -> Step {
+        for _ in 0..seconds {
+            if self.order("v1").1.step == Step::Prepare {
+                ["v1", "v2"].into_iter().for_each(|vm| self.answer(vm, done("")));
+            }
+            self.desk.pass(SECOND);
+            let sources = ["v1", "v2"].into_iter().zip(1..);
+            let sources = sources.map(|(vm, id)| moving(vm, RunState::Running, id));
+            self.desk.report(self.a, sources.collect());
+            let targets = ["v1", "v2"].into_iter().zip(1..);
+            let targets = targets.map(|(vm, id)| moving(vm, RunState::Incoming, id));
+            self.desk.report(self.b, targets.collect());
+            self.desk.report(self.c, vec![]);
+        }
+        self.order("v1").1.step
+    }
+}
+
+#[test]
+fn a_domain_that_vanishes_has_ended_only_when_no_host_lists_it() {
+    let mut group = without_v3(|_| {});
+    assert_eq!(group.after_seconds(1), Step::Prepare);
+    assert_eq!(group.after_seconds(3), Step::Suspend);
+}
+
+#[test]
+fn a_domain_that_somebody_else_moves_is_suspended_on_its_new_host() {
+    let mut group = without_v3(|group| {
+        group.desk.connect("d1", "d", "d1", vec![]);
+    });
+    assert_eq!(group.after_seconds(3), Step::Prepare);
+    let d = group.desk.agent("d1");
+    group.desk.report(d, vec![domain("v3", "3", RunState::Running)]);
+    assert_eq!(group.after_seconds(1), Step::Prepare);
+    group.all_do(Step::Prepare);
+    assert_eq!((group.steps(), group.order("v3").0), ([Step::Suspend; 3], d));
+}
+
+#[test]
+fn no_group_is_suspended_beside_a_member_that_runs_unmanaged_or_may_run_on_a_silent_host() {
+    for (is_silent, why) in [(false, "runs on d1"), (true, "may have been moved to d1")] {
+        let mut group = without_v3(|group| {
+            let d = group.desk.connect("d1", "d", "d1", vec![]);
+            group.desk.say(d, Said::Strangers(unmanaged("v3", "3")));
+            if is_silent {
+                group.desk.handle(Event::Disconnected(d));
+            }
+        });
+        assert_eq!(group.after_seconds(10), Step::Prepare);
+        assert!(group.reasons()[0].contains(why), "{:?}", group.reasons());
+    }
+}
+
+#[test]
+fn a_cordoned_host_that_is_switched_off_holds_up_no_group() {
+    let mut group = without_v3(|group| {
+        let d = group.desk.connect("d1", "d", "d1", vec![]);
+        group.desk.cordon("d1", true);
+        group.desk.handle(Event::Disconnected(d));
+    });
+    assert_eq!(group.after_seconds(4), Step::Suspend);
 }

@@ -8,12 +8,13 @@ use rackferry_model::{
 };
 
 use super::{
-    Groups, moves,
+    Groups,
+    absent::{self, has_ended},
+    moves,
     suspension::{Answer, Sight},
 };
 use crate::{
-    ownership::dead,
-    records::{Moment, OwnerState, SuspensionRecord, SuspensionStage},
+    records::{Moment, SuspensionRecord, SuspensionStage},
     state::State,
 };
 
@@ -21,6 +22,8 @@ use crate::{
 const FRESH_NS: u64 = 3_000_000_000;
 /// Agents find a new leader within this; no time limit runs meanwhile.
 const HANDOVER_NS: u64 = 10_000_000_000;
+/// A domain that somebody else has moved is on record again within this, if it ever is.
+const FOUND_NS: u64 = 8_000_000_000;
 
 /// What has become of the current order of a guest.
 #[derive(Debug)]
@@ -38,10 +41,10 @@ impl Groups {
         let mut orders = Vec::new();
         let all = self.heard.entry(group.to_owned()).or_default();
         for vm in guests {
-            let (Some(known), Some(step)) = (state.store.vm(&vm), record.step_for(&vm)) else {
-                continue;
-            };
+            let Some(step) = record.step_for(&vm) else { continue };
+            // The time runs also for a guest that is not on record, and so gets no order.
             let heard = all.entry(vm.clone()).or_insert(Heard { state: None, at: state.now });
+            let Some(known) = state.store.vm(&vm) else { continue };
             // A guest that works again has no lease to renew, and tables are large.
             let has_ended = !matches!(heard.state, None | Some(StepState::Busy));
             if has_ended && matches!(step, Step::Resume | Step::Cancel) {
@@ -128,15 +131,17 @@ impl Groups {
         let is_paused = run_state_of(state, vm) == Some(RunState::Paused)
             && (age > FRESH_NS || record.stage == SuspensionStage::At(Step::Prepare));
         let owner = state.store.vm(vm).map(|vm| &vm.owner);
-        match (said, owner.filter(|owner| state.is_written_off(owner))) {
-            (Some(StepState::Failed { why }), _) => Answer::Failed(why.clone()),
-            (Some(StepState::Done { address }), _) if !ages || age <= FRESH_NS => {
+        let doubt = absent::doubt(state, vm).filter(|_| age > FOUND_NS);
+        match (said, doubt, owner.filter(|owner| state.is_written_off(owner))) {
+            (Some(StepState::Failed { why }), ..) => Answer::Failed(why.clone()),
+            (Some(StepState::Done { address }), ..) if !ages || age <= FRESH_NS => {
                 Answer::Done(address.clone())
             }
             _ if has_ended(state, vm) => Answer::Failed("the VM has ended".to_owned()),
             _ if is_paused => Answer::Failed("the VM is paused".to_owned()),
-            (_, Some(host)) => Answer::Failed(format!("the agent of {host} is not connected")),
-            (said, None) => Answer::Open { is_busy: said == Some(&StepState::Busy), for_ns: age },
+            (_, Some(doubt), _) => Answer::Failed(format!("the VM {doubt}")),
+            (.., Some(host)) => Answer::Failed(format!("the agent of {host} is not connected")),
+            (said, ..) => Answer::Open { is_busy: said == Some(&StepState::Busy), for_ns: age },
         }
     }
 }
@@ -157,15 +162,6 @@ fn ordered(state: &State, record: &SuspensionRecord) -> BTreeSet<VmName> {
 /// The VMs of a group, except those that are known to have ended.
 pub(super) fn members_of(state: &State, group: &str) -> BTreeSet<VmName> {
     state.store.labelled(group).iter().filter(|vm| !has_ended(state, vm)).cloned().collect()
-}
-
-fn has_ended(state: &State, name: &VmName) -> bool {
-    let Some(vm) = state.store.vm(name) else { return true };
-    match run_state_of(state, name) {
-        // A migration may still find another copy.
-        Some(run_state) => run_state == RunState::Dead && vm.standing == OwnerState::Stable,
-        None => dead::is_lost_with_its_host(state, vm),
-    }
 }
 
 pub(super) fn run_state_of(state: &State, name: &VmName) -> Option<RunState> {

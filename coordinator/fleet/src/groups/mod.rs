@@ -5,6 +5,7 @@
 //! are repeated until it ends, so any leader can continue. Who owns a VM is decided by its own
 //! migration, as for any other.
 
+mod absent;
 mod guests;
 pub(crate) mod moves;
 mod suspension;
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rackferry_model::{Action, HostName, RunState, VmName, control::Step};
 
 use self::{
+    absent::Doubt,
     guests::Heard,
     suspension::{Answer, Next, Sight},
 };
@@ -202,10 +204,13 @@ pub(crate) fn group_obstacle(state: &State, vm: &VmName) -> Option<String> {
     let is_needed =
         |other: &VmName| other != vm && record.is_none_or(|one| !one.left_out.contains(other));
     guests::members_of(state, group).into_iter().filter(is_needed).find_map(|other| {
-        let why = match guests::run_state_of(state, &other) {
-            Some(RunState::Paused) => "is paused",
-            None => "is on a host whose agent is not connected",
-            Some(_) => return None,
+        let why = match (absent::doubt(state, &other), guests::run_state_of(state, &other)) {
+            // That list comes in a moment, and the suspension waits for it.
+            (Some(Doubt::AwaitsList(_)), _) => return None,
+            (Some(doubt), _) => doubt.to_string(),
+            (None, Some(RunState::Paused)) => "is paused".to_owned(),
+            (None, None) => "is on a host whose agent is not connected".to_owned(),
+            (None, Some(_)) => return None,
         };
         Some(format!("its group {group} cannot be suspended: {other} {why}"))
     })

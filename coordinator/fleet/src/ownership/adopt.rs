@@ -389,6 +389,10 @@ fn forget_gone(state: &mut State, host: &HostName) {
     }
     for name in &gone {
         keep_protection(state, name, host);
+        let is_member = state.topology().is_some_and(|it| it.suspend_groups.contains_key(name));
+        if is_member && state.store.vm(name).is_some_and(VmRecord::is_domain) {
+            state.reports.vanished.insert(name.clone(), state.now);
+        }
         state.store.remove_vm(name);
         state.raise(Signal::VmChanged(name.clone()));
     }

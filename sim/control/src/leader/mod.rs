@@ -6,8 +6,8 @@ mod out;
 use std::collections::{BTreeMap, VecDeque};
 
 use rackferry_fleet::{
-    Connection, Decision, EvacuationId, Fleet, Hello, JobCall, JobState, Leader as Turns, Mark, Outputs, Record,
-    Said,
+    Connection, Decision, EvacuationId, Fleet, Hello, JobCall, JobState, Leader as Turns, Mark,
+    Outputs, Record, Said,
 };
 
 use crate::clock::{MICROSECOND, SECOND};

@@ -74,7 +74,9 @@ impl World {
                 self.operator.batches.push(*batch);
                 self.acknowledged(Acknowledged::Batch(*batch, Box::new(request)));
             }
-            (Reply::Empty(hosts), Request::Emptied(_, it)) => self.switch_off_empty(hosts, it.began),
+            (Reply::Empty(hosts), Request::Emptied(_, it)) => {
+                self.switch_off_empty(hosts, it.began)
+            }
             (Reply::Planned(plan), Request::Plan(request)) => {
                 self.operator.plans.push((request, plan.clone()));
             }
