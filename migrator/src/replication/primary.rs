@@ -188,41 +188,44 @@ impl Primary {
     }
 
     /// Prepares for short epochs: allows hot pages, and calls [`Primary::try_quick_pause`].
-    pub async fn quicken(&mut self) -> Result<Option<QmpError>> {
+    pub async fn quicken(&mut self) -> Result<Option<String>> {
         self.hot_bytes = self.hot_bytes.max(SMALL_HOT_BYTES);
         self.try_quick_pause().await
     }
 
-    /// Prepares for pauses of one command, after the first checkpoint. Returns QEMU's refusal if
+    /// Prepares for pauses of one command, after the first checkpoint. Returns the reason if
     /// [`Primary::quick_epoch`] will need ordinary pauses.
-    pub async fn try_quick_pause(&mut self) -> Result<Option<QmpError>> {
+    pub async fn try_quick_pause(&mut self) -> Result<Option<String>> {
         let Some((watched, (_, (state_bytes, _)))) =
             self.watched.as_mut().zip(self.compared.as_ref())
         else {
             return Ok(None);
         };
-        if self.hardware.writes_when_saved() {
-            return Ok(None);
-        }
+        let has_tpm = self.hardware.has_tpm();
         let tried = async {
-            let mut quick = QuickPause::new(&self.qmp, *state_bytes).await?;
+            let mut quick = QuickPause::new(&self.qmp, *state_bytes, has_tpm).await?;
+            let mut is_fit = true;
             if let Some(quick) = &mut quick {
                 may_save(&self.qmp).await?;
                 watched.mirrors.drain();
                 let saved = quick.run(&self.qmp, async { Ok(()) }).await;
                 // Ends the drain, in which writes have no limit. Their epoch stays the same.
                 watched.mirrors.cut(self.epoch);
-                saved?;
+                is_fit = saved?.was_held || !has_tpm;
             }
-            Ok(quick)
+            Ok((quick, is_fit))
         };
         match tried.await {
-            Err(ReplicationError::Qemu(error @ QmpError::Refused { .. })) => {
-                return Ok(Some(error));
+            Ok((quick, true)) => {
+                watched.quick = quick;
+                Ok(None)
             }
-            quick => watched.quick = quick?,
+            Ok((_, false)) => Ok(Some("QEMU saves its TPM too late for a quick pause".to_owned())),
+            Err(ReplicationError::Qemu(error @ QmpError::Refused { .. })) => {
+                Ok(Some(error.to_string()))
+            }
+            Err(error) => Err(error),
         }
-        Ok(None)
     }
 
     /// Ends an epoch, and waits until the backup has it. `in_pause` runs while the VM is paused in

@@ -97,8 +97,7 @@ impl Hardware {
         self.blocks.iter().any(|block| block.page_bytes == HUGE_PAGE)
     }
 
-    /// A TPM completes its command while it is saved, and so writes guest memory.
-    pub fn writes_when_saved(&self) -> bool {
+    pub fn has_tpm(&self) -> bool {
         self.devices.iter().any(|(_, kind)| kind.contains("tpm"))
     }
 

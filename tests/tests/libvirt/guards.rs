@@ -56,7 +56,17 @@ fn definition(host: &Libvirt<'_>) -> String {
 
 #[test]
 fn a_suspension_that_falls_into_a_checkpoint_holds() {
-    with_domain("", |site, hosts| {
+    suspends_in_checkpoints("");
+}
+
+#[test]
+#[ignore = "protects a domain with a TPM"]
+fn a_suspension_holds_with_a_tpm_too() {
+    suspends_in_checkpoints(tpm_guest::DEVICE);
+}
+
+fn suspends_in_checkpoints(devices: &str) {
+    with_domain(devices, |site, hosts| {
         let virsh = |words: &[&str]| hosts[0].virsh(words).unwrap();
         let state = || virsh(&["domstate", "--reason", NAME]);
         site.cli_json(&["protect", NAME]).unwrap();
