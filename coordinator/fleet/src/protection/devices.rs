@@ -4,12 +4,13 @@
 //! lasts while its devices may be rolled back in part.
 
 use rackferry_model::{
-    VmName,
+    HostName, VmName,
     protection::{DeviceWriter, ReplicaState},
 };
 
-use super::verdict::Side;
+use super::verdict::{OUTDATED_MS, Side};
 use crate::{
+    hosts::cordoned::is_cordoned,
     ownership::dead::is_lost_with_its_host,
     records::{Pair, PairStage, ProtectionRecord},
     state::State,
@@ -47,6 +48,35 @@ pub(super) fn writer_at(
         PairStage::Loading => DeviceWriter::Gone,
         _ => writer,
     })
+}
+
+/// A third host that does not answer, although somebody had time to start the VM there. A device
+/// does not show a guest that has not written yet, so the backup waits (decision 167). An operator
+/// vouches for a host by its cordon.
+pub(crate) fn unheard_host<'a>(state: &'a State, vm: &VmName, pair: &Pair) -> Option<&'a HostName> {
+    let [_, backup] = Side::both(state, vm, pair);
+    let is_late = pair.stage == PairStage::Loading
+        && pair.device_writer == Some(DeviceWriter::Gone)
+        && backup.age_ms > OUTDATED_MS;
+    if !is_late {
+        return None;
+    }
+    let is_third = |host: &HostName| *host != pair.primary && *host != pair.backup;
+    state.reports.silent_since.keys().find(|host| is_third(host) && !is_cordoned(state, host))
+}
+
+/// The cause and the fix of [`unheard_host`].
+pub(crate) fn explain_unheard(host: &HostName) -> [String; 2] {
+    [
+        format!(
+            "its failover waits for {host}, which does not answer; somebody may have started the VM \
+             there on its block devices"
+        ),
+        format!(
+            "bring the agent of {host} back; or make sure that the VM does not run there, then: \
+             rackferry cordon {host}"
+        ),
+    ]
 }
 
 /// The backup's host was lost before it reported the end of its rollback.

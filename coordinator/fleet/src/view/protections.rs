@@ -259,6 +259,9 @@ fn of_pair(
     } else if pair.is_rolling_back() {
         let cause = format!("{other} rolls its block devices back to the last checkpoint");
         (ProblemCode::Halted, cause, format!("wait; errors are in the log of the agent of {other}"))
+    } else if let Some(third) = devices::unheard_host(state, vm, pair) {
+        let [cause, fix] = devices::explain_unheard(third);
+        (ProblemCode::VmDown, cause, fix)
     } else if is_moving && !awaits_operator(state, vm, pair) {
         return None;
     } else if may_be_outdated(state, vm, pair) {

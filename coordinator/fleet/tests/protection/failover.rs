@@ -92,11 +92,46 @@ fn a_backup_that_rolls_back_hears_of_a_start_on_a_third_host() {
     report_devices(&mut desk, b1);
     say(&mut desk, a1, Died, 0);
     say(&mut desk, b1, Loaded, 0);
-    let order = |desk: &Desk| duties(desk, b1).map(|all| (all[0].task, all[0].device_writer));
-    assert_eq!(order(&desk), Some((ReplicaTask::Run, Some(Gone))));
+    let order = |desk: &Desk| {
+        duties(desk, b1).map(|all| (all[0].task, all[0].device_writer, all[0].runs_elsewhere))
+    };
+    assert_eq!(order(&desk), Some((ReplicaTask::Run, Some(Gone), false)));
     join(&mut desk, "c1", db(RunState::Running));
     desk.pass(SECOND);
-    assert_eq!(order(&desk), Some((ReplicaTask::Run, None)));
+    assert_eq!(order(&desk), Some((ReplicaTask::Run, Some(Gone), true)));
+}
+
+#[test]
+fn a_late_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
+    let with_silent_host = |age_ms| {
+        let (mut desk, a1, b1) = protected(Full);
+        report_devices(&mut desk, b1);
+        let c1 = join(&mut desk, "c1", vec![]);
+        desk.handle(Event::Disconnected(c1));
+        say(&mut desk, a1, Died, 0);
+        say(&mut desk, b1, Loaded, age_ms);
+        desk
+    };
+    // A pair that has ended may be followed by a new one at once.
+    let stage = |desk: &Desk| pair(desk).map(|it| it.stage).filter(|it| *it != PairStage::Seeding);
+    assert_eq!(stage(&with_silent_host(1000)), Some(PairStage::TakenOver));
+    // What the host reports on its return, unless it is cordoned instead.
+    for (report, expected) in [
+        (None, Some(PairStage::TakenOver)),
+        (Some(vec![]), Some(PairStage::TakenOver)),
+        (Some(db(RunState::Running)), None),
+    ] {
+        let mut desk = with_silent_host(16_000);
+        assert_eq!(stage(&desk), Some(PairStage::Loading));
+        assert!(problems(&desk).contains(&ProblemCode::VmDown));
+        if let Some(vms) = report {
+            join(&mut desk, "c1", vms);
+        } else {
+            desk.cordon("c1", true);
+        }
+        desk.pass(SECOND);
+        assert_eq!(stage(&desk), expected);
+    }
 }
 
 #[test]
