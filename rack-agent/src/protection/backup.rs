@@ -6,12 +6,14 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, anyhow, bail};
 use rackferry_agent_core::protection::backup::{Backup, Effect, Event};
 use rackferry_agent_core::protection::custody::may_undo_confirmed;
+use rackferry_agent_core::protection::kept::is_lossless;
+use rackferry_agent_core::protection::rollback::Used;
 use rackferry_migrator::receiver::Receiver;
 use rackferry_migrator::replication;
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::Generation;
 use rackferry_model::protection::{
-    DeviceWriter, Duty, ProtectionMode, ReplicaFigures, ReplicaRole, ReplicaState,
+    Duty, ProtectionMode, ReplicaFigures, ReplicaRole, ReplicaState,
 };
 use rackferry_text::causes;
 use tokio::time::{sleep, timeout};
@@ -20,7 +22,7 @@ use tracing::info;
 use super::session::{RETRY, Session};
 use super::unmerged::{self, Stale};
 use super::vigil::Vigil;
-use super::{devices, offer, other_writer, revocation, taps};
+use super::{devices, offer, revocation, taps};
 use crate::host::files::unless_missing;
 use crate::host::storage::shared::{OF_BACKUP, SharedFile};
 use crate::metrics::Fallback;
@@ -127,8 +129,8 @@ async fn take_over(
     let kept = shared_files(session).into_iter().filter_map(|file| file.unmerged_path());
     unmerged::note(session, kept.map(Stale::Renamed).collect()).await;
     let keeps = || may_undo_confirmed(mode, Duration::from_millis(session.report().age_ms));
-    while let Err(error) = Box::pin(devices::roll_back(session, keeps())).await {
-        if error.is::<other_writer::Used>() {
+    while let Err(error) = Box::pin(devices::roll_back(session, keeps)).await {
+        if error.is::<Used>() {
             vigil = None;
             stand_back(session, error).await;
             break;
@@ -326,8 +328,7 @@ async fn check(session: &Session, mode: ProtectionMode, vigil: &Vigil) -> Result
         Ok(evidence) => evidence,
         Err(why) => bail!(refuse(session, why).await),
     };
-    let is_lossless = mode == ProtectionMode::Full
-        || session.wanted().device_writer == Some(DeviceWriter::Paused);
+    let is_lossless = is_lossless(mode, session.wanted().device_writer);
     let write = |note: &mut ReplicaNote| {
         note.shared.iter_mut().for_each(|file| file.is_ahead = !is_lossless && !file.is_unmirrored);
         evidence.write_to(note);

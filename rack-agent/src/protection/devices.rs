@@ -126,9 +126,9 @@ pub(super) async fn note_rollback(session: &Session) -> Result<()> {
 }
 
 /// Takes the devices back to the checkpoint, if that is due. May be repeated. Not cancel safe.
-/// `keeps`: what this undoes may have been confirmed, so an image of each device is kept. Fails
-/// with [`other_writer::Used`] if the devices must stay as they are.
-pub(super) async fn roll_back(session: &Session, keeps: bool) -> Result<()> {
+/// `keeps` says whether what this undoes may have been confirmed, so that an image of each device is
+/// kept. Fails with [`rollback::Used`] if the devices must stay as they are.
+pub(super) async fn roll_back(session: &Session, keeps: impl Fn() -> bool) -> Result<()> {
     let name = session.vm.as_str();
     let ReplicaNote { devices, rollback: stage, .. } = session.note()?.unwrap_or_default();
     let has_begun = stage == Some(RollbackStage::Writing);
@@ -145,6 +145,8 @@ pub(super) async fn roll_back(session: &Session, keeps: bool) -> Result<()> {
         let digests = found.iter().map(Rollback::digest).collect();
         other_writer::note(session, digests).await?;
     }
+    // The plans also undo what another guest has written while the devices were read.
+    let keeps = keeps();
     let mut plans = Vec::new();
     for (index, (device, plan)) in devices.iter().zip(found).enumerate() {
         // A rollback that has begun has kept them already.
@@ -244,8 +246,8 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     }
     let (seals, lives) = (seals(session).await, backup_lives(session).await);
     if seals.let_leaver_finish(lives, session.wanted().task.is_some()) {
-        match roll_back(session, false).await {
-            Err(why) if why.is::<other_writer::Used>() => info!(vm = %session.vm, "{why}"),
+        match roll_back(session, || false).await {
+            Err(why) if why.is::<rollback::Used>() => info!(vm = %session.vm, "{why}"),
             ended => return ended,
         }
     }

@@ -1,7 +1,5 @@
-//! What becomes of a copy's local disks after its QEMU has ended (decisions 120 and 124).
-//!
-//! **Invariant:** an image that somebody else uses keeps its name, and one that may have confirmed
-//! writes outlasts later failovers.
+//! What becomes of a copy's local disks after its QEMU has ended (decisions 120 and 124). The rules
+//! are in [`rackferry_agent_core::protection::kept`].
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -12,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use rackferry_agent_core::protection::custody::{Custody, Lock, Look, Stamp, is_unwitnessed};
+use rackferry_agent_core::protection::kept::Replaced;
 
 use super::session::Session;
 use super::unmerged::{self, Stale};
@@ -90,12 +89,14 @@ pub async fn keep_if_ahead(session: &Session, were_used: bool) -> Result<()> {
     let note =
         session.note()?.filter(|note| note.session == session.id && note.stage.is_complete());
     let Some(note) = note else { return Ok(()) };
-    // After a boot, nothing shows whether somebody had started the VM anew just before.
-    let is_lossless = witness::of_pair(session)
-        .is_some_and(|it| (it.is_mute || note.is_handed_over()) && !it.predates_boot());
-    // The duty of another pair means that the VM has booted from that pair's copy.
-    let is_of_pair = session.wanted().session == session.id;
-    if is_lossless && is_of_pair && !were_used {
+    let record = witness::of_pair(session);
+    let replaced = Replaced {
+        was_lossless: record.as_ref().is_some_and(|it| it.is_mute || note.is_handed_over()),
+        has_booted: record.is_none_or(|it| it.predates_boot()),
+        is_of_other_pair: session.wanted().session != session.id,
+        were_used,
+    };
+    if !replaced.may_be_ahead() {
         return Ok(());
     }
     let suffix = format!("{UNMERGED}{}", session.id.0);

@@ -1,24 +1,15 @@
 //! A backup's last look at its block devices before it seals them (decision 152). Planning their
-//! rollback takes long, and somebody may start the VM elsewhere meanwhile.
+//! rollback takes long, and somebody may start the VM elsewhere meanwhile. [`LastLook`] has the rule.
 
 use std::io;
 
-use anyhow::{Context, Result, ensure};
-use rackferry_agent_core::protection::rollback::Seals;
+use anyhow::{Context, Result};
+use rackferry_agent_core::protection::rollback::{Compared, LastLook, Seals};
 use rackferry_migrator::replication::Rollback;
 use tokio::task::spawn_blocking;
 
 use super::session::Session;
 use crate::vm::{ReplicaNote, SharedDevice};
-
-/// Somebody else has used the devices, so they must stay as they are.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Used {
-    #[error("another host runs the VM")]
-    RunsElsewhere,
-    #[error("its block devices have changed during the failover, perhaps by another QEMU")]
-    Written,
-}
 
 /// Notes the digests of the first plans, which those of later attempts and agents must match.
 pub async fn note(session: &Session, digests: Vec<String>) -> Result<()> {
@@ -30,8 +21,8 @@ pub async fn note(session: &Session, digests: Vec<String>) -> Result<()> {
     session.change_note(add).await
 }
 
-/// Fails with [`Used`] if the plans must not be carried out. `has_begun`: an earlier attempt may
-/// have written to the devices.
+/// Fails with the error of [`LastLook::verdict`] if the plans must not be carried out. `has_begun`:
+/// an earlier attempt may have written to the devices.
 pub async fn ensure_none(
     session: &Session,
     devices: Vec<SharedDevice>,
@@ -40,41 +31,32 @@ pub async fn ensure_none(
 ) -> Result<Vec<Rollback>> {
     let look = move || io::Result::Ok((look(&devices, &mut plans, has_begun)?, plans));
     let (found, plans) = spawn_blocking(look).await?.context("cannot read its block devices")?;
-    ensure!(found != Found::Written, Used::Written);
-    ensure!(found == Found::Torn || !session.wanted().runs_elsewhere, Used::RunsElsewhere);
+    found.verdict(session.wanted().runs_elsewhere)?;
     Ok(plans)
 }
 
-#[derive(Debug, PartialEq, Eq)]
-enum Found {
-    /// The devices may be rolled back in part, and only the rest of that makes them whole.
-    Torn,
-    /// They are as the first plans found them, or equal to their copies.
-    AsLeft,
-    Written,
-}
-
 /// Blocks.
-fn look(devices: &[SharedDevice], plans: &mut [Rollback], has_begun: bool) -> io::Result<Found> {
+fn look(devices: &[SharedDevice], plans: &mut [Rollback], has_begun: bool) -> io::Result<LastLook> {
+    let mut found = LastLook { seals: Seals::None, devices: Vec::new() };
     if has_begun {
         let seals = plans.iter_mut().filter_map(|plan| plan.has_seal().transpose());
-        if Seals::of(&seals.collect::<io::Result<Vec<_>>>()?) != Seals::None {
-            return Ok(Found::Torn);
-        }
+        found.seals = Seals::of(&seals.collect::<io::Result<Vec<_>>>()?);
     }
     for (device, plan) in devices.iter().zip(plans) {
-        let is_new = device.planned.as_ref().is_some_and(|first| *first != plan.digest());
-        if is_new && plan.bytes() > 0 || plan.is_outdated()? {
-            return Ok(Found::Written);
-        }
+        found.devices.push(Compared {
+            differs_from_copy: plan.bytes() > 0,
+            has_new_plan: device.planned.as_ref().is_some_and(|first| *first != plan.digest()),
+            has_changed_since_plan: plan.is_outdated()?,
+        });
     }
-    Ok(Found::AsLeft)
+    Ok(found)
 }
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::FileExt;
 
+    use rackferry_agent_core::protection::rollback::Used;
     use rackferry_migrator::replication::Device;
 
     use super::*;
@@ -84,14 +66,14 @@ mod tests {
         const FIRST: [u8; 4] = [1, 2, 3, 9];
         // What the device has at a later plan and at the look, and whether the rollback has begun.
         for (at_plan, at_look, has_begun, expected) in [
-            (FIRST, FIRST, false, Found::AsLeft),
-            (FIRST, FIRST, true, Found::AsLeft),
-            (FIRST, [1, 2, 3, 7], false, Found::Written),
-            ([1, 2, 3, 7], [1, 2, 3, 7], false, Found::Written),
-            ([1, 2, 3, 7], [1, 2, 3, 7], true, Found::Written),
-            ([1, 2, 3, 4], [1, 2, 3, 4], true, Found::AsLeft),
-            ([1, 2, 3, 4], [1, 2, 3, 7], true, Found::Written),
-            ([2, 1, 4, 3], [2, 1, 4, 3], true, Found::Torn),
+            (FIRST, FIRST, false, Ok(())),
+            (FIRST, FIRST, true, Ok(())),
+            (FIRST, [1, 2, 3, 7], false, Err(Used::Written)),
+            ([1, 2, 3, 7], [1, 2, 3, 7], false, Err(Used::Written)),
+            ([1, 2, 3, 7], [1, 2, 3, 7], true, Err(Used::Written)),
+            ([1, 2, 3, 4], [1, 2, 3, 4], true, Ok(())),
+            ([1, 2, 3, 4], [1, 2, 3, 7], true, Err(Used::Written)),
+            ([2, 1, 4, 3], [2, 1, 4, 3], true, Ok(())),
         ] {
             let [copy, disk] = [(); 2].map(|()| tempfile::tempfile().unwrap());
             copy.write_all_at(&[1, 2, 3, 4], 0).unwrap();
@@ -104,7 +86,7 @@ mod tests {
             device.planned = Some(plan(FIRST).digest());
             let mut plans = [plan(at_plan)];
             disk.write_all_at(&at_look, 0).unwrap();
-            let found = look(&[device], &mut plans, has_begun).unwrap();
+            let found = look(&[device], &mut plans, has_begun).unwrap().verdict(false);
             assert_eq!(found, expected, "{at_plan:?}, {at_look:?}, {has_begun}");
         }
     }

@@ -6,6 +6,7 @@
 pub mod backup;
 pub mod checkpoints;
 pub mod custody;
+pub mod kept;
 pub mod note;
 pub mod primary;
 pub mod rollback;

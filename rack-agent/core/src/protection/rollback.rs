@@ -138,3 +138,74 @@ impl Seals {
         self == Self::All || backup_lives && !has_duty
     }
 }
+
+/// Somebody else has used the devices, so they must stay as they are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Used {
+    #[error("another host runs the VM")]
+    RunsElsewhere,
+    #[error("its block devices have changed during the failover, perhaps by another QEMU")]
+    Written,
+}
+
+/// What a backup finds on one device just before the seal.
+#[derive(Clone, Copy, Debug)]
+pub struct Compared {
+    pub differs_from_copy: bool,
+    /// The plan of its rollback is not the first one of this failover.
+    pub has_new_plan: bool,
+    pub has_changed_since_plan: bool,
+}
+
+/// A backup's last look at its devices before it writes to them (decision 152).
+#[derive(Clone, Debug)]
+pub struct LastLook {
+    /// [`Seals::None`] unless an earlier attempt may have written to the devices.
+    pub seals: Seals,
+    pub devices: Vec<Compared>,
+}
+
+impl LastLook {
+    /// An error if the rollback must not begin. One that may have sealed a device goes on, because
+    /// only its end makes the devices whole. `runs_elsewhere`: a third host reports the VM.
+    pub fn verdict(&self, runs_elsewhere: bool) -> Result<(), Used> {
+        // An earlier attempt may have made a device equal to its copy.
+        let is_written =
+            |it: &Compared| it.has_changed_since_plan || it.has_new_plan && it.differs_from_copy;
+        match self.seals {
+            Seals::None if self.devices.iter().any(is_written) => Err(Used::Written),
+            Seals::None if runs_elsewhere => Err(Used::RunsElsewhere),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollback_begins_only_on_devices_that_nobody_has_used_and_goes_on_once_they_are_sealed() {
+        let left = Compared {
+            differs_from_copy: true,
+            has_new_plan: false,
+            has_changed_since_plan: false,
+        };
+        let replanned = Compared { has_new_plan: true, ..left };
+        let restored = Compared { differs_from_copy: false, ..replanned };
+        let changed = Compared { has_changed_since_plan: true, ..left };
+        for (seals, second, runs_elsewhere, expected) in [
+            (Seals::None, left, false, Ok(())),
+            (Seals::None, restored, false, Ok(())),
+            (Seals::None, left, true, Err(Used::RunsElsewhere)),
+            (Seals::None, replanned, false, Err(Used::Written)),
+            (Seals::None, changed, false, Err(Used::Written)),
+            (Seals::Some, replanned, true, Ok(())),
+            (Seals::All, changed, true, Ok(())),
+            (Seals::Unknown, replanned, true, Ok(())),
+        ] {
+            let look = LastLook { seals, devices: vec![left, second] };
+            assert_eq!(look.verdict(runs_elsewhere), expected, "{look:?} {runs_elsewhere}");
+        }
+    }
+}

@@ -1,8 +1,8 @@
 //! The disks that a pair has left on this host, from which its VM can boot if no newer ones exist
 //! (decision 77). Their note is `kept/NAME.json` in the state directory.
 //!
-//! The images of a copy fit only each other, so all have one fate. This module decides it, and
-//! [`image`] has the core's rule carry it out for each.
+//! The images of a copy fit only each other, so all have one [`Fate`]. This module gathers the facts
+//! for it, and [`image`] has the core's rule carry it out for each.
 
 mod boot;
 pub mod image;
@@ -13,6 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use rackferry_agent_core::protection::kept::Fate;
 use rackferry_migrator::replication::redo;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -27,16 +28,6 @@ use crate::metrics::Fallback;
 use image::{Journal, KeptImage, Seal};
 
 pub(crate) const KEPT: Note<ReplicaNote> = Note::json(&kinds::KEPT_COPY);
-
-/// What becomes of all images of a complete copy whose pair has ended.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Kept,
-    /// An image is missing. The others get names at which they replace no whole copy.
-    Partial,
-    /// Somebody else has taken an image for a disk, so all keep their names.
-    Spared,
-}
 
 /// A copy that the agent writes no more, and whose images still have to be renamed.
 pub(crate) struct Closed {
@@ -57,13 +48,8 @@ impl Disks {
         note: ReplicaNote,
     ) -> Result<Closed, DiskError> {
         let mut note = self.with_free_suffix(name, note).await?;
-        let fate = if self.spare_if_used(name, &note).await? {
-            Fate::Spared
-        } else if self.is_whole(name, &note).await? {
-            Fate::Kept
-        } else {
-            Fate::Partial
-        };
+        let is_used = self.spare_if_used(name, &note).await?;
+        let fate = Fate::of(is_used, self.is_whole(name, &note).await?);
         if fate != Fate::Kept {
             self.remove_journal(name, &note).await?;
         } else if note.seals.is_empty() {

@@ -1,15 +1,21 @@
 //! An operator destroys and starts a protected VM with `virsh` while the coordinators are away.
 //! Then the VM's host loses power, and the coordinators return.
 //!
+//! A VM on a block device is started on a third host instead, whose agent is down, while its backup
+//! is about to roll the device back.
+//!
 //! **Invariant:** the backup of the earlier QEMU does not take over.
 
 use std::time::Duration;
 
 use rackferry_agent_core::protection::custody::{Custody, Lock, Look, Stamp};
 use rackferry_agent_core::protection::primary::Note;
+use rackferry_agent_core::protection::rollback::RollbackStage;
 use rackferry_fleet::HostName;
 
 use super::World;
+use super::device::Writes;
+use super::host::Host;
 use crate::Bug;
 use crate::invariants::Violation;
 
@@ -29,15 +35,19 @@ struct Scene {
 }
 
 impl World<'_> {
-    /// Begins with a VM that is protected. With a block device, silence causes no failover.
+    /// Begins with a VM that is protected.
     pub(super) fn restart_by_hand(&mut self, bug: Option<Bug>) -> Result<(), Violation> {
-        let Some(pair) = self.ready_pair().filter(|_| self.device.is_none()) else { return Ok(()) };
+        let Some(pair) = self.ready_pair() else { return Ok(()) };
         let find = |name: &HostName| {
             self.hosts.iter().position(|host| host.name == *name && host.session.is_some())
         };
         let (Some(primary), Some(backup)) = (find(&pair.primary), find(&pair.backup)) else {
             return Ok(());
         };
+        if self.device.is_some() {
+            // With a block device, silence causes no failover.
+            return self.start_on_third_host(primary, backup);
+        }
         let life = self.clients.life;
         let mut scene = Scene { primary, backup, life, custody: Custody::default() };
         self.watch_images(&mut scene);
@@ -62,6 +72,35 @@ impl World<'_> {
         self.hosts.iter_mut().for_each(|host| host.reaches_coordinator = host.has_agent);
         self.elect(bug);
         (0..FAILOVER_STEPS).try_for_each(|_| self.step_watched(&mut scene))
+    }
+
+    /// The device's own invariants are broken if it is sealed under that guest.
+    fn start_on_third_host(&mut self, primary: usize, backup: usize) -> Result<(), Violation> {
+        let third = (0..self.hosts.len()).find(|at| ![primary, backup].contains(at));
+        let is_due = |host: &Host| {
+            host.standby.as_ref().is_some_and(|it| it.rollback == Some(RollbackStage::Due))
+        };
+        self.hosts[primary].kill_qemus(&mut self.clients);
+        for _ in 0..FAILOVER_STEPS {
+            if is_due(&self.hosts[backup]) {
+                break;
+            }
+            self.step()?;
+        }
+        let Some(third) = third.filter(|_| is_due(&self.hosts[backup])) else { return Ok(()) };
+        self.trace.say(self.now.0, || format!("protection: virsh start on host {third}"));
+        self.hosts[third].kill_agent();
+        self.hosts[third].boot(&mut self.clients);
+        // No earlier guest has written this count.
+        self.hosts[third].vm.iter_mut().for_each(|vm| vm.count = u64::MAX);
+        self.write_device()?;
+        let mut writes = Writes::new();
+        for _ in 0..FAILOVER_STEPS {
+            if self.roll_back(backup, &mut writes, false)? {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// An agent that lives finds the new QEMU, and may call the backup.

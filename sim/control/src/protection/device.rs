@@ -2,7 +2,7 @@
 //! also has a shared file, whose swap is one step.
 
 use rackferry_agent_core::protection::rollback::{
-    self, Facts, Files, RollbackStage, Seals, Verdict, Write,
+    self, Compared, Facts, Files, LastLook, RollbackStage, Seals, Verdict, Write,
 };
 use rackferry_fleet::{RecoveryAnswer, RecoveryStep, SavedDefinition};
 
@@ -13,7 +13,7 @@ use crate::invariants::Violation;
 #[derive(Default)]
 pub struct Device {
     /// The count that the guest has last written.
-    count: u64,
+    pub count: u64,
     /// The device is rolled back in part.
     is_torn: bool,
     is_sealed: bool,
@@ -31,11 +31,21 @@ impl Device {
         if self.file.is_some() { Seals::Unknown } else { Seals::of(&[self.is_sealed]) }
     }
 
-    /// A boot since the backup's seeding has revoked its copy of the file.
+    /// What a backup finds that has just planned its rollback.
+    fn last_look(&self, standby: &Standby) -> LastLook {
+        let compared = Compared {
+            differs_from_copy: self.count != standby.count(),
+            has_new_plan: self.count != standby.found,
+            has_changed_since_plan: false,
+        };
+        LastLook { seals: Seals::of(&[self.is_sealed]), devices: vec![compared] }
+    }
+
+    /// A boot since the backup's seeding has revoked its copy of the file, or it has given way.
     fn files(&self, standby: &Standby, clients: &Clients) -> Files {
         match self.file {
             None => Files::None,
-            Some(_) if standby.life == clients.life => Files::Copied,
+            Some(_) if standby.life == clients.life && !standby.is_outdated => Files::Copied,
             Some(_) => Files::Lost(0),
         }
     }
@@ -70,7 +80,12 @@ impl World<'_> {
     }
 
     /// Takes one step of the rollback of a backup that owns its VM. True if the backup may run.
-    pub(super) fn roll_back(&mut self, at: usize, writes: &mut Writes) -> Result<bool, Violation> {
+    pub(super) fn roll_back(
+        &mut self,
+        at: usize,
+        writes: &mut Writes,
+        runs_elsewhere: bool,
+    ) -> Result<bool, Violation> {
         let (Some(device), Some(standby)) = (&mut self.device, &mut self.hosts[at].standby) else {
             return Ok(true);
         };
@@ -83,7 +98,12 @@ impl World<'_> {
         // An operator ends a backup that cannot run, as its error says.
         let facts =
             Facts { stage: standby.rollback, files, backup_lives, is_destroyed: !backup_lives };
+        let is_used =
+            writes.is_empty() && device.last_look(standby).verdict(runs_elsewhere).is_err();
         match rollback::verdict(facts) {
+            Verdict::RollBack if is_used => {
+                (standby.is_dead, standby.is_outdated, standby.rollback) = (true, true, None);
+            }
             Verdict::RollBack => self.write_next(at, writes),
             Verdict::Lost(_) => standby.is_dead = true,
             Verdict::Leave if backup_lives && device.count != count => {

@@ -47,6 +47,8 @@ pub struct Standby {
     /// The life of the guest that its primary runs.
     pub life: u32,
     pub rollback: Option<RollbackStage>,
+    /// The count that the block device had when the backup loaded.
+    pub found: u64,
     pub checkpoint: Option<Disks>,
 }
 

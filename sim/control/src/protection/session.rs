@@ -259,7 +259,8 @@ impl World<'_> {
         let are_disks_ready = match effect {
             Effect::Run(_) => {
                 self.hosts[at].origin.clone_from(&pair.origin);
-                self.roll_back(at, &mut pair.writes)? && self.swap(at, pair.id)
+                self.roll_back(at, &mut pair.writes, pair.wanted.runs_elsewhere)?
+                    && self.swap(at, pair.id)
             }
             Effect::Remove => {
                 self.finish_rollback(at, &mut pair.writes, pair.wanted.task.is_some())
@@ -269,6 +270,7 @@ impl World<'_> {
         if !are_disks_ready {
             return Ok(None);
         }
+        let found = self.device.as_ref().map_or(0, |device| device.count);
         let host = &mut self.hosts[at];
         let event = match (effect, &mut host.standby) {
             _ if effect.is_interrupted_by(pair.wanted.task) => Event::Interrupted(pair.wanted),
@@ -284,6 +286,7 @@ impl World<'_> {
                     Err(why) if host.has_device => Event::Failed(why.to_string()),
                     stage => {
                         (standby.is_loaded, standby.rollback) = (true, stage.unwrap_or_default());
+                        standby.found = found;
                         Event::Done
                     }
                 }
