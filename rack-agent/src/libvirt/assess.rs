@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures::{StreamExt, stream};
 use rackferry_libvirt::client::{Client, SOCKETS};
-use rackferry_libvirt::domain::{Description, Obstacle, nova_project};
+use rackferry_libvirt::domain::{Description, Tie, nova_project};
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_migrator::qmp::Accelerator;
@@ -168,11 +168,11 @@ async fn domain(
 }
 
 /// A manager's domain can move, through its manager.
-fn judge(obstacle: Obstacle) -> v1::Finding {
-    if obstacle.is_manager() {
-        return warns(v1::FindingCode::QemuBlocks, obstacle.cause, BY_MANAGER);
+fn judge(tie: Tie) -> v1::Finding {
+    if tie.is_manager {
+        return warns(v1::FindingCode::QemuBlocks, tie.cause, BY_MANAGER);
     }
-    blocked_by(obstacle)
+    blocked_by(tie)
 }
 
 fn finding(it: v1::Finding) -> Finding {

@@ -54,7 +54,7 @@ use anyhow::Context;
 use parking_lot::Mutex;
 use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::disks::{Source, Startup, drives};
-use rackferry_libvirt::domain::{Description, Obstacle, labels};
+use rackferry_libvirt::domain::{Description, Tie, labels};
 use rackferry_libvirt::functions::Pool;
 use rackferry_libvirt::moves::Offer;
 use rackferry_libvirt::wire::{Domain, call};
@@ -169,10 +169,12 @@ impl Libvirt {
     /// Why a domain on the list of VMs cannot leave. It stays on that list when the settings no
     /// longer name it.
     #[must_use]
-    pub fn obstacles(&self, domain: Description, xml: &str) -> Vec<Obstacle> {
-        let excluded = (!self.manages(&domain.name, xml)).then(|| Obstacle {
-            cause: "[libvirt] in its host's agent.toml names neither it nor one of its labels".into(),
-            remedy: "add it to libvirt.domains or label it; or give it back: rackferry-agent vm detach",
+    pub fn obstacles(&self, domain: Description, xml: &str) -> Vec<Tie> {
+        let excluded = (!self.manages(&domain.name, xml)).then(|| {
+            Tie::new(
+                "[libvirt] in its host's agent.toml names neither it nor one of its labels",
+                "add it to libvirt.domains or label it; or give it back: rackferry-agent vm detach",
+            )
         });
         excluded.into_iter().chain(domain.obstacles).collect()
     }

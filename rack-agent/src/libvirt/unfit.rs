@@ -29,8 +29,8 @@ pub async fn all(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<Erro
     let pages = Needs::read(&xml)?.huge_pages(described.memory_bytes, usual_huge_page());
     let mut all: Vec<_> = libvirt
         .obstacles(described, &xml)
-        .iter()
-        .map(|it| Error::from(it.to_protection()))
+        .into_iter()
+        .map(|it| Error::from(it.against_protection()))
         .collect();
     all.extend(shared.map(|it| Error::from(Unfit::new(it.cause, it.fix))));
     if qemu_conf::has_lock_manager() {

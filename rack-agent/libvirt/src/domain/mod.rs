@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use quick_xml::DeError;
 
 pub use metadata::{labels, nova_project};
-pub use obstacles::Obstacle;
+pub use obstacles::{Obstacle, Tie};
 
 use crate::functions::interfaces;
 use elements::{Channel, Disk, Domain, Module};
@@ -44,7 +44,7 @@ pub struct Description {
     /// move.
     pub networks: Vec<String>,
     /// Why it cannot move, although libvirt may allow it.
-    pub obstacles: Vec<Obstacle>,
+    pub obstacles: Vec<Tie>,
 }
 
 /// A file or device with a disk.

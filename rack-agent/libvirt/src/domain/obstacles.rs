@@ -12,14 +12,6 @@ const MANAGERS: [(&str, &str); 4] = [
     ("opennebula.org/xmlns/libvirt", "OpenNebula"),
 ];
 
-const BY_MANAGER: &str = "have its manager move it";
-const BY_VIRSH: &str = "move it with virsh migrate --live";
-const UNPLUG: &str = "unplug that for the move: virsh detach-device";
-const WITHOUT_FOLDER: &str = "shut it down and remove that folder, or start it on the other host";
-const BY_RESTART: &str = "shut it down, and start it on the other host";
-const BY_POOL: &str =
-    "name a network with <forward mode='hostdev'> instead: <interface type='network'>";
-
 /// Why a domain cannot move.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}: {remedy}")]
@@ -29,75 +21,105 @@ pub struct Obstacle {
     pub remedy: &'static str,
 }
 
-impl Obstacle {
-    /// With a remedy for a domain that is to be protected, not moved.
+/// Something that ties a domain to its host, so that it can neither move nor be protected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tie {
+    pub cause: String,
+    /// The domain can move, but only by its manager.
+    pub is_manager: bool,
+    remedy: &'static str,
+    /// The remedy for a domain that is to be protected, not moved.
+    to_protect: &'static str,
+}
+
+impl Tie {
+    /// A tie with one remedy for both purposes.
     #[must_use]
-    pub fn to_protection(&self) -> Self {
-        let remedy = match self.remedy {
-            BY_MANAGER => "use the high availability of its manager",
-            BY_VIRSH => {
-                "shut it down, move that state to /var/lib/libvirt/swtpm, and remove its <source>"
-            }
-            UNPLUG => "unplug that: virsh detach-device",
-            WITHOUT_FOLDER => "shut it down and remove that folder",
-            BY_RESTART => "shut it down, and remove its <launchSecurity>",
-            BY_POOL => "give it a virtio interface instead",
-            other => other,
-        };
-        Self { cause: self.cause.clone(), remedy }
+    pub fn new(cause: impl Into<String>, remedy: &'static str) -> Self {
+        Self { cause: cause.into(), is_manager: false, remedy, to_protect: remedy }
     }
 
-    /// The domain can move, but only by its manager.
+    fn or_to_protect(self, to_protect: &'static str) -> Self {
+        Self { to_protect, ..self }
+    }
+
     #[must_use]
-    pub fn is_manager(&self) -> bool {
-        self.remedy == BY_MANAGER
+    pub fn against_move(self) -> Obstacle {
+        Obstacle { cause: self.cause, remedy: self.remedy }
+    }
+
+    #[must_use]
+    pub fn against_protection(self) -> Obstacle {
+        Obstacle { cause: self.cause, remedy: self.to_protect }
     }
 }
 
-pub(super) fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
+pub(super) fn obstacles(domain: &Domain, xml: &str) -> Vec<Tie> {
     let devices = &domain.devices;
     let has_host_tpm = devices.tpm.iter().any(|tpm| tpm.backend.kind != "emulator");
     let mut sources = devices.disk.iter().filter_map(|disk| disk.source.as_ref());
     let has_function = devices.interface.iter().any(|interface| interface.kind == "hostdev");
     let mut teams = devices.interface.iter().filter_map(|interface| interface.teaming.as_ref());
     let has = [
-        (
-            has_function,
-            "it has a virtual function by its PCI address, which is another one on other hosts",
-            BY_POOL,
-        ),
-        (
-            teams.any(|team| team.kind == "transient"),
-            "QEMU would attach the virtual function of this host again after a reboot",
-            "remove <teaming type='transient'>; the virtio interface keeps its <teaming type='persistent'/>",
-        ),
-        (
-            // libvirt would delete it with the definition, also on shared storage.
-            !has_host_tpm && devices.tpm.iter().any(|tpm| tpm.backend.source.is_some()),
-            "the state of its TPM is not in libvirt's own folder",
-            BY_VIRSH,
-        ),
-        (has_host_tpm, "it has the TPM of its host", "shut it down and give it an emulated TPM"),
-        (
-            sources.any(|source| source.mode == "direct"),
-            "QEMU reaches a volume of a storage pool by iSCSI, and the pool may be another one on other hosts",
-            "shut it down, and give its disk mode='host' or type='network': virsh edit",
-        ),
-        (!devices.hostdev.is_empty(), "it has a device of its host", UNPLUG),
-        (!devices.filesystem.is_empty(), "it has a folder of its host", WITHOUT_FOLDER),
-        (domain.launch_security.is_some(), "it has encrypted memory", BY_RESTART),
+        has_function.then(|| {
+            Tie::new(
+                "it has a virtual function by its PCI address, which is another one on other hosts",
+                "name a network with <forward mode='hostdev'> instead: <interface type='network'>",
+            )
+            .or_to_protect("give it a virtio interface instead")
+        }),
+        teams.any(|team| team.kind == "transient").then(|| {
+            Tie::new(
+                "QEMU would attach the virtual function of this host again after a reboot",
+                "remove <teaming type='transient'>; the virtio interface keeps its <teaming type='persistent'/>",
+            )
+        }),
+        // libvirt would delete the state with the definition, also on shared storage.
+        (!has_host_tpm && devices.tpm.iter().any(|tpm| tpm.backend.source.is_some())).then(|| {
+            Tie::new(
+                "the state of its TPM is not in libvirt's own folder",
+                "move it with virsh migrate --live",
+            )
+            .or_to_protect(
+                "shut it down, move that state to /var/lib/libvirt/swtpm, and remove its <source>",
+            )
+        }),
+        has_host_tpm.then(|| {
+            Tie::new("it has the TPM of its host", "shut it down and give it an emulated TPM")
+        }),
+        sources.any(|source| source.mode == "direct").then(|| {
+            Tie::new(
+                "QEMU reaches a volume of a storage pool by iSCSI, and the pool may be another one on other hosts",
+                "shut it down, and give its disk mode='host' or type='network': virsh edit",
+            )
+        }),
+        (!devices.hostdev.is_empty()).then(|| {
+            Tie::new("it has a device of its host", "unplug that for the move: virsh detach-device")
+                .or_to_protect("unplug that: virsh detach-device")
+        }),
+        (!devices.filesystem.is_empty()).then(|| {
+            Tie::new(
+                "it has a folder of its host",
+                "shut it down and remove that folder, or start it on the other host",
+            )
+            .or_to_protect("shut it down and remove that folder")
+        }),
+        domain.launch_security.is_some().then(|| {
+            Tie::new("it has encrypted memory", "shut it down, and start it on the other host")
+                .or_to_protect("shut it down, and remove its <launchSecurity>")
+        }),
     ];
-    let has = has.into_iter().filter(|(has, ..)| *has);
-    let has = has.map(|(_, cause, remedy)| Obstacle { cause: cause.to_owned(), remedy });
     let namespaces = namespaces_of_metadata(xml);
     let is_of = |namespace: &String, mark: &str| {
         let rest = namespace.split_once("://").and_then(|(_, name)| name.strip_prefix(mark));
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     let managed = MANAGERS.iter().filter(|(mark, _)| namespaces.iter().any(|one| is_of(one, mark)));
-    let managed = managed.map(|(_, who)| Obstacle {
+    let managed = managed.map(|(_, who)| Tie {
         cause: format!("it belongs to {who}, which would start it again where it came from"),
-        remedy: BY_MANAGER,
+        is_manager: true,
+        remedy: "have its manager move it",
+        to_protect: "use the high availability of its manager",
     });
-    has.chain(managed).collect()
+    has.into_iter().flatten().chain(managed).collect()
 }

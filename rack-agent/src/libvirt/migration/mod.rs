@@ -135,8 +135,8 @@ async fn offer(
         if let Some(shared) = shared_tpm(vms.storage(), described.has_tpm).await {
             bail!("{}: {}", shared.cause, shared.fix);
         }
-        if let Some(obstacle) = libvirt.obstacles(described, &offer.xml).first() {
-            bail!("{obstacle}");
+        if let Some(tie) = libvirt.obstacles(described, &offer.xml).into_iter().next() {
+            bail!("{}", tie.against_move());
         }
         ensure!(!is_paused || vm.moves_paused().await, "it is paused: virsh resume");
         definitions

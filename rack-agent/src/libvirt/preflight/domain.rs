@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rackferry_libvirt::client::{Client, Error};
-use rackferry_libvirt::domain::{Description, Obstacle};
+use rackferry_libvirt::domain::{Description, Obstacle, Tie};
 use rackferry_libvirt::functions::interfaces;
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::needs::{Cpu, Needs};
@@ -63,8 +63,9 @@ pub enum Consent {
     Known(Result<(), Error>),
 }
 
-pub fn blocked_by(obstacle: Obstacle) -> v1::Finding {
-    blocks(FindingCode::QemuBlocks, obstacle.cause, obstacle.remedy)
+pub fn blocked_by(tie: Tie) -> v1::Finding {
+    let Obstacle { cause, remedy } = tie.against_move();
+    blocks(FindingCode::QemuBlocks, cause, remedy)
 }
 
 impl Departure<'_> {
@@ -73,7 +74,7 @@ impl Departure<'_> {
     pub async fn check(
         self,
         consent: Consent,
-        judge: fn(Obstacle) -> v1::Finding,
+        judge: fn(Tie) -> v1::Finding,
     ) -> (Vec<v1::Finding>, String) {
         let Self { libvirt, storage, domain, has_functions } = self;
         let asked = async {

@@ -43,8 +43,8 @@ pub async fn leaves(
     let (described, _) = spec_of(xml)?;
     let stays = |cause: &str, remedy| Err(Obstacle { cause: cause.to_owned(), remedy }.into());
     let mut findings = Vec::from_iter(domain::shared_tpm(vms.storage(), described.has_tpm).await);
-    if let Some(obstacle) = libvirt.obstacles(described, xml).into_iter().next() {
-        bail!(obstacle);
+    if let Some(tie) = libvirt.obstacles(described, xml).into_iter().next() {
+        bail!(tie.against_move());
     }
     if vms.is_left_alone(&vm_name(domain)) {
         return stays("it was detached", "rackferry-agent vm attach");
