@@ -96,9 +96,13 @@ fn a_vm_that_is_destroyed_during_the_copy_keeps_its_disks() {
     limit::import(&site).unwrap();
     site.cli_json(&["limit", "set", "core0=1Mbit"]).unwrap();
     site.cli_patient(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
-    wait_until("the copy has begun", || Ok(!is_empty(&target))).unwrap();
+    let begun = lab.folder().join("b-1/state/vms/db/copies-begun");
+    wait_until("the copy has begun", || Ok(begun.exists())).unwrap();
     site.destroy_vm(lab.host("a", 1), "db").unwrap();
-    wait_until("the copies are gone", || Ok(is_empty(&target))).unwrap();
+    // The target cannot tell this from a source that has lost its disks.
+    let kept = ["disk", "thin"].map(|it| target.join(format!("{it}.rackferry-left-1-unfinished")));
+    wait_until("the copies are set aside", || Ok(kept.iter().all(|it| it.exists()))).unwrap();
+    assert_eq!(fs::read_dir(&target).unwrap().count(), 2);
     shell(&site, "test $(ls -A | wc -l) = 2; qemu-io -r -c 'read -qP 7 2G 1M' disk; test -s thin");
     wait_until("it starts again", || Ok(site.start_spec(lab.host("a", 1), "db", &spec).is_ok()))
         .unwrap();

@@ -1,8 +1,8 @@
 //! What may be named, set aside, booted and deleted among the copies of a disk (decision 136).
 //!
 //! 1. A copy gets the name of its disk only if it is whole and nothing newer exists.
-//! 2. A file is deleted or replaced only under QEMU's lock, and only if the file itself then shows
-//!    that nobody else has written it.
+//! 2. A file is deleted only under QEMU's lock, and only if the file itself then shows that nobody
+//!    else has written it. No file is replaced.
 //! 3. Without that proof a file is *spared*: it stays, and an operator is told.
 //!
 //! A shell looks at the names of one disk, asks [`next`], carries that step out, and looks again.
@@ -20,7 +20,7 @@ pub enum Name {
     Unfinished,
     /// The name of a placeholder that is being made.
     Blank,
-    /// The name of a left or kept copy.
+    /// The name of a left or kept copy, or of a placeholder that has made way for its copy.
     Aside,
 }
 
@@ -98,7 +98,7 @@ pub enum Copy {
     /// No guest of ours needs the file at [`Name::Aside`]. Examples are the copy of a shut-off
     /// domain's disk whose move is undone, and that of a shared disk whose pair has ended.
     Surplus,
-    /// A newer copy needs the name of the file at [`Name::Aside`].
+    /// The file at [`Name::Aside`] is an older copy or a placeholder, and its name is to be free.
     Superseded,
 }
 
@@ -115,9 +115,12 @@ pub enum Arrival {
     Withdrawn,
     /// The VM stays at its source.
     Discarded,
-    /// Its QEMU is gone, and its host forgets the VM. `is_whole` is false once the source has
-    /// proved that it keeps its disk.
-    Removed { may_have_run: bool, is_whole: bool },
+    /// Its QEMU is gone, and its source has not said that it keeps its disk. So the copy may be all
+    /// that is left of that disk, whether it is whole or not.
+    Undone { may_have_run: bool },
+    /// Its QEMU is gone, and its host forgets the VM. `may_be_last` is false if nothing was written
+    /// to the copy, or once the source has said that it keeps its disk.
+    Removed { may_have_run: bool, may_be_last: bool },
 }
 
 /// What is known of a VM that has left an image behind.
@@ -142,7 +145,7 @@ pub enum Doubt {
     Lost,
     #[error("it exists already, and is not overwritten")]
     InTheWay,
-    #[error("it may be the only whole copy of that disk")]
+    #[error("it may be the only copy of that disk")]
     MayBeLast,
     #[error("its migration is not known to have moved the VM")]
     NotMoved,
@@ -159,8 +162,6 @@ pub enum Step {
     Lock(Name, Against),
     /// Rename a file to a name that is free.
     Rename(Name, Name),
-    /// Rename a file over another one.
-    Replace(Name, Name),
     Delete(Name),
     /// Append `+` to the name of a file, and tell an operator.
     Displace(Name, Doubt),
@@ -175,10 +176,7 @@ pub enum Step {
 pub fn next(copy: Copy, facts: &Facts) -> Step {
     let step = match copy {
         Copy::Arriving { has_placeholder, stage } => facts.arrive(has_placeholder, stage),
-        Copy::Departing(from) if facts.is_copy(from) => {
-            facts.lock(from, Against::Writers).or_else(|| facts.rename(from, Name::Aside))
-        }
-        Copy::Departing(_) => None,
+        Copy::Departing(from) => facts.depart(from),
         Copy::Left(left) => facts.leave(left),
         Copy::Kept => facts.keep(),
         Copy::Recovered => facts.recover(),
@@ -186,6 +184,13 @@ pub fn next(copy: Copy, facts: &Facts) -> Step {
         Copy::Superseded => facts.make_way(Name::Aside),
     };
     step.unwrap_or(Step::Done)
+}
+
+/// Whether a guest may have written a copy that does not have the name of its disk. A domain's QEMU
+/// cannot run without that name. Such a copy is pinned when it is set aside.
+#[must_use]
+pub fn may_have_written(has_placeholder: bool, may_have_run: bool) -> bool {
+    may_have_run && !has_placeholder
 }
 
 impl Left {
@@ -214,13 +219,13 @@ impl Facts {
                 matches!(step, Step::Lock(..) | Step::Refuse(..)) || planted!(NamesBeforeCommit)
             }),
             Arrival::Committed => self.name(has_placeholder),
-            Arrival::Withdrawn if self.is_copy(Name::Disk) => {
-                self.move_untouched(Name::Disk, Name::Unfinished)
-            }
-            Arrival::Withdrawn => None,
+            Arrival::Withdrawn => self.withdraw(),
             Arrival::Discarded => self.delete(Name::Unfinished),
-            Arrival::Removed { may_have_run, is_whole } => {
-                self.remove(has_placeholder, may_have_run, is_whole)
+            Arrival::Undone { may_have_run } => {
+                self.withdraw().filter(|_| !may_have_run).or_else(|| self.depart(Name::Unfinished))
+            }
+            Arrival::Removed { may_have_run, may_be_last } => {
+                self.remove(has_placeholder, may_have_run, may_be_last)
             }
         }
     }
@@ -239,23 +244,36 @@ impl Facts {
             return None;
         }
         self.find(Name::Unfinished).or_else(|| {
-            // A copy that was withdrawn has replaced its placeholder already.
+            // The placeholder may have made way already.
             if !has_placeholder || self[Name::Disk].is_none() {
                 return self.rename(Name::Unfinished, Name::Disk);
             }
             let proof = self.prove(Name::Disk, Against::Everybody);
             let proof = proof.filter(|_| !planted!(ReplacesUnproven));
-            proof.or(Some(Step::Replace(Name::Unfinished, Name::Disk)))
+            // The search for writers that take no lock is too slow for a guest that waits. So the
+            // placeholder is only set aside now, and goes later as `Copy::Superseded`.
+            proof.or(Some(match self[Name::Aside] {
+                Some(_) => Step::Displace(Name::Aside, Doubt::InTheWay),
+                None => Step::Rename(Name::Disk, Name::Aside),
+            }))
         })
     }
 
-    fn remove(&self, has_placeholder: bool, may_have_run: bool, is_whole: bool) -> Option<Step> {
+    fn withdraw(&self) -> Option<Step> {
+        self.move_untouched(Name::Disk, Name::Unfinished).filter(|_| self.is_copy(Name::Disk))
+    }
+
+    fn depart(&self, from: Name) -> Option<Step> {
+        let step = self.lock(from, Against::Writers).or_else(|| self.rename(from, Name::Aside));
+        step.filter(|_| self.is_copy(from))
+    }
+
+    fn remove(&self, has_placeholder: bool, may_have_run: bool, may_be_last: bool) -> Option<Step> {
         let is_unnamed = self.is_copy(Name::Unfinished);
-        // A domain cannot have run from a copy that has never had its name.
-        if may_have_run && !(is_unnamed && has_placeholder) {
+        if may_have_run && !is_unnamed || may_have_written(has_placeholder, may_have_run) {
             return self.spare(Name::Unfinished, Doubt::MayBeLast).filter(|_| is_unnamed);
         }
-        let give_up = |name| match is_whole && self.is_copy(name) {
+        let give_up = |name| match may_be_last && self.is_copy(name) {
             true => self.spare(name, Doubt::MayBeLast),
             false => self.delete(name),
         };

@@ -45,7 +45,7 @@ pub enum PlantedBug {
     DestroyUndefines,
     /// The file at the name of a copy is deleted, although a domain may run from it.
     DeletesUnproven,
-    /// A copy replaces its placeholder, although somebody may have filled that.
+    /// A copy takes the name of its placeholder, although somebody may have filled that.
     ReplacesUnproven,
     /// A whole copy gets the name of its disk while its source may still go on.
     NamesBeforeCommit,

@@ -79,7 +79,7 @@ impl ImageCollector<'_> {
     async fn look(&self) -> LeftImages {
         let mut problems = Vec::new();
         let found = self.find_all(&mut problems).await;
-        let mut found = self.delete_undone(found).await;
+        let mut found = self.delete_undone(found, &mut problems).await;
         for (record, _) in found.iter_mut().filter(|(record, _)| !record.is_renamed) {
             if let Some(why) = &record.rename_error {
                 problems.push(problem(record, "is not renamed", &anyhow!("{why}")));
@@ -105,13 +105,17 @@ impl ImageCollector<'_> {
     }
 
     /// Deletes the copies of undone migrations whose VMs have gone on, and gives all other images.
-    async fn delete_undone(&self, found: Vec<(Record, u64)>) -> Vec<(Record, u64)> {
+    async fn delete_undone(
+        &self,
+        found: Vec<(Record, u64)>,
+        problems: &mut Vec<String>,
+    ) -> Vec<(Record, u64)> {
         let mut others = Vec::new();
         for (record, takes) in found {
-            if record.is_undone {
-                // For as long as such a copy may be needed, `doubted` names it.
+            // For as long as such a copy may be needed, `doubted` names it.
+            if record.is_undone && self.expired(&record).await.is_ok() {
                 let Err(why) = self.delete(&record).await else { continue };
-                debug!("{}", problem(&record, "stays", &why));
+                problems.push(problem(&record, "is not deleted", &why));
             }
             others.push((record, takes));
         }
@@ -426,6 +430,25 @@ mod tests {
             assert_eq!(collector.look().await.problems.len(), 1, "the damaged record is named");
             assert_eq!(image.exists(), !is_settled);
         }
+    }
+
+    #[tokio::test]
+    async fn a_copy_of_an_undone_migration_that_cannot_be_deleted_is_a_problem() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let record = Record { is_renamed: true, is_undone: true, ..left(temp.path().join("a")) };
+        fs::hard_link(&record.path, record.present_path()).unwrap();
+        record.leave(&state, true).unwrap();
+        let collector = ImageCollector {
+            vms,
+            libvirt: None,
+            of_domains: Limits::default(),
+            of_others: Limits::default(),
+            coordinator: &GetDepartureResponse { is_settled: true, ..Default::default() },
+        };
+        let problems = collector.look().await.problems;
+        assert!(problems.concat().contains("of web is not deleted"), "{problems:?}");
     }
 
     #[tokio::test]

@@ -50,10 +50,13 @@ pub struct Record {
     /// It was renamed before its VM was known to have run elsewhere, so it may be the current disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_doubted: bool,
-    /// It is the whole copy of a migration to this host that was undone. It goes, whatever the
+    /// It is the copy of a migration to this host that was undone. It goes, whatever the
     /// limits are, once the VM runs on from its source's disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_undone: bool,
+    /// That copy was not whole yet, so no VM may boot from it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unfinished: bool,
 }
 
 /// The settings that limit an image.
@@ -89,6 +92,7 @@ impl Record {
             handled_at: None,
             is_doubted: false,
             is_undone: false,
+            is_unfinished: false,
         }
     }
 
@@ -118,8 +122,13 @@ impl Record {
         self.left_at.elapsed().unwrap_or_default()
     }
 
+    /// What follows the suffix in the name of the image.
+    pub fn label(&self) -> String {
+        format!("{}{}", self.migration.0, if self.is_unfinished { "-unfinished" } else { "" })
+    }
+
     pub fn aside(&self, path: &Path) -> PathBuf {
-        left_name(path, self.migration, self.namesakes)
+        left_name(path, &self.label(), self.namesakes)
     }
 
     pub fn present_path(&self) -> PathBuf {
@@ -146,6 +155,14 @@ impl Record {
     pub fn doubt(&self) -> (String, String) {
         let (vm, present, path) = (&self.vm, self.present_path(), self.path.display());
         let present = present.display();
+        if self.is_unfinished {
+            let cause = format!("{present} is an unfinished copy of the disk {path} of {vm}");
+            let fix = format!(
+                "never boot from it. Delete it if the host that {vm} came from still has that disk; \
+                 else keep it, as some of the data may be salvaged from it"
+            );
+            return (cause, fix);
+        }
         let cause = format!("{present} may be the only current copy of the disk {path} of {vm}");
         let fix = format!(
             "keep it until {vm} runs again. If it runs nowhere, and no host has a newer file at \
@@ -178,8 +195,8 @@ impl Proofs for Record {
     }
 }
 
-pub fn left_name(image: &Path, migration: MigrationId, namesakes: usize) -> PathBuf {
-    Suffix::Left.numbered(image, format!("{}{}", migration.0, "+".repeat(namesakes)))
+fn left_name(image: &Path, label: &str, namesakes: usize) -> PathBuf {
+    Suffix::Left.numbered(image, format!("{label}{}", "+".repeat(namesakes)))
 }
 
 /// Where the image of the disk `name` is set aside, or is to be: how many other files are in the way,
@@ -187,12 +204,12 @@ pub fn left_name(image: &Path, migration: MigrationId, namesakes: usize) -> Path
 pub(super) fn place_aside(
     folder: &File,
     name: &Path,
-    migration: MigrationId,
+    label: &str,
     mark: ImageMark,
 ) -> io::Result<(usize, PathBuf)> {
     let mut namesakes = 0;
     loop {
-        let aside = left_name(name, migration, namesakes);
+        let aside = left_name(name, label, namesakes);
         // A link to the image is in the way too, until the image has lost its name.
         if is_free(folder, &aside)? || mark.is_at(folder, &aside)? && !mark.is_at(folder, name)? {
             return Ok((namesakes, aside));

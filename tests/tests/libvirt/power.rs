@@ -89,7 +89,9 @@ fn a_named_copy_is_hidden_without_its_agent_and_goes_only_once_its_source_runs_o
     let files = || {
         let all = fs::read_dir(named.parent().unwrap()).unwrap();
         let names = all.map(|it| it.unwrap().file_name().into_string().unwrap());
-        Vec::from_iter(names.filter(|name| name.contains("web.img")))
+        let mut names = Vec::from_iter(names.filter(|name| name.contains("web.img")));
+        names.sort();
+        names
     };
     fs::write(disk(&hosts[SOURCE]), guest::disk()).unwrap();
     hosts[SOURCE].start_xml(NAME, &xml(&lab)).unwrap();
@@ -97,7 +99,7 @@ fn a_named_copy_is_hidden_without_its_agent_and_goes_only_once_its_source_runs_o
     let hold = lab.arm(&target, Point::CopiesNamed).unwrap();
     site.cli_json(&["migrate", NAME, "--to", &target, "--detach"]).unwrap();
     hold.wait(CHECK).unwrap();
-    assert_eq!(files(), ["web.img"]);
+    assert_eq!(files(), [".web.img.rackferry-doomed", "web.img"]);
     site.kill_agent(&target).unwrap();
     site.kill_agent(&source).unwrap();
     drop(hold);

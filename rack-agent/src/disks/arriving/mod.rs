@@ -3,8 +3,8 @@
 //!
 //! **Invariant:** a copy is called `.NAME.rackferry-new` from its first write until its VM belongs to
 //! this host, or until it is a complete backup. A file with the name of a disk is deleted only if it
-//! has a version that was *sealed* while the file was this agent's alone. A whole copy is
-//! deleted only if its source has proved that it keeps its disk.
+//! has a version that was *sealed* while the file was this agent's alone. A copy that a migration has
+//! written to is deleted only if its source has said that it keeps its disk.
 
 mod names;
 #[cfg(test)]
@@ -28,6 +28,7 @@ use crate::host::storage::version::{ImageMark, Version};
 pub use names::{Placeholder, create};
 
 const MADE: Note<Vec<Made>> = Note::json(&kinds::COPIED_DISKS);
+const BEGUN: Note<()> = Note::mark(&kinds::COPIES_BEGUN);
 /// The status that lets the guest run is written next, and its flush makes this note durable.
 const WHOLE: Note<()> = Note::mark(&kinds::COPIES_WHOLE);
 /// The sealed versions, one on each line, in the folder of the VM.

@@ -9,12 +9,12 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
-use rackferry_agent_core::MigrationId;
+use parking_lot::Mutex;
 use rackferry_agent_core::disks::{Arrival, Copy, Doubt, Name, Whose};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use super::{Copies, Made, WHOLE};
+use super::{BEGUN, Copies, Made, WHOLE};
 use crate::disks::left::place_aside;
 use crate::disks::unfinished;
 use crate::host::files::unless_missing;
@@ -22,6 +22,7 @@ use crate::host::note::NoteError;
 use crate::host::storage::blank;
 use crate::host::storage::folder::{self, Done, Files, Proofs, Suffix, proof};
 use crate::host::storage::layout::Layout;
+use crate::metrics::Fallback;
 
 /// A file without data that has the name of a domain's disk during its copy. It keeps other domains
 /// from that name, and keeps the volume in its pool. Nothing of ours writes to it, so any change is
@@ -66,6 +67,19 @@ impl Copies {
         })
     }
 
+    /// Notes that the source of a migration is about to write to the copies.
+    pub fn note_begun(&self) -> io::Result<()> {
+        /// The connections of all disks come at once, and a note has one writer at a time.
+        static TURN: Mutex<()> = Mutex::new(());
+        let (_turn, note) = (TURN.lock(), BEGUN.at(&self.vm_folder));
+        if note.exists() { Ok(()) } else { Ok(note.write(&())?) }
+    }
+
+    /// Whether the copies may be all that is left of their disks.
+    pub fn may_be_last(&self) -> bool {
+        self.are_whole() || BEGUN.at(&self.vm_folder).exists()
+    }
+
     /// Notes that the copies equal their disks.
     pub fn note_whole(&self) -> io::Result<()> {
         if self.are_none() {
@@ -81,6 +95,7 @@ impl Copies {
 
     /// Notes that the VM stays at its source, so that its copies here are not the last ones.
     pub fn note_outdated(&self) -> Result<(), NoteError> {
+        BEGUN.at(&self.vm_folder).remove()?;
         WHOLE.at(&self.vm_folder).remove().map(drop)
     }
 
@@ -112,9 +127,13 @@ impl Copies {
     }
 
     /// Makes the names of the copies durable. Until then a power cut may undo them, and
-    /// [`Self::give_names_late`] gives them again.
+    /// [`Self::give_names_late`] gives them again. Then deletes the placeholders.
     pub fn flush_names(&self) -> io::Result<()> {
-        self.for_each(|_, parent, _| parent.sync_all())
+        self.for_each(|_, parent, _| parent.sync_all())?;
+        self.for_each(|copy, parent, name| {
+            copy.delete_placeholder(parent, name);
+            Ok(())
+        })
     }
 
     /// Hides the whole copies again if their QEMU has ended before its guest ran, because the source
@@ -126,20 +145,28 @@ impl Copies {
         let mut all = Ok(());
         for made in self.noted()? {
             all = all.and(self.for_one(&made, |copy, parent, name| {
-                let done = copy.run(files(parent, name), Arrival::Withdrawn)?;
-                if done.has_changed { parent.sync_all() } else { Ok(()) }
+                if copy.run(files(parent, name), Arrival::Withdrawn)?.has_changed {
+                    parent.sync_all()?;
+                }
+                copy.delete_placeholder(parent, name);
+                Ok(())
             }));
         }
         all
     }
 
-    /// Gives a hidden copy the name of a left image. Its QEMU must be gone. If it has such a name
-    /// then, this tells how many files were in the way. May be repeated.
-    pub fn set_aside(&self, made: &Made, migration: MigrationId) -> io::Result<Option<usize>> {
+    /// Gives the copy of an undone migration the name of a left image with this label. Its QEMU must
+    /// be gone. If it has such a name then, this tells how many files were in the way. May be repeated.
+    pub fn set_aside(
+        &self,
+        made: &Made,
+        label: &str,
+        may_have_run: bool,
+    ) -> io::Result<Option<usize>> {
         self.for_one(made, |copy, parent, name| {
-            let (namesakes, aside) = place_aside(parent, name, migration, made.mark())?;
+            let (namesakes, aside) = place_aside(parent, name, label, made.mark())?;
             let files = files(parent, name).at(Name::Aside, &aside);
-            files.run(Copy::Departing(Name::Unfinished), copy)?;
+            copy.run(files, Arrival::Undone { may_have_run })?;
             parent.sync_all()?;
             Ok(made.mark().is_at(parent, &aside)?.then_some(namesakes))
         })
@@ -175,8 +202,8 @@ impl Copies {
         if all.is_empty() {
             return Ok(spared);
         }
-        let is_whole = self.are_whole();
-        let stage = Arrival::Removed { may_have_run: may_have_run()?, is_whole };
+        let may_be_last = self.may_be_last();
+        let stage = Arrival::Removed { may_have_run: may_have_run()?, may_be_last };
         for made in &all {
             match (OneCopy { copies: self, made }).remove(stage) {
                 Ok(done) => {
@@ -211,7 +238,7 @@ impl Copies {
 }
 
 fn files<'a>(parent: &'a File, name: &Path) -> Files<'a> {
-    let files = Files::new(parent).at(Name::Disk, name);
+    let files = Files::new(parent).at(Name::Disk, name).at(Name::Aside, Suffix::Doomed.of(name));
     files.at(Name::Unfinished, unfinished(name)).at(Name::Blank, Suffix::Blank.of(name))
 }
 
@@ -241,11 +268,28 @@ impl OneCopy<'_> {
         self.copies.seal(&file.metadata()?)?.sync_all()
     }
 
+    /// Deletes the placeholder that has made way for the copy. One that stays has a name that
+    /// `doctor` reports, so it fails nothing.
+    fn delete_placeholder(&self, parent: &File, name: &Path) {
+        if self.made.placeholder.is_none() {
+            return;
+        }
+        let stays = match files(parent, name).run(Copy::Superseded, self) {
+            Ok(done) => done.spared,
+            Err(why) => vec![(Suffix::Doomed.of(name), why)],
+        };
+        for (file, why) in stays {
+            let path = self.made.path.with_file_name(file);
+            Fallback::LeftImageStays.report("", format!("{}: {why}", path.display()));
+        }
+    }
+
     fn remove(&self, stage: Arrival) -> io::Result<Done> {
         let path = &self.made.path;
         let Some((parent, name)) = unless_missing(folder::of(path))? else {
             return Ok(Done::default());
         };
+        self.delete_placeholder(&parent, name);
         let done = self.run(files(&parent, name), stage)?;
         if done.has_changed {
             info!(for_disk = %path.display(), "an unused copy or its placeholder is removed");
@@ -261,13 +305,14 @@ impl Proofs for OneCopy<'_> {
         match name {
             Name::Blank => Whose::Forerunner,
             _ if self.made.is(about) => Whose::Copy,
-            Name::Disk if self.made.placeholder.is_some() => Whose::Forerunner,
+            Name::Disk | Name::Aside if self.made.placeholder.is_some() => Whose::Forerunner,
             _ => Whose::Foreign,
         }
     }
 
-    /// Anybody may have taken a file with the disk's name for the disk. No definition has the others.
+    /// Anybody may have taken a file with the disk's name for the disk, and a placeholder that is
+    /// set aside has had that name. No definition has the others.
     fn prove(&self, name: Name, about: &Metadata) -> io::Result<()> {
-        proof(name != Name::Disk || self.copies.is_sealed(about))
+        proof(matches!(name, Name::Unfinished | Name::Blank) || self.copies.is_sealed(about))
     }
 }

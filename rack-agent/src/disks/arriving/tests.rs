@@ -1,8 +1,7 @@
-use rackferry_agent_core::MigrationId;
-
 use super::*;
 use crate::disks::finished;
 use crate::host::storage::folder::tests::{DEEDS, let_the_clock_tick};
+use crate::host::storage::lock::tests::unlocked_writer;
 
 const HIDDEN: &str = ".disk.rackferry-new";
 
@@ -35,6 +34,7 @@ impl Arrival {
         copies.seal(&about).unwrap();
         if stage >= Stage::HalfWritten {
             copies.hide().unwrap();
+            copies.note_begun().unwrap();
             let_the_clock_tick();
             file.write_all(b"data").unwrap();
         }
@@ -103,6 +103,29 @@ fn what_others_have_used_stays_and_is_reported() {
 }
 
 #[test]
+fn a_placeholder_stays_if_a_program_without_a_lock_has_it_while_the_copy_gets_its_name() {
+    for has_ended in [false, true] {
+        let arrival = Arrival::at(Stage::Whole);
+        let mut dd = unlocked_writer(&arrival.path);
+        arrival.copies.give_names_unflushed().unwrap();
+        let mut write = || {
+            dd.stdin.take().unwrap().write_all(b"theirs").unwrap();
+            dd.wait().unwrap();
+        };
+        if has_ended {
+            write();
+        }
+        arrival.copies.flush_names().unwrap();
+        if !has_ended {
+            write();
+        }
+        let theirs = fs::read(arrival.temp.path().join(".disk.rackferry-doomed+")).unwrap();
+        assert_eq!(theirs, b"\0\0\0\0theirs");
+        assert_eq!(fs::read(&arrival.path).unwrap(), b"data");
+    }
+}
+
+#[test]
 fn a_dead_domain_that_stays_gets_its_copy_only_if_that_is_whole() {
     for (stage, disk) in [(Stage::HalfWritten, &[0; 4]), (Stage::Whole, b"data")] {
         let arrival = Arrival::at(stage);
@@ -128,15 +151,14 @@ fn a_whole_copy_that_may_be_the_last_one_stays_until_its_source_goes_on() {
 }
 
 #[test]
-fn a_whole_copy_is_set_aside_and_never_deleted_without_its_sources_word() {
-    for stage in [Stage::Whole, Stage::Named] {
+fn a_written_copy_is_set_aside_and_never_deleted_without_its_sources_word() {
+    for stage in [Stage::HalfWritten, Stage::Whole, Stage::Named] {
         let arrival = Arrival::at(stage);
         let spared = arrival.spared(false);
         assert_eq!(fs::read(&spared[0]).unwrap(), b"data", "{stage:?}");
         let made = &arrival.copies.noted().unwrap()[0];
         for _ in 0..2 {
-            arrival.copies.take_names_back().unwrap();
-            assert_eq!(arrival.copies.set_aside(made, MigrationId(7)).unwrap(), Some(0));
+            assert_eq!(arrival.copies.set_aside(made, "7", false).unwrap(), Some(0));
         }
         assert!(arrival.spared(false).is_empty());
         assert_eq!(arrival.files(), ["disk.rackferry-left-7"], "{stage:?}");

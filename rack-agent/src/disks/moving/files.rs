@@ -119,7 +119,7 @@ impl Image<'_> {
     }
 
     fn aside(&self) -> io::Result<(usize, PathBuf)> {
-        place_aside(self.folder, self.name, self.migration, self.mark)
+        place_aside(self.folder, self.name, &self.migration.0.to_string(), self.mark)
     }
 
     fn is_at(&self, name: &Path) -> io::Result<bool> {

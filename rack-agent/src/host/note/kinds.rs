@@ -91,6 +91,8 @@ kinds! {
         "an arriving domain has not been resumed during the boot with this id";
     COPIED_DISKS = "VM/copied-disks.json", Write, Fails,
         "images created for an arriving VM";
+    COPIES_BEGUN = "VM/copies-begun", Write, Fails,
+        "the source has begun to write the copies of an arriving VM's disks, and has not called the move off";
     COPIES_WHOLE = "VM/copies-whole", Nothing, Fails,
         "the copies of an arriving VM's disks are whole, and its source has not called the move off";
     MOVING_IMAGES = "VM/moving-images.json", Write, Fails,

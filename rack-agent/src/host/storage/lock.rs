@@ -9,7 +9,7 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -135,7 +135,13 @@ fn is_locked(file: &File, range: Range<i64>) -> io::Result<bool> {
 
 fn ensure_not_open(image: &File) -> io::Result<()> {
     let path = fs::read_link(own_path(image.as_raw_fd()))?;
-    match Writers::of(&[path])?.find(&image.metadata()?) {
+    // Only files of this name are looked at: others may be on storage that hangs.
+    let is_named = |other: &Path| other.file_name() == path.file_name();
+    let key = FileKey::of(&image.metadata()?);
+    // Processes end and close files at any time, so what cannot be read is not there.
+    let is_image = |file: &Path| fs::metadata(file).is_ok_and(|about| FileKey::of(&about) == key);
+    let process = writing_process(|name, link| is_named(name) && is_image(link))?;
+    match process.or_else(|| writing_loop_device(|file| is_named(file) && is_image(file))) {
         Some(user) => {
             Err(io::Error::new(ErrorKind::ResourceBusy, format!("{user} has it open for writing")))
         }
@@ -143,64 +149,34 @@ fn ensure_not_open(image: &File) -> io::Result<()> {
     }
 }
 
-/// The processes and loop devices that have some images open for writing.
-pub struct Writers(Vec<(FileKey, String)>);
-
-impl Writers {
-    /// Reads the open files of all processes, once for all images. That takes long on a busy host.
-    pub fn of(images: &[PathBuf]) -> io::Result<Self> {
-        let mut writers = Self(Vec::new());
-        // Only files of these names are looked at: others may be on storage that hangs.
-        let names = Vec::from_iter(images.iter().filter_map(|path| path.file_name()));
-        let is_named = |path: &Path| path.file_name().is_some_and(|it| names.contains(&it));
-        if !names.is_empty() {
-            writers.add_processes(is_named)?;
-            writers.add_loop_devices(is_named);
+/// Reads the open files of all processes, which takes long on a busy host. `is_image` gets the name
+/// of a file, and the link in `/proc` that leads to it.
+fn writing_process(is_image: impl Fn(&Path, &Path) -> bool) -> io::Result<Option<String>> {
+    let agent = Process::own().program()?;
+    for process in Process::all()? {
+        // The agent's children have its descriptors until they run their programs.
+        if process.program().is_ok_and(|program| program == agent) {
+            continue;
         }
-        Ok(writers)
-    }
-
-    /// Names one of those that write this image.
-    pub fn find(&self, image: &Metadata) -> Option<&str> {
-        self.0.iter().find(|(key, _)| *key == FileKey::of(image)).map(|(_, user)| user.as_str())
-    }
-
-    fn add_processes(&mut self, is_named: impl Fn(&Path) -> bool) -> io::Result<()> {
-        let agent = Process::own().program()?;
-        for process in Process::all()? {
-            // The agent's children have its descriptors until they run their programs.
-            if process.program().is_ok_and(|program| program == agent) {
-                continue;
-            }
-            for open in process.descriptors().into_iter().flatten() {
-                if open.name().is_ok_and(|name| is_named(&name))
-                    && open.is_written().unwrap_or(false)
-                {
-                    let name = process.name().unwrap_or_default();
-                    self.add(&open.link(), format!("process {} ({name})", process.pid()));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn add_loop_devices(&mut self, is_named: impl Fn(&Path) -> bool) {
-        for device in fs::read_dir("/sys/block").into_iter().flatten().flatten() {
-            let read = |name| fs::read_to_string(device.path().join(name)).unwrap_or_default();
-            let file = read("loop/backing_file");
-            let file = Path::new(file.trim_end_matches('\n'));
-            if is_named(file) && read("ro").trim() != "1" {
-                self.add(file, format!("/dev/{}", device.file_name().display()));
+        for open in process.descriptors().into_iter().flatten() {
+            if open.name().is_ok_and(|name| is_image(&name, &open.link()))
+                && open.is_written().unwrap_or(false)
+            {
+                let name = process.name().unwrap_or_default();
+                return Ok(Some(format!("process {} ({name})", process.pid())));
             }
         }
     }
+    Ok(None)
+}
 
-    /// Processes end and close files at any time, so what cannot be read is not there.
-    fn add(&mut self, file: &Path, user: String) {
-        if let Ok(about) = fs::metadata(file) {
-            self.0.push((FileKey::of(&about), user));
-        }
-    }
+fn writing_loop_device(is_image: impl Fn(&Path) -> bool) -> Option<String> {
+    let writer = fs::read_dir("/sys/block").into_iter().flatten().flatten().find(|device| {
+        let read = |name| fs::read_to_string(device.path().join(name)).unwrap_or_default();
+        let file = read("loop/backing_file");
+        is_image(Path::new(file.trim_end_matches('\n'))) && read("ro").trim() != "1"
+    })?;
+    Some(format!("/dev/{}", writer.file_name().display()))
 }
 
 #[cfg(test)]

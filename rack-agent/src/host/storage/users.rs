@@ -64,6 +64,13 @@ pub fn run_as<T: Send>(user: User, call: impl FnOnce() -> io::Result<T> + Send) 
     })
 }
 
+/// Makes a call with the agent's own rights to files, also within [`run_as`]. Blocks.
+pub fn as_agent<T: Send>(call: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    // An invalid ID changes nothing, and the call gives the present one.
+    let is_own = unistd::setfsuid(Uid::from_raw(u32::MAX)) == unistd::geteuid();
+    if is_own { call() } else { run_as(User { uid: 0, gid: 0 }, call) }
+}
+
 /// libvirt gives QEMU all groups of its user, also the primary one if it runs with another.
 fn groups(user: User) -> io::Result<Vec<rustix::fs::Gid>> {
     let Some(known) = unistd::User::from_uid(Uid::from_raw(user.uid))? else {

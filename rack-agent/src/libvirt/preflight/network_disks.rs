@@ -28,8 +28,11 @@ const ASKED_AGAIN: Duration = Duration::from_secs(120);
 /// An answer that nobody has renewed for so long is of a domain that has ended or left.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
 
-/// Their last answers, by the run of a domain and the question. Held for look-ups only.
-static ANSWERS: Mutex<BTreeMap<String, (Instant, Found)>> = Mutex::new(BTreeMap::new());
+static IMAGES: Answers<Found> = Answers(Mutex::new(BTreeMap::new()));
+static ADDRESSES: Answers<Result<Vec<String>, String>> = Answers(Mutex::new(BTreeMap::new()));
+
+/// The last answers of one kind, by the run of a domain and the question. Held for look-ups only.
+struct Answers<T>(Mutex<BTreeMap<String, (Instant, T)>>);
 
 /// Those that `xml` names. `run`: if earlier answers for this run of the domain will do.
 pub async fn list(libvirt: &Libvirt, xml: &str, run: Option<&Domain>) -> Result<Vec<NetworkDisk>> {
@@ -41,7 +44,10 @@ async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Re
     let mut disk = NetworkDisk { label: remote.to_string(), ..Default::default() };
     if remote.protocol == "rbd" {
         let image = at_ceph(remote);
-        match remembered(run, format!("{image:?}"), ceph::find(libvirt, &image)).await {
+        let find = ceph::find(libvirt, &image);
+        let outlasts =
+            |old: &Found, new: &Found| matches!((old, new), (Found::Image(_), Found::Unknown(_)));
+        match IMAGES.get(run, format!("{image:?}"), find, outlasts).await {
             Found::Image(id) => disk.image_id = id,
             Found::Nothing(why) | Found::Unknown(why) => disk.why_no_id = why,
         }
@@ -62,21 +68,13 @@ async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Re
 }
 
 async fn locate(name: &str, run: Option<&Domain>) -> Result<DiskServer> {
-    // The addresses are to a server what its ID is to an image.
-    let find = async {
-        match servers::resolve(name).await {
-            Ok(addresses) => Found::Image(addresses.join(" ")),
-            Err(error) => Found::Unknown(error.to_string()),
-        }
-    };
-    let addresses: Vec<String> = match remembered(run, name.to_owned(), find).await {
-        Found::Image(addresses) => addresses.split_whitespace().map(str::to_owned).collect(),
-        // Each target refuses a server without addresses.
-        Found::Nothing(why) | Found::Unknown(why) => {
-            warn!(server = name, why, "the server of a network disk is not found");
-            Vec::new()
-        }
-    };
+    let find = async { servers::resolve(name).await.map_err(|error| error.to_string()) };
+    let found = ADDRESSES.get(run, name.to_owned(), find, |old, new| old.is_ok() && new.is_err());
+    // Each target refuses a server without addresses.
+    let addresses = found.await.unwrap_or_else(|why| {
+        warn!(server = name, why, "the server of a network disk is not found");
+        Vec::new()
+    });
     let own_addresses = servers::own(&addresses)?;
     Ok(DiskServer { name: name.to_owned(), addresses, own_addresses })
 }
@@ -104,25 +102,30 @@ fn at_ceph(remote: Remote) -> CephImage {
     CephImage { name, monitors, config, user, secret_uuid, secret_usage }
 }
 
-/// A known answer outlasts a server that falls silent, so that a restart can still compare it.
-async fn remembered(
-    run: Option<&Domain>,
-    question: String,
-    find: impl Future<Output = Found>,
-) -> Found {
-    let Some(run) = run else { return find.await };
-    let key = format!("{run:?} {question}");
-    let before = ANSWERS.lock().get(&key).cloned();
-    let found = match before {
-        Some((at, found)) if at.elapsed() < ASKED_AGAIN => return found,
-        before => match (find.await, before) {
-            (Found::Unknown(_), Some((_, known @ Found::Image(_)))) | (known, _) => known,
-        },
-    };
-    let mut answers = ANSWERS.lock();
-    answers.retain(|_, (at, _)| at.elapsed() < FORGOTTEN);
-    answers.insert(key, (Instant::now(), found.clone()));
-    found
+impl<T: Clone> Answers<T> {
+    /// A known answer `outlasts` a server that falls silent, so that a restart can still compare it.
+    async fn get(
+        &self,
+        run: Option<&Domain>,
+        question: String,
+        find: impl Future<Output = T>,
+        outlasts: fn(&T, &T) -> bool,
+    ) -> T {
+        let Some(run) = run else { return find.await };
+        let key = format!("{run:?} {question}");
+        let before = self.0.lock().get(&key).cloned();
+        let found = match before {
+            Some((at, found)) if at.elapsed() < ASKED_AGAIN => return found,
+            before => {
+                let new = find.await;
+                before.map(|(_, old)| old).filter(|old| outlasts(old, &new)).unwrap_or(new)
+            }
+        };
+        let mut answers = self.0.lock();
+        answers.retain(|_, (at, _)| at.elapsed() < FORGOTTEN);
+        answers.insert(key, (Instant::now(), found.clone()));
+        found
+    }
 }
 
 /// What this host has against the disks whose IDs their source knows, and against the servers

@@ -33,7 +33,7 @@ use rackferry_migrator_protocol::frame::{Holder, Role};
 use rackferry_model::control::{Progress, StartSource};
 use rackferry_model::session;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
@@ -296,8 +296,14 @@ pub async fn receive_disk(
     let vm = vms.get(&name).map_err(|_| not_expected())?;
     let socket = context.backends.of(vm.spec()).disk_socket(&vm).ok_or_else(not_expected)?;
     let pid = vm.process().map(|process| process.id().pid);
+    // The copies of a backup have a life of their own.
+    let copies = (!vm.status().standing.is_backup()).then(|| vm.dir().copies());
     // Its connection to libvirt keeps its QEMU.
     drop(vm);
+    if let Some(copies) = copies {
+        let noted = spawn_blocking(move || copies.note_begun()).await;
+        noted.map_err(std::io::Error::from).flatten().map_err(ConnError::Io)?;
+    }
     let qemu = UnixStream::connect(&socket).await.map_err(ConnError::Io)?;
     let (reader, writer) = peers.accept(framed).await?.into_framed();
     let _moving = memories.traffic.begin();

@@ -111,9 +111,6 @@ impl VmManager {
                 open(folder, path.file_name().unwrap_or_default().as_ref(), flags)
             };
             journal = Some(self.supervisor.disks.in_folder(name, &last.path, create).await?);
-        } else {
-            // They are of no use without local disks, and their room may be needed.
-            self.supervisor.remove_older_copies(name, &note).await;
         }
         let mut images = Vec::new();
         for image in disks {
@@ -180,7 +177,7 @@ impl VmManager {
         let Some(note) = self.replica_note(name)? else { return Ok(()) };
         self.name_images(name, &note).await?;
         if note.is_backup() {
-            self.supervisor.remove_older_copies(name, &note).await;
+            self.supervisor.spare_older_copies(name, &note).await;
         }
         Ok(())
     }

@@ -23,6 +23,8 @@ use crate::vm::{MigrationId, Supervisor, Vm, VmError, VmManager};
 
 /// A replaced primary waits so long for its backup's swap, and as long again for its storage.
 const SWAPPED_WITHIN: Duration = Duration::from_secs(5);
+/// Why the copy of an earlier backup stays.
+const OF_OTHER_HOST: &str = "an earlier backup has made it, and only that host would delete it";
 
 /// What a pair does with a writable disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -262,7 +264,10 @@ impl Supervisor {
             shared::revoke_copies(&Vec::from_iter(all.into_iter().filter(is_shared)))
         };
         let revoked = self.storage.ask_within(2 * SWAPPED_WITHIN, &first, revoke).await;
-        revoked.map_err(failed(name, &first))
+        for copy in revoked.map_err(failed(name, &first))? {
+            self.disks.spare(name, &copy, OF_OTHER_HOST).await;
+        }
+        Ok(())
     }
 
     /// Makes the disks of a backup that owns its VM those that the VM would boot from. May be
@@ -331,11 +336,15 @@ impl Supervisor {
         Ok(())
     }
 
-    pub(super) async fn remove_older_copies(&self, name: &str, note: &ReplicaNote) {
-        let remove =
-            |files: &[SharedFile]| files.iter().try_for_each(SharedFile::remove_older_copies);
-        if let Err(error) = self.with_shared(name, note, IMAGE_LIMIT, remove).await {
-            Fallback::SharedCopyStays.report(name, causes(&error));
+    /// Has `doctor` name the copies of earlier backups, whose hosts may never return.
+    pub(super) async fn spare_older_copies(&self, name: &str, note: &ReplicaNote) {
+        let find = |files: &[SharedFile]| -> io::Result<Vec<_>> {
+            files.iter().map(SharedFile::older_copies).collect()
+        };
+        let found = self.with_shared(name, note, IMAGE_LIMIT, find).await;
+        let found = found.map_err(|error| Fallback::SharedCopyStays.report(name, causes(&error)));
+        for copy in found.unwrap_or_default().concat() {
+            self.disks.spare(name, &copy, OF_OTHER_HOST).await;
         }
     }
 

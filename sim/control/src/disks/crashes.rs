@@ -2,7 +2,7 @@
 //! any two steps. All orders are tried, so this needs no seed.
 
 use rackferry_agent_core::disks::Name::{Aside, Blank, Disk, Unfinished};
-use rackferry_agent_core::disks::{Arrival, Copy, Left, Name, Step};
+use rackferry_agent_core::disks::{Arrival, Copy, Left, Name, Step, may_have_written};
 
 use super::arriving;
 use super::folder::{Data, Folder, Image, Record};
@@ -26,7 +26,8 @@ type Case = (Copy, Data, Names, Names);
 
 fn cases() -> Vec<Case> {
     let own = |stage| Copy::Arriving { has_placeholder: false, stage };
-    let removed = |may_have_run, is_whole| Arrival::Removed { may_have_run, is_whole };
+    let removed = |may_have_run, may_be_last| Arrival::Removed { may_have_run, may_be_last };
+    let undone = |may_have_run| Arrival::Undone { may_have_run };
     let named = |has_moved, is_alive| Copy::Left(Left::Named { has_moved, is_alive });
     let expired = |is_pinned, is_settled| Copy::Left(Left::Expired { is_pinned, is_settled });
     let at_disk: Names = &[(Disk, COPY)];
@@ -35,6 +36,7 @@ fn cases() -> Vec<Case> {
     let opened: Names = &[(Disk, COPY), (Blank, OLDER)];
     let behind_placeholder: Names = &[(Disk, OLDER), (Unfinished, COPY)];
     let older: Names = &[(Aside, OLDER)];
+    let beside_placeholder: Names = &[(Disk, OLDER), (Aside, COPY)];
     vec![
         // A copy that arrives for a VM of the agent, or for a backup.
         (own(Arrival::Opened), Data::Blank, at_disk, hidden),
@@ -48,7 +50,7 @@ fn cases() -> Vec<Case> {
         // A copy that arrives for a domain.
         (arriving(Arrival::Opened), Data::Blank, opened, behind_placeholder),
         (arriving(Arrival::Whole), OUTDATED, behind_placeholder, behind_placeholder),
-        (arriving(Arrival::Committed), LAST, behind_placeholder, at_disk),
+        (arriving(Arrival::Committed), LAST, behind_placeholder, &[(Disk, COPY), (Aside, OLDER)]),
         (arriving(Arrival::Committed), LAST, hidden, at_disk),
         (arriving(removed(false, false)), Data::Blank, opened, &[]),
         (arriving(Arrival::Withdrawn), LAST, at_disk, hidden),
@@ -59,6 +61,18 @@ fn cases() -> Vec<Case> {
         (arriving(removed(true, false)), Data::Partial, behind_placeholder, &[]),
         (arriving(removed(true, true)), LAST, behind_placeholder, hidden),
         (arriving(removed(true, false)), LAST, at_disk, at_disk),
+        // The copy of a migration that is undone, and whose source may be lost.
+        (own(undone(false)), Data::Partial, hidden, aside),
+        (own(undone(false)), LAST, at_disk, aside),
+        (own(undone(true)), LAST, hidden, aside),
+        (own(undone(true)), LAST, at_disk, at_disk),
+        (expired(may_have_written(false, true), true), LAST, aside, aside),
+        (arriving(undone(false)), Data::Partial, behind_placeholder, beside_placeholder),
+        (arriving(undone(false)), LAST, at_disk, aside),
+        (arriving(undone(true)), LAST, behind_placeholder, beside_placeholder),
+        (arriving(undone(true)), LAST, at_disk, at_disk),
+        (expired(may_have_written(true, true), true), OUTDATED, aside, &[]),
+        (arriving(removed(false, true)), Data::Partial, behind_placeholder, hidden),
         // The file of a shut-off domain, on its target and on its source.
         (Copy::Surplus, OUTDATED, aside, &[]),
         (Copy::Left(Left::Copied), LAST, at_disk, aside),
@@ -130,7 +144,7 @@ impl Trial<'_> {
             return Err(format!("{copy:?}: {step:?} destroys {destroyed:?}"));
         }
         let named = self.folder.get(Disk).map(|image| image.data);
-        let is_naming = matches!(step, Step::Rename(_, Disk) | Step::Replace(_, Disk));
+        let is_naming = matches!(step, Step::Rename(_, Disk));
         if is_naming && named != Some(LAST) && named != Some(Data::Blank) {
             return Err(format!("{copy:?}: {step:?} names {named:?}"));
         }

@@ -56,6 +56,8 @@ impl Record {
         match name {
             _ if image.inode == self.inode => Whose::Copy,
             _ if name == Name::Blank || Some(name) == self.forerunner => Whose::Forerunner,
+            // A placeholder makes way for its copy.
+            Name::Aside if self.forerunner.is_some() => Whose::Forerunner,
             _ => Whose::Foreign,
         }
     }
@@ -100,7 +102,8 @@ impl Folder {
         self.run = Default::default();
     }
 
-    /// Asks the rule, and carries its step out. Gives that step, and the image that it has destroyed.
+    /// Asks the rule, and carries its step out. Gives that step, and the image that it has destroyed,
+    /// or from which it has taken the disk's name for an arriving copy.
     pub fn step(&mut self, copy: Copy, record: &Record) -> (Step, Option<Image>) {
         let facts = Facts(Name::ALL.map(|name| {
             let (locking, is_spared) = self.run[name as usize];
@@ -119,8 +122,10 @@ impl Folder {
                 self.run[name as usize].0 = if is_free { Locking::Held } else { Locking::Refused };
             }
             // A real rename would fail at a name that is taken, but the rule must not rely on that.
-            Step::Rename(from, to) | Step::Replace(from, to) => {
-                destroyed = self.vacate(to);
+            Step::Rename(from, to) => {
+                let makes_way =
+                    matches!((copy, from, to), (Copy::Arriving { .. }, Name::Disk, Name::Aside));
+                destroyed = self.vacate(to).or(self.get(from).filter(|_| makes_way));
                 *self.at(to) = self.vacate(from);
             }
             Step::Delete(name) => destroyed = self.vacate(name),

@@ -78,6 +78,7 @@ impl Site<'_> {
         let is_committed = self.copy(target, &mut record)?;
         if is_committed && self.follow(target, arriving(Arrival::Committed), &record)? == End::Done
         {
+            self.delete_placeholder(target, &record)?;
             let left = self.folders[source].get(Name::Disk);
             self.stop_guest();
             self.home = target;
@@ -126,7 +127,7 @@ impl Site<'_> {
         if named != Some(Data::Whole(self.confirmed)) && named != Some(Data::Theirs) {
             return violated("the only copy is named", format!("the disk's name has {named:?}"));
         }
-        let removed = Arrival::Removed { may_have_run: true, is_whole: end != End::Done };
+        let removed = Arrival::Removed { may_have_run: true, may_be_last: end != End::Done };
         self.follow(target, arriving(removed), record).map(drop)
     }
 
@@ -148,13 +149,20 @@ impl Site<'_> {
                 );
             }
         }
-        let removed = arriving(Arrival::Removed { may_have_run: false, is_whole: false });
+        let removed = arriving(Arrival::Removed { may_have_run: false, may_be_last: false });
         loop {
             self.operate(target);
+            self.delete_placeholder(target, record)?;
             if self.follow(target, removed, record)? != End::Died {
                 return Ok(());
             }
         }
+    }
+
+    /// Deletes a placeholder that has made way. After a death the next agent does that.
+    fn delete_placeholder(&mut self, target: usize, record: &Record) -> Result<(), Violation> {
+        while self.follow(target, Copy::Superseded, record)? == End::Died {}
+        Ok(())
     }
 
     /// The source sets its image aside, and deletes it later. False if a host is lost.

@@ -226,7 +226,8 @@ pub mod tests {
     #[test]
     fn an_image_stays_if_a_program_without_a_lock_comes_just_after_the_proof() {
         let opens: Deed = |path| Box::new(unlocked_writer(path));
-        for (deed, act) in DEEDS.into_iter().skip(1).chain([("dd has opened it", opens)]) {
+        let deeds = DEEDS.into_iter().skip(1).chain([("dd has opened it", opens)]);
+        for ((deed, act), is_hurried) in deeds.flat_map(|deed| [(deed, false), (deed, true)]) {
             let temp = tempfile::tempdir().unwrap();
             let (folder, path) = (File::open(temp.path()).unwrap(), temp.path().join("a"));
             fs::write(&path, "disk").unwrap();
@@ -238,7 +239,10 @@ pub mod tests {
                 }
                 true
             };
-            assert!(delete(&folder, "a".as_ref(), is_untouched).is_err(), "{deed}");
+            let files = Files::new(&folder).at(Name::Aside, "a");
+            let files = if is_hurried { files.hurried() } else { files };
+            let done = files.run(Copy::Surplus, &OneFile(is_untouched)).unwrap();
+            assert_eq!(done.spared.len(), 1, "{deed}");
             assert_eq!(crate::host::files::names_in(temp.path()).unwrap(), ["a"], "{deed}");
         }
     }

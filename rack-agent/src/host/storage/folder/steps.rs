@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use rackferry_agent_core::disks::{self, Against, Copy, Doubt, Facts, Locking, Name, Step, Whose};
 use rustix::fs::OFlags;
 
-use super::{Suffix, describe, free_name, in_the_way, lock, open, rename, rename_over, unlink};
+use super::{Suffix, describe, free_name, in_the_way, lock, open, rename, unlink};
 use crate::host::storage::lock::Lock;
+use crate::host::storage::users::as_agent;
 use crate::host::storage::version::{ImageMark, Version};
 
 /// What the record of a copy tells of the files in its folder.
@@ -75,7 +76,8 @@ impl<'a> Files<'a> {
         self
     }
 
-    /// For a guest that waits: a lock is tried once, and the open files of processes are not read.
+    /// For a guest that waits: a lock is tried once, and the open files of processes are read only
+    /// before a file is deleted.
     pub fn hurried(self) -> Self {
         Self { is_hurried: true, ..self }
     }
@@ -114,10 +116,6 @@ impl<'a> Files<'a> {
                     rename(self.folder, self.name(from), self.name(to))?;
                     self.vacated(from, &mut done);
                 }
-                Step::Replace(from, to) => {
-                    rename_over(self.folder, self.name(from), self.name(to))?;
-                    self.vacated(to, &mut done);
-                }
                 Step::Delete(name) => self.delete(name, &mut done)?,
             }
         }
@@ -149,7 +147,7 @@ impl<'a> Files<'a> {
     /// The writers come first: one that ends meanwhile has changed the version.
     fn prove_again(&self, name: Name, file: &Path) -> io::Result<()> {
         let slot = &self.slots[name as usize];
-        slot.lock.iter().filter(|_| !self.is_hurried).try_for_each(Lock::ensure_not_open)?;
+        slot.lock.iter().try_for_each(|lock| as_agent(|| lock.ensure_not_open()))?;
         proof(describe(self.folder, file, OFlags::empty())?.as_ref().map(Version::of) == slot.seen)
     }
 

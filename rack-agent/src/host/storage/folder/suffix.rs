@@ -12,7 +12,7 @@ pub enum Suffix {
     Unfinished,
     /// A placeholder that is being made. Its name also begins with a dot.
     Blank,
-    /// An image that is about to be deleted. Its name also begins with a dot.
+    /// An image or a placeholder that is about to be deleted. Its name also begins with a dot.
     Doomed,
     /// The image of a VM that has left, with the number of its migration.
     Left,

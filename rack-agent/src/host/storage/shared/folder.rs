@@ -96,10 +96,12 @@ impl Folder {
     }
 
     /// Frees a name, and keeps its file under that name with one or more `+`.
-    pub fn displace(&self, suffix: &str) -> io::Result<()> {
+    /// Gives the new name.
+    pub fn displace(&self, suffix: &str) -> io::Result<PathBuf> {
         let name = self.name(suffix);
-        folder::rename(&self.folder, &name, &folder::free_name(&self.folder, &name)?)?;
-        self.sync()
+        let other = folder::free_name(&self.folder, &name)?;
+        folder::rename(&self.folder, &name, &other)?;
+        self.sync().map(|()| other)
     }
 
     /// Frees a name. Its file is displaced, unless it has another name, or is unused and untouched.
@@ -113,7 +115,7 @@ impl Folder {
             Ok(Some(about)) if about.nlink() > 1 => self.remove(suffix),
             Ok(Some(_)) => self.follow(suffix, Copy::Superseded, is_untouched).map(drop),
             // The name may be a symbolic link, which is not followed.
-            Err(_) => self.displace(suffix),
+            Err(_) => self.displace(suffix).map(drop),
         }
     }
 
@@ -122,8 +124,7 @@ impl Folder {
         Ok(self.follow(suffix, Copy::Surplus, |_| true)?.spared.is_empty())
     }
 
-    /// Follows the rule of all images for one file. A guest may wait, so programs that take no lock
-    /// are left to `is_untouched`.
+    /// Follows the rule of all images for one file, for which a guest may wait.
     fn follow(
         &self,
         suffix: &str,

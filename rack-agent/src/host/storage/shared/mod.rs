@@ -10,11 +10,10 @@ mod swap;
 mod tests;
 pub mod watch;
 
-use std::fs::{self, File, Metadata, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
 use rackferry_agent_core::protection::custody::Custody;
 use rackferry_agent_core::protection::swap::{CopyName, Revoke, revoke};
@@ -25,7 +24,6 @@ use serde::{Deserialize, Serialize};
 
 use super::access;
 use super::folder::Suffix;
-use super::lock::Writers;
 use super::users::{is_denied, permitted, run_as};
 use super::version::Version;
 use crate::host::files::{unless_missing, with_suffix};
@@ -138,12 +136,12 @@ impl SharedFile {
         self.in_folder(|folder| Ok(folder.inode(IMAGE)? == Some(self.inode)))
     }
 
-    /// Removes what the backups of earlier pairs have left, whose hosts may never return.
-    pub fn remove_older_copies(&self) -> io::Result<()> {
-        self.in_folder(|folder| {
-            let older = folder.sessions(COPY)?.into_iter().filter(|it| *it < self.session);
-            older.map(|it| format!("{COPY}{it}")).try_for_each(|name| folder.remove(&name))
-        })
+    /// The copies of earlier pairs. Only the host that has made one can know what has become of it,
+    /// so no other host deletes it (decision 166).
+    pub fn older_copies(&self) -> io::Result<Vec<PathBuf>> {
+        let sessions = self.in_folder(|folder| folder.sessions(COPY))?;
+        let older = sessions.into_iter().filter(|it| *it < self.session);
+        Ok(older.map(|session| Suffix::Copy.numbered(&self.real, session)).collect())
     }
 
     /// Where the image stays after the swap, if it [is ahead](Self::is_ahead).
@@ -167,8 +165,11 @@ impl SharedFile {
     }
 
     /// True if the copy is kept although it is not `wanted`: its image is gone, or a QEMU has it.
-    fn give_up(&self, is_wanted: bool, outdated: &Outdated<'_>) -> io::Result<bool> {
-        let name = self.numbered(COPY);
+    fn give_up(&self, is_wanted: bool) -> io::Result<bool> {
+        let own = self.numbered(COPY);
+        let revoked = format!("{own}+");
+        let is_revoked = self.in_folder(|folder| folder.inode(&revoked))? == Some(self.inode);
+        let name = if is_revoked { revoked } else { own };
         let is_wanted = is_wanted || self.is_refused;
         let stays = self.in_folder(|folder| {
             let Some(copy) = unless_missing(folder.open(&name, OFlags::RDWR))? else {
@@ -178,10 +179,20 @@ impl SharedFile {
             Ok(is_needed || !folder.delete(&name)?)
         })?;
         if stays {
-            outdated.make_way(self)?;
+            self.make_way(OF_BACKUP)?;
             self.in_folder(|folder| folder.rename(&name, OF_BACKUP))?;
         }
         Ok(stays && !is_wanted)
+    }
+
+    /// Frees the name of an outdated image. If somebody may have used that since the pair began, and
+    /// it has no other name, it gets one.
+    fn make_way(&self, suffix: &str) -> io::Result<()> {
+        self.in_folder(|folder| {
+            // Some NFS 3 servers hide a QEMU's locks from a test, but refuse a write lock (decision 102).
+            let is_used = folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked);
+            folder.make_way(suffix, |about| !is_used && self.older.contains(&Version::of(about)))
+        })
     }
 
     fn numbered(&self, suffix: &str) -> String {
@@ -193,39 +204,6 @@ impl SharedFile {
         let call = || work(&Folder::of(&self.real)?);
         let own = call();
         if is_denied(&own) { run_as(User { uid: self.uid, gid: self.gid }, call) } else { own }
-    }
-}
-
-/// The outdated images that have one suffix, beside all shared files of a VM.
-struct Outdated<'a> {
-    files: &'a [SharedFile],
-    suffix: &'static str,
-    /// A failover waits for the search, so one serves all disks.
-    writers: OnceLock<io::Result<Writers>>,
-}
-
-impl<'a> Outdated<'a> {
-    fn new(files: &'a [SharedFile], suffix: &'static str) -> Self {
-        Self { files, suffix, writers: OnceLock::new() }
-    }
-
-    /// Frees the name of the outdated image beside `file`. If somebody may have used that since the
-    /// pair began, and it has no other name, it gets one.
-    fn make_way(&self, file: &SharedFile) -> io::Result<()> {
-        let suffix = self.suffix;
-        let writers = self.writers.get_or_init(|| {
-            let replaceable = self.files.iter().filter(|it| !it.older.is_empty());
-            Writers::of(&Vec::from_iter(replaceable.map(|it| with_suffix(&it.real, suffix))))
-        });
-        let is_untouched = |about: &Metadata| {
-            file.older.contains(&Version::of(about))
-                && writers.as_ref().is_ok_and(|it| it.find(about).is_none())
-        };
-        file.in_folder(|folder| {
-            // Some NFS 3 servers hide a QEMU's locks from a test, but refuse a write lock (decision 102).
-            let is_used = folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked);
-            folder.make_way(suffix, |about| !is_used && is_untouched(about))
-        })
     }
 }
 
@@ -261,13 +239,13 @@ pub fn give_up(files: &[SharedFile], are_wanted: bool) -> io::Result<bool> {
     if matches!(revoke(&names), Revoke::HalfSwapped(_)) {
         return Ok(true);
     }
-    let outdated = Outdated::new(files, OF_BACKUP);
-    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted, &outdated)? || stays))
+    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted)? || stays))
 }
 
-/// Makes sure that these images are of one moment, and that no backup replaces them any more.
-pub fn revoke_copies(paths: &[PathBuf]) -> io::Result<()> {
-    let mut copies = Vec::new();
+/// Makes sure that these images are of one moment, and that no backup replaces them any more. A
+/// backup's copy only loses its name for that (decision 166). Gives the new paths of the copies.
+pub fn revoke_copies(paths: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
+    let (mut copies, mut revoked) = (Vec::new(), Vec::new());
     for path in paths {
         ensure_named(path)?;
         // No pair can have had such a file, and the boot says what is wrong with it.
@@ -292,9 +270,12 @@ pub fn revoke_copies(paths: &[PathBuf]) -> io::Result<()> {
     loop {
         match revoke(&copies.iter().map(name).collect::<io::Result<Vec<_>>>()?) {
             Revoke::Remove(at) => {
-                copies[at].in_folder(|it| it.remove(&copies[at].numbered(COPY)))?
+                let copy = &copies[at];
+                // Its backup may have renamed or deleted it meanwhile.
+                let other = unless_missing(copy.in_folder(|it| it.displace(&copy.numbered(COPY))))?;
+                revoked.extend(other.map(|name| copy.real.with_file_name(name)));
             }
-            Revoke::Done => return Ok(()),
+            Revoke::Done => return Ok(revoked),
             Revoke::HalfSwapped(at) => {
                 let [marked, copy] = [MARKED, COPY].map(|suffix| copies[at].numbered(suffix));
                 return Err(io::Error::other(format!(

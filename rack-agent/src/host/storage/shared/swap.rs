@@ -6,7 +6,7 @@ use std::io;
 use rackferry_agent_core::protection::swap::{Aside, CopyName, Holder, Names, Swap, swap};
 use rustix::fs::OFlags;
 
-use super::{COPY, Folder, IMAGE, MARKED, OF_PRIMARY, Outdated, SharedFile, UNMERGED};
+use super::{COPY, Folder, IMAGE, MARKED, OF_PRIMARY, SharedFile, UNMERGED};
 use crate::host::storage::image;
 
 /// Gives a backup's copies the names of their images. May be repeated.
@@ -30,15 +30,13 @@ pub(super) struct Swapper<'a> {
     files: Vec<&'a SharedFile>,
     /// The links that this swapper has made. Some FUSE storage gives each name its own inode.
     linked: Vec<(usize, Aside)>,
-    stale: Outdated<'a>,
 }
 
 impl<'a> Swapper<'a> {
     pub(super) fn new(files: &'a [SharedFile]) -> Self {
-        let stale = Outdated::new(files, OF_PRIMARY);
         let mut files = Vec::from_iter(files);
         files.sort_by_key(|file| &file.real);
-        Self { files, linked: Vec::new(), stale }
+        Self { files, linked: Vec::new() }
     }
 
     /// Carries out the next step, and returns it.
@@ -47,7 +45,7 @@ impl<'a> Swapper<'a> {
             (0..self.files.len()).map(|at| self.names(at)).collect::<io::Result<Vec<_>>>()?;
         let (files, step) = (&self.files, swap(&names));
         match step {
-            Swap::Free(at, Aside::Stale) => self.stale.make_way(files[at])?,
+            Swap::Free(at, Aside::Stale) => files[at].make_way(OF_PRIMARY)?,
             // Restored coordinators use the numbers of pairs again.
             Swap::Free(at, Aside::Unmerged) => {
                 let suffix = files[at].suffix(Aside::Unmerged);

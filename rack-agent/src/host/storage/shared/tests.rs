@@ -40,7 +40,7 @@ fn contents(files: &[SharedFile], suffix: &str) -> Vec<String> {
     files.iter().map(|it| fs::read_to_string(with_suffix(&it.real, suffix)).unwrap()).collect()
 }
 
-fn boot(files: &[SharedFile]) -> io::Result<()> {
+fn boot(files: &[SharedFile]) -> io::Result<Vec<PathBuf>> {
     revoke_copies(&Vec::from_iter(files.iter().map(|it| it.path.clone())))
 }
 
@@ -160,7 +160,7 @@ fn no_foreign_write_is_lost_between_any_two_steps_of_a_swap() {
 }
 
 #[test]
-fn one_search_for_writers_spares_the_outdated_image_of_any_disk() {
+fn a_writer_without_a_lock_spares_the_outdated_image_of_any_disk() {
     for used in 0..3 {
         let (_folder, files) = pair_beside_older(3);
         let mut cat = unlocked_writer(&with_suffix(&files[used].real, OF_PRIMARY));
@@ -183,19 +183,21 @@ fn a_copy_that_a_qemu_has_is_not_deleted() {
 #[test]
 fn no_swap_follows_a_boot() {
     let (folder, files) = pair(2);
-    boot(&files).unwrap();
+    let revoked = Vec::from_iter(files.iter().map(|it| with_suffix(&it.copy_path(), "+")));
+    assert_eq!(boot(&files).unwrap(), revoked);
     assert!(put_in_place(&files).unwrap_err().to_string().contains("was deleted"));
     assert_eq!(contents(&files, IMAGE), ["primary"; 2]);
+    // Only the host that has made the copies deletes them.
+    assert_eq!(contents(&files, ".rackferry-copy-7+"), ["backup"; 2]);
+    assert!(!give_up(&files, false).unwrap());
     assert_eq!(names_in(folder.path()).unwrap().len(), 4);
 }
 
 #[test]
-fn a_copy_is_removed_by_a_later_pair_or_given_up_unless_it_is_the_last() {
+fn a_copy_is_found_by_a_later_pair_and_given_up_unless_it_is_the_last() {
     let (folder, files) = pair(3);
-    for (session, stays) in [(6, true), (7, true), (8, false)] {
-        SharedFile { session, ..files[0].clone() }.remove_older_copies().unwrap();
-        assert_eq!(files[0].has_copy().unwrap(), stays);
-    }
+    let found_by = |session| SharedFile { session, ..files[0].clone() }.older_copies().unwrap();
+    assert_eq!([6, 7, 8].map(found_by), [vec![], vec![], vec![files[0].copy_path()]]);
     fs::remove_file(&files[2].real).unwrap();
     assert!(give_up(&files, false).unwrap());
     assert_eq!(contents(&files[2..], OF_BACKUP), ["backup"]);

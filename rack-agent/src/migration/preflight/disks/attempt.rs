@@ -115,20 +115,21 @@ async fn compare(
     if disks.is_empty() && network.is_empty() && !paused {
         return Ok(());
     }
+    let labels = Vec::from_iter(network.iter().map(|disk| disk.label.clone()));
     let role = Role::Compare { migration_id: id.to_string() };
     let failed = || format!("its disks were not compared with those of {host}");
     let mut call = match peers.call(to, role).await {
         Err(CallError::TooOld) => {
             ensure!(!paused, resumes());
             may_go_uncompared(&disks, host)?;
-            let why = format!("the agent of {host} is older");
+            let all = Vec::from_iter(disks.into_iter().map(|disk| disk.path).chain(labels));
+            let why = format!("{}: the agent of {host} is older", all.join(", "));
             Fallback::DisksNotCompared.report(vm.name(), why);
             return Ok(());
         }
         call => call.with_context(failed)?,
     };
     let unproved = disks.iter().find(|disk| is_nameless(disk)).map(nameless);
-    let labels = Vec::from_iter(network.iter().map(|disk| disk.label.clone()));
     let answer =
         ask(&mut call, disks, network, paused, ANSWERED_WITHIN).await.with_context(failed)?;
     if answer.network_disks.len() < labels.len() {

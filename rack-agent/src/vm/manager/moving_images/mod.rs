@@ -89,15 +89,15 @@ impl Supervisor {
         }
     }
 
-    /// Gives up the copies that never had their names, unless they may be the last whole ones. A
+    /// Gives up the copies that never had their names, unless they may be the last ones. A
     /// failure must not keep their QEMU alive.
     pub(super) async fn discard_images(&self, name: &str) {
         let is_open = self.table.get(name).is_some_and(|vm| !vm.is_dead());
         let discard = async {
             // The copies of a domain go with its folder.
             let copies = self.state.vm(name).copies();
-            let are_whole = blocking(move || Ok(copies.are_whole())).await?;
-            let Some(images) = self.moving(name).filter(|_| !are_whole) else { return Ok(()) };
+            let may_be_last = blocking(move || Ok(copies.may_be_last())).await?;
+            let Some(images) = self.moving(name).filter(|_| !may_be_last) else { return Ok(()) };
             images.discard(is_open).await.map_err(VmError::from)
         };
         if let Err(error) = discard.await {
@@ -109,7 +109,7 @@ impl Supervisor {
     /// failure the VM must stay listed, which keeps it from being started. `is_sent`: its QEMU has
     /// ended as migrated.
     pub(super) async fn set_images_aside(&self, name: &str, is_sent: bool) -> Result<(), VmError> {
-        self.keep_whole_copies(name).await;
+        self.keep_undone_copies(name).await;
         let may_have_run = self.table.standing(name).is_some_and(|it| it.may_have_run(true));
         match self.moving(name) {
             Some(images) if may_have_run && !is_unsent(&images) => {

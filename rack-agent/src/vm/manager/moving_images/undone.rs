@@ -1,9 +1,10 @@
-//! The whole copies of a migration that is undone (decision 148). The source's host may be lost for
+//! The copies of a migration that is undone (decisions 148 and 165). The source's host may be lost for
 //! good, so they become left images unless that host has called the move off itself.
 
 use std::path::Path;
 
 use anyhow::Result;
+use rackferry_agent_core::disks::may_have_written;
 use rackferry_text::causes;
 use tokio::task::spawn_blocking;
 
@@ -22,9 +23,9 @@ impl Supervisor {
         }
     }
 
-    /// Hands the whole copies without names to the image collector. Their QEMU must be
+    /// Hands the copies that may be the last ones to the image collector. Their QEMU must be
     /// gone. Those for which this fails are spared when the VM's folder goes. May be repeated.
-    pub(super) async fn keep_whole_copies(&self, name: &str) {
+    pub(super) async fn keep_undone_copies(&self, name: &str) {
         let mark = self.table.standing(name).and_then(|standing| standing.mark);
         let Some(mark) = mark.filter(|mark| mark.side == Side::Target) else { return };
         let (vm, dir, state) =
@@ -38,17 +39,15 @@ impl Supervisor {
     }
 }
 
-/// False if the VM has no whole copies. Blocks.
+/// False if the VM has no such copies. Blocks.
 fn keep(vm: &str, dir: &VmDir, state: &Path, migration: MigrationId) -> Result<bool> {
     let copies = dir.copies();
-    if !copies.are_whole() {
+    if !copies.may_be_last() {
         return Ok(false);
     }
     let report = |why: anyhow::Error| Fallback::LeftImageStays.report(vm, format!("{why:#}"));
     let may_have_run = dir.read_status()?.standing.may_have_run(true);
-    if !may_have_run {
-        copies.take_names_back().unwrap_or_else(|why| report(why.into()));
-    }
+    let is_unfinished = !copies.are_whole();
     let uuid = identity::read(dir)?.as_ref().map(identity::uuid).unwrap_or_default();
     // A VM that is no domain has records already, and each image must get only one.
     let noted = MOVING_IMAGES.at(dir.path()).read()?.unwrap_or_default();
@@ -56,13 +55,15 @@ fn keep(vm: &str, dir: &VmDir, state: &Path, migration: MigrationId) -> Result<b
         let known = noted.iter().find(|it| it.path == made.path).cloned();
         let record =
             known.unwrap_or_else(|| Record::new(vm, migration, made.path.clone(), made.mark()));
-        // Only a domain's QEMU cannot run from a copy that has not got its name.
-        let is_unused = !may_have_run || made.placeholder.is_some();
+        // Nobody misses the snapshots of an unfinished image, whose tables may not be readable.
+        let is_qcow2 = record.is_qcow2 && !is_unfinished;
+        let record = Record { uuid: uuid.clone(), migration, is_unfinished, is_qcow2, ..record };
         let leave = || -> Result<()> {
-            let Some(namesakes) = copies.set_aside(&made, migration)? else { return Ok(()) };
-            let record = Record { id: None, uuid: uuid.clone(), migration, namesakes, ..record };
-            Record { is_renamed: true, is_doubted: true, is_undone: true, ..record }
-                .leave(state, is_unused)
+            let aside = copies.set_aside(&made, &record.label(), may_have_run)?;
+            let Some(namesakes) = aside else { return Ok(()) };
+            let record = Record { id: None, namesakes, is_undone: true, ..record };
+            Record { is_renamed: true, is_doubted: true, ..record }
+                .leave(state, !may_have_written(made.placeholder.is_some(), may_have_run))
         };
         leave().unwrap_or_else(report);
     }
@@ -80,11 +81,14 @@ mod tests {
     use crate::vm::{LocalRole, Mark, StateDir, Status};
 
     #[test]
-    fn a_copy_that_a_guest_may_have_written_is_pinned() {
+    fn a_copy_is_kept_and_is_pinned_if_a_guest_may_have_written_it() {
         let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
-        for (about_to_run, placeholder, is_pinned) in
-            [(false, None, false), (true, None, true), (true, Some(Placeholder::Empty), false)]
-        {
+        for (is_whole, about_to_run, placeholder, is_pinned) in [
+            (false, false, None, false),
+            (true, false, None, false),
+            (true, true, None, true),
+            (true, true, Some(Placeholder::Empty), false),
+        ] {
             let temp = tempfile::tempdir().unwrap();
             let status = Status {
                 standing: LocalRole { about_to_run, ..LocalRole::incoming(mark) },
@@ -100,10 +104,17 @@ mod tests {
             fs::write(unfinished(&disk), "data").unwrap();
             let about = fs::metadata(unfinished(&disk)).unwrap();
             dir.copies().note(vec![Made::new(disk, &about, 0, placeholder)]).unwrap();
-            dir.copies().note_whole().unwrap();
+            assert!(!keep("web", &dir, temp.path(), mark.migration).unwrap(), "it is blank");
+            dir.copies().note_begun().unwrap();
+            if is_whole {
+                dir.copies().note_whole().unwrap();
+            }
             assert!(keep("web", &dir, temp.path(), mark.migration).unwrap());
             let (_, record) = LEFT_IMAGE.read_all(temp.path()).unwrap().remove(0);
             assert_eq!(fs::read(record.present_path()).unwrap(), b"data");
+            let name = ["disk.rackferry-left-1-unfinished", "disk.rackferry-left-1"];
+            assert_eq!(record.present_path(), temp.path().join(name[usize::from(is_whole)]));
+            assert_eq!(record.doubt().1.contains("mv -n"), is_whole);
             assert_eq!(record.pinned.is_some(), is_pinned, "{about_to_run} {placeholder:?}");
         }
     }
