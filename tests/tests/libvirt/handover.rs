@@ -175,7 +175,7 @@ fn virsh_migrate_follows_dead_agents(has_note: bool) {
     // An agent that took the pause for its own would forget the migration only after a resume.
     wait_for(|| !fs::read_to_string(folder.join("status.json")).unwrap().contains("mig-"));
     assert_eq!(running(&hosts), [false, true]);
-    assert_eq!(lab.fallbacks().iter().any(|line| line.contains("left_paused")), !has_note);
+    assert!(folder.join("incomplete").exists(), "it would be reported as stopped by our stream");
     wait_for(|| hosts[0].virsh(&["domjobinfo", NAME]).unwrap().contains("None"));
     let dump = hosts[0].virsh(&["qemu-monitor-command", NAME, "query-dump"]).unwrap();
     assert!(!dump.contains("active"), "its operator could not resume it: {dump}");

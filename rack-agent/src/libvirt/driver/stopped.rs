@@ -173,18 +173,11 @@ impl DomainDriver {
         if let Part::Arrives(arriving) = self.current() {
             return arriving.let_run().await.map_err(DriverError::State);
         }
-        let is_adopted = matches!(self.current(), Part::None);
         if let Some(mut departure) = self.stopped().await? {
             // First, because the guard's lock ends with the note.
             unguard(&mut departure, &self.monitor(), &self.dir, self.pid).await;
             self.clear_stream_sent()?;
             *self.part.lock() = Part::None;
-            if is_adopted && note::is_unproven(&self.dir, &self.saved()?) {
-                // libvirt unlocks the domain when the departure closes its connection.
-                let why = "another migration may have stopped it, so it is not resumed";
-                Fallback::LeftPaused.report(&self.domain.name, why);
-                return Ok(());
-            }
             if note::is_paused(&self.dir, &self.saved()?) {
                 departure.stays_paused().store(true, Ordering::SeqCst);
             }

@@ -12,7 +12,7 @@
 //!
 //! Before that: its stream is incomplete. A `virsh migrate` that is cut before its end leaves the
 //! domain paused just as our own stream would. With neither note and no guard, nothing tells the two
-//! apart, and a third note says that the pause is unproven.
+//! apart, so the next agent notes the stream as incomplete.
 
 use std::{fs, io};
 
@@ -30,10 +30,8 @@ const NEVER_RESUMED: Note<String> = Note::text(&kinds::NEVER_RESUMED);
 const RECEIPT: &str = "finish-sent";
 /// Holds the number of the migration that has sent the domain.
 const SENT: Note<String> = Note::text(&kinds::STREAM_SENT);
-/// Holds the number of the migration whose stream cannot have stopped the domain.
+/// Holds the number of the migration whose stream is not known to have stopped the domain.
 const INCOMPLETE: Note<String> = Note::text(&kinds::STREAM_INCOMPLETE);
-/// Holds the number of the migration that may not be the one that has stopped the domain.
-const UNPROVEN: Note<String> = Note::text(&kinds::STREAM_UNPROVEN);
 /// Holds the number of the migration that leaves the VM paused.
 pub(in crate::vm) const PAUSED: Note<String> = Note::text(&kinds::PAUSED);
 
@@ -87,22 +85,18 @@ pub(crate) fn of_stream(dir: &VmDir, standing: &LocalRole) -> Noted {
     }
 }
 
-/// Notes if nothing proves which migration has stopped an adopted source. `has_guard`: the guard of
-/// its status file has outlived the last agent.
+/// Notes the stream of an adopted source as incomplete if nothing proves which migration has stopped
+/// it, so that its target does not run. `has_guard`: the guard of its status file has outlived the
+/// last agent.
 pub(crate) fn mark_if_unproven(
     dir: &VmDir,
     standing: &LocalRole,
     has_guard: bool,
 ) -> io::Result<()> {
     match migration(standing).filter(|_| of_stream(dir, standing).is_unproven(has_guard)) {
-        Some(migration) => Ok(UNPROVEN.at(dir).write(&migration)?),
+        Some(migration) => Ok(INCOMPLETE.at(dir).write(&migration)?),
         None => Ok(()),
     }
-}
-
-/// Whether somebody else's migration may have stopped the domain, so that it may run elsewhere.
-pub(crate) fn is_unproven(dir: &VmDir, standing: &LocalRole) -> bool {
-    names_migration(dir, UNPROVEN, standing)
 }
 
 /// Notes that somebody has paused a domain that leaves: it is to stay so if it does not move.
@@ -163,24 +157,23 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_without_a_note_or_a_guard_stays_unproven_for_later_agents() {
+    fn a_pause_without_a_note_or_a_guard_is_another_migrations_for_later_agents_too() {
         let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Source };
         let standing = LocalRole { mark: Some(mark), ..LocalRole::owned(1) };
         let (this, other) = (mark.migration.to_string(), MigrationId(2).to_string());
         for (note, names, has_guard, expected) in [
-            (SENT, &other, false, true),
-            (SENT, &other, true, false),
-            (SENT, &this, false, false),
-            (INCOMPLETE, &this, false, false),
+            (SENT, &other, false, Noted::Incomplete),
+            (SENT, &other, true, Noted::Nothing),
+            (SENT, &this, false, Noted::Sent),
+            (INCOMPLETE, &this, false, Noted::Incomplete),
         ] {
             let temp = tempfile::tempdir().unwrap();
             let dir = VmDir::at(temp.path().to_owned());
             note.at(&dir).write(names).unwrap();
             mark_if_unproven(&dir, &standing, has_guard).unwrap();
-            // The agent that adopts the domain notes it as sent, and starts a guard.
-            SENT.at(&dir).write(&this).unwrap();
+            // The agent that adopts the domain starts a guard.
             mark_if_unproven(&dir, &standing, true).unwrap();
-            assert_eq!(is_unproven(&dir, &standing), expected, "{note:?} {names} {has_guard}");
+            assert_eq!(of_stream(&dir, &standing), expected, "{note:?} {names} {has_guard}");
         }
     }
 

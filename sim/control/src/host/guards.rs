@@ -13,11 +13,13 @@ impl Copy {
     /// An agent that adopts a source notes what is unproven, and only then starts a new guard.
     pub(super) fn adopt_guard(&mut self) {
         let has_guard = !std::mem::take(&mut self.notes.has_lost_guard);
-        self.notes.is_unproven |= self.noted().is_unproven(has_guard);
+        if self.noted().is_unproven(has_guard) {
+            (self.notes.is_incomplete, self.notes.is_unproven) = (true, true);
+        }
     }
 
     /// No agent resumes it, because another migration may have stopped it.
-    pub(super) fn is_left_paused(&self) -> bool {
+    fn is_left_paused(&self) -> bool {
         self.notes.is_unproven && self.qemu == Qemu::Postmigrate
     }
 }
