@@ -134,6 +134,8 @@ pub enum PlantedBug {
     PostCopyTimesOut,
     /// A host counts as empty although a migration still needs it, or brings a VM to it.
     ObligationsOverlooked,
+    /// A connected source counts as empty by its last list, without a roll call.
+    LastListTrusted,
     /// A domain is restarted as it was saved, although its host has outlived its agent.
     AgentEndForgotten,
 }

@@ -71,6 +71,7 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InAgent(Agent::HandoverNotAwaited), 1407),
     (Bug::InAgent(Agent::UnguardedIsProven), 3073),
     (Bug::InFleet(Fleet::ObligationsOverlooked), 5980),
+    (Bug::InFleet(Fleet::LastListTrusted), 166),
     (Bug::TargetNotBarred, 327),
     (Bug::DefinedByCookie, 15),
     (Bug::DisksComparedOnce, 855),

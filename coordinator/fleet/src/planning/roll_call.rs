@@ -39,7 +39,8 @@ pub(crate) fn to_ask(
 }
 
 fn is_heard(state: &State, host: &HostName, answered: Option<Moment>) -> bool {
-    answered.is_some_and(|at| state.reports.has_listed_since(host, at))
+    planted!(state, LastListTrusted)
+        || answered.is_some_and(|at| state.reports.has_listed_since(host, at))
 }
 
 /// The hosts on which anything may run, although their last lists do not show it.
