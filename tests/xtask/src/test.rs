@@ -1,7 +1,7 @@
 //! `cargo xtask test`.
 
 use std::process::Command;
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -10,7 +10,7 @@ use rackferry_tests::libvirt::untouched;
 
 use crate::long::{self, Choice, Part};
 use crate::run::{cargo, quiet, run as run_command, step, target, when_idle};
-use crate::{setup, simulate};
+use crate::{setup, simulate, verify};
 
 /// The daemons that labs start.
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
@@ -35,14 +35,48 @@ pub struct Arguments {
     /// Have labs start the daemons as they are shipped, for tests that measure.
     #[arg(long)]
     release: bool,
+    /// Run `verify` first. The simulation then also uses the CPU time that `verify` leaves.
+    #[arg(long)]
+    verify: bool,
     /// Options of `cargo nextest run`; default: all tests that are not ignored.
     #[arg(last = true)]
     rest: Vec<String>,
 }
 
+impl Arguments {
+    /// Whether all tests run that are not ignored, with the simulation and the examples.
+    fn is_whole(&self) -> bool {
+        let has_ordinary = match self.long.as_deref() {
+            Some(parts) => parts.is_empty() || parts.contains(&Part::Ordinary),
+            None => !self.untouched && self.rest.is_empty(),
+        };
+        has_ordinary && self.due.is_none()
+    }
+}
+
+/// Commands without time limits, which run on the CPU time that downloads, the tails of builds and
+/// waiting labs leave.
+struct InGaps(JoinHandle<Result<String>>);
+
+impl InGaps {
+    fn start<const N: usize>(commands: [Command; N]) -> Self {
+        let run = |command: &Command| quiet(&mut when_idle(command));
+        Self(thread::spawn(move || commands.iter().map(run).collect()))
+    }
+
+    fn finish(self) -> Result<()> {
+        print!("{}", self.0.join().expect("running a command does not panic")?);
+        Ok(())
+    }
+}
+
 /// Sets up, runs every test of the workspace and the simulation's many seeds; or the tests that
 /// are asked for.
 pub fn run(arguments: &Arguments) -> Result<()> {
+    let simulation = arguments.is_whole().then(|| InGaps::start(simulate::proofs()));
+    if arguments.verify {
+        step("verify", || verify::run(&verify::Arguments::default()))?;
+    }
     step("set-up", setup::for_tests)?;
     setup::tools::NEXTEST.install()?;
     // This builds the daemons, too, with assertions.
@@ -51,42 +85,35 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.release {
         build_daemons()?;
     }
-    match arguments.long.as_deref() {
+    let ordinary = simulation.map_or(Ok(()), |simulation| ordinary(arguments, simulation));
+    // The long parts run even if an ordinary test has failed.
+    let others = match arguments.long.as_deref() {
         Some([]) => long(arguments, Part::value_variants()),
         None if arguments.due.is_some() => long(arguments, Part::value_variants()),
         Some(parts) => long(arguments, parts),
         None if arguments.untouched => on_untouched_hosts(arguments),
-        None if arguments.rest.is_empty() => ordinary(arguments),
+        None if arguments.rest.is_empty() => Ok(()),
         None => chosen(arguments, &arguments.rest),
-    }
+    };
+    ordinary.and(others)
 }
 
-/// Labs often wait. The simulation and the examples have no time limits, and fill those gaps.
-fn ordinary(arguments: &Arguments) -> Result<()> {
-    let examples = cargo(["test", "--workspace", "--doc", "--quiet"]);
-    let others = simulate::proofs().into_iter().chain([examples]);
-    let others = thread::spawn(|| -> Result<String> {
-        others.map(|command| quiet(&mut when_idle(&command))).collect()
-    });
+fn ordinary(arguments: &Arguments, simulation: InGaps) -> Result<()> {
+    let examples = InGaps::start([cargo(["test", "--workspace", "--doc", "--quiet"])]);
     step("tests", || run_command(&mut nextest(arguments)?))?;
-    step("the rest of simulation and examples", || {
-        print!("{}", others.join().expect("running a command does not panic")?);
-        Ok(())
-    })
+    step("the rest of the simulation", || simulation.finish())?;
+    step("the rest of the examples", || examples.finish())
 }
 
 fn chosen(arguments: &Arguments, options: &[String]) -> Result<()> {
     step("tests", || run_command(nextest(arguments)?.env("NEXTEST_PROFILE", "long").args(options)))
 }
 
-/// Runs all these parts, even if one fails.
+/// Runs the rows of all these parts, even if one fails.
 fn long(arguments: &Arguments, parts: &[Part]) -> Result<()> {
-    let is_whole = parts.contains(&Part::Ordinary) && arguments.due.is_none();
-    let ordinary = if is_whole { ordinary(arguments) } else { Ok(()) };
     let within = arguments.due.map(|minutes| Duration::from_secs(minutes.saturating_mul(60)));
     let choice = Choice { parts, within, is_only_proven: arguments.proven };
-    let rows = long::run(&choice, || nextest(arguments));
-    ordinary.and(rows)
+    long::run(&choice, || nextest(arguments))
 }
 
 fn nextest(arguments: &Arguments) -> Result<Command> {
@@ -126,4 +153,28 @@ pub fn build_daemons() -> Result<()> {
 /// The daemons, as cargo wants them named.
 pub fn daemons() -> impl Iterator<Item = &'static str> {
     DAEMONS.iter().flat_map(|name| ["--package", name])
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    #[test]
+    fn all_ordinary_tests_run_unless_others_are_chosen() {
+        for (options, is_whole) in [
+            ("", true),
+            ("--verify", true),
+            ("--long", true),
+            ("--long ordinary,labs", true),
+            ("--long labs", false),
+            ("--due 5", false),
+            ("--untouched", false),
+            ("-- name", false),
+        ] {
+            let words = ["xtask", "test"].into_iter().chain(options.split_whitespace());
+            let parsed = crate::Arguments::try_parse_from(words).unwrap();
+            let crate::Command::Test(arguments) = parsed.command else { panic!("{options}") };
+            assert_eq!(arguments.is_whole(), is_whole, "{options}");
+        }
+    }
 }

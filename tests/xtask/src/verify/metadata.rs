@@ -31,10 +31,26 @@ pub struct Package {
 
 /// The crates of the workspace by name.
 pub fn packages() -> Result<BTreeMap<String, Package>> {
+    listed()?.iter().map(|package| read(package).context("cargo metadata")).collect()
+}
+
+/// The programs that `cargo doc` documents: those that do not have the name of a library.
+pub fn programs() -> Result<Vec<String>> {
+    let packages = listed()?;
+    let named = |kind: &str| -> Vec<String> {
+        let targets = packages.iter().filter_map(|package| package["targets"].as_array()).flatten();
+        let targets = targets.filter(|target| target["kind"][0] == kind);
+        targets.filter_map(|target| target["name"].as_str()).map(str::to_owned).collect()
+    };
+    let (mut programs, libraries) = (named("bin"), named("lib"));
+    programs.retain(|name| !libraries.contains(&name.replace('-', "_")));
+    Ok(programs)
+}
+
+fn listed() -> Result<Vec<Value>> {
     let arguments = ["metadata", "--no-deps", "--format-version", "1", "--offline"];
     let said: Value = serde_json::from_str(&quiet(&mut cargo(arguments))?)?;
-    let packages = said["packages"].as_array().context("cargo metadata without packages")?;
-    packages.iter().map(|package| read(package).context("cargo metadata")).collect()
+    said["packages"].as_array().cloned().context("cargo metadata without packages")
 }
 
 fn read(package: &Value) -> Option<(String, Package)> {
@@ -54,4 +70,15 @@ fn read(package: &Value) -> Option<(String, Package)> {
     let dependencies = dependencies.collect::<Option<_>>()?;
     let package_name = package["name"].as_str()?.to_owned();
     Some((package_name, Package { folder, targets: targets.collect(), dependencies }))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn programs_are_documented_unless_a_library_has_their_name() {
+        let programs = super::programs().unwrap();
+        let has = |name: &str| programs.iter().any(|program| program == name);
+        let names = ["rackferry", "rackferry-coordinator", "rackferry-agent", "greetings"];
+        assert_eq!(names.map(has), [true, true, false, false]);
+    }
 }

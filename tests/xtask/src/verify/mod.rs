@@ -6,6 +6,7 @@ mod layers;
 mod limits;
 mod metadata;
 mod one_place;
+mod rustdoc;
 mod unlisted;
 mod unused;
 mod watching;
@@ -39,6 +40,7 @@ const SCRIPTS: &[&str] = &[
     "tests/src/libvirt/certify.sh",
     "tests/support/isolated.sh",
     "tests/tests/recover/nfs3.sh",
+    "tests/xtask/check-docs.sh",
     "tests/xtask/debian/no-vms",
     "tests/xtask/debian/postinst",
     "tests/xtask/debian/postrm",
@@ -47,7 +49,7 @@ const SCRIPTS: &[&str] = &[
 
 const PYTHON: &[&str] = &["migrator/tests/replication/reader.py"];
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct Arguments {
     /// Check security advisories too; needs the network.
     #[arg(long)]
@@ -59,25 +61,38 @@ pub struct Arguments {
 
 /// Docs against code, format, lints, documentation and dependencies.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    consistency()?;
-    let promtool = promtool::ready()?;
-    quiet(Command::new(&promtool).args(["check", "rules"]).arg(root().join(watching::RULES)))?;
-    quiet(Command::new(&promtool).args(["test", "rules"]).arg(root().join(watching::TESTS)))?;
+    step("docs against code", consistency)?;
+    step("the rules of alerts", alerts)?;
     if arguments.docs {
         return Ok(());
     }
+    step("scripts", scripts)?;
+    step("the dashboard's scripts", page)?;
+    lints()?;
+    step("rustdoc", rustdoc::check)?;
+    step("dependencies", || dependencies(arguments.deny))
+}
+
+fn alerts() -> Result<()> {
+    let promtool = promtool::ready()?;
+    for (verb, file) in [("check", watching::RULES), ("test", watching::TESTS)] {
+        quiet(Command::new(&promtool).args([verb, "rules"]).arg(root().join(file)))?;
+    }
+    Ok(())
+}
+
+fn scripts() -> Result<()> {
     linter("shellcheck")?;
     run_command(Command::new("shellcheck").args(SCRIPTS).current_dir(root()))?;
     linter("flake8")?;
     let mut flake8 = Command::new("flake8");
-    run_command(flake8.arg("--max-line-length=100").args(PYTHON).current_dir(root()))?;
-    step("the dashboard's scripts", page)?;
-    lints()?;
-    let doc = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];
-    step("rustdoc", || run_command(cargo(doc).env("RUSTDOCFLAGS", "-D warnings")))?;
+    run_command(flake8.arg("--max-line-length=100").args(PYTHON).current_dir(root()))
+}
+
+fn dependencies(with_advisories: bool) -> Result<()> {
     tools::DENY.install()?;
     let mut deny = cargo(["deny", "--workspace", "check", "licenses", "bans", "sources"]);
-    quiet(deny.args(arguments.deny.then_some("advisories"))).map(drop)
+    quiet(deny.args(with_advisories.then_some("advisories"))).map(drop)
 }
 
 /// tsc, with the types of docs/openapi.json, and eslint.
@@ -93,8 +108,8 @@ fn page() -> Result<()> {
 
 /// rustfmt and clippy.
 pub fn lints() -> Result<()> {
-    run_command(&mut cargo(["fmt", "--all", "--check"]))?;
-    libraries()?;
+    step("format", || run_command(&mut cargo(["fmt", "--all", "--check"])))?;
+    step("set-up of the build", libraries)?;
     let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--quiet"];
     step("lints", || run_command(cargo(clippy).args(["--", "-D", "warnings"])))
 }
