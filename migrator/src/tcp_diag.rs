@@ -14,7 +14,7 @@ const LISTENING: u32 = 1 << 10;
 const CONNECTED: u32 = 0xfff & !LISTENING;
 /// Size of `nlmsghdr`.
 const HEADER: usize = 16;
-/// Of `inet_diag_msg`, which attributes follow.
+/// The length of `inet_diag_msg`, which attributes follow.
 const MESSAGE: usize = 72;
 /// The kernel fits the parts of a list to this.
 const DATAGRAM: usize = 8 << 10;

@@ -111,7 +111,7 @@ pub struct SourceParts {
     pub rack: Arc<Rack>,
     /// What it may put on the core link.
     pub pace: Arc<Pace>,
-    /// Of QEMU, on the processors: while its VM is stopped.
+    /// QEMU's precedence on the processors while its VM is stopped.
     pub precedence: Precedence,
     /// Becomes true just before QEMU is told that the target has everything.
     pub shut: Arc<AtomicBool>,

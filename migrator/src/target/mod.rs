@@ -57,7 +57,7 @@ pub struct TargetSpec {
 pub struct TargetParts {
     pub vm: Arc<dyn ArrivingVm>,
     pub rack: Arc<Rack>,
-    /// Of QEMU, on the processors: from the last page to the VM's start.
+    /// QEMU's precedence on the processors, from the last page to the VM's start.
     pub precedence: Precedence,
     /// For pages that cross the core link by RDMA.
     pub lane: lane::Awaited,

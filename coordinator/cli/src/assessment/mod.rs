@@ -23,7 +23,7 @@ const STOCK_HEADER_BYTES: u64 = 8;
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     pub link_bytes_per_second: u64,
-    /// Of all VMs that can move, with their local disks.
+    /// The bytes on the core link of all VMs that can move, with their local disks.
     pub core_bytes: Option<CoreBytes>,
     /// The part of disks, with stock QEMU and with Rackferry.
     pub disk_bytes: u64,

@@ -22,7 +22,7 @@ const LAST_MESSAGE_WITHIN_NS: u64 = 10_000_000_000;
 const RETURNS_WITHIN_NS: u64 = 10_000_000_000;
 /// Why a migration ends whose VM has nothing left to move.
 pub(crate) const POWERED_OFF: &str = "its guest powered itself off";
-/// The same of a source that removes a domain: its agent gives libvirt 90 s for that.
+/// A source that removes a domain sends its last message within this: libvirt gets 90 s for that.
 const DOMAIN_REMOVED_WITHIN_NS: u64 = 100_000_000_000;
 
 /// Does what the table says about a migration, as often as one step opens the next.

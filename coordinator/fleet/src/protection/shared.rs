@@ -52,7 +52,7 @@ pub(crate) fn writer<'a>(state: &'a State, vm: &VmName) -> Option<&'a HostName> 
     (may_run && !planted!(state, BootsBesidePrimary)).then_some(host)
 }
 
-/// The same, if its files are known to be those that any other host would boot.
+/// That [`writer`], if its files are known to be those that any other host would boot.
 pub(super) fn writer_of_shared<'a>(state: &'a State, vm: &VmName) -> Option<&'a HostName> {
     writer(state, vm).filter(|_| has_only_shared_files(state, vm))
 }
@@ -78,7 +78,7 @@ pub(crate) fn fence(state: &mut State, vm: &VmName, dead: &HostName) {
     }
 }
 
-/// The same for a VM that was unprotected before its restart, so that only the first report of the
+/// Fences a host for a VM that was unprotected before its restart. Only the first report of the
 /// recovered host shows what it has left of a pair.
 pub(super) fn fence_returned(state: &mut State, vm: &VmName, host: &HostName) {
     let record = state.store.protections().get(vm);

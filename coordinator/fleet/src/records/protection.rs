@@ -101,7 +101,7 @@ pub struct KeptCopy {
 pub struct Pair {
     pub session: MigrationId,
     pub primary: HostName,
-    /// Of the primary's agent. Another one knows nothing of the VM.
+    /// The installation of the primary's agent. Another one knows nothing of the VM.
     pub installation: Option<Installation>,
     pub backup: HostName,
     pub crossing: Crossing,

@@ -39,7 +39,7 @@ pub(crate) struct Store {
     inventory: Option<Box<InventoryRecord>>,
     /// The VMs of each group that the inventory names.
     labelled: BTreeMap<String, Vec<VmName>>,
-    /// The same of anti-affinity groups.
+    /// The VMs of each anti-affinity group.
     kept_apart: BTreeMap<String, Vec<VmName>>,
     limits: BTreeMap<LinkName, LinkLimit>,
     tokens: BTreeMap<HostName, TokenRecord>,

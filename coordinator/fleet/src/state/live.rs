@@ -15,7 +15,7 @@ pub(crate) struct Live {
     pub(crate) ready: bool,
     pub(crate) progress: Progress,
     pub(crate) wait: Option<Wait>,
-    /// Of a protected VM: no pause, job or earlier failure holds its planned failover back.
+    /// The VM is protected, and no pause, job or earlier failure holds its planned failover back.
     pub(crate) may_fail_over: bool,
     /// What an agent said about a failure.
     pub(crate) reason: Option<String>,

@@ -342,7 +342,7 @@ pub(crate) fn start_again(vm: &VmName, host: &HostName, kind: Kind, is_marked: b
     )
 }
 
-/// The same, if no record says that it belongs there.
+/// A dead VM whose spec or definition is on a host, although no record says that it belongs there.
 pub(crate) fn start_unrecorded(
     vm: &VmName,
     host: &HostName,

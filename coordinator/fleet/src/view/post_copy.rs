@@ -78,7 +78,7 @@ pub(super) fn hung_lender(MigrationRecord { source, target, .. }: &MigrationReco
     )
 }
 
-/// Of a copy in a post-copy without a migration on record, as after a restore.
+/// The problem of a copy in a post-copy without a migration on record, as after a restore.
 pub(super) fn unrecorded(state: &State, host: &HostName, copy: &VmReport) -> Option<Problem> {
     let vm = &copy.name;
     let (kind, cause) = match copy.post_copy.filter(|_| state.move_of(vm).is_none())? {

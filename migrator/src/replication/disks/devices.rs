@@ -63,7 +63,7 @@ pub struct Rollback {
     device: Device,
     /// Offsets and lengths of what differs.
     extents: Vec<(u64, usize)>,
-    /// Of the offsets and contents of those extents.
+    /// The digest of the offsets and contents of those extents.
     digest: blake3::Hash,
 }
 

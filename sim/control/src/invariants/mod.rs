@@ -74,7 +74,7 @@ pub struct Watch {
     pub lost: BTreeSet<Key>,
     /// Hosts that have said of a move that nothing of it is left there.
     pub attested: BTreeSet<(usize, rackferry_agent_core::MigrationId)>,
-    /// Of these, what they are about to say.
+    /// Hosts that are about to say so of a move.
     to_say: BTreeSet<(usize, rackferry_agent_core::MigrationId)>,
     /// Moves for which hosts prepare.
     preparing: BTreeSet<(usize, rackferry_agent_core::MigrationId)>,

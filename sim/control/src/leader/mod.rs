@@ -47,7 +47,7 @@ pub enum Answer {
 
 /// A node's leadership.
 pub struct Leader {
-    /// Of this term.
+    /// The term in which the node leads.
     pub term: u64,
     /// What it knows of the others.
     pub followers: Followers,

@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    /// Of an evacuation perhaps, so any number that may have been given.
+    /// Picks any number that a migration may have got, also one of an evacuation.
     fn some_migration(&mut self) -> MigrationId {
         let most = self.operator.migrations.last().map_or(3, |last| last.0 + 3);
         MigrationId(self.dice.between(1, most))

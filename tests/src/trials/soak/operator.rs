@@ -118,7 +118,7 @@ impl Operator {
         if may_flicker { LOOK.find(look) } else { look() }
     }
 
-    /// The same, or the host of the copy that the operator has suspended.
+    /// The host of the one running copy, or of the copy that the operator has suspended.
     fn active(&self) -> Option<usize> {
         self.running().or_else(|| self.suspended())
     }
@@ -167,7 +167,7 @@ impl Operator {
         }
     }
 
-    /// The same for a domain that the operator has ended, and that nobody is to restart.
+    /// Where a domain may be started that the operator has ended, and that nobody is to restart.
     fn destroyed(&self) -> Option<usize> {
         (self.notes.has_destroyed && !self.history.has_crashed).then(|| self.shut_off())?
     }
