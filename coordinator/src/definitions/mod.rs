@@ -87,16 +87,19 @@ pub async fn check(handle: &Handle, tasks: Vec<DefinitionTask>) -> Vec<VmCheck> 
     checks(handle, tasks, Targets::All).await.into_iter().map(|(check, _)| check).collect()
 }
 
-/// Where domains would go, and the checks of those that would stay. Cancel safe.
+/// Where domains would go, and the checks of those that would stay. Those whose network disks may
+/// not be compared are added to `warned`. Cancel safe.
 pub async fn plan(
     handle: &Handle,
     site: &Published,
     tasks: Vec<DefinitionTask>,
+    warned: &mut Vec<VmCheck>,
 ) -> (Vec<MovedDefinition>, Vec<VmCheck>) {
     let mut moved = Vec::new();
     let mut staying = Vec::new();
     let mut brought = BTreeSet::new();
     for (check, definition) in checks(handle, tasks, Targets::FirstFit).await {
+        warned.extend(steps::warned(&check, &definition));
         match steps::fit(&check) {
             Some(target_host) => {
                 let rack = site.rack_of(&target_host.as_str().into());

@@ -14,8 +14,10 @@ use rackferry_proto::v1::{
     CheckReport, Definition, DefinitionOrder, DefinitionStep, DiskUsage, Finding, FindingCode,
     Severity, TargetCheck, VmCheck,
 };
+use tracing::warn;
 
-use crate::preflight::{against, not_compared};
+use crate::preflight::network_disks::{not_compared, unlisted};
+use crate::preflight::{against, has_warnings};
 use crate::{convert::REASON_LIMIT, preflight::blocker};
 
 /// The agents of the site.
@@ -170,6 +172,7 @@ pub async fn check(
             return (VmCheck { findings: failure.findings(), ..check }, Definition::default());
         }
     };
+    check.findings.extend(unlisted(&definition.xml, &definition.network_disks));
     let mut lacked = Vec::new();
     for (host, reach) in &task.targets {
         let answer = at(*reach).send(DefinitionStep::Check, definition.clone()).await;
@@ -192,6 +195,15 @@ pub async fn check(
 /// The first target that can take a domain.
 pub fn fit(check: &VmCheck) -> Option<String> {
     check.targets.iter().find(|target| is_free(&target.findings)).map(|target| target.host.clone())
+}
+
+/// The check of a domain with network disks, if it warns, for the last target alone.
+pub fn warned(check: &VmCheck, definition: &Definition) -> Option<VmCheck> {
+    let targets = Vec::from_iter(check.targets.last().cloned());
+    let check = VmCheck { targets, ..check.clone() };
+    let has_disks =
+        !definition.network_disks.is_empty() || !unlisted(&definition.xml, &[]).is_empty();
+    (check.can_move && has_disks && has_warnings(&check)).then_some(check)
 }
 
 /// What keeps a domain on its source, and from each target.
@@ -242,7 +254,14 @@ async fn begin(agents: &impl Agents, task: &DefinitionTask) -> Option<Definition
     if task.source == Reach::Away {
         return None;
     }
-    let (check, Definition { autostart, disks, .. }) = check(agents, task, Targets::FirstFit).await;
+    let (check, definition) = check(agents, task, Targets::FirstFit).await;
+    // Its evacuation may have begun without a plan, which would have shown these.
+    if let Some(VmCheck { vm, findings, targets, .. }) = warned(&check, &definition) {
+        for finding in findings.into_iter().chain(targets.into_iter().flat_map(|it| it.findings)) {
+            warn!(vm, "{}", finding.cause);
+        }
+    }
+    let Definition { autostart, disks, .. } = definition;
     let target = fit(&check).map(|host| host.as_str().into());
     let stage = match target {
         Some(_) => DefinitionStage::Copying { autostart },

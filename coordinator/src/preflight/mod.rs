@@ -1,5 +1,6 @@
 //! Preflight checks: questions to the agents of VMs and of their targets, all at once.
 
+pub mod network_disks;
 mod post_copy;
 pub mod protection;
 pub mod rules;
@@ -15,8 +16,8 @@ use rackferry_fleet::{
 use rackferry_proto::{
     Reason, refuse,
     v1::{
-        CheckReport, CheckSource, CheckTarget, Finding, FindingCode, NetworkDisk, Severity,
-        TargetAddr, TargetCheck, VmCheck,
+        CheckReport, CheckSource, CheckTarget, Finding, FindingCode, Severity, TargetAddr,
+        TargetCheck, VmCheck,
     },
 };
 use tonic::Status;
@@ -201,7 +202,7 @@ pub async fn stuck(handle: &Handle, vms: Vec<VmName>) -> Result<Vec<VmCheck>, St
     everywhere(handle, vms, Vec::new(), &AskedOptions::default()).await
 }
 
-fn has_warnings(check: &VmCheck) -> bool {
+pub fn has_warnings(check: &VmCheck) -> bool {
     let there = check.targets.iter().flat_map(|target| &target.findings);
     check.findings.iter().chain(there).any(|finding| finding.severity() == Severity::Warns)
 }
@@ -290,6 +291,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses, post_copy: bool
         Ok(report) => {
             findings.extend(report.findings.iter().cloned());
             findings.extend(clock(report));
+            findings.extend(network_disks::unlisted(&report.domain_xml, &report.network_disks));
             if post_copy {
                 findings.extend(post_copy::of_source(report, &candidate.spec_toml));
             }
@@ -437,7 +439,7 @@ async fn target(
     };
     let findings = match ask(handle, connection, question).await {
         Ok(mut report) => {
-            report.findings.extend(not_compared(&network_disks, &report));
+            report.findings.extend(network_disks::not_compared(&network_disks, &report));
             let theirs = report.page_protocol_version;
             let differs = (protocol != 0 && theirs != protocol).then(|| {
                 let cause = format!(
@@ -454,18 +456,6 @@ async fn target(
         Err(silent) => vec![silent],
     };
     TargetCheck { host: host.to_string(), findings }
-}
-
-/// An agent that compares network disks returns their list. An older one ignores it.
-pub fn not_compared(asked: &[NetworkDisk], answer: &CheckReport) -> Vec<Finding> {
-    let ignored =
-        asked.iter().filter(|it| !it.image_id.is_empty() && answer.network_disks.is_empty());
-    let warn = |disk: &NetworkDisk| {
-        let cause = format!("its network disk {} is not compared: this agent is older", disk.label);
-        let fix = "update it, or make sure that this host reaches the same disk, and not a copy";
-        warning(FindingCode::File, &cause, fix)
-    };
-    ignored.map(warn).collect()
 }
 
 async fn ask(
@@ -552,15 +542,6 @@ mod tests {
         let mut away = found(Severity::Blocks, FindingCode::File);
         assert!(verified(&mut away));
         assert!(blocked(&check(vec![away])).is_some());
-    }
-
-    #[test]
-    fn a_target_that_ignores_the_id_of_a_disk_is_named() {
-        let asked =
-            [NetworkDisk { image_id: "a".into(), ..Default::default() }, Default::default()];
-        let compared = CheckReport { network_disks: asked.to_vec(), ..Default::default() };
-        let counts = [compared, CheckReport::default()].map(|it| not_compared(&asked, &it).len());
-        assert_eq!(counts, [0, 1]);
     }
 
     #[test]

@@ -218,7 +218,8 @@ impl Evacuations {
         };
         let (mut left, off) = self.handle.ask(look).await?;
         let shown = self.handle.published().await?;
-        let (definitions, staying) = definitions::plan(&self.handle, &shown, answer(off)?).await;
+        let (definitions, staying) =
+            definitions::plan(&self.handle, &shown, answer(off)?, &mut warned).await;
         left.vms.retain_mut(|one| {
             let host = one.host.as_ref().map_or("", |host| host.as_str());
             let is_it = |vm: &str, at: &str| vm == one.vm.as_str() && at == host;

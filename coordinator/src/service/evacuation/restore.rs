@@ -82,7 +82,7 @@ impl Evacuations {
         &self,
         request: RestoreRequest,
     ) -> Result<RestoreEvacuationResponse, Status> {
-        let Some((restore, Found { blocked, warned })) = self.checked_restore(&request).await?
+        let Some((restore, Found { blocked, mut warned })) = self.checked_restore(&request).await?
         else {
             let evacuation = Some(Evacuation::default());
             return Ok(RestoreEvacuationResponse { evacuation, ..Default::default() });
@@ -93,7 +93,7 @@ impl Evacuations {
         let Restore { restores, moves, definitions: off, staying, warnings, .. } = restore;
         let shown = self.handle.published().await?;
         let off = self.handle.ask(move |fleet, _| fleet.definition_tasks(off, &[])).await?;
-        let (definitions, unfit) = definitions::plan(&self.handle, &shown, off).await;
+        let (definitions, unfit) = definitions::plan(&self.handle, &shown, off, &mut warned).await;
         let plan = convert::plan(&shown, wanted, Plan { moves, left_out: Vec::new() });
         let mut evacuation = Evacuation { definitions, restores: restores.to_string(), ..plan };
         if let Some(forecast) = forecast {
