@@ -93,6 +93,8 @@ pub enum PlantedBug {
     FilesRolledBackAlone,
     /// Block devices are unsealed before the VM's files have gone back to the same checkpoint.
     UnsealsBeforeSwap,
+    /// Block devices are rolled back although another guest has written them during the failover.
+    SealsUnderGuest,
     /// A primary that was started anew does not tell its backup.
     RestartNotRevoked,
     /// A backup takes over although another QEMU has had the shared images.

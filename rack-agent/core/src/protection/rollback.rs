@@ -173,6 +173,7 @@ impl LastLook {
         let is_written =
             |it: &Compared| it.has_changed_since_plan || it.has_new_plan && it.differs_from_copy;
         match self.seals {
+            _ if planted!(SealsUnderGuest) => Ok(()),
             Seals::None if self.devices.iter().any(is_written) => Err(Used::Written),
             Seals::None if runs_elsewhere => Err(Used::RunsElsewhere),
             _ => Ok(()),
