@@ -81,9 +81,9 @@ impl Handle {
         self.put(Input::Disconnected(connection)).await
     }
 
-    /// Notes that an agent has ended while its host runs on. Cancel safe.
-    pub async fn agent_ended(&self, connection: Connection, was_stopped: bool) -> Result<(), Away> {
-        self.turn(move |fleet, now, out| fleet.agent_ended(connection, was_stopped, now, out)).await
+    /// Notes that an agent has ended or is frozen while its host runs on. Cancel safe.
+    pub async fn agent_ended(&self, connection: Connection) -> Result<(), Away> {
+        self.turn(move |fleet, now, out| fleet.agent_ended(connection, now, out)).await
     }
 
     /// Passes on what an agent said. Cancel safe: said or not said.

@@ -18,7 +18,6 @@ use crate::{
 };
 
 const EVERY: Duration = Duration::from_secs(1);
-const MS_NS: u64 = 1_000_000;
 
 /// Runs as long as the coordinator. Cancel safe.
 pub async fn run(handle: Handle, program: Option<Arc<Path>>) {
@@ -57,17 +56,14 @@ async fn carry_out(
             let digests = vms.into_iter().map(|(vm, digest)| (vm.to_string(), digest)).collect();
             RecoveryOrder { digests, ..about(v1::RecoveryStep::Save, "", None) }
         }
-        RecoveryStep::Start { vm, uuid, spec, packed, copy, is_repeated, unwatched, .. } => {
+        RecoveryStep::Start { vm, uuid, spec, packed, copy, is_repeated, is_unwatched, .. } => {
             let step = copy.map_or(v1::RecoveryStep::Start, |_| v1::RecoveryStep::StartCopy);
             RecoveryOrder {
                 spec_toml: spec,
-                packed,
+                // Agents of 0.5 ignore `unwatched`, but refuse a definition that ends with a space.
+                packed: if is_unwatched { packed + " " } else { packed },
                 repeated: is_repeated,
-                unwatched: unwatched.map(|it| v1::Unwatched {
-                    began_ms_ago: it.began_ns_ago / MS_NS,
-                    ended_ms_ago: it.ended_ns_ago / MS_NS,
-                    certain: it.is_certain,
-                }),
+                unwatched: is_unwatched,
                 session: copy.unwrap_or_default().0,
                 ..about(step, vm.as_str(), uuid)
             }

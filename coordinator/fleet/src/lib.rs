@@ -83,8 +83,8 @@ pub use planted::PlantedBug;
 pub use protection::ProtectRequest;
 pub use protection::check::{Hindrance, ProtectionCheck};
 pub use records::{
-    Act, AgentEnd, Aside, BatchMove, BatchRecord, BatchRequest, Before, ByPolicy, Calendar, Caller,
-    Change, Checked, Clocks, CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation,
+    Act, Aside, BatchMove, BatchRecord, BatchRequest, Before, ByPolicy, Calendar, Caller, Change,
+    Checked, Clocks, CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation,
     Digests, EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage,
     KeptCopy, Key, LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult,
     Moment, MovePolicy, Numbers, Orphan, OrphanStage, OwnerState, Pages, Pair, PairFailure,
@@ -93,7 +93,7 @@ pub use records::{
     Stage, StayCause, StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology,
     USUAL_PRIORITY, Verdict, VmRecord, WallClock, Way, Wish, log_version, shorten,
 };
-pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask, Unwatched};
+pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal, Risk};
 pub use scheduling::{
     fair,

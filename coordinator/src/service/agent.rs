@@ -1,5 +1,6 @@
 //! The gRPC service for the streams of agents.
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use rackferry_fleet::{
@@ -11,18 +12,18 @@ use rackferry_proto::{
     convert::{Invalid, cards, devices},
     refuse,
     v1::{
-        ConnectRequest, ConnectResponse, Farewell, GetDepartureRequest, GetDepartureResponse,
+        ConnectRequest, ConnectResponse, GetDepartureRequest, GetDepartureResponse,
         GetVmOwnerRequest, GetVmOwnerResponse, agent_service_server::AgentService,
         connect_request::Message,
     },
 };
-use rackferry_tls::grpc::Caller;
+use rackferry_tls::grpc::{Caller, Peer};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Reply, Services, audit};
+use super::{Reply, Services, audit, outlived};
 use crate::{
     convert::{self, Details},
     driver::{Handle, ORDERS},
@@ -43,6 +44,7 @@ impl AgentService for Services {
     ) -> Reply<Self::ConnectStream> {
         let caller = request.extensions().get::<Caller>().cloned();
         let by = audit::caller(request.extensions());
+        let from = request.extensions().get::<Peer>().and_then(|peer| peer.from);
         // Led to the leader at once, before anything is read.
         self.handle.admit().await?;
         let mut stream = request.into_inner();
@@ -81,7 +83,7 @@ impl AgentService for Services {
             // The link is the driver's to close.
             drop(orders);
             let says = Says { handle: &handle, contents: &contents, host: &host };
-            let why = read(stream, says, details, &link, &shutdown).await;
+            let why = read(stream, says, details, from, &link, &shutdown).await;
             contents.forget_host(&host);
             tracing::info!(%host, why, "agent gone");
             // At the shutdown there is no driver left to tell.
@@ -231,22 +233,12 @@ impl Says<'_> {
     }
 }
 
-/// Whether an agent whose stream is over has ended without its host, and if so, whether it was
-/// stopped. A host that dies or is cut off falls silent long before its stream times out.
-fn has_ended_alone(farewell: Option<Farewell>, silence: Duration) -> Option<bool> {
-    /// Agents report every 2 s.
-    const CLOSED_WITHIN: Duration = Duration::from_secs(5);
-    match farewell {
-        Some(Farewell { host_shuts_down }) => (!host_shuts_down).then_some(true),
-        None => (silence < CLOSED_WITHIN).then_some(false),
-    }
-}
-
 /// Passes on what the agent says until its stream or the link ends; returns why.
 async fn read(
     mut stream: Streaming<ConnectRequest>,
     says: Says<'_>,
     mut details: Details,
+    from: Option<IpAddr>,
     link: &Link,
     shutdown: &CancellationToken,
 ) -> String {
@@ -256,14 +248,16 @@ async fn read(
     let mut farewell = None;
     loop {
         let heard = Instant::now();
+        let mut is_frozen = false;
         let message = tokio::select! {
             message = stream.message() => message,
+            never = outlived::watch(from, &mut is_frozen) => match never {},
             () = link.closed.cancelled() => return "its link was closed".to_owned(),
             () = shutdown.cancelled() => return "shutdown".to_owned(),
         };
         if !matches!(message, Ok(Some(_)))
-            && let Some(was_stopped) = has_ended_alone(farewell, heard.elapsed())
-            && says.handle.agent_ended(link.connection, was_stopped).await.is_err()
+            && outlived::is_outlived(farewell, heard.elapsed(), is_frozen)
+            && says.handle.agent_ended(link.connection).await.is_err()
         {
             return "it has ended while this coordinator did not lead".to_owned();
         }
@@ -296,24 +290,6 @@ async fn read(
         }
         if let Err(why) = says.pass_on(link.connection, message, &mut details).await {
             return why;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_closed_stream_shows_that_a_host_has_outlived_its_agent() {
-        for (case, host_shuts_down, seconds, expected) in [
-            ("a power cut", None, 15, None),
-            ("a shutdown", Some(true), 0, None),
-            ("a crash of the agent", None, 2, Some(false)),
-            ("a stopped agent", Some(false), 0, Some(true)),
-        ] {
-            let farewell = host_shuts_down.map(|host_shuts_down| Farewell { host_shuts_down });
-            assert_eq!(has_ended_alone(farewell, Duration::from_secs(seconds)), expected, "{case}");
         }
     }
 }

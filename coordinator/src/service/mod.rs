@@ -15,6 +15,7 @@ mod health;
 mod inventory;
 mod majority;
 mod migration;
+mod outlived;
 mod page;
 mod protection;
 mod raft;

@@ -63,6 +63,15 @@ impl RecoveryBackend for Domains {
         vec![super::status_file(domain), Path::new(DEFINED).join(format!("{}.xml", domain.name))]
     }
 
+    async fn xml(&self, vm: &Vm) -> Result<Option<String>> {
+        let (libvirt, driver) = (self.libvirt()?, self.driver(vm)?);
+        let client = libvirt.connect().await?;
+        match client.call(call::definition(driver.domain())).await {
+            Err(error) if error.is_no_domain() => Ok(None),
+            xml => Ok(Some(xml?)),
+        }
+    }
+
     async fn start(
         &self,
         recovery: &Recovery,

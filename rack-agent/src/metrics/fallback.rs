@@ -24,6 +24,7 @@ kinds! {
     CarriedUnmeasured = "carried_unmeasured",
     CarriedUnparsed = "carried_unparsed",
     CarriedWithoutLimit = "carried_without_limit",
+    ChangeNotMarked = "change_not_marked",
     CheckpointNotCompleted = "checkpoint_not_completed",
     Confirm = "confirm",
     CopyNotNoted = "copy_not_noted",

@@ -30,6 +30,11 @@ pub(crate) trait RecoveryBackend: Debug + Send + Sync {
         Vec::new()
     }
 
+    /// The XML that [`Self::save`] would give now; none if the VM has none, or is gone.
+    async fn xml(&self, _vm: &Vm) -> Result<Option<String>> {
+        Ok(None)
+    }
+
     /// Boots the VM. After an error without `MayRun`, it does not run here and will not.
     async fn start(
         &self,

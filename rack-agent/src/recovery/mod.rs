@@ -3,14 +3,13 @@
 mod backend;
 mod chains;
 pub mod changes;
+mod marks;
 mod saved;
 mod start;
-mod unwatched;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use anyhow::{Error, anyhow};
 use rackferry_proto::v1::{self, FindingCode, RecoveryStep};
@@ -42,8 +41,9 @@ pub struct Recovery {
     warnings: Arc<parking_lot::Mutex<HashMap<String, Vec<String>>>>,
     /// The VMs whose definitions the coordinator has last asked for in vain.
     unsaved: Arc<parking_lot::Mutex<BTreeSet<String>>>,
-    /// What the order that this clone obeys says of the dead host's agent, and when it has arrived.
-    unwatched: Option<(v1::Unwatched, SystemTime)>,
+    marks: Arc<marks::Due>,
+    /// The order that this clone obeys says that the VM's host has outlived its agent.
+    is_unwatched: bool,
 }
 
 impl Recovery {
@@ -57,7 +57,8 @@ impl Recovery {
             backends: Backends { direct: Arc::new(Direct), libvirt },
             warnings: Arc::default(),
             unsaved: Arc::default(),
-            unwatched: None,
+            marks: Arc::default(),
+            is_unwatched: false,
         }
     }
 
@@ -68,8 +69,7 @@ impl Recovery {
 }
 
 pub async fn obey(recovery: Recovery, order: v1::RecoveryOrder) -> v1::CheckReport {
-    let recovery =
-        Recovery { unwatched: order.unwatched.map(|it| (it, SystemTime::now())), ..recovery };
+    let recovery = Recovery { is_unwatched: order.unwatched, ..recovery };
     let step = order.step();
     let mut report = v1::CheckReport { check: order.check, ..Default::default() };
     if step == RecoveryStep::Save {

@@ -15,7 +15,7 @@ use rackferry_proto::v1::{Definition, DiskUsage, SavedDefinition};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::{Recovery, chains, changes};
+use super::{Recovery, chains, changes, marks};
 use crate::host::storage::disk_identity;
 use crate::metrics::Fallback;
 use crate::migration::inputs::Input;
@@ -37,13 +37,18 @@ pub const WITH_TPM: &str = "tpm:";
 
 /// Has the coordinator ask for a definition as soon as that may have changed. Never ends.
 pub async fn watch(recovery: Recovery) {
+    // Storage that hangs under a mark must not delay the word to the coordinator.
+    tokio::join!(offer_changed(&recovery), marks::keep(&recovery));
+}
+
+async fn offer_changed(recovery: &Recovery) {
     let (mut seen, mut has_failed) = (HashMap::new(), false);
     let mut offered = Instant::now();
     loop {
         sleep(CHANGES_EVERY).await;
         if offered.elapsed() >= OFFERED_AGAIN {
             offered = Instant::now();
-            offer_unsaved(&recovery).await;
+            offer_unsaved(recovery).await;
         }
         let mut files = Vec::new();
         // Each checkpoint makes libvirt save its domain, and a pair ends when that changes.
@@ -64,6 +69,7 @@ pub async fn watch(recovery: Recovery) {
         let changed = now.iter().filter(|(name, at)| seen.get(*name) != Some(*at));
         let changed = Vec::from_iter(changed.map(|(name, _)| name.clone()));
         if !changed.is_empty() {
+            changed.iter().for_each(|name| recovery.marks.add(name, None));
             recovery.inputs.send(Input::Redefined(changed)).await;
         }
         seen = now;
@@ -91,7 +97,7 @@ pub async fn changed(
     let one = |(name, digest): (String, String)| async move {
         let vm = recovery.vms.get(&name).ok().filter(|vm| !vm.is_dead() || vm.powered_off());
         let Some(vm) = vm else { return Some((name, None)) };
-        match save(recovery, &vm).await {
+        match save(recovery, &vm, &digest).await {
             Ok(saved) if saved.digest == digest => Some((name, None)),
             Ok(saved) => {
                 info!(
@@ -134,11 +140,14 @@ fn settle(
     read.into_iter().filter_map(|(name, saved)| Some((name, saved?))).collect()
 }
 
-async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
+/// `held`: the digest of the definition that the coordinator has.
+async fn save(recovery: &Recovery, vm: &Vm, held: &str) -> Result<SavedDefinition> {
     let mut saved = SavedDefinition::default();
+    let mut disks = None;
     if !vm.is_dead() {
         match read(recovery, vm).await.and_then(|definition| Ok((pack(&definition)?, definition))) {
             Ok((packed, definition)) => {
+                disks = marks::SavedDisks::of(&definition)?;
                 let shared = is_shared(&definition) && !has_own_disk(recovery, vm).await?;
                 if !definition.xml.is_empty() && Description::read(&definition.xml)?.has_tpm {
                     saved.obstacle = "the state of its TPM is on its host alone".to_owned();
@@ -161,7 +170,11 @@ async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
             }
         }
     }
-    Ok(SavedDefinition { digest: blake3::hash(&saved.encode_to_vec()).to_string(), ..saved })
+    let digest = blake3::hash(&saved.encode_to_vec()).to_string();
+    if let Some(disks) = disks {
+        recovery.marks.add(vm.name(), Some(marks::Answer { disks, is_held: digest == held }));
+    }
+    Ok(SavedDefinition { digest, ..saved })
 }
 
 pub fn obstacle(cause: &str) -> Obstacle {
@@ -205,13 +218,23 @@ fn pack(definition: &Definition) -> Result<String> {
 }
 
 pub fn unpack(packed: &str) -> Result<Definition> {
-    let bytes = zstd::bulk::decompress(&BASE64_STANDARD.decode(packed)?, UNPACKED_BYTES)?;
+    // A space at its end keeps agents of 0.5 from booting an unwatched definition.
+    let bytes = BASE64_STANDARD.decode(packed.trim_end())?;
+    let bytes = zstd::bulk::decompress(&bytes, UNPACKED_BYTES)?;
     Ok(Definition::decode(&bytes[..])?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unwatched_definition_is_readable_but_not_as_agents_of_0_5_read_it() {
+        let definition = Definition { xml: "<domain/>".into(), ..Default::default() };
+        let packed = pack(&definition).unwrap() + " ";
+        assert_eq!(unpack(&packed).unwrap(), definition);
+        assert!(BASE64_STANDARD.decode(&packed).is_err());
+    }
 
     #[test]
     fn a_definition_that_was_not_read_is_offered_until_it_is() {

@@ -10,11 +10,16 @@ use tracing::info;
 use uuid::Uuid;
 
 use super::saved::{WITH_TPM, unpack};
-use super::{Recovery, chains, unwatched};
+use super::{Outdated, Recovery, chains, marks};
 use crate::host::storage::{ImageLocked, StorageError, disk_identity};
 use crate::migration::preflight::{self, Blocked};
 use crate::spec::VmSpec;
 use crate::vm::{MigrationId, NotedDomain, Role, VmState};
+
+/// No image shows that nobody has attached a disk or made a snapshot somewhere (decision 138).
+const UNWATCHED: &str = "its host may have run on without its agent, so a snapshot, a block copy or an \
+    attached disk may be missing from its definition, and a boot may destroy newer data; if so, start \
+    it by hand, else recover with --as-saved";
 
 #[derive(Debug, thiserror::Error)]
 #[error("the order is repeated")]
@@ -60,13 +65,12 @@ pub async fn claim_disks(
             shared.push((path, disk));
         }
     }
+    let images = Vec::from_iter(shared.iter().map(|(path, _)| path.clone()));
     recovery.vms.claim_saved_disks(name, shared).await?;
     let mut found = chains::verify(&recovery.vms, definition).await?;
-    // The images come first, because their verdict names the file. A kept copy lists none.
-    if let Some((unwatched, ordered)) = recovery.unwatched.filter(|_| !definition.disks.is_empty())
-    {
-        unwatched::refuse(&recovery.vms, &unwatched, ordered, definition).await?;
-    }
+    // The images come first, because their verdict names the file.
+    marks::refuse(recovery.vms.storage(), name, &definition.xml, &images).await?;
+    ensure!(!recovery.is_unwatched, Outdated(UNWATCHED.to_owned()));
     let unlisted = preflight::network_disks::unlisted(&definition.xml, &definition.network_disks);
     found.extend(unlisted.into_iter().map(|finding| finding.cause));
     let mut warnings = recovery.warnings.lock();

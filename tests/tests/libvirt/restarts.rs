@@ -4,13 +4,14 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
 
 use rackferry_tests::Lab;
+use rackferry_tests::lab::link::Link;
 use rackferry_tests::lab::mounts;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::procs::shell;
+use rustix::process::Signal;
 
 use super::power::xml;
 use super::shared_files::GUEST;
@@ -99,9 +100,6 @@ fn a_restart_boots_no_image_that_its_domain_has_left() {
     for (name, _, unseen, _) in CASES {
         unseen.iter().for_each(|command| act(&hosts[0], name, command));
     }
-    // Writes of the first 2 s may be those of a host that dies with its agent.
-    let late = SystemTime::now() + Duration::from_secs(3);
-    wait_for(|| names.iter().all(|name| written(name).unwrap() > late));
     hosts[0].cut_power().unwrap();
     wait_for(|| site.cli_code(&["recover", "a-1", "--force"]).unwrap() == Some(4));
     assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "", "a-1 outlived its agent");
@@ -120,27 +118,85 @@ fn a_restart_boots_no_image_that_its_domain_has_left() {
     lab.down().unwrap();
 }
 
-#[test]
-#[ignore = "takes half a minute"]
-fn a_domain_whose_agent_was_stopped_is_restarted_only_by_an_operators_word() {
+/// Runs a test on a site whose host a-1 has these domains, once their definitions are saved.
+fn with_saved(names: &[&str], test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2], &Path)) {
     let Some(lab) = libvirt_lab(1) else { return };
     let [stored, shared] = ["stored", "shared"].map(|name| lab.folder().join(name));
     fs::create_dir(&stored).unwrap();
     let server = mounts::share(&lab, &stored, &shared).unwrap();
     let mut hosts = two_libvirts(&lab);
     let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
-    start(&lab, &hosts[0], "db", [&stored, &shared]);
-    site.wait_listed(&["db"]).unwrap();
-    wait_for(|| lab.printed("agent-a-1").contains("saved for a restart"));
-    // No write of its guest shows that the host runs on.
-    hosts[0].virsh(&["suspend", "db"]).unwrap();
-    site.stop_agent("a-1").unwrap();
-    hosts[0].cut_power().unwrap();
-
-    wait_for(|| site.cli_code(&["recover", "a-1", "--force"]).unwrap() == Some(4));
-    assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "");
-    site.cli_json(&["recover", "a-1", "--force", "--as-saved"]).unwrap();
-    assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "db");
+    names.iter().for_each(|name| start(&lab, &hosts[0], name, [&stored, &shared]));
+    site.wait_listed(names).unwrap();
+    for name in names {
+        let is_saved = |line: &str| line.contains("saved for a restart") && line.contains(name);
+        wait_for(|| lab.printed("agent-a-1").lines().any(is_saved));
+    }
+    test(&mut site, &mut hosts, &shared);
     drop((site, hosts, server));
     lab.down().unwrap();
+}
+
+fn needs_a_word_after(end_agent: impl FnOnce(&mut Site<'_>)) {
+    with_saved(&["db"], |site, hosts, _| {
+        // No write of its guest shows that the host runs on.
+        hosts[0].virsh(&["suspend", "db"]).unwrap();
+        end_agent(site);
+        wait_for(|| site.cli_outcome(&["doctor"]).unwrap().to_string().contains("--as-saved"));
+        hosts[0].cut_power().unwrap();
+
+        assert_eq!(site.cli_code(&["recover", "a-1", "--force"]).unwrap(), Some(4));
+        assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "");
+        site.cli_json(&["recover", "a-1", "--force", "--as-saved"]).unwrap();
+        assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "db");
+        site.kill_agent("a-1").unwrap();
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn a_domain_whose_agent_was_stopped_is_restarted_only_by_an_operators_word() {
+    needs_a_word_after(|site| site.stop_agent("a-1").unwrap());
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn a_domain_whose_agent_has_crashed_is_restarted_only_by_an_operators_word() {
+    needs_a_word_after(|site| site.kill_agent("a-1").unwrap());
+}
+
+#[test]
+#[ignore = "waits until the agent's stream has timed out"]
+fn a_domain_whose_agent_was_frozen_is_restarted_only_by_an_operators_word() {
+    needs_a_word_after(|site| site.agent("a-1").unwrap().signal(Signal::STOP).unwrap());
+}
+
+#[test]
+#[ignore = "waits until the agent's stream has timed out"]
+fn only_a_domain_that_has_got_other_disks_in_a_partition_stays_down() {
+    with_saved(&["changed", "unharmed"], |site, hosts, shared| {
+        let mark = |name: &str| shared.join(format!("{name}.top.rackferry-changed-{name}"));
+        fs::create_dir_all(shared.join("far/far/away")).unwrap();
+        shell(r#"chmod -R a+rwx "$0""#, &[&shared.join("far")]).unwrap();
+        let snapshot = |host: &Libvirt<'_>, name: &str| {
+            let overlay = shared.join("far/far/away").join(name);
+            let command = format!("{SNAPSHOT} --diskspec vdb,file={}", overlay.display());
+            host.virsh(&Vec::from_iter(command.replace("VM", name).split(' '))).unwrap();
+        };
+        let saves = || site.lab().printed("agent-a-1").matches("saved for a restart").count();
+        let before = saves();
+        snapshot(&hosts[0], "unharmed");
+        wait_for(|| saves() > before && !mark("unharmed").exists());
+
+        Link::of(site.lab(), &hosts[0].host).isolate().unwrap();
+        snapshot(&hosts[0], "changed");
+        wait_for(|| mark("changed").exists());
+        site.kill_agent("a-1").unwrap();
+        hosts[0].cut_power().unwrap();
+
+        wait_for(|| site.cli_code(&["recover", "a-1", "--force"]).unwrap() == Some(4));
+        assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "unharmed");
+        let said = site.cli_outcome(&["recover", "a-1", "--force", "--as-saved"]).unwrap();
+        assert!(said.to_string().contains("changed.top.rackferry-changed-changed"), "{said:#}");
+    });
 }

@@ -253,7 +253,8 @@ impl<'a> Pair<'a> {
         let last = self.count();
         self.power_on(0);
         self.site.wait_connected(1).unwrap();
-        let outcome = self.site.cli_json(&["recover", HOSTS[1], "--force"]).unwrap();
+        // The agent of a lab closes its connection, as in a crash.
+        let outcome = self.site.cli_json(&["recover", HOSTS[1], "--force", "--as-saved"]).unwrap();
         assert!(outcome["restarts"][0]["reason"] == "" && self.count() >= last, "{outcome:#}");
         self.counts();
         self.power_on(1);

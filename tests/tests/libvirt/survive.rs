@@ -117,7 +117,8 @@ fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
     wait_for(|| site.cli_json(&["recover", "a-1"]).unwrap_err().to_string().contains("not fenced"));
     assert_eq!(hosts[1].state_of(NAME), None);
     fs::write(lab.folder().join("fence.a-1.off"), "off\n").unwrap();
-    let restarts = site.cli_outcome(&["recover", "a-1"]).unwrap()["restarts"].take();
+    // The agent of a lab closes its connection, as in a crash.
+    let restarts = site.cli_outcome(&["recover", "a-1", "--as-saved"]).unwrap()["restarts"].take();
     let states: Vec<&Value> = (0..3).map(|at| &restarts[at]["state"]).collect();
     assert_eq!(states, ["failed", "started", "started"], "{restarts:#}");
     assert!(running(&hosts)[1] && autostarts(&hosts[1]) && definition(&hosts[1]) == was);

@@ -176,16 +176,11 @@ impl Fleet {
         self.request(now, out, |it| recovery::unwatched::trust_saved(&mut it.state, host));
     }
 
-    /// An agent has closed its connection while its host runs on. That precedes its disconnection.
-    pub fn agent_ended(
-        &mut self,
-        connection: Connection,
-        was_stopped: bool,
-        now: Moment,
-        out: &mut Vec<Effect>,
-    ) {
+    /// Disconnects an agent that has ended or is frozen while its host runs on.
+    pub fn agent_ended(&mut self, connection: Connection, now: Moment, out: &mut Vec<Effect>) {
         self.request(now, out, |it| {
-            recovery::unwatched::begin(&mut it.state, connection, was_stopped)
+            recovery::unwatched::begin(&mut it.state, connection);
+            it.ownership.disconnected(&mut it.state, connection);
         });
     }
 

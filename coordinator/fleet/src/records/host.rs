@@ -5,10 +5,7 @@ use std::sync::Arc;
 use rackferry_model::{EvacuationId, Generation, HostId, HostName, Installation, RackName};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    name::Moment,
-    recovery::{AgentEnd, Recovery},
-};
+use super::{name::Moment, recovery::Recovery};
 
 /// A host that has been connected at least once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,9 +36,6 @@ pub struct HostRecord {
     /// that a later one does not list it proves nothing.
     #[serde(default)]
     pub lost_up_to: Generation,
-    /// Since then nobody saves the changes of its domains.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub agent_end: Option<AgentEnd>,
     /// Its last recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Arc<Recovery>>,
@@ -60,7 +54,6 @@ impl HostRecord {
             cordon_note: None,
             installation: None,
             declared_dead: false,
-            agent_end: None,
             recovery: None,
             lost_up_to: Generation::default(),
         }

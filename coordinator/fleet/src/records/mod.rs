@@ -41,7 +41,7 @@ pub use protection::{
 };
 pub use recent::{RecentMove, RecentRecord};
 pub use record::{Change, ExpelledRecord, InventoryRecord, Key, LimitRecord, Record, TokenRecord};
-pub use recovery::{AgentEnd, Recovery, RecoveryStage, Restart, SavedDefinition};
+pub use recovery::{Recovery, RecoveryStage, Restart, SavedDefinition};
 pub use remains::{Remains, StayCause, StayingVm};
 pub use revision::Revision;
 pub use suspension::{SuspensionRecord, SuspensionStage};

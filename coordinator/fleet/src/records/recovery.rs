@@ -25,17 +25,18 @@ pub struct SavedDefinition {
     pub network_disks: String,
 }
 
-/// The agent of a host with domains has ended, and has not returned.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentEnd {
-    pub at: Moment,
-    /// It was told to stop, and has said that its host runs on.
-    pub was_stopped: bool,
-    /// When its host was declared dead for a recovery.
-    pub host_dead_at: Option<Moment>,
-    /// An operator has made sure that the saved definitions are current.
-    #[serde(default)]
-    pub is_checked: bool,
+/// No agent gives this digest. So one that is asked by it sends its definition anew.
+const UNWATCHED: &str = "unwatched";
+
+impl SavedDefinition {
+    /// Whether its host has run without an agent since it was saved.
+    pub(crate) fn is_unwatched(&self) -> bool {
+        self.digest == UNWATCHED
+    }
+
+    pub(crate) fn set_unwatched(&mut self) {
+        UNWATCHED.clone_into(&mut self.digest);
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +49,9 @@ pub struct Recovery {
     /// No operator has asked for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_automatic: bool,
+    /// An operator has made sure that the saved definitions are current.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_as_saved: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -42,14 +42,15 @@ pub(crate) fn recover(
 }
 
 fn begin(state: &mut State, host: &HostName, places: Vec<String>, is_automatic: bool) {
-    unwatched::forget_check(state, host);
     let earlier = of(state, host);
     let is_fencing = |it: &&Recovery| it.stage == RecoveryStage::Fencing;
     let since = earlier.filter(is_fencing).map_or(state.now, |it| it.since);
     let mut restarts = earlier.map(|it| it.restarts.clone()).unwrap_or_default();
     restarts.retain(|_, restart| restart.host.is_some());
-    let recovery =
-        Recovery { since, stage: RecoveryStage::Fencing, places, restarts, is_automatic };
+    // An operator's earlier word has expired if the host may have run since.
+    let is_as_saved = earlier.is_some_and(|it| it.is_as_saved && it.stage == RecoveryStage::Fenced);
+    let stage = RecoveryStage::Fencing;
+    let recovery = Recovery { since, stage, places, restarts, is_automatic, is_as_saved };
     state.store.change_host(host, |host| host.recovery = Some(Arc::new(recovery)));
 }
 
@@ -77,7 +78,6 @@ pub(super) fn leaving<'a>(
 
 fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
     dead::declare_dead(state, host, None)?;
-    unwatched::note_death(state, host);
     let may_return = leaving(state, host).filter(|vm| state.is_connected(&vm.owner));
     let vms = running(state, host).chain(may_return);
     let vms: Vec<_> = vms.map(|vm| (vm.name.clone(), vm.uuid.clone())).collect();

@@ -23,7 +23,6 @@ use crate::{
 
 pub(crate) use fencing::recover;
 pub(crate) use round::rank;
-pub use unwatched::Unwatched;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryTask {
@@ -48,7 +47,8 @@ pub enum RecoveryStep {
         /// The VM boots from the disks that this pair has left on the host.
         copy: Option<MigrationId>,
         is_repeated: bool,
-        unwatched: Option<Unwatched>,
+        /// The domain may have other disks than `packed` names, so it must not boot by that.
+        is_unwatched: bool,
     },
     Remove {
         vm: VmName,
@@ -133,7 +133,7 @@ impl Recoverer {
         match &task.step {
             RecoveryStep::Save(asked) => {
                 self.saving.remove(host);
-                return saved::store(state, host, asked, answer);
+                return saved::store(state, task, asked, answer);
             }
             // The task is of an earlier term, and this one may have repeated the order.
             _ if self.open.get(host) != Some(task) => return,

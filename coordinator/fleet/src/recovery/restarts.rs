@@ -294,7 +294,7 @@ impl Recoverer {
                 packed,
                 copy,
                 is_repeated,
-                unwatched: unwatched::of(state, dead).filter(|_| vm.is_domain()),
+                is_unwatched: unwatched::must_not_boot(state, vm, dead),
             };
             self.order(state, host, step);
         }

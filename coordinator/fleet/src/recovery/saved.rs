@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rackferry_model::{HostName, VmName};
 
-use super::{RecoveryAnswer, RecoveryStep, RecoveryTask};
+use super::{RecoveryAnswer, RecoveryStep, RecoveryTask, unwatched};
 use crate::{
     protection::can_protect,
     state::{Signal, State},
@@ -78,15 +78,21 @@ impl Saver {
 
 pub(super) fn store(
     state: &mut State,
-    host: &HostName,
+    task: &RecoveryTask,
     asked: &BTreeMap<VmName, String>,
     answer: RecoveryAnswer,
 ) {
     // Else they are asked for in the next round.
     let RecoveryAnswer::Saved(all) = answer else { return };
+    let host = &task.host;
+    // Its agent may have ended since it has answered.
+    let is_late = state.connection_of(host) != task.connection;
     for (name, saved) in all.into_iter().filter(|(name, _)| asked.contains_key(name)) {
         if state.store.vm(&name).is_some_and(|vm| vm.owner == *host) {
             state.store.change_vm(&name, |vm| vm.saved = Some(Arc::new(saved)));
+            if is_late {
+                unwatched::doubt(state, &name);
+            }
         }
     }
 }

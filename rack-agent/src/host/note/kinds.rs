@@ -67,6 +67,8 @@ kinds! {
         "state of the VM and its process";
     DOMAIN = "VM/domain.json", Write, Fails,
         "name and UUID of a domain of libvirt";
+    SAVED_DISKS = "VM/saved-disks.json", Write, Fails,
+        "the disks of the definition that the coordinators have saved of a domain";
     PROTECTED = "VM/protected", Write, Holds,
         "the VM has been in a pair since it was started";
     MIGRATION_SETTINGS = "VM/migration-settings.json", Write, Fails,

@@ -37,7 +37,7 @@ struct World<'a> {
     connections: u64,
     /// Under way: to a host, or back with its answer. They outlive their leader.
     calls: Vec<(RecoveryTask, Option<RecoveryAnswer>)>,
-    /// Domains that have got other disks on a host whose agent has not returned since.
+    /// Domains that have got other disks on a host whose agent has not saved them since.
     changed: BTreeMap<VmName, usize>,
 }
 
@@ -77,7 +77,7 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
             return Ok(());
         };
         if let Some(owner) = world.owner(&vm) {
-            world.recover(owner, true);
+            world.recover_as_saved(owner);
         }
     }
     Err(Violation {
@@ -174,6 +174,7 @@ impl World<'_> {
             host.is_reachable = false;
             return Ok(silence);
         }
+        self.note_saved(at, &answer);
         // An agent sends its list before its answer.
         self.exchange(at);
         Ok(answer)
@@ -218,7 +219,6 @@ impl World<'_> {
                 if self.fleet.admit(&hello, self.now).is_err() {
                     return;
                 }
-                self.changed.retain(|_, on| *on != at);
                 self.connections += 1;
                 let connection = Connection(self.connections);
                 host.connection = Some(connection);

@@ -160,7 +160,9 @@ impl Soak<'_> {
         // The command is refused until the coordinator has missed the agent.
         let name = &self.consoles[at].name;
         let _ = LISTED_WITHIN.every_ms(300).sees(|| !self.connected().contains(name));
-        Some(self.cli(&format!("recover {name} --force --timeout 20s")))
+        // The operator gives his word only if he has changed nothing that may be unsaved.
+        let word = if self.history.is_unsaved { "" } else { " --as-saved" };
+        Some(self.cli(&format!("recover {name} --force{word} --timeout 20s")))
     }
 
     /// The hosts whose agents are connected.

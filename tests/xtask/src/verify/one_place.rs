@@ -73,6 +73,8 @@ const RULES: &[Rule] = &[
             "rack-agent/src/disks/kept/mod.rs",
             // The copies of devices are in the state directory, and no rollback needs them any more.
             "rack-agent/src/vm/manager/shared_devices.rs",
+            // A mark has no data of a guest.
+            "rack-agent/src/recovery/marks.rs",
             // The unfinished copy of a TPM's state has a hidden name, and its original still exists.
             "rack-agent/src/libvirt/off.rs",
         ],

@@ -111,8 +111,8 @@ pub(super) fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
 fn or_recover(state: &State, host: &HostName) -> String {
     let can = state.store.index().vms_of_host(host).any(|vm| state.store.vms()[vm].saved.is_some());
     let but = if recovery::unwatched::fence_may_harm(state, host) {
-        " (it is not recovered automatically, because its agent has ended first: if a domain has \
-         got other disks since, start that one by hand before)"
+        " (it is not recovered automatically, because its agent has ended or frozen first: if a \
+         domain has got other disks since, start that one by hand, and add --as-saved for the others)"
     } else {
         ""
     };

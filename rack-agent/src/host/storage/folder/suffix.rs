@@ -36,6 +36,8 @@ pub enum Suffix {
     Device,
     /// The UEFI variables or the TPM that a host had for a domain before it got newer ones.
     Replaced,
+    /// A mark that a domain has got other disks, with the name of the domain.
+    Changed,
 }
 
 impl Suffix {
@@ -55,6 +57,7 @@ impl Suffix {
             Self::Link => ".rackferry-link",
             Self::Device => ".rackferry-device-",
             Self::Replaced => ".rackferry-replaced",
+            Self::Changed => ".rackferry-changed-",
         }
     }
 
@@ -71,7 +74,7 @@ impl Suffix {
         }
     }
 
-    /// The name of such a file beside an image, for the suffixes that a number follows.
+    /// The name of such a file beside an image, for the suffixes that a number or a name follows.
     pub fn numbered(self, image: &Path, number: impl Display) -> PathBuf {
         with_suffix(&self.of(image), &number.to_string())
     }

@@ -1,0 +1,291 @@
+//! Marks on shared storage which say that a domain has got other disks (decision 159). An agent that
+//! reaches no coordinator cannot save the new definition, but the host of a restart finds its mark.
+//!
+//! **Invariant:** while the coordinator may have a definition with other disks than the domain has,
+//! each shared image of that definition has a mark which lists the domain's present disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
+use rackferry_libvirt::disks::{Source, drives, remotes};
+use rackferry_proto::v1::{Definition, DiskUsage};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::{Outdated, Recovery};
+use crate::host::note::{Note, kinds};
+use crate::host::storage::folder::{self, Suffix};
+use crate::host::storage::users::permitted;
+use crate::host::storage::{Storage, disk_identity};
+use crate::metrics::Fallback;
+use crate::migration::inputs::Input;
+use crate::vm::Vm;
+
+const SAVED: Note<SavedDisks> = Note::json(&kinds::SAVED_DISKS);
+const TRIED_AGAIN: Duration = Duration::from_secs(2);
+/// Whoever can write to the storage can make a mark of any size.
+const MARK_BYTES: u64 = 1 << 20;
+
+/// The disks of the definitions that the coordinator may have of a domain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedDisks {
+    /// Their [`list`]; none if those definitions differ in it.
+    list: Option<String>,
+    /// The files on shared storage that a restart by one of them would write to.
+    images: BTreeSet<PathBuf>,
+}
+
+/// A definition with which the agent has answered the coordinator.
+#[derive(Debug)]
+pub struct Answer {
+    pub disks: SavedDisks,
+    /// The coordinator has shown that it has this one. Otherwise the answer may yet be lost.
+    pub is_held: bool,
+}
+
+impl SavedDisks {
+    /// None for a VM that is no domain.
+    pub fn of(definition: &Definition) -> Result<Option<Self>> {
+        if definition.xml.is_empty() {
+            return Ok(None);
+        }
+        let images = definition.disks.iter().filter(|disk| {
+            disk.usage() == DiskUsage::Written && !disk.device && disk_identity::is_shared(disk)
+        });
+        let images = images.map(|disk| PathBuf::from(&disk.path)).collect();
+        Ok(Some(Self { list: Some(list(&definition.xml)?), images }))
+    }
+
+    fn after(before: Option<Self>, Answer { disks, is_held }: &Answer) -> Self {
+        match before.filter(|_| !is_held) {
+            None => disks.clone(),
+            Some(before) => Self {
+                list: before.list.filter(|it| Some(it) == disks.list.as_ref()),
+                images: &before.images | &disks.images,
+            },
+        }
+    }
+}
+
+/// The disks that a domain writes to, one in a line.
+fn list(xml: &str) -> Result<String> {
+    let drives = drives(xml)?.into_iter().filter(|it| !it.readonly).map(|it| match it.source {
+        Source::Path(path) => format!("{} ({})\n", it.name, path.display()),
+        Source::Volume(volume) => format!("{} ({volume})\n", it.name),
+    });
+    let remotes = remotes(xml)?.into_iter().filter(|it| it.is_written).map(|it| format!("{it}\n"));
+    Ok(BTreeSet::from_iter(drives.chain(remotes)).into_iter().collect())
+}
+
+/// The domains whose marks are to be looked at.
+#[derive(Debug, Default)]
+pub struct Due {
+    all: Mutex<BTreeMap<String, Work>>,
+    added: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Work {
+    /// libvirt has written the domain's files.
+    has_changed: bool,
+    answers: Vec<Answer>,
+    has_failed: bool,
+}
+
+impl Due {
+    /// Without an answer, the domain may have changed.
+    pub fn add(&self, vm: &str, answer: Option<Answer>) {
+        let mut all = self.all.lock();
+        let work = all.entry(vm.to_owned()).or_default();
+        work.has_changed |= answer.is_none();
+        work.answers.extend(answer);
+        self.added.notify_one();
+    }
+
+    /// Puts work back before that which has come since.
+    fn repeat(&self, vm: String, mut failed: Work) {
+        let mut all = self.all.lock();
+        failed.answers.extend(all.remove(&vm).into_iter().flat_map(|newer| newer.answers));
+        // An answer that the coordinator holds outdates the earlier ones.
+        failed.answers.drain(..failed.answers.iter().rposition(|it| it.is_held).unwrap_or(0));
+        all.insert(vm, Work { has_changed: true, has_failed: true, ..failed });
+    }
+}
+
+/// Keeps the invariant. Never ends.
+pub async fn keep(recovery: &Recovery) {
+    loop {
+        let all = std::mem::take(&mut *recovery.marks.all.lock());
+        for (name, work) in all {
+            let running = || recovery.vms.get(&name).ok().filter(|vm| !vm.is_dead());
+            let Some(vm) = running() else { continue };
+            if let Err(error) = update(recovery, &vm, &work).await
+                && running().is_some()
+            {
+                if !work.has_failed && !error.is::<Unread>() {
+                    Fallback::ChangeNotMarked.report(&name, format!("{error:#}"));
+                }
+                recovery.marks.repeat(name, work);
+            }
+        }
+        tokio::select! {
+            () = recovery.marks.added.notified() => {}
+            () = sleep(TRIED_AGAIN) => {}
+        }
+    }
+}
+
+/// Nobody changes a domain while libvirt is down, and the agent reports that elsewhere.
+#[derive(Debug, thiserror::Error)]
+#[error("libvirt does not answer")]
+struct Unread;
+
+async fn update(recovery: &Recovery, vm: &Vm, work: &Work) -> Result<()> {
+    let note = SAVED.at(vm.dir());
+    let before = spawn_blocking(move || note.read()).await??;
+    let answers = work.answers.iter();
+    let now = answers.fold(before.clone(), |known, it| Some(SavedDisks::after(known, it)));
+    // The coordinator has never asked for the domain, so it restarts none.
+    let Some(now) = now else { return Ok(()) };
+    let is_new = before.as_ref() != Some(&now);
+    if !is_new && !work.has_changed {
+        return Ok(());
+    }
+    let images = before.map_or_else(|| now.images.clone(), |it| &it.images | &now.images);
+    if !images.is_empty() {
+        let xml = recovery.backends.of(vm.spec()).xml(vm).await.context(Unread)?;
+        let Some(xml) = xml else { return Ok(()) };
+        let present = Some(list(&xml)?).filter(|it| Some(it) != now.list.as_ref());
+        for image in images {
+            let present = present.clone().filter(|_| now.images.contains(&image));
+            set(recovery.vms.storage(), vm.name(), &image, present).await?;
+        }
+    }
+    if is_new {
+        SAVED.at(vm.dir()).save(&now).await?;
+        if now.list.is_none() {
+            // The next question shows that the answer has arrived, which removes the marks.
+            recovery.inputs.send(Input::Redefined(vec![vm.name().to_owned()])).await;
+        }
+    }
+    Ok(())
+}
+
+/// Gives an image a mark with this list, or none.
+async fn set(storage: &Storage, vm: &str, image: &Path, list: Option<String>) -> Result<()> {
+    let mark = Suffix::Changed.numbered(image, vm);
+    let replace = move |mark: &Path| {
+        if read(mark)? == list {
+            return Ok(());
+        }
+        permitted(|| {
+            let (folder, name) = folder::of(mark)?;
+            folder::unlink(&folder, name)?;
+            if let Some(list) = &list {
+                let mut file = folder::create(&folder, name)?;
+                file.write_all(list.as_bytes())?;
+                file.sync_all()?;
+            }
+            folder.sync_all()
+        })
+    };
+    storage.ask(&mark, replace).await.with_context(|| mark.display().to_string())
+}
+
+/// Blocks.
+fn read(mark: &Path) -> io::Result<Option<String>> {
+    permitted(|| {
+        // Most images have no mark, and this needs no right to list their folder.
+        match std::fs::symlink_metadata(mark) {
+            Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::InvalidFilename) => {
+                return Ok(None);
+            }
+            found => found?,
+        };
+        let (folder, name) = folder::of(mark)?;
+        let Some(file) = folder::open(&folder, name)? else { return Ok(None) };
+        let mut bytes = Vec::new();
+        file.take(MARK_BYTES).read_to_end(&mut bytes)?;
+        Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
+    })
+}
+
+/// Precedes a boot by the definition `xml`, which writes to these shared `images`.
+///
+/// # Errors
+/// [`Outdated`], or storage that fails.
+pub async fn refuse(storage: &Storage, vm: &str, xml: &str, images: &[PathBuf]) -> Result<()> {
+    if xml.is_empty() {
+        return Ok(());
+    }
+    for image in images {
+        let mark = Suffix::Changed.numbered(image, vm);
+        let shown = mark.display().to_string();
+        let found = storage.ask(&mark, read).await.with_context(|| shown.clone())?;
+        let why = format!(
+            "it has got other disks since its definition was saved, and {shown} lists them; start it \
+             on those by hand, and delete that file"
+        );
+        ensure!(found.is_none() || found == Some(list(xml)?), Outdated(why));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vm::manager::tests::open_in;
+
+    fn xml(disks: &[&str]) -> String {
+        let disk =
+            |(at, file)| format!("<disk><source file='{file}'/><target dev='vd{at}'/></disk>");
+        let disks: String = disks.iter().enumerate().map(disk).collect();
+        format!("<domain><devices>{disks}</devices></domain>")
+    }
+
+    #[tokio::test]
+    async fn a_mark_with_other_disks_stops_the_restart_of_its_domain_alone() {
+        let temp = tempfile::tempdir().unwrap();
+        let vms = open_in(temp.path()).await;
+        let images = [temp.path().join("disk")];
+        let saved = xml(&["/a"]);
+        for (case, present, is_refused) in [
+            ("a distant snapshot", Some(xml(&["/far/b"])), true),
+            ("an attached disk", Some(xml(&["/a", "/b"])), true),
+            ("a change that was saved after all", Some(saved.clone()), false),
+            ("another snapshot", Some(xml(&["/far/c"])), true),
+            ("the mark is removed", None, false),
+        ] {
+            let present = present.map(|it| list(&it).unwrap());
+            set(vms.storage(), "db", &images[0], present).await.unwrap();
+            let found = refuse(vms.storage(), "db", &saved, &images).await;
+            assert_eq!(
+                found.err().map(|it| it.is::<Outdated>()),
+                is_refused.then_some(true),
+                "{case}"
+            );
+            refuse(vms.storage(), "web", &saved, &images).await.unwrap();
+        }
+    }
+
+    #[test]
+    fn the_old_disks_count_until_the_coordinator_has_shown_the_new_ones() {
+        let on =
+            |image: &str| SavedDisks { list: Some(image.into()), images: [image.into()].into() };
+        let after = |before, image, is_held| {
+            SavedDisks::after(before, &Answer { disks: on(image), is_held })
+        };
+        assert_eq!(after(None, "a", false), on("a"));
+        assert_eq!(after(Some(on("a")), "a", false), on("a"));
+        let both = after(Some(on("a")), "b", false);
+        assert_eq!(both, SavedDisks { list: None, images: ["a".into(), "b".into()].into() });
+        assert_eq!(after(Some(both.clone()), "a", false), both);
+        assert_eq!(after(Some(both), "b", true), on("b"));
+    }
+}
