@@ -55,7 +55,6 @@ kinds! {
     LateDefinition = "late_definition",
     LateLatch = "late_latch",
     LeftImageStays = "left_image_stays",
-    LeftPaused = "left_paused",
     LockNotKept = "lock_not_kept",
     MemoryAsRecords = "memory_as_records",
     MemoryNotKept = "memory_not_kept",

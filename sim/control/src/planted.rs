@@ -113,7 +113,7 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InAgent(Agent::AnyLinkCounts), 13),
     (Bug::InAgent(Agent::FilesRolledBackAlone), 991),
     (Bug::InAgent(Agent::UnsealsBeforeSwap), 23),
-    (Bug::InAgent(Agent::SealsUnderGuest), 1),
+    (Bug::InAgent(Agent::SealsUnderGuest), 19),
     (Bug::InAgent(Agent::RestartNotRevoked), 13),
     (Bug::InAgent(Agent::LaterWriterOverlooked), 13),
     (Bug::InFleet(Fleet::OldCheckpointTrusted), 7),

@@ -82,11 +82,9 @@ kinds! {
     PAUSED = "VM/paused", Nothing, Holds,
         "somebody has paused the VM, and the migration with this number leaves it so";
     STREAM_INCOMPLETE = "VM/incomplete", Nothing, Holds,
-        "the migration with this number has not stopped the domain for good, whatever libvirt shows";
+        "the migration with this number is not known to have stopped the domain for good, whatever libvirt shows";
     STREAM_SENT = "VM/sent", Nothing, Holds,
         "the migration with this number has sent a domain to its target";
-    STREAM_UNPROVEN = "VM/unproven", Nothing, Holds,
-        "somebody else's migration may have stopped the domain, so the one with this number does not resume it";
     LATCHED = "VM/latched", Nothing, Holds,
         "the domain's QEMU may be latched";
     NEVER_RESUMED = "VM/not-let-run", Nothing, Absent,
