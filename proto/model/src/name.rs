@@ -34,6 +34,12 @@ pub fn is_written_name(text: &str) -> bool {
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
 }
 
+/// The end of the name that an agent makes up for a domain whose own name no VM can have. All of
+/// the UUID counts, because those that scripts make differ in a few digits, anywhere.
+pub fn made_up_end(uuid: u128) -> String {
+    format!("-{:08x}", (uuid ^ (uuid >> 32) ^ (uuid >> 64) ^ (uuid >> 96)) as u32)
+}
+
 /// Why no host of the site passes the filters of a list. `site` has each host with its rack; an
 /// empty filter is none.
 pub fn unknown_filters<'a>(

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use rackferry_libvirt::wire::Domain;
-use rackferry_model::name::is_written_name;
+use rackferry_model::name::{is_written_name, made_up_end};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -46,11 +46,8 @@ pub fn vm_name(domain: &Domain) -> String {
     let words = domain.name.split(|c: char| !c.is_ascii_alphanumeric());
     let mut name = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-");
     name.truncate(KEPT);
-    // All of it: UUIDs that scripts make differ in a few digits, anywhere.
-    let (quarters, _) = domain.uuid.as_chunks::<4>();
-    let number = quarters.iter().fold(0, |sum, quarter| sum ^ u32::from_be_bytes(*quarter));
     let name = if name.is_empty() { "domain" } else { name.trim_end_matches('-') };
-    format!("{name}-{number:08x}")
+    format!("{name}{}", made_up_end(u128::from_be_bytes(domain.uuid)))
 }
 
 /// The domain that is saved in a VM's folder. Agents of earlier versions have saved none.

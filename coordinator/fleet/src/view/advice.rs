@@ -4,7 +4,7 @@
 //! starts a second copy. Where that depends on something that only a person can see, the advice
 //! says so first.
 
-use rackferry_model::{HostName, VmName};
+use rackferry_model::{HostName, VmName, name::made_up_end};
 
 /// What a VM is, as far as its commands differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,18 +31,11 @@ fn identity(vm: &VmName, is_certain: bool) -> String {
 
 /// Adds how `virsh` knows a domain whose name its agent has made up.
 pub(crate) fn add_uuid(fix: &mut String, vm: &VmName, uuid: Option<&String>) {
-    if let Some(uuid) = uuid.filter(|uuid| is_made_of(vm, uuid)) {
+    let Some(uuid) = uuid else { return };
+    let bits = u128::from_str_radix(&uuid.replace('-', ""), 16);
+    if bits.is_ok_and(|bits| vm.as_str().ends_with(&made_up_end(bits))) {
         *fix += &format!(" (in virsh, use its UUID for {vm}: {uuid})");
     }
-}
-
-/// Whether a name is made up. The agent's `vm_name` ends such a name with the four quarters of the
-/// domain's UUID, folded into one.
-fn is_made_of(vm: &VmName, uuid: &str) -> bool {
-    u128::from_str_radix(&uuid.replace('-', ""), 16).is_ok_and(|bits| {
-        let number = (bits ^ (bits >> 32) ^ (bits >> 64) ^ (bits >> 96)) as u32;
-        vm.as_str().ends_with(&format!("-{number:08x}"))
-    })
 }
 
 /// The command that removes a copy. Its agent demands `--force` while it counts the copy to a
