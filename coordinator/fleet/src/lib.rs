@@ -72,7 +72,7 @@ pub use planning::{
     definitions::{DefinitionTask, DiskCopy, Reach},
     evacuate::{EvacuationRequest, MigrationRequest, Move},
     left_out::Plan,
-    movable::{OTHER_SPEC, PAUSED_AND_PROTECTED},
+    movable::Immovable,
     policy::Manner,
     restore::{Origin, Restore, RestoreRequest},
     ruling::Ruling,

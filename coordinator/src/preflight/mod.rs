@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
-    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, ManagedCandidate, Move,
-    OTHER_SPEC, PAUSED_AND_PROTECTED, Plan, StayingVm, Stranger, VmName, shorten,
+    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Immovable, ManagedCandidate,
+    Move, Plan, StayingVm, Stranger, VmName, shorten,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -361,10 +361,10 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
     if let Some(why) = &candidate.obstacle
         && !is_blocked(findings)
     {
-        let fix = match why.as_str() {
-            OTHER_SPEC => "if its user has changed it: rackferry vm accept-spec",
+        let fix = match candidate.immovable {
+            Some(Immovable::OtherSpec) => "if its user has changed it: rackferry vm accept-spec",
             _ if candidate.has_rival => SEE_DOCTOR,
-            PAUSED_AND_PROTECTED => "resume it, or let it move paused: rackferry unprotect",
+            Some(Immovable::PausedAndProtected) => "resume it, or let it move paused: rackferry unprotect",
             _ => "wait until it runs and is not being migrated, then check again",
         };
         findings.push(blocks(why, fix));

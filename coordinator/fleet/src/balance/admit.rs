@@ -188,7 +188,7 @@ impl<'a> BatchCheck<'a> {
                 ));
             }
             Ok(None) => {}
-            Ok(Some(why)) => return Some(Rejected::new(Reason::VmNotMovable, why)),
+            Ok(Some(why)) => return Some(Rejected::new(Reason::VmNotMovable, why.to_string())),
             Err(refusal) => {
                 let text = refusal.to_string();
                 return Some(match refusal {

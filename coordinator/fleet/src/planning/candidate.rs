@@ -7,7 +7,7 @@ use rackferry_model::{Connection, HostName, VmName, control::VmReport};
 use super::{
     evacuate::{self, EvacuationRequest, MigrationRequest, Move},
     left_out::Plan,
-    movable::{ASTRAY, UNCLEAR, movable_alone},
+    movable::{Immovable, movable_alone},
     survey,
 };
 use crate::{
@@ -30,6 +30,8 @@ pub struct Candidate {
     pub connection: Option<Connection>,
     /// Why it cannot move now, whatever its agent says.
     pub obstacle: Option<String>,
+    /// The code of that obstacle; none if it is a missing agent, a manager or another move.
+    pub immovable: Option<Immovable>,
     pub qemu_version: String,
     pub machine_type: String,
     /// How to start it elsewhere.
@@ -109,9 +111,9 @@ pub(crate) fn candidate_names(state: &State, places: &[String]) -> Result<Vec<Vm
 /// A VM that is known.
 pub(crate) fn candidate(state: &State, name: &VmName) -> Option<Candidate> {
     let vm = state.store.vm(name)?;
-    let obstacle = match movable_alone(state, name) {
-        Ok(why) => why.map(str::to_owned),
-        Err(refusal) => Some(refusal.to_string()),
+    let (immovable, obstacle) = match movable_alone(state, name) {
+        Ok(why) => (why, why.map(|why| why.to_string())),
+        Err(refusal) => (None, Some(refusal.to_string())),
     };
     let listed = state.listed_vm(&vm.owner, name);
     let told = |of: fn(&VmReport) -> &String| listed.map(of).cloned().unwrap_or_default();
@@ -122,12 +124,13 @@ pub(crate) fn candidate(state: &State, name: &VmName) -> Option<Candidate> {
     Some(Candidate {
         managed: managed(state, name),
         is_protected: state.store.is_protected(name),
-        has_rival: matches!(obstacle.as_deref(), Some(ASTRAY | UNCLEAR)),
+        has_rival: matches!(immovable, Some(Immovable::Astray | Immovable::UnclearCopy)),
         namesakes: unmanaged::namesakes_of(state, vm).into_iter().map(rename).collect(),
         vm: name.clone(),
         host: vm.owner.clone(),
         connection: state.reports.agents.get(&vm.owner).map(|agent| agent.connection),
         obstacle,
+        immovable,
         qemu_version: told(|vm| &vm.qemu_version),
         machine_type: told(|vm| &vm.machine_type),
         spec_toml: listed.map(|vm| spec::spec_for_target(state, vm)).unwrap_or_default(),

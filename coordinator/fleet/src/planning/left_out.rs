@@ -6,7 +6,7 @@ use rackferry_model::{HostName, RackName, VmName};
 
 use super::{
     evacuate::{EvacuationRequest, Move},
-    movable::{DEAD, movable},
+    movable::{Immovable, movable},
     policy,
     selection::why_unwanted,
     survey::{self, Leaving},
@@ -152,14 +152,14 @@ pub(super) fn sort_out(
                 sorted.leaving.insert(vm.name.clone(), leaving);
             }
             // Nothing is left of a VM whose QEMU died; it does not keep the others.
-            Ok(Some(DEAD)) => {}
+            Ok(Some(Immovable::Dead)) => {}
             // The VM leaves by a balancer's wish; the evacuation waits for it.
             Err(Refusal::VmBusy { migration, .. })
                 if yielding::can_be_adopted(state, migration) => {}
             stuck => {
                 let refusal = match stuck {
                     Ok(why) => {
-                        let why = why.unwrap_or_default().to_owned();
+                        let why = why.map(|why| why.to_string()).unwrap_or_default();
                         Refusal::NotMovable(vec![(vm.name.clone(), why)])
                     }
                     Err(refusal) => refusal,

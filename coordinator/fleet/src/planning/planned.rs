@@ -7,7 +7,7 @@ use rackferry_model::{EvacuationId, HostName, VmName};
 use super::{
     evacuate::{self, EvacuationRequest, Move},
     left_out::Plan,
-    movable::{DEAD, movable},
+    movable::{Immovable, movable},
     yielding,
 };
 use crate::{
@@ -55,7 +55,7 @@ pub(crate) fn without_changed(state: &State, request: &EvacuationRequest, mut pl
     let late: Vec<StayingVm> = late.collect();
     plan.left_out.extend(late);
     let is_there = |vm: &VmRecord| {
-        sources.binary_search(&vm.owner).is_ok() && movable(state, &vm.name) != Ok(Some(DEAD))
+        sources.binary_search(&vm.owner).is_ok() && movable(state, &vm.name) != Ok(Some(Immovable::Dead))
     };
     plan.moves.retain(|step| state.store.vm(&step.vm).is_some_and(is_there));
     let changed = plan.moves.iter().filter_map(|step| {
@@ -125,7 +125,7 @@ fn moved_otherwise(state: &State, step: &Move, sources: &[HostName]) -> Option<D
     }
     match movable(state, &name) {
         Ok(None) => None,
-        Ok(Some(why)) => Some(Difference::Stuck(name, why.to_owned())),
+        Ok(Some(why)) => Some(Difference::Stuck(name, why.to_string())),
         Err(Refusal::Disconnected(host)) => Some(Difference::Away(host)),
         Err(refusal) => Some(Difference::Stuck(name, refusal.to_string())),
     }
@@ -143,7 +143,7 @@ fn unplanned<'a>(
     let there = state.owned_by(sources).into_iter();
     there
         .filter(move |vm| !planned.contains(&vm.name))
-        .filter(|vm| movable(state, &vm.name) != Ok(Some(DEAD)))
+        .filter(|vm| movable(state, &vm.name) != Ok(Some(Immovable::Dead)))
         .filter(|vm| !state.move_of(&vm.name).is_some_and(|id| yielding::can_be_adopted(state, id)))
 }
 

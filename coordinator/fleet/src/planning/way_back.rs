@@ -225,7 +225,7 @@ fn way(
     rooms: &mut BTreeMap<HostName, Room>,
 ) -> Result<Move, String> {
     if let Some(why) = movable(state, &vm.name).map_err(|refusal| refusal.to_string())? {
-        return Err(why.to_owned());
+        return Err(why.to_string());
     }
     takes_vms(state, home)?;
     let room =

@@ -1,6 +1,6 @@
 //! What operators are told about protected VMs.
 
-use rackferry_fleet::{Event, ProblemCode, RunState, Said, VmReport};
+use rackferry_fleet::{Event, Immovable, ProblemCode, RunState, Said, VmReport};
 use rackferry_model::protection::ProtectionMode::{Full, Standby};
 use rackferry_model::protection::ProtectionState;
 use rackferry_model::protection::ReplicaState::{Died, Done, Failed, Ready};
@@ -117,11 +117,11 @@ fn a_protected_domain_that_has_ended_is_reported_until_it_runs_or_is_unprotected
 
 #[test]
 fn a_paused_vm_that_only_its_protection_keeps_from_moving_says_so() {
-    let reasons = [(true, rackferry_fleet::PAUSED_AND_PROTECTED), (false, "it is paused")];
+    let reasons = [(true, Immovable::PausedAndProtected), (false, Immovable::Paused)];
     for (moves_paused, why) in reasons {
         let (mut desk, a1, _) = protected(Standby);
         desk.report(a1, vec![VmReport { moves_paused, ..vm("db", RunState::Paused) }]);
-        assert_eq!(desk.fleet.candidate(&"db".into()).unwrap().obstacle.as_deref(), Some(why));
+        assert_eq!(desk.fleet.candidate(&"db".into()).unwrap().immovable, Some(why));
     }
 }
 
