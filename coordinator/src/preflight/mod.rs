@@ -1,37 +1,26 @@
 //! Preflight checks: questions to the agents of VMs and of their targets, all at once.
 
 pub mod network_disks;
+mod agents;
 mod post_copy;
 pub mod protection;
 pub mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use rackferry_fleet::{
-    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Immovable, ManagedCandidate,
-    Move, Plan, StayingVm, Stranger, VmName, shorten,
-};
-use rackferry_proto::{
-    Reason, refuse,
-    v1::{
-        CheckReport, CheckSource, CheckTarget, Finding, FindingCode, Severity, TargetAddr,
-        TargetCheck, VmCheck,
-    },
-};
+use rackferry_fleet::{AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Immovable, ManagedCandidate, Move, Plan, StayingVm, Stranger, VmName, shorten};
+use rackferry_proto::{Reason, refuse, v1::{Finding, FindingCode, Severity, TargetCheck, VmCheck}};
 use tonic::Status;
 
-use crate::{clock, convert, driver::Handle, questions::Question};
+use crate::{convert, driver::Handle};
+
+pub use agents::clock;
 
 /// VMs looked at at a time.
 const VMS: usize = 16;
-/// Targets of each of them at a time.
-const TARGETS: usize = 16;
 /// VMs whose specs are copied in one turn of the driver: others wait for it.
 const A_TURN: usize = 512;
-/// Clocks that differ by more make logs of several hosts unreadable.
-const CLOCK: Duration = Duration::from_secs(2);
 /// What to do about a VM with two copies.
 const SEE_DOCTOR: &str = "start, resume and end no copy before you have read: rackferry doctor";
 
@@ -69,7 +58,7 @@ pub async fn all(handle: &Handle, wishes: Vec<Wish>) -> Vec<VmCheck> {
         } else if wish.candidate.is_protected {
             protected(&wish.candidate)
         } else {
-            one(handle, wish, addresses, wanted && excluded.is_none()).await
+            agents::one(handle, wish, addresses, wanted && excluded.is_none()).await
         };
         check.findings.extend(excluded);
         check
@@ -272,84 +261,6 @@ fn of_manager(wish: &Wish, managed: &ManagedCandidate) -> VmCheck {
     }
 }
 
-async fn one(handle: &Handle, wish: Wish, addresses: &Addresses, post_copy: bool) -> VmCheck {
-    let Wish { candidate, mut targets, verify, .. } = wish;
-    targets.retain(|(host, _)| *host != candidate.host);
-    let mut findings = Vec::new();
-    let reached = targets.iter().filter_map(|(host, _)| {
-        let page_addr = addresses.get(host)?.clone();
-        Some(TargetAddr { host: host.to_string(), page_addr })
-    });
-    let question = Question::Source(CheckSource {
-        vm: candidate.vm.to_string(),
-        targets: reached.collect(),
-        suspend_group: candidate.suspend_group.clone().unwrap_or_default(),
-        ..CheckSource::default()
-    });
-    let report = ask(handle, candidate.connection, question).await;
-    match &report {
-        Ok(report) => {
-            findings.extend(report.findings.iter().cloned());
-            findings.extend(clock(report));
-            findings.extend(network_disks::unlisted(&report.domain_xml, &report.network_disks));
-            if post_copy {
-                findings.extend(post_copy::of_source(report, &candidate.spec_toml));
-            }
-        }
-        Err(silent) => findings.push(silent.clone()),
-    }
-    if verify {
-        findings.retain_mut(verified);
-    }
-    if report.as_ref().is_ok_and(|report| report.memory_unreadable) {
-        findings.push(unreadable(verify));
-    }
-    add_obstacles(&candidate, &mut findings);
-    if report.is_err() && candidate.spec_toml.is_empty() {
-        // Targets would only report that the spec is empty.
-        targets.clear();
-    }
-    let report = report.unwrap_or_default();
-    let checks = targets.into_iter().map(|(host, connection)| {
-        let question = Question::Target(target_question(&candidate, &report));
-        target(handle, host, connection, question, report.page_protocol_version, post_copy)
-    });
-    let mut targets: Vec<TargetCheck> = stream::iter(checks).buffered(TARGETS).collect().await;
-    for TargetCheck { host, findings } in report.targets {
-        if let Some(target) = targets.iter_mut().find(|target| target.host == host) {
-            target.findings.extend(findings);
-        }
-    }
-    targets.iter_mut().for_each(|target| correct_name_taken(&candidate, target));
-    let can_move = !is_blocked(&findings)
-        && (targets.is_empty() || targets.iter().any(|t| !is_blocked(&t.findings)));
-    VmCheck {
-        vm: candidate.vm.to_string(),
-        host: candidate.host.to_string(),
-        findings,
-        targets,
-        can_move,
-    }
-}
-
-fn target_question(candidate: &Candidate, report: &CheckReport) -> CheckTarget {
-    CheckTarget {
-        vm: candidate.vm.to_string(),
-        spec_toml: candidate.spec_toml.clone(),
-        machine_type: candidate.machine_type.clone(),
-        qemu_version: candidate.qemu_version.clone(),
-        cpu_features: report.cpu_features.clone(),
-        cpu_properties: report.cpu_properties.clone(),
-        taps: report.taps.clone(),
-        disks: report.disks.clone(),
-        network_disks: report.network_disks.clone(),
-        domain_xml: report.domain_xml.clone(),
-        copied_disk_bytes: candidate.copied_disk_bytes,
-        device_models: report.device_models.clone(),
-        ..CheckTarget::default()
-    }
-}
-
 /// Adds what the coordinator itself knows against a move.
 fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
     let blocks = |why: &String, fix: &str| blocker(FindingCode::VmState, why, fix);
@@ -377,16 +288,6 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
     }));
 }
 
-/// An agent that has a VM of the name cannot know what else has it, and may advise to remove the
-/// wrong one.
-fn correct_name_taken(candidate: &Candidate, target: &mut TargetCheck) {
-    let namesake = candidate.namesakes.iter().find(|(host, _)| host.as_str() == target.host);
-    let fix = namesake.map(|(_, fix)| fix.as_str()).or(candidate.has_rival.then_some(SEE_DOCTOR));
-    let Some(fix) = fix else { return };
-    let taken = target.findings.iter_mut().filter(|one| one.code() == FindingCode::NameTaken);
-    taken.for_each(|finding| fix.clone_into(&mut finding.fix));
-}
-
 /// What Rackferry does not move.
 pub fn stranger(stranger: Stranger) -> VmCheck {
     let Stranger { staying: StayingVm { vm, host, why, .. }, fix, is_unknown, .. } = stranger;
@@ -397,89 +298,6 @@ pub fn stranger(stranger: Stranger) -> VmCheck {
         findings: vec![blocker(code, &why, &fix)],
         ..VmCheck::default()
     }
-}
-
-/// Verify mode would copy such a VM, pause it, and only then roll back.
-fn unreadable(verify: bool) -> Finding {
-    if verify {
-        let cause = "--verify needs memory that the agent can read, and it cannot read this VM's";
-        blocker(
-            FindingCode::VmState,
-            cause,
-            "see the agent's log for the reason, or move it without --verify",
-        )
-    } else {
-        let cause = "the agent cannot read its memory, so its pages serve no other VM";
-        warning(FindingCode::VmState, cause, "see the agent's log for the reason")
-    }
-}
-
-/// Verify mode notices lost writes, and rolls back. So a QEMU that loses them often is only worth a
-/// warning, and one that does so rarely is worth none. Returns whether the finding stays.
-fn verified(finding: &mut Finding) -> bool {
-    if finding.code() != FindingCode::DirtyTracking {
-        return true;
-    }
-    let is_frequent = finding.severity() == Severity::Blocks;
-    finding.set_severity(Severity::Warns);
-    is_frequent
-}
-
-async fn target(
-    handle: &Handle,
-    host: HostName,
-    connection: Option<Connection>,
-    question: Question,
-    protocol: u32,
-    post_copy: bool,
-) -> TargetCheck {
-    let network_disks = match &question {
-        Question::Target(question) => question.network_disks.clone(),
-        _ => Vec::new(),
-    };
-    let findings = match ask(handle, connection, question).await {
-        Ok(mut report) => {
-            report.findings.extend(network_disks::not_compared(&network_disks, &report));
-            let theirs = report.page_protocol_version;
-            let differs = (protocol != 0 && theirs != protocol).then(|| {
-                let cause = format!(
-                    "its agent has version {theirs} of the page protocol, the agent of the VM's host has version \
-                     {protocol}"
-                );
-                let fix = "update the older agent";
-                blocker(FindingCode::Protocol, &cause, fix)
-            });
-            let clock = clock(&report);
-            let obstacle = post_copy::obstacle(&report).filter(|_| post_copy);
-            report.findings.into_iter().chain(differs).chain(clock).chain(obstacle).collect()
-        }
-        Err(silent) => vec![silent],
-    };
-    TargetCheck { host: host.to_string(), findings }
-}
-
-async fn ask(
-    handle: &Handle,
-    whom: Option<Connection>,
-    question: Question,
-) -> Result<CheckReport, Finding> {
-    let silent = |cause: &str| {
-        let fix = "start the agent, or read its log: journalctl -u rackferry-agent";
-        blocker(FindingCode::Silent, cause, fix)
-    };
-    let connection = whom.ok_or_else(|| silent("its agent is not connected"))?;
-    handle.check(connection, question).await.ok_or_else(|| silent("its agent does not answer"))
-}
-
-/// A finding about an agent's clock, if that is far from the coordinator's.
-pub fn clock(report: &CheckReport) -> Option<Finding> {
-    let apart = clock::unix().abs_diff(Duration::from_millis(report.clock_unix_ms));
-    (apart > CLOCK).then(|| {
-        let cause =
-            format!("its clock and the coordinator's are {:.1} s apart", apart.as_secs_f64());
-        let fix = "synchronise both clocks with NTP";
-        warning(FindingCode::Clock, &cause, fix)
-    })
 }
 
 /// A finding that keeps the VM from moving.
@@ -502,11 +320,11 @@ fn is_blocked(findings: &[Finding]) -> bool {
 mod tests {
     use super::*;
 
-    fn found(severity: Severity, code: FindingCode) -> Finding {
+    pub(super) fn found(severity: Severity, code: FindingCode) -> Finding {
         Finding { severity: severity.into(), ..warning(code, "the disk is away", "bring it") }
     }
 
-    fn check(findings: Vec<Finding>) -> VmCheck {
+    pub(super) fn check(findings: Vec<Finding>) -> VmCheck {
         let target = TargetCheck { host: "b-1".into(), findings };
         VmCheck {
             vm: "web".into(),
@@ -530,26 +348,5 @@ mod tests {
         assert!(!has_warnings(&check(Vec::new())));
         let silent = found(Severity::Blocks, FindingCode::Silent);
         assert!(blocked(&check(vec![silent])).is_some());
-    }
-
-    #[test]
-    fn a_qemu_that_loses_writes_moves_its_vm_in_verify_mode_only() {
-        let mut loses = found(Severity::Blocks, FindingCode::DirtyTracking);
-        assert!(blocked(&check(vec![loses.clone()])).is_some());
-        assert!(verified(&mut loses));
-        assert!(!verified(&mut found(Severity::Warns, FindingCode::DirtyTracking)));
-        assert_eq!(blocked(&check(vec![loses])), None);
-        let mut away = found(Severity::Blocks, FindingCode::File);
-        assert!(verified(&mut away));
-        assert!(blocked(&check(vec![away])).is_some());
-    }
-
-    #[test]
-    fn clocks_may_differ_a_little() {
-        let now = clock::unix().as_millis() as u64;
-        let report = |clock_unix_ms| CheckReport { clock_unix_ms, ..CheckReport::default() };
-        assert_eq!(clock(&report(now - 100)), None);
-        assert_eq!(clock(&report(now - 60_000)).unwrap().severity(), Severity::Warns);
-        assert!(clock(&report(0)).is_some());
     }
 }

@@ -7,7 +7,7 @@ use rackferry_proto::v1::{
     self, CheckReport, CheckSource, CheckTarget, FindingCode, TargetAddr, TargetCheck, VmCheck,
 };
 
-use super::{VMS, ask, blocker, is_blocked, target_question};
+use super::{VMS, agents::{ask, target_question}, blocker, is_blocked};
 use crate::{driver::Handle, questions::Question};
 
 struct Wish {
