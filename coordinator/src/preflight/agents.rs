@@ -4,9 +4,15 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use rackferry_fleet::{Candidate, Connection, HostName};
-use rackferry_proto::v1::{CheckReport, CheckSource, CheckTarget, Finding, FindingCode, Severity, TargetAddr, TargetCheck, VmCheck};
+use rackferry_proto::v1::{
+    CheckReport, CheckSource, CheckTarget, Finding, FindingCode, Severity, TargetAddr, TargetCheck,
+    VmCheck,
+};
 
-use super::{Addresses, SEE_DOCTOR, Wish, add_obstacles, blocker, is_blocked, network_disks, post_copy, warning};
+use super::{
+    Addresses, SEE_DOCTOR, Wish, add_obstacles, blocker, is_blocked, network_disks, post_copy,
+    warning,
+};
 use crate::{clock, driver::Handle, questions::Question};
 
 /// Targets of one VM that are asked at a time.
@@ -15,7 +21,12 @@ const TARGETS: usize = 16;
 const CLOCK: Duration = Duration::from_secs(2);
 
 /// Has the agents of a VM and of its targets look at its move.
-pub(super) async fn one(handle: &Handle, wish: Wish, addresses: &Addresses, post_copy: bool) -> VmCheck {
+pub(super) async fn one(
+    handle: &Handle,
+    wish: Wish,
+    addresses: &Addresses,
+    post_copy: bool,
+) -> VmCheck {
     let Wish { candidate, mut targets, verify, .. } = wish;
     targets.retain(|(host, _)| *host != candidate.host);
     let mut findings = Vec::new();

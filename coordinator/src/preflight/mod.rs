@@ -1,7 +1,7 @@
 //! Preflight checks: questions to the agents of VMs and of their targets, all at once.
 
-pub mod network_disks;
 mod agents;
+pub mod network_disks;
 mod post_copy;
 pub mod protection;
 pub mod rules;
@@ -9,8 +9,14 @@ pub mod rules;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, stream};
-use rackferry_fleet::{AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Immovable, ManagedCandidate, Move, Plan, StayingVm, Stranger, VmName, shorten};
-use rackferry_proto::{Reason, refuse, v1::{Finding, FindingCode, Severity, TargetCheck, VmCheck}};
+use rackferry_fleet::{
+    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Immovable, ManagedCandidate,
+    Move, Plan, StayingVm, Stranger, VmName, shorten,
+};
+use rackferry_proto::{
+    Reason, refuse,
+    v1::{Finding, FindingCode, Severity, TargetCheck, VmCheck},
+};
 use tonic::Status;
 
 use crate::{convert, driver::Handle};
@@ -275,7 +281,9 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
         let fix = match candidate.immovable {
             Some(Immovable::OtherSpec) => "if its user has changed it: rackferry vm accept-spec",
             _ if candidate.has_rival => SEE_DOCTOR,
-            Some(Immovable::PausedAndProtected) => "resume it, or let it move paused: rackferry unprotect",
+            Some(Immovable::PausedAndProtected) => {
+                "resume it, or let it move paused: rackferry unprotect"
+            }
             _ => "wait until it runs and is not being migrated, then check again",
         };
         findings.push(blocks(why, fix));

@@ -7,7 +7,11 @@ use rackferry_proto::v1::{
     self, CheckReport, CheckSource, CheckTarget, FindingCode, TargetAddr, TargetCheck, VmCheck,
 };
 
-use super::{VMS, agents::{ask, target_question}, blocker, is_blocked};
+use super::{
+    VMS,
+    agents::{ask, target_question},
+    blocker, is_blocked,
+};
 use crate::{driver::Handle, questions::Question};
 
 struct Wish {

@@ -448,7 +448,10 @@ pub(super) fn plan_move(state: &State, name: &VmName, target: &HostName) -> Resu
     }
     if let Some(why) = movable_alone(state, name)? {
         let advice = state.manager.vms().get(name).and_then(|vm| state.manager.why_stuck(vm));
-        return Err(Refusal::NotMovable(vec![(name.clone(), advice.unwrap_or_else(|| why.to_string()))]));
+        return Err(Refusal::NotMovable(vec![(
+            name.clone(),
+            advice.unwrap_or_else(|| why.to_string()),
+        )]));
     }
     if vm.owner == *target {
         return Err(Refusal::SameHost(target.to_string()));

@@ -89,10 +89,10 @@ fn why_immovable(state: &State, name: &VmName) -> Result<Option<Immovable>, Refu
     let leaves = can_leave(listed) && !state.store.is_protected(name);
     let run_state = if leaves { RunState::Running } else { listed.run_state };
     Ok(match run_state {
-        RunState::Running if listed.spec_toml.is_empty() => {
-            Some(Immovable::NoSpec)
+        RunState::Running if listed.spec_toml.is_empty() => Some(Immovable::NoSpec),
+        RunState::Running if spec::spec_differs(state, &vm.owner, listed) => {
+            Some(Immovable::OtherSpec)
         }
-        RunState::Running if spec::spec_differs(state, &vm.owner, listed) => Some(Immovable::OtherSpec),
         RunState::Running => None,
         RunState::Paused if can_leave(listed) => Some(Immovable::PausedAndProtected),
         RunState::Paused => Some(Immovable::Paused),

@@ -55,7 +55,8 @@ pub(crate) fn without_changed(state: &State, request: &EvacuationRequest, mut pl
     let late: Vec<StayingVm> = late.collect();
     plan.left_out.extend(late);
     let is_there = |vm: &VmRecord| {
-        sources.binary_search(&vm.owner).is_ok() && movable(state, &vm.name) != Ok(Some(Immovable::Dead))
+        sources.binary_search(&vm.owner).is_ok()
+            && movable(state, &vm.name) != Ok(Some(Immovable::Dead))
     };
     plan.moves.retain(|step| state.store.vm(&step.vm).is_some_and(is_there));
     let changed = plan.moves.iter().filter_map(|step| {

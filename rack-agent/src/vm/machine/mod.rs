@@ -6,6 +6,7 @@ mod lost;
 pub(crate) mod memory;
 pub(super) mod paused;
 pub(super) mod saved_settings;
+mod summary;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -20,7 +21,6 @@ use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
-use rackferry_model::control::Devices;
 use rackferry_text::causes;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -32,75 +32,18 @@ use super::driver::{Driver, Event, SessionSetup};
 use super::error::Named;
 use super::state_dir::note;
 use super::{
-    DriverError, LocalRole, QemuProcess, Role, Status, VmDir, VmError, VmState, Writing,
-    foreign_managers,
+    DriverError, QemuProcess, Role, Status, VmDir, VmError, VmState, Writing, foreign_managers,
 };
 use crate::spec::VmSpec;
 use devices::Given;
 use memory::Memory;
+pub use summary::VmSummary;
 
 /// How long a QEMU may take to tell its state before that is unknown: messages to the coordinator
 /// wait for lists.
 pub(super) const OBSERVE_LIMIT: Duration = Duration::from_millis(300);
 /// A monitor whose QEMU has ended closes within this.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-
-/// What a host tells about a VM.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VmSummary {
-    pub name: String,
-    /// What tells a domain from others of its name. Other VMs have none.
-    pub uuid: Option<String>,
-    /// Bytes of guest memory.
-    pub memory_bytes: u64,
-    /// What it does.
-    pub run_state: VmState,
-    /// Whether it belongs here, and the migration it takes part in.
-    pub standing: LocalRole,
-    /// Its guest may have run on this host.
-    pub may_have_run: bool,
-    /// The VM is dead because its guest powered itself off. Not known to an agent that was not
-    /// there.
-    pub powered_off: bool,
-    /// The VM is paused, and can move so. Not reported of domains.
-    pub moves_paused: bool,
-    /// Version of its QEMU.
-    pub qemu_version: String,
-    /// Machine type with version.
-    pub machine: String,
-    /// How to start it elsewhere.
-    pub spec_toml: String,
-    /// Devices of its host that it needs.
-    pub devices: Devices,
-    /// How many of them migrate with it.
-    pub migrating_devices: u32,
-}
-
-impl VmSummary {
-    /// What is known of a VM without its QEMU. `spec` is `None` if it is unreadable.
-    pub(crate) fn without_qemu(
-        name: &str,
-        spec: Option<&VmSpec>,
-        run_state: VmState,
-        standing: LocalRole,
-    ) -> Self {
-        Self {
-            name: name.to_owned(),
-            uuid: None,
-            memory_bytes: spec.map_or(0, VmSpec::needed_bytes),
-            run_state,
-            standing,
-            may_have_run: false,
-            powered_off: false,
-            moves_paused: false,
-            qemu_version: String::new(),
-            machine: spec.map_or("", VmSpec::machine).to_owned(),
-            spec_toml: spec.map_or("", VmSpec::text).to_owned(),
-            devices: spec.map(VmSpec::device_kinds).unwrap_or_default(),
-            migrating_devices: spec.map_or(0, VmSpec::migrating_devices),
-        }
-    }
-}
 
 /// A VM. Its QEMU lives on when this is dropped.
 #[derive(Debug)]
@@ -449,23 +392,6 @@ impl Vm {
             state => state,
         });
         self.known.lock().answered(asked, answer)
-    }
-
-    /// Everything about it. Cancel safe.
-    pub async fn summary(&self) -> VmSummary {
-        let run_state = self.run_state().await;
-        let standing = self.status().standing;
-        VmSummary {
-            uuid: self.driver.uuid(),
-            may_have_run: self.may_have_run(),
-            powered_off: run_state == VmState::Dead && self.powered_off(),
-            moves_paused: run_state == VmState::Paused
-                && !self.spec.is_domain()
-                && self.moves_paused().await,
-            qemu_version: self.driver.version().to_string(),
-            machine: self.machine.clone(),
-            ..VmSummary::without_qemu(self.name(), Some(&self.spec), run_state, standing)
-        }
     }
 
     pub(super) fn changed(&self) {
