@@ -19,7 +19,7 @@ use crate::trace::Trace;
 use crate::world::START;
 use host::Host;
 
-/// Of the hosts, and of the VMs.
+/// The names of the hosts, and of the VMs.
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const STEP_NS: u64 = 2_000_000_000;
 /// Until all definitions are saved.

@@ -21,7 +21,7 @@ use crate::libvirt::DISKS;
 const LISTED_WITHIN: Wait = Wait::within(Duration::from_secs(5));
 /// A schedule goes on without a moment that has not come by then.
 const MOMENT_WITHIN: Patience = Patience::seconds(30);
-/// The same for a moment of a protection, of which no list says whether it can still come.
+/// The patience for a moment of a protection, of which no list says whether it can still come.
 const CHECKPOINT_WITHIN: Patience = Patience::seconds(6);
 
 /// A migration to a host that has most pages sends little more.
