@@ -15,6 +15,7 @@ use tracing::warn;
 
 use super::Agent;
 use crate::migration::inputs::Input;
+use crate::recovery;
 use crate::vm::VmManager;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -50,12 +51,18 @@ pub(super) async fn wait_for_others(vms: &VmManager) {
 }
 
 /// Tells the coordinator whether domains run on without an agent (decision 138). If that gets lost,
-/// the coordinator takes the end for a crash. Cancel safe.
+/// the coordinator takes the end for a crash. Without a coordinator, their images are marked.
+/// Cancel safe.
 pub(super) async fn say_farewell(agent: &Agent) {
-    if agent.is_connected() && agent.domains.0.is_some() {
-        let host_shuts_down = is_shutting_down().await == Some(true);
+    if agent.domains.0.is_none() {
+        return;
+    }
+    let host_shuts_down = is_shutting_down().await == Some(true);
+    if agent.is_connected() {
         agent.context.inputs.send(Input::Farewell { host_shuts_down }).await;
         sleep(SENT_WITHIN).await;
+    } else if !host_shuts_down {
+        recovery::mark_unwatched(&agent.recovery).await;
     }
 }
 

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures::future::join_all;
 use parking_lot::Mutex;
 use rackferry_libvirt::disks::{Source, drives, remotes};
 use rackferry_proto::v1::{Definition, DiskUsage};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Outdated, Recovery};
 use crate::host::note::{Note, kinds};
@@ -29,6 +30,10 @@ use crate::vm::Vm;
 
 const SAVED: Note<SavedDisks> = Note::json(&kinds::SAVED_DISKS);
 const TRIED_AGAIN: Duration = Duration::from_secs(2);
+/// Storage that hangs holds up the end of the agent for no longer.
+const MARKED_WITHIN: Duration = Duration::from_secs(5);
+/// This is no list of disks, so it stops every restart until the next agent has replaced it.
+const UNWATCHED: &str = "unknown: its agent was stopped while it reached no coordinator\n";
 /// Whoever can write to the storage can make a mark of any size.
 const MARK_BYTES: u64 = 1 << 20;
 
@@ -141,14 +146,39 @@ pub async fn keep(recovery: &Recovery) {
     }
 }
 
+/// Precedes the end of an agent that cannot tell a coordinator that its domains run on. Cancel safe.
+pub async fn mark_unwatched(Recovery { vms, .. }: &Recovery) {
+    let mut all = vms.all();
+    // The next agent looks at no marks of a pair.
+    all.retain(|vm| !vm.is_dead() && !vms.is_paired(vm.name()));
+    let each = all.into_iter().map(|vm| async move {
+        let mark = async {
+            for image in saved_disks(&vm).await?.map(|it| it.images).unwrap_or_default() {
+                set(vms.storage(), vm.name(), &image, Some(UNWATCHED.to_owned())).await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) =
+            timeout(MARKED_WITHIN, mark).await.context("its storage hangs").flatten()
+        {
+            Fallback::ChangeNotMarked.report(vm.name(), format!("{error:#}"));
+        }
+    });
+    join_all(each).await;
+}
+
+async fn saved_disks(vm: &Vm) -> Result<Option<SavedDisks>> {
+    let note = SAVED.at(vm.dir());
+    Ok(spawn_blocking(move || note.read()).await??)
+}
+
 /// Nobody changes a domain while libvirt is down, and the agent reports that elsewhere.
 #[derive(Debug, thiserror::Error)]
 #[error("libvirt does not answer")]
 struct Unread;
 
 async fn update(recovery: &Recovery, vm: &Vm, work: &Work) -> Result<()> {
-    let note = SAVED.at(vm.dir());
-    let before = spawn_blocking(move || note.read()).await??;
+    let before = saved_disks(vm).await?;
     let answers = work.answers.iter();
     let now = answers.fold(before.clone(), |known, it| Some(SavedDisks::after(known, it)));
     // The coordinator has never asked for the domain, so it restarts none.
@@ -229,8 +259,8 @@ pub async fn refuse(storage: &Storage, vm: &str, xml: &str, images: &[PathBuf]) 
         let shown = mark.display().to_string();
         let found = storage.ask(&mark, read).await.with_context(|| shown.clone())?;
         let why = format!(
-            "it has got other disks since its definition was saved, and {shown} lists them; start it \
-             on those by hand, and delete that file"
+            "it may have other disks than its saved definition, as {shown} shows; if so, start it \
+             on those by hand, else delete that file, and recover again"
         );
         ensure!(found.is_none() || found == Some(list(xml)?), Outdated(why));
     }

@@ -200,3 +200,20 @@ fn only_a_domain_that_has_got_other_disks_in_a_partition_stays_down() {
         assert!(said.to_string().contains("changed.top.rackferry-changed-changed"), "{said:#}");
     });
 }
+
+#[test]
+#[ignore = "takes half a minute"]
+fn an_agent_that_is_stopped_without_a_coordinator_leaves_marks_until_the_next_one() {
+    with_saved(&["db"], |site, _, shared| {
+        let mark = shared.join("db.top.rackferry-changed-db");
+        let lab = site.lab();
+        let losses = || lab.printed("agent-a-1").matches("cannot be reached").count();
+        let before = losses();
+        site.kill_coordinators();
+        wait_for(|| losses() > before);
+        site.stop_agent("a-1").unwrap();
+        assert!(fs::read_to_string(&mark).unwrap().starts_with("unknown"));
+        site.start_agent("a-1").unwrap();
+        wait_for(|| !mark.exists());
+    });
+}
