@@ -3,6 +3,7 @@
 
 mod acts;
 pub(crate) mod leader;
+mod moves;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod queries;
