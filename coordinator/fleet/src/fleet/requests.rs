@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_model::{
-    Connection, End, EvacuationId, HostName, Installation, LinkLimit, LinkName,
-    MigrationId, VmName,
+    Connection, End, EvacuationId, HostName, Installation, LinkLimit, LinkName, MigrationId,
+    VmName,
     control::Hello,
     manager::{ManagerAnswer, ManagerError},
 };
@@ -16,14 +16,11 @@ use crate::{
     managed::ManagerTask,
     message::Effect,
     ownership::{dead, installation, spec, starting::OwnedElsewhere},
-    planning::{
-        definitions,
-        repair,
-    },
+    planning::{definitions, repair},
     protection::ProtectRequest,
     records::{
-        Clocks, DefinitionMove, DefinitionStage, ExpelledRecord, Moment,
-        PlannedFigures, TokenRecord, Topology,
+        Clocks, DefinitionMove, DefinitionStage, ExpelledRecord, Moment, PlannedFigures,
+        TokenRecord, Topology,
     },
     recovery::{self, RecoveryAnswer, RecoveryTask},
     refusal::Refusal,
