@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::image::{self, Qemu, text};
+use crate::image::{Qemu, text};
 use crate::lab::Lab;
 use crate::lab::machine::{self, Machine};
 use crate::lab::netns;
