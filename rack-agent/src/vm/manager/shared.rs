@@ -305,7 +305,7 @@ impl Supervisor {
         let domain = self.toolstack.as_ref().zip(note.domain.as_ref());
         let (toolstack, domain) = domain.context("it is no domain")?;
         let kept = cover.keep(&toolstack.pid_file(&domain.xml)?);
-        kept.context("cannot start the keeper of a mount")
+        kept.context("cannot start the process that keeps a mount")
     }
 
     /// Follows the end of a QEMU that the log has decided against. May be repeated.
