@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::owners::Owners;
-pub(super) use super::saved_xml::LAST;
-use super::{FILES_WITHIN, Libvirt, bar, pid, saved_xml, variables};
+use super::saved_xml::{self, LAST};
+use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::Storage;

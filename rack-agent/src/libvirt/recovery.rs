@@ -176,7 +176,7 @@ async fn boot(
     match claim_disks(recovery, &name, &mut definition).await {
         Err(error) if error.is::<Outdated>() => {
             definitions.keep_copy(&name, &definition.xml).await?;
-            let file = super::definitions::LAST.of(&vms.supervisor().config.state_dir, &name);
+            let file = super::saved_xml::LAST.of(&vms.supervisor().config.state_dir, &name);
             bail!("{error}; its definition is in {} there", file.path().display());
         }
         claimed => claimed?,
