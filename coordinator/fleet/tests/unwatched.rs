@@ -97,6 +97,20 @@ fn a_host_without_power_is_recovered_without_an_operator() {
 }
 
 #[test]
+fn a_restart_says_which_changes_it_cannot_have() {
+    let mut desk = without_agent(false);
+    desk.pass(40 * SECOND);
+    let b1 = join(&mut desk, "b1", vec![]);
+    recover(&mut desk, true).unwrap();
+    obey(&mut desk, "b1", Done);
+    desk.report(b1, vec![domain("db", "u1", Running)]);
+    obey(&mut desk, "b1", Done);
+    let restart = &desk.fleet.recovery(&"a1".into()).unwrap().restarts[&"db".into()];
+    assert_eq!(restart.state, RestartState::Started);
+    assert!(restart.reason.contains("when a1 was last heard, over 40 s ago"), "{restart:?}");
+}
+
+#[test]
 fn doctor_says_why_a_host_is_not_recovered() {
     for has_ended in [false, true] {
         let mut desk = without_agent(has_ended);

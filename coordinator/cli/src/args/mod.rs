@@ -145,6 +145,9 @@ pub enum Command {
     /// Continue a protected VM on its backup's host.
     Failover(Failover),
     /// Restart the VMs of a dead host elsewhere; a fence program powers it off first.
+    ///
+    /// Domains boot with the disks that were saved when their agent was last heard. If one has got a
+    /// snapshot or another disk since, start it by hand first: a boot may ruin its newer data.
     Recover(Recover),
     /// List protected VMs.
     #[command(subcommand)]

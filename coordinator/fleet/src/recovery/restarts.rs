@@ -459,10 +459,10 @@ fn end(state: &mut State, dead: &HostName, vm: &VmName, outcome: Result<HostName
         Ok(host) => {
             shared::fence(state, vm, dead);
             let restart = of(state, dead).and_then(|it| it.restarts.get(vm));
-            let copy = restart
-                .filter(|it| it.host.as_ref() == Some(&host))
-                .and_then(|it| it.copy.as_ref());
-            let reason = copy.map(|copy| format!("booted from {copy}"));
+            let reason = restart.filter(|it| it.host.as_ref() == Some(&host)).and_then(|it| {
+                let copy = it.copy.as_ref().map(|copy| format!("booted from {copy}"));
+                copy.or_else(|| unwatched::describe_boot(state, it, dead))
+            });
             let reason =
                 reason.or_else(|| kept::describe_loss(state, vm, dead)).unwrap_or_default();
             let detail = format!("from {dead} on {host} {reason}").trim_end().to_owned();

@@ -8,7 +8,11 @@ use std::sync::Arc;
 
 use rackferry_model::{Connection, HostName, VmName};
 
-use crate::{protection::shared, records::VmRecord, state::State};
+use crate::{
+    protection::shared,
+    records::{Restart, VmRecord, span},
+    state::State,
+};
 
 /// The agent's own VMs change only through their agent, and those of a manager are not restarted.
 fn is_saved_domain(state: &State, vm: &VmRecord) -> bool {
@@ -48,7 +52,22 @@ pub(crate) fn trust_saved(state: &mut State, host: &HostName) {
 pub(super) fn must_not_boot(state: &State, vm: &VmRecord, dead: &HostName) -> bool {
     is_unwatched(vm)
         && vm.saved.as_ref().is_some_and(|saved| !saved.packed.is_empty())
-        && !super::of(state, dead).is_some_and(|recovery| recovery.is_as_saved)
+        && !is_as_saved(state, dead)
+}
+
+fn is_as_saved(state: &State, host: &HostName) -> bool {
+    super::of(state, host).is_some_and(|recovery| recovery.is_as_saved)
+}
+
+/// What nobody can rule out after a domain has booted by its saved definition, unless its operator has.
+pub(super) fn describe_boot(state: &State, restart: &Restart, dead: &HostName) -> Option<String> {
+    let silent = span(state.silent_for(dead).unwrap_or(0));
+    (restart.uuid.is_some() && !is_as_saved(state, dead)).then(|| {
+        format!(
+            "booted with the disks that were saved when {dead} was last heard, over {silent} ago; a \
+             later snapshot or change is not in them"
+        )
+    })
 }
 
 /// Whether a fence might end domains that run, and that no host would then restart by itself. One
