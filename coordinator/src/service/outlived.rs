@@ -3,13 +3,16 @@
 //! A host without power closes no connection and acknowledges nothing. So an agent that has closed its
 //! stream has ended first, and a silent one whose kernel acknowledges our ping is frozen.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::future::pending;
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use procfs::ProcError;
 use procfs::process::Process;
 use rackferry_proto::v1::Farewell;
+use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -20,6 +23,12 @@ const CLOSED_WITHIN: Duration = Duration::from_secs(5);
 const LOOKED_EVERY: Duration = Duration::from_secs(1);
 /// The ping follows the agent's last frame, not its last message, so the first looks may precede it.
 const LOOKS: u32 = 4;
+/// The kernel's table has a line for each agent, and all of them may fall silent at once. So one
+/// reading serves every look for this long.
+const SHARED_FOR: Duration = Duration::from_millis(250);
+
+/// For each host with connections to this one, the most bytes that it has not acknowledged on one.
+type Queues = HashMap<IpAddr, u32>;
 
 /// Judges an agent whose stream is over, after this `silence`.
 pub fn is_outlived(farewell: Option<Farewell>, silence: Duration, is_frozen: bool) -> bool {
@@ -33,8 +42,7 @@ pub async fn watch(agent: Option<IpAddr>, is_frozen: &mut bool) -> Infallible {
     let mut looks = 0;
     while looks < LOOKS {
         sleep(LOOKED_EVERY).await;
-        let found = spawn_blocking(move || has_acknowledged_all(agent)).await;
-        match found.map_err(anyhow::Error::from).flatten() {
+        match has_acknowledged_all(agent).await {
             Ok(true) => looks += 1,
             Ok(false) => looks = 0,
             Err(error) => {
@@ -47,12 +55,34 @@ pub async fn watch(agent: Option<IpAddr>, is_frozen: &mut bool) -> Infallible {
     pending().await
 }
 
-/// Whether a host has connections to this one, and has received all that was sent on them. Blocks.
-fn has_acknowledged_all(host: IpAddr) -> anyhow::Result<bool> {
+/// Whether a host has connections to this one, and has received all that was sent on them.
+async fn has_acknowledged_all(host: IpAddr) -> anyhow::Result<bool> {
+    static LAST: Mutex<Option<(Instant, Queues)>> = Mutex::const_new(None);
+    let mut last = LAST.lock().await;
+    let reading = match last.take().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+        Some(reading) => reading,
+        None => {
+            let queues = spawn_blocking(read_queues).await??;
+            (Instant::now(), queues)
+        }
+    };
+    let (_, queues) = last.insert(reading);
+    Ok(queues.get(&host) == Some(&0))
+}
+
+/// Blocks.
+fn read_queues() -> anyhow::Result<Queues> {
     let own = Process::myself()?;
-    let sockets = if host.is_ipv4() { own.tcp()? } else { own.tcp6()? };
-    let to_host = sockets.iter().filter(|it| it.remote_address.ip() == host);
-    Ok(to_host.map(|it| it.tx_queue).max() == Some(0))
+    let of_ipv6 = match own.tcp6() {
+        Err(ProcError::NotFound(_)) => Vec::new(),
+        sockets => sockets?,
+    };
+    let mut queues = Queues::new();
+    for socket in own.tcp()?.into_iter().chain(of_ipv6) {
+        let most = queues.entry(socket.remote_address.ip()).or_default();
+        *most = socket.tx_queue.max(*most);
+    }
+    Ok(queues)
 }
 
 #[cfg(test)]
@@ -77,16 +107,17 @@ mod tests {
         }
     }
 
-    #[test]
-    fn bytes_that_a_host_has_not_acknowledged_are_seen() {
+    #[tokio::test]
+    async fn bytes_that_a_host_has_not_acknowledged_are_seen() {
         // No other test has a connection to this address.
         let listener = TcpListener::bind("127.0.71.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let mut stream = TcpStream::connect(address).unwrap();
-        assert!(has_acknowledged_all(address.ip()).unwrap());
+        assert!(has_acknowledged_all(address.ip()).await.unwrap());
         stream.set_nonblocking(true).unwrap();
         while stream.write_all(&[0; 4096]).is_ok() {}
-        assert!(!has_acknowledged_all(address.ip()).unwrap());
-        assert!(!has_acknowledged_all([127, 0, 71, 2].into()).unwrap(), "it has no connection");
+        sleep(SHARED_FOR).await;
+        assert!(!has_acknowledged_all(address.ip()).await.unwrap());
+        assert!(!has_acknowledged_all([127, 0, 71, 2].into()).await.unwrap(), "it has no connection");
     }
 }
