@@ -207,9 +207,15 @@ async fn update(recovery: &Recovery, vm: &Vm, work: &Work) -> Result<()> {
     Ok(())
 }
 
+/// A mark lies beside the file itself, because a link to it may be in a folder of one host alone.
+async fn mark_of(storage: &Storage, vm: &str, image: &Path) -> Result<PathBuf> {
+    let real = storage.real(image).await.with_context(|| image.display().to_string())?;
+    Ok(Suffix::Changed.numbered(real.as_deref().unwrap_or(image), vm))
+}
+
 /// Gives an image a mark with this list, or none.
 async fn set(storage: &Storage, vm: &str, image: &Path, list: Option<String>) -> Result<()> {
-    let mark = Suffix::Changed.numbered(image, vm);
+    let mark = mark_of(storage, vm, image).await?;
     let replace = move |mark: &Path| {
         if read(mark)? == list {
             return Ok(());
@@ -255,7 +261,7 @@ pub async fn refuse(storage: &Storage, vm: &str, xml: &str, images: &[PathBuf]) 
         return Ok(());
     }
     for image in images {
-        let mark = Suffix::Changed.numbered(image, vm);
+        let mark = mark_of(storage, vm, image).await?;
         let shown = mark.display().to_string();
         let found = storage.ask(&mark, read).await.with_context(|| shown.clone())?;
         let why = format!(
@@ -302,6 +308,20 @@ mod tests {
             );
             refuse(vms.storage(), "web", &saved, &images).await.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn a_mark_is_found_by_a_host_that_has_its_own_link_to_the_image() {
+        let temp = tempfile::tempdir().unwrap();
+        let vms = open_in(temp.path()).await;
+        let [image, here, there] = ["image", "here", "there"].map(|it| temp.path().join(it));
+        std::fs::write(&image, "").unwrap();
+        for link in [&here, &there] {
+            std::os::unix::fs::symlink(&image, link).unwrap();
+        }
+        set(vms.storage(), "db", &here, Some(UNWATCHED.to_owned())).await.unwrap();
+        let found = refuse(vms.storage(), "db", &xml(&["/a"]), &[there]).await;
+        assert!(found.unwrap_err().is::<Outdated>());
     }
 
     #[test]
