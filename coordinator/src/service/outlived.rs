@@ -118,6 +118,9 @@ mod tests {
         while stream.write_all(&[0; 4096]).is_ok() {}
         sleep(SHARED_FOR).await;
         assert!(!has_acknowledged_all(address.ip()).await.unwrap());
-        assert!(!has_acknowledged_all([127, 0, 71, 2].into()).await.unwrap(), "it has no connection");
+        assert!(
+            !has_acknowledged_all([127, 0, 71, 2].into()).await.unwrap(),
+            "it has no connection"
+        );
     }
 }

@@ -171,7 +171,8 @@ fn a_domain_with_a_tpm_is_recovered_as_doctor_says() {
         hosts[1].boot_again().unwrap();
         site.start_agent("b-1").unwrap();
         prints(site, &["doctor"], "state of its TPM on b-1");
-        site.cli_json(&["recover", "a-1", "--force"]).unwrap();
+        // The agent of a lab closes its connection, as in a crash.
+        site.cli_json(&["recover", "a-1", "--force", "--as-saved"]).unwrap();
         wait_for(|| shows(&hosts[1], NAME, 3));
     });
 }

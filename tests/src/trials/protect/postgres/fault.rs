@@ -98,7 +98,8 @@ impl Trial<'_> {
                 self.boot(backup)?;
                 let host = self.servers[primary].name();
                 self.advised("rackferry recover")?;
-                self.order(&["recover", &host, "--force"])?;
+                // The agent of a lab closes its connection, as in a crash.
+                self.order(&["recover", &host, "--force", "--as-saved"])?;
                 self.reopen()?;
                 self.boot(primary)
             }
