@@ -20,9 +20,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::{Outdated, Recovery};
+use crate::host::files::names_in;
 use crate::host::note::{Note, kinds};
 use crate::host::storage::folder::{self, Suffix};
-use crate::host::storage::users::permitted;
+use crate::host::storage::users::{is_denied, permitted};
 use crate::host::storage::{Storage, disk_identity};
 use crate::metrics::Fallback;
 use crate::migration::inputs::Input;
@@ -196,6 +197,11 @@ async fn update(recovery: &Recovery, vm: &Vm, work: &Work) -> Result<()> {
             let present = present.clone().filter(|_| now.images.contains(&image));
             set(recovery.vms.storage(), vm.name(), &image, present).await?;
         }
+        if is_new && present.is_none() {
+            for image in &now.images {
+                sweep(recovery.vms.storage(), vm.name(), image).await?;
+            }
+        }
     }
     if is_new {
         SAVED.at(vm.dir()).save(&now).await?;
@@ -232,6 +238,25 @@ async fn set(storage: &Storage, vm: &str, image: &Path, list: Option<String>) ->
         })
     };
     storage.ask(&mark, replace).await.with_context(|| mark.display().to_string())
+}
+
+/// Removes all marks of a domain from the folder of an image. A former host may have left one beside
+/// an image that the domain no longer has.
+async fn sweep(storage: &Storage, vm: &str, image: &Path) -> Result<()> {
+    let (mark, end) = (mark_of(storage, vm, image).await?, format!("{}{vm}", Suffix::Changed));
+    let remove = move |mark: &Path| {
+        let place = mark.parent().unwrap_or(mark);
+        let names = permitted(|| names_in(place));
+        // No agent can have made a mark in a folder that it may not open.
+        if is_denied(&names) {
+            return Ok(());
+        }
+        for name in names?.iter().filter(|name| name.ends_with(&end)) {
+            permitted(|| folder::unlink(&folder::of(mark)?.0, name.as_ref()))?;
+        }
+        Ok(())
+    };
+    storage.ask(&mark, remove).await.with_context(|| mark.display().to_string())
 }
 
 /// Blocks.
@@ -322,6 +347,20 @@ mod tests {
         set(vms.storage(), "db", &here, Some(UNWATCHED.to_owned())).await.unwrap();
         let found = refuse(vms.storage(), "db", &xml(&["/a"]), &[there]).await;
         assert!(found.unwrap_err().is::<Outdated>());
+    }
+
+    #[tokio::test]
+    async fn a_sweep_removes_the_marks_of_one_domain_beside_any_image() {
+        let temp = tempfile::tempdir().unwrap();
+        let vms = open_in(temp.path()).await;
+        let place = temp.path().join("shared");
+        std::fs::create_dir(&place).unwrap();
+        for name in ["disk", "night.rackferry-changed-db", "night.rackferry-changed-old-db"] {
+            std::fs::write(place.join(name), "").unwrap();
+        }
+        sweep(vms.storage(), "db", &place.join("disk")).await.unwrap();
+        let left = BTreeSet::from_iter(names_in(&place).unwrap());
+        assert_eq!(Vec::from_iter(left), ["disk", "night.rackferry-changed-old-db"]);
     }
 
     #[test]
