@@ -24,29 +24,35 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 const CHANGES_EVERY: Duration = Duration::from_millis(200);
 /// Pause before a libvirt that does not answer is asked again.
 const AGAIN: Duration = Duration::from_secs(2);
+/// A daemon that is only restarted is back after fewer attempts to connect.
+const DOWN_AFTER: u32 = 6;
 const PAUSED_AS_MIGRATING: &str = "a domain that is `paused (migrating)` is not managed: another host may run it. If it \
                                    was restored from saved memory: virsh resume";
 
 /// Manages domains until the agent ends.
 pub async fn watch(vms: VmManager, libvirt: Libvirt) {
     tokio::spawn(super::driver::jobs::watch(vms.clone(), libvirt.clone()));
-    let mut told = false;
+    let mut failures = 0_u32;
     let mut refused = HashSet::new();
     loop {
         match libvirt.connect().await {
             Ok(client) => {
                 info!("the domains of this host's libvirt are managed");
-                told = false;
+                failures = 0;
                 note_user("");
                 tokio::select! {
                     () = follow(&vms, &libvirt, &client, &mut refused) => {}
                     () = super::functions::keep(&vms, &libvirt, &client) => {}
                 }
             }
-            Err(error) if !std::mem::replace(&mut told, true) => {
-                warn!(error = %causes(&error), "cannot list the domains of this host");
+            Err(error) => {
+                failures = failures.saturating_add(1);
+                match failures {
+                    1 => warn!(error = %causes(&error), "cannot list the domains of this host"),
+                    DOWN_AFTER => vms.forget_domains_off(),
+                    _ => {}
+                }
             }
-            Err(_) => {}
         }
         sleep(AGAIN).await;
     }

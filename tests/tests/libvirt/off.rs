@@ -290,3 +290,22 @@ fn data_files_are_compared_and_a_copy_belongs_to_the_user_of_its_domain() {
     let checked = site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
     assert!(checked["unmanaged"].to_string().contains(&format!("{DISKS}/data")), "{checked:#}");
 }
+
+#[test]
+#[ignore = "waits until libvirt counts as down"]
+fn a_host_whose_libvirt_stays_down_is_reported_and_is_not_empty() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [mut here, _there] = two_libvirts(&lab);
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    let doctor = || String::from_utf8(site.cli(&["doctor"]).unwrap().stdout).unwrap();
+    let evacuate = || site.cli_code(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();
+    wait_for(|| evacuate() == Some(0));
+
+    here.kill_daemon();
+    wait_for(|| doctor().contains("start libvirt on a-1"));
+    assert_ne!(evacuate(), Some(0));
+
+    here.start_daemon().unwrap();
+    wait_for(|| !doctor().contains("start libvirt on a-1"));
+    assert_eq!(evacuate(), Some(0));
+}

@@ -46,7 +46,7 @@ pub struct UnmanagedQemu {
 pub struct Unmanaged {
     running: Mutex<Option<(Instant, Vec<UnmanagedQemu>)>>,
     /// Domains that are shut off, by the names of their VMs, with their UUIDs; none until libvirt
-    /// has listed them.
+    /// has listed them, and none while it stays down.
     off: watch::Sender<Option<BTreeMap<String, String>>>,
 }
 
@@ -72,7 +72,17 @@ impl VmManager {
 
     /// These domains are shut off now.
     pub(crate) fn see_domains_off(&self, domains: &[Domain]) {
-        let now = Some(domains.iter().map(|one| (vm_name(one), uuid(one))).collect());
+        self.report_domains_off(Some(
+            domains.iter().map(|one| (vm_name(one), uuid(one))).collect(),
+        ));
+    }
+
+    /// libvirt stays down, so its last list no longer says which domains there are.
+    pub(crate) fn forget_domains_off(&self) {
+        self.report_domains_off(None);
+    }
+
+    fn report_domains_off(&self, now: Option<BTreeMap<String, String>>) {
         if self.supervisor.unmanaged.off.send_replace(now.clone()) != now {
             // An evacuation may wait for it.
             self.supervisor.table.changed();

@@ -267,6 +267,9 @@ impl Soak<'_> {
                     self.hosts[at].boot_again()?;
                     self.consoles[at].has_power = true;
                 }
+                // systemd restarts a libvirt that has crashed, as 9.0 can when a domain is destroyed
+                // during its migration.
+                self.hosts[at].start_daemon()?;
                 self.start_agent(at)?;
             }
         }
