@@ -122,6 +122,15 @@ fn doctor_says_why_a_host_is_not_recovered() {
 }
 
 #[test]
+fn doctor_advises_no_boot_by_a_definition_that_a_host_has_refused() {
+    let mut desk = without_agent(true);
+    assert!(is_unwatched(&mut desk));
+    let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
+    assert!(advice.contains("which of its disks are current"), "{advice}");
+    assert!(!advice.contains("virsh start"), "{advice}");
+}
+
+#[test]
 fn an_operators_word_expires_if_the_fence_fails() {
     let mut desk = without_agent(true);
     desk.pass(SECOND);

@@ -21,13 +21,13 @@ use tokio::time::{sleep, timeout};
 
 use super::{Outdated, Recovery};
 use crate::host::files::names_in;
-use crate::host::note::{Note, kinds};
+use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder::{self, Suffix};
 use crate::host::storage::users::{is_denied, permitted};
 use crate::host::storage::{Storage, disk_identity};
 use crate::metrics::Fallback;
 use crate::migration::inputs::Input;
-use crate::vm::Vm;
+use crate::vm::{Vm, VmManager};
 
 const SAVED: Note<SavedDisks> = Note::json(&kinds::SAVED_DISKS);
 const TRIED_AGAIN: Duration = Duration::from_secs(2);
@@ -154,7 +154,7 @@ pub async fn mark_unwatched(Recovery { vms, .. }: &Recovery) {
     all.retain(|vm| !vm.is_dead() && !vms.is_paired(vm.name()));
     let each = all.into_iter().map(|vm| async move {
         let mark = async {
-            for image in saved_disks(&vm).await?.map(|it| it.images).unwrap_or_default() {
+            for image in saved_disks(vms, &vm).await?.map(|it| it.images).unwrap_or_default() {
                 set(vms.storage(), vm.name(), &image, Some(UNWATCHED.to_owned())).await?;
             }
             anyhow::Ok(())
@@ -168,8 +168,13 @@ pub async fn mark_unwatched(Recovery { vms, .. }: &Recovery) {
     join_all(each).await;
 }
 
-async fn saved_disks(vm: &Vm) -> Result<Option<SavedDisks>> {
-    let note = SAVED.at(vm.dir());
+/// The folder of a VM is made anew at each start, which the coordinator may not hear of.
+fn note_of(vms: &VmManager, vm: &Vm) -> NoteFile<SavedDisks> {
+    SAVED.of(&vms.supervisor().config.state_dir, vm.name())
+}
+
+async fn saved_disks(vms: &VmManager, vm: &Vm) -> Result<Option<SavedDisks>> {
+    let note = note_of(vms, vm);
     Ok(spawn_blocking(move || note.read()).await??)
 }
 
@@ -179,7 +184,7 @@ async fn saved_disks(vm: &Vm) -> Result<Option<SavedDisks>> {
 struct Unread;
 
 async fn update(recovery: &Recovery, vm: &Vm, work: &Work) -> Result<()> {
-    let before = saved_disks(vm).await?;
+    let before = saved_disks(&recovery.vms, vm).await?;
     let answers = work.answers.iter();
     let now = answers.fold(before.clone(), |known, it| Some(SavedDisks::after(known, it)));
     // The coordinator has never asked for the domain, so it restarts none.
@@ -204,7 +209,7 @@ async fn update(recovery: &Recovery, vm: &Vm, work: &Work) -> Result<()> {
         }
     }
     if is_new {
-        SAVED.at(vm.dir()).save(&now).await?;
+        note_of(&recovery.vms, vm).save(&now).await?;
         if now.list.is_none() {
             // The next question shows that the answer has arrived, which removes the marks.
             recovery.inputs.send(Input::Redefined(vec![vm.name().to_owned()])).await;

@@ -53,6 +53,10 @@ async fn offer_changed(recovery: &Recovery) {
         let mut files = Vec::new();
         // Each checkpoint makes libvirt save its domain, and a pair ends when that changes.
         for vm in recovery.vms.all().iter().filter(|vm| !recovery.vms.is_paired(vm.name())) {
+            // Its next start then counts as a change, whenever libvirt writes its files.
+            if vm.is_dead() {
+                continue;
+            }
             let own = recovery.backends.of(vm.spec()).definition_files(vm);
             files.extend(own.into_iter().map(|file| (vm.name().to_owned(), file)));
         }

@@ -67,9 +67,9 @@ pub async fn claim_disks(
     }
     let images = Vec::from_iter(shared.iter().map(|(path, _)| path.clone()));
     recovery.vms.claim_saved_disks(name, shared).await?;
-    let mut found = chains::verify(&recovery.vms, definition).await?;
-    // The images come first, because their verdict names the file.
+    // The most exact verdict comes first: a mark lists the disks, and the images name a likely one.
     marks::refuse(recovery.vms.storage(), name, &definition.xml, &images).await?;
+    let mut found = chains::verify(&recovery.vms, definition).await?;
     ensure!(!recovery.is_unwatched, Outdated(UNWATCHED.to_owned()));
     let unlisted = preflight::network_disks::unlisted(&definition.xml, &definition.network_disks);
     found.extend(unlisted.into_iter().map(|finding| finding.cause));

@@ -217,3 +217,15 @@ fn an_agent_that_is_stopped_without_a_coordinator_leaves_marks_until_the_next_on
         wait_for(|| !mark.exists());
     });
 }
+
+#[test]
+fn a_domain_that_is_started_on_other_disks_without_a_coordinator_is_marked() {
+    with_saved(&["db"], |site, hosts, shared| {
+        site.kill_coordinators();
+        hosts[0].virsh(&["destroy", "db"]).unwrap();
+        hosts[0].virsh(&Vec::from_iter(SNAPSHOT.replace("VM", "db").split(' '))).unwrap();
+        hosts[0].virsh(&["start", "db"]).unwrap();
+        let mark = shared.join("db.top.rackferry-changed-db");
+        wait_for(|| fs::read_to_string(&mark).is_ok_and(|it| it.contains("db.night")));
+    });
+}

@@ -47,6 +47,8 @@ kinds! {
         "a pending `end` or `undo` call of the [hook](../automate.md#hooks)";
     HOOK_RUNNING = "STATE/hooks/running", Nothing, Absent,
         "the process of the hook, while it is called";
+    SAVED_DISKS = "STATE/saved-disks/*.json", Write, Fails,
+        "the disks of the definition that the coordinators have saved of a domain";
     ARRIVED_DISKS = "STATE/arrived-disks/*.json", Write, Fails,
         "the [disks that a shut-off domain's move](../decisions/0091-files.md) has brought here";
     LEFT_IMAGE = "STATE/left-images/*.json", Write, Fails,
@@ -67,8 +69,6 @@ kinds! {
         "state of the VM and its process";
     DOMAIN = "VM/domain.json", Write, Fails,
         "name and UUID of a domain of libvirt";
-    SAVED_DISKS = "VM/saved-disks.json", Write, Fails,
-        "the disks of the definition that the coordinators have saved of a domain";
     PROTECTED = "VM/protected", Write, Holds,
         "the VM has been in a pair since it was started";
     MIGRATION_SETTINGS = "VM/migration-settings.json", Write, Fails,

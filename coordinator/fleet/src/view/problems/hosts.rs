@@ -98,6 +98,12 @@ pub(super) fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
         let cause = format!("it ran on {} when that host was declared dead", vm.owner);
         let fix = match astray::alive_beside(state, &vm.name, &[]) {
             Some(there) => advice::runs_on(there),
+            None if was_refused(state, vm) => format!(
+                "{}find out which of its disks are current before you start it by hand, because its \
+                 saved XML may name older ones; if it is not needed: rackferry vm forget {}",
+                recover_first(state, vm),
+                vm.name
+            ),
             None => {
                 recover_first(state, vm)
                     + &advice::start_elsewhere(&vm.name, kind(state, &vm.name, &[]))
@@ -121,6 +127,12 @@ fn or_recover(state: &State, host: &HostName) -> String {
     } else {
         String::new()
     }
+}
+
+/// Whether a host has refused to boot a domain by its saved definition.
+fn was_refused(state: &State, vm: &VmRecord) -> bool {
+    let restart = recovery::of(state, &vm.owner).and_then(|it| it.restarts.get(&vm.name));
+    restart.is_some_and(|it| it.uuid.is_some() && !it.refused_by.is_empty())
 }
 
 fn recover_first(state: &State, vm: &VmRecord) -> String {
