@@ -217,11 +217,12 @@ pub fn limits(limits: &[Limit]) -> Option<String> {
 pub fn outcome(evacuation: &Evacuation) -> String {
     if evacuation.vms.is_empty() && evacuation.state == EvacuationState::Done {
         let moved = definitions(evacuation);
-        return match (moved.trim_start(), evacuation.totals.counters.wire) {
+        let text = match (moved.trim_start(), evacuation.totals.counters.wire) {
             ("", _) => "Nothing to move.".to_owned(),
             (moved, 0) => moved.to_owned(),
             (moved, _) => format!("{moved}\n{}", transfer::summary(&evacuation.totals.counters)),
         };
+        return text + &remaining(evacuation);
     }
     let table = table(&OUTCOME, &OUTCOME_NUMBERS, evacuation.vms.iter().map(outcome_cells));
     format!("{table}\n\n{}", result(evacuation))
