@@ -123,7 +123,7 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
 }
 
 #[test]
-fn a_target_cannot_start_a_shut_off_domain_while_its_source_has_it() {
+fn a_shut_off_domain_arrives_barred_and_loses_its_bar() {
     let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = two_libvirts(&lab);
     // libvirt gives this label a model, so it takes a bar beside it.
@@ -133,18 +133,16 @@ fn a_target_cannot_start_a_shut_off_domain_while_its_source_has_it() {
     let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     let check = || site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
     wait_for(|| !names(&check()["vms"]).is_empty());
-    // The source can neither save its definition nor get its autostart back, so the move stalls.
-    fs::create_dir_all(lab.folder().join("a-1/state/definitions/web.xml")).unwrap();
-    let links = here.folder().join("etc/qemu/autostart");
-    fs::remove_dir_all(&links).unwrap();
-    fs::write(&links, "").unwrap();
-    site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap();
-    wait_for(|| lab.printed("agent-a-1").matches("a definition stays").count() >= 2);
-    let why = format!("{:#}", there.virsh(&["start", "web"]).unwrap_err());
-    assert!(why.contains("must not start here"), "{why}");
-
-    here.virsh(&["undefine", "web"]).unwrap();
-    wait_for(|| there.virsh(&["list", "--all", "--autostart", "--name"]).unwrap() == "web");
+    // libvirt writes each definition under a name of its own and renames that, so a second name
+    // of this file keeps the first one.
+    let (folder, first) = (there.folder().join("etc/qemu"), there.folder().join("etc/first"));
+    fs::create_dir_all(&folder).unwrap();
+    fs::write(&first, "").unwrap();
+    fs::hard_link(&first, folder.join("web.xml.new")).unwrap();
+    assert_eq!(site.cli_code(&["evacuate", "a", "--to", "b", "--yes"]).unwrap(), Some(0));
+    let first = fs::read_to_string(first).unwrap();
+    assert!(first.contains("must not start here"), "{first}");
+    assert_eq!(there.virsh(&["list", "--all", "--autostart", "--name"]).unwrap(), "web");
     assert_eq!(there.virsh(&["dumpxml", "web"]).unwrap(), defined);
 }
 
