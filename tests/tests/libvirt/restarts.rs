@@ -197,7 +197,7 @@ fn only_a_domain_that_has_got_other_disks_in_a_partition_stays_down() {
         wait_for(|| site.cli_code(&["recover", "a-1", "--force"]).unwrap() == Some(4));
         assert_eq!(hosts[1].virsh(&["list", "--name"]).unwrap().trim(), "unharmed");
         let said = site.cli_outcome(&["recover", "a-1", "--force", "--as-saved"]).unwrap();
-        assert!(said.to_string().contains("changed.top.rackferry-changed-changed"), "{said:#}");
+        assert!(said.to_string().contains("changed.img.rackferry-changed-changed"), "{said:#}");
     });
 }
 
