@@ -126,18 +126,24 @@ impl Due {
 
 /// Keeps the invariant. Never ends.
 pub async fn keep(recovery: &Recovery) {
+    let running = |name: &str| recovery.vms.get(name).ok().filter(|vm| !vm.is_dead());
+    // The coordinator has asked for these domains since they began to run here.
+    let mut answered = BTreeSet::<String>::new();
     loop {
+        answered.retain(|name| running(name).is_some());
         let all = std::mem::take(&mut *recovery.marks.all.lock());
         for (name, work) in all {
-            let running = || recovery.vms.get(&name).ok().filter(|vm| !vm.is_dead());
-            let Some(vm) = running() else { continue };
-            if let Err(error) = update(recovery, &vm, &work).await
-                && running().is_some()
-            {
-                if !work.has_failed && !error.is::<Unread>() {
-                    Fallback::ChangeNotMarked.report(&name, format!("{error:#}"));
+            let Some(vm) = running(&name) else { continue };
+            let is_first = !work.answers.is_empty() && !answered.contains(&name);
+            match update(recovery, &vm, &work, is_first).await {
+                Ok(()) if is_first => _ = answered.insert(name),
+                Err(error) if running(&name).is_some() => {
+                    if !work.has_failed && !error.is::<Unread>() {
+                        Fallback::ChangeNotMarked.report(&name, format!("{error:#}"));
+                    }
+                    recovery.marks.repeat(name, work);
                 }
-                recovery.marks.repeat(name, work);
+                Ok(()) | Err(_) => {}
             }
         }
         tokio::select! {
@@ -183,13 +189,15 @@ async fn saved_disks(vms: &VmManager, vm: &Vm) -> Result<Option<SavedDisks>> {
 #[error("libvirt does not answer")]
 struct Unread;
 
-async fn update(recovery: &Recovery, vm: &Vm, work: &Work) -> Result<()> {
+/// The first answer counts as new, because the note may be of an earlier stay on this host, and other
+/// hosts may have left marks since.
+async fn update(recovery: &Recovery, vm: &Vm, work: &Work, is_first: bool) -> Result<()> {
     let before = saved_disks(&recovery.vms, vm).await?;
     let answers = work.answers.iter();
     let now = answers.fold(before.clone(), |known, it| Some(SavedDisks::after(known, it)));
     // The coordinator has never asked for the domain, so it restarts none.
     let Some(now) = now else { return Ok(()) };
-    let is_new = before.as_ref() != Some(&now);
+    let is_new = is_first || before.as_ref() != Some(&now);
     if !is_new && !work.has_changed {
         return Ok(());
     }
