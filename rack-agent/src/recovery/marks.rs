@@ -27,7 +27,7 @@ use crate::host::storage::users::{is_denied, permitted};
 use crate::host::storage::{Storage, disk_identity};
 use crate::metrics::Fallback;
 use crate::migration::inputs::Input;
-use crate::vm::{Vm, VmManager};
+use crate::vm::{Role, Vm, VmManager};
 
 const SAVED: Note<SavedDisks> = Note::json(&kinds::SAVED_DISKS);
 const TRIED_AGAIN: Duration = Duration::from_secs(2);
@@ -189,13 +189,19 @@ async fn saved_disks(vms: &VmManager, vm: &Vm) -> Result<Option<SavedDisks>> {
 #[error("libvirt does not answer")]
 struct Unread;
 
-/// The first answer counts as new, because the note may be of an earlier stay on this host, and other
+/// The first answer counts as new, because the note may be of an earlier run on this host, and other
 /// hosts may have left marks since.
 async fn update(recovery: &Recovery, vm: &Vm, work: &Work, is_first: bool) -> Result<()> {
+    if vm.status().standing.role == Role::Incoming {
+        // The note is of an earlier stay, and the source still answers for the marks.
+        let note = note_of(&recovery.vms, vm);
+        spawn_blocking(move || note.remove()).await??;
+        return Ok(());
+    }
     let before = saved_disks(&recovery.vms, vm).await?;
     let answers = work.answers.iter();
     let now = answers.fold(before.clone(), |known, it| Some(SavedDisks::after(known, it)));
-    // The coordinator has never asked for the domain, so it restarts none.
+    // The coordinator has not asked this host for the domain yet.
     let Some(now) = now else { return Ok(()) };
     let is_new = is_first || before.as_ref() != Some(&now);
     if !is_new && !work.has_changed {
