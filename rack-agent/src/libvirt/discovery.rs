@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, DomainState, Event, Lifecycle, Reason, call};
+use rackferry_model::ProblemCode;
+use rackferry_model::control::HostProblem;
 use rackferry_text::causes;
 use tokio::sync::broadcast::Receiver;
 use tokio::time::{sleep, timeout};
@@ -32,13 +34,15 @@ const PAUSED_AS_MIGRATING: &str = "a domain that is `paused (migrating)` is not 
 /// Manages domains until the agent ends.
 pub async fn watch(vms: VmManager, libvirt: Libvirt) {
     tokio::spawn(super::driver::jobs::watch(vms.clone(), libvirt.clone()));
-    let mut failures = 0_u32;
+    let (mut failures, mut has_run) = (0_u32, false);
+    let report = |problems| vms.supervisor().problems.set("libvirt", problems);
     let mut refused = HashSet::new();
     loop {
         match libvirt.connect().await {
             Ok(client) => {
                 info!("the domains of this host's libvirt are managed");
-                failures = 0;
+                (failures, has_run) = (0, true);
+                report(Vec::new());
                 note_user("");
                 tokio::select! {
                     () = follow(&vms, &libvirt, &client, &mut refused) => {}
@@ -49,12 +53,24 @@ pub async fn watch(vms: VmManager, libvirt: Libvirt) {
                 failures = failures.saturating_add(1);
                 match failures {
                     1 => warn!(error = %causes(&error), "cannot list the domains of this host"),
-                    DOWN_AFTER => vms.forget_domains_off(),
+                    DOWN_AFTER if has_run => {
+                        vms.forget_domains_off();
+                        report(vec![stays_down()]);
+                    }
                     _ => {}
                 }
             }
         }
         sleep(AGAIN).await;
+    }
+}
+
+fn stays_down() -> HostProblem {
+    HostProblem {
+        code: ProblemCode::Libvirt,
+        vm: None,
+        cause: "libvirt has ended on this host, so its domains cannot move".to_owned(),
+        fix: "start libvirtd or virtqemud there; domains that run are not disturbed".to_owned(),
     }
 }
 

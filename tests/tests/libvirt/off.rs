@@ -300,10 +300,10 @@ fn a_host_whose_libvirt_stays_down_is_reported_and_is_not_empty() {
     wait_for(|| evacuate() == Some(0));
 
     here.kill_daemon();
-    wait_for(|| doctor().contains("start libvirt on a-1"));
+    wait_for(|| doctor().contains("libvirt has ended"));
     assert_ne!(evacuate(), Some(0));
 
     here.start_daemon().unwrap();
-    wait_for(|| !doctor().contains("start libvirt on a-1"));
+    wait_for(|| !doctor().contains("libvirt has ended"));
     assert_eq!(evacuate(), Some(0));
 }
