@@ -183,10 +183,11 @@ fn only_a_domain_that_has_got_other_disks_in_a_partition_stays_down() {
             let command = format!("{SNAPSHOT} --diskspec vdb,file={}", overlay.display());
             host.virsh(&Vec::from_iter(command.replace("VM", name).split(' '))).unwrap();
         };
-        let saves = || site.lab().printed("agent-a-1").matches("saved for a restart").count();
-        let before = saves();
         snapshot(&hosts[0], "unharmed");
-        wait_for(|| saves() > before && !mark("unharmed").exists());
+        // The agent notes a list with the overlay only when the coordinator has shown that it has it.
+        let note = site.lab().folder().join("a-1/state/saved-disks/unharmed.json");
+        wait_for(|| fs::read_to_string(&note).is_ok_and(|it| it.contains("away/unharmed)")));
+        assert!(!mark("unharmed").exists());
 
         Link::of(site.lab(), &hosts[0].host).isolate().unwrap();
         snapshot(&hosts[0], "changed");
