@@ -20,10 +20,10 @@ use crate::vm::error::{Named, blocking};
 use crate::vm::machine::devices::Given;
 use crate::vm::machine::memory::Memory;
 use crate::vm::machine::{OBSERVE_LIMIT, Parts, gone, paused, saved_settings};
-use crate::vm::state_dir::find_process;
+use crate::vm::state_dir::{at, find_process};
 use crate::vm::{
-    LocalRole, QemuProcess, Status, Supervisor, Vm, VmDir, VmError, VmState, VmSummary, Writing,
-    identity, precedence,
+    LocalRole, QemuProcess, Role, Status, Supervisor, Vm, VmDir, VmError, VmState, VmSummary,
+    Writing, identity, precedence,
 };
 
 /// What an agent found at its start.
@@ -143,12 +143,28 @@ async fn look_again(supervisor: Weak<Supervisor>, name: String, dir: VmDir) {
     }
 }
 
+/// The last agent may have ended after it gave the copies their names, and before it flushed these
+/// and deleted the placeholders.
+async fn finish_naming(name: &str, dir: &VmDir) {
+    let dir = dir.clone();
+    let flush = move || {
+        let copies = dir.copies();
+        if copies.are_whole() { copies.flush_names().map_err(at(dir.path())) } else { Ok(()) }
+    };
+    if let Err(error) = blocking(flush).await {
+        Fallback::NamesNotKept.report(name, causes(&error));
+    }
+}
+
 async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found, VmError> {
     let mut status = dir.read_status()?;
     let spec = parse(dir)?;
     let mut process = find_process(dir, &status)?;
     if process.is_none() && !(status.attached && status.process.is_none()) {
         return Ok(Found::Dead(status));
+    }
+    if status.standing.role == Role::Incoming {
+        finish_naming(name, dir).await;
     }
     if let Some(process) = process.as_ref().filter(|_| !status.attached) {
         scope::for_vm(name, process.id().pid).await;
