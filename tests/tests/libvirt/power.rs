@@ -141,8 +141,9 @@ fn run(is_wanted: impl Fn(Strike) -> bool) -> Option<Vec<String>> {
         println!("{strike:?}: runs on {}; the operator did {steps:?}", here.host.name());
         let may_restart = matches!(strike.fault, Fault::PowerCut | Fault::Qemu);
         assert!(may_restart || !steps.contains(&"vm destroy --force"), "{strike:?}");
-        assert_eq!(here.virsh(&["dumpxml", "--inactive", NAME]).unwrap(), definition, "{strike:?}");
+        // After a restart of libvirt, the agent needs a moment to lift the bar and restore autostart.
         wait_for(|| here.virsh(&["list", "--autostart", "--name"]).unwrap() == NAME);
+        assert_eq!(here.virsh(&["dumpxml", "--inactive", NAME]).unwrap(), definition, "{strike:?}");
         assert!(!there.folder().join(format!("etc/qemu/{NAME}.xml")).exists(), "{strike:?}");
         // An old image is in the way of the next move.
         if disk(there).exists() {
