@@ -202,7 +202,9 @@ impl Pair<'_> {
         self.wait("kept", || kept[1].exists());
         assert_fit(kept);
 
-        let recover = || self.site.cli_outcome(&["recover", HOSTS[0], "--force"]).unwrap();
+        // The guest has written after the end of its agent, so its definition is in doubt.
+        let order = ["recover", HOSTS[0], "--force", "--as-saved"];
+        let recover = || self.site.cli_outcome(&order).unwrap();
         let refused = recover();
         let why = refused["restarts"][0]["reason"].as_str().unwrap_or_default();
         let (_, fix) = why.split_once("recover again: ").unwrap_or_else(|| panic!("{refused:#}"));
