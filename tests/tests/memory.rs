@@ -46,7 +46,7 @@ fn last_logged(lab: &Lab, host: &str, text: &str) -> String {
     log.lines().rev().find_map(|line| line.split_once(text)).expect(text).1.to_owned()
 }
 
-/// Of the timestamp of a QEMU's event. Every pause here lasts from the source's STOP to the
+/// Converts the timestamp of a QEMU's event. Every pause here lasts from the source's STOP to the
 /// target's RESUME.
 fn milliseconds(at: &Value) -> f64 {
     at["seconds"].as_f64().unwrap() * 1e3 + at["microseconds"].as_f64().unwrap() / 1e3

@@ -37,7 +37,7 @@ impl Group {
         Self::with_job(false)
     }
 
-    /// The same; the VMs may also be a job, which is idle.
+    /// With `is_job`, the VMs of the group are also a job, which is idle.
     fn with_job(is_job: bool) -> Self {
         let mut desk = Desk::with(Limits { attempts: 1, jobs: is_job, ..Limits::default() });
         let running = |name| vm(name, RunState::Running);

@@ -201,7 +201,7 @@ impl Agent {
         Self::over(coordinator.channel().await, host, rack, vms).await.unwrap()
     }
 
-    /// The same over a channel; fails where the coordinator does not lead.
+    /// Connects an agent over a channel, and fails if that coordinator does not lead.
     pub async fn over(
         channel: Channel,
         host: &str,
@@ -238,7 +238,7 @@ impl Agent {
         Self::greet_with(channel, hello, Vec::new()).await
     }
 
-    /// The same with more words that the coordinator waits for.
+    /// Greets the coordinator, and sends more words that it waits for.
     pub async fn greet_with(
         channel: Channel,
         hello: Hello,

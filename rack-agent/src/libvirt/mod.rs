@@ -220,7 +220,7 @@ impl Libvirt {
 /// The media of a domain that libvirt can do without: those that are `at_least` so dispensable.
 #[must_use]
 pub fn optional_media(xml: &str, at_least: Startup) -> Vec<Source> {
-    // Of XML that is not understood everything is needed.
+    // If the XML is not understood, no medium counts as optional.
     let all = drives(xml).unwrap_or_default().into_iter();
     all.filter(|drive| drive.startup >= at_least).map(|drive| drive.source).collect()
 }

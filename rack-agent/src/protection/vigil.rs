@@ -217,7 +217,7 @@ impl Disks {
                 named => are_named.push(named.is_some()),
             }
         }
-        // Of an image without a name, the copy is all that is left.
+        // If an image has lost its name, its copy is all that is left.
         let mut are_named = are_named.into_iter();
         self.files.retain(|_| are_named.next() == Some(true));
         self.compare_devices(stream)?;

@@ -177,7 +177,7 @@ impl Lab {
         self.spawn_with_input(namespace, name, command.stdin(Stdio::null()))
     }
 
-    /// The same for a command that has its standard input.
+    /// Starts a command whose standard input is already set.
     pub(crate) fn spawn_with_input(
         &self,
         namespace: &str,

@@ -100,7 +100,7 @@ pub struct Libvirt<'a> {
     daemon: Option<Process>,
     /// The other modular daemons.
     others: Vec<Process>,
-    /// Of an untouched host. Its systemd runs the daemon.
+    /// The machine of an untouched host, whose systemd runs the daemon.
     machine: Option<Machine<'a>>,
 }
 
@@ -362,7 +362,7 @@ impl<'a> Libvirt<'a> {
         self.start_domain_with(def, "")
     }
 
-    /// The same, with more devices, as libvirt writes them.
+    /// Starts a domain with more devices, which are given in libvirt's XML.
     pub fn start_domain_with(&self, def: &VmDef, devices: &str) -> Result<()> {
         let xml = self.xml(def);
         self.start_xml(&def.name, &xml.replace("</devices>", &format!("{devices}</devices>")))

@@ -57,7 +57,7 @@ pub struct Figures {
     /// Bytes of TCP on the core link.
     core_bytes: u64,
     time: Duration,
-    /// Of the source's agent and of the target's; none if one was killed.
+    /// The CPU times of the source's agent and of the target's; none if one was killed.
     cpu: Option<[Duration; 2]>,
 }
 

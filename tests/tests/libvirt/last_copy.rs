@@ -37,7 +37,7 @@ const WRITER: [u8; 40] = [
 struct Pair<'a> {
     site: Site<'a>,
     hosts: [Libvirt<'a>; 2],
-    /// Of each host: libvirt's folder with the images, and the agent's state.
+    /// The volumes of each host: libvirt's folder with the images, and the agent's state.
     volumes: [[Volume; 2]; 2],
 }
 

@@ -90,7 +90,7 @@ fn run() {
     lab.down().unwrap();
 }
 
-/// Of the domain's scope, libvirtd and the agent; none without the scope.
+/// The weights of the domain's scope, libvirtd and the agent; none without the scope.
 fn weights(host: &Libvirt<'_>) -> Option<Vec<u32>> {
     let scope = scope(host, NAME, "cpu")?;
     let read = |group: &str| {

@@ -163,7 +163,7 @@ impl Site {
             (0..self.size.hosts).map(|host| rack_name(self.size, host).to_string()).collect();
         let racks: Vec<String> = racks.into_iter().collect();
         let count = MOVES.min(self.size.vms / 4);
-        // Of hosts that no evacuation empties.
+        // These VMs run on hosts that no evacuation empties.
         let vm = |n: usize| vm_name(self.size.vms - 1 - n * (self.size.vms / 2 / count));
         let wish = |n, after| Wish { vm: vm(n), targets: racks.clone(), after };
         let batch = |priority, in_a_row: bool| BatchRequest {

@@ -317,7 +317,7 @@ fn unmark(
     let Some(id) = vm.migration.filter(|_| record.standing == OwnerState::Stable) else {
         return;
     };
-    // Of a migration that is forgotten this host may have been either end.
+    // If the migration is forgotten, this host may have been its source or its target.
     let (left, arrived) = match moved_by.map(|one| (one, &one.stage)) {
         Some((one, Stage::Ended { at, .. })) => {
             let is_overdue = state.now.since(*at) > UNMARKED_WITHIN_NS;

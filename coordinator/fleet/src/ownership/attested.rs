@@ -44,7 +44,7 @@ pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hel
     let lost = state.store.lost(host, migration.generation);
     let Some(live) = state.live.get_mut(&id) else { return };
     let listed = agent.vms.get(&migration.vm);
-    // Of one at the target that is not this migration's, nothing is said here.
+    // A copy on the target counts only if this migration has brought it.
     let counts = |vm: &&VmReport| migration.source == *host || vm.migration == Some(id);
     live.powered_off |= listed.filter(counts).is_some_and(|vm| vm.powered_off);
     if migration.source == *host {

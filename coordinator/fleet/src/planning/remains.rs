@@ -146,7 +146,7 @@ pub(super) fn hosts_to_empty(
 ) -> BTreeSet<HostName> {
     let mut hosts: BTreeSet<HostName> = before.iter().cloned().collect();
     for place in places {
-        // Of a place that is gone there is nothing more to know.
+        // A place that has left the inventory has no hosts to add.
         hosts.extend(places::resolve(state, std::slice::from_ref(place)).unwrap_or_default());
         let rack = RackName::from(places::spelled(state, place));
         let listed = state.topology().and_then(|one| one.racks.get(&rack));

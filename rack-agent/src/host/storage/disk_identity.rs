@@ -52,8 +52,8 @@ pub enum Likeness {
 
 /// Compares a disk of this host with the one `there`, where the VM is.
 pub fn likeness(here: &v1::DiskPlace, there: &v1::DiskPlace) -> Likeness {
-    // Of most shared storage only the kind is known, so an image that is only read shows more by
-    // its size.
+    // Most shared storage tells only its kind, so the size says more about an image that is only
+    // read.
     let has_other_size = has_contents(there) && !here.device && here.bytes != there.bytes;
     if is_resized(here, there) {
         Likeness::Other

@@ -33,7 +33,7 @@ pub enum Fault {
     CutLink,
     /// Both lose power, and the primary's host stays off until the database is back.
     LosePrimary,
-    /// The same with the backup's host.
+    /// Both lose power, and the backup's host stays off until the database is back.
     LoseBackup,
 }
 
