@@ -104,6 +104,13 @@ struct Work {
     has_failed: bool,
 }
 
+impl Work {
+    /// The coordinator has shown that it has the definition with which the agent answered last.
+    fn is_held(&self) -> bool {
+        self.answers.last().is_some_and(|it| it.is_held)
+    }
+}
+
 impl Due {
     /// Without an answer, the domain may have changed.
     pub fn add(&self, vm: &str, answer: Option<Answer>) {
@@ -127,14 +134,14 @@ impl Due {
 /// Keeps the invariant. Never ends.
 pub async fn keep(recovery: &Recovery) {
     let running = |name: &str| recovery.vms.get(name).ok().filter(|vm| !vm.is_dead());
-    // The coordinator has asked for these domains since they began to run here.
+    // The coordinator has shown that it has these definitions since their domains began to run here.
     let mut answered = BTreeSet::<String>::new();
     loop {
         answered.retain(|name| running(name).is_some());
         let all = std::mem::take(&mut *recovery.marks.all.lock());
         for (name, work) in all {
             let Some(vm) = running(&name) else { continue };
-            let is_first = !work.answers.is_empty() && !answered.contains(&name);
+            let is_first = work.is_held() && !answered.contains(&name);
             match update(recovery, &vm, &work, is_first).await {
                 Ok(()) if is_first => _ = answered.insert(name),
                 Err(error) if running(&name).is_some() => {
@@ -189,8 +196,8 @@ async fn saved_disks(vms: &VmManager, vm: &Vm) -> Result<Option<SavedDisks>> {
 #[error("libvirt does not answer")]
 struct Unread;
 
-/// The first answer counts as new, because the note may be of an earlier run on this host, and other
-/// hosts may have left marks since.
+/// The first answer that the coordinator holds counts as new, because the note may be of an earlier
+/// run on this host, and other hosts may have left marks since.
 async fn update(recovery: &Recovery, vm: &Vm, work: &Work, is_first: bool) -> Result<()> {
     if vm.status().standing.role == Role::Incoming {
         // The note is of an earlier stay, and the source still answers for the marks.
@@ -216,7 +223,8 @@ async fn update(recovery: &Recovery, vm: &Vm, work: &Work, is_first: bool) -> Re
             let present = present.clone().filter(|_| now.images.contains(&image));
             set(recovery.vms.storage(), vm.name(), &image, present).await?;
         }
-        if is_new && present.is_none() {
+        // The marks of a former host are needed for as long as the coordinator may have its disks.
+        if is_new && work.is_held() && present.is_none() {
             for image in &now.images {
                 sweep(recovery.vms.storage(), vm.name(), image).await?;
             }
@@ -224,7 +232,7 @@ async fn update(recovery: &Recovery, vm: &Vm, work: &Work, is_first: bool) -> Re
     }
     if is_new {
         note_of(&recovery.vms, vm).save(&now).await?;
-        if now.list.is_none() {
+        if !work.is_held() {
             // The next question shows that the answer has arrived, which removes the marks.
             recovery.inputs.send(Input::Redefined(vec![vm.name().to_owned()])).await;
         }
