@@ -42,6 +42,10 @@ fn look(devices: &[SharedDevice], plans: &mut [Rollback], has_begun: bool) -> io
         let seals = plans.iter_mut().filter_map(|plan| plan.has_seal().transpose());
         found.seals = Seals::of(&seals.collect::<io::Result<Vec<_>>>()?);
     }
+    // The rollback of a sealed device goes on whatever the devices have, so they are not read.
+    if found.seals != Seals::None {
+        return Ok(found);
+    }
     for (device, plan) in devices.iter().zip(plans) {
         found.devices.push(Compared {
             differs_from_copy: plan.bytes() > 0,
