@@ -10,6 +10,7 @@
 
 pub mod asking;
 pub mod convergence;
+pub mod ladder;
 pub mod open;
 pub mod outstanding;
 pub mod patience;
