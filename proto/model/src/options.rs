@@ -29,10 +29,10 @@ words! {
     Compress {
         /// No compression.
         Off = "off",
-        /// Compress with zstd, unless that costs much time.
+        /// Compress as much as shortens the migration, which is what `--prefer time` means.
         #[default]
         Zstd = "zstd",
-        /// Compress with zstd, however long that takes.
+        /// Compress hard, however long that takes, which is what `--prefer bytes` means.
         Always = "always",
     }
 
@@ -245,8 +245,8 @@ pub struct EvacuationOptions<L = BTreeMap<LinkName, LinkLimit>> {
     /// The evacuation does not cordon its sources.
     #[serde(default)]
     pub no_cordon: bool,
-    /// Of the possible plans, take the one that sends least over links between racks, though it
-    /// takes longer.
+    /// Bytes matter more than time: migrations compress hard, and of the possible plans the one is
+    /// taken that sends least over links between racks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub prefer_bytes: bool,
     /// Milliseconds for which VMs wait until their job is idle; 0 = the default, 24 h.
