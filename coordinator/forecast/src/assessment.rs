@@ -208,7 +208,7 @@ mod tests {
     }
 
     fn idle(kernel: u32, cores: u32) -> Cpus {
-        Cpus { kernel, cores, idle_cores: cores.into(), page_ns: 16_000 }
+        Cpus { kernel, cores, idle_cores: cores.into(), page_ns: 16_000, agent_cores: None }
     }
 
     fn gib(forecast: &PlanForecast) -> f64 {

@@ -44,12 +44,18 @@ pub struct Cpus {
     pub idle_cores: f64,
     /// The time in which one core hashes and compresses a page of text, nanoseconds.
     pub page_ns: u32,
+    /// The cores' worth of time that the agent gets at most, if it is held below what the host has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent_cores: Option<f64>,
 }
 
 impl Cpus {
     /// Whether a host can have these figures.
     pub fn is_valid(&self) -> bool {
-        self.cores > 0 && self.page_ns > 0 && (0.0..=self.cores.into()).contains(&self.idle_cores)
+        self.cores > 0
+            && self.page_ns > 0
+            && (0.0..=self.cores.into()).contains(&self.idle_cores)
+            && self.agent_cores.is_none_or(|cores| cores.is_finite() && cores > 0.0)
     }
 }
 
@@ -87,6 +93,9 @@ pub struct VmSample {
     /// How many of their blocks were read, and what those hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_scan: Option<(u64, Scan)>,
+    /// The same for its images on storage that the target rack reaches without the core link.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_scan: Option<(u64, Scan)>,
     /// Whether its devices and disks could be checked.
     pub is_checked: bool,
     pub findings: Vec<Finding>,

@@ -38,7 +38,7 @@ same_fields! {
     view::Card => v1::Card {
         kind, address, interface, model, driver, firmware, link_up, functions, free, iommu_groups
     }
-    Cpus => v1::Cpus { kernel, cores, idle_cores, page_ns }
+    Cpus => v1::Cpus { kernel, cores, idle_cores, page_ns, agent_cores }
     ReplicaFigures => v1::ReplicaFigures {
         checkpoints, paused_us, logical_bytes, wire_bytes, send_bytes_per_second
     }

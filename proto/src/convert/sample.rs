@@ -9,9 +9,9 @@ impl TryFrom<v1::Cpus> for Cpus {
     type Error = Invalid;
 
     fn try_from(
-        v1::Cpus { kernel, cores, idle_cores, page_ns }: v1::Cpus,
+        v1::Cpus { kernel, cores, idle_cores, page_ns, agent_cores }: v1::Cpus,
     ) -> Result<Self, Invalid> {
-        Some(Self { kernel, cores, idle_cores, page_ns })
+        Some(Self { kernel, cores, idle_cores, page_ns, agent_cores })
             .filter(Self::is_valid)
             .ok_or(Invalid("cpus"))
     }

@@ -51,7 +51,13 @@ impl CpuMeter {
         let boot = blake3::hash(&fs::read(BOOT_ID)?);
         let cores = available_parallelism()?.get() as u32;
         let kernel = short_id(boot.as_bytes());
-        let cpus = Cpus { kernel, cores, idle_cores: cores.into(), page_ns: page_ns()? };
+        let cpus = Cpus {
+            kernel,
+            cores,
+            idle_cores: cores.into(),
+            page_ns: page_ns()?,
+            agent_cores: None,
+        };
         Ok(Self { cpus, last: Ticks::read()?, sum: Ticks::default() })
     }
 
