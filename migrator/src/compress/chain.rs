@@ -3,41 +3,41 @@
 //!
 //! Zeros are taken out first, so that zstd's window covers many more deltas.
 
-use std::io::{self, Write};
+use std::io;
 
 use rackferry_migrator_protocol::frame::{MAX_PAYLOAD, sparse};
-use zstd::stream::raw::{DParameter, Decoder, InBuffer, Operation, OutBuffer};
-use zstd::stream::write::Encoder;
+
+use super::damaged;
+use super::streams::{StreamPacker, StreamUnpacker};
 
 const LEVEL: i32 = 3;
-const WINDOW_LOG: u32 = 22;
+/// More than any payload needs with its masks.
+const SQUEEZED_BYTES: usize = MAX_PAYLOAD + MAX_PAYLOAD / 4;
 
 /// The source's end.
 pub struct Chain {
-    zstd: Encoder<'static, Vec<u8>>,
+    zstd: StreamPacker,
     sparse: sparse::Encoder,
 }
 
-impl Chain {
-    pub fn new() -> io::Result<Self> {
-        let mut zstd = Encoder::new(Vec::new(), LEVEL)?;
-        zstd.window_log(WINDOW_LOG)?;
-        Ok(Self { zstd, sparse: sparse::Encoder::default() })
+impl Default for Chain {
+    fn default() -> Self {
+        Self { zstd: StreamPacker::new(LEVEL), sparse: sparse::Encoder::default() }
     }
+}
 
+impl Chain {
     /// Appends to `out`. All results must reach the target, in order.
-    pub fn pack(&mut self, parts: &[&[u8]], out: Vec<u8>) -> io::Result<Vec<u8>> {
-        *self.zstd.get_mut() = out;
-        self.sparse.encode(parts).into_iter().try_for_each(|part| self.zstd.write_all(part))?;
-        self.zstd.flush()?;
-        Ok(std::mem::take(self.zstd.get_mut()))
+    pub fn pack(&mut self, parts: &[&[u8]], mut out: Vec<u8>) -> io::Result<Vec<u8>> {
+        self.zstd.pack(self.sparse.encode(parts).into_iter(), &mut out)?;
+        Ok(out)
     }
 }
 
 /// The target's end.
 #[derive(Default)]
 pub struct Unchain {
-    zstd: Option<Decoder<'static>>,
+    zstd: StreamUnpacker,
     squeezed: Vec<u8>,
     sparse: sparse::Decoder,
 }
@@ -45,23 +45,12 @@ pub struct Unchain {
 impl Unchain {
     /// Replaces the `payload` of a frame by that of its batch.
     pub fn unpack(&mut self, payload: &mut Vec<u8>) -> io::Result<()> {
-        let zstd = match &mut self.zstd {
-            Some(zstd) => zstd,
-            None => {
-                let mut zstd = Decoder::new()?;
-                zstd.set_parameter(DParameter::WindowLogMax(WINDOW_LOG))?;
-                self.zstd.insert(zstd)
-            }
-        };
-        self.squeezed.clear();
-        // More than any payload needs with its masks.
-        self.squeezed.reserve(MAX_PAYLOAD + MAX_PAYLOAD / 4);
-        let mut input = InBuffer::around(payload);
-        zstd.run(&mut input, &mut OutBuffer::around(&mut self.squeezed))?;
-        let is_used_up = input.pos() == payload.len();
-        let decoded = self.sparse.decode(&self.squeezed, payload).filter(|()| is_used_up);
-        let what = "a chained batch does not match its length and masks";
-        decoded.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, what))
+        if self.squeezed.is_empty() {
+            self.squeezed = vec![0; SQUEEZED_BYTES];
+        }
+        let length = self.zstd.unpack(payload, &mut self.squeezed)?;
+        let decoded = self.sparse.decode(&self.squeezed[..length], payload);
+        decoded.ok_or_else(|| damaged("a chained batch does not match its length and masks"))
     }
 }
 
@@ -71,7 +60,7 @@ mod tests {
 
     #[test]
     fn payloads_come_back_and_a_repetition_costs_little() {
-        let (mut chain, mut back) = (Chain::new().unwrap(), Unchain::default());
+        let (mut chain, mut back) = (Chain::default(), Unchain::default());
         // Together more than the window.
         for length in [0, 1, 511, 512, 513, 70_000, 1_200_000, 1_200_001] {
             let mut noise = vec![0; length];

@@ -1,18 +1,23 @@
-//! zstd over the pages of a batch, skipped while it gains nothing.
+//! Compression of pages, skipped while it gains nothing.
 
 mod chain;
+mod method;
+mod streams;
 
 use std::cell::RefCell;
 use std::io;
 
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::MAX_BATCH_PAGES;
-use rackferry_migrator_protocol::session::shortage::Effort;
+use rackferry_migrator_protocol::session::ladder::Rung;
 use zstd::bulk;
 
 pub(crate) use chain::{Chain, Unchain};
+pub(crate) use method::{Method, unpack};
+pub(crate) use streams::{Packers, StreamUnpacker, Unpackers};
 
-const LEVEL: i32 = Effort::Normal.level();
+/// The lowest level of zstd that is used.
+const LEVEL: i32 = 1;
 
 /// The largest content of a zstd frame.
 pub const FRAME_BYTES: usize = MAX_BATCH_PAGES * PAGE_SIZE;
@@ -58,53 +63,60 @@ pub fn is_worth_it(bytes: usize, pages: usize) -> bool {
     bytes * 100 < pages * PAGE_SIZE * WORTH_PERCENT
 }
 
-struct Compressor {
-    zstd: bulk::Compressor<'static>,
-    input: Vec<u8>,
-}
-
-impl Compressor {
-    fn new() -> io::Result<Self> {
-        let mut zstd = bulk::Compressor::new(LEVEL)?;
-        zstd.include_checksum(false)?;
-        zstd.include_contentsize(false)?;
-        Ok(Self { zstd, input: Vec::with_capacity(FRAME_BYTES) })
-    }
-}
-
 thread_local! {
-    /// One a thread, not one a session: no more are at work at a time.
-    static COMPRESSOR: RefCell<Option<Compressor>> = const { RefCell::new(None) };
+    /// One a thread, not one a session: no more are at work at a time. They remember nothing from
+    /// frame to frame, so they may serve all dedup domains.
+    static COMPRESSOR: RefCell<Option<bulk::Compressor<'static>>> = const { RefCell::new(None) };
     static DECOMPRESSOR: RefCell<Option<bulk::Decompressor<'static>>> = const { RefCell::new(None) };
+    static INPUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Makes `output` one zstd frame of these pages, however large it gets.
+/// The level of zstd that is nearest to a rung.
+fn level(rung: Rung) -> i32 {
+    rung.level().unwrap_or(LEVEL)
+}
+
+/// Calls `pack` with all of `parts` in one piece.
+fn gathered<'a, T>(parts: impl Iterator<Item = &'a [u8]>, pack: impl FnOnce(&[u8]) -> T) -> T {
+    INPUT.with_borrow_mut(|input| {
+        input.clear();
+        parts.for_each(|part| input.extend_from_slice(part));
+        pack(input)
+    })
+}
+
+/// Makes `output` one zstd frame of these pages, however large it gets, at the level that is
+/// nearest to the rung.
 pub fn compress<'a>(
     pages: impl Iterator<Item = &'a [u8; PAGE_SIZE]>,
-    effort: Effort,
+    rung: Rung,
     output: &mut Vec<u8>,
 ) -> io::Result<()> {
-    compress_parts(pages.map(|page| &page[..]), effort, output)
+    compress_parts(pages.map(|page| &page[..]), rung, output)
 }
 
 /// Like [`compress`], for bytes that need not be pages.
 pub fn compress_parts<'a>(
     parts: impl Iterator<Item = &'a [u8]>,
-    effort: Effort,
+    rung: Rung,
     output: &mut Vec<u8>,
 ) -> io::Result<()> {
     COMPRESSOR.with_borrow_mut(|compressor| {
-        let Compressor { zstd, input } = match compressor {
-            Some(compressor) => compressor,
-            None => compressor.insert(Compressor::new()?),
+        let zstd = match compressor {
+            Some(zstd) => zstd,
+            None => {
+                let mut zstd = bulk::Compressor::new(LEVEL)?;
+                zstd.include_checksum(false)?;
+                zstd.include_contentsize(false)?;
+                compressor.insert(zstd)
+            }
         };
-        zstd.set_parameter(zstd::zstd_safe::CParameter::CompressionLevel(effort.level()))?;
-        input.clear();
-        parts.for_each(|part| input.extend_from_slice(part));
-        output.clear();
-        output.reserve(zstd::zstd_safe::compress_bound(input.len()));
-        zstd.compress_to_buffer(input.as_slice(), output)?;
-        Ok(())
+        zstd.set_parameter(zstd::zstd_safe::CParameter::CompressionLevel(level(rung)))?;
+        gathered(parts, |input| {
+            output.clear();
+            output.reserve(zstd::zstd_safe::compress_bound(input.len()));
+            zstd.compress_to_buffer(input, output).map(drop)
+        })
     })
 }
 
@@ -181,25 +193,34 @@ impl Sizes {
 
 /// Makes `output` exactly `pages` pages, out of one zstd frame.
 pub fn decompress(frame: &[u8], pages: usize, output: &mut Vec<u8>) -> io::Result<()> {
-    let (held, wanted) = (expand(frame, output)?, pages * PAGE_SIZE);
-    if held != wanted {
-        let what = format!("a compressed batch holds {held} bytes, its header says {wanted}");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
-    }
-    Ok(())
+    holds(expand(frame, output)?, pages * PAGE_SIZE)
 }
 
 /// Makes `output` the content of one zstd frame of at most [`FRAME_BYTES`], and returns its length.
 pub fn expand(frame: &[u8], output: &mut Vec<u8>) -> io::Result<usize> {
-    DECOMPRESSOR.with_borrow_mut(|decompressor| {
-        let zstd = match decompressor {
-            Some(zstd) => zstd,
-            None => decompressor.insert(bulk::Decompressor::new()?),
-        };
-        output.clear();
-        output.reserve(FRAME_BYTES);
-        zstd.decompress_to_buffer(frame, output)
+    output.clear();
+    output.reserve(FRAME_BYTES);
+    with_decompressor(|zstd| zstd.decompress_to_buffer(frame, output))
+}
+
+fn with_decompressor(
+    unpack: impl FnOnce(&mut bulk::Decompressor<'static>) -> io::Result<usize>,
+) -> io::Result<usize> {
+    DECOMPRESSOR.with_borrow_mut(|decompressor| match decompressor {
+        Some(zstd) => unpack(zstd),
+        None => unpack(decompressor.insert(bulk::Decompressor::new()?)),
     })
+}
+
+fn holds(held: usize, wanted: usize) -> io::Result<()> {
+    if held == wanted {
+        return Ok(());
+    }
+    Err(damaged(format!("compressed pages hold {held} bytes, their header says {wanted}")))
+}
+
+fn damaged(what: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
 #[cfg(test)]
@@ -210,7 +231,7 @@ mod tests {
     fn pages_come_back_and_a_wrong_count_is_an_error() {
         let (mut frame, mut back) = (vec![1; 5], vec![2; 5]);
         let pages = [[7u8; PAGE_SIZE], [9; PAGE_SIZE]];
-        compress(pages.iter(), Effort::Normal, &mut frame).expect("zstd");
+        compress(pages.iter(), Rung::Zstd1, &mut frame).expect("zstd");
         assert!(frame.len() < 200);
         decompress(&frame, 2, &mut back).expect("zstd");
         assert_eq!(back, pages.as_flattened());
@@ -233,7 +254,7 @@ mod tests {
         let mut sizes = Sizes::new().expect("zstd");
         let singly: usize = (8..64).map(|at| sizes.of(&pages, at)).sum();
         let mut batch = Vec::new();
-        compress(pages[8..].iter().copied(), Effort::Normal, &mut batch).expect("zstd");
+        compress(pages[8..].iter().copied(), Rung::Zstd1, &mut batch).expect("zstd");
         let together = batch.len();
         assert!(singly.abs_diff(together) * 50 < together, "{singly} {together}");
     }
@@ -247,7 +268,7 @@ mod tests {
         });
         let shrinks = |page: &[u8; PAGE_SIZE]| {
             let mut frame = Vec::new();
-            compress([page].into_iter(), Effort::Normal, &mut frame).expect("zstd");
+            compress([page].into_iter(), Rung::Zstd1, &mut frame).expect("zstd");
             is_worth_it(frame.len(), 1)
         };
         let mut compressibility = Compressibility::default();

@@ -118,6 +118,11 @@ impl Bases {
         }
     }
 
+    /// Whether a VM that began before this one has brought pages to `host`, or still does.
+    pub fn follows_another(&self, vm: u32, host: u32) -> bool {
+        self.state().vms.iter().any(|(other, sent)| *other < vm && sent.holder.host == host)
+    }
+
     /// Pages of a VM that are sent now: their features, numbers and digests.
     pub fn note<'a>(&self, vm: u32, pages: impl Iterator<Item = (&'a Features, (u32, Digest))>) {
         let mut state = self.state();

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::lane::Awaited;
 use super::unpack::Contents;
-use crate::compress::{Unchain, expand};
+use crate::compress::{Unchain, Unpackers, expand};
 use crate::conn::{ConnError, FrameReader, PageRead};
 use crate::cores::{InOrder, Work};
 use crate::cpu_wait::Turns;
@@ -120,7 +120,7 @@ async fn read(
     frames: mpsc::Sender<Result<Work<Frame>, String>>,
     mut reuse: mpsc::Receiver<Frame>,
 ) {
-    let mut chain = Unchain::default();
+    let (mut chain, mut streams) = (Unchain::default(), Unpackers::default());
     loop {
         let (mut payload, mut contents) =
             reuse.try_recv().map(|frame| (frame.payload, frame.contents)).unwrap_or_default();
@@ -145,7 +145,9 @@ async fn read(
         let reading = counters.read_ns.load(Ordering::Relaxed) - before;
         idle.lock().ends(Duration::from_nanos(reading));
         let item = match next {
-            Ok(kind) => Ok(begin(Frame { kind, payload, contents }, &rack, &counters)),
+            Ok(kind) => {
+                Ok(begin(Frame { kind, payload, contents }, &mut streams, &rack, &counters).await)
+            }
             Err(ConnError::Closed) => Err("closed by the source".to_owned()),
             Err(error) => Err(error.to_string()),
         };
@@ -156,41 +158,42 @@ async fn read(
     }
 }
 
-/// Has a batch unpacked if that is much work.
-fn begin(mut frame: Frame, rack: &Arc<Rack>, counters: &Arc<Counters>) -> Work<Frame> {
-    let is_much = frame.kind == Kind::Batch
-        && BatchView::decode(&frame.payload).is_ok_and(|view| {
-            let pages = view.raw_pages + view.similar_pages;
-            pages >= WORTH_A_CORE && (view.zstd || view.root.is_some())
-        });
-    if !is_much {
+/// Has a batch unpacked, on another core if that is much work. The session reports what is wrong
+/// with it.
+async fn begin(
+    mut frame: Frame,
+    streams: &mut Unpackers,
+    rack: &Arc<Rack>,
+    counters: &Arc<Counters>,
+) -> Work<Frame> {
+    let view = (frame.kind == Kind::Batch).then(|| BatchView::decode(&frame.payload).ok());
+    let Some(view) = view.flatten() else { return Work::Done(frame) };
+    let pages = view.raw_pages + view.similar_pages;
+    let is_much = pages >= WORTH_A_CORE && (view.is_packed() || view.root.is_some());
+    let mut stream = streams.turn(view.codec).await;
+    if !is_much && stream.is_none() {
         return Work::Done(frame);
     }
-    let cores = rack.cores.clone();
-    let rack = rack.clone();
-    let counters = counters.clone();
-    cores.begin(move || {
-        let Frame { payload, contents, .. } = &mut frame;
-        let unpacked = BatchView::decode(payload)
-            .map_err(Into::into)
-            .and_then(|view| contents.unpack(&view, &rack.hasher, &counters));
-        if unpacked.is_err() {
-            // The session does it once more, and says why it cannot.
-            contents.clear();
+    let (cores, rack, counters) = (rack.cores.clone(), rack.clone(), counters.clone());
+    let unpack = move || {
+        if let Ok(view) = BatchView::decode(&frame.payload) {
+            frame.contents.prepare(&view, stream.as_deref_mut(), &rack.hasher, &counters);
         }
+        drop(stream);
         frame
-    })
+    };
+    if is_much { cores.begin(unpack) } else { Work::Done(unpack()) }
 }
 
 #[cfg(test)]
 mod tests {
     use rackferry_dedup_index::{Digest, DomainKey, PAGE_SIZE};
-    use rackferry_migrator_protocol::frame::{BatchHead, Digests};
+    use rackferry_migrator_protocol::frame::{BatchHead, Codec, Digests};
 
     use super::*;
     use crate::receiver::apply::ReceiveError;
     use crate::sender::stop_tests::connection;
-    use rackferry_migrator_protocol::session::shortage::Effort;
+    use rackferry_migrator_protocol::session::ladder::Rung;
 
     #[tokio::test]
     async fn a_target_waits_while_a_frame_is_on_its_way() {
@@ -226,11 +229,17 @@ mod tests {
         for (root, is_damaged) in [(root, false), (Digest([9; Digest::LEN]), true)] {
             let (mut head, mut payload) = (BatchHead::default(), Vec::new());
             (0..WORTH_A_CORE as u32).for_each(|page| head.raw(0, page));
-            head.encode(5, false, Digests::Root(root), WORTH_A_CORE * PAGE_SIZE, &mut payload);
+            head.encode(
+                5,
+                Codec::Plain,
+                Digests::Root(root),
+                WORTH_A_CORE * PAGE_SIZE,
+                &mut payload,
+            );
             payload.extend_from_slice(pages.as_flattened());
             let frame = Frame { kind: Kind::Batch, payload, contents: Contents::default() };
             let mut work = InOrder::default();
-            work.push(begin(frame, &rack, &counters));
+            work.push(begin(frame, &mut Unpackers::default(), &rack, &counters).await);
             let mut frame = work.next().await.unwrap().unwrap();
             let view = BatchView::decode(&frame.payload).unwrap();
             let unpacked = frame.contents.unpack(&view, &rack.hasher, &counters);
@@ -255,8 +264,8 @@ mod tests {
         (0..255).for_each(|page| head.raw(0, page));
         let root = Digests::Root(rack.hasher.digest_of_digests(&digests));
         let mut packed = Vec::new();
-        crate::compress::compress(pages.iter(), Effort::Normal, &mut packed).unwrap();
-        head.encode(5, true, root, packed.len(), &mut payload);
+        crate::compress::compress(pages.iter(), Rung::Zstd1, &mut packed).unwrap();
+        head.encode(5, Codec::Zstd, root, packed.len(), &mut payload);
         payload.extend_from_slice(&packed);
         let mut frame = rackferry_migrator_protocol::frame::header(
             Kind::Batch,

@@ -5,13 +5,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, PageHasher};
-use rackferry_migrator_protocol::frame::{BatchHead, Digests, Holder, Kind, MAX_BATCH_PAGES};
-use rackferry_migrator_protocol::session::shortage::Effort;
+use rackferry_migrator_protocol::frame::{
+    BatchHead, Codec, Digests, Holder, Kind, MAX_BATCH_PAGES,
+};
+use rackferry_migrator_protocol::session::ladder::Rung;
 
 use super::flow::{Kept, KeptPage};
 use super::pump::PageBuf;
-use crate::compress::{Chain, compress, is_worth_it};
+use crate::compress::{Chain, Method, is_worth_it};
 use crate::stats::CpuMoment;
+
+/// Digests travel with pages that take so many times their bytes: the target's hashing costs more
+/// than a harder compression would need to make up for them.
+const WORTH_DIGESTS: usize = 50;
 
 /// Whether the contents of a batch are to be compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,16 +25,25 @@ pub enum Packing {
     /// They are sent as they are.
     Off,
     /// If they shrink.
-    Worthwhile(Effort),
+    Worthwhile(Rung),
     /// However large they get.
-    Always(Effort),
+    Always(Rung),
 }
 
 impl Packing {
-    pub fn effort(self) -> Option<Effort> {
+    pub fn rung(self) -> Option<Rung> {
         match self {
             Self::Off => None,
-            Self::Worthwhile(effort) | Self::Always(effort) => Some(effort),
+            Self::Worthwhile(rung) | Self::Always(rung) => Some(rung),
+        }
+    }
+
+    /// The same, but on no lower rung than this if it compresses at all.
+    pub fn at_least(self, least: Rung) -> Self {
+        match self {
+            Self::Off => Self::Off,
+            Self::Worthwhile(rung) => Self::Worthwhile(rung.max(least)),
+            Self::Always(rung) => Self::Always(rung.max(least)),
         }
     }
 }
@@ -54,7 +69,7 @@ pub struct Batch {
     zeros: usize,
     /// The head as it is sent.
     meta: Vec<u8>,
-    /// The contents, compressed, if that is worth it.
+    /// The contents but for their noise, compressed, if that is worth it.
     packed: Vec<u8>,
     /// Elapsed and CPU time of that.
     packing: Option<(Duration, Duration)>,
@@ -159,38 +174,53 @@ impl Batch {
         self.raw_digests.extend(digest);
     }
 
-    /// Makes the frame's payload; nothing can be added after it. `hasher` is none without dedup.
-    /// `is_direct`: the target takes the digests of pages that are sent as they are. Takes a core
-    /// for milliseconds if there is something to compress.
+    /// Makes the frame's payload; nothing can be added after it. `hasher` is none without dedup, and
+    /// `method` without compression. `is_direct`: the target takes the digests of pages. Takes a
+    /// core for milliseconds if there is something to compress.
     pub fn pack(
         &mut self,
         buf: &PageBuf,
         hasher: Option<&PageHasher>,
-        packing: Packing,
+        (packing, method): (Packing, Option<Method>),
         is_direct: bool,
     ) -> io::Result<()> {
-        let mut packed = std::mem::take(&mut self.packed);
-        if let Some(effort) = packing.effort()
-            && self.sent() > 0
-        {
-            let start = Instant::now();
-            let cpu = CpuMoment::now();
-            compress(self.contents(buf), effort, &mut packed)?;
+        let mut codec = Codec::Plain;
+        if let Some(method) = method.filter(|_| self.sent() > 0) {
+            let (start, cpu) = (Instant::now(), CpuMoment::now());
+            codec = self.compress(buf, method, matches!(packing, Packing::Worthwhile(_)))?;
             self.packing = Some((start.elapsed(), cpu.elapsed()));
-            if packing == Packing::Worthwhile(effort) && !is_worth_it(packed.len(), self.sent()) {
-                packed.clear();
-            }
         }
-        self.packed = packed;
+        let bytes = self.content_bytes();
+        let is_low = !self.is_packed() || packing.rung() <= Some(Rung::Zstd1);
+        let has_room = is_low && bytes >= self.raw_digests.len() * Digest::LEN * WORTH_DIGESTS;
         let digests = match hasher.filter(|_| !self.raw_digests.is_empty()) {
             None => Digests::None,
-            // Where the link has room for whole pages, it has room for their digests.
-            Some(_) if is_direct && !self.is_packed() => Digests::Sent(&self.raw_digests),
+            Some(_) if is_direct && has_room => Digests::Sent(&self.raw_digests),
             Some(hasher) => Digests::Root(hasher.digest_of_digests(&self.raw_digests)),
         };
-        let bytes = self.content_bytes();
-        self.head.encode(self.seq, self.is_packed(), digests, bytes, &mut self.meta);
+        self.head.encode(self.seq, codec, digests, bytes, &mut self.meta);
         Ok(())
+    }
+
+    /// Compresses the contents. If that `is_optional` and gains nothing, they stay as they are.
+    fn compress(&mut self, buf: &PageBuf, method: Method, is_optional: bool) -> io::Result<Codec> {
+        let noise = method.noise(self.contents(buf));
+        if is_optional && noise.pages() == self.sent() {
+            return Ok(Codec::Plain);
+        }
+        // The compressed data is never empty.
+        if noise.pages() < self.sent() {
+            self.head.noise = noise;
+        }
+        let mut packed = std::mem::take(&mut self.packed);
+        let codec = method.pack(self.sifted(buf, false), &mut packed)?;
+        self.packed = packed;
+        if is_optional && !self.has_shrunk() && !matches!(codec, Codec::Stream(_)) {
+            self.packed.clear();
+            self.head.noise = Default::default();
+            return Ok(Codec::Plain);
+        }
+        Ok(codec)
     }
 
     /// Compresses the whole payload, once it is packed with [`Packing::Off`].
@@ -208,7 +238,13 @@ impl Batch {
 
     /// As they are sent.
     pub fn content_bytes(&self) -> usize {
-        if self.is_packed() { self.packed.len() } else { self.sent() * PAGE_SIZE }
+        let whole = if self.is_packed() { self.head.noise.pages() } else { self.sent() };
+        self.packed.len() + whole * PAGE_SIZE
+    }
+
+    /// Its compression was worth the time.
+    pub fn has_shrunk(&self) -> bool {
+        is_worth_it(self.content_bytes(), self.sent())
     }
 
     /// Its contents are compressed.
@@ -227,6 +263,7 @@ impl Batch {
         parts.push(&self.meta);
         if self.is_packed() {
             parts.push(&self.packed);
+            parts.extend(self.sifted(buf, true).map(<[u8; PAGE_SIZE]>::as_slice));
         } else {
             parts.extend(self.contents(buf).map(<[u8; PAGE_SIZE]>::as_slice));
         }
@@ -247,5 +284,15 @@ impl Batch {
     /// What is sent as content: of pages for themselves, in order, then of similar ones.
     fn contents<'a>(&'a self, buf: &'a PageBuf) -> impl Iterator<Item = &'a [u8; PAGE_SIZE]> {
         self.raw.iter().map(|at| buf.page(*at as usize)).chain(&self.changes)
+    }
+
+    /// The contents that are noise, or the others.
+    fn sifted<'a>(
+        &'a self,
+        buf: &'a PageBuf,
+        is_noise: bool,
+    ) -> impl Iterator<Item = &'a [u8; PAGE_SIZE]> {
+        let contents = self.contents(buf).enumerate();
+        contents.filter(move |(at, _)| self.head.noise.has(*at) == is_noise).map(|(_, page)| page)
     }
 }

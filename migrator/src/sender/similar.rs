@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rackferry_dedup_index::{Digest, DomainId, Features, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{Holder, SEED_BLOCK};
+use rackferry_migrator_protocol::session::ladder::Rung;
 use rackferry_migrator_protocol::stream::Item;
 use tokio::time::sleep;
 use tracing::warn;
@@ -78,6 +79,33 @@ impl Drop for Departing {
     }
 }
 
+/// So many pages are searched in vain before the search stops: 64 MiB.
+const PATIENCE: u64 = 1 << 14;
+/// After that, one piece of so many is searched: similar pages lie together.
+const PROBE_ONE_OF: u32 = 16;
+
+/// Whether the search for similar pages saves more than harder compression would in its time.
+#[derive(Debug, Default)]
+struct Payoff {
+    /// Searched pages that no similar page has paid for, at most [`PATIENCE`].
+    in_vain: u64,
+    /// Similar pages that have been credited.
+    credited: u64,
+    skipped: u32,
+}
+
+impl Payoff {
+    /// Whether the next piece is searched, if so many pages were `similar` so far.
+    fn is_tried(&mut self, rung: Rung, similar: u64) -> bool {
+        // The highest rung spends much more time on a byte.
+        let worth = if rung == Rung::Zstd9 { 100 } else { 10 };
+        let new = similar.saturating_sub(std::mem::replace(&mut self.credited, similar));
+        self.in_vain = self.in_vain.saturating_sub(new * worth).min(PATIENCE);
+        self.skipped = if self.in_vain < PATIENCE { 0 } else { self.skipped + 1 };
+        self.skipped.is_multiple_of(PROBE_ONE_OF)
+    }
+}
+
 /// Finds similar contents for one session; its memory is reused from batch to batch.
 pub struct Similar {
     rack: Arc<Rack>,
@@ -89,6 +117,7 @@ pub struct Similar {
     copies: Option<Copies>,
     contents: Vec<[u8; PAGE_SIZE]>,
     digests: Vec<Digest>,
+    payoff: Payoff,
     pub(super) versions: Option<Arc<Mutex<Versions>>>,
 }
 
@@ -98,12 +127,22 @@ impl Similar {
         let copies = vm.copies.clone();
         let rack = vm.rack.clone();
         let vm = vm.vm;
-        Self { rack, vm, host, copies, contents: Vec::new(), digests: Vec::new(), versions: None }
+        let (contents, digests, payoff) = Default::default();
+        Self { rack, vm, host, copies, contents, digests, payoff, versions: None }
     }
 
     /// A page's own last version is a base too.
     pub fn with_versions(self, versions: Arc<Mutex<Versions>>) -> Self {
         Self { versions: Some(versions), ..self }
+    }
+
+    /// Whether the next piece is worth [`Self::bases`] on this rung, if the session has sent so
+    /// many pages as `similar` ones. The first VM for a host finds little, but those that follow it
+    /// find only what it has searched.
+    pub fn pays(&mut self, rung: Rung, similar: u64) -> bool {
+        rung >= Rung::Zstd3
+            && (self.payoff.is_tried(rung, similar)
+                || !self.rack.bases.follows_another(self.vm, self.host))
     }
 
     /// For each page of a piece, a content that the target host has and that may be similar; none
@@ -134,6 +173,7 @@ impl Similar {
                 sent.push((page, *digest, buf.page(at)));
             }
         }
+        self.payoff.in_vain += sent.len() as u64;
         self.copy(&mut sent);
         let known = &self.rack.bases;
         let found = numbers.iter().zip(known.find(self.host, &features));
@@ -177,5 +217,32 @@ impl Similar {
         for ((page, ..), copy) in sent.iter_mut().zip(first..) {
             *page = copy;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many of 320 pieces of 256 pages are searched, if each has so many similar ones.
+    fn searched(payoff: &mut Payoff, rung: Rung, each: u64) -> usize {
+        let (mut similar, mut searched) = (payoff.credited, 0);
+        for _ in 0..320 {
+            if payoff.is_tried(rung, similar) {
+                payoff.in_vain += 256;
+                similar += each;
+                searched += 1;
+            }
+        }
+        searched
+    }
+
+    #[test]
+    fn the_search_stops_while_it_does_not_pay_and_a_probe_resumes_it() {
+        let mut payoff = Payoff::default();
+        assert_eq!(searched(&mut payoff, Rung::Zstd3, 0), 64 + 16);
+        assert_eq!(searched(&mut payoff, Rung::Zstd3, 8), 20);
+        assert_eq!(searched(&mut payoff, Rung::Zstd9, 8), 305);
+        assert_eq!(searched(&mut payoff, Rung::Zstd3, 30), 320);
     }
 }

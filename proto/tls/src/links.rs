@@ -36,7 +36,8 @@ pub(crate) const JOINING: &[u8] = b"rackferry-join/1";
 
 /// Protocols of pages, the newest first. The oldest has checksums in its frames; TLS finds what was
 /// damaged without them.
-const PAGES: [&[u8]; 8] = [
+const PAGES: [&[u8]; 9] = [
+    b"rackferry-pages/9",
     b"rackferry-pages/8",
     b"rackferry-pages/7",
     b"rackferry-pages/6",

@@ -10,7 +10,7 @@ use procfs::{CpuTime, CurrentSI, KernelStats};
 use rackferry_dedup_index::{DomainKey, PAGE_SIZE, Page, PageHasher};
 use rackferry_migrator::compress::compress;
 use rackferry_migrator::stats::CpuMoment;
-use rackferry_migrator_protocol::session::shortage::Effort;
+use rackferry_migrator_protocol::session::ladder::Rung;
 use rackferry_model::sample::Cpus;
 
 use crate::host::BOOT_ID;
@@ -94,7 +94,7 @@ fn page_ns() -> Result<u32> {
     for time in &mut times {
         let start = CpuMoment::now();
         hasher.digest_batch(&pages, black_box(&mut Vec::new()));
-        compress(pages.iter().copied(), Effort::Normal, &mut frame)?;
+        compress(pages.iter().copied(), Rung::Zstd1, &mut frame)?;
         *time = start.elapsed();
     }
     times.sort_unstable();

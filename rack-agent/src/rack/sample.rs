@@ -9,7 +9,7 @@ use anyhow::Result;
 use rackferry_dedup_index::{PAGE_SIZE, Page, is_zero};
 use rackferry_migrator::compress::compress;
 use rackferry_migrator::memory::GuestMemory;
-use rackferry_migrator_protocol::session::shortage::Effort;
+use rackferry_migrator_protocol::session::ladder::Rung;
 use rackferry_model::sample::MemorySample;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -44,7 +44,7 @@ impl Sampling {
         read::<RUN_PAGES>(memory, seed, |run| {
             let filled = || run.iter().filter(|page| !is_zero(page));
             let count = filled().count();
-            compress(filled(), Effort::Normal, &mut frame)?;
+            compress(filled(), Rung::Zstd1, &mut frame)?;
             seen += run.len();
             zeros += run.len() - count;
             compressed += frame.len().min(count * PAGE_SIZE);

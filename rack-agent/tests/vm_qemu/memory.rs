@@ -10,7 +10,7 @@ use rackferry_migrator::rack::Rack;
 use rackferry_migrator::receiver::Placed;
 use rackferry_migrator::receiver::apply::Applier;
 use rackferry_migrator::receiver::unpack::Contents;
-use rackferry_migrator_protocol::frame::{BatchHead, Digests, FromSource, Kind};
+use rackferry_migrator_protocol::frame::{BatchHead, Codec, Digests, FromSource, Kind};
 use rackferry_migrator_protocol::stream::{Item, StreamParser};
 use rackferry_test_support::Daemon;
 use rackferry_tests::lab::ram::resident;
@@ -104,7 +104,7 @@ async fn nothing_is_placed_where_the_marker_does_not_appear() {
     let (mut batch, mut payload, page) = (BatchHead::default(), Vec::new(), [9; 4096]);
     batch.raw(0, 700);
     let root = rack.hasher.digest_of_digests(&[rack.hasher.digest(&page)]);
-    batch.encode(0, false, Digests::Root(root), page.len(), &mut payload);
+    batch.encode(0, Codec::Plain, Digests::Root(root), page.len(), &mut payload);
     payload.extend_from_slice(&page);
     for (kind, payload) in [
         encoded(FromSource::Stream { boundary: true, bytes: start }),

@@ -30,7 +30,9 @@ mod version;
 mod wire;
 
 pub use ask::{Ask, Present};
-pub use batch::{BatchHead, BatchView, Digests, MAX_BATCH_PAGES, Run, RunKind};
+pub use batch::{
+    BatchHead, BatchView, Codec, Digests, MAX_BATCH_PAGES, Noise, Run, RunKind, ZSTD_STREAMS,
+};
 pub use disk::{DiskData, DiskWrite};
 pub use hello::{DISK_LANES, Hello, PROTOCOL_VERSION, Role};
 pub use lane::{LANE_PLACES, PLACE_BYTES, Posted};

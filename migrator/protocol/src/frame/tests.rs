@@ -39,6 +39,7 @@ proptest! {
     fn a_batch_comes_back_page_by_page(
         pages in prop::collection::vec((0u16..3, 0u32..50, any_page()), 0..MAX_BATCH_PAGES),
         seq: u64, root in prop::option::of(any_digest()), are_sent: bool,
+        packed in prop::sample::select(vec![Codec::Zstd, Codec::Lz4, Codec::Stream(0), Codec::Stream(7)]),
     ) {
         let (mut head, mut data) = (BatchHead::default(), Vec::new());
         for (block, page, kind) in &pages {
@@ -60,7 +61,8 @@ proptest! {
             None => (None, Digests::None),
         };
         // What is compressed is not looked into.
-        head.encode(seq, deltas || similar, digests, data.len(), &mut payload);
+        let codec = if deltas || similar { packed } else { Codec::Plain };
+        head.encode(seq, codec, digests, data.len(), &mut payload);
         payload.extend_from_slice(&data);
 
         let decoded = BatchView::decode(&payload);
@@ -69,7 +71,7 @@ proptest! {
             return Ok(());
         }
         let view = decoded.expect("our own batch");
-        prop_assert_eq!((view.seq, view.root), (seq, root));
+        prop_assert_eq!((view.seq, view.root, view.codec), (seq, root, codec));
         let are_sent = matches!(digests, Digests::Sent(_));
         prop_assert_eq!(view.raw_digests().map(Iterator::collect), are_sent.then_some(sent));
         let (mut raw, mut reference, mut got) = (0, 0, Vec::new());
@@ -125,7 +127,7 @@ proptest! {
         head.raw(0, 8);
         assert!(head.reference(1, 9, Digest([3; 16]), Holder { host: 1, session: 2 }));
         let mut payload = Vec::new();
-        head.encode(1, false, Digests::Root(Digest([9; 16])), 4096, &mut payload);
+        head.encode(1, Codec::Plain, Digests::Root(Digest([9; 16])), 4096, &mut payload);
         payload.extend_from_slice(&[5; 4096]);
         for (at, with) in flips {
             let n = payload.len();
@@ -313,8 +315,33 @@ fn a_supply_comes_back() {
 fn only_a_chained_batch_may_have_uncompressed_similar_pages() {
     let (mut head, mut payload) = (BatchHead::default(), Vec::new());
     assert!(head.similar(0, 5, Digest([7; 16]), (Digest([8; 16]), Holder { host: 1, session: 2 })));
-    head.encode(1, false, Digests::None, 4096, &mut payload);
+    head.encode(1, Codec::Plain, Digests::None, 4096, &mut payload);
     payload.extend_from_slice(&[0; 4096]);
     assert_eq!(BatchView::decode(&payload).err(), Some(FrameError::Delta));
     assert_eq!(BatchView::decode_chained(&payload).map(|view| view.similar_pages), Ok(1));
+}
+
+#[test]
+fn codecs_and_noise_that_cannot_be_are_refused() {
+    let refused = |codec, noise: u8, data: usize, change: fn(&mut [u8])| {
+        let (mut head, mut payload) = (BatchHead::default(), Vec::new());
+        (0..2).for_each(|page| head.raw(0, page));
+        head.encode(1, codec, Digests::None, data, &mut payload);
+        payload[8] |= 16;
+        payload.splice(48..48, [noise].into_iter().chain([0; 31]));
+        payload.resize(payload.len() + data, 0);
+        change(&mut payload);
+        match BatchView::decode(&payload) {
+            Ok(_) => None,
+            Err(FrameError::Value { field, .. }) => Some(field),
+            Err(other) => panic!("{other}"),
+        }
+    };
+    assert_eq!(refused(Codec::Lz4, 0b10, 4100, |_| ()), None);
+    assert_eq!(refused(Codec::Lz4, 0b100, 4100, |_| ()), Some("pages of noise"));
+    assert_eq!(refused(Codec::Lz4, 0b11, 4100, |_| ()), Some("pages of noise"));
+    assert_eq!(refused(Codec::Plain, 0b1, 8192, |_| ()), Some("pages of noise"));
+    assert_eq!(refused(Codec::Stream(8), 0, 9, |_| ()), Some("codec"));
+    assert_eq!(refused(Codec::Lz4, 0, 9, |payload| payload[9] = 3), Some("codec"));
+    assert_eq!(refused(Codec::Plain, 0, 8192, |payload| payload[9] = 1), Some("codec"));
 }

@@ -40,6 +40,9 @@ pub enum Feature {
     PackedStreams,
     /// [`Kind::ChainedBatch`](super::Kind::ChainedBatch) is known.
     ChainedBatches,
+    /// A batch may have any [`Codec`](super::Codec), and [`Noise`](super::Noise) beside its
+    /// compressed data.
+    Rungs,
 }
 
 impl Feature {
@@ -53,6 +56,7 @@ impl Feature {
             Self::CarriedDisks | Self::Postcopy => 6,
             Self::PackedStreams => 7,
             Self::ChainedBatches => 8,
+            Self::Rungs => 9,
         }
     }
 

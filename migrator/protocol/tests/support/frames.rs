@@ -2,12 +2,12 @@
 //! target and the tests over damaged frames.
 
 use rackferry_migrator_protocol::frame::{
-    Ack, ArenaRegion, Ask, BatchHead, BatchView, Checksums, ClaimReply, ClaimRequest, Digest,
-    Digests, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead, FetchReplyView,
+    Ack, ArenaRegion, Ask, BatchHead, BatchView, Checksums, ClaimReply, ClaimRequest, Codec,
+    Digest, Digests, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead, FetchReplyView,
     FetchRequest, Forget, FromSource, FromTarget, HEADER_LEN, Header, Hello, HoldBack, Holder,
     Kind, LeaseAnswer, LeaseEnd, LeaseReply, Lost, MAX_BATCH_PAGES, MAX_CLAIM_DIGESTS,
-    MAX_FETCH_DIGESTS, Present, RdmaEnd, RdmaOffer, RdmaReady, Revoke, Role, RunKind, SupplyView,
-    encode_supply, put_frame,
+    MAX_FETCH_DIGESTS, Noise, Present, RdmaEnd, RdmaOffer, RdmaReady, Revoke, Role, RunKind,
+    SupplyView, encode_supply, put_frame,
 };
 
 /// Decodes what `read` takes and checks that it reads the same when it is written again.
@@ -102,8 +102,11 @@ fn batch(payload: &[u8], is_chained: bool) {
     for index in 0..view.references() {
         let _ = view.reference(index);
     }
-    assert!(view.zstd || view.data.len() == (raw + similar) * 4096);
-    assert!(view.zstd || is_chained || similar == 0);
+    assert!(view.is_packed() || view.data.len() == (raw + similar) * 4096);
+    let noise = (0..raw + similar).filter(|at| view.noise.has(*at)).count();
+    assert!(noise == view.noise.pages() && noise * 4096 <= view.data.len());
+    assert!(!matches!(view.codec, Codec::Stream(number) if number >= 8));
+    assert!(view.is_packed() || is_chained || similar == 0);
 }
 
 fn supply(payload: &[u8]) {
@@ -148,6 +151,8 @@ pub fn samples() -> Vec<(&'static str, Vec<u8>)> {
     }
     add("batch", Kind::Batch, &good_batch(holder));
     add("batch-with-a-delta", Kind::Batch, &batch_with_a_delta());
+    add("batch-of-lz4", Kind::Batch, &batch_with_noise(Codec::Lz4));
+    add("batch-of-a-stream", Kind::Batch, &batch_with_noise(Codec::Stream(5)));
     add("batch-with-digests", Kind::Batch, &batch_with_digests());
     add("batch-with-a-similar-page", Kind::Batch, &batch_with_a_similar_page(holder));
     let mut payload = Vec::new();
@@ -195,7 +200,7 @@ fn good_batch(holder: Holder) -> Vec<u8> {
     assert!(head.reference(1, 0, Digest([8; 16]), holder));
     assert!(head.reference(1, 1, Digest([9; 16]), Holder { host: 8, session: 10 }));
     let mut payload = Vec::new();
-    head.encode(12, false, Digests::Root(Digest([1; 16])), 8192, &mut payload);
+    head.encode(12, Codec::Plain, Digests::Root(Digest([1; 16])), 8192, &mut payload);
     payload.extend_from_slice(&[6; 8192]);
     payload
 }
@@ -204,8 +209,25 @@ fn batch_with_digests() -> Vec<u8> {
     let mut head = BatchHead::default();
     head.raw(0, 5);
     let mut payload = Vec::new();
-    head.encode(15, false, Digests::Sent(&[Digest([1; 16])]), 4096, &mut payload);
+    head.encode(15, Codec::Plain, Digests::Sent(&[Digest([1; 16])]), 4096, &mut payload);
     payload.extend_from_slice(&[6; 4096]);
+    payload
+}
+
+fn batch_with_noise(codec: Codec) -> Vec<u8> {
+    let mut head = BatchHead::default();
+    head.raw(0, 5);
+    head.raw(0, 6);
+    let mut state = 1_u64;
+    let noise = std::array::from_fn(|_| {
+        state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+        (state >> 56) as u8
+    });
+    head.noise = Noise::among([&noise, &[6; 4096]].into_iter());
+    let mut payload = Vec::new();
+    head.encode(16, codec, Digests::None, 9 + 4096, &mut payload);
+    payload.extend_from_slice(&[6; 9]);
+    payload.extend_from_slice(&noise);
     payload
 }
 
@@ -213,7 +235,7 @@ fn batch_with_a_delta() -> Vec<u8> {
     let mut head = BatchHead::default();
     head.delta(0, 5);
     let mut payload = Vec::new();
-    head.encode(13, true, Digests::Root(Digest([1; 16])), 9, &mut payload);
+    head.encode(13, Codec::Zstd, Digests::Root(Digest([1; 16])), 9, &mut payload);
     payload.extend_from_slice(&[6; 9]);
     payload
 }
@@ -222,7 +244,7 @@ fn batch_with_a_similar_page(holder: Holder) -> Vec<u8> {
     let mut head = BatchHead::default();
     assert!(head.similar(0, 5, Digest([7; 16]), (Digest([8; 16]), holder)));
     let mut payload = Vec::new();
-    head.encode(14, true, Digests::None, 9, &mut payload);
+    head.encode(14, Codec::Zstd, Digests::None, 9, &mut payload);
     payload.extend_from_slice(&[6; 9]);
     payload
 }

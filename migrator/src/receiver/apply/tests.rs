@@ -1,10 +1,10 @@
 //! Output to QEMU and its order.
 
 use rackferry_dedup_index::DomainKey;
-use rackferry_migrator_protocol::frame::{BatchHead, Digests, FETCH_PRESENT};
+use rackferry_migrator_protocol::frame::{BatchHead, Codec, Digests, FETCH_PRESENT};
 use tokio::net::UnixStream;
 
-use rackferry_migrator_protocol::session::shortage::Effort;
+use rackferry_migrator_protocol::session::ladder::Rung;
 
 use super::*;
 use crate::compress::compress;
@@ -102,10 +102,10 @@ async fn a_delta_makes_a_whole_page() {
     ] {
         let (mut head, mut payload, mut packed) = (BatchHead::default(), Vec::new(), Vec::new());
         add(&mut head, 0, 5);
-        compress([&data].into_iter(), Effort::Normal, &mut packed).unwrap();
+        compress([&data].into_iter(), Rung::Zstd1, &mut packed).unwrap();
         let hasher = &applier.rack.hasher;
         let root = Digests::Root(hasher.digest_of_digests(&[hasher.digest(&page)]));
-        head.encode(seq, true, root, packed.len(), &mut payload);
+        head.encode(seq, Codec::Zstd, root, packed.len(), &mut payload);
         payload.extend_from_slice(&packed);
         applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
         let mut there = [0; PAGE_SIZE];
@@ -119,8 +119,8 @@ async fn change(applier: &mut Applier, from: u8, to: u8) {
     let [base, whole] = [from, to].map(|byte| applier.rack.hasher.digest(&[byte; PAGE_SIZE]));
     let (mut head, mut payload, mut packed) = (BatchHead::default(), Vec::new(), Vec::new());
     assert!(head.similar(0, 5, whole, (base, Holder { host: 1, session: 1 })));
-    compress([&[from ^ to; PAGE_SIZE]].into_iter(), Effort::Normal, &mut packed).unwrap();
-    head.encode(applier.next_seq, true, Digests::None, packed.len(), &mut payload);
+    compress([&[from ^ to; PAGE_SIZE]].into_iter(), Rung::Zstd1, &mut packed).unwrap();
+    head.encode(applier.next_seq, Codec::Zstd, Digests::None, packed.len(), &mut payload);
     payload.extend_from_slice(&packed);
     applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
 }
@@ -153,7 +153,7 @@ async fn deltas_that_make_each_others_bases_ask_for_one_at_once() {
         let own = Holder { host: 1, session: 1 };
         assert!(head.similar(0, 5, digests[1], (digests[0], own)));
         assert!(head.similar(0, 6, digests[0], (digests[1], own)));
-        head.encode(0, false, Digests::None, 2 * PAGE_SIZE, &mut payload);
+        head.encode(0, Codec::Plain, Digests::None, 2 * PAGE_SIZE, &mut payload);
         payload.extend_from_slice(&[a ^ b; 2 * PAGE_SIZE]);
         applier.frame(Kind::ChainedBatch, &payload, &mut Contents::default()).await.unwrap();
         assert_eq!(applier.lost.len(), 1, "{a} and {b}");
@@ -165,7 +165,7 @@ async fn batch_in(interval: u32, applier: &mut Applier, fill: impl FnOnce(&mut B
     take(applier, FromSource::Interval(interval)).await;
     let (mut head, mut payload) = (BatchHead::default(), Vec::new());
     fill(&mut head);
-    head.encode(applier.next_seq, false, Digests::None, 0, &mut payload);
+    head.encode(applier.next_seq, Codec::Plain, Digests::None, 0, &mut payload);
     applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use rackferry_dedup_index::{DomainId, DomainKey, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{
-    BatchHead, Digests, FETCH_ABSENT, FETCH_PRESENT, FromSource, Holder, Kind, Lost,
+    BatchHead, Codec, Digests, FETCH_ABSENT, FETCH_PRESENT, FromSource, Holder, Kind, Lost,
     MAX_BATCH_PAGES, encode_supply,
 };
 use tokio::time::Instant;
@@ -65,7 +65,7 @@ async fn refer(
         assert!(batch.reference(0, page, digest, holder));
         if batch.references() == MAX_BATCH_PAGES || page + 1 == pages.end {
             let mut payload = Vec::new();
-            batch.encode(seq, false, Digests::None, 0, &mut payload);
+            batch.encode(seq, Codec::Plain, Digests::None, 0, &mut payload);
             applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
             batch.clear();
             seq += 1;

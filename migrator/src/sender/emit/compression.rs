@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::session::ladder::Rung;
 use rackferry_migrator_protocol::session::shortage::{Effort, Shortage};
 use rackferry_model::Compress;
 
@@ -38,7 +39,17 @@ impl Compression {
     }
 
     /// For the next batch, beside so many free `cores`.
-    pub fn effort(&mut self, cores: usize, flow: &Flow, reading: &Reading) -> Option<Effort> {
+    pub fn rung(&mut self, cores: usize, flow: &Flow, reading: &Reading) -> Rung {
+        match self.effort(cores, flow, reading) {
+            None => Rung::Raw,
+            Some(Effort::Fast) => Rung::Lz4,
+            Some(Effort::Normal) if self.mode != Compress::Always => Rung::Zstd1,
+            Some(Effort::Normal | Effort::High) => Rung::Zstd3,
+            Some(Effort::Highest) => Rung::Zstd9,
+        }
+    }
+
+    fn effort(&mut self, cores: usize, flow: &Flow, reading: &Reading) -> Option<Effort> {
         let passed = std::mem::replace(&mut self.earned, Instant::now()).elapsed();
         // Later passes must outrun the guest.
         if flow.is_first_pass() {
@@ -61,17 +72,14 @@ impl Compression {
         }
     }
 
-    pub fn packing(&mut self, batch: &Batch, effort: Option<Effort>) -> Packing {
-        match effort {
+    pub fn packing(&mut self, batch: &Batch, rung: Rung) -> Packing {
+        match rung {
             // Deltas leave the link no time for more.
-            Some(Effort::High | Effort::Highest) if batch.deltas > 0 => {
-                Packing::Always(Effort::Normal)
-            }
+            _ if batch.deltas > 0 => Packing::Always(rung.clamp(Rung::Lz4, Rung::Zstd1)),
             // What differs in similar pages is mostly zeros, and not sent otherwise.
-            _ if batch.similar() > 0 => Packing::Always(effort.unwrap_or(Effort::Fast)),
-            Some(effort) if batch.sent() > 0 && self.known.is_tried() => {
-                Packing::Worthwhile(effort)
-            }
+            _ if batch.similar() > 0 => Packing::Always(rung.max(Rung::Lz4)),
+            Rung::Raw => Packing::Off,
+            _ if batch.sent() > 0 && self.known.is_tried() => Packing::Worthwhile(rung),
             _ => Packing::Off,
         }
     }
@@ -79,15 +87,15 @@ impl Compression {
     /// Returns the bytes that compression would probably have saved, if it was left out for time.
     pub fn packed(&mut self, batch: &Batch, packing: Packing) -> usize {
         let whole = (batch.sent() * PAGE_SIZE) as f64;
-        let Some((effort, (took, cpu))) = packing.effort().zip(batch.packing()) else {
+        let Some((rung, (took, cpu))) = packing.rung().zip(batch.packing()) else {
             return if self.known.is_likely() { (whole * self.saving) as usize } else { 0 };
         };
-        self.shortage.packed(batch.sent(), took.div_f64(effort.cost()));
+        self.shortage.packed(batch.sent(), took.div_f64(rung.cost()));
         self.shortage.spend(cpu);
         self.shortage.ran(cpu, took);
         self.saving += (1.0 - batch.content_bytes() as f64 / whole - self.saving) * SMOOTHING;
-        if packing == Packing::Worthwhile(effort) {
-            self.known.note(batch.is_packed());
+        if packing == Packing::Worthwhile(rung) {
+            self.known.note(batch.has_shrunk());
         }
         0
     }

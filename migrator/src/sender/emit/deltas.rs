@@ -8,8 +8,7 @@ use rackferry_dedup_index::{Digest, Page};
 use rackferry_migrator_protocol::frame::Holder;
 use tokio::io::AsyncWrite;
 
-use super::Emitter;
-use crate::compress::Chain;
+use super::{Emitter, Rung};
 use crate::limits::WORTH_A_CORE;
 use crate::rack::Base;
 use crate::sender::batch::{Batch, Packing};
@@ -39,7 +38,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                 .clone()
                 .filter(|_| self.flow.first_pass_ends_by(self.batched))?,
             own: self.claiming.as_ref()?.claimant,
-            compresses: self.effort().is_some(),
+            compresses: self.rung() != Rung::Raw,
             is_last_pass: self.reading.is_straight(),
             previous: None,
         })
@@ -57,11 +56,9 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
 
     pub(super) fn chain(&mut self, batch: &mut Batch, buf: &PageBuf) -> io::Result<()> {
         let start = CpuMoment::now();
-        let chain = match &mut self.chain {
-            Some(chain) => chain,
-            None => self.chain.insert(Chain::new()?),
-        };
-        batch.pack(buf, self.claiming.as_ref().map(|it| &it.rack.hasher), Packing::Off, false)?;
+        let chain = self.chain.get_or_insert_default();
+        let hasher = self.claiming.as_ref().map(|it| &it.rack.hasher);
+        batch.pack(buf, hasher, (Packing::Off, None), false)?;
         batch.chain(buf, chain)?;
         lap(&self.counters.zstd_ns, start);
         Ok(())

@@ -2,17 +2,19 @@
 
 mod compression;
 mod deltas;
+mod pack;
 mod stream;
 mod supply;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::{FromSource, Holder, Kind, Lost};
-use rackferry_migrator_protocol::session::shortage::Effort;
+use rackferry_migrator_protocol::session::ladder::Rung;
 use rackferry_migrator_protocol::stream::Item;
 use rackferry_model::Compress;
 use tokio::io::AsyncWrite;
@@ -28,10 +30,10 @@ use super::pump::{Claiming, PageBuf, Parsed};
 use super::seeded::Seeded;
 use super::similar::Similar;
 use super::versions::Versions;
-use crate::compress::Chain;
+use crate::compress::{Chain, Packers};
 use crate::conn::{ConnError, FrameWriter};
-use crate::cores::{Cores, InOrder, Work};
-use crate::limits::{PACKED_BATCHES, READ_BYTES, WORTH_A_CORE};
+use crate::cores::{Cores, InOrder};
+use crate::limits::{PACKED_BATCHES, READ_BYTES};
 use crate::pace::{Pace, Paced};
 use crate::rack::PendingClaims;
 use crate::rack::images::IN_IMAGES;
@@ -76,6 +78,7 @@ pub struct Emitter<W> {
     similar: Option<Similar>,
     versions: Option<Arc<Mutex<Versions>>>,
     chain: Option<Chain>,
+    streams: Packers,
     seeded: Seeded,
     lane: Option<Posting>,
 }
@@ -120,6 +123,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             similar,
             versions: None,
             chain: None,
+            streams: Packers::default(),
             seeded: Seeded::default(),
             lane: None,
         }
@@ -220,12 +224,13 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             self.seeded.apply((ram, &items), &digests, &mut answers, *claimant);
         }
         let mut similar = self.similar.take();
+        let found = self.counters.similar_bytes.load(Relaxed) / PAGE_SIZE as u64;
         // A stopped VM waits for no content of another.
         let is_worth_it = !self.reading.is_straight()
             && !self.reading.is_disk()
             && !digests.is_empty()
             && self.compression.known.is_likely()
-            && self.effort().is_some();
+            && similar.as_mut().is_some_and(|similar| similar.pays(self.rung(), found));
         let mut bases = match (&mut similar, &self.claiming) {
             (Some(similar), Some(Claiming { domain, .. })) if is_worth_it => {
                 let start = CpuMoment::now();
@@ -382,51 +387,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         }
     }
 
-    async fn flush(&mut self, buf: &Arc<PageBuf>) -> Result<(), ConnError> {
-        while let Some(batch) = self.scratch.take() {
-            self.pack(batch, buf);
-        }
-        while self.packed.is_next_done() {
-            let packed = self.packed.next().await?;
-            self.write_packed(packed).await?;
-        }
-        Ok(())
-    }
-
-    /// Has a batch packed, on another core if there is enough to do; it is sent in its turn.
-    fn pack(&mut self, mut batch: Batch, buf: &Arc<PageBuf>) {
-        self.claiming.iter().for_each(|claiming| batch.set_domain(claiming.domain));
-        let buf = buf.clone();
-        let counters = self.counters.clone();
-        self.batched += (batch.sent() + batch.references() + batch.zeros()) as u64;
-        add(&counters.raw_bytes, batch.sent() * PAGE_SIZE);
-        add(&counters.similar_bytes, (batch.similar() - batch.deltas) * PAGE_SIZE);
-        add(&counters.duplicate_bytes, batch.references() * PAGE_SIZE);
-        let effort = self.effort();
-        if effort.is_some() && self.chains(&batch) {
-            let packed = self.chain(&mut batch, &buf);
-            let packed = packed.map(|()| Packed { batch, buf, packing: Packing::Off });
-            self.packed.push(Work::Done(packed));
-            return;
-        }
-        let packing = self.compression.packing(&batch, effort);
-        let rack = self.claiming.as_ref().map(|claiming| claiming.rack.clone());
-        let is_much = packing != Packing::Off && batch.sent() >= WORTH_A_CORE;
-        // TLS does not vouch for pages that are read by RDMA: the target hashes them.
-        let is_direct =
-            self.writer.is_direct() && !self.lane.as_ref().is_some_and(Posting::is_open);
-        let pack = move || {
-            let start = CpuMoment::now();
-            let hasher = rack.as_ref().map(|rack| &rack.hasher);
-            let packed = batch.pack(&buf, hasher, packing, is_direct);
-            lap(&counters.zstd_ns, start);
-            packed.map(|()| Packed { batch, buf, packing })
-        };
-        self.packed.push(if is_much { self.cores.begin(pack) } else { Work::Done(pack()) });
-    }
-
-    fn effort(&mut self) -> Option<Effort> {
-        self.compression.effort(self.cores.free(), &self.flow, &self.reading)
+    fn rung(&mut self) -> Rung {
+        self.compression.rung(self.cores.free(), &self.flow, &self.reading)
     }
 
     /// Sends all batches that are being packed.

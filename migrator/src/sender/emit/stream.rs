@@ -4,7 +4,7 @@ use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::Kind;
 use tokio::io::AsyncWrite;
 
-use super::Emitter;
+use super::{Emitter, Rung};
 use crate::compress::{FRAME_BYTES, compress_parts, is_worth_it};
 use crate::conn::ConnError;
 use crate::stats::add;
@@ -13,14 +13,15 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
     pub(super) async fn stream(&mut self, bytes: &[u8], boundary: bool) -> Result<(), ConnError> {
         add(&self.counters.as_stream, bytes.len());
         let parts: [&[u8]; 2] = [&[boundary.into()], bytes];
+        let rung = self.rung();
         if self.memory_ended
             && self.writer.takes_packed_streams()
             && (PAGE_SIZE..FRAME_BYTES).contains(&bytes.len())
-            && let Some(effort) = self.effort()
+            && rung != Rung::Raw
             && self.compression.known.is_tried()
         {
             let mut packed = Vec::new();
-            compress_parts(parts.into_iter(), effort, &mut packed)?;
+            compress_parts(parts.into_iter(), rung, &mut packed)?;
             let has_shrunk = is_worth_it(packed.len(), bytes.len() / PAGE_SIZE);
             self.compression.known.note(has_shrunk);
             if has_shrunk {

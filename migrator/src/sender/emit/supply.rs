@@ -4,7 +4,7 @@ use rackferry_dedup_index::{Digest, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{Holder, Kind, Lost, MAX_BATCH_PAGES, encode_supply};
 use tokio::io::AsyncWrite;
 
-use super::{Effort, Emitter};
+use super::{Emitter, Rung};
 use crate::compress::{compress, is_worth_it};
 use crate::conn::ConnError;
 use crate::sender::flow::{Kept, KeptPage};
@@ -56,7 +56,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let mut packed = Vec::new();
         let mut is_packed = false;
         if self.compression.is_on() && self.compression.known.is_tried() {
-            compress(pages.iter(), Effort::Normal, &mut packed)?;
+            compress(pages.iter(), Rung::Zstd1, &mut packed)?;
             is_packed = is_worth_it(packed.len(), pages.len());
             self.compression.known.note(is_packed);
         }

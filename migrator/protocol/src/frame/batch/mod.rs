@@ -3,8 +3,10 @@
 //! | offset | size | field |
 //! |---|---|---|
 //! | 0 | 8 | number of the batch in its session, rising by one |
-//! | 8 | 1 | flags: 1 = data is one zstd frame, 2 = root is valid, 4 = digests of the raw pages are there, 8 = a dedup domain is named |
-//! | 9 | 3 | zero |
+//! | 8 | 1 | flags: 1 = data is compressed, 2 = root is valid, 4 = digests of the raw pages are there, 8 = a dedup domain is named, 16 = there is noise |
+//! | 9 | 1 | with flag 1: 0 = one zstd frame, 1 = one lz4 block, 2 = a part of a zstd stream |
+//! | 10 | 1 | the number of that stream |
+//! | 11 | 1 | zero |
 //! | 12 | 4 | runs |
 //! | 16 | 4 | raw pages, at most [`MAX_BATCH_PAGES`] with the references |
 //! | 20 | 4 | references |
@@ -12,17 +14,24 @@
 //! | 28 | 4 | bytes of data on the wire |
 //! | 32 | 16 | root: digest of the digests of the raw pages, in order |
 //! | 48 | 48 | with flag 8: the dedup domain, 16 bytes; then one bit for each raw page, set if it is public |
+//! | | 32 | with flag 16: one bit for each page of the data, set if it is noise |
 //! | | 12 each | holders: host `u32`, session `u64` |
 //! | | 12 each | runs: block `u16`, kind `u8`, zero `u8`, first page `u32`, pages `u32` |
 //! | | 16 each | digests of the references, in order |
 //! | | 1 each | which holder each reference names |
 //! | | 16 each | digests of the similar pages, in order |
 //! | | 16 each | digests of the raw pages, in order, if the flags say so: only between agents that have agreed upon it |
-//! | | | data: the raw pages, in order; then what differs in the similar ones |
+//! | | | data: the raw pages, in order; then what differs in the similar ones. Noise follows the compressed rest |
+
+mod codec;
+mod view;
 
 use rackferry_dedup_index::DomainId;
 
-use super::{Digest, FrameError, Holder, Put, Reader};
+use super::{Digest, Holder, Put};
+
+pub use codec::{Codec, Noise, ZSTD_STREAMS};
+pub use view::BatchView;
 
 /// Most pages with content (raw or by reference) in one batch: 1 MiB, what one read of QEMU's
 /// stream yields.
@@ -33,10 +42,11 @@ const MAX_RUNS: usize = 1 << 17;
 const MAX_HOLDERS: usize = 256;
 const HOLDER_LEN: usize = 12;
 const RUN_LEN: usize = 12;
-const FLAG_ZSTD: u8 = 1;
+const FLAG_PACKED: u8 = 1;
 const FLAG_ROOT: u8 = 2;
 const FLAG_DIGESTS: u8 = 4;
 const FLAG_DOMAIN: u8 = 8;
+const FLAG_NOISE: u8 = 16;
 /// In the place of a root: the VM shares content, although these pages were not hashed.
 const UNHASHED: Digest = Digest([0xff; Digest::LEN]);
 const PUBLIC_LEN: usize = MAX_BATCH_PAGES / 8;
@@ -96,6 +106,8 @@ pub struct BatchHead {
     /// None without dedup.
     domain: Option<DomainId>,
     public: [u8; PUBLIC_LEN],
+    /// Empty unless the data is compressed.
+    pub noise: Noise,
 }
 
 impl BatchHead {
@@ -108,6 +120,7 @@ impl BatchHead {
         self.similar.clear();
         self.raw = 0;
         self.public = [0; PUBLIC_LEN];
+        self.noise = Noise::default();
     }
 
     /// The dedup domain of its digests.
@@ -216,7 +229,7 @@ impl BatchHead {
     pub fn encode(
         &self,
         seq: u64,
-        zstd: bool,
+        codec: Codec,
         digests: Digests<'_>,
         data_len: usize,
         out: &mut Vec<u8>,
@@ -231,9 +244,14 @@ impl BatchHead {
         };
         // Older agents know only the site's domain.
         let domain = self.domain.filter(|it| *it != DomainId::SITE);
-        let flags = flag | domain.map_or(0, |_| FLAG_DOMAIN) | if zstd { FLAG_ZSTD } else { 0 };
+        let has_noise = self.noise.pages() > 0;
+        let flags = flag
+            | domain.map_or(0, |_| FLAG_DOMAIN)
+            | if codec == Codec::Plain { 0 } else { FLAG_PACKED }
+            | if has_noise { FLAG_NOISE } else { 0 };
+        let [codec, stream] = codec.encode();
         out.put_u64(seq);
-        out.extend_from_slice(&[flags, 0, 0, 0]);
+        out.extend_from_slice(&[flags, codec, stream, 0]);
         out.put_u32(self.runs.len() as u32);
         out.put_u32(self.raw);
         out.put_u32(self.digests.len() as u32);
@@ -243,6 +261,9 @@ impl BatchHead {
         if let Some(domain) = domain {
             out.extend_from_slice(&domain.0);
             out.extend_from_slice(&self.public);
+        }
+        if has_noise {
+            out.extend_from_slice(&self.noise.0);
         }
         for h in &self.holders {
             out.put_holder(*h);
@@ -257,216 +278,4 @@ impl BatchHead {
         out.extend_from_slice(&self.holder_of);
         self.similar.iter().chain(sent).for_each(|d| out.extend_from_slice(&d.0));
     }
-}
-
-/// A received batch, checked once and read in place.
-#[derive(Debug, Clone, Copy)]
-pub struct BatchView<'a> {
-    /// Number of the batch.
-    pub seq: u64,
-    /// The data is one zstd frame of 4096 bytes for each raw and each similar page.
-    pub zstd: bool,
-    /// Digest of the raw pages' digests.
-    pub root: Option<Digest>,
-    /// The dedup domain of all its digests that are not public.
-    pub domain: DomainId,
-    pub raw_pages: usize,
-    /// Those of them that came as deltas: they are whole once the target's own pages are added.
-    pub deltas: usize,
-    pub similar_pages: usize,
-    /// The raw pages, and what differs in the similar ones; compressed or not.
-    pub data: &'a [u8],
-    public: &'a [u8],
-    is_unhashed: bool,
-    holders: &'a [u8],
-    runs: &'a [u8],
-    digests: &'a [u8],
-    holder_of: &'a [u8],
-    similar: &'a [u8],
-    raw_digests: Option<&'a [u8]>,
-}
-
-impl<'a> BatchView<'a> {
-    /// Checks every count, kind and index of the payload. Pages are *not* checked against the
-    /// length of their block: the payload does not have it.
-    pub fn decode(payload: &'a [u8]) -> Result<Self, FrameError> {
-        let view = Self::decode_chained(payload)?;
-        if view.similar_pages > 0 && !view.zstd {
-            return Err(FrameError::Delta);
-        }
-        Ok(view)
-    }
-
-    /// Like [`Self::decode`], for a payload that was compressed as a whole, so that its similar
-    /// pages are not.
-    pub fn decode_chained(payload: &'a [u8]) -> Result<Self, FrameError> {
-        let mut r = Reader::new(payload);
-        let seq = r.u64()?;
-        let flags = r.u8()?;
-        let is_known = flags & !(FLAG_ZSTD | FLAG_ROOT | FLAG_DIGESTS | FLAG_DOMAIN) == 0;
-        if !is_known || flags & FLAG_ROOT != 0 && flags & FLAG_DIGESTS != 0 || r.bytes(3)? != [0; 3]
-        {
-            return Err(FrameError::Value { field: "batch flags", value: flags.into() });
-        }
-        let runs = limited(r.u32()?, MAX_RUNS)?;
-        let raw_pages = limited(r.u32()?, MAX_BATCH_PAGES)?;
-        let refs = limited(r.u32()?, MAX_BATCH_PAGES - raw_pages)?;
-        let holders = limited(r.u32()?, MAX_HOLDERS)?;
-        let data_len = r.u32()? as usize;
-        let root = r.digest()?;
-        let (domain, public) = match flags & FLAG_DOMAIN {
-            0 => (DomainId::SITE, &[][..]),
-            _ => (DomainId(r.digest()?.0), r.bytes(PUBLIC_LEN)?),
-        };
-        let holders_read = r.bytes(holders * HOLDER_LEN)?;
-        let runs = r.bytes(runs * RUN_LEN)?;
-        let pages = Pages::of(runs)?;
-        let similar_pages = limited(pages.similar, refs)?;
-        let view = Self {
-            seq,
-            zstd: flags & FLAG_ZSTD != 0,
-            root: (flags & FLAG_ROOT != 0).then_some(root),
-            raw_pages,
-            deltas: pages.deltas as usize,
-            similar_pages,
-            domain,
-            public,
-            is_unhashed: root == UNHASHED,
-            holders: holders_read,
-            runs,
-            digests: r.bytes(refs * Digest::LEN)?,
-            holder_of: r.bytes(refs)?,
-            similar: r.bytes(similar_pages * Digest::LEN)?,
-            raw_digests: (flags & FLAG_DIGESTS != 0)
-                .then(|| r.bytes(raw_pages * Digest::LEN))
-                .transpose()?,
-            data: r.bytes(data_len)?,
-        };
-        r.finish()?;
-        view.check(&pages, refs, holders)?;
-        Ok(view)
-    }
-
-    fn check(&self, pages: &Pages, refs: usize, holders: usize) -> Result<(), FrameError> {
-        if let Some(bad) = self.holder_of.iter().find(|h| usize::from(**h) >= holders) {
-            return Err(FrameError::Value { field: "holder", value: (*bad).into() });
-        }
-        if !self.zstd && self.data.len() != (self.raw_pages + self.similar_pages) * 4096 {
-            return Err(FrameError::Value { field: "data length", value: self.data.len() as u64 });
-        }
-        // What deltas make is compared with the root.
-        if pages.deltas > 0 && (!self.zstd || self.root.is_none()) {
-            return Err(FrameError::Delta);
-        }
-        let raw = pages.raw + pages.deltas;
-        let references = pages.references + pages.similar;
-        if raw != self.raw_pages as u64 {
-            return Err(FrameError::Value { field: "raw pages in runs", value: raw });
-        }
-        if references != refs as u64 {
-            return Err(FrameError::Value { field: "references in runs", value: references });
-        }
-        Ok(())
-    }
-
-    /// Whether the source takes this raw page for public content.
-    pub fn is_public(&self, raw: usize) -> bool {
-        self.public.get(raw / 8).is_some_and(|bits| bits & (1 << (raw % 8)) != 0)
-    }
-
-    /// Whether the source's VM shares content. A batch of zeros does not show that.
-    pub fn has_dedup(&self) -> Option<bool> {
-        let has_some = self.root.is_some() || self.raw_digests.is_some() || self.references() > 0;
-        (has_some || self.raw_pages > 0).then_some(has_some || self.is_unhashed)
-    }
-
-    /// The runs, in order.
-    pub fn runs(&self) -> impl Iterator<Item = Run> + use<'a> {
-        self.runs.chunks_exact(RUN_LEN).map(|b| decode_run(b).expect("decode() checked every run"))
-    }
-
-    /// Number of references.
-    pub fn references(&self) -> usize {
-        self.holder_of.len()
-    }
-
-    /// Digest and holder of the `index`-th reference.
-    ///
-    /// # Panics
-    /// If `index` is not below [`Self::references`].
-    pub fn reference(&self, index: usize) -> (Digest, Holder) {
-        let mut digests = Reader::new(&self.digests[index * Digest::LEN..]);
-        let holder = usize::from(self.holder_of[index]) * HOLDER_LEN;
-        let mut holders = Reader::new(&self.holders[holder..]);
-        let checked = "decode() checked every reference";
-        (digests.digest().expect(checked), holders.holder().expect(checked))
-    }
-
-    /// Digests of the similar pages as they are to be, in order.
-    pub fn similar(&self) -> impl Iterator<Item = Digest> + use<'a> {
-        digests(self.similar)
-    }
-
-    /// Digests of the raw pages, in order, if they were sent.
-    pub fn raw_digests(&self) -> Option<impl Iterator<Item = Digest> + use<'a>> {
-        self.raw_digests.map(digests)
-    }
-}
-
-fn digests(bytes: &[u8]) -> impl Iterator<Item = Digest> + use<'_> {
-    bytes.as_chunks().0.iter().map(|bytes| Digest(*bytes))
-}
-
-/// How many pages of each kind the runs of a batch have.
-#[derive(Debug, Default)]
-struct Pages {
-    raw: u64,
-    deltas: u64,
-    references: u64,
-    similar: u64,
-}
-
-impl Pages {
-    fn of(runs: &[u8]) -> Result<Self, FrameError> {
-        let mut pages = Self::default();
-        for run in runs.chunks_exact(RUN_LEN) {
-            let run = decode_run(run)?;
-            let of_kind = match run.kind {
-                RunKind::Zero => continue,
-                RunKind::Raw => &mut pages.raw,
-                RunKind::Delta => &mut pages.deltas,
-                RunKind::Reference => &mut pages.references,
-                RunKind::Similar => &mut pages.similar,
-            };
-            *of_kind += u64::from(run.count);
-        }
-        Ok(pages)
-    }
-}
-
-fn limited(n: impl Into<u64>, limit: usize) -> Result<usize, FrameError> {
-    let n = usize::try_from(n.into()).unwrap_or(usize::MAX);
-    if n > limit { Err(FrameError::Count(n)) } else { Ok(n) }
-}
-
-fn decode_run(bytes: &[u8]) -> Result<Run, FrameError> {
-    let mut r = Reader::new(bytes);
-    let block = r.u16()?;
-    let kind = match r.u8()? {
-        0 => RunKind::Zero,
-        1 => RunKind::Raw,
-        2 => RunKind::Reference,
-        3 => RunKind::Delta,
-        4 => RunKind::Similar,
-        n => return Err(FrameError::Value { field: "kind of run", value: n.into() }),
-    };
-    if r.u8()? != 0 {
-        return Err(FrameError::Reserved);
-    }
-    let first = r.u32()?;
-    let count = r.u32()?;
-    if count == 0 || first.checked_add(count).is_none() {
-        return Err(FrameError::Value { field: "pages of a run", value: count.into() });
-    }
-    Ok(Run { block, kind, first, count })
 }
