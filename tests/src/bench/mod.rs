@@ -3,6 +3,7 @@
 //! docs/internals/measurements.md have the results.
 
 pub mod baseline;
+mod chart;
 pub mod counters;
 pub mod disk;
 pub mod evacuate;

@@ -153,6 +153,16 @@ impl Lab {
         fs::read_to_string(self.log_path(name)).unwrap_or_default()
     }
 
+    /// Copies all that programs have printed so far into a new folder.
+    pub fn copy_logs(&self, folder: &Path) -> Result<()> {
+        fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+        for log in fs::read_dir(self.folder.join("logs"))? {
+            let log = log?;
+            fs::copy(log.path(), folder.join(log.file_name()))?;
+        }
+        Ok(())
+    }
+
     /// What agents have logged of their fallbacks.
     pub fn fallbacks(&self) -> Vec<String> {
         let logs = self.hosts().iter().map(|host| self.printed(&format!("agent-{}", host.name())));

@@ -8,9 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use rackferry_test_support::Wait;
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::clients::Client;
 use super::{Guest, MEMORY_MIB, Role};
+use crate::bench::baseline::at_a_time;
 use crate::image::text;
 use crate::lab::site::{Settings, Site};
 use crate::lab::topology::{self, Host};
@@ -20,9 +23,11 @@ use crate::libvirt::{self, Libvirt, Libvirts, Release};
 use crate::procs::MARK;
 
 const BOOT_WAIT: Duration = Duration::from_secs(1200);
+const SAVED_WAIT: Duration = Duration::from_secs(300);
 const DISKS: [(&str, &str); 2] = [("vda", "system.qcow2"), ("vdb", "data.qcow2")];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
 pub enum Disks {
     Shared,
     /// Shared, and within reach of the target rack, which has indexed the images.
@@ -39,11 +44,14 @@ impl Disks {
     }
 }
 
-/// How `virsh migrate` sends memory. All but the first use TLS.
+/// How `virsh migrate` sends memory. All but the first use TLS, which libvirt then gives the
+/// copies of local disks too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Virsh {
     /// Over two connections.
     Plain,
+    /// The same with TLS.
+    Tls,
     /// The same with zstd.
     ZstdTls,
     /// The same with throttling.
@@ -58,7 +66,8 @@ impl Virsh {
     fn options(self) -> String {
         match self {
             Self::Plain => "--parallel --parallel-connections=2".into(),
-            Self::ZstdTls => Self::Plain.options() + " --compressed --comp-methods=zstd --tls",
+            Self::Tls => Self::Plain.options() + " --tls",
+            Self::ZstdTls => Self::Tls.options() + " --compressed --comp-methods=zstd",
             Self::AutoConverge => Self::ZstdTls.options() + " --auto-converge",
             Self::Xbzrle => format!(
                 "--compressed --comp-methods=xbzrle --comp-xbzrle-cache={} --tls",
@@ -76,6 +85,8 @@ pub struct Hosts<'a> {
     libvirts: Libvirts<'a>,
     disks: Disks,
     has_monitors: bool,
+    /// `RACKFERRY_LOG` of a site.
+    log: String,
 }
 
 impl<'a> Hosts<'a> {
@@ -89,21 +100,32 @@ impl<'a> Hosts<'a> {
         netns::ip(Some(&clients), bridge)?;
         for host in lab.hosts() {
             libvirts.of(host)?.disks()?;
-            // A host that is in service has probed its QEMU long before.
-            libvirts.of(host)?.virsh(&["capabilities"])?;
             let port = format!("guests-{}", host.port());
             let link =
                 format!("link add up0 up master guests type veth peer {port} netns {clients}\n");
             netns::ip(Some(&host.namespace), &link)?;
             netns::ip(Some(&clients), &format!("link set {port} master guests up\n"))?;
         }
-        Ok(Self { lab, libvirts, disks, has_monitors: false })
+        // A host that is in service has probed its QEMU long before.
+        on_each(libvirts.all(), |libvirt| libvirt.virsh(&["capabilities"]).map(drop))?;
+        Ok(Self { lab, libvirts, disks, has_monitors: false, log: Settings::default().log })
     }
 
     /// Guests get a monitor for [`Lab::monitor`].
     #[must_use]
     pub fn with_monitors(self) -> Self {
         Self { has_monitors: true, ..self }
+    }
+
+    /// The daemons of a site log what this filter names too.
+    #[must_use]
+    pub fn with_log(mut self, filter: Option<&str>) -> Self {
+        self.log.extend(filter.map(|filter| format!(",{filter}")));
+        self
+    }
+
+    pub fn disks(&self) -> Disks {
+        self.disks
     }
 
     pub fn lab(&self) -> &'a Lab {
@@ -129,7 +151,12 @@ impl<'a> Hosts<'a> {
         let scan = if images.is_empty() { all } else { format!("{all}images = {images:?}").leak() };
         let site = Site::up(
             self.lab,
-            Settings { libvirt: true, scan: [all, scan], ..Settings::default() },
+            Settings {
+                libvirt: true,
+                scan: [all, scan],
+                log: self.log.clone(),
+                ..Settings::default()
+            },
         )?;
         for host in self.lab.rack("b") {
             images.iter().try_for_each(|image| self.lab.wait_indexed(host, &text(image)))?;
@@ -147,7 +174,7 @@ impl<'a> Hosts<'a> {
                 path.display()
             )
         }));
-        let hash = |host: &Host| {
+        let hash = |host: &Host| -> Result<()> {
             let (libvirt, name) = (self.libvirts.of(host)?, format!("reader-{}", host.number));
             let xml = format!(
                 "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'><name>{name}</name>
@@ -158,12 +185,18 @@ impl<'a> Hosts<'a> {
                 self.lab.prefix()
             );
             libvirt.start_xml(&name, &xml)?;
-            let (agent, line) = (format!("agent-{}", host.name()), "its definition is saved");
-            Wait::within(BOOT_WAIT)
-                .try_until(line, || Ok(self.lab.printed(&agent).contains(line)))?;
+            self.wait_saved(host, &name)?;
             ["undefine", "destroy"].iter().try_for_each(|it| libvirt.virsh(&[it, &name]).map(drop))
         };
-        self.lab.rack("b").try_for_each(hash)
+        on_each(self.lab.rack("b"), hash)
+    }
+
+    /// Waits until an agent has saved a domain's definition, for which it hashes the backing files.
+    pub fn wait_saved(&self, host: &Host, domain: &str) -> Result<()> {
+        let agent = format!("agent-{}", host.name());
+        let is_it = |line: &str| line.contains("its definition is saved") && line.contains(domain);
+        let is_saved = || Ok(self.lab.printed(&agent).lines().any(is_it));
+        Wait::within(SAVED_WAIT).every_ms(100).try_until(&format!("{domain} is saved"), is_saved)
     }
 
     /// The images that the target rack has indexed.
@@ -272,7 +305,11 @@ impl<'a> Hosts<'a> {
                 Disks::Shared | Disks::Nearby => {
                     create_image(&path, &["-F", "qcow2", "-b", &text(&saved)])?
                 }
-                Disks::Local | Disks::Based => fs::copy(saved, path).map(drop)?,
+                Disks::Local | Disks::Based => {
+                    fs::copy(saved, &path)?;
+                    // Else the kernel would write the copy during the migration.
+                    fs::File::open(&path)?.sync_all()?;
+                }
             }
         }
         let folder = match self.disks {
@@ -305,6 +342,29 @@ impl<'a> Hosts<'a> {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Ends all domains, which must be running, and deletes all disks with whatever lies beside them.
+    pub fn clear(&self) -> Result<()> {
+        on_each(self.libvirts.all(), |libvirt| {
+            for name in libvirt.virsh(&["list", "--all", "--name"])?.lines() {
+                libvirt.virsh(&["undefine", name])?;
+                libvirt.virsh(&["destroy", name])?;
+            }
+            empty(&libvirt.disks()?)
+        })?;
+        empty(&libvirt::shared(self.lab)?)
+    }
+
+    /// Sets the level for a guest's next migration with zstd. Debian 12's `virsh` has no option for
+    /// it, and libvirt leaves alone what it is not asked to set.
+    pub fn set_zstd_level(&self, host: &Host, guest: &Guest, level: u8) -> Result<()> {
+        let arguments = json!({ "multifd-zstd-level": level });
+        let command = json!({ "execute": "migrate-set-parameters", "arguments": arguments });
+        let virsh = ["qemu-monitor-command", guest.name, &command.to_string()];
+        let answer: Value = serde_json::from_str(&self.libvirts.of(host)?.virsh(&virsh)?)?;
+        ensure!(answer["return"].is_object(), "{answer}");
         Ok(())
     }
 
@@ -376,6 +436,23 @@ ip={address}:::255.255.255.0:{name}:eth0:off systemd.wants={unit}</cmdline>
             prefix = self.lab.prefix(),
         )
     }
+}
+
+/// Works on all at the same time.
+fn on_each<T: Send>(
+    all: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> Result<()> + Sync,
+) -> Result<()> {
+    at_a_time(all.into_iter().collect(), usize::MAX, work).into_iter().collect()
+}
+
+/// Deletes what a folder has. The folder stays, because it may be mounted elsewhere.
+fn empty(folder: &Path) -> Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
+    }
+    Ok(())
 }
 
 fn bases(guests: &[Guest]) -> Vec<PathBuf> {

@@ -1,6 +1,6 @@
 //! Debian guests with databases move while their clients check every answer.
 
-use rackferry_tests::bench::real::{Case, Method, comparison, run};
+use rackferry_tests::bench::real::{Case, Extras, Method, Run, comparison, run_all};
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::real::{self, Clients, Disks, GUESTS, Guest, Hosts, Load, SMALL};
 use rackferry_tests::{Lab, Topology};
@@ -10,7 +10,9 @@ fn evacuate(test: &str, guests: &[Guest], disks: Disks) {
         return;
     }
     let case = Case { guests: guests.to_vec(), load: Load::Loaded, core: Rate::gbit(1) };
-    let moved = run(&case, disks, Method::Rackferry).unwrap();
+    let run = Run { case, disks, method: Method::Rackferry };
+    let extras = Extras { assess: true, bound: true, ..Extras::default() };
+    let moved = run_all(&[run], &extras, |_| Ok(())).unwrap().pop().expect("the run has failed");
     let table = comparison(std::slice::from_ref(&moved));
     println!("{table}");
     assert!(moved.answers.errors.is_empty() && moved.answers.checked > 0, "{:?}", moved.answers);

@@ -2,27 +2,80 @@
 
 use std::fmt;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::bench::evacuate::Cpu;
-use crate::real::{Answers, Load};
+use crate::bench::evacuate::{Cpu, Spread, bytes};
+use crate::real::{Answers, Disks, Load, Virsh};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Method {
+    /// Rackferry with its default, `--prefer time`.
     Rackferry,
-    /// `virsh migrate --parallel` with zstd and TLS.
+    /// Rackferry with `--prefer bytes`.
+    Bytes,
+    /// `virsh migrate --parallel` with TLS, and without compression.
+    Tls,
+    /// The same with zstd at level 1.
     Multifd,
+    /// The same at level 3.
+    Zstd3,
+    /// The same at level 9.
+    Zstd9,
     /// `virsh migrate --parallel` in plain text.
     Parallel,
+}
+
+impl Method {
+    /// None for Rackferry.
+    pub(super) fn virsh(self) -> Option<Virsh> {
+        match self {
+            Self::Rackferry | Self::Bytes => None,
+            Self::Tls => Some(Virsh::Tls),
+            Self::Multifd | Self::Zstd3 | Self::Zstd9 => Some(Virsh::ZstdTls),
+            Self::Parallel => Some(Virsh::Plain),
+        }
+    }
+
+    pub(super) fn is_stock(self) -> bool {
+        self.virsh().is_some()
+    }
+
+    /// Stock QEMU's level of zstd, unless that is its default.
+    pub(super) fn zstd_level(self) -> Option<u8> {
+        match self {
+            Self::Zstd3 => Some(3),
+            Self::Zstd9 => Some(9),
+            _ => None,
+        }
+    }
+
+    /// Its name under a bar.
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Rackferry => "Rackferry time",
+            Self::Bytes => "Rackferry bytes",
+            Self::Tls => "stock raw",
+            Self::Multifd => "stock zstd 1",
+            Self::Zstd3 => "stock zstd 3",
+            Self::Zstd9 => "stock zstd 9",
+            Self::Parallel => "stock no TLS",
+        }
+    }
 }
 
 impl fmt::Display for Method {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Rackferry => "Rackferry",
-            Self::Multifd => "multifd, zstd, TLS",
+            Self::Bytes => "Rackferry --prefer bytes",
+            Self::Tls => "multifd, TLS",
+            Self::Multifd => "multifd, zstd 1, TLS",
+            Self::Zstd3 => "multifd, zstd 3, TLS",
+            Self::Zstd9 => "multifd, zstd 9, TLS",
             Self::Parallel => "virsh --parallel",
         })
     }
@@ -33,7 +86,8 @@ pub struct Figures {
     pub method: Method,
     pub guests: Vec<&'static str>,
     pub load: Load,
-    /// Rate of the core link.
+    pub disks: Disks,
+    /// Rate of the core link, or `none`.
     pub core: String,
     /// By the link's counters, in both directions.
     pub core_bytes: u64,
@@ -42,15 +96,37 @@ pub struct Figures {
     /// What the target rack took from its images and storage.
     pub storage_bytes: Option<u64>,
     pub seconds: f64,
+    /// The rest of the run's time, since the end of the last run.
+    pub setup_seconds: f64,
     pub downtimes_ms: Vec<f64>,
     pub answers: Answers,
     /// Of small requests, until the first switchover.
     #[serde(skip)]
     pub copy_waits_ms: Vec<f64>,
+    pub copy_wait_p99_ms: f64,
     pub cpu: Cpu,
     /// What `rackferry assess` and `rackferry plan` printed before, if they ran.
     pub assessment: Value,
     pub forecast: Value,
+}
+
+impl fmt::Display for Figures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { method, load, disks, core, seconds, cpu, .. } = self;
+        let case = format!("{} {load:?} guests, {disks:?} disks, core {core}", self.guests.len());
+        write!(
+            f,
+            "{}: {method}: {} in {seconds:.1} s, waits {:.0} ms, downtime {:.0} ms, \
+             CPU time of agents + QEMUs {:.1} + {:.1} s, {} errors",
+            case.to_lowercase(),
+            bytes(self.core_bytes),
+            self.copy_wait_p99_ms,
+            Spread::of(self.downtimes_ms.iter().copied()).median,
+            cpu.agents_s,
+            cpu.qemu_s,
+            self.answers.errors.len(),
+        )
+    }
 }
 
 impl Figures {
@@ -59,7 +135,8 @@ impl Figures {
         let method = match self.method {
             Method::Rackferry => "rackferry",
             Method::Multifd => "stock_zstd",
-            Method::Parallel => "stock",
+            Method::Tls | Method::Parallel => "stock",
+            Method::Bytes | Method::Zstd3 | Method::Zstd9 => return None,
         };
         Some(self.assessment["core_bytes"][method].as_f64()? / self.core_bytes as f64)
     }

@@ -3,6 +3,8 @@
 mod bound;
 pub mod busy;
 mod figures;
+mod runs;
+mod summary;
 mod table;
 
 use std::fs;
@@ -14,16 +16,18 @@ use rackferry_test_support::Wait;
 use serde_json::Value;
 
 pub use figures::{Figures, Method};
+pub use runs::{Extras, Run, run_all};
+pub use summary::Summary;
 pub use table::{comparison, forecasts, tenants};
 
 use super::baseline::at_a_time;
-use super::evacuate::{MOVES, Sampler};
+use super::evacuate::{MOVES, Sampler, Spread};
 use super::limit;
 use crate::image::text;
 use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::real::data::Random;
-use crate::real::{Clients, Disks, Downtimes, GUESTS, Guest, Hosts, Load, Pace, SMALL, Virsh};
+use crate::real::{Clients, Disks, Downtimes, GUESTS, Guest, Hosts, Load, Pace, Virsh};
 use crate::{Host, Lab, Topology};
 
 /// In each rack.
@@ -32,6 +36,8 @@ const HOSTS: u8 = 2;
 const SETTLE: Duration = Duration::from_secs(5);
 const FORGOTTEN_WAIT: Duration = Duration::from_secs(60);
 const PUBLIC_WAIT: Duration = Duration::from_secs(600);
+/// Stands for a core link without a limit. Only the inventory gets this rate.
+pub const UNLIMITED: Rate = Rate::gbit(100);
 
 /// What leaves rack `a`, and how.
 #[derive(Clone, Debug)]
@@ -53,6 +59,11 @@ impl Case {
         Self { guests, load, core }
     }
 
+    /// The rate of the core link, as `--core` takes it.
+    pub fn link(&self) -> String {
+        if self.core == UNLIMITED { "none".into() } else { self.core.to_string() }
+    }
+
     fn names(&self) -> Vec<&'static str> {
         self.guests.iter().map(|guest| guest.name).collect()
     }
@@ -61,32 +72,6 @@ impl Case {
         let hosts = (1..=HOSTS).cycle().map(|number| lab.host("a", number));
         self.guests.iter().copied().zip(hosts).collect()
     }
-}
-
-/// Assesses the guests in a new lab, and moves them. Rackferry's site is set up in between, and
-/// plans at once.
-pub fn run(case: &Case, disks: Disks, method: Method) -> Result<Figures> {
-    let lab = Lab::up(&Topology::of(HOSTS))?;
-    let hosts = Hosts::start(&lab, disks)?;
-    let running = Running::start(&hosts, case)?;
-    let assessment = running.assess()?;
-    let figures = match method {
-        Method::Rackferry => {
-            let site = hosts.site(&case.guests)?;
-            // The tests, which move fewer guests, measure no time.
-            if disks == Disks::Shared && case.guests.len() > SMALL {
-                hosts.hash_backing_files(&case.guests)?;
-                wait_forgotten(&site, case.guests.len())?;
-            }
-            running.evacuate(&site)
-        }
-        Method::Multifd => running.virsh(method, Virsh::ZstdTls),
-        Method::Parallel => running.virsh(method, Virsh::Plain),
-    };
-    let figures = figures?;
-    let has_bound = method == Method::Rackferry && disks != Disks::Shared;
-    let bound_bytes = has_bound.then(|| bound(&hosts, &case.guests)).transpose()?;
-    Ok(Figures { assessment, bound_bytes, ..figures })
 }
 
 /// Moves the guests of so many tenants, whose base images are public.
@@ -100,7 +85,7 @@ pub fn of_tenants(case: &Case, disks: Disks, tenants: usize) -> Result<Figures> 
         let (agent, line) = (format!("agent-{}", host.name()), "public images are read");
         Wait::within(PUBLIC_WAIT).try_until(line, || Ok(lab.printed(&agent).contains(line)))?;
     }
-    Running::start(&hosts, case)?.plan_and_apply(&site)
+    Running::start(&hosts, case)?.plan_and_apply(&site, Method::Rackferry)
 }
 
 /// Evacuates rack `a`, which keeps its images, and restores it after so long. Returns the bytes of
@@ -156,7 +141,7 @@ pub fn series(cases: &[Case], progress: impl Fn(&Figures)) -> Result<Vec<Figures
     let hosts = Hosts::start(&lab, Disks::Shared)?;
     let site = hosts.site(&[])?;
     let one = |case: &Case| {
-        let figures = Running::start(&hosts, case)?.evacuate(&site)?;
+        let figures = Running::start(&hosts, case)?.evacuate(&site, Method::Rackferry)?;
         progress(&figures);
         case.guests.iter().try_for_each(|guest| hosts.remove(guest))?;
         wait_forgotten(&site, 0)?;
@@ -186,7 +171,10 @@ impl<'a> Running<'a> {
 
     fn paced(hosts: &'a Hosts<'a>, case: &'a Case, pace: Option<&Pace>) -> Result<Self> {
         let lab = hosts.lab();
-        lab.core().shape(case.core)?;
+        match case.core {
+            UNLIMITED => lab.core().unshape()?,
+            rate => lab.core().shape(rate)?,
+        }
         let downtimes = Downtimes::listen(hosts)?;
         let restore = |(guest, host)| hosts.restore(host, &guest);
         at_a_time(case.places(lab), HOSTS.into(), restore).into_iter().collect::<Result<()>>()?;
@@ -213,36 +201,42 @@ impl<'a> Running<'a> {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    fn evacuate(self, site: &Site<'_>) -> Result<Figures> {
+    fn evacuate(self, site: &Site<'_>, method: Method) -> Result<Figures> {
         limit::import_with(site, self.case.core)?;
-        self.plan_and_apply(site)
+        self.plan_and_apply(site, method)
     }
 
-    fn plan_and_apply(self, site: &Site<'_>) -> Result<Figures> {
+    fn plan_and_apply(self, site: &Site<'_>, method: Method) -> Result<Figures> {
         site.wait_listed(&self.case.names())?;
         let file = text(&site.lab().folder().join("plan.json"));
+        let prefer = if method == Method::Bytes { "--prefer=bytes" } else { "--prefer=time" };
         // Other QEMUs on this machine make the exit codes 4.
         let mut plan =
-            site.cli_outcome(&["plan", "a", "--to", "b", "--no-cordon", "--out", &file])?;
+            site.cli_outcome(&["plan", "a", "--to", "b", "--no-cordon", prefer, "--out", &file])?;
+        fs::write(site.lab().log_path("plan"), format!("{plan:#}"))?;
         ensure!(fs::exists(&file)?, "no plan: {plan}");
         let count = self.case.guests.len();
         let mut storage_bytes = None;
         let apply = || {
             let outcome = site.cli_outcome(&["apply", &file])?;
+            fs::write(site.lab().log_path("apply"), format!("{outcome:#}"))?;
             ensure!(outcome["totals"]["done"] == count, "{outcome:#}");
             storage_bytes = outcome["totals"]["saving"]["storage_bytes"].as_u64();
             Ok(())
         };
-        let figures = self.measure(Method::Rackferry, apply).inspect_err(|_| site.show_logs())?;
+        let figures = self.measure(method, apply).inspect_err(|_| site.show_logs())?;
         fs::remove_file(&file)?;
         let fallbacks = site.lab().fallbacks();
-        ensure!(fallbacks.is_empty(), "{fallbacks:#?}");
+        ensure!(fallbacks.is_empty(), "{figures}, but with fallbacks: {fallbacks:#?}");
         Ok(Figures { forecast: plan["forecast"].take(), storage_bytes, ..figures })
     }
 
     fn virsh(self, method: Method, how: Virsh) -> Result<Figures> {
         let hosts = self.hosts;
         let places = self.case.places(hosts.lab());
+        if let Some(level) = method.zstd_level() {
+            places.iter().try_for_each(|(guest, host)| hosts.set_zstd_level(host, guest, level))?;
+        }
         let migrate = |(guest, from): (Guest, &Host)| {
             hosts.migrate(&guest, from, hosts.lab().host("b", from.number), how)
         };
@@ -268,12 +262,16 @@ impl<'a> Running<'a> {
             |vm: &&str| self.downtimes.last_ms(vm).with_context(|| format!("{vm} has not moved"));
         let switchover = guests.iter().filter_map(|vm| self.downtimes.last_stop(vm)).min();
         let during = answers.waits_ms.iter().filter(|(_, end)| Some(*end) < switchover);
+        let copy_waits_ms: Vec<f64> = during.map(|(wait, _)| *wait).collect();
         Ok(Figures {
-            copy_waits_ms: during.map(|(wait, _)| *wait).collect(),
+            copy_wait_p99_ms: Spread::of(copy_waits_ms.iter().copied()).p99,
+            copy_waits_ms,
+            setup_seconds: 0.0,
             storage_bytes: None,
             method,
             load: self.case.load,
-            core: self.case.core.to_string(),
+            disks: self.hosts.disks(),
+            core: self.case.link(),
             downtimes_ms: guests.iter().map(downtime).collect::<Result<_>>()?,
             guests,
             core_bytes,

@@ -44,7 +44,7 @@ pub fn comparison(all: &[Figures]) -> String {
     row("plan: bytes over those sent", &|one| ratio(one.planned_over_sent()));
     row("plan: time", &planned_time);
     let methods = ratios::by_method(all, |one| one.method);
-    format!("{table}\n{}", ratios::describe(&methods, |it| it != Method::Rackferry, &MEASURES))
+    format!("{table}\n{}", ratios::describe(&methods, Method::is_stock, &MEASURES))
 }
 
 /// The guests in one dedup domain, and in so many.

@@ -54,6 +54,25 @@ impl<'a> Site<'a> {
         Ok(site)
     }
 
+    /// Deletes the certificates, the state and the logs of a site that has ended, so that the lab's
+    /// next site is a new one.
+    pub fn erase(lab: &Lab) -> Result<()> {
+        let mut folders = vec![CA.to_owned()];
+        let mut logs = vec!["plan".to_owned(), "apply".to_owned()];
+        for seat in lab.seats() {
+            folders.push(seat.name());
+            logs.push(seat.name());
+        }
+        for host in lab.hosts() {
+            folders.push(format!("{}/state", host.name()));
+            logs.push(format!("agent-{}", host.name()));
+        }
+        let folders = folders.iter().map(|name| lab.folder().join(name));
+        folders.filter(|folder| folder.exists()).try_for_each(fs::remove_dir_all)?;
+        let logs = logs.iter().map(|name| lab.log_path(name));
+        Ok(logs.filter(|log| log.exists()).try_for_each(fs::remove_file)?)
+    }
+
     /// The lab it lives in.
     pub fn lab(&self) -> &'a Lab {
         self.lab

@@ -1,0 +1,226 @@
+//! The medians of many runs, and Rackferry's ratios over stock QEMU: as Markdown and as a chart.
+
+use std::path::Path;
+
+use anyhow::Result;
+use comfy_table::{Table, presets};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Method;
+use crate::bench::chart::{self, Bar};
+use crate::bench::evacuate::{Spread, bytes};
+use crate::bench::ratios::by_method;
+
+const ROW_HEIGHT: u32 = 280;
+
+/// What a summary takes from the JSON of [`Figures`](super::Figures).
+#[derive(Deserialize)]
+struct Record {
+    method: Method,
+    guests: Vec<String>,
+    disks: String,
+    load: String,
+    core: String,
+    core_bytes: f64,
+    seconds: f64,
+    downtimes_ms: Vec<f64>,
+    copy_wait_p99_ms: f64,
+    cpu: CpuRecord,
+}
+
+#[derive(Deserialize)]
+struct CpuRecord {
+    agents_s: f64,
+    qemu_s: f64,
+}
+
+impl Record {
+    fn case(&self) -> String {
+        let Self { guests, load, disks, core, .. } = self;
+        let link = if core == "none" { "no limit" } else { core.as_str() };
+        format!("{} {load} guests, {disks} disks, {link}", guests.len())
+    }
+}
+
+/// Of one method in one case.
+struct Medians {
+    method: Method,
+    runs: usize,
+    core_bytes: f64,
+    seconds: f64,
+    wait_ms: f64,
+    downtime_ms: f64,
+    agents_s: f64,
+    qemu_s: f64,
+}
+
+impl Medians {
+    fn of(method: Method, runs: &[&Record]) -> Self {
+        let median =
+            |figure: fn(&Record) -> f64| Spread::of(runs.iter().copied().map(figure)).median;
+        Self {
+            method,
+            runs: runs.len(),
+            core_bytes: median(|run| run.core_bytes),
+            seconds: median(|run| run.seconds),
+            wait_ms: median(|run| run.copy_wait_p99_ms),
+            downtime_ms: median(|run| Spread::of(run.downtimes_ms.iter().copied()).median),
+            agents_s: median(|run| run.cpu.agents_s),
+            qemu_s: median(|run| run.cpu.qemu_s),
+        }
+    }
+}
+
+/// Each case with its methods.
+pub struct Summary(Vec<(String, Vec<Medians>)>);
+
+impl Summary {
+    /// Reads the JSON of runs: any sequence of single runs and of arrays of them.
+    pub fn read(json: &str) -> Result<Self> {
+        let mut records = Vec::<Record>::new();
+        for value in serde_json::Deserializer::from_str(json).into_iter::<Value>() {
+            match value? {
+                many @ Value::Array(_) => records.extend(Vec::<Record>::deserialize(many)?),
+                one => records.push(Record::deserialize(one)?),
+            }
+        }
+        let case = |(case, mut runs): (String, Vec<&Record>)| {
+            runs.sort_by_key(|run| run.method);
+            let methods = runs.chunk_by(|one, other| one.method == other.method);
+            let medians: Vec<_> = methods.map(|runs| Medians::of(runs[0].method, runs)).collect();
+            (case, medians)
+        };
+        Ok(Self(by_method(&records, Record::case).into_iter().map(case).collect()))
+    }
+
+    /// The medians of each method.
+    pub fn figures(&self) -> String {
+        let mut table = Table::new();
+        table.load_preset(presets::ASCII_MARKDOWN).set_header([
+            "case",
+            "method",
+            "runs",
+            "core link",
+            "time",
+            "waits in the copy, 99th percentile",
+            "median downtime",
+            "CPU time of agents + QEMUs",
+        ]);
+        for (case, methods) in &self.0 {
+            table.add_rows(methods.iter().enumerate().map(|(line, one)| {
+                [
+                    if line == 0 { case.clone() } else { String::new() },
+                    one.method.to_string(),
+                    one.runs.to_string(),
+                    bytes(one.core_bytes as u64),
+                    format!("{:.1} s", one.seconds),
+                    format!("{:.0} ms", one.wait_ms),
+                    format!("{:.0} ms", one.downtime_ms),
+                    format!("{:.1} + {:.1} s", one.agents_s, one.qemu_s),
+                ]
+            }));
+        }
+        table.to_string()
+    }
+
+    /// Rackferry's medians over stock QEMU's. The best is the fastest setting with TLS that has run.
+    pub fn ratios(&self) -> String {
+        let mut table = Table::new();
+        table.load_preset(presets::ASCII_MARKDOWN).set_header([
+            "case",
+            "method",
+            "best stock",
+            "time over the best",
+            "over zstd 1",
+            "over zstd 9",
+            "bytes over the best",
+            "over no compression",
+            "over zstd 9",
+            "waits over the best",
+            "downtime over the best",
+            "CPU time over the best",
+        ]);
+        for (case, methods) in &self.0 {
+            let ours = methods.iter().filter(|one| !one.method.is_stock());
+            table.add_rows(ours.map(|one| ratios(case, one, methods)));
+        }
+        table.to_string()
+    }
+
+    /// Writes an SVG file.
+    pub fn chart(&self, path: &Path) -> Result<()> {
+        let bar = |one: &Medians| Bar {
+            name: one.method.label().into(),
+            is_stock: one.method.is_stock(),
+            core_bytes: one.core_bytes,
+            seconds: one.seconds,
+        };
+        let mut cases: Vec<(String, Vec<Bar>)> = Vec::new();
+        for (case, methods) in &self.0 {
+            cases.push((case.clone(), methods.iter().map(bar).collect()));
+        }
+        chart::draw(path, ROW_HEIGHT, &cases)
+    }
+}
+
+/// A line of [`Summary::ratios`]. A setting that has not run leaves its cells empty.
+fn ratios(case: &str, ours: &Medians, all: &[Medians]) -> [String; 12] {
+    let with_tls = all.iter().filter(|it| it.method.is_stock() && it.method != Method::Parallel);
+    let best = with_tls.min_by(|one, other| one.seconds.total_cmp(&other.seconds));
+    let of = |method: Method| all.iter().find(|it| it.method == method);
+    let over = |stock: Option<&Medians>, figure: fn(&Medians) -> f64| {
+        stock.map(|stock| format!("{:.2}", figure(ours) / figure(stock))).unwrap_or_default()
+    };
+    [
+        case.to_owned(),
+        ours.method.to_string(),
+        best.map(|it| it.method.to_string()).unwrap_or_default(),
+        over(best, |it| it.seconds),
+        over(of(Method::Multifd), |it| it.seconds),
+        over(of(Method::Zstd9), |it| it.seconds),
+        over(best, |it| it.core_bytes),
+        over(of(Method::Tls), |it| it.core_bytes),
+        over(of(Method::Zstd9), |it| it.core_bytes),
+        over(best, |it| it.wait_ms),
+        over(best, |it| it.downtime_ms),
+        over(best, |it| it.agents_s + it.qemu_s),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn run(method: &str, core: &str, seconds: f64, core_bytes: u64) -> Value {
+        json!({
+            "method": method, "guests": ["pg-1"], "disks": "shared", "load": "idle", "core": core,
+            "core_bytes": core_bytes, "seconds": seconds, "downtimes_ms": [100.0],
+            "copy_wait_p99_ms": 10.0, "cpu": {"agents_s": 1.0, "qemu_s": 1.0},
+        })
+    }
+
+    #[test]
+    fn ratios_are_of_medians_over_the_fastest_setting_with_tls_on_the_same_link() {
+        let array = json!([
+            run("parallel", "1gbit", 1.0, 400),
+            run("rackferry", "1gbit", 9.0, 200),
+            run("tls", "1gbit", 10.0, 400),
+            run("multifd", "1gbit", 20.0, 100),
+            run("zstd3", "none", 2.0, 100),
+        ]);
+        let [second, third] = [8.0, 1.0].map(|seconds| run("rackferry", "1gbit", seconds, 200));
+        let summary = Summary::read(&format!("{array:#}\n{second}\n{third}\n")).unwrap();
+        let table = summary.ratios();
+        let lines: Vec<_> = table.lines().skip(2).collect();
+        assert_eq!(lines.len(), 1, "{table}");
+        let cells: Vec<_> = lines[0].split('|').map(str::trim).collect();
+        assert_eq!(cells[3..10], ["multifd, TLS", "0.80", "0.40", "", "0.50", "0.50", ""]);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        summary.chart(file.path()).unwrap();
+        let svg = std::fs::read_to_string(file.path()).unwrap();
+        assert!(svg.contains("1 idle guests, shared disks, no limit"), "{svg}");
+    }
+}
