@@ -296,3 +296,6 @@ impl Batch {
         contents.filter(move |(at, _)| self.head.noise.has(*at) == is_noise).map(|(_, page)| page)
     }
 }
+
+#[cfg(test)]
+mod tests;
