@@ -51,14 +51,16 @@ fn assess(output: &str, hosts: &[Value]) -> (i32, String) {
     (ran.status.code().unwrap(), String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap())
 }
 
+/// Whole GiB. With `--prefer bytes`, the pages of one VM take 1.6 of them.
 fn gib(hosts: &[Value]) -> [u64; 3] {
     let report: Value = serde_json::from_str(&assess("json", hosts).1).unwrap();
-    ["stock", "stock_zstd", "rackferry"].map(|by| report["core_bytes"][by].as_u64().unwrap() / GIB)
+    ["stock", "stock_zstd", "prefer_bytes"]
+        .map(|by| report["core_bytes"][by].as_u64().unwrap() / GIB)
 }
 
 #[test]
 fn pages_that_hosts_share_count_once_in_any_order() {
-    assert_eq!(gib(&[host("a"), host("bb")]), [8, 4, 2]);
+    assert_eq!(gib(&[host("a"), host("bb")]), [8, 4, 1]);
     assert_eq!(
         assess("table", &[host("a"), host("bb")]),
         assess("table", &[host("bb"), host("a")])
@@ -67,7 +69,7 @@ fn pages_that_hosts_share_count_once_in_any_order() {
 
 #[test]
 fn a_vm_that_moved_between_the_samples_shares_nothing_with_itself() {
-    assert_eq!(gib(&[host("a"), with(host("bb"), "/vms/0/uuid", json!("a"))]), [4, 2, 2]);
+    assert_eq!(gib(&[host("a"), with(host("bb"), "/vms/0/uuid", json!("a"))]), [4, 2, 1]);
 }
 
 #[test]
@@ -82,7 +84,7 @@ fn a_vm_that_cannot_move_is_explained_and_not_counted() {
     let hosts = [host("a"), with(host("bb"), "/vms/0/findings", findings)];
     let (code, text) = assess("table", &hosts);
     assert!(code == 3 && text.contains("db on bb: it has a GPU\n  fix: unplug it"), "{text}");
-    assert_eq!(gib(&hosts), [4, 2, 2]);
+    assert_eq!(gib(&hosts), [4, 2, 1]);
 }
 
 #[test]
@@ -100,6 +102,31 @@ fn the_disks_of_a_shut_off_domain_count_and_stock_has_a_time() {
     assert!(seconds.as_f64().unwrap() > 14.0 * GIB as f64 / 1.25e9, "{report:#}");
     let (code, text) = assess("table", &hosts);
     assert!(code == 0 && text.contains("shut off") && !text.contains("not checked"), "{text}");
+}
+
+#[test]
+fn page_cache_counts_unless_shared_storage_is_beside_the_core() {
+    let report = |host: &Value| -> Value {
+        serde_json::from_str(&assess("json", std::slice::from_ref(host)).1).unwrap()
+    };
+    let mut cached = host("a");
+    let before = report(&cached);
+    assert!(before["storage_beside_core"].is_null(), "{before:#}");
+    // Its image holds three quarters of its pages.
+    let mut sketch = SketchBuilder::new(SketchKey::new(&DomainKey([1; 32]), 7), 10);
+    (257..=2048_u128).for_each(|number| sketch.insert(&Digest(number.to_be_bytes()), 2048));
+    let sketch = sketch.finish().encode();
+    cached["vms"][0]["storage_scan"] = json!([2 << 20, {
+        "zero_pages": 0, "distinct_pages": 0, "threshold_bits": 10,
+        "tokens": BASE64_STANDARD.encode(sketch.tokens),
+        "sizes": BASE64_STANDARD.encode(sketch.sizes),
+    }]);
+    let after = report(&cached);
+    assert_eq!(after["core_bytes"], before["core_bytes"]);
+    let near = after["storage_beside_core"]["prefer_bytes_core_bytes"].as_f64().unwrap();
+    let part = near / after["core_bytes"]["prefer_bytes"].as_f64().unwrap();
+    assert!((0.25..0.27).contains(&part), "{after:#}");
+    assert!(assess("table", &[cached]).1.contains("shared storage without this link"));
 }
 
 #[test]

@@ -9,6 +9,8 @@ use crate::{Ending, Guest, Rates, forecast};
 /// What a host whose cores are not known gets through, guest bytes per second, of all its migrations
 /// together. What hosts really do is learned.
 pub const HOST_RATE: f64 = pipelines::RATE;
+/// What such a host packs for a migration, guest bytes per second.
+pub(crate) const PACKING_RATE: f64 = HOST_RATE;
 /// What a path carries of which nothing is known: 10 Gbit/s, bytes per second.
 pub const LINK_RATE: f64 = 1.25e9;
 
@@ -26,6 +28,6 @@ pub(crate) fn vm_rate(memory_bytes: u64, cores: u32) -> f64 {
 /// bring? Then it is what its guest writes that counts.
 pub fn diverges(memory_bytes: u64, content: &VmContent, options: &MoveOptions) -> bool {
     let guest = Guest::known(memory_bytes, content, Estimate::default());
-    let rates = Rates { link: LINK_RATE, host: HOST_RATE };
+    let rates = Rates { link: LINK_RATE, host: HOST_RATE, packing: f64::INFINITY };
     forecast(&guest, rates, options).ending != Ending::Converges
 }

@@ -14,7 +14,7 @@ use rackferry_model::{
 };
 use rackferry_planner::Memories;
 
-use crate::{Ending, Measurements, PlanForecast, Planning, windows};
+use crate::{Ending, Measurements, PlanForecast, Planning, Rung, windows};
 
 /// Sampled hosts and their VMs.
 #[derive(Debug, Default)]
@@ -23,8 +23,12 @@ pub struct Assessment {
     cpus: BTreeMap<HostName, Cpus>,
     targets: Vec<HostName>,
     vms: BTreeMap<VmName, AssessedVm>,
-    /// While stock QEMU is forecast, which sends disks raw.
-    hides_disks: bool,
+    /// The contents of images on shared storage.
+    storage: Vec<Arc<VmContent>>,
+    /// While stock QEMU is forecast, which sends disks raw and has one level of zstd.
+    is_stock: bool,
+    /// While the targets are taken to read `storage` without the link.
+    is_storage_near: bool,
 }
 
 #[derive(Debug)]
@@ -45,17 +49,27 @@ impl AssessedVm {
     }
 }
 
-/// The same evacuation by three methods.
+/// An evacuation by Rackferry with `--prefer time` and with `--prefer bytes`.
+#[derive(Debug)]
+pub struct Modes {
+    pub time: PlanForecast,
+    pub bytes: PlanForecast,
+}
+
+/// The same evacuation by four methods.
 #[derive(Debug)]
 pub struct Comparison {
     /// QEMU sends all pages but zeros as they are.
     pub stock: PlanForecast,
-    /// QEMU's multifd with zstd.
+    /// QEMU's multifd with zstd at level 1.
     pub stock_zstd: PlanForecast,
-    pub rackferry: PlanForecast,
-    /// VMs that would not converge by some method, and how each of the three would end. Their
+    pub rackferry: Modes,
+    /// The same if the targets reach shared storage without the link; none if no image was read
+    /// there.
+    pub beside_storage: Option<Modes>,
+    /// VMs that would not converge by some method, and how each of the four would end. Their
     /// memory counts once for all methods, as endless passes would outweigh all other VMs.
-    pub busy: BTreeMap<VmName, [Ending; 3]>,
+    pub busy: BTreeMap<VmName, [Ending; 4]>,
 }
 
 impl Assessment {
@@ -63,6 +77,8 @@ impl Assessment {
     pub fn add_host(&mut self, cpus: Cpus) -> HostName {
         let name = |side| HostName::from(format!("{side}-{}", self.targets.len()).as_str());
         let [source, target] = ["source", "target"].map(name);
+        // A quota of the program that took the sample says nothing about an agent's.
+        let cpus = Cpus { agent_cores: None, ..cpus };
         let empty = Cpus { kernel: !cpus.kernel, idle_cores: cpus.cores.into(), ..cpus };
         self.cpus.extend([(source.clone(), cpus), (target.clone(), empty)]);
         self.targets.push(target);
@@ -79,40 +95,55 @@ impl Assessment {
         name
     }
 
+    /// Adds the contents of images on shared storage.
+    pub fn add_storage(&mut self, images: Arc<VmContent>) {
+        self.storage.push(images);
+    }
+
     /// `link` is in bytes per second.
     pub fn compare(mut self, link: u64) -> Result<Comparison, Refusal> {
         let first = self.forecasts(link)?;
         let mut busy = BTreeMap::new();
         for (name, vm) in &mut self.vms {
             let endings = first.each_ref().map(|plan| plan.vms[name].forecast.ending);
-            if endings != [Ending::Converges; 3] {
+            if endings != [Ending::Converges; 4] {
                 busy.insert(name.clone(), endings);
                 vm.ignore_writes();
             }
         }
-        let [stock, stock_zstd, rackferry] =
+        let [stock, stock_zstd, time, bytes] =
             if busy.is_empty() { first } else { self.forecasts(link)? };
-        Ok(Comparison { stock, stock_zstd, rackferry, busy })
+        let mut beside_storage = None;
+        if !self.storage.is_empty() {
+            self.is_storage_near = true;
+            let time = self.forecast(link, Dedup::Rack, Compress::Zstd)?;
+            let bytes = self.forecast(link, Dedup::Rack, Compress::Always)?;
+            beside_storage = Some(Modes { time, bytes });
+        }
+        Ok(Comparison { stock, stock_zstd, rackferry: Modes { time, bytes }, beside_storage, busy })
     }
 
-    fn forecasts(&mut self, link: u64) -> Result<[PlanForecast; 3], Refusal> {
-        let mut forecast = |options: MoveOptions| {
-            let dedup = options.dedup;
-            self.hides_disks = dedup == Dedup::Off;
-            let planning = Planning {
-                memories: &*self,
-                by_content: true,
-                dedup,
-                calibration: Default::default(),
-            };
-            planning.plan(self.survey(link, options), false).map(|(_, forecast)| forecast)
-        };
-        let stock = |compress| MoveOptions { dedup: Dedup::Off, compress, ..Default::default() };
+    fn forecasts(&mut self, link: u64) -> Result<[PlanForecast; 4], Refusal> {
         Ok([
-            forecast(stock(Compress::Off))?,
-            forecast(stock(Compress::Always))?,
-            forecast(MoveOptions::default())?,
+            self.forecast(link, Dedup::Off, Compress::Off)?,
+            self.forecast(link, Dedup::Off, Compress::Always)?,
+            self.forecast(link, Dedup::Rack, Compress::Zstd)?,
+            self.forecast(link, Dedup::Rack, Compress::Always)?,
         ])
+    }
+
+    /// Without deduplication it is that of stock QEMU.
+    fn forecast(
+        &mut self,
+        link: u64,
+        dedup: Dedup,
+        compress: Compress,
+    ) -> Result<PlanForecast, Refusal> {
+        self.is_stock = dedup == Dedup::Off;
+        let calibration = Default::default();
+        let planning = Planning { memories: &*self, by_content: true, dedup, calibration };
+        let survey = self.survey(link, MoveOptions { dedup, compress, ..Default::default() });
+        planning.plan(survey, false).map(|(_, forecast)| forecast)
     }
 
     fn survey(&self, link: u64, options: MoveOptions) -> Survey {
@@ -163,7 +194,13 @@ impl Memories for Assessment {
     }
 
     fn disks(&self, vm: &VmName) -> Option<Arc<VmContent>> {
-        self.vms.get(vm)?.disks.clone().filter(|_| !self.hides_disks)
+        self.vms.get(vm)?.disks.clone().filter(|_| !self.is_stock)
+    }
+
+    /// One host offers them to its whole rack.
+    fn images(&self, host: &HostName) -> Vec<Arc<VmContent>> {
+        let offers = self.is_storage_near && self.targets.first() == Some(host);
+        if offers { self.storage.clone() } else { Vec::new() }
     }
 }
 
@@ -174,6 +211,10 @@ impl Measurements for Assessment {
 
     fn cpus(&self, host: &HostName) -> Option<Cpus> {
         self.cpus.get(host).cloned()
+    }
+
+    fn only_rung(&self) -> Option<Rung> {
+        self.is_stock.then_some(Rung::Zstd1)
     }
 }
 
@@ -186,6 +227,10 @@ mod tests {
 
     /// Two hosts with two idle VMs of 16 GiB each: half of that is in use, and shrinks to 2 GiB.
     fn compare(link: u64, cpus: impl Fn(u32) -> Cpus) -> Comparison {
+        assessment(cpus).compare(link).unwrap()
+    }
+
+    fn assessment(cpus: impl Fn(u32) -> Cpus) -> Assessment {
         let mut assessment = Assessment::default();
         let hosts = [0, 1].map(|number| assessment.add_host(cpus(number)));
         for host in hosts.iter().chain(&hosts) {
@@ -204,7 +249,7 @@ mod tests {
                 disks: None,
             });
         }
-        assessment.compare(link).unwrap()
+        assessment
     }
 
     fn idle(kernel: u32, cores: u32) -> Cpus {
@@ -212,26 +257,47 @@ mod tests {
     }
 
     fn gib(forecast: &PlanForecast) -> f64 {
-        (forecast.all.core_bytes.expected / f64::from(1 << 30)).round()
+        (forecast.all.core_bytes.expected / f64::from(1 << 30) * 2.0).round() / 2.0
     }
 
     #[test]
     fn a_sample_alone_gives_the_bytes_of_each_method() {
         let all = compare(GBIT, |kernel| idle(kernel, 32));
-        assert_eq!([&all.stock, &all.stock_zstd, &all.rackferry].map(gib), [32.0, 8.0, 7.0]);
-        assert_eq!(all.rackferry.bottleneck, Bottleneck::Link);
+        let Modes { time, bytes } = &all.rackferry;
+        assert_eq!([&all.stock, &all.stock_zstd, time, bytes].map(gib), [32.0, 8.0, 4.5, 4.5]);
+        assert_eq!((time.bottleneck, time.rung), (Bottleneck::Link, Some(Rung::Zstd9)));
     }
 
     #[test]
     fn only_hosts_with_cores_to_spare_compress_for_a_fast_link() {
-        let sent = |cores| gib(&compare(40 * GBIT, |kernel| idle(kernel, cores)).rackferry);
-        assert!(sent(64) == 7.0 && sent(2) > 10.0, "{} {}", sent(64), sent(2));
+        let [many, few] = [64, 2].map(|cores| compare(10 * GBIT, |it| idle(it, cores)).rackferry);
+        let sent = [&many.time, &few.time, &few.bytes].map(gib);
+        assert!(sent[0] < 10.0 && sent[1] > 14.0 && sent[2] == 4.5, "{sent:?}");
+    }
+
+    #[test]
+    fn a_plan_says_what_preferring_bytes_would_change() {
+        let Modes { time, bytes } = compare(10 * GBIT, |kernel| idle(kernel, 2)).rackferry;
+        let said = time.thriftiest.unwrap();
+        assert_eq!(said.saved_bytes, time.all.core_bytes.expected - bytes.all.core_bytes.expected);
+        assert_eq!(said.more_seconds, bytes.all.seconds.expected - time.all.seconds.expected);
+    }
+
+    #[test]
+    fn agents_with_half_a_core_take_about_twice_as_long_as_with_one() {
+        let seconds = |quota| {
+            let mut all = assessment(|kernel| idle(kernel, 32));
+            all.cpus.values_mut().for_each(|cpus| cpus.agent_cores = quota);
+            all.forecast(100 * GBIT, Dedup::Rack, Compress::Zstd).unwrap().all.seconds.expected
+        };
+        let [free, one, half] = [None, Some(1.0), Some(0.5)].map(seconds);
+        assert!(one > free * 2.0 && (1.9..2.0).contains(&(half / one)), "{free} {one} {half}");
     }
 
     #[test]
     fn slow_busy_or_shared_cpus_take_longer() {
         let seconds = |cpus: &dyn Fn(u32) -> Cpus| {
-            let forecast = compare(100 * GBIT, cpus).rackferry;
+            let forecast = compare(100 * GBIT, cpus).rackferry.time;
             assert_eq!(forecast.bottleneck, Bottleneck::Hosts);
             forecast.all.seconds.expected
         };

@@ -1,10 +1,9 @@
 //! Memory statistics of a VM before its migration.
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE, VmContent};
-use rackferry_migrator_protocol::session::shortage;
 use rackferry_model::sample::MemorySample;
 
-use crate::{Writes, windows};
+use crate::{Rung, Writes, windows};
 
 /// Bytes on the core link of a page that is named and not sent.
 pub const REFERENCE_BYTES: f64 = 20.0;
@@ -26,7 +25,8 @@ fn page_bytes(sample: &MemorySample) -> f64 {
     }
 }
 
-/// What is known of a VM's memory, and what of it the target lacks.
+/// What is known of a VM's memory, and what of it the target lacks. Compressed sizes are those
+/// of zstd at level 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Guest {
     /// Pages of guest memory.
@@ -40,9 +40,10 @@ pub struct Guest {
     pub page_bytes: f64,
     /// What the guest writes.
     pub writes: Writes,
-    /// Cores of its host that compress its pages. Each counts for more if the hosts are slower than
-    /// the link, as it need only keep up with them.
-    pub compressors: f64,
+    /// The part of `new_bytes` that a search for similar pages saves.
+    pub similar: f64,
+    /// The rung of a sender that has no ladder, if it compresses: stock QEMU, or a simulated one.
+    pub only_rung: Option<Rung>,
 }
 
 impl Guest {
@@ -55,7 +56,8 @@ impl Guest {
             new_bytes: UNKNOWN_SHARE * memory_bytes as f64,
             page_bytes: UNKNOWN_PAGE_BYTES,
             writes: Writes::steady(pages * UNKNOWN_WRITES),
-            compressors: 1.0,
+            similar: 0.0,
+            only_rung: None,
         }
     }
 
@@ -81,7 +83,8 @@ impl Guest {
             page_bytes,
             writes: Writes::fit(&content.dirty_windows)
                 .unwrap_or(Writes::steady(pages * UNKNOWN_WRITES)),
-            compressors: 1.0,
+            similar: 0.0,
+            only_rung: None,
         }
     }
 
@@ -107,37 +110,5 @@ impl Guest {
         let bytes = filled * page_bytes(sample);
         let more = Estimate { expected: bytes, low: 0.0, high: bytes };
         Self { new_bytes: [self.new_bytes, more].into_iter().sum(), ..self }
-    }
-
-    /// See [`shortage::room`].
-    pub(crate) fn room(&self, link: f64) -> f64 {
-        shortage::room(link / self.compressors, self.new_bytes.expected / self.page_bytes)
-    }
-
-    /// The same VM after others to which `part` of its new contents is similar: over a short link
-    /// only differences cross. The fewer pages sessions compress for a `link` of so many bytes per
-    /// second, the less do they look for that.
-    #[must_use]
-    pub fn resembling(self, part: f64, link: f64) -> Self {
-        let fewest = Self { new_bytes: self.new_bytes * (1.0 - part), ..self };
-        let beyond_whole = fewest.room(link) * self.page_bytes / PAGE_SIZE as f64;
-        let sent = ((1.0 - part) * beyond_whole.max(1.0)).min(1.0);
-        let similar = self.new_bytes.expected * (1.0 - sent) / self.page_bytes;
-        let references = self.references + similar;
-        Self { references, new_bytes: self.new_bytes * sent, ..self }
-    }
-
-    /// The same VM with so many of its pages sent as they are that it sends up to so many `times`
-    /// the bytes.
-    #[must_use]
-    pub fn enlarged(self, times: f64) -> Self {
-        let times = times.min(PAGE_SIZE as f64 / self.page_bytes).max(1.0);
-        // What does not shrink is no larger as it is.
-        let memory = self.pages * PAGE_SIZE as f64;
-        let larger = |bytes: f64| (bytes * times).min(memory.max(bytes));
-        let Estimate { expected, low, high } = self.new_bytes;
-        let new_bytes =
-            Estimate { expected: larger(expected), low: larger(low), high: larger(high) };
-        Self { new_bytes, page_bytes: self.page_bytes * times, ..self }
     }
 }

@@ -4,7 +4,7 @@
 //!   writes were counted.
 //! * [`Guest`]: what is known of a VM's memory, and what of it the target rack lacks.
 //! * [`forecast()`]: one migration, pass by pass, judged by the rule that sessions themselves go
-//!   by.
+//!   by, and compressed as hard as its link and its hosts make them.
 //! * [`diverges()`]: whether a VM is not expected to converge even if it moves alone.
 //! * [`timetable()`]: many migrations that share links and hosts: when each begins and ends.
 //! * [`PlanForecast`]: a whole evacuation; [`Planning`] chooses among plans by their forecasts.
@@ -25,13 +25,14 @@ mod guest;
 mod largest;
 mod measurements;
 mod migration;
+mod mix;
 mod plan;
 mod sharing;
 mod timetable;
 mod writes;
 
 pub use alone::{HOST_RATE, LINK_RATE, diverges};
-pub use assessment::{AssessedVm, Assessment, Comparison};
+pub use assessment::{AssessedVm, Assessment, Comparison, Modes};
 pub use calibration::{Calibration, Measured};
 pub use countdown::{Countdown, TimeLeft, Transfer};
 pub use guest::{Guest, REFERENCE_BYTES};
@@ -42,6 +43,7 @@ pub use plan::{
     Bottleneck, Busiest, Class, PlanForecast, Planning, Thriftiest, UNREAD, VmForecast, core_bytes,
 };
 pub use rackferry_dedup_index::Estimate;
+pub use rackferry_migrator_protocol::session::ladder::Rung;
 pub use sharing::{Common, RackSharing, Sharing, common};
 pub use timetable::{Job, Site, Span, timetable};
 pub use writes::Writes;

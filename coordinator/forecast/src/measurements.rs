@@ -9,6 +9,8 @@ use rackferry_model::{
 };
 use rackferry_planner::Memories;
 
+use crate::Rung;
+
 /// A base image that crosses if a target rack lacks it, and that the sketches of these VMs omit.
 #[derive(Clone, Debug)]
 pub struct UnreadBase {
@@ -27,6 +29,11 @@ pub trait Measurements: Memories {
     }
 
     fn cpus(&self, _host: &HostName) -> Option<Cpus> {
+        None
+    }
+
+    /// See [`crate::Guest::only_rung`].
+    fn only_rung(&self) -> Option<Rung> {
         None
     }
 }

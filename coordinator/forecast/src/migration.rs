@@ -1,12 +1,13 @@
 //! Forecast of one migration, pass by pass, with the stop rule of real sessions.
 //!
-//! > V0 = contents the target lacks + references,  T0 = max(V0 / link, memory / host)
-//! > V(i+1) = g(T(i)) pages at their compressed size,  T(i+1) = max(V(i+1) / link, g(T(i)) / host)
+//! The first pass sends the contents that the target lacks, and references for the rest. Each later
+//! one sends what the guest wrote during the one before. A pass takes as long as the slower of link
+//! and hosts, on the rungs that [`Pass::mix`] expects.
 //!
 //! The rule is the session's own code ([`predict`], [`Convergence`]), so a forecast knows of raised
 //! limits and of migrations that are given up as soon as sessions do.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE};
 use rackferry_migrator_protocol::session::{
@@ -15,7 +16,8 @@ use rackferry_migrator_protocol::session::{
 };
 use rackferry_model::{Compress, MoveOptions};
 
-use crate::{Guest, REFERENCE_BYTES};
+use crate::mix::{Mix, Pass};
+use crate::{Guest, REFERENCE_BYTES, Rung};
 
 /// What every migration takes beside its copy, seconds: its target is prepared, its VM switches
 /// over, both sides end.
@@ -24,6 +26,8 @@ pub const FIXED_SECONDS: f64 = 1.5;
 const PASS_SECONDS_MIN: f64 = 0.06;
 /// What a busy guest may write more, and a calm one less, than when it was counted.
 const WRITES_OFF: f64 = 1.5;
+/// Where hosts have measured their CPUs, work and fixed times may be so many times more or less.
+pub(crate) const HOSTS_OFF: f64 = 1.5;
 /// What a stop may take longer or shorter than its bytes say: devices differ, and how much time
 /// hosts have for them.
 const STOP_OFF: f64 = 4.0;
@@ -45,8 +49,16 @@ const RATE_MAX: f64 = 1e12;
 pub struct Rates {
     /// What the links between the racks carry for it, bytes per second.
     pub link: f64,
-    /// What its hosts get through, guest bytes per second.
+    /// What its hosts get through, guest bytes per second, before they pack and send any.
     pub host: f64,
+    /// What their cores pack with zstd at level 1, guest bytes per second, if they do nothing else.
+    pub packing: f64,
+}
+
+impl Rates {
+    fn above_zero(self) -> Self {
+        Self { link: self.link.max(1.0), host: self.host.max(1.0), packing: self.packing.max(1.0) }
+    }
 }
 
 /// How the copy of a VM will end.
@@ -78,6 +90,50 @@ pub struct Forecast {
     pub ending: Ending,
 }
 
+/// One assumption about what is not known exactly.
+#[derive(Clone, Copy)]
+struct Case {
+    new_bytes: fn(&Estimate) -> f64,
+    /// Times the writes that were counted.
+    writes: f64,
+    /// Rungs are chosen as if the hosts were so many times slower.
+    slower: f64,
+    /// No higher rung saves more.
+    top: Rung,
+}
+
+const EXPECTED: Case =
+    Case { new_bytes: |new| new.expected, writes: 1.0, slower: 1.0, top: Rung::Zstd9 };
+const LOW: Case = Case {
+    new_bytes: |new| new.low,
+    writes: 1.0 / WRITES_OFF,
+    slower: 1.0 / HOSTS_OFF,
+    ..EXPECTED
+};
+const HIGH: Case =
+    Case { new_bytes: |new| new.high, writes: WRITES_OFF, slower: HOSTS_OFF, top: Rung::Zstd3 };
+
+impl Case {
+    fn first_pass(&self, guest: &Guest) -> Pass {
+        Pass {
+            guest_bytes: guest.pages * PAGE_SIZE as f64,
+            new_bytes: (self.new_bytes)(&guest.new_bytes),
+            page_bytes: guest.page_bytes,
+            similar: guest.similar,
+            reference_bytes: guest.references * REFERENCE_BYTES,
+        }
+    }
+
+    fn rungs(&self, guest: &Guest, options: &MoveOptions) -> RangeInclusive<Rung> {
+        match (options.compress, guest.only_rung) {
+            (Compress::Off, _) => Rung::Raw..=Rung::Raw,
+            (_, Some(rung)) => rung..=rung,
+            (Compress::Always, None) => self.top..=self.top,
+            (Compress::Zstd, None) => Rung::Raw..=self.top,
+        }
+    }
+}
+
 /// One way it may go.
 #[derive(Clone, Copy, Debug)]
 struct Run {
@@ -89,9 +145,9 @@ struct Run {
 
 /// Forecasts a migration.
 pub fn forecast(guest: &Guest, rates: Rates, options: &MoveOptions) -> Forecast {
-    let mut expected = run(guest, |new| new.expected, 1.0, rates, options);
-    let low = run(guest, |new| new.low, 1.0 / WRITES_OFF, rates, options);
-    let high = run(guest, |new| new.high, WRITES_OFF, rates, options);
+    let mut expected = run(guest, EXPECTED, rates, options);
+    let low = run(guest, LOW, rates, options);
+    let high = run(guest, HIGH, rates, options);
     if let Ending::GivesUp { .. } = expected.ending {
         let needs_rate = sufficient_rate(guest, rates, options);
         expected.ending = Ending::GivesUp { needs_rate };
@@ -118,34 +174,39 @@ pub fn forecast(guest: &Guest, rates: Rates, options: &MoveOptions) -> Forecast 
     }
 }
 
-fn run(
-    guest: &Guest,
-    new_bytes: fn(&Estimate) -> f64,
-    writes: f64,
-    rates: Rates,
-    options: &MoveOptions,
-) -> Run {
-    let rates = Rates { link: rates.link.max(1.0), host: rates.host.max(1.0) };
-    let guest = guest.enlarged(match options.compress {
-        Compress::Zstd => guest.room(rates.link),
-        Compress::Always => 1.0,
-        Compress::Off => f64::INFINITY,
-    });
+/// The rungs on which the first pass is expected to be sent.
+pub(crate) fn first_mix(guest: &Guest, rates: Rates, options: &MoveOptions) -> Mix {
+    EXPECTED.first_pass(guest).mix(EXPECTED.rungs(guest, options), rates.above_zero())
+}
+
+fn run(guest: &Guest, case: Case, rates: Rates, options: &MoveOptions) -> Run {
+    let rates = rates.above_zero();
     let page = PAGE_SIZE as f64;
-    let writes = guest.writes.times(writes);
-    let mut bytes = new_bytes(&guest.new_bytes) + guest.references * REFERENCE_BYTES;
-    let mut pass = (bytes / rates.link).max(guest.pages * page / rates.host);
+    let writes = guest.writes.times(case.writes);
+    let first = case.first_pass(guest);
+    // A single page stands for the later passes.
+    let written = Pass {
+        guest_bytes: page,
+        new_bytes: guest.page_bytes,
+        similar: 0.0,
+        reference_bytes: 0.0,
+        ..first
+    };
+    let steered_by = Rates { link: rates.link * case.slower, ..rates };
+    let [mix, again] = [first, written].map(|it| it.mix(case.rungs(guest, options), steered_by));
+    let mut bytes = mix.bytes;
+    let mut pass = first.seconds(&mix, rates);
     let mut seconds = FIXED_SECONDS + pass;
     let mut rule = Convergence::new(options.disruption, options.max_downtime_ms);
     rule.expect_post_copy(options.post_copy);
     let limit_ms = rule.limit_ms();
     for round in 2..PASSES_MAX {
         let dirty = writes.within(pass.max(PASS_SECONDS_MIN)).min(guest.pages);
-        let last = dirty * guest.page_bytes;
+        let last = dirty * again.bytes;
         let stop_ms = predict::stop_ms(&Sample {
             remaining_bytes: (dirty * page) as u64,
             in_flight_bytes: 0,
-            wire_ratio: guest.page_bytes / page,
+            wire_ratio: again.bytes / page,
             link_rate: rates.link,
             local_rate: rates.host,
         });
@@ -169,7 +230,7 @@ fn run(
             let stop_ms = if fits { f64::from(stop_ms) + HANDOVER_MS } else { 0.0 };
             return Run { bytes: bytes + last, seconds: seconds + stop_ms / 1e3, stop_ms, ending };
         }
-        pass = (last / rates.link).max(dirty * page / rates.host).max(PASS_SECONDS_MIN);
+        pass = (dirty * written.seconds(&again, rates)).max(PASS_SECONDS_MIN);
         bytes += last;
         seconds += pass;
     }
@@ -180,7 +241,7 @@ fn run(
 fn sufficient_rate(guest: &Guest, rates: Rates, options: &MoveOptions) -> Option<f64> {
     let converges = |link: f64| {
         let rates = Rates { link, ..rates };
-        run(guest, |new| new.expected, 1.0, rates, options).ending == Ending::Converges
+        run(guest, EXPECTED, rates, options).ending == Ending::Converges
     };
     if !converges(RATE_MAX) {
         return None;
@@ -202,7 +263,7 @@ mod tests {
     use super::*;
     use crate::Writes;
 
-    const RATES: Rates = Rates { link: 100e6, host: 500e6 };
+    const RATES: Rates = Rates { link: 100e6, host: 500e6, packing: f64::INFINITY };
 
     /// 1 GiB that needs 100 MB of contents.
     fn guest(writes: Writes) -> Guest {
@@ -212,8 +273,13 @@ mod tests {
             new_bytes: Estimate { expected: 100e6, low: 90e6, high: 110e6 },
             page_bytes: 1600.0,
             writes,
-            compressors: 1.0,
+            similar: 0.0,
+            only_rung: Some(Rung::Zstd1),
         }
+    }
+
+    fn on_ladder(writes: Writes) -> Guest {
+        Guest { only_rung: None, ..guest(writes) }
     }
 
     fn with(disruption: Disruption) -> MoveOptions {
@@ -263,45 +329,57 @@ mod tests {
         assert!(seconds.expected > 1e23 && seconds.high.is_finite(), "{seconds:?}");
     }
 
-    /// 205 MB/s is where sessions cease to compress, if a core needs 20 us for a page.
     #[test]
     fn a_faster_link_makes_no_migration_slower() {
         let full = Guest {
             references: 0.0,
             new_bytes: Estimate::exact(262_144.0 * 1600.0),
-            ..guest(Writes::steady(0.0))
+            similar: 0.4,
+            ..on_ladder(Writes::steady(0.0))
         };
-        let seconds = |link: f64| {
-            let rates = Rates { link, host: 800e6 };
+        let seconds = |step: u32| {
+            let rates = Rates { link: 5e6 * f64::from(step), host: 800e6, packing: 200e6 };
             forecast(&full, rates, &MoveOptions::default()).seconds.expected
         };
-        let [slower, faster] = [seconds(200e6), seconds(210e6)];
-        assert!(faster <= slower * 1.01, "{slower} s at 200 MB/s, {faster} s at 210 MB/s");
+        let seconds: Vec<f64> = (1..200).map(seconds).collect();
+        assert!(seconds.is_sorted_by(|slower, faster| faster <= &(slower * 1.001)), "{seconds:?}");
     }
 
-    /// Sessions do not look for similar pages where they compress none.
     #[test]
-    fn similar_contents_of_a_large_vm_save_nothing_on_a_fast_link() {
-        let small = guest(Writes::steady(0.0));
-        let (pages, references) = (small.pages * 100.0, small.references * 100.0);
-        let one = Guest { pages, references, new_bytes: small.new_bytes * 100.0, ..small };
-        let forecast = |part: f64, link: f64| {
-            let rates = Rates { link, host: 5e9 };
-            forecast(&one.resembling(part, link), rates, &MoveOptions::default())
+    fn preferring_time_is_fastest_and_sends_between_the_other_modes() {
+        let full = Guest {
+            new_bytes: Estimate::exact(262_144.0 * 1600.0),
+            ..on_ladder(Writes::steady(0.0))
         };
-        let bytes = |part: f64, link: f64| forecast(part, link).core_bytes.expected;
-        assert!(bytes(0.4, 100e6) < bytes(0.0, 100e6) * 0.65);
-        assert_eq!(bytes(0.4, 1.25e9), bytes(0.0, 1.25e9));
-        let seconds = (1..30).map(|step| forecast(0.4, 50e6 * f64::from(step)).seconds.expected);
-        let seconds: Vec<f64> = seconds.collect();
-        assert!(seconds.is_sorted_by(|slower, faster| faster <= &(slower * 1.001)), "{seconds:?}");
+        let rates = Rates { packing: 200e6, ..RATES };
+        let [off, time, bytes] =
+            [Compress::Off, Compress::Zstd, Compress::Always].map(|compress| {
+                forecast(&full, rates, &MoveOptions { compress, ..Default::default() })
+            });
+        let sent = [bytes, time, off].map(|one| (one.core_bytes.expected / 1e8).round());
+        assert_eq!(sent, [3.0, 6.0, 11.0]);
+        let seconds = [time, off, bytes].map(|one| one.seconds.expected.round());
+        assert_eq!(seconds, [7.0, 12.0, 33.0]);
+        // Hosts that are faster or slower than they have measured send other bytes.
+        assert!(time.core_bytes.high > time.core_bytes.low * 1.5, "{time:?}");
+    }
+
+    /// Its first pass has nothing to compress, and its later ones fill the link.
+    #[test]
+    fn a_vm_whose_contents_are_there_compresses_what_it_writes() {
+        let busy = Guest { new_bytes: Estimate::default(), ..on_ladder(Writes::steady(30_000.0)) };
+        let ending = |compress| {
+            forecast(&busy, RATES, &MoveOptions { compress, ..with(Disruption::None) }).ending
+        };
+        assert_eq!(ending(Compress::Zstd), Ending::Converges);
+        assert_ne!(ending(Compress::Off), Ending::Converges);
     }
 
     /// As `a_vm_that_writes_too_fast_says_what_it_needs`, with hosts and writes that are faster.
     #[test]
     fn the_rate_that_a_vm_needs_is_enough_where_pages_are_sent_as_they_are() {
-        let busy = guest(Writes::steady(150_000.0));
-        let rates = Rates { host: 5e9, ..RATES };
+        let busy = on_ladder(Writes::steady(150_000.0));
+        let rates = Rates { host: 5e9, packing: 2e9, ..RATES };
         let given_up = forecast(&busy, rates, &with(Disruption::Brief));
         let Ending::GivesUp { needs_rate: Some(rate) } = given_up.ending else {
             panic!("{given_up:?}");
@@ -316,7 +394,7 @@ mod tests {
     fn an_unknown_vm_does_not_send_more_than_its_memory() {
         let memory = 8u64 << 30;
         let idle = Guest { writes: Writes::steady(0.0), ..Guest::unknown(memory) };
-        let rates = Rates { link: 1.25e9, host: 800e6 };
+        let rates = Rates { link: 1.25e9, host: 800e6, ..RATES };
         let bytes = forecast(&idle, rates, &MoveOptions::default()).core_bytes;
         assert!(bytes.high <= memory as f64 * 1.05, "{bytes:?} of {memory} bytes");
     }
@@ -328,7 +406,7 @@ mod tests {
             hot in 0.0f64..1e5, hot_rate in 0.0f64..1e6, cold_rate in 0.0f64..1e5,
         ) {
             let writes = Writes { hot_pages: hot, hot_rate, cold_rate };
-            let all = forecast(&guest(writes), Rates { link, host }, &MoveOptions::default());
+            let all = forecast(&on_ladder(writes), Rates { link, host, packing: host }, &MoveOptions::default());
             for one in [all.core_bytes, all.seconds, all.stop_ms] {
                 prop_assert!(one.low <= one.expected && one.expected <= one.high, "{all:?}");
                 prop_assert!(one.high.is_finite());

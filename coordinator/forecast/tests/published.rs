@@ -49,10 +49,11 @@ fn forecast_of(row: &Row) -> Forecast {
         references: 0.0,
         new_bytes: Estimate::exact(row.memory_mb * MB),
         page_bytes: page,
-        compressors: 1.0,
+        similar: 0.0,
+        only_rung: None,
         writes: Writes::fit(&[window(2, 96.0), window(10, 112.0)]).expect("two windows"),
     };
-    let rates = Rates { link: row.link_mbit / 8.0 * MB, host: HOST_RATE };
+    let rates = Rates { link: row.link_mbit / 8.0 * MB, host: HOST_RATE, packing: f64::INFINITY };
     let options = MoveOptions { disruption: Disruption::Allow, ..MoveOptions::default() };
     forecast(&guest, rates, &options)
 }

@@ -59,7 +59,7 @@ impl Forecaster {
             let has_unread = forecast.vms.values().any(|vm| vm.has_unread_disks)
                 || record.definitions.iter().any(|one| one.has_disks);
             self.note(
-                Class::Evacuation(record.options.dedup, forecast.bottleneck),
+                Class::Evacuation(record.options.dedup, forecast.bottleneck, forecast.rung),
                 &learnable(forecast.before, has_unread),
                 &forecast.all,
                 &measured,
@@ -83,7 +83,7 @@ impl Forecaster {
             seconds: record.started.map_or(0.0, |started| at.since(started) as f64 / 1e9),
             stop_ms: f64::from(record.result.figures.blackout_ms),
         };
-        let class = Class::Migration(record.options.dedup, forecast.bottleneck);
+        let class = Class::Migration(record.options.dedup, forecast.bottleneck, forecast.rung);
         self.note(class, &learnable(vm.before, vm.has_unread_disks), &vm.forecast, &measured);
     }
 

@@ -6,6 +6,7 @@ use rackferry_dedup_index::{
     Digest, DirtyWindow, DomainKey, Sketch, SketchBuilder, SketchKey, VmContent, threshold_bits,
 };
 use rackferry_fleet::VmName;
+use rackferry_forecast::{Measurements, Rung};
 use rackferry_planner::Memories;
 use rand::Rng;
 use rand_xoshiro::{Xoshiro256PlusPlus, rand_core::SeedableRng};
@@ -68,7 +69,12 @@ impl Sketches {
     }
 }
 
-impl rackferry_forecast::Measurements for Sketches {}
+impl Measurements for Sketches {
+    /// Simulated sessions compress to the size that their scenario gives, whatever the link is.
+    fn only_rung(&self) -> Option<Rung> {
+        Some(Rung::Zstd1)
+    }
+}
 
 impl Memories for Sketches {
     fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {

@@ -40,6 +40,8 @@ pub struct Host {
     /// The contents of each VM's memory, if they are known.
     pub contents: Vec<Option<Arc<VmContent>>>,
     pub disks: Vec<Option<Arc<VmContent>>>,
+    /// The contents of its VMs' images on shared storage.
+    pub storage: Vec<Arc<VmContent>>,
 }
 
 impl Host {
@@ -73,10 +75,12 @@ impl Host {
         let off = sample.vms.iter_mut().filter(|vm| vm.is_shut_off && vm.local_disk_bytes > 0);
         off.for_each(give_empty_memory);
         let contents = sample.vms.iter().map(|vm| content(vm, sample.key_id));
-        let disks = sample.vms.iter().map(|vm| disks(vm, sample.key_id));
+        let disks = sample.vms.iter().map(|vm| images(vm, &vm.disk_scan, sample.key_id));
+        let storage = sample.vms.iter().map(|vm| images(vm, &vm.storage_scan, sample.key_id));
         Ok(Self {
             contents: contents.collect::<Result<_, _>>()?,
             disks: disks.collect::<Result<_, _>>()?,
+            storage: storage.filter_map(Result::transpose).collect::<Result<_, _>>()?,
             sample,
         })
     }
@@ -100,8 +104,12 @@ fn content(vm: &VmSample, epoch: u32) -> Result<Option<Arc<VmContent>>, SampleEr
     Ok(Some(Arc::new(VmContent { dirty_windows: windows(memory), ..content })))
 }
 
-fn disks(vm: &VmSample, epoch: u32) -> Result<Option<Arc<VmContent>>, SampleError> {
-    let Some((pages, scan)) = &vm.disk_scan else { return Ok(None) };
+fn images(
+    vm: &VmSample,
+    read: &Option<(u64, Scan)>,
+    epoch: u32,
+) -> Result<Option<Arc<VmContent>>, SampleError> {
+    let Some((pages, scan)) = read else { return Ok(None) };
     let content = decode(*pages, scan, epoch).filter(|_| *pages <= DISK_BYTES / PAGE_SIZE as u64);
     Ok(Some(Arc::new(content.ok_or_else(|| SampleError::Damaged(vm.name.clone()))?)))
 }

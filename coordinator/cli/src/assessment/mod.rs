@@ -5,7 +5,9 @@ pub mod file;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_forecast::{AssessedVm, Assessment, Bottleneck, Comparison, Ending, PlanForecast};
+use rackferry_forecast::{
+    AssessedVm, Assessment, Bottleneck, Comparison, Ending, Modes, PlanForecast,
+};
 use rackferry_model::{
     VmName,
     sample::{Finding, VmSample},
@@ -28,13 +30,16 @@ pub struct Report {
     /// The part of disks, with stock QEMU and with Rackferry.
     pub disk_bytes: u64,
     pub disk_wire_bytes: u64,
-    /// With Rackferry.
+    /// With Rackferry, without and with `--prefer bytes`.
     pub seconds: Option<Estimate>,
+    pub prefer_bytes_seconds: Option<Estimate>,
     /// With stock QEMU, without and with multifd and zstd.
     pub stock_seconds: Option<Estimate>,
     pub stock_zstd_seconds: Option<Estimate>,
     /// `link` or `hosts`.
     pub bottleneck: Option<&'static str>,
+    /// None if no image on shared storage was read.
+    pub storage_beside_core: Option<BesideCore>,
     pub vms: Vec<Vm>,
     pub warnings: Vec<String>,
 }
@@ -44,6 +49,28 @@ pub struct CoreBytes {
     pub stock: u64,
     pub stock_zstd: u64,
     pub rackferry: u64,
+    /// Rackferry with `--prefer bytes`.
+    pub prefer_bytes: u64,
+}
+
+/// Rackferry's figures if the target rack reaches shared storage without the core link.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct BesideCore {
+    pub core_bytes: u64,
+    pub seconds: Estimate,
+    pub prefer_bytes_core_bytes: u64,
+    pub prefer_bytes_seconds: Estimate,
+}
+
+impl From<&Modes> for BesideCore {
+    fn from(Modes { time, bytes }: &Modes) -> Self {
+        Self {
+            core_bytes: time.all.core_bytes.expected as u64,
+            seconds: seconds(time),
+            prefer_bytes_core_bytes: bytes.all.core_bytes.expected as u64,
+            prefer_bytes_seconds: seconds(bytes),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -69,7 +96,8 @@ impl Report {
         report.warnings.extend(separated(&hosts));
         let mut assessment = Assessment::default();
         let mut uuids = BTreeMap::new();
-        for Host { sample: host, contents, disks } in hosts {
+        for Host { sample: host, contents, disks, storage } in hosts {
+            storage.into_iter().for_each(|images| assessment.add_storage(images));
             let mut warn = |text: &str| report.warnings.push(format!("{}: {text}", host.host));
             host.warnings.iter().for_each(|text| warn(text));
             let mut source = None;
@@ -104,10 +132,12 @@ impl Report {
     }
 
     fn add(&mut self, comparison: &Comparison) {
-        let ours = &comparison.rackferry;
+        let Modes { time: ours, bytes: fewest } = &comparison.rackferry;
         self.disk_bytes = comparison.stock.disk_bytes() as u64;
         self.disk_wire_bytes = ours.disk_bytes() as u64;
         self.seconds = Some(seconds(ours));
+        self.prefer_bytes_seconds = Some(seconds(fewest));
+        self.storage_beside_core = comparison.beside_storage.as_ref().map(BesideCore::from);
         // The model of hosts is that of Rackferry, and QEMU alone may need less of them.
         let of_stock = |plan: &PlanForecast| {
             let on_link = plan.all.core_bytes.low / self.link_bytes_per_second.max(1) as f64;
@@ -125,11 +155,13 @@ impl Report {
                 stock: bytes(&comparison.stock) + headers,
                 stock_zstd: bytes(&comparison.stock_zstd) + headers,
                 rackferry: bytes(ours),
+                prefer_bytes: bytes(fewest),
             });
             let total = self.core_bytes.get_or_insert_default();
             total.stock = total.stock.saturating_add(sent.stock);
             total.stock_zstd = total.stock_zstd.saturating_add(sent.stock_zstd);
             total.rackferry = total.rackferry.saturating_add(sent.rackferry);
+            total.prefer_bytes = total.prefer_bytes.saturating_add(sent.prefer_bytes);
             vm.findings.extend(comparison.busy.get(name).map(too_busy));
             vm.findings.extend(ours.vms[name].has_unread_disks.then(|| Finding {
                 blocks: false,
@@ -187,16 +219,19 @@ fn separated(hosts: &[Host]) -> Option<String> {
     })
 }
 
-fn too_busy([_, zstd, ours]: &[Ending; 3]) -> Finding {
-    let method = match (zstd, ours) {
-        (Ending::Converges, Ending::Converges) => "stock QEMU without zstd",
-        (_, Ending::Converges) => "stock QEMU",
+fn too_busy([stock, zstd, ours, _]: &[Ending; 4]) -> Finding {
+    let method = match (stock, zstd, ours) {
+        (Ending::Converges, Ending::Converges, Ending::Converges) => "--prefer bytes",
+        (_, Ending::Converges, Ending::Converges) => "stock QEMU without zstd",
+        (_, _, Ending::Converges) => "stock QEMU",
         _ => "Rackferry",
     };
     let cause =
         format!("it writes faster than {method} would send; all figures count its memory once");
     let fix = match ours {
-        Ending::Converges => "none needed with Rackferry; expect more bytes and time".to_owned(),
+        Ending::Converges => {
+            "none needed with Rackferry's defaults; expect more bytes and time".to_owned()
+        }
         Ending::Disrupts(_) => "expect a longer downtime, or move it at a quieter time".to_owned(),
         Ending::GivesUp { needs_rate: Some(rate) } => {
             let rate = show_rate((*rate as u64).next_multiple_of(125_000));

@@ -14,12 +14,13 @@ use crate::{
     units::bytes,
 };
 
-const COLUMNS: [&str; 7] = ["vm", "host", "memory", "stock", "with zstd", "rackferry", "result"];
+const COLUMNS: [&str; 8] =
+    ["vm", "host", "memory", "stock", "with zstd", "rackferry", "prefer bytes", "result"];
 
 pub fn report(report: &Report) -> String {
     let mut text = match report.vms.is_empty() {
         true => "No VMs.".to_owned(),
-        false => table(&COLUMNS, &COLUMNS[2..6], report.vms.iter().map(row)),
+        false => table(&COLUMNS, &COLUMNS[2..7], report.vms.iter().map(row)),
     };
     // VMs of a host that have the same finding are named together; blockers come last.
     let mut findings: BTreeMap<_, Vec<&str>> = BTreeMap::new();
@@ -53,6 +54,7 @@ fn row(vm: &Vm) -> Vec<String> {
         size(vm.core_bytes.map(|sent| sent.stock)),
         size(vm.core_bytes.map(|sent| sent.stock_zstd)),
         size(vm.core_bytes.map(|sent| sent.rackferry)),
+        size(vm.core_bytes.map(|sent| sent.prefer_bytes)),
         result.to_owned(),
     ]
 }
@@ -67,8 +69,12 @@ fn totals(report: &Report, sent: CoreBytes) -> String {
     let mut line = |name: &str, value: String| text += &format!("\n  {name:<22} {value}");
     line("stock QEMU", bytes(sent.stock));
     line("with multifd and zstd", bytes(sent.stock_zstd));
-    let ratio = sent.rackferry as f64 / sent.stock_zstd.max(1) as f64;
-    line("Rackferry", format!("{}, {ratio:.2} of that", bytes(sent.rackferry)));
+    let compared = |ours: u64| {
+        let [stock, zstd] = [sent.stock, sent.stock_zstd].map(|it| ours as f64 / it.max(1) as f64);
+        format!("{}: {stock:.2} of stock QEMU, {zstd:.2} of multifd", bytes(ours))
+    };
+    line("Rackferry", compared(sent.rackferry));
+    line("with --prefer bytes", compared(sent.prefer_bytes));
     if report.disk_bytes > 0 {
         let [stock, ours] = [report.disk_bytes, report.disk_wire_bytes].map(bytes);
         line("local disks", format!("{stock} of QEMU's bytes, {ours} of Rackferry's"));
@@ -80,8 +86,20 @@ fn totals(report: &Report, sent: CoreBytes) -> String {
         "Rackferry's time",
         format!("{}, limited by the {limit}", with_interval(report.seconds, time)),
     );
+    line("with --prefer bytes", with_interval(report.prefer_bytes_seconds, time));
     if limit == "hosts" {
         text += "\nThe link is not the limit here, so stock QEMU may well be faster.";
+    }
+    if let Some(near) = report.storage_beside_core {
+        text +=
+            "\n\nIf the target rack reaches your shared storage without this link, it would send";
+        for (name, sent, seconds) in [
+            ("Rackferry", near.core_bytes, near.seconds),
+            ("with --prefer bytes", near.prefer_bytes_core_bytes, near.prefer_bytes_seconds),
+        ] {
+            let takes = with_interval(Some(seconds), time);
+            text += &format!("\n  {name:<22} {}, in {takes}", compared(sent));
+        }
     }
     text
 }

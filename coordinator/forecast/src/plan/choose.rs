@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use rackferry_fleet::{Dedup, LinkDirection, Plan, Refusal, Survey};
-use rackferry_planner::{Memories, Problem, choose};
+use rackferry_fleet::{Compress, Dedup, LinkDirection, Plan, Refusal, Survey};
+use rackferry_planner::{Memories, Problem, Solution, choose};
 
 use super::{Class, PlanForecast, Thriftiest, cpus::count_cores};
 use crate::alone::{host_rate, vm_rate};
-use crate::{Calibration, FIXED_SECONDS, LINK_RATE, Measurements, diverges};
+use crate::{Calibration, FIXED_SECONDS, Forecast, LINK_RATE, Measurements, diverges};
 
 /// The inputs of a plan beside the fleet's survey.
 pub struct Planning<'a, M> {
@@ -53,12 +53,29 @@ impl<M: Measurements> Planning<'_, M> {
         let all: Vec<(f64, f64)> = plans.iter().map(takes).collect();
         let best = choose(&all, prefer_bytes);
         let (bytes, seconds) = all[best];
-        let (least, longer) = all[choose(&all, true)];
+        let thrifty = choose(&all, true);
+        let (least, longer) = self
+            .with_fewest_bytes(&survey, &problem, &plans[thrifty].0)
+            .map_or(all[thrifty], |it| (it.core_bytes.expected, it.seconds.expected));
         let thriftiest = Thriftiest { saved_bytes: bytes - least, more_seconds: longer - seconds };
         let (solution, mut forecast) = plans.swap_remove(best);
         forecast.thriftiest =
             Some(thriftiest).filter(|other| other.saved_bytes > 0.0 && other.more_seconds > 0.0);
         Ok((survey.plan(&solution.hosts, solution.order), forecast))
+    }
+
+    /// The forecast of a solution as `--prefer bytes` compresses; none if it does so already.
+    fn with_fewest_bytes(
+        &self,
+        survey: &Survey,
+        problem: &Problem,
+        solution: &Solution,
+    ) -> Option<Forecast> {
+        survey.leaving.iter().find(|one| one.manner.options.compress == Compress::Zstd)?;
+        let mut survey = survey.clone();
+        survey.leaving.iter_mut().for_each(|one| one.manner.options.prefer_bytes());
+        let Self { memories, dedup, calibration, .. } = self;
+        Some(PlanForecast::new(&survey, *memories, problem, solution, *dedup, calibration).all)
     }
 
     /// The forecast of a given plan; none if it is no longer possible.

@@ -1,32 +1,43 @@
 //! The CPU time that migrations need, and what hosts have for it
 //! (docs/decisions/0081-samples.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_fleet::Survey;
+use rackferry_fleet::{HostName, Survey};
 use rackferry_model::sample::Cpus;
 
-use crate::{Measurements, Rates};
+use crate::Measurements;
 
-/// What each of a migration's two hosts spends in QEMU, agent and kernel, in multiples of
-/// [`Cpus::page_ns`]. Their sum is fitted to `cargo xtask bench real --forecasts 6 --seed 100`;
-/// its parts are estimates.
-const PER_PAGE: f64 = 1.25;
-const PER_ZERO_PAGE: f64 = 0.1;
-const PER_MIGRATION: f64 = 30_000.0;
-/// The part of busy cores that the scheduler takes from guests for migrations.
-const TAKEN: f64 = 0.5;
-/// Cores of a host that QEMU and the sessions' own tasks keep from compressing.
-const NOT_COMPRESSING: f64 = 2.0;
+// What each of a migration's two hosts spends in QEMU, agent and kernel, in multiples of
+// `Cpus::page_ns`. docs/internals/planning.md says what these were fitted to.
+const PER_PAGE: f64 = 0.24;
+const PER_HASHED_PAGE: f64 = 0.1;
+const PER_DISK_BLOCK: f64 = 0.4;
+const PER_ZERO_PAGE: f64 = 0.025;
+const PER_MIGRATION: f64 = 13_000.0;
+/// What source and target spend on a page that is packed with zstd at level 1.
+const PER_PACKED_PAGE: [f64; 2] = [0.56, 0.21];
+/// On busy cores, the scheduler gives a host's migrations the share of so many VMs.
+const WEIGHT: f64 = 1.0;
+
+/// CPUs that migrations share.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Machine {
+    /// All hosts that run on one kernel.
+    Kernel(u32),
+    /// The quota of a host's agent.
+    Agent(HostName),
+}
 
 /// The machines whose CPUs a plan uses.
 #[derive(Default)]
 pub(super) struct Machines {
-    /// By kernel.
-    numbers: BTreeMap<u32, usize>,
+    numbers: BTreeMap<Machine, usize>,
     /// What migrations get of each.
     pub cores: Vec<f64>,
+    /// The migrations that use each, and their hosts there: a source has side 0, a target side 1.
+    users: Vec<(usize, BTreeSet<(HostName, usize)>)>,
 }
 
 /// The bytes that a migration passes through its hosts.
@@ -34,30 +45,82 @@ pub(super) struct Work {
     pub filled: f64,
     pub zeros: f64,
     pub disks: f64,
+    pub is_hashed: bool,
+}
+
+/// The CPU seconds that a migration takes of one machine.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Charge {
+    /// On every rung.
+    pub passing: f64,
+    /// For each guest byte that is packed with zstd at level 1.
+    pub packing: f64,
 }
 
 impl Machines {
-    /// The number of a host's machine, and its CPU seconds for this work.
-    pub fn charge(&mut self, cpus: &Cpus, work: &Work) -> (usize, f64) {
-        let number = *self.numbers.entry(cpus.kernel).or_insert_with(|| {
-            self.cores.push(available(cpus));
+    /// What a migration from the first host to the second takes, by the numbers of machines.
+    pub fn charge(
+        &mut self,
+        hosts: [&HostName; 2],
+        known: &impl Measurements,
+        work: &Work,
+    ) -> BTreeMap<usize, Charge> {
+        let page = PAGE_SIZE as f64;
+        let hashed = if work.is_hashed { work.filled + work.disks } else { 0.0 };
+        let in_agent =
+            work.filled * PER_PAGE + work.disks * PER_DISK_BLOCK + hashed * PER_HASHED_PAGE;
+        // Starting and ending a VM, and passing over zeros, is mostly the work of QEMU.
+        let in_qemu = PER_MIGRATION * page + work.zeros * PER_ZERO_PAGE;
+        let mut charges: BTreeMap<usize, Charge> = BTreeMap::new();
+        for (side, host) in hosts.into_iter().enumerate() {
+            let Some(cpus) = known.cpus(host) else { continue };
+            let per_byte = f64::from(cpus.page_ns) / 1e9 / page;
+            let kernel = (Machine::Kernel(cpus.kernel), available(&cpus), in_agent + in_qemu);
+            let quota =
+                cpus.agent_cores.map(|cores| (Machine::Agent(host.clone()), cores, in_agent));
+            for (machine, cores, bytes) in [kernel].into_iter().chain(quota) {
+                let number = self.number(machine, cores);
+                self.users[number].1.insert((host.clone(), side));
+                let charge = charges.entry(number).or_default();
+                charge.passing += bytes * per_byte;
+                charge.packing += PER_PACKED_PAGE[side] * per_byte;
+            }
+        }
+        charges.keys().for_each(|number| self.users[*number].0 += 1);
+        charges
+    }
+
+    fn number(&mut self, machine: Machine, cores: f64) -> usize {
+        *self.numbers.entry(machine).or_insert_with(|| {
+            self.cores.push(cores);
+            self.users.push(Default::default());
             self.cores.len() - 1
+        })
+    }
+
+    /// The cores of each machine that one migration gets while others are under way, of which there
+    /// are `together` at most.
+    pub fn shares(&self, survey: &Survey, together: usize) -> Vec<f64> {
+        let places = [survey.limits.outgoing_per_host, survey.limits.incoming_per_host];
+        let machines = self.cores.iter().zip(&self.users);
+        let shares = machines.map(|(cores, (migrations, hosts))| {
+            let places: usize = hosts.iter().map(|(_, side)| places[*side].max(1) as usize).sum();
+            cores / places.min(*migrations).min(together) as f64
         });
-        let bytes = (work.filled + work.disks) * PER_PAGE + work.zeros * PER_ZERO_PAGE;
-        (number, (PER_MIGRATION + bytes / PAGE_SIZE as f64) * f64::from(cpus.page_ns) / 1e9)
+        shares.collect()
     }
 }
 
 fn available(cpus: &Cpus) -> f64 {
-    cpus.idle_cores + (f64::from(cpus.cores) - cpus.idle_cores) * TAKEN
+    let busy = f64::from(cpus.cores) - cpus.idle_cores;
+    cpus.idle_cores + busy * WEIGHT / (WEIGHT + busy)
 }
 
-/// See [`crate::Guest::compressors`].
-pub(super) fn compressors(survey: &Survey, source: Option<Cpus>, rates: Rates) -> f64 {
-    let Some(cpus) = source else { return 1.0 };
-    let moves = f64::from(survey.limits.outgoing_per_host.max(1));
-    let cores = ((f64::from(cpus.cores) - NOT_COMPRESSING) / moves).max(1.0);
-    cores * (rates.link / rates.host.max(1.0)).max(1.0)
+/// See [`crate::Rates::packing`]; for a migration whose target is not chosen yet.
+pub(super) fn packing_rate(survey: &Survey, source: &Cpus) -> f64 {
+    let moves = (survey.limits.outgoing_per_host.max(1) as usize).min(survey.leaving.len().max(1));
+    let cores = available(source).min(source.agent_cores.unwrap_or(f64::INFINITY)) / moves as f64;
+    cores * PAGE_SIZE as f64 * 1e9 / (PER_PACKED_PAGE[0] * f64::from(source.page_ns))
 }
 
 /// Lets every host be as fast as the largest one that has reported its cores. Smaller ones are then

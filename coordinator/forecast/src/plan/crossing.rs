@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use rackferry_fleet::{Dedup, RackName, Survey, VmName};
 use rackferry_planner::{Cost, lacking};
 
-use super::{choose::problem, cpus::compressors, disks::Parts, link_rate};
+use super::{choose::problem, cpus::packing_rate, disks::Parts, ways::link_rate};
+use crate::alone::PACKING_RATE;
 use crate::{Guest, HOST_RATE, Measurements, Rates, forecast};
 
 /// Bytes of each VM for each rack. VMs whose contents are not known are not in it, nor is any if
@@ -23,20 +24,17 @@ pub fn core_bytes(
     let vms = survey.leaving.iter().zip(&problem.vms);
     let all = vms.zip(lacking(&problem)).filter_map(|((one, vm), racks)| {
         let memory_bytes = vm.demand.memory_bytes;
+        let options = &one.manner.options;
+        let cpus = contents.cpus(&one.source);
+        let packing = cpus.map_or(PACKING_RATE, |cpus| packing_rate(survey, &cpus));
         let bytes = |rack, sent_bytes| {
             let parts = Parts::new(vm, Some(&Cost { sent_bytes, ..Cost::default() }), contents);
             let (content, cost) = parts.memory.as_ref()?;
-            // Contents are compressed for slow links only.
             let link = link_rate(survey, &one.rack, rack, together);
-            let rates = Rates { link, host: HOST_RATE };
-            let compressors = compressors(survey, contents.cpus(&one.source), rates);
-            let guest =
-                Guest { compressors, ..Guest::known(memory_bytes, content, cost.sent_bytes) };
-            let memory = forecast(&guest, rates, &one.manner.options).core_bytes.expected;
-            Some(
-                (memory + parts.disk_bytes(compressors, rates, &one.manner.options).expected)
-                    as u64,
-            )
+            let rates = Rates { link, host: HOST_RATE, packing };
+            let guest = Guest::known(memory_bytes, content, cost.sent_bytes);
+            let memory = forecast(&guest, rates, options).core_bytes.expected;
+            Some((memory + parts.disk_bytes(&guest, rates, options).expected) as u64)
         };
         let racks = problem.racks.iter().zip(racks?);
         let racks =
@@ -48,7 +46,9 @@ pub fn core_bytes(
 
 #[cfg(test)]
 pub(super) mod tests {
-    use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey, VmContent};
+    use rackferry_dedup_index::{
+        Digest, DirtyWindow, DomainKey, SketchBuilder, SketchKey, VmContent,
+    };
     use rackferry_fleet::{
         Leaving, Limits, LinkDirection, Manner, MoveOptions, USUAL_PRIORITY,
         placement::{Demand, Room},
@@ -63,7 +63,9 @@ pub(super) mod tests {
             builder.insert(&Digest((u128::from(number + 1) << 64).to_be_bytes()), 2000);
         }
         let pages = 1 << 20;
-        VmContent { pages, distinct_pages: pages, sketch: builder.finish(), ..VmContent::default() }
+        let dirty_windows = vec![DirtyWindow { milliseconds: 1000, pages: 10 }];
+        let sketch = builder.finish();
+        VmContent { pages, distinct_pages: pages, sketch, dirty_windows, ..VmContent::default() }
     }
 
     /// "web" leaves rack a for b, which has its contents, or for c.

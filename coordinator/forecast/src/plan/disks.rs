@@ -42,14 +42,18 @@ impl Parts {
         Self { memory, disks: Some((disks, Cost { sent_bytes, ..Cost::default() })), unread_bytes }
     }
 
-    /// On the core link. Disks cross like a memory that nobody writes.
-    pub fn disk_bytes(&self, compressors: f64, rates: Rates, options: &MoveOptions) -> Estimate {
-        let read = self.disks.iter().map(|(content, cost)| {
-            let disks = scanned(read_bytes(content), content, cost, None, options);
-            let disks = Guest { compressors, writes: Writes::steady(0.0), ..disks };
-            forecast(&disks, rates, options).core_bytes
-        });
-        read.chain([UNREAD * self.unread_bytes]).sum()
+    /// The disks that were read, which cross like a memory that nobody writes.
+    pub fn read_disks(&self, memory: &Guest, options: &MoveOptions) -> Option<Guest> {
+        let (content, cost) = self.disks.as_ref()?;
+        let disks = scanned(read_bytes(content), content, cost, None, options);
+        Some(Guest { only_rung: memory.only_rung, writes: Writes::steady(0.0), ..disks })
+    }
+
+    /// On the core link.
+    pub fn disk_bytes(&self, memory: &Guest, rates: Rates, options: &MoveOptions) -> Estimate {
+        let read = self.read_disks(memory, options);
+        let read = read.map(|disks| forecast(&disks, rates, options).core_bytes);
+        read.into_iter().chain([UNREAD * self.unread_bytes]).sum()
     }
 }
 
@@ -95,11 +99,11 @@ mod tests {
     use std::ops::Range;
 
     use rackferry_dedup_index::{Digest, DirtyWindow, DomainKey, SketchBuilder, SketchKey};
-    use rackferry_fleet::{Compress, Dedup, HostName, VmName};
+    use rackferry_fleet::{Dedup, HostName, VmName};
 
     use super::*;
     use crate::plan::crossing::tests::survey;
-    use crate::{Planning, UnreadBase, VmForecast};
+    use crate::{Planning, Rung, UnreadBase, VmForecast};
 
     /// These GiB of some data that shrinks to half.
     fn content(gib: Range<u64>, bits: u8) -> Arc<VmContent> {
@@ -135,12 +139,15 @@ mod tests {
         }
     }
 
-    impl Measurements for Known {}
+    impl Measurements for Known {
+        fn only_rung(&self) -> Option<Rung> {
+            Some(Rung::Zstd1)
+        }
+    }
 
     fn plan(read_gib: u64, images_of_c: Vec<Arc<VmContent>>) -> VmForecast {
         let mut survey = survey();
         survey.leaving[0].disk_bytes = 8 << 30;
-        survey.leaving[0].manner.options.compress = Compress::Always;
         let memories = &Known { read_gib, images_of_c };
         let calibration = Default::default();
         let planning = Planning { memories, by_content: true, dedup: Dedup::Rack, calibration };

@@ -7,8 +7,8 @@ use rackferry_fleet::{Compress, Dedup, MoveOptions, Survey};
 use rackferry_model::sample::MemorySample;
 use rackferry_planner::{Cost, Solution};
 
-use super::{cpus::compressors, disks::Parts};
-use crate::{Guest, Measurements, Rates};
+use super::disks::Parts;
+use crate::{Guest, Measurements};
 
 /// Of the contents that only one VM has, the part that does not cross if a VM before it has gone
 /// from the same host to the same host, for they are similar: what idle guests of one image save
@@ -29,7 +29,6 @@ pub(super) fn guests(
     known: &impl Measurements,
     parts: &[Parts],
     solution: &Solution,
-    rates: impl Fn(usize) -> Rates,
 ) -> Vec<Guest> {
     let follows = follows(survey, solution);
     let guest = |vm: usize| {
@@ -48,17 +47,9 @@ pub(super) fn guests(
             (None, Some(sample)) => Guest::sampled(memory_bytes, sample, DISTINCT),
             (None, None) => Guest::unknown(memory_bytes),
         };
-        let guest =
-            Guest { compressors: compressors(survey, known.cpus(&one.source), rates(vm)), ..guest };
-        let Some((_, cost)) = scan.filter(|_| follows[vm] && options.dedup == Dedup::Rack) else {
-            return guest;
-        };
-        match options.compress {
-            Compress::Off => guest,
-            // Any link counts as short then.
-            Compress::Always => guest.resembling(similar(cost), 0.0),
-            Compress::Zstd => guest.resembling(similar(cost), rates(vm).link),
-        }
+        let resembles = scan.filter(|_| follows[vm] && options.dedup == Dedup::Rack);
+        let similar = resembles.map_or(0.0, |(_, cost)| similar(cost));
+        Guest { similar, only_rung: known.only_rung(), ..guest }
     };
     (0..survey.leaving.len()).map(guest).collect()
 }

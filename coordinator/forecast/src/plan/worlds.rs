@@ -72,7 +72,7 @@ fn world(seed: u64) -> (Contents, Survey) {
             manner: Manner {
                 policies: vec![],
                 priority: USUAL_PRIORITY,
-                // Links from a certain rate on get uncompressed pages, and may be slower with them.
+                // The subject is placement, so a VM's bytes must not depend on its link.
                 options: MoveOptions { compress: Compress::Off, ..MoveOptions::default() },
             },
         }
