@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use rackferry_fleet::{
-    Act, Action, Connection, Departure, Devices, Hello, HostName, MigrationId, Said, Strangers,
-    VmName,
+    Act, Action, Connection, Departure, Devices, Generation, Hello, HostName, MigrationId, Said,
+    Strangers, VmName,
 };
 use rackferry_proto::{
     Reason,
@@ -110,15 +110,12 @@ impl AgentService for Services {
         request: Request<GetDepartureRequest>,
     ) -> Reply<GetDepartureResponse> {
         speaks_for(request.extensions().get(), &request.get_ref().host)?;
-        let GetDepartureRequest { vm, uuid, host, migration, image } = request.into_inner();
-        let asked = self.handle.ask(move |fleet, _| {
-            fleet.departure(
-                &vm.as_str().into(),
-                &uuid,
-                &host.as_str().into(),
-                MigrationId(migration),
-                image,
-            )
+        let GetDepartureRequest { vm, uuid, host, migration, image, generation } =
+            request.into_inner();
+        let (vm, id) = (VmName::from(vm.as_str()), MigrationId(migration));
+        let asked = self.handle.ask(move |fleet, _| match generation {
+            Some(generation) => fleet.after_pair(&vm, &uuid, id, Generation(generation)),
+            None => fleet.departure(&vm, &uuid, &host.as_str().into(), id, image),
         });
         let Departure { has_moved, is_alive, is_settled } = asked.await?;
         Ok(Response::new(GetDepartureResponse { has_moved, is_alive, is_settled }))

@@ -240,9 +240,10 @@ impl ImageCollector<'_> {
     }
 
     async fn departure(&self, record: &Record) -> Result<GetDepartureResponse> {
-        let Record { vm, uuid, migration, id: image, .. } = record.clone();
+        let Record { vm, uuid, migration, id: image, generation, .. } = record.clone();
+        let (migration, generation) = (migration.0, generation.map(|it| it.0));
         let request =
-            GetDepartureRequest { vm, uuid, migration: migration.0, image, ..Default::default() };
+            GetDepartureRequest { vm, uuid, migration, image, generation, ..Default::default() };
         self.coordinator.departure(request).await
     }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Result;
 use rackferry_agent_core::MigrationId;
 use rackferry_agent_core::disks::{Copy, Doubt, Left, Name, Whose};
+use rackferry_model::Generation;
 use serde::{Deserialize, Serialize};
 
 use crate::host::files::unless_missing;
@@ -57,6 +58,10 @@ pub struct Record {
     /// That copy was not whole yet, so no VM may boot from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unfinished: bool,
+    /// The generation of the VM, if that copy was the first one of a backup. `migration` is then
+    /// the number of its pair.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<Generation>,
 }
 
 /// The settings that limit an image.
@@ -93,6 +98,7 @@ impl Record {
             is_doubted: false,
             is_undone: false,
             is_unfinished: false,
+            generation: None,
         }
     }
 

@@ -8,6 +8,7 @@ use rackferry_agent_core::MigrationId;
 use rackferry_agent_core::protection::note::{Pauser, Role, Stage};
 use rackferry_agent_core::protection::rollback::RollbackStage;
 use rackferry_migrator::replication::Image;
+use rackferry_model::Generation;
 use rackferry_model::protection::ReplicaOrigin;
 use rackferry_proto::v1::DiskPlace;
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,9 @@ pub(crate) struct ReplicaNote {
     pub rollback: Option<RollbackStage>,
     #[serde(flatten)]
     pub stage: Stage,
+    /// The generation of the VM when a backup began to receive its local images.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<Generation>,
     /// The marks of `images`, once they are complete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub marks: Vec<ImageMark>,

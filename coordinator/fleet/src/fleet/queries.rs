@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, ops::ControlFlow};
 
 use rackferry_model::{
-    BatchId, Connection, EvacuationId, HostName, MigrationId, RackName, VmName,
+    BatchId, Connection, EvacuationId, Generation, HostName, MigrationId, RackName, VmName,
     protection::{Protection, ProtectionMode},
 };
 
@@ -306,6 +306,16 @@ impl Fleet {
         image: Option<u64>,
     ) -> Departure {
         departure::of(&self.state, vm, uuid, source, id, image)
+    }
+
+    pub fn after_pair(
+        &self,
+        vm: &VmName,
+        uuid: &str,
+        session: MigrationId,
+        generation: Generation,
+    ) -> Departure {
+        departure::after_pair(&self.state, vm, uuid, session, generation)
     }
 
     pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {

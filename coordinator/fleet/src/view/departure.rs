@@ -1,7 +1,8 @@
 //! What a host must know before it renames or deletes the images that a VM has left there
-//! (decision 89), or the copies of a migration that was undone (decision 148).
+//! (decision 89), or the copies of a migration that was undone (decision 148), or a backup's
+//! unfinished first copy (decision 178).
 
-use rackferry_model::{HostName, MigrationId, RunState, VmName};
+use rackferry_model::{Generation, HostName, MigrationId, RunState, VmName};
 
 use crate::ownership::adopt;
 use crate::records::{MigrationRecord, OwnerState, VmRecord};
@@ -28,9 +29,7 @@ pub(crate) fn of(
     id: MigrationId,
     image: Option<u64>,
 ) -> Departure {
-    // Only domains have a UUID.
-    let record = state.store.vm(vm).filter(|it| it.uuid.as_deref().unwrap_or_default() == uuid);
-    let Some(record) = record else { return Departure::default() };
+    let Some(record) = record(state, vm, uuid) else { return Departure::default() };
     let migration = state.store.migration(id);
     // A left image of that host has an id, and a recovered cluster may repeat its migration's number.
     let undone = migration.filter(|it| it.vm == *vm && it.target == *source && image.is_none());
@@ -61,6 +60,29 @@ pub(crate) fn of(
             && record.standing == OwnerState::Stable
             && !state.reports.astray.contains(vm),
     }
+}
+
+/// For the host of a backup whose pair has ended during its first copy. The VM had this `generation`
+/// then, and gets a later one if it is started anew, perhaps from older disks.
+pub(crate) fn after_pair(
+    state: &State,
+    vm: &VmName,
+    uuid: &str,
+    session: MigrationId,
+    generation: Generation,
+) -> Departure {
+    let Some(record) = record(state, vm, uuid) else { return Departure::default() };
+    let listed = state.listed_vm(&record.owner, vm);
+    // A report that still names the pair may be the last one of a host that is lost.
+    let is_settled = listed.is_some_and(|it| it.run_state == RunState::Running)
+        && state.replica(&record.owner, vm, session).is_none()
+        && record.generation == generation;
+    Departure { has_moved: false, is_alive: adopt::runs_at_owner(state, vm), is_settled }
+}
+
+/// Only domains have a UUID.
+fn record<'a>(state: &'a State, vm: &VmName, uuid: &str) -> Option<&'a VmRecord> {
+    state.store.vm(vm).filter(|it| it.uuid.as_deref().unwrap_or_default() == uuid)
 }
 
 /// Whether a VM runs from the disks of a migration's source although that migration has ended: on

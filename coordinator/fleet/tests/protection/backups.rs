@@ -1,8 +1,8 @@
 //! Where a backup goes, what is refused, and when a lost backup is made again.
 
 use rackferry_fleet::{
-    Key, Link, LinkLimit, Moment, Order, PairStage, ProblemCode, Record, Refusal, RunState, Said,
-    Topology, log_version,
+    Event, Generation, Key, Link, LinkLimit, Moment, Order, PairStage, ProblemCode, Record,
+    Refusal, RunState, Said, Topology, log_version,
 };
 use rackferry_model::protection::ProtectionMode::{Full, Standby};
 use rackferry_model::protection::ReplicaState::{Failed, Ready};
@@ -11,7 +11,7 @@ use super::{
     db, duties, fail_over, join, lose_primary, pair, problems, protect, protected, refused, say,
     site,
 };
-use crate::common::SECOND;
+use crate::common::{Desk, SECOND};
 
 #[test]
 fn a_backup_goes_to_another_rack_unless_a_place_is_named() {
@@ -146,4 +146,26 @@ fn after_a_refusal_the_next_host_is_tried_before_a_failure_is_shown() {
     say(&mut desk, c1, Failed, 0);
     assert_eq!(pair(&desk), None);
     assert!(desk.fleet.protections(None)[0].reason.starts_with("on c1"));
+}
+
+#[test]
+fn an_unfinished_first_copy_may_go_only_once_its_primary_runs_on() {
+    let (mut desk, a1, b1) = site();
+    protect(&mut desk, Standby, &[]).unwrap();
+    let (session, generation) =
+        (pair(&desk).unwrap().session, duties(&desk, b1).unwrap()[0].generation);
+    let may_go = |desk: &Desk, generation| {
+        desk.fleet.after_pair(&"db".into(), "", session, generation).is_settled
+    };
+    say(&mut desk, a1, rackferry_model::protection::ReplicaState::Seeding, 0);
+    say(&mut desk, b1, Failed, 0);
+    assert!(!may_go(&desk, generation), "that report may be the primary's last one");
+    desk.say(a1, Said::Replicas(vec![]));
+    assert!(may_go(&desk, generation));
+    assert!(!may_go(&desk, Generation(generation.0 + 1)), "it is another run of the VM");
+    desk.report(a1, db(RunState::Paused));
+    assert!(!may_go(&desk, generation), "it may have a disk error");
+    desk.report(a1, db(RunState::Running));
+    desk.handle(Event::Disconnected(a1));
+    assert!(!may_go(&desk, generation), "its host does not answer");
 }

@@ -67,7 +67,7 @@ impl Copies {
         })
     }
 
-    /// Notes that the source of a migration is about to write to the copies.
+    /// Notes that the source of a migration or of a backup is about to write to the copies.
     pub fn note_begun(&self) -> io::Result<()> {
         /// The connections of all disks come at once, and a note has one writer at a time.
         static TURN: Mutex<()> = Mutex::new(());
@@ -93,7 +93,7 @@ impl Copies {
         WHOLE.at(&self.vm_folder).exists()
     }
 
-    /// Notes that the VM stays at its source, so that its copies here are not the last ones.
+    /// Notes that no unnamed copy here is the last one, for example because the VM stays at its source.
     pub fn note_outdated(&self) -> Result<(), NoteError> {
         BEGUN.at(&self.vm_folder).remove()?;
         WHOLE.at(&self.vm_folder).remove().map(drop)

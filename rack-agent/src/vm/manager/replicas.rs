@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use rackferry_agent_core::{Step, Writing};
 use rackferry_migrator::replication::{Files, Image};
+use rackferry_model::Generation;
 use rustix::fs::{Mode, OFlags, openat};
 
 use super::shared::failed;
@@ -154,6 +155,24 @@ impl VmManager {
         self.storage().ask_within(IMAGE_LIMIT, path, open).await.map_err(failed(name, path))
     }
 
+    /// Precedes the first write to the local images of a backup. From then on they may be all that
+    /// is left of their disks. Cancel safe.
+    pub(crate) async fn note_first_copy(
+        &self,
+        name: &str,
+        generation: Generation,
+    ) -> Result<(), VmError> {
+        if self.replica_note(name)?.is_none_or(|note| note.images.is_empty()) {
+            return Ok(());
+        }
+        let set = |note: &mut Option<ReplicaNote>| {
+            note.iter_mut().for_each(|note| note.generation = Some(generation));
+        };
+        self.change_replica_note(name, set).await?;
+        let dir = self.supervisor.state.vm(name);
+        blocking(move || dir.copies().note_begun().map_err(at(dir.path()))).await
+    }
+
     /// From now on the images of a copy hold whole disks, and are never deleted. Cancel safe.
     pub(crate) async fn note_complete(&self, name: &str) -> Result<(), VmError> {
         let mut marks = Vec::new();
@@ -189,7 +208,12 @@ impl VmManager {
             let copies = copies.clone();
             self.on_images(name, note, move || copies.give_names()).await?;
         }
-        Ok(copies.forget()?)
+        copies.forget()?;
+        // The folder of a backup becomes that of its VM, which may then migrate.
+        if note.is_backup() {
+            copies.note_outdated()?;
+        }
+        Ok(())
     }
 
     /// Ends the copy of a pair that the log has decided against. May be repeated. Not cancel safe.

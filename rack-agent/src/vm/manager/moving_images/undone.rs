@@ -1,10 +1,12 @@
-//! The copies of a migration that is undone (decisions 148 and 165). The source's host may be lost for
-//! good, so they become left images unless that host has called the move off itself.
+//! The copies of a migration that is undone, and those of a backup that never became complete
+//! (decisions 148, 165 and 178). The source's host may be lost for good, so they become left images
+//! unless that host has called the move off itself.
 
 use std::path::Path;
 
 use anyhow::Result;
 use rackferry_agent_core::disks::may_have_written;
+use rackferry_model::Generation;
 use rackferry_text::causes;
 use tokio::task::spawn_blocking;
 
@@ -27,10 +29,15 @@ impl Supervisor {
     /// gone. Those for which this fails are spared when the VM's folder goes. May be repeated.
     pub(super) async fn keep_undone_copies(&self, name: &str) {
         let mark = self.table.standing(name).and_then(|standing| standing.mark);
-        let Some(mark) = mark.filter(|mark| mark.side == Side::Target) else { return };
+        let (migration, generation) = match (mark, self.replica_note(name)) {
+            (Some(mark), _) if mark.side == Side::Target => (mark.migration, None),
+            (None, Ok(Some(note))) if note.generation.is_some() => (note.session, note.generation),
+            // If the note cannot be read, the copies are spared.
+            _ => return,
+        };
         let (vm, dir, state) =
             (name.to_owned(), self.state.vm(name), self.config.state_dir.clone());
-        let kept = spawn_blocking(move || keep(&vm, &dir, &state, mark.migration)).await;
+        let kept = spawn_blocking(move || keep(&vm, &dir, &state, migration, generation)).await;
         match kept.map_err(anyhow::Error::from).flatten() {
             Ok(false) => {}
             Ok(true) => self.disks.news.notify_one(),
@@ -39,8 +46,14 @@ impl Supervisor {
     }
 }
 
-/// False if the VM has no such copies. Blocks.
-fn keep(vm: &str, dir: &VmDir, state: &Path, migration: MigrationId) -> Result<bool> {
+/// False if the VM has no such copies. A backup has a `generation`. Blocks.
+fn keep(
+    vm: &str,
+    dir: &VmDir,
+    state: &Path,
+    migration: MigrationId,
+    generation: Option<Generation>,
+) -> Result<bool> {
     let copies = dir.copies();
     if !copies.may_be_last() {
         return Ok(false);
@@ -61,7 +74,7 @@ fn keep(vm: &str, dir: &VmDir, state: &Path, migration: MigrationId) -> Result<b
         let leave = || -> Result<()> {
             let aside = copies.set_aside(&made, &record.label(), may_have_run)?;
             let Some(namesakes) = aside else { return Ok(()) };
-            let record = Record { id: None, namesakes, is_undone: true, ..record };
+            let record = Record { id: None, namesakes, is_undone: true, generation, ..record };
             Record { is_renamed: true, is_doubted: true, ..record }
                 .leave(state, !may_have_written(made.placeholder.is_some(), may_have_run))
         };
@@ -78,7 +91,47 @@ mod tests {
     use crate::disks::arriving::{Made, Placeholder};
     use crate::disks::left::LEFT_IMAGE;
     use crate::disks::unfinished;
-    use crate::vm::{LocalRole, Mark, StateDir, Status};
+    use crate::vm::manager::tests::open_in;
+    use crate::vm::{LocalRole, Mark, ReplicaNote, Role, StateDir, Status};
+
+    fn status(standing: LocalRole) -> Status {
+        Status {
+            standing,
+            process: None,
+            memfd: None,
+            attached: false,
+            uid: None,
+            powered_off: false,
+            devices: Vec::new(),
+        }
+    }
+
+    #[tokio::test]
+    async fn the_first_copy_of_a_backup_outlasts_its_pair_once_it_has_begun() {
+        for has_begun in [false, true] {
+            let temp = tempfile::tempdir().unwrap();
+            let vms = open_in(temp.path()).await;
+            let status = status(LocalRole { role: Role::Incoming, ..LocalRole::owned(1) });
+            let dir = vms.supervisor.state.create("web", "", &status).unwrap();
+            let disk = temp.path().join("disk");
+            fs::write(unfinished(&disk), "half").unwrap();
+            let about = fs::metadata(unfinished(&disk)).unwrap();
+            dir.copies().note(vec![Made::new(disk.clone(), &about, 0, None)]).unwrap();
+            let images = vec![disk.clone()];
+            let note = ReplicaNote { session: MigrationId(4), images, ..Default::default() };
+            vms.change_replica_note("web", |old| *old = Some(note)).await.unwrap();
+            if has_begun {
+                vms.note_first_copy("web", Generation(3)).await.unwrap();
+            }
+            vms.supervisor.forget("web").await.unwrap();
+            let kept = fs::read(temp.path().join("disk.rackferry-left-4-unfinished")).ok();
+            assert_eq!(kept, has_begun.then(|| b"half".to_vec()));
+            assert!(!unfinished(&disk).exists());
+            let records = LEFT_IMAGE.read_all(&vms.supervisor.config.state_dir).unwrap();
+            let found = Vec::from_iter(records.iter().map(|(_, it)| (it.is_undone, it.generation)));
+            assert_eq!(found, Vec::from_iter(has_begun.then_some((true, Some(Generation(3))))));
+        }
+    }
 
     #[test]
     fn a_copy_is_kept_and_is_pinned_if_a_guest_may_have_written_it() {
@@ -90,26 +143,18 @@ mod tests {
             (true, true, Some(Placeholder::Empty), false),
         ] {
             let temp = tempfile::tempdir().unwrap();
-            let status = Status {
-                standing: LocalRole { about_to_run, ..LocalRole::incoming(mark) },
-                process: None,
-                memfd: None,
-                attached: false,
-                uid: None,
-                powered_off: false,
-                devices: Vec::new(),
-            };
+            let status = status(LocalRole { about_to_run, ..LocalRole::incoming(mark) });
             let dir = StateDir::open(temp.path()).unwrap().create("web", "", &status).unwrap();
             let disk = temp.path().join("disk");
             fs::write(unfinished(&disk), "data").unwrap();
             let about = fs::metadata(unfinished(&disk)).unwrap();
             dir.copies().note(vec![Made::new(disk, &about, 0, placeholder)]).unwrap();
-            assert!(!keep("web", &dir, temp.path(), mark.migration).unwrap(), "it is blank");
+            assert!(!keep("web", &dir, temp.path(), mark.migration, None).unwrap(), "it is blank");
             dir.copies().note_begun().unwrap();
             if is_whole {
                 dir.copies().note_whole().unwrap();
             }
-            assert!(keep("web", &dir, temp.path(), mark.migration).unwrap());
+            assert!(keep("web", &dir, temp.path(), mark.migration, None).unwrap());
             let (_, record) = LEFT_IMAGE.read_all(temp.path()).unwrap().remove(0);
             assert_eq!(fs::read(record.present_path()).unwrap(), b"data");
             let name = ["disk.rackferry-left-1-unfinished", "disk.rackferry-left-1"];
