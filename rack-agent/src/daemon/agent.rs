@@ -185,7 +185,10 @@ impl Agent {
             loop {
                 let was_moving = self.context.memories.traffic.is_moving();
                 tokio::time::sleep(CPUS_EVERY).await;
-                let cpus = meter.read(was_moving || self.context.memories.traffic.is_moving())?;
+                let is_moving = was_moving || self.context.memories.traffic.is_moving();
+                let read = move || meter.read(is_moving).map(|cpus| (meter, cpus));
+                let cpus;
+                (meter, cpus) = tokio::task::spawn_blocking(read).await??;
                 self.contents.put_cpus(Some(cpus));
             }
         };

@@ -1,8 +1,8 @@
-//! How fast this host's CPUs are, and how many are idle.
+//! How fast this host's CPUs are, how many are idle, and how many the agent may use.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::hint::black_box;
-use std::thread::available_parallelism;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -12,17 +12,28 @@ use rackferry_migrator::compress::compress;
 use rackferry_migrator::stats::CpuMoment;
 use rackferry_migrator_protocol::session::ladder::Rung;
 use rackferry_model::sample::Cpus;
+use rustix::process::getpid;
+use rustix::thread::sched_getaffinity;
 
 use crate::host::BOOT_ID;
+use crate::host::quota::Quota;
 
 /// The weight of earlier readings beside the latest.
 const REMEMBERED: f64 = 0.6;
 const TIMED_PAGES: usize = 32;
 const ROUNDS: usize = 5;
+/// The speed is the median of so many timings. One alone may be off by half, as the speed of a core
+/// depends on its clock and on what runs beside it.
+const TIMINGS: usize = 9;
+/// Once there are enough of them, one is renewed after so many readings.
+const RETIMED_AFTER: u64 = 5;
 
 #[derive(Debug)]
 pub struct CpuMeter {
-    cpus: Cpus,
+    kernel: u32,
+    readings: u64,
+    /// The latest results of [`page_ns`].
+    timings: VecDeque<u32>,
     last: Ticks,
     /// The sum of the readings that count, in which older ones weigh less.
     sum: Ticks,
@@ -49,30 +60,52 @@ impl CpuMeter {
     /// Blocks for some milliseconds.
     pub fn start() -> Result<Self> {
         let boot = blake3::hash(&fs::read(BOOT_ID)?);
-        let cores = available_parallelism()?.get() as u32;
-        let kernel = short_id(boot.as_bytes());
-        let cpus = Cpus {
-            kernel,
-            cores,
-            idle_cores: cores.into(),
-            page_ns: page_ns()?,
-            agent_cores: None,
-        };
-        Ok(Self { cpus, last: Ticks::read()?, sum: Ticks::default() })
+        Ok(Self {
+            kernel: short_id(boot.as_bytes()),
+            readings: 0,
+            timings: [page_ns()?].into(),
+            last: Ticks::read()?,
+            sum: Ticks::default(),
+        })
     }
 
     /// The time since the last reading counts unless the host `is_moving` VMs: the next migrations
-    /// get the CPUs of these.
+    /// get the CPUs of these. Blocks for some milliseconds.
     pub fn read(&mut self, is_moving: bool) -> Result<Cpus> {
         let now = Ticks::read()?;
         let last = std::mem::replace(&mut self.last, now);
         if !is_moving && now.all > last.all {
             self.sum.idle = self.sum.idle * REMEMBERED + now.idle - last.idle;
             self.sum.all = self.sum.all * REMEMBERED + now.all - last.all;
-            let idle = (self.sum.idle / self.sum.all).clamp(0.0, 1.0);
-            self.cpus.idle_cores = idle * f64::from(self.cpus.cores);
         }
-        Ok(self.cpus.clone())
+        self.readings += 1;
+        let is_due = self.timings.len() < TIMINGS || self.readings.is_multiple_of(RETIMED_AFTER);
+        if is_due && !is_moving {
+            self.timings.truncate(TIMINGS - 1);
+            self.timings.push_front(page_ns()?);
+        }
+        let mut timings = Vec::from_iter(self.timings.iter().copied());
+        timings.sort_unstable();
+        // Both can change while the agent runs.
+        let quota = Quota::read()?;
+        let allowed = sched_getaffinity(Some(getpid()))?.count();
+        let cores = quota.shared.map_or(allowed, |cores| allowed.min(cores.ceil() as u32));
+        let idle = if self.sum.all > 0.0 { self.sum.idle / self.sum.all } else { 1.0 };
+        Ok(Cpus {
+            kernel: self.kernel,
+            cores,
+            idle_cores: idle.clamp(0.0, 1.0) * f64::from(cores),
+            page_ns: timings[timings.len() / 2],
+            agent_cores: quota.own.filter(|quota| *quota < f64::from(cores)),
+        })
+    }
+
+    /// The same for a host that is read only once, so all timings are taken now.
+    pub fn finish(mut self) -> Result<Cpus> {
+        while self.timings.len() < TIMINGS {
+            self.timings.push_front(page_ns()?);
+        }
+        self.read(false)
     }
 }
 

@@ -10,6 +10,7 @@ pub(crate) mod problems;
 pub mod process;
 pub mod programs;
 pub(crate) mod qemu_probe;
+mod quota;
 pub(crate) mod scope;
 pub mod storage;
 pub(crate) mod tool;
