@@ -1,7 +1,7 @@
-//! Sketches local disks in the time that the memories have left.
+//! Sketches local disks, and then images on shared storage, in the time that the memories have left.
 
 use std::collections::HashSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::memories::{Reader, encoded, hasher_of};
 use crate::host::storage::Storage;
-use crate::libvirt::assess::{LocalImages, warning};
+use crate::libvirt::assess::{Images, warning};
 use crate::rack::contents::{Collector, Hashed};
 use crate::rack::scan::lower_priority;
 
@@ -46,16 +46,16 @@ impl DiskReader {
     }
 
     /// Adds its images to each VM, small VMs first.
-    pub async fn read(&self, vms: &mut [VmSample], mut images: Vec<LocalImages>) {
+    pub async fn read(&self, vms: &mut [VmSample], mut images: Vec<Images>, warnings: &mut Vec<String>) {
         count_bases(vms, &mut images);
         let mut vms: Vec<_> = vms.iter_mut().zip(images).collect();
         vms.sort_by_key(|(vm, _)| vm.local_disk_bytes);
-        for (vm, images) in vms {
+        for (vm, images) in &mut vms {
             let hasher = Arc::new(hasher_of(&self.secret, vm));
             let mut contents = Vec::new();
-            for (path, bytes) in images.disks.into_iter().chain(images.bases) {
-                match self.scan(&hasher, &path, bytes.div_ceil(PAGE_SIZE as u64)).await {
-                    Ok(content) => contents.push(content),
+            for (path, bytes) in images.disks.iter().chain(&images.bases) {
+                match self.scan(&hasher, path, *bytes).await {
+                    Ok((collector, is_whole)) => contents.push(collector.finish_image(is_whole)),
                     Err(error) => {
                         let cause = format!("{} could not be read: {error:#}", path.display());
                         vm.findings.push(warning(cause, "assess again when its storage answers"));
@@ -64,9 +64,56 @@ impl DiskReader {
             }
             vm.disk_scan = disks::united(&contents).map(|all| (all.pages, encoded(&all)));
         }
+        let mut seen = HashSet::new();
+        let mut unread = 0;
+        for (vm, mut images) in vms {
+            // What one VM's image holds, the target rack has for all VMs of that dedup domain.
+            images.shared.retain(|(path, _)| seen.insert((path.clone(), vm.dedup_domain.clone())));
+            unread += self.read_shared(vm, &images.shared, warnings).await;
+        }
+        if unread > 0 {
+            warnings.push(format!(
+                "storage beside the core may save more than is shown: raise --max-time or --cpu; \
+                 images on shared storage that were not read in full: {unread}"
+            ));
+        }
     }
 
-    async fn scan(&self, hasher: &Arc<PageHasher>, path: &Path, pages: u64) -> Result<VmContent> {
+    /// Returns for how many of the images there was not enough time.
+    async fn read_shared(
+        &self,
+        vm: &mut VmSample,
+        images: &[(PathBuf, u64)],
+        warnings: &mut Vec<String>,
+    ) -> usize {
+        let hasher = Arc::new(hasher_of(&self.secret, vm));
+        let mut sketches = Vec::new();
+        let mut unread = 0;
+        for (path, bytes) in images {
+            match self.scan(&hasher, path, *bytes).await {
+                // Not thinned as a disk's is: plans leave out images that are coarser than memories.
+                Ok((collector, is_whole)) => {
+                    sketches.push(collector.into_sketch());
+                    unread += usize::from(!is_whole);
+                }
+                Err(error) => warnings.push(format!(
+                    "{} could not be read, and is not counted as storage beside the core: {error:#}",
+                    path.display()
+                )),
+            }
+        }
+        // They have one key, so every union exists.
+        let all = sketches.into_iter().reduce(|all, one| all.union(&one).unwrap_or(all));
+        vm.storage_scan = all.filter(|sketch| !sketch.is_empty()).map(|sketch| {
+            let pages = sketch.contents().expected as u64;
+            (pages, encoded(&VmContent { pages, sketch, ..VmContent::default() }))
+        });
+        unread
+    }
+
+    /// What an image of so many bytes holds, and whether there was time for all of it.
+    async fn scan(&self, hasher: &Arc<PageHasher>, path: &Path, bytes: u64) -> Result<(Collector, bool)> {
+        let pages = bytes.div_ceil(PAGE_SIZE as u64);
         let sketch = SketchBuilder::new(self.key.clone(), threshold_bits(pages));
         let mut collector = Collector::new(sketch, pages)?;
         let mut next = Some(0);
@@ -83,12 +130,12 @@ impl DiskReader {
             (collector, next, rest) = self.storage.ask_within(READ_WITHIN, path, step).await?;
             sleep(rest).await;
         }
-        Ok(collector.finish_image(next.is_none()))
+        Ok((collector, next.is_none()))
     }
 }
 
 /// A base is copied once, so only the first of its VMs that can move keeps it.
-fn count_bases(vms: &mut [VmSample], images: &mut [LocalImages]) {
+fn count_bases(vms: &mut [VmSample], images: &mut [Images]) {
     let mut counted = HashSet::new();
     for (vm, images) in vms.iter_mut().zip(images) {
         let is_counted = vm.memory.is_some() || vm.is_shut_off;
@@ -112,7 +159,7 @@ mod tests {
             ..VmSample::default()
         });
         let mut images =
-            [(); 3].map(|()| LocalImages { disks: Vec::new(), bases: vec![("/base".into(), 7)] });
+            [(); 3].map(|()| Images { bases: vec![("/base".into(), 7)], ..Images::default() });
         count_bases(&mut vms, &mut images);
         assert_eq!(vms.map(|vm| vm.local_disk_bytes), [0, 7, 0]);
         assert_eq!(images.map(|it| it.bases.len()), [0, 1, 0]);

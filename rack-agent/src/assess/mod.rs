@@ -33,7 +33,7 @@ pub async fn sample(options: Options) -> Result<HostSample> {
     ensure!(rustix::process::geteuid().is_root(), "only root can read guest memory: use sudo");
     let share = Share::of(options.cpu_percent).context("--cpu must be above 0%")?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
-    let mut cpus = CpuMeter::start()?;
+    let cpus = spawn_blocking(CpuMeter::start).await??;
     let all = ForeignQemu::of_all_networks().context("cannot list the processes of this host")?;
     let (qemus, contained): (Vec<_>, Vec<_>) = all.into_iter().partition(ForeignQemu::is_here);
     let mut warnings = Vec::new();
@@ -57,9 +57,9 @@ pub async fn sample(options: Options) -> Result<HostSample> {
     let disks = DiskReader::new(&reader, options.max_time);
     let mut vms = spawn_blocking(move || reader.read(&qemus, vms, options.max_time)).await?;
     // Before the disks, whose reads would count as the host's load.
-    let cpus = cpus.read(false)?;
+    let cpus = spawn_blocking(move || cpus.finish()).await??;
     vms.append(&mut off);
     images.extend(off_images);
-    disks.read(&mut vms, images).await;
+    disks.read(&mut vms, images, &mut warnings).await;
     Ok(HostSample { rackferry_sample: VERSION, host, cpus, key_id, vms, warnings })
 }

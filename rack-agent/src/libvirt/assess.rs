@@ -34,16 +34,21 @@ const UNCHECKED: &str = "its devices and disks were not checked";
 /// libvirt serves five calls of a connection at a time.
 const AT_A_TIME: usize = 4;
 
-/// The images that a migration of a VM would copy, and the bytes that each uses.
+/// The images of a VM, and the bytes that each uses.
 #[derive(Debug, Default)]
-pub struct LocalImages {
+pub struct Images {
+    /// Those that a migration would copy.
     pub disks: Vec<(PathBuf, u64)>,
-    /// By their real paths: other VMs may have them too.
+    /// Their local bases, by their real paths: other VMs may have them too.
     pub bases: Vec<(PathBuf, u64)>,
+    /// Disks and bases that are files on shared storage, by their real paths too.
+    pub shared: Vec<(PathBuf, u64)>,
+    /// libvirt takes all of its disks for shared, as it does those in folders that the host exports.
+    pub is_all_shared: bool,
 }
 
 /// The VM of each QEMU, with its findings and local disks.
-pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages>) {
+pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<Images>) {
     let libvirt = Libvirt::without_settings();
     let storage = Storage::default();
     // Once: a frozen daemon must not cost a time-out for each domain.
@@ -58,7 +63,7 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages
             VmSample { name: qemu.name.clone(), uuid: qemu.uuid.clone(), ..VmSample::default() };
         // A server of Nova shares nothing unless its project is found.
         vm.dedup_domain = (qemu.name == qemu.uuid).then(|| qemu.uuid.clone());
-        let mut images = LocalImages::default();
+        let mut images = Images::default();
         if let Some(finding) = without_libvirt(qemu) {
             vm.findings.push(finding);
             return (vm, images);
@@ -67,6 +72,17 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages
             Ok(client) => {
                 let checked =
                     in_time(domain(&libvirt, client, &storage, &mut vm, &mut images)).await;
+                if checked.is_ok() {
+                    let found = shared_images(&libvirt, client, &storage, &vm, images.is_all_shared);
+                    let found = in_time(found).await;
+                    match found {
+                        Ok(shared) => images.shared = shared,
+                        Err(why) => vm.findings.push(warning(
+                            format!("its images on shared storage are not counted: {why:#}"),
+                            "assess again when its storage answers",
+                        )),
+                    }
+                }
                 checked.err().map(|error| format!("{error:#}"))
             }
             Err(error) => Some(error.to_string()),
@@ -84,7 +100,7 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages
 }
 
 /// The domains that are shut off, with the local disks that an evacuation would copy.
-pub async fn shut_off() -> Result<Vec<(VmSample, LocalImages)>> {
+pub async fn shut_off() -> Result<Vec<(VmSample, Images)>> {
     if !SOCKETS.iter().any(|socket| Path::new(socket).exists()) {
         return Ok(Vec::new());
     }
@@ -100,7 +116,7 @@ pub async fn shut_off() -> Result<Vec<(VmSample, LocalImages)>> {
     let measure = async |domain: &Domain| {
         let name = domain.name.clone();
         let mut vm = VmSample { name, uuid: uuid(domain), is_shut_off: true, ..Default::default() };
-        let mut images = LocalImages::default();
+        let mut images = Images::default();
         let measured = async {
             let xml = super::xml::live(&client, domain).await?;
             vm.dedup_domain = nova_project(&xml).map(|it| DedupDomain::of_project(&it).to_string());
@@ -134,7 +150,7 @@ async fn domain(
     client: &Client,
     storage: &Storage,
     vm: &mut VmSample,
-    images: &mut LocalImages,
+    images: &mut Images,
 ) -> Result<()> {
     let domain = client.call(call::lookup_by_uuid(Uuid::parse_str(&vm.uuid)?.into_bytes())).await?;
     let xml = super::xml::live(client, &domain).await?;
@@ -145,6 +161,7 @@ async fn domain(
     note_user(&xml);
     // libvirt also knows which folders this host exports. Its refusal is reported below.
     let answer = may_leave(client, &domain, &Disks::default()).await.map(drop);
+    images.is_all_shared = answer.is_ok();
     let copied = match answer {
         Ok(()) => Vec::new(),
         Err(_) => local_disks(libvirt, storage, &domain, vm, images).await?,
@@ -185,7 +202,7 @@ async fn local_disks(
     storage: &Storage,
     domain: &Domain,
     vm: &mut VmSample,
-    images: &mut LocalImages,
+    images: &mut Images,
 ) -> Result<Vec<String>> {
     let survey = Survey::of_running(storage, libvirt, domain.clone()).await?;
     let obstacle = match survey.obstacle() {
@@ -230,6 +247,33 @@ async fn local_disks(
         vm.findings.push(warning(cause, fix));
     }
     Ok(names)
+}
+
+/// See [`Images::shared`]. Bases come first, as most VMs have cached parts of them.
+async fn shared_images(
+    libvirt: &Libvirt,
+    client: &Client,
+    storage: &Storage,
+    vm: &VmSample,
+    is_all_shared: bool,
+) -> Result<Vec<(PathBuf, u64)>> {
+    let domain = client.call(call::lookup_by_uuid(Uuid::parse_str(&vm.uuid)?.into_bytes())).await?;
+    let survey = Survey::of_running(storage, libvirt, domain).await?;
+    let mut paths = Vec::new();
+    for disk in survey.disks.into_iter().filter(|disk| !disk.is_detached) {
+        paths.extend(disk.bases.into_iter().rev().map(|(_, path)| path));
+        paths.push(disk.path);
+    }
+    let mut shared = Vec::new();
+    for path in paths {
+        let is_shared = is_all_shared || !libvirt.is_own(storage, &path).await?;
+        // Agents index only files.
+        if is_shared && storage.metadata(&path).await?.is_file() {
+            let real = storage.real(&path).await?.context("its path leads nowhere")?;
+            shared.push((real, storage.taken(&path).await?));
+        }
+    }
+    Ok(shared)
 }
 
 /// Its real path and the bytes that it uses; none on shared storage.

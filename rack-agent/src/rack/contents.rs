@@ -133,6 +133,11 @@ impl Collector {
         VmContent { pages, zero_pages: pages - self.filled_pages, sketch, ..VmContent::default() }
     }
 
+    /// The sketch alone, however large it is.
+    pub fn into_sketch(self) -> Sketch {
+        self.sketch.finish()
+    }
+
     /// What the pass has found; none if it has left out too much. Pages are left out because they
     /// change all the time, so they count as changed.
     pub fn finish(self, pass: &Pass) -> Option<VmContent> {
