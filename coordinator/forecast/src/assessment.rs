@@ -184,6 +184,7 @@ impl Assessment {
             lanes: [(lane, link)].into(),
             limits: Limits::default(),
             cores: 0,
+            compressed: Default::default(),
         }
     }
 }

@@ -235,6 +235,7 @@ fn disks_take_the_fast_link() {
     let route = |to: &str| (("s".into(), to.into()), BTreeMap::from([(lane(to), 1.0)]));
     let survey = Survey {
         cores: 0,
+        compressed: Default::default(),
         failovers: Vec::new(),
         leaving: leaving.collect(),
         rooms: rooms.collect(),

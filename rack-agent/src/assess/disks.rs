@@ -46,7 +46,12 @@ impl DiskReader {
     }
 
     /// Adds its images to each VM, small VMs first.
-    pub async fn read(&self, vms: &mut [VmSample], mut images: Vec<Images>, warnings: &mut Vec<String>) {
+    pub async fn read(
+        &self,
+        vms: &mut [VmSample],
+        mut images: Vec<Images>,
+        warnings: &mut Vec<String>,
+    ) {
         count_bases(vms, &mut images);
         let mut vms: Vec<_> = vms.iter_mut().zip(images).collect();
         vms.sort_by_key(|(vm, _)| vm.local_disk_bytes);
@@ -112,7 +117,12 @@ impl DiskReader {
     }
 
     /// What an image of so many bytes holds, and whether there was time for all of it.
-    async fn scan(&self, hasher: &Arc<PageHasher>, path: &Path, bytes: u64) -> Result<(Collector, bool)> {
+    async fn scan(
+        &self,
+        hasher: &Arc<PageHasher>,
+        path: &Path,
+        bytes: u64,
+    ) -> Result<(Collector, bool)> {
         let pages = bytes.div_ceil(PAGE_SIZE as u64);
         let sketch = SketchBuilder::new(self.key.clone(), threshold_bits(pages));
         let mut collector = Collector::new(sketch, pages)?;

@@ -73,7 +73,8 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<Images>) {
                 let checked =
                     in_time(domain(&libvirt, client, &storage, &mut vm, &mut images)).await;
                 if checked.is_ok() {
-                    let found = shared_images(&libvirt, client, &storage, &vm, images.is_all_shared);
+                    let found =
+                        shared_images(&libvirt, client, &storage, &vm, images.is_all_shared);
                     let found = in_time(found).await;
                     match found {
                         Ok(shared) => images.shared = shared,

@@ -71,6 +71,7 @@ mod tests {
         let rooms = [("b", "b1"), ("b", "b2"), ("c", "c1")];
         Survey {
             cores: 0,
+            compressed: Default::default(),
             failovers: Vec::new(),
             leaving: leaving.collect(),
             rooms: rooms.map(|(rack, host)| (rack.into(), room(host))).into(),

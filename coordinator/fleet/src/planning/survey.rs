@@ -8,7 +8,7 @@ use std::{
 };
 
 use rackferry_model::{
-    AskedOptions, EvacuationOptions, HostName, LinkLimit, LinkName, RackName, VmName,
+    AskedOptions, EvacuationOptions, HostName, LinkLimit, LinkName, MoveOptions, RackName, VmName,
 };
 
 use super::{
@@ -54,6 +54,8 @@ pub struct Survey {
     pub limits: Limits,
     /// CPUs of the smallest source or target, by the inventory; 0 if that lacks one.
     pub cores: u32,
+    /// The ends of the routes that have a link with `compress: always`.
+    pub compressed: BTreeSet<(RackName, RackName)>,
 }
 
 /// A VM that moves.
@@ -79,6 +81,15 @@ impl Survey {
         let reaching = places(self.rooms.len(), self.limits.incoming_per_host);
         let most = leaving.min(reaching).min(self.leaving.len());
         most.min(self.limits.moves_total as usize).max(1)
+    }
+
+    /// The options with which a VM would move to a rack.
+    pub fn options(&self, vm: &Leaving, to: &RackName) -> MoveOptions {
+        let mut options = vm.manner.options;
+        if self.compressed.contains(&(vm.rack.clone(), to.clone())) {
+            options.prefer_bytes();
+        }
+        options
     }
 
     /// The plan in which VMs go to these hosts: one for each VM that moves, in the same order. They
@@ -216,8 +227,18 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
     let failovers = leaving.values().filter_map(failover).collect();
     let leaving: Vec<_> = leaving.into_values().filter(|one| failover(one).is_none()).collect();
     let limits = limits_for(state, &leaving);
-    let survey =
-        Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits, cores: 0 };
+    let survey = Survey {
+        leaving,
+        failovers,
+        rooms,
+        residents,
+        left_out,
+        routes,
+        lanes,
+        limits,
+        cores: 0,
+        compressed: BTreeSet::new(),
+    };
     Ok(completed(state, survey, request.evacuation_options.prefer_bytes))
 }
 
@@ -270,8 +291,18 @@ fn survey_of<'a>(
     let failovers = Vec::new();
     let left_out = Vec::new();
     let limits = limits_for(state, &leaving);
-    let survey =
-        Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits, cores: 0 };
+    let survey = Survey {
+        leaving,
+        failovers,
+        rooms,
+        residents,
+        left_out,
+        routes,
+        lanes,
+        limits,
+        cores: 0,
+        compressed: BTreeSet::new(),
+    };
     completed(state, survey, own.prefer_bytes)
 }
 
@@ -282,8 +313,9 @@ fn completed(state: &State, mut survey: Survey, mut always: bool) -> Survey {
         let hosts = sources.chain(survey.rooms.iter().map(|(_, room)| &room.host));
         survey.cores =
             hosts.map(|host| known.topology.cpus.get(host).copied()).min().flatten().unwrap_or(0);
-        always |= !survey.routes.is_empty()
-            && survey.routes.values().all(|route| known.topology.compresses(route));
+        let compressed = survey.routes.iter().filter(|(_, route)| known.topology.compresses(route));
+        survey.compressed = compressed.map(|(ends, _)| ends.clone()).collect();
+        always |= !survey.routes.is_empty() && survey.compressed.len() == survey.routes.len();
     }
     if always {
         survey.leaving.iter_mut().for_each(|one| one.manner.options.prefer_bytes());

@@ -24,7 +24,6 @@ pub fn core_bytes(
     let vms = survey.leaving.iter().zip(&problem.vms);
     let all = vms.zip(lacking(&problem)).filter_map(|((one, vm), racks)| {
         let memory_bytes = vm.demand.memory_bytes;
-        let options = &one.manner.options;
         let cpus = contents.cpus(&one.source);
         let packing = cpus.map_or(PACKING_RATE, |cpus| packing_rate(survey, &cpus));
         let bytes = |rack, sent_bytes| {
@@ -32,6 +31,7 @@ pub fn core_bytes(
             let (content, cost) = parts.memory.as_ref()?;
             let link = link_rate(survey, &one.rack, rack, together);
             let rates = Rates { link, host: HOST_RATE, packing };
+            let options = &survey.options(one, rack);
             let guest = Guest::known(memory_bytes, content, cost.sent_bytes);
             let memory = forecast(&guest, rates, options).core_bytes.expected;
             Some((memory + parts.disk_bytes(&guest, rates, options).expected) as u64)
@@ -89,6 +89,7 @@ pub(super) mod tests {
             Manner { policies: vec![], priority: USUAL_PRIORITY, options: MoveOptions::default() };
         Survey {
             cores: 0,
+            compressed: Default::default(),
             failovers: Vec::new(),
             leaving: vec![Leaving {
                 demand,
@@ -131,5 +132,8 @@ pub(super) mod tests {
             bytes(&survey, Dedup::Rack).unwrap()[1]
         });
         assert!(slow < fast * 6 / 10, "{slow} {fast}");
+        survey.compressed.insert(("a".into(), "c".into()));
+        let always = bytes(&survey, Dedup::Rack).unwrap()[1];
+        assert!(always < fast * 6 / 10, "{always} {fast}");
     }
 }

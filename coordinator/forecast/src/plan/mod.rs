@@ -9,7 +9,7 @@ mod ways;
 #[cfg(test)]
 mod worlds;
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use rackferry_dedup_index::Estimate;
 use rackferry_fleet::{Dedup, Leaving, LinkName, Manner, Survey, VmName};
@@ -149,6 +149,7 @@ impl PlanForecast {
         dedup: Dedup,
         calibration: &Calibration<Class>,
     ) -> Self {
+        let survey = &*as_routed(survey, solution);
         let mut ways = Ways::new(survey, known, problem, solution);
         let costs = problem.vms.iter().zip(&solution.costs);
         let parts: Vec<_> = costs.map(|(vm, cost)| Parts::new(vm, cost.as_ref(), known)).collect();
@@ -218,6 +219,20 @@ impl PlanForecast {
             site: ways.site,
         }
     }
+}
+
+/// The survey with the compression that the links to the chosen targets ask for.
+fn as_routed<'a>(survey: &'a Survey, solution: &Solution) -> Cow<'a, Survey> {
+    let racks: BTreeMap<_, _> =
+        survey.rooms.iter().map(|(rack, room)| (&room.host, rack)).collect();
+    let mut routed = Cow::Borrowed(survey);
+    for (vm, (one, target)) in survey.leaving.iter().zip(&solution.hosts).enumerate() {
+        let options = survey.options(one, racks[target]);
+        if options != one.manner.options {
+            routed.to_mut().leaving[vm].manner.options = options;
+        }
+    }
+    routed
 }
 
 /// Targets may lack all unread bases, whatever the calibration has learned.

@@ -99,6 +99,7 @@ fn world(seed: u64) -> (Contents, Survey) {
     }
     let survey = Survey {
         cores: 0,
+        compressed: Default::default(),
         failovers: Vec::new(),
         leaving,
         rooms,
