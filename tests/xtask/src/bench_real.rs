@@ -46,6 +46,9 @@ pub struct Arguments {
     /// Seed of the first of these.
     #[arg(long, default_value_t = 1, requires = "forecasts")]
     seed: u64,
+    /// Hold the agents of these to half of their part of the CPUs; needs cgroup v1.
+    #[arg(long, requires = "forecasts")]
+    half_speed: bool,
     /// Append each run to this file as it ends, as a line of JSON.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["projects", "forecasts"])]
     append: Option<PathBuf>,
@@ -181,7 +184,8 @@ fn projects(arguments: &Arguments, count: u8) -> Result<Vec<Figures>> {
 
 fn forecasts(arguments: &Arguments, count: u64) -> Result<Vec<Figures>> {
     let cases: Vec<_> = (0..count).map(|number| Case::random(arguments.seed + number)).collect();
-    real::series(&cases, progress).inspect(|all| show(arguments, &real::forecasts(all)))
+    real::series(&cases, arguments.half_speed, progress)
+        .inspect(|all| show(arguments, &real::forecasts(all)))
 }
 
 fn progress(one: &Figures) {

@@ -26,6 +26,7 @@ use super::limit;
 use crate::image::text;
 use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
+use crate::lab::throttle::Quota;
 use crate::real::data::Random;
 use crate::real::{Clients, Disks, Downtimes, GUESTS, Guest, Hosts, Load, Pace, Virsh};
 use crate::{Host, Lab, Topology};
@@ -135,11 +136,25 @@ fn bound(hosts: &Hosts<'_>, guests: &[Guest]) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Plans and evacuates one case after the other at a new site, which learns meanwhile.
-pub fn series(cases: &[Case], progress: impl Fn(&Figures)) -> Result<Vec<Figures>> {
+/// Plans and evacuates one case after the other at a new site, which learns meanwhile. At
+/// `half_speed`, each agent gets only half of its host's part of this machine's cores.
+pub fn series(
+    cases: &[Case],
+    half_speed: bool,
+    progress: impl Fn(&Figures),
+) -> Result<Vec<Figures>> {
     let lab = Lab::up(&Topology::of(HOSTS))?;
     let hosts = Hosts::start(&lab, Disks::Shared)?;
-    let site = hosts.site(&[])?;
+    // They are dropped after the site.
+    let mut quotas = Vec::new();
+    let mut site = hosts.site(&[])?;
+    if half_speed {
+        let cores = thread::available_parallelism()?.get() as f64 / lab.hosts().len() as f64;
+        for host in lab.hosts() {
+            quotas.push(Quota::around(cores / 2.0, || site.restart_agent(&host.name()))?);
+        }
+        site.wait_connected(lab.hosts().len())?;
+    }
     let one = |case: &Case| {
         let figures = Running::start(&hosts, case)?.evacuate(&site, Method::Rackferry)?;
         progress(&figures);
