@@ -2,7 +2,7 @@
 //! where they lie.
 
 use std::io::IoSlice;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rackferry_migrator_protocol::frame::{
     self, Checksums, Feature, FrameError, HEADER_LEN, Header, Hello, Kind, Role,
@@ -141,18 +141,21 @@ pub struct FrameWriter<W> {
     pub(crate) version: Option<usize>,
     /// Another descriptor of the socket, at the source of a manager's connection.
     pub(crate) socket: Option<std::net::TcpStream>,
+    /// The shortest round trip in which the caller made the connection; 0 at the called side.
+    pub(crate) round_trip: Duration,
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// Frames into `inner`.
     pub fn new(inner: W, checksums: Checksums) -> Self {
-        Self { inner, checksums, is_direct: false, version: None, socket: None }
+        let round_trip = Duration::ZERO;
+        Self { inner, checksums, is_direct: false, version: None, socket: None, round_trip }
     }
 
     /// Wraps what the frames are written to.
     pub fn around<X>(self, around: impl FnOnce(W) -> X) -> FrameWriter<X> {
-        let Self { inner, checksums, is_direct, version, socket } = self;
-        FrameWriter { inner: around(inner), checksums, is_direct, version, socket }
+        let Self { inner, checksums, is_direct, version, socket, round_trip } = self;
+        FrameWriter { inner: around(inner), checksums, is_direct, version, socket, round_trip }
     }
 
     /// What the frames are written to.
@@ -343,13 +346,19 @@ pub async fn dial_marked(
     dscp: Dscp,
 ) -> Result<(Framed, Marks), ConnError> {
     let greeting = async {
+        let dialled = Instant::now();
         let stream = TcpStream::connect(addr).await?;
+        let connected_in = dialled.elapsed();
         let marks = Marks::of(&stream, dscp)?;
         let is_carried = matches!(hello.role, Role::Carried { .. });
         let socket = is_carried.then(|| SockRef::from(&stream).try_clone()).transpose()?;
         let mut framed = call(stream, host, &hello.role, tls).await?;
         framed.1.socket = socket.map(Into::into);
-        Ok((greet(framed, hello).await?, marks))
+        let greeted = Instant::now();
+        let mut framed = greet(framed, hello).await?;
+        // A busy CPU or a lost packet seldom lengthens both.
+        framed.1.round_trip = connected_in.min(greeted.elapsed());
+        Ok((framed, marks))
     };
     in_time(greeting).await
 }

@@ -60,6 +60,9 @@ pub const CLAIMED_BATCHES: usize = 4;
 /// behind the sending of others.
 pub const ASKED_BATCHES: usize = 3;
 
+/// A long link has up to so many of them, which is fewer than a target's [`QUESTIONS`].
+pub const ASKED_BATCHES_MAX: usize = 12;
+
 /// Batches of a session that are being packed at a time: with so many cores one VM leaves as fast
 /// as QEMU sends it.
 pub const PACKED_BATCHES: usize = 8;

@@ -11,6 +11,7 @@ use rackferry_migrator_protocol::session::asking::Asking;
 use tokio::sync::{mpsc, oneshot};
 
 use super::emit::Order;
+use super::flow::Flow;
 use super::pump::Parsed;
 use crate::rack::PendingClaims;
 use crate::reading::Reading;
@@ -124,9 +125,10 @@ impl Asked {
 }
 
 /// Carries batches from the pump to the emitter, and asks about what is this session's to send.
-/// Ends with either.
+/// Ends with either. Only [`Flow::asked_batches`] of the places of `out` are used.
 pub async fn run(
     questions: Arc<Questions>,
+    flow: Arc<Flow>,
     reading: Arc<Reading>,
     mut parsed: mpsc::Receiver<Parsed>,
     out: mpsc::Sender<Parsed>,
@@ -150,8 +152,9 @@ pub async fn run(
             }
             piece.claims = Some(PendingClaims::answered(answers));
         }
-        if out.send(piece).await.is_err() {
-            return;
-        }
+        let unused = out.max_capacity().saturating_sub(flow.asked_batches());
+        let place = out.reserve_many(unused + 1).await.ok().and_then(|mut places| places.next());
+        let Some(place) = place else { return };
+        place.send(piece);
     }
 }

@@ -71,8 +71,8 @@ pub(super) async fn carry(
     let (parsed, mut queue) = mpsc::channel(CLAIMED_BATCHES);
     tokio::spawn(pump.run(parsed));
     if greeting.asks {
-        let (out, asked) = mpsc::channel(ASKED_BATCHES);
-        tokio::spawn(ask::run(questions, reading.clone(), queue, out, orders));
+        let (out, asked) = mpsc::channel(ASKED_BATCHES_MAX);
+        tokio::spawn(ask::run(questions, flow.clone(), reading.clone(), queue, out, orders));
         queue = asked;
     }
     let compress = if greeting.similar { Compress::Always } else { Compress::Off };

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::pump::PageBuf;
-use crate::limits::{READ_BYTES, SOURCE_BUFFERS, ZEROS_AHEAD};
+use crate::limits::{ASKED_BATCHES, READ_BYTES, SOURCE_BUFFERS, ZEROS_AHEAD};
 
 /// A reference whose content is kept: where it lies in the buffer, and what the index said.
 #[derive(Debug, Clone, Copy)]
@@ -122,11 +122,17 @@ pub struct Flow {
 
 impl Default for Flow {
     fn default() -> Self {
-        Self { began: Instant::now(), state: Mutex::default(), changed: Notify::new() }
+        Self::over(Duration::ZERO)
     }
 }
 
 impl Flow {
+    /// See [`Window::over`].
+    pub fn over(round_trip: Duration) -> Self {
+        let state = State { window: Window::over(round_trip), ..State::default() };
+        Self { began: Instant::now(), state: Mutex::new(state), changed: Notify::new() }
+    }
+
     fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
         f(&mut self.state.lock())
     }
@@ -203,6 +209,12 @@ impl Flow {
     /// See [`Window::round_trip`].
     pub fn round_trip(&self) -> Duration {
         self.with(|s| s.window.round_trip())
+    }
+
+    /// How many batches should wait for the target's answers. A long link needs as many as it
+    /// carries while a question and its answer cross it.
+    pub fn asked_batches(&self) -> usize {
+        ASKED_BATCHES.max(self.with(|s| if s.window.is_long() { s.unreceived.len() } else { 0 }))
     }
 
     /// Pages that are read from now on were sent before.
@@ -401,6 +413,16 @@ impl Flow {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_long_link_with_many_batches_on_it_is_asked_further_ahead() {
+        let asked = [(1, 9), (100, 1), (100, 9)].map(|(round_trip_ms, batches)| {
+            let flow = Flow::over(Duration::from_millis(round_trip_ms));
+            (0..batches).for_each(|seq| flow.sent(seq, 1000, (1, 0), None));
+            flow.asked_batches()
+        });
+        assert_eq!(asked, [ASKED_BATCHES, ASKED_BATCHES, 9]);
+    }
 
     #[test]
     fn zero_pages_do_not_run_far_ahead_of_the_target() {

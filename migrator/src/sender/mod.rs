@@ -52,7 +52,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use crate::conn::Framed;
-use crate::limits::{ASKED_BATCHES, CLAIMED_BATCHES, SESSION_EVENTS};
+use crate::limits::{ASKED_BATCHES, ASKED_BATCHES_MAX, CLAIMED_BATCHES, SESSION_EVENTS};
 use crate::pace::Pace;
 use crate::rack::{Rack, Scope};
 use crate::reading::Reading;
@@ -140,7 +140,8 @@ impl Sender {
         heard: mpsc::Sender<T>,
     ) -> (Self, mpsc::Sender<Parsed>) {
         let Route { rack, pace, claiming, compress, asks, similar, lane } = route;
-        let (flow, counters, reading) = <(Arc<Flow>, Arc<Counters>, Arc<Reading>)>::default();
+        let flow = Arc::new(Flow::over(writer.round_trip));
+        let (counters, reading) = <(Arc<Counters>, Arc<Reading>)>::default();
         let questions = Arc::<Questions>::default();
         let mut helpers = JoinSet::new();
         let priority = Arc::new(Priority::new(rack.clone()));
@@ -150,8 +151,8 @@ impl Sender {
         let answers = questions.clone();
         helpers.spawn(acks::run(reader, flow.clone(), answers, orders.clone(), heard.clone()));
         if asks {
-            let (out, asked) = mpsc::channel(ASKED_BATCHES);
-            helpers.spawn(ask::run(questions, reading.clone(), queue, out, orders.clone()));
+            let (out, asked) = mpsc::channel(ASKED_BATCHES_MAX);
+            helpers.spawn(ask::run(questions, flow.clone(), reading.clone(), queue, out, orders.clone()));
             queue = asked;
         }
         let counted = counters.clone();
