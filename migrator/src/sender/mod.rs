@@ -152,7 +152,14 @@ impl Sender {
         helpers.spawn(acks::run(reader, flow.clone(), answers, orders.clone(), heard.clone()));
         if asks {
             let (out, asked) = mpsc::channel(ASKED_BATCHES_MAX);
-            helpers.spawn(ask::run(questions, flow.clone(), reading.clone(), queue, out, orders.clone()));
+            helpers.spawn(ask::run(
+                questions,
+                flow.clone(),
+                reading.clone(),
+                queue,
+                out,
+                orders.clone(),
+            ));
             queue = asked;
         }
         let counted = counters.clone();

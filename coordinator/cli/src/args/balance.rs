@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use rackferry_text::list::Names;
 
-use super::{How, WaitFor};
+use super::{HowSingly, WaitFor};
 
 /// Balance the load of hosts, or empty some of them.
 #[derive(Debug, clap::Args)]
@@ -32,7 +32,7 @@ pub struct Rebalance {
     pub exclude: Vec<Names>,
     /// How to move.
     #[command(flatten)]
-    pub how: How,
+    pub how: HowSingly,
     /// Start without asking; needed without a terminal, and with JSON.
     #[arg(long, short)]
     pub yes: bool,

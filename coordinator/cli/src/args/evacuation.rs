@@ -7,7 +7,7 @@ use rackferry_model::{EvacuationOptions, VmName};
 use rackferry_proto::v1;
 use rackferry_text::{list::Names, unit};
 
-use super::{Follow, How, WaitFor, vm::selector};
+use super::{Follow, How, WaitFor, how::Prefer, vm::selector};
 use crate::limit::LinkLimit;
 use crate::units::in_millis;
 
@@ -83,16 +83,6 @@ pub struct Restore {
     pub wait: WaitFor,
 }
 
-/// What a plan is chosen for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Prefer {
-    /// The least time; of plans that are as fast, the fewest bytes.
-    #[default]
-    Time,
-    /// The fewest bytes between racks.
-    Bytes,
-}
-
 /// What to move, and how.
 #[derive(Debug, clap::Args)]
 pub struct What {
@@ -137,7 +127,7 @@ pub struct Bounds {
     /// Move the other VMs if some cannot move, and list those at the end (exit code 4).
     #[arg(long)]
     pub skip_blocked: bool,
-    /// Choose the fastest plan, or the one that sends least over links between racks.
+    /// What to save, by the choice of targets and of compression.
     #[arg(long, value_enum, default_value_t)]
     pub prefer: Prefer,
     /// How long VMs wait until their job is idle, such as 2h; then they stay (exit code 4).

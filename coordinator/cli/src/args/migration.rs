@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use super::{How, WaitFor};
+use super::{HowSingly, WaitFor};
 
 /// Single migrations.
 #[derive(Debug, Subcommand)]
@@ -37,7 +37,7 @@ pub struct Migrate {
     pub to: String,
     /// How to move.
     #[command(flatten)]
-    pub how: How,
+    pub how: HowSingly,
     /// How to wait.
     #[command(flatten)]
     pub wait: WaitFor,

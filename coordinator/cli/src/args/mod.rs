@@ -33,7 +33,7 @@ pub use dashboard::Dashboard;
 pub use evacuation::{Apply, Cancel, Evacuate, Evacuation, Plan, Report, Restore, Status};
 pub use events::{Events, Search};
 pub use host::{Cordon, Host, Places};
-pub use how::{Follow, How, WaitFor};
+pub use how::{Follow, How, HowSingly, WaitFor};
 pub use inventory::{Inventory, Limit};
 pub use migration::{ForceSwitchover, Migrate, Migration};
 pub use protection::{Failover, Protect, Protection, Recover, Unprotect};

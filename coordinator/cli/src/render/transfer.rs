@@ -112,7 +112,7 @@ fn excess(counters: &Counters) -> String {
     let share = supplied as f64 / (raw as f64 + supplied as f64).max(1.0);
     let causes = [
         (repeated, "pages that guests wrote during their migration"),
-        (forgone, "not compressed, to save time; see --compress always"),
+        (forgone, "not compressed, to save time; see --prefer bytes"),
         (
             supplied.min((wire as f64 * share) as u64),
             "duplicates that targets did not get in their rack",
