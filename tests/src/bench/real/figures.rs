@@ -132,13 +132,16 @@ impl fmt::Display for Figures {
 impl Figures {
     /// The bytes of the assessment for this method, over those that were sent.
     pub fn assessed_over_sent(&self) -> Option<f64> {
-        let method = match self.method {
-            Method::Rackferry => "rackferry",
-            Method::Multifd => "stock_zstd",
-            Method::Tls | Method::Parallel => "stock",
-            Method::Bytes | Method::Zstd3 | Method::Zstd9 => return None,
+        let figure = match (self.method, self.disks) {
+            (Method::Rackferry, Disks::Nearby) => "/storage_beside_core/core_bytes",
+            (Method::Bytes, Disks::Nearby) => "/storage_beside_core/prefer_bytes_core_bytes",
+            (Method::Rackferry, _) => "/core_bytes/rackferry",
+            (Method::Bytes, _) => "/core_bytes/prefer_bytes",
+            (Method::Multifd, _) => "/core_bytes/stock_zstd",
+            (Method::Tls | Method::Parallel, _) => "/core_bytes/stock",
+            (Method::Zstd3 | Method::Zstd9, _) => return None,
         };
-        Some(self.assessment["core_bytes"][method].as_f64()? / self.core_bytes as f64)
+        Some(self.assessment.pointer(figure)?.as_f64()? / self.core_bytes as f64)
     }
 
     pub fn planned_over_sent(&self) -> Option<f64> {
