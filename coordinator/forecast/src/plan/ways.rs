@@ -23,12 +23,18 @@ const SENT_MOST: f64 = 20.0;
 /// known.
 const TIME_OFF: f64 = 1.1;
 
-/// What the links from one rack to another carry for each of so many migrations, bytes per second.
-pub(super) fn link_rate(survey: &Survey, from: &RackName, to: &RackName, together: f64) -> f64 {
+/// What the links from one rack to another carry for one migration, bytes per second. `users` says
+/// among how many migrations a lane is shared, given the part of this one's bytes that takes it.
+pub(super) fn link_rate(
+    survey: &Survey,
+    from: &RackName,
+    to: &RackName,
+    users: impl Fn(&LinkDirection, f64) -> f64,
+) -> f64 {
     let route = survey.routes.get(&(from.clone(), to.clone())).into_iter().flatten();
     let known = route.filter(|(lane, _)| survey.lanes.contains_key(lane));
     let most = LINK_RATE.max(host_rate(survey.cores));
-    let shares = known.map(|(lane, part)| most.min(rate(survey, lane) / part / together));
+    let shares = known.map(|(lane, part)| most.min(rate(survey, lane) / users(lane, *part)));
     shares.reduce(f64::min).unwrap_or(LINK_RATE)
 }
 
@@ -94,8 +100,14 @@ impl Ways {
         let together = survey.together();
         let shares = machines.shares(survey, together);
         let together = together as f64;
+        // The migrations under way are spread over the lanes as all of them are.
+        let mut used: BTreeMap<&LinkDirection, f64> = BTreeMap::new();
+        for &(lane, part) in jobs.iter().flat_map(|job| &job.lanes) {
+            *used.entry(&lanes[lane]).or_default() += part * together / jobs.len() as f64;
+        }
+        let users = |lane: &LinkDirection, part: f64| used[lane].max(part);
         let link =
-            |(one, target): (&Leaving, _)| link_rate(survey, &one.rack, racks[target], together);
+            |(one, target): (&Leaving, _)| link_rate(survey, &one.rack, racks[target], users);
         let links = pairs.map(link).collect();
         let rates = lanes.iter().map(|lane| rate(survey, lane)).collect();
         let site = Site {
