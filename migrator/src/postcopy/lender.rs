@@ -27,6 +27,7 @@ use crate::conn;
 use crate::dscp::Dscp;
 use crate::memory::GuestMemory;
 use crate::pace::{Pace, Paced};
+use crate::precedence::Need;
 use crate::rack::Rack;
 use crate::stats::{Counters, PAGE_RECORD, Totals, add};
 use crate::uplink::{Priority, STOP_MAX};
@@ -183,6 +184,7 @@ impl Store {
     }
 
     async fn run(self: Arc<Self>, loan: Loan, mut link: Option<Link>) {
+        let _need = Need::urgent();
         let mut said = String::new();
         while !*self.has_ended.lock() {
             match self.connection(&loan, link.take()).await.map_err(|error| causes(&error)) {

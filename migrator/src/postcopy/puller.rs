@@ -26,6 +26,7 @@ use super::pull::Pull;
 use super::{Figures, discard, has_note, layout, remove_note, sizes};
 use crate::conn::Framed;
 use crate::memory::Mapped;
+use crate::precedence::Need;
 use crate::rack::Rack;
 use crate::receiver::Placed;
 
@@ -253,6 +254,7 @@ impl Guest {
         lookup: Option<Lookup>,
         loaded: Option<CancellationToken>,
     ) -> Option<Link> {
+        let _need = Need::urgent();
         self.figures.lock().missing_pages = holes.missing.len();
         let link = loop {
             let pulled =

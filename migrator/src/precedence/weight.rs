@@ -1,7 +1,7 @@
 //! CPU weights of control groups.
 //!
-//! A raised group has its usual weight in an extended attribute. That outlives a killed agent, ends
-//! with the group, and needs no disk during the downtime.
+//! A raised or lowered group has its usual weight in an extended attribute. That outlives a killed
+//! agent, ends with the group, and needs no disk during the downtime.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use rustix::io::Errno;
 
 /// The last is a domain on a host without systemd.
 const UNITS: [&str; 3] = ["scope", "service", "libvirt-qemu"];
+/// Holds the usual weight, and after it the present one if that is lower.
 const USUAL: &str = "trusted.rackferry.weight";
 
 /// How many sessions need each raised weight.
@@ -24,6 +25,8 @@ pub(super) struct Weight {
     file: PathBuf,
     /// A hundred times the default, and odd: any other value is an operator's.
     first: u32,
+    /// The default, which a VM has.
+    of_vm: u32,
 }
 
 impl Weight {
@@ -37,9 +40,9 @@ impl Weight {
                 controllers.split(',').any(|one| one == controller).then_some(path)
             })
         };
-        let (tree, path, file, first) = match of("cpu") {
-            Some(path) => (mounts.join("cpu"), path, "cpu.shares", 102_397),
-            None => (mounts.to_owned(), of("")?, "cpu.weight", 9973),
+        let (tree, path, file, first, of_vm) = match of("cpu") {
+            Some(path) => (mounts.join("cpu"), path, "cpu.shares", 102_397, 1024),
+            None => (mounts.to_owned(), of("")?, "cpu.weight", 9973, 100),
         };
         // Groups outside of our container begin with `..`.
         let path = path.strip_prefix('/').filter(|path| !path.starts_with(".."))?;
@@ -48,7 +51,7 @@ impl Weight {
         };
         let file = tree.join(Path::new(path).ancestors().find(is_unit)?).join(file);
         // In cgroup v2, a group without the controller is scheduled as part of its parent.
-        file.exists().then_some(Self { file, first })
+        file.exists().then_some(Self { file, first, of_vm })
     }
 
     pub fn group(&self) -> &Path {
@@ -67,6 +70,17 @@ impl Weight {
         Ok(())
     }
 
+    /// Lowers the usual weight to that of so many VMs, until [`Self::restore`].
+    pub fn lower(&self, vms: f64) -> io::Result<()> {
+        let (usual, lower) = (self.read()?, (f64::from(self.of_vm) * vms) as u32);
+        if lower < usual {
+            let note = [usual, lower].map(u32::to_le_bytes);
+            setxattr(self.group(), USUAL, note.as_flattened(), XattrFlags::empty())?;
+            fs::write(&self.file, lower.to_string())?;
+        }
+        Ok(())
+    }
+
     pub fn release(&self) -> io::Result<()> {
         USERS.lock().entry(self.file.clone()).and_modify(|count| *count -= 1);
         self.restore()
@@ -79,13 +93,14 @@ impl Weight {
         if users.contains_key(&self.file) {
             return Ok(());
         }
-        let mut usual = [0; 4];
-        match getxattr(self.group(), USUAL, &mut usual) {
+        let mut note = [0, self.first].map(u32::to_le_bytes);
+        match getxattr(self.group(), USUAL, note.as_flattened_mut()) {
             Err(Errno::NODATA) => return Ok(()),
             length => length?,
         };
-        if self.read()? == self.first {
-            fs::write(&self.file, u32::from_le_bytes(usual).to_string())?;
+        let [usual, ours] = note.map(u32::from_le_bytes);
+        if self.read()? == ours {
+            fs::write(&self.file, usual.to_string())?;
         }
         Ok(removexattr(self.group(), USUAL)?)
     }
@@ -126,7 +141,7 @@ mod tests {
             return rackferry_test_support::skip("not root");
         }
         let group = tempfile::tempdir().unwrap();
-        let weight = Weight { file: group.path().join("cpu.weight"), first: 9973 };
+        let weight = Weight { file: group.path().join("cpu.weight"), first: 9973, of_vm: 100 };
         let after = |step: fn(&Weight) -> io::Result<()>| {
             step(&weight).and_then(|()| weight.read()).unwrap()
         };
@@ -137,5 +152,12 @@ mod tests {
         after(Weight::raise);
         fs::write(&weight.file, "44\n").unwrap();
         assert_eq!(after(Weight::release), 44);
+        let lower = |weight: &Weight| weight.lower(0.5);
+        assert_eq!(after(lower), 44);
+        fs::write(&weight.file, "1500\n").unwrap();
+        assert_eq!([after(lower), after(Weight::restore)], [50, 1500]);
+        after(lower);
+        fs::write(&weight.file, "55\n").unwrap();
+        assert_eq!(after(Weight::restore), 55);
     }
 }

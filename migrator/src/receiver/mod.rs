@@ -24,7 +24,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_migrator_protocol::frame::{Ack, FromSource, FromTarget, Present};
+use rackferry_migrator_protocol::frame::{Ack, Feature, FromSource, FromTarget, Present};
 use rackferry_model::session;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -34,6 +34,7 @@ use tracing::debug;
 
 use crate::conn::{FrameWriter, Framed, PageWrite};
 use crate::limits::PENDING_RETRY;
+use crate::precedence::Need;
 use crate::rack::{ARRIVING, Fetched, PRESENT, Rack};
 use crate::stats::{Counters, timed};
 use apply::{Applier, ReceiveError};
@@ -68,6 +69,7 @@ pub struct Receiver {
     questions: Questions,
     /// A frame could not be sent in time, and the owner does not know yet.
     is_stalled: bool,
+    need: Need,
     _reader: AbortOnDropHandle<()>,
 }
 
@@ -90,6 +92,8 @@ impl Receiver {
             fetches: Fetches::new(rack.clone(), counters.clone()),
             questions: Questions::new(rack.clone(), session),
             is_stalled: false,
+            // A sender that cannot say when its VM waits may have stopped it at any time.
+            need: Need::new(Feature::Urgency.is_in(writer.version) != Some(true)),
             _reader: AbortOnDropHandle::new(tokio::spawn(read)),
             counters,
             session,
@@ -153,6 +157,9 @@ impl Receiver {
                 self.frames.give_back(frame);
                 match left? {
                     Some(FromSource::Ask(ask)) => self.questions.ask(ask),
+                    Some(FromSource::Urgent(is_urgent)) => {
+                        self.need.set_urgent(is_urgent);
+                    }
                     other => return Ok(other),
                 }
             }

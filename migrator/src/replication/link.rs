@@ -16,6 +16,7 @@ use super::tracker::Tracker;
 use crate::carrier::{CarryError, Cutting, StreamProgress};
 use crate::conn::Framed;
 use crate::limits::{BACKUP_SILENCE, READ_BYTES, SESSION_EVENTS};
+use crate::precedence::Need;
 use crate::sender::pump::{Feeder, Parsed};
 use crate::sender::{Heard, Route, Sender};
 use crate::stats::Totals;
@@ -36,6 +37,8 @@ pub(super) struct Link {
     devices: Vec<u8>,
     /// Pages that were sent as patches.
     pub patched: u64,
+    /// The guest's writes and its output wait for this connection.
+    _need: Need,
 }
 
 impl Link {
@@ -55,6 +58,7 @@ impl Link {
             patchable: None,
             devices: Vec::new(),
             patched: 0,
+            _need: Need::urgent(),
         }
     }
 

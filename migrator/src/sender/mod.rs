@@ -40,8 +40,9 @@ pub mod versions;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rackferry_dedup_index::DomainId;
-use rackferry_migrator_protocol::frame::{FromSource, FromTarget, Holder, Lost};
+use rackferry_migrator_protocol::frame::{Feature, FromSource, FromTarget, Holder, Lost};
 use rackferry_migrator_protocol::session::open::Hurry;
 use rackferry_model::{Compress, Dedup, MoveOptions};
 use tokio::io::AsyncRead;
@@ -54,6 +55,7 @@ use tracing::debug;
 use crate::conn::Framed;
 use crate::limits::{ASKED_BATCHES, ASKED_BATCHES_MAX, CLAIMED_BATCHES, SESSION_EVENTS};
 use crate::pace::Pace;
+use crate::precedence::Need;
 use crate::rack::{Rack, Scope};
 use crate::reading::Reading;
 use crate::stats::{Counters, timed};
@@ -126,6 +128,9 @@ pub struct Sender {
     /// While it is held, other senders hold back.
     pub priority: Arc<Priority>,
     claiming: Option<Claiming>,
+    need: Mutex<Need>,
+    /// The receiver knows [`FromSource::Urgent`].
+    hears_urgency: bool,
     orders: mpsc::Sender<Order>,
     helpers: JoinSet<()>,
     emitter: AbortOnDropHandle<()>,
@@ -143,6 +148,8 @@ impl Sender {
         let flow = Arc::new(Flow::over(writer.round_trip));
         let (counters, reading) = <(Arc<Counters>, Arc<Reading>)>::default();
         let questions = Arc::<Questions>::default();
+        let need = Mutex::new(Need::new(false));
+        let hears_urgency = Feature::Urgency.is_in(writer.version) == Some(true);
         let mut helpers = JoinSet::new();
         let priority = Arc::new(Priority::new(rack.clone()));
         let (orders, orders_queue) = mpsc::channel(SESSION_EVENTS);
@@ -187,7 +194,7 @@ impl Sender {
             }
         }));
         (
-            Self { flow, counters, reading, priority, claiming, orders, helpers, emitter, lane },
+            Self { flow, counters, reading, priority, claiming, need, hears_urgency, orders, helpers, emitter, lane },
             pieces,
         )
     }
@@ -214,9 +221,18 @@ impl Sender {
         self.orders.clone()
     }
 
+    /// While a VM waits for this connection, neither agent yields its CPUs to guests.
+    pub async fn set_urgent(&self, is_urgent: bool) {
+        let is_news = self.need.lock().set_urgent(is_urgent);
+        if is_news && self.hears_urgency {
+            self.send(FromSource::Urgent(is_urgent)).await;
+        }
+    }
+
     /// From now on pages go first on the link, and wait for no claim and no holder.
     pub async fn hurry(&self) {
         self.priority.begin();
+        self.set_urgent(true).await;
         self.hurry_along().await;
     }
 

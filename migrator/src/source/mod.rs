@@ -108,6 +108,8 @@ struct Session {
     devices_awaited: Option<Instant>,
     /// QEMU is no longer held.
     valve_open: bool,
+    /// The guest writes so fast that a copy which yields the CPUs would have to slow it down.
+    is_racing: bool,
     stop: Stop,
     postcopy: postcopy::Postcopy,
     /// The part of the limit that the last pages may take.
@@ -168,6 +170,7 @@ pub async fn run(
         stop: Stop::new(spec.options.disruption, spec.options.max_downtime_ms),
         began: Instant::now(),
         valve_open: false,
+        is_racing: false,
         postcopy: Default::default(),
         spec,
         parts,
@@ -201,6 +204,8 @@ pub async fn run(
             Some(command) = commands.recv() => command.into(),
         };
         outcome = session.handle(input).await;
+        let is_urgent = session.is_urgent();
+        session.senders.main.set_urgent(is_urgent).await;
     }
     let (report, sender) = session.finish(outcome.expect("the loop ends with an outcome")).await;
     sender.close().await;

@@ -17,8 +17,17 @@ const SWITCHOVER_ACK: [u8; 4] = [0, 7, 0, 0];
 /// Devices at the target load their first data within this after the first pass; else the VM is
 /// stopped without that.
 const DEVICES_LIMIT: Duration = Duration::from_secs(30);
+/// From this pass on, a rest that does not fit into the limit shows a guest that races the copy.
+/// Before it, the rest is what was written during the long first pass.
+const RACING_FROM: u32 = 3;
 
 impl Session {
+    /// Whether the VM waits for this session, or is about to. Else both agents yield to guests.
+    pub(super) fn is_urgent(&self) -> bool {
+        let stops_soon = self.valve_open && matches!(self.share, Share::Least | Share::Little);
+        self.patience.as_ref().map_or(stops_soon || self.is_racing, |it| !it.is_suspended())
+    }
+
     /// Takes the sampler's look at QEMU; the event that follows from it, if there is one.
     pub(super) fn looked(&mut self, mut progress: Progress) -> Option<Event> {
         let awaits_devices = progress.first_pass_done && self.awaits_devices();
@@ -35,6 +44,7 @@ impl Session {
         };
         trace!(id = %self.spec.migration_id, share = ?self.share, allowed = ?self.allowed, ?progress, "look");
         let Verdict { event, raised } = self.stop.look(&sight, self.machine.phase());
+        self.is_racing |= sight.round >= RACING_FROM && sight.stop_ms > self.stop.limit_ms();
         let may_turn = self.postcopy.is_possible() && sight.first_pass_done && !sight.stopped;
         if may_turn && self.stop.turns_to_post_copy() {
             self.begin_postcopy();

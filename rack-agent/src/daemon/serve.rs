@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::libvirt::Libvirt;
 use crate::metrics;
 use crate::policy::Policy;
-use crate::vm::{ManagerConfig, Toolstack, VmManager};
+use crate::vm::{ManagerConfig, Toolstack, VmManager, precedence};
 
 /// Runs the agent until a signal ends it.
 ///
@@ -70,6 +70,7 @@ async fn run(config: Config, policy: Policy) -> anyhow::Result<()> {
         tokio::spawn(tls.clone().keep_current());
         tokio::spawn(enrol::keep_renewed(agent.clone(), tls.clone()));
     }
+    tokio::spawn(precedence::defer());
     tokio::spawn(server::run(agent.clone(), listener));
     tokio::spawn(know_own_qemu(agent.clone()));
     agent.watch_host().context("the thread of scans")?;

@@ -8,6 +8,7 @@ use rackferry_agent_core::protection::backup::{Backup, Effect, Event};
 use rackferry_agent_core::protection::custody::may_undo_confirmed;
 use rackferry_agent_core::protection::kept::is_lossless;
 use rackferry_agent_core::protection::rollback::Used;
+use rackferry_migrator::precedence::Need;
 use rackferry_migrator::receiver::Receiver;
 use rackferry_migrator::replication;
 use rackferry_migrator::vm::ArrivingVm;
@@ -276,6 +277,8 @@ async fn stand_by(
     };
     let placed = context.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
     let lane = context.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();
+    // The guest's output waits for each checkpoint.
+    let _need = Need::urgent();
     let mut receiver = Receiver::start(call.into_framed(), lane, rack, id.0, Some(placed));
     context.peers.tenancy().arrives(vm.name(), receiver.watch_dedup());
     let arriving = vm.arriving()?;

@@ -1,8 +1,8 @@
-//! The processes that a paused VM waits for.
+//! The processes that a paused VM waits for, and the agent's own weight beside guests.
 
 use std::fs;
 
-use rackferry_migrator::precedence::Precedence;
+use rackferry_migrator::precedence::{Precedence, defer_to_guests};
 
 use super::VmDir;
 use crate::host::process::Process;
@@ -11,6 +11,11 @@ use crate::metrics::Fallback;
 /// The precedence of a VM's QEMU, this agent and libvirt's daemon.
 pub fn of(vm: &str, dir: &VmDir, qemu: Option<u32>) -> Precedence {
     with_daemons(vm, qemu).noting(dir.path().join("nice"))
+}
+
+/// Lets this agent's copies give way to guests, until it ends.
+pub async fn defer() {
+    defer_to_guests(|why| Fallback::CpuPriority.report("-", why)).await;
 }
 
 /// Ends what a killed agent has left of the daemons' precedence: its VM may be gone.

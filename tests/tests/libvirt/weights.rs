@@ -99,14 +99,9 @@ fn weights(host: &Libvirt<'_>) -> Option<Vec<u32>> {
             fs::read_to_string(scope.join(group).join(file)).ok()?.trim().parse().ok()
         })
     };
-    let service = |name| read(&format!("../../system.slice/{name}.service"));
+    let services = ["../../system.slice/libvirtd.service", "../rackferry-agent.service"].map(read);
     // The group of a killed agent is removed.
-    Some(
-        [Some(read(".")?), service("libvirtd"), service("rackferry-agent")]
-            .into_iter()
-            .flatten()
-            .collect(),
-    )
+    Some([read(".")?].into_iter().chain(services.into_iter().flatten()).collect())
 }
 
 /// The control group that systemd has made for a domain.

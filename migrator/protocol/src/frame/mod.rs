@@ -244,6 +244,8 @@ kinds! {
     PackedStream = 68,
     /// Source: the payload of a [`Kind::Batch`], as the next part of the connection's zstd stream.
     ChainedBatch = 69,
+    /// Source: whether the VM waits for this connection.
+    Urgent = 70,
 }
 
 /// What frames say of their payloads, agreed upon for a connection.

@@ -43,6 +43,9 @@ pub enum FromSource {
     Patches(Vec<u8>),
     /// All pages, disk writes and device state up to the end of this epoch were sent.
     Checkpoint(u64),
+    /// Whether the VM waits for this connection from now on, so that the target must not yield its
+    /// CPUs to guests.
+    Urgent(bool),
     /// The VM may run at the target.
     Go,
     /// The move is off.
@@ -156,6 +159,10 @@ impl FromSource {
                 out.put_u64(*epoch);
                 Kind::Checkpoint
             }
+            Self::Urgent(is_urgent) => {
+                out.put_u8((*is_urgent).into());
+                Kind::Urgent
+            }
             Self::Go => Kind::Go,
             Self::Abort(reason) => {
                 out.put_text(reason);
@@ -185,6 +192,7 @@ impl FromSource {
             Kind::Devices => return Ok(Self::Devices(payload.to_vec())),
             Kind::Patches => return Ok(Self::Patches(payload.to_vec())),
             Kind::Checkpoint => Self::Checkpoint(r.u64()?),
+            Kind::Urgent => Self::Urgent(r.u8()? == 1),
             Kind::Go => Self::Go,
             Kind::Abort => Self::Abort(r.text()?.to_owned()),
             got => return Err(FrameError::Unexpected { got }),

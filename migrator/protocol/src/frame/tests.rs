@@ -173,6 +173,8 @@ fn session_frames_come_back() {
         FromSource::RamEnd,
         FromSource::Fallback { last: Some((3, 4)) },
         FromSource::Fallback { last: None },
+        FromSource::Urgent(true),
+        FromSource::Urgent(false),
         FromSource::Go,
         FromSource::Disks(vec![512, 1 << 40]),
         FromSource::DiskWrite(DiskWrite { epoch: 1, disk: 2, offset: 3, data: DiskData::Zeros(4) }),

@@ -43,6 +43,8 @@ pub enum Feature {
     /// A batch may have any [`Codec`](super::Codec), and [`Noise`](super::Noise) beside its
     /// compressed data.
     Rungs,
+    /// [`Kind::Urgent`](super::Kind::Urgent) is known.
+    Urgency,
 }
 
 impl Feature {
@@ -56,7 +58,7 @@ impl Feature {
             Self::CarriedDisks | Self::Postcopy => 6,
             Self::PackedStreams => 7,
             Self::ChainedBatches => 8,
-            Self::Rungs => 9,
+            Self::Rungs | Self::Urgency => 9,
         }
     }
 

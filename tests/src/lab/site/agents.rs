@@ -10,9 +10,8 @@ use rackferry_test_support::settings::{self, AgentSettings};
 
 use super::{CONNECT_WAIT, END_WAIT, Site};
 use crate::image::{self, Qemu};
-use crate::lab::Lab;
-use crate::lab::certificates;
 use crate::lab::topology::Host;
+use crate::lab::{Lab, certificates, machine, shares};
 use crate::libvirt;
 use crate::procs::Process;
 
@@ -89,6 +88,9 @@ impl Site<'_> {
             command.args(["--mount", "sh", "-ec", mounts]);
             command.args([self.disks_of(&host.name())?, self.local_disks()?]);
             command.arg(agent.get_program());
+        }
+        if machine::init_of(self.lab, &host.name()).is_none() {
+            command = shares::as_service(&command);
         }
         command.arg("--config").arg(&path).env("RACKFERRY_LOG", &self.settings.log);
         command.env(rackferry_hold::VARIABLE, self.lab.holds(&host.name()));
