@@ -90,7 +90,7 @@ const READ_AHEAD: usize = 128 << 10;
 /// link.
 pub(crate) const UNSENT_MAX: u32 = 32 << 10;
 
-/// Bytes that TLS encrypts for one system call of a manager's connection, or of an answer to a fetch.
+/// Bytes that TLS encrypts for one system call.
 const WRITTEN_AT_ONCE: usize = 256 << 10;
 
 /// How long a peer may take to greet.
@@ -281,7 +281,7 @@ async fn call(
     let Some(tls) = tls else { return Ok(plain(stream)) };
     let stream = BufReader::with_capacity(READ_AHEAD, stream);
     let (mut stream, peer) = tls.connect(stream, Who::Agent, Purpose::Pages).await?;
-    if let (Role::Carried { .. }, Secured::Client(client)) = (role, &mut stream) {
+    if let Secured::Client(client) = &mut stream {
         client.get_mut().1.set_buffer_limit(Some(WRITTEN_AT_ONCE));
     }
     if peer.name == host { Ok(secured(stream)) } else { Err(ConnError::Stranger(peer)) }

@@ -261,6 +261,8 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for Paced<W> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // What TLS has buffered holds back, too.
+        ready!(self.poll_turn(cx));
         let flushed = Pin::new(&mut self.inner).poll_flush(cx);
         self.note(flushed)
     }
