@@ -7,8 +7,7 @@ pub(super) struct Sleeper(pub Child);
 
 impl Sleeper {
     pub fn start() -> Self {
-        let sleeper =
-            Self(Command::new("setsid").args(["sleep", "60"]).spawn().expect("setsid"));
+        let sleeper = Self(Command::new("setsid").args(["sleep", "60"]).spawn().expect("setsid"));
         let command = format!("/proc/{}/comm", sleeper.0.id());
         while std::fs::read_to_string(&command).expect("it lives") != "sleep\n" {
             std::thread::sleep(std::time::Duration::from_millis(2));
@@ -156,7 +155,6 @@ fn a_daemon_has_its_session_though_it_does_not_lead_it() {
     let started = Command::new("setsid").args(daemon).output().expect("setsid");
     let pid = String::from_utf8_lossy(&started.stdout).trim().parse().expect("its number");
     let daemon = Process::open(pid).expect("it lives");
-    rustix::process::kill_process(daemon.main, rustix::process::Signal::KILL)
-        .expect("it lives");
+    rustix::process::kill_process(daemon.main, rustix::process::Signal::KILL).expect("it lives");
     assert!(daemon.has_session);
 }

@@ -220,6 +220,12 @@ impl Flow {
     /// Pages that are read from now on were sent before.
     pub fn end_first_pass(&self) {
         self.with(|s| s.first_pass = s.first_pass.or(Some(s.taken)));
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until the first pass has been read, or the connection has broken. Cancel safe.
+    pub async fn first_pass_read(&self) {
+        self.until(|s| s.first_pass.is_some()).await;
     }
 
     /// The next batch begins in the first pass.

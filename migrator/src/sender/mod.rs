@@ -194,7 +194,19 @@ impl Sender {
             }
         }));
         (
-            Self { flow, counters, reading, priority, claiming, need, hears_urgency, orders, helpers, emitter, lane },
+            Self {
+                flow,
+                counters,
+                reading,
+                priority,
+                claiming,
+                need,
+                hears_urgency,
+                orders,
+                helpers,
+                emitter,
+                lane,
+            },
             pieces,
         )
     }

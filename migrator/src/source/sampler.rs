@@ -8,6 +8,7 @@ use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::session::predict::{self, Sample};
 use rackferry_migrator_protocol::session::source::Event;
 use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
 
 use super::Input;
 use crate::pace::Pace;
@@ -98,7 +99,10 @@ impl Sampler {
         let began = Instant::now();
         let mut interval = INTERVAL;
         loop {
-            tokio::time::sleep(interval).await;
+            sleep(INTERVAL).await;
+            // Zeros end the first pass sooner than expected, and the stop waits for the next look.
+            let flow = &self.flows[self.flows.len() - 1];
+            let _ = timeout(interval - INTERVAL, flow.first_pass_read()).await;
             let pages = match vm.sent().await {
                 Some(Sent::Pages(pages)) => pages,
                 Some(Sent::Failed(why)) => {
