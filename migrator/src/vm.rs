@@ -58,6 +58,11 @@ pub trait LeavingVm: Debug + Send + Sync {
     /// Its guest may be slowed down while it writes faster than is sent, if that was announced.
     async fn slow_down(&self);
 
+    /// Whether [`Self::slow_down`] has any effect on it.
+    fn can_slow_down(&self) -> bool {
+        false
+    }
+
     /// Its QEMU is about to be told that the target has everything. The VM is paused meanwhile.
     /// After an error QEMU is not told so, and the migration rolls back.
     async fn will_complete(&self) -> Result<(), VmFailure> {

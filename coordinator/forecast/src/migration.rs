@@ -14,7 +14,7 @@ use rackferry_migrator_protocol::session::{
     convergence::{Advice, Convergence, Look, UNBOUNDED_MS},
     predict::{self, Sample},
 };
-use rackferry_model::{Compress, MoveOptions};
+use rackferry_model::{Compress, Disruption, MoveOptions};
 
 use crate::mix::{Mix, Pass};
 use crate::{Guest, REFERENCE_BYTES, Rung};
@@ -200,8 +200,16 @@ fn run(guest: &Guest, case: Case, rates: Rates, options: &MoveOptions) -> Run {
     let mut rule = Convergence::new(options.disruption, options.max_downtime_ms);
     rule.expect_post_copy(options.post_copy);
     let limit_ms = rule.limit_ms();
+    // A guest that may be slowed down takes all steps first, and only its agent knows if it can be.
+    let turns_early = options.post_copy && options.disruption == Disruption::None;
+    let mut earlier = None;
     for round in 2..PASSES_MAX {
         let dirty = writes.within(pass.max(PASS_SECONDS_MIN)).min(guest.pages);
+        let next = (dirty * written.seconds(&again, rates)).max(PASS_SECONDS_MIN);
+        let trial = earlier.replace(dirty).filter(|_| turns_early).and_then(|earlier: f64| {
+            let length = Duration::from_secs_f64(pass.min(next).min(SECONDS_MAX));
+            rule.rules_out_after(1.0 - dirty / earlier, length)
+        });
         let last = dirty * again.bytes;
         let stop_ms = predict::stop_ms(&Sample {
             remaining_bytes: (dirty * page) as u64,
@@ -213,13 +221,14 @@ fn run(guest: &Guest, case: Case, rates: Rates, options: &MoveOptions) -> Run {
         let at = Duration::from_secs_f64(seconds.min(SECONDS_MAX));
         let fits = rule.fits(stop_ms, true);
         let advice = if fits { Advice::GoOn } else { rule.look(&Look { at, round, stop_ms }) };
-        if options.post_copy
-            && (matches!(advice, Advice::GiveUp(_)) || rule.limit_ms() == UNBOUNDED_MS)
-        {
+        let is_vain = matches!(advice, Advice::GiveUp(_)) || rule.limit_ms() == UNBOUNDED_MS;
+        if trial.is_some() || (options.post_copy && is_vain) {
             // The pause only reads the rest from QEMU; it crosses the link afterwards.
             let stop_ms = (dirty * page / rates.host * 1e3).min(limit_ms.into()) + HANDOVER_MS;
             let ending = Ending::Disrupts(limit_ms);
-            return Run { bytes: bytes + last, seconds: seconds + pass, stop_ms, ending };
+            let passes = 1.0 + trial.map_or(0.0, |trial| trial.as_secs_f64() / next);
+            let (bytes, seconds) = (bytes + last * passes, seconds + pass * passes);
+            return Run { bytes, seconds, stop_ms, ending };
         }
         if fits || matches!(advice, Advice::GiveUp(_)) {
             let ending = match advice {
@@ -230,7 +239,7 @@ fn run(guest: &Guest, case: Case, rates: Rates, options: &MoveOptions) -> Run {
             let stop_ms = if fits { f64::from(stop_ms) + HANDOVER_MS } else { 0.0 };
             return Run { bytes: bytes + last, seconds: seconds + stop_ms / 1e3, stop_ms, ending };
         }
-        pass = (dirty * written.seconds(&again, rates)).max(PASS_SECONDS_MIN);
+        pass = next;
         bytes += last;
         seconds += pass;
     }
@@ -258,7 +267,6 @@ fn sufficient_rate(guest: &Guest, rates: Rates, options: &MoveOptions) -> Option
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use rackferry_model::Disruption;
 
     use super::*;
     use crate::Writes;
@@ -311,6 +319,19 @@ mod tests {
         let stopped = forecast(&busy, RATES, &with(Disruption::Allow));
         assert_eq!(stopped.ending, Ending::Disrupts(u32::MAX));
         assert!(stopped.stop_ms.expected > 1000.0);
+    }
+
+    #[test]
+    fn post_copy_that_waits_for_no_slowdown_follows_early_in_the_third_pass() {
+        // The guest rewrites all its pages in every pass.
+        let busy = guest(Writes::steady(1e7));
+        let passes = |disruption| {
+            let options = MoveOptions { post_copy: true, ..with(disruption) };
+            let bytes = forecast(&busy, RATES, &options).core_bytes.expected;
+            (bytes - 102e6) / (busy.pages * busy.page_bytes)
+        };
+        let [at_once, slowed] = [Disruption::None, Disruption::Brief].map(passes);
+        assert!((2.2..2.5).contains(&at_once) && slowed > 9.0, "{at_once}, {slowed}");
     }
 
     #[test]

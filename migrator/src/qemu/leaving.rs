@@ -250,11 +250,15 @@ impl LeavingVm for LeavingQemu {
     }
 
     async fn slow_down(&self) {
-        // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also
-        // in the middle of a pass.
-        if self.facts.get().is_some_and(|facts| facts.accelerator == Accelerator::Kvm) {
+        if self.can_slow_down() {
             self.qmp.slow_guest_down().await.unwrap_or_else(self.on_throttle_error);
         }
+    }
+
+    fn can_slow_down(&self) -> bool {
+        // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also
+        // in the middle of a pass.
+        self.facts.get().is_some_and(|facts| facts.accelerator == Accelerator::Kvm)
     }
 
     async fn moved_out(&self) -> Result<(), VmFailure> {

@@ -82,6 +82,14 @@ impl Session {
         Some(Skimmer::new(lender, loan, control, &self.senders.main, limit_ms))
     }
 
+    /// Whether post-copy should begin after the latest look. A guest that may be slowed down takes
+    /// the steps of its disruption first, because no forecast knows how much that helps.
+    pub(super) fn needs_postcopy(&mut self) -> bool {
+        let may_slow =
+            self.spec.options.disruption != Disruption::None && self.parts.vm.can_slow_down();
+        self.stop.turns_to_post_copy() || (self.stop.is_ruled_out() && !may_slow)
+    }
+
     pub(super) fn begin_postcopy(&mut self) {
         debug!(id = %self.spec.migration_id, "turning to post-copy");
         let options = self.spec.options;

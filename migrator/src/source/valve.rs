@@ -41,12 +41,13 @@ impl Session {
             measured_rate: progress.measured_rate,
             queue_ms: progress.queue_ms,
             sent_bytes: progress.totals.repeated_contents,
+            left_bytes: progress.remaining_bytes,
         };
         trace!(id = %self.spec.migration_id, share = ?self.share, allowed = ?self.allowed, ?progress, "look");
         let Verdict { event, raised } = self.stop.look(&sight, self.machine.phase());
         self.is_racing |= sight.round >= RACING_FROM && sight.stop_ms > self.stop.limit_ms();
         let may_turn = self.postcopy.is_possible() && sight.first_pass_done && !sight.stopped;
-        if may_turn && self.stop.turns_to_post_copy() {
+        if may_turn && self.needs_postcopy() {
             self.begin_postcopy();
             return None;
         }

@@ -13,6 +13,7 @@ pub mod convergence;
 pub mod ladder;
 pub mod open;
 pub mod outstanding;
+mod passes;
 pub mod patience;
 pub mod pipelines;
 pub mod predict;

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::convergence::{Advice, Convergence, Disruption, Look, UNBOUNDED_MS};
+use super::passes::Passes;
 use super::source::{Event, Phase};
 
 /// The source waits at least this long for the coordinator's decision, with the VM stopped, before
@@ -111,6 +112,8 @@ pub struct Sight {
     pub queue_ms: u32,
     /// Guest bytes of all rewritten pages that have crossed so far.
     pub sent_bytes: u64,
+    /// Dirty memory that QEMU has still to send in this pass, bytes.
+    pub left_bytes: u64,
 }
 
 /// What follows from a look.
@@ -133,9 +136,8 @@ pub struct Stop {
     queue_ms: u32,
     /// The times and sent bytes of the latest looks.
     sent: VecDeque<(Duration, u64)>,
-    /// The present pass, and when it began.
-    pass: (u32, Duration),
-    previous_pass: Duration,
+    passes: Passes,
+    is_ruled_out: bool,
     gave_up: bool,
 }
 
@@ -150,8 +152,8 @@ impl Stop {
             last_pass_rate: 0,
             queue_ms: 0,
             sent: VecDeque::new(),
-            pass: (1, Duration::ZERO),
-            previous_pass: Duration::MAX,
+            passes: Passes::new(),
+            is_ruled_out: false,
             gave_up: false,
         }
     }
@@ -165,7 +167,9 @@ impl Stop {
             self.longest_ms = self.longest_ms.max(stop_ms);
         }
         let copies = matches!(phase, Phase::Copying | Phase::Switching) && !sight.stopped;
-        let advice = if copies && sight.first_pass_done {
+        let is_judged = copies && sight.first_pass_done;
+        self.is_ruled_out = is_judged && self.passes.rule_out(sight, &self.convergence);
+        let advice = if is_judged {
             self.convergence.look(&Look { at, round, stop_ms })
         } else {
             self.convergence.rest(at);
@@ -184,11 +188,8 @@ impl Stop {
     /// Compression and deltas count only while whole passes fit into the limit. The pages of a
     /// longer one may be unlike those that are left in the end.
     fn measure(&mut self, sight: &Sight) {
-        let age = sight.at.saturating_sub(self.pass.1);
-        if sight.round != self.pass.0 {
-            (self.pass, self.previous_pass) = ((sight.round, sight.at), age);
-        }
-        let is_short = age.max(self.previous_pass).as_millis() <= u128::from(self.limit_ms());
+        self.passes.look(sight);
+        let is_short = self.passes.longest().as_millis() <= u128::from(self.limit_ms());
         let measured = if is_short { sight.measured_rate } else { 0 };
         self.last_pass_rate = sight.last_pass_rate.max(measured);
         self.queue_ms = sight.queue_ms;
@@ -209,6 +210,12 @@ impl Stop {
     /// See [`Convergence::expect_post_copy`].
     pub fn expect_post_copy(&mut self, is_possible: bool) {
         self.convergence.expect_post_copy(is_possible);
+    }
+
+    /// Whether the latest look shows that no limit which the VM may be given will hold its last
+    /// pass, unless its guest is slowed down.
+    pub fn is_ruled_out(&self) -> bool {
+        self.is_ruled_out
     }
 
     /// Whether post-copy begins, in place of the latest verdict: pre-copy would give up, or stop the VM
@@ -318,6 +325,7 @@ mod tests {
             last_pass_rate,
             measured_rate: 0,
             sent_bytes: 0,
+            left_bytes: 0,
             queue_ms: 0,
         }
     }

@@ -37,7 +37,10 @@ const PASSES_BEFORE_POST_COPY: u32 = 3;
 /// QEMU slows a guest down a little more.
 const LEAST: Duration = Duration::from_secs(5);
 
-/// Passes shorter than that are judged together: it is four looks, and one look at a short pass may
+/// Passes that shrink dirty memory by less than this share make no progress before post-copy.
+const VAIN: f64 = BETTER / PASSES_BEFORE_POST_COPY as f64;
+
+/// Passes that are shorter than this are judged together: it is four looks, and one look at a short pass may
 /// be at its end, where everything looks good.
 const SPAN: Duration = Duration::from_millis(240);
 
@@ -113,6 +116,14 @@ impl Convergence {
     /// The latest passes were no better than earlier ones.
     pub fn gains_nothing(&self) -> bool {
         self.passes >= 2
+    }
+
+    /// After how much of a pass that takes `length` no step can help a guest that is not slowed
+    /// down; none if one might. The pass before it has shrunk dirty memory by the share `gain`.
+    pub fn rules_out_after(&self, gain: f64, length: Duration) -> Option<Duration> {
+        let last_ms = STEPS_MS.into_iter().fold(self.limit_ms, u32::max);
+        let last = Duration::from_millis(last_ms.into());
+        (gain < VAIN && length > 2 * last).then(|| last.max(length / 3))
     }
 
     /// Takes the limit off the stop: the migration shall end now, however long the VM is stopped.

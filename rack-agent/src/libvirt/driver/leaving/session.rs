@@ -130,6 +130,10 @@ impl LeavingVm for Leaving {
         Ok(())
     }
 
+    fn can_slow_down(&self) -> bool {
+        self.converges
+    }
+
     async fn slow_down(&self) {
         if self.converges
             && !self.is_throttled.swap(true, Ordering::SeqCst)
