@@ -245,11 +245,15 @@ impl Primary {
         self.end_epoch(async {}, Pause::Last).await
     }
 
-    /// Follows the last epoch if the backup continues on the same disks. Otherwise this QEMU would
-    /// keep its locks, and write bitmaps to a qcow2 image when it ends.
-    pub async fn give_up_disks(&mut self) -> Result<()> {
+    /// Follows the last epoch, and precedes [`Self::give_up_disks`].
+    pub async fn end_mirrors(&mut self) -> Result<()> {
         self.watched = None;
-        self.qmp.end_mirrors().await?;
+        Ok(self.qmp.end_mirrors().await?)
+    }
+
+    /// For a backup that continues on the same disks. Otherwise this QEMU would keep its locks, and
+    /// write bitmaps to a qcow2 image when it ends.
+    pub async fn give_up_disks(&mut self) -> Result<()> {
         Ok(self.qmp.give_up_disks(self.devices.lent).await?)
     }
 

@@ -31,7 +31,8 @@ use tracing::info;
 
 use super::backend::{Configuration, Offered};
 use super::session::Session;
-use super::{ProtectionContext, devices, offer, pause, taps, witness};
+use super::{ProtectionContext, devices, marks, offer, pause, taps, witness};
+use crate::host::storage::shared::SharedFile;
 use crate::host::watchdog;
 use crate::metrics::{self, Fallback};
 use crate::peer::Address;
@@ -98,7 +99,7 @@ async fn replicate(
     let configuration = session.context.backends.of(vm.spec()).begin(vm).await?;
     let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
     vm.set_replicated(true);
-    mark_images(session, vm).await?;
+    let marked = marks::set(session, vm).await?;
     let mut images = Vec::new();
     for path in session.note()?.into_iter().flat_map(ReplicaNote::mirrored) {
         images.push(vms.open_image(vm.name(), &path).await?);
@@ -121,26 +122,9 @@ async fn replicate(
     if let Some(configuration) = &configuration {
         configuration.is_unchanged().await?;
     }
-    stream.hand_over().await?;
+    stream.hand_over(&marked).await?;
     session.publish(effect.advance(duty.mode, session.wanted().task));
     pending().await
-}
-
-/// Lets the backup tell this QEMU from any other that has its shared images later.
-async fn mark_images(session: &Session, vm: &Vm) -> Result<()> {
-    let process = vm.process().context("its process is not known")?;
-    let mut files = session.note()?.unwrap_or_default().shared;
-    files.retain(|file| !file.is_unmirrored);
-    for file in files {
-        let (path, pid, pidfd) = (file.path.clone(), process.id().pid, process.pidfd()?);
-        let mark = move |_: &_| file.set_mark(pid, &pidfd);
-        if let Err(error) = session.context.vms.on_storage(&path, mark).await {
-            let why =
-                format!("it fails over only if it has stopped writing; cannot lock {error:#}");
-            Fallback::GuardMissing.report(vm.name(), why);
-        }
-    }
-    Ok(())
 }
 
 async fn watch(configuration: &dyn Configuration) -> Result<Infallible> {
@@ -399,12 +383,13 @@ impl Stream<'_> {
         self.session.checkpointed(*figures, self.last.into_std());
     }
 
-    async fn hand_over(mut self) -> Result<()> {
+    async fn hand_over(mut self, marked: &[SharedFile]) -> Result<()> {
         let progress = self.primary.progress();
         let last =
             progress.watch(HOLD_LIMIT, self.primary.last_epoch()).await.ok_or_else(too_slow)??;
         ensure!(matches!(last, Outcome::Checkpoint(_)), "its last checkpoint is not complete");
         if self.session.note()?.is_some_and(|note| !note.devices.is_empty()) {
+            marks::keep_during(self.session, self.vm, marked, self.primary.end_mirrors()).await??;
             self.primary.give_up_disks().await?;
         }
         devices::flush(self.session).await?;

@@ -44,6 +44,17 @@ impl SharedFile {
         let image = pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty())?;
         // The mark of an earlier pair goes.
         lock(&image, F_UNLCK, MARKS, 0)?;
+        self.mark(&image)
+    }
+
+    /// Holds the mark in the place of QEMU until the result is dropped. QEMU's own open file would
+    /// not do: its other locks would keep that QEMU from opening the image anew.
+    pub fn hold_mark(&self) -> io::Result<File> {
+        let image = self.in_folder(|folder| folder.open(IMAGE, OFlags::RDONLY))?;
+        self.mark(&image).map(|()| image)
+    }
+
+    fn mark(&self, image: impl AsFd) -> io::Result<()> {
         // The backup's test holds the byte for a moment.
         let mut tries = (0..3).map(|_| lock(&image, F_RDLCK, self.mark_byte(), 1));
         Ok(tries.find(Result::is_ok).unwrap_or(Err(Errno::EAGAIN))?)
@@ -136,7 +147,7 @@ mod tests {
         lock(&primary, F_RDLCK, WRITER, 1).unwrap();
         let pidfd = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
         file.set_mark(std::process::id(), &pidfd).unwrap();
-        let watched = SharedFile { inode: 0, ..file }.watch().unwrap().unwrap();
+        let watched = SharedFile { inode: 0, ..file.clone() }.watch().unwrap().unwrap();
         let shows = |holds, wanted| {
             // A child of another test has this process's files until it executes its program.
             let is_shown = || watched.look(holds).unwrap().0 == wanted;
@@ -144,6 +155,16 @@ mod tests {
                 .until("the lock", is_shown);
         };
         shows(false, Lock::Marked);
+        // The primary opens its image anew, as at the end of a mirror.
+        let held = file.hold_mark().unwrap();
+        drop(primary);
+        let primary = open();
+        lock(&primary, F_RDLCK, WRITER, 1).unwrap();
+        assert_eq!(watched.look(false).unwrap().0, Lock::Marked);
+        file.mark(&primary).unwrap();
+        drop(held);
+        assert_eq!(watched.look(false).unwrap().0, Lock::Marked);
+
         let other = open();
         lock(&other, F_RDLCK, WRITER, 1).unwrap();
         drop(primary);
