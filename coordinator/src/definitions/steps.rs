@@ -387,7 +387,7 @@ impl<A: Agents> Ends<'_, A> {
                 Err(failure) => self.keep_both(failure.text(self.to)).await?,
             },
             // Its operator has chosen: what the target has may be the last definition.
-            Err(Failure::Absent) => self.lift_bar().await.map(|()| why)?,
+            Err(Failure::Absent) => self.lift_bar(why).await?,
             Err(_) => return None,
         };
         Some(DefinitionStage::Stays { why })
@@ -399,23 +399,35 @@ impl<A: Agents> Ends<'_, A> {
         if self.task.used_on.contains(&self.task.of.source) {
             return Some(why);
         }
-        let turned_off = async {
-            self.target.find().await?;
-            self.source.set_autostart(false).await
-        };
-        match turned_off.await {
+        match self.target.find().await {
+            Err(Failure::Absent) => return Some(why),
+            Err(Failure::Unknown(_)) => return None,
+            // A target that cannot tell may have the definition.
+            Ok(_) | Err(Failure::Refused(_)) => {}
+        }
+        match self.source.set_autostart(false).await {
             Ok(()) => Some(format!("{why}. Both hosts have it, so its autostart stays off")),
+            Err(Failure::Absent) => Some(why),
             Err(Failure::Unknown(_)) => None,
-            Err(_) => Some(why),
+            Err(refused) => Some(format!(
+                "{why}. Both hosts have it, so turn its autostart off: {}",
+                refused.text(&self.task.of.source)
+            )),
         }
     }
 
     /// Leaves the target's definition to its operator, with the autostart that it has.
-    async fn lift_bar(&self) -> Option<()> {
+    async fn lift_bar(&self, why: String) -> Option<String> {
         let lifted = async {
             let (definition, _) = self.target.read().await?;
             self.target.set_autostart(definition.autostart).await
         };
-        (!matches!(lifted.await, Err(Failure::Unknown(_)))).then_some(())
+        match lifted.await {
+            Ok(()) | Err(Failure::Absent) => Some(why),
+            Err(Failure::Unknown(_)) => None,
+            Err(refused) => {
+                Some(format!("{why}. Its definition may still be barred: {}", refused.text(self.to)))
+            }
+        }
     }
 }

@@ -47,6 +47,8 @@ struct World {
     has_copy: bool,
     /// Somebody has run the domain on its target, whose agent sets no bar.
     is_used_on_target: bool,
+    /// A step that one host refuses.
+    refused: Option<(usize, DefinitionStep)>,
 }
 
 impl World {
@@ -60,6 +62,9 @@ impl World {
             self.has_copy = false;
         }
         match (order.step(), &mut self.hosts[host]) {
+            (step, _) if self.refused == Some((host, step)) => {
+                report.findings.push(blocker(FindingCode::VmState, "libvirt refuses", ""));
+            }
             (DefinitionStep::Check, _) => {}
             (DefinitionStep::Expect, _) => report.copying = !self.has_copy,
             (DefinitionStep::Define, here) => {
@@ -212,6 +217,23 @@ async fn a_source_has_no_autostart_beside_a_target_that_was_used() {
     }
     let autostarts = world.into_inner().hosts.map(|host| host.map(|it| it.autostart));
     assert_eq!(autostarts, [Some(false); 2], "{task:?}");
+}
+
+#[tokio::test]
+async fn a_refused_step_at_the_end_of_an_undone_move_is_told() {
+    let barred = Defined { autostart: false, is_barred: true, ..AT_FIRST };
+    for (source, refused, words) in [
+        (Some(AT_FIRST), (TARGET, DefinitionStep::Find), "its autostart stays off"),
+        (Some(AT_FIRST), (SOURCE, DefinitionStep::Autostart), "turn its autostart off"),
+        (None, (TARGET, DefinitionStep::Autostart), "may still be barred"),
+    ] {
+        let (hosts, refused) = ([source, Some(barred)], Some(refused));
+        let world = World { hosts, refused, is_used_on_target: true, ..World::default() };
+        let mut task = waiting();
+        task.of.stage = DefinitionStage::Clearing { digests: Default::default(), why: "x".into() };
+        let stage = advance(&Mutex::new(world), &task).await.unwrap().stage;
+        assert!(matches!(&stage, DefinitionStage::Stays { why } if why.contains(words)), "{stage:?}");
+    }
 }
 
 async fn try_all_faults(has_disks: bool) {
