@@ -83,6 +83,7 @@ kinds! {
     SlowPauses = "slow_pauses",
     SlowPostCopy = "slow_post_copy",
     SocketLabel = "socket_label",
+    SourceUnproven = "source_unproven",
     StatusNotKept = "status_not_kept",
     TapsNotEmptied = "taps_not_emptied",
     Throttle = "throttle",

@@ -87,15 +87,15 @@ pub(crate) fn of_stream(dir: &VmDir, standing: &LocalRole) -> Noted {
 
 /// Notes the stream of an adopted source as incomplete if nothing proves which migration has stopped
 /// it, so that its target does not run. `has_guard`: the guard of its status file has outlived the
-/// last agent.
+/// last agent. True if this call has noted that.
 pub(crate) fn mark_if_unproven(
     dir: &VmDir,
     standing: &LocalRole,
     has_guard: bool,
-) -> io::Result<()> {
+) -> io::Result<bool> {
     match migration(standing).filter(|_| of_stream(dir, standing).is_unproven(has_guard)) {
-        Some(migration) => Ok(INCOMPLETE.at(dir).write(&migration)?),
-        None => Ok(()),
+        Some(migration) => Ok(INCOMPLETE.at(dir).write(&migration).map(|()| true)?),
+        None => Ok(false),
     }
 }
 
@@ -170,7 +170,8 @@ mod tests {
             let temp = tempfile::tempdir().unwrap();
             let dir = VmDir::at(temp.path().to_owned());
             note.at(&dir).write(names).unwrap();
-            mark_if_unproven(&dir, &standing, has_guard).unwrap();
+            let is_unproven = mark_if_unproven(&dir, &standing, has_guard).unwrap();
+            assert_eq!(is_unproven, *names == other && !has_guard);
             // The agent that adopts the domain starts a guard.
             mark_if_unproven(&dir, &standing, true).unwrap();
             assert_eq!(of_stream(&dir, &standing), expected, "{note:?} {names} {has_guard}");

@@ -71,7 +71,10 @@ pub(super) fn adopt(domain: &Domain, dir: &VmDir, standing: &LocalRole) -> io::R
         Some(Side::Source) => {
             let guard = Guard::new(status::KIND, domain, dir);
             // This comes first, because a new guard would hide that there was none.
-            note::mark_if_unproven(dir, standing, guard.runs())?;
+            if note::mark_if_unproven(dir, standing, guard.runs())? {
+                let why = "neither a note nor a guard proves how far its migration has come";
+                Fallback::SourceUnproven.report(&domain.name, why);
+            }
             guard
         }
         _ => return Ok(()),
