@@ -425,9 +425,10 @@ impl<A: Agents> Ends<'_, A> {
         match lifted.await {
             Ok(()) | Err(Failure::Absent) => Some(why),
             Err(Failure::Unknown(_)) => None,
-            Err(refused) => {
-                Some(format!("{why}. Its definition may still be barred: {}", refused.text(self.to)))
-            }
+            Err(refused) => Some(format!(
+                "{why}. Its definition may still be barred: {}",
+                refused.text(self.to)
+            )),
         }
     }
 }

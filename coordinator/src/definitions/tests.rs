@@ -232,7 +232,10 @@ async fn a_refused_step_at_the_end_of_an_undone_move_is_told() {
         let mut task = waiting();
         task.of.stage = DefinitionStage::Clearing { digests: Default::default(), why: "x".into() };
         let stage = advance(&Mutex::new(world), &task).await.unwrap().stage;
-        assert!(matches!(&stage, DefinitionStage::Stays { why } if why.contains(words)), "{stage:?}");
+        assert!(
+            matches!(&stage, DefinitionStage::Stays { why } if why.contains(words)),
+            "{stage:?}"
+        );
     }
 }
 

@@ -30,16 +30,23 @@ impl Disks {
     /// so a failure is only logged.
     pub async fn spare(&self, vm: &str, path: &Path, why: impl Display) {
         let why = why.to_string();
+        if self.note_spared(vm, path, why.clone()).await {
+            Fallback::LeftImageStays.report(vm, format!("{}: {why}", path.display()));
+        }
+    }
+
+    /// Counts no fallback, for an image that usually goes soon. False if there is no such image.
+    pub async fn note_spared(&self, vm: &str, path: &Path, why: String) -> bool {
         let mark = match self.storage.find(path).await {
-            Ok(None) => return,
+            Ok(None) => return false,
             about => about.ok().flatten().as_ref().map(ImageMark::of),
         };
-        Fallback::LeftImageStays.report(vm, format!("{}: {why}", path.display()));
         let name = blake3::hash(path.as_os_str().as_bytes()).to_hex();
         let note = Spared { vm: vm.to_owned(), path: path.to_owned(), why, mark };
         if let Err(error) = SPARED.of(&self.state_dir, &name[..16]).save(&note).await {
             warn!(vm, error = %rackferry_text::causes(&error), "doctor will not name that image");
         }
         self.news.notify_one();
+        true
     }
 }

@@ -275,6 +275,7 @@ async fn stand_by(
         Some(first_copy) = offer::confirmed(&mut call) => first_copy,
         event = interrupted(session, Effect::StandBy) => return Ok(event),
     };
+    context.vms.note_first_copy(vm.name(), duty.generation).await?;
     let placed = context.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
     let lane = context.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();
     // The guest's output waits for each checkpoint.
@@ -373,6 +374,7 @@ async fn follow(session: &Session, backup: &mut replication::Backup, vigil: &Vig
     let followed = tokio::select! {
         followed = backup.follow(stop) => followed,
         failed = reporting => return failed,
+        never = session.context.vms.supervisor().witness_copies(session.vm.as_str()) => match never {},
     };
     match followed {
         Err(error) if backup.has_checkpoint() && session.report().state == ReplicaState::Ready => {

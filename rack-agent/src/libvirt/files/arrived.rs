@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::Version;
 use crate::disks::in_the_way;
 use crate::host::note::{Note, NoteFile, kinds};
-use crate::host::storage::folder;
+use crate::host::storage::folder::{self, Suffix};
 use crate::libvirt::copied::users;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::migration::preflight::disks::judge::{self, Verdict};
@@ -26,6 +26,7 @@ const ARRIVED: Note<Vec<Entry>> = Note::json(&kinds::ARRIVED_DISKS);
 pub struct Arrived {
     state: PathBuf,
     name: String,
+    copy: MigrationId,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -47,7 +48,13 @@ impl Entry {
 
 impl Arrived {
     pub fn new(state: &Path, uuid: [u8; 16], copy: MigrationId) -> Self {
-        Self { state: state.to_owned(), name: format!("{}-{}", Uuid::from_bytes(uuid), copy.0) }
+        let name = format!("{}-{}", Uuid::from_bytes(uuid), copy.0);
+        Self { state: state.to_owned(), name, copy }
+    }
+
+    /// Where the copy of a disk stays if it has not become whole.
+    pub(super) fn unfinished(&self, disk: &Path) -> PathBuf {
+        Suffix::Left.numbered(disk, format!("{}-unfinished", self.copy.0))
     }
 
     fn note(&self) -> NoteFile<Vec<Entry>> {
@@ -97,7 +104,23 @@ impl Arrived {
 
     /// Deletes the copies. Fails at one that a domain has; spares one that others may have used.
     pub async fn delete(&self, vms: &VmManager, libvirt: &Libvirt) -> Result<()> {
-        for entry in self.entries()? {
+        Self::delete_each(vms, libvirt, self.entries()?).await
+    }
+
+    /// Deletes the unfinished copy of a disk that its source offers again.
+    pub(super) async fn delete_unfinished(
+        &self,
+        vms: &VmManager,
+        libvirt: &Libvirt,
+        disk: &Path,
+    ) -> Result<()> {
+        let mut entries = self.entries()?;
+        entries.retain(|entry| entry.path == self.unfinished(disk));
+        Self::delete_each(vms, libvirt, entries).await
+    }
+
+    async fn delete_each(vms: &VmManager, libvirt: &Libvirt, entries: Vec<Entry>) -> Result<()> {
+        for entry in entries {
             let Entry { vm, path, .. } = entry.clone();
             if vms.storage().find(&path).await?.is_none() {
                 continue;

@@ -2,7 +2,8 @@
 //! of shut-off domains (decision 91).
 //!
 //! Invariant: a copy gets its name only when it is complete and durable, and its original has not
-//! changed meanwhile. It replaces no file.
+//! changed meanwhile. It replaces no file. An unfinished copy of a disk stays under another name
+//! until its source has shown that it still has that disk (decision 178).
 
 mod arrived;
 mod dialogue;
@@ -13,6 +14,7 @@ mod send;
 mod unnamed;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -56,6 +58,19 @@ pub struct Permit {
     /// The images of a shut-off domain, and the record of their copies. Other domains send only
     /// bases.
     pub disks: Option<(Vec<v1::DiskPlace>, Arrived)>,
+    /// The move is undone, and its source has shown that it has its disks.
+    source_stays: AtomicBool,
+}
+
+impl Permit {
+    pub fn new(
+        vm: String,
+        source: Option<HostName>,
+        xml: String,
+        disks: Option<(Vec<v1::DiskPlace>, Arrived)>,
+    ) -> Self {
+        Self { vm, source, xml, disks, source_stays: AtomicBool::new(false) }
+    }
 }
 
 /// The copies from and to this host. The locks are held for look-ups only.
@@ -73,6 +88,13 @@ impl Files {
     pub fn permit(&self, copy: MigrationId, permit: Permit) {
         self.end(copy);
         self.permits.lock().insert(copy, (Arc::new(permit), CancellationToken::new()));
+    }
+
+    /// Precedes the end of a copy whose unfinished files nobody needs.
+    pub fn note_source_stays(&self, copy: MigrationId) {
+        if let Some((permit, _)) = self.permits.lock().get(&copy) {
+            permit.source_stays.store(true, Ordering::SeqCst);
+        }
     }
 
     /// Stops sending and receiving.

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::fchown;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -22,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::arrived::Entry;
+use super::arrived::{Arrived, Entry};
 use super::dialogue::FromSender;
 use super::unnamed::Unnamed;
 use super::{Header, PIECE_BYTES, Permit, SILENCE, STORED_WITHIN, Version};
@@ -82,7 +83,13 @@ pub async fn receive_file(
     let (carried, served) = tokio::join!(carried, copy.serve(far));
     match served {
         Ok(()) => info!(vm = offer.permit.vm, path = %copy.path.display(), "a file has arrived"),
-        Err(why) => info!(%id, why = format!("{why:#}"), ?carried, "the copy of a file has failed"),
+        Err(why) => {
+            info!(%id, why = format!("{why:#}"), ?carried, "the copy of a file has failed");
+            if let Err(why) = Box::pin(copy.keep_unfinished()).await {
+                let why = format!("the unfinished copy of {}: {why:#}", copy.path.display());
+                Fallback::CopyNotNoted.report(&offer.permit.vm, why);
+            }
+        }
     }
     // Freeing a large file takes time, and the next call for its path may need the space.
     let file = copy.file;
@@ -103,11 +110,19 @@ impl Offer<'_> {
     /// None if the file is not needed.
     async fn accept(&self) -> Result<Option<Incoming<'_>>> {
         let Some(path) = self.lacked().await? else { return Ok(None) };
+        if let Some(arrived) = self.arrived() {
+            arrived.delete_unfinished(self.vms, self.libvirt, &path).await?;
+        }
         self.check_place(&path).await?;
         let header = self.header.clone();
         let create = move |folder: &File, name: &Path| Unnamed::create(folder, name, &header);
         let file = self.vms.supervisor().disks.in_folder(&self.permit.vm, &path, create).await?;
         Ok(Some(Incoming { offer: self, path, file: Arc::new(Mutex::new(file)) }))
+    }
+
+    /// The record of the copy, if the file is a disk of a shut-off domain, and no base.
+    fn arrived(&self) -> Option<&Arrived> {
+        self.permit.disks.as_ref().filter(|_| !self.disk.sendable).map(|(_, arrived)| arrived)
     }
 
     async fn lacked(&self) -> Result<Option<PathBuf>> {
@@ -209,12 +224,12 @@ impl Incoming<'_> {
     }
 
     async fn finish(&self) -> Result<()> {
-        let Offer { libvirt, permit, ended, disk, header, .. } = self.offer;
+        let Offer { libvirt, permit, ended, header, .. } = self.offer;
         self.check_base().await?;
         self.give_access().await?;
         let copy = self.with(Unnamed::seal).await?;
         rackferry_hold::hold!(LinkDue);
-        let Some((_, arrived)) = permit.disks.as_ref().filter(|_| !disk.sendable) else {
+        let Some(arrived) = self.offer.arrived() else {
             // A hook may have provided the base meanwhile. Either file is compared before its use.
             return self.with(Unnamed::link).await.map(drop);
         };
@@ -230,6 +245,27 @@ impl Incoming<'_> {
         let named = Some(Version::strict(&self.with(|it| it.file.metadata()).await?));
         arrived.add(Entry { named, ..entry }).await?;
         Ok(())
+    }
+
+    /// The source may be lost for good, so what has arrived of a disk stays. The step that undoes the
+    /// move deletes it if the source still has that disk.
+    async fn keep_unfinished(&self) -> Result<()> {
+        let Offer { vms, libvirt, permit, header, .. } = self.offer;
+        let is_outdated = || permit.source_stays.load(Ordering::SeqCst);
+        let Some(arrived) = self.offer.arrived().filter(|_| !is_outdated()) else { return Ok(()) };
+        // Other moves must not wait for this flush.
+        self.with(|it| it.file.sync_data()).await?;
+        let _turn = libvirt.turn().await;
+        if is_outdated() {
+            return Ok(());
+        }
+        let path = arrived.unfinished(&self.path);
+        let name = PathBuf::from(path.file_name().unwrap_or_default());
+        let Some(copy) = self.with(move |it| it.set_aside(&name)).await? else { return Ok(()) };
+        let why = "its copy has not become whole, so never boot from it";
+        vms.supervisor().disks.note_spared(&permit.vm, &path, why.to_owned()).await;
+        let vm = permit.vm.clone();
+        arrived.add(Entry { vm, path, original: header.version, copy, named: None }).await
     }
 
     /// libvirt gives QEMU the files that a header names.

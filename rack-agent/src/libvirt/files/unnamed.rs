@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -26,6 +26,7 @@ pub struct Unnamed {
     reserve: File,
     /// May be written until the next sync.
     released: u64,
+    is_begun: bool,
 }
 
 impl Unnamed {
@@ -49,6 +50,7 @@ impl Unnamed {
             original: header.version,
             reserve,
             released: 0,
+            is_begun: false,
         })
     }
 
@@ -63,6 +65,7 @@ impl Unnamed {
             self.released += SYNC_BYTES;
         }
         self.released = self.released.saturating_sub(length);
+        self.is_begun = true;
         self.file.write_all_at(piece, offset)
     }
 
@@ -73,6 +76,20 @@ impl Unnamed {
         futimens(&self.file, &Timestamps { last_access: time, last_modification: time })?;
         self.file.sync_all()?;
         Ok(Version::of(&self.file.metadata()?))
+    }
+
+    /// Gives a copy that has not become whole another name, durably. None if nothing was written to
+    /// it, or if it has got its own name.
+    pub fn set_aside(&mut self, name: &Path) -> io::Result<Option<Version>> {
+        if !self.is_begun || self.file.metadata()?.nlink() > 0 {
+            return Ok(None);
+        }
+        self.reserve.set_len(0)?;
+        self.name = name.to_owned();
+        if !self.link()? {
+            return Err(io::Error::other(folder::in_the_way(name)));
+        }
+        Ok(Some(Version::strict(&self.file.metadata()?)))
     }
 
     /// Gives it its name, durably. False if that is taken.
@@ -91,7 +108,6 @@ impl Unnamed {
 mod tests {
     use std::fs;
     use std::os::fd::AsRawFd;
-    use std::os::unix::fs::MetadataExt;
 
     use super::*;
     use crate::host::own_path;
@@ -125,6 +141,24 @@ mod tests {
         assert!(copy.link().unwrap());
         assert!(fs::read(&path).unwrap() == fs::read(own_path(file.as_raw_fd())).unwrap());
         assert!(fs::metadata(&path).unwrap().blocks() * 512 < 8 << 20);
+    }
+
+    #[test]
+    fn only_a_copy_that_has_data_and_no_name_is_set_aside() {
+        for (is_begun, is_named) in [(false, false), (true, false), (true, true)] {
+            let temp = tempfile::tempdir().unwrap();
+            let folder = File::open(temp.path()).unwrap();
+            let mut copy = Unnamed::create(&folder, "a".as_ref(), &sparse().1.header).unwrap();
+            if is_begun {
+                copy.write(0, b"half").unwrap();
+            }
+            assert!(!is_named || copy.link().unwrap());
+            let version = copy.set_aside("b".as_ref()).unwrap();
+            drop(copy);
+            let kept = fs::read(temp.path().join("b")).is_ok_and(|it| it.starts_with(b"half"));
+            assert_eq!([kept, version.is_some()], [is_begun && !is_named; 2]);
+            assert_eq!(temp.path().join("a").exists(), is_named);
+        }
     }
 
     #[test]

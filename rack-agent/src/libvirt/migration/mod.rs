@@ -315,7 +315,7 @@ async fn take(
     let _begun = hooks.begin(vms, note).await?;
     if handover.sends_bases {
         let xml = handover.offer.xml.clone();
-        let permit = Permit { vm: name.to_owned(), source: peer.name(), xml, disks: None };
+        let permit = Permit::new(name.to_owned(), peer.name(), xml, None);
         bases::receive(vms, libvirt, call, id, permit).await?;
     }
     let copied = handover.copied.clone();

@@ -31,7 +31,7 @@ impl Supervisor {
         let is_owned = steps.iter().any(|step| matches!(step, Step::Write(Writing::Owned(_))));
         if matches!(act.what, What::Release | What::Discard) {
             // Before its folder goes, so that a crash leaves one of the two.
-            self.set_elsewhere(&name, true).await;
+            self.note_departed(&name).await;
         }
         match act.what {
             What::Resume(_) => self.take_over_images(&name).await?,

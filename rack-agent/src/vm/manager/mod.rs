@@ -5,6 +5,7 @@ mod adopt;
 pub(crate) mod backend;
 mod begin;
 mod confine;
+mod copies_seen;
 mod definitions;
 mod descriptors;
 mod detach;
@@ -300,7 +301,7 @@ impl VmManager {
             }
             if !facts.standing.destroyed {
                 // The coordinator has freed it for other hosts.
-                supervisor.set_elsewhere(&name, true).await;
+                supervisor.note_departed(&name).await;
             }
             supervisor.remove(&name).await
         })

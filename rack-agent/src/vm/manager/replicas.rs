@@ -233,7 +233,7 @@ impl VmManager {
             supervisor.disks.remove_device_images(name).await?;
             return supervisor.remove_replica_note(name).await;
         }
-        supervisor.set_elsewhere(name, true).await;
+        supervisor.note_departed(name).await;
         if note.stage.is_complete() {
             match self.name_images(name, &note).await {
                 // Its primary has never heard that it is complete, and it goes with its QEMU.
@@ -244,6 +244,7 @@ impl VmManager {
             }
         }
         supervisor.shield_successor(name, &note).await;
+        supervisor.see_copies_last(name, &note).await;
         match &taken {
             Some((_, taken)) => supervisor.step_of(taken, Step::Kill).await?,
             None => supervisor.withdraw_definition(name).await?,
@@ -321,8 +322,8 @@ impl Supervisor {
             return Ok(());
         }
         self.remove_device_copies(name).await?;
-        let note = self.disks.replica_file(name);
-        blocking(move || Ok(note.remove().map(drop)?)).await
+        let (note, seen) = (self.disks.replica_file(name), self.seen_note(name));
+        blocking(move || Ok(note.remove().and_then(|_| seen.remove()).map(drop)?)).await
     }
 }
 

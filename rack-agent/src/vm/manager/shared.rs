@@ -315,13 +315,18 @@ impl Supervisor {
             // The images are newer, but fit no kept copy of local disks.
             let are_wanted = note.stage.is_complete() && !note.images.is_empty()
                 || note.is_mixed() && note.is_torn();
+            let seen = self.copies_seen(name).await?;
             let give_up = move |files: &[SharedFile]| {
                 // Their folder may be gone.
-                Ok(unless_missing(shared::give_up(files, are_wanted))? == Some(true))
+                Ok(unless_missing(shared::give_up(files, are_wanted, seen))? == Some(true))
             };
             if self.with_shared(name, note, IMAGE_LIMIT, give_up).await? {
-                let why = "it is locked, its image is gone, or its failover is incomplete";
+                let why = "somebody has used it, its image is gone, or its failover is incomplete";
                 Fallback::SharedCopyStays.report(name, why);
+                for copy in self.used_copies(name, note).await? {
+                    let why = "somebody may have written it after its backup had ended";
+                    self.disks.spare(name, &copy, why).await;
+                }
             }
         } else if note.domain.is_some() {
             let restore = |files: &[SharedFile]| {
@@ -362,7 +367,7 @@ impl Supervisor {
         self.toolstack.as_ref()?.daemon()
     }
 
-    async fn with_shared<T: Default + Send + 'static>(
+    pub(super) async fn with_shared<T: Default + Send + 'static>(
         &self,
         name: &str,
         note: &ReplicaNote,

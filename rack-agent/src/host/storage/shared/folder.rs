@@ -119,9 +119,13 @@ impl Folder {
         }
     }
 
-    /// Deletes a copy that only this pair knows by its name. False if it stays: a QEMU has it.
-    pub fn delete(&self, suffix: &str) -> io::Result<bool> {
-        Ok(self.follow(suffix, Copy::Surplus, |_| true)?.spared.is_empty())
+    /// Deletes a pair's copy. False if it stays, because it is in use or is not untouched.
+    pub fn delete(
+        &self,
+        suffix: &str,
+        is_untouched: impl Fn(&Metadata) -> bool,
+    ) -> io::Result<bool> {
+        Ok(self.follow(suffix, Copy::Surplus, is_untouched)?.spared.is_empty())
     }
 
     /// Follows the rule of all images for one file, for which a guest may wait.

@@ -10,12 +10,13 @@ mod swap;
 mod tests;
 pub mod watch;
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use rackferry_agent_core::protection::custody::Custody;
+use rackferry_agent_core::protection::custody::{Custody, is_unwitnessed};
 use rackferry_agent_core::protection::swap::{CopyName, Revoke, revoke};
 use rackferry_migrator::replication::Unfit;
 use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
@@ -116,8 +117,10 @@ impl SharedFile {
             // With `root_squash`, the owner tries next.
             ready.map(|()| copy).or_else(|error| folder.remove(&name).and(Err(error)))
         })?;
-        format(&image, &copy)?;
-        copy.sync_all()?;
+        if let Err(error) = format(&image, &copy).and_then(|()| copy.sync_all()) {
+            // Without its inode, nothing could prove later that the file is this pair's.
+            return self.in_folder(|folder| folder.remove(&name)).and(Err(error));
+        }
         self.in_folder(|folder| folder.sync().and(Ok(copy.metadata()?.ino())))
     }
 
@@ -164,19 +167,47 @@ impl SharedFile {
         })
     }
 
-    /// True if the copy is kept although it is not `wanted`: its image is gone, or a QEMU has it.
-    fn give_up(&self, is_wanted: bool) -> io::Result<bool> {
+    /// The suffix that the copy has now. A boot from the image has appended `+`.
+    fn present_suffix(&self) -> io::Result<String> {
         let own = self.numbered(COPY);
         let revoked = format!("{own}+");
         let is_revoked = self.in_folder(|folder| folder.inode(&revoked))? == Some(self.inode);
-        let name = if is_revoked { revoked } else { own };
+        Ok(if is_revoked { revoked } else { own })
+    }
+
+    /// The path of the copy, if somebody else may have written or replaced it since its backup was
+    /// last `seen` to have it.
+    pub fn used_copy(&self, seen: SystemTime) -> io::Result<Option<PathBuf>> {
+        let name = self.present_suffix()?;
+        // Only opening a file makes NFS ask for its present time.
+        let describe = |folder: &Folder| folder.open(&name, OFlags::RDONLY)?.metadata();
+        let about = unless_missing(self.in_folder(describe))?;
+        Ok(about.filter(|it| !self.is_untouched(it, seen)).map(|_| with_suffix(&self.real, &name)))
+    }
+
+    fn is_untouched(&self, about: &Metadata, seen: SystemTime) -> bool {
+        // The storage has a clock of its own, which is not asked about a copy that was seen just now.
+        let is_fresh = !is_unwitnessed(SystemTime::now(), seen..=seen);
+        let made = about.created().unwrap_or(SystemTime::UNIX_EPOCH);
+        let is_witnessed = about.modified().is_ok_and(|at| !is_unwitnessed(at, made..=seen));
+        about.ino() == self.inode && (is_fresh || is_witnessed)
+    }
+
+    /// True if the copy is kept although it is not `wanted`: its image is gone, or somebody uses it
+    /// or has used it.
+    fn give_up(&self, is_wanted: bool, seen: SystemTime) -> io::Result<bool> {
         let is_wanted = is_wanted || self.is_refused;
+        // A used copy keeps its name: a definition may have that, and no later pair replaces it.
+        if !is_wanted && self.used_copy(seen)?.is_some() {
+            return Ok(true);
+        }
+        let name = self.present_suffix()?;
         let stays = self.in_folder(|folder| {
             let Some(copy) = unless_missing(folder.open(&name, OFlags::RDWR))? else {
                 return Ok(false);
             };
             let is_needed = is_wanted || is_locked(copy) || folder.inode(IMAGE)?.is_none();
-            Ok(is_needed || !folder.delete(&name)?)
+            Ok(is_needed || !folder.delete(&name, |about| self.is_untouched(about, seen))?)
         })?;
         if stays {
             self.make_way(OF_BACKUP)?;
@@ -233,13 +264,13 @@ pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
 }
 
 /// Deletes the copies of a backup that will not run, or renames them if they are wanted. True if
-/// one stays that is not. May be repeated.
-pub fn give_up(files: &[SharedFile], are_wanted: bool) -> io::Result<bool> {
+/// one stays that is not. The backup was last `seen` to have them at that time. May be repeated.
+pub fn give_up(files: &[SharedFile], are_wanted: bool, seen: SystemTime) -> io::Result<bool> {
     let names = files.iter().map(SharedFile::copy_name).collect::<io::Result<Vec<_>>>()?;
     if matches!(revoke(&names), Revoke::HalfSwapped(_)) {
         return Ok(true);
     }
-    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted)? || stays))
+    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted, seen)? || stays))
 }
 
 /// Makes sure that these images are of one moment, and that no backup replaces them any more. A

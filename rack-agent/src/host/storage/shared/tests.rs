@@ -8,6 +8,7 @@ use super::swap::Swapper;
 use super::*;
 use crate::host::files::names_in;
 use crate::host::storage::blank;
+use crate::host::storage::folder::tests::DEEDS;
 use crate::host::storage::lock::tests::{unlocked_writer, writer};
 
 /// Images behind links, with the copies of pair 7.
@@ -38,6 +39,11 @@ fn pair_beside_older(disks: usize) -> (tempfile::TempDir, Vec<SharedFile>) {
 
 fn contents(files: &[SharedFile], suffix: &str) -> Vec<String> {
     files.iter().map(|it| fs::read_to_string(with_suffix(&it.real, suffix)).unwrap()).collect()
+}
+
+/// Gives up the copies of a backup that has had them until now.
+fn give_up(files: &[SharedFile], are_wanted: bool) -> io::Result<bool> {
+    super::give_up(files, are_wanted, SystemTime::now())
 }
 
 fn boot(files: &[SharedFile]) -> io::Result<Vec<PathBuf>> {
@@ -175,9 +181,41 @@ fn a_writer_without_a_lock_spares_the_outdated_image_of_any_disk() {
 fn a_copy_that_a_qemu_has_is_not_deleted() {
     let (_folder, files) = pair(1);
     let _qemu = writer(&files[0].copy_path());
-    assert!(!files[0].in_folder(|folder| folder.delete(&files[0].numbered(COPY))).unwrap());
+    let name = files[0].numbered(COPY);
+    assert!(!files[0].in_folder(|folder| folder.delete(&name, |_| true)).unwrap());
     assert!(give_up(&files, false).unwrap());
     assert_eq!(contents(&files, OF_BACKUP), ["backup"]);
+}
+
+#[test]
+fn a_returning_host_deletes_only_the_copies_that_nobody_has_used() {
+    let pairs = [false, true].map(|is_revoked| (pair(DEEDS.len()), is_revoked));
+    let seen = SystemTime::now();
+    // A backup's own writes may come up to 3 s after it was last seen.
+    std::thread::sleep(std::time::Duration::from_millis(3100));
+    for ((_folder, files), is_revoked) in pairs {
+        let copies = match is_revoked {
+            true => boot(&files).unwrap(),
+            false => files.iter().map(SharedFile::copy_path).collect(),
+        };
+        // The first deed writes nothing, so its place is that of the copy which nobody uses.
+        for ((deed, act), (file, copy)) in DEEDS.iter().zip(files.iter().zip(&copies)).skip(1) {
+            act(copy);
+            // A new file has another inode, so no record knows it under the name with a `+`.
+            let is_known = !is_revoked || fs::metadata(copy).unwrap().ino() == file.inode;
+            assert_eq!(file.used_copy(seen).unwrap().as_ref(), is_known.then_some(copy), "{deed}");
+        }
+        assert!(super::give_up(&files, false, seen).unwrap());
+        assert_eq!(Vec::from_iter(copies.iter().map(|it| it.exists())), [false, true, true, true]);
+    }
+}
+
+#[test]
+fn a_copy_that_cannot_be_formatted_is_removed() {
+    let (_folder, files) = pair(1);
+    let file = SharedFile::find(&files[0].path, 8).unwrap();
+    file.create_copy(|_, _| Err(io::ErrorKind::StorageFull.into())).unwrap_err();
+    assert!(!file.has_copy().unwrap());
 }
 
 #[test]

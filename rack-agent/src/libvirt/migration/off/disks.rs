@@ -78,7 +78,7 @@ impl Host<'_> {
         listed: Vec<v1::DiskPlace>,
     ) -> Result<()> {
         let disks = Some((listed, self.arrived()?));
-        let permit = Permit { vm: vm_name(domain), source: Some(source.into()), xml, disks };
+        let permit = Permit::new(vm_name(domain), Some(source.into()), xml, disks);
         self.libvirt.files.permit(self.copy()?, permit);
         Ok(())
     }

@@ -72,6 +72,9 @@ async fn do_step(
     let _turn = if changes { Some(libvirt.turn().await) } else { None };
     let copy = (order.copy != 0).then_some(MigrationId(order.copy));
     if let Some(copy) = copy.filter(|_| changes) {
+        if order.step() == DefinitionStep::Remove && order.with_disks {
+            libvirt.files.note_source_stays(copy);
+        }
         libvirt.files.end(copy);
     }
     let client = libvirt.connect().await?;
@@ -272,6 +275,7 @@ impl Host<'_> {
             bail!("it was started while its definition was removed");
         }
         info!(vm = name, "a domain that is shut off is undefined");
+        self.vms.supervisor().forget_saved_disks(&name).await;
         if let Some(copy) = self.copy {
             self.libvirt.leave_files(self.vms, domain, copy, &own).await;
         }
