@@ -34,7 +34,8 @@ fn a_backup_gets_disks_compressed_and_without_what_its_rack_has() {
     site.start_spec(lab.host("a", 1), "db", &spec).unwrap();
     site.wait_listed(&["db"]).unwrap();
     lab.wait_indexed(lab.host("b", 1), "/base").unwrap();
-    lab.core().shape(Rate::mbit(100)).unwrap();
+    // A first copy prefers time, so only a link that is slower than the CPUs makes it compress.
+    lab.core().shape(Rate::mbit(20)).unwrap();
 
     let before = lab.core().bytes().unwrap();
     site.cli_json(&["protect", "db"]).unwrap();

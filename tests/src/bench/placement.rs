@@ -103,7 +103,9 @@ fn once(options: Options, by: By, progress: &impl Fn(&str)) -> Result<Figures> {
     progress("moving them");
     let to = [RACKS[1], THIRD].join(",");
     let (before, begin) = (lab.core().bytes()?, Instant::now());
-    let ended = site.cli_outcome(&["evacuate", RACKS[0], "--to", &to, "--yes"])?;
+    // Only the choice of targets shall make a difference in bytes.
+    let order = ["evacuate", RACKS[0], "--to", &to, "--compress=always", "--yes"];
+    let ended = site.cli_outcome(&order)?;
     let (seconds, core) = (begin.elapsed().as_secs_f64(), lab.core().bytes()? - before);
     ensure!(ended["state"] == "done", "the evacuation: {ended:#}");
     lab.heartbeats().check(&names, CHECK_WAIT)?;

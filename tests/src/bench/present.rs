@@ -104,7 +104,8 @@ fn boot(site: &Site<'_>, options: Options, rack: &str) -> Result<Vec<String>> {
 fn evacuate(site: &Site<'_>, from: &str, to: &str) -> Result<(u64, f64)> {
     let core = site.lab().core();
     let (before, begin) = (core.bytes()?, Instant::now());
-    let ended = site.cli_outcome(&["evacuate", from, "--to", to, "--no-cordon", "--yes"])?;
+    let order = ["evacuate", from, "--to", to, "--no-cordon", "--prefer=bytes", "--yes"];
+    let ended = site.cli_outcome(&order)?;
     ensure!(ended["state"] == "done", "the evacuation: {ended:#}");
     Ok(((core.bytes()? - before).total(), begin.elapsed().as_secs_f64()))
 }

@@ -10,13 +10,14 @@ fn evacuate(test: &str, guests: &[Guest], disks: Disks) {
         return;
     }
     let case = Case { guests: guests.to_vec(), load: Load::Loaded, core: Rate::gbit(1) };
-    let run = Run { case, disks, method: Method::Rackferry };
+    // The bytes of `--prefer time` depend on what else this machine does.
+    let run = Run { case, disks, method: Method::Bytes };
     let extras = Extras { assess: true, bound: true, ..Extras::default() };
     let moved = run_all(&[run], &extras, |_| Ok(())).unwrap().pop().expect("the run has failed");
     let table = comparison(std::slice::from_ref(&moved));
     println!("{table}");
     assert!(moved.answers.errors.is_empty() && moved.answers.checked > 0, "{:?}", moved.answers);
-    // A busy machine compresses fewer pages, and its guests rewrite more meanwhile.
+    // On a busy machine the guests rewrite more during the copy.
     for ratio in [moved.assessed_over_sent(), moved.planned_over_sent()] {
         assert!((0.6..1.3).contains(&ratio.unwrap()), "{table}");
     }

@@ -106,6 +106,7 @@ fn outcome(report: &Report, beside: Method) -> Result<String> {
         write!(
             text,
             "Rackferry sent {:.0} % less: deduplication saved {}, and compression {}.\n\
+             It has compressed only as far as that saved time; --prefer bytes sends less.\n\
              These guests cache the same files. Guests with data of their own share less: docs/performance.md.",
             saved * 100.0,
             bytes(ours.transfer.map_or(0, |sent| sent.deduplication)),

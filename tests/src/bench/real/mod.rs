@@ -86,7 +86,7 @@ pub fn of_tenants(case: &Case, disks: Disks, tenants: usize) -> Result<Figures> 
         let (agent, line) = (format!("agent-{}", host.name()), "public images are read");
         Wait::within(PUBLIC_WAIT).try_until(line, || Ok(lab.printed(&agent).contains(line)))?;
     }
-    Running::start(&hosts, case)?.plan_and_apply(&site, Method::Rackferry)
+    Running::start(&hosts, case)?.plan_and_apply(&site, Method::Bytes)
 }
 
 /// Evacuates rack `a`, which keeps its images, and restores it after so long. Returns the bytes of
@@ -102,8 +102,8 @@ pub fn way_back(case: &Case, away: Duration) -> Result<u64> {
     let left = site.cli_outcome(&["evacuate", "a", "--to", "b", "--yes"])?;
     let id = left["id"].as_str().with_context(|| left.to_string())?;
     thread::sleep(away);
-    let back = running.measure(Method::Rackferry, || {
-        let outcome = site.cli_outcome(&["restore", id, "--yes"])?;
+    let back = running.measure(Method::Bytes, || {
+        let outcome = site.cli_outcome(&["restore", id, "--prefer=bytes", "--yes"])?;
         ensure!(outcome["totals"]["done"] == case.guests.len(), "{outcome:#}");
         Ok(())
     })?;
