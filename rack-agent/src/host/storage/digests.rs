@@ -2,12 +2,14 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Seek};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::{FileId, Storage, StorageError, image};
@@ -23,6 +25,10 @@ const KEPT: usize = 1024;
 const READS_AGAIN: usize = 2;
 /// The times of files advance in steps of at most this, so two writes within it may have one time.
 const TICK: Duration = Duration::from_millis(10);
+
+/// What is read, or skipped as a hole, at a time.
+const PART: usize = 256 << 10;
+static ZEROS: [u8; PART] = [0; _];
 
 /// BLAKE3 of a file.
 pub type Digest = [u8; 32];
@@ -104,18 +110,60 @@ fn copy_of(error: &StorageError) -> StorageError {
 fn read(path: &Path, expected: FileId) -> io::Result<Digest> {
     let file: File = image::open(path)?;
     std::thread::sleep(TICK);
-    let digest = blake3::Hasher::new().update_reader(&file)?.finalize();
+    let digest = hash(&file)?.0;
     if FileId::of(&file.metadata()?) != expected {
         return Err(io::Error::other("it has changed while it was read"));
     }
-    Ok(digest.into())
+    Ok(digest)
+}
+
+/// Also returns the bytes that were read. A read of a hole would fill the page cache with zeros.
+fn hash(mut file: &File) -> io::Result<(Digest, u64)> {
+    let bytes = file.metadata()?.len();
+    let mut hasher = blake3::Hasher::new();
+    let mut part = Vec::with_capacity(PART);
+    let mut read = 0;
+    loop {
+        let at = hasher.count();
+        let data = match seek(file, SeekFrom::Data(at)) {
+            Err(Errno::NXIO) => bytes,
+            // Block devices know no holes, and fail. Other errors show when the data is read.
+            data => data.unwrap_or(at),
+        };
+        for _ in 0..data.saturating_sub(at) / PART as u64 {
+            hasher.update(&ZEROS);
+        }
+        file.seek(io::SeekFrom::Start(hasher.count()))?;
+        part.clear();
+        if file.take(PART as u64).read_to_end(&mut part)? == 0 {
+            return Ok((hasher.finalize().into(), read));
+        }
+        hasher.update(&part);
+        read += part.len() as u64;
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
     use std::time::SystemTime;
 
     use super::*;
+
+    #[test]
+    fn holes_are_hashed_without_a_read() {
+        let file = tempfile::tempfile().unwrap();
+        let mut content = vec![0; 64 * PART + 5];
+        file.set_len(content.len() as u64).unwrap();
+        for at in [7, 32 * PART + 9] {
+            content[at] = 1;
+            file.write_all_at(&[1], at as u64).unwrap();
+        }
+        let (digest, read) = hash(&file).unwrap();
+        assert_eq!(digest, *blake3::hash(&content).as_bytes());
+        // A file system may allocate 2 MiB at a time.
+        assert!(read <= (4 << 20) + 5, "{read}");
+    }
 
     #[tokio::test]
     async fn a_file_is_read_again_only_when_it_has_changed() {
