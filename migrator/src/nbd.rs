@@ -230,9 +230,8 @@ impl Client {
         self.0.flush().await
     }
 
-    /// Reads blocks by their numbers. After an error the client is of no further use.
-    pub async fn read(&mut self, numbers: &[u32]) -> io::Result<Vec<Page>> {
-        let mut blocks = vec![[0; PAGE_SIZE]; numbers.len()];
+    /// Reads a block for each number. After an error the client is of no further use.
+    pub async fn read(&mut self, numbers: &[u32], blocks: &mut [Page]) -> io::Result<()> {
         for (numbers, mut rest) in numbers.chunks(READS).zip(blocks.chunks_mut(READS)) {
             let mut buffers = Vec::new();
             for run in numbers.chunk_by(|one, next| one.checked_add(1) == Some(*next)) {
@@ -252,7 +251,7 @@ impl Client {
                 self.0.read_exact(buffer.as_flattened_mut()).await?;
             }
         }
-        Ok(blocks)
+        Ok(())
     }
 
     /// The cookie of the next request that has succeeded.

@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use rackferry_dedup_index::{ContentMap, Digest, DomainId, Location, PAGE_SIZE, PageHasher};
 
 use super::arena::{ARENA, Arena, KEPT, Open};
-use super::images::ImageStore;
+use super::images::{ImageStore, Inbox};
 use crate::limits::KEPT_PAGES;
 use crate::memory::{GuestMemory, MemoryFile};
 
@@ -22,7 +22,7 @@ pub struct ContentStore {
     scanned: ContentMap,
     memories: RwLock<HashMap<u32, Known>>,
     next: AtomicU32,
-    /// Verified copies of contents that lie in no guest memory.
+    /// Copies of contents that lie in no guest memory.
     pub(super) kept: Arena,
     /// Verified copies that neighbours read.
     pub(super) arena: Arena,
@@ -62,12 +62,20 @@ pub enum Found {
 pub struct StoreReader {
     states: Vec<Found>,
     locations: Vec<Option<Location>>,
+    /// For each location, the domain in which its content has yet to be verified.
+    unverified: Vec<Option<DomainId>>,
     found: Vec<usize>,
     digests: Vec<Digest>,
     pages: Vec<[u8; PAGE_SIZE]>,
+    inbox: Option<Arc<Inbox>>,
 }
 
 impl StoreReader {
+    /// A reader whose [`Found::Coming`] contents go to `inbox`, unless another reader was first.
+    pub fn with_inbox(inbox: Arc<Inbox>) -> Self {
+        Self { inbox: Some(inbox), ..Self::default() }
+    }
+
     /// What the last [`ContentStore::read`] found, one state a wanted digest.
     pub fn states(&self) -> &[Found] {
         &self.states
@@ -274,15 +282,19 @@ impl ContentStore {
         self.locate(wanted, &mut reader.locations);
         reader.states.clear();
         reader.states.resize(wanted.len(), Found::Unknown);
+        reader.unverified.clear();
+        reader.unverified.resize(wanted.len(), None);
         // Held while their slots are copied.
         let copies = [(ARENA, self.arena.read()), (KEPT, self.kept.read())];
         for (memory, arena) in &copies {
             let Some(arena) = &**arena else { continue };
-            let entries = reader.locations.iter_mut().zip(&mut reader.states);
-            for (digest, (location, state)) in wanted.iter().zip(entries) {
+            for (i, digest) in wanted.iter().enumerate() {
                 match arena.find(digest) {
-                    (_, Some(page)) => *location = Some(Location { memory: *memory, page }),
-                    (Found::Gone, None) => *state = Found::Gone,
+                    (_, Some(page)) => {
+                        reader.locations[i] = Some(Location { memory: *memory, page });
+                        reader.unverified[i] = arena.unverified(page);
+                    }
+                    (Found::Gone, None) => reader.states[i] = Found::Gone,
                     _ => {}
                 }
             }
@@ -290,18 +302,20 @@ impl ContentStore {
         let [arena, kept] = copies.each_ref().map(|(_, arena)| arena.as_ref().map(Open::memory));
         self.copy(reader, arena, kept);
         drop(copies);
-        let StoreReader { states, locations, found, digests, pages } = reader;
+        let StoreReader { states, locations, unverified, found, digests, pages, inbox } = reader;
+        let memory = |i: usize| locations[i].map(|place| place.memory);
         let is_verified =
-            |i: usize| locations[i].is_some_and(|place| matches!(place.memory, ARENA | KEPT));
+            |i: usize| matches!(memory(i), Some(ARENA | KEPT)) && unverified[i].is_none();
         let hashed = found.iter().zip(&*pages).filter(|(i, _)| !is_verified(**i));
         let views: Vec<&[u8; PAGE_SIZE]> = hashed.map(|(_, page)| page).collect();
         digests.clear();
         hasher.digest_batch(&views, digests);
         let hashed: Vec<_> = found.iter().copied().filter(|i| !is_verified(*i)).collect();
-        let memory = |i: usize| locations[i].map(|place| place.memory);
+        let origin = |i: usize| (memory(i), unverified[i]);
         let mut first = 0;
-        for run in hashed.chunk_by(|one, next| memory(*one) == memory(*next)) {
-            if let Some(domain) = memory(run[0]).and_then(|id| self.domain(id)) {
+        for run in hashed.chunk_by(|one, next| origin(*one) == origin(*next)) {
+            let (memory, domain) = origin(run[0]);
+            if let Some(domain) = domain.or_else(|| self.domain(memory?)) {
                 let digests = &mut digests[first..][..run.len()];
                 hasher.rename(domain, digests, |at, it| it == wanted[run[at]]);
             }
@@ -312,8 +326,8 @@ impl ContentStore {
         for at in 0..found.len() {
             let i = found[at];
             if !is_verified(i) && digests.next() != Some(&wanted[i]) {
-                let forgotten = locations[i].is_some_and(|place| self.forget(&wanted[i], place));
-                states[i] = if forgotten { Found::Unknown } else { Found::Gone };
+                let may_come = locations[i].is_some_and(|place| self.forget(&wanted[i], place));
+                states[i] = if may_come { Found::Unknown } else { Found::Gone };
                 continue;
             }
             states[i] = Found::Here;
@@ -323,12 +337,16 @@ impl ContentStore {
             good += 1;
         }
         found.truncate(good);
-        self.images.load(hasher, wanted, states);
+        self.images.load(hasher, wanted, states, inbox.as_ref());
     }
 
-    /// A page has another content than was noted. Whether that is forgotten: not while its VM
-    /// arrives.
+    /// A page has another content than was noted. Whether the right one may come yet: not while its
+    /// VM arrives, nor if a source has sent the wrong one.
     fn forget(&self, digest: &Digest, place: Location) -> bool {
+        if place.memory == KEPT {
+            self.kept.forget(digest);
+            return false;
+        }
         let runs = || {
             let memories = self.memories.read();
             memories.get(&place.memory).is_none_or(|known| known.runs)

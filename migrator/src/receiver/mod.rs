@@ -28,7 +28,7 @@ use rackferry_migrator_protocol::frame::{Ack, Feature, FromSource, FromTarget, P
 use rackferry_model::session;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
@@ -143,7 +143,8 @@ impl Receiver {
             }
             Some(fetched) = self.fetches.next() => Ready::Fetched(fetched),
             Some(present) = self.questions.next() => Ready::Answered(present),
-            () = sleep(PENDING_RETRY), if !self.applier.wanted.is_idle() => Ready::Retry,
+            _ = timeout(PENDING_RETRY, self.applier.inbox.filled()),
+                if !self.applier.wanted.is_idle() => Ready::Retry,
             else => pending().await,
         }
     }

@@ -4,6 +4,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
+use std::time::Duration;
 
 use rackferry_dedup_index::{Digest, DigestBuildHasher};
 use rackferry_migrator_protocol::frame::Holder;
@@ -12,6 +13,9 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::limits::{FETCH_TIMEOUT, PENDING_RETRY, PENDING_TIMEOUT};
+
+/// Pause before a session looks for a block that its host is loading. Most come sooner, unasked.
+pub(super) const LOAD_RETRY: Duration = Duration::from_millis(16);
 
 /// Seldom more than one.
 type Waiters = SmallVec<[(PageId, ReferenceId); 1]>;
@@ -28,13 +32,28 @@ struct Entry {
     lost: bool,
 }
 
+impl Entry {
+    fn queued(holder: Holder, since: Instant) -> Self {
+        Self { holder, waiters: Waiters::new(), since, is_queued: true, lost: false }
+    }
+}
+
 /// What one host is to be asked for. Contents that have arrived meanwhile are skipped.
 #[derive(Debug, Default)]
 struct Queue {
     /// Never asked for, each with the time at which it was added.
     new: VecDeque<(Instant, Digest)>,
-    /// The host expects them: each with the time of the next attempt.
-    again: BinaryHeap<Reverse<(Instant, Digest)>>,
+    /// The host expects them: each with the time of the next attempt, and its turn. The turns keep
+    /// neighbouring pages together, so that they are read and placed in runs.
+    again: BinaryHeap<Reverse<(Instant, u64, Digest)>>,
+    turns: u64,
+}
+
+impl Queue {
+    fn ask_again(&mut self, due: Instant, digest: Digest) {
+        self.turns += 1;
+        self.again.push(Reverse((due, self.turns, digest)));
+    }
 }
 
 /// All contents one session waits for; bounded by the source's window.
@@ -57,9 +76,18 @@ impl Wanted {
     ) {
         let entry = self.entries.entry(digest).or_insert_with(|| {
             self.queues.entry(holder.host).or_default().new.push_back((now, digest));
-            Entry { holder, waiters: Waiters::new(), since: now, is_queued: true, lost: false }
+            Entry::queued(holder, now)
         });
         entry.waiters.push((page, reference));
+    }
+
+    /// Before [`Self::add`]: `holder` is loading the content and will bring it unasked, so the
+    /// first look for it can wait.
+    pub fn expect_load(&mut self, digest: Digest, holder: Holder, now: Instant) {
+        self.entries.entry(digest).or_insert_with(|| {
+            self.queues.entry(holder.host).or_default().ask_again(now + LOAD_RETRY, digest);
+            Entry::queued(holder, now)
+        });
     }
 
     /// Who is said to have a content that is waited for.
@@ -81,7 +109,7 @@ impl Wanted {
         // The longer it has taken, the less often it is looked for.
         let due = now + PENDING_RETRY.max((now - entry.since) / 4);
         entry.is_queued = true;
-        self.queues.entry(entry.holder.host).or_default().again.push(Reverse((due, *digest)));
+        self.queues.entry(entry.holder.host).or_default().ask_again(due, *digest);
         false
     }
 
@@ -99,8 +127,10 @@ impl Wanted {
 
     /// At `most` so many contents that a host is to be asked for, each with its session there.
     pub fn take_due(&mut self, host: u32, most: usize, now: Instant) -> Vec<(Digest, u64)> {
-        self.dequeue(host, most, |Queue { new, again }| match again.peek() {
-            Some(Reverse((due, _))) if *due <= now => again.pop().map(|Reverse(next)| next),
+        self.dequeue(host, most, |Queue { new, again, .. }| match again.peek() {
+            Some(Reverse((due, ..))) if *due <= now => {
+                again.pop().map(|Reverse((due, _, digest))| (due, digest))
+            }
             _ => new.pop_front(),
         })
     }
@@ -160,5 +190,18 @@ mod tests {
         assert_eq!(wanted.take_due(1, 2, now + PENDING_RETRY), [(a, 7)]);
         assert_eq!(wanted.take_due(2, 2, now), [(b, 7)]);
         assert!(wanted.is_idle());
+    }
+
+    #[test]
+    fn contents_are_looked_for_again_in_their_order_and_loading_ones_late() {
+        let (mut wanted, now) = (Wanted::default(), Instant::now());
+        let asked = [3, 1, 2].map(|n| (Digest([n; 16]), 7));
+        for (digest, session) in asked {
+            wanted.expect_load(digest, Holder { host: 1, session }, now);
+        }
+        assert_eq!(wanted.take_due(1, 9, now + PENDING_RETRY), []);
+        assert_eq!(wanted.take_due(1, 9, now + LOAD_RETRY), asked);
+        assert!(asked.iter().all(|(digest, _)| !wanted.pending(digest, now)));
+        assert_eq!(wanted.take_due(1, 9, now + PENDING_RETRY), asked);
     }
 }

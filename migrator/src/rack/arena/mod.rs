@@ -1,5 +1,5 @@
-//! Arena: verified copies of contents in memory of their own, so that reading them again needs no
-//! hash.
+//! Arena: copies of contents in memory of their own. No guest writes there, so a verified copy is
+//! read without a hash.
 //!
 //! There are two of them. One has contents that were written into a QEMU's stream and lie in no
 //! guest memory this host has mapped (ROMs, video memory, VMs whose memory belongs to QEMU): others
@@ -19,7 +19,7 @@ pub use book::LeaseId;
 use book::{Book, Place};
 
 use super::store::{ContentStore, Found, StoreReader};
-use crate::memory::{MemoryError, MemoryFile};
+use crate::memory::{MemoryError, MemoryFile, Preallocate};
 
 /// The arena that neighbours read among the memories that contents lie in: those of guests are
 /// numbered from 1.
@@ -96,7 +96,12 @@ impl Arena {
         act(open.insert(Open { memory: memory.into(), book: Book::new(self.capacity) }))
     }
 
-    /// Ends leases, if there are any.
+    /// Gives up a content whose slot has something else in it.
+    pub(super) fn forget(&self, digest: &Digest) {
+        self.book(|book| book.forget(digest));
+    }
+
+    /// Changes the book, if there is one.
     fn book(&self, act: impl FnOnce(&mut Book)) {
         let mut open = self.open.write();
         if let Some(open) = &mut *open {
@@ -118,6 +123,11 @@ impl Open {
             Place::Gone => (Found::Gone, None),
             Place::Unknown => (Found::Unknown, None),
         }
+    }
+
+    /// The domain in which the content of a slot has yet to be verified.
+    pub(super) fn unverified(&self, slot: u32) -> Option<DomainId> {
+        self.book.unverified(slot)
     }
 
     /// The slot of a verified content, which is written there if it is not yet; none if all slots
@@ -143,12 +153,17 @@ impl Open {
         &mut self,
         digests: &[Digest],
         contents: &[[u8; PAGE_SIZE]],
+        unverified: Option<DomainId>,
     ) -> Result<(), MemoryError> {
+        let was_full = self.book.is_full();
         let mut new = Vec::with_capacity(contents.len());
         for (at, digest) in digests.iter().enumerate().take(contents.len()) {
             if !matches!(self.book.find(digest), Place::Slot(_)) {
                 new.extend(self.book.put(*digest).map(|slot| (at, slot)));
             }
+        }
+        if let Some(domain) = unverified {
+            new.iter().for_each(|(_, slot)| self.book.set_unverified(*slot, domain));
         }
         let mut runs = new.chunk_by(|&(at, slot), next| (at + 1, slot + 1) == *next);
         let written = runs.try_for_each(|run| {
@@ -157,6 +172,9 @@ impl Open {
         });
         if written.is_err() {
             new.iter().for_each(|(at, _)| self.book.forget(&digests[*at]));
+        } else if !was_full && self.book.is_full() {
+            // All slots take memory by now, and a mapping is written faster than a file.
+            return self.memory.preallocate(Preallocate::Populate);
         }
         written
     }
@@ -169,7 +187,18 @@ impl ContentStore {
         digests: &[Digest],
         contents: &[[u8; PAGE_SIZE]],
     ) -> Result<(), MemoryError> {
-        self.kept.write(|kept| kept.put_all(digests, contents))
+        self.kept.write(|kept| kept.put_all(digests, contents, None))
+    }
+
+    /// Like [`Self::keep`], for contents whose digests a source of `domain` has sent. Most are never
+    /// used, so they are hashed when they are read, like those in a guest's memory.
+    pub fn keep_unverified(
+        &self,
+        domain: DomainId,
+        digests: &[Digest],
+        contents: &[[u8; PAGE_SIZE]],
+    ) -> Result<(), MemoryError> {
+        self.kept.write(|kept| kept.put_all(digests, contents, Some(domain)))
     }
 
     /// The arena's memory, for a device that serves reads of it.

@@ -85,6 +85,29 @@ fn the_latest_are_kept_and_the_one_before_is_known_to_be_gone() {
 }
 
 #[test]
+fn a_content_that_was_kept_unverified_serves_only_if_it_has_its_digest() {
+    let mut host = Host::new();
+    let digests = [0, 1, 2].map(|number| host.digest(number));
+    host.store.keep_unverified(DomainId::SITE, &digests, &[0, 9, 8].map(page)).unwrap();
+    assert_eq!(host.find([0, 1]), [Found::Here, Found::Gone]);
+    assert_eq!(host.lease(ID, &[2]), [Leased::Gone]);
+    host.keep(1..2);
+    assert_eq!(host.find([0, 1]), [Found::Here; 2], "the wrong content hides no right one");
+}
+
+#[test]
+fn an_unverified_content_is_hashed_in_the_domain_of_its_source() {
+    let mut host = Host::new();
+    let [own, other] = ["own", "other"].map(DomainId::named);
+    let mut digests = [0, 1].map(|number| host.digest(number));
+    host.hasher.rename(own, &mut digests, |_, _| false);
+    host.store.keep_unverified(own, &digests[..1], &[page(0)]).unwrap();
+    host.store.keep_unverified(other, &digests[1..], &[page(1)]).unwrap();
+    host.store.read(&host.hasher, &digests, &mut host.reader);
+    assert_eq!(host.reader.states(), [Found::Here, Found::Gone]);
+}
+
+#[test]
 fn a_guests_content_is_leased_as_a_copy_that_the_guest_does_not_change() {
     let mut host = Host::new();
     let (guest, memory) = host.guest(0..16);

@@ -1,19 +1,22 @@
 //! Contents in the disk images of this host (decision 87).
 //!
 //! No session and no neighbour waits for storage. A wanted block counts as coming, while its
-//! image's task reads it, checks it against its digest and puts it among the kept contents.
+//! image's task reads and hashes it. A session of this host then gets it in its inbox, and a
+//! neighbour finds it among the kept contents.
 
 mod digest_file;
+mod inbox;
 mod loader;
 mod search;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use hashbrown::HashMap;
 use parking_lot::Mutex;
 use rackferry_dedup_index::{
     Block, BlockIndex, Digest, DigestBuildHasher, DomainId, Fingerprint, PageHasher,
@@ -24,6 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Found, Rack};
 use crate::limits::{IMAGE_LOADS, SLOW_IMAGE};
 pub use digest_file::DigestFile;
+pub use inbox::{Inbox, Loaded};
 pub use loader::BlockReader;
 use loader::{Load, Wanted};
 pub use rackferry_model::session::IN_IMAGES;
@@ -199,7 +203,13 @@ impl ImageStore {
     }
 
     /// Begins to load the contents that are not here, as far as images have them.
-    pub(super) fn load(&self, hasher: &PageHasher, wanted: &[Digest], states: &mut [Found]) {
+    pub(super) fn load(
+        &self,
+        hasher: &PageHasher,
+        wanted: &[Digest],
+        states: &mut [Found],
+        inbox: Option<&Arc<Inbox>>,
+    ) {
         if states.iter().all(|state| *state == Found::Here) || self.count() == 0 {
             return;
         }
@@ -227,7 +237,7 @@ impl ImageStore {
         }
         for (id, blocks) in loads {
             // The queue has room, and its task lasts as long as the image.
-            let _ = images[&id].loads.try_send(Load { since: now, blocks });
+            let _ = images[&id].loads.try_send(Load { since: now, blocks, inbox: inbox.cloned() });
         }
     }
 }

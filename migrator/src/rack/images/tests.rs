@@ -12,7 +12,7 @@ use crate::rack::StoreReader;
 type Disk = tokio::sync::Mutex<Vec<Page>>;
 
 impl BlockReader for Disk {
-    fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
+    fn read(&self, numbers: Vec<u32>, _: Vec<Page>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
         Box::pin(async move {
             let blocks = self.lock().await;
             let read = numbers.iter().map(|at| blocks.get(*at as usize).copied());
@@ -85,6 +85,34 @@ async fn a_changed_or_unreadable_block_is_never_served_and_offered_only_once() {
     assert!(host.read([3]).await.is_empty());
     assert_eq!(host.offered(0..4).await, 2);
     assert_eq!(host.0.store.images.figures(), ImageFigures { read: 2, stale: 2, skipped: 0 });
+}
+
+#[tokio::test]
+async fn one_read_serves_two_sessions_and_only_a_neighbour_has_it_kept() {
+    for neighbour in [vec![], vec![5]] {
+        let host = Host::new();
+        let _image = host.image(8);
+        let inboxes = [(); 2].map(|()| Arc::<Inbox>::default());
+        let Rack { store, hasher, .. } = &*host.0;
+        for (inbox, numbers) in [(0, [2, 1]), (1, [0, 1]), (0, [3, 3])] {
+            let mut reader = StoreReader::with_inbox(inboxes[inbox].clone());
+            store.read(hasher, &host.digests(numbers), &mut reader);
+            assert_eq!(reader.states(), [Found::Coming; 2]);
+        }
+        let mut reader = StoreReader::default();
+        store.read(hasher, &host.digests(neighbour.clone()), &mut reader);
+        let numbers = Vec::from_iter((0..4).chain(neighbour.clone()));
+        for inbox in &inboxes {
+            inbox.filled().await;
+            let loads = inbox.take();
+            assert_eq!(loads.len(), 1);
+            assert_eq!(loads[0].digests, host.digests(numbers.clone()));
+            assert!(loads[0].blocks.iter().copied().eq(numbers.iter().copied().map(content)));
+        }
+        assert_eq!(store.images.figures().read, numbers.len() as u64);
+        store.read(hasher, &host.digests([0]), &mut reader);
+        assert_eq!(reader.found().len(), neighbour.len());
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Applies the source's frames to guest memory.
 
 mod resolve;
+mod settle;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -24,6 +25,7 @@ use super::changes::Changes;
 use super::place::{PlaceError, Placed, Placer};
 use super::unpack::Contents;
 use super::wanted::Wanted;
+use crate::rack::images::Inbox;
 use crate::rack::{Rack, StoreReader};
 use crate::stats::{Counters, CpuMoment, add, lap};
 
@@ -94,6 +96,8 @@ pub struct Applier {
     /// QEMU's migration socket.
     pub qemu: Option<OwnedWriteHalf>,
     reader: StoreReader,
+    /// Gets the blocks that `reader` has found in images.
+    pub(super) inbox: Arc<Inbox>,
     digests: Vec<Digest>,
     references: Vec<Reference>,
     /// Those whose contents are similar to their pages.
@@ -126,6 +130,7 @@ impl Applier {
         rack: Arc<Rack>,
         counters: Arc<Counters>,
     ) -> Self {
+        let inbox = Arc::<Inbox>::default();
         Self {
             session,
             domain: DomainId::SITE,
@@ -138,7 +143,8 @@ impl Applier {
             outstanding: Outstanding::default(),
             wanted: Wanted::default(),
             qemu: None,
-            reader: StoreReader::default(),
+            reader: StoreReader::with_inbox(inbox.clone()),
+            inbox,
             digests: Vec::new(),
             references: Vec::new(),
             similar: Vec::new(),
@@ -327,10 +333,12 @@ impl Applier {
                             entries.extend(digests.iter().copied().zip(page..));
                         } else {
                             let pages = &pages[raw..raw + count];
-                            if view.raw_digests().is_some() {
-                                self.verify(view.seq, digests, pages)?;
+                            self.label(first, digests);
+                            let store = &self.rack.store;
+                            match view.raw_digests() {
+                                Some(_) => store.keep_unverified(self.domain, digests, pages)?,
+                                None => store.keep(digests, pages)?,
                             }
-                            self.keep(first, digests, pages)?;
                         }
                     }
                     raw += count;
@@ -363,31 +371,11 @@ impl Applier {
         Ok(())
     }
 
-    /// Keeps copies of contents that lie in no guest's memory, or not yet.
-    fn keep(
-        &mut self,
-        first: PageId,
-        digests: &[Digest],
-        pages: &[[u8; PAGE_SIZE]],
-    ) -> Result<(), ReceiveError> {
+    /// Tells a carried piece which of its contents are new to this host.
+    fn label(&mut self, first: PageId, digests: &[Digest]) {
         if let Some(pieces) = &mut self.placer.pieces {
             pieces.label(first.block, first.page, digests, true);
         }
-        Ok(self.rack.store.keep(digests, pages)?)
-    }
-
-    /// Hashes contents whose digests were sent. What lies in no guest's memory is not hashed again
-    /// when it is used.
-    fn verify(
-        &self,
-        seq: u64,
-        digests: &[Digest],
-        pages: &[[u8; PAGE_SIZE]],
-    ) -> Result<(), ReceiveError> {
-        let mut ours = Vec::with_capacity(pages.len());
-        self.rack.hasher.digest_batch(&pages.iter().collect::<Vec<_>>(), &mut ours);
-        self.rack.hasher.rename(self.domain, &mut ours, |at, it| it == digests[at]);
-        if ours == digests { Ok(()) } else { Err(ReceiveError::Digest { seq }) }
     }
 
     /// Contents that were placed can be referred to from now on.

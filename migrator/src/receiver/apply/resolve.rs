@@ -2,13 +2,15 @@
 
 use rackferry_dedup_index::{Digest, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{
-    FETCH_ABSENT, FETCH_PRESENT, Lost, MAX_FETCH_DIGESTS, SupplyView,
+    FETCH_ABSENT, FETCH_PRESENT, Holder, Lost, MAX_FETCH_DIGESTS, SupplyView,
 };
-use rackferry_migrator_protocol::session::outstanding::{PageId, ReferenceId};
+use rackferry_migrator_protocol::session::outstanding::ReferenceId;
 use tokio::time::Instant;
 
+use super::settle::{follows, runs};
 use super::{Applier, ReceiveError, Reference};
 use crate::compress::decompress;
+use crate::rack::images::IN_IMAGES;
 use crate::rack::{Fetched, Found, StoreReader};
 use crate::receiver::fetch::Fetches;
 use crate::stats::{CpuMoment, add, lap};
@@ -16,10 +18,6 @@ use crate::stats::{CpuMoment, add, lap};
 /// References resolved at a time: few enough that their contents stay in the core's cache from
 /// reading to placing.
 const PART: usize = 64;
-
-/// What a change has made of its base.
-type Made = (Digest, [u8; PAGE_SIZE]);
-type Arrived<'a> = (Digest, &'a [u8; PAGE_SIZE]);
 
 impl Applier {
     /// Resolves what this host has; the rest is waited for.
@@ -61,15 +59,18 @@ impl Applier {
             let part = first..references.len().min(first + PART);
             let mut asked = [false; PART];
             let mut wanted = [Digest::default(); PART];
-            let mut read = 0;
-            for ((page, reference, digest, holder), asked) in
-                references[part.clone()].iter().zip(&mut asked)
-            {
+            let mut own = Vec::new();
+            for (reference, asked) in references[part.clone()].iter().zip(&mut asked) {
+                let (page, _, _, holder) = reference;
                 *asked = holder.session == self.session && self.placer.location(*page).is_some();
-                if *asked {
-                    self.placer.read(*page, &mut self.in_place[read])?;
-                    let changed = self.changes.apply(reference, &mut self.in_place[read]);
-                    wanted[read] = changed.unwrap_or(*digest);
+                own.extend(asked.then_some(*reference));
+            }
+            let mut read = 0;
+            for run in own.chunk_by(|one, next| follows(one.0, next.0)) {
+                let contents = &mut self.in_place[read..][..run.len()];
+                self.placer.read(run[0].0, contents.as_flattened_mut())?;
+                for ((_, reference, digest, _), content) in run.iter().zip(contents) {
+                    wanted[read] = self.changes.apply(reference, content).unwrap_or(*digest);
                     read += 1;
                 }
             }
@@ -94,8 +95,7 @@ impl Applier {
                     kept += 1;
                 }
             }
-            let runs = changed.iter().map(|&(page, at)| (page, &self.in_place[at..=at]));
-            self.placer.runs(&Vec::from_iter(runs))?;
+            self.placer.runs(&runs(&changed, &self.in_place))?;
             for (page, at) in changed {
                 if let Some((memory, page)) = self.placer.location(page) {
                     self.entries.entry(memory).or_default().push((wanted[at], page));
@@ -116,7 +116,12 @@ impl Applier {
         self.rack.store.read(&self.rack.hasher, &self.wanted_here, reader);
         add(&self.counters.local_bytes, reader.pages().len() * PAGE_SIZE);
         self.make_whole(references, reader)?;
-        self.place_found(references, reader.found(), reader.pages())?;
+        let newest = reader.found().iter().enumerate().filter_map(|(at, found)| {
+            let (page, reference, ..) = references[*found];
+            self.outstanding.is_newest(page, reference).then_some((page, at))
+        });
+        let newest = Vec::from_iter(newest);
+        self.placer.runs(&runs(&newest, reader.pages()))?;
         // Another pipeline may yet bring a content; a full map would never show that.
         let may_follow = self.interval > 0 && self.rack.store.refused() == self.refused;
         let now = Instant::now();
@@ -126,6 +131,11 @@ impl Applier {
                 continue;
             }
             let waited_for = self.wanted.holder(digest).is_some();
+            if *state == Found::Coming {
+                // Whoever else has the content is not asked for a second copy.
+                let images = Holder { host: self.rack.own_host, session: IN_IMAGES };
+                self.wanted.expect_load(*digest, images, now);
+            }
             self.wanted.add(*digest, *holder, *page, *reference, now);
             self.open.insert(*reference, (*digest, self.interval));
             // What this session brought itself has come before its references, as content or as a
@@ -170,132 +180,6 @@ impl Applier {
         Ok(())
     }
 
-    /// Places a similar page, of which the other content has come. Returns that page.
-    fn place_similar(
-        &mut self,
-        page: PageId,
-        reference: ReferenceId,
-        mut content: [u8; PAGE_SIZE],
-    ) -> Result<Made, ReceiveError> {
-        let digest = self.changes.take(&reference, &mut content);
-        let Some(digest) =
-            digest.filter(|digest| self.rack.hasher.matches(self.domain, &content, *digest))
-        else {
-            return Err(ReceiveError::Digest { seq: reference.seq });
-        };
-        if self.outstanding.is_newest(page, reference) {
-            self.placer.pages(page, std::slice::from_ref(&content))?;
-            self.note(page, digest, &content)?;
-        }
-        Ok((digest, content))
-    }
-
-    /// Notes where a content lies from now on, so that references to it are resolved on this host.
-    fn note(
-        &mut self,
-        page: PageId,
-        digest: Digest,
-        content: &[u8; PAGE_SIZE],
-    ) -> Result<(), ReceiveError> {
-        match self.placer.location(page) {
-            Some((memory, page)) => self.entries.entry(memory).or_default().push((digest, page)),
-            None => self.keep(page, &[digest], std::slice::from_ref(content))?,
-        }
-        Ok(())
-    }
-
-    /// Places the contents of those `references` whose positions are `found`, pages next to each
-    /// other at once; a newer record of a page goes before.
-    fn place_found(
-        &mut self,
-        references: &[Reference],
-        found: &[usize],
-        contents: &[[u8; PAGE_SIZE]],
-    ) -> Result<(), ReceiveError> {
-        let mut at = 0;
-        let mut runs = Vec::new();
-        while at < found.len() {
-            let newest = |at: usize| {
-                let (page, reference, ..) = references[*found.get(at)?];
-                self.outstanding.is_newest(page, reference).then_some(page)
-            };
-            let Some(first) = newest(at) else {
-                at += 1;
-                continue;
-            };
-            let follows = |n: &usize| {
-                newest(at + n).is_some_and(|page| {
-                    page.block == first.block && page.page as usize == first.page as usize + n
-                })
-            };
-            let count = 1 + (1..).take_while(follows).count();
-            runs.push((first, &contents[at..at + count]));
-            at += count;
-        }
-        Ok(self.placer.runs(&runs)?)
-    }
-
-    /// The content of a reference is in place, or a newer record of its page.
-    fn settle(&mut self, page: PageId, reference: ReferenceId) {
-        if self.outstanding.settle(page, reference) {
-            self.resolved.push(reference.seq);
-            self.ack_due = true;
-        }
-    }
-
-    /// Contents arrived that any number of pages wait for.
-    fn settle_all(&mut self, arrived: &[Arrived<'_>]) -> Result<(), ReceiveError> {
-        // A page's next delta waits for a version that is outdated by then, and never placed.
-        let mut made = self.settle_some(arrived.iter().copied())?;
-        while !made.is_empty() {
-            made = self.settle_some(made.iter().map(|(digest, content)| (*digest, content)))?;
-        }
-        Ok(())
-    }
-
-    /// Places these contents together. Returns the similar pages that were made of them.
-    fn settle_some<'a>(
-        &mut self,
-        arrived: impl Iterator<Item = Arrived<'a>>,
-    ) -> Result<Vec<Made>, ReceiveError> {
-        let mut made = Vec::new();
-        let mut runs = Vec::new();
-        for content in arrived {
-            self.settle_waiting(content, &mut runs, &mut made)?;
-        }
-        self.placer.runs(&runs)?;
-        Ok(made)
-    }
-
-    fn settle_waiting<'a>(
-        &mut self,
-        (digest, content): Arrived<'a>,
-        runs: &mut Vec<(PageId, &'a [[u8; PAGE_SIZE]])>,
-        made: &mut Vec<Made>,
-    ) -> Result<(), ReceiveError> {
-        let mut is_noted = false;
-        for (page, reference) in self.wanted.take(&digest) {
-            if let Some((_, interval)) = self.open.remove(&reference)
-                && interval != self.placer.interval
-            {
-                self.placer.runs(runs)?;
-                runs.clear();
-                self.placer.interval = interval;
-            }
-            if self.changes.has(&reference) {
-                made.push(self.place_similar(page, reference, *content)?);
-            } else if self.outstanding.is_newest(page, reference) {
-                runs.push((page, std::slice::from_ref(content)));
-                // Once is enough for the next reference to it to be resolved on this host.
-                if !std::mem::replace(&mut is_noted, true) {
-                    self.note(page, digest, content)?;
-                }
-            }
-            self.settle(page, reference);
-        }
-        Ok(())
-    }
-
     pub(super) fn supply(&mut self, payload: &[u8]) -> Result<(), ReceiveError> {
         let view = SupplyView::decode(payload)?;
         let mut unpacked = Vec::new();
@@ -305,15 +189,15 @@ impl Applier {
         let data = if view.zstd { &unpacked } else { view.data };
         let (pages, _) = data.as_chunks::<PAGE_SIZE>();
         let mut arrived = Vec::with_capacity(pages.len());
-        for (lost, content) in view.entries().zip(pages) {
+        for (at, (lost, content)) in view.entries().zip(pages).enumerate() {
             let reference = ReferenceId { seq: lost.seq, index: lost.index };
             let Some((digest, _)) = self.open.get(&reference).copied() else { continue };
             if !self.rack.hasher.matches(self.domain, content, digest) {
                 return Err(ReceiveError::Digest { seq: lost.seq });
             }
-            arrived.push((digest, content));
+            arrived.push((at, digest));
         }
-        self.settle_all(&arrived)?;
+        self.settle_all(arrived, pages)?;
         self.note_contents();
         Ok(())
     }
@@ -325,9 +209,9 @@ impl Applier {
             return Ok(());
         }
         let start = CpuMoment::now();
-        let arrived = Vec::from_iter(fetched.present());
-        add(&self.counters.fetched_bytes, arrived.len() * PAGE_SIZE);
-        self.settle_all(&arrived)?;
+        add(&self.counters.fetched_bytes, fetched.pages.len());
+        let arrived = fetched.present().map(|(digest, _)| digest).enumerate();
+        self.settle_all(arrived, fetched.pages.as_chunks().0)?;
         let mut gone = Vec::new();
         let now = Instant::now();
         for (digest, state) in fetched.wanted.iter().zip(&fetched.states) {
@@ -356,9 +240,10 @@ impl Applier {
         }
     }
 
-    /// Looks for due contents in this host's memories and asks neighbours for the rest; returns
+    /// Looks for due contents on this host and asks neighbours for the rest; returns
     /// what must be asked of the source.
     pub async fn look(&mut self, fetches: &mut Fetches) -> Result<Vec<Lost>, ReceiveError> {
+        self.take_loaded().await?;
         let (own_host, now) = (self.rack.own_host, Instant::now());
         let here = self.wanted.take_due(own_host, usize::MAX, now);
         self.look_here(&here).await?;
@@ -371,6 +256,26 @@ impl Applier {
         Ok(std::mem::take(&mut self.lost))
     }
 
+    /// Places the blocks that images have loaded for this session.
+    async fn take_loaded(&mut self) -> Result<(), ReceiveError> {
+        let loads = self.inbox.take();
+        // As in `fetched`, the end of memory must not be flushed.
+        if loads.is_empty() || self.outstanding.is_empty() {
+            return Ok(());
+        }
+        let start = CpuMoment::now();
+        for loaded in loads {
+            let digests = loaded.digests.iter().copied().enumerate();
+            let arrived = Vec::from_iter(digests.filter(|it| self.wanted.holder(&it.1).is_some()));
+            add(&self.counters.local_bytes, arrived.len() * PAGE_SIZE);
+            self.settle_all(arrived, &loaded.blocks)?;
+            self.inbox.give_back(loaded);
+        }
+        lap(&self.counters.local_ns, start);
+        self.note_contents();
+        self.flush().await
+    }
+
     async fn look_here(&mut self, due: &[(Digest, u64)]) -> Result<(), ReceiveError> {
         if due.is_empty() {
             return Ok(());
@@ -381,7 +286,7 @@ impl Applier {
         self.rack.store.read(&self.rack.hasher, &digests, &mut reader);
         add(&self.counters.local_bytes, reader.pages().len() * PAGE_SIZE);
         let found = reader.found().iter().map(|at| digests[*at]);
-        self.settle_all(&Vec::from_iter(found.zip(reader.pages())))?;
+        self.settle_all(found.enumerate(), reader.pages())?;
         let now = Instant::now();
         for ((digest, session), state) in due.iter().zip(reader.states()) {
             let lost = match state {

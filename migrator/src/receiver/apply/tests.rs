@@ -1,6 +1,10 @@
 //! Output to QEMU and its order.
 
-use rackferry_dedup_index::DomainKey;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use rackferry_dedup_index::{DomainKey, Page};
 use rackferry_migrator_protocol::frame::{BatchHead, Codec, Digests, FETCH_PRESENT};
 use tokio::net::UnixStream;
 
@@ -10,6 +14,9 @@ use super::*;
 use crate::compress::compress;
 use crate::memory::GuestMemory;
 use crate::rack::Fetched;
+use crate::rack::images::{BlockReader, DigestFile, StoredImage};
+use crate::receiver::fetch::Fetches;
+use crate::receiver::wanted::LOAD_RETRY;
 
 const BYTES: u64 = 1 << 20;
 
@@ -38,7 +45,8 @@ async fn received() -> (Applier, Option<FromSource>, UnixStream) {
 
 /// An applier before the first page, and QEMU's end of its socket.
 async fn receiving() -> (Applier, UnixStream) {
-    let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
+    let rack = Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None);
+    let rack = Arc::new(rack.with_images(1 << 20));
     let memory = Arc::new(GuestMemory::create("rackferry-test", BYTES, None).unwrap());
     let id = rack.store.add_memory(memory.clone());
     let placed = Placed { memory, id };
@@ -197,6 +205,55 @@ async fn a_late_reference_keeps_the_interval_of_its_batch() {
         other.read(id(page), &mut there).unwrap();
         assert!(there == [fill; PAGE_SIZE], "page {page} has {}", there[0]);
     }
+}
+
+/// Its number fills each block. It notes the blocks of each read.
+#[derive(Default)]
+struct Numbered(Mutex<Vec<usize>>);
+
+impl BlockReader for Numbered {
+    fn read(&self, numbers: Vec<u32>, _: Vec<Page>) -> BoxFuture<'_, std::io::Result<Vec<Page>>> {
+        self.0.lock().push(numbers.len());
+        let blocks = Vec::from_iter(numbers.iter().map(|number| [*number as u8; PAGE_SIZE]));
+        Box::pin(std::future::ready(Ok(blocks)))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_takes_one_read_of_an_image_and_the_source_supplies_what_has_changed() {
+    let (mut applier, _qemu) = receiving().await;
+    let rack = applier.rack.clone();
+    let disk = Arc::<Numbered>::default();
+    let file = DigestFile(tempfile::tempfile().unwrap());
+    let image = StoredImage::new(rack.clone(), file.into(), disk.clone());
+    // The last block is not what it was.
+    let bytes = (0..100).chain([255]);
+    let digests = Vec::from_iter(bytes.map(|byte| rack.hasher.digest(&[byte; PAGE_SIZE])));
+    let prints = Vec::from_iter((0..).zip(rack.hasher.fingerprints(&digests)));
+    image.add(DomainId::SITE, &prints).unwrap();
+    let neighbour = Holder { host: 2, session: 9 };
+    batch_in(0, &mut applier, |head| {
+        for (page, digest) in (0..).zip(&digests) {
+            assert!(head.reference(0, page, *digest, neighbour));
+        }
+    })
+    .await;
+    batch_in(0, &mut applier, |head| head.zero(0, 7)).await;
+    assert_eq!(applier.wanted.hosts(), [1], "the neighbour is not asked");
+
+    let mut fetches = Fetches::new(rack.clone(), Arc::default());
+    applier.inbox.filled().await;
+    assert!(applier.look(&mut fetches).await.unwrap().is_empty());
+    for (page, fill) in [(6, 6), (7, 0), (99, 99), (100, 0)] {
+        let mut there = [1; PAGE_SIZE];
+        applier.placer.read(PageId { block: 0, page }, &mut there).unwrap();
+        assert!(there == [fill; PAGE_SIZE], "page {page} has {}", there[0]);
+    }
+    assert_eq!(applier.counters.local_bytes.load(Relaxed), 100 * PAGE_SIZE as u64);
+    sleep(LOAD_RETRY).await;
+    let lost = applier.look(&mut fetches).await.unwrap();
+    assert_eq!(Vec::from_iter(lost.iter().map(|lost| lost.index)), [100]);
+    assert_eq!(*disk.0.lock(), [101]);
 }
 
 #[test]

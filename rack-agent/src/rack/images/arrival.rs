@@ -3,7 +3,7 @@
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -53,26 +53,28 @@ enum Source {
 struct Arriving(Mutex<Source>);
 
 impl BlockReader for Arriving {
-    fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
+    fn read(
+        &self,
+        numbers: Vec<u32>,
+        mut blocks: Vec<Page>,
+    ) -> BoxFuture<'_, io::Result<Vec<Page>>> {
         Box::pin(async move {
             let mut source = self.0.lock().await;
             match &mut *source {
                 Source::Qemu(client) => {
-                    client.read(&numbers).await.inspect_err(|_| *source = Source::Closed)
+                    let read = client.read(&numbers, &mut blocks).await;
+                    read.map(|()| blocks).inspect_err(|_| *source = Source::Closed)
                 }
-                Source::File(file) => {
-                    // In this order, so that the copy is found while it gets its name.
-                    let new =
-                        ImageFile { storage: file.storage.clone(), path: unfinished(&file.path) };
-                    match new.read(numbers.clone()).await {
-                        Err(_) => file.read(numbers).await,
-                        read => read,
-                    }
-                }
+                Source::File(file) => file.read_by(open_copy, numbers, blocks).await,
                 Source::Closed => Err(io::Error::other("its copy has failed")),
             }
         })
     }
+}
+
+/// Tries the hidden name first, so that the copy is found while it gets its own. Blocks.
+fn open_copy(path: &Path) -> io::Result<Blocks> {
+    Blocks::open(&unfinished(path)).or_else(|_| Blocks::open(path))
 }
 
 impl Images {

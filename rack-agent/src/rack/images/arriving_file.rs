@@ -35,13 +35,19 @@ struct ArrivingFile {
 }
 
 impl BlockReader for ArrivingFile {
-    fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
+    fn read(
+        &self,
+        numbers: Vec<u32>,
+        mut blocks: Vec<Page>,
+    ) -> BoxFuture<'_, io::Result<Vec<Page>>> {
         let open = self.open.upgrade();
         let read = move |path: &Path| {
             let file = open.map_or_else(|| image::open(path).map(Arc::new), Ok)?;
-            let mut blocks = vec![[0; PAGE_SIZE]; numbers.len()];
-            for (block, number) in blocks.iter_mut().zip(numbers) {
-                file.read_exact_at(block, u64::from(number) * PAGE_SIZE as u64)?;
+            let mut at = 0;
+            for run in numbers.chunk_by(|one, next| one.checked_add(1) == Some(*next)) {
+                let into = blocks[at..][..run.len()].as_flattened_mut();
+                file.read_exact_at(into, u64::from(run[0]) * PAGE_SIZE as u64)?;
+                at += run.len();
             }
             Ok(blocks)
         };

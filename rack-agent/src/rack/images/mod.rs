@@ -204,12 +204,24 @@ struct ImageFile {
     path: PathBuf,
 }
 
+impl ImageFile {
+    async fn read_by(
+        &self,
+        open: fn(&Path) -> io::Result<Blocks>,
+        numbers: Vec<u32>,
+        mut blocks: Vec<Page>,
+    ) -> io::Result<Vec<Page>> {
+        let read = move |path: &Path| {
+            open(path)?.read_with_file(&numbers, &mut blocks)?;
+            Ok(blocks)
+        };
+        let read = self.storage.ask_within(READ_WITHIN, &self.path, read).await;
+        read.map_err(|error| io::Error::other(format!("{}: {error}", self.path.display())))
+    }
+}
+
 impl BlockReader for ImageFile {
-    fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
-        Box::pin(async move {
-            let read = move |path: &Path| Blocks::open(path)?.read_with_file(&numbers);
-            let read = self.storage.ask_within(READ_WITHIN, &self.path, read).await;
-            read.map_err(|error| io::Error::other(format!("{}: {error}", self.path.display())))
-        })
+    fn read(&self, numbers: Vec<u32>, blocks: Vec<Page>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
+        Box::pin(self.read_by(Blocks::open, numbers, blocks))
     }
 }

@@ -482,7 +482,8 @@ fn hash_segment(
     lower_priority();
     let image = Blocks::open(path)?;
     let (numbers, next) = cursor.advance(&image)?;
-    let blocks = image.read_with_file(&numbers)?;
+    let mut blocks = vec![[0; PAGE_SIZE]; numbers.len()];
+    image.read_with_file(&numbers, &mut blocks)?;
     let filled = numbers.into_iter().zip(&blocks).filter(|(_, block)| !is_zero(block));
     let (numbers, filled): (Vec<_>, Vec<_>) = filled.unzip();
     let mut digests = Vec::new();

@@ -16,7 +16,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use rackferry_dedup_index::{Digest, DigestBuildHasher};
+use rackferry_dedup_index::{Digest, DigestBuildHasher, DomainId};
 
 use crate::limits::LEASE;
 
@@ -47,6 +47,8 @@ struct Slot {
     before: Option<Digest>,
     /// Set when its content is asked for, cleared by the hand.
     used: AtomicBool,
+    /// Only a source of this domain says that the content has that digest.
+    unverified: Option<DomainId>,
     leases: u32,
 }
 
@@ -119,11 +121,25 @@ impl Book {
         let gone = slot.digest.replace(digest);
         let forgotten = std::mem::replace(&mut slot.before, gone);
         slot.used = AtomicBool::new(true);
+        slot.unverified = None;
         if let Some(forgotten) = forgotten.filter(|digest| self.places.get(digest) == Some(&at)) {
             self.places.remove(&forgotten);
         }
         self.places.insert(digest, at);
         Some(at)
+    }
+
+    /// The content that was just put into a slot has yet to be verified, in this domain.
+    pub(super) fn set_unverified(&mut self, slot: u32, domain: DomainId) {
+        self.slots[slot as usize].unverified = Some(domain);
+    }
+
+    pub(super) fn unverified(&self, slot: u32) -> Option<DomainId> {
+        self.slots[slot as usize].unverified
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.filled() == self.capacity
     }
 
     fn next_free(&mut self) -> Option<u32> {

@@ -2,16 +2,16 @@
 //! writing to it, and a guest may have forged its header: so no lock is taken, no other file is
 //! opened, and callers check what they get against digests. All calls block.
 
+mod read;
+
 use std::fs::File;
-use std::io::{self, Read};
-use std::num::NonZeroU64;
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use miniz_oxide::inflate::decompress_slice_iter_to_slice as inflate;
-use rackferry_dedup_index::{PAGE_SIZE, Page, SEGMENT_BLOCKS};
-use rustix::fs::{Advice, SeekFrom, fadvise, seek};
+use rackferry_dedup_index::{PAGE_SIZE, SEGMENT_BLOCKS};
+use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
 use super::image;
@@ -79,6 +79,7 @@ pub struct Parts {
 }
 
 /// Where a part of the disk lies in the file.
+#[derive(Clone, Copy)]
 enum Extent {
     /// The base has it.
     Absent,
@@ -140,7 +141,7 @@ impl Blocks {
             if next >= last || numbers.len() >= steps {
                 break;
             }
-            let (extent, end) = self.locate(next * BLOCK)?;
+            let (extent, end) = self.locate_data(next * BLOCK)?;
             let mut end = (end / BLOCK).clamp(next + 1, last);
             if !matches!(extent, Extent::Absent | Extent::Zeros) {
                 end = end.min(next + (steps - numbers.len()) as u64);
@@ -176,19 +177,6 @@ impl Blocks {
         let start = self.bytes.div_ceil(BLOCK).next_multiple_of(u64::from(SEGMENT_BLOCKS));
         let number = |block: u64| u32::try_from(block).unwrap_or(u32::MAX);
         number(start)..number(start + bytes / BLOCK)
-    }
-
-    /// Reads blocks of the disk and [those of the file](Self::file_blocks). The numbers ascend.
-    pub fn read_with_file(&self, numbers: &[u32]) -> io::Result<Vec<Page>> {
-        let start = self.file_blocks(0).start;
-        let (of_disk, of_file) = numbers.split_at(numbers.partition_point(|it| *it < start));
-        let mut blocks = self.read(of_disk)?;
-        for number in of_file {
-            let mut block = [0; PAGE_SIZE];
-            self.fill(&Extent::Plain { at: u64::from(*number - start) * BLOCK }, &mut block)?;
-            blocks.push(block);
-        }
-        Ok(blocks)
     }
 
     /// Visits the aligned parts that a qcow2 image has itself, even encrypted, except in ranges that
@@ -256,64 +244,8 @@ impl Blocks {
         Ok(!matches!(self.locate(offset)?.0, Extent::Absent))
     }
 
-    /// Turns the bytes that its base has at this offset into those that a guest sees.
-    pub fn lay_over(&self, mut offset: u64, mut bytes: &mut [u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let (extent, end) = self.locate(offset)?;
-            let part;
-            (part, bytes) = bytes.split_at_mut((end - offset).min(bytes.len() as u64) as usize);
-            if !matches!(extent, Extent::Absent) {
-                part.fill(0);
-                self.fill(&extent, part)?;
-            }
-            offset = end;
-        }
-        Ok(())
-    }
-
-    /// Blocks that it does not have are zeros.
-    pub fn read(&self, numbers: &[u32]) -> io::Result<Vec<Page>> {
-        let mut blocks = vec![[0; PAGE_SIZE]; numbers.len()];
-        let mut rest = blocks.as_flattened_mut();
-        let mut reads = Vec::new();
-        for run in numbers.chunk_by(|one, next| one.checked_add(1) == Some(*next)) {
-            let mut offset = u64::from(run[0]) * BLOCK;
-            let run_end = offset + run.len() as u64 * BLOCK;
-            while offset < run_end {
-                let (extent, end) = self.locate(offset)?;
-                let length = end.min(run_end) - offset;
-                if let Extent::Plain { at } = extent {
-                    // The kernel then reads scattered blocks side by side.
-                    fadvise(&self.file, at, NonZeroU64::new(length), Advice::WillNeed)?;
-                }
-                reads.extend(rest.split_off_mut(..length as usize).map(|into| (extent, into)));
-                offset += length;
-            }
-        }
-        reads.into_iter().try_for_each(|(extent, into)| self.fill(&extent, into))?;
-        Ok(blocks)
-    }
-
-    fn fill(&self, extent: &Extent, into: &mut [u8]) -> io::Result<()> {
-        match *extent {
-            Extent::Absent | Extent::Zeros => Ok(()),
-            Extent::Plain { at } => self.file.read_at(into, at).map(drop),
-            Extent::Compressed { at, length, skip, of } => {
-                let mut packed = vec![0; length as usize];
-                self.file.read_at(&mut packed, at)?;
-                let mut cluster = vec![0; 1 << of.cluster_bits];
-                if of.features & ZSTD != 0 {
-                    zstd::Decoder::with_buffer(&packed[..])?.read_exact(&mut cluster)?;
-                } else if inflate(&mut cluster, [&packed[..]].into_iter(), false, true).is_err() {
-                    return Err(io::Error::other("a compressed cluster is damaged"));
-                }
-                into.copy_from_slice(&cluster[skip as usize..][..into.len()]);
-                Ok(())
-            }
-        }
-    }
-
-    /// The extent at this offset of the disk, and the offset of its end.
+    /// The extent at this offset of the disk, and the offset of its end. A hole of the file counts
+    /// as data, and reads as zeros.
     fn locate(&self, offset: u64) -> io::Result<(Extent, u64)> {
         match self.qcow2 {
             _ if offset >= self.bytes => Ok((Extent::Zeros, u64::MAX)),
@@ -321,16 +253,19 @@ impl Blocks {
                 let (extent, end) = self.locate_cluster(qcow2, offset)?;
                 Ok((extent, end.min(self.bytes)))
             }
-            None => match seek(&self.file, SeekFrom::Data(offset)) {
-                Err(Errno::NXIO) => Ok((Extent::Zeros, u64::MAX)),
-                Ok(data) if data >= offset + BLOCK => Ok((Extent::Zeros, data)),
-                // Block devices know no holes, and the search for a file's next one may be long.
-                Ok(_) | Err(Errno::INVAL) => {
-                    Ok((Extent::Plain { at: offset }, offset + 16 * BLOCK))
-                }
-                Err(error) => Err(error.into()),
-            },
+            None => Ok((Extent::Plain { at: offset }, self.bytes)),
         }
+    }
+
+    /// Like [`Self::locate`], but holes count as zeros. Preallocated clusters are such holes.
+    fn locate_data(&self, offset: u64) -> io::Result<(Extent, u64)> {
+        let (extent, end) = self.locate(offset)?;
+        let Extent::Plain { at } = extent else { return Ok((extent, end)) };
+        Ok(match self.next_data(at).saturating_sub(at) {
+            // The search for a file's next hole may be long.
+            ..BLOCK => (extent, end.min(offset + 16 * BLOCK)),
+            hole => (Extent::Zeros, end.min(offset.saturating_add(hole))),
+        })
     }
 
     fn locate_cluster(&self, of: Qcow2, offset: u64) -> io::Result<(Extent, u64)> {
@@ -357,8 +292,7 @@ impl Blocks {
             (entry & READS_AS_ZERO != 0, entry & OFFSET != 0, end_of(of.cluster()))
         };
         let at = (entry & OFFSET) + skip;
-        // Preallocated clusters are holes of the file.
-        let extent = if is_zero || has_data && self.next_data(at) - at >= end - offset {
+        let extent = if is_zero {
             Extent::Zeros
         } else if has_data {
             Extent::Plain { at }
@@ -386,101 +320,4 @@ fn split(Range { start, end }: Range<u64>, bytes: u64) -> impl Iterator<Item = R
 }
 
 #[cfg(test)]
-mod tests {
-    use std::fs;
-    use std::process::Command;
-
-    use rackferry_dedup_index::is_zero;
-
-    use super::*;
-
-    const WRITTEN: [u32; 7] = [0, 1, 15, 16, 700, 200_000, 262_143];
-
-    fn content(number: u32) -> Page {
-        std::array::from_fn(|at| (at as u32 / 7 + number) as u8)
-    }
-
-    /// A disk of 1 GiB, as `qemu-img` converts it.
-    fn image(options: &str) -> tempfile::NamedTempFile {
-        let [raw, image] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
-        for number in WRITTEN {
-            raw.as_file().write_all_at(&content(number), u64::from(number) * BLOCK).unwrap();
-        }
-        let mut convert = Command::new("qemu-img");
-        convert.args(["convert", "-f", "raw", "-O"]).args(options.split(' '));
-        assert!(convert.args([raw.path(), image.path()]).status().unwrap().success());
-        image
-    }
-
-    #[test]
-    fn every_layout_gives_the_blocks_that_qemu_has_stored() {
-        for options in [
-            "raw",
-            "qcow2",
-            "qcow2 -c",
-            "qcow2 -c -o compression_type=zstd",
-            "qcow2 -o compat=0.10,cluster_size=4k",
-            "qcow2 -o extended_l2=on,cluster_size=2M",
-            "qcow2 -o preallocation=metadata",
-        ] {
-            let blocks = Blocks::open(image(options).path()).unwrap();
-            let mut found = Vec::new();
-            let mut next = Some(0);
-            while let Some(first) = next {
-                let mut numbers = Vec::new();
-                next = blocks.allocated(first, 100, &mut numbers).unwrap();
-                found.extend(blocks.read(&numbers).unwrap().into_iter().zip(numbers));
-            }
-            assert!(found.len() < 10_000, "{options}: holes are read");
-            found.retain(|(block, _)| !is_zero(block));
-            assert!(found == WRITTEN.map(|number| (content(number), number)), "{options}");
-        }
-    }
-
-    #[test]
-    fn the_file_of_a_compressed_image_follows_its_disk() {
-        let plain = Blocks::open(image("qcow2").path()).unwrap();
-        assert_eq!(plain.compressed_end(&WRITTEN).unwrap(), 0);
-        let image = image("qcow2 -c");
-        let blocks = Blocks::open(image.path()).unwrap();
-        let mut numbers = vec![262_143];
-        numbers.extend(blocks.file_blocks(blocks.compressed_end(&WRITTEN).unwrap()));
-        let read = blocks.read_with_file(&numbers).unwrap();
-        assert!(read.len() > 1 && read[0] == content(262_143));
-        assert!(fs::read(&image).unwrap().starts_with(read[1..].as_flattened()));
-    }
-
-    #[test]
-    fn only_clusters_that_the_image_has_are_found() {
-        for options in [
-            "-c",
-            "-o compat=0.10,cluster_size=512",
-            "-o extended_l2=on",
-            "-o preallocation=metadata",
-        ] {
-            let blocks = Blocks::open(image(&format!("qcow2 {options}")).path()).unwrap();
-            let mut parts = Vec::new();
-            let note = |part| {
-                parts.push(part);
-                Ok(())
-            };
-            blocks
-                .each_own_part(Parts { bytes: 1 << 16, with_zeros: false }, |_| false, note)
-                .unwrap();
-            let has = |block: u64| parts.iter().any(|it| it.contains(&(block * BLOCK)));
-            assert_eq!([0, 700, 5000, 262_143].map(has), [true, true, false, true], "{options}");
-        }
-    }
-
-    #[test]
-    fn a_forged_header_gives_blocks_or_an_error() {
-        let image = image("qcow2 -c");
-        let header = fs::read(&image).unwrap();
-        for (at, forged) in (4..80).flat_map(|at| [0, 1, 21, 0xff].map(|byte| (at, byte))) {
-            image.as_file().write_all_at(&[forged], at).unwrap();
-            let read = Blocks::open(image.path()).and_then(|it| it.read(&[0, 700, u32::MAX]));
-            assert!(read.iter().all(|blocks| is_zero(&blocks[2])));
-            image.as_file().write_all_at(&header[..80], 0).unwrap();
-        }
-    }
-}
+mod tests;
