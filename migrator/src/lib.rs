@@ -12,6 +12,7 @@ pub mod conn;
 pub mod cores;
 mod cpu_wait;
 pub mod dscp;
+pub mod ladders;
 pub mod limits;
 pub mod memory;
 pub mod nbd;

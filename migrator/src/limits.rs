@@ -67,6 +67,13 @@ pub const ASKED_BATCHES_MAX: usize = 12;
 /// as QEMU sends it.
 pub const PACKED_BATCHES: usize = 8;
 
+/// Batches that are begun before the oldest is written, if a core is free for the next. They are
+/// packed while that write waits for the link, even if some take much longer than others.
+pub const PACKED_AHEAD: usize = 4;
+
+/// The same if no core is free, so that the session's own task would pack the next.
+pub const PACKED_AHEAD_LEAST: usize = 2;
+
 /// Pages to compress, or to decompress and hash, for which it is worth waking another core: half a
 /// millisecond of work.
 pub const WORTH_A_CORE: usize = 32;

@@ -120,8 +120,11 @@ pub struct Paced<W> {
     counters: Arc<Counters>,
     yielding: Option<(Yielding, Arc<Reading>)>,
     sleep: Pin<Box<Sleep>>,
-    /// Since when it is held back, by the limit or for other sessions.
+    /// Since when it is held back by the limit.
     held: Option<Instant>,
+    /// Since when it holds back for other sessions.
+    yields: Option<Instant>,
+    yielded: Duration,
     /// Since when it waits for the link.
     waits: Option<Instant>,
     turns: Turns,
@@ -133,11 +136,10 @@ impl<W> Paced<W> {
     pub fn new(inner: W, pace: Arc<Pace>, counters: Arc<Counters>) -> Self {
         let sleep = Box::pin(sleep(Duration::ZERO));
         let yielding = None;
-        let held = None;
-        let waits = None;
+        let (held, yields, waits) = (None, None, None);
         let turns = Turns::new();
-        let waited = Duration::ZERO;
-        Self { inner, pace, counters, yielding, sleep, held, waits, turns, waited }
+        let (waited, yielded) = (Duration::ZERO, Duration::ZERO);
+        Self { inner, pace, counters, yielding, sleep, held, yields, yielded, waits, turns, waited }
     }
 
     /// Holds back while VMs of other sessions are stopped, until the own VM is.
@@ -145,8 +147,12 @@ impl<W> Paced<W> {
         Self { yielding: Some((yielding, reading)), ..self }
     }
 
-    /// How long writes have waited: for the link, for the limit, and for other sessions, but not
-    /// for a core.
+    /// How long writes have held back for other sessions.
+    pub fn yielded(&self) -> Duration {
+        self.yielded
+    }
+
+    /// How long writes have waited for the link and for the limit, but not for a core.
     pub fn waited(&self) -> Duration {
         self.waited
     }
@@ -182,14 +188,18 @@ impl<W> Paced<W> {
         while let Some((yielding, reading)) = &mut self.yielding
             && yielding.holds_back(reading.is_straight())
         {
+            self.yields.get_or_insert_with(Instant::now);
+            (self.held, self.waits) = (None, None);
             self.sleep.as_mut().reset(Instant::now() + LOOK_AGAIN);
             ready!(self.sleep.as_mut().poll(cx));
         }
+        self.yielded += self.yields.take().map_or(Duration::ZERO, |since| since.elapsed());
         Poll::Ready(())
     }
 
     /// Ready with how many of `want` bytes may be written; none: no limit.
     fn poll_allow(&mut self, cx: &mut Context<'_>, want: usize) -> Poll<Option<usize>> {
+        ready!(self.poll_turn(cx));
         let allowed = self.poll_unheld(cx, want);
         if allowed.is_pending() {
             self.held.get_or_insert_with(Instant::now);
@@ -201,7 +211,6 @@ impl<W> Paced<W> {
     }
 
     fn poll_unheld(&mut self, cx: &mut Context<'_>, want: usize) -> Poll<Option<usize>> {
-        ready!(self.poll_turn(cx));
         loop {
             let Some(rate) = self.pace.get() else { return Poll::Ready(None) };
             match self.pace.allow(rate, want) {
@@ -383,6 +392,7 @@ mod tests {
         reading.go_straight();
         assert_eq!(written(b"is stopped itself").await, Duration::ZERO);
         drop(stopped);
+        assert_eq!((paced.yielded(), paced.waited()), (waited, Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]
@@ -416,46 +426,32 @@ mod tests {
         assert!(paced.inner[..first].ends_with(&bytes) && paced.inner.ends_with(&bytes));
     }
 
-    /// The part of its batches that a session compresses, as the emitter decides it. Each batch
-    /// takes the core for a millisecond, as reading, hashing and encryption do, and five more to
-    /// compress.
-    async fn compressed(link: impl AsyncWrite + Unpin) -> f64 {
+    /// The part of its time for which a session says that it has waited for the link. Each batch
+    /// takes the core for three milliseconds. The ladder climbs only above a half.
+    async fn waiting(link: impl AsyncWrite + Unpin) -> f64 {
         use rackferry_migrator_protocol::frame::{Checksums, Kind};
-        use rackferry_migrator_protocol::session::shortage::Shortage;
 
-        const BATCHES: u32 = 200;
-        let work = |took: Duration| {
-            let began = std::time::Instant::now();
-            while began.elapsed() < took {
-                std::hint::spin_loop();
-            }
-            began.elapsed()
-        };
         let paced = Paced::new(link, Arc::default(), Arc::default());
         let mut writer = crate::conn::FrameWriter::new(paced, Checksums::None);
-        let (mut shortage, batch, mut short) = (Shortage::default(), vec![7; 255 * 4096], 0);
-        for _ in 0..BATCHES {
-            work(Duration::from_millis(1));
-            let mut bytes = &batch[..];
-            if shortage.is_short(0, Some(0.5)) {
-                shortage.packed(255, work(Duration::from_millis(5)));
-                (bytes, short) = (&batch[..batch.len() / 3], short + 1);
+        let (began, batch) = (Instant::now(), vec![7; 255 * 4096]);
+        for _ in 0..60 {
+            let works = Instant::now();
+            while works.elapsed() < Duration::from_millis(3) {
+                std::hint::spin_loop();
             }
-            let before = writer.get_ref().waited();
-            writer.send(Kind::Batch, &[bytes]).await.unwrap();
-            shortage.sent(bytes.len(), writer.get_ref().waited() - before);
+            writer.send(Kind::Batch, &[&batch]).await.unwrap();
         }
-        f64::from(short) / f64::from(BATCHES)
+        writer.get_ref().waited().div_duration_f64(began.elapsed())
     }
 
     /// The mean of so many sessions that share a core.
-    async fn compressed_by<W>(sessions: usize, link: impl AsyncFn() -> W) -> f64
+    async fn waiting_of<W>(sessions: usize, link: impl AsyncFn() -> W) -> f64
     where
         W: AsyncWrite + Unpin + Send + 'static,
     {
         let mut all = Vec::new();
         for _ in 0..sessions {
-            all.push(tokio::spawn(compressed(link().await)));
+            all.push(tokio::spawn(waiting(link().await)));
         }
         let mut sum = 0.0;
         for one in all {
@@ -480,9 +476,9 @@ mod tests {
         };
         // The link needs cores as well, and is short indeed while other programs have them all.
         let mut parts = Vec::new();
-        while parts.last().is_none_or(|part| *part >= 0.1) {
-            assert!(parts.len() < 4, "{parts:?} of all batches");
-            parts.push(compressed_by(2, link).await);
+        while parts.last().is_none_or(|part| *part >= 0.5) {
+            assert!(parts.len() < 4, "{parts:?} of their time");
+            parts.push(waiting_of(2, link).await);
         }
     }
 
@@ -519,8 +515,8 @@ mod tests {
     #[tokio::test]
     async fn a_link_that_is_always_ready_is_not_short() {
         let link = async || Free::default();
-        let (alone, of_two) = (compressed_by(1, link).await, compressed_by(2, link).await);
-        assert!(of_two < 0.1, "{of_two} of all batches; by one session alone: {alone}");
+        let (alone, of_two) = (waiting_of(1, link).await, waiting_of(2, link).await);
+        assert!(of_two < 0.5, "{of_two} of their time; by one session alone: {alone}");
     }
 
     /// Sessions that share a core have time to compress while they wait for the link. It carries 32
@@ -539,7 +535,7 @@ mod tests {
             });
             near
         };
-        let part = compressed_by(2, link).await;
-        assert!(part > 0.8, "{part} of all batches");
+        let part = waiting_of(2, link).await;
+        assert!(part > 0.5, "{part} of their time");
     }
 }

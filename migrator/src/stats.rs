@@ -129,6 +129,18 @@ counters! {
     forgone_bytes,
     /// By which compression has shrunk the pages that were written, bytes.
     compression_bytes,
+    /// The part of `raw_bytes` that was written without compression.
+    rung_raw_bytes,
+    /// The part of `raw_bytes` that was written with lz4.
+    rung_lz4_bytes,
+    /// The part of `raw_bytes` that was written with zstd at level 1.
+    rung_zstd1_bytes,
+    /// The part of `raw_bytes` that was written with zstd at level 2.
+    rung_zstd2_bytes,
+    /// The part of `raw_bytes` that was written with zstd at level 3.
+    rung_zstd3_bytes,
+    /// The part of `raw_bytes` that was written with zstd at level 9.
+    rung_zstd9_bytes,
     /// The length in QEMU's stream of what was written, seeded pages included. Unlike pages by
     /// kind, it does not run ahead of a slow link.
     as_stream,

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use rackferry_dedup_index::{Digest, DomainId, PAGE_SIZE, is_zero};
 use rackferry_migrator_protocol::frame::{HEADER_LEN, Hello, Postcopy, Role, Want};
-use rackferry_migrator_protocol::session::shortage::Effort;
+use rackferry_migrator_protocol::session::ladder::Rung;
 use rackferry_text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{SetOnce, mpsc};
@@ -277,7 +277,7 @@ impl Store {
             } else {
                 let (mut zstd, mut packed) = (false, Vec::new());
                 if loan.compresses && known.is_tried() {
-                    compress(data.as_chunks().0.iter(), Effort::Normal, &mut packed)?;
+                    compress(data.as_chunks().0.iter(), Rung::Zstd1, &mut packed)?;
                     zstd = is_worth_it(packed.len(), pages.len());
                     known.note(zstd);
                 }

@@ -42,6 +42,7 @@ pub use reads::{Fetched, Reads};
 pub use store::{ContentStore, Found, StoreReader};
 
 use crate::cores::Cores;
+use crate::ladders::Ladders;
 use crate::limits::{ARRIVING_INDEX_BYTES, CLAIM_TIMEOUT, FETCH_TIMEOUT, VERSION_BYTES};
 use crate::memory::{GuestMemory, HASH_THREADS, MemoryError, PAGE_BYTES};
 use crate::uplink::Uplink;
@@ -81,6 +82,8 @@ pub struct Rack {
     pub version_room: Arc<Semaphore>,
     /// For work on batches that sessions need not do themselves.
     pub cores: Cores,
+    /// How hard batches are compressed.
+    pub ladders: Ladders,
     /// Stopped VMs that the way to other racks is left to.
     pub uplink: Arc<Uplink>,
     /// The way to contents of neighbours beside their links, if there is one.
@@ -148,6 +151,7 @@ impl Rack {
             version_room: Arc::new(Semaphore::new(VERSION_BYTES / PAGE_BYTES)),
             bases: Bases::default(),
             cores: Cores::default(),
+            ladders: Ladders::default(),
             uplink: Arc::default(),
             reads: OnceLock::new(),
             view: RwLock::new(View {

@@ -38,26 +38,52 @@ pub struct Frames {
     idle: Arc<Mutex<Idle>>,
 }
 
-/// How long nothing was there to be read.
+/// How long nothing was there to be read, or to be handled.
 #[derive(Debug)]
 struct Idle {
     whole: Duration,
     /// When the wait under way began.
     since: Option<Instant>,
+    is_reading: bool,
+    /// Frames that were read, and are not given back yet.
+    unhandled: usize,
     turns: Turns,
 }
 
 impl Idle {
     fn new() -> Self {
-        Self { whole: Duration::ZERO, since: None, turns: Turns::new() }
+        Self {
+            whole: Duration::ZERO,
+            since: None,
+            is_reading: false,
+            unhandled: 0,
+            turns: Turns::new(),
+        }
     }
 
     fn begins(&mut self) {
-        self.since = Some(Instant::now());
+        self.is_reading = true;
+        self.resume();
+    }
+
+    fn handled(&mut self) {
+        self.unhandled = self.unhandled.saturating_sub(1);
+        self.resume();
+    }
+
+    fn resume(&mut self) {
+        if self.is_reading && self.unhandled == 0 {
+            self.since.get_or_insert_with(Instant::now);
+        }
     }
 
     /// A frame is there. It took so long to read it: that is not waiting.
     fn ends(&mut self, reading: Duration) {
+        (self.is_reading, self.unhandled) = (false, self.unhandled + 1);
+        self.count(reading);
+    }
+
+    fn count(&mut self, reading: Duration) {
         if let Some(since) = self.since.take() {
             self.whole += self.turns.without(since.elapsed().saturating_sub(reading));
         }
@@ -66,10 +92,8 @@ impl Idle {
     /// The wait under way included: over a slow link a frame takes longer than the source waits
     /// between two answers.
     fn whole(&mut self) -> Duration {
-        if self.since.is_some() {
-            self.ends(Duration::ZERO);
-            self.begins();
-        }
+        self.count(Duration::ZERO);
+        self.resume();
         self.whole
     }
 }
@@ -110,6 +134,7 @@ impl Frames {
 
     /// A frame was handled: its memory serves a later one.
     pub fn give_back(&self, frame: Frame) {
+        self.idle.lock().handled();
         let _ = self.used.try_send(frame);
     }
 }
@@ -215,9 +240,12 @@ mod tests {
         reaches(&frames, wait / 2).await;
         let mut writer = near.1;
         writer.send(Kind::RamEnd, &[]).await.unwrap();
-        frames.next().await.unwrap().unwrap();
+        let frame = frames.next().await.unwrap().unwrap();
         let waited = frames.waited();
         assert!(waited >= wait / 2, "{waited:?}");
+        tokio::time::sleep(wait).await;
+        assert_eq!(frames.waited(), waited, "it has a frame to handle");
+        frames.give_back(frame);
         reaches(&frames, waited + wait / 2).await;
     }
 
@@ -309,7 +337,7 @@ mod tests {
         sum / sessions as f64
     }
 
-    /// Below a tenth (`WAITS_LEAST`), sources know that it is the target that is slow, and give it
+    /// If it hardly waits, sources know that it is the target that is slow, and give it
     /// nothing to decompress.
     #[tokio::test]
     async fn sessions_that_wait_for_a_core_do_not_wait_for_frames() {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rackferry_dedup_index::{PAGE_SIZE, xor};
 use rackferry_migrator_protocol::frame::{Ack, Digest, Holder, Lost};
+use rackferry_migrator_protocol::session::ladder::Waiting;
 use rackferry_migrator_protocol::session::open::{Hurry, OPEN_LIMIT, Open};
 use rackferry_migrator_protocol::session::read_ahead::ReadAhead;
-use rackferry_migrator_protocol::session::shortage::Waiting;
 use rackferry_migrator_protocol::session::window::Window;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -80,6 +80,8 @@ struct State {
     read_ahead: Option<ReadAhead>,
     steering: Option<Steering>,
     window: Window,
+    /// For how long the window has been full before, and since when it is now.
+    window_full: (Duration, Option<Instant>),
     unreceived: VecDeque<Unreceived>,
     unreceived_zeros: usize,
     unresolved: BTreeMap<u64, Option<Kept>>,
@@ -103,6 +105,15 @@ impl State {
 
     fn queued(&self) -> u64 {
         self.taken.saturating_sub(self.pages)
+    }
+
+    /// Notes whether the window is full now, and returns for how long it has been altogether.
+    fn time_window(&mut self) -> Duration {
+        let now = Instant::now();
+        let (whole, since) = &mut self.window_full;
+        *whole += since.map_or(Duration::ZERO, |since| now - since);
+        *since = (!self.window.is_open()).then_some(now);
+        *whole
     }
 
     fn has_room(&self) -> bool {
@@ -228,6 +239,11 @@ impl Flow {
         self.until(|s| s.first_pass.is_some()).await;
     }
 
+    /// QEMU has not come to the end of its first pass yet.
+    pub fn reads_first_pass(&self) -> bool {
+        self.with(|s| s.first_pass.is_none())
+    }
+
     /// The next batch begins in the first pass.
     pub fn is_first_pass(&self) -> bool {
         !self.first_pass_ends_by(self.with(|s| s.pages))
@@ -279,6 +295,7 @@ impl Flow {
         self.with(|s| {
             s.pages += (pages + zeros) as u64;
             s.window.sent(bytes);
+            s.time_window();
             s.unreceived.push_back(Unreceived { seq, bytes, pages, zeros, at: Instant::now() });
             if let Some(ahead) = &mut s.read_ahead {
                 ahead.sent(pages * PAGE_SIZE, bytes, self.began.elapsed());
@@ -306,6 +323,7 @@ impl Flow {
                     ahead.received(pages * PAGE_SIZE, bytes, now, s.window.round_trip());
                 }
             }
+            s.time_window();
             for seq in &ack.resolved {
                 s.unresolved.remove(seq);
             }
@@ -404,6 +422,11 @@ impl Flow {
         self.with(|s| s.target.part())
     }
 
+    /// For how long the window has been full.
+    pub fn window_full(&self) -> Duration {
+        self.with(State::time_window)
+    }
+
     /// See [`Window::bulk_rate`].
     pub fn bulk_rate(&self) -> f64 {
         self.with(|s| s.window.bulk_rate())
@@ -428,6 +451,18 @@ mod tests {
             flow.asked_batches()
         });
         assert_eq!(asked, [ASKED_BATCHES, ASKED_BATCHES, 9]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_window_is_full_from_the_batch_that_fills_it_until_that_is_received() {
+        let (flow, second) = (Flow::default(), Duration::from_secs(1));
+        for (seq, bytes) in [(0, 1000), (1, 64 << 20)] {
+            flow.sent(seq, bytes, (1, 0), None);
+            tokio::time::advance(second).await;
+        }
+        flow.acked(&Ack { received: 2, resolved: vec![0, 1], waited: None });
+        tokio::time::advance(second).await;
+        assert_eq!(flow.window_full(), second);
     }
 
     #[test]

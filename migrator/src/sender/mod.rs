@@ -171,9 +171,11 @@ impl Sender {
         }
         let counted = counters.clone();
         let claims = claiming.clone();
+        let ladder = rack.ladders.towards(claiming.as_ref().map(|it| it.claimant.host));
         let mut emitter =
             Emitter::new(writer, pace.clone(), flow.clone(), counted, claims, compress)
                 .on(rack.cores.clone())
+                .with_ladder(ladder)
                 .reading(reading.clone(), priority.clone());
         if let Some(similar) = similar {
             emitter = emitter.with_similar(similar);

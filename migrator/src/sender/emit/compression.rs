@@ -1,75 +1,97 @@
-//! Which batches of a connection are compressed, and what it has cost that others were not.
+//! The rung for each batch of a connection: the ladder's, within the bounds that the mode and the
+//! phase of the migration set (decision 171).
 
-use std::time::{Duration, Instant};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_migrator_protocol::session::ladder::Rung;
-use rackferry_migrator_protocol::session::shortage::{Effort, Shortage};
+use rackferry_migrator_protocol::frame::Kind;
+use rackferry_migrator_protocol::session::ladder::{Rung, Spent};
 use rackferry_model::Compress;
 
 use super::deltas::SLOW_LINK;
 use crate::compress::Compressibility;
+use crate::ladders::SharedLadder;
+use crate::limits::WORTH_A_CORE;
 use crate::reading::Reading;
 use crate::sender::batch::{Batch, Packing};
 use crate::sender::flow::Flow;
+use crate::stats::{Counters, add};
 
 /// Part of the latest batch in the expected ratio.
 const SMOOTHING: f64 = 0.1;
+/// Below so many bytes per second, pages arrive sooner with zstd than with lz4.
+const MODEST_LINK: f64 = 40e6;
 /// Above so many bytes per second, the last pages of a paused VM arrive sooner as they are.
 const FAST_LINK: f64 = 500e6;
+
+/// Whether a trial wants a random rung for every batch. Only debug builds ask.
+static IS_RANDOM: LazyLock<bool> = LazyLock::new(|| {
+    cfg!(debug_assertions) && std::env::var_os("RACKFERRY_RANDOM_RUNGS").is_some()
+});
 
 pub(super) struct Compression {
     mode: Compress,
     pub known: Compressibility,
-    shortage: Shortage,
-    /// Until when credit was earned.
-    earned: Instant,
-    /// Part of their bytes that the last compressed batches have saved.
-    saving: f64,
+    pub ladder: Arc<SharedLadder>,
+    /// The part of their bytes that [`Rung::Zstd1`] would have left of the last compressed batches.
+    ratio: Option<f64>,
 }
 
 impl Compression {
     pub fn new(mode: Compress) -> Self {
-        let (known, shortage) = Default::default();
-        Self { mode, known, shortage, earned: Instant::now(), saving: 0.0 }
+        Self { mode, known: Compressibility::default(), ladder: Arc::default(), ratio: None }
     }
 
     pub fn is_on(&self) -> bool {
         self.mode != Compress::Off
     }
 
-    /// For the next batch, beside so many free `cores`.
-    pub fn rung(&mut self, cores: usize, flow: &Flow, reading: &Reading) -> Rung {
-        match self.effort(cores, flow, reading) {
-            None => Rung::Raw,
-            Some(Effort::Fast) => Rung::Lz4,
-            Some(Effort::Normal) if self.mode != Compress::Always => Rung::Zstd1,
-            Some(Effort::Normal | Effort::High) => Rung::Zstd3,
-            Some(Effort::Highest) => Rung::Zstd9,
-        }
+    /// The rung that most batches get at present.
+    pub fn rung(&self, flow: &Flow, reading: &Reading) -> Rung {
+        self.bounded(self.ladder.rung(), flow, reading)
     }
 
-    fn effort(&mut self, cores: usize, flow: &Flow, reading: &Reading) -> Option<Effort> {
-        let passed = std::mem::replace(&mut self.earned, Instant::now()).elapsed();
-        // Later passes must outrun the guest.
-        if flow.is_first_pass() {
-            self.shortage.earn(passed, cores);
+    /// The rung for the next batch.
+    pub fn pick(&self, flow: &Flow, reading: &Reading) -> Rung {
+        self.bounded(self.ladder.pick(), flow, reading)
+    }
+
+    fn bounded(&self, rung: Rung, flow: &Flow, reading: &Reading) -> Rung {
+        if !self.is_on() || reading.is_bypassed() {
+            return Rung::Raw;
         }
-        let is_forced = self.mode == Compress::Always || reading.has_time();
+        if *IS_RANDOM {
+            return Rung::ALL[RandomState::new().hash_one(0) as usize % Rung::ALL.len()];
+        }
+        let is_always = self.mode == Compress::Always;
+        let is_forced = is_always || reading.has_time();
+        if flow.reads_first_pass() && !reading.is_straight() {
+            return match self.ratio {
+                _ if is_always => Rung::Zstd9,
+                _ if is_forced => rung.max(Rung::Zstd1),
+                // The first batches show what the pages would save.
+                None => rung.max(Rung::Lz4),
+                Some(_) => rung,
+            };
+        }
+        // Later passes must outrun the guest, and are often too short to steer the ladder.
+        let rate = flow.bulk_rate();
         let is_relied_on = flow.steering().is_some_and(|steering| steering.outruns_link);
-        let is_optional = !is_forced && !is_relied_on;
-        // Deltas keep a target busy, but whole pages would take longer still.
-        let target_waits = flow.target_waits().filter(|_| !is_relied_on);
-        match self.shortage.effort(cores, target_waits) {
-            _ if !self.is_on() || reading.is_bypassed() => None,
-            _ if is_optional && reading.is_straight() && flow.bulk_rate() > FAST_LINK => None,
-            None | Some(Effort::Fast) if is_forced => Some(Effort::Normal),
-            None | Some(Effort::Fast) if is_relied_on && reading.is_straight() => {
-                Some(Effort::Normal)
-            }
-            Some(Effort::High | Effort::Highest) if reading.is_straight() => Some(Effort::Normal),
-            effort => effort,
-        }
+        let least = match rate {
+            _ if is_always && rate < SLOW_LINK => Rung::Zstd3,
+            _ if is_forced || rate < MODEST_LINK => Rung::Zstd1,
+            _ if is_relied_on || rate < FAST_LINK => Rung::Lz4,
+            _ => Rung::Raw,
+        };
+        let most = match (reading.is_straight(), least) {
+            (true, Rung::Raw) => Rung::Raw,
+            (true, _) => Rung::Zstd1,
+            (false, _) => Rung::Zstd3,
+        };
+        rung.max(least).min(most)
     }
 
     pub fn packing(&mut self, batch: &Batch, rung: Rung) -> Packing {
@@ -84,52 +106,120 @@ impl Compression {
         }
     }
 
-    /// Returns the bytes that compression would probably have saved, if it was left out for time.
-    pub fn packed(&mut self, batch: &Batch, packing: Packing) -> usize {
-        let whole = (batch.sent() * PAGE_SIZE) as f64;
-        let Some((rung, (took, cpu))) = packing.rung().zip(batch.packing()) else {
-            return if self.known.is_likely() { (whole * self.saving) as usize } else { 0 };
+    /// Counts a batch for its rung. Returns the bytes that zstd would probably have saved, if it
+    /// was left out for time.
+    pub fn packed(&mut self, batch: &Batch, packing: Packing, counters: &Counters) -> usize {
+        let whole = batch.sent() * PAGE_SIZE;
+        let rung = match packing.rung() {
+            _ if batch.kind() == Kind::ChainedBatch => Rung::Zstd3,
+            Some(rung) if batch.is_packed() => rung,
+            _ => Rung::Raw,
         };
-        self.shortage.packed(batch.sent(), took.div_f64(rung.cost()));
-        self.shortage.spend(cpu);
-        self.shortage.ran(cpu, took);
-        self.saving += (1.0 - batch.content_bytes() as f64 / whole - self.saving) * SMOOTHING;
-        if packing == Packing::Worthwhile(rung) {
-            self.known.note(batch.has_shrunk());
+        add(bytes_on(rung, counters), whole);
+        if batch.packing().is_some() {
+            let left = batch.content_bytes() as f64 / whole as f64;
+            let left = if batch.has_shrunk() { left / rung.bytes() } else { 1.0 };
+            let ratio = self.ratio.get_or_insert(left);
+            *ratio += (left - *ratio) * SMOOTHING;
+            if matches!(packing, Packing::Worthwhile(_)) {
+                self.known.note(batch.has_shrunk());
+            }
         }
-        0
+        let ratio = self.ratio.filter(|_| rung < Rung::Zstd1 && self.known.is_likely());
+        ratio.map_or(0, |it| batch.content_bytes().saturating_sub((whole as f64 * it) as usize))
     }
 
-    pub fn sent(&mut self, bytes: usize, mut waited: Duration, flow: &Flow) {
-        // On a slow link a bounded backlog fits into the socket, so no write waits.
+    /// Whether the waits for this batch show how the ladder's own choice fares.
+    pub fn steers(&self, batch: &Batch, flow: &Flow, reading: &Reading) -> bool {
+        self.mode == Compress::Zstd
+            && self.known.is_likely()
+            && !(reading.is_bypassed() || reading.has_time() || reading.is_straight())
+            && (flow.is_first_pass() || batch.deltas == 0 && batch.sent() >= WORTH_A_CORE)
+    }
+
+    /// Tells the ladder of a batch of so many `bytes`.
+    pub fn steer(&self, mut spent: Spent, bytes: usize, flow: &Flow) {
+        // On a slow link a bounded backlog fits into the socket and the window, so nothing waits.
         let rate = flow.bulk_rate();
         if flow.is_bounded() && (1.0..SLOW_LINK).contains(&rate) {
-            waited = waited.max(Duration::from_secs_f64(bytes as f64 / rate));
+            let on_link = Duration::from_secs_f64(bytes as f64 / rate);
+            spent.writing = spent.writing.max(on_link.min(spent.passed));
         }
-        self.shortage.sent(bytes, waited);
+        self.ladder.note(&Spent { target_waits: flow.target_waits(), ..spent });
+    }
+}
+
+/// The counter of the pages that were sent on a rung.
+pub(super) fn bytes_on(rung: Rung, counters: &Counters) -> &AtomicU64 {
+    match rung {
+        Rung::Raw => &counters.rung_raw_bytes,
+        Rung::Lz4 => &counters.rung_lz4_bytes,
+        Rung::Zstd1 => &counters.rung_zstd1_bytes,
+        Rung::Zstd2 => &counters.rung_zstd2_bytes,
+        Rung::Zstd3 => &counters.rung_zstd3_bytes,
+        Rung::Zstd9 => &counters.rung_zstd9_bytes,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use Rung::{Lz4, Raw, Zstd1, Zstd3, Zstd9};
     use rackferry_migrator_protocol::frame::Ack;
 
     use super::*;
+    use crate::sender::flow::Steering;
+
+    /// Sends a batch, which is acknowledged after so long.
+    async fn cross(flow: &Flow, seq: u64, bytes: usize, took: Duration) {
+        flow.sent(seq, bytes, (8, 0), None);
+        tokio::time::advance(took).await;
+        flow.acked(&Ack { received: seq + 1, resolved: vec![seq], waited: None });
+    }
+
+    /// What becomes of the ladder's lowest and highest rung: in the first pass, in a later one, and
+    /// in the pause.
+    async fn bounds(mode: Compress, megabytes: usize, outruns_link: bool) -> [[Rung; 2]; 3] {
+        let (flow, reading) = (Flow::default(), Reading::default());
+        cross(&flow, 0, megabytes * 10_000, Duration::from_millis(10)).await;
+        flow.steer(Steering { queue_bytes: 0, outruns_link });
+        let compression = Compression { ratio: Some(0.3), ..Compression::new(mode) };
+        let ends = || [Raw, Zstd9].map(|rung| compression.bounded(rung, &flow, &reading));
+        let first = ends();
+        flow.end_first_pass();
+        let later = ends();
+        reading.go_straight();
+        [first, later, ends()]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_pass_has_the_whole_ladder() {
+        let time = async |megabytes, outruns| bounds(Compress::Zstd, megabytes, outruns).await;
+        assert_eq!(time(10, false).await, [[Raw, Zstd9], [Zstd1, Zstd3], [Zstd1, Zstd1]]);
+        assert_eq!(time(120, false).await, [[Raw, Zstd9], [Lz4, Zstd3], [Lz4, Zstd1]]);
+        assert_eq!(time(1000, false).await, [[Raw, Zstd9], [Raw, Zstd3], [Raw, Raw]]);
+        assert_eq!(time(1000, true).await, [[Raw, Zstd9], [Lz4, Zstd3], [Lz4, Zstd1]]);
+        assert_eq!(bounds(Compress::Off, 10, true).await, [[Raw; 2]; 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn preferring_bytes_takes_the_top_rung_until_the_guest_must_be_outrun() {
+        let bytes = async |megabytes| bounds(Compress::Always, megabytes, false).await;
+        assert_eq!(bytes(10).await, [[Zstd9; 2], [Zstd3; 2], [Zstd1; 2]]);
+        assert_eq!(bytes(1000).await, [[Zstd9; 2], [Zstd1, Zstd3], [Zstd1; 2]]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_bounded_first_pass_notices_a_slow_link_although_no_write_waits() {
-        for (batch_ms, effort) in [(30, Some(Effort::High)), (1, None)] {
-            let (flow, mut compression) = (Flow::default(), Compression::new(Compress::Zstd));
+        for (batch_ms, rung) in [(30, Zstd9), (1, Zstd1)] {
+            let (flow, compression) = (Flow::default(), Compression::new(Compress::Zstd));
+            let passed = Duration::from_millis(batch_ms);
             flow.bound_first_pass(300, false);
-            for seq in 0..100 {
-                flow.sent(seq, 8 * PAGE_SIZE, (8, 0), None);
-                compression.sent(8 * PAGE_SIZE, Duration::ZERO, &flow);
-                tokio::time::advance(Duration::from_millis(batch_ms)).await;
-                flow.acked(&Ack { received: seq + 1, resolved: vec![seq], waited: None });
+            for seq in 0..1000 {
+                cross(&flow, seq, 8 * PAGE_SIZE, passed).await;
+                let spent = Spent { pages: 8, passed, ..Spent::default() };
+                compression.steer(spent, 8 * PAGE_SIZE, &flow);
             }
-            flow.end_first_pass();
-            compression.shortage.spend(Duration::from_secs(60));
-            assert_eq!(compression.effort(1, &flow, &Reading::default()), effort);
+            assert_eq!(compression.rung(&flow, &Reading::default()), rung);
         }
     }
 }

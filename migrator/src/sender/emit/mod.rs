@@ -5,6 +5,7 @@ mod deltas;
 mod pack;
 mod stream;
 mod supply;
+mod waits;
 
 use std::io;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::{FromSource, Holder, Kind, Lost};
-use rackferry_migrator_protocol::session::ladder::Rung;
+use rackferry_migrator_protocol::session::ladder::{Rung, Spent};
 use rackferry_migrator_protocol::stream::Item;
 use rackferry_model::Compress;
 use tokio::io::AsyncWrite;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::ask::Asked;
 use super::batch::{Batch, Packing};
@@ -33,6 +34,7 @@ use super::versions::Versions;
 use crate::compress::{Chain, Packers};
 use crate::conn::{ConnError, FrameWriter};
 use crate::cores::{Cores, InOrder};
+use crate::ladders::SharedLadder;
 use crate::limits::{PACKED_BATCHES, READ_BYTES};
 use crate::pace::{Pace, Paced};
 use crate::rack::PendingClaims;
@@ -41,6 +43,7 @@ use crate::reading::Reading;
 use crate::stats::{Counters, CpuMoment, PAGE_RECORD, ZERO_RECORD, add, lap, timed};
 use crate::uplink::Priority;
 use compression::Compression;
+use waits::Waits;
 
 /// QEMU writes its device state in one go: if nothing has followed for so long, all is sent.
 pub(super) const ALL_SENT: Duration = Duration::from_millis(5);
@@ -63,6 +66,9 @@ pub struct Emitter<W> {
     counters: Arc<Counters>,
     claiming: Option<Claiming>,
     compression: Compression,
+    waits: Waits,
+    /// Another piece is waiting to be taken.
+    has_next: bool,
     /// The last that the target was sent.
     interval: u32,
     cores: Cores,
@@ -106,12 +112,15 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let priority = None;
         let memory_ended = false;
         let similar = None;
+        let waits = Waits::new(claiming.as_ref().map(|it| it.claimant.session), counters.clone());
         Self {
             writer,
             flow,
             counters,
             claiming,
             compression: Compression::new(compress),
+            waits,
+            has_next: false,
             interval: 0,
             cores: Cores::sharing(0),
             reading,
@@ -140,6 +149,12 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
     /// Batches are packed on these cores, several at a time, while they are free.
     pub fn on(self, cores: Cores) -> Self {
         Self { cores, ..self }
+    }
+
+    /// The emitter takes its rungs from this ladder, and steers it.
+    pub fn with_ladder(mut self, ladder: Arc<SharedLadder>) -> Self {
+        self.compression.ladder = ladder;
+        self
     }
 
     /// The emitter sends only what differs of pages that are similar to what other VMs have sent to
@@ -172,6 +187,10 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                 }
             }
             let priority = self.priority.clone().filter(|p| self.memory_ended && p.is_held());
+            self.has_next = !parsed.is_empty();
+            let packs_ahead = self.packs_ahead();
+            let takes_piece = parsed_open && (packs_ahead || self.takes_more());
+            let full_since = (self.packed.len() >= PACKED_BATCHES).then(Instant::now);
             tokio::select! {
                 biased;
                 order = orders.recv(), if orders_open => match order {
@@ -183,11 +202,17 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                     }
                     None => orders_open = false,
                 },
-                packed = self.packed.next(), if !self.packed.is_empty() => {
+                packed = self.packed.next(), if !self.packed.is_empty() && !packs_ahead => {
+                    if let Some(since) = full_since {
+                        self.waits.packed(since);
+                    }
                     self.write_packed(packed?).await?;
                 }
-                parsed = parsed.recv(), if parsed_open && self.takes_more() => match parsed {
-                    Some(parsed) => self.emit(parsed, &mut orders).await?,
+                piece = parsed.recv(), if takes_piece => match piece {
+                    Some(piece) => {
+                        self.has_next = !parsed.is_empty();
+                        self.emit(piece, &mut orders).await?;
+                    }
                     None => parsed_open = false,
                 },
                 // The target loads what it has: the link would stand still.
@@ -197,12 +222,6 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             }
         }
         Ok(())
-    }
-
-    /// Another piece may be taken before all batches of earlier ones are sent: the cores are what
-    /// they wait for, not the link.
-    fn takes_more(&self) -> bool {
-        self.packed.is_empty() || (self.packed.len() < PACKED_BATCHES && self.flow.has_room())
     }
 
     /// Sends one piece of the stream, as soon as its claims are answered. `orders` are obeyed while
@@ -326,6 +345,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let mut orders_open = true;
         loop {
             tokio::select! {
+                // A piece that is answered is packed while the batches before it are written.
+                biased;
                 answers = &mut answered => return Ok(answers),
                 () = &mut straight => return Ok(Vec::new()),
                 packed = self.packed.next(), if !self.packed.is_empty() => {
@@ -387,14 +408,17 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         }
     }
 
-    fn rung(&mut self) -> Rung {
-        self.compression.rung(self.cores.free(), &self.flow, &self.reading)
+    fn rung(&self) -> Rung {
+        self.compression.rung(&self.flow, &self.reading)
     }
 
     /// Sends all batches that are being packed.
     async fn write_all(&mut self) -> Result<(), ConnError> {
-        while let Some(packed) = self.packed.next().await? {
-            self.write_packed(Some(packed)).await?;
+        while !self.packed.is_empty() {
+            let since = Instant::now();
+            let packed = self.packed.next().await?;
+            self.waits.packed(since);
+            self.write_packed(packed).await?;
         }
         Ok(())
     }
@@ -403,7 +427,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
     async fn write_packed(&mut self, packed: Option<io::Result<Packed>>) -> Result<(), ConnError> {
         let Some(packed) = packed else { return Ok(()) };
         let Packed { mut batch, buf, packing } = packed?;
-        let forgone = self.compression.packed(&batch, packing);
+        let forgone = self.compression.packed(&batch, packing, &self.counters);
+        let steers = self.compression.steers(&batch, &self.flow, &self.reading);
         // Before `kept` takes the similar pages out of the batch.
         let pages = batch.sent() + batch.references();
         let own = batch.sent() - batch.similar() + batch.deltas;
@@ -421,7 +446,6 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             add(&self.counters.delta_bytes, batch.deltas * PAGE_SIZE);
         }
         self.flow.sent(seq, bytes, (batch.sent() + batch.references(), batch.zeros()), kept);
-        let before = self.writer.get_ref().waited();
         let sending = async {
             match &mut self.lane {
                 Some(lane) => lane.send(&mut self.writer, &self.flow, seq, &parts).await,
@@ -429,7 +453,14 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             }
         };
         timed(&self.counters.send_ns, sending).await?;
-        self.compression.sent(bytes, self.writer.get_ref().waited() - before, &self.flow);
+        let mut spent = self.waits.written(self.writer.get_ref(), &self.flow);
+        if !self.packed.is_empty() && !self.packed.is_next_done() {
+            spent.writing = Duration::ZERO;
+        }
+        if steers {
+            let spent = Spent { pages, compression: batch.packing(), ..spent };
+            self.compression.steer(spent, bytes, &self.flow);
+        }
         add(&self.counters.batches, 1);
         add(&self.counters.as_stream, pages * PAGE_RECORD + batch.zeros() * ZERO_RECORD);
         add(&self.counters.compression_bytes, compressed);
