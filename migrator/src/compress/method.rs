@@ -26,13 +26,12 @@ thread_local! {
 }
 
 impl Method {
-    /// For a batch of this rung. `streams` is none if the target reads only zstd frames.
-    pub async fn of(rung: Rung, streams: Option<&mut Packers>) -> Self {
-        match streams {
-            None => Self::Portable(rung),
-            Some(_) if rung <= Rung::Lz4 => Self::Lz4,
-            Some(streams) => streams.turn(rung).await.map_or(Self::Zstd(rung), Self::Stream),
+    /// For a batch of this rung and a target that knows all codecs, beside so many `idle` cores.
+    pub async fn of(rung: Rung, streams: &mut Packers, idle: usize) -> Self {
+        if rung <= Rung::Lz4 {
+            return Self::Lz4;
         }
+        streams.turn(rung, idle).await.map_or(Self::Zstd(rung), Self::Stream)
     }
 
     /// The pages that it leaves out of the compressed data.

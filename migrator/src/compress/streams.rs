@@ -101,12 +101,14 @@ impl Default for Packers {
 }
 
 impl Packers {
-    /// A stream for the next batch, as soon as one is free; none if the rung has no streams. The
-    /// first free one is taken, so that batches are spread over no more streams than cores pack
-    /// them.
-    pub async fn turn(&mut self, rung: Rung) -> Option<Turn> {
+    /// A stream for the next batch, as soon as one is free; none if the rung has no streams. Batches
+    /// of different streams find nothing of each other. So the first free stream is taken, and a
+    /// further one only for one of so many `idle` cores.
+    pub async fn turn(&mut self, rung: Rung, idle: usize) -> Option<Turn> {
         let first = RUNGS.iter().position(|it| *it == rung)? * PER_RUNG;
         let streams = &self.0[first..first + PER_RUNG];
+        let at_work = streams.iter().filter(|it| it.try_lock().is_err()).count();
+        let streams = &streams[..(at_work + idle).clamp(1, PER_RUNG)];
         let free = Vec::from_iter(streams.iter().map(|it| Box::pin(it.clone().lock_owned())));
         let (stream, at, _) = select_all(free).await;
         Some(Turn { number: (first + at) as u8, stream })

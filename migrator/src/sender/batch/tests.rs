@@ -61,7 +61,7 @@ impl Ends {
             batch.content((0, at), (at * PAGE_SIZE as u32, Some(hasher.digest(page))), false);
         }
         let method = match packing.rung() {
-            Some(rung) => Some(Method::of(rung, Some(&mut self.packers)).await),
+            Some(rung) => Some(Method::of(rung, &mut self.packers, 0).await),
             None => None,
         };
         batch.pack(&buf, Some(hasher), (packing, method), self.is_direct).unwrap();
@@ -155,15 +155,17 @@ async fn a_stream_remembers_earlier_batches_of_its_own_connection_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cores_pack_side_by_side_until_all_streams_of_their_rung_are_taken() {
+async fn a_further_stream_is_taken_only_for_an_idle_core() {
     let (mut packers, mut taken) = (Packers::default(), Vec::new());
-    for _ in 0..4 {
-        taken.push(packers.turn(Rung::Zstd9).await.unwrap());
+    let mut takes = async |idle| {
+        let turn = tokio::time::timeout(Duration::from_secs(1), packers.turn(Rung::Zstd9, idle));
+        turn.await.map(|turn| taken.push(turn.unwrap())).is_ok()
+    };
+    for (idle, is_taken) in [(0, true), (0, false), (1, true), (9, true), (9, true), (9, false)] {
+        assert_eq!(takes(idle).await, is_taken, "{idle}");
     }
-    let fifth = tokio::time::timeout(Duration::from_secs(1), packers.turn(Rung::Zstd9)).await;
-    assert!(fifth.is_err());
     taken.remove(2);
-    let method = Method::of(Rung::Zstd9, Some(&mut packers)).await;
+    let method = Method::of(Rung::Zstd9, &mut packers, 0).await;
     assert_eq!(method.pack([page(1)].iter(), &mut Vec::new()).unwrap(), Codec::Stream(6));
 }
 
@@ -172,7 +174,7 @@ async fn data_that_holds_more_or_less_than_its_head_says_is_refused() {
     for rung in [Rung::Lz4, Rung::Zstd1, Rung::Zstd3] {
         for (held, said) in [(3, 2), (2, 3), (5000, 1)] {
             let (mut ends, mut data, mut payload) = (Ends::new(), Vec::new(), Vec::new());
-            let method = Method::of(rung, Some(&mut ends.packers)).await;
+            let method = Method::of(rung, &mut ends.packers, 0).await;
             let codec = method.pack(std::iter::repeat_n(&[7; PAGE_SIZE], held), &mut data).unwrap();
             let mut head = BatchHead::default();
             (0..said).for_each(|page| head.raw(0, page));

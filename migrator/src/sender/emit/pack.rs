@@ -52,7 +52,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
     }
 
     /// Has a batch packed, on another core if there is enough to do; it is sent in its turn. Waits
-    /// while all zstd streams of its rung are at work.
+    /// for a zstd stream if its rung needs one.
     async fn pack(&mut self, mut batch: Batch, buf: &Arc<PageBuf>) {
         self.claiming.iter().for_each(|claiming| batch.set_domain(claiming.domain));
         let buf = buf.clone();
@@ -76,8 +76,10 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let has_rungs = Feature::Rungs.is_in(self.writer.version) == Some(true);
         let packing = if has_rungs { packing } else { packing.at_least(Rung::Zstd1) };
         let method = match packing.rung() {
-            Some(rung) => Some(Method::of(rung, has_rungs.then_some(&mut self.streams)).await),
-            None => None,
+            Some(rung) if has_rungs => {
+                Some(Method::of(rung, &mut self.streams, self.cores.free()).await)
+            }
+            rung => rung.map(Method::Portable),
         };
         let rack = self.claiming.as_ref().map(|claiming| claiming.rack.clone());
         let is_much = method.is_some() && batch.sent() >= WORTH_A_CORE;
