@@ -27,6 +27,9 @@ mod present;
 mod protect;
 mod recover;
 mod released;
+// Only debug builds of the agent choose random rungs.
+#[cfg(debug_assertions)]
+mod rungs;
 mod seeding;
 mod sharing;
 mod slurm;

@@ -1,7 +1,7 @@
 //! Memory verification: write-heavy guests move back and forth in verify mode, and every difference
 //! between the memories of source and target is counted, with its cause.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -31,6 +31,9 @@ const CHECK_EVERY: usize = 10;
 /// What verify mode logs at a rolled-back move.
 const DIFFERS: &str = "guest memory differs";
 
+/// What a source logs at the end of a connection, with its bytes as `RUNG:BYTES,...`.
+const RUNGS: &str = "rungs of a connection";
+
 /// What to do.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -56,6 +59,9 @@ pub struct Options {
     pub libvirt: bool,
     /// Of VMs that leave each rack. Single connections are then stalled and cut.
     pub pipelines: Option<[u8; 2]>,
+    /// Every batch gets a random rung, and a connection is cut in every evacuation. Needs debug
+    /// builds.
+    pub random_rungs: bool,
     /// Further options of `rackferry evacuate`.
     pub evacuate: Vec<String>,
     /// Where the logs go if a memory differed.
@@ -78,6 +84,8 @@ pub struct Report {
     /// Moves rolled back because the memories differed: what was said.
     pub differences: Vec<String>,
     pub disturbed: Disturbed,
+    /// The bytes of pages that were sent on each rung, by its name.
+    pub rung_bytes: BTreeMap<String, u64>,
     /// All of it, without booting.
     pub whole: Duration,
 }
@@ -102,6 +110,7 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
         log: "info,rackferry_migrator=debug,rackferry_agent::rack::rdma=debug".into(),
         rdma: options.rdma.clone(),
         libvirt: options.libvirt,
+        random_rungs: options.random_rungs,
         ..options.pipelines.map_or_else(Settings::default, Settings::with_pipelines)
     };
     let libvirt = options.libvirt.then(|| Libvirts::start(&lab)).transpose()?;
@@ -113,6 +122,7 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
     let mut report = Report::default();
     let ended = moves(&site, &vms, options, &mut report, say);
     report.whole = start.elapsed();
+    report.rung_bytes = rung_bytes(&lab);
     if let ([Some(packets), Some(sends)], [Some(after), Some(sent)]) =
         (before, [packets("rcvd_pkts"), packets("rdma_sends")])
     {
@@ -150,14 +160,11 @@ fn moves(
         order.extend(options.evacuate.iter().map(String::as_str));
         let start = Instant::now();
         let evacuate = || site.cli_outcome(&order);
-        let end = match options.pipelines {
-            Some(_) => report.disturbed.beside(
-                site.lab(),
-                from,
-                report.runs.is_multiple_of(3),
-                evacuate,
-            )?,
-            None => evacuate()?,
+        let end = if options.pipelines.is_some() || options.random_rungs {
+            let cuts = options.random_rungs || report.runs.is_multiple_of(3);
+            report.disturbed.beside(site.lab(), from, cuts, evacuate)?
+        } else {
+            evacuate()?
         };
         report.runs += 1;
         report.add(&end)?;
@@ -211,6 +218,22 @@ fn said_since(lab: &Lab, read: &mut [usize]) -> Vec<String> {
         *read = printed.len();
     }
     said
+}
+
+fn rung_bytes(lab: &Lab) -> BTreeMap<String, u64> {
+    let mut all = BTreeMap::new();
+    for host in lab.hosts() {
+        let printed = lab.printed(&format!("agent-{}", host.name()));
+        let lists = printed.lines().filter_map(|line| {
+            line.split_once(RUNGS)?.1.split_once("bytes=")?.1.split_whitespace().next()
+        });
+        for pair in lists.flat_map(|list| list.trim_matches('"').split(',')) {
+            if let Some((rung, bytes)) = pair.split_once(':') {
+                *all.entry(rung.to_owned()).or_default() += bytes.parse::<u64>().unwrap_or(0);
+            }
+        }
+    }
+    all
 }
 
 fn boot(

@@ -72,6 +72,7 @@ pub fn run(arguments: Arguments) -> Result<()> {
         rdma: arguments.rdma,
         libvirt: arguments.libvirt,
         pipelines: arguments.pipelines.first_chunk().copied(),
+        random_rungs: false,
         evacuate: arguments.evacuate,
         logs: target().join("trial"),
     };

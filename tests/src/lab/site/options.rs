@@ -43,6 +43,8 @@ pub struct Settings {
     pub may_use: &'static [&'static str],
     /// `RACKFERRY_LOG` of the daemons.
     pub log: String,
+    /// Agents choose a random rung for every batch, if they are debug builds.
+    pub random_rungs: bool,
     /// Every link is TLS, as it is unless an operator wants otherwise.
     pub tls: bool,
     /// The RDMA device of all hosts, if they have one.
@@ -72,6 +74,7 @@ impl Default for Settings {
             may_have: &[],
             may_use: &[],
             log: "info".into(),
+            random_rungs: false,
             tls: true,
             rdma: None,
             rdma_core: false,
