@@ -49,15 +49,19 @@ const RATE_MAX: f64 = 1e12;
 pub struct Rates {
     /// What the links between the racks carry for it, bytes per second.
     pub link: f64,
-    /// What its hosts get through, guest bytes per second, before they pack and send any.
+    /// What its hosts get through, guest bytes per second.
     pub host: f64,
+    /// What their cores would get through before they pack and send any: `host` or more.
+    pub passing: f64,
     /// What their cores pack with zstd at level 1, guest bytes per second, if they do nothing else.
     pub packing: f64,
 }
 
 impl Rates {
     fn above_zero(self) -> Self {
-        Self { link: self.link.max(1.0), host: self.host.max(1.0), packing: self.packing.max(1.0) }
+        let [link, host, passing, packing] =
+            [self.link, self.host, self.passing, self.packing].map(|rate| rate.max(1.0));
+        Self { link, host, passing, packing }
     }
 }
 
@@ -124,12 +128,13 @@ impl Case {
         }
     }
 
-    fn rungs(&self, guest: &Guest, options: &MoveOptions) -> RangeInclusive<Rung> {
+    /// The rungs of the first pass, and those of the later ones, which must outrun the guest.
+    fn rungs(&self, guest: &Guest, options: &MoveOptions) -> [RangeInclusive<Rung>; 2] {
         match (options.compress, guest.only_rung) {
-            (Compress::Off, _) => Rung::Raw..=Rung::Raw,
-            (_, Some(rung)) => rung..=rung,
-            (Compress::Always, None) => self.top..=self.top,
-            (Compress::Zstd, None) => Rung::Raw..=self.top,
+            (Compress::Off, _) => [Rung::Raw..=Rung::Raw, Rung::Raw..=Rung::Raw],
+            (_, Some(rung)) => [rung..=rung, rung..=rung],
+            (Compress::Always, None) => [self.top..=self.top, Rung::Zstd1..=Rung::Zstd3],
+            (Compress::Zstd, None) => [Rung::Raw..=self.top, Rung::Raw..=Rung::Zstd3],
         }
     }
 }
@@ -176,7 +181,8 @@ pub fn forecast(guest: &Guest, rates: Rates, options: &MoveOptions) -> Forecast 
 
 /// The rungs on which the first pass is expected to be sent.
 pub(crate) fn first_mix(guest: &Guest, rates: Rates, options: &MoveOptions) -> Mix {
-    EXPECTED.first_pass(guest).mix(EXPECTED.rungs(guest, options), rates.above_zero())
+    let [rungs, _] = EXPECTED.rungs(guest, options);
+    EXPECTED.first_pass(guest).mix(rungs, rates.above_zero())
 }
 
 fn run(guest: &Guest, case: Case, rates: Rates, options: &MoveOptions) -> Run {
@@ -193,7 +199,8 @@ fn run(guest: &Guest, case: Case, rates: Rates, options: &MoveOptions) -> Run {
         ..first
     };
     let steered_by = Rates { link: rates.link * case.slower, ..rates };
-    let [mix, again] = [first, written].map(|it| it.mix(case.rungs(guest, options), steered_by));
+    let [at_first, later] = case.rungs(guest, options);
+    let (mix, again) = (first.mix(at_first, steered_by), written.mix(later, steered_by));
     let mut bytes = mix.bytes;
     let mut pass = first.seconds(&mix, rates);
     let mut seconds = FIXED_SECONDS + pass;
@@ -271,7 +278,7 @@ mod tests {
     use super::*;
     use crate::Writes;
 
-    const RATES: Rates = Rates { link: 100e6, host: 500e6, packing: f64::INFINITY };
+    const RATES: Rates = Rates { link: 100e6, host: 500e6, passing: 500e6, packing: f64::INFINITY };
 
     /// 1 GiB that needs 100 MB of contents.
     fn guest(writes: Writes) -> Guest {
@@ -359,7 +366,8 @@ mod tests {
             ..on_ladder(Writes::steady(0.0))
         };
         let seconds = |step: u32| {
-            let rates = Rates { link: 5e6 * f64::from(step), host: 800e6, packing: 200e6 };
+            let rates =
+                Rates { link: 5e6 * f64::from(step), host: 800e6, passing: 800e6, packing: 200e6 };
             forecast(&full, rates, &MoveOptions::default()).seconds.expected
         };
         let seconds: Vec<f64> = (1..200).map(seconds).collect();
@@ -400,7 +408,7 @@ mod tests {
     #[test]
     fn the_rate_that_a_vm_needs_is_enough_where_pages_are_sent_as_they_are() {
         let busy = on_ladder(Writes::steady(150_000.0));
-        let rates = Rates { host: 5e9, packing: 2e9, ..RATES };
+        let rates = Rates { host: 5e9, passing: 5e9, packing: 2e9, ..RATES };
         let given_up = forecast(&busy, rates, &with(Disruption::Brief));
         let Ending::GivesUp { needs_rate: Some(rate) } = given_up.ending else {
             panic!("{given_up:?}");
@@ -415,7 +423,7 @@ mod tests {
     fn an_unknown_vm_does_not_send_more_than_its_memory() {
         let memory = 8u64 << 30;
         let idle = Guest { writes: Writes::steady(0.0), ..Guest::unknown(memory) };
-        let rates = Rates { link: 1.25e9, host: 800e6, ..RATES };
+        let rates = Rates { link: 1.25e9, ..RATES };
         let bytes = forecast(&idle, rates, &MoveOptions::default()).core_bytes;
         assert!(bytes.high <= memory as f64 * 1.05, "{bytes:?} of {memory} bytes");
     }
@@ -427,7 +435,7 @@ mod tests {
             hot in 0.0f64..1e5, hot_rate in 0.0f64..1e6, cold_rate in 0.0f64..1e5,
         ) {
             let writes = Writes { hot_pages: hot, hot_rate, cold_rate };
-            let all = forecast(&on_ladder(writes), Rates { link, host, packing: host }, &MoveOptions::default());
+            let all = forecast(&on_ladder(writes), Rates { link, host, passing: host, packing: host }, &MoveOptions::default());
             for one in [all.core_bytes, all.seconds, all.stop_ms] {
                 prop_assert!(one.low <= one.expected && one.expected <= one.high, "{all:?}");
                 prop_assert!(one.high.is_finite());

@@ -13,6 +13,8 @@ const PAGE: f64 = PAGE_SIZE as f64;
 const SENDING: f64 = 0.3;
 /// Sessions search for similar pages from this rung up.
 const SEARCHES: Rung = Rung::Zstd3;
+/// Sessions climb to this rung with cores that are idle, even if their link is not full.
+const SPARE_TOP: Rung = Rung::Zstd1;
 
 /// What a pass has to send. Its sizes are those of [`Rung::Zstd1`], with which agents sample.
 #[derive(Clone, Copy, Debug)]
@@ -41,14 +43,22 @@ pub(crate) struct Mix {
 }
 
 impl Pass {
-    /// The mix of these rungs at which the link takes as long as the hosts; the lowest rung if the
-    /// link never does, and the highest if it always takes longer.
+    /// The mix of these rungs at which the link takes as long as the CPUs, or a higher one for which
+    /// cores are idle anyway.
     pub fn mix(&self, rungs: RangeInclusive<Rung>, rates: Rates) -> Mix {
-        let link_wait = |mix: &Mix| mix.bytes / rates.link - self.host_seconds(mix, rates);
+        let cpus = |mix: &Mix| self.cpu_seconds(mix, rates);
+        let for_free = *rungs.start()..=SPARE_TOP.clamp(*rungs.start(), *rungs.end());
+        let spare = self.climb(for_free, |mix| self.guest_bytes / rates.host - cpus(mix));
+        let balanced = self.climb(rungs, |mix| mix.bytes / rates.link - cpus(mix));
+        if spare.bytes < balanced.bytes { spare } else { balanced }
+    }
+
+    /// Goes up these rungs until the CPUs have no `idle` seconds left.
+    fn climb(&self, rungs: RangeInclusive<Rung>, idle: impl Fn(&Mix) -> f64) -> Mix {
         let mut lower = self.on(*rungs.start());
-        for &rung in Rung::ALL.iter().filter(|rung| rungs.contains(rung)).skip(1) {
+        for rung in Rung::ALL.into_iter().filter(|rung| rungs.contains(rung)).skip(1) {
             let upper = self.on(rung);
-            let (before, after) = (link_wait(&lower), link_wait(&upper));
+            let (before, after) = (idle(&lower), idle(&upper));
             if before <= 0.0 {
                 break;
             }
@@ -66,11 +76,13 @@ impl Pass {
     }
 
     pub fn seconds(&self, mix: &Mix, rates: Rates) -> f64 {
-        (mix.bytes / rates.link).max(self.host_seconds(mix, rates))
+        (mix.bytes / rates.link)
+            .max(self.guest_bytes / rates.host)
+            .max(self.cpu_seconds(mix, rates))
     }
 
-    fn host_seconds(&self, mix: &Mix, rates: Rates) -> f64 {
-        self.guest_bytes / rates.host + mix.work / rates.packing
+    fn cpu_seconds(&self, mix: &Mix, rates: Rates) -> f64 {
+        self.guest_bytes / rates.passing + mix.work / rates.packing
     }
 
     /// The figures of a rung hold for typical pages. They are scaled so that noise neither shrinks
@@ -103,7 +115,7 @@ mod tests {
     }
 
     fn rates(link: f64) -> Rates {
-        Rates { link, host: 500e6, packing: 200e6 }
+        Rates { link, host: 500e6, passing: 500e6, packing: 200e6 }
     }
 
     #[test]
@@ -121,8 +133,15 @@ mod tests {
         let pass = pass(1600.0);
         let mixes = [1e6, 100e6, 1e9].map(|link| pass.mix(LADDER, rates(link)));
         assert_eq!(mixes.map(|mix| mix.rung), [Some(Rung::Zstd9), None, Some(Rung::Raw)]);
-        let hosts = pass.host_seconds(&mixes[1], rates(100e6));
+        let hosts = pass.cpu_seconds(&mixes[1], rates(100e6));
         assert!((mixes[1].bytes / 100e6 - hosts).abs() < 1e-6, "{mixes:?}");
+    }
+
+    #[test]
+    fn idle_cores_compress_for_a_free_link_too() {
+        let many_cores = Rates { passing: 5e9, packing: 5e9, ..rates(1e10) };
+        assert_eq!(pass(1600.0).mix(LADDER, many_cores).rung, Some(Rung::Zstd1));
+        assert_eq!(pass(1600.0).mix(Rung::Raw..=Rung::Raw, many_cores).rung, Some(Rung::Raw));
     }
 
     #[test]

@@ -53,7 +53,12 @@ fn forecast_of(row: &Row) -> Forecast {
         only_rung: None,
         writes: Writes::fit(&[window(2, 96.0), window(10, 112.0)]).expect("two windows"),
     };
-    let rates = Rates { link: row.link_mbit / 8.0 * MB, host: HOST_RATE, packing: f64::INFINITY };
+    let rates = Rates {
+        link: row.link_mbit / 8.0 * MB,
+        host: HOST_RATE,
+        passing: HOST_RATE,
+        packing: f64::INFINITY,
+    };
     let options = MoveOptions { disruption: Disruption::Allow, ..MoveOptions::default() };
     forecast(&guest, rates, &options)
 }

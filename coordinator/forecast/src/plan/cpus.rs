@@ -18,6 +18,8 @@ const PER_ZERO_PAGE: f64 = 0.025;
 const PER_MIGRATION: f64 = 13_000.0;
 /// What source and target spend on a page that is packed with zstd at level 1.
 const PER_PACKED_PAGE: [f64; 2] = [0.56, 0.21];
+/// A pipeline packs on so many cores at a time.
+const PACKERS: f64 = 4.0;
 /// On busy cores, the scheduler gives a host's migrations the share of so many VMs.
 const WEIGHT: f64 = 1.0;
 
@@ -28,6 +30,8 @@ enum Machine {
     Kernel(u32),
     /// The quota of a host's agent.
     Agent(HostName),
+    /// The cores on which one migration packs at a time, by its number.
+    Session(usize),
 }
 
 /// The machines whose CPUs a plan uses.
@@ -74,7 +78,7 @@ impl Machines {
         let mut charges: BTreeMap<usize, Charge> = BTreeMap::new();
         for (side, host) in hosts.into_iter().enumerate() {
             let Some(cpus) = known.cpus(host) else { continue };
-            let per_byte = f64::from(cpus.page_ns) / 1e9 / page;
+            let per_byte = per_byte(&cpus);
             let kernel = (Machine::Kernel(cpus.kernel), available(&cpus), in_agent + in_qemu);
             let quota =
                 cpus.agent_cores.map(|cores| (Machine::Agent(host.clone()), cores, in_agent));
@@ -90,6 +94,21 @@ impl Machines {
         charges
     }
 
+    /// What a migration with so many pipelines takes of the cores on which they pack; none if its
+    /// source has no more than these.
+    pub fn charge_session(
+        &mut self,
+        vm: usize,
+        host: &HostName,
+        cpus: &Cpus,
+        pipelines: u32,
+    ) -> Option<(usize, Charge)> {
+        let cores = Some(PACKERS * f64::from(pipelines)).filter(|it| *it < available(cpus))?;
+        let number = self.number(Machine::Session(vm), cores);
+        self.users[number] = (1, [(host.clone(), 0)].into());
+        Some((number, Charge { passing: 0.0, packing: PER_PACKED_PAGE[0] * per_byte(cpus) }))
+    }
+
     fn number(&mut self, machine: Machine, cores: f64) -> usize {
         *self.numbers.entry(machine).or_insert_with(|| {
             self.cores.push(cores);
@@ -98,9 +117,9 @@ impl Machines {
         })
     }
 
-    /// The cores of each machine that one migration gets while others are under way, of which there
-    /// are `together` at most.
-    pub fn shares(&self, survey: &Survey, together: usize) -> Vec<f64> {
+    /// The cores of each machine that one migration gets while others are under way.
+    pub fn shares(&self, survey: &Survey) -> Vec<f64> {
+        let together = survey.together();
         let places = [survey.limits.outgoing_per_host, survey.limits.incoming_per_host];
         let machines = self.cores.iter().zip(&self.users);
         let shares = machines.map(|(cores, (migrations, hosts))| {
@@ -109,6 +128,11 @@ impl Machines {
         });
         shares.collect()
     }
+}
+
+/// [`Cpus::page_ns`] in seconds for each byte.
+fn per_byte(cpus: &Cpus) -> f64 {
+    f64::from(cpus.page_ns) / 1e9 / PAGE_SIZE as f64
 }
 
 fn available(cpus: &Cpus) -> f64 {
@@ -120,7 +144,7 @@ fn available(cpus: &Cpus) -> f64 {
 pub(super) fn packing_rate(survey: &Survey, source: &Cpus) -> f64 {
     let moves = (survey.limits.outgoing_per_host.max(1) as usize).min(survey.leaving.len().max(1));
     let cores = available(source).min(source.agent_cores.unwrap_or(f64::INFINITY)) / moves as f64;
-    cores * PAGE_SIZE as f64 * 1e9 / (PER_PACKED_PAGE[0] * f64::from(source.page_ns))
+    cores.min(PACKERS) / (PER_PACKED_PAGE[0] * per_byte(source))
 }
 
 /// Lets every host be as fast as the largest one that has reported its cores. Smaller ones are then

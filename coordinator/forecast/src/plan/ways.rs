@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_dedup_index::Estimate;
 use rackferry_fleet::{Dedup, HostName, Leaving, LinkDirection, Manner, RackName, Survey};
+use rackferry_migrator_protocol::session::pipelines;
 use rackferry_planner::{Problem, Solution};
 
 use super::choose::rate;
@@ -67,7 +68,7 @@ impl Ways {
             survey.rooms.iter().map(|(rack, room)| (&room.host, rack)).collect();
         let lanes: Vec<LinkDirection> = survey.lanes.keys().cloned().collect();
         let mut machines = Machines::default();
-        let mut charges = Vec::new();
+        let mut charges: Vec<BTreeMap<usize, Charge>> = Vec::new();
         let pairs = survey.leaving.iter().zip(&solution.hosts);
         let jobs = pairs.clone().zip(&problem.vms).map(|((one, target), vm)| {
             let filled = filled_bytes(vm, known);
@@ -97,9 +98,7 @@ impl Ways {
         });
         let jobs: Vec<Job> = jobs.collect();
         let stays_in_rack = pairs.clone().map(|(one, target)| one.rack == *racks[target]).collect();
-        let together = survey.together();
-        let shares = machines.shares(survey, together);
-        let together = together as f64;
+        let together = survey.together() as f64;
         // The migrations under way are spread over the lanes as all of them are.
         let mut used: BTreeMap<&LinkDirection, f64> = BTreeMap::new();
         for &(lane, part) in jobs.iter().flat_map(|job| &job.lanes) {
@@ -108,7 +107,13 @@ impl Ways {
         let users = |lane: &LinkDirection, part: f64| used[lane].max(part);
         let link =
             |(one, target): (&Leaving, _)| link_rate(survey, &one.rack, racks[target], users);
-        let links = pairs.map(link).collect();
+        let links: Vec<f64> = pairs.map(link).collect();
+        for (vm, one) in survey.leaving.iter().enumerate() {
+            let Some(cpus) = known.cpus(&one.source) else { continue };
+            let count = pipelines::of_vm(one.demand.memory_bytes, cpus.cores, links[vm]);
+            charges[vm].extend(machines.charge_session(vm, &one.source, &cpus, count));
+        }
+        let shares = machines.shares(survey);
         let rates = lanes.iter().map(|lane| rate(survey, lane)).collect();
         let site = Site {
             lanes: rates,
@@ -127,10 +132,12 @@ impl Ways {
             let charges = self.charges[vm].iter();
             charges.map(|(machine, it)| seconds(it) / self.shares[*machine]).reduce(f64::max)
         };
-        let by_cpus = slowest(|it| it.passing).map_or(job.rate, |all| job.guest_bytes / all);
+        let most = job.rate.min(self.site.host_rate / moves);
+        let passing = slowest(|it| it.passing).map_or(most, |all| job.guest_bytes / all);
         Rates {
             link: self.links[vm],
-            host: job.rate.min(self.site.host_rate / moves).min(by_cpus),
+            host: most.min(passing),
+            passing,
             packing: slowest(|it| it.packing).map_or(PACKING_RATE, f64::recip),
         }
     }
