@@ -150,9 +150,11 @@ impl Share {
     }
 }
 
-/// In another slice, a lower weight would give way to other services, and not to VMs.
+/// In another slice, a lower weight would give way to other services, and not to VMs. A scope is
+/// a container, whose VMs would be lowered too.
 fn is_beside_vms(group: &Path) -> bool {
-    group.parent().is_some_and(|slice| slice.ends_with("machine.slice"))
+    group.extension().is_some_and(|kind| kind == "service")
+        && group.parent().is_some_and(|slice| slice.ends_with("machine.slice"))
 }
 
 #[cfg(test)]
@@ -187,7 +189,8 @@ mod tests {
 
     #[test]
     fn only_a_service_beside_the_vms_is_lowered() {
-        let groups = ["/g/machine.slice/a.service", "/g/system.slice/a.service"];
-        assert_eq!(groups.map(|group| is_beside_vms(Path::new(group))), [true, false]);
+        let groups =
+            ["/g/machine.slice/a.service", "/g/system.slice/a.service", "/g/machine.slice/a.scope"];
+        assert_eq!(groups.map(|group| is_beside_vms(Path::new(group))), [true, false, false]);
     }
 }

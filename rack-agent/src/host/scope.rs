@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rackferry_hook::oom;
 use rackferry_migrator::channel::Channel;
+use rackferry_migrator::precedence::Need;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -18,6 +19,8 @@ const CALL: &str = "call org.freedesktop.systemd1 /org/freedesktop/systemd1 \
                     org.freedesktop.systemd1.Manager StartTransientUnit ssa(sv)a(sa(sv))";
 const LIMIT: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// The agent looks so often whether a VM that has stayed in its service still lives.
+const LOOK_AT_STAYER: Duration = Duration::from_secs(5);
 /// All VMs are adopted at once, and the bus limits the connections of a user.
 static CALLS: Semaphore = Semaphore::const_new(16);
 
@@ -29,6 +32,14 @@ pub async fn for_vm(name: &str, pid: u32) {
     }
     if let Err(error) = enter(&format!("rackferry-vm-{name}-{pid}.scope"), pid).await {
         report(Fallback::NoScope, name, pid, &error);
+        // This guest shares the service's CPU weight, which no copy may lower therefore.
+        let need = Need::urgent();
+        tokio::spawn(async move {
+            while Process::of(pid).may_live() {
+                sleep(LOOK_AT_STAYER).await;
+            }
+            drop(need);
+        });
     }
 }
 
