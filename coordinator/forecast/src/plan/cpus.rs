@@ -11,13 +11,15 @@ use crate::Measurements;
 
 // What each of a migration's two hosts spends in QEMU, agent and kernel, in multiples of
 // `Cpus::page_ns`. docs/internals/planning.md says what these were fitted to.
-const PER_PAGE: f64 = 0.24;
-const PER_HASHED_PAGE: f64 = 0.1;
-const PER_DISK_BLOCK: f64 = 0.4;
+const PER_PAGE: f64 = 0.32;
+const PER_HASHED_PAGE: f64 = 0.12;
+const PER_DISK_BLOCK: f64 = 1.2;
 const PER_ZERO_PAGE: f64 = 0.025;
-const PER_MIGRATION: f64 = 13_000.0;
+const PER_MIGRATION: f64 = 27_000.0;
 /// What source and target spend on a page that is packed with zstd at level 1.
 const PER_PACKED_PAGE: [f64; 2] = [0.56, 0.21];
+/// What they spend on a page that the target takes from its rack.
+const PER_REFERENCE: [f64; 2] = [0.0, 0.5];
 /// A pipeline packs on so many cores at a time.
 const PACKERS: f64 = 4.0;
 /// On busy cores, the scheduler gives a host's migrations the share of so many VMs.
@@ -47,6 +49,8 @@ pub(super) struct Machines {
 /// The bytes that a migration passes through its hosts.
 pub(super) struct Work {
     pub filled: f64,
+    /// The part of `filled` that the target takes from its rack.
+    pub referenced: f64,
     pub zeros: f64,
     pub disks: f64,
     pub is_hashed: bool,
@@ -79,6 +83,7 @@ impl Machines {
         for (side, host) in hosts.into_iter().enumerate() {
             let Some(cpus) = known.cpus(host) else { continue };
             let per_byte = per_byte(&cpus);
+            let in_agent = in_agent + work.referenced * PER_REFERENCE[side];
             let kernel = (Machine::Kernel(cpus.kernel), available(&cpus), in_agent + in_qemu);
             let quota =
                 cpus.agent_cores.map(|cores| (Machine::Agent(host.clone()), cores, in_agent));

@@ -150,10 +150,10 @@ impl PlanForecast {
         calibration: &Calibration<Class>,
     ) -> Self {
         let survey = &*as_routed(survey, solution);
-        let mut ways = Ways::new(survey, known, problem, solution);
         let costs = problem.vms.iter().zip(&solution.costs);
         let parts: Vec<_> = costs.map(|(vm, cost)| Parts::new(vm, cost.as_ref(), known)).collect();
         let guests = guests::guests(survey, known, &parts, solution);
+        let mut ways = Ways::new(survey, known, problem, solution, &guests);
         let pack =
             |(vm, one): (usize, &Leaving)| ways.pack(vm, &guests[vm], &parts[vm], &one.manner);
         let rungs = survey.leaving.iter().enumerate().map(pack);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rackferry_dedup_index::Estimate;
+use rackferry_dedup_index::{Estimate, PAGE_SIZE};
 use rackferry_fleet::{Dedup, HostName, Leaving, LinkDirection, Manner, RackName, Survey};
 use rackferry_migrator_protocol::session::pipelines;
 use rackferry_planner::{Problem, Solution};
@@ -62,6 +62,7 @@ impl Ways {
         known: &impl Measurements,
         problem: &Problem,
         solution: &Solution,
+        guests: &[Guest],
     ) -> Self {
         let mut hosts: BTreeMap<&HostName, usize> = BTreeMap::new();
         let racks: BTreeMap<&HostName, _> =
@@ -70,32 +71,36 @@ impl Ways {
         let mut machines = Machines::default();
         let mut charges: Vec<BTreeMap<usize, Charge>> = Vec::new();
         let pairs = survey.leaving.iter().zip(&solution.hosts);
-        let jobs = pairs.clone().zip(&problem.vms).map(|((one, target), vm)| {
-            let filled = filled_bytes(vm, known);
-            let zeros = one.demand.memory_bytes as f64 - filled;
-            let is_hashed = one.manner.options.dedup != Dedup::Off;
-            let work = Work { filled, zeros, disks: one.disk_bytes as f64, is_hashed };
-            charges.push(machines.charge([&one.source, target], known, &work));
-            let cores = known.cpus(&one.source).map_or(survey.cores, |cpus| cpus.cores);
-            let mut number = |host| {
-                let next = hosts.len();
-                *hosts.entry(host).or_insert(next)
-            };
-            let route = survey.routes.get(&(one.rack.clone(), racks[target].clone()));
-            let lane = |(lane, part): (&LinkDirection, &f64)| {
-                Some((lanes.binary_search(lane).ok()?, *part))
-            };
-            Job {
-                source: number(&one.source),
-                target: number(target),
-                lanes: route.into_iter().flatten().filter_map(lane).collect(),
-                core_bytes: 0.0,
-                guest_bytes: (one.demand.memory_bytes + one.disk_bytes) as f64,
-                cpu: Vec::new(),
-                rate: vm_rate(one.demand.memory_bytes, cores),
-                fixed_seconds: FIXED_SECONDS,
-            }
-        });
+        let jobs =
+            pairs.clone().zip(&problem.vms).zip(guests).map(|(((one, target), vm), guest)| {
+                let filled = filled_bytes(vm, known);
+                let zeros = one.demand.memory_bytes as f64 - filled;
+                let is_hashed = one.manner.options.dedup != Dedup::Off;
+                let references = if is_hashed { guest.references } else { 0.0 };
+                let referenced = (references * PAGE_SIZE as f64).min(filled);
+                let work =
+                    Work { filled, referenced, zeros, disks: one.disk_bytes as f64, is_hashed };
+                charges.push(machines.charge([&one.source, target], known, &work));
+                let cores = known.cpus(&one.source).map_or(survey.cores, |cpus| cpus.cores);
+                let mut number = |host| {
+                    let next = hosts.len();
+                    *hosts.entry(host).or_insert(next)
+                };
+                let route = survey.routes.get(&(one.rack.clone(), racks[target].clone()));
+                let lane = |(lane, part): (&LinkDirection, &f64)| {
+                    Some((lanes.binary_search(lane).ok()?, *part))
+                };
+                Job {
+                    source: number(&one.source),
+                    target: number(target),
+                    lanes: route.into_iter().flatten().filter_map(lane).collect(),
+                    core_bytes: 0.0,
+                    guest_bytes: (one.demand.memory_bytes + one.disk_bytes) as f64,
+                    cpu: Vec::new(),
+                    rate: vm_rate(one.demand.memory_bytes, cores),
+                    fixed_seconds: FIXED_SECONDS,
+                }
+            });
         let jobs: Vec<Job> = jobs.collect();
         let stays_in_rack = pairs.clone().map(|(one, target)| one.rack == *racks[target]).collect();
         let together = survey.together() as f64;
