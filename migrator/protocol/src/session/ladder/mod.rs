@@ -19,6 +19,9 @@ const TICK: Duration = Duration::from_millis(100);
 const TICK_PAGES: usize = 256;
 /// The part of the sums that is kept from one step to the next.
 const REMEMBERED: f64 = 0.4;
+/// The same for what compression has shown of the CPUs. If that faded as fast, a ladder on the raw
+/// rung would take full CPUs for idle ones every few steps.
+const CROWDING_REMEMBERED: f64 = 0.9;
 /// One step changes the CPU time for a page by about this part at most.
 const STEP: f64 = 0.18;
 /// What a page costs both hosts beside its packing, in the unit of [`Rung::cost`].
@@ -160,8 +163,8 @@ impl Ladder {
         let cost = (BASE_COST + self.cost) * (STEP * pull * pull.abs()).exp() - BASE_COST;
         let top = if is_free && link < spare { FREE_RUNG } else { Rung::Zstd9 };
         self.cost = cost.clamp(Rung::Raw.cost(), top.cost());
-        let [link, cpu, supply, compressing, preempted] =
-            [link, cpu, supply, compressing, preempted].map(|sum| sum * REMEMBERED);
+        let [link, cpu, supply] = [link, cpu, supply].map(|sum| sum * REMEMBERED);
+        let [compressing, preempted] = [compressing, preempted].map(|it| it * CROWDING_REMEMBERED);
         self.sums = Sums { link, cpu, supply, compressing, preempted };
     }
 

@@ -96,6 +96,21 @@ fn a_position_mixes_its_two_rungs_evenly() {
     assert_eq!([top.rung(), top.pick(), top.pick()], [Zstd9; 3]);
 }
 
+/// The figures are those of four real guests on two cores and a free link.
+#[test]
+fn full_cpus_are_seldom_tried_again() {
+    let (mut ladder, ms) = (Ladder::at(0.0), Duration::from_millis);
+    let is_packed = |number: &u32| {
+        let is_packed = ladder.pick() != Rung::Raw;
+        let compression = is_packed.then_some((ms(12), ms(4)));
+        let waits = Spent { pages: 255, passed: ms(36), window_full: ms(15), ..Spent::default() };
+        ladder.note(ms(18) * *number, &Spent { compression, ..waits });
+        is_packed
+    };
+    let packed = (0..2000).filter(is_packed).count();
+    assert!((1..60).contains(&packed), "{packed} of 2000 batches");
+}
+
 #[test]
 fn one_stall_is_soon_forgotten() {
     let (mut ladder, mut now, mut highest) = (Ladder::at(0.0), Duration::ZERO, Rung::Raw);
