@@ -242,14 +242,17 @@ pub(crate) fn cpu_of_threads(pid: u32) -> Vec<(u32, Duration)> {
 
 /// Every process that a lab named `prefix` started, or one of their children, wherever it is now.
 pub fn marked(prefix: &str) -> Result<Vec<(Pid, String)>> {
-    let found = marked_but(prefix, &[])?.into_iter();
+    let found = marked_among(prefix, |_| true)?.into_iter();
     found
         .map(|(pid, name)| Ok((Pid::from_raw(pid).context("no process has the number 0")?, name)))
         .collect()
 }
 
-/// As [`marked`], leaving out those whose (sorted) numbers are known.
-pub(crate) fn marked_but(prefix: &str, known: &[i32]) -> Result<Vec<(i32, String)>> {
+/// As [`marked`], but only among some numbers: reading the environments of all takes long.
+pub(crate) fn marked_among(
+    prefix: &str,
+    mut is_wanted: impl FnMut(i32) -> bool,
+) -> Result<Vec<(i32, String)>> {
     let mark = format!("{MARK}={prefix}");
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
@@ -257,7 +260,7 @@ pub(crate) fn marked_but(prefix: &str, known: &[i32]) -> Result<Vec<(i32, String
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        if known.binary_search(&pid).is_ok() {
+        if !is_wanted(pid) {
             continue;
         }
         // A process may end while we look at it.

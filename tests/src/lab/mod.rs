@@ -82,6 +82,13 @@ impl Lab {
         Ok(lab)
     }
 
+    /// For guests that have no heartbeats. Looking for their serial lines would take CPU time from a
+    /// benchmark.
+    pub fn without_heartbeats(mut self) -> Result<Self> {
+        self.heartbeats = Some(Heartbeats::listen(&[])?);
+        Ok(self)
+    }
+
     /// Ends the lab, and fails if anything of it is left.
     pub fn down(self) -> Result<()> {
         // A lab that waits for this one must not come up, and be counted.

@@ -54,7 +54,7 @@ pub fn migrate(site: &Site<'_>, to: &Libvirt<'_>) -> Result<()> {
 }
 
 pub fn run(method: Method, gib: u64) -> Result<Figures> {
-    let lab = Lab::up(&Topology::of(1))?;
+    let lab = Lab::up(&Topology::of(1))?.without_heartbeats()?;
     libvirt::certify(&lab)?;
     // The agent checks for room. A tmpfs can offer more than the machine has.
     let mount = || bare::SmallStorage::mount(&lab, lab.host("b", 1), gib << 11);

@@ -1,6 +1,6 @@
 //! CPU and memory of a run, sampled from /proc, for every method in the same way.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::hint::black_box;
 use std::sync::Arc;
@@ -120,15 +120,21 @@ struct One {
 #[derive(Debug, Default)]
 struct Watched {
     all: BTreeMap<i32, One>,
+    /// The processes of this machine at the start of the count. None of them changes its kind.
+    old: BTreeSet<i32>,
     agent_memory_peak: u64,
     agents_memory_peak: u64,
 }
 
 impl Watched {
     fn look_for_more(&mut self, prefix: &str, first: bool) -> Result<()> {
-        let known: Vec<i32> =
-            self.all.iter().filter(|(_, one)| one.kind != Kind::Other).map(|(&p, _)| p).collect();
-        for (pid, name) in procs::marked_but(prefix, &known)? {
+        // The sampler shares the CPUs with what it measures, so it reads as little as it can.
+        let is_wanted = |pid: i32| {
+            let is_new = if first { self.old.insert(pid) } else { !self.old.contains(&pid) };
+            is_new && !self.all.contains_key(&pid) && kind_of(pid) != Kind::Other
+        };
+        let found = procs::marked_among(prefix, is_wanted)?;
+        for (pid, name) in found.into_iter().filter(|(_, name)| kind(name) != Kind::Other) {
             let kind = kind(&name);
             let mut one = One { kind, ..One::default() };
             one.sample(pid);
@@ -174,8 +180,7 @@ impl One {
     fn sample(&mut self, pid: i32) {
         // A QEMU bears its agent's name until it has replaced the agent's program in the new
         // process.
-        let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        if self.kind == Kind::Agent && kind(name.trim()) == Kind::Qemu {
+        if self.kind == Kind::Agent && kind_of(pid) == Kind::Qemu {
             *self = Self { kind: Kind::Qemu, now: Duration::ZERO, ..std::mem::take(self) };
         }
         if self.kind == Kind::Qemu && self.vcpus.is_empty() {
@@ -190,6 +195,10 @@ impl One {
             self.now = self.now.max(all.saturating_sub(guest));
         }
     }
+}
+
+fn kind_of(pid: i32) -> Kind {
+    kind(fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim())
 }
 
 /// By the name the kernel keeps: 15 characters.

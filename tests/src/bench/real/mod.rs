@@ -77,7 +77,7 @@ impl Case {
 
 /// Moves the guests of so many tenants, whose base images are public.
 pub fn of_tenants(case: &Case, disks: Disks, tenants: usize) -> Result<Figures> {
-    let lab = Lab::up(&Topology::of(HOSTS))?;
+    let lab = Lab::up(&Topology::of(HOSTS))?.without_heartbeats()?;
     let hosts = Hosts::start(&lab, disks)?;
     let site = hosts.public_site(&case.guests)?;
     let vms: Vec<_> = case.names().into_iter().zip((0..tenants).cycle()).collect();
@@ -92,7 +92,7 @@ pub fn of_tenants(case: &Case, disks: Disks, tenants: usize) -> Result<Figures> 
 /// Evacuates rack `a`, which keeps its images, and restores it after so long. Returns the bytes of
 /// the way back.
 pub fn way_back(case: &Case, away: Duration) -> Result<u64> {
-    let lab = Lab::up(&Topology::of(HOSTS))?;
+    let lab = Lab::up(&Topology::of(HOSTS))?.without_heartbeats()?;
     let hosts = Hosts::start(&lab, Disks::Local)?;
     let running = Running::start(&hosts, case)?;
     let agent = ["libvirt.left_mib = 16384\n", ""];
@@ -143,7 +143,7 @@ pub fn series(
     half_speed: bool,
     progress: impl Fn(&Figures),
 ) -> Result<Vec<Figures>> {
-    let lab = Lab::up(&Topology::of(HOSTS))?;
+    let lab = Lab::up(&Topology::of(HOSTS))?.without_heartbeats()?;
     let hosts = Hosts::start(&lab, Disks::Shared)?;
     // They are dropped after the site.
     let mut quotas = Vec::new();

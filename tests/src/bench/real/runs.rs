@@ -50,7 +50,7 @@ pub fn run_all(
     let mut left = runs.iter().peekable();
     while let Some(disks) = left.peek().map(|run| run.disks) {
         let mut began = Instant::now();
-        let lab = Lab::up(&Topology::of(HOSTS))?;
+        let lab = Lab::up(&Topology::of(HOSTS))?.without_heartbeats()?;
         let hosts = Hosts::start(&lab, disks)?.with_log(extras.log.as_deref());
         while let Some(run) = left.next_if(|run| run.disks == disks) {
             let (name, measured) = (run.name(), run.measure(&hosts, extras));
