@@ -28,12 +28,11 @@ use rackferry_migrator_protocol::frame::{Ack, Feature, FromSource, FromTarget, P
 use rackferry_model::session;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use crate::conn::{FrameWriter, Framed, PageWrite};
-use crate::limits::PENDING_RETRY;
 use crate::precedence::Need;
 use crate::rack::{ARRIVING, Fetched, PRESENT, Rack};
 use crate::stats::{Counters, timed};
@@ -137,13 +136,14 @@ impl Receiver {
         if std::mem::take(&mut self.is_stalled) {
             return Ready::Lost("the source does not read".into());
         }
+        let pause = self.applier.wanted.pause(Instant::now());
         tokio::select! {
             Some(frame) = self.frames.next(), if takes_frames => {
                 frame.map_or_else(Ready::Lost, Ready::Frame)
             }
             Some(fetched) = self.fetches.next() => Ready::Fetched(fetched),
             Some(present) = self.questions.next() => Ready::Answered(present),
-            _ = timeout(PENDING_RETRY, self.applier.inbox.filled()),
+            _ = timeout(pause, self.applier.inbox.filled()),
                 if !self.applier.wanted.is_idle() => Ready::Retry,
             else => pending().await,
         }

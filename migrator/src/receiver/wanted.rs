@@ -2,8 +2,7 @@
 //!
 //! Thousands may wait for a busy holder, so no call visits more of them than it returns.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use rackferry_dedup_index::{Digest, DigestBuildHasher};
@@ -16,6 +15,8 @@ use crate::limits::{FETCH_TIMEOUT, PENDING_RETRY, PENDING_TIMEOUT};
 
 /// Pause before a session looks for a block that its host is loading. Most come sooner, unasked.
 pub(super) const LOAD_RETRY: Duration = Duration::from_millis(16);
+/// The pause doubles up to this.
+const LOAD_RETRY_MAX: Duration = Duration::from_millis(256);
 
 /// Seldom more than one.
 type Waiters = SmallVec<[(PageId, ReferenceId); 1]>;
@@ -43,16 +44,25 @@ impl Entry {
 struct Queue {
     /// Never asked for, each with the time at which it was added.
     new: VecDeque<(Instant, Digest)>,
-    /// The host expects them: each with the time of the next attempt, and its turn. The turns keep
-    /// neighbouring pages together, so that they are read and placed in runs.
-    again: BinaryHeap<Reverse<(Instant, u64, Digest)>>,
-    turns: u64,
+    /// The host expects them: by the time of the next attempt, and then in their order, so that
+    /// neighbouring pages are read and placed in runs. No list is empty.
+    again: BTreeMap<Instant, VecDeque<Digest>>,
 }
 
 impl Queue {
     fn ask_again(&mut self, due: Instant, digest: Digest) {
-        self.turns += 1;
-        self.again.push(Reverse((due, self.turns, digest)));
+        self.again.entry(due).or_default().push_back(digest);
+    }
+
+    fn pop_due(&mut self, now: Instant) -> Option<Digest> {
+        let Some(mut first) = self.again.first_entry().filter(|it| *it.key() <= now) else {
+            return self.new.pop_front().map(|(_, digest)| digest);
+        };
+        let digest = first.get_mut().pop_front();
+        if first.get().is_empty() {
+            first.remove();
+        }
+        digest
     }
 }
 
@@ -102,12 +112,21 @@ impl Wanted {
 
     /// The holder is expecting it: look again soon. True if that has gone on for too long.
     pub fn pending(&mut self, digest: &Digest, now: Instant) -> bool {
+        self.retry(digest, now, |waited| PENDING_RETRY.max(waited / 4))
+    }
+
+    /// Like [`Self::pending`], for a block that this host is loading.
+    pub fn loading(&mut self, digest: &Digest, now: Instant) -> bool {
+        self.retry(digest, now, |waited| waited.clamp(LOAD_RETRY, LOAD_RETRY_MAX))
+    }
+
+    fn retry(&mut self, digest: &Digest, now: Instant, pause: fn(Duration) -> Duration) -> bool {
         let Some(entry) = self.entries.get_mut(digest) else { return false };
         if now - entry.since > PENDING_TIMEOUT {
             return true;
         }
         // The longer it has taken, the less often it is looked for.
-        let due = now + PENDING_RETRY.max((now - entry.since) / 4);
+        let due = now + pause(now - entry.since);
         entry.is_queued = true;
         self.queues.entry(entry.holder.host).or_default().ask_again(due, *digest);
         false
@@ -127,18 +146,14 @@ impl Wanted {
 
     /// At `most` so many contents that a host is to be asked for, each with its session there.
     pub fn take_due(&mut self, host: u32, most: usize, now: Instant) -> Vec<(Digest, u64)> {
-        self.dequeue(host, most, |Queue { new, again, .. }| match again.peek() {
-            Some(Reverse((due, ..))) if *due <= now => {
-                again.pop().map(|Reverse((due, _, digest))| (due, digest))
-            }
-            _ => new.pop_front(),
-        })
+        self.dequeue(host, most, |queue| queue.pop_due(now))
     }
 
     /// Those that have waited for their first turn for as long as an answer may take.
     pub fn take_overdue(&mut self, host: u32, now: Instant) -> Vec<(Digest, u64)> {
         self.dequeue(host, usize::MAX, |queue| {
-            queue.new.pop_front_if(|(since, _)| now - *since >= FETCH_TIMEOUT)
+            let overdue = queue.new.pop_front_if(|(since, _)| now - *since >= FETCH_TIMEOUT);
+            overdue.map(|(_, digest)| digest)
         })
     }
 
@@ -146,10 +161,10 @@ impl Wanted {
         &mut self,
         host: u32,
         most: usize,
-        next: impl Fn(&mut Queue) -> Option<(Instant, Digest)>,
+        next: impl Fn(&mut Queue) -> Option<Digest>,
     ) -> Vec<(Digest, u64)> {
         let Some(queue) = self.queues.get_mut(&host) else { return Vec::new() };
-        let open = std::iter::from_fn(|| next(queue)).filter_map(|(_, digest)| {
+        let open = std::iter::from_fn(|| next(queue)).filter_map(|digest| {
             let entry = self.entries.get_mut(&digest).filter(|entry| entry.holder.host == host)?;
             std::mem::take(&mut entry.is_queued).then_some((digest, entry.holder.session))
         });
@@ -158,6 +173,15 @@ impl Wanted {
             self.queues.remove(&host);
         }
         taken
+    }
+
+    /// How long a session may sleep before its next look, unless it is [idle](Self::is_idle).
+    pub fn pause(&self, now: Instant) -> Duration {
+        let due = |queue: &Queue| match queue.again.first_key_value() {
+            Some((due, _)) if queue.new.is_empty() => due.saturating_duration_since(now),
+            _ => Duration::ZERO,
+        };
+        self.queues.values().map(due).min().unwrap_or_default().max(PENDING_RETRY)
     }
 
     /// Nothing has to be looked for, now or later.
@@ -203,5 +227,21 @@ mod tests {
         assert_eq!(wanted.take_due(1, 9, now + LOAD_RETRY), asked);
         assert!(asked.iter().all(|(digest, _)| !wanted.pending(digest, now)));
         assert_eq!(wanted.take_due(1, 9, now + PENDING_RETRY), asked);
+    }
+
+    #[test]
+    fn a_slow_load_wakes_its_session_seldom_until_the_source_is_asked() {
+        let (mut wanted, began) = (Wanted::default(), Instant::now());
+        let digest = Digest([1; 16]);
+        wanted.expect_load(digest, Holder { host: 1, session: 7 }, began);
+        let (mut now, mut looks) = (began, Vec::new());
+        while !wanted.is_idle() {
+            now += wanted.pause(now);
+            looks.push((now - began).as_millis());
+            assert_eq!(wanted.take_due(1, 9, now), [(digest, 7)]);
+            assert_eq!(wanted.loading(&digest, now), now - began > PENDING_TIMEOUT);
+        }
+        assert_eq!(looks[..7], [16, 32, 64, 128, 256, 512, 768]);
+        assert_eq!(looks.last(), Some(&3072));
     }
 }

@@ -291,7 +291,7 @@ impl Applier {
         for ((digest, session), state) in due.iter().zip(reader.states()) {
             let lost = match state {
                 Found::Here => false,
-                Found::Coming => self.wanted.pending(digest, now),
+                Found::Coming => self.wanted.loading(digest, now),
                 Found::Gone => true,
                 Found::Unknown => !self.rack.expects(*session) || self.wanted.pending(digest, now),
             };
