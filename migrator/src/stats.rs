@@ -1,9 +1,10 @@
 //! Counters of a session: bytes by kind and CPU time by stage.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::PAGE_SIZE;
 use rustix::time::{ClockId, clock_gettime};
@@ -190,6 +191,15 @@ counters! {
     output_task,
 }
 
+/// A thread is taken to have run all the time for so long after its clock was read. That clock
+/// costs a system call, and the timers of tasks and of their stages begin and end together.
+const RUNS_ON: Duration = Duration::from_micros(20);
+
+thread_local! {
+    /// When this thread last read its clock, and what that said.
+    static LAST_READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
+}
+
 /// CPU time of a thread at some moment, nanoseconds. What other work takes from the machine does
 /// not show in it.
 #[derive(Debug, Clone, Copy)]
@@ -198,8 +208,14 @@ pub struct CpuMoment(u64);
 impl CpuMoment {
     /// The running thread's.
     pub fn now() -> Self {
+        let last = LAST_READING.get().map(|(at, nanos)| (at.elapsed(), nanos));
+        if let Some((passed, nanos)) = last.filter(|(passed, _)| *passed < RUNS_ON) {
+            return Self(nanos + passed.as_nanos() as u64);
+        }
         let time = clock_gettime(ClockId::ThreadCPUTime);
-        Self(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
+        let nanos = time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64;
+        LAST_READING.set(Some((Instant::now(), nanos)));
+        Self(nanos)
     }
 
     /// CPU time of this thread since then.

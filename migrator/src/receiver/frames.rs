@@ -108,7 +108,8 @@ impl Frames {
         counters: Arc<Counters>,
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (frames, queue) = mpsc::channel(RECEIVED_FRAMES);
-        let (used, reuse) = mpsc::channel(RECEIVED_FRAMES);
+        // Besides those in the queue, one frame is being read and one is being handled.
+        let (used, reuse) = mpsc::channel(RECEIVED_FRAMES + 2);
         let idle = Arc::new(Mutex::new(Idle::new()));
         (
             Self { queue, next: InOrder::default(), used, idle: idle.clone() },
