@@ -15,6 +15,8 @@ const HOPED: f64 = 400e3;
 const UNREAD: u64 = 256 << 10;
 /// The end of the pass is far if a read of this size cannot bring it about.
 const FAR: usize = 256 << 10;
+/// No read is larger.
+const READ: f64 = (1 << 20) as f64;
 
 /// The backlog of one connection. `contents` are the guest bytes of pages that are not zero, and
 /// `wire` is what they take on the link.
@@ -72,8 +74,11 @@ impl ReadAhead {
     /// How many bytes may be read now, if any. The `rest` of the pass has so many bytes in the
     /// stream if all its pages are zero.
     pub fn room(&self, rest: u64) -> Option<usize> {
+        // A read waits until a third of the limit is free. The part that is for the round trips of
+        // a long link is not kept free for more than one read, or the link would stand idle.
         let third = |limit: f64, used: usize| {
-            (used as f64 <= limit * 2.0 / 3.0).then_some((limit / 3.0) as usize)
+            let free = (limit / 3.0).min(READ.max(limit / 3.0 * self.part_of_span(self.time)));
+            (used as f64 <= limit - free).then_some(free as usize)
         };
         let expected =
             third(self.carried_contents.max(LEAST), self.unsent_contents + self.flying_contents);
@@ -100,6 +105,17 @@ mod tests {
             ahead.read(8 << 20);
             assert_eq!([UNREAD + (1 << 20), UNREAD].map(|rest| ahead.room(rest)), [far, None]);
         }
+    }
+
+    #[test]
+    fn only_a_long_link_reads_while_less_than_a_third_of_its_backlog_is_free() {
+        let room = |round_trip_ms| {
+            let mut ahead = ReadAhead::new(300, false);
+            ahead.received(9 << 20, 9 << 20, Duration::ZERO, Duration::from_millis(round_trip_ms));
+            ahead.read(7 << 20);
+            ahead.room(0)
+        };
+        assert_eq!([1, 100].map(room), [None, Some(1 << 20)]);
     }
 
     #[test]

@@ -108,12 +108,13 @@ impl Window {
     }
 
     /// The part of the window that is for a long link. Far from the stop it lets TCP double its
-    /// rate in every round trip, and covers the batch that has arrived in part. Near the stop the
-    /// rate may only grow by a quarter, because what the link does not take is a queue.
+    /// rate in every round trip although busy hosts answer late, and covers the batch that has
+    /// arrived in part. Near the stop the rate may only grow by a quarter, because what the link
+    /// does not take is a queue.
     fn on_link(&self) -> usize {
         match (self.is_long(), self.is_near_stop) {
             (false, _) => 0,
-            (true, false) => (2.0 * self.held) as usize + self.batch,
+            (true, false) => (3.0 * self.held) as usize + self.batch,
             (true, true) => (1.25 * self.held) as usize,
         }
     }
