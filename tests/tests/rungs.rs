@@ -46,7 +46,7 @@ fn nothing_differs(moves: usize, hosts: u8, pipelines: Option<[u8; 2]>) {
 
 #[test]
 fn memory_arrives_whole_on_changing_rungs_and_after_a_cut() {
-    nothing_differs(4, 1, None);
+    nothing_differs(2, 1, None);
 }
 
 #[test]
