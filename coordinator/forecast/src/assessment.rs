@@ -269,9 +269,10 @@ mod tests {
         assert_eq!((time.bottleneck, time.rung), (Bottleneck::Link, Some(Rung::Zstd9)));
     }
 
+    /// Two cores would be idle for a part of the time that QEMU needs for these half-empty VMs.
     #[test]
     fn only_hosts_with_cores_to_spare_compress_for_a_fast_link() {
-        let [many, few] = [64, 2].map(|cores| compare(10 * GBIT, |it| idle(it, cores)).rackferry);
+        let [many, few] = [64, 1].map(|cores| compare(10 * GBIT, |it| idle(it, cores)).rackferry);
         let sent = [&many.time, &few.time, &few.bytes].map(gib);
         assert!(sent[0] < 10.0 && sent[1] > 14.0 && sent[2] == 4.5, "{sent:?}");
     }
