@@ -204,7 +204,8 @@ impl Batch {
 
     /// Compresses the contents. If that `is_optional` and gains nothing, they stay as they are.
     fn compress(&mut self, buf: &PageBuf, method: Method, is_optional: bool) -> io::Result<Codec> {
-        let noise = method.noise(self.contents(buf));
+        // What differs in similar pages is never left out: `kept` takes it before the batch is sent.
+        let noise = method.noise(self.contents(buf).take(self.raw.len()));
         if is_optional && noise.pages() == self.sent() {
             return Ok(Codec::Plain);
         }

@@ -122,6 +122,23 @@ proptest! {
 }
 
 #[tokio::test]
+async fn a_change_that_looks_like_noise_is_sent_although_the_batch_has_given_it_away() {
+    let (mut ends, mut batch) = (Ends::new(), Batch::default());
+    let feeder = Feeder::new(Arc::default(), None, Arc::default());
+    let buf = feeder.unclaimed(|_| Ok::<_, ()>(Vec::new())).await.unwrap().buf;
+    let (changes, digest) = ([noise(3), noise(6), page(1)], Digest([1; Digest::LEN]));
+    for (at, change) in (0..).zip(&changes) {
+        let base = (digest, Holder { host: 1, session: SESSION });
+        assert!(batch.change((0, at), (0, digest), base, change));
+    }
+    batch.pack(&buf, None, (Packing::Always(Rung::Lz4), Some(Method::Lz4)), false).unwrap();
+    assert!(batch.kept(&buf).1.is_some());
+    let payload = batch.payload(&buf).concat();
+    ends.unpack(&payload).await.unwrap();
+    assert!(ends.contents.split(&BatchView::decode(&payload).unwrap()).1 == changes);
+}
+
+#[tokio::test]
 async fn each_rung_has_its_codec_and_only_low_ones_carry_digests() {
     let mut ends = Ends { is_direct: true, ..Ends::new() };
     let pages = Vec::from_iter((0..MAX_BATCH_PAGES as u32).map(page));
