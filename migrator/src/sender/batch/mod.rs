@@ -204,7 +204,7 @@ impl Batch {
 
     /// Compresses the contents. If that `is_optional` and gains nothing, they stay as they are.
     fn compress(&mut self, buf: &PageBuf, method: Method, is_optional: bool) -> io::Result<Codec> {
-        // What differs in similar pages is never left out: `kept` takes it before the batch is sent.
+        // Changes are never left out, because `kept` takes them before the batch is sent.
         let noise = method.noise(self.contents(buf).take(self.raw.len()));
         if is_optional && noise.pages() == self.sent() {
             return Ok(Codec::Plain);
