@@ -9,9 +9,9 @@ fn evacuate(test: &str, guests: &[Guest], disks: Disks) {
     if !real::are_here(test, guests) {
         return;
     }
-    let case = Case { guests: guests.to_vec(), load: Load::Loaded, core: Rate::gbit(1) };
-    // The bytes of `--prefer time` depend on what else this machine does.
-    let run = Run { case, disks, method: Method::Bytes };
+    // This link is never full. On a slower one, the bytes depend on what else this machine does.
+    let case = Case { guests: guests.to_vec(), load: Load::Loaded, core: Rate::gbit(10) };
+    let run = Run { case, disks, method: Method::Rackferry };
     let extras = Extras { assess: true, bound: true, ..Extras::default() };
     let moved = run_all(&[run], &extras, |_| Ok(())).unwrap().pop().expect("the run has failed");
     let table = comparison(std::slice::from_ref(&moved));
