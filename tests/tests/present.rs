@@ -25,7 +25,8 @@ fn guest(name: &str) -> VmDef {
 
 /// Moves a VM and compares its memory at both ends; the bytes that crossed the core link for it.
 fn migrate(site: &Site<'_>, vm: &str, to: &str, dedup: &str) -> u64 {
-    let order = ["migrate", vm, "--to", to, "--dedup", dedup, "--verify"];
+    // A VM whose pages the target has fills no link, so the default would not compress the rest.
+    let order = ["migrate", vm, "--to", to, "--dedup", dedup, "--verify", "--prefer=bytes"];
     let moved = site.cli_json(&order).unwrap();
     assert_eq!(moved["phase"], "done", "{moved:#}");
     let bytes = |name: &str| moved[name].as_u64().unwrap();
@@ -44,7 +45,6 @@ fn scans(site: &Site<'_>, rack: &str, vm: &str) -> usize {
 #[test]
 fn nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little() {
     let Some(lab) = test_lab(2) else { return };
-    // So slow that all that crosses is compressed, however busy the machine is.
     lab.core().shape(Rate::mbit(100)).unwrap();
     // Rack a keeps what leaves it; rack b knows what runs there.
     let scan = ["cpu_percent = 100\nleft_mib = 1024", "cpu_percent = 100"];
