@@ -70,6 +70,7 @@ pub struct Outbound {
     heard: mpsc::Receiver<Heard>,
     cutting: Cutting,
     check: Option<Check>,
+    is_urgent: bool,
 }
 
 impl Outbound {
@@ -78,7 +79,15 @@ impl Outbound {
         let cutting = Cutting { socket, ..Cutting::new(&route, framed.1.takes_blocks()) };
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
-        Self { sender, pieces, heard, cutting, check: None }
+        Self { sender, pieces, heard, cutting, check: None, is_urgent: false }
+    }
+
+    /// For a manager's migration, which never yields the CPUs to guests. Its QEMU pauses only if
+    /// the rate is high enough, and the agent does not see how far that is from the present one.
+    #[must_use]
+    pub fn without_yielding(mut self) -> Self {
+        self.is_urgent = true;
+        self
     }
 
     /// For the copy of a file.
@@ -105,7 +114,8 @@ impl Outbound {
         qemu: &mut dyn Duplex,
         course: &StreamProgress,
     ) -> Result<u64, CarryError> {
-        let Self { sender, pieces, mut heard, cutting, check } = self;
+        let Self { sender, pieces, mut heard, cutting, check, is_urgent } = self;
+        sender.set_urgent(is_urgent).await;
         cutting.run(&sender, pieces, &mut heard, qemu, course, check).await
     }
 }

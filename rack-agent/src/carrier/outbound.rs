@@ -112,8 +112,8 @@ async fn connection(
     drop(turn);
     let Open(migration) = &migration;
     let _finder = AbortOnDropHandle::new(tokio::spawn(tune_qemu(migration.clone(), callers)));
-    let outbound =
-        Outbound::start(call.into_framed(), migration.route(session, shared.peers.tenancy()).await);
+    let route = migration.route(session, shared.peers.tenancy()).await;
+    let outbound = Outbound::start(call.into_framed(), route).without_yielding();
     debug!(session, ?connected, admitted = ?began.elapsed(), "carrying");
     migration.count(session, outbound.counters());
     let checksum = outbound
