@@ -12,6 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
+use rackferry_test_support::Wait;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use serde::Serialize;
 
@@ -250,6 +251,8 @@ impl<'a> Clients<'a> {
             pgbench: Vec::new(),
         };
         for (index, guest) in guests.iter().enumerate() {
+            // A restored guest may answer ARP too late while agents hash its images.
+            Wait::within(ANSWER_WAIT).every_ms(200).retry(|| Client::connect(lab, guest))?;
             // First: each connection raises the guest's counter.
             if load == Load::Loaded {
                 clients.load(guest, pace)?;
