@@ -426,32 +426,52 @@ mod tests {
         assert!(paced.inner[..first].ends_with(&bytes) && paced.inner.ends_with(&bytes));
     }
 
-    /// The part of its time for which a session says that it has waited for the link. Each batch
-    /// takes the core for three milliseconds. The ladder climbs only above a half.
-    async fn waiting(link: impl AsyncWrite + Unpin) -> f64 {
+    /// The part of its batches that a session compresses once its ladder has settled. Each batch
+    /// takes the core for a millisecond, as reading, hashing and encryption do, and five more to
+    /// compress with zstd's level 1.
+    async fn compressed(link: impl AsyncWrite + Unpin) -> f64 {
         use rackferry_migrator_protocol::frame::{Checksums, Kind};
+        use rackferry_migrator_protocol::session::ladder::{Ladder, Rung, Spent};
 
-        let paced = Paced::new(link, Arc::default(), Arc::default());
-        let mut writer = crate::conn::FrameWriter::new(paced, Checksums::None);
-        let (began, batch) = (Instant::now(), vec![7; 255 * 4096]);
-        for _ in 0..60 {
-            let works = Instant::now();
-            while works.elapsed() < Duration::from_millis(3) {
+        const SETTLING: Duration = Duration::from_millis(1500);
+        const COUNTED: u32 = 100;
+        let work = |milliseconds: f64| {
+            let began = Instant::now();
+            while began.elapsed().as_secs_f64() * 1e3 < milliseconds {
                 std::hint::spin_loop();
             }
-            writer.send(Kind::Batch, &[&batch]).await.unwrap();
+            began.elapsed()
+        };
+        let paced = Paced::new(link, Arc::default(), Arc::default());
+        let mut writer = crate::conn::FrameWriter::new(paced, Checksums::None);
+        let (mut ladder, batch) = (Ladder::default(), vec![7; 255 * 4096]);
+        let (began, mut counted, mut packed) = (Instant::now(), 0, 0);
+        while counted < COUNTED {
+            let (turn, rung) = (Instant::now(), ladder.pick());
+            work(1.0);
+            let packing = work(5.0 * rung.cost());
+            let bytes = (batch.len() as f64 * rung.bytes() / Rung::Raw.bytes()) as usize;
+            let before = writer.get_ref().waited();
+            writer.send(Kind::Batch, &[&batch[..bytes.min(batch.len())]]).await.unwrap();
+            let (passed, writing) = (turn.elapsed(), writer.get_ref().waited() - before);
+            let spent = Spent { pages: 255, passed, writing, packing, ..Spent::default() };
+            ladder.note(began.elapsed(), &spent);
+            if began.elapsed() > SETTLING {
+                counted += 1;
+                packed += u32::from(rung > Rung::Raw);
+            }
         }
-        writer.get_ref().waited().div_duration_f64(began.elapsed())
+        f64::from(packed) / f64::from(COUNTED)
     }
 
     /// The mean of so many sessions that share a core.
-    async fn waiting_of<W>(sessions: usize, link: impl AsyncFn() -> W) -> f64
+    async fn compressed_by<W>(sessions: usize, link: impl AsyncFn() -> W) -> f64
     where
         W: AsyncWrite + Unpin + Send + 'static,
     {
         let mut all = Vec::new();
         for _ in 0..sessions {
-            all.push(tokio::spawn(waiting(link().await)));
+            all.push(tokio::spawn(compressed(link().await)));
         }
         let mut sum = 0.0;
         for one in all {
@@ -476,9 +496,9 @@ mod tests {
         };
         // The link needs cores as well, and is short indeed while other programs have them all.
         let mut parts = Vec::new();
-        while parts.last().is_none_or(|part| *part >= 0.5) {
-            assert!(parts.len() < 4, "{parts:?} of their time");
-            parts.push(waiting_of(2, link).await);
+        while parts.last().is_none_or(|part| *part >= 0.1) {
+            assert!(parts.len() < 4, "{parts:?} of all batches");
+            parts.push(compressed_by(2, link).await);
         }
     }
 
@@ -515,8 +535,8 @@ mod tests {
     #[tokio::test]
     async fn a_link_that_is_always_ready_is_not_short() {
         let link = async || Free::default();
-        let (alone, of_two) = (waiting_of(1, link).await, waiting_of(2, link).await);
-        assert!(of_two < 0.5, "{of_two} of their time; by one session alone: {alone}");
+        let (alone, of_two) = (compressed_by(1, link).await, compressed_by(2, link).await);
+        assert!(of_two < 0.1, "{of_two} of all batches; by one session alone: {alone}");
     }
 
     /// Sessions that share a core have time to compress while they wait for the link. It carries 32
@@ -535,7 +555,7 @@ mod tests {
             });
             near
         };
-        let part = waiting_of(2, link).await;
-        assert!(part > 0.5, "{part} of their time");
+        let part = compressed_by(2, link).await;
+        assert!(part > 0.8, "{part} of all batches");
     }
 }
