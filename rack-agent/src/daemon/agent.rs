@@ -40,6 +40,8 @@ const MIB: usize = 1 << 20;
 /// A new leader drops the contents of a manager's VMs until it has listed them, within this.
 const MANAGER_LISTED: std::time::Duration = std::time::Duration::from_secs(30);
 const CPUS_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
+/// A reading that has failed is tried again after this, as a control group may just have changed.
+const CPUS_AGAIN: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// The parts of the agent that its tasks share.
 #[derive(Debug)]
@@ -180,7 +182,7 @@ impl Agent {
     }
 
     async fn watch_cpus(self: Arc<Self>) {
-        let watch = async {
+        let watch = || async {
             let mut meter = tokio::task::spawn_blocking(CpuMeter::start).await??;
             loop {
                 let was_moving = self.context.memories.traffic.is_moving();
@@ -192,9 +194,12 @@ impl Agent {
                 self.contents.put_cpus(Some(cpus));
             }
         };
-        let Err(error): anyhow::Result<std::convert::Infallible> = watch.await;
-        self.contents.put_cpus(None);
-        Fallback::CpusUnmeasured.report("", format!("{error:#}"));
+        loop {
+            let Err(error): anyhow::Result<std::convert::Infallible> = watch().await;
+            self.contents.put_cpus(None);
+            Fallback::CpusUnmeasured.report("", format!("{error:#}"));
+            tokio::time::sleep(CPUS_AGAIN).await;
+        }
     }
 
     async fn sample(self: Arc<Self>) {
