@@ -158,6 +158,7 @@ fn evacuation(forecast: &PlanForecast, seconds: Option<Estimate>) -> v1::Evacuat
             saved_bytes: one.saved_bytes as u64,
             more_seconds: one.more_seconds,
         }),
+        prepared: None,
     }
 }
 

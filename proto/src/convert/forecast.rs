@@ -20,6 +20,18 @@ impl From<v1::EvacuationForecast> for view::EvacuationForecast {
             disk_bytes: one.disk_bytes,
             vms_unknown: one.vms_unknown,
             vms_diverging: one.vms_diverging,
+            prepared: one.prepared.map(Into::into),
+        }
+    }
+}
+
+impl From<v1::PreparedForecast> for view::PreparedForecast {
+    fn from(one: v1::PreparedForecast) -> Self {
+        Self {
+            vms: one.vms,
+            age_ms: one.age_ms,
+            unprepared_core_bytes: one.unprepared_core_bytes.unwrap_or_default().into(),
+            unprepared_seconds: one.unprepared_seconds.unwrap_or_default().into(),
         }
     }
 }

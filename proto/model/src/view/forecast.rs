@@ -47,6 +47,22 @@ pub struct EvacuationForecast {
     pub disk_bytes: u64,
     #[serde(skip)]
     pub fewer_bytes: Option<FewerBytes>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prepared: Option<PreparedForecast>,
+}
+
+/// What a preparation saves an evacuation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PreparedForecast {
+    /// VMs that go to a rack which holds their content.
+    pub vms: u32,
+    /// The age of the oldest of that content.
+    pub age_ms: u64,
+    /// What the same moves would send between racks without it.
+    pub unprepared_core_bytes: Estimate,
+    /// How long they would take without it.
+    pub unprepared_seconds: Estimate,
 }
 
 /// A plan that sends less and takes longer.

@@ -21,7 +21,7 @@ pub use check::{Finding, Plan, PlannedMove, TargetCheck, VmCheck};
 pub use event::Event;
 pub use forecast::{
     ContentForecast, Estimate, EvacuationForecast, FewerBytes, LinkForecast, MigrationForecast,
-    PlannedFigures,
+    PlannedFigures, PreparedForecast,
 };
 pub use migration::{
     AppliedPolicies, Evacuation, Migration, MovedDefinition, Staying, Totals, WaitReason,

@@ -132,6 +132,7 @@ fn forecast() -> v1::Evacuation {
             vms_unknown: 1,
             vms_diverging: 1,
             fewer_bytes: Some(v1::FewerBytes { saved_bytes: 300_000_000, more_seconds: 40.0 }),
+            prepared: None,
         }),
         ..running()
     }
