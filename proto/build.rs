@@ -3,7 +3,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "rackferry/v1/agent.proto",
     "rackferry/v1/balance.proto",
     "rackferry/v1/check.proto",
@@ -13,6 +13,7 @@ const FILES: [&str; 13] = [
     "rackferry/v1/event.proto",
     "rackferry/v1/inventory.proto",
     "rackferry/v1/migration.proto",
+    "rackferry/v1/preparation.proto",
     "rackferry/v1/protection.proto",
     "rackferry/v1/raft.proto",
     "rackferry/v1/site.proto",

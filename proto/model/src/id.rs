@@ -29,6 +29,8 @@ numbers! {
     EvacuationId(u64) written "evac-";
     /// A batch of moves that a load balancer submitted. Never used again.
     BatchId(u64) written "batch-";
+    /// A preparation. Never used again.
+    PreparationId(u64) written "prep-";
     /// An event: what was done, or has happened, and what became of it. A later event has a greater
     /// number.
     EventId(u64) written "event-";
@@ -70,7 +72,7 @@ macro_rules! parsed {
     )*};
 }
 
-parsed! { MigrationId "mig-", EvacuationId "evac-", BatchId "batch-", EventId "event-", }
+parsed! { MigrationId "mig-", EvacuationId "evac-", BatchId "batch-", EventId "event-", PreparationId "prep-", }
 
 #[cfg(test)]
 mod tests {

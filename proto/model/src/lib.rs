@@ -12,6 +12,7 @@
 //! * [`control`]: what coordinators and agents tell each other.
 //! * [`action`]: what events say was done.
 //! * [`balance`]: batches of moves that load balancers submit.
+//! * [`preparation`]: content that is sent ahead of an evacuation.
 //! * [`protection`]: VMs with a backup on another host.
 //! * [`manager`], [`carrier`]: VMs that a manager migrates, and their connections.
 //! * [`outcome`]: how sessions and migrations ended.
@@ -40,6 +41,7 @@ pub mod metric;
 pub mod name;
 pub mod options;
 pub mod outcome;
+pub mod preparation;
 pub mod protection;
 pub mod reason;
 pub mod result;
@@ -60,6 +62,7 @@ pub use dedup_domain::{DedupDomain, DedupDomains};
 pub use finding::{FindingCode, ProblemCode, Severity};
 pub use id::{
     BatchId, Connection, Crossing, EvacuationId, EventId, Generation, HostId, MigrationId, NotAnId,
+    PreparationId,
 };
 pub use metric::{Metric, MetricKind};
 pub use name::{BootId, HostName, Installation, LinkName, RackName, VmName};

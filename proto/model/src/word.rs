@@ -138,5 +138,7 @@ mod tests {
         is_its_json::<BatchAdmission>();
         is_its_json::<OnFailure>();
         is_its_json::<BatchPriority>();
+        is_its_json::<preparation::PreparedKind>();
+        is_its_json::<preparation::PreparedState>();
     }
 }

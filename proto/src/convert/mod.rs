@@ -12,6 +12,7 @@ mod group;
 mod older;
 mod options;
 mod order;
+mod preparation;
 mod protection;
 mod report;
 mod same;

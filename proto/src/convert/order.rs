@@ -67,6 +67,7 @@ impl From<Order> for Message {
             Order::Carriers(all) => {
                 Self::Carriers(v1::Carriers { peers: all.iter().map(Into::into).collect() })
             }
+            Order::Preparations(all) => Self::Preparations(all.into()),
             Order::Carry(order) => Self::Carry(order.into()),
             Order::DedupDomains(all) => Self::DedupDomains((&*all).into()),
             Order::Duties(all) => {
@@ -125,6 +126,7 @@ impl TryFrom<Message> for Order {
             Message::Carriers(o) => Self::Carriers(
                 o.peers.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             ),
+            Message::Preparations(o) => Self::Preparations(o.into()),
             Message::Carry(o) => Self::Carry(o.try_into()?),
             Message::DedupDomains(o) => Self::DedupDomains(DedupDomains::from(o).into()),
             Message::Duties(o) => {

@@ -248,6 +248,7 @@ pub fn message(said: Said) -> Option<Message> {
             return None;
         }
         Said::Guest(vm, report) => Message::GuestReport(group::message(&vm, report)),
+        Said::Prepared(report) => Message::PreparationReport(report.into()),
         Said::Carrier(report) => Message::CarrierReport(report.into()),
         Said::Replicas(all) => {
             Message::Replicas(v1::Replicas { replicas: all.into_iter().map(Into::into).collect() })
@@ -299,6 +300,7 @@ impl TryFrom<Message> for Said {
                 let (vm, report) = group::report(said)?;
                 Self::Guest(vm, report)
             }
+            Message::PreparationReport(said) => Self::Prepared(said.try_into()?),
             Message::CarrierReport(said) => Self::Carrier(said.try_into()?),
             Message::Replicas(said) => Self::Replicas(
                 said.replicas.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,

@@ -1,7 +1,12 @@
 //! Conversions between messages and structs of the model that have the same fields.
 
 use rackferry_model::{
-    Saving, protection::ReplicaFigures, sample::Cpus, simulation::MovesAtOnce, view,
+    Saving,
+    preparation::{HeldFigures, RoundFigures},
+    protection::ReplicaFigures,
+    sample::Cpus,
+    simulation::MovesAtOnce,
+    view,
 };
 
 use crate::v1;
@@ -44,6 +49,18 @@ same_fields! {
     }
     v1::ReplicaFigures => ReplicaFigures {
         checkpoints, paused_us, logical_bytes, wire_bytes, send_bytes_per_second
+    }
+    HeldFigures => v1::HeldFigures {
+        memory_bytes, disk_bytes, taken_memory_bytes, taken_storage_bytes
+    }
+    v1::HeldFigures => HeldFigures {
+        memory_bytes, disk_bytes, taken_memory_bytes, taken_storage_bytes
+    }
+    RoundFigures => v1::RoundFigures {
+        total_bytes, read_bytes, changed_bytes, skipped_bytes, wire_bytes
+    }
+    v1::RoundFigures => RoundFigures {
+        total_bytes, read_bytes, changed_bytes, skipped_bytes, wire_bytes
     }
     Saving => v1::Saving {
         stock_bytes, memory_wire_bytes, disk_wire_bytes, disk_stock_bytes, deduplication_bytes,

@@ -73,6 +73,8 @@ words! {
         DeviceMissing NameShared JobProgram Unprotected Manager Carrier ReserveShort DedupDomain
         Disk Libvirt NoEffect
     }
+    model::preparation::PreparedKind = v1::PreparedKind { Live ShutOff Managed }
+    model::preparation::PreparedState = v1::PreparedState { Waiting Sending Ready Failed }
     model::protection::ProtectionMode = v1::ProtectionMode { Standby Full }
     model::protection::ProtectionState = v1::ProtectionState { Unprotected Seeding Protected FailingOver Unknown }
     model::protection::RestartState = v1::RestartState { Waiting Starting Started Failed }

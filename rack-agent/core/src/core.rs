@@ -132,6 +132,7 @@ impl Core {
             | Order::Guest(_)
             | Order::GroupSuspended(_)
             | Order::Carriers(_)
+            | Order::Preparations(_)
             | Order::Carry(_)
             | Order::DedupDomains(_)
             | Order::Duties(_) => {}

@@ -233,6 +233,7 @@ impl Fleet {
             }
             Said::Strangers(strangers) => unmanaged::see_strangers(state, host, strangers),
             Said::Devices(free) => agents::see_devices(state, host, free),
+            Said::Prepared(_) => {}
             Said::Cards(cards) => agents::see_cards(state, host, cards),
             Said::Guest(vm, report) => self.groups.guest_reported(state, host, &vm, report),
             Said::AwaitsGroup(id) => self.groups.awaits_group(state, host, id),

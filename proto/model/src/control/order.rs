@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::GuestOrder;
 use crate::carrier::{CarrierPeer, Carry};
+use crate::preparation::Preparations;
 use crate::protection::Duty;
 use crate::{
     Crossing, DedupDomains, Generation, HostId, HostName, MigrationId, MoveOptions, VmName,
@@ -77,6 +78,8 @@ pub enum Order {
     Carry(Carry),
     /// The dedup domains of all its VMs. Replaces the table before.
     DedupDomains(Arc<DedupDomains>),
+    /// All its parts in preparations. Replaces the lists before.
+    Preparations(Preparations),
 }
 
 /// How a VM arrives.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::{GuestReport, Progress, SessionEnd, SpecText};
 use crate::carrier::CarrierReport;
+use crate::preparation::PreparationReport;
 use crate::protection::ReplicaReport;
 use crate::view::Card;
 use crate::{
@@ -118,6 +119,8 @@ pub enum Said {
     Replicas(Vec<ReplicaReport>),
     /// Repeated; twice a second while it carries anything.
     Carrier(CarrierReport),
+    /// All its parts in preparations.
+    Prepared(PreparationReport),
     /// The target waits for the source.
     TargetReady(MigrationId),
     /// The source goes on.

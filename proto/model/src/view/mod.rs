@@ -8,6 +8,7 @@ mod check;
 mod event;
 mod forecast;
 mod migration;
+mod preparation;
 #[cfg(feature = "schema")]
 mod schema;
 mod site;
@@ -26,6 +27,7 @@ pub use forecast::{
 pub use migration::{
     AppliedPolicies, Evacuation, Migration, MovedDefinition, Staying, Totals, WaitReason,
 };
+pub use preparation::{Preparation, PreparationVm};
 pub use site::{
     Card, Cluster, Cordon, EvacuationLimit, Host, Inventory, Lane, Limit, LimitInForce, Link, Node,
     Problem, Rack, RackDetail, ServedPart, Summary, Vm, VmCopy, VmDetail, VmMemory, VmSpecs,

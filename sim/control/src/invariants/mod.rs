@@ -310,6 +310,7 @@ fn order_name(order: &Order) -> &'static str {
         Order::DiscardTarget(..) => "DiscardTarget",
         Order::SwitchoverGrant(_) => "SwitchoverGrant",
         Order::Duties(_) => "Duties",
+        Order::Preparations(_) => "Preparations",
         Order::DedupDomains(_) => "DedupDomains",
         Order::Carriers(_) | Order::Carry(_) => "Carry",
         Order::Guest(_) => "Guest",
