@@ -5,13 +5,14 @@ use std::fmt;
 use std::net::IpAddr;
 
 use quick_xml::DeError;
-use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 
-use super::drives::Target;
+use super::drives::{Driver, Target};
 
 /// An image on a server: a disk, a base or data file of one, or firmware.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Remote {
     /// What it is to the domain: `vda`, `a base of vda`.
     pub part: String,
@@ -19,12 +20,24 @@ pub struct Remote {
     pub protocol: String,
     /// Its name on the server; empty for the only export.
     pub name: String,
+    /// The snapshot of it that is meant, at Ceph; else empty.
+    pub snapshot: String,
+    /// QEMU's name of its format; empty if the XML does not say.
+    pub format: String,
+    /// Its contents open only with a secret.
+    pub is_encrypted: bool,
     /// Another image is based on it.
     pub is_base: bool,
     /// The guest writes to it.
     pub is_written: bool,
     /// Each with its port, if the XML has one.
     pub servers: Vec<String>,
+    /// The path of its server's socket, if it has one; else empty.
+    pub socket: String,
+    /// QEMU reaches the server by TLS.
+    pub has_tls: bool,
+    /// The name of iSCSI's initiator; empty for QEMU's own.
+    pub initiator: String,
     /// Ceph's file of settings; empty for the host's usual one.
     pub config: String,
     /// Who QEMU logs in as; empty if the XML does not say.
@@ -35,15 +48,20 @@ pub struct Remote {
 }
 
 impl Remote {
+    /// The name or address of each server, with its port or else with the usual one.
+    pub fn addresses<'a>(&'a self, usual: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        self.servers.iter().map(move |server| {
+            let with_port = server.rsplit_once(':').filter(|_| !server.ends_with(']'));
+            let (name, port) = with_port.unwrap_or((server, usual));
+            (name.trim_matches(['[', ']']), port)
+        })
+    }
+
     /// Whether its server is named by a socket or a loopback address, so that each host has another.
     #[must_use]
     pub fn is_host_relative(&self) -> bool {
-        self.servers.iter().any(|server| {
-            let name = match server.strip_prefix('[') {
-                Some(rest) => rest.split(']').next(),
-                None => server.split(':').next(),
-            };
-            let name = name.unwrap_or_default().to_ascii_lowercase();
+        self.addresses("").any(|(name, _)| {
+            let name = name.to_ascii_lowercase();
             let address = name.parse::<IpAddr>().map(|it| it.to_canonical());
             address.is_ok_and(|it| it.is_loopback() || it.is_unspecified())
                 || matches!(name.split('.').next(), Some("" | "localhost" | "ip6-localhost"))
@@ -83,6 +101,10 @@ struct Image {
     kind: String,
     target: Option<Target>,
     source: Option<Source>,
+    /// A disk names its format here, and the images behind it in the next field.
+    driver: Option<Driver>,
+    format: Option<Driver>,
+    encryption: Option<IgnoredAny>,
     /// Older definitions have it beside the source.
     auth: Option<Auth>,
     readonly: Option<IgnoredAny>,
@@ -96,6 +118,15 @@ struct Source {
     protocol: Option<String>,
     #[serde(rename = "@name", default)]
     name: String,
+    #[serde(rename = "@namespace", default)]
+    namespace: String,
+    #[serde(rename = "@tls", default)]
+    tls: String,
+    #[serde(default)]
+    snapshot: Name,
+    #[serde(default)]
+    initiator: Initiator,
+    encryption: Option<IgnoredAny>,
     #[serde(default)]
     host: Vec<Host>,
     #[serde(default)]
@@ -111,6 +142,20 @@ struct Host {
     name: String,
     #[serde(rename = "@port")]
     port: Option<String>,
+    #[serde(rename = "@socket")]
+    socket: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+struct Name {
+    #[serde(rename = "@name", default)]
+    name: String,
+}
+
+#[derive(Default, Deserialize)]
+struct Initiator {
+    #[serde(default)]
+    iqn: Name,
 }
 
 #[derive(Default, Deserialize)]
@@ -145,21 +190,36 @@ impl Host {
 impl Image {
     /// Adds this image and those behind it. `role` says what this one is to the domain.
     fn collect(self, owner: &str, role: Remote, all: &mut Vec<Remote>) {
-        if let Some(Source { protocol, name, host, config, auth, data }) = self.source {
-            let Auth { user, secret } = auth.or(self.auth).unwrap_or_default();
+        if let Some(source) = self.source {
+            let Auth { user, secret } = source.auth.or(self.auth).unwrap_or_default();
             // A process of the host serves such a disk, and nothing tells from where.
             let served = (self.kind == "vhostuser").then(|| "vhost-user".to_owned());
-            all.extend(protocol.or(served).map(|protocol| Remote {
-                protocol,
-                name,
-                servers: host.into_iter().map(Host::server).collect(),
-                config: config.file,
-                user,
-                secret_uuid: secret.uuid,
-                secret_usage: secret.usage,
-                ..role.clone()
-            }));
-            if let Some(data) = data {
+            if let Some(protocol) = source.protocol.or(served) {
+                let name = match source.name.split_once('/') {
+                    Some((pool, image)) if !source.namespace.is_empty() => {
+                        format!("{pool}/{}/{image}", source.namespace)
+                    }
+                    _ => source.name,
+                };
+                let format = self.driver.or(self.format).and_then(|driver| driver.format);
+                all.push(Remote {
+                    protocol,
+                    name,
+                    snapshot: source.snapshot.name,
+                    format: format.unwrap_or_default(),
+                    is_encrypted: self.encryption.is_some() || source.encryption.is_some(),
+                    socket: source.host.iter().find_map(|it| it.socket.clone()).unwrap_or_default(),
+                    has_tls: source.tls == "yes",
+                    initiator: source.initiator.iqn.name,
+                    servers: source.host.into_iter().map(Host::server).collect(),
+                    config: source.config.file,
+                    user,
+                    secret_uuid: secret.uuid,
+                    secret_usage: secret.usage,
+                    ..role.clone()
+                });
+            }
+            if let Some(data) = source.data {
                 data.collect(
                     owner,
                     Remote { part: format!("a data file of {owner}"), ..role },
@@ -233,6 +293,18 @@ mod tests {
         assert_eq!(labels("", "vhostuser", "<source type='unix' path='/s'/>"), "vda (vhost-user)");
         let files = "<loader type='pflash'>/code</loader><nvram template='/t'>/vars</nvram>";
         assert_eq!(labels(files, "file", "<source file='/a'/><backingStore/>"), "");
+    }
+
+    #[test]
+    fn each_image_of_a_chain_has_its_own_format_and_snapshot() {
+        let disk = "<driver type='qcow2'/><encryption format='luks'/>
+            <source protocol='iscsi' name='iqn/1'><initiator><iqn name='me'/></initiator></source>
+            <backingStore><format type='raw'/>
+            <source protocol='rbd' name='vms/base' namespace='shop'><snapshot name='1'/></source></backingStore>";
+        let [top, base] = &read("", "network", disk)[..] else { panic!("not two images") };
+        assert_eq!((&*top.format, &*top.initiator, top.is_encrypted), ("qcow2", "me", true));
+        assert_eq!((&*base.format, &*base.snapshot, base.is_encrypted), ("raw", "1", false));
+        assert_eq!(base.name, "vms/shop/base");
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub mod image;
 pub(crate) mod layout;
 mod local;
 pub(crate) mod lock;
+pub mod network;
 pub(crate) mod open_files;
 pub(crate) mod shared;
 pub(crate) mod users;

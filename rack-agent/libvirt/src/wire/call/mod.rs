@@ -13,7 +13,7 @@ use super::xdr::{Reader, Writer};
 use crate::functions::{NOTE, NOTE_PREFIX};
 use crate::needs::Cpu;
 
-pub use secrets::{Secret, ceph_secret, secret, secret_value};
+pub use secrets::{Secret, ceph_secret, iscsi_secret, secret, secret_value};
 
 /// What one phase of a migration hands to the next one, which may be at the other host. libvirt's
 /// own affair.

@@ -26,7 +26,17 @@ pub fn secret(uuid: [u8; 16]) -> Call<Secret> {
 /// The secret for Ceph that has this usage.
 pub fn ceph_secret(usage: &str) -> Call<Secret> {
     const CEPH: i32 = 2;
-    call("SecretLookupByUsage", 147, none().i32(CEPH).string(usage), Secret::read)
+    secret_by_usage(CEPH, usage)
+}
+
+/// The secret for iSCSI that has this usage.
+pub fn iscsi_secret(usage: &str) -> Call<Secret> {
+    const ISCSI: i32 = 3;
+    secret_by_usage(ISCSI, usage)
+}
+
+fn secret_by_usage(kind: i32, usage: &str) -> Call<Secret> {
+    call("SecretLookupByUsage", 147, none().i32(kind).string(usage), Secret::read)
 }
 
 /// The value of a secret. libvirt refuses that of a private one.
