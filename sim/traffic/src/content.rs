@@ -45,6 +45,13 @@ impl Memory {
     pub fn total(&self) -> u64 {
         self.zero + self.filled()
     }
+
+    /// The target has all but so many bytes, so the rest costs what further copies cost.
+    pub fn prepare(&mut self, changed: u64) {
+        let filled = self.filled();
+        let unique = changed.min(filled) / PAGE * PAGE;
+        *self = Self { zero: self.zero, unique, repeated: filled - unique, held: Vec::new() };
+    }
 }
 
 /// What zstd leaves of contents, percent.

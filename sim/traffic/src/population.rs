@@ -101,6 +101,14 @@ impl Population {
         found
     }
 
+    /// Gives the targets what the VMs held so many seconds ago. Simulated guests write to no disk.
+    pub fn prepare(&mut self, age_seconds: f64) {
+        for vm in &mut self.vms {
+            vm.memory.prepare((vm.writes.within(age_seconds) * PAGE as f64) as u64);
+            vm.disks.iter_mut().for_each(|disks| disks.blocks.prepare(0));
+        }
+    }
+
     /// VMs of every kind on a host.
     fn settle(
         &mut self,

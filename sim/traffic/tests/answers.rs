@@ -54,6 +54,20 @@ fn the_saving_is_counted_against_precopy() {
 }
 
 #[test]
+fn a_preparation_leaves_what_guests_have_written_since_and_helps_no_other_tool() {
+    let text = SMALL.replace("seeds = 2", "seeds = 2\nvariety = '0%'\nprepared = '10m'");
+    let prepared = Scenario::read("test", &text, &|_| Err(String::new())).unwrap();
+    let plain = Scenario { prepared_ns: None, ..prepared.clone() };
+    let content = |strategy| [&prepared, &plain].map(|it| outcome(it, strategy, 7).bytes.content);
+    let [ours, unprepared] = content("rackferry");
+    // Nine working sets of 16 MiB shrink to 40 %.
+    assert_eq!(ours >> 20, 57);
+    assert!(unprepared > 2 * ours, "{unprepared}");
+    let [stock, plain] = content("multifd-zstd");
+    assert_eq!(stock, plain);
+}
+
+#[test]
 fn disks_count_apart_and_stock_qemu_sends_them_raw() {
     let kind = "[[vms]]\nname = 'db'\nper_host = 1\nmemory = '256MiB'\nzstd = '50%'\n";
     let disks = "disk = '4GiB'\ndisk_shared = '50%'\npage_cache = '50%'\n";

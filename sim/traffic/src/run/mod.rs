@@ -13,6 +13,7 @@ mod trace;
 
 use std::collections::{BTreeSet, VecDeque};
 
+use rackferry_model::Dedup;
 use rand_xoshiro::{Xoshiro256PlusPlus, rand_core::SeedableRng};
 
 pub use measure::{Bytes, HeldBy, LaneUse, Outcome, Saving, percentile};
@@ -84,7 +85,10 @@ struct Run<'a> {
 
 /// Runs a scenario once with a strategy.
 pub fn run(scenario: &Scenario, strategy: &Strategy, seed: u64) -> Result<Outcome, Impossible> {
-    let population = Population::new(scenario, seed);
+    let mut population = Population::new(scenario, seed);
+    if let Some(age_ns) = scenario.prepared_ns.filter(|_| strategy.dedup == Dedup::Rack) {
+        population.prepare(age_ns as f64 / SECOND as f64);
+    }
     let admission = admission::of(scenario, &population, strategy)?;
     let mut run = Run::new(scenario, strategy, &population, admission, seed);
     run.go(&mut |_, _| {});

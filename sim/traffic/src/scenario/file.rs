@@ -20,6 +20,7 @@ pub(super) struct File {
     #[serde(default)]
     pub(super) into: Vec<Text>,
     pub(super) deadline: Option<Text>,
+    pub(super) prepared: Option<Text>,
     pub(super) seeds: Option<Number>,
     pub(super) ecmp: Option<Text>,
     pub(super) fidelity: Option<Text>,

@@ -29,6 +29,8 @@ pub struct Scenario {
     pub into: Vec<String>,
     /// When they shall be empty, nanoseconds from the beginning.
     pub deadline_ns: Option<u64>,
+    /// How long before its beginning the evacuation was prepared, nanoseconds.
+    pub prepared_ns: Option<u64>,
     /// How many times it is run with the first strategy, with other VMs each time.
     pub seeds: u64,
     /// How switches spread connections over routes of equal cost.

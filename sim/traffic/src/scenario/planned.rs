@@ -75,6 +75,7 @@ impl Scenario {
             empty: sources.into_iter().filter(exists).collect(),
             into: targets.into_iter().filter(exists).collect(),
             deadline_ns: (planned.deadline_ms > 0).then(|| planned.deadline_ms * 1_000_000),
+            prepared_ns: None,
             seeds: 1,
             ecmp: Ecmp::Even,
             moves: Moves {

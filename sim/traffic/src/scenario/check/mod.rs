@@ -65,6 +65,7 @@ pub(super) fn check(
     let scenario = Scenario {
         name: file.name.clone().unwrap_or_else(|| format!("empty {}", empty.join(" and "))),
         deadline_ns: check.time(file.deadline.as_ref()),
+        prepared_ns: check.time(file.prepared.as_ref()),
         seeds: check.number(file.seeds.as_ref(), 20, 1, 1000),
         ecmp: check.word(
             file.ecmp.as_ref(),
