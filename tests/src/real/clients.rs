@@ -348,6 +348,12 @@ impl<'a> Clients<'a> {
         answers.longest_waits_ms.fill(0.0);
     }
 
+    /// The waits for small requests since [`Clients::begin`], or since the last call.
+    pub fn take_waits_ms(&self) -> Vec<f64> {
+        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        answers.waits_ms.drain(..).map(|(wait, _)| wait).collect()
+    }
+
     pub fn finish(mut self) -> Result<Answers> {
         self.stop.store(true, Ordering::Relaxed);
         self.threads.iter().for_each(|thread| thread.thread().unpark());

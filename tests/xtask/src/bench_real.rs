@@ -26,7 +26,7 @@ pub struct Arguments {
     load: Vec<Load>,
     #[arg(long, value_delimiter = ',', default_value = "shared")]
     disks: Vec<Disks>,
-    /// Methods to run; one may be repeated.
+    /// Methods to run; one may be repeated. `prepared` runs only if it is named.
     #[arg(long, value_delimiter = ',')]
     #[arg(default_value = "rackferry,bytes,tls,multifd,zstd3,zstd9,parallel")]
     only: Vec<Method>,
@@ -165,7 +165,8 @@ fn compare(arguments: &Arguments) -> Result<(Vec<Figures>, usize)> {
 
 fn sum_up(arguments: &Arguments, json: &str) -> Result<()> {
     let summary = Summary::read(json)?;
-    show(arguments, &format!("\n{}\n\n{}", summary.figures(), summary.ratios()));
+    let tables = [summary.figures(), summary.ratios(), summary.prepared()].join("\n\n");
+    show(arguments, &format!("\n{}", tables.trim_end()));
     arguments.svg.as_ref().map_or(Ok(()), |path| summary.chart(path))
 }
 

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use comfy_table::{Cell, CellAlignment, Table, presets};
 
 use super::figures::{Figures, Report, Spread};
@@ -61,7 +61,13 @@ pub fn run(programs: PathBuf, domains: bool, say: impl Fn(&str)) -> Result<Strin
     say("rackferry evacuate a --to b --yes");
     report.methods.push(fleet.rackferry(&site, Method::Rack, Call::Shown)?);
     list()?;
-    say(&format!("and back to rack a, the same VMs over the same link, with {}", name(beside)));
+    say("rackferry prepare b --to a: the guests go on while their memory is sent ahead");
+    let before = lab.core().bytes()?;
+    ensure!(site.cli_shown(&["prepare", "b", "--to", "a"])?.success(), "rack b is not prepared");
+    let ahead = (lab.core().bytes()? - before).total();
+    say("rackferry evacuate b --to a --yes");
+    let prepared = fleet.rackferry(&site, Method::Rack, Call::Shown)?;
+    say(&format!("and once more, the same VMs over the same link, with {}", name(beside)));
     fleet.stop_daemons(&mut site)?;
     // They end with these handles.
     let mut vms = Vec::new();
@@ -75,22 +81,23 @@ pub fn run(programs: PathBuf, domains: bool, say: impl Fn(&str)) -> Result<Strin
     say("the guests check every page of their memory");
     fleet.check()?;
     drop(vms);
-    outcome(&report, beside)
+    outcome(&report, (&prepared, ahead), beside)
 }
 
 fn name(beside: Method) -> &'static str {
     if beside == Method::Virsh { "libvirt's own migration" } else { "stock QEMU" }
 }
 
-fn outcome(report: &Report, beside: Method) -> Result<String> {
+/// `ahead` is what the preparation has sent.
+fn outcome(report: &Report, (prepared, ahead): (&Figures, u64), beside: Method) -> Result<String> {
     let of = |method| report.of(method).context("a method did not run");
     let (ours, stock) = (of(Method::Rack)?, of(beside)?);
     let mut table = Table::new();
     table.load_preset(presets::UTF8_FULL_CONDENSED);
-    table.set_header(["", "Rackferry", name(beside)]);
+    table.set_header(["", "Rackferry", "Rackferry, prepared", name(beside)]);
     let mut row = |name: &str, figure: &dyn Fn(&Figures) -> String| {
-        let cells =
-            [ours, stock].map(|one| Cell::new(figure(one)).set_alignment(CellAlignment::Right));
+        let cells = [ours, prepared, stock]
+            .map(|one| Cell::new(figure(one)).set_alignment(CellAlignment::Right));
         table.add_row(std::iter::once(Cell::new(name)).chain(cells));
     };
     row("crossed the core link", &|one| bytes(one.core_bytes()));
@@ -102,10 +109,11 @@ fn outcome(report: &Report, beside: Method) -> Result<String> {
         report.vms,
         bytes(report.memory_bytes)
     );
+    writeln!(text, "The preparation had sent {} before its evacuation began.", bytes(ahead))?;
     if let Some(saved) = report.saved(ours, beside) {
         write!(
             text,
-            "Rackferry sent {:.0} % less: deduplication saved {}, and compression {}.\n\
+            "Unprepared, Rackferry sent {:.0} % less: deduplication saved {}, and compression {}.\n\
              It has compressed only as far as that saved time; --prefer bytes sends less.\n\
              These guests cache the same files. Guests with data of their own share less: docs/performance.md.",
             saved * 100.0,

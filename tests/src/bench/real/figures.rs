@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::Preparation;
 use crate::bench::evacuate::{Cpu, Spread, bytes};
 use crate::real::{Answers, Disks, Load, Virsh};
 
@@ -17,6 +18,8 @@ pub enum Method {
     Rackferry,
     /// Rackferry with `--prefer bytes`.
     Bytes,
+    /// Rackferry with its default, some time after `rackferry prepare`.
+    Prepared,
     /// `virsh migrate --parallel` with TLS, and without compression.
     Tls,
     /// The same with zstd at level 1.
@@ -33,7 +36,7 @@ impl Method {
     /// None for Rackferry.
     pub(super) fn virsh(self) -> Option<Virsh> {
         match self {
-            Self::Rackferry | Self::Bytes => None,
+            Self::Rackferry | Self::Bytes | Self::Prepared => None,
             Self::Tls => Some(Virsh::Tls),
             Self::Multifd | Self::Zstd3 | Self::Zstd9 => Some(Virsh::ZstdTls),
             Self::Parallel => Some(Virsh::Plain),
@@ -58,6 +61,7 @@ impl Method {
         match self {
             Self::Rackferry => "Rackferry time",
             Self::Bytes => "Rackferry bytes",
+            Self::Prepared => "Rackferry prepared",
             Self::Tls => "stock raw",
             Self::Multifd => "stock zstd 1",
             Self::Zstd3 => "stock zstd 3",
@@ -72,6 +76,7 @@ impl fmt::Display for Method {
         f.pad(match self {
             Self::Rackferry => "Rackferry",
             Self::Bytes => "Rackferry --prefer bytes",
+            Self::Prepared => "Rackferry, prepared",
             Self::Tls => "multifd, TLS",
             Self::Multifd => "multifd, zstd 1, TLS",
             Self::Zstd3 => "multifd, zstd 3, TLS",
@@ -95,6 +100,10 @@ pub struct Figures {
     pub bound_bytes: Option<u64>,
     /// What the target rack took from its images and storage.
     pub storage_bytes: Option<u64>,
+    /// The memory that is not zero and the copied disks, by Rackferry's count.
+    pub filled_bytes: Option<u64>,
+    /// No other figure includes it.
+    pub preparation: Option<Preparation>,
     pub seconds: f64,
     /// The rest of the run's time, since the end of the last run.
     pub setup_seconds: f64,
@@ -133,13 +142,13 @@ impl Figures {
     /// The bytes of the assessment for this method, over those that were sent.
     pub fn assessed_over_sent(&self) -> Option<f64> {
         let figure = match (self.method, self.disks) {
+            (Method::Prepared | Method::Zstd3 | Method::Zstd9, _) => return None,
             (Method::Rackferry, Disks::Nearby) => "/storage_beside_core/core_bytes",
             (Method::Bytes, Disks::Nearby) => "/storage_beside_core/prefer_bytes_core_bytes",
             (Method::Rackferry, _) => "/core_bytes/rackferry",
             (Method::Bytes, _) => "/core_bytes/prefer_bytes",
             (Method::Multifd, _) => "/core_bytes/stock_zstd",
             (Method::Tls | Method::Parallel, _) => "/core_bytes/stock",
-            (Method::Zstd3 | Method::Zstd9, _) => return None,
         };
         Some(self.assessment.pointer(figure)?.as_f64()? / self.core_bytes as f64)
     }

@@ -3,6 +3,7 @@
 mod bound;
 pub mod busy;
 mod figures;
+mod prepared;
 mod runs;
 mod summary;
 mod table;
@@ -16,6 +17,7 @@ use rackferry_test_support::Wait;
 use serde_json::Value;
 
 pub use figures::{Figures, Method};
+pub use prepared::Preparation;
 pub use runs::{Extras, Run, run_all};
 pub use summary::Summary;
 pub use table::{comparison, forecasts, tenants};
@@ -221,6 +223,13 @@ impl<'a> Running<'a> {
         self.plan_and_apply(site, method)
     }
 
+    /// The guests run for `age` between the preparation and the window, which alone is timed.
+    fn evacuate_prepared(self, site: &Site<'_>, age: Duration) -> Result<Figures> {
+        limit::import_with(site, self.case.core)?;
+        let preparation = Some(self.prepare(site, age)?);
+        Ok(Figures { preparation, ..self.plan_and_apply(site, Method::Prepared)? })
+    }
+
     fn plan_and_apply(self, site: &Site<'_>, method: Method) -> Result<Figures> {
         site.wait_listed(&self.case.names())?;
         let file = text(&site.lab().folder().join("plan.json"));
@@ -231,19 +240,26 @@ impl<'a> Running<'a> {
         fs::write(site.lab().log_path("plan"), format!("{plan:#}"))?;
         ensure!(fs::exists(&file)?, "no plan: {plan}");
         let count = self.case.guests.len();
-        let mut storage_bytes = None;
+        let mut totals = Value::Null;
         let apply = || {
             let outcome = site.cli_outcome(&["apply", &file])?;
             fs::write(site.lab().log_path("apply"), format!("{outcome:#}"))?;
             ensure!(outcome["totals"]["done"] == count, "{outcome:#}");
-            storage_bytes = outcome["totals"]["saving"]["storage_bytes"].as_u64();
+            totals = outcome["totals"].clone();
             Ok(())
         };
         let figures = self.measure(method, apply).inspect_err(|_| site.show_logs())?;
         fs::remove_file(&file)?;
         let fallbacks = site.lab().fallbacks();
         ensure!(fallbacks.is_empty(), "{figures}, but with fallbacks: {fallbacks:#?}");
-        Ok(Figures { forecast: plan["forecast"].take(), storage_bytes, ..figures })
+        let total = |pointer: &str| totals.pointer(pointer).and_then(Value::as_u64).unwrap_or(0);
+        let read = total("/logical_bytes") + total("/saving/disk_stock_bytes");
+        Ok(Figures {
+            forecast: plan["forecast"].take(),
+            storage_bytes: totals["saving"]["storage_bytes"].as_u64(),
+            filled_bytes: Some(read.saturating_sub(total("/zero_bytes"))),
+            ..figures
+        })
     }
 
     fn virsh(self, method: Method, how: Virsh) -> Result<Figures> {
@@ -283,6 +299,8 @@ impl<'a> Running<'a> {
             copy_waits_ms,
             setup_seconds: 0.0,
             storage_bytes: None,
+            filled_bytes: None,
+            preparation: None,
             method,
             load: self.case.load,
             disks: self.hosts.disks(),

@@ -5,7 +5,7 @@
 //! runs have none beside them.
 
 use std::path::PathBuf;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use serde_json::Value;
@@ -31,6 +31,9 @@ pub struct Extras {
     /// Compute the least bytes that Rackferry could have sent, unless the disks are just shared.
     #[arg(long)]
     pub bound: bool,
+    /// How long the guests of the method `prepared` run between `rackferry prepare` and the window.
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    pub age: u64,
     /// Keep the daemons' logs, the plan and the outcome of each run in a folder below this one.
     #[arg(long, value_name = "FOLDER")]
     pub logs: Option<PathBuf>,
@@ -110,7 +113,12 @@ impl Run {
             site.wait_listed(&case.names())?;
             wait_forgotten(&site, case.guests.len())?;
         }
-        let figures = running.evacuate(&site, *method)?;
+        let figures = match method {
+            Method::Prepared => {
+                running.evacuate_prepared(&site, Duration::from_secs(extras.age))?
+            }
+            _ => running.evacuate(&site, *method)?,
+        };
         drop(site);
         let has_bound = extras.bound && *disks != Disks::Shared;
         let bound_bytes = has_bound.then(|| bound(hosts, &case.guests)).transpose()?;

@@ -7,7 +7,7 @@ use comfy_table::{Table, presets};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Method;
+use super::{Method, Preparation};
 use crate::bench::chart::{self, Bar};
 use crate::bench::evacuate::{Spread, bytes};
 use crate::bench::ratios::by_method;
@@ -27,6 +27,10 @@ struct Record {
     downtimes_ms: Vec<f64>,
     copy_wait_p99_ms: f64,
     cpu: CpuRecord,
+    filled_bytes: Option<f64>,
+    preparation: Option<Preparation>,
+    #[serde(default)]
+    forecast: Value,
 }
 
 #[derive(Deserialize)]
@@ -41,6 +45,15 @@ impl Record {
         let link = if core == "none" { "no limit" } else { core.as_str() };
         format!("{} {load} guests, {disks} disks, {link}", guests.len())
     }
+
+    fn has_ended_as_forecast(&self) -> bool {
+        let [low, high] = ["low", "high"].map(|end| self.forecast["seconds"][end].as_f64());
+        low.zip(high).is_some_and(|(low, high)| (low..=high).contains(&self.seconds))
+    }
+
+    fn before(&self, figure: fn(Preparation) -> f64) -> f64 {
+        self.preparation.map_or(f64::NAN, figure)
+    }
 }
 
 /// Of one method in one case.
@@ -53,6 +66,13 @@ struct Medians {
     downtime_ms: f64,
     agents_s: f64,
     qemu_s: f64,
+    agents_s_per_gb: f64,
+    /// Runs whose time was inside the interval of their plan.
+    as_forecast: usize,
+    preparation_seconds: f64,
+    preparation_bytes: f64,
+    /// The clients' 99th percentile during the preparation, over that after it.
+    preparation_waits: f64,
 }
 
 impl Medians {
@@ -68,6 +88,13 @@ impl Medians {
             downtime_ms: median(|run| Spread::of(run.downtimes_ms.iter().copied()).median),
             agents_s: median(|run| run.cpu.agents_s),
             qemu_s: median(|run| run.cpu.qemu_s),
+            agents_s_per_gb: median(|run| {
+                run.cpu.agents_s * 1e9 / run.filled_bytes.unwrap_or(f64::NAN)
+            }),
+            as_forecast: runs.iter().filter(|run| run.has_ended_as_forecast()).count(),
+            preparation_seconds: median(|run| run.before(|it| it.seconds)),
+            preparation_bytes: median(|run| run.before(|it| it.core_bytes as f64)),
+            preparation_waits: median(|run| run.before(|it| it.wait_p99_ms / it.quiet_wait_p99_ms)),
         }
     }
 }
@@ -148,6 +175,23 @@ impl Summary {
         table.to_string()
     }
 
+    /// The windows of prepared evacuations, and what came before them; empty if none has run.
+    pub fn prepared(&self) -> String {
+        let mut table = Table::new();
+        table.load_preset(presets::ASCII_MARKDOWN).set_header([
+            "prepared case",
+            "bytes over zstd 1",
+            "time over the best",
+            "downtime over unprepared",
+            "agents' CPU time",
+            "times inside the forecast",
+            "preparation",
+            "waits meanwhile over quiet",
+        ]);
+        table.add_rows(self.0.iter().filter_map(|(case, methods)| prepared(case, methods)));
+        if table.is_empty() { String::new() } else { table.to_string() }
+    }
+
     /// Writes an SVG file.
     pub fn chart(&self, path: &Path) -> Result<()> {
         let bar = |one: &Medians| Bar {
@@ -164,10 +208,34 @@ impl Summary {
     }
 }
 
+/// The fastest stock setting with TLS.
+fn best(all: &[Medians]) -> Option<&Medians> {
+    let with_tls = all.iter().filter(|it| it.method.is_stock() && it.method != Method::Parallel);
+    with_tls.min_by(|one, other| one.seconds.total_cmp(&other.seconds))
+}
+
+/// A line of [`Summary::prepared`].
+fn prepared(case: &str, all: &[Medians]) -> Option<[String; 8]> {
+    let of = |method: Method| all.iter().find(|it| it.method == method);
+    let ours = of(Method::Prepared)?;
+    let over = |other: Option<&Medians>, figure: fn(&Medians) -> f64| {
+        other.map(|other| format!("{:.3}", figure(ours) / figure(other))).unwrap_or_default()
+    };
+    Some([
+        case.to_owned(),
+        over(of(Method::Multifd), |it| it.core_bytes),
+        over(best(all), |it| it.seconds),
+        over(of(Method::Rackferry), |it| it.downtime_ms),
+        format!("{:.1} s/GB", ours.agents_s_per_gb),
+        format!("{} of {}", ours.as_forecast, ours.runs),
+        format!("{} in {:.0} s", bytes(ours.preparation_bytes as u64), ours.preparation_seconds),
+        format!("{:.2}", ours.preparation_waits),
+    ])
+}
+
 /// A line of [`Summary::ratios`]. A setting that has not run leaves its cells empty.
 fn ratios(case: &str, ours: &Medians, all: &[Medians]) -> [String; 12] {
-    let with_tls = all.iter().filter(|it| it.method.is_stock() && it.method != Method::Parallel);
-    let best = with_tls.min_by(|one, other| one.seconds.total_cmp(&other.seconds));
+    let best = best(all);
     let of = |method: Method| all.iter().find(|it| it.method == method);
     let over = |stock: Option<&Medians>, figure: fn(&Medians) -> f64| {
         stock.map(|stock| format!("{:.2}", figure(ours) / figure(stock))).unwrap_or_default()
@@ -200,6 +268,28 @@ mod tests {
             "core_bytes": core_bytes, "seconds": seconds, "downtimes_ms": [100.0],
             "copy_wait_p99_ms": 10.0, "cpu": {"agents_s": 1.0, "qemu_s": 1.0},
         })
+    }
+
+    #[test]
+    fn a_prepared_window_is_compared_with_stock_and_with_its_forecast() {
+        let prepared = |seconds| {
+            let mut run = run("prepared", "1gbit", seconds, 2);
+            run["filled_bytes"] = json!(500_000_000);
+            run["forecast"] = json!({"seconds": {"low": 1.0, "high": 3.0}});
+            run["preparation"] = json!({
+                "seconds": 30.0, "core_bytes": 5_000_000, "taken_memory_bytes": 0,
+                "taken_storage_bytes": 0, "wait_p99_ms": 11.0, "quiet_wait_p99_ms": 10.0,
+                "age_seconds": 600,
+            });
+            run
+        };
+        let stock = json!([run("tls", "1gbit", 10.0, 400), run("multifd", "1gbit", 20.0, 100)]);
+        assert_eq!(Summary::read(&stock.to_string()).unwrap().prepared(), "");
+        let ours = Value::from_iter([1.5, 2.0, 4.0].map(prepared));
+        let table = Summary::read(&format!("{stock}{ours}")).unwrap().prepared();
+        let cells: Vec<_> = table.lines().last().unwrap().split('|').map(str::trim).collect();
+        let expected = ["0.020", "0.200", "", "2.0 s/GB", "2 of 3", "5.0 MB in 30 s", "1.10"];
+        assert_eq!(cells[2..9], expected);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod agents;
 mod cli;
 mod options;
+mod prepare;
 mod vms;
 
 use std::fs;
@@ -58,7 +59,7 @@ impl<'a> Site<'a> {
     /// next site is a new one.
     pub fn erase(lab: &Lab) -> Result<()> {
         let mut folders = vec![CA.to_owned()];
-        let mut logs = vec!["plan".to_owned(), "apply".to_owned()];
+        let mut logs = ["prepare", "plan", "apply"].map(str::to_owned).to_vec();
         for seat in lab.seats() {
             folders.push(seat.name());
             logs.push(seat.name());

@@ -1,0 +1,59 @@
+//! The time before the window of a prepared evacuation.
+
+use std::fs;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use super::Running;
+use crate::bench::evacuate::Spread;
+use crate::lab::site::Site;
+
+/// Restored guests answer slowly at first, which must not count against the preparation.
+const WARM_UP: Duration = Duration::from_secs(30);
+
+/// What a preparation has cost.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Preparation {
+    pub seconds: f64,
+    pub core_bytes: u64,
+    /// What its content takes at the targets.
+    pub taken_memory_bytes: u64,
+    pub taken_storage_bytes: u64,
+    /// The 99th percentile of the waits for small requests while it was sent.
+    pub wait_p99_ms: f64,
+    /// The same between its end and the window.
+    pub quiet_wait_p99_ms: f64,
+    /// How long the guests ran in between.
+    pub age_seconds: u64,
+}
+
+impl Running<'_> {
+    /// Prepares the evacuation, and lets the guests run for so long.
+    pub(super) fn prepare(&self, site: &Site<'_>, age: Duration) -> Result<Preparation> {
+        let lab = site.lab();
+        site.wait_listed(&self.case.names())?;
+        thread::sleep(WARM_UP.min(age));
+        let wait_p99_ms = || Spread::of(self.clients.take_waits_ms().into_iter()).p99;
+        let before = lab.core().bytes()?;
+        self.clients.begin();
+        let start = Instant::now();
+        let prepared = site.prepare(&[]).inspect_err(|_| site.show_logs())?;
+        let (seconds, meanwhile) = (start.elapsed().as_secs_f64(), wait_p99_ms());
+        let core_bytes = (lab.core().bytes()? - before).total();
+        fs::write(lab.log_path("prepare"), format!("{prepared:#}"))?;
+        thread::sleep(age);
+        let taken = |key: &str| prepared["held"][key].as_u64().unwrap_or(0);
+        Ok(Preparation {
+            seconds,
+            core_bytes,
+            taken_memory_bytes: taken("taken_memory_bytes"),
+            taken_storage_bytes: taken("taken_storage_bytes"),
+            wait_p99_ms: meanwhile,
+            quiet_wait_p99_ms: wait_p99_ms(),
+            age_seconds: age.as_secs(),
+        })
+    }
+}
