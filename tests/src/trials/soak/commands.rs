@@ -58,6 +58,9 @@ impl Soak<'_> {
             }
             Command::Failover if is_protected => self.cli(&format!("failover {VM} --detach")),
             Command::Unprotect | Command::Failover => return Ok(None),
+            Command::Prepare => self.prepare(),
+            Command::BeginPreparation => self.begin_preparation(),
+            Command::Unprepare => return Ok(self.unprepare().map(Outcome::of)),
             Command::Cancel => {
                 let Ok(Some(migration)) = self.unended() else { return Ok(None) };
                 self.history.is_disturbed = true;

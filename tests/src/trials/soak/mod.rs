@@ -13,6 +13,7 @@ mod judge;
 mod ledger;
 mod operator;
 mod patience;
+mod preparations;
 mod schedule;
 mod setup;
 mod step;

@@ -1,6 +1,7 @@
 //! What happens in a soak. The seed alone decides it.
 
 use super::hiccups::hiccups;
+use super::preparations;
 use super::step::Role::{Home, Peer, Third};
 use super::step::{Act, Command, Fault, Mend, Mode, Phase, Role, Step, Way};
 use super::storage::Layout;
@@ -20,6 +21,8 @@ pub struct Schedule {
     random: Random,
     /// Hiccups have their own numbers, so that a change of them leaves a seed's other steps alone.
     for_hiccups: Random,
+    /// So have preparations.
+    for_preparations: Random,
     layout: Layout,
     steps: Vec<Step>,
 }
@@ -29,6 +32,7 @@ impl Schedule {
         Self {
             random: Random(seed),
             for_hiccups: Random(!seed),
+            for_preparations: Random(!seed << 32),
             layout: Layout::of(seed),
             steps: Vec::new(),
         }
@@ -125,7 +129,7 @@ impl Schedule {
     }
 
     /// The state in which the product's work finds the site.
-    fn prepare(&mut self) {
+    fn set_scene(&mut self) {
         if self.percent(20) {
             let changes: [&[Act]; 3] =
                 [&[Act::AttachDisk], &[Act::Snapshot], &[Act::Snapshot, Act::Blockcommit]];
@@ -357,7 +361,8 @@ impl Iterator for Schedule {
 
     /// The operator acts after the first faults, because people do so when a tool is down or slow.
     fn next(&mut self) -> Option<Episode> {
-        self.prepare();
+        self.set_scene();
+        let work = self.steps.len();
         match self.random.below(20) {
             0..6 => self.migrate(false),
             6..11 => self.migrate(true),
@@ -365,6 +370,7 @@ impl Iterator for Schedule {
             18 => self.shut_off(),
             _ => self.crash(),
         }
+        let under_way = self.steps.len();
         match self.random.below(20) {
             0..8 => self.take_over(),
             8..12 => self.leave(),
@@ -382,6 +388,7 @@ impl Iterator for Schedule {
         if self.percent(50) {
             self.run(Command::Cancel);
         }
+        preparations::add(&mut self.for_preparations, &mut self.steps, work, under_way);
         Some(Episode { peer: self.one(&[0, 1]), steps: std::mem::take(&mut self.steps) })
     }
 }
@@ -398,7 +405,7 @@ mod tests {
         assert!(of(1) == of(1) && of(1) != of(6));
         let episodes = of(1).into_iter().chain([Schedule::of(1).upgrade()]);
         let kinds = episodes.flat_map(|episode| episode.steps).filter_map(Step::kind);
-        assert_eq!(kinds.collect::<BTreeSet<_>>().len(), 12 + 15 + 11);
+        assert_eq!(kinds.collect::<BTreeSet<_>>().len(), 15 + 15 + 11);
     }
 
     #[test]

@@ -53,6 +53,11 @@ pub enum Command {
     /// Does not wait for the backup.
     BeginProtection(Mode),
     Unprotect,
+    /// Sends the domain's content ahead to the peer.
+    Prepare,
+    /// Does not wait for the content.
+    BeginPreparation,
+    Unprepare,
     Failover,
     Cancel,
     AcceptSpec,

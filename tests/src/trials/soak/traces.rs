@@ -26,6 +26,11 @@ impl Soak<'_> {
             if self.history.protection.is_some() {
                 has_acted |= self.end_protection()?;
             }
+            if let Some(ended) = self.unprepare() {
+                ensure!(!REST_WITHIN.is_over(began), "a preparation does not end: {ended:?}");
+                pause(began);
+                continue;
+            }
             if let Some(merged) = self.operator().commit(home) {
                 let merged = Outcome::of(merged);
                 ensure!(!REST_WITHIN.is_over(began), "a snapshot cannot be merged: {merged:?}");
