@@ -69,6 +69,8 @@ fn carrying() -> Desk {
         progress,
         outcome,
         reason,
+        is_encrypted: false,
+        is_unparsed: false,
     };
     desk.say(a, Said::Carrier(CarrierReport { vms: vec![one], ..CarrierReport::default() }));
     desk

@@ -11,7 +11,7 @@ use super::bypass::{Bypass, Sample};
 use super::pacing::Pacing;
 use crate::memory::guest_blocks;
 
-/// All is zero for streams that QEMU encrypts.
+/// All figures are zero for streams that QEMU encrypts.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     pub memory_bytes: u64,
@@ -26,6 +26,10 @@ pub struct Seen {
     pub risk: Option<&'static str>,
     /// Why pages were copied without a look.
     pub unparsed: Option<String>,
+    /// That has happened to a connection for memory, not only to one for a disk.
+    pub is_memory_unparsed: bool,
+    /// QEMU encrypts a connection.
+    pub is_encrypted: bool,
     /// Why the link could not be measured, so that it counted as slow.
     pub unmeasured: Option<String>,
 }
@@ -159,6 +163,9 @@ impl StreamProgress {
         if state.seen.unparsed.is_none() && !state.seen.has_paused {
             state.seen.unparsed = splitter.lost().map(str::to_owned);
         }
+        state.seen.is_encrypted |= splitter.is_encrypted();
+        state.seen.is_memory_unparsed |=
+            !state.seen.has_paused && !splitter.is_disk() && splitter.lost().is_some();
         let Some((name, page)) = splitter.last_page() else { return };
         let Some(block) = state.blocks.find(name) else { return };
         at.passes += u32::from(at.page.replace(PageId { block, page }) > at.page);

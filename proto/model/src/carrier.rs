@@ -1,5 +1,6 @@
 //! What carriers and coordinators tell each other about migrations that a manager makes.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::control::{Member, Progress};
@@ -10,6 +11,8 @@ use crate::{Crossing, HostName, MigrationId, MoveOptions, Outcome, RackName, VmN
 pub const CARRIER_ADDRESSES: usize = 32;
 /// The most migrations in a report.
 pub const CARRIED_VMS: usize = 128;
+/// The most VMs whose local disks a report has.
+pub const CARRIER_DISKS: usize = 1024;
 
 /// The crossing of the migrations to a rack that a manager begins by itself.
 pub fn crossing_to(rack: &RackName) -> Crossing {
@@ -50,6 +53,8 @@ pub struct CarrierReport {
     pub in_clear: String,
     /// Those that leave this host, or just have.
     pub vms: Vec<CarriedVm>,
+    /// What the local disks of the manager's VMs on this host take, by their UUIDs in lower case.
+    pub disk_bytes: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -66,4 +71,8 @@ pub struct CarriedVm {
     pub outcome: Option<Outcome>,
     /// Why a connection broke.
     pub reason: String,
+    /// QEMU encrypts its stream.
+    pub is_encrypted: bool,
+    /// Its memory is passed on without a look for another reason, such as QEMU's compression.
+    pub is_unparsed: bool,
 }

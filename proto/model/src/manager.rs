@@ -103,6 +103,9 @@ pub struct Listing {
 pub struct ManagedHost {
     pub name: HostName,
     pub state: ManagedHostState,
+    /// The manager does not reach the host, which `state` does not show of a disabled one.
+    #[serde(default)]
+    pub is_down: bool,
     /// VMs that the manager is moving there.
     #[serde(default)]
     pub arriving: Vec<VmName>,

@@ -31,7 +31,7 @@ pub struct Rule {
     pub is_firm: bool,
 }
 
-/// VMs whose hosts depend on each other. The manager enforces that.
+/// VMs whose hosts depend on each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// Unique, and for people.
@@ -46,4 +46,15 @@ pub enum GroupPolicy {
     Together,
     /// No host has more members.
     PerHost(u32),
+    /// The manager would choose a host with more members, but refuses none.
+    RatherTogether,
+    /// The manager would choose a host with fewer members, but refuses none.
+    RatherApart,
+}
+
+impl GroupPolicy {
+    /// Whether the manager enforces the policy.
+    pub const fn is_firm(self) -> bool {
+        matches!(self, Self::Together | Self::PerHost(_))
+    }
 }

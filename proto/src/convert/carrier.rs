@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use rackferry_model::carrier::{
-    CARRIED_VMS, CARRIER_ADDRESSES, CarriedVm, CarrierPeer, CarrierReport, Carry,
+    CARRIED_VMS, CARRIER_ADDRESSES, CARRIER_DISKS, CarriedVm, CarrierPeer, CarrierReport, Carry,
 };
 use rackferry_model::{Crossing, HostName, RackName, VmName};
 
@@ -88,6 +88,8 @@ impl From<CarrierReport> for v1::CarrierReport {
             }),
             outcome: vm.outcome.map(v1::Outcome::from).unwrap_or_default().into(),
             reason: vm.reason,
+            is_encrypted: vm.is_encrypted,
+            is_unparsed: vm.is_unparsed,
         };
         Self {
             addresses: texts(&report.addresses),
@@ -95,6 +97,7 @@ impl From<CarrierReport> for v1::CarrierReport {
             trouble: report.trouble,
             in_clear: report.in_clear,
             vms: report.vms.into_iter().map(vm).collect(),
+            disk_bytes: report.disk_bytes.into_iter().collect(),
         }
     }
 }
@@ -116,15 +119,19 @@ impl TryFrom<v1::CarrierReport> for CarrierReport {
                 progress: progress.into(),
                 outcome: word(vm.outcome),
                 reason: line(&vm.reason),
+                is_encrypted: vm.is_encrypted,
+                is_unparsed: vm.is_unparsed,
             })
         };
         let vms = report.vms.into_iter().take(CARRIED_VMS).map(vm).collect::<Result<_, _>>()?;
+        let disks = report.disk_bytes.into_iter().take(CARRIER_DISKS);
         Ok(Self {
             addresses: addresses(&report.addresses)?,
             omitted_addresses: report.omitted_addresses,
             trouble: line(&report.trouble),
             in_clear: line(&report.in_clear),
             vms,
+            disk_bytes: disks.map(|(uuid, bytes)| (line(&uuid), bytes.min(1 << 46))).collect(),
         })
     }
 }

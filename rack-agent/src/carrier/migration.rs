@@ -274,6 +274,8 @@ impl CarriedMigration {
             progress,
             outcome: state.outcome,
             reason: state.failure.clone().unwrap_or_default(),
+            is_encrypted: seen.is_encrypted,
+            is_unparsed: seen.is_memory_unparsed,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! What the tasks of a carrier have in common.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -47,6 +48,8 @@ pub(super) struct State {
     /// Why this site's migrations are not what its settings state.
     pub risk: Option<String>,
     pub in_clear: InClear,
+    /// What the local disks of the manager's VMs take, by UUID.
+    pub disk_bytes: BTreeMap<String, u64>,
 }
 
 impl State {

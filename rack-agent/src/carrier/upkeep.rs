@@ -86,6 +86,7 @@ pub(super) async fn report(shared: Arc<Shared>) {
                 trouble,
                 in_clear: state.in_clear.problem(),
                 vms: latest.iter().map(|migration| migration.report()).collect(),
+                disk_bytes: state.disk_bytes.clone(),
             }
         };
         let pause = if report.vms.is_empty() { IDLE } else { REPORT_EVERY };

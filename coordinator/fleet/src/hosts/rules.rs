@@ -73,7 +73,7 @@ pub(crate) fn of<'a>(
                 GroupPolicy::Together if here.is_empty() => {
                     bar = Some(format!("its {} has no member there", group.name).into());
                 }
-                GroupPolicy::Together => {}
+                GroupPolicy::Together | GroupPolicy::RatherTogether | GroupPolicy::RatherApart => {}
                 GroupPolicy::PerHost(per_host) => {
                     let passing = there.arriving.iter().chain(&there.leaving);
                     here.extend(passing.filter(|it| *it != name && group.members.contains(*it)));

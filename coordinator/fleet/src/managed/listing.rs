@@ -200,7 +200,7 @@ impl Lister {
         self.names = pair(hosts.iter().map(|host| &host.name), asked);
         let mut before = std::mem::take(&mut state.manager.hosts);
         state.manager.without_agent.clear();
-        for ManagedHost { name, state: its, arriving, leaving } in hosts {
+        for ManagedHost { name, state: its, arriving, leaving, .. } in hosts {
             let Some(ours) = self.names.get(&name) else {
                 state.manager.without_agent.push(name);
                 continue;

@@ -24,6 +24,8 @@ fn carried(migration: Option<u64>, outcome: Option<Outcome>) -> CarriedVm {
         progress: progress(0.5),
         outcome,
         reason,
+        is_encrypted: false,
+        is_unparsed: false,
     }
 }
 

@@ -57,6 +57,7 @@ impl Cloud {
             ManagedHost {
                 name: host.into(),
                 state: ManagedHostState::Enabled,
+                is_down: false,
                 arriving: vec![],
                 leaving: vec![],
             }

@@ -47,6 +47,7 @@ impl Service {
         ManagedHost {
             name: self.host.as_str().into(),
             state: self.state(),
+            is_down: self.state.as_deref() == Some("down"),
             arriving: Vec::new(),
             leaving: Vec::new(),
         }

@@ -11,6 +11,9 @@ use crate::stream::multifd::{self, ChannelParser};
 use crate::stream::wire::STREAM_MAGIC;
 use crate::stream::{Blocks, Item, PageId, StreamParser};
 
+/// The first bytes of a TLS client: a record of the handshake, and the major version.
+const TLS_HELLO: [u8; 2] = [0x16, 3];
+
 #[derive(Debug, Default)]
 enum Parser {
     #[default]
@@ -18,7 +21,7 @@ enum Parser {
     Main(Box<StreamParser>),
     Multifd(Box<ChannelParser>),
     Nbd(Mirror),
-    /// TLS, or anything else.
+    Tls,
     Other,
 }
 
@@ -140,13 +143,18 @@ impl Splitter {
                 Some((parser.blocks().get(block)?.name.as_bytes(), page))
             }
             Parser::Multifd(channel) => channel.last_page(),
-            Parser::Unknown | Parser::Nbd(_) | Parser::Other => None,
+            Parser::Unknown | Parser::Nbd(_) | Parser::Tls | Parser::Other => None,
         }
     }
 
     /// Whether the connection copies a disk.
     pub fn is_disk(&self) -> bool {
         matches!(self.parser, Parser::Nbd(_))
+    }
+
+    /// Whether the connection has begun with TLS.
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self.parser, Parser::Tls)
     }
 
     /// Why pages are no longer found in a connection that has some.
@@ -160,6 +168,7 @@ impl Splitter {
                 STREAM_MAGIC => Parser::Main(Box::new(StreamParser::onlooker())),
                 multifd::MAGIC => Parser::Multifd(Box::new(ChannelParser::onlooker())),
                 _ if nbd::is_client(magic) => Parser::Nbd(Mirror::default()),
+                _ if magic.starts_with(&TLS_HELLO) => Parser::Tls,
                 _ => Parser::Other,
             };
         }
@@ -176,7 +185,7 @@ impl Splitter {
             Parser::Nbd(mirror) => mirror
                 .parse(buf, &mut self.items, writes)
                 .ok_or_else(|| "an NBD message is of an unknown kind".to_owned()),
-            Parser::Other => Ok(buf.len()),
+            Parser::Tls | Parser::Other => Ok(buf.len()),
         };
         // Only the rest of the buffer can follow it.
         for item in self.items.iter().rev().take(2) {

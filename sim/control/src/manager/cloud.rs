@@ -153,7 +153,13 @@ impl Cloud {
                     } else {
                         ManagedHostState::Enabled
                     };
-                    ManagedHost { name, state, arriving: Vec::new(), leaving: Vec::new() }
+                    ManagedHost {
+                        name,
+                        state,
+                        is_down: false,
+                        arriving: Vec::new(),
+                        leaving: Vec::new(),
+                    }
                 });
                 let vms = self.servers.iter().map(Server::shown).collect();
                 return Ok(ManagerAnswer::Listing(Listing { hosts: hosts.into(), vms }));
