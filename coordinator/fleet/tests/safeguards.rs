@@ -75,6 +75,23 @@ fn an_import_names_each_safeguard_that_it_takes_away() {
 }
 
 #[test]
+fn a_migration_address_at_which_no_agent_listens_is_named() {
+    let mut desk = Desk::new();
+    // The agents of a desk take pages at their names.
+    desk.connect("10.0.0.1", "a", "boot", Vec::new());
+    let with = |address: &str| Topology {
+        migration_addresses: [("10.0.0.1".into(), address.parse().unwrap())].into(),
+        ..Default::default()
+    };
+    desk.import("same", with("10.0.0.1"));
+    assert_eq!(warnings(&desk), []);
+    desk.import("other", with("10.112.0.1"));
+    let [(code, cause)] = &warnings(&desk)[..] else { panic!("no single warning") };
+    assert_eq!(*code, ProblemCode::NoEffect);
+    assert!(cause.ends_with("(at 10.0.0.1, not 10.112.0.1)"), "{cause}");
+}
+
+#[test]
 fn doctor_repeats_the_warnings_of_the_file() {
     let mut desk = site();
     let found = vec![("line 3: it matches no VM".to_owned(), "correct it".to_owned())];

@@ -1,6 +1,6 @@
 //! Conversion of the inventory, links and their limits.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use rackferry_fleet::{
     EvacuationId, Fleet, LaneView, Link, LinkView, Listed, MovePolicy, ProtectPolicy, Record,
@@ -9,7 +9,7 @@ use rackferry_fleet::{
 use rackferry_inventory::{
     ANTI_AFFINITY, Inventory, JOB, Labels, Mistake, Mistakes, Policy, SUSPEND_GROUP, VmLabels,
 };
-use rackferry_model::{dedup_domain, name::RECEIVED_NAME_LIMIT};
+use rackferry_model::{HostName, dedup_domain, name::RECEIVED_NAME_LIMIT};
 use rackferry_proto::{Reason, refuse, v1};
 use tonic::Status;
 
@@ -27,6 +27,12 @@ pub fn add_labels(record: &mut Record) {
     known.topology.dedup_domains = labels(&inventory, dedup_domain::LABEL);
     known.topology.labels = all_labels(&inventory);
     known.topology.warnings = warnings(&inventory);
+    known.topology.migration_addresses = migration_addresses(&inventory);
+}
+
+fn migration_addresses(inventory: &Inventory) -> BTreeMap<HostName, IpAddr> {
+    let hosts = inventory.racks.iter().flat_map(|rack| &rack.hosts);
+    hosts.filter_map(|host| Some((host.name.as_str().into(), host.mig_addr?))).collect()
 }
 
 fn warnings(inventory: &Inventory) -> Vec<(String, String)> {
@@ -96,6 +102,7 @@ fn topology(inventory: &Inventory) -> Topology {
         groups: labels(inventory, ANTI_AFFINITY),
         labels: all_labels(inventory),
         warnings: warnings(inventory),
+        migration_addresses: migration_addresses(inventory),
         jobs: named(inventory, JOB),
         dedup_domains: labels(inventory, dedup_domain::LABEL),
         suspend_groups: named(inventory, SUSPEND_GROUP),

@@ -15,8 +15,8 @@ use rackferry_proto::{
         cluster_service_server::ClusterService,
     },
 };
-use rackferry_tls::grpc::authority_of;
-use tokio::{net::TcpStream, time::timeout};
+use rackferry_tls::grpc::{authority_of, dial};
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use crate::{
@@ -110,7 +110,7 @@ impl Services {
 /// Refuses an address where nothing listens: the cluster would wait for it, and count it, until
 /// somebody removes it.
 async fn answers(addr: &str) -> Result<(), Status> {
-    let why = match timeout(ANSWER_WITHIN, TcpStream::connect(addr)).await {
+    let why = match timeout(ANSWER_WITHIN, dial(addr)).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no answer within {} s", ANSWER_WITHIN.as_secs()),

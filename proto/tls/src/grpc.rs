@@ -12,9 +12,10 @@ use std::{
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, ToSocketAddrs, lookup_host},
     sync::mpsc,
-    time::timeout,
+    task::JoinSet,
+    time::{sleep, timeout},
 };
 use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint, Error, Uri, server::Connected};
@@ -30,6 +31,8 @@ use crate::{
 const JOIN_WITHIN: Duration = Duration::from_secs(30);
 /// Connections that have shaken hands and wait to be served.
 const WAITING: usize = 64;
+/// The next address of a name is tried when the last one has been silent for so long (RFC 8305).
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The caller of a request, in the extensions of that request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -252,11 +255,42 @@ async fn secured(uri: Uri, tls: Tls) -> Result<TokioIo<Stream<TcpStream>>, LinkE
 async fn tcp(uri: &Uri) -> io::Result<TcpStream> {
     let host = uri.host().ok_or(io::ErrorKind::InvalidInput)?;
     let address = (host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(PORT));
-    let stream = timeout(HANDSHAKE_WITHIN, TcpStream::connect(address))
+    let stream = timeout(HANDSHAKE_WITHIN, dial(address))
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     stream.set_nodelay(true)?;
     Ok(stream)
+}
+
+/// Connects to the first address of a name that answers, so a silent one hides no other. Has no time
+/// limit. Cancel safe.
+pub async fn dial(name: impl ToSocketAddrs) -> io::Result<TcpStream> {
+    let addresses: Vec<SocketAddr> = lookup_host(name).await?.collect();
+    let attempts = Vec::from_iter(addresses.into_iter().map(TcpStream::connect));
+    first_to_succeed(attempts).await
+}
+
+/// An attempt that has begun goes on beside the later ones. Gives the last error if all fail.
+async fn first_to_succeed<T: Send + 'static>(
+    attempts: Vec<impl Future<Output = io::Result<T>> + Send + 'static>,
+) -> io::Result<T> {
+    let mut waiting = attempts.into_iter();
+    let mut begun = JoinSet::new();
+    let mut error = io::Error::from(io::ErrorKind::NotFound);
+    loop {
+        if let Some(attempt) = waiting.next() {
+            begun.spawn(attempt);
+        }
+        let has_more = waiting.len() > 0;
+        tokio::select! {
+            ended = begun.join_next() => match ended.transpose()? {
+                Some(Ok(first)) => return Ok(first),
+                Some(Err(failed)) => error = failed,
+                None => return Err(error),
+            },
+            () = sleep(HEAD_START), if has_more => {}
+        }
+    }
 }
 
 /// Waits for the first word, which a coordinator says unasked: a caller it refuses learns why,
@@ -274,6 +308,21 @@ async fn greeted(mut stream: Stream<TcpStream>) -> Result<TokioIo<Stream<TcpStre
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_silent_address_hides_no_other() {
+        async fn attempt(address: &'static str) -> io::Result<&'static str> {
+            match address {
+                "silent" => std::future::pending().await,
+                "closed" => Err(io::ErrorKind::ConnectionRefused.into()),
+                _ => Ok(address),
+            }
+        }
+        let first = |all: &'static str| first_to_succeed(all.split(' ').map(attempt).collect());
+        assert_eq!(first("silent closed silent open").await.unwrap(), "open");
+        let refused = first("closed closed").await.unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    }
 
     #[test]
     fn an_address_may_leave_out_the_port() {

@@ -1,13 +1,18 @@
 //! Command `setup`: the coordinator of a new site on this host. Repeated, it does the steps that
 //! are missing, and makes a new token.
 
-use std::{fs, net::Ipv6Addr, path::Path};
+use std::{
+    fs,
+    net::{Ipv6Addr, SocketAddr},
+    path::Path,
+};
 
 use rackferry_client::{Client, Coordinators};
 use rackferry_model::name::ANY_HOST;
 use rackferry_text::{file, program};
 use rackferry_tls::{Authority, Identity, Role, authority::LIFE, grpc};
 use serde_json::{Value, json};
+use tokio::net::lookup_host;
 
 use super::{
     certificates::{self, ADMIN, COORDINATOR},
@@ -40,11 +45,9 @@ pub async fn run(args: &Setup, output: Output) -> Result<Code, Failure> {
     if !Path::new(SETTINGS).exists() {
         issue_certificates(&args.ca)?;
         let settings = EXAMPLE.split_once("\n\n").unwrap_or_default().1;
-        let settings = if host.starts_with('[') {
-            settings.replace("0.0.0.0", "[::]")
-        } else {
-            settings.to_owned()
-        };
+        let found = lookup_host(address.as_str()).await;
+        let found = found.map_err(|error| usage(&format!("--address {host}: {error}")))?;
+        let settings = settings.replace("0.0.0.0", everywhere(&Vec::from_iter(found)));
         file::replace(SETTINGS.as_ref(), settings.as_bytes(), 0o644)
             .map_err(|source| Failure::Write { path: SETTINGS.into(), source })?;
         // Whatever root's umask is.
@@ -64,6 +67,14 @@ pub async fn run(args: &Setup, output: Output) -> Result<Code, Failure> {
     let json = json!({"coordinator": address, "token": token, "command": line});
     print(output, || text, || render::json::resulting(Code::Done, json));
     Ok(Code::Done)
+}
+
+/// Where a coordinator listens whose name has these addresses. A loopback address says nothing of
+/// how other hosts find the name, so it counts only if the name has no other.
+fn everywhere(addresses: &[SocketAddr]) -> &'static str {
+    let has_others = addresses.iter().any(|it| !it.ip().is_loopback());
+    let mut telling = addresses.iter().filter(|it| it.ip().is_loopback() != has_others);
+    if telling.any(SocketAddr::is_ipv4) { "0.0.0.0" } else { "[::]" }
 }
 
 /// Never replaces the certificates of another site.
@@ -111,4 +122,23 @@ fn local(name: &str, arguments: &[&str]) -> Result<String, Failure> {
 
 fn usage(text: &str) -> Failure {
     Failure::Usage(text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_coordinator_listens_where_its_name_leads() {
+        for (addresses, expected) in [
+            ("[2001:db8::1]:1", "[::]"),
+            ("[::1]:1", "[::]"),
+            ("127.0.1.1:1 [2001:db8::1]:1", "[::]"),
+            ("[2001:db8::1]:1 192.0.2.1:1", "0.0.0.0"),
+            ("[::1]:1 127.0.0.1:1", "0.0.0.0"),
+        ] {
+            let found: Vec<SocketAddr> = addresses.split(' ').map(|it| it.parse().unwrap()).collect();
+            assert_eq!(everywhere(&found), expected, "{addresses}");
+        }
+    }
 }

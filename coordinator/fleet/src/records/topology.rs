@@ -3,6 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -55,6 +56,9 @@ pub struct Topology {
     /// What has no effect in the file, each with its fix. Each leader reads these anew, too.
     #[serde(skip)]
     pub warnings: Vec<(String, String)>,
+    /// The `mig_addr` of hosts, which each leader reads anew as well.
+    #[serde(skip)]
+    pub migration_addresses: BTreeMap<HostName, IpAddr>,
 }
 
 /// A link between racks, spines, or a rack and a spine.

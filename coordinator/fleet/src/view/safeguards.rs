@@ -2,6 +2,7 @@
 //! file, and what an import takes away.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use rackferry_model::{HostName, ProblemCode, VmName, dedup_domain};
 
@@ -16,18 +17,34 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
     let Some(topology) = state.topology() else { return Vec::new() };
     let of_file = topology.warnings.iter().take(FILE_WARNINGS);
     let of_file = of_file.map(|(cause, fix)| of_site(cause.clone(), fix));
-    unknown_names(state, topology).into_iter().chain(of_file).collect()
+    let found = unknown_names(state, topology).into_iter().chain(other_addresses(state, topology));
+    found.chain(of_file).collect()
 }
 
-/// What the site's VMs show to be amiss in the inventory, for the answer to its import.
+/// What the site's VMs and agents show to be amiss in the inventory, for the answer to its import.
 pub(crate) fn warnings(state: &State) -> Vec<String> {
     let names = state.topology().into_iter().flat_map(|it| unknown_names(state, it));
-    let all = names.chain(super::dedup_domains::of_labels(state));
+    let addresses = state.topology().and_then(|it| other_addresses(state, it));
+    let all = names.chain(addresses).chain(super::dedup_domains::of_labels(state));
     all.map(|it| format!("{}; {}", it.cause, it.fix)).collect()
 }
 
 fn of_site(cause: String, fix: &str) -> Problem {
     about(ProblemCode::NoEffect, &HostName::new(""), cause, fix.to_owned())
+}
+
+/// Pages go where an agent says, so a `mig_addr` that differs is without effect.
+fn other_addresses(state: &State, topology: &Topology) -> Option<Problem> {
+    let differing = topology.migration_addresses.iter().filter_map(|(host, wanted)| {
+        let used = state.page_addr_of(host)?.parse::<SocketAddr>().ok()?.ip();
+        (used != *wanted).then(|| format!("{host} (at {used}, not {wanted})"))
+    });
+    let differing = Vec::from_iter(differing);
+    let fix = "set listen, or advertise, to that address in the agent.toml of these hosts";
+    (!differing.is_empty()).then(|| {
+        let hosts = shorten(&differing);
+        of_site(format!("mig_addr has no effect, as agents take pages elsewhere: {hosts}"), fix)
+    })
 }
 
 fn unknown_names(state: &State, topology: &Topology) -> Vec<Problem> {
