@@ -375,6 +375,10 @@ impl Session {
 
     fn report(mut self) -> TargetReport {
         self.tasks.abort_all();
+        // The stream ends with its last descriptor, so whoever runs QEMU may keep it open.
+        if let Some(stream) = self.receiver.applier.qemu.take() {
+            stream.forget();
+        }
         let outcome = self.outcome.unwrap_or(TargetOutcome::LeftLoaded);
         info!(id = %self.spec.migration_id, ?outcome, "target session over");
         // A QEMU that has failed loads no markers.

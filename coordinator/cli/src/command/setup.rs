@@ -137,7 +137,8 @@ mod tests {
             ("[2001:db8::1]:1 192.0.2.1:1", "0.0.0.0"),
             ("[::1]:1 127.0.0.1:1", "0.0.0.0"),
         ] {
-            let found: Vec<SocketAddr> = addresses.split(' ').map(|it| it.parse().unwrap()).collect();
+            let found: Vec<SocketAddr> =
+                addresses.split(' ').map(|it| it.parse().unwrap()).collect();
             assert_eq!(everywhere(&found), expected, "{addresses}");
         }
     }

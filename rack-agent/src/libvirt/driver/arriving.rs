@@ -1,6 +1,7 @@
 //! A domain that arrives, as its session drives it.
 
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -64,6 +65,9 @@ struct Held {
     /// Finish was begun, though it may not be sent yet.
     is_finishing: bool,
     has_guard: bool,
+    /// Keeps QEMU's stream open. At its end QEMU would exit without closing its disks, and Ceph would
+    /// wait for that dead client whenever the image's lock changes hands.
+    stream: Option<OwnedFd>,
 }
 
 impl Arriving {
@@ -138,6 +142,7 @@ impl Arriving {
         }
         let arrival = held.arrival.take();
         let cookie = held.cookie.take();
+        held.stream = None;
         let stage = self.stage.clone();
         let dir = self.dir.clone();
         let name = self.domain.name.clone();
@@ -185,7 +190,11 @@ impl Arriving {
         if let Some(mut arrival) = arrival {
             let stage = self.stage.clone();
             stage.send_replace(Stage::Ending);
-            tokio::spawn(async move { stage.send_replace(Stage::Over(arrival.discard().await)) });
+            let stream = self.held.lock().stream.take();
+            tokio::spawn(async move {
+                stage.send_replace(Stage::Over(arrival.discard().await));
+                drop(stream);
+            });
         }
         self.over().await != Copy::Runs
     }
@@ -253,7 +262,9 @@ impl ArrivingVm for Arriving {
             guards::names::start(&self.domain, &self.dir);
         }
         let connect = UnixStream::connect(sockets::arrival(&self.domain));
-        timeout(CONNECT_LIMIT, connect).await?
+        let stream = timeout(CONNECT_LIMIT, connect).await??;
+        self.held.lock().stream = Some(stream.as_fd().try_clone_to_owned()?);
+        Ok(stream)
     }
 
     async fn loaded(&self) -> Result<(), VmFailure> {
