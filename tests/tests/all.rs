@@ -23,6 +23,7 @@ mod memory;
 mod pipelines;
 mod plans;
 mod post_copy;
+mod prepare;
 mod present;
 mod protect;
 mod recover;

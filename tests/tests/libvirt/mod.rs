@@ -22,6 +22,7 @@ mod newer_disks;
 mod off;
 mod overlays;
 mod power;
+mod prepare;
 mod protect_policy;
 mod real;
 mod relay;
