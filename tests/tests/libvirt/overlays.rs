@@ -1,4 +1,5 @@
-//! A domain stays if QEMU's mirror has missed a write to its overlay, and only then.
+//! A write to an overlay that QEMU's mirror has missed is sent by the agent. If a manager copies the
+//! overlay, the domain stays then, and only then.
 
 use std::fs;
 use std::path::PathBuf;
@@ -62,15 +63,19 @@ fn assert_moves(lab: &Lab, [from, to]: [&Libvirt<'_>; 2], migrate: impl FnOnce()
         as_guest(from, "good", "write -q -P 3 5M 4k");
         lab.core().shape(Rate::gbit(1)).unwrap();
     });
-    // The copy names its base by a path of its host.
-    to.virsh(&["destroy", "good"]).unwrap();
-    run("qemu-img", &["rebase", "-u", "-F", "raw", "-b", "base"], &path(to, "good"));
-    run("qemu-img", &["compare", "-U", &text(&path(from, "good"))], &path(to, "good"));
+    assert_equal(from, to, "good");
     assert_eq!(lab.fallbacks(), [""; 0]);
 }
 
+fn assert_equal(from: &Libvirt<'_>, to: &Libvirt<'_>, vm: &str) {
+    // The copy names its base by a path of its host.
+    to.virsh(&["destroy", vm]).unwrap();
+    run("qemu-img", &["rebase", "-u", "-F", "raw", "-b", "base"], &path(to, vm));
+    run("qemu-img", &["compare", "-U", &text(&path(from, vm))], &path(to, vm));
+}
+
 #[test]
-fn only_an_overlay_with_a_missed_write_stays() {
+fn an_overlay_arrives_with_the_write_that_its_mirror_has_missed() {
     let Some(lab) = libvirt_lab(1) else { return };
     let [from, to] = two_libvirts(&lab);
     create(&to, "other");
@@ -82,8 +87,10 @@ fn only_an_overlay_with_a_missed_write_stays() {
         assert!(moved["phase"] == "done" && moved["attempt"] == 1, "{moved:#}");
     });
     plant(&from, "bad");
-    site.cli_json(&["migrate", "bad", "--to", "b-1", "--detach"]).unwrap();
-    assert_stays(&site, &from, "bad");
+    let moved = site.cli_json(&["migrate", "bad", "--to", "b-1"]).unwrap();
+    assert!(moved["phase"] == "done" && moved["attempt"] == 1, "{moved:#}");
+    assert!(lab.printed("agent-a-1").contains("writes that the mirror has not copied are sent"));
+    assert_equal(&from, &to, "bad");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::libvirt::copied::{Located, Survey};
 use crate::libvirt::{Leaving, listen_for_disks};
 use crate::metrics::Fallback;
 use crate::migration::disks::missed::MirroredImage;
-use crate::migration::disks::race::{LAP, Race, Verdict};
+use crate::migration::disks::race::{LAP, NOT_SLOWED, Race, Verdict};
 use crate::migration::disks::thin::RawImage;
 use crate::migration::disks::{DiskRoute, MirrorSource};
 use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
@@ -34,6 +34,7 @@ pub struct LocalDisks {
 pub struct Images {
     qcow2: Arc<[MirroredImage]>,
     raw: Vec<RawImage>,
+    volumes: Vec<RawImage>,
 }
 
 pub fn images(survey: &Survey) -> Result<Images> {
@@ -48,7 +49,7 @@ pub fn images(survey: &Survey) -> Result<Images> {
             raw.extend(export.map(|export| (export, path.clone())));
         }
     }
-    Ok(Images { qcow2: qcow2.into(), raw })
+    Ok(Images { qcow2: qcow2.into(), raw, volumes: Vec::new() })
 }
 
 #[async_trait]
@@ -59,23 +60,34 @@ impl DiskCopy for LocalDisks {
         channels: u8,
         runner: &mut StepRunner,
     ) -> Result<MirroredDisks> {
-        let Self { leaving, route, bytes, images: Images { qcow2: images, raw: raw_images } } =
-            *self;
-        let listener = listen_for_disks(leaving.domain())?;
-        let source = MirrorSource { listener, stops: leaving.stops(), bytes, images, raw_images };
-        let counters = route.counters.clone();
-        let mirror =
-            |carrier| catch_up(vm, &leaving, &counters, leaving.copy_disks(carrier, channels));
+        let Self { leaving, route, bytes, images } = *self;
+        let source = MirrorSource {
+            listener: listen_for_disks(leaving.domain())?,
+            stops: leaving.stops(),
+            bytes,
+            images: images.qcow2,
+            raw_images: images.raw,
+            volumes: images.volumes.into(),
+            is_synchronous: false,
+        };
+        let (counters, may_slow_down) = (route.counters.clone(), route.may_slow_down());
+        let mirror = |carrier| {
+            let equal = leaving.copy_disks(carrier, channels);
+            catch_up(may_slow_down.then_some(&**vm), &leaving, &counters, equal)
+        };
         let mut disks = route.copy(vm, source, mirror, runner).await?;
-        let limiter = tokio::spawn(keep_up(vm.clone(), leaving, counters));
-        disks.tasks.push(AbortOnDropHandle::new(limiter));
+        if may_slow_down {
+            let limiter = tokio::spawn(keep_up(vm.clone(), leaving, counters));
+            disks.tasks.push(AbortOnDropHandle::new(limiter));
+        }
         Ok(disks)
     }
 }
 
-/// Waits until the disks are `equal`, and slows down a guest whose writes prevent that.
+/// Waits until the disks are `equal`, and slows down a guest whose writes prevent that. Without
+/// `slowed`, its guest keeps its speed, and may lose the race.
 async fn catch_up(
-    vm: &Vm,
+    slowed: Option<&Vm>,
     leaving: &Leaving,
     counters: &DiskCounters,
     equal: impl Future<Output = Result<(), String>>,
@@ -85,16 +97,17 @@ async fn catch_up(
     while timeout(LAP, &mut equal).await.ok().transpose()?.is_none() {
         // If libvirt fails, so does the copy.
         let Ok(Some(backlog)) = timeout(LAP, leaving.disk_backlog()).await else { continue };
-        match race.judge(counters.totals().disk_data_bytes, backlog) {
-            Verdict::GoOn => {}
-            Verdict::SlowDown(limit) => slow_down(vm, limit).await?,
-            Verdict::GiveUp => {
+        match (race.judge(counters.totals().disk_data_bytes, backlog), slowed) {
+            (Verdict::GoOn, _) | (Verdict::SlowDown(_), None) => {}
+            (Verdict::SlowDown(limit), Some(vm)) => slow_down(vm, limit).await?,
+            (Verdict::GiveUp, None) => return Err(NOT_SLOWED.to_owned()),
+            (Verdict::GiveUp, Some(_)) => {
                 return Err("its guest writes faster than they are copied: lower their limits by virsh blkdeviotune".to_owned());
             }
         }
     }
-    match race.lasting_limit() {
-        Some(limit) => slow_down(vm, limit).await,
+    match race.lasting_limit().zip(slowed) {
+        Some((limit, vm)) => slow_down(vm, limit).await,
         None => Ok(()),
     }
 }

@@ -2,8 +2,10 @@
 //! QEMU; the agents carry that through the page path, by a connection for each disk. QEMU sends
 //! memory when the disks are equal, and keeps them so until the VM is stopped (decision 95).
 
-mod answers;
+pub mod answers;
+mod complete;
 pub mod direct;
+mod head;
 pub mod missed;
 pub mod race;
 mod raw;
@@ -14,27 +16,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
 use rackferry_agent_core::MigrationId;
 use rackferry_migrator::carrier::{Inbound, Outbound, StreamProgress};
 use rackferry_migrator::conn::{ConnError, Framed, Peer};
 use rackferry_migrator::dscp::Marks;
 use rackferry_migrator::pace::{Pace, Paced};
-use rackferry_migrator::rack::Rack;
 use rackferry_migrator::reading::Reading;
 use rackferry_migrator::sender::Route;
 use rackferry_migrator::socket::Duplex;
-use rackferry_migrator::source::LastLook;
 use rackferry_migrator::stats::Counters;
 use rackferry_migrator::uplink::Yielding;
 use rackferry_migrator::vm::Stop;
 use rackferry_migrator_protocol::frame::{Holder, Role};
 use rackferry_model::control::{Progress, StartSource};
-use rackferry_model::session;
+use rackferry_model::{Disruption, session};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
-use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
@@ -46,16 +44,16 @@ use crate::peer::{Address, CallError, Purpose, not_expected};
 use crate::rack::Guest;
 use crate::rack::images::Arrival;
 use crate::vm::Vm;
-use answers::Answers;
-use missed::{CHECKED_WITHIN, MirroredImage, Writes};
+use answers::{AllAnswers, Answers};
+use missed::{MirroredImage, Writes};
 use thin::{RawImage, Thinning};
 
 /// Pause between two looks at a copy.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A target writes within this, once disks are equal: its guest may wait for that, and a QEMU that
-/// is to stop it does. A longer limit of the pause raises it.
+/// A target writes within this while the guest waits for it: if its mirror is synchronous, or if it
+/// is stopped. A longer limit of the pause raises it.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(5);
-/// Before that, the target may have to bring everything to its storage that it has taken so far.
+/// Otherwise its storage may stall, or have to take everything that has arrived so far.
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
 
 /// A QEMU that is about to mirror its disks.
@@ -68,6 +66,10 @@ pub struct MirrorSource {
     pub images: Arc<[MirroredImage]>,
     /// The images whose holes the mirror would fill.
     pub raw_images: Vec<RawImage>,
+    /// The disks that are copied into block devices.
+    pub volumes: Arc<[RawImage]>,
+    /// The guest's writes wait for the target once the disks are equal.
+    pub is_synchronous: bool,
 }
 
 impl DiskRoute {
@@ -76,18 +78,23 @@ impl DiskRoute {
     pub async fn copy<F: Future<Output = Result<(), String>>>(
         self,
         vm: &Vm,
-        MirrorSource { listener, stops, bytes, images, raw_images }: MirrorSource,
+        source: MirrorSource,
         mirror: impl FnOnce(AbortHandle) -> F,
         runner: &mut StepRunner,
     ) -> Result<MirroredDisks> {
+        let MirrorSource { listener, stops, bytes, images, raw_images, volumes, is_synchronous } =
+            source;
         let thinning = Thinning::of(self.context.vms.storage(), &images, &raw_images).await?;
-        let route = Arc::new(self);
+        let route = Arc::new(Self { is_synchronous, ..self });
         let id = route.order.migration;
         let counters = route.counters.clone();
         let _moving = route.context.memories.traffic.begin();
-        let carried = AbortOnDropHandle::new(tokio::spawn(
-            route.clone().carry_all(listener, stops, thinning),
-        ));
+        let carried = AbortOnDropHandle::new(tokio::spawn(route.clone().carry_all(
+            listener,
+            stops,
+            thinning,
+            volumes.clone(),
+        )));
         info!(%id, bytes, "disks are being copied");
         let mirror = mirror(carried.abort_handle());
         let copied = async {
@@ -95,8 +102,7 @@ impl DiskRoute {
                 anyhow!("its disks could not be copied: {why}; the cause may be on the target")
             })?;
             route.progress.set_disks_equal();
-            route.writes.prepare(&images).await;
-            Ok(())
+            route.complete_early(&images).await
         };
         let all = bytes + vm.spec().needed_bytes();
         let progress = |copied: u64| {
@@ -105,38 +111,17 @@ impl DiskRoute {
         };
         runner.copy(copied, &counters, progress).await?;
         info!(%id, "disks are equal, and memory follows");
-        let (preparing, finish) =
-            checks(route.writes.clone(), images, route.in_pause(CHECKED_WITHIN));
+        let answers = route.answers.clone();
+        let (preparing, finish) = route.completion(images, volumes);
         let tasks = vec![carried, preparing];
         Ok(MirroredDisks {
             tasks,
             counters,
+            answers,
             share: bytes as f64 / all as f64,
             finish: Some(finish),
         })
     }
-}
-
-/// The check for missed writes, and a task that prepares it while the guest allocates clusters.
-fn checks(
-    writes: Arc<Writes>,
-    images: Arc<[MirroredImage]>,
-    limit: Duration,
-) -> (AbortOnDropHandle<()>, LastLook) {
-    let both = (writes.clone(), images.clone());
-    let preparing = tokio::spawn(async move {
-        loop {
-            sleep(race::LAP).await;
-            writes.prepare(&images).await;
-        }
-    });
-    let check = move || {
-        let (writes, images) = both.clone();
-        async move {
-            writes.check(&images, limit).await.pop().map_or(Ok(()), |why| Err(why.to_string()))
-        }
-    };
-    (AbortOnDropHandle::new(preparing), LastLook(Box::new(move || check().boxed())))
 }
 
 /// The route of disks to a VM's target.
@@ -149,6 +134,8 @@ pub struct DiskRoute {
     reading: Arc<Reading>,
     pub counters: Arc<DiskCounters>,
     writes: Arc<Writes>,
+    answers: Arc<AllAnswers>,
+    is_synchronous: bool,
 }
 
 impl DiskRoute {
@@ -162,7 +149,20 @@ impl DiskRoute {
             reading: Arc::default(),
             counters: Arc::default(),
             writes: Arc::new(Writes::new(context.vms.storage().clone())),
+            answers: Arc::default(),
+            is_synchronous: false,
         }
+    }
+
+    /// Whether a guest that outruns the copy of its disks may be slowed down.
+    pub fn may_slow_down(&self) -> bool {
+        self.order.options.disruption != Disruption::None
+    }
+
+    /// A stopped VM waits for its last writes, so they go first.
+    fn hurry(&self) {
+        self.progress.set_paused();
+        self.reading.go_straight();
     }
 
     /// How long a step of the pause may take: the `usual` time, or the whole pause if the operator
@@ -177,11 +177,12 @@ impl DiskRoute {
         listener: UnixListener,
         mut stops: BoxStream<'static, Stop>,
         thinning: Thinning,
+        volumes: Arc<[RawImage]>,
     ) {
         let mut carried = JoinSet::new();
         let accept = async {
             while let Ok((stream, _)) = listener.accept().await {
-                let stream = thinning.apply(self.writes.watch(stream));
+                let stream = head::withhold(thinning.apply(self.writes.watch(stream)), &volumes);
                 let route = self.clone();
                 let number = carried.len() as u8;
                 carried.spawn(async move {
@@ -192,12 +193,10 @@ impl DiskRoute {
             }
             drop(listener);
         };
-        // A stopped VM waits for its last writes, so they go first.
         let hurry = async {
             while let Some(stop) = stops.next().await {
                 if stop == Stop::Seen && self.progress.seen().disks_are_equal {
-                    self.progress.set_paused();
-                    self.reading.go_straight();
+                    self.hurry();
                 }
             }
         };
@@ -211,7 +210,14 @@ impl DiskRoute {
         let lane = peers.open_disk_lane(*migration, number, Address::from(target)).await;
         let role = Role::Blocks { migration: migration.0, number };
         let mut call = match peers.call(Address::from(target), role).await {
-            Err(CallError::TooOld) => return self.relay(qemu, rack).await,
+            Err(CallError::TooOld) => {
+                let host = &target.host;
+                let why = format!(
+                    "the agent of {host} is older, and keeps no owner, mode or qcow2 options"
+                );
+                Fallback::DisksRaw.report(self.order.vm.as_str(), why);
+                return self.relay(qemu).await;
+            }
             call => call?,
         };
         let marks = call.take_marks();
@@ -221,7 +227,7 @@ impl DiskRoute {
             Route::new(rack.clone(), self.pace.clone(), options, domain, crossing.0, claimant);
         let outbound = Outbound::start(call.into_framed(), Route { lane, ..route });
         let counters = outbound.counters();
-        let answers = Answers::default();
+        let answers = self.answers.add();
         let mut qemu = answers.watch(qemu);
         tokio::select! {
             carried = outbound.run(&mut qemu, &self.progress) => Ok(carried.map(drop)?),
@@ -229,17 +235,11 @@ impl DiskRoute {
         }
     }
 
-    async fn relay(&self, qemu: impl Duplex, rack: &Rack) -> Result<()> {
-        let StartSource { migration, target, vm, .. } = &self.order;
+    async fn relay(&self, qemu: impl Duplex) -> Result<()> {
+        let StartSource { migration, target, .. } = &self.order;
+        let rack = self.context.peers.rack().context("not welcomed")?;
         let role = Role::Disk { migration_id: migration.to_string() };
         let mut call = self.context.peers.call(Address::from(target), role).await?;
-        Fallback::DisksRaw.report(
-            vm.as_str(),
-            format!(
-                "the agent of {} is older, and keeps no owner, mode or qcow2 options",
-                target.host
-            ),
-        );
         let marks = call.take_marks();
         let (reader, writer) = call.into_framed();
         let counters = Arc::<Counters>::default();
@@ -247,7 +247,7 @@ impl DiskRoute {
             let paced = Paced::new(inner, self.pace.clone(), counters.clone());
             paced.yielding(Yielding::new(rack.uplink.clone()), self.reading.clone())
         });
-        let answers = Answers::default();
+        let answers = self.answers.add();
         tokio::select! {
             relayed = raw::relay(answers.watch(qemu), reader, writer, &counters) => Ok(relayed?),
             late = self.supervise(&answers, &counters, marks) => late,
@@ -263,8 +263,11 @@ impl DiskRoute {
     ) -> Result<()> {
         self.counters.add(counters.clone());
         let written_within = self.in_pause(WRITTEN_WITHIN);
-        let patience =
-            || if self.progress.seen().disks_are_equal { written_within } else { FLUSHED_WITHIN };
+        let patience = || {
+            let seen = self.progress.seen();
+            let guest_waits = seen.has_paused || seen.disks_are_equal && self.is_synchronous;
+            if guest_waits { written_within } else { FLUSHED_WITHIN }
+        };
         let mark = async {
             self.reading.straight().await;
             marks.iter().for_each(Marks::stopped);

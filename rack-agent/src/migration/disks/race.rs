@@ -13,6 +13,9 @@ const LEAST: u64 = 256 << 10;
 const LAG_BYTES: u64 = 4 << 20;
 const LAG_PART: u64 = 10;
 
+/// Why a VM stays that has lost its race at full speed.
+pub const NOT_SLOWED: &str = "its guest writes faster than they are copied, and --disruption none keeps it from being slowed down";
+
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     GoOn,

@@ -16,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::runner::StepRunner;
 use super::{AgentContext, expect_source};
+use crate::migration::disks::answers::AllAnswers;
 use crate::migration::disks::direct;
 use crate::migration::hooks::{Begun, HookedMove};
 use crate::migration::preflight;
@@ -48,9 +49,10 @@ pub struct MirroredDisks {
     /// The tasks that carry the disks, prepare their check, and slow down a guest that outruns them.
     pub tasks: Vec<AbortOnDropHandle<()>>,
     pub counters: Arc<DiskCounters>,
+    pub answers: Arc<AllAnswers>,
     /// The disks' part of the first pass, from 0 to 1.
     pub share: f64,
-    /// Proves that the copies are whole.
+    /// Makes sure that the copies are whole.
     pub finish: Option<LastLook>,
 }
 

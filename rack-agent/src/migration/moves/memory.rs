@@ -235,6 +235,8 @@ async fn pass_notices(
                 heard.is_post_copy = true;
             }
             Notice::NoPostcopy(why) => Fallback::NoPostCopy.report(vm.name(), &*why),
+            // The session asks again, and its guest runs until then.
+            Notice::AskSlot if disks.is_some_and(|it| it.answers.are_stalled()) => continue,
             Notice::AskSlot | Notice::AskCommit => {}
         }
         let Some(word) = convert::notice(notice) else { continue };

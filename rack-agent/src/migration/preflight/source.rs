@@ -207,10 +207,10 @@ fn misses_disk_writes(
     let is_at_risk = |it: &&v1::DiskPlace| it.usage() == DiskUsage::Copied && !is_raw(&it.path);
     let disk = disks.iter().find(is_at_risk).filter(|_| !is_mended)?;
     let cause = format!(
-        "QEMU {version} can miss its guest's writes while it copies {}; the migration then rolls back",
+        "QEMU {version} can miss its guest's writes while it copies {}; the agent then sends them, or rolls back if it cannot read the image",
         disk.path
     );
-    let fix = "move it while it writes little, or restart it under a QEMU with the fix, such as 10.0.9 or 10.1.5";
+    let fix = "none needed unless an image is encrypted; else move it while it writes little, or restart it under a QEMU with the fix, such as 10.0.9 or 10.1.5";
     Some(warns(FindingCode::File, cause, fix))
 }
 

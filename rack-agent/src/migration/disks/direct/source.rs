@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use futures::{FutureExt, TryFutureExt};
 use rackferry_migrator::pace::Pace;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::PREPARED_WITHIN;
 use crate::migration::disks::missed::MirroredImage;
-use crate::migration::disks::race::{LAP, Race, Verdict};
+use crate::migration::disks::race::{LAP, NOT_SLOWED, Race, Verdict};
 use crate::migration::disks::{DiskRoute, MirrorSource, WRITTEN_WITHIN};
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
@@ -96,7 +96,16 @@ impl DiskCopy for Mirrors {
         let listener = socket.listen().with_context(|| socket.path.display().to_string())?;
         let stops = vm.leaving()?.stops();
         // The agent's own mirrors leave the holes of raw images.
-        let source = MirrorSource { listener, stops, bytes, images, raw_images: Vec::new() };
+        let source = MirrorSource {
+            listener,
+            stops,
+            bytes,
+            images,
+            raw_images: Vec::new(),
+            volumes: Arc::default(),
+            is_synchronous: true,
+        };
+        let may_slow_down = route.may_slow_down();
         let counters = route.counters.clone();
         let in_pause = qmp.within(route.in_pause(WRITTEN_WITHIN));
         let mirror = async {
@@ -108,17 +117,17 @@ impl DiskCopy for Mirrors {
             while timeout(LAP, qmp.wait_mirrored(count)).await.ok().transpose()?.is_none() {
                 let copied = counters.totals().disk_data_bytes;
                 // A QEMU that is busy is asked again after the next lap.
-                if qmp
-                    .mirror_backlog()
-                    .await
-                    .is_ok_and(|left| race.judge(copied, left) != Verdict::GoOn)
-                {
-                    break;
+                let Ok(left) = qmp.mirror_backlog().await else { continue };
+                match race.judge(copied, left) {
+                    Verdict::GoOn => {}
+                    _ if may_slow_down => break,
+                    Verdict::SlowDown(_) => {}
+                    Verdict::GiveUp => bail!(NOT_SLOWED),
                 }
             }
-            qmp.synchronize_mirrors(count).await
+            anyhow::Ok(qmp.synchronize_mirrors(count).await?)
         };
-        let mirror = |_| async { mirror.await.map_err(|error| causes(&error)) };
+        let mirror = |_| async { mirror.await.map_err(|error| format!("{error:#}")) };
         let disks = route.copy(vm, source, mirror, runner).await?;
         let dir = vm.dir().clone();
         let finish = disks.finish.map(|LastLook(check)| {

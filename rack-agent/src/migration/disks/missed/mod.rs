@@ -1,8 +1,10 @@
 //! Checks that a mirror has missed no write to a qcow2 image. Some QEMUs miss those that allocate a
-//! cluster while the mirror starts, and report success (decision 95).
+//! cluster while the mirror starts, and report success (decision 95). Rackferry's own migrations
+//! then send what was missed (decision 185).
 //!
 //! Invariant: each sector that the image has itself was sent, or equals its base, or else is zero.
 
+mod resend;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +23,7 @@ use tokio_util::io::InspectReader;
 
 use crate::host::storage::blocks::{Blocks, Parts};
 use crate::host::storage::{Storage, StorageError};
+pub use resend::Part;
 
 const READ_WITHIN: Duration = Duration::from_secs(60);
 /// The VM is stopped meanwhile.
@@ -65,15 +68,19 @@ impl Writes {
     }
 
     async fn compare(&self, image: &MirroredImage, limit: Duration) -> Option<CheckError> {
-        let written = self.to(&image.export);
-        let path = image.path.clone();
-        let image = image.clone();
-        let find =
-            move |_: &Path| image.first_missed(|part| written.iter().any(|it| it.has(&part)));
-        match self.storage.ask_within(limit, &path, find).await {
-            Ok(missed) => missed.map(|offset| CheckError::Missed(path, offset)),
-            Err(error) => Some(CheckError::Unread(path, error)),
-        }
+        let Found { missed, unread } = match self.find(image, limit).await {
+            Ok(found) => found,
+            Err(error) => return Some(error),
+        };
+        let missed = missed.first().map(|(_, at)| CheckError::Missed(image.path.clone(), *at));
+        missed.or_else(|| Some(CheckError::Unread(image.path.clone(), unread?.into())))
+    }
+
+    async fn find(&self, image: &MirroredImage, limit: Duration) -> Result<Found, CheckError> {
+        let (own, written) = (image.clone(), self.to(&image.export));
+        let find = move |_: &Path| own.missed(|part| written.iter().any(|it| it.has(&part)));
+        let found = self.storage.ask_within(limit, &image.path, find).await;
+        found.map_err(|error| CheckError::Unread(image.path.clone(), error))
     }
 
     /// QEMU connects again if an idle connection is lost.
@@ -99,20 +106,31 @@ pub struct MirroredImage {
     pub path: PathBuf,
     /// Those that the copy has too, the nearest one first.
     bases: Vec<PathBuf>,
-    /// Offsets of parts that were compared. The mirror sends any later change.
+    /// Offsets of parts that were compared, or sent by the agent. The mirror sends any later change.
     compared: Arc<Mutex<HashSet<u64>>>,
+    /// The parts that the mirror has written while the agent sent them.
+    overtaken: Arc<Mutex<Vec<Part>>>,
+}
+
+/// The result of a comparison.
+#[derive(Default)]
+struct Found {
+    /// The parts with missed writes, each with the offset of its first one.
+    missed: Vec<(Part, u64)>,
+    /// Why another part could not be compared.
+    unread: Option<io::Error>,
 }
 
 impl MirroredImage {
     pub fn new(export: String, path: PathBuf, bases: Vec<PathBuf>) -> Self {
-        Self { export, path, bases, compared: Arc::default() }
+        Self { export, path, bases, compared: Arc::default(), overtaken: Arc::default() }
     }
 
-    /// Compares all that was not sent, also behind a difference. Blocks.
-    fn first_missed(&self, is_sent: impl Fn(Range<u64>) -> bool) -> io::Result<Option<u64>> {
+    /// Compares all that was not sent. Blocks.
+    fn missed(&self, is_sent: impl Fn(Range<u64>) -> bool) -> io::Result<Found> {
         let top = Blocks::open(&self.path)?;
         let mut bases = Vec::new();
-        let mut first = Ok(None);
+        let mut found = Found::default();
         let parts = Parts { bytes: CHUNK_BYTES, with_zeros: !self.bases.is_empty() };
         top.each_own_part(parts, &is_sent, |part| {
             if self.compared.lock().contains(&part.start) {
@@ -124,22 +142,28 @@ impl MirroredImage {
             let is_missed = |at: &u64| !is_sent(*at..at + SECTOR_BYTES);
             match changed_sectors(&top, &bases, &part).map(|it| it.into_iter().find(is_missed)) {
                 Ok(None) => _ = self.compared.lock().insert(part.start),
-                found if !matches!(first, Ok(Some(_))) => first = found,
-                _ => {}
+                Ok(Some(at)) => found.missed.push((part, at)),
+                Err(why) => found.unread = Some(why),
             }
             Ok(())
         })?;
-        first
+        Ok(found)
     }
 }
 
-/// Their offsets. Copy-on-read changes none, and a write only some of a new cluster.
-fn changed_sectors(top: &Blocks, bases: &[Blocks], part: &Range<u64>) -> io::Result<Vec<u64>> {
+/// What a guest would see of a part without the image `top`.
+fn below(top: &Blocks, bases: &[Blocks], part: &Part) -> io::Result<Vec<u8>> {
     if !bases.iter().chain([top]).all(Blocks::is_readable) {
         return Err(io::Error::other("a part was not sent, and only QEMU can read it"));
     }
     let mut below = vec![0; (part.end - part.start) as usize];
     bases.iter().rev().try_for_each(|base| base.lay_over(part.start, &mut below))?;
+    Ok(below)
+}
+
+/// Their offsets. Copy-on-read changes none, and a write only some of a new cluster.
+fn changed_sectors(top: &Blocks, bases: &[Blocks], part: &Part) -> io::Result<Vec<u64>> {
+    let below = below(top, bases, part)?;
     let mut seen = below.clone();
     top.lay_over(part.start, &mut seen)?;
     let size = SECTOR_BYTES as usize;

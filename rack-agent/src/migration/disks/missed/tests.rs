@@ -1,5 +1,8 @@
 use std::process::Command;
 
+use rackferry_migrator::nbd::{self, Server};
+use rackferry_migrator_protocol::frame::DiskData;
+use rackferry_migrator_protocol::nbd::{Request, WRITE_ZEROES};
 use rackferry_test_support::qemu::Qemu;
 use rackferry_test_support::{Daemon, wait_until};
 use rackferry_tests::lab::qmp::Qmp;
@@ -35,14 +38,52 @@ fn only_an_unsent_write_counts_as_missed() {
         let missed = |sent: &[u64]| {
             let image = MirroredImage::new(String::new(), top.clone(), bases.to_vec());
             let has = |offset| sent.contains(&(offset / CHUNK_BYTES));
-            let first = image.first_missed(|part| part.step_by(512).all(has));
-            first.unwrap().map(|offset| offset / CHUNK_BYTES)
+            let found = image.missed(|part| part.step_by(512).all(has)).unwrap();
+            assert!(found.unread.is_none(), "{:?}", found.unread);
+            found.missed.first().map(|(_, offset)| offset / CHUNK_BYTES)
         };
         assert_eq!([missed(&[]), missed(&[0])], [Some(0), None], "{layout}");
         run("qemu-io -t unsafe top -c 'write -P 3 100k 512' -c 'write -z 3M 64k'");
         let found = [missed(&[0]), missed(&[0, 1]), missed(&[0, 1, 48])];
         assert_eq!(found, [Some(1), Some(48), None], "{layout}");
     }
+}
+
+#[tokio::test]
+async fn missed_parts_are_sent_and_an_overtaken_one_is_lacked_at_the_end() {
+    let folder = tempfile::tempdir().unwrap();
+    let create = "yes | head -c 1M > base
+        qemu-img create -f qcow2 -F raw -b base top
+        qemu-io -t unsafe top -c 'write -P 2 64k 4k' -c 'write -P 3 256k 4k'";
+    assert!(succeeds(folder.path(), create));
+    let [top, base] = ["top", "base"].map(|name| folder.path().join(name));
+    let image = MirroredImage::new("vda".to_owned(), top, vec![base]);
+    let writes = Writes::new(Storage::default());
+    let mirror = Arc::<Mutex<Written>>::default();
+    mirror.lock().follow(b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x03vda");
+    writes.connections.lock().push(mirror.clone());
+    let parts = writes.missed_so_far(&image).await;
+    assert_eq!(parts, [1, 4].map(|chunk| chunk * CHUNK_BYTES..(chunk + 1) * CHUNK_BYTES));
+
+    let (near, far) = tokio::io::duplex(1 << 20);
+    let target = async {
+        let mut server = Server::negotiate(far, 1 << 20).await.unwrap();
+        let mut taken = Vec::new();
+        while let nbd::Command::Write(at, DiskData::Bytes(bytes)) = server.command().await.unwrap()
+        {
+            taken.push((at / CHUNK_BYTES, bytes[0], bytes[4096]));
+            let offset = 4 * CHUNK_BYTES;
+            let overtaking = Request { command: WRITE_ZEROES, cookie: 0, offset, length: 512 };
+            mirror.lock().follow(&overtaking.encode());
+            server.confirm().await.unwrap();
+        }
+        server.confirm().await.unwrap();
+        taken
+    };
+    let (sent, taken) = tokio::join!(writes.resend(&image, &parts, near), target);
+    sent.unwrap();
+    assert_eq!(taken, [(1, 2, b'y'), (4, 3, b'y')]);
+    assert_eq!(writes.lacked(&image, READ_WITHIN).await.unwrap(), parts[1..]);
 }
 
 #[derive(Clone, Copy, Debug)]
