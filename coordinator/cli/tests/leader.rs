@@ -156,7 +156,10 @@ impl InventoryService for Fake {
 
     async fn list_problems(&self, _: Request<ListProblemsRequest>) -> Reply<ListProblemsResponse> {
         self.admit()?;
-        Ok(Response::new(ListProblemsResponse { problems: self.problems.clone() }))
+        Ok(Response::new(ListProblemsResponse {
+            problems: self.problems.clone(),
+            advice: Vec::new(),
+        }))
     }
 
     async fn repair_problems(

@@ -90,8 +90,14 @@ impl Client {
     }
 
     pub async fn problems(&self) -> Result<Vec<view::Problem>, Error> {
+        Ok(self.problems_and_advice().await?.0)
+    }
+
+    /// Also returns sentences that say how migrations could send less.
+    pub async fn problems_and_advice(&self) -> Result<(Vec<view::Problem>, Vec<String>), Error> {
         let request = v1::ListProblemsRequest {};
-        Ok(all(rpc!(self, inventory.list_problems, request).await?.problems))
+        let answer = rpc!(self, inventory.list_problems, request).await?;
+        Ok((all(answer.problems), answer.advice))
     }
 
     /// Removes leftovers, and returns them.

@@ -80,7 +80,10 @@ mod tests {
         let site = Site::default().after(v1::WatchSiteResponse {
             vms: vec![vm("a", "h1"), vm("b", "h1"), vm("c", "h1")],
             events: vec![event(1)],
-            problems: Some(v1::ListProblemsResponse { problems: vec![v1::Problem::default()] }),
+            problems: Some(v1::ListProblemsResponse {
+                problems: vec![v1::Problem::default()],
+                advice: Vec::new(),
+            }),
             ..Default::default()
         });
         let site = site.after(v1::WatchSiteResponse {

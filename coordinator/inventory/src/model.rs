@@ -54,7 +54,7 @@ impl Inventory {
 pub struct Rack {
     pub name: String,
     pub hosts: Vec<Host>,
-    /// Folders on shared storage that its hosts reach without the core.
+    /// Folders on shared storage, pools and portals that its hosts reach without the core.
     pub storage: Vec<String>,
 }
 

@@ -50,12 +50,14 @@ fn a_rack_without_a_link_is_accepted_with_a_warning() {
 }
 
 #[test]
-fn a_rack_names_its_storage_by_absolute_paths() {
+fn a_rack_names_its_storage_by_paths_pools_and_portals() {
     let with = |path| SITE.replace("name: r13\n", &format!("name: r13\n    storage: [{path}]\n"));
     let racks = read("site.yaml", &with("/mnt/vms")).unwrap().racks;
     assert!(racks[0].storage.is_empty());
     assert_eq!(racks[1].storage, ["/mnt/vms"]);
-    for path in ["vms", "/mnt/../vms"] {
+    let racks = read("site.yaml", &with("rbd:vms, iscsi://10.0.0.5:3260")).unwrap().racks;
+    assert_eq!(racks[1].storage, ["rbd:vms", "iscsi://10.0.0.5:3260"]);
+    for path in ["vms", "/mnt/../vms", "nfs://server"] {
         assert!(mistakes(&with(path)).contains("is not an absolute path"));
     }
 }

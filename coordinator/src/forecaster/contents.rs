@@ -12,7 +12,10 @@ use rackferry_dedup_index::{Sketch, VmContent};
 use rackferry_fleet::{HostName, Leaving, VmName};
 use rackferry_forecast::{Measurements, UnreadBase, windows};
 use rackferry_model::sample::{Cpus, MemorySample};
+use rackferry_model::storage::StorageUse;
 use tokio::time::{Instant, sleep};
+
+use super::storage::StorageUses;
 
 /// Most bytes of all VMs together: 50,000 VMs of 8 GiB take half of it. Beyond it those heard of
 /// longest ago are dropped.
@@ -38,6 +41,7 @@ struct State {
     hosts: HashMap<HostName, Host>,
     images: HashMap<HostName, Vec<Arc<VmContent>>>,
     unread_bases: HashMap<HostName, Arc<[UnreadBase]>>,
+    storage_uses: StorageUses,
     turn: u64,
     bytes: usize,
 }
@@ -116,6 +120,19 @@ impl Contents {
         self.0.lock().unread_bases.insert(host.clone(), bases);
     }
 
+    pub fn put_storage_uses(&self, host: &HostName, uses: Vec<StorageUse>) {
+        let all = &mut self.0.lock().storage_uses;
+        if uses.is_empty() {
+            all.remove(host)
+        } else {
+            all.insert(host.clone(), uses)
+        };
+    }
+
+    pub fn storage_uses(&self) -> StorageUses {
+        self.0.lock().storage_uses.clone()
+    }
+
     pub fn put_host(&self, host: &HostName, cpus: Option<Cpus>, is_pending: bool) {
         self.0.lock().hosts.insert(host.clone(), Host { cpus, is_pending });
     }
@@ -125,6 +142,7 @@ impl Contents {
         state.hosts.remove(host);
         state.images.remove(host);
         state.unread_bases.remove(host);
+        state.storage_uses.remove(host);
     }
 
     /// Whether any agent is about to report on new VMs.

@@ -4,6 +4,7 @@
 mod contents;
 mod learn;
 mod queue;
+mod storage;
 mod time_left;
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
@@ -21,6 +22,7 @@ use crate::convert;
 pub use contents::Contents;
 pub use learn::learn;
 use queue::{PlanQueue, Turn};
+pub use storage::{advice_for_moves, advice_for_site};
 pub use time_left::count_down;
 
 /// Evacuations whose forecasts are kept.

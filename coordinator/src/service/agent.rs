@@ -7,6 +7,7 @@ use rackferry_fleet::{
     Act, Action, Connection, Departure, Devices, Generation, Hello, HostName, MigrationId, Said,
     Strangers, VmName,
 };
+use rackferry_model::storage::{NetworkStorage, StorageUse};
 use rackferry_proto::{
     Reason,
     convert::{Invalid, cards, devices},
@@ -183,6 +184,12 @@ impl Says<'_> {
             vms: base.vms.iter().map(|vm| vm.as_str().into()).collect(),
         });
         self.contents.put_unread_bases(self.host, bases.collect());
+        let uses = samples.storage_uses.into_iter().map(|it| StorageUse {
+            storage: NetworkStorage { protocol: it.protocol, servers: it.servers, name: it.name },
+            vms: it.vms,
+            memory_bytes: it.memory_bytes,
+        });
+        self.contents.put_storage_uses(self.host, uses.collect());
         let cpus = samples.cpus.map(TryInto::try_into).transpose()?;
         self.contents.put_host(self.host, cpus, samples.pending);
         Ok(())

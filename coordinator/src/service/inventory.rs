@@ -28,7 +28,7 @@ use super::{
     audit::{applied, recorded},
     page::Page,
 };
-use crate::{convert, doctor};
+use crate::{convert, doctor, forecaster::advice_for_site};
 
 impl Services {
     pub async fn problems(&self) -> Result<ListProblemsResponse, Status> {
@@ -37,7 +37,12 @@ impl Services {
         problems.extend(self.config.without_effect());
         problems
             .extend(self.voters().silent().map(|(id, addr)| doctor::coordinator_away(id, addr)));
-        Ok(ListProblemsResponse { problems })
+        let uses = self.forecaster.contents().storage_uses();
+        let advice = match uses.is_empty() {
+            true => Vec::new(),
+            false => self.handle.ask(move |fleet, _| advice_for_site(fleet, &uses)).await?,
+        };
+        Ok(ListProblemsResponse { problems, advice })
     }
 
     async fn cordon(

@@ -22,6 +22,7 @@
 //! * [`metric`]: the rows of the programs' lists of metrics.
 //! * [`finding`]: what keeps VMs from moving, and what is wrong at a site.
 //! * [`sample`]: what hosts measure for forecasts.
+//! * [`storage`]: storage on the network, as the inventory names it.
 //! * [`trace`], [`simulation`]: what the traffic simulator reads and answers.
 
 mod plural;
@@ -50,6 +51,7 @@ pub mod sample;
 pub mod session;
 pub mod simulation;
 pub mod state;
+pub mod storage;
 pub mod trace;
 pub mod view;
 

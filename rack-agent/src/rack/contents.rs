@@ -175,6 +175,7 @@ struct State {
     images: Vec<Sketch>,
     are_images_told: bool,
     unread_bases: Vec<v1::UnreadBase>,
+    storage_uses: Vec<v1::StorageUse>,
     /// Sketches of new images follow within seconds.
     awaits_images: bool,
     cpus: Option<Cpus>,
@@ -248,6 +249,10 @@ impl Contents {
         self.0.lock().unread_bases = bases;
     }
 
+    pub fn put_storage_uses(&self, uses: Vec<v1::StorageUse>) {
+        self.0.lock().storage_uses = uses;
+    }
+
     pub fn set_awaits_images(&self, awaits_images: bool) {
         self.0.lock().awaits_images = awaits_images;
     }
@@ -307,6 +312,7 @@ impl Contents {
             disks,
             images,
             unread_bases: state.unread_bases.clone(),
+            storage_uses: state.storage_uses.clone(),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rackferry_model::view::Problem;
+use rackferry_text::print;
 
 use super::Context;
 use crate::{
@@ -18,7 +19,7 @@ const LOOK: Duration = Duration::from_millis(300);
 
 pub async fn run(context: &Context, args: Doctor) -> Result<Code, Failure> {
     let repaired = if args.repair { context.client.repair().await? } else { Vec::new() };
-    let mut problems = context.client.problems().await?;
+    let (mut problems, advice) = context.client.problems_and_advice().await?;
     let begin = Instant::now();
     while repaired.iter().any(|one| is_among(one, &problems)) && begin.elapsed() < GONE_WITHIN {
         tokio::time::sleep(LOOK).await;
@@ -28,6 +29,7 @@ pub async fn run(context: &Context, args: Doctor) -> Result<Code, Failure> {
         || render::doctor::problems(&problems, &repaired),
         || render::json::problems(&problems, &repaired),
     );
+    advice.iter().for_each(|one| print::note(format_args!("note: {one}")));
     Ok(exit::of_problems(&problems))
 }
 

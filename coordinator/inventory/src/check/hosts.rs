@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use rackferry_model::storage::NetworkStorage;
 use rackferry_text::unit;
 
 use super::{Check, Kind};
@@ -41,9 +42,13 @@ impl Check {
             if path.len() > PATH_LIMIT {
                 let what = format!("the path has more than {PATH_LIMIT} bytes");
                 self.found(folder, what, "name a folder that contains it");
-            } else if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
+            } else if !NetworkStorage::is_entry(path)
+                && (!path.starts_with('/') || path.split('/').any(|part| part == ".."))
+            {
                 let what = format!("{path:?} is not an absolute path without `..`");
-                self.found(folder, what, "write where the hosts mount it, such as /mnt/vms");
+                let fix = "write where the hosts mount it, such as /mnt/vms; or else rbd:POOL, \
+                           iscsi://PORTAL or nbd://SERVER";
+                self.found(folder, what, fix);
             }
         }
         folders.iter().map(|folder| folder.value.clone()).collect()

@@ -16,6 +16,7 @@ use tonic::Status;
 use super::Evacuations;
 use crate::{
     convert, definitions,
+    forecaster::advice_for_moves,
     preflight::{self, Found},
     service::answer,
 };
@@ -213,10 +214,12 @@ impl Evacuations {
         let busy_jobs = self.jobs.warn(&self.handle, vms, window, &mut warned).await?;
         let wanted = request.clone();
         let planned = plan.clone();
+        let uses = contents.storage_uses();
         let look = move |fleet: &Fleet, _| {
-            (fleet.left_by(&wanted, &planned), fleet.plan_definitions(&wanted))
+            let advice = advice_for_moves(fleet, &uses, &planned.moves);
+            (fleet.left_by(&wanted, &planned), fleet.plan_definitions(&wanted), advice)
         };
-        let (mut left, off) = self.handle.ask(look).await?;
+        let (mut left, off, warnings) = self.handle.ask(look).await?;
         let shown = self.handle.published().await?;
         let (definitions, staying) =
             definitions::plan(&self.handle, &shown, answer(off)?, &mut warned).await;
@@ -252,7 +255,7 @@ impl Evacuations {
             convert::add_shut_off(forecast, &evacuation.definitions, &shown);
         }
         let evacuation = Some(evacuation);
-        Ok(CreateEvacuationResponse { evacuation, blocked, warned, ..Default::default() })
+        Ok(CreateEvacuationResponse { evacuation, blocked, warned, warnings, ..Default::default() })
     }
 
     /// What would be done without the VMs that keep a request from being planned, and why these
