@@ -13,8 +13,8 @@
 //!
 //! Each module uses only those before it (decision 65): `planted`, `limits`, `records`, `message`,
 //! `placement`, `refusal`, `state`, `ownership`, `hosts`, `groups`, `protection`, `recovery`,
-//! `scheduling`, `view`, `planning`, `balance`, `managed`, `access`, `fleet`. News goes the other way
-//! as a `state::Signal`.
+//! `scheduling`, `view`, `planning`, `preparation`, `balance`, `managed`, `access`, `fleet`. News goes
+//! the other way as a `state::Signal`.
 
 /// Is this bug planted in a fleet? One line at its place; nothing in a build without the feature
 /// `planted-bugs`.
@@ -45,6 +45,7 @@ pub mod placement;
 mod planning;
 #[cfg(feature = "planted-bugs")]
 mod planted;
+mod preparation;
 mod protection;
 mod records;
 mod recovery;
@@ -74,12 +75,14 @@ pub use planning::{
     left_out::Plan,
     movable::Immovable,
     policy::Manner,
+    prepared::{KeptTargets, PreparedAt},
     restore::{Origin, Restore, RestoreRequest},
     ruling::Ruling,
     survey::{Leaving, Survey, Surveying},
 };
 #[cfg(feature = "planted-bugs")]
 pub use planted::PlantedBug;
+pub use preparation::view::{PreparationView, PreparedVmView};
 pub use protection::ProtectRequest;
 pub use protection::check::{Hindrance, ProtectionCheck};
 pub use records::{
@@ -88,10 +91,11 @@ pub use records::{
     Digests, EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage,
     KeptCopy, Key, LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult,
     Moment, MovePolicy, Numbers, Orphan, OrphanStage, OwnerState, Pages, Pair, PairFailure,
-    PairStage, PlannedFigures, ProtectPolicy, ProtectionRecord, RecentMove, RecentRecord, Record,
-    Recovery, RecoveryStage, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, SavedDefinition,
-    Stage, StayCause, StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology,
-    USUAL_PRIORITY, Verdict, VmRecord, WallClock, Way, Wish, log_version, shorten,
+    PairStage, PlannedFigures, PreparationRecord, PreparationRequest, PreparedMove, ProtectPolicy,
+    ProtectionRecord, RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains,
+    Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage, StayCause, StayingVm, SuspensionRecord,
+    SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY, Verdict, VmRecord, WallClock, Way,
+    Wish, log_version, shorten,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal, Risk};
@@ -125,5 +129,6 @@ pub use rackferry_model::{
     Condition, Connection, CopyRole, Counters, Crossing, Dedup, Disruption, End, EvacuationId,
     EvacuationOptions, EvacuationState, EventId, EventOutcome, Generation, HostId, HostName,
     Installation, LinkLimit, LinkName, MigrationId, MoveOptions, MoveOutcome, OnFailure, Outcome,
-    Phase, PostCopyPart, ProblemCode, RackName, RejectionReason, RunState, VmName, WaitCode,
+    Phase, PostCopyPart, PreparationId, ProblemCode, RackName, RejectionReason, RunState, VmName,
+    WaitCode,
 };

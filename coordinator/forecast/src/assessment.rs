@@ -177,6 +177,7 @@ impl Assessment {
         Survey {
             leaving,
             failovers: Vec::new(),
+            prepared: Default::default(),
             rooms: self.targets.iter().map(|host| ("target".into(), room(host))).collect(),
             residents: BTreeMap::new(),
             left_out: Vec::new(),

@@ -237,6 +237,7 @@ fn disks_take_the_fast_link() {
         cores: 0,
         compressed: Default::default(),
         failovers: Vec::new(),
+        prepared: Default::default(),
         leaving: leaving.collect(),
         rooms: rooms.collect(),
         residents: BTreeMap::from([("slow".into(), vec!["there".into()])]),

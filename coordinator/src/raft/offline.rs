@@ -153,6 +153,7 @@ fn kept(records: Vec<Record>, incarnation: u64) -> Vec<Record> {
             | Record::Event(_) => kept.push(record),
             Record::Vm(_)
             | Record::Protection(_)
+            | Record::Preparation(_)
             | Record::Migration(_)
             | Record::Evacuation(_)
             | Record::Batch(_)

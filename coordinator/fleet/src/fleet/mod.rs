@@ -6,6 +6,7 @@ pub(crate) mod leader;
 mod moves;
 #[cfg(feature = "planted-bugs")]
 mod planted;
+mod preparations;
 mod queries;
 mod requests;
 
@@ -19,6 +20,7 @@ use crate::{
     message::{Effect, Event},
     ownership::{Ownership, agents, dedup_domains::DedupTables, sessions, unmanaged},
     planning::Planning,
+    preparation::Preparer,
     protection::Protector,
     records::{Change, Moment, Record, Store, VmRecord},
     recovery::Recoverer,
@@ -38,6 +40,7 @@ pub struct Fleet {
     scheduling: Scheduling,
     publisher: Publisher,
     planning: Planning,
+    preparer: Preparer,
     balance: Balance,
     managed: Managed,
     /// A batch of events is open: it is looked at what they come to at its end.
@@ -56,6 +59,7 @@ impl Fleet {
             dedup_tables: DedupTables::default(),
             scheduling: Scheduling::new(&store, now),
             planning: Planning::new(&store),
+            preparer: Preparer::default(),
             balance: Balance::new(&store),
             managed: Managed::new(&store),
             groups: Groups::new(now),
@@ -128,6 +132,7 @@ impl Fleet {
         self.scheduling.grant_slots_if_due(&mut self.state);
         self.ownership.show_racks(&mut self.state);
         self.scheduling.divide_links_if_due(&mut self.state);
+        self.preparer.send_orders(&mut self.state);
         if self.in_batch {
             return self.flush_outbox(out);
         }
@@ -161,6 +166,8 @@ impl Fleet {
             more |= self.balance.close_batches(&mut self.state, &mut self.scheduling);
             more |= self.deliver_signals();
         }
+        self.preparer.advance(&mut self.state);
+        self.deliver_signals();
     }
 
     /// Tells every concern of the signals that were raised, in their order. True if there were any.
@@ -191,6 +198,7 @@ impl Fleet {
         self.protector.tick(&mut self.state);
         self.recoverer.saver.tick(&self.state);
         self.managed.tick(&mut self.state);
+        self.preparer.review(&mut self.state);
         self.balance.tidy_batches(&mut self.state);
     }
 
@@ -233,7 +241,7 @@ impl Fleet {
             }
             Said::Strangers(strangers) => unmanaged::see_strangers(state, host, strangers),
             Said::Devices(free) => agents::see_devices(state, host, free),
-            Said::Prepared(_) => {}
+            Said::Prepared(report) => self.preparer.reported(state, host, report),
             Said::Cards(cards) => agents::see_cards(state, host, cards),
             Said::Guest(vm, report) => self.groups.guest_reported(state, host, &vm, report),
             Said::AwaitsGroup(id) => self.groups.awaits_group(state, host, id),

@@ -314,6 +314,7 @@ impl Fleet {
             let is_new = fleet.scheduling.import_inventory(&mut fleet.state, text, topology);
             fleet.protector.review(&fleet.state);
             fleet.dedup_tables.review(&fleet.state);
+            fleet.preparer.review(&mut fleet.state);
             is_new
         })
     }

@@ -61,8 +61,9 @@ fn show_rack(state: &mut State, rack: &RackName) {
     let seeding = state.store.pairs().filter(|(_, pair)| pair.stage == PairStage::Seeding);
     let seeding = seeding.map(|(_, pair)| pair.crossing);
     let carried = state.manager.crossings.keys().copied();
+    let rounds = state.prepared.rounds.values().map(|round| round.crossing);
     let open: Arc<[_]> =
-        state.store.index().open_crossings().chain(seeding).chain(carried).collect();
+        state.store.index().open_crossings().chain(seeding).chain(carried).chain(rounds).collect();
     let storage = state.topology().and_then(|it| it.storage.get(rack));
     let storage: Arc<[String]> = storage.cloned().unwrap_or_default().into();
     for member in members.iter() {
@@ -83,6 +84,7 @@ pub(crate) fn member(state: &State, host: &HostName) -> Option<Member> {
     let mut definitions = state.store.running_evacuations().flat_map(|it| &it.definitions);
     let receives = state.store.index().begun_to(host).next().is_some()
         || definitions.any(|one| one.copies_to() == Some(host))
+        || state.prepared.rounds.values().any(|round| round.target == *host)
         || state.store.pairs().any(|(_, pair)| pair.backup == *host);
     Some(Member { id: record.id, host: host.clone(), page_addr: agent.page_addr.clone(), receives })
 }

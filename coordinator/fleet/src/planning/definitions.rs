@@ -13,6 +13,7 @@ use rackferry_model::{
 
 use super::{
     evacuate::{self, EvacuationRequest},
+    prepared::prepared_at,
     remains,
     selection::why_unwanted,
 };
@@ -136,7 +137,7 @@ fn reach(state: &State, host: &HostName) -> Reach {
     }
 }
 
-/// `turn` spreads the definitions of one evacuation over its targets.
+/// `turn` spreads the definitions of one evacuation over its targets. A prepared one is tried first.
 fn task(state: &State, of: DefinitionMove, hosts: &[HostName], turn: usize) -> DefinitionTask {
     let mut targets = match &of.target {
         Some(target) => vec![target.clone()],
@@ -147,6 +148,9 @@ fn task(state: &State, of: DefinitionMove, hosts: &[HostName], turn: usize) -> D
     }
     let first = turn.checked_rem(targets.len()).unwrap_or(0);
     targets.rotate_left(first);
+    if let Some(prepared) = prepared_at(state, &of.vm) {
+        targets.sort_by_key(|host| *host != prepared.target);
+    }
     let targets = targets.into_iter().map(|host| (host.clone(), reach(state, &host))).collect();
     let source = reach(state, &of.source);
     let used_on = used_on(state, &of);

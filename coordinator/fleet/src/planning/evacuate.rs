@@ -168,9 +168,10 @@ impl Planning {
 /// What an evacuation would do now.
 pub(crate) fn plan_evacuation(state: &State, request: &EvacuationRequest) -> Result<Plan, Refusal> {
     let survey = survey::survey(state, request)?;
-    let demands: Vec<_> = survey.leaving.iter().map(|one| one.demand.clone()).collect();
-    let rooms: Vec<_> = survey.rooms.iter().map(|(_, room)| room.clone()).collect();
-    let hosts = Spread.place(&demands, &rooms)?;
+    let hosts = match survey.around_prepared() {
+        Some((kept, rest)) => kept.with(rest.spread()?),
+        None => survey.spread()?,
+    };
     let turns = turns(&survey.leaving);
     Ok(survey.plan(&hosts, turns))
 }

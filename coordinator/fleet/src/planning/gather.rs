@@ -73,6 +73,7 @@ mod tests {
             cores: 0,
             compressed: Default::default(),
             failovers: Vec::new(),
+            prepared: Default::default(),
             leaving: leaving.collect(),
             rooms: rooms.map(|(rack, host)| (rack.into(), room(host))).into(),
             residents: BTreeMap::new(),

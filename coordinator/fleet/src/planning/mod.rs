@@ -11,6 +11,7 @@ pub(crate) mod movable;
 mod obligations;
 pub(crate) mod planned;
 pub(crate) mod policy;
+pub(crate) mod prepared;
 pub(crate) mod prune;
 pub(crate) mod remains;
 pub(crate) mod repair;

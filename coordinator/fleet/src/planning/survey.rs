@@ -16,12 +16,13 @@ use super::{
     evacuate::{self, EvacuationRequest, Move},
     left_out::{self, Plan, Sorted},
     policy::{self, Manner},
+    prepared::{self, PreparedAt},
     remains, yielding,
 };
 use crate::{
     hosts::{capacity, cordoned, places},
     limits::Limits,
-    placement::{Demand, Room},
+    placement::{Demand, Placer, Room, Spread, Unplaceable},
     records::{BatchRequest, LinkDirection, Route, StayingVm, VmRecord},
     refusal::Refusal,
     state::State,
@@ -56,6 +57,8 @@ pub struct Survey {
     pub cores: u32,
     /// The ends of the routes that have a link with `compress: always`.
     pub compressed: BTreeSet<(RackName, RackName)>,
+    /// The VMs that move and are prepared.
+    pub prepared: BTreeMap<VmName, PreparedAt>,
 }
 
 /// A VM that moves.
@@ -81,6 +84,13 @@ impl Survey {
         let reaching = places(self.rooms.len(), self.limits.incoming_per_host);
         let most = leaving.min(reaching).min(self.leaving.len());
         most.min(self.limits.moves_total as usize).max(1)
+    }
+
+    /// A host for each VM that moves, by free memory alone.
+    pub(super) fn spread(&self) -> Result<Vec<HostName>, Unplaceable> {
+        let demands: Vec<_> = self.leaving.iter().map(|one| one.demand.clone()).collect();
+        let rooms: Vec<_> = self.rooms.iter().map(|(_, room)| room.clone()).collect();
+        Spread.place(&demands, &rooms)
     }
 
     /// The options with which a VM would move to a rack.
@@ -238,6 +248,7 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
         limits,
         cores: 0,
         compressed: BTreeSet::new(),
+        prepared: BTreeMap::new(),
     };
     Ok(completed(state, survey, request.evacuation_options.prefer_bytes))
 }
@@ -302,12 +313,15 @@ fn survey_of<'a>(
         limits,
         cores: 0,
         compressed: BTreeSet::new(),
+        prepared: BTreeMap::new(),
     };
     completed(state, survey, own.prefer_bytes)
 }
 
-/// Adds the cores of hosts, and compression that is certain whichever targets are chosen.
+/// Adds what is prepared, the cores of hosts, and compression that is certain whichever targets are
+/// chosen.
 fn completed(state: &State, mut survey: Survey, mut always: bool) -> Survey {
+    survey.prepared = prepared::prepared_of(state, &survey.leaving);
     if let Some(known) = state.store.inventory() {
         let sources = survey.leaving.iter().map(|one| &one.source);
         let hosts = sources.chain(survey.rooms.iter().map(|(_, room)| &room.host));

@@ -15,5 +15,6 @@ pub const MANAGERS: u32 = 7;
 pub const PROTECT_POLICIES: u32 = 8;
 /// Inventories that name dedup domains.
 pub const DEDUP_DOMAINS: u32 = 9;
+pub const PREPARATIONS: u32 = 10;
 /// What this program reads.
-pub const LATEST: u32 = DEDUP_DOMAINS;
+pub const LATEST: u32 = PREPARATIONS;

@@ -12,6 +12,7 @@ pub mod log_version;
 mod migration;
 mod name;
 mod numbers;
+mod preparation;
 mod protection;
 mod recent;
 mod record;
@@ -35,6 +36,7 @@ pub use host::{CordonNote, HostRecord};
 pub use migration::{MigrationRecord, MigrationResult, Pages, Stage};
 pub use name::{Moment, shorten};
 pub use numbers::Numbers;
+pub use preparation::{PreparationRecord, PreparationRequest, PreparedMove};
 pub use protection::{
     ByPolicy, KeptCopy, Orphan, OrphanStage, Pair, PairFailure, PairStage, ProtectPolicy,
     ProtectionRecord,

@@ -23,6 +23,9 @@ pub struct Numbers {
     /// The last number of a suspension of a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspension: Option<u64>,
+    /// The last number of a preparation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preparation: Option<u64>,
     /// The incarnation of the cluster of coordinators. It rises when one begins anew from a log
     /// that may miss something. Agents refuse coordinators of a lower one.
     #[serde(default)]
@@ -56,6 +59,7 @@ impl Numbers {
             *number = number.saturating_add(JUMP);
         }
         self.suspension = self.suspension.map(|number| number.saturating_add(JUMP));
+        self.preparation = self.preparation.map(|number| number.saturating_add(JUMP));
         self.incarnation = incarnation;
     }
 

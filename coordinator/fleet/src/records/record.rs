@@ -4,14 +4,16 @@
 //! carries the same [`Change`]s.
 
 use rackferry_model::{
-    BatchId, EvacuationId, EventId, HostName, LinkLimit, LinkName, MigrationId, VmName,
+    BatchId, EvacuationId, EventId, HostName, LinkLimit, LinkName, MigrationId, PreparationId,
+    VmName,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
     batch::BatchRecord, evacuation::EvacuationRecord, event::EventRecord, host::HostRecord,
-    migration::MigrationRecord, name::Moment, numbers::Numbers, protection::ProtectionRecord,
-    recent::RecentRecord, suspension::SuspensionRecord, topology::Topology, vm::VmRecord,
+    migration::MigrationRecord, name::Moment, numbers::Numbers, preparation::PreparationRecord,
+    protection::ProtectionRecord, recent::RecentRecord, suspension::SuspensionRecord,
+    topology::Topology, vm::VmRecord,
 };
 
 /// One change of the durable state; changes of one batch are committed together.
@@ -64,6 +66,8 @@ pub enum Record {
     Suspension(Box<SuspensionRecord>),
     #[serde(rename = "protection.v1")]
     Protection(Box<ProtectionRecord>),
+    #[serde(rename = "preparation.v1")]
+    Preparation(Box<PreparationRecord>),
 }
 
 /// What a record is found by.
@@ -91,6 +95,7 @@ pub enum Key {
     /// The suspension of a group.
     Suspension(String),
     Protection(VmName),
+    Preparation(PreparationId),
 }
 
 impl Record {
@@ -110,6 +115,7 @@ impl Record {
             Self::Event(event) => Key::Event(event.id),
             Self::Expelled(one) => Key::Expelled(one.name.clone(), one.serial.clone()),
             Self::Protection(one) => Key::Protection(one.vm.clone()),
+            Self::Preparation(one) => Key::Preparation(one.id),
             Self::Suspension(one) => Key::Suspension(one.group.clone()),
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{
     BatchId, EvacuationId, EventId, Generation, HostName, LinkLimit, LinkName, MigrationId,
-    RackName, VmName,
+    PreparationId, RackName, VmName,
 };
 
 use super::{
@@ -16,6 +16,7 @@ use super::{
     migration::MigrationRecord,
     name::Moment,
     numbers::{Numbered, Numbers},
+    preparation::{PreparationRecord, PreparedMove},
     protection::{Pair, ProtectionRecord},
     recent::RecentRecord,
     record::{Change, ExpelledRecord, InventoryRecord, Key, LimitRecord, Record, TokenRecord},
@@ -47,6 +48,7 @@ pub(crate) struct Store {
     expelled: BTreeMap<(String, Option<String>), ExpelledRecord>,
     suspensions: BTreeMap<String, SuspensionRecord>,
     protections: BTreeMap<VmName, ProtectionRecord>,
+    preparations: BTreeMap<PreparationId, PreparationRecord>,
     index: Index,
     changed: BTreeSet<Key>,
 }
@@ -124,6 +126,7 @@ impl Store {
             Record::Protection(one) => {
                 self.protections.insert(one.vm.clone(), *one);
             }
+            Record::Preparation(one) => _ = self.preparations.insert(one.id, *one),
             Record::Event(event) => self.events.insert(*event),
         }
     }
@@ -213,6 +216,11 @@ impl Store {
         self.changed.insert(Key::Protection(vm.clone()));
     }
 
+    pub(crate) fn remove_preparation(&mut self, id: PreparationId) {
+        self.preparations.remove(&id);
+        self.changed.insert(Key::Preparation(id));
+    }
+
     pub(crate) fn remove_token(&mut self, host: &HostName) {
         self.tokens.remove(host);
         self.changed.insert(Key::Token(host.clone()));
@@ -254,6 +262,16 @@ impl Store {
     pub(crate) fn next_suspension(&mut self) -> u64 {
         self.changed.insert(Key::Numbers);
         *self.numbers.suspension.insert(self.numbers.suspension.unwrap_or(0) + 1)
+    }
+
+    /// A number that no preparation had before.
+    pub(crate) fn next_preparation(&mut self) -> PreparationId {
+        self.changed.insert(Key::Numbers);
+        PreparationId(*self.numbers.preparation.insert(self.numbers.preparation.unwrap_or(0) + 1))
+    }
+
+    pub(crate) const fn has_had_preparations(&self) -> bool {
+        self.numbers.preparation.is_some()
     }
 
     /// How far the site's time was when it was written down.
@@ -393,6 +411,15 @@ impl Store {
         self.protections.get(vm).is_some_and(|one| one.fenced.contains_key(host))
     }
 
+    pub(crate) fn preparations(&self) -> &BTreeMap<PreparationId, PreparationRecord> {
+        &self.preparations
+    }
+
+    /// The preparation that names a VM, and the VM's part in it.
+    pub(crate) fn prepared(&self, vm: &VmName) -> Option<(&PreparationRecord, &PreparedMove)> {
+        self.preparations.values().find_map(|record| Some((record, record.vms.get(vm)?)))
+    }
+
     pub(crate) fn events(&self) -> &History {
         &self.events
     }
@@ -525,6 +552,9 @@ impl Store {
             }
             Key::Protection(vm) => {
                 self.protections.get(vm).cloned().map(Box::new).map(Record::Protection)
+            }
+            Key::Preparation(id) => {
+                self.preparations.get(id).cloned().map(Box::new).map(Record::Preparation)
             }
             Key::Event(id) => self.events.get(*id).cloned().map(Box::new).map(Record::Event),
         };

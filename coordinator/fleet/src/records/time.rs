@@ -79,6 +79,7 @@ fn latest(record: &Record) -> Moment {
         Record::Event(one) => one.last,
         Record::Inventory(one) => one.imported,
         Record::Expelled(one) => one.at,
+        Record::Preparation(one) => one.created,
         Record::Suspension(one) => one.since,
         Record::Protection(one) => last([
             one.pair.as_ref().map(|pair| pair.since),

@@ -44,7 +44,7 @@ pub enum Refusal {
     BasisChanged(Vec<String>),
     /// Records of batches would keep a coordinator from reading the log.
     #[error(
-        "a coordinator does not answer, or has an earlier version; the first batch of moves, group or protected VM needs all of them, up to \
+        "a coordinator does not answer, or has an earlier version; the first batch of moves, group, protected VM or preparation needs all of them, up to \
          date: rackferry cluster status"
     )]
     OlderCoordinator,

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{
-    EvacuationId, HostName, LinkLimit, LinkName, MigrationId, MoveOptions, RackName, WaitCode,
+    EvacuationId, HostName, LinkLimit, LinkName, MigrationId, MoveOptions, PreparationId, RackName,
+    WaitCode,
     control::{Activity, Order},
 };
 
@@ -301,6 +302,12 @@ impl Scheduling {
         }
         let rates = self.rates(state);
         self.send_pair_rates(state, &rates);
+        for round in state.prepared.rounds.values_mut() {
+            let rate = rates.get(&round.session).copied().flatten();
+            if is_worth_telling(round.rate, rate) {
+                (round.rate, state.prepared.orders_due) = (rate, true);
+            }
+        }
         let copies = disk_copies(state).into_iter();
         self.copy_rates = copies.map(|it| (it.id, rates.get(&it.id).copied().flatten())).collect();
         for (id, rate) in rates {
@@ -367,10 +374,10 @@ impl Scheduling {
                 let racks = (state.rack_of(&migration.source), state.rack_of(&migration.target));
                 let evacuation = migration.evacuation;
                 self.learn_route(state, &racks.0, &racks.1);
-                started.push(Crosser { id, racks, evacuation, steady: None });
+                started.push(Crosser { evacuation, ..Crosser::new(id, racks) });
             }
         }
-        for copy in disk_copies(state) {
+        for copy in disk_copies(state).into_iter().chain(rounds(state)) {
             self.learn_route(state, &copy.racks.0, &copy.racks.1);
             started.push(copy);
         }
@@ -382,7 +389,7 @@ impl Scheduling {
             let report = state.replica(&pair.primary, vm, pair.session);
             let report = report.filter(|_| is_contended && pair.stage == PairStage::Protected);
             let steady = report.map(|report| report.figures.send_bytes_per_second);
-            started.push(Crosser { id: pair.session, racks, evacuation: None, steady });
+            started.push(Crosser { steady, ..Crosser::new(pair.session, racks) });
         }
         let mut pipes = self.pipes(state, &started);
         let fair = divide(started.len(), &pipes);
@@ -406,14 +413,17 @@ impl Scheduling {
 
     /// The lanes that have a budget, each with the moves that cross it.
     fn pipes(&self, state: &State, moves: &[Crosser]) -> Vec<Pipe> {
-        let mut pipes: BTreeMap<(Owner, &LinkDirection), Pipe> = BTreeMap::new();
+        let mut pipes: BTreeMap<(Owner, Option<PreparationId>, &LinkDirection), Pipe> =
+            BTreeMap::new();
         for (member, crosser) in moves.iter().enumerate() {
             for (lane, &part) in self.routes.get(&crosser.racks).into_iter().flatten() {
-                for owner in owners(crosser.evacuation) {
-                    let Some(budget) = budget(state, owner, &lane.link) else { continue };
+                let of_moves = |owner| ((owner, None, lane), budget(state, owner, &lane.link));
+                let of_rounds = |id| ((None, Some(id), lane), round_budget(state, id, &lane.link));
+                let budgets = owners(crosser.evacuation).map(of_moves);
+                for (whose, budget) in budgets.chain(crosser.preparation.map(of_rounds)) {
+                    let Some(budget) = budget else { continue };
                     let new = || Pipe { budget, members: Vec::new() };
-                    let pipe = pipes.entry((owner, lane)).or_insert_with(new);
-                    pipe.members.push((member, part));
+                    pipes.entry(whose).or_insert_with(new).members.push((member, part));
                 }
             }
         }
@@ -466,6 +476,12 @@ fn budget(state: &State, owner: Owner, link: &LinkName) -> Option<u64> {
     Some(limit.of(state.store.inventory()?.topology.link(link)?.rate))
 }
 
+/// What the rounds of a preparation may put on a lane of a link.
+fn round_budget(state: &State, id: PreparationId, link: &LinkName) -> Option<u64> {
+    let limit = state.store.preparations().get(&id)?.request.link_limits.get(link)?;
+    Some(limit.of(state.topology()?.link(link)?.rate))
+}
+
 /// Moves under way. One whose source is silent may still send, but does not keep others away
 /// for ever.
 fn crossing_links(state: &State) -> impl Iterator<Item = &MigrationRecord> {
@@ -479,14 +495,24 @@ fn disk_copies(state: &State) -> Vec<Crosser> {
     for record in state.store.running_evacuations() {
         for (number, one) in record.definitions.iter().enumerate() {
             copies.extend(one.copies_to().map(|target| Crosser {
-                id: DefinitionMove::copy_id(record.id, number),
-                racks: (state.rack_of(&one.source), state.rack_of(target)),
                 evacuation: Some(record.id),
-                steady: None,
+                ..Crosser::new(
+                    DefinitionMove::copy_id(record.id, number),
+                    (state.rack_of(&one.source), state.rack_of(target)),
+                )
             }));
         }
     }
     copies
+}
+
+/// The rounds of preparations.
+fn rounds(state: &State) -> impl Iterator<Item = Crosser> {
+    state.prepared.rounds.iter().map(|(vm, round)| {
+        let racks = (state.rack_of(&round.source), state.rack_of(&round.target));
+        let preparation = state.store.prepared(vm).map(|(record, _)| record.id);
+        Crosser { preparation, ..Crosser::new(round.session, racks) }
+    })
 }
 
 /// A move that sends, and what it crosses.
@@ -494,8 +520,15 @@ struct Crosser {
     id: MigrationId,
     racks: (RackName, RackName),
     evacuation: Option<EvacuationId>,
+    preparation: Option<PreparationId>,
     /// What the checkpoints of a protected VM take, if others can use the rest of its share.
     steady: Option<u64>,
+}
+
+impl Crosser {
+    const fn new(id: MigrationId, racks: (RackName, RackName)) -> Self {
+        Self { id, racks, evacuation: None, preparation: None, steady: None }
+    }
 }
 
 /// Whose budgets a move is in.

@@ -7,6 +7,7 @@ mod dedup_domains;
 mod live;
 mod lookup;
 mod manager;
+mod prepared;
 mod reports;
 mod rules;
 mod signal;
@@ -29,6 +30,7 @@ pub use live::{Source, Target, Wait};
 
 pub(crate) use live::{Live, Session, Setback, Told};
 pub(crate) use manager::{HARMED, Harm, KnownHost, Manager};
+pub(crate) use prepared::{LiveRound, Prepared, Readiness, RoundFailure, RoundStage};
 pub(crate) use reports::Agent;
 pub(crate) use rules::Reading;
 pub(crate) use signal::Signal;
@@ -44,6 +46,7 @@ pub(crate) struct State {
     pub(crate) live: BTreeMap<MigrationId, Live>,
     pub(crate) reports: Reports,
     pub(crate) manager: Manager,
+    pub(crate) prepared: Prepared,
     pub(crate) now: Moment,
     pub(crate) outbox: Outbox,
     pub(crate) unpublished: Unpublished,

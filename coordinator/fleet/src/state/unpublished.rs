@@ -45,6 +45,7 @@ impl State {
                 | Key::Token(_)
                 | Key::Suspension(_)
                 | Key::Protection(_)
+                | Key::Preparation(_)
                 | Key::Expelled(..) => {}
             }
             // Other rows show parts of these records.

@@ -28,15 +28,12 @@ impl<M: Measurements> Planning<'_, M> {
         count_cores(&mut survey, self.memories);
         survey.settle_doubts();
         let problem = Problem { prefer_bytes, ..problem(&survey, self.memories) };
-        // Where contents are not looked for in the whole rack, it does not matter which VMs come to
-        // it.
-        let solutions = match (self.by_content, self.dedup) {
-            (true, Dedup::Rack) => rackferry_planner::plans(&problem)?,
-            _ => vec![rackferry_planner::plan_by_memory(&problem)?],
+        let solutions = match self.around_prepared(&survey, &problem) {
+            Some(solutions) => solutions,
+            None => self.solutions(&survey, &problem)?,
         };
         let mut plans = Vec::new();
-        for mut solution in solutions {
-            survey.gather(&mut solution.hosts);
+        for solution in solutions {
             let forecast = PlanForecast::new(
                 &survey,
                 self.memories,
@@ -62,6 +59,32 @@ impl<M: Measurements> Planning<'_, M> {
         forecast.thriftiest =
             Some(thriftiest).filter(|other| other.saved_bytes > 0.0 && other.more_seconds > 0.0);
         Ok((survey.plan(&solution.hosts, solution.order), forecast))
+    }
+
+    /// The solutions that are worth a forecast.
+    fn solutions(&self, survey: &Survey, problem: &Problem) -> Result<Vec<Solution>, Refusal> {
+        // Where contents are not looked for in the whole rack, it does not matter which VMs come to
+        // it.
+        let mut solutions = match (self.by_content, self.dedup) {
+            (true, Dedup::Rack) => rackferry_planner::plans(problem)?,
+            _ => vec![rackferry_planner::plan_by_memory(problem)?],
+        };
+        solutions.iter_mut().for_each(|solution| survey.gather(&mut solution.hosts));
+        Ok(solutions)
+    }
+
+    /// Those in which prepared VMs keep their targets; none if no VM does.
+    fn around_prepared(&self, survey: &Survey, whole: &Problem) -> Option<Vec<Solution>> {
+        let (kept, rest) = survey.around_prepared()?;
+        let others = Problem { prefer_bytes: whole.prefer_bytes, ..problem(&rest, self.memories) };
+        let placements = if rest.leaving.is_empty() {
+            vec![Vec::new()]
+        } else {
+            self.solutions(&rest, &others).ok()?.into_iter().map(|it| it.hosts).collect()
+        };
+        let assess = |hosts| rackferry_planner::assess(whole, &kept.with(hosts));
+        let solutions: Vec<Solution> = placements.into_iter().filter_map(assess).collect();
+        (!solutions.is_empty()).then_some(solutions)
     }
 
     /// The forecast of a solution as `--prefer bytes` compresses; none if it does so already.

@@ -91,6 +91,7 @@ pub(super) mod tests {
             cores: 0,
             compressed: Default::default(),
             failovers: Vec::new(),
+            prepared: Default::default(),
             leaving: vec![Leaving {
                 demand,
                 disk_bytes: 0,

@@ -101,6 +101,7 @@ fn world(seed: u64) -> (Contents, Survey) {
         cores: 0,
         compressed: Default::default(),
         failovers: Vec::new(),
+        prepared: Default::default(),
         leaving,
         rooms,
         residents: BTreeMap::from([("c".into(), vec!["there".into()])]),

@@ -15,7 +15,7 @@ const LAYERS: [(&str, &str); 2] = [
     (
         "coordinator/fleet/src",
         "planted limits records message placement refusal state ownership hosts groups protection recovery scheduling \
-         view planning balance managed access fleet",
+         view planning preparation balance managed access fleet",
     ),
 ];
 

@@ -1,0 +1,197 @@
+//! When rounds begin and end.
+
+use std::collections::BTreeSet;
+
+use rackferry_model::{Connection, Crossing, HostName, VmName};
+
+use super::{Preparer, obstacles::Traffic};
+use crate::{
+    records::{Moment, PreparationRecord, PreparedMove},
+    state::{LiveRound, Readiness, RoundFailure, RoundStage, Signal, State},
+};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// The pause after a round that has failed. It doubles with each further failure.
+const FIRST_PAUSE_NS: u64 = 10 * SECOND_NS;
+pub(super) const LONGEST_PAUSE_NS: u64 = 600 * SECOND_NS;
+/// A round fails if the host whose turn it is says nothing of it for so long.
+const SILENCE_NS: u64 = 60 * SECOND_NS;
+/// Targets measure the age of content by their own clocks, which may be off by this much.
+const DRIFT_NS: u64 = 2 * SECOND_NS;
+
+/// How a round has ended.
+enum Ending {
+    Whole,
+    Failed(String),
+    /// Nobody is at fault, and the next round goes on where this one has stopped.
+    Withdrawn,
+}
+
+impl Preparer {
+    /// Ends and begins rounds. It runs in every turn after migrations have begun, so that rounds
+    /// give way to them in the same turn.
+    pub(crate) fn advance(&mut self, state: &mut State) {
+        let is_due = std::mem::take(&mut self.is_due) || state.prepared.orders_due;
+        if state.prepared.rounds.is_empty() && (!is_due || state.store.preparations().is_empty()) {
+            return forget_others(state);
+        }
+        let traffic = Traffic::of(state);
+        let gives_way = |it: &LiveRound| traffic.holds_up(state, &it.source, &it.target);
+        if !is_due && !state.prepared.rounds.values().any(gives_way) {
+            return;
+        }
+        let before = in_rack_views(state);
+        self.end_rounds(state, &traffic);
+        forget_others(state);
+        self.begin_rounds(state, &traffic);
+        let after = in_rack_views(state);
+        self.crossings.retain(|_, open| after.iter().any(|(_, it)| *it == Some(*open)));
+        for (host, _) in before.symmetric_difference(&after) {
+            state.raise(Signal::RackChanged(host.clone()));
+        }
+    }
+
+    fn end_rounds(&mut self, state: &mut State, traffic: &Traffic) {
+        let rounds = state.prepared.rounds.iter();
+        let ended: Vec<_> = rounds
+            .filter_map(|(vm, it)| Some((vm.clone(), self.ending(state, traffic, vm, it)?)))
+            .collect();
+        for (vm, ending) in ended {
+            let Some(round) = state.prepared.rounds.remove(&vm) else { continue };
+            changed(state);
+            let Some(id) = state.store.prepared(&vm).map(|(record, _)| record.id) else { continue };
+            let known = state.prepared.vms.entry(vm.clone()).or_default();
+            let totals = self.totals.entry(id).or_default();
+            totals.wire_bytes = totals.wire_bytes.saturating_add(known.figures.wire_bytes);
+            match ending {
+                Ending::Withdrawn => {}
+                Ending::Whole => {
+                    totals.rounds += 1;
+                    known.fresh = known.fresh.max(Some(round.began));
+                    known.failure = None;
+                }
+                Ending::Failed(why) => {
+                    let longer = known.failure.as_ref().map(|it| it.pause_ns * 2);
+                    let pause_ns = longer.unwrap_or(FIRST_PAUSE_NS).min(LONGEST_PAUSE_NS);
+                    let text = format!("{id}: a round of VM {vm} has failed: {why}");
+                    known.failure = Some(RoundFailure { why, pause_ns, at: state.now });
+                    state.note(false, text);
+                }
+            }
+        }
+    }
+
+    /// None while the round goes on.
+    fn ending(
+        &self,
+        state: &State,
+        traffic: &Traffic,
+        vm: &VmName,
+        round: &LiveRound,
+    ) -> Option<Ending> {
+        let step = state.store.prepared(vm).map(|(_, step)| step);
+        let step = step.filter(|it| (&it.source, &it.target) == (&round.source, &round.target));
+        let Some(step) = step else { return Some(Ending::Withdrawn) };
+        let fresh = state.prepared.vms.get(vm).and_then(|known| known.fresh);
+        let is_held = fresh.is_some_and(|at| at.after(DRIFT_NS) >= round.began);
+        let silent = match &round.stage {
+            RoundStage::Sent if is_held => return Some(Ending::Whole),
+            _ if connections(state, step) != round.connections
+                || self.obstacle(state, traffic, vm, step).is_some() =>
+            {
+                return Some(Ending::Withdrawn);
+            }
+            RoundStage::Failed(why) => return Some(Ending::Failed(why.clone())),
+            RoundStage::Offered | RoundStage::Sent => &round.target,
+            RoundStage::Sending => &round.source,
+        };
+        (state.now.since(round.heard) > SILENCE_NS)
+            .then(|| Ending::Failed(format!("the agent of {silent} says nothing of the round")))
+    }
+
+    /// A source runs one round at a time, and the VM with the oldest content is the next.
+    fn begin_rounds(&mut self, state: &mut State, traffic: &Traffic) {
+        let mut due: Vec<(Option<Moment>, VmName, PreparedMove)> = Vec::new();
+        let busy: BTreeSet<_> = state.prepared.rounds.values().map(|it| &it.source).collect();
+        for record in state.store.preparations().values() {
+            for (vm, step) in record.vms.iter().filter(|(_, it)| !busy.contains(&it.source)) {
+                let known = state.prepared.vms.get(vm);
+                if known.is_none_or(|known| is_due(record, known, state.now)) {
+                    due.push((known.and_then(|known| known.fresh), vm.clone(), step.clone()));
+                }
+            }
+        }
+        due.sort_by_key(|(fresh, ..)| *fresh);
+        for (_, vm, step) in due {
+            let rounds = &state.prepared.rounds;
+            let reaching = rounds.values().filter(|it| it.target == step.target).count();
+            let has_turn = rounds.len() < state.limits.moves_total as usize
+                && reaching < state.limits.incoming_per_host as usize
+                && rounds.values().all(|it| it.source != step.source);
+            if has_turn && self.obstacle(state, traffic, &vm, &step).is_none() {
+                self.begin_round(state, vm, step);
+            }
+        }
+    }
+
+    fn begin_round(&mut self, state: &mut State, vm: VmName, step: PreparedMove) {
+        let connections = connections(state, &step);
+        let racks = (state.rack_of(&step.source), state.rack_of(&step.target));
+        let known = state.prepared.vms.entry(vm.clone()).or_default();
+        // Rounds share their claims, so that each content crosses once. A VM's next round begins
+        // another crossing, because the claims of one that never ends would grow without bound.
+        let open = self.crossings.get(&racks).copied().filter(|it| known.crossing != Some(*it));
+        let crossing: Crossing = open.unwrap_or_else(|| state.store.next());
+        self.crossings.insert(racks, crossing);
+        (known.crossing, known.figures) = (Some(crossing), Default::default());
+        let round = LiveRound {
+            session: state.store.next(),
+            crossing,
+            source: step.source,
+            target: step.target,
+            connections,
+            stage: RoundStage::Offered,
+            began: state.now,
+            heard: state.now,
+            rate: None,
+        };
+        state.prepared.rounds.insert(vm, round);
+        changed(state);
+    }
+}
+
+/// Whether the target holds a whole round that began after the request.
+pub(super) fn is_ready(record: &PreparationRecord, known: &Readiness) -> bool {
+    known.fresh >= Some(record.created)
+}
+
+fn is_due(record: &PreparationRecord, known: &Readiness, now: Moment) -> bool {
+    let refresh = known.fresh.zip(record.request.every_ms).map(|(at, ms)| at.after_ms(ms));
+    match &known.failure {
+        Some(failure) => now.since(failure.at) >= failure.pause_ns,
+        None => !is_ready(record, known) || refresh.is_some_and(|at| at <= now),
+    }
+}
+
+fn connections(state: &State, step: &PreparedMove) -> [Option<Connection>; 2] {
+    [&step.source, &step.target].map(|host| state.connection_of(host))
+}
+
+/// A round has begun or ended: links are divided anew, and agents are told.
+fn changed(state: &mut State) {
+    state.prepared.orders_due = true;
+    state.raise(Signal::ActivityChanged);
+}
+
+/// Forgets the VMs that are prepared no more.
+fn forget_others(state: &mut State) {
+    if state.prepared.orders_due {
+        state.prepared.vms.retain(|vm, _| state.store.prepared(vm).is_some());
+    }
+}
+
+/// What racks must know of the rounds: each source's crossing, and the hosts that receive.
+fn in_rack_views(state: &State) -> BTreeSet<(HostName, Option<Crossing>)> {
+    let ends = |it: &LiveRound| [(it.source.clone(), Some(it.crossing)), (it.target.clone(), None)];
+    state.prepared.rounds.values().flat_map(ends).collect()
+}

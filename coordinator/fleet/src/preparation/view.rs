@@ -1,0 +1,122 @@
+//! Preparations for people.
+
+use rackferry_model::{
+    PreparationId, RunState, VmName,
+    manager::ManagedVmState,
+    preparation::{HeldFigures, PreparedState, RoundFigures},
+};
+
+use super::{
+    Preparer,
+    obstacles::{Obstacle, Traffic},
+    rounds::is_ready,
+};
+use crate::{
+    records::{Moment, PreparationRecord, PreparationRequest, PreparedMove, StayingVm},
+    state::{Readiness, State},
+};
+
+/// A preparation as it stands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PreparationView {
+    pub id: PreparationId,
+    pub request: PreparationRequest,
+    pub created: Moment,
+    pub ends: Option<Moment>,
+    pub vms: Vec<PreparedVmView>,
+    /// VMs that are on its sources now, and that it does not prepare.
+    pub left_out: Vec<StayingVm>,
+    /// How many rounds were whole under this leader.
+    pub rounds: u64,
+    /// What the rounds that have ended under this leader put on links.
+    pub wire_bytes: u64,
+}
+
+/// One VM of a preparation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PreparedVmView {
+    pub vm: VmName,
+    pub step: PreparedMove,
+    pub state: PreparedState,
+    /// Why it waits or has failed.
+    pub reason: Option<String>,
+    /// When its last whole round began, if the target still holds its content.
+    pub fresh: Option<Moment>,
+    pub held: HeldFigures,
+    /// Of the latest round.
+    pub round: RoundFigures,
+}
+
+impl PreparationView {
+    /// Sending or waiting while any VM is; then failed if any VM is, or else ready.
+    pub fn state(&self) -> PreparedState {
+        let mut first =
+            [PreparedState::Sending, PreparedState::Waiting, PreparedState::Failed].into_iter();
+        let found = first.find(|state| self.vms.iter().any(|vm| vm.state == *state));
+        found.unwrap_or(PreparedState::Ready)
+    }
+}
+
+impl Preparer {
+    pub(crate) fn view(&self, state: &State, record: &PreparationRecord) -> PreparationView {
+        let traffic = Traffic::of(state);
+        let unknown = Readiness::default();
+        let vms = record.vms.iter().map(|(vm, step)| {
+            let known = state.prepared.vms.get(vm).unwrap_or(&unknown);
+            let failure = known.failure.as_ref().map(|failure| failure.why.clone());
+            let (standing, reason) = match self.obstacle(state, &traffic, vm, step) {
+                _ if state.prepared.rounds.contains_key(vm) => (PreparedState::Sending, None),
+                Some(Obstacle::Lasting(why)) => (PreparedState::Failed, Some(why)),
+                _ if failure.is_some() => (PreparedState::Failed, failure),
+                _ if is_ready(record, known) => (PreparedState::Ready, None),
+                Some(Obstacle::Passing(why)) => (PreparedState::Waiting, Some(why)),
+                None => (PreparedState::Waiting, None),
+            };
+            PreparedVmView {
+                vm: vm.clone(),
+                step: step.clone(),
+                state: standing,
+                reason,
+                fresh: known.fresh,
+                held: known.held,
+                round: known.figures,
+            }
+        });
+        let totals = self.totals.get(&record.id).copied().unwrap_or_default();
+        PreparationView {
+            id: record.id,
+            request: record.request.clone(),
+            created: record.created,
+            ends: record.ends(),
+            vms: vms.collect(),
+            left_out: left_out(state, record),
+            rounds: totals.rounds,
+            wire_bytes: totals.wire_bytes,
+        }
+    }
+}
+
+/// Those that its plan has left out and that are still there, and those that have come since.
+fn left_out(state: &State, record: &PreparationRecord) -> Vec<StayingVm> {
+    let is_there = |one: &&StayingVm| {
+        one.host.as_ref().filter(|host| record.source_hosts.contains(*host)).is_some_and(|host| {
+            state.store.vm(&one.vm).is_some_and(|vm| vm.owner == *host)
+                || state.reports.shut_off.is_at(&one.vm, host)
+        })
+    };
+    let mut all: Vec<StayingVm> = record.left_out.iter().filter(is_there).cloned().collect();
+    for vm in state.owned_by(&record.source_hosts) {
+        let is_off = match state.manager.vms().get(&vm.name) {
+            Some(managed) => managed.state == ManagedVmState::Off,
+            None => {
+                state.listed_vm(&vm.owner, &vm.name).is_none_or(|it| it.run_state == RunState::Dead)
+            }
+        };
+        let is_named = record.vms.contains_key(&vm.name) || all.iter().any(|one| one.vm == vm.name);
+        if !is_named && !is_off && !state.store.is_protected(&vm.name) {
+            let why = "it has come since; prepare again to add it".to_owned();
+            all.push(StayingVm::new(vm.name.clone(), Some(vm.owner.clone()), why));
+        }
+    }
+    all
+}
