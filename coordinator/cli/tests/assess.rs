@@ -130,6 +130,14 @@ fn page_cache_counts_unless_shared_storage_is_beside_the_core() {
 }
 
 #[test]
+fn a_preparation_leaves_references_and_an_hour_of_writes() {
+    let report: Value = serde_json::from_str(&assess("json", &[host("a")]).1).unwrap();
+    // A million references of 20 bytes, and 77 pages.
+    assert_eq!(report["prepared"]["core_bytes"].as_u64().unwrap() >> 20, 20, "{report:#}");
+    assert!(assess("table", &[host("a")]).1.contains("An hour after `rackferry prepare`"));
+}
+
+#[test]
 fn a_wrong_file_is_named_with_its_fault() {
     let other = |pointer, value| with(host("bb"), pointer, value);
     for (wrong, fault) in [

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_dedup_index::{PAGE_SIZE, VmContent};
 use rackferry_fleet::{
-    Leaving, Limits, LinkDirection, Manner, Refusal, Survey, USUAL_PRIORITY,
+    Leaving, Limits, LinkDirection, Manner, PreparedAt, Refusal, Survey, USUAL_PRIORITY,
     placement::{Demand, Room},
 };
 use rackferry_model::{
@@ -15,6 +15,9 @@ use rackferry_model::{
 use rackferry_planner::Memories;
 
 use crate::{Ending, Measurements, PlanForecast, Planning, Rung, windows};
+
+/// The age of the preparation in [`Comparison::prepared`].
+const PREPARED_AGE_MS: u64 = 3_600_000;
 
 /// Sampled hosts and their VMs.
 #[derive(Debug, Default)]
@@ -64,6 +67,8 @@ pub struct Comparison {
     /// QEMU's multifd with zstd at level 1.
     pub stock_zstd: PlanForecast,
     pub rackferry: Modes,
+    /// Rackferry an hour after a preparation; none if a VM would not converge even then.
+    pub prepared: Option<PlanForecast>,
     /// The same if the targets reach shared storage without the link; none if no image was read
     /// there.
     pub beside_storage: Option<Modes>,
@@ -103,6 +108,7 @@ impl Assessment {
     /// `link` is in bytes per second.
     pub fn compare(mut self, link: u64) -> Result<Comparison, Refusal> {
         let first = self.forecasts(link)?;
+        let prepared = self.prepared(link)?;
         let mut busy = BTreeMap::new();
         for (name, vm) in &mut self.vms {
             let endings = first.each_ref().map(|plan| plan.vms[name].forecast.ending);
@@ -120,7 +126,20 @@ impl Assessment {
             let bytes = self.forecast(link, Dedup::Rack, Compress::Always)?;
             beside_storage = Some(Modes { time, bytes });
         }
-        Ok(Comparison { stock, stock_zstd, rackferry: Modes { time, bytes }, beside_storage, busy })
+        let rackferry = Modes { time, bytes };
+        Ok(Comparison { stock, stock_zstd, rackferry, prepared, beside_storage, busy })
+    }
+
+    fn prepared(&self, link: u64) -> Result<Option<PlanForecast>, Refusal> {
+        let (dedup, calibration) = (Dedup::Rack, Default::default());
+        let planning = Planning { memories: self, by_content: true, dedup, calibration };
+        let mut survey = self.survey(link, MoveOptions::default());
+        let (plan, _) = planning.plan(survey.clone(), false)?;
+        for step in &plan.moves {
+            let at = PreparedAt { target: step.target.clone(), age_ms: Some(PREPARED_AGE_MS) };
+            survey.prepared.insert(step.vm.clone(), at);
+        }
+        Ok(planning.assess(survey, &plan).filter(|forecast| forecast.diverging == 0))
     }
 
     fn forecasts(&mut self, link: u64) -> Result<[PlanForecast; 4], Refusal> {

@@ -40,7 +40,8 @@ pub use largest::largest;
 pub use measurements::{Measurements, UnreadBase, windows};
 pub use migration::{Ending, FIXED_SECONDS, Forecast, Rates, forecast};
 pub use plan::{
-    Bottleneck, Busiest, Class, PlanForecast, Planning, Thriftiest, UNREAD, VmForecast, core_bytes,
+    Bottleneck, Busiest, Class, PlanForecast, Planning, Prepared, Thriftiest, UNREAD, VmForecast,
+    core_bytes,
 };
 pub use rackferry_dedup_index::Estimate;
 pub use rackferry_migrator_protocol::session::ladder::Rung;

@@ -24,6 +24,11 @@ pub trait Measurements: Memories {
         None
     }
 
+    /// The pages that changed between a VM's last two scans, which are minutes to hours apart.
+    fn between_scans(&self, _vm: &VmName) -> Option<DirtyWindow> {
+        None
+    }
+
     fn unread_bases(&self, _host: &HostName) -> Arc<[UnreadBase]> {
         Arc::default()
     }

@@ -158,7 +158,12 @@ fn evacuation(forecast: &PlanForecast, seconds: Option<Estimate>) -> v1::Evacuat
             saved_bytes: one.saved_bytes as u64,
             more_seconds: one.more_seconds,
         }),
-        prepared: None,
+        prepared: forecast.prepared.map(|one| v1::PreparedForecast {
+            vms: one.vms,
+            age_ms: one.age_ms,
+            unprepared_core_bytes: estimate(one.unprepared.core_bytes),
+            unprepared_seconds: estimate(one.unprepared.seconds),
+        }),
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rackferry_dedup_index::{Sketch, VmContent};
+use rackferry_dedup_index::{DirtyWindow, Sketch, VmContent};
 use rackferry_fleet::{HostName, Leaving, VmName};
 use rackferry_forecast::{Measurements, UnreadBase, windows};
 use rackferry_model::sample::{Cpus, MemorySample};
@@ -58,6 +58,8 @@ struct Heard {
     turn: u64,
     content: Option<Arc<VmContent>>,
     sample: Option<MemorySample>,
+    /// In `content`, the windows of the sample replace it.
+    between_scans: Option<DirtyWindow>,
     /// They outlast a migration, until the new host has read its copies.
     disks: Option<Arc<VmContent>>,
 }
@@ -72,6 +74,10 @@ impl Heard {
 impl Measurements for Contents {
     fn sample(&self, vm: &VmName) -> Option<MemorySample> {
         self.0.lock().vms.get(vm)?.sample.clone()
+    }
+
+    fn between_scans(&self, vm: &VmName) -> Option<DirtyWindow> {
+        self.0.lock().vms.get(vm)?.between_scans
     }
 
     fn unread_bases(&self, host: &HostName) -> Arc<[UnreadBase]> {
@@ -100,7 +106,11 @@ impl rackferry_planner::Memories for Contents {
 impl Contents {
     /// Notes what a VM's memory holds.
     pub fn put_vm(&self, vm: VmName, content: VmContent) {
-        self.0.lock().put(vm, |heard| heard.content = Some(Arc::new(content)), BYTES_MAX);
+        let note = |heard: &mut Heard| {
+            heard.between_scans = content.dirty_windows.last().copied();
+            heard.content = Some(Arc::new(content));
+        };
+        self.0.lock().put(vm, note, BYTES_MAX);
     }
 
     pub fn put_sample(&self, vm: VmName, sample: MemorySample) {
@@ -215,6 +225,7 @@ mod tests {
         assert_eq!(first(), 1000);
         contents.put_vm("a".into(), scan());
         assert_eq!(first(), 1000);
+        assert_eq!(contents.between_scans(&"a".into()), scan().dirty_windows.pop());
     }
 
     #[test]

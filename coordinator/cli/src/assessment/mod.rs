@@ -38,6 +38,8 @@ pub struct Report {
     pub stock_zstd_seconds: Option<Estimate>,
     /// `link` or `hosts`.
     pub bottleneck: Option<&'static str>,
+    /// Rackferry an hour after `prepare`; none if a VM writes too fast for a forecast.
+    pub prepared: Option<Prepared>,
     /// None if no image on shared storage was read.
     pub storage_beside_core: Option<BesideCore>,
     pub vms: Vec<Vm>,
@@ -51,6 +53,12 @@ pub struct CoreBytes {
     pub rackferry: u64,
     /// Rackferry with `--prefer bytes`.
     pub prefer_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Prepared {
+    pub core_bytes: u64,
+    pub seconds: Estimate,
 }
 
 /// Rackferry's figures if the target rack reaches shared storage without the core link.
@@ -137,6 +145,10 @@ impl Report {
         self.disk_wire_bytes = ours.disk_bytes() as u64;
         self.seconds = Some(seconds(ours));
         self.prefer_bytes_seconds = Some(seconds(fewest));
+        self.prepared = comparison.prepared.as_ref().map(|plan| Prepared {
+            core_bytes: plan.all.core_bytes.expected as u64,
+            seconds: seconds(plan),
+        });
         self.storage_beside_core = comparison.beside_storage.as_ref().map(BesideCore::from);
         // The model of hosts is that of Rackferry, and QEMU alone may need less of them.
         let of_stock = |plan: &PlanForecast| {

@@ -90,6 +90,11 @@ fn totals(report: &Report, sent: CoreBytes) -> String {
     if limit == "hosts" {
         text += "\nThe link is not the limit here, so stock QEMU may well be faster.";
     }
+    if let Some(prepared) = report.prepared {
+        let (sent, takes) =
+            (compared(prepared.core_bytes), with_interval(Some(prepared.seconds), time));
+        text += &format!("\n\nAn hour after `rackferry prepare` it would send {sent}, in {takes}");
+    }
     if let Some(near) = report.storage_beside_core {
         text +=
             "\n\nIf the target rack reaches your shared storage without this link, it would send";

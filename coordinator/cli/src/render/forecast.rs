@@ -28,6 +28,12 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
     }
     let wait = jobs(forecast).map(|jobs| format!(", plus the wait for {jobs}"));
     line("time", with_interval(forecast.seconds, time) + &wait.unwrap_or_default());
+    if let Some(prepared) = forecast.prepared {
+        let (vms, age) = (counted(prepared.vms, "VM"), millis(prepared.age_ms));
+        let sent = size(prepared.unprepared_core_bytes.expected);
+        let takes = time(prepared.unprepared_seconds.expected);
+        line("prepared", format!("{vms}, up to {age} ago; unprepared {sent} in about {takes}"));
+    }
     if let Some(FewerBytes { saved_bytes, more_seconds }) = forecast.fewer_bytes {
         let saved = bytes(saved_bytes);
         let more = time(more_seconds);

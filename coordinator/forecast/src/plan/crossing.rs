@@ -57,7 +57,7 @@ pub(super) mod tests {
     use super::*;
 
     /// 4 GiB of contents, of which one in 1,024 is sampled.
-    fn content() -> VmContent {
+    pub fn content() -> VmContent {
         let mut builder = SketchBuilder::new(SketchKey::new(&DomainKey([1; 32]), 1), 10);
         for number in 0..1024_u64 {
             builder.insert(&Digest((u128::from(number + 1) << 64).to_be_bytes()), 2000);

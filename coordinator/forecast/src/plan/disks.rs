@@ -8,6 +8,7 @@ use rackferry_fleet::{MoveOptions, Survey};
 use rackferry_planner::{Cost, Memories, Solution, Vm};
 
 use super::guests::scanned;
+use super::prepared::Changes;
 use crate::{Guest, Measurements, Rates, Writes, forecast};
 
 /// The part of unread disks that crosses: all of it if they are encrypted or their agent is old.
@@ -18,7 +19,9 @@ pub(super) struct Parts {
     pub memory: Option<(Arc<VmContent>, Cost)>,
     disks: Option<(Arc<VmContent>, Cost)>,
     /// Of the disks.
-    pub unread_bytes: f64,
+    unread_bytes: f64,
+    /// None unless the VM finds prepared content.
+    pub changes: Option<Changes>,
 }
 
 impl Parts {
@@ -26,7 +29,7 @@ impl Parts {
         let name = &vm.demand.vm;
         let mut memory = vm.content.clone().zip(cost.cloned());
         let Some(disks) = known.disks(name).filter(|it| vm.disk_bytes > 0 && it.pages > 0) else {
-            return Self { memory, disks: None, unread_bytes: vm.disk_bytes as f64 };
+            return Self { memory, disks: None, unread_bytes: vm.disk_bytes as f64, changes: None };
         };
         let mut sent_bytes = disks.sketch.bytes();
         if let Some((content, cost)) = &mut memory
@@ -39,13 +42,20 @@ impl Parts {
             *content = known.vm(name).unwrap_or_else(|| content.clone());
         }
         let unread_bytes = vm.disk_bytes.saturating_sub(read_bytes(&disks)) as f64;
-        Self { memory, disks: Some((disks, Cost { sent_bytes, ..Cost::default() })), unread_bytes }
+        let disks = Some((disks, Cost { sent_bytes, ..Cost::default() }));
+        Self { memory, disks, unread_bytes, changes: None }
+    }
+
+    /// The bytes of disks that count raw, because nobody has read them.
+    pub fn raw_bytes(&self) -> f64 {
+        if self.changes.is_some() { 0.0 } else { self.unread_bytes }
     }
 
     /// The disks that were read, which cross like a memory that nobody writes.
     pub fn read_disks(&self, memory: &Guest, options: &MoveOptions) -> Option<Guest> {
         let (content, cost) = self.disks.as_ref()?;
         let disks = scanned(read_bytes(content), content, cost, None, options);
+        let disks = self.changes.map_or(disks, |changes| changes.of_disks(&disks));
         Some(Guest { only_rung: memory.only_rung, writes: Writes::steady(0.0), ..disks })
     }
 
@@ -53,7 +63,8 @@ impl Parts {
     pub fn disk_bytes(&self, memory: &Guest, rates: Rates, options: &MoveOptions) -> Estimate {
         let read = self.read_disks(memory, options);
         let read = read.map(|disks| forecast(&disks, rates, options).core_bytes);
-        read.into_iter().chain([UNREAD * self.unread_bytes]).sum()
+        let unread = self.changes.map(|changes| changes.of_unread(self.unread_bytes));
+        read.into_iter().chain([unread.unwrap_or(UNREAD * self.unread_bytes)]).sum()
     }
 }
 

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use rackferry_dedup_index::{Estimate, PAGE_SIZE, VmContent};
 use rackferry_fleet::{Compress, Dedup, MoveOptions, Survey};
 use rackferry_model::sample::MemorySample;
-use rackferry_planner::{Cost, Solution};
+use rackferry_planner::{Cost, Problem, Solution};
 
-use super::disks::Parts;
+use super::disks::{Parts, unread_bases};
+use super::prepared::{self, Changes};
 use crate::{Guest, Measurements};
 
 /// Of the contents that only one VM has, the part that does not cross if a VM before it has gone
@@ -23,8 +24,42 @@ const DISTINCT: Estimate = Estimate { expected: 0.85, low: 0.4, high: 1.0 };
 /// The error of a sample.
 const SAMPLED: Estimate = Estimate { expected: 1.0, low: 0.9, high: 1.1 };
 
-/// In the order of the survey.
-pub(super) fn guests(
+/// What the VMs of a plan send, each list in the order of the survey.
+pub(super) struct Sent {
+    pub parts: Vec<Parts>,
+    pub guests: Vec<Guest>,
+    pub costs: Vec<Option<Cost>>,
+    /// The bytes of unread bases.
+    pub bases: Vec<f64>,
+}
+
+impl Sent {
+    /// `ages_ms` has the age of the prepared content that each VM finds.
+    pub fn new(
+        survey: &Survey,
+        known: &impl Measurements,
+        problem: &Problem,
+        solution: &Solution,
+        ages_ms: &[Option<u64>],
+    ) -> Self {
+        let mut costs = solution.costs.clone();
+        let vms = problem.vms.iter().zip(&costs);
+        let mut parts: Vec<_> =
+            vms.map(|(vm, cost)| Parts::new(vm, cost.as_ref(), known)).collect();
+        let mut guests = guests(survey, known, &parts, solution);
+        let mut bases = unread_bases(survey, known, solution);
+        for (at, age_ms) in ages_ms.iter().enumerate() {
+            let Some(age_ms) = *age_ms else { continue };
+            let changes = Changes::new(&survey.leaving[at].demand.vm, &guests[at], age_ms, known);
+            guests[at] = changes.of_memory(&guests[at]);
+            costs[at] = costs[at].as_ref().map(|cost| prepared::cost(cost, &guests[at]));
+            (parts[at].changes, bases[at]) = (Some(changes), 0.0);
+        }
+        Self { parts, guests, costs, bases }
+    }
+}
+
+fn guests(
     survey: &Survey,
     known: &impl Measurements,
     parts: &[Parts],

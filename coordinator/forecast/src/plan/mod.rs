@@ -5,6 +5,7 @@ mod cpus;
 mod crossing;
 mod disks;
 mod guests;
+mod prepared;
 mod ways;
 #[cfg(test)]
 mod worlds;
@@ -18,8 +19,9 @@ use rackferry_planner::{Cost, Problem, Solution, Vm};
 use crate::{Calibration, Ending, Forecast, Job, Measurements, Rung, Site, largest};
 pub use choose::Planning;
 pub use crossing::core_bytes;
-use disks::Parts;
 pub use disks::UNREAD;
+use guests::Sent;
+pub use prepared::Prepared;
 use ways::Ways;
 
 /// A link that is full for this part of the time is the bottleneck.
@@ -32,6 +34,8 @@ const UNREAD_MATTERS: f64 = 0.1;
 pub enum Bottleneck {
     Link,
     Hosts,
+    /// Content was sent ahead, so it is mostly the pass over the memory, and what has changed.
+    Prepared,
 }
 
 impl Bottleneck {
@@ -77,6 +81,8 @@ pub struct PlanForecast {
     pub unknown: u32,
     /// VMs that are not expected to converge.
     pub diverging: u32,
+    /// None if no VM goes to a rack that is prepared for it.
+    pub prepared: Option<Prepared>,
     pub(crate) site: Site,
     /// The link of each lane of `site`.
     pub(crate) links: Vec<LinkName>,
@@ -150,9 +156,33 @@ impl PlanForecast {
         calibration: &Calibration<Class>,
     ) -> Self {
         let survey = &*as_routed(survey, solution);
-        let costs = problem.vms.iter().zip(&solution.costs);
-        let parts: Vec<_> = costs.map(|(vm, cost)| Parts::new(vm, cost.as_ref(), known)).collect();
-        let guests = guests::guests(survey, known, &parts, solution);
+        let with = |ages_ms: &[Option<u64>]| {
+            Self::with_ages(survey, known, problem, (solution, ages_ms), dedup, calibration)
+        };
+        let ages_ms = prepared::ages_ms(survey, solution);
+        let plain = with(&vec![None; ages_ms.len()]);
+        let Some(&age_ms) = ages_ms.iter().flatten().max() else { return plain };
+        let vms = ages_ms.iter().flatten().count() as u32;
+        let forecast = with(&ages_ms);
+        Self {
+            prepared: Some(Prepared { vms, age_ms, unprepared: plain.all }),
+            bound_bytes: plain.bound_bytes.min(forecast.all.core_bytes.low),
+            instead_of: None,
+            ..forecast
+        }
+    }
+
+    /// `ages_ms` has the age of the prepared content that each VM finds.
+    fn with_ages(
+        survey: &Survey,
+        known: &impl Measurements,
+        problem: &Problem,
+        (solution, ages_ms): (&Solution, &[Option<u64>]),
+        dedup: Dedup,
+        calibration: &Calibration<Class>,
+    ) -> Self {
+        let Sent { parts, guests, costs, bases } =
+            Sent::new(survey, known, problem, solution, ages_ms);
         let mut ways = Ways::new(survey, known, problem, solution, &guests);
         let pack =
             |(vm, one): (usize, &Leaving)| ways.pack(vm, &guests[vm], &parts[vm], &one.manner);
@@ -162,12 +192,14 @@ impl PlanForecast {
             |(vm, one): (usize, &Leaving)| ways.one(vm, &guests[vm], &parts[vm], &one.manner);
         let (mut forecasts, disks): (Vec<_>, Vec<_>) =
             survey.leaving.iter().enumerate().map(forecast).unzip();
-        let bases = disks::unread_bases(survey, known, solution);
         let before = ways.all(&mut forecasts, solution, &bases);
         let busiest = ways.busiest(&forecasts);
-        let bottleneck = Bottleneck::of(busiest.as_ref(), before.seconds.expected);
+        let bottleneck = match ages_ms.iter().any(Option::is_some) {
+            true => Bottleneck::Prepared,
+            false => Bottleneck::of(busiest.as_ref(), before.seconds.expected),
+        };
         let one = Class::Migration(dedup, bottleneck, rung);
-        for (one, cost) in forecasts.iter_mut().zip(&solution.costs) {
+        for (one, cost) in forecasts.iter_mut().zip(&costs) {
             let chance = cost.as_ref().map_or(0.0, |cost| cost.chance_bytes);
             let chance = Estimate { expected: 0.0, low: -chance, high: chance };
             one.core_bytes = [one.core_bytes, chance].into_iter().sum();
@@ -175,11 +207,11 @@ impl PlanForecast {
         let of_vm = |(at, vm): (usize, &Vm)| {
             let before = forecasts[at];
             let bytes = before.core_bytes.expected;
-            let unread = parts[at].unread_bytes + bases[at];
+            let unread = parts[at].raw_bytes() + bases[at];
             let forecast = VmForecast {
                 forecast: with_bases(calibration.correct(&one, None, before), bases[at]),
                 before,
-                cost: solution.costs[at].clone(),
+                cost: costs[at].clone(),
                 manner: survey.leaving[at].manner.clone(),
                 has_unread_disks: unread.min(bytes) > bytes * UNREAD_MATTERS,
                 job: ways.jobs[at].clone(),
@@ -213,6 +245,7 @@ impl PlanForecast {
             }),
             unknown: solution.costs.iter().filter(|cost| cost.is_none()).count() as u32,
             diverging: forecasts.iter().filter(diverges).count() as u32,
+            prepared: None,
             vms,
             order: solution.order.iter().map(|&vm| problem.vms[vm].demand.vm.clone()).collect(),
             links: ways.lanes.into_iter().map(|lane| lane.link).collect(),
