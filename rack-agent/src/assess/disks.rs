@@ -1,21 +1,26 @@
-//! Sketches local disks, and then images on shared storage, in the time that the memories have left.
+//! Sketches local disks, and then images on shared storage and on the network, in the time that the
+//! memories have left.
 
 use std::collections::HashSet;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use rackferry_agent_core::scan::Share;
 use rackferry_dedup_index::{
     DomainKey, PAGE_SIZE, PageHasher, SketchBuilder, SketchKey, VmContent, disks, threshold_bits,
 };
+use rackferry_libvirt::disks::Remote;
 use rackferry_migrator::stats::CpuMoment;
 use rackferry_model::sample::VmSample;
-use tokio::time::sleep;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
 use super::memories::{Reader, encoded, hasher_of};
 use crate::host::storage::Storage;
+use crate::host::storage::network::{Layer, Login};
 use crate::libvirt::assess::{Images, warning};
 use crate::rack::contents::{Collector, Hashed};
 use crate::rack::scan::lower_priority;
@@ -70,11 +75,13 @@ impl DiskReader {
             vm.disk_scan = disks::united(&contents).map(|all| (all.pages, encoded(&all)));
         }
         let mut seen = HashSet::new();
+        let mut snapshots = HashSet::new();
         let mut unread = 0;
         for (vm, mut images) in vms {
             // What one VM's image holds, the target rack has for all VMs of that dedup domain.
             images.shared.retain(|(path, _)| seen.insert((path.clone(), vm.dedup_domain.clone())));
-            unread += self.read_shared(vm, &images.shared, warnings).await;
+            let layers = self.layers(vm, &images.network, &mut snapshots, warnings).await;
+            unread += self.read_shared(vm, &images.shared, &layers, warnings).await;
         }
         if unread > 0 {
             warnings.push(format!(
@@ -84,27 +91,60 @@ impl DiskReader {
         }
     }
 
+    /// The parts of a VM's network disks, without the snapshots that were `seen` in its dedup
+    /// domain.
+    async fn layers(
+        &self,
+        vm: &VmSample,
+        images: &[(Remote, Login)],
+        seen: &mut HashSet<(String, Option<String>)>,
+        warnings: &mut Vec<String>,
+    ) -> Vec<(Layer, Login)> {
+        let mut all = Vec::new();
+        for (image, login) in images {
+            let layers = match self.start.elapsed() < self.max_time {
+                true => Layer::all_of(image, login).await,
+                false => Err(anyhow!("no time is left; raise --max-time or --cpu")),
+            };
+            let layers = layers.inspect_err(|error| warnings.push(not_counted(image, error)));
+            for layer in layers.unwrap_or_default().into_iter().filter(|it| !it.is_empty()) {
+                let id = layer.snapshot_id.clone();
+                if id.is_none_or(|id| seen.insert((id, vm.dedup_domain.clone()))) {
+                    all.push((layer, login.clone()));
+                }
+            }
+        }
+        all
+    }
+
     /// Returns for how many of the images there was not enough time.
     async fn read_shared(
         &self,
         vm: &mut VmSample,
         images: &[(PathBuf, u64)],
+        layers: &[(Layer, Login)],
         warnings: &mut Vec<String>,
     ) -> usize {
         let hasher = Arc::new(hasher_of(&self.secret, vm));
+        let mut scans = Vec::new();
+        for (path, bytes) in images {
+            scans.push((path.display().to_string(), self.scan(&hasher, path, *bytes).await));
+        }
+        let memory = vm.memory.as_ref().map_or(0, |it| it.pages * PAGE_SIZE as u64);
+        for (layer, login) in layers {
+            let scan = self.scan_layer(&hasher, layer, login, memory).await;
+            scans.push((layer.image.to_string(), scan));
+        }
         let mut sketches = Vec::new();
         let mut unread = 0;
-        for (path, bytes) in images {
-            match self.scan(&hasher, path, *bytes).await {
+        for (name, scan) in scans {
+            match scan {
                 // Not thinned as a disk's is: plans leave out images that are coarser than memories.
                 Ok((collector, is_whole)) => {
                     sketches.push(collector.into_sketch());
                     unread += usize::from(!is_whole);
                 }
-                Err(error) => warnings.push(format!(
-                    "{} could not be read, and is not counted as storage beside the core: {error:#}",
-                    path.display()
-                )),
+                Err(error) => warnings.push(not_counted(name, &error)),
             }
         }
         // They have one key, so every union exists.
@@ -123,9 +163,7 @@ impl DiskReader {
         path: &Path,
         bytes: u64,
     ) -> Result<(Collector, bool)> {
-        let pages = bytes.div_ceil(PAGE_SIZE as u64);
-        let sketch = SketchBuilder::new(self.key.clone(), threshold_bits(pages));
-        let mut collector = Collector::new(sketch, pages)?;
+        let mut collector = self.collector(bytes.div_ceil(PAGE_SIZE as u64))?;
         let mut next = Some(0);
         while let Some(first) = next.filter(|_| self.start.elapsed() < self.max_time) {
             let hasher = hasher.clone();
@@ -142,6 +180,46 @@ impl DiskReader {
         }
         Ok((collector, next.is_none()))
     }
+
+    /// Like [`Self::scan`], for as much of a network disk as a target would read.
+    async fn scan_layer(
+        &self,
+        hasher: &Arc<PageHasher>,
+        layer: &Layer,
+        login: &Login,
+        memory: u64,
+    ) -> Result<(Collector, bool)> {
+        let mut reader = layer.open(login).await?;
+        let pieces = layer.pieces(login, reader.bytes(), memory).await?;
+        let mut collector = self.collector(pieces.iter().map(|it| it.len() as u64).sum())?;
+        let mut pieces = pieces.into_iter();
+        while self.start.elapsed() < self.max_time
+            && let Some(piece) = pieces.next()
+        {
+            let start = Instant::now();
+            let numbers = Vec::from_iter(piece);
+            let mut blocks = vec![[0; PAGE_SIZE]; numbers.len()];
+            timeout(READ_WITHIN, reader.read(&numbers, &mut blocks)).await??;
+            let hasher = hasher.clone();
+            let hash = move || {
+                Hashed::default().take_blocks(blocks, &hasher, &mut collector);
+                collector
+            };
+            collector = spawn_blocking(hash).await?;
+            // The reader is another process, so all of this time counts as CPU time.
+            sleep(self.share.rest_after(start.elapsed())).await;
+        }
+        reader.close().await;
+        Ok((collector, pieces.next().is_none()))
+    }
+
+    fn collector(&self, pages: u64) -> Result<Collector> {
+        Ok(Collector::new(SketchBuilder::new(self.key.clone(), threshold_bits(pages)), pages)?)
+    }
+}
+
+fn not_counted(image: impl Display, error: &anyhow::Error) -> String {
+    format!("{image} could not be read, and is not counted as storage beside the core: {error:#}")
 }
 
 /// A base is copied once, so only the first of its VMs that can move keeps it.

@@ -23,10 +23,16 @@ use super::sockets;
 use crate::host::addresses::own_addresses;
 use crate::metrics::{Fallback, Meter};
 use crate::peer::Call;
-use crate::rack::images::Arrival;
+use crate::rack::Guest;
+use crate::rack::images::{Arrival, OfferedDisks};
 use crate::vm::foreign::ForeignQemu;
 
 const ANSWER: Duration = Duration::from_secs(10);
+/// A migration waits so long for its network disks to be read. Its source waits for `ANSWER`.
+const DISKS_INDEXED_WITHIN: Duration = Duration::from_secs(7);
+
+/// A connection to a QEMU, whose network disks serve their blocks as long as it lasts.
+type Connected = (Listener, TcpStream, Option<Placed>, Option<Arc<OfferedDisks>>);
 
 pub(super) async fn receive(
     shared: &Shared,
@@ -36,8 +42,8 @@ pub(super) async fn receive(
     framed: Framed,
 ) -> Result<()> {
     let mut call = shared.peers.accept(framed).await?;
-    let (Listener { name: vm, pid, .. }, stream, placed) =
-        match connect(shared, session, to, &mut call).await {
+    let (Listener { name: vm, pid, .. }, stream, placed, _disks) =
+        match connect(shared, &rack, session, to, &mut call).await {
             Ok(connected) => connected,
             Err(why) => {
                 return send(&mut call, &refusal::encode(&why)).await.and(Err(why));
@@ -63,10 +69,11 @@ pub(super) async fn receive(
 
 async fn connect(
     shared: &Shared,
+    rack: &Arc<Rack>,
     session: u64,
     to: SocketAddr,
     call: &mut Call,
-) -> Result<(Listener, TcpStream, Option<Placed>)> {
+) -> Result<Connected> {
     // It may belong to a migration that is under way.
     ensure!(!shared.connections.is_closed() || shared.connections.len() > 1, "it is stopping");
     ensure!(session / CARRIED == 1, "{session} is not the session of a carrier");
@@ -83,10 +90,15 @@ async fn connect(
     send(call, &FromTarget::Listener(listener.clone())).await?;
     // Until then the source may go the stock way, and QEMU takes any connection for the migration.
     call.receive(Kind::Go, ANSWER).await?;
+    let guest = Guest::foreign(&listener.name, &listener.uuid);
+    let disks = shared.images.offer_network_disks(rack, guest, &listener.uuid);
+    if let Some(disks) = &disks {
+        disks.indexed(&listener.name, DISKS_INDEXED_WITHIN).await;
+    }
     let stream =
         timeout(ANSWER, sockets::connect_here(to)).await?.context("cannot connect to QEMU")?;
     send(call, &FromTarget::Running).await?;
-    Ok((listener, stream, placed))
+    Ok((listener, stream, placed, disks))
 }
 
 async fn send(call: &mut Call, frame: &FromTarget) -> Result<()> {

@@ -168,6 +168,12 @@ impl Agent {
             tokio::spawn(discovery::watch(vms.clone(), libvirt.clone()));
             tokio::spawn(handovers::watch(vms.clone(), libvirt.clone()));
         }
+        // A manager's domains are in this host's libvirt too.
+        let of_manager = config.carrier.as_ref().map(|_| Libvirt::default());
+        if let Some(libvirt) = self.domains.0.clone().or(of_manager) {
+            images.find_network_disks_by(libvirt.clone());
+            tokio::spawn(libvirt.report_storage(self.contents.clone()));
+        }
         tokio::spawn(keep_images(self.clone(), self.domains.0.clone()));
         let folders = Folders {
             paths: config.image_folders(),
@@ -344,7 +350,7 @@ impl Agent {
         debug!(epoch, members = members.len(), "rack view");
         rack.set_members(members);
         rack.search_images(self.config().has_images() || !storage.is_empty());
-        self.context.images.set_shared(storage.iter().map(Into::into).collect());
+        self.context.images.set_shared(storage);
         let open: Vec<_> = open.iter().map(|crossing| crossing.0).collect();
         rack.shard.retain_crossings(&open);
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures::{StreamExt, stream};
 use rackferry_libvirt::client::{Client, SOCKETS};
+use rackferry_libvirt::disks::Remote;
 use rackferry_libvirt::domain::{Description, Tie, nova_project};
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::wire::{Domain, call};
@@ -22,6 +23,7 @@ use super::copied::{Survey, look, users};
 use super::preflight::domain::{Consent, Departure, blocked_by};
 use super::{Libvirt, note_user, qemu_version, spec};
 use crate::host::storage::Storage;
+use crate::host::storage::network::Login;
 use crate::migration::preflight::{crashes, disks_refused, loses_writes, warns};
 use crate::vm::Toolstack;
 use crate::vm::foreign::ForeignQemu;
@@ -43,6 +45,8 @@ pub struct Images {
     pub bases: Vec<(PathBuf, u64)>,
     /// Disks and bases that are files on shared storage, by their real paths too.
     pub shared: Vec<(PathBuf, u64)>,
+    /// Its network disks, as far as agents could read them.
+    pub network: Vec<(Remote, Login)>,
     /// libvirt takes all of its disks for shared, as it does those in folders that the host exports.
     pub is_all_shared: bool,
 }
@@ -160,6 +164,7 @@ async fn domain(
     }
     let description = Description::read(&xml)?;
     note_user(&xml);
+    images.network = libvirt.logins(&domain.name, &xml, |_| true).await?;
     // libvirt also knows which folders this host exports. Its refusal is reported below.
     let answer = may_leave(client, &domain, &Disks::default()).await.map(drop);
     images.is_all_shared = answer.is_ok();

@@ -28,6 +28,7 @@ mod local;
 mod login;
 mod luks;
 pub mod migration;
+mod network_storage;
 mod off;
 mod owners;
 mod preflight;

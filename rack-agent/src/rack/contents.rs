@@ -78,6 +78,12 @@ impl Hashed {
         Ok(next)
     }
 
+    /// Takes blocks of an image that the caller has read.
+    pub fn take_blocks(&mut self, blocks: Vec<Page>, hasher: &PageHasher, into: &mut Collector) {
+        self.buffer = blocks;
+        self.hash(hasher, |_| {}, Some(into));
+    }
+
     fn hash(
         &mut self,
         hasher: &PageHasher,

@@ -41,8 +41,10 @@ use crate::migration::moves::backend::{MigrationBackend, Offered};
 use crate::migration::moves::runner::StepRunner;
 use crate::migration::moves::{AgentContext, expect_source};
 use crate::peer::{Address, CallError, Purpose, not_expected};
-use crate::rack::Peers;
+use crate::rack::images::OfferedDisks;
+use crate::rack::{Guest, Peers};
 use crate::spec::VmSpec;
+use crate::vm::identity::uuid;
 use crate::vm::{Vm, VmManager};
 use bases::Bases;
 use dialogue::{Answer, FromSource, PREPARED_WITHIN, ReceivedOffer, ToTarget};
@@ -50,6 +52,8 @@ use disks::{Images, LocalDisks};
 
 /// A source has ended its copy within this after its stream.
 const DESTROYED_WITHIN: Duration = Duration::from_secs(60);
+/// A source waits for its target to read its network disks until its offer has this age.
+const DISKS_INDEXED_WITHIN: Duration = Duration::from_secs(45);
 const OWNERS_EVERY: Duration = Duration::from_millis(200);
 
 #[async_trait]
@@ -247,10 +251,13 @@ pub async fn receive_offer(
     if !handover.copied.is_empty() {
         peers.expected().insert(Purpose::Disk, id, &name, peer.name());
     }
-    let vm = match take(context, libvirt, &mut call, id, &name, peer, handover).await {
+    let offered = Instant::now();
+    // The network disks serve their blocks until the source has finished or rolled back.
+    let (vm, _disks) = match take(context, libvirt, &mut call, id, &name, peer, handover).await {
         Ok((vm, cookie)) => {
+            let disks = index_network_disks(context, libvirt, &vm, offered).await;
             call.say_prepared(&cookie).await?;
-            vm
+            (vm, disks)
         }
         Err(error) => {
             let why = format!("on {}: {error}", config.host);
@@ -272,6 +279,20 @@ pub async fn receive_offer(
         driver.hear(cookie);
     }
     call.confirm_last_cookie().await
+}
+
+/// Lets the domain's page cache come from its disks, if they are on storage beside the core.
+async fn index_network_disks(
+    context: &AgentContext,
+    libvirt: &Libvirt,
+    vm: &Vm,
+    offered: Instant,
+) -> Option<Arc<OfferedDisks>> {
+    let uuid = uuid(libvirt.driver(vm)?.domain());
+    let guest = Guest::own(vm.name());
+    let disks = context.images.offer_network_disks(context.peers.rack()?, guest, &uuid)?;
+    let left = DISKS_INDEXED_WITHIN.saturating_sub(offered.elapsed());
+    tokio::select! { () = disks.indexed(vm.name(), left) => Some(disks), () = vm.died() => None }
 }
 
 /// A source of an earlier version destroys its copy, and its libvirt takes shared files from the

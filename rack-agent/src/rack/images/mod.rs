@@ -3,6 +3,7 @@
 
 mod arrival;
 mod arriving_file;
+mod network;
 mod owners;
 mod scan;
 mod sharing;
@@ -24,6 +25,7 @@ use parking_lot::Mutex;
 use rackferry_dedup_index::{DomainId, PAGE_SIZE, Page, VmContent};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::rack::images::{BlockReader, DigestFile, StoredImage};
+use rackferry_model::storage::NetworkStorage;
 use tempfile::TempPath;
 use tokio::time::Instant;
 
@@ -34,6 +36,7 @@ use crate::host::storage::Storage;
 use crate::host::storage::blocks::Blocks;
 use crate::vm::VmManager;
 pub use arrival::Arrival;
+pub use network::{NamedDisks, NetworkDisks, OfferedDisks};
 use owners::{Audience, Owners};
 pub use scan::Folders;
 
@@ -48,6 +51,7 @@ pub struct Images {
     is_quick: AtomicBool,
     /// The rack's folders in the inventory; none until a coordinator has named them.
     shared: Mutex<Option<Vec<PathBuf>>>,
+    network: network::Network,
     /// With threads of its own: checks of migrations must not wait for these.
     storage: Storage,
     /// Held for look-ups only.
@@ -102,6 +106,7 @@ impl Images {
             is_on,
             is_quick: (is_on && has_some).into(),
             shared: Mutex::default(),
+            network: network::Network::default(),
             storage: Storage::default(),
             known: Mutex::default(),
             owners: owners.into(),
@@ -111,10 +116,13 @@ impl Images {
         }))
     }
 
-    /// Takes the folders on shared storage that the rack reaches without the core (decision 94).
-    pub fn set_shared(&self, mut folders: Vec<PathBuf>) {
-        folders.retain(|_| self.is_on);
-        *self.shared.lock() = Some(folders);
+    /// Takes the folders, pools and portals that the rack reaches without the core (decision 94).
+    pub fn set_shared(&self, entries: &[String]) {
+        let entries = entries.iter().filter(|_| self.is_on).cloned();
+        let (network, folders): (Vec<_>, Vec<_>) =
+            entries.partition(|entry| NetworkStorage::is_entry(entry));
+        *self.network.entries.lock() = network;
+        *self.shared.lock() = Some(folders.into_iter().map(PathBuf::from).collect());
     }
 
     fn digest_file(

@@ -1,6 +1,7 @@
 //! Reads images on storage servers: Ceph, iSCSI and NBD (decision 183). Child processes do that as
 //! QEMU's user, so the agent links no library of theirs and can end one that hangs.
 
+mod layers;
 mod options;
 pub mod rbd;
 mod reader;
@@ -14,6 +15,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use tokio::process::Command;
 
 use crate::host::user::User;
+pub use layers::{Layer, storage_of};
 pub use reader::{OpenError, Reader};
 
 /// What QEMU would open an image with.

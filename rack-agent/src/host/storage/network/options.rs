@@ -36,8 +36,7 @@ pub fn file_name(remote: &Remote, has_key: bool) -> Result<String, String> {
 type Options = Vec<(&'static str, Value)>;
 
 fn rbd(remote: &Remote, key: &str) -> Options {
-    let (pool, rest) = remote.name.split_once('/').unwrap_or(("rbd", &remote.name));
-    let (namespace, image) = rest.split_once('/').unwrap_or(("", rest));
+    let (pool, namespace, image) = super::rbd::parts(&remote.name);
     let mut options = vec![
         ("driver", json!("rbd")),
         ("pool", json!(pool)),

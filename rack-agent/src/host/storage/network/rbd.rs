@@ -1,20 +1,66 @@
-//! Questions to Ceph about an image, by its program `rbd`.
+//! Questions to Ceph about an image, by its programs `rbd` and `rados`.
 
 use std::io::ErrorKind;
 use std::process::Output;
+use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use rackferry_libvirt::disks::Remote;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
 
 use super::Login;
 
-/// Runs one of its commands on the image. Has no time limit. Cancel safe.
+/// The time limit of the questions that have one.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(15);
+
+/// Runs a command of `rbd` on the image. Has no time limit. Cancel safe.
 pub async fn run(image: &Remote, login: &Login, verb: &[&str]) -> Result<Output> {
-    let mut command = login.command("rbd")?;
-    command.args(arguments(image, login.key.is_some(), verb)).kill_on_drop(true);
+    output("rbd", login, arguments(image, login.key.is_some(), verb)).await
+}
+
+/// What a command of `rbd` says of the image. Cancel safe.
+pub(super) async fn ask<T: DeserializeOwned>(
+    image: &Remote,
+    login: &Login,
+    verb: &[&str],
+) -> Result<T> {
+    let said = answer("rbd", login, arguments(image, login.key.is_some(), verb)).await?;
+    serde_json::from_slice(&said).with_context(|| format!("rbd {} is not understood", verb[0]))
+}
+
+/// The object map of the image with this ID, as Ceph stores it. Cancel safe.
+pub(super) async fn object_map(image: &Remote, id: &str, login: &Login) -> Result<Vec<u8>> {
+    let (pool, namespace, _) = parts(&image.name);
+    let mut all = cluster(image, login.key.is_some());
+    all.extend([format!("--pool={pool}"), format!("--namespace={namespace}")]);
+    all.extend(["get".to_owned(), format!("rbd_object_map.{id}"), "-".to_owned()]);
+    answer("rados", login, all).await
+}
+
+/// The pool, the namespace and the image in a name.
+pub(super) fn parts(name: &str) -> (&str, &str, &str) {
+    let (pool, rest) = name.split_once('/').unwrap_or(("rbd", name));
+    let (namespace, image) = rest.split_once('/').unwrap_or(("", rest));
+    (pool, namespace, image)
+}
+
+async fn answer(program: &str, login: &Login, arguments: Vec<String>) -> Result<Vec<u8>> {
+    let output = timeout(ANSWERED_WITHIN, output(program, login, arguments)).await;
+    let output =
+        output.map_err(|_| anyhow!("Ceph does not answer within {ANSWERED_WITHIN:?}"))??;
+    ensure!(output.status.success(), "{program} has failed: {}", complaint(&output));
+    Ok(output.stdout)
+}
+
+async fn output(program: &str, login: &Login, arguments: Vec<String>) -> Result<Output> {
+    let mut command = login.command(program)?;
+    command.args(arguments).kill_on_drop(true);
     command.output().await.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => anyhow!("the program rbd is not installed (package ceph-common)"),
-        _ => anyhow!("cannot run rbd: {error}"),
+        ErrorKind::NotFound => {
+            anyhow!("the program {program} is not installed (package ceph-common)")
+        }
+        _ => anyhow!("cannot run {program}: {error}"),
     })
 }
 
@@ -24,19 +70,23 @@ pub fn complaint(output: &Output) -> String {
     said.lines().rfind(|line| line.starts_with("rbd: ")).unwrap_or(said.trim()).to_owned()
 }
 
-fn arguments(image: &Remote, has_key: bool, verb: &[&str]) -> Vec<String> {
+/// How to reach the cluster, and who to be there.
+fn cluster(image: &Remote, has_key: bool) -> Vec<String> {
     let monitors = image.servers.join(",");
     let key = if has_key { "-" } else { "" };
     let options =
         [("conf", &*image.config), ("mon_host", &monitors), ("id", &image.user), ("keyfile", key)];
     let given = options.into_iter().filter(|(_, value)| !value.is_empty());
-    let given = given.map(|(name, value)| format!("--{name}={value}"));
+    given.map(|(name, value)| format!("--{name}={value}")).collect()
+}
+
+fn arguments(image: &Remote, has_key: bool, verb: &[&str]) -> Vec<String> {
     let name = match image.snapshot.as_str() {
         "" => image.name.clone(),
         snapshot => format!("{}@{snapshot}", image.name),
     };
     let words = verb.iter().chain(&["--format=json", "--"]).map(|word| (*word).to_owned());
-    given.chain(words).chain([name]).collect()
+    cluster(image, has_key).into_iter().chain(words).chain([name]).collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! An image that a `qemu-nbd` of its own has open for reading. It takes no lock on the image.
+//! An image that a `qemu-nbd` of its own has open for reading. It asks for no lock, but
+//! Ceph locks some images for every read: [`Layer::all_of`](super::Layer::all_of) refuses those.
 
 use std::io::{self, PipeWriter};
 use std::os::unix::net::{UnixListener, UnixStream};
