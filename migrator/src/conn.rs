@@ -275,6 +275,7 @@ async fn call(
             | Role::Disk { .. }
             | Role::File { .. }
             | Role::Carried { .. }
+            | Role::Prepare { .. }
     ) {
         SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX)?;
     }

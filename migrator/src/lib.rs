@@ -2,8 +2,8 @@
 //!
 //! A moving VM has a [`source`] session on the host it leaves and a [`target`] session on the host
 //! it goes to. Both are thin shells around the state machines of `rackferry-migrator-protocol`.
-//! They steer a [`sender`] and a [`receiver`] of pages, and so do [`replication`] and [`carrier`].
-//! [`rack`] is what they know of the rest of their rack.
+//! They steer a [`sender`] and a [`receiver`] of pages, and so do [`replication`], [`carrier`] and
+//! [`preparation`]. [`rack`] is what they know of the rest of their rack.
 
 pub mod carrier;
 pub mod channel;
@@ -19,6 +19,7 @@ pub mod nbd;
 pub mod pace;
 pub mod postcopy;
 pub mod precedence;
+pub mod preparation;
 pub mod process;
 pub mod qemu;
 pub mod qmp;

@@ -17,6 +17,7 @@
 //! | `recovery` | restarts of a dead host's VMs |
 //! | [`carrier`] | connections of migrations that a manager makes |
 //! | `libvirt` | domains: the second backend of the modules above |
+//! | `preparation` | content that is sent ahead of an evacuation |
 //! | [`assess`] | the sample of a host that has no site |
 //! | [`daemon`] | the coordinator's stream, the page server, local commands |
 
@@ -37,6 +38,7 @@ pub mod metrics;
 pub mod migration;
 mod peer;
 pub mod policy;
+mod preparation;
 mod protection;
 pub mod rack;
 mod recovery;

@@ -6,11 +6,13 @@ mod breaker;
 mod domains;
 pub mod images;
 mod link;
+mod prepared;
 mod present;
 mod reads;
 #[cfg(test)]
 pub(crate) mod silent;
 mod store;
+mod tables;
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -36,10 +38,12 @@ use tokio::sync::Semaphore;
 pub use arena::{ArenaUse, LeaseId, Leased};
 pub use bases::{Base, Bases, Candidate};
 pub use link::{Answer, Link, Pending};
+pub use prepared::PreparedMemory;
 pub use present::{ARRIVING, PRESENT};
 pub use rackferry_model::session::SCANNED;
 pub use reads::{Fetched, Reads};
 pub use store::{ContentStore, Found, StoreReader};
+pub(crate) use tables::{PageDigests, Table, Tables};
 
 use crate::cores::Cores;
 use crate::ladders::Ladders;
@@ -78,6 +82,8 @@ pub struct Rack {
     pub store: ContentStore,
     /// What VMs of this host have sent, for what others differ in.
     pub bases: Bases,
+    /// What preparations have sent from this host, by the number of the host that holds it.
+    pub(crate) ahead: Tables,
     /// Pages that sessions may still keep the last versions of.
     pub version_room: Arc<Semaphore>,
     /// For work on batches that sessions need not do themselves.
@@ -150,6 +156,7 @@ impl Rack {
             store: ContentStore::with_ceiling(content_bytes),
             version_room: Arc::new(Semaphore::new(VERSION_BYTES / PAGE_BYTES)),
             bases: Bases::default(),
+            ahead: Tables::default(),
             cores: Cores::default(),
             ladders: Ladders::default(),
             uplink: Arc::default(),

@@ -1,6 +1,7 @@
 //! Locations of page contents in the guest memories of this host.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -9,8 +10,9 @@ use rackferry_dedup_index::{ContentMap, Digest, DomainId, Location, PAGE_SIZE, P
 
 use super::arena::{ARENA, Arena, KEPT, Open};
 use super::images::{ImageStore, Inbox};
+use super::tables::{Table, Tables};
 use crate::limits::KEPT_PAGES;
-use crate::memory::{GuestMemory, MemoryFile};
+use crate::memory::{GuestMemory, MemoryError, MemoryFile};
 
 /// The contents this host can hand out. Soft state: what it says is verified by digest before it is
 /// used.
@@ -20,6 +22,8 @@ pub struct ContentStore {
     /// Contents that scans have found: with room of their own, so that they never take that of
     /// arrivals.
     scanned: ContentMap,
+    /// Contents that preparations have brought, by their memories.
+    prepared: Tables,
     memories: RwLock<HashMap<u32, Known>>,
     next: AtomicU32,
     /// Copies of contents that lie in no guest memory.
@@ -36,6 +40,18 @@ struct Known {
     runs: bool,
     /// That of its first contents. Those of other domains are not noted.
     domain: OnceLock<DomainId>,
+    /// Has the contents of a prepared memory, in place of the map.
+    table: Option<Arc<Table>>,
+}
+
+impl Known {
+    fn read(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
+        match self.table {
+            // Its pages may be given up at any time, and a mapping would bring them back.
+            Some(_) => self.memory.read_stored(first, into),
+            None => self.memory.read_present(first, into),
+        }
+    }
 }
 
 impl std::fmt::Debug for ContentStore {
@@ -68,6 +84,7 @@ pub struct StoreReader {
     digests: Vec<Digest>,
     pages: Vec<[u8; PAGE_SIZE]>,
     inbox: Option<Arc<Inbox>>,
+    has_prepared: bool,
 }
 
 impl StoreReader {
@@ -79,6 +96,11 @@ impl StoreReader {
     /// What the last [`ContentStore::read`] found, one state a wanted digest.
     pub fn states(&self) -> &[Found] {
         &self.states
+    }
+
+    /// Whether the last [`ContentStore::read`] took some contents from a prepared memory.
+    pub fn has_prepared(&self) -> bool {
+        self.has_prepared
     }
 
     /// Positions of the wanted digests that are [`Found::Here`], ascending.
@@ -118,6 +140,7 @@ impl ContentStore {
         Self {
             map: ContentMap::with_ceiling(ceiling_bytes),
             scanned: ContentMap::with_ceiling(0),
+            prepared: Tables::default(),
             memories: RwLock::default(),
             next: AtomicU32::new(1),
             // No guest's memory can have such a name: those begin with "rackferry-".
@@ -140,10 +163,37 @@ impl ContentStore {
 
     /// Makes a guest's memory a place where content can lie.
     pub fn add_memory(&self, memory: Arc<GuestMemory>) -> u32 {
+        self.add(Known { memory, runs: false, domain: OnceLock::new(), table: None })
+    }
+
+    /// Like [`Self::add_memory`], for a prepared one whose contents are noted in `table`.
+    pub(super) fn add_prepared(
+        &self,
+        memory: Arc<GuestMemory>,
+        domain: DomainId,
+        table: &Arc<Table>,
+    ) -> u32 {
+        let domain = domain.into();
+        let id = self.add(Known { memory, runs: false, domain, table: Some(table.clone()) });
+        self.prepared.add(id, table);
+        id
+    }
+
+    fn add(&self, known: Known) -> u32 {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let known = Known { memory, runs: false, domain: OnceLock::new() };
         self.memories.write().insert(id, known);
         id
+    }
+
+    /// Forgets these pages of a prepared memory, and gives them back to the host.
+    pub(crate) fn discard(&self, id: u32, pages: Range<u32>) -> Result<(), MemoryError> {
+        let parts = |known: &Known| known.table.clone().zip(known.memory.file().cloned());
+        let Some((table, file)) = self.memories.read().get(&id).and_then(parts) else {
+            return Ok(());
+        };
+        table.forget(pages.clone());
+        let [start, end] = [pages.start, pages.end].map(|page| u64::from(page) * PAGE_SIZE as u64);
+        file.discard(start..end)
     }
 
     /// The VM of a memory runs here: what it overwrites from now on says nothing of what sessions
@@ -217,20 +267,20 @@ impl ContentStore {
         locations.iter().map(Option::is_some).collect()
     }
 
-    /// Where contents lie, as sessions have brought them or else as scans have found them.
-    fn locate(&self, digests: &[Digest], locations: &mut Vec<Option<Location>>) {
-        self.map.lookup_batch(digests, locations);
-        if self.scanned.is_empty() || locations.iter().all(Option::is_some) {
-            return;
+    /// Where contents lie: in a prepared memory, which no guest overwrites, or else as sessions have
+    /// brought them, or else as scans have found them. True if some lie in a prepared one.
+    fn locate(&self, digests: &[Digest], locations: &mut Vec<Option<Location>>) -> bool {
+        let prepared = self.prepared.locate(|_| true, digests);
+        let has_prepared = prepared.is_some();
+        match prepared {
+            Some(prepared) => {
+                *locations = prepared;
+                locate_rest(&self.map, digests, locations);
+            }
+            None => self.map.lookup_batch(digests, locations),
         }
-        let open = |location: &Option<Location>| location.is_none();
-        let wanted: Vec<Digest> =
-            digests.iter().zip(&*locations).filter(|(_, l)| open(l)).map(|(d, _)| *d).collect();
-        let mut found = Vec::with_capacity(wanted.len());
-        self.scanned.lookup_batch(&wanted, &mut found);
-        for (location, found) in locations.iter_mut().filter(|l| open(l)).zip(found) {
-            *location = found;
-        }
+        locate_rest(&self.scanned, digests, locations);
+        has_prepared
     }
 
     /// Notes contents of a memory.
@@ -247,9 +297,10 @@ impl ContentStore {
         entries: &[(Digest, u32)],
     ) {
         let memories = self.memories.read();
-        if memories.get(&memory).is_some_and(|known| *known.domain.get_or_init(|| domain) == domain)
-        {
-            map.insert_batch(memory, entries);
+        match memories.get(&memory).filter(|known| *known.domain.get_or_init(|| domain) == domain) {
+            Some(Known { table: Some(table), .. }) => table.note(entries),
+            Some(_) => map.insert_batch(memory, entries),
+            None => {}
         }
     }
 
@@ -279,7 +330,7 @@ impl ContentStore {
     /// that run go, for a session may bring the content yet.
     pub fn read(&self, hasher: &PageHasher, wanted: &[Digest], reader: &mut StoreReader) {
         reader.locations.clear();
-        self.locate(wanted, &mut reader.locations);
+        reader.has_prepared = self.locate(wanted, &mut reader.locations);
         reader.states.clear();
         reader.states.resize(wanted.len(), Found::Unknown);
         reader.unverified.clear();
@@ -302,7 +353,8 @@ impl ContentStore {
         let [arena, kept] = copies.each_ref().map(|(_, arena)| arena.as_ref().map(Open::memory));
         self.copy(reader, arena, kept);
         drop(copies);
-        let StoreReader { states, locations, unverified, found, digests, pages, inbox } = reader;
+        let StoreReader { states, locations, unverified, found, digests, pages, inbox, .. } =
+            reader;
         let memory = |i: usize| locations[i].map(|place| place.memory);
         let is_verified =
             |i: usize| matches!(memory(i), Some(ARENA | KEPT)) && unverified[i].is_none();
@@ -347,6 +399,11 @@ impl ContentStore {
             self.kept.forget(digest);
             return false;
         }
+        let table = self.memories.read().get(&place.memory).and_then(|known| known.table.clone());
+        if let Some(table) = table {
+            table.forget(place.page..place.page + 1);
+            return true;
+        }
         let runs = || {
             let memories = self.memories.read();
             memories.get(&place.memory).is_none_or(|known| known.runs)
@@ -375,7 +432,7 @@ impl ContentStore {
             let done = match start.memory {
                 ARENA => arena.map(|arena| arena.read_present(first, into)),
                 KEPT => kept.map(|kept| kept.read_present(first, into)),
-                guest => memories.get(&guest).map(|known| known.memory.read_present(first, into)),
+                guest => memories.get(&guest).map(|known| known.read(first, into)),
             };
             if !matches!(done, Some(Ok(()))) {
                 found.truncate(found.len() - count);
@@ -394,5 +451,20 @@ impl ContentStore {
             found.push(i);
         }
         read(stretch, found);
+    }
+}
+
+/// Fills the gaps in `locations` from this map.
+fn locate_rest(map: &ContentMap, digests: &[Digest], locations: &mut [Option<Location>]) {
+    if locations.iter().all(Option::is_some) || map.is_empty() {
+        return;
+    }
+    let open = |location: &Option<Location>| location.is_none();
+    let wanted: Vec<Digest> =
+        digests.iter().zip(&*locations).filter(|(_, l)| open(l)).map(|(d, _)| *d).collect();
+    let mut found = Vec::with_capacity(wanted.len());
+    map.lookup_batch(&wanted, &mut found);
+    for (location, found) in locations.iter_mut().filter(|l| open(l)).zip(found) {
+        *location = found;
     }
 }

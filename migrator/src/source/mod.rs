@@ -17,7 +17,7 @@ mod pipeline_tests;
 mod pipelines;
 mod postcopy;
 mod sampler;
-mod seed;
+pub(crate) mod seed;
 mod senders;
 mod spec;
 mod stopped;

@@ -97,7 +97,7 @@ async fn send(
 }
 
 /// Reads a piece from page `next` on. It leaves out zeros: the target has them.
-fn read(
+pub(crate) fn read(
     memory: &GuestMemory,
     next: &mut u64,
     into: &mut Vec<u8>,

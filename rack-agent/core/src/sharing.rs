@@ -73,7 +73,8 @@ impl Tenants {
     }
 }
 
-fn id(domain: DedupDomain) -> DomainId {
+/// The form of a dedup domain in digests and batches.
+pub fn id(domain: DedupDomain) -> DomainId {
     if domain.is_site() { DomainId::SITE } else { DomainId::named(domain.as_str()) }
 }
 

@@ -184,6 +184,10 @@ pub struct Scan {
     /// needs the room, MiB.
     #[serde(alias = "left_mib", deserialize_with = "setting::mib")]
     pub left_memory_mib: u64,
+    /// Ceiling of the guest memory that preparations send ahead to this host, MiB. Whatever it says,
+    /// they get only what VMs leave free.
+    #[serde(deserialize_with = "setting::mib")]
+    pub prepared_memory_mib: u64,
     /// Folders of images that arriving VMs may take blocks from, beside `libvirt.local_disks`.
     #[serde(deserialize_with = "folders")]
     pub images: Vec<PathBuf>,
@@ -204,6 +208,7 @@ impl Default for Scan {
             cpu_percent: 1.0,
             index_mib: default_index_mib(),
             left_memory_mib: 0,
+            prepared_memory_mib: u64::MAX,
             images: Vec::new(),
             public_images: Vec::new(),
             images_index_mib: 128,

@@ -28,6 +28,7 @@ use crate::migration::hooks::Hooks;
 use crate::migration::inputs::{Input, Inputs};
 use crate::migration::moves::{AgentContext, post_copy};
 use crate::migration::preflight::Preflight;
+use crate::preparation::Preparer;
 use crate::protection::Protector;
 use crate::rack::contents::Contents;
 use crate::rack::images::{Folders, Images};
@@ -48,6 +49,7 @@ const CPUS_AGAIN: std::time::Duration = std::time::Duration::from_secs(300);
 pub struct Agent {
     pub(super) context: AgentContext,
     pub(super) protector: Protector,
+    pub(super) preparer: Preparer,
     pub(super) recovery: Recovery,
     pub(super) domains: Arc<Domains>,
     pub(super) carrier: Option<Carrier>,
@@ -124,6 +126,7 @@ impl Agent {
             admission: Admission::new(context.config.admission),
             carrier: Carrier::start(&context)?,
             protector: Protector::start(&context, domains.clone())?,
+            preparer: Preparer::start(&context, domains.clone()),
             recovery: Recovery::new(&context, domains.clone()),
             domains,
             context,
@@ -326,6 +329,7 @@ impl Agent {
             );
         }
         self.protector.welcomed(welcome.protects);
+        self.preparer.welcomed();
         if let Some(carrier) = &self.carrier {
             carrier.set_connected(true);
             let contents = self.contents.clone();

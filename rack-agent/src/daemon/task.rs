@@ -280,6 +280,7 @@ impl Task {
                     (Ok(Order::DedupDomains(table)), _) => {
                         self.agent.peers().tenancy().set_table(table);
                     }
+                    (Ok(Order::Preparations(all)), _) => self.agent.preparer.obey(all),
                     (Ok(Order::Duties(all)), _) => self.agent.protector.set_duties(all),
                     (Ok(Order::SetRate(id, rate)), _)
                         if self.agent.protector.set_rate(id, rate)

@@ -76,6 +76,7 @@ kinds! {
     OwnerNotChecked = "owner_not_checked",
     OwnerNotNoted = "owner_not_noted",
     PacketsDropped = "packets_dropped",
+    PreparedMemoryGivenUp = "prepared_memory_given_up",
     RanTwice = "ran_twice",
     ReplicaStepRepeated = "replica_step_repeated",
     SharedCopyStays = "shared_copy_stays",

@@ -74,6 +74,7 @@ impl Dialer<'_> {
                 | Role::File { .. }
                 | Role::Replica { .. }
                 | Role::Carried { .. }
+                | Role::Prepare { .. }
         );
         let dscp = if carries_pages { dscp } else { Dscp::default() };
         match conn::dial_marked(page_addr, host, &hello, tls, dscp).await {

@@ -1,5 +1,6 @@
 //! One VM moves between two agents with real QEMU; the coordinator is played by the test.
 
+mod ahead;
 mod checks;
 mod disks;
 mod foreign;

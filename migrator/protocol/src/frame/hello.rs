@@ -88,6 +88,9 @@ pub enum Role {
     File { copy: u64, session: u64 },
     /// The post-copy of a session: the caller is its source. Older agents refuse it.
     Postcopy { session: u64 },
+    /// A connection of a preparation's round: `part` 0 carries guest memory, and the others disks.
+    /// Older agents take no part in preparations, and so are never called.
+    Prepare { round: u64, part: u8 },
     /// The answer of the called side: come in.
     Accepted,
 }
@@ -145,6 +148,11 @@ impl Hello {
             Role::Postcopy { session } => {
                 out.put_u8(24);
                 out.put_u64(*session);
+            }
+            Role::Prepare { round, part } => {
+                out.put_u8(25);
+                out.put_u64(*round);
+                out.put_u8(*part);
             }
             Role::Neighbour => out.put_u8(2),
             Role::Accepted => out.put_u8(3),
@@ -218,6 +226,7 @@ impl Hello {
             20 => Role::File { copy: r.u64()?, session: r.u64()? },
             23 => Role::DiskOffer { migration: r.u64()? },
             24 => Role::Postcopy { session: r.u64()? },
+            25 => Role::Prepare { round: r.u64()?, part: r.u8()? },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

@@ -246,6 +246,9 @@ kinds! {
     ChainedBatch = 69,
     /// Source: whether the VM waits for this connection.
     Urgent = 70,
+    /// Either, before the batches of a preparation: the size of the guest's memory, or what the
+    /// target holds of it.
+    Prepare = 71,
 }
 
 /// What frames say of their payloads, agreed upon for a connection.

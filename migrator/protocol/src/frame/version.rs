@@ -45,6 +45,8 @@ pub enum Feature {
     Rungs,
     /// [`Kind::Urgent`](super::Kind::Urgent) is known.
     Urgency,
+    /// The content of a VM may be sent ahead of its migration.
+    Preparations,
 }
 
 impl Feature {
@@ -58,7 +60,7 @@ impl Feature {
             Self::CarriedDisks | Self::Postcopy => 6,
             Self::PackedStreams => 7,
             Self::ChainedBatches => 8,
-            Self::Rungs | Self::Urgency => 9,
+            Self::Rungs | Self::Urgency | Self::Preparations => 9,
         }
     }
 
@@ -88,6 +90,7 @@ impl Role {
                 Feature::CarriedDisks
             }
             Self::Postcopy { .. } => Feature::Postcopy,
+            Self::Prepare { .. } => Feature::Preparations,
         })
     }
 }
@@ -139,6 +142,7 @@ mod tests {
                     Role::Postcopy { session: 1 },
                 ],
             ),
+            (9, vec![Role::Prepare { round: 1, part: 0 }]),
         ];
         for (new_in, roles) in &releases {
             for role in roles {

@@ -241,12 +241,16 @@ impl MemoryFile {
 
     /// Gives the memory from byte `offset` on back to the host: it is zero afterwards.
     pub fn discard_from(&self, offset: u64) -> Result<(), MemoryError> {
-        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        let rest = self.bytes.saturating_sub(offset);
-        if rest == 0 {
+        self.discard(offset..self.bytes)
+    }
+
+    /// Like [`MemoryFile::discard_from`], for a range of bytes.
+    pub(crate) fn discard(&self, bytes: Range<u64>) -> Result<(), MemoryError> {
+        if bytes.is_empty() {
             return Ok(());
         }
-        fallocate(self.file(), hole, offset, rest).map_err(inaccessible)
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fallocate(self.file(), hole, bytes.start, bytes.end - bytes.start).map_err(inaccessible)
     }
 
     /// Meanwhile no read and no reservation fills a hole, which would hide a missing page.

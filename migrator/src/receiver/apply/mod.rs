@@ -118,6 +118,8 @@ pub struct Applier {
     ack_due: bool,
     /// Pages came before QEMU's stream: many of its references name what is in place already.
     is_seeded: bool,
+    /// The pages go into a prepared memory, which knows the content of each of its pages.
+    pub(crate) prepares: bool,
     /// Pages as they are in place.
     in_place: Vec<[u8; PAGE_SIZE]>,
 }
@@ -157,6 +159,7 @@ impl Applier {
             resolved: Vec::new(),
             ack_due: false,
             is_seeded: false,
+            prepares: false,
             in_place: Vec::new(),
         }
     }
@@ -319,7 +322,7 @@ impl Applier {
             match run.kind {
                 RunKind::Zero => {
                     self.outstanding.overtake(first, run.count);
-                    self.placer.zeros(first, run.count)?;
+                    self.zeros(first, run.count)?;
                 }
                 RunKind::Raw | RunKind::Delta => {
                     self.outstanding.overtake(first, run.count);
@@ -369,6 +372,13 @@ impl Applier {
         lap(&self.counters.place_ns, start);
         self.note_contents();
         Ok(())
+    }
+
+    fn zeros(&mut self, first: PageId, count: u32) -> Result<(), PlaceError> {
+        match self.prepares.then(|| self.placer.location(first)).flatten() {
+            Some((memory, page)) => Ok(self.rack.store.discard(memory, page..page + count)?),
+            None => self.placer.zeros(first, count),
+        }
     }
 
     /// Tells a carried piece which of its contents are new to this host.

@@ -44,6 +44,7 @@ impl Applier {
         for part in references.chunks(PART) {
             self.resolve_part(part, &mut reader)?;
         }
+        self.note_contents();
         (self.references, self.similar) = (references, similar);
         self.reader = reader;
         lap(&self.counters.local_ns, start);
@@ -115,6 +116,10 @@ impl Applier {
         self.wanted_here.extend(references.iter().map(|(_, _, digest, _)| *digest));
         self.rack.store.read(&self.rack.hasher, &self.wanted_here, reader);
         add(&self.counters.local_bytes, reader.pages().len() * PAGE_SIZE);
+        // A prepared memory goes when its VM has arrived, and the host then has its contents here.
+        if self.prepares || reader.has_prepared() {
+            self.note_found(references, reader);
+        }
         self.make_whole(references, reader)?;
         let newest = reader.found().iter().enumerate().filter_map(|(at, found)| {
             let (page, reference, ..) = references[*found];
@@ -149,6 +154,18 @@ impl Applier {
             }
         }
         Ok(())
+    }
+
+    /// Notes the places that the contents in `reader` are about to get.
+    fn note_found(&mut self, references: &[Reference], reader: &StoreReader) {
+        for (page, reference, digest, _) in reader.found().iter().map(|at| references[*at]) {
+            if let Some((memory, place)) = self.placer.location(page)
+                && !self.changes.has(&reference)
+                && self.outstanding.is_newest(page, reference)
+            {
+                self.entries.entry(memory).or_default().push((digest, place));
+            }
+        }
     }
 
     /// Makes similar pages of those `references` whose contents were found.

@@ -37,8 +37,8 @@ use crate::cores::{Cores, InOrder};
 use crate::ladders::SharedLadder;
 use crate::limits::{PACKED_BATCHES, READ_BYTES};
 use crate::pace::{Pace, Paced};
-use crate::rack::PendingClaims;
 use crate::rack::images::IN_IMAGES;
+use crate::rack::{PendingClaims, SCANNED};
 use crate::reading::Reading;
 use crate::stats::{Counters, CpuMoment, PAGE_RECORD, ZERO_RECORD, add, lap, timed};
 use crate::uplink::Priority;
@@ -333,6 +333,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let counters = self.counters.clone();
         let answered = async {
             let mut answers = claims.finish().await;
+            let ahead = answers.iter().flatten().filter(|it| it.session == SCANNED);
+            add(&counters.present_bytes, ahead.count() * PAGE_SIZE);
             if let Some(asked) = asked {
                 add(&counters.present_bytes, asked.complete(&mut answers).await * PAGE_SIZE);
                 let stored = answers.iter().flatten().filter(|it| it.session == IN_IMAGES);

@@ -38,6 +38,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             let stale: Vec<(Digest, Holder)> =
                 kept.iter().map(|(_, _, p)| (p.digest, p.holder)).collect();
             claiming.rack.forget(claiming.scope, claiming.crossing, &stale);
+            claiming.rack.missed_ahead(claiming.claimant.host, &stale);
         }
         // Without pipelines, a target asks at once for what this session has sent and it lacks.
         if let Some(claiming) = &self.claiming

@@ -154,7 +154,7 @@ impl Intake {
             && !self.reading.is_straight()
             && !rack.is_barred(claimant.session)
         {
-            let claim = rack.claim(*scope, *crossing, *claimant, &parsed.digests);
+            let claim = rack.claim_unsent(*scope, *crossing, *claimant, &parsed.digests);
             parsed.claims = Some(timed(&self.counters.claim_ns, claim).await);
         }
     }

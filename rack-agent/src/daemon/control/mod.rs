@@ -218,6 +218,7 @@ pub fn name_of(order: &Down) -> &'static str {
         Down::DefinitionOrder(_) => "order for a definition",
         Down::RecoveryOrder(_) => "order for a recovery",
         Down::GuestOrder(_) => "order for a guest",
+        Down::Preparations(_) => "preparations",
         Down::Duties(_) => "duties",
         Down::Carriers(_) => "carriers",
         Down::Carry(_) => "carry",

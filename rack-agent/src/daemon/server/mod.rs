@@ -167,6 +167,9 @@ async fn connection(
             peers.expected().get(Purpose::Setup, id, &peer).ok_or_else(not_expected)?;
             Ok(pipelines.park((id, number), framed, rack.own_host).await?)
         }
+        Role::Prepare { round, part } => {
+            Box::pin(agent.preparer.called((MigrationId(round), part), &peer, framed)).await
+        }
         Role::Accepted => Err(not_expected()),
     }
 }

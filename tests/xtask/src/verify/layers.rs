@@ -10,7 +10,7 @@ const LAYERS: [(&str, &str); 2] = [
     (
         "rack-agent/src",
         "metrics host spec policy disks vm peer rack config migration protection recovery \
-         carrier libvirt assess daemon",
+         carrier libvirt preparation assess daemon",
     ),
     (
         "coordinator/fleet/src",

@@ -1,0 +1,78 @@
+//! The target's end of a round.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use tokio::time::timeout;
+
+use super::{RoundError, prints};
+use crate::conn::Framed;
+use crate::rack::{PreparedMemory, Rack};
+use crate::receiver::lane::Awaited;
+use crate::receiver::{Ready, Receiver};
+
+/// The source closes first, within this: a reset could overtake the last frame.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// Whoever holds the prepared memory of a VM. Its errors are reasons for the source.
+pub trait Keeper: Sync {
+    /// The memory for a guest of so many pages; none if that has no pages.
+    fn memory(&self, pages: u32) -> Result<Option<Arc<PreparedMemory>>, String>;
+
+    /// Whether the round may go on. It is asked before each frame.
+    fn allows(&self) -> Result<(), String>;
+
+    /// All pages of the round are in place. The source hears of it afterwards.
+    fn completed(&self);
+}
+
+/// Receives the round that has the number `session`. Cancel safe: what has come is kept.
+pub async fn receive(
+    mut framed: Framed,
+    rack: Arc<Rack>,
+    session: u64,
+    keeper: &dyn Keeper,
+) -> Result<(), RoundError> {
+    let pages = prints::asked(&mut framed).await?;
+    let memory = match keeper.allows().and_then(|()| keeper.memory(pages)) {
+        Ok(memory) => memory,
+        Err(why) => {
+            let mut payload = Vec::new();
+            let kind = FromTarget::Abort(why.clone()).encode(&mut payload);
+            framed.1.send(kind, &[&payload]).await?;
+            return Err(RoundError::Refused(why));
+        }
+    };
+    memory.iter().for_each(|memory| memory.begins(session));
+    prints::answer(&mut framed, memory.as_deref()).await?;
+    let placed = memory.as_ref().map(|memory| memory.placed.clone());
+    let mut receiver = Box::new(Receiver::start(framed, Awaited::None, rack, session, placed));
+    receiver.applier.prepares = true;
+    let result = place(&mut receiver, keeper).await;
+    let last = match &result {
+        Ok(()) => {
+            keeper.completed();
+            FromTarget::Checkpointed(0)
+        }
+        Err(error) => FromTarget::Abort(error.to_string()),
+    };
+    receiver.send(&last).await;
+    if matches!(result, Ok(()) | Err(RoundError::Refused(_))) {
+        let closed = async { while !matches!(receiver.ready(true).await, Ready::Lost(_)) {} };
+        let _ = timeout(LINGER, closed).await;
+    }
+    result
+}
+
+async fn place(receiver: &mut Receiver, keeper: &dyn Keeper) -> Result<(), RoundError> {
+    loop {
+        let ready = receiver.ready(true).await;
+        keeper.allows().map_err(RoundError::Refused)?;
+        match receiver.handle(ready).await? {
+            None => receiver.answer().await?,
+            Some(FromSource::Checkpoint(_)) => return Ok(receiver.applier.all_resolved()?),
+            Some(_) => return Err(RoundError::unexpected()),
+        }
+    }
+}
