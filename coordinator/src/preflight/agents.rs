@@ -98,6 +98,7 @@ pub(super) fn target_question(candidate: &Candidate, report: &CheckReport) -> Ch
         disks: report.disks.clone(),
         network_disks: report.network_disks.clone(),
         domain_xml: report.domain_xml.clone(),
+        firmware_bytes: report.firmware_bytes,
         copied_disk_bytes: candidate.copied_disk_bytes,
         device_models: report.device_models.clone(),
         ..CheckTarget::default()

@@ -99,6 +99,13 @@ impl Qmp {
         Ok(found)
     }
 
+    /// The size of the file in a domain's flash with its firmware, as QEMU has it open. Cancel safe.
+    pub async fn firmware_bytes(&self) -> Result<Option<u64>, QmpError> {
+        let nodes: Vec<Value> = self.block_nodes().await?;
+        let file = nodes.iter().find(|node| node["node-name"] == "libvirt-pflash0-storage");
+        Ok(file.and_then(|file| file["image"]["virtual-size"].as_u64()))
+    }
+
     /// Files and devices that the VM's disks are written to, by the names that QEMU has for them.
     /// Cancel safe.
     pub async fn written_files(&self) -> Result<Vec<PathBuf>, QmpError> {

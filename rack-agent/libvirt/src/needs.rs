@@ -13,6 +13,9 @@ use quick_xml::{Error, Reader, XmlVersion};
 const CPUS_MAX: u32 = 8192;
 /// Bytes of an ordinary page.
 const SMALL_PAGE: u64 = 4096;
+/// The text of these elements names a file that QEMU reads.
+const NAME_FILES: [&str; 3] =
+    ["/domain/os/dtb", "/domain/os/acpi/table", "/domain/devices/rng/backend"];
 
 /// What a host must have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,10 +27,15 @@ pub struct Needs {
     /// Secrets that libvirt must know, by UUID: for disks at Ceph and iSCSI, encrypted ones, and
     /// TPMs.
     pub secrets: BTreeSet<[u8; 16]>,
+    /// Secrets of encrypted disks that libvirt must know, by usage.
+    pub passphrases: BTreeSet<String>,
     /// Bridges and other network devices, by name.
     pub links: BTreeSet<String>,
-    /// Files that are read: firmware, and what its variables begin with.
+    /// Files that are read: firmware, what its variables begin with, ROMs, tables, and sources of
+    /// random numbers.
     pub files: BTreeSet<PathBuf>,
+    /// The one of them that has the firmware.
+    pub loader: Option<PathBuf>,
     /// Files of persistent memory: NVDIMMs and virtio-pmem. A migration sends their contents.
     pub memory_files: BTreeSet<PathBuf>,
     /// Folders in which files or sockets are made.
@@ -130,6 +138,10 @@ impl Needs {
                     cpu.emulator = text.xml10_content().into_owned();
                 }
                 Event::Text(text) if path == "/domain/os/loader" => {
+                    needs.loader = absolute(&text.xml10_content());
+                    needs.files.extend(needs.loader.clone());
+                }
+                Event::Text(text) if NAME_FILES.contains(&path.as_str()) => {
                     needs.files.extend(absolute(&text.xml10_content()));
                 }
                 Event::Text(text) if path == "/domain/devices/memory/source/path" => {
@@ -181,6 +193,11 @@ impl Needs {
             }
             (path, _) if path.ends_with("/secret") => {
                 self.secrets.extend(get("uuid").and_then(|text| uuid(&text)));
+                self.passphrases
+                    .extend(get("usage").filter(|_| path.ends_with("/encryption/secret")));
+            }
+            ("devices/interface/rom" | "devices/hostdev/rom" | "sysinfo/entry", _) => {
+                self.files.extend(get("file").and_then(|file| absolute(&file)));
             }
             ("devices/tpm/backend/encryption", _) => {
                 self.secrets.extend(get("secret").and_then(|text| uuid(&text)));
@@ -308,7 +325,8 @@ mod tests {
   <devices>
     <disk type='network'><auth username='a'><secret type='ceph' uuid='00000000-0000-0000-0000-0000000000ff'/></auth></disk>
     <interface type='network'><source network='lan' bridge='virbr0'/></interface>
-    <interface type='bridge'><source bridge='br0'/><target dev='vnet1'/></interface>
+    <interface type='bridge'><source bridge='br0'/><target dev='vnet1'/><rom file='/fw/card.rom'/></interface>
+    <disk type='file'><encryption format='luks'><secret type='passphrase' usage='/a.luks'/></encryption></disk>
     <interface type='direct'><source dev='eth1' mode='bridge'/><target dev='macvtap0'/></interface>
     <interface type='ethernet'><target dev='tap9' managed='no'/></interface>
     <serial type='file'><source path='/logs/a/serial'/><log file='/logs/b/x'/></serial>
@@ -329,7 +347,9 @@ mod tests {
             networks: names(&["lan"]),
             secrets: [0xff_u128.to_be_bytes()].into(),
             links: names(&["br0", "eth1", "tap9"]),
-            files: paths(&["/fw/code.fd", "/fw/vars.fd"]),
+            passphrases: names(&["/a.luks"]),
+            files: paths(&["/dev/urandom", "/fw/card.rom", "/fw/code.fd", "/fw/vars.fd"]),
+            loader: Some("/fw/code.fd".into()),
             folders: paths(&["/logs/a", "/logs/b"]),
             listens: [(ip("10.0.0.1"), 4555), (ip("10.0.0.2"), 0), (ip("10.0.0.3"), 5902)].into(),
             cpus: [0, 1, 3].into(),

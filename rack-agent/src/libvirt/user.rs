@@ -15,7 +15,7 @@ use crate::host::storage::users;
 use crate::host::user::User;
 
 /// The domain's own one, or else libvirt's usual one.
-fn user_of(xml: &str) -> io::Result<User> {
+pub(super) fn user_of(xml: &str) -> io::Result<User> {
     match user_and_group(xml) {
         Some((user, group)) => Ok(User { uid: uid_of(&user)?, gid: gid_of(&group)? }),
         None => fs::metadata(OF_QEMU).map(|about| User { uid: about.uid(), gid: about.gid() }),

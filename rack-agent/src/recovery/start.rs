@@ -139,9 +139,9 @@ fn saved_network_disks(order: &v1::RecoveryOrder) -> Vec<v1::NetworkDisk> {
 /// The warning for a VM that was started on disks which are not proved to be its own; empty if it has
 /// none such. A repeated order gives it too, because only the last answer is shown.
 pub async fn not_compared(recovery: &Recovery, order: &v1::RecoveryOrder) -> String {
-    let disks = saved_network_disks(order);
+    let mut disks = saved_network_disks(order);
     let mut findings = preflight::network_disks::warnings(&disks);
-    findings.extend(recovery.preflight.compare_network_disks(&disks).await);
+    findings.extend(recovery.preflight.compare_network_disks("", &mut disks).await);
     let mut causes = recovery.warnings.lock().get(&order.vm).cloned().unwrap_or_default();
     causes.extend(findings.into_iter().map(|finding| finding.cause));
     causes.join("; ")

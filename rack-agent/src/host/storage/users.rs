@@ -72,7 +72,7 @@ pub fn as_agent<T: Send>(call: impl FnOnce() -> io::Result<T> + Send) -> io::Res
 }
 
 /// libvirt gives QEMU all groups of its user, also the primary one if it runs with another.
-fn groups(user: User) -> io::Result<Vec<rustix::fs::Gid>> {
+pub fn groups(user: User) -> io::Result<Vec<rustix::fs::Gid>> {
     let Some(known) = unistd::User::from_uid(Uid::from_raw(user.uid))? else {
         return Ok(Vec::new());
     };

@@ -122,6 +122,12 @@ impl FromSource {
         self.0.ask(Kind::Domain, &[], Duration::MAX).await.map(drop)
     }
 
+    /// Returns when a source that waits for the cookie has given up. Cancel safe, because such a
+    /// source sends nothing.
+    pub async fn hung_up(&mut self) {
+        let _closed = self.0.next(SILENCE).await;
+    }
+
     /// Says that libvirt has answered with this cookie, and waits for the stream.
     pub async fn say_prepared(&mut self, cookie: &[u8]) -> Result<(), CallError> {
         self.0.send(Kind::Domain, cookie).await

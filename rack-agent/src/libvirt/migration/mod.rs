@@ -7,6 +7,7 @@ mod disks;
 pub mod off;
 mod wire;
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use futures::future::BoxFuture;
 use rackferry_agent_core::MigrationId;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::Departure;
-use rackferry_libvirt::wire::call::Cookie;
+use rackferry_libvirt::wire::call::{Cookie, destroy, is_starting};
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator_protocol::frame::Role;
@@ -30,6 +31,7 @@ use tracing::warn;
 use super::copied::Survey;
 use super::files::{FileRoute, Permit};
 use super::preflight::domain::shared_tpm;
+use super::preflight::opening;
 use super::{
     CopiedDisk, Departs, Domains, Handover, Leaving, Libvirt, Owners, disk_socket,
     make_socket_folder,
@@ -40,6 +42,7 @@ use crate::migration::hooks::HookedMove;
 use crate::migration::moves::backend::{MigrationBackend, Offered};
 use crate::migration::moves::runner::StepRunner;
 use crate::migration::moves::{AgentContext, expect_source};
+use crate::migration::preflight::ensure_unblocked;
 use crate::peer::{Address, CallError, Purpose, not_expected};
 use crate::rack::images::OfferedDisks;
 use crate::rack::{Guest, Peers};
@@ -55,6 +58,7 @@ const DESTROYED_WITHIN: Duration = Duration::from_secs(60);
 /// A source waits for its target to read its network disks until its offer has this age.
 const DISKS_INDEXED_WITHIN: Duration = Duration::from_secs(45);
 const OWNERS_EVERY: Duration = Duration::from_millis(200);
+const ABANDONED_EVERY: Duration = Duration::from_secs(1);
 
 #[async_trait]
 impl MigrationBackend for Domains {
@@ -156,7 +160,7 @@ async fn offer(
         libvirt.pass_lineage(vms, vm, order.migration, &mut copied).await;
         let handover =
             Handover { offer, autostart, copied, sends_bases: !bases.is_empty(), definition };
-        let answer = hand_over(peers, order, vm, &handover, Box::pin(bases.send(runner))).await?;
+        let answer = Box::pin(hand_over(peers, order, vm, &handover, bases, runner)).await?;
         Ok((answer, handover.definition.map(|definition| definition.xml)))
     };
     let (PreparedTarget { call, cookie, has_definition }, definition) = match offered.await {
@@ -198,13 +202,14 @@ struct PreparedTarget {
     has_definition: bool,
 }
 
-/// Has the target prepare a domain.
+/// Has the target prepare a domain. A cancel ends each wait for it, as the domain is locked meanwhile.
 async fn hand_over(
     peers: &Peers,
     order: &StartSource,
     vm: &Vm,
     handover: &Handover,
-    send_bases: impl Future<Output = anyhow::Result<()>>,
+    bases: Bases<'_>,
+    runner: &mut StepRunner,
 ) -> anyhow::Result<PreparedTarget> {
     let host = order.target.host.as_str();
     let role = Role::Domain { migration_id: order.migration.to_string() };
@@ -213,15 +218,17 @@ async fn hand_over(
         format!("the agent of {host} does not take domains: update it, and add [libvirt] to its agent.toml")
     })?;
     let mut call = ToTarget::new(call, host, vm.spec().memory_bytes());
-    let Answer { mut cookie, has_definition } = call.offer(handover).await?;
+    let left_bytes = vm.spec().needed_bytes();
+    let Answer { mut cookie, has_definition } =
+        runner.wait(call.offer(handover), left_bytes).await?;
     if !has_definition {
         let why = format!("the agent of {host} is of an earlier version");
         ensure!(!handover.offer.paused, "it is paused, and {why}: update that");
         Fallback::LateDefinition.report(vm.name(), why);
     }
     if handover.sends_bases && cookie.is_empty() {
-        send_bases.await?;
-        cookie = call.bases_are_sent().await?;
+        Box::pin(bases.send(runner)).await?;
+        cookie = runner.wait(call.bases_are_sent(), left_bytes).await?;
     }
     Ok(PreparedTarget { call, cookie, has_definition })
 }
@@ -340,8 +347,40 @@ async fn take(
         bases::receive(vms, libvirt, call, id, permit).await?;
     }
     let copied = handover.copied.clone();
-    let (vm, cookie) =
-        libvirt.receive(vms, name, id, handover).await.map_err(|error| causes(&error))?;
+    let xml = handover.offer.xml.clone();
+    // QEMU would wait for a silent storage for minutes. What is unknown here, libvirt tries next.
+    ensure_unblocked(&opening::unopened(libvirt, &xml).await).map_err(|error| error.to_string())?;
+    let received = tokio::select! {
+        received = libvirt.receive(vms, name, id, handover) => received,
+        never = end_if_abandoned(libvirt, call, name, &xml) => match never {},
+    };
+    let (vm, cookie) = received.map_err(|error| causes(&error))?;
     libvirt.note_lineage(vms, &vm, &copied).await;
     Ok((vm, cookie))
+}
+
+/// Ends a QEMU that is still starting after its source has given up. One that hangs at its storage
+/// would keep the domain's place here, and libvirt would not answer.
+async fn end_if_abandoned(
+    libvirt: &Libvirt,
+    call: &mut FromSource,
+    name: &str,
+    xml: &str,
+) -> Infallible {
+    call.hung_up().await;
+    loop {
+        // One that starts in good time closes its disks when it is discarded.
+        sleep(ABANDONED_EVERY).await;
+        let ended = async {
+            let domain = rackferry_libvirt::identity::domain(xml)?;
+            let client = libvirt.connect().await?;
+            if client.call(is_starting(&domain)).await? {
+                client.call(destroy(&domain)).await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = ended.await {
+            warn!(vm = name, %error, "the QEMU of a cancelled migration is not ended");
+        }
+    }
 }

@@ -4,11 +4,12 @@
 use std::process::Output;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use rackferry_libvirt::disks::Remote;
 use rackferry_libvirt::wire::Fault;
 use rackferry_proto::v1::CephImage;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use tokio::time::timeout;
 
 use crate::host::storage::network::rbd;
@@ -52,6 +53,19 @@ async fn ask(libvirt: &Libvirt, image: &CephImage) -> Result<Found> {
         }
         (found, _) => found,
     })
+}
+
+/// Whether Ceph says that nobody has the image open. A QEMU watches each image that it writes to.
+/// Cancel safe.
+pub async fn is_unused(libvirt: &Libvirt, image: &Remote) -> Result<bool> {
+    #[derive(Deserialize)]
+    struct Status {
+        watchers: Vec<IgnoredAny>,
+    }
+    let asked = async { rbd::run(image, &libvirt.login(image).await?.0, &["status"]).await };
+    let output = timeout(ANSWERED_WITHIN, asked).await??;
+    ensure!(output.status.success(), "{}", rbd::complaint(&output));
+    Ok(serde_json::from_slice::<Status>(&output.stdout)?.watchers.is_empty())
 }
 
 fn read(output: &Output) -> Found {

@@ -1,10 +1,13 @@
 //! Preflight checks of domains.
 
 mod ceph;
+mod contents;
 pub mod domain;
+mod firmware;
 pub mod images;
 pub mod network_disks;
 pub mod off;
+pub mod opening;
 mod servers;
 
 use async_trait::async_trait;
@@ -18,7 +21,7 @@ use super::{Domains, note_user, optional_media};
 use crate::migration::preflight::network_disks::in_arguments;
 use crate::migration::preflight::{
     Advice, Preflight, PreflightBackend, SourceCheck, blocks, devices, disks, hook,
-    presumed_copies, target,
+    presumed_copies, target, warns,
 };
 use crate::spec::{Needs, VmSpec};
 use crate::vm::{Vm, VmManager};
@@ -58,7 +61,18 @@ impl PreflightBackend for Domains {
         let (obstacles, domain_xml) = departure.check(Consent::Ask(along), blocked_by).await;
         findings.extend(obstacles);
         let has_host_cpu = Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
-        SourceCheck { findings, disks, is_silent: domain_xml.is_empty(), domain_xml, has_host_cpu }
+        let mut firmware_bytes = 0;
+        if domain_xml.contains("type='pflash'") {
+            match vm.monitor().firmware_bytes().await {
+                Ok(bytes) => firmware_bytes = bytes.unwrap_or_default(),
+                Err(error) => {
+                    let cause = format!("the size of its firmware is not compared: {error}");
+                    findings.push(warns(FindingCode::File, cause, "check again"));
+                }
+            }
+        }
+        let is_silent = domain_xml.is_empty();
+        SourceCheck { findings, disks, is_silent, domain_xml, has_host_cpu, firmware_bytes }
     }
 
     async fn list_disks(&self, vms: &VmManager, vm: &Vm) -> anyhow::Result<Vec<v1::DiskPlace>> {
@@ -73,13 +87,29 @@ impl PreflightBackend for Domains {
     ) -> anyhow::Result<Vec<v1::NetworkDisk>> {
         let libvirt = self.libvirt()?;
         // This XML also has the bases that libvirt has found in headers.
-        let xml = super::xml::live(&libvirt.connect().await?, self.driver(vm)?.domain()).await?;
-        Ok([network_disks::list(libvirt, &xml, None).await?, in_arguments(vm.spec())].concat())
+        let driver = self.driver(vm)?;
+        let xml = super::xml::live(&libvirt.connect().await?, driver.domain()).await?;
+        let named = network_disks::of_running(libvirt, driver.domain(), &xml).await?;
+        Ok([named, in_arguments(vm.spec())].concat())
     }
 
-    async fn compare_network_disks(&self, disks: &[v1::NetworkDisk]) -> Vec<v1::Finding> {
+    async fn open_network_disks(&self, xml: &str) -> Vec<v1::Finding> {
         let Some(libvirt) = &self.0 else { return Vec::new() };
-        network_disks::compare(libvirt, disks).await
+        opening::unopened(libvirt, xml).await
+    }
+
+    async fn compare_network_disks(
+        &self,
+        xml: &str,
+        disks: &mut [v1::NetworkDisk],
+    ) -> Vec<v1::Finding> {
+        let Some(libvirt) = &self.0 else { return Vec::new() };
+        network_disks::compare(libvirt, xml, disks).await
+    }
+
+    async fn arriving_xml(&self, vm: &Vm) -> anyhow::Result<String> {
+        let client = self.libvirt()?.connect().await?;
+        Ok(super::xml::live(&client, self.driver(vm)?.domain()).await?)
     }
 
     fn read_definition(&self, spec: VmSpec, xml: &str) -> (VmSpec, Vec<Source>) {
@@ -88,11 +118,12 @@ impl PreflightBackend for Domains {
         (spec, optional_media(xml, Startup::Requisite))
     }
 
-    async fn check_definition(&self, vms: &VmManager, xml: &str) -> Vec<v1::Finding> {
-        match &self.0 {
-            Some(libvirt) if !xml.is_empty() => domain::arrives(vms, libvirt, xml, false).await,
-            _ => Vec::new(),
-        }
+    async fn check_definition(&self, vms: &VmManager, order: &v1::CheckTarget) -> Vec<v1::Finding> {
+        let xml = order.domain_xml.as_str();
+        let Some(libvirt) = self.0.as_ref().filter(|_| !xml.is_empty()) else { return Vec::new() };
+        let mut findings = domain::arrives(vms, libvirt, xml, false).await;
+        findings.extend(firmware::unfit(vms.storage(), xml, order.firmware_bytes).await);
+        findings
     }
 
     async fn check_access(

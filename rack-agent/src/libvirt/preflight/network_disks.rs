@@ -1,5 +1,5 @@
-//! The network disks of a domain: its source lists them, with the IDs of those at Ceph and the
-//! servers of the others, and its target compares these.
+//! The network disks of a domain: its source lists them, with the IDs of those at Ceph, and with the
+//! servers, serial numbers and contents of the others. Its target compares these.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,25 +9,31 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use rackferry_libvirt::disks::{Remote, remotes};
 use rackferry_libvirt::domain::Description;
-use rackferry_libvirt::wire::Domain;
+use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{self, CephImage, DiskServer, FindingCode, NetworkDisk};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::ceph::{self, Found};
-use super::servers;
+use super::contents::Contents;
+use super::{opening, servers};
 use crate::host::storage::Storage;
+use crate::host::storage::network::iscsi;
 use crate::libvirt::{Libvirt, spec};
+use crate::metrics::Fallback;
 use crate::migration::preflight::blocks;
 use crate::migration::preflight::network_disks::{
-    ONLY_CEPH, host_relative, in_arguments, in_headers, not_compared,
+    host_relative, in_arguments, in_headers, not_compared,
 };
 
 /// What a restart needs is read every 30 s, but Ceph and name servers are asked again only after this time.
 const ASKED_AGAIN: Duration = Duration::from_secs(120);
 /// An answer that nobody has renewed for so long is of a domain that has ended or left.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
+/// An iSCSI unit names its serial number within this, and libvirt the size of a disk.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 
+static SERIALS: Answers<Result<String, String>> = Answers(Mutex::new(BTreeMap::new()));
 static IMAGES: Answers<Found> = Answers(Mutex::new(BTreeMap::new()));
 static ADDRESSES: Answers<Result<Vec<String>, String>> = Answers(Mutex::new(BTreeMap::new()));
 
@@ -36,8 +42,75 @@ struct Answers<T>(Mutex<BTreeMap<String, (Instant, T)>>);
 
 /// Those that `xml` names. `run`: if earlier answers for this run of the domain will do.
 pub async fn list(libvirt: &Libvirt, xml: &str, run: Option<&Domain>) -> Result<Vec<NetworkDisk>> {
-    let all = remotes(xml)?.into_iter().map(|remote| describe(libvirt, remote, run));
+    let all = opening::images(xml)?.into_iter().map(|remote| describe(libvirt, remote, run));
     join_all(all).await.into_iter().collect()
+}
+
+/// Those of a running domain, for a move that is to follow at once.
+pub async fn of_running(libvirt: &Libvirt, domain: &Domain, xml: &str) -> Result<Vec<NetworkDisk>> {
+    let mut disks = list(libvirt, xml, None).await?;
+    add_contents(libvirt, xml, &mut disks, true).await?;
+    let images = opening::images(xml)?;
+    let all =
+        images.iter().zip(&disks).map(|(image, disk)| is_replaced(libvirt, domain, image, disk));
+    let answers = join_all(all).await;
+    for (disk, is_replaced) in disks.iter_mut().zip(answers) {
+        disk.replaced = is_replaced.unwrap_or_else(|why| {
+            Fallback::DisksNotCompared.report(&domain.name, format!("{}: {why:#}", disk.label));
+            false
+        });
+    }
+    Ok(disks)
+}
+
+/// Whether the name of a disk now leads to another image than QEMU has open, as after `rbd rename`.
+/// Both hosts would find that other one.
+async fn is_replaced(
+    libvirt: &Libvirt,
+    domain: &Domain,
+    image: &Remote,
+    disk: &NetworkDisk,
+) -> Result<bool> {
+    if !disk.image_id.is_empty() {
+        return Ok(image.is_written && ceph::is_unused(libvirt, image).await?);
+    }
+    // Only a disk itself has a name of one word. A guest sees no more than a raw image has.
+    if disk.bytes == 0 || image.part.contains(' ') || image.format != "raw" {
+        return Ok(false);
+    }
+    let seen =
+        async { libvirt.connect().await?.call(call::storage::capacity(domain, &image.part)).await };
+    Ok(disk.bytes < timeout(ANSWERED_WITHIN, seen).await??)
+}
+
+/// Reads those without an ID. `disks` is what [`list`] has made of `xml`.
+async fn add_contents(
+    libvirt: &Libvirt,
+    xml: &str,
+    disks: &mut [NetworkDisk],
+    is_running: bool,
+) -> Result<()> {
+    // Another domain may write to such a disk.
+    let is_shared = xml.contains("<shareable");
+    let images = opening::images(xml)?;
+    let all = images.iter().zip(disks).map(|(image, disk)| async move {
+        if !disk.image_id.is_empty() || disk.host_relative {
+            return;
+        }
+        match Contents::read(libvirt, xml, image).await {
+            Ok(Contents { bytes, sample }) => (disk.bytes, disk.sample) = (bytes, sample),
+            Err(why) => disk.why_no_id += &format!("; its contents were not read: {why:#}"),
+        }
+        disk.still = !(is_shared || (is_running && image.is_written));
+    });
+    join_all(all).await;
+    Ok(())
+}
+
+async fn serial(libvirt: &Libvirt, unit: &Remote) -> Result<String, String> {
+    let asked = async { iscsi::serial(unit, &libvirt.login(unit).await?.0).await };
+    let answer = timeout(ANSWERED_WITHIN, asked).await.map_err(anyhow::Error::from).flatten();
+    answer.map_err(|error| format!("{error:#}"))
 }
 
 async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Result<NetworkDisk> {
@@ -54,7 +127,7 @@ async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Re
         disk.ceph = Some(image);
         return Ok(disk);
     }
-    disk.why_no_id = ONLY_CEPH.to_owned();
+    disk.why_no_id = "its storage has no ID that tells it from a copy".to_owned();
     // A guest loses no writes on another CD-ROM.
     let matters = remote.is_written || remote.is_base;
     if matters && remote.is_host_relative() {
@@ -63,6 +136,13 @@ async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Re
         let all = remote.servers.iter().map(|it| locate(servers::without_port(it), run));
         disk.servers = join_all(all).await.into_iter().collect::<Result<_>>()?;
         disk.host_relative = disk.servers.iter().any(servers::is_host_relative);
+    }
+    if remote.protocol == "iscsi" && !disk.host_relative && !remote.servers.is_empty() {
+        let outlasts = |old: &Result<_, _>, new: &Result<_, _>| old.is_ok() && new.is_err();
+        match SERIALS.get(run, format!("{remote:?}"), serial(libvirt, &remote), outlasts).await {
+            Ok(serial) => disk.serial = serial,
+            Err(why) => disk.why_no_id += &format!("; its serial number is unknown: {why}"),
+        }
     }
     Ok(disk)
 }
@@ -87,6 +167,10 @@ pub async fn of_definition(
     run: Option<&Domain>,
 ) -> Result<Vec<NetworkDisk>> {
     let mut all = list(libvirt, xml, run).await?;
+    // What is saved for a restart would be outdated by then.
+    if run.is_none() {
+        add_contents(libvirt, xml, &mut all, false).await?;
+    }
     let named = Description { name: "any".to_owned(), ..Description::read(xml)? };
     all.extend(in_arguments(&spec(&named, |_| false)?));
     let bases = remotes(xml)?.iter().filter(|remote| remote.is_base).count();
@@ -128,16 +212,58 @@ impl<T: Clone> Answers<T> {
     }
 }
 
-/// What this host has against the disks whose IDs their source knows, and against the servers
-/// of the others.
-pub async fn compare(libvirt: &Libvirt, disks: &[NetworkDisk]) -> Vec<v1::Finding> {
-    let one = async |disk: &NetworkDisk| {
-        let Some(image) = disk.ceph.as_ref().filter(|_| !disk.image_id.is_empty()) else {
-            return other_server(disk).await;
-        };
-        verdict(disk, ceph::find(libvirt, image).await)
-    };
-    join_all(disks.iter().map(one)).await.into_iter().flatten().collect()
+/// What this host has against the disks of the domain that `xml` describes. Each disk gets the sample
+/// that is read here.
+pub async fn compare(libvirt: &Libvirt, xml: &str, disks: &mut [NetworkDisk]) -> Vec<v1::Finding> {
+    // Other checks report an XML that is not understood.
+    let images = &opening::images(xml).unwrap_or_default();
+    let all = disks.iter_mut().map(|disk| async move {
+        if let Some(image) = disk.ceph.as_ref().filter(|_| !disk.image_id.is_empty()) {
+            return verdict(disk, ceph::find(libvirt, image).await);
+        }
+        if let Some(refusal) = other_server(disk).await {
+            return Some(refusal);
+        }
+        // Two bases may have one label, on two servers.
+        let named = Vec::from_iter(images.iter().filter(|it| it.to_string() == disk.label));
+        let [image] = named[..] else { return None };
+        match difference(libvirt, xml, image, disk).await {
+            Ok(None) => None,
+            Ok(Some(why)) => {
+                let cause = format!("its network disk {} is another one here: {why}", disk.label);
+                let fix = "let this host reach the VM's own disk, or choose another target";
+                Some(blocks(FindingCode::File, cause, fix))
+            }
+            Err(why) => Some(not_compared(disk, &format!("{why:#}"))),
+        }
+    });
+    join_all(all).await.into_iter().flatten().collect()
+}
+
+/// How this host's disk of that name proves to be another one, if it does.
+async fn difference(
+    libvirt: &Libvirt,
+    xml: &str,
+    image: &Remote,
+    told: &mut NetworkDisk,
+) -> Result<Option<String>> {
+    let mut unasked = Ok(None);
+    if !told.serial.is_empty() {
+        match serial(libvirt, image).await {
+            Ok(here) if here == told.serial => {}
+            Ok(here) => {
+                return Ok(Some(format!("its serial number is {here}, not {}", told.serial)));
+            }
+            Err(why) => unasked = Err(anyhow::Error::msg(why)),
+        }
+    }
+    if told.bytes == 0 {
+        return unasked;
+    }
+    let here = Contents::read(libvirt, xml, image).await?;
+    let found = here.difference(told);
+    told.sample = here.sample;
+    if found.is_some() { Ok(found) } else { unasked }
 }
 
 async fn other_server(disk: &NetworkDisk) -> Option<v1::Finding> {
@@ -192,10 +318,10 @@ mod tests {
         let xml =
             "<domain><devices><disk><source protocol='iscsi' name='iqn/1'/><target dev='vdb'/>
             </disk></devices></domain>";
-        let disks = list(&Libvirt::default(), xml, None).await.unwrap();
+        let mut disks = list(&Libvirt::default(), xml, None).await.unwrap();
         let [warning] = &warnings(&disks)[..] else { panic!("{disks:?}") };
         assert!(warning.cause.contains("vdb (iscsi iqn/1) is not compared"), "{warning:?}");
-        assert_eq!(compare(&Libvirt::default(), &disks).await, []);
+        assert_eq!(compare(&Libvirt::default(), xml, &mut disks).await, []);
     }
 
     #[tokio::test]
@@ -206,7 +332,7 @@ mod tests {
         let mut disks = list(&Libvirt::default(), xml, None).await.unwrap();
         assert_eq!(disks[0].servers[0].addresses, ["203.0.113.7"]);
         disks[0].servers[0].addresses = vec!["203.0.113.8".into()];
-        let found = compare(&Libvirt::default(), &disks).await;
+        let found = compare(&Libvirt::default(), xml, &mut disks).await;
         assert_eq!(Vec::from_iter(found.iter().map(v1::Finding::severity)), [Blocks]);
     }
 
@@ -228,9 +354,9 @@ mod tests {
                 "<domain><devices><disk><source protocol='nbd'><host {host}/></source>{more}
                 <target dev='vdb'/></disk></devices></domain>"
             );
-            let disks = list(&Libvirt::default(), &xml, None).await.unwrap();
+            let mut disks = list(&Libvirt::default(), &xml, None).await.unwrap();
             assert_eq!(warnings(&disks)[0].severity(), expected, "{host}");
-            let at_target = compare(&Libvirt::default(), &disks).await;
+            let at_target = compare(&Libvirt::default(), &xml, &mut disks).await;
             assert_eq!(at_target.len(), usize::from(expected == Blocks), "{host}");
         }
     }

@@ -14,7 +14,7 @@ use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use rackferry_text::unit::show_size;
 
-use super::{domain, images};
+use super::{domain, firmware, images};
 use crate::libvirt::copied::Survey;
 use crate::libvirt::{Libvirt, note_user, off, optional_media, spec, variables};
 use crate::migration::preflight::disks::{self, judge};
@@ -158,8 +158,10 @@ pub async fn arrives(
     findings.extend(domain::shared_tpm(preflight.vms.storage(), described.has_tpm).await);
     findings.extend(domain::arrives(&preflight.vms, libvirt, &definition.xml, true).await);
     findings.extend(judge::for_boot(&preflight.vms, &definition.disks, &optional).await);
-    findings.extend(preflight.compare_network_disks(&definition.network_disks).await);
-    findings.extend(network_disks::unlisted(&definition.xml, &definition.network_disks));
+    findings.extend(firmware::unfit(preflight.vms.storage(), &definition.xml, 0).await);
+    findings.extend(
+        network_disks::at_target(preflight, &definition.xml, &definition.network_disks).await,
+    );
     let barred =
         definition.disks.iter().map(|it| images::barred(&preflight.vms, it, &definition.xml));
     findings.extend(join_all(barred).await.into_iter().flatten());

@@ -29,6 +29,8 @@ pub(crate) struct SourceCheck {
     pub domain_xml: String,
     /// The guest sees the host's CPU, although its spec may not say so.
     pub has_host_cpu: bool,
+    /// The size of the flash with its firmware; 0 if it has none.
+    pub firmware_bytes: u64,
     /// The backend has not described the VM, and the findings say why.
     pub is_silent: bool,
 }
@@ -74,9 +76,23 @@ pub(crate) trait PreflightBackend: Debug + Send + Sync {
         Ok([network_disks::in_arguments(vm.spec()), bases].concat())
     }
 
-    /// What this host has against those whose IDs their source knows.
-    async fn compare_network_disks(&self, _disks: &[v1::NetworkDisk]) -> Vec<v1::Finding> {
+    /// Those in `xml` that QEMU could not open here.
+    async fn open_network_disks(&self, _xml: &str) -> Vec<v1::Finding> {
         Vec::new()
+    }
+
+    /// What shows that they are others here than at their source. Each gets this host's sample.
+    async fn compare_network_disks(
+        &self,
+        _xml: &str,
+        _disks: &mut [v1::NetworkDisk],
+    ) -> Vec<v1::Finding> {
+        Vec::new()
+    }
+
+    /// The `xml` of a VM whose QEMU waits for it here.
+    async fn arriving_xml(&self, _vm: &Vm) -> anyhow::Result<String> {
+        Ok(String::new())
     }
 
     /// Begins a target's check: the spec with what `xml` adds, and the media that may be missing.
@@ -85,7 +101,11 @@ pub(crate) trait PreflightBackend: Debug + Send + Sync {
     }
 
     /// What this host lacks of the things that only `xml` names.
-    async fn check_definition(&self, _vms: &VmManager, _xml: &str) -> Vec<v1::Finding> {
+    async fn check_definition(
+        &self,
+        _vms: &VmManager,
+        _order: &v1::CheckTarget,
+    ) -> Vec<v1::Finding> {
         Vec::new()
     }
 

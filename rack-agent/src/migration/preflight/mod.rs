@@ -88,10 +88,14 @@ impl Preflight {
         }
     }
 
-    /// What this host has against the network disks whose IDs their source knows. Only domains have
-    /// such disks. Cancel safe.
-    pub async fn compare_network_disks(&self, disks: &[v1::NetworkDisk]) -> Vec<v1::Finding> {
-        self.backends.libvirt.compare_network_disks(disks).await
+    /// What shows that network disks are others here than at their source. Only domains have such
+    /// disks. Without `xml`, only IDs and servers are compared. Cancel safe.
+    pub async fn compare_network_disks(
+        &self,
+        xml: &str,
+        disks: &mut [v1::NetworkDisk],
+    ) -> Vec<v1::Finding> {
+        self.backends.libvirt.compare_network_disks(xml, disks).await
     }
 
     /// What the CPU of such a VM has here, by QEMU's word. Cancel safe.

@@ -9,16 +9,16 @@ use futures::future::join_all;
 use rackferry_libvirt::disks::remotes;
 use rackferry_proto::v1::{self, FindingCode, NetworkDisk};
 
-use super::{PreflightBackend, blocks, disks_refused, warns};
+use super::{Preflight, PreflightBackend, blocks, disks_refused, ensure_unblocked, warns};
 use crate::host::storage::{STORAGE_LIMIT, Storage, image};
 use crate::spec::VmSpec;
 use crate::vm::{Vm, VmManager};
 
-/// Why most kinds have no ID.
-pub const ONLY_CEPH: &str = "Rackferry compares only images at Ceph that a domain's XML names";
+/// Why the others are neither opened nor compared.
+const ONLY_XML: &str = "Rackferry compares only disks that a domain's XML names";
 
 fn without_id(label: String) -> NetworkDisk {
-    NetworkDisk { label, why_no_id: ONLY_CEPH.to_owned(), ..Default::default() }
+    NetworkDisk { label, why_no_id: ONLY_XML.to_owned(), ..Default::default() }
 }
 
 /// Those that further arguments of QEMU name.
@@ -52,14 +52,48 @@ pub(super) async fn check(
     disks
 }
 
+/// Opens those of the domain that `xml` describes, and compares them with what its source has `told`.
+pub async fn at_target(preflight: &Preflight, xml: &str, told: &[NetworkDisk]) -> Vec<v1::Finding> {
+    let mut findings = preflight.backends.libvirt.open_network_disks(xml).await;
+    // Another wait for a silent storage would outlast the coordinator's patience.
+    if ensure_unblocked(&findings).is_ok() {
+        findings.extend(preflight.compare_network_disks(xml, &mut told.to_vec()).await);
+        findings.extend(unlisted(xml, told));
+    }
+    findings
+}
+
+/// The first disk that a target's samples prove to be another one. A guest may write at any time, so
+/// only parts count that its source has read alike `before` and `after` them.
+pub(super) fn differing<'a>(
+    before: &'a [NetworkDisk],
+    theirs: &[NetworkDisk],
+    after: &[NetworkDisk],
+) -> Option<&'a NetworkDisk> {
+    let differs = |((before, theirs), after): &((&NetworkDisk, &NetworkDisk), &NetworkDisk)| {
+        let mut parts = before.sample.iter().zip(&theirs.sample).zip(&after.sample);
+        before.label == after.label
+            && parts.any(|((before, theirs), after)| before == after && before != theirs)
+    };
+    before.iter().zip(theirs).zip(after).find(differs).map(|((disk, _), _)| disk)
+}
+
 /// What a source says of the disks that no target can compare. Those that lead to another server on
-/// each host block.
+/// each host block, and so do those whose names no longer lead to them.
 pub fn warnings(disks: &[NetworkDisk]) -> Vec<v1::Finding> {
     let unknown = disks.iter().filter(|disk| disk.image_id.is_empty());
     let finding = |disk: &NetworkDisk| {
         host_relative(disk).unwrap_or_else(|| not_compared(disk, &disk.why_no_id))
     };
-    unknown.map(finding).collect()
+    unknown.map(finding).chain(disks.iter().filter(|disk| disk.replaced).map(replaced)).collect()
+}
+
+fn replaced(disk: &NetworkDisk) -> v1::Finding {
+    let cause = format!(
+        "the name of its network disk {} leads to another image than it runs on",
+        disk.label
+    );
+    blocks(FindingCode::File, cause, "give the image that it runs on that name again")
 }
 
 /// Refuses a disk whose server is the VM's own host, unless an ID proves that it is the same.
@@ -115,6 +149,18 @@ mod tests {
             let found = in_arguments(&VmSpec::parse(&text).unwrap());
             assert_eq!(labels(found), expected.unwrap_or_default(), "{arguments}");
         }
+    }
+
+    #[test]
+    fn a_write_of_the_guest_is_not_taken_for_another_disk() {
+        let disks =
+            |sample: &[u64]| [NetworkDisk { sample: sample.to_vec(), ..Default::default() }];
+        let differs = |theirs: &[u64], after: &[u64]| {
+            differing(&disks(&[1, 2]), &disks(theirs), &disks(after)).is_some()
+        };
+        assert!(!differs(&[1, 2], &[1, 2]) && !differs(&[1, 3], &[1, 4]));
+        assert!(differs(&[1, 3], &[1, 2]) && differs(&[5, 3], &[1, 3]));
+        assert!(!differs(&[], &[1, 2]), "an older target returns no sample");
     }
 
     #[test]

@@ -64,8 +64,14 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
     findings.extend(hook::finding(&preflight.hooks, &preflight.config.host));
     let backend = preflight.backends.of(vm.spec());
     findings.extend(backend.check_host().await);
-    let SourceCheck { findings: obstacles, disks, domain_xml, has_host_cpu, is_silent } =
-        backend.check_source(&preflight.vms, &vm).await;
+    let SourceCheck {
+        findings: obstacles,
+        disks,
+        domain_xml,
+        has_host_cpu,
+        firmware_bytes,
+        is_silent,
+    } = backend.check_source(&preflight.vms, &vm).await;
     findings.extend(obstacles);
     let network_disks = match is_silent {
         true => Vec::new(),
@@ -99,6 +105,7 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
         disks,
         network_disks,
         domain_xml,
+        firmware_bytes,
         memory_unreadable: vm.memory().is_none() && state != VmState::Dead,
         post_copy_obstacle: Some(post_copy::vm_obstacle(&vm).unwrap_or_default().to_owned()),
         device_models: devices::models(&vm).await,

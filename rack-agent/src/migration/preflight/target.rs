@@ -57,10 +57,9 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
     let needs = spec.needs();
     findings
         .extend(hook::can_mend(&preflight.hooks, networks(preflight, &needs, &order.taps).await));
-    findings.extend(backend.check_definition(&preflight.vms, xml).await);
-    let elsewhere = preflight.compare_network_disks(&order.network_disks).await;
+    findings.extend(backend.check_definition(&preflight.vms, order).await);
+    let elsewhere = network_disks::at_target(preflight, xml, &order.network_disks).await;
     findings.extend(hook::can_mend(&preflight.hooks, elsewhere));
-    findings.extend(network_disks::unlisted(xml, &order.network_disks));
     if order.cpu_properties.is_empty() {
         findings.extend(features(order));
     } else if runs {

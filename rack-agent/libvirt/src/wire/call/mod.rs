@@ -13,7 +13,7 @@ use super::xdr::{Reader, Writer};
 use crate::functions::{NOTE, NOTE_PREFIX};
 use crate::needs::Cpu;
 
-pub use secrets::{Secret, ceph_secret, iscsi_secret, secret, secret_value};
+pub use secrets::{Secret, ceph_secret, iscsi_secret, secret, secret_value, volume_secret};
 
 /// What one phase of a migration hands to the next one, which may be at the other host. libvirt's
 /// own affair.
@@ -132,6 +132,12 @@ pub fn lookup(name: &str) -> Call<Domain> {
 pub fn state(domain: &Domain) -> Call<DomainState> {
     let read = |r: &mut Reader<'_>| Ok(DomainState::of(r.i32()?, r.i32()?));
     call("DomainGetState", 212, domain.write().u32(0), read)
+}
+
+/// Whether libvirt waits for a domain's new QEMU to answer.
+pub fn is_starting(domain: &Domain) -> Call<bool> {
+    // 3: paused; 11: being started.
+    call("DomainGetState", 212, domain.write().u32(0), |r| Ok((r.i32()?, r.i32()?) == (3, 11)))
 }
 
 /// A domain's XML as another host can take it.

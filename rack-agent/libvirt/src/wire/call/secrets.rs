@@ -23,6 +23,12 @@ pub fn secret(uuid: [u8; 16]) -> Call<Secret> {
     call("SecretLookupByUUID", 141, none().fixed(&uuid), Secret::read)
 }
 
+/// The secret for an encrypted image that has this usage.
+pub fn volume_secret(usage: &str) -> Call<Secret> {
+    const VOLUME: i32 = 1;
+    secret_by_usage(VOLUME, usage)
+}
+
 /// The secret for Ceph that has this usage.
 pub fn ceph_secret(usage: &str) -> Call<Secret> {
     const CEPH: i32 = 2;

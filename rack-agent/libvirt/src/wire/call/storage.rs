@@ -37,6 +37,14 @@ pub fn volume_path(Volume { pool, name, key }: &Volume) -> Call<String> {
     call("StorageVolGetPath", 100, none().string(pool).string(name).string(key), |r| r.string())
 }
 
+/// The bytes that a running guest sees of a disk, which is named as `vda`.
+pub fn capacity(domain: &Domain, disk: &str) -> Call<u64> {
+    call("DomainGetBlockInfo", 194, domain.write().string(disk).u32(0), |r| {
+        let [_allocated, capacity, _stored] = [r.u64()?, r.u64()?, r.u64()?];
+        Ok(capacity)
+    })
+}
+
 /// The XML that a domain has at its next start, without passwords.
 pub fn next_xml(domain: &Domain) -> Call<String> {
     call("DomainGetXMLDesc", 14, domain.write().u32(2), |r| r.string())

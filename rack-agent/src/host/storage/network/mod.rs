@@ -1,6 +1,7 @@
 //! Reads images on storage servers: Ceph, iSCSI and NBD (decision 183). Child processes do that as
 //! QEMU's user, so the agent links no library of theirs and can end one that hangs.
 
+pub mod iscsi;
 mod layers;
 mod options;
 pub mod rbd;

@@ -48,10 +48,22 @@ pub async fn compare_disks(
     }
     // The disk may have been attached since the check, and an older target would not refuse it.
     ensure_unblocked(&network_disks::warnings(&network))?;
-    network.retain(|disk| !disk.image_id.is_empty() || !disk.servers.is_empty());
+    network.retain(is_comparable);
     let last_look = last_look(vms.storage().clone(), &disks).await?;
-    compare(vms, peers, id, vm, target, disks, network).await?;
+    let host = target.host;
+    let theirs = compare(vms, peers, id, vm, target, disks.clone(), network.clone()).await?;
+    if network.iter().zip(&theirs).any(|(own, theirs)| own.sample != theirs.sample) {
+        let mut after = backend.list_network_disks(vms, vm, &disks).await?;
+        after.retain(is_comparable);
+        if let Some(disk) = network_disks::differing(&network, &theirs, &after) {
+            bail!("its network disk {} is another one at {host}: its contents differ", disk.label);
+        }
+    }
     Ok(last_look)
+}
+
+fn is_comparable(disk: &v1::NetworkDisk) -> bool {
+    !disk.image_id.is_empty() || !disk.servers.is_empty() || disk.bytes != 0
 }
 
 /// The target's QEMU opens a disk again by its path when it begins to write, and a domain's QEMU
@@ -97,9 +109,10 @@ pub async fn compare_read_only(
     images.retain(|image| image.usage == DiskUsage::Read);
     let mut disks = describe_all(vms.storage(), Some(vm), images).await?;
     qualify_all(vms, &mut disks).await?;
-    compare(vms, peers, id, vm, backup, disks, Vec::new()).await
+    compare(vms, peers, id, vm, backup, disks, Vec::new()).await.map(drop)
 }
 
+/// Gives the network disks with the samples that the other host has read.
 async fn compare(
     vms: &VmManager,
     peers: &Peers,
@@ -108,12 +121,12 @@ async fn compare(
     to: Address<'_>,
     disks: Vec<v1::DiskPlace>,
     network: Vec<v1::NetworkDisk>,
-) -> Result<()> {
+) -> Result<Vec<v1::NetworkDisk>> {
     let host = to.host;
     let paused = vm.stays_paused();
     let resumes = || format!("it is paused, and the agent of {host} would resume it: update that");
     if disks.is_empty() && network.is_empty() && !paused {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let labels = Vec::from_iter(network.iter().map(|disk| disk.label.clone()));
     let role = Role::Compare { migration_id: id.to_string() };
@@ -125,7 +138,7 @@ async fn compare(
             let all = Vec::from_iter(disks.into_iter().map(|disk| disk.path).chain(labels));
             let why = format!("{}: the agent of {host} is older", all.join(", "));
             Fallback::DisksNotCompared.report(vm.name(), why);
-            return Ok(());
+            return Ok(Vec::new());
         }
         call => call.with_context(failed)?,
     };
@@ -137,6 +150,7 @@ async fn compare(
         Fallback::DisksNotCompared.report(vm.name(), why);
     }
     ensure!(answer.paused == paused, resumes());
+    let theirs = answer.network_disks.clone();
     let mut open = accepted(answer, host)?;
     if !open.is_empty() {
         info!(%id, images = open.len(), "the contents of images are compared");
@@ -149,7 +163,7 @@ async fn compare(
     if let Some(why) = unproved {
         Fallback::DisksNotCompared.report(vm.name(), why);
     }
-    Ok(())
+    Ok(theirs)
 }
 
 /// An earlier agent would make an overlay without its base, and would not judge volumes.
@@ -205,7 +219,7 @@ pub async fn answer(
         let read = join_all(open.iter().map(|path| vms.storage().digest(path)));
         let (payload, _) = tokio::join!(call.receive(Kind::Compare, limit), read);
         let question = v1::CheckTarget::decode(&payload?[..]);
-        let question = question.map_err(|_| FrameError::Unexpected { got: Kind::Compare })?;
+        let mut question = question.map_err(|_| FrameError::Unexpected { got: Kind::Compare })?;
         let name = peers.expected().get(Purpose::Setup, id, peer);
         let Some(vm) = name.and_then(|name| vms.get(&name).ok()) else {
             return call.refuse("it does not expect the VM").await;
@@ -217,7 +231,15 @@ pub async fn answer(
         {
             return call.refuse(&error.to_string()).await;
         }
-        for finding in preflight.compare_network_disks(&question.network_disks).await {
+        let xml = match question.network_disks.is_empty() {
+            true => Ok(String::new()),
+            false => preflight.backends.of(vm.spec()).arriving_xml(&vm).await,
+        };
+        let xml = match xml {
+            Ok(xml) => xml,
+            Err(error) => return call.refuse(&format!("{error:#}")).await,
+        };
+        for finding in preflight.compare_network_disks(&xml, &mut question.network_disks).await {
             if finding.severity() == Severity::Warns {
                 Fallback::DisksNotCompared.report(vm.name(), &finding.cause);
             }
