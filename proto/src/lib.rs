@@ -19,4 +19,4 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 
 /// Rises when requests get fields that a coordinator must not ignore, or when it takes over a
 /// check from its clients.
-pub const API_LEVEL: u32 = 3;
+pub const API_LEVEL: u32 = 4;

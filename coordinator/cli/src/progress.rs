@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rackferry_model::{
     Phase, counted,
-    view::{Batch, Evacuation, Migration},
+    preparation::PreparedState,
+    view::{Batch, Evacuation, Migration, Preparation, PreparationVm},
 };
 
 use crate::{
@@ -86,6 +87,22 @@ impl Progress {
         self.tell(batch.id.as_deref().unwrap_or_default(), &done, &waits::of(&migrations));
         raise(&self.whole, delivered(&migrations));
         self.show_moving(&migrations);
+    }
+
+    /// Shows a preparation as it stands. Each VM counts the same.
+    pub fn show_preparation(&mut self, one: &Preparation) {
+        let waiting = one.vms.iter().filter(|vm| vm.state == PreparedState::Waiting);
+        let waits = waiting.filter_map(|vm| vm.reason.as_deref()).min().unwrap_or_default();
+        self.tell(&one.id, &render::preparation::standing(one), waits);
+        let share = |vm: &PreparationVm| match vm.state.0 {
+            Some(PreparedState::Sending) => {
+                vm.round.read_bytes as f64
+                    / vm.round.total_bytes.max(vm.round.read_bytes).max(1) as f64
+            }
+            Some(PreparedState::Ready | PreparedState::Failed) => 1.0,
+            _ => 0.0,
+        };
+        raise(&self.whole, one.vms.iter().map(share).sum::<f64>() / one.vms.len().max(1) as f64);
     }
 
     fn tell(&mut self, id: &str, done: &str, waits: &str) {

@@ -10,6 +10,7 @@ use rackferry_proto::v1::{
     evacuation_service_client::EvacuationServiceClient, event_service_client::EventServiceClient,
     inventory_service_client::InventoryServiceClient,
     migration_service_client::MigrationServiceClient,
+    preparation_service_client::PreparationServiceClient,
     protection_service_client::ProtectionServiceClient, site_service_client::SiteServiceClient,
     trace_service_client::TraceServiceClient,
 };
@@ -180,6 +181,10 @@ impl Connection {
 
     pub fn traces(&self) -> TraceServiceClient<Channel> {
         TraceServiceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_LIMIT)
+    }
+
+    pub fn preparations(&self) -> PreparationServiceClient<Channel> {
+        PreparationServiceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_LIMIT)
     }
 
     pub fn protections(&self) -> ProtectionServiceClient<Channel> {

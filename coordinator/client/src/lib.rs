@@ -35,6 +35,7 @@ pub mod ending;
 mod error;
 mod events;
 mod plan;
+mod preparation;
 mod protection;
 mod site;
 pub mod watch;

@@ -222,6 +222,23 @@ impl Subject for Batch {
     }
 }
 
+/// A preparation, by its id. The snapshot is none once it has ended.
+pub struct Preparation(pub String);
+
+impl Subject for Preparation {
+    type Snapshot = Option<view::Preparation>;
+    type Answer = v1::WatchPreparationResponse;
+
+    async fn open(&self, at: Connection, _: String) -> Opened<Self::Answer> {
+        let request = v1::WatchPreparationRequest { id: self.0.clone() };
+        at.preparations().watch_preparation(request).await
+    }
+
+    fn snapshot(answer: Self::Answer, _: Option<Self::Snapshot>) -> Option<Self::Snapshot> {
+        Some(answer.preparation.map(Into::into))
+    }
+}
+
 /// New events, after the one with this id.
 pub struct Events(pub String);
 

@@ -10,6 +10,7 @@ mod incoming;
 mod inventory;
 mod limit;
 mod outgoing;
+mod preparation;
 mod request;
 mod view;
 mod vms;
@@ -25,6 +26,7 @@ pub use forecast::{
 pub use incoming::{check_report, said};
 pub use inventory::{add_labels, import, inventory, links, summary_of};
 pub use outgoing::order;
+pub use preparation::{preparation, preparation_request, to_prepare};
 pub use request::{
     REASON_LIMIT, evacuation_request, link_limits, migration_request, places, places_or_none,
     protect_request, refusal, restore_request,

@@ -70,7 +70,7 @@ pub fn evacuation_request(
     Ok((request, Plan { moves, left_out: left_out(message.left_out)? }))
 }
 
-fn evacuation_options(
+pub(super) fn evacuation_options(
     mut options: EvacuationOptions<Vec<v1::LinkLimit>>,
 ) -> Result<EvacuationOptions, Invalid> {
     let malformed = |name: &VmName| !(1..=RECEIVED_NAME_LIMIT).contains(&name.as_str().len());

@@ -53,6 +53,7 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
             "BalanceService",
             "PlanRebalance" | "GetMoveBatch" | "ListMoveBatches" | "WatchMoveBatch",
         )
+        | ("PreparationService", "ListPreparations" | "WatchPreparation")
         | ("ProtectionService", "ListProtections" | "GetRecovery")
         | ("SiteService", "WatchSite")
         | ("ClusterService", "GetCluster")
@@ -68,6 +69,7 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
             "SetLinkLimits" | "CordonHosts" | "UncordonHosts" | "RepairProblems" | "AcceptVmSpec",
         )
         | ("MigrationService", "CreateMigration" | "CancelMigration" | "ForceSwitchover")
+        | ("PreparationService", "CreatePreparation" | "DeletePreparation")
         | ("ProtectionService", "ProtectVm" | "UnprotectVm" | "FailOverVm")
         | ("BalanceService", "SubmitMoves" | "CancelMoveBatch")
         // A trace tells which VMs have the same contents: a tenant's viewer could ask whether
@@ -193,6 +195,8 @@ mod tests {
             ("EventService/WatchEvents", LOOK),
             ("EvacuationService/CreateEvacuation", MOVE),
             ("MigrationService/CancelMigration", MOVE),
+            ("PreparationService/CreatePreparation", MOVE),
+            ("PreparationService/ListPreparations", LOOK),
             ("TraceService/GetTrace", MOVE),
             ("MigrationService/ForceSwitchover", MOVE),
             ("InventoryService/AcceptVmSpec", MOVE),

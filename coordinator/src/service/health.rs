@@ -8,6 +8,7 @@ use rackferry_proto::v1::{
     event_service_server::SERVICE_NAME as EVENT,
     inventory_service_server::SERVICE_NAME as INVENTORY, join_service_server::SERVICE_NAME as JOIN,
     migration_service_server::SERVICE_NAME as MIGRATION,
+    preparation_service_server::SERVICE_NAME as PREPARATION,
     protection_service_server::SERVICE_NAME as PROTECTION,
     raft_service_server::SERVICE_NAME as RAFT, site_service_server::SERVICE_NAME as SITE,
     trace_service_server::SERVICE_NAME as TRACE,
@@ -26,9 +27,21 @@ use crate::{
 
 /// Services that the leader alone answers; the others name it. The empty name stands for the whole
 /// coordinator.
-const OF_THE_LEADER: [&str; 13] = [
-    "", AGENT, BALANCE, CHECK, ENROLMENT, EVACUATION, EVENT, INVENTORY, JOIN, MIGRATION,
-    PROTECTION, SITE, TRACE,
+const OF_THE_LEADER: [&str; 14] = [
+    "",
+    AGENT,
+    BALANCE,
+    CHECK,
+    ENROLMENT,
+    EVACUATION,
+    EVENT,
+    INVENTORY,
+    JOIN,
+    MIGRATION,
+    PREPARATION,
+    PROTECTION,
+    SITE,
+    TRACE,
 ];
 /// Services that every coordinator answers, also without a leader.
 const OF_ALL: [&str; 4] = [CLUSTER, RAFT, HEALTH, REFLECTION];

@@ -35,6 +35,7 @@ use rackferry_proto::{
         evacuation_service_server::EvacuationServiceServer,
         event_service_server::EventServiceServer, inventory_service_server::InventoryServiceServer,
         join_service_server::JoinServiceServer, migration_service_server::MigrationServiceServer,
+        preparation_service_server::PreparationServiceServer,
         protection_service_server::ProtectionServiceServer, raft_service_server::RaftServiceServer,
         site_service_server::SiteServiceServer, trace_service_server::TraceServiceServer,
     },
@@ -155,6 +156,13 @@ fn routes(services: &Services) -> Routes {
         forecaster: forecaster.beside(),
         shutdown: shutdown.clone(),
     };
+    // The plans of preparations do not hold up those of evacuations.
+    let preparations = evacuation::Evacuations {
+        handle: handle.clone(),
+        forecaster: forecaster.beside(),
+        jobs: jobs.clone(),
+        shutdown: shutdown.clone(),
+    };
     let evacuations = evacuation::Evacuations { handle, forecaster, jobs, shutdown };
     let inventory = InventoryServiceServer::new(services.clone())
         .max_decoding_message_size(rackferry_inventory::SIZE_LIMIT + ROOM);
@@ -162,6 +170,7 @@ fn routes(services: &Services) -> Routes {
     Routes::new(log)
         .add_service(inventory)
         .add_service(EvacuationServiceServer::new(evacuations))
+        .add_service(PreparationServiceServer::new(preparations))
         .add_service(BalanceServiceServer::new(batches))
         .add_service(AgentServiceServer::new(services.clone()))
         .add_service(CheckServiceServer::new(services.clone()))

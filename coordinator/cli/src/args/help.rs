@@ -3,7 +3,7 @@
 use clap::Command;
 
 const GROUPS: [(&str, &str); 5] = [
-    ("Move VMs", "assess check plan apply evacuate restore migrate rebalance"),
+    ("Move VMs", "assess check prepare unprepare plan apply evacuate restore migrate rebalance"),
     ("Steer migrations", "status pause resume cancel force-switchover limit migration batch"),
     ("Survive the death of a host", "protect unprotect protection failover recover"),
     ("Look after the site", "dashboard doctor events report vm host rack cordon uncordon trace"),

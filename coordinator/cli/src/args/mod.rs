@@ -14,6 +14,7 @@ mod host;
 mod how;
 mod inventory;
 mod migration;
+mod preparation;
 mod protection;
 mod rack;
 mod trace;
@@ -36,6 +37,7 @@ pub use host::{Cordon, Host, Places};
 pub use how::{Follow, How, HowSingly, WaitFor};
 pub use inventory::{Inventory, Limit};
 pub use migration::{ForceSwitchover, Migrate, Migration};
+pub use preparation::{Prepare, Unprepare};
 pub use protection::{Failover, Protect, Protection, Recover, Unprotect};
 pub use rack::Rack;
 use rackferry_model::name::{PLACES_LIMIT, VMS_LIMIT};
@@ -126,6 +128,15 @@ pub enum Command {
     Plan(Plan),
     /// Start the migrations of a plan file, unless the site has changed since.
     Apply(Apply),
+    /// Send the memory and disks of VMs ahead, so that their evacuation takes less time.
+    ///
+    /// No VM is paused or changed, no host is cordoned, and any migration comes first. Evacuate,
+    /// plan and apply use it by themselves. Run it again to refresh now, or to add new VMs.
+    ///
+    /// Exit code 4: a VM is left out, or could not be prepared.
+    Prepare(Prepare),
+    /// End preparations: the targets drop what was sent ahead.
+    Unprepare(Unprepare),
     /// Bring the VMs that evacuations have moved back to their former hosts.
     ///
     /// Each VM returns from wherever it is now. The link limits of the evacuations hold again,

@@ -19,6 +19,7 @@ mod list;
 mod manual;
 mod migration;
 mod plan;
+mod preparation;
 mod protection;
 mod recover;
 mod report;
@@ -87,6 +88,8 @@ async fn connected(context: &Context, command: Command) -> Result<Code, Failure>
         Command::Evacuate(evacuate) => evacuate::run(context, evacuate).await,
         Command::Plan(plan) => plan::plan(context, plan).await,
         Command::Apply(apply) => plan::apply(context, apply).await,
+        Command::Prepare(args) => preparation::prepare(context, args).await,
+        Command::Unprepare(args) => preparation::unprepare(context, args).await,
         Command::Restore(restore) => restore::run(context, restore).await,
         Command::Rebalance(args) => balance::rebalance(context, args).await,
         Command::Batch(args) => balance::batch(context, args).await,

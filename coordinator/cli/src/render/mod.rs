@@ -15,6 +15,7 @@ pub mod json;
 pub mod left;
 pub mod migration;
 pub mod plan;
+pub mod preparation;
 pub mod protection;
 pub mod rack;
 pub mod recovery;

@@ -4,12 +4,13 @@ use rackferry_fleet::Action;
 use rackferry_proto::v1::{
     AcceptVmSpecRequest, AddNodeRequest, BackupClusterRequest, CancelEvacuationRequest,
     CancelMigrationRequest, CancelMoveBatchRequest, CordonHostsRequest, CreateEvacuationRequest,
-    CreateMigrationRequest, CreateTokenRequest, DeclareHostDeadRequest, ExpelCertificateRequest,
-    FailOverVmRequest, ForceSwitchoverRequest, ForgetHostRequest, ForgetVmRequest,
-    ImportInventoryRequest, JoinRequest, LinkLimit, PauseEvacuationRequest, ProtectVmRequest,
-    ReadmitCertificateRequest, RecoverHostRequest, RemoveNodeRequest, RenewRequest,
-    RepairProblemsRequest, RestoreEvacuationRequest, ResumeEvacuationRequest, SetLinkLimitsRequest,
-    SubmitMovesRequest, UncordonHostsRequest, UnprotectVmRequest, link_limit::Limit,
+    CreateMigrationRequest, CreatePreparationRequest, CreateTokenRequest, DeclareHostDeadRequest,
+    DeletePreparationRequest, ExpelCertificateRequest, FailOverVmRequest, ForceSwitchoverRequest,
+    ForgetHostRequest, ForgetVmRequest, ImportInventoryRequest, JoinRequest, LinkLimit,
+    PauseEvacuationRequest, ProtectVmRequest, ReadmitCertificateRequest, RecoverHostRequest,
+    RemoveNodeRequest, RenewRequest, RepairProblemsRequest, RestoreEvacuationRequest,
+    ResumeEvacuationRequest, SetLinkLimitsRequest, SubmitMovesRequest, UncordonHostsRequest,
+    UnprotectVmRequest, link_limit::Limit,
 };
 
 use super::Mutation;
@@ -35,6 +36,8 @@ macro_rules! mutations {
 mutations! {
     CreateEvacuationRequest = Evacuate, evacuation, unless validate_only;
     RestoreEvacuationRequest = Restore, restored, unless validate_only;
+    CreatePreparationRequest = Prepare, |request| way(&request.sources, &request.targets);
+    DeletePreparationRequest = Unprepare, |request| request.sources.join(", ");
     SubmitMovesRequest = SubmitMoves, moves, unless validate_only;
     CancelEvacuationRequest = Cancel, |request| request.id.clone();
     CancelMigrationRequest = Cancel, |request| request.id.clone();
@@ -86,8 +89,12 @@ fn certificate(name: &str, serial: &str) -> String {
 
 fn evacuation(request: &CreateEvacuationRequest) -> String {
     let planned = if request.moves.is_empty() { "" } else { ", as planned" };
-    let to = if request.targets.is_empty() { "" } else { " to " };
-    format!("{}{to}{}{planned}", request.sources.join(", "), request.targets.join(", "))
+    way(&request.sources, &request.targets) + planned
+}
+
+fn way(sources: &[String], targets: &[String]) -> String {
+    let to = if targets.is_empty() { "" } else { " to " };
+    format!("{}{to}{}", sources.join(", "), targets.join(", "))
 }
 
 fn moves(request: &SubmitMovesRequest) -> String {

@@ -1,6 +1,7 @@
 //! The gRPC service for evacuations.
 
 mod plan;
+mod preparation;
 mod restore;
 mod roll_call;
 
