@@ -200,6 +200,9 @@ pub struct Scan {
     /// MiB of images that are read per second; 0: only disks that arrive are used.
     #[serde(deserialize_with = "setting::mib")]
     pub images_read_mib: u64,
+    /// Storage for the blocks of disks that were sent ahead, or by an attempt that has failed, MiB.
+    #[serde(deserialize_with = "setting::mib")]
+    pub prepared_disks_mib: u64,
 }
 
 impl Default for Scan {
@@ -213,6 +216,7 @@ impl Default for Scan {
             public_images: Vec::new(),
             images_index_mib: 128,
             images_read_mib: 50,
+            prepared_disks_mib: 1 << 20,
         }
     }
 }

@@ -11,6 +11,7 @@
 //! | [`moving`] | the images of a migrating VM that is no domain, on both of its hosts |
 //! | [`left`] | the image of a VM that has left |
 //! | [`kept`] | the images that a pair has left |
+//! | [`prepared`] | none, but blocks for a disk that is still to come |
 //! | [`replica`] | the disks of a pair that lasts |
 //! | [`spared`] | any file that stays because somebody else may have used it |
 
@@ -18,6 +19,7 @@ pub mod arriving;
 pub mod kept;
 pub mod left;
 pub mod moving;
+pub mod prepared;
 pub mod replica;
 pub mod spared;
 

@@ -277,8 +277,9 @@ pub fn make(
     for folder in used {
         let shown = folder.display();
         // The source may delete its images, so the new names must outlast a power cut.
-        let room =
-            File::open(&folder).and_then(|it| it.sync_all()).and_then(|()| state.room(&folder));
+        let room = File::open(&folder)
+            .and_then(|it| it.sync_all())
+            .and_then(|()| state.make_room(&folder, 0));
         let room = room.with_context(|| format!("cannot use {shown}"))?;
         ensure!(
             room.to_come <= room.free,

@@ -77,6 +77,7 @@ kinds! {
     OwnerNotNoted = "owner_not_noted",
     PacketsDropped = "packets_dropped",
     PreparedMemoryGivenUp = "prepared_memory_given_up",
+    PreparedBlocksStay = "prepared_blocks_stay",
     RanTwice = "ran_twice",
     ReplicaStepRepeated = "replica_step_repeated",
     SharedCopyStays = "shared_copy_stays",

@@ -172,10 +172,12 @@ impl Sending {
         let mut history = history.lock().await;
         let memory = memory_of(&parts.context.vms, &self.vm).await?;
         self.tally.expect(memory.as_deref().map_or(0, GuestMemory::bytes));
-        Box::pin(parts.disks.send(&self)).await?;
+        // The memory is worth sending also if a disk has no room.
+        let disks = Box::pin(parts.disks.send(&self)).await;
         let (call, route) = self.call_for(0).await?;
         let (framed, memory) = (call.into_framed(), memory.as_deref());
-        Ok(Box::pin(preparation::send(framed, route, memory, &mut history, &self.tally)).await?)
+        Box::pin(preparation::send(framed, route, memory, &mut history, &self.tally)).await?;
+        disks
     }
 }
 

@@ -4,16 +4,30 @@
 use std::fs::File;
 use std::io;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use rackferry_dedup_index::{Fingerprint, SEGMENT_BLOCKS};
-use rustix::fs::{SeekFrom, fstatvfs, seek};
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, fstatvfs, seek};
 use rustix::io::Errno;
 
 const ENTRY: usize = 8;
 const SEGMENT: usize = ENTRY * SEGMENT_BLOCKS as usize;
 /// Digest files leave so much of their file system to the agent's state, or a tenth of a small one.
 const LEFT_FREE: u64 = 1 << 30;
+
+/// Frees bytes of a file whose outdated contents do no harm. They stay on a file system without
+/// holes.
+pub fn punch(file: &File, bytes: Range<u64>) -> io::Result<()> {
+    if bytes.is_empty() {
+        return Ok(());
+    }
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    match fallocate(file, flags, bytes.start, bytes.end - bytes.start) {
+        Err(Errno::NOTSUP) => Ok(()),
+        punched => Ok(punched?),
+    }
+}
 
 #[derive(Debug)]
 pub struct DigestFile(pub File);
@@ -31,6 +45,11 @@ impl DigestFile {
             self.0.write_all_at(&bytes, u64::from(run[0].0) * ENTRY as u64)?;
         }
         Ok(())
+    }
+
+    /// Notes that these blocks have no content any more.
+    pub fn erase(&self, numbers: Range<u64>) -> io::Result<()> {
+        punch(&self.0, numbers.start * ENTRY as u64..numbers.end * ENTRY as u64)
     }
 
     /// The blocks of the segment that begins with this one.

@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Found, Rack};
 use crate::limits::{IMAGE_LOADS, SLOW_IMAGE};
-pub use digest_file::DigestFile;
+pub use digest_file::{DigestFile, punch};
 pub use inbox::{Inbox, Loaded};
 pub use loader::BlockReader;
 use loader::{Load, Wanted};

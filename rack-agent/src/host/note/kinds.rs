@@ -55,6 +55,8 @@ kinds! {
         "a [left image](../decisions/0089-left-images.md)";
     SPARED_IMAGE = "STATE/spared-images/*.json", Write, Fails,
         "an image that stays because others may have used it";
+    PREPARED_BLOCKS = "STATE/prepared-blocks/*.json", Write, Absent,
+        "the image, the VMs and the dedup domain of [prepared blocks](../decisions/0181-prepared-blocks.md); the file `.digests` beside it has their hashes";
     REPLICA = "STATE/replicas/*.json", WriteAndRemoval, Fails,
         "this host's part in the [protection](../protect.md) of a VM";
     KEPT_COPY = "STATE/kept/*.json", WriteAndRemoval, Fails,

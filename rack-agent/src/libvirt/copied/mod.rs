@@ -1,5 +1,6 @@
 //! Where the disks of a domain are, and which of them are copied along with it.
 
+mod ahead;
 mod bitmaps;
 mod off;
 mod straight;

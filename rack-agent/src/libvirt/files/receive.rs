@@ -160,7 +160,7 @@ impl Offer<'_> {
         let is_inside = self.vms.storage().ask_within(FILES_WITHIN, path, inside).await?;
         ensure!(is_inside && self.vms.is_own_disk(path).await?, not_own(path));
         let folder = path.parent().unwrap_or(path);
-        let room = self.vms.room_for_disks(folder).await;
+        let room = self.vms.make_room_for_file(folder, self.header.takes).await;
         let room = room.with_context(|| format!("cannot use {}", folder.display()))?;
         let free = room.free.saturating_sub(room.to_come);
         let takes = self.header.takes;

@@ -1,38 +1,101 @@
-//! The local disks and bases of prepared VMs. None are sent ahead yet.
+//! The local disks and bases of a round (decision 181). Each image has a connection of its own:
+//!
+//! | from | what |
+//! |---|---|
+//! | source | an [`Offer`] |
+//! | target | `wait` while another VM's round brings the image; then `skip`, `send` or a refusal |
+//! | source | a carried NBD connection: writes of its data in ascending order, and a flush |
 
+mod list;
+mod receive;
+mod send;
+
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use anyhow::{Result, bail};
+use rackferry_agent_core::sharing;
 use rackferry_model::preparation::{HeldFigures, HoldOrder};
+use serde::{Deserialize, Serialize};
 
-use super::Sending;
+use crate::disks::prepared::Hold;
+use crate::host::storage::Storage;
+use crate::host::storage::version::Version;
 use crate::libvirt::Domains;
 use crate::migration::moves::AgentContext;
-use crate::peer::Call;
 
+/// The most blocks of one write.
+const PIECE_BLOCKS: usize = 256;
+/// The buffer between an image and its carrier.
+const BUFFER_BYTES: usize = 2 << 20;
+/// Storage reads, writes or syncs within this, or counts as hung.
+const STORED_WITHIN: Duration = Duration::from_secs(120);
+/// The other agent takes its next step within this.
+const SILENCE: Duration = Duration::from_secs(600);
+
+const WAIT: &[u8] = b"wait";
+const SKIP: &[u8] = b"skip";
+const SEND: &[u8] = b"send";
+
+/// How an image crosses when its VM moves. Its blocks are sent ahead in the same order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Crosses {
+    /// QEMU mirrors the blocks that the guest sees.
+    Mirrored,
+    /// The file is copied.
+    AsFile,
+    /// The file is copied, unless the target has one at its path.
+    IfLacked,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Offer {
+    path: PathBuf,
+    crosses: Crosses,
+    version: Version,
+}
+
+/// Sends the disks of this host's VMs ahead, and holds those of VMs that are to come.
 #[derive(Debug)]
-pub struct Disks;
+pub struct Disks {
+    context: AgentContext,
+    domains: Arc<Domains>,
+    /// With threads of its own: checks of migrations must not wait for these.
+    storage: Storage,
+}
 
 impl Disks {
-    pub fn new(_: &AgentContext, _: Arc<Domains>) -> Self {
-        Self
+    pub fn new(context: &AgentContext, domains: Arc<Domains>) -> Self {
+        let limit = context.config.scan.prepared_disks_mib.saturating_mul(1 << 20);
+        context.vms.prepared().set_limit(limit);
+        Self { context: context.clone(), domains, storage: Storage::default() }
     }
 
-    pub fn keep(&self, _: &[HoldOrder]) {}
-
-    pub fn held(&self, _: &str) -> HeldFigures {
-        HeldFigures::default()
+    /// Has the blocks of all VMs deleted that these orders do not name.
+    pub fn keep(&self, holds: &[HoldOrder]) {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        // In whole minutes, so that a repeated order changes no note.
+        let until = |lasts_ms: u64| (now.as_secs() + lasts_ms / 1000 + 1).next_multiple_of(60);
+        let hold = |order: &HoldOrder| {
+            let hold = Hold {
+                domain: sharing::id(order.vm.domain.clone()?),
+                until: order.lasts_ms.map(until),
+                round: order.session.map(|session| session.0),
+            };
+            Some((order.vm.name.to_string(), hold))
+        };
+        self.context.vms.prepared().keep(holds.iter().filter_map(hold).collect());
     }
 
-    pub fn loss(&self, _: &str) -> Option<String> {
-        None
+    /// What this host holds of a VM's disks.
+    pub fn held(&self, vm: &str) -> HeldFigures {
+        let bytes = self.context.vms.prepared().taken_by(vm);
+        HeldFigures { disk_bytes: bytes, taken_storage_bytes: bytes, ..HeldFigures::default() }
     }
 
-    pub async fn send(&self, _: &Sending) -> Result<()> {
-        Ok(())
-    }
-
-    pub async fn receive(&self, _: &HoldOrder, _: u64, _: Call) -> Result<()> {
-        bail!("this agent takes no disks ahead")
+    /// Why blocks of a VM were given up since its last round began.
+    pub fn loss(&self, vm: &str) -> Option<String> {
+        self.context.vms.prepared().loss(vm)
     }
 }

@@ -1,6 +1,8 @@
 //! A disk serves its blocks while it arrives. QEMU keeps an image's tables in memory until the
 //! copy ends, so until then blocks are read from its NBD server, and afterwards from the file.
 
+use std::borrow::Borrow;
+use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
+use super::failed::Ended;
 use super::owners::Audience;
 use super::{ImageFile, Images, Known, READ_WITHIN, identity};
 use crate::disks::{finished, unfinished};
@@ -89,13 +92,15 @@ impl Images {
         let mut copied = inbound.watch_disk();
         tokio::spawn(async move {
             let Some(Copied::Export(export)) = copied.recv().await else { return };
+            let (mut copies, mut domain) = (Vec::new(), None);
             let indexed = async {
                 if !images.is_on || images.ask_about(&arrival, |it| decrypts_disks(it.pid)).await? {
                     return Ok(());
                 }
                 let open = async { Client::open(connect.await?, &export).await };
                 let (client, _) = timeout(READ_WITHIN, open).await??;
-                images.index_copy(&arrival, client, &mut copied).await
+                copies = images.ask_about(&arrival, |it| open_copies(it.pid)).await?;
+                images.index_copy(&arrival, client, &mut copied, &mut domain).await
             };
             if let Err(why) = indexed.await {
                 Fallback::ImageNotIndexed.report(&arrival.vm, format!("{export}: {why:#}"));
@@ -103,6 +108,11 @@ impl Images {
             // Others must not wait for blocks that have arrived and cannot be found.
             arrival.rack.session_closed(arrival.session);
             while copied.recv().await.is_some() {}
+            for (file, path) in copies {
+                let Some(domain) = domain else { break };
+                let ended = Ended { path, vm: arrival.vm.clone(), domain, is_mirrored: true };
+                tokio::spawn(images.clone().keep_if_failed(arrival.rack.clone(), file, ended));
+            }
             spawn_blocking(move || arrival.rack.revoke(arrival.session));
         });
     }
@@ -118,11 +128,13 @@ impl Images {
         Ok(self.storage.ask_within(READ_WITHIN, &folder, move |_| look(&arrival)).await?)
     }
 
+    /// Sets `named` to the dedup domain of the blocks, once all have come.
     async fn index_copy(
         self: &Arc<Self>,
         arrival: &Arrival,
         client: Client,
         copied: &mut mpsc::Receiver<Copied>,
+        named: &mut Option<DomainId>,
     ) -> Result<()> {
         let images = self.clone();
         let (digests, unfinished) = spawn_blocking(move || images.create()).await??;
@@ -130,6 +142,7 @@ impl Images {
         let stored = StoredImage::new(arrival.rack.clone(), digests, reader.clone());
         let Indexed { stored, samples, domain } =
             index_blocks(&arrival.rack, stored, copied).await?;
+        *named = domain;
         let mut source = reader.0.lock().await;
         *source = Source::Closed;
         let found = self.ask_about(arrival, move |it| {
@@ -159,19 +172,19 @@ impl Images {
     }
 }
 
-pub(super) struct Indexed {
-    stored: StoredImage,
+pub(super) struct Indexed<S> {
+    stored: S,
     samples: Vec<(u32, Digest)>,
     /// None if no block came with a digest.
     pub domain: Option<DomainId>,
 }
 
 /// Indexes blocks until their copy ends.
-pub(super) async fn index_blocks(
+pub(super) async fn index_blocks<S: Borrow<StoredImage> + Send + 'static>(
     rack: &Rack,
-    mut stored: StoredImage,
+    mut stored: S,
     copied: &mut mpsc::Receiver<Copied>,
-) -> Result<Indexed> {
+) -> Result<Indexed<S>> {
     let mut domain = None;
     let mut samples = Vec::new();
     let mut pieces = Vec::new();
@@ -185,13 +198,28 @@ pub(super) async fn index_blocks(
         let Some(domain) = domain else { continue };
         let (numbers, digests): (Vec<_>, Vec<_>) = blocks.iter().copied().unzip();
         let prints: Vec<_> = numbers.into_iter().zip(rack.hasher.fingerprints(&digests)).collect();
-        stored = spawn_blocking(move || stored.add(domain, &prints).map(|()| stored)).await??;
+        let add = move || StoredImage::add(stored.borrow(), domain, &prints).map(|()| stored);
+        stored = spawn_blocking(add).await??;
         // Digests are random, so the smallest are spread over the disk.
         samples.extend(blocks.into_iter().min_by_key(|(_, digest)| digest.0));
         samples.sort_unstable_by_key(|(_, digest)| digest.0);
         samples.truncate(SAMPLES);
     }
     Ok(Indexed { stored, samples, domain })
+}
+
+/// Opens the unfinished copies that a QEMU writes for reading, and gives the names of their disks.
+/// Blocks.
+fn open_copies(pid: u32) -> io::Result<Vec<(File, PathBuf)>> {
+    let mut copies: Vec<(File, PathBuf)> = Vec::new();
+    for OpenFile { name, link, is_written, .. } in open_files::of_process(pid)? {
+        let disk = finished(&name);
+        if is_written && disk != name && copies.iter().all(|(_, known)| *known != disk) {
+            // QEMU opens an image anew when its permissions change.
+            copies.extend(unless_missing(File::open(link))?.map(|file| (file, disk)));
+        }
+    }
+    Ok(copies)
 }
 
 /// Decrypted blocks must leave no trace on storage. libvirt names all disks of an incoming QEMU in

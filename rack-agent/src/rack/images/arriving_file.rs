@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -17,7 +18,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::arrival::index_blocks;
+use super::failed::Ended;
 use super::{Images, READ_WITHIN, identity};
+use crate::host::own_path;
 use crate::host::storage::version::Version;
 use crate::host::storage::{Storage, image};
 use crate::metrics::Fallback;
@@ -26,6 +29,7 @@ use crate::rack::Guest;
 /// Longer than an evacuation takes.
 const SERVED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+const MOMENT: Duration = Duration::from_millis(20);
 
 struct ArrivingFile {
     storage: Storage,
@@ -58,6 +62,14 @@ impl BlockReader for ArrivingFile {
 }
 
 impl ArrivingFile {
+    /// Opens the file once more, for reading only. None if its copy has ended.
+    async fn reopen(&self) -> anyhow::Result<Option<File>> {
+        let open = self.open.upgrade();
+        let reopen =
+            move |_: &Path| open.map(|it| File::open(own_path(it.as_raw_fd()))).transpose();
+        Ok(self.storage.ask_within(READ_WITHIN, &self.path, reopen).await?)
+    }
+
     /// Returns when the file is out of reach, has changed, or has served for long enough.
     async fn outdated(&self, is_shared: impl Fn() -> bool) {
         let until = Instant::now() + SERVED_FOR;
@@ -88,10 +100,12 @@ impl Images {
         let mut copied = inbound.watch_disk();
         tokio::spawn(async move {
             let Some(Copied::Export(_)) = copied.recv().await else { return };
+            let mut copy = None;
             let indexed = async {
                 if !images.is_on {
                     return anyhow::Ok(None);
                 }
+                copy = file.reopen().await?;
                 // Without a name: a later agent would take its numbers for those of the guest.
                 let images = images.clone();
                 let (digests, _) = spawn_blocking(move || images.create()).await??;
@@ -107,6 +121,15 @@ impl Images {
             let revoking = rack.clone();
             spawn_blocking(move || revoking.revoke(session));
             let domain = stored.as_ref().and_then(|it| it.domain);
+            // Its writer may still give it a name.
+            while file.open.strong_count() > 0 {
+                sleep(MOMENT).await;
+            }
+            if let Some((copy, domain)) = copy.zip(domain) {
+                let (path, vm) = (file.path.clone(), vm.name.clone());
+                let ended = Ended { path, vm, domain, is_mirrored: false };
+                tokio::spawn(images.clone().keep_if_failed(rack.clone(), copy, ended));
+            }
             // A failed copy has no file.
             if let Ok(Some(path)) = images.storage.real(&file.path).await
                 && let Ok(about) = images.storage.metadata(&path).await

@@ -3,8 +3,10 @@
 
 mod arrival;
 mod arriving_file;
+mod failed;
 mod network;
 mod owners;
+mod prepared;
 mod scan;
 mod sharing;
 mod sketches;
@@ -60,6 +62,7 @@ pub struct Images {
     owners: Mutex<Owners>,
     /// From which the rack's public contents were read. Locked while that is done.
     public: tokio::sync::Mutex<Vec<Arc<DigestFile>>>,
+    served: prepared::Served,
     tenancy: Arc<Tenancy>,
     vms: VmManager,
 }
@@ -111,6 +114,7 @@ impl Images {
             known: Mutex::default(),
             owners: owners.into(),
             public: Default::default(),
+            served: Default::default(),
             tenancy,
             vms,
         }))

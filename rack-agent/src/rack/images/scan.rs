@@ -26,7 +26,8 @@ use super::{
 };
 use crate::disks::unfinished;
 use crate::host::files::unless_missing;
-use crate::host::storage::blocks::Blocks;
+use crate::host::storage::blocks::{Blocks, EXPANSION_MAX};
+use crate::host::storage::folder::Suffix;
 use crate::host::storage::users::permitted;
 use crate::metrics::{self, Fallback};
 use crate::policy::Policy;
@@ -48,8 +49,6 @@ const BURST: Duration = Duration::from_secs(120);
 const AGAIN_AFTER: Duration = Duration::from_secs(300);
 /// and with this part of the rate.
 const AGAIN_PART: u32 = 20;
-/// Forged tables could name the same clusters for terabytes.
-const EXPANSION_MAX: u64 = 256;
 
 pub struct Folders {
     pub paths: Vec<PathBuf>,
@@ -70,6 +69,7 @@ impl Images {
         memories: Arc<Memories>,
     ) {
         let start = SystemTime::now();
+        tokio::spawn(self.clone().watch_prepared(peers.clone(), memories.clone()));
         let rack = loop {
             // Without the shared folders and the dedup domains, digest files would be swept.
             match peers.rack().filter(|_| self.shared.lock().is_some() && self.tenancy.has_table())
@@ -422,12 +422,18 @@ fn log_indexed(image: &Path, audience: Audience) {
     }
 }
 
+fn is_prepared(path: &Path) -> bool {
+    path.to_string_lossy().ends_with(Suffix::Prepared.text())
+}
+
 /// Storage that is mounted below the folder is left out: it may lie beyond the core link. Blocks.
 fn list(folder: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
     let mut images = Vec::new();
     let walk = WalkDir::new(fs::canonicalize(folder)?).max_depth(DEPTH).same_file_system(true);
     for entry in walk.into_iter().take(ENTRIES_MAX) {
         match entry.and_then(|entry| Ok((entry.metadata()?, entry))) {
+            // Those are in the index already, under their own dedup domains.
+            Ok((_, entry)) if is_prepared(entry.path()) => {}
             Ok((about, entry)) if about.is_file() && about.blocks() * 512 >= IMAGE_BYTES_MIN => {
                 images.push((entry.into_path(), about));
             }

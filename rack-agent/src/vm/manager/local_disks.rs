@@ -7,7 +7,9 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use rackferry_libvirt::disks::{PoolError, Volume};
 
+use crate::disks::IMAGE_LIMIT;
 use crate::disks::arriving::{Copies, Room};
+use crate::disks::prepared::Prepared;
 use crate::host::storage::{STORAGE_LIMIT, StorageError};
 use crate::policy::Breach;
 use crate::spec::{Disk, VmSpec};
@@ -21,11 +23,24 @@ impl VmDir {
 }
 
 impl StateDir {
-    /// What the file system of a path has for the disks of all VMs that arrive. Blocks.
+    /// What the file system of a path has for the disks of all VMs that arrive. What prepared
+    /// blocks take counts as free. Blocks.
     pub(crate) fn room(&self, path: &Path) -> io::Result<Room> {
         let mut all = self.all().map_err(io::Error::other)?;
         all.retain(|(_, dir)| dir.read_status().is_ok_and(|it| it.standing.role == Role::Incoming));
-        Room::at(path, &Vec::from_iter(all.iter().map(|(_, dir)| dir.copies())))
+        let room = Room::at(path, &Vec::from_iter(all.iter().map(|(_, dir)| dir.copies())))?;
+        Ok(Room { free: room.free + self.prepared.taken_on(room.device), ..room })
+    }
+
+    /// As [`Self::room`], for a caller who is about to write those disks, and `more` bytes. If all
+    /// that fits, prepared blocks give way to it. Blocks.
+    pub(crate) fn make_room(&self, path: &Path, more: u64) -> io::Result<Room> {
+        let room = self.room(path)?;
+        let needed = room.to_come.saturating_add(more);
+        if needed <= room.free {
+            self.prepared.give_way(path, room.device, needed)?;
+        }
+        Ok(room)
     }
 }
 
@@ -40,6 +55,22 @@ impl VmManager {
         let state = Arc::clone(&self.supervisor.state);
         let look = move |folder: &Path| state.room(folder);
         self.storage().ask_within(STORAGE_LIMIT, folder, look).await
+    }
+
+    /// As [`Self::room_for_disks`], before a file of so many bytes is written. Cancel safe.
+    pub(crate) async fn make_room_for_file(
+        &self,
+        folder: &Path,
+        bytes: u64,
+    ) -> Result<Room, StorageError> {
+        let state = Arc::clone(&self.supervisor.state);
+        let make = move |folder: &Path| state.make_room(folder, bytes);
+        self.storage().ask_within(IMAGE_LIMIT, folder, make).await
+    }
+
+    /// The blocks that this host holds of disks which are still to come.
+    pub(crate) fn prepared(&self) -> &Prepared {
+        &self.supervisor.state.prepared
     }
 
     /// Whether a disk of this spec may be copied along with its VM, by its path alone.

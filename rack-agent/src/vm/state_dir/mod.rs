@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::{ProcessId, QemuProcess, VmError};
+use crate::disks::prepared::Prepared;
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, kinds};
 use crate::spec::{VmSpec, is_of};
@@ -80,6 +81,8 @@ impl Status {
 pub struct StateDir {
     vms: PathBuf,
     installation: Installation,
+    /// The blocks of disks that are still to come.
+    pub(crate) prepared: Prepared,
     /// Holds the lock.
     _lock: File,
 }
@@ -104,7 +107,7 @@ impl StateDir {
         flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| VmError::InUse { path: path.to_owned() })?;
         let installation = Installation::open(path)?;
-        let state = Self { vms, installation, _lock: lock };
+        let state = Self { vms, installation, prepared: Prepared::open(path), _lock: lock };
         state.put_all_back()?;
         for name in entries(&state.vms)?.iter().filter(|name| name.starts_with(UNFINISHED)) {
             let path = state.vms.join(name);

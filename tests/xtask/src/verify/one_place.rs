@@ -47,6 +47,7 @@ const RULES: &[Rule] = &[
             "rack-agent/src/vm/state_dir/aside.rs",
             "rack-agent/src/vm/state_dir/mod.rs",
             // logs and digest files,
+            "rack-agent/src/disks/prepared/content.rs",
             "rack-agent/src/migration/console/leaving.rs",
             "rack-agent/src/rack/images/mod.rs",
             "rack-agent/src/vm/logs.rs",

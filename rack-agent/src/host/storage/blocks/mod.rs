@@ -17,6 +17,9 @@ use rustix::io::Errno;
 use super::image;
 
 const BLOCK: u64 = PAGE_SIZE as u64;
+/// An image gives at most so many times the bytes that it takes. Forged tables could name the same
+/// clusters for terabytes.
+pub const EXPANSION_MAX: u64 = 256;
 /// In entries of both tables.
 const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 const COMPRESSED: u64 = 1 << 62;
@@ -121,6 +124,11 @@ impl Blocks {
             _ => 0,
         };
         Ok(Self { file, bytes, qcow2 })
+    }
+
+    /// The blocks of the file itself, whatever its format is.
+    pub fn plain(file: File) -> io::Result<Self> {
+        Ok(Self { bytes: file.metadata()?.len(), file, qcow2: None })
     }
 
     pub fn is_readable(&self) -> bool {

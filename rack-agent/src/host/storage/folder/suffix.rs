@@ -14,6 +14,8 @@ pub enum Suffix {
     Blank,
     /// An image or a placeholder that is about to be deleted. Its name also begins with a dot.
     Doomed,
+    /// Blocks that were sent ahead. The name begins with a dot, and has a hash for that of the image.
+    Prepared,
     /// The image of a VM that has left, with the number of its migration.
     Left,
     /// The kept copy of a backup.
@@ -46,6 +48,7 @@ impl Suffix {
             Self::Unfinished => ".rackferry-new",
             Self::Blank => ".rackferry-blank",
             Self::Doomed => ".rackferry-doomed",
+            Self::Prepared => ".rackferry-prepared",
             Self::Left => ".rackferry-left-",
             Self::Backup => ".rackferry-backup",
             Self::Stale => ".rackferry-stale",
@@ -68,7 +71,7 @@ impl Suffix {
         let name = image.file_name().unwrap_or_default().to_string_lossy();
         let hidden = |name: &str| image.with_file_name(format!(".{name}{self}"));
         match self {
-            Self::Unfinished | Self::Blank => hidden(&name),
+            Self::Unfinished | Self::Blank | Self::Prepared => hidden(&name),
             Self::Doomed => hidden(&name[..name.floor_char_boundary(DOOMED_BYTES)]),
             _ => with_suffix(image, self.text()),
         }

@@ -59,7 +59,10 @@ impl Supervisor {
             return Ok(());
         }
         let state = Arc::clone(&self.state);
-        Ok(self.moving_images(name)?.create(images, move |path: &Path| state.room(path)).await?)
+        Ok(self
+            .moving_images(name)?
+            .create(images, move |path: &Path| state.make_room(path, 0))
+            .await?)
     }
 
     /// Notes that the copies are whole. Fails if [`Self::take_over_images`] would.
