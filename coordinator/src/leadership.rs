@@ -250,6 +250,7 @@ impl<'a> Leadership<'a> {
                 for (end, count) in self.leader.fleet_mut().take_ended() {
                     metrics::migrations_ended(end, count);
                 }
+                metrics::unsaved(self.leader.fleet_mut().take_unsaved());
             }
             Gate::Barrier => log.confirm().await?,
             Gate::Open => {}

@@ -77,7 +77,7 @@ pub use planning::{
     policy::Manner,
     prepared::{KeptTargets, PreparedAt},
     restore::{Origin, Restore, RestoreRequest},
-    ruling::Ruling,
+    ruling::{Ruling, Shortfall},
     survey::{Leaving, Survey, Surveying},
 };
 #[cfg(feature = "planted-bugs")]
@@ -94,8 +94,8 @@ pub use records::{
     PairStage, PlannedFigures, PreparationRecord, PreparationRequest, PreparedMove, ProtectPolicy,
     ProtectionRecord, RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains,
     Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage, StayCause, StayingVm, SuspensionRecord,
-    SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY, Verdict, VmRecord, WallClock, Way,
-    Wish, log_version, shorten,
+    SuspensionStage, TokenRecord, Topology, USUAL_PRIORITY, Unsaved, Verdict, VmRecord, WallClock,
+    Way, Wish, log_version, shorten,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal, Risk};

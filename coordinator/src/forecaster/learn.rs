@@ -49,6 +49,9 @@ impl Forecaster {
                 continue;
             };
             let Some(view) = published.evacuation(record.id) else { continue };
+            if view.migrations.iter().any(|one| one.record.result.unsaved.is_some()) {
+                continue;
+            }
             let ended = record.ended.unwrap_or(record.created);
             let stops = view.migrations.iter().map(|one| one.record.result.figures.blackout_ms);
             let measured = Measured {
@@ -71,6 +74,10 @@ impl Forecaster {
     fn learn_migration(&self, view: &MigrationView<'_>) {
         let record = view.record;
         let Stage::Ended { end: End::Moved, at, .. } = &record.stage else { return };
+        // What has saved nothing says nothing about the error of forecasts of savings.
+        if record.result.unsaved.is_some() {
+            return;
+        }
         let forecast = match (record.evacuation, record.batch) {
             (Some(id), _) => self.forecast(id),
             (None, Some(id)) => self.batch_forecast(id),

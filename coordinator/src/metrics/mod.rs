@@ -43,10 +43,11 @@ const LINK_SENT: &str = "rackferry_coordinator_link_sent_bytes_per_second";
 
 const VERDICTS: &str = "rackferry_coordinator_move_verdicts_total";
 const RULES_UNREAD: &str = "rackferry_coordinator_manager_rules_unread_total";
+const UNSAVED: &str = "rackferry_coordinator_manager_unsaved_migrations_total";
 const FORECAST_ERROR: &str = "rackferry_forecast_error_ratio";
 
 /// Every metric.
-const METRICS: [Metric; 24] = [
+const METRICS: [Metric; 25] = [
     Metric::histogram(TURN_SECONDS, "Duration of a leader's turn in seconds, including its commit"),
     Metric::histogram(COMMIT_SECONDS, "Time to commit and apply the changes of a turn, in seconds"),
     Metric::gauge(QUEUE_DEPTH, "Waiting entries by queue"),
@@ -75,6 +76,7 @@ const METRICS: [Metric; 24] = [
     Metric::gauge(LINK_SENT, "Measured traffic of migrations over a link, bytes per second"),
     Metric::counter(VERDICTS, "Moves requested by load balancers, by verdict"),
     Metric::counter(RULES_UNREAD, "Failed reads of the manager's placement rules"),
+    Metric::counter(UNSAVED, "Migrations of the manager between racks that have saved nothing"),
     Metric::histogram(
         FORECAST_ERROR,
         "Measured divided by forecast value of migrations and evacuations",
@@ -166,6 +168,11 @@ fn no_verdicts() {
 /// Placement rules of the manager could not be read.
 pub fn rules_unread(count: u64) {
     ::metrics::counter!(RULES_UNREAD).increment(count);
+}
+
+/// Migrations of the manager have saved nothing.
+pub fn unsaved(count: u64) {
+    ::metrics::counter!(UNSAVED).increment(count);
 }
 
 /// Migrations have ended so, and that is committed.

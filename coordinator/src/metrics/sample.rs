@@ -92,6 +92,7 @@ impl Shown {
         }
         super::no_verdicts();
         super::rules_unread(0);
+        super::unsaved(0);
         for (state, word) in [
             (HostState::Connected, "connected"),
             (HostState::Away, "away"),

@@ -109,6 +109,7 @@ pub async fn of_moves(
 ) -> Result<Found, Status> {
     let AskedOptions { verify, post_copy, .. } = *options;
     let mut found = Found::default();
+    let soft = rules::against_soft_groups(handle, &moves).await?;
     let mut moves = moves.into_iter().peekable();
     while moves.peek().is_some() {
         let some: Vec<Move> = moves.by_ref().take(A_TURN).collect();
@@ -120,7 +121,8 @@ pub async fn of_moves(
             };
             some.iter().filter_map(wish).collect()
         };
-        let checks = all(handle, handle.ask(wishes).await?).await;
+        let mut checks = all(handle, handle.ask(wishes).await?).await;
+        rules::add_soft_groups(&mut checks, &soft);
         let (blocked, free): (Vec<_>, Vec<_>) =
             checks.into_iter().partition(|check| blocked(check).is_some());
         found.blocked.extend(blocked);
@@ -233,11 +235,6 @@ fn protected(candidate: &Candidate) -> VmCheck {
 fn of_manager(wish: &Wish, managed: &ManagedCandidate) -> VmCheck {
     let Wish { candidate, targets, verify, .. } = wish;
     let blocks = |cause: &str, fix: &str| blocker(FindingCode::VmState, cause, fix);
-    let uncarried = |host| {
-        let cause = "no carrier works here: it migrates without dedup, limit or Rackferry's TLS";
-        let fix = "add [carrier] to agent.toml, or see rackferry doctor";
-        managed.uncarried.contains(host).then(|| warning(FindingCode::Network, cause, fix))
-    };
     let mut findings: Vec<_> = managed.obstacle.iter().map(|(why, fix)| blocks(why, fix)).collect();
     findings.extend(verify.then(|| {
         blocks("its manager migrates it, and does not wait for a comparison", "leave out --verify")
@@ -253,10 +250,9 @@ fn of_manager(wish: &Wish, managed: &ManagedCandidate) -> VmCheck {
     };
     let can_move = findings.is_empty()
         && (others().next().is_none() || others().any(|it| closed(it).is_none()));
-    findings.extend(uncarried(&candidate.host));
     let targets = others().map(|it| TargetCheck {
         host: it.0.to_string(),
-        findings: closed(it).or(uncarried(&it.0)).into_iter().collect(),
+        findings: closed(it).into_iter().collect(),
     });
     VmCheck {
         vm: candidate.vm.to_string(),

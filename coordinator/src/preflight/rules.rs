@@ -1,12 +1,16 @@
-//! Findings that name the placement rules of a manager.
+//! Findings that name the placement rules of a manager, and what its migrations will not save.
 
 use std::collections::BTreeMap;
 
 use rackferry_fleet::{
-    Fleet, HostName, Ruling, StayingVm, VmName,
-    placement::{Member, surplus},
+    Fleet, HostName, Move, Ruling, Shortfall, StayingVm, VmName,
+    placement::{Member, SoftGroup, surplus},
 };
-use rackferry_proto::v1::{FindingCode::Policy, VmCheck};
+use rackferry_proto::v1::{
+    Finding,
+    FindingCode::{Network, Policy},
+    VmCheck,
+};
 
 use super::{A_TURN, Wish, blocker, is_blocked, warning};
 use crate::driver::Handle;
@@ -40,14 +44,23 @@ pub(super) fn applied(mut check: VmCheck, ruling: Option<&Ruling>) -> VmCheck {
         let cause = format!("its manager's placement rules are not all known: {why}");
         warning(Policy, &cause, "correct that, or expect vetoes, after which other hosts are tried")
     };
-    let Some(Ruling { rules, nowhere, gaps }) = ruling else {
+    let Some(Ruling { rules, nowhere, gaps, shortfalls }) = ruling else {
         check.findings.push(unknown("the leader has changed"));
         return check;
     };
     check.findings.extend(nowhere.iter().map(|why| blocker(Policy, why, FIX)));
     check.findings.extend((!gaps.is_empty()).then(|| unknown(&gaps.join("; "))));
+    let short_at = |host: Option<&HostName>| -> Vec<Finding> {
+        shortfalls.iter().filter(|it| it.target.as_ref() == host).map(shortfall).collect()
+    };
+    check.findings.extend(short_at(None));
     for target in &mut check.targets {
         let host = HostName::from(target.host.as_str());
+        if target.findings.is_empty() {
+            target.findings = short_at(Some(&host));
+        }
+        let joined = rules.soft.iter().filter(|it| it.is_apart && it.members.contains_key(&host));
+        target.findings.extend(joined.map(|it| soft_warning(&SoftGroup::joins(&it.group))));
         if let Some(why) = rules.against(&host, 0) {
             let cause = format!("its manager would refuse this target: {why}");
             target.findings.push(blocker(Policy, &cause, FIX));
@@ -60,6 +73,34 @@ pub(super) fn applied(mut check: VmCheck, ruling: Option<&Ruling>) -> VmCheck {
     check.can_move &= nowhere.is_none()
         && (check.targets.is_empty() || check.targets.iter().any(|it| !is_blocked(&it.findings)));
     check
+}
+
+fn shortfall(Shortfall { blocks, cause, fix, .. }: &Shortfall) -> Finding {
+    if *blocks { blocker(Network, cause, fix) } else { warning(Network, cause, fix) }
+}
+
+fn soft_warning(cause: &str) -> Finding {
+    warning(Policy, cause, "name other targets if that matters; its manager allows it")
+}
+
+/// The warnings about soft groups that only all moves together show, by VM. Cancel safe.
+pub(super) async fn against_soft_groups(
+    handle: &Handle,
+    moves: &[Move],
+) -> Result<BTreeMap<VmName, String>, tonic::Status> {
+    let moves = moves.to_vec();
+    Ok(handle.ask(move |fleet, _| fleet.against_soft_groups(&moves)).await?)
+}
+
+/// Each of these checks is of one move.
+pub(super) fn add_soft_groups(checks: &mut [VmCheck], found: &BTreeMap<VmName, String>) {
+    for check in checks {
+        let Some(cause) = found.get(&VmName::from(check.vm.as_str())) else { continue };
+        let finding = soft_warning(cause);
+        for target in check.targets.iter_mut().filter(|it| !it.findings.contains(&finding)) {
+            target.findings.push(finding.clone());
+        }
+    }
 }
 
 /// Blocks the members of groups that do not fit if all of these VMs move to `targets`.

@@ -6,7 +6,14 @@
 //! is. That depends neither on the size of the VM nor on that of the site, so one threshold fits
 //! all. Greedy steps by the sum of squares are those of Ganeti's `hbal`.
 
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
 use rackferry_model::{HostName, RackName, VmName};
+
+use crate::placement::Rules;
 
 /// The kinds of loads: memory, processors.
 pub type Load = [f64; 2];
@@ -50,6 +57,10 @@ pub struct LoadedSite {
     pub hosts: Vec<LoadedHost>,
     /// VMs that may move.
     pub vms: Vec<LoadedVm>,
+    /// Where their manager lets them go, as far as that has been read.
+    pub rules: Arc<BTreeMap<VmName, Rules>>,
+    /// How many members of each of the manager's groups the steps so far have brought to each host.
+    placed: BTreeMap<(Arc<str>, usize), u32>,
 }
 
 /// How far to go.
@@ -131,32 +142,49 @@ impl LoadedSite {
 
     /// The move that evens out most.
     fn best(&self, moved: &[bool], core_bytes: u64, min_gain: f64) -> Option<Found> {
-        let sources = self.extremes(true);
-        let targets = self.extremes(false);
-        let vms = self.vms.iter().enumerate();
-        let vms = vms.filter(|(at, vm)| !moved[*at] && sources.contains(&vm.host));
-        let pairs = vms.flat_map(|(at, _)| targets.iter().map(move |&target| (at, target)));
+        let orders = [0, 1].map(|kind| {
+            let mut order: Vec<usize> = (0..self.hosts.len()).collect();
+            order.sort_by(|&a, &b| self.hosts[a].load(kind).total_cmp(&self.hosts[b].load(kind)));
+            order
+        });
+        let targets = |vm: usize| {
+            let open = |order: &[usize]| -> Vec<usize> {
+                order.iter().copied().filter(|&it| self.suits(vm, it)).take(LOOKED_AT).collect()
+            };
+            let least: BTreeSet<usize> = orders.iter().flat_map(|order| open(order)).collect();
+            least.into_iter().map(move |target| (vm, target))
+        };
         let affordable = |&(vm, target): &(usize, usize)| {
             !self.crosses(vm, target) || self.vms[vm].memory_bytes <= core_bytes
         };
-        let found = pairs.filter(affordable).filter_map(|(vm, target)| self.look(vm, target));
-        found.filter(|one| one.gain >= min_gain).max_by(|a, b| a.worth.total_cmp(&b.worth))
+        let best_from = |skipped: usize| {
+            let most = orders.iter().flat_map(|it| it.iter().rev().skip(skipped).take(LOOKED_AT));
+            let sources: Vec<usize> = most.copied().collect();
+            let vms = (0..self.vms.len())
+                .filter(|&at| !moved[at] && sources.contains(&self.vms[at].host));
+            let pairs = vms.flat_map(targets).filter(affordable);
+            let found = pairs.filter_map(|(vm, target)| self.look(vm, target));
+            found.filter(|one| one.gain >= min_gain).max_by(|a, b| a.worth.total_cmp(&b.worth))
+        };
+        // Rules can confine the VMs of the most loaded hosts, while another zone is still uneven.
+        let sources = if self.rules.is_empty() { 1 } else { self.hosts.len() };
+        (0..sources).step_by(LOOKED_AT).find_map(best_from)
     }
 
-    /// The most loaded hosts of each kind, or the least loaded.
-    fn extremes(&self, most: bool) -> Vec<usize> {
-        let mut found = Vec::new();
-        for kind in [0, 1] {
-            let mut order: Vec<usize> = (0..self.hosts.len()).collect();
-            order.sort_by(|&a, &b| self.hosts[a].load(kind).total_cmp(&self.hosts[b].load(kind)));
-            if most {
-                order.reverse();
-            }
-            found.extend(order.into_iter().take(LOOKED_AT));
-        }
-        found.sort_unstable();
-        found.dedup();
-        found
+    /// Whether a VM's manager has nothing against a host. No such move is needed, so a doubt or a
+    /// soft group is enough against it.
+    fn suits(&self, vm: usize, target: usize) -> bool {
+        let vm = &self.vms[vm];
+        let Some(rules) = self.rules.get(&vm.name) else { return true };
+        let placed = |host: usize| {
+            let count = rules.group().and_then(|it| self.placed.get(&(it.clone(), host)));
+            count.copied().unwrap_or(0)
+        };
+        let rank = |host: usize| rules.rank(&self.hosts[host].name, placed(host));
+        let (doubt, soft) = rank(target);
+        doubt == 0
+            && soft <= rank(vm.host).1
+            && rules.against(&self.hosts[target].name, placed(target)).is_none()
     }
 
     fn crosses(&self, vm: usize, target: usize) -> bool {
@@ -197,6 +225,9 @@ impl LoadedSite {
         let free = &mut self.hosts[found.target].free_bytes;
         *free = free.saturating_sub(memory);
         let vm = vm.name.clone();
+        if let Some(group) = self.rules.get(&vm).and_then(Rules::group) {
+            *self.placed.entry((group.clone(), found.target)).or_default() += 1;
+        }
         let target = self.hosts[found.target].name.clone();
         Step { vm, target, gain: found.gain }
     }
@@ -250,6 +281,7 @@ impl LoadedSite {
                     && host.free_bytes >= self.vms[vm].memory_bytes
                     && fits(0)
                     && fits(1)
+                    && self.suits(vm, target)
             };
             // A host of the same rack first.
             let order = |&target: &usize| {
@@ -298,6 +330,7 @@ mod tests {
         LoadedSite {
             hosts: (0..hosts).map(host).collect(),
             vms: vms.iter().enumerate().map(vm).collect(),
+            ..LoadedSite::default()
         }
     }
 
@@ -339,6 +372,33 @@ mod tests {
         let kept = site(4, &vms).empty(1, &["h2".into()], &BOUNDS);
         assert!(kept.iter().all(|step| step.vm.as_str() != "vm2"), "{kept:?}");
         assert_eq!(site(2, &[(0, 50, 1.0), (1, 50, 1.0)]).empty(1, &[], &BOUNDS), []);
+    }
+
+    /// Each VM may go only to the hosts for which `may` holds.
+    fn confined(mut site: LoadedSite, may: impl Fn(usize, usize) -> bool) -> LoadedSite {
+        let rules = |vm: &LoadedVm| {
+            let barred = site.hosts.iter().enumerate().filter(|(at, _)| !may(vm.host, *at));
+            let barred = barred.map(|(_, host)| (host.name.clone(), "its zone".into())).collect();
+            (vm.name.clone(), Rules { barred, ..Rules::default() })
+        };
+        site.rules = Arc::new(site.vms.iter().map(rules).collect());
+        site
+    }
+
+    #[test]
+    fn an_uneven_zone_is_found_between_a_full_and_an_empty_one() {
+        let full = (0..8).map(|host| (host, 90, 0.0));
+        let vms: Vec<_> = full.chain([(8, 25, 0.0), (8, 25, 0.0), (9, 5, 0.0)]).collect();
+        let zone = |host: usize| usize::from(host >= 8) + usize::from(host >= 10);
+        let mut site = confined(site(18, &vms), |from, to| zone(from) == zone(to));
+        assert_eq!(moves(&site.even_out(&BOUNDS)), ["vm9 to h9"]);
+    }
+
+    #[test]
+    fn a_host_is_emptied_only_to_where_its_vms_may_go() {
+        let vms = [(0, 10, 1.0), (1, 30, 1.0), (2, 20, 1.0)];
+        let mut site = confined(site(3, &vms), |_, to| to != 1);
+        assert_eq!(moves(&site.empty(1, &[], &BOUNDS)), ["vm0 to h2"]);
     }
 
     proptest! {

@@ -35,9 +35,9 @@ pub(super) struct Leaving<'a> {
 
 /// What a way costs, the cheapest first. A host that was looked at stays the cheapest while it
 /// takes the VM: free memory changes all the time, and the batch would never start if its targets
-/// did, too. Then come bytes between racks, then hosts with little memory left. A manager's doubt
-/// goes before all that.
-pub(super) type Price = (u64, bool, u64, Reverse<u64>);
+/// did, too. Then come bytes between racks, then hosts with little memory left. The rank by a manager's
+/// rules goes before all that.
+pub(super) type Price = ((u64, i64), bool, u64, Reverse<u64>);
 
 /// What has left a host when a move comes to its turn.
 #[derive(Default)]
@@ -109,8 +109,9 @@ impl<'a> BatchCheck<'a> {
 
     pub(super) fn price(&self, one: &Leaving<'_>, host: usize) -> Price {
         let end = self.ends.get(host);
-        let doubt = one.demand.rules.doubt(end.name);
-        (doubt, !one.passed.contains(&end.name), one.core_bytes[end.rack], Reverse(end.room()))
+        let placed = one.demand.rules.soft.as_ref().and_then(|_| self.placed(one, end));
+        let rank = one.demand.rules.rank(end.name, placed.map_or(0, |(_, count)| count));
+        (rank, !one.passed.contains(&end.name), one.core_bytes[end.rack], Reverse(end.room()))
     }
 
     /// What keeps a VM from a host that others have left by then.

@@ -1,7 +1,10 @@
 //! What callers may ask. Each method only hands a rule the parts that it needs; what it does
 //! is told there.
 
-use std::{collections::BTreeSet, ops::ControlFlow};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+};
 
 use rackferry_model::{
     BatchId, Connection, EvacuationId, Generation, HostName, MigrationId, RackName, VmName,
@@ -23,6 +26,7 @@ use crate::{
         reconcile,
         spec::{self, VmSpecs},
     },
+    placement::Rules,
     planning::{
         candidate::{self, Candidate},
         definitions::{self, DefinitionTask},
@@ -84,7 +88,7 @@ impl Fleet {
     }
 
     pub fn copied_disk_bytes(&self, host: &HostName, vm: &VmName) -> u64 {
-        self.state.listed_vm(host, vm).map_or(0, |listed| listed.copied_disk_bytes)
+        self.state.copied_disk_bytes(host, vm)
     }
 
     pub fn awaits_agents(&self, now: Moment, within_ns: u64) -> bool {
@@ -244,6 +248,19 @@ impl Fleet {
 
     pub fn ruling(&self, vm: &VmName, targets: &[HostName]) -> Ruling {
         ruling::ruling(&self.state, vm, targets)
+    }
+
+    pub fn rules_among(&self, vm: &VmName, hosts: &[HostName]) -> Rules {
+        ruling::rules_among(&self.state, vm, hosts)
+    }
+
+    pub fn against_soft_groups(&self, moves: &[Move]) -> BTreeMap<VmName, String> {
+        ruling::against_soft_groups(&self.state, moves)
+    }
+
+    /// How many migrations of the manager have saved nothing since the last call.
+    pub fn take_unsaved(&mut self) -> u64 {
+        std::mem::take(&mut self.state.manager.savings.uncounted)
     }
 
     pub fn places(&self, names: &[String]) -> Result<Vec<(HostName, Option<Connection>)>, Refusal> {

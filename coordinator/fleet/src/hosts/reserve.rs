@@ -32,7 +32,7 @@ impl Reserve {
 
     /// Names the reserve if it is part of an obstacle.
     pub(crate) fn explain(self, state: &State, obstacle: &Obstacle, host: &HostName) -> String {
-        let why = obstacle.explain(host);
+        let why = state.explain(obstacle, host);
         match (obstacle, self.share_bytes(state, host) >> 20) {
             (Obstacle::Memory { .. }, mib @ 1..) => {
                 format!("{why} beside {mib} MiB for recovery.reserve_hosts")

@@ -14,7 +14,7 @@ use rackferry_model::{
 };
 
 use crate::{
-    placement::{Doubt, Quota, Rules, no_target},
+    placement::{Doubt, Obstacle, Quota, Rules, SoftGroup, no_target},
     records::MigrationRecord,
     state::State,
 };
@@ -73,7 +73,14 @@ pub(crate) fn of<'a>(
                 GroupPolicy::Together if here.is_empty() => {
                     bar = Some(format!("its {} has no member there", group.name).into());
                 }
-                GroupPolicy::Together | GroupPolicy::RatherTogether | GroupPolicy::RatherApart => {}
+                GroupPolicy::Together => {}
+                GroupPolicy::RatherTogether | GroupPolicy::RatherApart => {
+                    let is_apart = group.policy == GroupPolicy::RatherApart;
+                    let new =
+                        || SoftGroup { group: group.name.clone(), is_apart, members: [].into() };
+                    let members = (!here.is_empty()).then(|| (host.clone(), here.len() as u32));
+                    found.soft.get_or_insert_with(new).members.extend(members);
+                }
                 GroupPolicy::PerHost(per_host) => {
                     let passing = there.arriving.iter().chain(&there.leaving);
                     here.extend(passing.filter(|it| *it != name && group.members.contains(*it)));
@@ -131,4 +138,18 @@ pub(crate) fn against_all<'a>(
 ) -> Option<String> {
     let open = hosts.into_iter().filter(|host| !state.manager.closed.contains(*host));
     no_target(open.map(|host| rules.against(host, 0)).collect::<Option<_>>()?)
+}
+
+/// Why a VM stays if its manager has closed all of these hosts.
+pub(crate) fn all_closed<'a>(
+    state: &State,
+    vm: &VmName,
+    hosts: impl IntoIterator<Item = &'a HostName>,
+) -> Option<String> {
+    state.manager.vms().get(vm)?;
+    let why = |host: &HostName| {
+        let is_closed = state.manager.closed.contains(host);
+        is_closed.then(|| Arc::<str>::from(state.explain(&Obstacle::Unfit, host)))
+    };
+    no_target(hosts.into_iter().map(why).collect::<Option<_>>()?)
 }

@@ -7,10 +7,10 @@ use rackferry_model::carrier::{CarriedVm, CarrierPeer, CarrierReport, Carry, cro
 use rackferry_model::control::{Member, Order};
 use rackferry_model::{Action, Connection, End, HostName, MigrationId, Outcome, VmName};
 
-use super::{SECOND_NS, under_way};
+use super::{SECOND_NS, savings, under_way};
 use crate::ownership::{racks, reconcile::end_migration};
 use crate::planning::prune::prune;
-use crate::records::{Delegation, MigrationRecord, Moment, Record, Stage};
+use crate::records::{Delegation, MigrationRecord, Moment, Record, Stage, Unsaved};
 use crate::scheduling::Scheduling;
 use crate::state::{Live, Session, Signal, State, Told};
 
@@ -58,6 +58,10 @@ impl Carriers {
             let has_changed = std::mem::replace(&mut live.session, session) != session;
             (live.progress, live.arrived) = (vm.progress, vm.outcome == Some(Outcome::Moved));
             live.reason = Some(vm.reason.clone()).filter(|why| !why.is_empty());
+            // Older agents say neither, but they find no memory in an encrypted stream.
+            let is_encrypted = vm.is_encrypted || live.arrived && vm.memory_bytes == 0;
+            let unparsed = vm.is_unparsed.then_some(Unsaved::Unparsed);
+            live.unsaved = is_encrypted.then_some(Unsaved::Encrypted).or(unparsed);
             let is_alone = is_alone(state, &record);
             let answered = Some((connection, vm.session, is_alone));
             if self
@@ -271,5 +275,6 @@ fn end(state: &mut State, record: &MigrationRecord, failure: Option<&str>) {
     state.happened(Action::Carried, format!("VM {vm} in {id}"), &detail);
     state.manager.crossings.insert(record.crossing, state.now);
     let end = if failure.is_some() { End::RolledBack } else { End::Moved };
-    end_migration(state, *id, end, failure.unwrap_or_default().to_owned());
+    let reason = failure.map(str::to_owned).or_else(|| savings::conclude(state, record, None));
+    end_migration(state, *id, end, reason.unwrap_or_default());
 }

@@ -6,10 +6,10 @@ use rackferry_model::manager::{
     ManagedHostState, ManagedMigration, ManagedMigrationState as Its, ManagedVmState,
     ManagerAnswer, ManagerCall, ManagerError,
 };
-use rackferry_model::{End, MigrationId, WaitCode};
+use rackferry_model::{Connection, End, MigrationId, WaitCode};
 
 use super::verdict::{SHOWS_WITHIN_NS, Seen, Shown, Verdict};
-use super::{Answer, SECOND_NS, under_way, vetoes};
+use super::{Answer, SECOND_NS, savings, under_way, vetoes};
 use crate::limits::WAIT_LIMIT_NS;
 use crate::ownership::reconcile::end_migration;
 use crate::records::{Before, Delegation, MigrationRecord, Moment, Stage};
@@ -27,6 +27,8 @@ const CANCEL_EVERY_NS: u64 = 15 * SECOND_NS;
 const PROMPT_NS: u64 = 5 * SECOND_NS;
 /// A start call that the manager has confirmed shows in its records within this.
 const LAG_NS: u64 = 20 * SECOND_NS;
+/// A carrier that has just connected, or has a new leader, reports within this.
+const CARRIER_REPORTS_NS: u64 = 10 * SECOND_NS;
 
 #[derive(Debug, Default)]
 struct Followed {
@@ -48,6 +50,10 @@ struct Followed {
     cancelled: Option<Moment>,
     /// What the manager shows of it, and since when.
     shown: Option<(Shown, Moment)>,
+    /// The agents whose carriers worked at both ends when the manager was asked.
+    carriers: Option<[Connection; 2]>,
+    /// Since when a link limit would not hold.
+    over_limit: Option<Moment>,
 }
 
 #[derive(Debug, Default)]
@@ -144,6 +150,9 @@ impl Delegations {
         } else {
             (end, why)
         };
+        if end == End::Moved {
+            why.extend(savings::conclude(state, &record, followed.carriers));
+        }
         if let Some(advice) = advice {
             let plain = Some(why.clone());
             state.store.change_migration(id, |it| it.result.reason_without_advice = plain);
@@ -199,7 +208,8 @@ fn is_ready(state: &State, record: &MigrationRecord) -> bool {
             .get(&record.target)
             .is_some_and(|it| it.state == ManagedHostState::Cordoned && it.failure.is_none());
     let evacuation = record.evacuation.and_then(|id| state.store.evacuation(id));
-    is_idle(state, record) && !is_lifting && !evacuation.is_some_and(|it| it.paused)
+    let is_reached = !state.manager.unreached.contains(&record.source);
+    is_idle(state, record) && is_reached && !is_lifting && !evacuation.is_some_and(|it| it.paused)
 }
 
 /// Between two status calls.
@@ -231,6 +241,24 @@ impl Followed {
         }
     }
 
+    /// A migration that would escape a link limit waits a moment for its carriers, and then ends.
+    fn keeps_limits(&mut self, state: &mut State, record: &MigrationRecord) -> bool {
+        let Some((cause, fix)) = savings::over_limit(state, record, &record.target) else {
+            self.over_limit = None;
+            return true;
+        };
+        if state.now.since(*self.over_limit.get_or_insert(state.now)) < CARRIER_REPORTS_NS {
+            state.show_wait(record.id, Some(wait(&cause)));
+            return false;
+        }
+        if let Some(live) = state.live.get_mut(&record.id) {
+            live.setback = Setback::Lasting;
+        }
+        let end = if record.cancelled { End::Cancelled } else { End::RolledBack };
+        end_migration(state, record.id, end, format!("{cause}: {fix}"));
+        false
+    }
+
     fn call(&mut self, state: &mut State, record: &MigrationRecord) -> Option<ManagerCall> {
         let id = record.id;
         let uuid = record.managed.clone().filter(|_| !self.is_calling)?;
@@ -252,7 +280,9 @@ impl Followed {
             self.silent.get_or_insert(now);
             return None;
         }
-        if record.stage == Stage::Managed(Delegation::Due) && !may_ask(state, record) {
+        if record.stage == Stage::Managed(Delegation::Due)
+            && !(may_ask(state, record) && self.keeps_limits(state, record))
+        {
             self.ready = None;
             return None;
         }
@@ -271,6 +301,7 @@ impl Followed {
             state.store.change_migration(id, |record| {
                 record.stage = Stage::Managed(Delegation::Asked { known, before })
             });
+            self.carriers = savings::carriers(state, record);
             let or_any_of = vetoes::offer(state, record);
             return Some(ManagerCall::Start { uuid, source, target, or_any_of });
         }

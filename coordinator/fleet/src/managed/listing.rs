@@ -151,7 +151,7 @@ impl Lister {
         self.pace.answered(state.now, took, answer.is_err());
         self.tried.clear();
         self.enabled = None;
-        let down = state.manager.down.clone();
+        let (down, unreached) = (state.manager.down.clone(), state.manager.unreached.clone());
         let listed = match answer {
             Ok(ManagerAnswer::Listing(listing)) => {
                 self.take(state, listing);
@@ -162,6 +162,7 @@ impl Lister {
         };
         if state.manager.listed.as_ref().map(Result::is_ok) != Some(listed.is_ok())
             || down != state.manager.down
+            || unreached != state.manager.unreached
         {
             state.republish();
             state.outbox.publish = true;
@@ -200,11 +201,15 @@ impl Lister {
         self.names = pair(hosts.iter().map(|host| &host.name), asked);
         let mut before = std::mem::take(&mut state.manager.hosts);
         state.manager.without_agent.clear();
-        for ManagedHost { name, state: its, arriving, leaving, .. } in hosts {
+        state.manager.unreached.clear();
+        for ManagedHost { name, state: its, is_down, arriving, leaving } in hosts {
             let Some(ours) = self.names.get(&name) else {
                 state.manager.without_agent.push(name);
                 continue;
             };
+            if is_down || its == ManagedHostState::Down {
+                state.manager.unreached.insert(ours.clone());
+            }
             let is_outdated = self.switched.contains(&name) && its != ManagedHostState::Down;
             let its = before.get(ours).filter(|_| is_outdated).map_or(its, |known| known.state);
             let failure = switch(state, ours, its).and_then(|_| before.remove(ours)?.failure);
@@ -218,11 +223,10 @@ impl Lister {
         let is_open = |it: &KnownHost| {
             matches!(it.state, ManagedHostState::Enabled | ManagedHostState::Cordoned)
         };
-        let closed = state
-            .store
-            .hosts()
-            .keys()
-            .filter(|host| !state.manager.hosts.get(*host).is_some_and(is_open));
+        let closed = state.store.hosts().keys().filter(|host| {
+            !state.manager.hosts.get(*host).is_some_and(is_open)
+                || state.manager.unreached.contains(*host)
+        });
         let closed: BTreeSet<HostName> = closed.cloned().collect();
         for host in std::mem::replace(&mut state.manager.closed, closed.clone()).difference(&closed)
         {

@@ -6,18 +6,20 @@
 //! 2. An attempt ends as moved only if the manager has its VM at the target, and the source's agent,
 //!    if it is connected, sees no QEMU of it.
 //! 3. A VM that has left its source and is not well ends as lost, never as moved.
+//! 4. The manager is not asked for a migration that is known to escape a link limit.
 
 mod carriers;
 mod delegation;
 mod listing;
 mod pace;
 mod rules;
+mod savings;
 mod verdict;
 mod vetoes;
 
 use rackferry_model::carrier::CarrierReport;
 use rackferry_model::manager::{ManagerAnswer, ManagerCall, ManagerError};
-use rackferry_model::{HostName, MigrationId, VmName};
+use rackferry_model::{End, HostName, MigrationId, VmName};
 
 use self::{carriers::Carriers, delegation::Delegations, listing::Lister, rules::RuleReader};
 use crate::records::{Delegation, MigrationRecord, Stage, Store, log_version};
@@ -110,6 +112,10 @@ impl Managed {
                 }
                 vetoes::hear(state, id, &task.call, &answer);
                 self.delegations.answered(state, id, &task.call, answer);
+                // The cause may be that the source is down, which the next attempts must know.
+                if has_failed(state, id) {
+                    self.lister.hurry();
+                }
             }
             None if matches!(task.call, ManagerCall::Rules { .. }) => {
                 self.rules.answered(state, answer)
@@ -149,6 +155,11 @@ impl Managed {
             Delegations::end_all(state);
         }
     }
+}
+
+fn has_failed(state: &State, id: MigrationId) -> bool {
+    let stage = state.store.migration(id).map(|it| &it.stage);
+    matches!(stage, Some(Stage::Ended { end: End::RolledBack, .. }))
 }
 
 fn under_way(state: &State) -> impl Iterator<Item = (&MigrationRecord, &Delegation)> {

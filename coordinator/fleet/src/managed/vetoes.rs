@@ -6,19 +6,19 @@
 use rackferry_model::manager::{ManagerAnswer, ManagerCall, ManagerError};
 use rackferry_model::{HostName, MigrationId, RackName};
 
-use super::Answer;
+use super::{Answer, savings};
 use crate::hosts::{capacity, cordoned};
 use crate::records::{Delegation, MigrationRecord, Stage};
 use crate::scheduling::begin;
-use crate::state::{Signal, State};
+use crate::state::{Reading, Signal, State};
 
 /// The manager's names of the hosts among which it may choose; none before a veto.
 pub(super) fn offer(state: &State, record: &MigrationRecord) -> Vec<HostName> {
     let known = &state.manager.rules;
     let demand = capacity::demand(state, &record.vm, record.memory_bytes);
     // Two members whose targets are both open could meet on one host.
-    let is_single = demand.group.is_none()
-        && known.read.get(&record.vm).is_some_and(|it| it.rules.group.is_none());
+    let is_free = |it: &Reading| it.rules.group.as_ref().is_none_or(|it| !it.policy.is_firm());
+    let is_single = demand.group.is_none() && known.read.get(&record.vm).is_some_and(is_free);
     if !is_single || !known.vetoes.contains_key(&record.vm) {
         return Vec::new();
     }
@@ -30,6 +30,7 @@ pub(super) fn offer(state: &State, record: &MigrationRecord) -> Vec<HostName> {
             && !cordoned::is_cordoned(state, host)
             && !emptied.contains_key(*host)
             && room.free_bytes >= demand.memory_bytes
+            && savings::over_limit(state, record, host).is_none()
     };
     let open = choices(state, record).iter().filter(takes);
     open.filter_map(|host| Some(state.manager.hosts.get(host)?.name.clone())).collect()

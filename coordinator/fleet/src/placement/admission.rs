@@ -50,7 +50,7 @@ pub struct Room {
     pub groups: BTreeMap<String, VmName>,
     /// Devices that no VM has, nor one on its way to it.
     pub devices: Devices,
-    /// How many VMs of each group with a quota the plan at hand has placed there.
+    /// How many VMs of each of a manager's groups the plan at hand has placed there.
     pub placed: BTreeMap<Arc<str>, u32>,
 }
 
@@ -119,13 +119,21 @@ impl Room {
         }
     }
 
+    fn mates_placed(&self, demand: &Demand) -> u32 {
+        demand.rules.group().and_then(|group| self.placed.get(group)).copied().unwrap_or(0)
+    }
+
+    /// See [`Rules::rank`].
+    pub(crate) fn rank(&self, demand: &Demand) -> (u64, i64) {
+        demand.rules.rank(&self.host, self.mates_placed(demand))
+    }
+
     /// Whether the host takes a VM beside all that is reserved there.
     pub(crate) fn admit(&self, demand: &Demand) -> Result<(), Obstacle> {
         if demand.avoid.contains(&self.host) {
             return Err(Obstacle::Unfit);
         }
-        let placed = demand.rules.quota.as_ref().and_then(|quota| self.placed.get(&quota.group));
-        if let Some(why) = demand.rules.against(&self.host, placed.copied().unwrap_or(0)) {
+        if let Some(why) = demand.rules.against(&self.host, self.mates_placed(demand)) {
             return Err(Obstacle::Rule(why));
         }
         if let Some(group) = &demand.group
@@ -144,8 +152,8 @@ impl Room {
     pub(crate) fn reserve(&mut self, demand: &Demand) {
         self.free_bytes = self.free_bytes.saturating_sub(demand.memory_bytes);
         take_devices(&mut self.devices, &demand.devices);
-        if let Some(quota) = &demand.rules.quota {
-            *self.placed.entry(quota.group.clone()).or_default() += 1;
+        if let Some(group) = demand.rules.group() {
+            *self.placed.entry(group.clone()).or_default() += 1;
         }
         if let Some(group) = &demand.group {
             self.groups.entry(group.clone()).or_insert_with(|| demand.vm.clone());

@@ -13,7 +13,7 @@ use rackferry_model::{HostName, VmName, counted_as};
 use thiserror::Error;
 
 pub use admission::{Demand, Room, lacking, take_devices};
-pub use rules::{Doubt, Quota, Rules};
+pub use rules::{Doubt, Quota, Rules, SoftGroup};
 pub use surplus::{Member, surplus};
 
 pub(crate) use admission::{Obstacle, add_devices};
@@ -116,14 +116,16 @@ pub trait Placer: Send {
 
 /// The largest VM first, each to the host with the most memory left. If that leaves no place for
 /// one of a group, those of groups first: others can share what is left. VMs that their manager keeps
-/// from hosts go before others, each to one of its least doubted hosts.
+/// from hosts go before others, each to one of the hosts that rank best for it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Spread;
 
 impl Placer for Spread {
     fn place(&self, demands: &[Demand], rooms: &[Room]) -> Result<Vec<HostName>, Unplaceable> {
         let mut order: Vec<&Demand> = demands.iter().collect();
-        let limits = |it: &Demand| it.rules.barred.len() + it.rules.doubted.len();
+        let limits = |it: &Demand| {
+            it.rules.barred.len() + it.rules.doubted.len() + usize::from(it.rules.soft.is_some())
+        };
         order.sort_by_key(|demand| (Reverse((limits(demand), demand.memory_bytes)), &demand.vm));
         let packed = pack(demands, rooms, &order).or_else(|refused| {
             order.sort_by_key(|it| {
@@ -151,9 +153,9 @@ fn pack<'a>(
     for demand in order {
         let with_memory = roomiest.range((demand.memory_bytes, Reverse(usize::MAX))..).rev();
         let mut fitting = with_memory.filter(|(_, Reverse(n))| left[*n].admit(demand).is_ok());
-        let best = match demand.rules.doubted.is_empty() {
-            true => fitting.next(),
-            false => fitting.min_by_key(|(_, Reverse(n))| demand.rules.doubt(&left[*n].host)),
+        let best = match demand.rules.ranks() {
+            false => fitting.next(),
+            true => fitting.min_by_key(|(_, Reverse(n))| left[*n].rank(demand)),
         };
         let Some(&found) = best else {
             return Err(refuse(demands, rooms, demand, &left));

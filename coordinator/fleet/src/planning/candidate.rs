@@ -1,6 +1,6 @@
 //! Preview of movable VMs and possible targets; changes nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rackferry_model::{Connection, HostName, VmName, control::VmReport};
 
@@ -17,7 +17,6 @@ use crate::{
     refusal::Refusal,
     state::State,
     view::advice,
-    view::managed::closure,
 };
 
 /// A VM that a client asks about.
@@ -60,34 +59,25 @@ pub struct ManagedCandidate {
     pub obstacle: Option<(String, String)>,
     /// Hosts that its manager has not enabled, with the reason.
     pub closed: BTreeMap<HostName, &'static str>,
-    /// Hosts whose carrier is missing or idle.
-    pub uncarried: BTreeSet<HostName>,
 }
 
 fn managed(state: &State, name: &VmName) -> Option<ManagedCandidate> {
     let vm = state.manager.vms().get(name)?;
     let advice = || state.manager.silence().unwrap_or(&vm.advice).to_owned();
-    let down = state.manager.down.get(&vm.host).map(|_| {
+    let down = state.manager.unreached.get(&vm.host).map(|_| {
         (
             "its manager reports its host as down".to_owned(),
             "start the manager's service there".to_owned(),
         )
     });
-    let idle = state
-        .reports
-        .agents
-        .iter()
-        .map(|(host, _)| host)
-        .filter(|host| state.lacks_carrier(host, &vm.host));
     Some(ManagedCandidate {
         obstacle: state.manager.obstacle(vm).map(|why| (why.to_owned(), advice())).or(down),
         closed: state
             .manager
             .closed
             .iter()
-            .filter_map(|host| Some((host.clone(), closure(state, host)?)))
+            .filter_map(|host| Some((host.clone(), state.closure(host)?)))
             .collect(),
-        uncarried: idle.cloned().collect(),
     })
 }
 

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     hosts::{capacity, claims, cordoned, places},
     ownership::reconcile,
-    placement::{Placer, Spread},
+    placement::{Obstacle, Placer, Spread},
     protection::moves,
     records::{
         DefinitionMove, Delegation, EvacuationRecord, MigrationRecord, OwnerState, Record, Stage,
@@ -463,7 +463,7 @@ pub(super) fn plan_move(state: &State, name: &VmName, target: &HostName) -> Resu
     if state.store.is_managed(name) && state.manager.closed.contains(target) {
         return Err(Refusal::NotMovable(vec![(
             name.clone(),
-            format!("its manager has not enabled {target}"),
+            state.explain(&Obstacle::Unfit, target),
         )]));
     }
     let waiting = held_by_job(state, name);

@@ -7,7 +7,7 @@ use rackferry_model::{HostName, RackName, VmName};
 use super::{
     evacuate::{EvacuationRequest, Move},
     movable::{Immovable, movable},
-    policy,
+    policy, ruling,
     selection::why_unwanted,
     survey::{self, Leaving},
     yielding,
@@ -129,14 +129,16 @@ pub(super) fn sort_out(
         }
         let targets = || rooms.iter().map(|room| &room.host);
         let demand = capacity::demand_among(state, &vm.name, vm.memory_bytes, targets());
-        let (verdict, cause) =
-            match (movable(state, &vm.name), rules::against_all(state, &demand.rules, targets())) {
-                (Ok(None), Some(why)) => {
-                    let refusal = Refusal::NotMovable(vec![(vm.name.clone(), why)]);
-                    (Err(refusal), Some(StayCause::NoTarget))
-                }
-                (verdict, _) => (verdict, None),
-            };
+        let nowhere = rules::against_all(state, &demand.rules, targets())
+            .or_else(|| rules::all_closed(state, &vm.name, targets()))
+            .or_else(|| ruling::over_limits(state, vm, targets(), &options.link_limits));
+        let (verdict, cause) = match (movable(state, &vm.name), nowhere) {
+            (Ok(None), Some(why)) => {
+                let refusal = Refusal::NotMovable(vec![(vm.name.clone(), why)]);
+                (Err(refusal), Some(StayCause::NoTarget))
+            }
+            (verdict, _) => (verdict, None),
+        };
         match verdict {
             Ok(None) => {
                 let leaving = Leaving {

@@ -176,8 +176,9 @@ fn not_admitted(state: &State, mut room: Room, steps: &[&Move]) -> Vec<Differenc
         let vm = demand.vm;
         let host = step.target.clone();
         Some(match obstacle? {
-            Obstacle::Unfit => Difference::NoTarget(host),
-            rule @ Obstacle::Rule(_) => Difference::Stuck(vm, rule.explain(&host)),
+            why @ (Obstacle::Unfit | Obstacle::Rule(_)) => {
+                Difference::Stuck(vm, state.explain(&why, &host))
+            }
             Obstacle::KeptApart { group, mate } => {
                 Difference::Together { vm, host, other: mate, group }
             }

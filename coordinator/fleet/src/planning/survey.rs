@@ -255,7 +255,7 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
 
 /// Bytes of disks that go along with a VM, as its agent last said.
 pub(super) fn disk_bytes(state: &State, vm: &VmRecord) -> u64 {
-    state.listed_vm(&vm.owner, &vm.name).map_or(0, |listed| listed.copied_disk_bytes)
+    state.copied_disk_bytes(&vm.owner, &vm.name)
 }
 
 /// What a batch of moves has to forecast: its VMs, and every host that it names.
@@ -321,6 +321,7 @@ fn survey_of<'a>(
 /// Adds what is prepared, the cores of hosts, and compression that is certain whichever targets are
 /// chosen.
 fn completed(state: &State, mut survey: Survey, mut always: bool) -> Survey {
+    survey.forgo_savings(state);
     survey.prepared = prepared::prepared_of(state, &survey.leaving);
     if let Some(known) = state.store.inventory() {
         let sources = survey.leaving.iter().map(|one| &one.source);

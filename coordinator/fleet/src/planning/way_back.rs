@@ -235,7 +235,7 @@ fn way(
         Obstacle::KeptApart { group, mate } => {
             format!("{home} has {mate} of its anti-affinity group {group}, or gets it back")
         }
-        obstacle => obstacle.explain(home),
+        obstacle => state.explain(&obstacle, home),
     })?;
     room.reserve(&demand);
     let (source, target) = (vm.owner.clone(), home.clone());

@@ -25,3 +25,62 @@ pub struct Before {
     /// The source's agent saw its QEMU, so the target's can.
     pub had_qemu: bool,
 }
+
+/// Why nothing is saved of a manager's migration between racks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Unsaved {
+    NoCarrier,
+    /// An agent or the leader has changed meanwhile, so a carrier may have missed the migration.
+    Unreported,
+    /// The carriers of both hosts worked, and the migration went another way.
+    Bypassed,
+    Encrypted,
+    Unparsed,
+}
+
+impl Unsaved {
+    /// Whether the cause lies in the manager's settings, and so holds for its next migration, too.
+    pub(crate) const fn lasts(self) -> bool {
+        matches!(self, Self::Bypassed | Self::Encrypted | Self::Unparsed)
+    }
+
+    /// A carrier keeps to link limits even if it cannot read a stream.
+    pub(crate) const fn escapes_limits(self) -> bool {
+        !matches!(self, Self::Encrypted | Self::Unparsed)
+    }
+
+    pub(crate) const fn cause(self) -> &'static str {
+        match self {
+            Self::NoCarrier => "a carrier is missing or idle",
+            Self::Unreported => "no carrier has reported the stream",
+            Self::Bypassed => "the stream bypasses the carriers",
+            Self::Encrypted => "QEMU encrypts the stream with its own TLS",
+            Self::Unparsed => "the carrier cannot read the stream",
+        }
+    }
+
+    /// Only a migration can show that the manager's settings have changed.
+    pub(crate) fn fix_and_proof(self) -> String {
+        let proof = "; then have the manager itself migrate a VM from that source to another rack";
+        format!("{}{}", self.fix(), if self.lasts() { proof } else { "" })
+    }
+
+    pub(crate) const fn fix(self) -> &'static str {
+        match self {
+            Self::NoCarrier => "add [carrier] to agent.toml, or see rackferry doctor",
+            Self::Unreported => "keep agents and coordinators running during migrations",
+            Self::Bypassed => {
+                "turn off tunnelled migration (Nova: live_migration_tunnelled), and let \
+                 carrier.ports and carrier.addresses cover the manager's migrations"
+            }
+            Self::Encrypted => {
+                "set carrier.undiverted = \"reject\", so that the agents encrypt all migrations, \
+                 then turn off QEMU's TLS (Nova: live_migration_with_native_tls)"
+            }
+            Self::Unparsed => {
+                "turn off QEMU's compression in the manager; the log of the source's agent has \
+                 the details"
+            }
+        }
+    }
+}

@@ -6,7 +6,10 @@ use rackferry_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{delegation::Delegation, name::Moment};
+use super::{
+    delegation::{Delegation, Unsaved},
+    name::Moment,
+};
 
 /// One attempt to move a VM.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -147,6 +150,9 @@ pub struct MigrationResult {
     /// Set if the reason of its end has a manager's advice, which is outdated once the VM is well.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason_without_advice: Option<String>,
+    /// Set if a manager has moved the VM to another rack, and nothing was saved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsaved: Option<Unsaved>,
 }
 
 /// What is known of the memory of a VM that has run on its target, if post-copy was allowed.

@@ -29,7 +29,7 @@ pub use batch::{
     Aside, BatchMove, BatchRecord, BatchRequest, Checked, Rejected, Verdict, Way, Wish,
 };
 pub use definition::{DefinitionMove, DefinitionStage, Digests};
-pub use delegation::{Before, Delegation};
+pub use delegation::{Before, Delegation, Unsaved};
 pub use evacuation::{EvacuationRecord, JobStage, PlannedFigures};
 pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
 pub use host::{CordonNote, HostRecord};

@@ -20,7 +20,7 @@ pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<()
     let source = &migration.source;
     let vm = state.manager.vms().get(&migration.vm);
     let busy = vm.filter(|vm| vm.state == ManagedVmState::Busy).map(|_| "it is working on the VM");
-    let down = state.manager.down.get(source).map(|_| "it reports the source as down");
+    let down = state.manager.unreached.get(source).map(|_| "it reports the source as down");
     let is_unread =
         state.limits.manager_has_rules && !state.manager.rules.read.contains_key(&migration.vm);
     let unread = is_unread.then_some("its placement rules are being read");
@@ -45,18 +45,19 @@ pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<()
     harm::caution(state, migration).map_or(Ok(()), |wait| Err((wait, Blocker::SlowStart)))
 }
 
-/// Another target of its evacuation that has room, and that the manager is less likely to veto.
+/// Another target of its evacuation that has room, and that the manager is less likely to veto, or
+/// that has fewer members of a group that is to stay apart.
 pub(super) fn less_doubted(
     state: &State,
     migration: &MigrationRecord,
     target: &HostName,
 ) -> Option<(EvacuationId, HostName)> {
     let MigrationRecord { vm, memory_bytes, .. } = migration;
-    let doubt = |host: &HostName| rules::at(state, vm, host).doubt(host);
-    let its = Some(doubt(target)).filter(|its| *its > 0)?;
+    let rank = |host: &HostName| rules::at(state, vm, host).rank(host, 0);
+    let its = Some(rank(target)).filter(|its| *its > (0, 0))?;
     let evacuation = state.store.evacuation(migration.placed_by()?)?;
     let best = capacity::place_one(state, vm, *memory_bytes, &evacuation.target_hosts)?;
-    (doubt(&best) < its).then_some((evacuation.id, best))
+    (rank(&best) < its).then_some((evacuation.id, best))
 }
 
 /// Why the manager is not to be asked any more.

@@ -2,7 +2,7 @@
 
 use rackferry_model::{HostName, WaitCode, control::Progress};
 
-use crate::records::Moment;
+use crate::records::{Moment, Unsaved};
 
 /// What is known of an unfinished migration and observed again after a restart.
 #[derive(Debug, Default)]
@@ -28,6 +28,8 @@ pub(crate) struct Live {
     pub(crate) setback: Setback,
     /// Its manager was asked without a target.
     pub(crate) manager_chooses: bool,
+    /// Its carrier cannot read the stream.
+    pub(crate) unsaved: Option<Unsaved>,
     /// Its manager has the VM on another host, where it is not known to be well.
     pub(crate) is_suspect: bool,
     /// A list has shown that the source's session is over, before its last message has come.

@@ -8,8 +8,9 @@ use rackferry_model::{
     manager::{ManagedHostState, ManagedVm, ManagedVmState},
 };
 
-use super::{Signal, State, Trust, Work, rules::KnownRules};
-use crate::records::{EvacuationRecord, MigrationRecord, Moment, Stage, VmRecord};
+use super::{Signal, State, Trust, Work, rules::KnownRules, savings::Savings};
+use crate::placement::Obstacle;
+use crate::records::{EvacuationRecord, MigrationRecord, Moment, Stage, Store, VmRecord};
 
 #[derive(Debug, Default)]
 pub(crate) struct Manager {
@@ -21,7 +22,9 @@ pub(crate) struct Manager {
     pub(crate) hosts: BTreeMap<HostName, KnownHost>,
     /// Hosts with agents that take none of its VMs.
     pub(crate) closed: BTreeSet<HostName>,
-    /// Those of them that it does not reach. Its lists may lack their VMs.
+    /// Those of them that it does not reach, so that no VM can leave them either.
+    pub(crate) unreached: BTreeSet<HostName>,
+    /// Those of these whose VMs its lists may lack.
     pub(crate) down: BTreeSet<HostName>,
     /// Its hosts that no agent has the name of.
     pub(crate) without_agent: Vec<HostName>,
@@ -29,6 +32,7 @@ pub(crate) struct Manager {
     pub(crate) crossings: BTreeMap<Crossing, Moment>,
     pub(crate) trust: BTreeMap<Work, Trust>,
     pub(crate) rules: KnownRules,
+    pub(crate) savings: Savings,
     /// With the names of their hosts' agents.
     vms: BTreeMap<VmName, ManagedVm>,
     names: BTreeMap<String, VmName>,
@@ -58,6 +62,10 @@ pub(crate) enum Harm {
 }
 
 impl Manager {
+    pub(crate) fn new(store: &Store) -> Self {
+        Self { savings: Savings::new(store), ..Self::default() }
+    }
+
     /// Why nothing is known of its VMs now.
     pub(crate) fn silence(&self) -> Option<&str> {
         match &self.listed {
@@ -116,9 +124,39 @@ impl State {
     /// `host` cannot carry its end of a migration from `source`.
     pub(crate) fn lacks_carrier(&self, host: &HostName, source: &HostName) -> bool {
         let carrier = self.reports.agents.get(host).and_then(|it| it.carrier.as_ref());
-        carrier.is_none_or(|it| {
+        let is_idle = carrier.is_none_or(|it| {
             if host == source { !it.trouble.is_empty() } else { it.addresses.is_empty() }
-        })
+        });
+        is_idle || self.mixes_dedup_domains(host)
+    }
+
+    /// Why a host takes none of the manager's VMs, apart from a cordon.
+    pub(crate) fn closure(&self, host: &HostName) -> Option<&'static str> {
+        match self.manager.hosts.get(host).map(|it| it.state) {
+            _ if self.limits.manager_per_host == 0 => None,
+            _ if self.manager.silence().is_some() => Some("the manager does not answer"),
+            _ if self.manager.unreached.contains(host) => Some("the manager reports it as down"),
+            Some(ManagedHostState::Disabled) => Some("it is disabled in the manager"),
+            Some(_) => None,
+            None => Some("the manager does not list it"),
+        }
+    }
+
+    /// An obstacle for people, with the reason if it is that the manager has closed the host.
+    pub(crate) fn explain(&self, obstacle: &Obstacle, host: &HostName) -> String {
+        match self.closure(host).filter(|_| *obstacle == Obstacle::Unfit) {
+            Some(why) => format!("{host} takes no VMs: {why}"),
+            None => obstacle.explain(host),
+        }
+    }
+
+    /// What the disks take that go along with a VM, as its host's agent last said.
+    pub(crate) fn copied_disk_bytes(&self, host: &HostName, vm: &VmName) -> u64 {
+        let of_manager = || {
+            let carrier = self.reports.agents.get(host)?.carrier.as_ref()?;
+            carrier.disk_bytes.get(&self.manager.vms.get(vm)?.uuid).copied()
+        };
+        self.listed_vm(host, vm).map(|it| it.copied_disk_bytes).or_else(of_manager).unwrap_or(0)
     }
 
     pub(crate) fn carrier_warning(&self, evacuation: &EvacuationRecord) -> Option<String> {

@@ -10,6 +10,7 @@ mod manager;
 mod prepared;
 mod reports;
 mod rules;
+mod savings;
 mod signal;
 mod trust;
 mod unpublished;
@@ -64,6 +65,7 @@ impl State {
             limits,
             live: unfinished.map(|migration| (migration.id, Live::default())).collect(),
             reports: Reports::new(&store, now),
+            manager: Manager::new(&store),
             store,
             log_version: log_version::LATEST,
             now,

@@ -1,10 +1,11 @@
 //! Problems of the site's manager, and of carriers.
 
 use rackferry_model::carrier::CARRIER_ADDRESSES;
-use rackferry_model::manager::{ManagedHostState, ManagedVm, ManagedVmState};
+use rackferry_model::manager::{ManagedVm, ManagedVmState};
 use rackferry_model::{Condition, HostName, ProblemCode, VmName};
 
 use super::problems::{Problem, about};
+use crate::records::Unsaved;
 use crate::state::{Harm, State};
 
 pub(super) const CHECK_MANAGER: &str =
@@ -23,16 +24,19 @@ pub(super) fn condition(state: &State, vm: &VmName) -> Option<Condition> {
     })
 }
 
-/// Why a host takes none of the manager's VMs, apart from a cordon.
-pub(crate) fn closure(state: &State, host: &HostName) -> Option<&'static str> {
-    match state.manager.hosts.get(host).map(|it| it.state) {
-        _ if state.limits.manager_per_host == 0 => None,
-        _ if state.manager.silence().is_some() => Some("the manager does not answer"),
-        Some(ManagedHostState::Enabled | ManagedHostState::Cordoned) => None,
-        Some(ManagedHostState::Disabled) => Some("it is disabled in the manager"),
-        Some(ManagedHostState::Down) => Some("the manager reports it as down"),
-        None => Some("the manager does not list it"),
-    }
+/// A site without any carrier has chosen to use only a driver, so that is no problem.
+fn saving_problems(state: &State) -> Vec<Problem> {
+    let problem = |(host, why): (&HostName, Unsaved)| {
+        let cause = format!("nothing is saved of its manager's migrations: {}", why.cause());
+        about(ProblemCode::Carrier, host, cause, why.fix_and_proof())
+    };
+    let agents = || state.reports.agents.iter();
+    let has_carriers = agents().any(|(_, agent)| agent.carrier.is_some());
+    let bare = agents()
+        .filter(|(host, it)| it.carrier.is_none() && state.manager.hosts.contains_key(*host))
+        .filter(|_| has_carriers)
+        .map(|(host, _)| (host, Unsaved::NoCarrier));
+    bare.chain(state.unsaving_hosts()).map(problem).collect()
 }
 
 fn carrier_problems(state: &State) -> Vec<Problem> {
@@ -63,6 +67,7 @@ fn carrier_problems(state: &State) -> Vec<Problem> {
 
 pub(super) fn problems(state: &State) -> Vec<Problem> {
     let mut found = carrier_problems(state);
+    found.extend(saving_problems(state));
     let problem = |host, cause, fix: &str| about(ProblemCode::Manager, host, cause, fix.to_owned());
     let nowhere = HostName::new("");
     if let Some(why) = state.manager_silence() {
@@ -71,9 +76,15 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
         return found;
     }
     for host in &state.manager.without_agent {
-        let fix = "install an agent there, and set its host to this name";
+        let fix = "install an agent there, and set its host to this name; if it is to have none, \
+                   add it to manager.hosts_without_agent";
         let cause = "the manager has this host, and no agent has its name".to_owned();
         found.push(problem(host, cause, fix));
+    }
+    // A host that was emptied may be switched off.
+    for host in state.manager.unreached.iter().filter(|it| state.managed_on(it).next().is_some()) {
+        let cause = "the manager reports it as down, so its VMs cannot migrate".to_owned();
+        found.push(problem(host, cause, "start the manager's service there"));
     }
     for (host, why) in
         state.manager.hosts.iter().filter_map(|(host, it)| Some((host, it.failure.as_ref()?)))

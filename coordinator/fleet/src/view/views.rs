@@ -231,7 +231,7 @@ pub(crate) fn host(state: &State, name: &HostName) -> Option<HostView> {
     let strangers = agent.and_then(|agent| agent.strangers.as_ref());
     Some(HostView {
         left_image_bytes: strangers.map_or(0, |all| all.left_images.bytes),
-        manager_note: super::managed::closure(state, &record.name),
+        manager_note: state.closure(&record.name),
         name: record.name.clone(),
         rack: record.rack.clone(),
         id: record.id,

@@ -7,12 +7,12 @@ use rackferry_model::manager::{ManagedMigrationState as Its, ManagedVmState as V
 use super::{Cloud, WORKS};
 use crate::common::{SECOND, progress};
 
-fn carrier(addresses: &[&str], vms: Vec<CarriedVm>) -> Said {
+pub(super) fn carrier(addresses: &[&str], vms: Vec<CarriedVm>) -> Said {
     let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
     Said::Carrier(CarrierReport { addresses, vms, ..CarrierReport::default() })
 }
 
-fn carried(migration: Option<u64>, outcome: Option<Outcome>) -> CarriedVm {
+pub(super) fn carried(migration: Option<u64>, outcome: Option<Outcome>) -> CarriedVm {
     let (name, uuid, target, reason) = ("v0".into(), "u0".into(), "b1".into(), String::new());
     CarriedVm {
         session: 7,

@@ -100,7 +100,7 @@ fn a_host_that_others_have_disabled_stays_so_and_gets_no_vm() {
         );
     }
     let refusal = cloud.desk.migrate("v0", "b1").unwrap_err().to_string();
-    assert!(refusal.contains("its manager has not enabled b1"), "{refusal}");
+    assert!(refusal.contains("b1 takes no VMs: it is disabled"), "{refusal}");
 }
 
 #[test]
@@ -185,4 +185,31 @@ fn a_cordon_needs_no_list_of_vms() {
         cloud.pass(2);
         assert_eq!(cloud.hosts[0].state, ManagedHostState::Cordoned);
     }
+}
+
+#[test]
+fn migrations_wait_while_their_cordoned_source_is_down() {
+    let mut cloud = Cloud::new(2, WORKS);
+    let id = cloud.evacuate(0);
+    cloud.desk.pause(id, true).unwrap();
+    cloud.pass(5);
+    cloud.hosts[0].is_down = true;
+    cloud.pass(11);
+    cloud.desk.pause(id, false).unwrap();
+    cloud.pass(60);
+    assert_eq!((cloud.hosts[0].state, cloud.starts), (ManagedHostState::Cordoned, 0));
+    let problems = cloud.desk.fleet.problems("");
+    assert_eq!(problems.iter().filter(|it| it.cause.contains("as down")).count(), 1);
+    cloud.hosts[0].is_down = false;
+    cloud.pass(120);
+    assert_eq!(cloud.starts, 2);
+}
+
+#[test]
+fn an_evacuation_to_a_host_that_the_manager_has_disabled_names_that() {
+    let mut cloud = Cloud::new(1, WORKS);
+    cloud.hosts[1].state = ManagedHostState::Disabled;
+    cloud.pass(11);
+    let refusal = cloud.desk.try_evacuate(&crate::common::request("a", "b1")).unwrap_err();
+    assert!(refusal.to_string().contains("b1 takes no VMs: it is disabled"), "{refusal}");
 }

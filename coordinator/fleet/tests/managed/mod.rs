@@ -6,6 +6,7 @@ mod dedup_domains;
 mod harm;
 mod hosts;
 mod rules;
+mod savings;
 
 use std::collections::BTreeMap;
 

@@ -200,3 +200,36 @@ fn an_idle_site_reads_no_rules() {
     };
     cloud.pass(1000);
 }
+
+#[test]
+fn soft_groups_rank_hosts_and_keep_no_vm_from_moving() {
+    use GroupPolicy::{RatherApart, RatherTogether};
+    for (policy, vms, hosts, warnings) in [
+        (RatherApart, 3, "b1 b2 b3", 0),
+        (RatherApart, 4, "b1 b2 b2 b3", 1),
+        (RatherTogether, 3, "b2 b2 b2", 0),
+    ] {
+        let mut cloud = cloud(vms);
+        // Its host stays as roomy as the others.
+        (cloud.vms[1].host, cloud.vms[1].memory_bytes) = ("b2".into(), 0);
+        cloud.group(policy);
+        cloud.read();
+        let plan = cloud.desk.fleet.plan_evacuation(&request("a", "b")).unwrap();
+        assert_eq!(cloud.desk.fleet.against_soft_groups(&plan.moves).len(), warnings);
+        assert_eq!(cloud.emptied().0, hosts);
+    }
+}
+
+#[test]
+fn a_planner_gets_a_soft_group_as_a_quota_or_as_fixed_hosts() {
+    for (vms, avoided, has_quota) in [(3, 0, true), (4, 2, false)] {
+        let mut cloud = cloud(vms);
+        cloud.group(GroupPolicy::RatherApart);
+        cloud.read();
+        let mut survey = cloud.desk.fleet.new_survey(&request("a", "b")).unwrap().unwrap();
+        survey.settle_doubts();
+        for demand in survey.leaving.iter().map(|one| &one.demand) {
+            assert_eq!((demand.avoid.len(), demand.rules.quota.is_some()), (avoided, has_quota));
+        }
+    }
+}

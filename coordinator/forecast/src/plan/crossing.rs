@@ -23,6 +23,7 @@ pub fn core_bytes(
     let together = survey.together() as f64;
     let vms = survey.leaving.iter().zip(&problem.vms);
     let all = vms.zip(lacking(&problem)).filter_map(|((one, vm), racks)| {
+        let racks = racks.filter(|_| one.manner.options.dedup == Dedup::Rack);
         let memory_bytes = vm.demand.memory_bytes;
         let cpus = contents.cpus(&one.source);
         let packing = cpus.map_or(PACKING_RATE, |cpus| packing_rate(survey, &cpus));

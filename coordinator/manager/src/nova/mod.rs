@@ -123,6 +123,13 @@ impl Nova {
         }
     }
 
+    /// Whether the service on a server's host is down. The next list then shows that, too.
+    fn is_down(&self, server: &Server) -> Result<bool> {
+        self.outdated.lock().services = true;
+        let Some(host) = server.host.as_deref() else { return Ok(false) };
+        Ok(self.services(Some(host))?.iter().any(|it| it.host == host && !it.is_up()))
+    }
+
     /// The reason is in no field of the migration, but in an event of the request.
     fn failure(&self, uuid: &str) -> Result<String> {
         let path = format!("/servers/{uuid}/os-instance-actions");
@@ -234,6 +241,11 @@ impl Manager for Nova {
             last.reason = self
                 .failure(uuid)
                 .unwrap_or_else(|error| format!("its reason is not known: {}", error.text()));
+            // Nova's conductor gives this reason for the source as for the target.
+            if last.reason.contains("ComputeServiceUnavailable") && self.is_down(&server)? {
+                last.state = ManagedMigrationState::Failed;
+                last.reason = format!("Nova reports the source as down; {}", last.reason);
+            }
         }
         Ok(VmStatus { vm: server.vm(), migrations })
     }

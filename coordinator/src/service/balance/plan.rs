@@ -1,10 +1,13 @@
 //! Balancing plans: computed beside the driver from a snapshot, and judged like any batch.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use rackferry_fleet::{
-    BatchRequest, Bounds, Fleet, HostName, LoadedHost, LoadedSite, Revision, SiteRequest, Step,
-    Wish,
+    BatchRequest, Bounds, Fleet, HostName, LoadedHost, LoadedSite, LoadedVm, Revision, SiteRequest,
+    Step, VmName, Wish, placement::Rules,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -18,11 +21,17 @@ use tonic::Status;
 use super::Batches;
 use crate::{
     convert::{self, Goal},
-    service::{answer, planned_anew},
+    service::{answer, planned_anew, rules_read},
 };
 
 /// How often it is planned anew without VMs that were rejected.
 const PLANS: usize = 4;
+/// How often a plan is made anew because the manager's rules for more of its VMs were read.
+const READINGS: usize = 8;
+/// VMs times hosts to which one turn of the driver applies a manager's rules.
+const PAIRS: usize = 50_000;
+
+type KnownRules = Arc<BTreeMap<VmName, Rules>>;
 
 /// What a plan does to the site.
 struct Planned {
@@ -48,8 +57,9 @@ impl Batches {
         let mut rejected = BTreeMap::new();
         // A part of a plan whose other moves were rejected.
         let mut part: Option<Planned> = None;
+        let mut rules = KnownRules::default();
         for _ in 0..PLANS {
-            let planned = self.plan(&request, &goal).await?;
+            let planned = self.plan_by_rules(&request, &goal, &mut rules).await?;
             if planned.steps.is_empty() {
                 break;
             }
@@ -107,14 +117,69 @@ impl Batches {
         Ok((batch, refused))
     }
 
+    /// The rules of a whole cloud take too long to read, so those are read that a plan turns out
+    /// to need.
+    async fn plan_by_rules(
+        &self,
+        request: &SiteRequest,
+        goal: &Goal,
+        rules: &mut KnownRules,
+    ) -> Result<Planned, Status> {
+        let mut planned = self.plan(request, goal, rules.clone()).await?;
+        if !self.handle.ask(|fleet, _| fleet.manager_has_rules()).await? {
+            return Ok(planned);
+        }
+        for _ in 0..READINGS {
+            let LoadedSite { hosts, vms, .. } = &planned.before;
+            let is_unread = |vm: &&LoadedVm| !rules.contains_key(&vm.name);
+            let moves = |vm: &&LoadedVm| planned.steps.iter().any(|step| step.vm == vm.name);
+            let sources: BTreeSet<_> =
+                vms.iter().filter(is_unread).filter(moves).map(|vm| vm.host).collect();
+            let unread = vms.iter().filter(|vm| sources.contains(&vm.host));
+            let unread: Vec<VmName> = unread.map(|vm| vm.name.clone()).collect();
+            if unread.is_empty() {
+                break;
+            }
+            let hosts: Vec<HostName> = hosts.iter().map(|host| host.name.clone()).collect();
+            let found = self.read_rules(unread, hosts).await?;
+            Arc::make_mut(rules).extend(found);
+            planned = self.plan(request, goal, rules.clone()).await?;
+        }
+        Ok(planned)
+    }
+
+    async fn read_rules(
+        &self,
+        vms: Vec<VmName>,
+        hosts: Vec<HostName>,
+    ) -> Result<Vec<(VmName, Rules)>, Status> {
+        let wanted = vms.clone();
+        rules_read(&self.handle, |_| Some(wanted)).await?;
+        let mut found = Vec::new();
+        for some in vms.chunks((PAIRS / hosts.len().max(1)).max(1)) {
+            let (some, hosts) = (some.to_vec(), hosts.clone());
+            let apply = move |fleet: &Fleet, _| -> Vec<(VmName, Rules)> {
+                some.iter().map(|vm| (vm.clone(), fleet.rules_among(vm, &hosts))).collect()
+            };
+            found.extend(self.handle.ask(apply).await?);
+        }
+        Ok(found)
+    }
+
     /// Plans by a look at the site, beside the driver.
-    async fn plan(&self, request: &SiteRequest, goal: &Goal) -> Result<Planned, Status> {
+    async fn plan(
+        &self,
+        request: &SiteRequest,
+        goal: &Goal,
+        rules: KnownRules,
+    ) -> Result<Planned, Status> {
         let turn = self.forecaster.turn().await;
         let wanted = request.clone();
         let origin = goal.batch.origin.clone();
         let look =
             move |fleet: &Fleet, _| Ok((fleet.loaded_site(&wanted)?, fleet.moves_left(&origin)));
-        let ((before, others), left) = answer(self.handle.ask(look).await?)?;
+        let ((mut before, others), left) = answer(self.handle.ask(look).await?)?;
+        before.rules = rules;
         if left == 0 {
             let text = format!("{} has reached its limit of unfinished moves", goal.batch.origin);
             return Err(refuse(Reason::NoBenefit, text));

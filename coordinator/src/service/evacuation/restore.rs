@@ -11,7 +11,7 @@ use super::{Evacuations, id};
 use crate::{
     convert, definitions,
     preflight::{self, Found},
-    service::{agents_back, answer, planned_anew, rules_read},
+    service::{agents_back, answer, listed_anew, planned_anew, rules_read},
 };
 
 impl Evacuations {
@@ -29,6 +29,8 @@ impl Evacuations {
         let selector = request.evacuation_options.selector.clone();
         let mut warnings = self.judge_selector(selector, is_new).await?;
         agents_back(&self.handle).await?;
+        // The manager may have seen the homes come back only just now.
+        listed_anew(&self.handle).await?;
         let origin = request.origin.clone();
         rules_read(&self.handle, move |fleet| fleet.restore_candidates(&origin).ok()).await?;
         let mut done = if validate_only {

@@ -64,7 +64,9 @@ impl Services {
         self.turn = (self.turn + 7919) % named.len().max(1);
         if let Some(host) = named.iter().nth(self.turn) {
             let state = |all: &[Service]| {
-                all.iter().find(|it| it.host == *host).map(|it| (it.state(), it.is_hidden()))
+                all.iter()
+                    .find(|it| it.host == *host)
+                    .map(|it| (it.state(), it.is_up(), it.is_hidden()))
             };
             if state(&nova.services(Some(host.as_str()))?) != state(&self.all) {
                 return Ok((self.read(nova)?, true));

@@ -22,6 +22,8 @@ const IMAGE: &str = "image";
 const THREADS: usize = 4;
 /// Each costs a request, and tenants can give their images any number.
 const TRAITS: usize = 64;
+/// Nova loads all groups of the cloud for each page, and cuts a page to its `max_limit` by itself.
+const GROUPS: usize = 10_000;
 
 pub(super) struct Failure {
     /// 0 without a valid answer.
@@ -129,7 +131,7 @@ fn groups(get: &Get<'_>) -> Result<Vec<ServerGroup>> {
         let offset = all.len();
         let page = get(
             COMPUTE,
-            &format!("/os-server-groups?all_projects=1&limit={PAGE}&offset={offset}"),
+            &format!("/os-server-groups?all_projects=1&limit={GROUPS}&offset={offset}"),
         )?;
         let groups: Vec<ServerGroup> = part(&page, "server_groups")?;
         all.extend(groups.into_iter().map(|group| (group.id.clone(), group)));

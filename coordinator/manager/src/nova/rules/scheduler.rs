@@ -28,7 +28,8 @@ pub(super) fn rules(facts: &Facts) -> RuleBook {
         maker.tenant(&server.tenant_id, home);
         let group = groups.get(&server.id).map(|it| Arc::clone(it));
         let Server { flavor, tenant_id, pinned_availability_zone: zone, .. } = server;
-        let needs = (flavor, tenant_id, zone, server.image(), group.as_ref().map(|it| &it.name));
+        let firm = group.as_ref().filter(|it| it.policy.is_firm()).map(|it| &it.name);
+        let needs = (flavor, tenant_id, zone, server.image(), firm);
         let kind = Some(BuildHasherDefault::<DefaultHasher>::default().hash_one(needs));
         let rules = std::mem::take(&mut maker.found);
         book.vms.insert(server.id.clone(), VmRules { kind, rules, group });
@@ -50,6 +51,8 @@ fn group(group: &ServerGroup) -> Option<Group> {
     let policy = match word {
         "affinity" => GroupPolicy::Together,
         "anti-affinity" => GroupPolicy::PerHost(most.try_into().unwrap_or(u32::MAX)),
+        "soft-affinity" => GroupPolicy::RatherTogether,
+        "soft-anti-affinity" => GroupPolicy::RatherApart,
         _ => return None,
     };
     let name = line(&format!("{word} server group {} ({})", group.name, group.id)).into();

@@ -103,7 +103,8 @@ fn only_what_nova_always_enforces_is_firm() {
 
 #[test]
 fn groups_are_found_on_every_page() {
-    let policies = [None, Some(GroupPolicy::Together), Some(GroupPolicy::PerHost(2))];
+    let policies =
+        [GroupPolicy::RatherApart, GroupPolicy::Together, GroupPolicy::PerHost(2)].map(Some);
     for (id, policy) in ["soft", "near", "far"].into_iter().zip(policies) {
         let group = book(&json!({ "id": id }), |_, _| 200).vms.pop_first().unwrap().1.group;
         assert_eq!(group.as_ref().map(|it| it.policy), policy);
