@@ -7,11 +7,12 @@ use std::path::PathBuf;
 
 use rackferry_test_support::wait_until;
 use rackferry_tests::Lab;
-use rackferry_tests::bench::limit::import_dedup_domains;
+use rackferry_tests::bench::limit::{self, import_dedup_domains};
 use rackferry_tests::lab::fill;
 use rackferry_tests::lab::qmp::Qmp;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::lab::volume::Volume;
 use serde_json::json;
 
 use crate::common::test_lab;
@@ -216,6 +217,60 @@ fn restarts_lose_only_the_memory_that_the_target_s_agent_held() {
     assert!((FILLED..FILLED + DISK / 2).contains(&again), "{again} bytes");
     vm.assert_untouched();
     assert!(vm.evacuate(&site) < CONTENT / 16);
+    drop(site);
+    lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "prepares a VM twice"]
+fn prepared_blocks_give_way_to_other_files_and_to_their_own_disk() {
+    let Some(lab) = test_lab(1) else { return };
+    let volume = Volume::mount(&lab.folder().join("b-1/local"), 128).unwrap();
+    let site = site(&lab);
+    let vm = Vm::start(&site, "db");
+    prepare(&site, &[]);
+    assert_eq!(files_of(&site, "b-1").len(), 2);
+    volume.fill().unwrap();
+    wait_until("the blocks are deleted", || files_of(&site, "b-1") == ["lost+found"]);
+    wait_until("that is shown", || site.preparation().unwrap()["state"] != "ready");
+
+    volume.make_room().unwrap();
+    prepare(&site, &[]);
+    let room = rustix::fs::statvfs(volume.folder()).unwrap();
+    let spare = room.f_bavail * room.f_frsize - DISK * 3 / 4;
+    fs::write(volume.folder().join("lost+found/other"), vec![1; spare as usize]).unwrap();
+    assert_eq!(files_of(&site, "b-1").len(), 2);
+    vm.evacuate(&site);
+    assert_eq!(files_of(&site, "b-1").len(), 2, "only the disk is there");
+    assert_eq!(lab.fallbacks(), [""; 0]);
+    drop((site, volume));
+    lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "copies a disk slowly"]
+fn the_attempt_after_a_cancel_sends_only_the_blocks_that_are_missing() {
+    let Some(lab) = test_lab(1) else { return };
+    let site = site(&lab);
+    let vm = Vm::start(&site, "db");
+    limit::import(&site).unwrap();
+    site.cli_json(&["limit", "set", "core0=40Mbit"]).unwrap();
+    let before = lab.core().bytes().unwrap();
+    let begun = site.cli_patient(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
+    let sent = || (lab.core().bytes().unwrap() - before).total();
+    wait_until("most of the disk has crossed", || sent() > DISK * 7 / 8);
+    site.cli_json(&["cancel", begun["id"].as_str().unwrap()]).unwrap();
+    wait_until("the copy is deleted", || files_of(&site, "b-1").is_empty());
+
+    site.cli_json(&["limit", "set", "core0=10Gbit"]).unwrap();
+    let again = vm.leave(&site, &["migrate", "db", "--to", "b-1"]);
+    assert!(again < FILLED + DISK / 2, "{again} bytes");
+    wait_until("the failed copy is freed", || {
+        let open = fs::read_dir(format!("/proc/{}/fd", site.agent("b-1").unwrap().id())).unwrap();
+        let mut names = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+        !names.any(|name| name.to_string_lossy().contains(".rackferry-new"))
+    });
+    assert_eq!(lab.fallbacks(), [""; 0]);
     drop(site);
     lab.down().unwrap();
 }
