@@ -132,12 +132,18 @@ impl Holds {
 
     /// Drops what has expired or has no room any more, until the agent ends.
     async fn watch(self: Arc<Self>) {
+        let mut had_lost = 0;
         loop {
             if self.all.lock().is_empty() {
                 self.ordered.notified().await;
             }
             sleep(LOOK_EVERY).await;
             self.expire();
+            let has_lost = |vm: &&VmName| self.parts.disks.loss(vm.as_str()).is_some();
+            let lost = self.all.lock().keys().filter(has_lost).count();
+            if std::mem::replace(&mut had_lost, lost) != lost {
+                self.parts.changed.notify_one();
+            }
             self.look().await;
         }
     }

@@ -143,6 +143,14 @@ impl Prepared {
         self.news.notify_one();
     }
 
+    /// Says that a VM has no other images than these any more.
+    pub fn keep_only(&self, vm: &str, images: &[Origin]) {
+        let keys = Vec::from_iter(images.iter().map(Origin::key));
+        for content in self.all().iter().filter(|it| !keys.contains(&it.key)) {
+            content.record.lock().vms.remove(vm);
+        }
+    }
+
     /// What the blocks of a VM's images take. A base counts for each VM that has it.
     pub fn taken_by(&self, vm: &str) -> u64 {
         let is_its = |it: &Arc<Content>| !it.is_given_up() && it.record.lock().vms.contains_key(vm);

@@ -115,6 +115,18 @@ fn a_shared_base_goes_with_its_last_vm_and_leaves_nothing() {
 }
 
 #[test]
+fn the_blocks_of_an_image_go_when_no_vm_has_it_any_more() {
+    let host = Host::new();
+    let all = [("web", "/old"), ("web", "/base"), ("db", "/base"), ("web", "/new")];
+    let all = all.map(|(vm, image)| host.content(vm, image));
+    let new = Origin { path: "/new".into(), domain: DomainId::SITE, is_by_file: false };
+    host.prepared.keep_only("web", &[new]);
+    host.tidy(0, false);
+    assert_eq!(all.map(|it| it.path.exists()), [false, true, true, true]);
+    assert_eq!(host.prepared.loss("web"), None);
+}
+
+#[test]
 fn blocks_go_at_once_when_their_vm_changes_its_dedup_domain() {
     let host = Host::new();
     host.content("web", "/a");

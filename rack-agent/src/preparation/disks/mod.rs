@@ -54,6 +54,8 @@ struct Offer {
     path: PathBuf,
     crosses: Crosses,
     version: Version,
+    /// With the last image of a round: all images that the VM has now.
+    all: Option<Vec<(PathBuf, Crosses)>>,
 }
 
 /// Sends the disks of this host's VMs ahead, and holds those of VMs that are to come.

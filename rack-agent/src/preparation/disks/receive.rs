@@ -30,7 +30,24 @@ impl Disks {
     /// Takes one image of a round. Cancel safe: what has arrived stays, and serves.
     pub async fn receive(&self, hold: &HoldOrder, session: u64, mut call: Call) -> Result<()> {
         let offer: Offer = serde_json::from_slice(&call.receive(Kind::Domain, SILENCE).await?)?;
-        let content = match self.content_for(hold, &offer).await {
+        let taken = Box::pin(self.take(hold, &offer, session, call)).await;
+        // Not sooner: the blocks of an image that a snapshot has made a base serve that base.
+        if let Some(all) = &offer.all {
+            let origins = all.iter().map(|(path, crosses)| origin(hold, path, *crosses));
+            let origins = origins.collect::<Result<Vec<_>>>()?;
+            self.context.vms.prepared().keep_only(hold.vm.name.as_str(), &origins);
+        }
+        taken
+    }
+
+    async fn take(
+        &self,
+        hold: &HoldOrder,
+        offer: &Offer,
+        session: u64,
+        mut call: Call,
+    ) -> Result<()> {
+        let content = match self.content_for(hold, offer).await {
             Ok(Some(content)) => content,
             Ok(None) => return Ok(call.send(Kind::Domain, SKIP).await?),
             Err(why) => return Ok(call.refuse(&format!("{why:#}")).await?),
@@ -56,7 +73,7 @@ impl Disks {
         )?;
         let (near, far) = duplex(BUFFER_BYTES);
         let (carried, served) =
-            tokio::join!(Box::pin(inbound.run(near)), self.serve(&content, &offer, far));
+            tokio::join!(Box::pin(inbound.run(near)), self.serve(&content, offer, far));
         // Either may be the cause of the other.
         served.map_err(|why| match carried {
             Ok(_) => why,
@@ -70,11 +87,7 @@ impl Disks {
             return Ok(None);
         }
         self.context.images.ensure_on()?;
-        let origin = Origin {
-            path: offer.path.clone(),
-            domain: sharing::id(hold.vm.domain.clone().context("it has no dedup domain")?),
-            is_by_file: offer.crosses != Crosses::Mirrored,
-        };
+        let origin = origin(hold, &offer.path, offer.crosses)?;
         let config = &self.context.config;
         let of_domains = config.libvirt.iter().flat_map(|libvirt| &libvirt.local_disks);
         let folders = Vec::from_iter(of_domains.chain(&config.local_disks).cloned());
@@ -145,6 +158,11 @@ impl Disks {
         let call = move |_: &Path| call(vms.prepared());
         Ok(self.storage.ask_within(STORED_WITHIN, path, call).await?)
     }
+}
+
+fn origin(hold: &HoldOrder, path: &Path, crosses: Crosses) -> Result<Origin> {
+    let domain = sharing::id(hold.vm.domain.clone().context("it has no dedup domain")?);
+    Ok(Origin { path: path.to_owned(), domain, is_by_file: crosses != Crosses::Mirrored })
 }
 
 /// The folder of local disks that will have an image, or else the first one.

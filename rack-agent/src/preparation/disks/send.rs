@@ -50,7 +50,7 @@ impl Opened {
             Crosses::Mirrored => Blocks::open(&link)?,
             Crosses::AsFile | Crosses::IfLacked => Blocks::plain(file)?,
         };
-        let offer = Offer { path, crosses, version: Version::of(&about) };
+        let offer = Offer { path, crosses, version: Version::of(&about), all: None };
         let opened = Self { offer, blocks: Arc::new(blocks), takes: about.blocks() * 512 };
         Ok(Some(opened).filter(|it| it.blocks.is_readable()))
     }
@@ -69,13 +69,17 @@ impl Disks {
     /// others from it. Cancel safe.
     pub async fn send(&self, round: &Sending) -> Result<()> {
         let images = Box::pin(self.images_of(&round.vm)).await;
-        let mut all = Vec::new();
+        let mut all: Vec<Opened> = Vec::new();
         for image in images.context("its disks cannot be listed")? {
             let path = image.path.clone();
             let opened = self.storage.ask_within(STORED_WITHIN, &path, move |_| Opened::new(image));
             all.extend(opened.await.with_context(|| path.display().to_string())?);
         }
         round.tally.expect(all.iter().map(|image| image.takes).sum());
+        let names = Vec::from_iter(all.iter().map(|it| (it.offer.path.clone(), it.offer.crosses)));
+        if let Some(last) = all.last_mut() {
+            last.offer.all = Some(names);
+        }
         let mut all_sent = Ok(());
         for image in all {
             let sent = Box::pin(self.send_one(round, &image)).await;
