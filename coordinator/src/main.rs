@@ -184,6 +184,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     };
     tokio::spawn(stop_on_signal(shutdown.clone())?);
     tokio::spawn(forecaster::count_down(forecaster.clone(), handle.clone()));
+    tokio::spawn(metrics::sample_preparations(forecaster.clone(), handle.clone()));
     tokio::spawn(forecaster::learn(forecaster, handle.clone()));
     tokio::spawn(jobs.run(handle.clone()));
     tokio::spawn(recovery::run(

@@ -9,8 +9,8 @@ import { naturally, note, sorted, table } from "./table.js";
 /** @import { Child } from "./dom.js" */
 
 const KINDS = {
-  good: ["done", "moved", "protected", "connected", "live", "started"],
-  busy: ["running", "preparing", "copying", "verifying", "switching", "post_copy", "announcing", "seeding", "failing_over", "starting"],
+  good: ["done", "moved", "protected", "connected", "live", "started", "ready"],
+  busy: ["running", "preparing", "copying", "verifying", "switching", "post_copy", "announcing", "seeding", "failing_over", "starting", "sending"],
   held: ["paused", "cancelling", "cancelled", "cordoned", "unknown", "waiting"],
   bad: ["incomplete", "rolled_back", "failed", "paused_recoverable", "post_copy_paused", "owner_unknown", "dead", "away", "unprotected", "refused"],
 };
@@ -125,6 +125,13 @@ export const protections = (rows, list = "") => table(rows, "No VM is protected.
   ["Mode", "mode", (one) => one.mode], ["Host", "host", (one) => link("hosts", one.host)],
   ["Backup", "backup", (one) => one.backup_host && link("hosts", one.backup_host)], ["Reason", "reason", (one) => one.reason, "long"],
 ], list);
+
+/** @param {Schemas["Readiness"][]} rows */
+export const preparations = (rows) => table(rows, "", [
+  ["Id", "", (one) => one.id], ["Sources", "", (one) => one.sources], ["State", "", (one) => state(one.state)],
+  ["Can leave", "", (one) => one.leaves, "long"], ["VMs", "", (one) => one.vms, "long"],
+  ["Age", "", (one) => one.age, "long"], ["Space", "", (one) => one.space, "long"],
+]);
 
 /** @param {Schemas["Recovery"]} recovery */
 export function recovery({ over, not_fenced, restarts }) {

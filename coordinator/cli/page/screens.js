@@ -23,8 +23,8 @@ const more = (list, path) => list.total > list.rows.length && h("a", { href: `#/
 
 /** @type {Screen} */
 async function overview() {
-  /** @type {[Schemas["Overview"], Schemas["LinkRowRows"]]} */
-  const [site, links] = await Promise.all([get("/site"), get("/links", { limit: "2" })]);
+  /** @type {[Schemas["Overview"], Schemas["LinkRowRows"], Schemas["Readiness"][]]} */
+  const [site, links, prepared] = await Promise.all([get("/site"), get("/links", { limit: "2" }), get("/preparations")]);
   const { hosts, problems, moving, waits, protections } = site;
   const away = hosts.filter((host) => !host.connected).length;
   const detail = site.evacuations.length === 1 ? `evacuations/${site.evacuations[0].id}` : "evacuations";
@@ -35,6 +35,7 @@ async function overview() {
       tile("Saved against stock QEMU", saved(site.saving), site.saving.stock_bytes ? savedBy(site.saving) : "nothing counted yet"),
       tile("Problems", problems?.total ?? "–", problems ? h("a", { href: "#/problems" }, "causes and fixes") : "checking")),
     site.evacuations.length > 0 && section("Evacuations", [], site.evacuations.map(parts.evacuation)),
+    prepared.length > 0 && section("Preparations", [], parts.preparations(prepared)),
     problems && problems.total > 0 && section("Problems", [more(problems, "problems")], parts.problems(problems.rows)),
     box("pair",
       box("",

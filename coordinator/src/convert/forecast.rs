@@ -17,8 +17,13 @@ pub fn with_forecast(mut plan: v1::Evacuation, forecast: &PlanForecast) -> v1::E
         one.forecast = vm.map(vm_forecast);
         one.policies = vm.and_then(|vm| policies(&vm.manner));
     }
-    plan.forecast = Some(evacuation(forecast, Some(forecast.all.seconds)));
+    plan.forecast = Some(from_its_start(forecast));
     plan
+}
+
+/// The forecast of an evacuation that has not begun.
+pub fn from_its_start(forecast: &PlanForecast) -> v1::EvacuationForecast {
+    evacuation(forecast, Some(forecast.all.seconds))
 }
 
 /// Adds the files of shut-off domains, which have no sketches, to the bytes of a plan.

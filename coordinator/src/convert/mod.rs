@@ -20,8 +20,8 @@ pub use content::{images, vm_content};
 pub use event::event;
 pub use expelled::{denial, expelled};
 pub use forecast::{
-    add_shut_off, kept_figures, memory, rack_sharing, vm_forecast, with_forecast, with_forecasts,
-    with_rest,
+    add_shut_off, from_its_start, kept_figures, memory, rack_sharing, vm_forecast, with_forecast,
+    with_forecasts, with_rest,
 };
 pub use incoming::{check_report, said};
 pub use inventory::{add_labels, import, inventory, links, summary_of};

@@ -3,8 +3,10 @@
 
 mod contents;
 mod learn;
+mod outlook;
 mod queue;
 mod storage;
+mod survey;
 mod time_left;
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
@@ -21,8 +23,10 @@ use crate::convert;
 
 pub use contents::Contents;
 pub use learn::learn;
+use outlook::Outlooks;
 use queue::{PlanQueue, Turn};
 pub use storage::{advice_for_moves, advice_for_site};
+pub use survey::survey;
 pub use time_left::count_down;
 
 /// Evacuations whose forecasts are kept.
@@ -48,6 +52,7 @@ pub struct Forecaster {
     contents: Contents,
     kept: Arc<Mutex<Kept>>,
     plans: PlanQueue,
+    outlooks: Outlooks,
 }
 
 #[derive(Debug, Default)]

@@ -6,6 +6,7 @@
 //! it: the counters of all coordinators add up, also across changes of the leader. Labels are words
 //! and names of links: none grows with the number of VMs or hosts.
 
+mod prepared;
 mod sample;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use rackferry_proto::{convert::word, v1::MoveBatch};
 
 use crate::VERSION;
 
+pub use prepared::sample_preparations;
 pub use sample::sample;
 
 const TURN_SECONDS: &str = "rackferry_coordinator_turn_seconds";
@@ -41,13 +43,18 @@ const LINK_ALLOWED: &str = "rackferry_coordinator_link_allowed_bytes_per_second"
 const LINK_RESERVED: &str = "rackferry_coordinator_link_reserved_bytes_per_second";
 const LINK_SENT: &str = "rackferry_coordinator_link_sent_bytes_per_second";
 
+const PREPARED_VMS: &str = "rackferry_coordinator_prepared_vms";
+const PREPARED_BYTES: &str = "rackferry_coordinator_prepared_bytes";
+const PREPARED_AGE: &str = "rackferry_coordinator_prepared_age_seconds";
+const PREPARED_LEAVE: &str = "rackferry_coordinator_prepared_evacuation_seconds";
+
 const VERDICTS: &str = "rackferry_coordinator_move_verdicts_total";
 const RULES_UNREAD: &str = "rackferry_coordinator_manager_rules_unread_total";
 const UNSAVED: &str = "rackferry_coordinator_manager_unsaved_migrations_total";
 const FORECAST_ERROR: &str = "rackferry_forecast_error_ratio";
 
 /// Every metric.
-const METRICS: [Metric; 25] = [
+const METRICS: [Metric; 29] = [
     Metric::histogram(TURN_SECONDS, "Duration of a leader's turn in seconds, including its commit"),
     Metric::histogram(COMMIT_SECONDS, "Time to commit and apply the changes of a turn, in seconds"),
     Metric::gauge(QUEUE_DEPTH, "Waiting entries by queue"),
@@ -74,6 +81,13 @@ const METRICS: [Metric; 25] = [
         "Sum of the rates assigned to migrations over a link, bytes per second",
     ),
     Metric::gauge(LINK_SENT, "Measured traffic of migrations over a link, bytes per second"),
+    Metric::gauge(PREPARED_VMS, "VMs of preparations, by state"),
+    Metric::gauge(PREPARED_BYTES, "Memory and storage that prepared content takes at the targets"),
+    Metric::gauge(PREPARED_AGE, "Age of the oldest prepared content, in seconds"),
+    Metric::gauge(
+        PREPARED_LEAVE,
+        "Upper end of the longest forecast for an evacuation of prepared sources, in seconds",
+    ),
     Metric::counter(VERDICTS, "Moves requested by load balancers, by verdict"),
     Metric::counter(RULES_UNREAD, "Failed reads of the manager's placement rules"),
     Metric::counter(UNSAVED, "Migrations of the manager between racks that have saved nothing"),

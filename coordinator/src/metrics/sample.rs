@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Time between two looks.
-const EVERY: Duration = Duration::from_secs(5);
+pub(super) const EVERY: Duration = Duration::from_secs(5);
 
 /// Looks at everything now and then until the program ends.
 pub async fn sample(handle: Handle, raft: Raft, tls: Option<Tls>, admission: Admission) {

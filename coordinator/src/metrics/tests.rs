@@ -64,6 +64,7 @@ fn all() -> String {
         shown.raft(true, 3, vec![(2, 7)]);
         shown.queues(Waiting { inputs: 4, reads: 5 });
         certificates(6, 7);
+        prepared::Prepared::default().show();
         refused([("address", 8)]);
         shown.fleet(&figures(), &[problem()]);
     })

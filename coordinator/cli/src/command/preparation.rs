@@ -68,12 +68,14 @@ async fn wait(
     };
     let latest = follow(context, watch::Preparation(begun.id.clone()), timeout, after).await;
     progress.finish();
-    let Some(one) = latest?.unwrap_or_else(|| Some(begun.clone())) else {
+    let Some(mut one) = latest?.unwrap_or_else(|| Some(begun.clone())) else {
         let ended = || format!("{} has ended before it was ready; see rackferry events", begun.id);
         context.print(ended, || render::json(None, Code::Cancelled));
         return Ok(Code::Cancelled);
     };
     let code = tried.see(&one);
+    let listed = context.client.preparations().await?.into_iter().find(|it| it.id == one.id);
+    one.forecast = listed.and_then(|it| it.forecast);
     context.print(|| render::outcome(&one, code), || render::json(Some(&one), code));
     Ok(code)
 }

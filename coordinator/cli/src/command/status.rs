@@ -37,9 +37,14 @@ async fn all(context: &Context, watch_latest: bool) -> Result<Code, Failure> {
     }
     // Earlier coordinators refuse the call.
     let protected = context.client.protections("").await.unwrap_or_default();
+    let prepared = context.client.preparations().await?;
     context.print(
-        || render::evacuation::list(&evacuations) + &render::protection::summary(&protected),
-        || render::json::evacuations(&evacuations),
+        || {
+            render::evacuation::list(&evacuations)
+                + &render::readiness::summary(&prepared, context.client.now_unix_ms())
+                + &render::protection::summary(&protected)
+        },
+        || render::json::status(&evacuations, &prepared),
     );
     Ok(Code::Done)
 }

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     args::Search,
-    render::{report, site},
+    render::{readiness::Readiness, report, site},
 };
 
 const EVENTS: u32 = 200;
@@ -80,6 +80,13 @@ pub async fn vm(
 
 pub async fn protections(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Protection>> {
     Ok(Json(views::protections(&*mirror.site()?, window.checked::<Protection>()?)))
+}
+
+pub async fn preparations(mirror: State<Mirror>) -> Answer<Vec<Readiness>> {
+    // Without a coordinator, the call would wait for one.
+    mirror.site()?;
+    let all = mirror.client.preparations().await?;
+    Ok(Json(all.iter().map(|one| Readiness::new(one, mirror.client.now_unix_ms())).collect()))
 }
 
 pub async fn problems(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Problem>> {

@@ -61,6 +61,7 @@ endpoints! {
     get "/links" reads::links, "Links, the busiest first";
     get "/problems" reads::problems, "Problems, the most urgent first";
     get "/protections" reads::protections, "Protected VMs, those without a backup first";
+    get "/preparations" reads::preparations, "Preparations, and how soon their sources can leave";
     get "/events" reads::events, "The latest 200 events that match, the latest first";
     get "/evacuations" reads::evacuations, "Evacuations, the latest first";
     get "/evacuations/{id}" reads::evacuation, "An evacuation beside its plan";

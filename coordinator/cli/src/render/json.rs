@@ -55,8 +55,14 @@ fn evacuation_view(one: &view::Evacuation, staying: &[view::Staying]) -> view::E
     view::Evacuation { staying: staying.to_vec(), result_code: None, ..one.clone() }
 }
 
-pub fn evacuations(all: &[view::Evacuation]) -> String {
-    list("evacuations", all)
+/// The answer of `status` without an evacuation.
+pub fn status(evacuations: &[view::Evacuation], preparations: &[view::Preparation]) -> String {
+    #[derive(Serialize)]
+    struct Status<'a> {
+        evacuations: &'a [view::Evacuation],
+        preparations: &'a [view::Preparation],
+    }
+    done(&Status { evacuations, preparations })
 }
 
 /// One migration as an answer.

@@ -18,6 +18,7 @@ pub mod plan;
 pub mod preparation;
 pub mod protection;
 pub mod rack;
+pub mod readiness;
 pub mod recovery;
 pub mod report;
 pub mod site;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_model::{counted, preparation::PreparedState, view::Preparation};
 
-use super::{dash, json::resulting, table};
+use super::{dash, json::resulting, readiness, table};
 use crate::{
     exit::Code,
     units::{bytes, millis, utc},
@@ -49,8 +49,11 @@ pub fn outcome(one: &Preparation, code: Code) -> String {
         Code::StillRunning => goes_on(one),
         _ => format!("{} To end it: rackferry unprepare {}", upkeep(one), one.id),
     };
+    let leaves = readiness::leaves(one)
+        .map(|time| format!("{} can leave {time}.\n", one.sources.join(", ")));
+    let leaves = leaves.unwrap_or_default();
     format!(
-        "{vms}\n\n{}: {}. That takes {} of the targets' memory and {} of their storage.\n{next}",
+        "{vms}\n\n{}: {}. That takes {} of the targets' memory and {} of their storage.\n{leaves}{next}",
         one.id,
         standing(one),
         bytes(one.held.taken_memory_bytes),

@@ -1,28 +1,21 @@
 //! Plans and starts evacuations, with the preflight checks in between.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::ControlFlow,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_fleet::{
-    Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Refusal, StayingVm, Survey,
-    VmName,
+    Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Refusal, StayingVm, VmName,
 };
 use rackferry_forecast::PlanForecast;
-use rackferry_proto::v1::{CreateEvacuationResponse, Evacuation, VmCheck};
+use rackferry_proto::v1::{CreateEvacuationResponse, Evacuation, MovedDefinition, VmCheck};
 use tonic::Status;
 
 use super::Evacuations;
 use crate::{
     convert, definitions,
-    forecaster::advice_for_moves,
+    forecaster::{self, advice_for_moves},
     preflight::{self, Found},
     service::answer,
 };
-
-/// VMs looked at in one turn of the driver: stopped VMs wait for it.
-const A_TURN: usize = 2048;
 
 /// How often a plan is made anew because targets cannot run what was planned for them.
 const REPLANS: usize = 4;
@@ -67,7 +60,7 @@ impl Evacuations {
                 Err(refusal) => Err(refusal),
             });
         }
-        Ok(match self.survey(wanted).await? {
+        Ok(match forecaster::survey(&self.handle, wanted).await? {
             Ok(Some(survey)) => {
                 let (plan, forecast) = self.forecaster.plan(survey, request).await?;
                 Ok((plan, Some(forecast)))
@@ -75,27 +68,6 @@ impl Evacuations {
             Ok(None) => Ok((Plan::default(), None)),
             Err(refusal) => Err(refusal),
         })
-    }
-
-    /// What there is to plan, looked at in as many turns as it takes; none if the request has begun
-    /// before.
-    async fn survey(
-        &self,
-        request: EvacuationRequest,
-    ) -> Result<Result<Option<Survey>, Refusal>, Status> {
-        let mut surveying =
-            match self.handle.ask(move |fleet, _| fleet.begin_survey(&request)).await? {
-                Ok(Some(surveying)) => surveying,
-                Ok(None) => return Ok(Ok(None)),
-                Err(refusal) => return Ok(Err(refusal)),
-            };
-        loop {
-            match self.handle.ask(move |fleet, _| surveying.go_on(fleet, A_TURN)).await? {
-                Ok(ControlFlow::Continue(more)) => surveying = more,
-                Ok(ControlFlow::Break(survey)) => return Ok(Ok(Some(survey))),
-                Err(refusal) => return Ok(Err(refusal)),
-            }
-        }
     }
 
     /// Has agents check a plan. A VM that the chosen target cannot run gets another target if there
@@ -116,7 +88,10 @@ impl Evacuations {
             if unfit.is_empty() {
                 break;
             }
-            let Ok(Some(mut survey)) = self.survey(request.clone()).await? else { break };
+            let Ok(Some(mut survey)) = forecaster::survey(&self.handle, request.clone()).await?
+            else {
+                break;
+            };
             // What one target lacks others may lack, too: all are asked at once, unless that is too
             // much.
             let vms: BTreeSet<VmName> = unfit.iter().map(|(vm, _)| vm.clone()).collect();
@@ -154,7 +129,7 @@ impl Evacuations {
     ) -> Result<Option<PlanForecast>, Status> {
         let mut movable = request.clone();
         movable.evacuation_options.skip_blocked = true;
-        Ok(match self.survey(movable).await? {
+        Ok(match forecaster::survey(&self.handle, movable).await? {
             Ok(Some(survey)) => {
                 self.forecaster.assess(survey, plan.clone(), request.options.dedup).await
             }
@@ -184,7 +159,7 @@ impl Evacuations {
         // Only a plan that is shown waits: an evacuation that is ordered begins at once.
         let contents = self.forecaster.contents();
         if contents.is_pending()
-            && let Ok(Some(survey)) = self.survey(request.clone()).await?
+            && let Ok(Some(survey)) = forecaster::survey(&self.handle, request.clone()).await?
         {
             contents.wait_for(&survey.leaving).await;
         }
@@ -252,10 +227,22 @@ impl Evacuations {
         }
         if let Some(forecast) = &mut evacuation.forecast {
             forecast.busy_jobs = busy_jobs;
-            convert::add_shut_off(forecast, &evacuation.definitions, &shown);
+            let unprepared = self.unprepared(&evacuation.definitions).await?;
+            convert::add_shut_off(forecast, &unprepared, &shown);
         }
         let evacuation = Some(evacuation);
         Ok(CreateEvacuationResponse { evacuation, blocked, warned, warnings, ..Default::default() })
+    }
+
+    /// The moves of shut-off domains whose targets do not hold their disks already.
+    async fn unprepared(&self, moves: &[MovedDefinition]) -> Result<Vec<MovedDefinition>, Status> {
+        let all = self.handle.ask(|fleet, _| fleet.preparations()).await?;
+        let held = all.iter().flat_map(|view| &view.vms).filter(|one| one.fresh.is_some());
+        let held: BTreeSet<_> =
+            held.map(|one| (one.vm.as_str(), one.step.target.as_str())).collect();
+        let is_held =
+            |one: &MovedDefinition| held.contains(&(one.vm.as_str(), one.target_host.as_str()));
+        Ok(moves.iter().filter(|one| !is_held(one)).cloned().collect())
     }
 
     /// What would be done without the VMs that keep a request from being planned, and why these

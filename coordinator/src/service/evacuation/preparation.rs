@@ -74,11 +74,18 @@ impl PreparationService for Evacuations {
 
     async fn list_preparations(
         &self,
-        _: Request<ListPreparationsRequest>,
+        request: Request<ListPreparationsRequest>,
     ) -> Reply<ListPreparationsResponse> {
         let look = |fleet: &Fleet, _| (fleet.preparations(), fleet.calendar().clone());
         let (views, calendar) = self.handle.ask(look).await?;
-        let preparations = views.iter().map(|view| convert::preparation(view, &calendar)).collect();
+        let mut preparations: Vec<_> =
+            views.iter().map(|view| convert::preparation(view, &calendar)).collect();
+        if !request.into_inner().without_forecasts {
+            let forecasts = self.forecaster.outlooks(&self.handle, &views).await?;
+            for (one, forecast) in preparations.iter_mut().zip(forecasts) {
+                one.forecast = forecast.as_deref().map(convert::from_its_start);
+            }
+        }
         Ok(Response::new(ListPreparationsResponse { preparations }))
     }
 

@@ -83,7 +83,7 @@ fn what_goes_on_has_a_result_code_too() {
     assert!(of_it["id"] == "evac-1" && of_it["result_code"] == 6, "{of_it}");
     let of_it = value(json::migration(&view(&copying()), Code::StillRunning));
     assert!(of_it["id"] == "mig-db-3" && of_it["result_code"] == 6, "{of_it}");
-    let listed = value(json::evacuations(&views(&[incomplete(), running()])));
+    let listed = value(json::status(&views(&[incomplete(), running()]), &[]));
     assert_eq!(listed["evacuations"][0]["result_code"], 4);
     assert_eq!(listed["evacuations"][1]["result_code"], 6);
 }

@@ -28,7 +28,7 @@ fn json_results() {
         value["result_code"].as_u64().expect("every answer has a result")
     };
     assert_eq!(result(json::evacuation(&view(&incomplete()), &[], Code::Incomplete)), 4);
-    assert_eq!(result(json::evacuations(&views(&[running()]))), 0);
+    assert_eq!(result(json::status(&views(&[running()]), &[])), 0);
     assert_eq!(result(json::failure(&Failure::Declined)), 5);
 }
 
