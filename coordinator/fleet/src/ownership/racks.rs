@@ -84,7 +84,7 @@ pub(crate) fn member(state: &State, host: &HostName) -> Option<Member> {
     let mut definitions = state.store.running_evacuations().flat_map(|it| &it.definitions);
     let receives = state.store.index().begun_to(host).next().is_some()
         || definitions.any(|one| one.copies_to() == Some(host))
-        || state.prepared.rounds.values().any(|round| round.target == *host)
+        || state.prepared.rounds.values().any(|round| round.step.target == *host)
         || state.store.pairs().any(|(_, pair)| pair.backup == *host);
     Some(Member { id: record.id, host: host.clone(), page_addr: agent.page_addr.clone(), receives })
 }

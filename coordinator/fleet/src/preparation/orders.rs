@@ -66,7 +66,7 @@ fn count_from_now(state: &State, hold: &mut HoldOrder) {
 
 /// The source hears of a round only when its target expects it.
 fn accepted(state: &State, round: &LiveRound) -> Option<Round> {
-    let target = racks::member(state, &round.target)?;
+    let target = racks::member(state, &round.step.target)?;
     let LiveRound { session, crossing, rate, .. } = *round;
     (round.stage != RoundStage::Offered).then_some(Round { session, crossing, target, rate })
 }

@@ -7,7 +7,7 @@ use rackferry_model::{
     preparation::{HeldReport, PreparationReport, RoundReport},
 };
 
-use super::{Partaker, Preparer, rounds::LONGEST_PAUSE_NS};
+use super::{Partaker, Preparer, rounds::LONGEST_PAUSE_MS};
 use crate::{
     records::Moment,
     state::{RoundFailure, RoundStage, State},
@@ -45,7 +45,7 @@ fn target_reported(state: &mut State, host: &HostName, all: &[HeldReport]) {
         known.held = held.map(|held| held.figures).unwrap_or_default();
         let Some(held) = held else { continue };
         let refusal = (!held.refusal.is_empty()).then(|| format!("{host}: {}", held.refusal));
-        let round = state.prepared.rounds.get_mut(vm).filter(|round| round.target == *host);
+        let round = state.prepared.rounds.get_mut(vm).filter(|round| round.step.target == *host);
         match (round.filter(|round| held.session == Some(round.session)), refusal) {
             (Some(round), Some(why)) => round.stage = RoundStage::Failed(why),
             (Some(round), None) if round.stage == RoundStage::Offered => {
@@ -54,7 +54,7 @@ fn target_reported(state: &mut State, host: &HostName, all: &[HeldReport]) {
             }
             // The target needed the room. To send it all again at once would be in vain.
             (None, Some(why)) if was_whole && known.fresh.is_none() => {
-                known.failure = Some(RoundFailure { why, pause_ns: LONGEST_PAUSE_NS, at: now });
+                known.failure = Some(RoundFailure { why, pause_ms: LONGEST_PAUSE_MS, at: now });
             }
             _ => {}
         }
@@ -63,7 +63,8 @@ fn target_reported(state: &mut State, host: &HostName, all: &[HeldReport]) {
 
 fn source_reported(state: &mut State, host: &HostName, report: RoundReport) {
     let Some(round) = state.prepared.rounds.get_mut(&report.vm) else { return };
-    if (&round.source, round.session, &round.stage) != (host, report.session, &RoundStage::Sending)
+    if (&round.step.source, round.session, &round.stage)
+        != (host, report.session, &RoundStage::Sending)
     {
         return;
     }

@@ -10,14 +10,13 @@ use crate::{
     state::{LiveRound, Readiness, RoundFailure, RoundStage, Signal, State},
 };
 
-const SECOND_NS: u64 = 1_000_000_000;
 /// The pause after a round that has failed. It doubles with each further failure.
-const FIRST_PAUSE_NS: u64 = 10 * SECOND_NS;
-pub(super) const LONGEST_PAUSE_NS: u64 = 600 * SECOND_NS;
+const FIRST_PAUSE_MS: u64 = 2000;
+pub(super) const LONGEST_PAUSE_MS: u64 = 600_000;
 /// A round fails if the host whose turn it is says nothing of it for so long.
-const SILENCE_NS: u64 = 60 * SECOND_NS;
+const SILENCE_MS: u64 = 60_000;
 /// Targets measure the age of content by their own clocks, which may be off by this much.
-const DRIFT_NS: u64 = 2 * SECOND_NS;
+const DRIFT_MS: u64 = 2000;
 
 /// How a round has ended.
 enum Ending {
@@ -36,7 +35,7 @@ impl Preparer {
             return forget_others(state);
         }
         let traffic = Traffic::of(state);
-        let gives_way = |it: &LiveRound| traffic.holds_up(state, &it.source, &it.target);
+        let gives_way = |it: &LiveRound| traffic.holds_up(state, &it.step.source, &it.step.target);
         if !is_due && !state.prepared.rounds.values().any(gives_way) {
             return;
         }
@@ -71,10 +70,10 @@ impl Preparer {
                     known.failure = None;
                 }
                 Ending::Failed(why) => {
-                    let longer = known.failure.as_ref().map(|it| it.pause_ns * 2);
-                    let pause_ns = longer.unwrap_or(FIRST_PAUSE_NS).min(LONGEST_PAUSE_NS);
+                    let longer = known.failure.as_ref().map(|it| it.pause_ms * 2);
+                    let pause_ms = longer.unwrap_or(FIRST_PAUSE_MS).min(LONGEST_PAUSE_MS);
                     let text = format!("{id}: a round of VM {vm} has failed: {why}");
-                    known.failure = Some(RoundFailure { why, pause_ns, at: state.now });
+                    known.failure = Some(RoundFailure { why, pause_ms, at: state.now });
                     state.note(false, text);
                 }
             }
@@ -89,11 +88,12 @@ impl Preparer {
         vm: &VmName,
         round: &LiveRound,
     ) -> Option<Ending> {
-        let step = state.store.prepared(vm).map(|(_, step)| step);
-        let step = step.filter(|it| (&it.source, &it.target) == (&round.source, &round.target));
-        let Some(step) = step else { return Some(Ending::Withdrawn) };
+        let step = &round.step;
+        if state.store.prepared(vm).is_none_or(|(_, recorded)| recorded != step) {
+            return Some(Ending::Withdrawn);
+        }
         let fresh = state.prepared.vms.get(vm).and_then(|known| known.fresh);
-        let is_held = fresh.is_some_and(|at| at.after(DRIFT_NS) >= round.began);
+        let is_held = fresh.is_some_and(|at| at.after_ms(DRIFT_MS) >= round.began);
         let silent = match &round.stage {
             RoundStage::Sent if is_held => return Some(Ending::Whole),
             _ if connections(state, step) != round.connections
@@ -102,17 +102,17 @@ impl Preparer {
                 return Some(Ending::Withdrawn);
             }
             RoundStage::Failed(why) => return Some(Ending::Failed(why.clone())),
-            RoundStage::Offered | RoundStage::Sent => &round.target,
-            RoundStage::Sending => &round.source,
+            RoundStage::Offered | RoundStage::Sent => &step.target,
+            RoundStage::Sending => &step.source,
         };
-        (state.now.since(round.heard) > SILENCE_NS)
+        (state.now > round.heard.after_ms(SILENCE_MS))
             .then(|| Ending::Failed(format!("the agent of {silent} says nothing of the round")))
     }
 
     /// A source runs one round at a time, and the VM with the oldest content is the next.
     fn begin_rounds(&mut self, state: &mut State, traffic: &Traffic) {
         let mut due: Vec<(Option<Moment>, VmName, PreparedMove)> = Vec::new();
-        let busy: BTreeSet<_> = state.prepared.rounds.values().map(|it| &it.source).collect();
+        let busy: BTreeSet<_> = state.prepared.rounds.values().map(|it| &it.step.source).collect();
         for record in state.store.preparations().values() {
             for (vm, step) in record.vms.iter().filter(|(_, it)| !busy.contains(&it.source)) {
                 let known = state.prepared.vms.get(vm);
@@ -124,10 +124,10 @@ impl Preparer {
         due.sort_by_key(|(fresh, ..)| *fresh);
         for (_, vm, step) in due {
             let rounds = &state.prepared.rounds;
-            let reaching = rounds.values().filter(|it| it.target == step.target).count();
+            let reaching = rounds.values().filter(|it| it.step.target == step.target).count();
             let has_turn = rounds.len() < state.limits.moves_total as usize
                 && reaching < state.limits.incoming_per_host as usize
-                && rounds.values().all(|it| it.source != step.source);
+                && rounds.values().all(|it| it.step.source != step.source);
             if has_turn && self.obstacle(state, traffic, &vm, &step).is_none() {
                 self.begin_round(state, vm, step);
             }
@@ -147,8 +147,7 @@ impl Preparer {
         let round = LiveRound {
             session: state.store.next(),
             crossing,
-            source: step.source,
-            target: step.target,
+            step,
             connections,
             stage: RoundStage::Offered,
             began: state.now,
@@ -165,10 +164,15 @@ pub(super) fn is_ready(record: &PreparationRecord, known: &Readiness) -> bool {
     known.fresh >= Some(record.created)
 }
 
+/// One failure says little: an agent may see a migration or a restart before the fleet does.
+pub(super) fn has_failed(known: &Readiness) -> bool {
+    known.failure.as_ref().is_some_and(|failure| failure.pause_ms > FIRST_PAUSE_MS)
+}
+
 fn is_due(record: &PreparationRecord, known: &Readiness, now: Moment) -> bool {
     let refresh = known.fresh.zip(record.request.every_ms).map(|(at, ms)| at.after_ms(ms));
     match &known.failure {
-        Some(failure) => now.since(failure.at) >= failure.pause_ns,
+        Some(failure) => now >= failure.at.after_ms(failure.pause_ms),
         None => !is_ready(record, known) || refresh.is_some_and(|at| at <= now),
     }
 }
@@ -192,6 +196,8 @@ fn forget_others(state: &mut State) {
 
 /// What racks must know of the rounds: each source's crossing, and the hosts that receive.
 fn in_rack_views(state: &State) -> BTreeSet<(HostName, Option<Crossing>)> {
-    let ends = |it: &LiveRound| [(it.source.clone(), Some(it.crossing)), (it.target.clone(), None)];
+    let ends = |it: &LiveRound| {
+        [(it.step.source.clone(), Some(it.crossing)), (it.step.target.clone(), None)]
+    };
     state.prepared.rounds.values().flat_map(ends).collect()
 }

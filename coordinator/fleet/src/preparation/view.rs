@@ -9,7 +9,7 @@ use rackferry_model::{
 use super::{
     Preparer,
     obstacles::{Obstacle, Traffic},
-    rounds::is_ready,
+    rounds::{has_failed, is_ready},
 };
 use crate::{
     records::{Moment, PreparationRecord, PreparationRequest, PreparedMove, StayingVm},
@@ -67,10 +67,10 @@ impl Preparer {
             let (standing, reason) = match self.obstacle(state, &traffic, vm, step) {
                 _ if state.prepared.rounds.contains_key(vm) => (PreparedState::Sending, None),
                 Some(Obstacle::Lasting(why)) => (PreparedState::Failed, Some(why)),
-                _ if failure.is_some() => (PreparedState::Failed, failure),
+                _ if has_failed(known) => (PreparedState::Failed, failure),
                 _ if is_ready(record, known) => (PreparedState::Ready, None),
                 Some(Obstacle::Passing(why)) => (PreparedState::Waiting, Some(why)),
-                None => (PreparedState::Waiting, None),
+                None => (PreparedState::Waiting, failure),
             };
             PreparedVmView {
                 vm: vm.clone(),

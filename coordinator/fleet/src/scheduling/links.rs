@@ -509,7 +509,7 @@ fn disk_copies(state: &State) -> Vec<Crosser> {
 /// The rounds of preparations.
 fn rounds(state: &State) -> impl Iterator<Item = Crosser> {
     state.prepared.rounds.iter().map(|(vm, round)| {
-        let racks = (state.rack_of(&round.source), state.rack_of(&round.target));
+        let racks = (state.rack_of(&round.step.source), state.rack_of(&round.step.target));
         let preparation = state.store.prepared(vm).map(|(record, _)| record.id);
         Crosser { preparation, ..Crosser::new(round.session, racks) }
     })

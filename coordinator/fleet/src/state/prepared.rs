@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use rackferry_model::{
-    Connection, Crossing, HostName, MigrationId, VmName,
+    Connection, Crossing, MigrationId, VmName,
     preparation::{HeldFigures, RoundFigures},
 };
 
-use crate::records::Moment;
+use crate::records::{Moment, PreparedMove};
 
 #[derive(Debug, Default)]
 pub(crate) struct Prepared {
@@ -37,8 +37,8 @@ pub(crate) struct Readiness {
 #[derive(Debug)]
 pub(crate) struct RoundFailure {
     pub(crate) why: String,
-    /// How long the next round waits, nanoseconds.
-    pub(crate) pause_ns: u64,
+    /// How long the next round waits.
+    pub(crate) pause_ms: u64,
     pub(crate) at: Moment,
 }
 
@@ -47,8 +47,8 @@ pub(crate) struct RoundFailure {
 pub(crate) struct LiveRound {
     pub(crate) session: MigrationId,
     pub(crate) crossing: Crossing,
-    pub(crate) source: HostName,
-    pub(crate) target: HostName,
+    /// As the record had it when the round began. The round ends if that changes.
+    pub(crate) step: PreparedMove,
     /// Of the source and the target. An agent that connects anew may have been restarted.
     pub(crate) connections: [Option<Connection>; 2],
     pub(crate) stage: RoundStage,

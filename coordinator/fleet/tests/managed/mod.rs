@@ -5,6 +5,7 @@ mod carriers;
 mod dedup_domains;
 mod harm;
 mod hosts;
+mod preparations;
 mod rules;
 mod savings;
 
