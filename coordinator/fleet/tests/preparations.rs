@@ -1,6 +1,7 @@
 //! Preparations: their rounds, their ends, and the plans that use them.
 
 use crate::common::{Desk, MIB, SECOND, domain, moving, request, running, shut_off, vm};
+use proptest::prelude::*;
 use rackferry_fleet::{
     Event, Key, Link, LinkLimit, MigrationId, Move, Order, Plan, PreparationId, PreparationRequest,
     PreparedVmView, Refusal, RunState, Said, Strangers, Topology, log_version,
@@ -433,4 +434,51 @@ fn another_dedup_domain_reaches_both_hosts_at_once() {
     let held = lists(&desk, "b2").unwrap().holds.remove(0).vm;
     assert_eq!(held.domain.as_ref().map(|it| it.as_str()), Some("label:red"));
     assert_eq!(lists(&desk, "a1").unwrap().sends[0].vm, held);
+}
+
+/// One thing that may happen to the preparation of web.
+fn act(desk: &mut Desk, what: u8) {
+    let is_held = lists(desk, "b2").is_some_and(|lists| !lists.holds.is_empty());
+    let is_sent = round(desk, "a1").is_some();
+    match what {
+        0 => _ = prepare_web(desk, &PreparationRequest { every_ms: Some(5000), ..asked() }),
+        1 => _ = try_prepare(desk, &asked(), &[["web", "a1", "b1"]]).unwrap(),
+        2 => _ = desk.ask(|fleet, now, out| fleet.unprepare(&["a".to_owned()], now, out)).unwrap(),
+        3 | 4 if is_held => holds(desk, "b2", None, ""),
+        5 if is_held => holds(desk, "b2", Some(0), ""),
+        6 if is_held => holds(desk, "b2", None, "no room"),
+        7 if is_sent => ends(desk, "a1", Ok(())),
+        8 if is_sent => ends(desk, "a1", Err("it broke".to_owned())),
+        9 => {
+            let agent = desk.connect("b2", "b", "b2", vec![]);
+            desk.say(agent, Said::Prepared(PreparationReport::default()));
+        }
+        10 => {
+            desk.restart();
+            connect_all(desk);
+        }
+        _ => desk.pass(3 * SECOND),
+    }
+}
+
+proptest! {
+    #[test]
+    fn whatever_has_happened_a_preparation_becomes_ready_and_leaves_nothing(
+        acts in prop::collection::vec(0..13_u8, 0..60),
+    ) {
+        let mut desk = site();
+        for what in acts {
+            act(&mut desk, what);
+            if let Some(round) = round(&desk, "a1") {
+                prop_assert_eq!(offered(&desk, round.target.host.as_str()), Some(round.session));
+            }
+            let holds = |host: &&str| !lists(&desk, host).unwrap().holds.is_empty();
+            prop_assert_eq!(HOSTS.into_iter().filter(holds).count(), desk.fleet.preparations().len());
+        }
+        act(&mut desk, 2);
+        assert_nothing_is_left(&desk);
+        prepare_web(&mut desk, &asked());
+        send_web(&mut desk);
+        prop_assert_eq!(web(&desk).state, Ready);
+    }
 }

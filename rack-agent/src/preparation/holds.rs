@@ -49,7 +49,9 @@ struct Hold {
     order: HoldOrder,
     until: Option<Instant>,
     memory: Option<Arc<PreparedMemory>>,
-    /// When the last whole round ended, unless content was given up since.
+    /// When the order of its session came.
+    began: Instant,
+    /// When the last whole round began, unless content was given up since.
     whole: Option<Instant>,
     refusal: String,
     /// Ends the connections of the order's session.
@@ -59,7 +61,15 @@ struct Hold {
 impl Hold {
     fn new(order: HoldOrder) -> Self {
         let (refusal, calls) = Default::default();
-        Self { order, until: None, memory: None, whole: None, refusal, calls }
+        Self {
+            order,
+            until: None,
+            memory: None,
+            began: Instant::now(),
+            whole: None,
+            refusal,
+            calls,
+        }
     }
 
     fn follow(&mut self, order: HoldOrder) {
@@ -67,6 +77,7 @@ impl Hold {
             std::mem::take(&mut self.calls).cancel();
             if order.session.is_some() {
                 self.refusal.clear();
+                self.began = Instant::now();
             }
         }
         self.until =
@@ -308,7 +319,7 @@ impl Keeper for Arrival {
     }
 
     fn completed(&self) {
-        self.with_hold(|hold| hold.whole = Some(Instant::now()));
+        self.with_hold(|hold| hold.whole = Some(hold.began));
         self.holds.parts.changed.notify_one();
     }
 }
