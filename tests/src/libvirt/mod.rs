@@ -6,6 +6,8 @@ mod domain;
 mod hosts;
 pub mod nfs;
 mod release;
+pub mod san;
+pub mod switch;
 pub mod untouched;
 pub mod witness;
 
@@ -156,7 +158,8 @@ impl<'a> Libvirt<'a> {
             fs::write(folder.join(KVM.0), "")?;
             fs::set_permissions(folder.join(KVM.0), fs::Permissions::from_mode(0o600))?;
         }
-        for (own, usual) in PARTS {
+        // A storage network has given the host other modules.
+        for (own, usual) in PARTS.into_iter().filter(|(own, _)| !folder.join(own).exists()) {
             symlink(qemu.root().join(usual), folder.join(own))?;
         }
         for (own, usual) in PARTS_OF_RELEASE {
@@ -471,7 +474,7 @@ pub(crate) fn inside(lab: &Lab, host: &Host, command: &Command) -> Command {
     let is_here = |(own, usual): &(&str, &str)| {
         Path::new(usual).exists() && folder(lab, host).join(own).exists()
     };
-    let here = [KVM, USERFAULT, TPM, BOOT_ID].into_iter().filter(is_here);
+    let here = [KVM, USERFAULT, TPM, BOOT_ID, switch::FOLDER].into_iter().filter(is_here);
     for (own, usual) in FOLDERS.into_iter().chain(FILES).chain(here) {
         wrapped.args([own, usual]);
     }

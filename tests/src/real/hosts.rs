@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::clients::Client;
+use super::pool::Pool;
 use super::{Guest, MEMORY_MIB, Role};
 use crate::bench::baseline::at_a_time;
 use crate::image::text;
@@ -36,6 +37,8 @@ pub enum Disks {
     Local,
     /// Local, and the target rack has indexed the base images.
     Based,
+    /// Clones of the base images, and data disks, at a Ceph that the inventory names.
+    Ceph,
 }
 
 impl Disks {
@@ -84,6 +87,7 @@ pub struct Hosts<'a> {
     lab: &'a Lab,
     libvirts: Libvirts<'a>,
     disks: Disks,
+    pool: Option<Pool<'a>>,
     has_monitors: bool,
     /// `RACKFERRY_LOG` of a site.
     log: String,
@@ -92,6 +96,7 @@ pub struct Hosts<'a> {
 impl<'a> Hosts<'a> {
     pub fn start(lab: &'a Lab, disks: Disks) -> Result<Self> {
         libvirt::certify(lab)?;
+        let pool = (disks == Disks::Ceph).then(|| Pool::start(lab)).transpose()?;
         // 9.0 cannot ask QEMU for zstd.
         let libvirts = Libvirts::start_with(lab, Release::V11_3)?;
         // Clients' traffic avoids the core link, whose counters are the measure.
@@ -100,6 +105,7 @@ impl<'a> Hosts<'a> {
         netns::ip(Some(&clients), bridge)?;
         for host in lab.hosts() {
             libvirts.of(host)?.disks()?;
+            pool.iter().try_for_each(|pool| pool.ceph.give_secret(libvirts.of(host)?))?;
             let port = format!("guests-{}", host.port());
             let link =
                 format!("link add up0 up master guests type veth peer {port} netns {clients}\n");
@@ -108,7 +114,7 @@ impl<'a> Hosts<'a> {
         }
         // A host that is in service has probed its QEMU long before.
         on_each(libvirts.all(), |libvirt| libvirt.virsh(&["capabilities"]).map(drop))?;
-        Ok(Self { lab, libvirts, disks, has_monitors: false, log: Settings::default().log })
+        Ok(Self { lab, libvirts, disks, pool, has_monitors: false, log: Settings::default().log })
     }
 
     /// Guests get a monitor for [`Lab::monitor`].
@@ -126,6 +132,12 @@ impl<'a> Hosts<'a> {
 
     pub fn disks(&self) -> Disks {
         self.disks
+    }
+
+    /// What rack `b` has received from Ceph so far, if the disks are there.
+    pub fn received_from_ceph(&self) -> Result<Option<u64>> {
+        let Some(pool) = &self.pool else { return Ok(None) };
+        self.lab.rack("b").map(|host| pool.san.received_bytes(host)).sum::<Result<_>>().map(Some)
     }
 
     pub fn lab(&self) -> &'a Lab {
@@ -203,7 +215,7 @@ impl<'a> Hosts<'a> {
     pub fn indexed(&self, guests: &[Guest]) -> Vec<PathBuf> {
         let mut images = bases(guests);
         match self.disks {
-            Disks::Shared | Disks::Local => images.clear(),
+            Disks::Shared | Disks::Local | Disks::Ceph => images.clear(),
             Disks::Nearby => images
                 .extend(guests.iter().flat_map(|it| DISKS.map(|(_, disk)| it.folder().join(disk)))),
             Disks::Based => {}
@@ -255,7 +267,10 @@ impl<'a> Hosts<'a> {
     /// Boots a guest from its own disks, and saves it once it serves.
     pub fn boot_and_save(&self, host: &Host, guest: &Guest) -> Result<()> {
         let libvirt = self.libvirts.of(host)?;
-        libvirt.start_xml(guest.name, &self.xml(guest, |disk| guest.folder().join(disk)))?;
+        libvirt.start_xml(
+            guest.name,
+            &self.xml(guest, |device, disk| file(device, &guest.folder().join(disk))),
+        )?;
         let mut client = self.wait_booted(libvirt, guest)?;
         if guest.role == Role::Postgres {
             let blocks = client.ask("select pg_prewarm('orders');")?;
@@ -298,31 +313,34 @@ impl<'a> Hosts<'a> {
     /// Continues a saved guest, with disks of its own.
     pub fn restore(&self, host: &Host, guest: &Guest) -> Result<()> {
         let libvirt = self.libvirts.of(host)?;
-        for (_, disk) in DISKS {
-            let saved = guest.folder().join(disk);
-            let path = self.image(libvirt, guest, disk)?;
-            match self.disks {
-                Disks::Shared | Disks::Nearby => {
-                    create_image(&path, &["-F", "qcow2", "-b", &text(&saved)])?
-                }
-                Disks::Local | Disks::Based => {
-                    fs::copy(saved, &path)?;
-                    // Else the kernel would write the copy during the migration.
-                    fs::File::open(&path)?.sync_all()?;
-                }
-            }
-        }
-        let folder = match self.disks {
-            Disks::Shared | Disks::Nearby => libvirt::shared(self.lab)?,
-            Disks::Local | Disks::Based => libvirt::DISKS.into(),
+        DISKS.iter().try_for_each(|(_, disk)| self.provide(libvirt, guest, disk))?;
+        let folder =
+            if self.disks.are_local() { libvirt::DISKS.into() } else { libvirt::shared(self.lab)? };
+        let describe = |device: &str, disk: &str| match &self.pool {
+            Some(pool) => pool.disk(device, guest, disk),
+            None => file(device, &folder.join(format!("{}-{disk}", guest.name))),
         };
         let xml = self.lab.folder().join(format!("{}.xml", guest.name));
-        fs::write(&xml, self.xml(guest, |disk| folder.join(format!("{}-{disk}", guest.name))))?;
+        fs::write(&xml, self.xml(guest, describe))?;
         // The guest remembers the clients' MAC address in another lab, until they ask for its own.
         let forget = format!("neigh flush to {}\n", guest.address());
         netns::ip(Some(&topology::management(self.lab.prefix())), &forget)?;
         libvirt.virsh(&["define", &text(&xml)])?;
         libvirt.virsh(&["restore", &text(&guest.state()), "--xml", &text(&xml)]).map(drop)
+    }
+
+    /// Gives a guest a disk of its own, with what the saved one has.
+    fn provide(&self, libvirt: &Libvirt, guest: &Guest, disk: &str) -> Result<()> {
+        let (saved, path) = (guest.folder().join(disk), self.image(libvirt, guest, disk)?);
+        match &self.pool {
+            Some(pool) => pool.provide(guest, disk),
+            None if self.disks.are_local() => {
+                fs::copy(saved, &path)?;
+                // Else the kernel would write the copy during the migration.
+                Ok(fs::File::open(&path)?.sync_all()?)
+            }
+            None => create_image(&path, &["-F", "qcow2", "-b", &text(&saved)]),
+        }
     }
 
     /// Ends a guest wherever it is, and deletes the disks of [`Hosts::restore`].
@@ -385,24 +403,17 @@ impl<'a> Hosts<'a> {
 
     /// A restored guest's disk, as it is reached from outside its host.
     fn image(&self, libvirt: &Libvirt, guest: &Guest, disk: &str) -> Result<PathBuf> {
-        let folder = match self.disks {
-            Disks::Shared | Disks::Nearby => libvirt::shared(self.lab)?,
-            Disks::Local | Disks::Based => libvirt.disks()?,
-        };
+        let folder =
+            if self.disks.are_local() { libvirt.disks()? } else { libvirt::shared(self.lab)? };
         Ok(folder.join(format!("{}-{disk}", guest.name)))
     }
 
-    fn xml(&self, guest: &Guest, path_of: impl Fn(&str) -> PathBuf) -> String {
+    fn xml(&self, guest: &Guest, describe: impl Fn(&str, &str) -> String) -> String {
         let Guest { name, number, role, level } = guest;
         let monitor =
             VmDef::named(name).monitor_arguments().map(|it| format!("<qemu:arg value='{it}'/>"));
         let monitor = if self.has_monitors { monitor.concat() } else { String::new() };
-        let disks = DISKS.map(|(device, disk)| {
-            format!(
-                "<disk type='file'><driver type='qcow2'/><source file='{}'/><target dev='{device}'/></disk>",
-                path_of(disk).display()
-            )
-        });
+        let disks = DISKS.map(|(device, disk)| describe(device, disk));
         format!(
             "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
   <name>{name}</name>
@@ -436,6 +447,13 @@ ip={address}:::255.255.255.0:{name}:eth0:off systemd.wants={unit}</cmdline>
             prefix = self.lab.prefix(),
         )
     }
+}
+
+fn file(device: &str, path: &Path) -> String {
+    format!(
+        "<disk type='file'><driver type='qcow2'/><source file='{}'/><target dev='{device}'/></disk>",
+        path.display()
+    )
 }
 
 /// Works on all at the same time.

@@ -9,6 +9,7 @@ mod downtimes;
 mod hosts;
 pub mod lean;
 mod pace;
+mod pool;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;

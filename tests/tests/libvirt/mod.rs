@@ -18,6 +18,7 @@ mod kinds;
 mod last_copy;
 mod luks;
 mod mixed_disks;
+mod network;
 mod newer_disks;
 mod off;
 mod overlays;

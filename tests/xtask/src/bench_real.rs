@@ -81,6 +81,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         setup::for_first_real_guests(
             arguments.forecasts.map_or(arguments.guests.into(), |_| GUESTS.len()),
         )?;
+        if arguments.disks.contains(&Disks::Ceph) {
+            setup::for_network()?;
+        }
         test::build_daemons()?;
     }
     let (all, failed) = match (arguments.forecasts, arguments.projects) {

@@ -23,6 +23,9 @@ pub struct Arguments {
     /// The first seed. A seed also chooses the kind of the disk.
     #[arg(long, default_value_t = 0)]
     seed: u64,
+    /// The disk is a clone at Ceph, whatever the seed.
+    #[arg(long)]
+    ceph: bool,
     /// How many seeds are run, each on a new site.
     #[arg(long, default_value_t = 1)]
     seeds: u64,
@@ -64,6 +67,7 @@ impl Arguments {
     fn options(&self, seed: u64) -> Options {
         Options {
             seed,
+            is_at_ceph: self.ceph,
             skip: self.skip,
             episodes: self.episodes,
             until: self.seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds)),
@@ -84,6 +88,7 @@ impl Arguments {
         command.arg(std::env::current_exe()?).args(["soak", "--inside", "--logs"]).arg(&logs);
         command.args([format!("--seed={seed}"), format!("--skip={}", self.skip)]);
         command.arg(format!("--episodes={}", self.episodes));
+        command.args(self.ceph.then_some("--ceph"));
         command.args(seconds.map(|seconds| format!("--seconds={seconds}")));
         for (option, folder) in
             [("--programs", &self.programs), ("--upgrade-from", &self.upgrade_from)]
@@ -144,6 +149,9 @@ pub fn run(mut arguments: Arguments) -> Result<()> {
     }
     if arguments.programs.is_none() {
         crate::setup::run()?;
+        if arguments.ceph {
+            crate::setup::for_network()?;
+        }
         run_command(cargo(["build", "--quiet"]).args(daemons()))?;
         arguments.programs = Some(target().join("debug"));
     }

@@ -26,6 +26,10 @@ pub struct Cpu {
     pub coordinator_s: f64,
     /// Both QEMUs of every VM, start of the target QEMU included.
     pub qemu_s: f64,
+    /// The programs by which agents read network disks.
+    pub readers_s: f64,
+    /// Ceph's OSD, which serves the guests too.
+    pub osd_s: f64,
     /// The most anonymous memory (`RssAnon`: what is not guest memory) any one agent had, bytes.
     pub agent_memory_peak: u64,
     /// The most anonymous memory all agents had together, bytes.
@@ -38,7 +42,7 @@ pub struct Cpu {
 impl Cpu {
     /// All CPU seconds.
     pub fn total_s(&self) -> f64 {
-        self.agents_s + self.coordinator_s + self.qemu_s
+        self.agents_s + self.coordinator_s + self.qemu_s + self.readers_s
     }
 }
 
@@ -103,6 +107,8 @@ enum Kind {
     Agent,
     Coordinator,
     Qemu,
+    Reader,
+    Osd,
     #[default]
     Other,
 }
@@ -168,6 +174,8 @@ impl Watched {
             agents_s: of(Kind::Agent),
             coordinator_s: of(Kind::Coordinator),
             qemu_s: of(Kind::Qemu),
+            readers_s: of(Kind::Reader),
+            osd_s: of(Kind::Osd),
             agent_memory_peak: self.agent_memory_peak,
             agents_memory_peak: self.agents_memory_peak,
             hashed_mb_per_s: 0.0,
@@ -207,6 +215,8 @@ fn kind(name: &str) -> Kind {
         "rackferry-agent" => Kind::Agent,
         "rackferry-coord" => Kind::Coordinator,
         name if name.starts_with("qemu-system") => Kind::Qemu,
+        "qemu-nbd" | "rbd" | "rados" => Kind::Reader,
+        "ceph-osd" => Kind::Osd,
         _ => Kind::Other,
     }
 }

@@ -73,10 +73,7 @@ pub fn import_dedup_domains(site: &Site<'_>, core: Rate, vms: &[(&str, usize)]) 
     for (vm, number) in vms {
         text += &format!("  - {{name: '{vm}', labels: {{dedup_domain: tenant-{number}}}}}\n");
     }
-    let file = site.lab().folder().join("inventory.yaml");
-    std::fs::write(&file, text)?;
-    let file = file.to_str().context("a lab's folder has a plain name")?;
-    site.cli_json(&["inventory", "import", file]).map(drop)
+    site.import_inventory(&text)
 }
 
 /// Empties a rack under one limit after the other.

@@ -100,6 +100,8 @@ pub struct Figures {
     pub bound_bytes: Option<u64>,
     /// What the target rack took from its images and storage.
     pub storage_bytes: Option<u64>,
+    /// What the target rack received from Ceph, also for the guests that had arrived.
+    pub ceph_bytes: Option<u64>,
     /// The memory that is not zero and the copied disks, by Rackferry's count.
     pub filled_bytes: Option<u64>,
     /// No other figure includes it.
@@ -143,8 +145,10 @@ impl Figures {
     pub fn assessed_over_sent(&self) -> Option<f64> {
         let figure = match (self.method, self.disks) {
             (Method::Prepared | Method::Zstd3 | Method::Zstd9, _) => return None,
-            (Method::Rackferry, Disks::Nearby) => "/storage_beside_core/core_bytes",
-            (Method::Bytes, Disks::Nearby) => "/storage_beside_core/prefer_bytes_core_bytes",
+            (Method::Rackferry, Disks::Nearby | Disks::Ceph) => "/storage_beside_core/core_bytes",
+            (Method::Bytes, Disks::Nearby | Disks::Ceph) => {
+                "/storage_beside_core/prefer_bytes_core_bytes"
+            }
             (Method::Rackferry, _) => "/core_bytes/rackferry",
             (Method::Bytes, _) => "/core_bytes/prefer_bytes",
             (Method::Multifd, _) => "/core_bytes/stock_zstd",

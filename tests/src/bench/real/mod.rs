@@ -29,6 +29,7 @@ use crate::image::text;
 use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::lab::throttle::Quota;
+use crate::libvirt::san::Ceph;
 use crate::real::data::Random;
 use crate::real::{Clients, Disks, Downtimes, GUESTS, Guest, Hosts, Load, Pace, Virsh};
 use crate::{Host, Lab, Topology};
@@ -218,14 +219,22 @@ impl<'a> Running<'a> {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
+    fn import(&self, site: &Site<'_>) -> Result<()> {
+        let inventory = limit::inventory(site.lab(), self.case.core);
+        let storage = if self.hosts.disks() == Disks::Ceph { Ceph::STORAGE } else { "" };
+        site.import_inventory(
+            &inventory.replace("hosts:", &format!("storage: [{storage}], hosts:")),
+        )
+    }
+
     fn evacuate(self, site: &Site<'_>, method: Method) -> Result<Figures> {
-        limit::import_with(site, self.case.core)?;
+        self.import(site)?;
         self.plan_and_apply(site, method)
     }
 
     /// The guests run for `age` between the preparation and the window, which alone is timed.
     fn evacuate_prepared(self, site: &Site<'_>, age: Duration) -> Result<Figures> {
-        limit::import_with(site, self.case.core)?;
+        self.import(site)?;
         let preparation = Some(self.prepare(site, age)?);
         Ok(Figures { preparation, ..self.plan_and_apply(site, Method::Prepared)? })
     }
@@ -278,12 +287,15 @@ impl<'a> Running<'a> {
         let lab = self.hosts.lab();
         let sampler = Sampler::start(lab.prefix())?;
         let before = lab.core().bytes()?;
+        let from_ceph = self.hosts.received_from_ceph()?;
         self.clients.begin();
         let start = Instant::now();
         evacuate()?;
         let seconds = start.elapsed().as_secs_f64();
         let core_bytes = (lab.core().bytes()? - before).total();
         let cpu = sampler.finish()?;
+        let ceph_bytes =
+            self.hosts.received_from_ceph()?.zip(from_ceph).map(|(now, then)| now - then);
         let answers = self.clients.finish()?;
         let has_failed = |it: &&Guest| answers.errors.iter().any(|why| why.contains(it.name));
         self.case.guests.iter().filter(has_failed).for_each(|guest| self.hosts.show(guest));
@@ -299,6 +311,7 @@ impl<'a> Running<'a> {
             copy_waits_ms,
             setup_seconds: 0.0,
             storage_bytes: None,
+            ceph_bytes,
             filled_bytes: None,
             preparation: None,
             method,

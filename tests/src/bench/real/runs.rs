@@ -28,7 +28,8 @@ pub struct Extras {
     /// Run `rackferry assess` before each run, and compare its bytes with those that were sent.
     #[arg(long)]
     pub assess: bool,
-    /// Compute the least bytes that Rackferry could have sent, unless the disks are just shared.
+    /// Compute the least bytes that Rackferry could have sent, unless the disks are just shared,
+    /// or at Ceph.
     #[arg(long)]
     pub bound: bool,
     /// How long the guests of the method `prepared` run between `rackferry prepare` and the window.
@@ -101,7 +102,8 @@ impl Run {
         }
         let site = hosts.site(&case.guests)?;
         // The tests, which move fewer guests, measure no time.
-        let hashes_first = !disks.are_local() && case.guests.len() > SMALL;
+        let hashes_first =
+            matches!(disks, Disks::Shared | Disks::Nearby) && case.guests.len() > SMALL;
         if hashes_first {
             hosts.hash_backing_files(&case.guests)?;
         }
@@ -120,7 +122,7 @@ impl Run {
             _ => running.evacuate(&site, *method)?,
         };
         drop(site);
-        let has_bound = extras.bound && *disks != Disks::Shared;
+        let has_bound = extras.bound && !matches!(disks, Disks::Shared | Disks::Ceph);
         let bound_bytes = has_bound.then(|| bound(hosts, &case.guests)).transpose()?;
         Ok(Figures { assessment, bound_bytes, ..figures })
     }

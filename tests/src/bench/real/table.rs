@@ -40,6 +40,12 @@ pub fn comparison(all: &[Figures]) -> String {
     row("CPU time of agents + QEMUs", &|one| {
         format!("{:.1} + {:.1} s", one.cpu.agents_s, one.cpu.qemu_s)
     });
+    if all.iter().any(|one| one.ceph_bytes.is_some()) {
+        row("read from Ceph", &|one| one.ceph_bytes.map(bytes).unwrap_or_default());
+        row("CPU time of readers + OSD", &|one| {
+            format!("{:.1} + {:.1} s", one.cpu.readers_s, one.cpu.osd_s)
+        });
+    }
     row("assess: bytes over those sent", &|one| ratio(one.assessed_over_sent()));
     row("plan: bytes over those sent", &|one| ratio(one.planned_over_sent()));
     row("plan: time", &planned_time);

@@ -24,6 +24,13 @@ impl Site<'_> {
         Ok(netns::inside(&namespace, || command.output())??)
     }
 
+    /// Imports the inventory that this text describes.
+    pub fn import_inventory(&self, text: &str) -> Result<()> {
+        let file = self.lab.folder().join("inventory.yaml");
+        std::fs::write(&file, text)?;
+        self.cli_json(&["inventory", "import", &crate::image::text(&file)]).map(drop)
+    }
+
     /// The exit code of the command line; none if a signal ended it.
     pub fn cli_code(&self, arguments: &[&str]) -> Result<Option<i32>> {
         Ok(self.cli(arguments)?.status.code())

@@ -213,8 +213,8 @@ impl Soak<'_> {
         let confirmed = self.client.answers().last().map_or(0, |answer| answer.on_disk);
         let (image, seen) = (host.image("--inactive")?, paths.scratch.join("seen"));
         let cache = if paths.layout == Layout::Block { "-T none" } else { "" };
-        let format = paths.format_of(&image);
-        let read = format!("qemu-img convert -U {cache} -f {format} -O raw {image} {seen:?}");
+        let (format, name) = (paths.format_of(&image), paths.for_tools(&image));
+        let read = format!("qemu-img convert -U {cache} -f {format} -O raw {name} {seen:?}");
         host.shell(&read).context("the disk of the running domain cannot be read")?;
         let seen = fs::read(seen)?;
         let stored = seen.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));

@@ -58,6 +58,8 @@ pub struct Options {
     /// It also chooses the kind of the disk, the number of coordinators, and whether there is a
     /// bystander.
     pub seed: u64,
+    /// The disk is a clone at Ceph, whatever the seed. Few machines have Ceph installed.
+    pub is_at_ceph: bool,
     /// Episodes that are left out, to repeat a later one sooner.
     pub skip: usize,
     pub episodes: usize,
@@ -72,6 +74,10 @@ pub struct Options {
 }
 
 impl Options {
+    fn layout(&self) -> Layout {
+        if self.is_at_ceph { Layout::Ceph } else { Layout::of(self.seed) }
+    }
+
     fn coordinators(&self) -> u8 {
         if self.seed % 4 == 3 { 3 } else { 1 }
     }
@@ -82,15 +88,16 @@ impl Options {
 
     /// The episodes with their numbers. The upgrade has none.
     fn episodes(&self) -> impl Iterator<Item = (Option<usize>, Episode)> {
-        let upgrade = self.upgrade_from.as_ref().map(|_| (None, Schedule::of(self.seed).upgrade()));
-        let numbered = (0..).map(Some).zip(Schedule::of(self.seed));
+        let schedule = || Schedule::of(self.seed).on(self.layout());
+        let upgrade = self.upgrade_from.as_ref().map(|_| (None, schedule().upgrade()));
+        let numbered = (0..).map(Some).zip(schedule());
         upgrade.into_iter().chain(numbered.skip(self.skip).take(self.episodes))
     }
 
     fn title(&self, number: Option<usize>, episode: &Episode) -> String {
         let Self { seed, .. } = *self;
         let which = number.map_or_else(|| "the upgrade".to_owned(), |it| format!("episode {it}"));
-        let site = format!("{:?}, coordinators: {}", Layout::of(seed), self.coordinators());
+        let site = format!("{:?}, coordinators: {}", self.layout(), self.coordinators());
         format!("seed {seed} ({site}), {which}: {:?}", episode.steps)
     }
 

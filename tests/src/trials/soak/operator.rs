@@ -93,6 +93,8 @@ impl Operator {
             }
             Act::Describe => self.describe(self.active()?),
             Act::AttachDisk => self.attach(self.active()?),
+            // At Ceph an operator takes snapshots with `rbd`, which no host notices.
+            Act::Snapshot if self.paths.layout == Layout::Ceph => return None,
             Act::Snapshot => self.snapshot(self.running()?)?,
             Act::Blockcommit => self.commit(self.running()?)?,
             Act::Restore(_) if self.notes.nbd.is_some() => return None,
@@ -265,6 +267,12 @@ impl Operator {
     fn restore(&mut self, at: usize, way: Way) -> Result<()> {
         let image = self.hosts[at].image("--inactive")?;
         let (format, (repair, mark)) = (self.paths.format_of(&image), self.repair());
+        if self.paths.layout == Layout::Ceph {
+            self.notes.mark = None;
+            self.hosts[at].shell(&format!("{repair} -f raw {}", self.paths.for_tools(&image)))?;
+            self.notes.mark = Some(mark);
+            return Ok(());
+        }
         let is_device = self.paths.layout == Layout::Block && image == self.paths.disk();
         let copy = format!("{}/restored", self.paths.folder());
         let uncache = if is_device { "blockdev --flushbufs" } else { "test -e" };
@@ -293,7 +301,7 @@ impl Operator {
     fn open_nbd(&mut self, at: usize) -> Result<()> {
         let image = self.hosts[at].image("--inactive")?;
         let (format, cache) = (self.paths.format_of(&image), self.paths.layout.cache());
-        let socket = self.socket();
+        let (socket, image) = (self.socket(), self.paths.for_tools(&image));
         self.hosts[at].shell(&format!(
             "rm -f {socket}; qemu-nbd --fork -k {socket} -f {format} --cache {cache} {image}"
         ))?;

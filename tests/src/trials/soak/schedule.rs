@@ -38,6 +38,11 @@ impl Schedule {
         }
     }
 
+    /// For another kind of disk than the seed's.
+    pub fn on(self, layout: Layout) -> Self {
+        Self { layout, ..self }
+    }
+
     /// The daemons of a release are replaced in the manual's order, in the middle of their work.
     /// Nothing else happens, because the release has known faults.
     pub fn upgrade(mut self) -> Episode {
@@ -188,6 +193,11 @@ impl Schedule {
 
     fn protect(&mut self) {
         let mode = self.mode();
+        if self.layout == Layout::Ceph {
+            // The protection is refused, and must leave nothing in the way of a migration.
+            self.run(Command::Protect(mode));
+            return self.migrate(false);
+        }
         if self.percent(20) {
             self.begin(Command::BeginProtection(mode));
             let ms = self.one(&[500, 2000]);

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::bystander::BYSTANDER;
 use super::console::Console;
-use super::storage::{Layout, Storage};
+use super::storage::Storage;
 use super::{LINK, Options, Soak, Tally, VM};
 use crate::image::{self, text};
 use crate::lab::site::{Settings, Site};
@@ -16,6 +16,7 @@ use crate::lab::throttle::Throttle;
 use crate::lab::topology;
 use crate::lab::vm::{Profile, VmDef};
 use crate::libvirt::Libvirt;
+use crate::libvirt::san::Ceph;
 use crate::procs::shell;
 use crate::trials::protect::{client::Client, network};
 use crate::{Lab, Topology};
@@ -35,7 +36,7 @@ pub fn run(options: &Options, tally: &mut Tally) -> Result<()> {
     let throttle = Throttle::enter()?;
     let coordinators = options.coordinators();
     let lab = Lab::up(&Topology { hosts_per_rack: 1, coordinators, third_rack: true })?;
-    let storage = Storage::make(&lab, Layout::of(options.seed), throttle.as_ref())?;
+    let storage = Storage::make(&lab, options.layout(), throttle.as_ref())?;
     let mut soak = Soak::up(&lab, storage, options, tally)?;
     let done =
         soak.boot(options).context("the domain does not boot").and_then(|()| soak.run(options));
@@ -93,6 +94,15 @@ impl<'a> Soak<'a> {
 
     fn boot(&mut self, options: &Options) -> Result<()> {
         (0..self.hosts.len()).try_for_each(|at| self.link(at).shape(LINK))?;
+        if let Some(ceph) = &self.storage.ceph {
+            self.hosts.iter().try_for_each(|host| ceph.give_secret(host))?;
+            let rack = |host: &Libvirt<'_>| {
+                let (rack, host, storage) = (host.host.rack, host.host.name(), Ceph::STORAGE);
+                format!("  - {{name: {rack}, hosts: [{{name: {host}}}], storage: [{storage}]}}\n")
+            };
+            let racks: String = self.hosts.iter().map(rack).collect();
+            self.site.import_inventory(&format!("version: 1\nracks:\n{racks}"))?;
+        }
         let paths = &self.storage.paths;
         self.consoles[0].shell(&paths.install())?;
         let mut def = VmDef::named(VM).profile(Profile::Template).memory_mib(MEMORY_MIB);

@@ -12,6 +12,7 @@ use crate::lab::throttle::Throttle;
 use crate::lab::volume::{Lun, Volume};
 use crate::lab::{Lab, mounts};
 use crate::libvirt::DISKS;
+use crate::libvirt::san::{self, Ceph, SERVER, San};
 use crate::procs::{Process, shell};
 
 pub const DISK_BYTES: usize = 8 << 20;
@@ -32,6 +33,8 @@ pub enum Layout {
     /// qcow2 on a base, which at first only one host has.
     LocalOverlay,
     SharedQcow2,
+    /// A clone. No seed chooses it.
+    Ceph,
 }
 
 impl Layout {
@@ -63,6 +66,8 @@ pub struct Paths {
     pub layout: Layout,
     /// The lab's folder.
     pub scratch: PathBuf,
+    /// If the disk is at Ceph: its element `source`, and the settings of Ceph's administrator.
+    pub ceph: Option<(String, PathBuf)>,
 }
 
 impl Paths {
@@ -77,8 +82,19 @@ impl Paths {
 
     /// The disk, when it has no snapshot.
     pub fn disk(&self) -> String {
+        if self.layout == Layout::Ceph {
+            return format!("vms/{VM}");
+        }
         let folder = if self.layout == Layout::Block { DISKS.to_owned() } else { self.folder() };
         format!("{folder}/{VM}")
+    }
+
+    /// How QEMU's tools name an image that `virsh` lists.
+    pub fn for_tools(&self, image: &str) -> String {
+        match &self.ceph {
+            Some((_, settings)) => format!("rbd:{image}:conf={}", settings.display()),
+            None => image.to_owned(),
+        }
     }
 
     pub fn format_of(&self, image: &str) -> &'static str {
@@ -118,7 +134,7 @@ impl Paths {
         let (disk, original) = (self.disk(), self.text("original"));
         let format = self.format_of(&disk);
         match self.layout {
-            Layout::Block => "true".to_owned(),
+            Layout::Block | Layout::Ceph => "true".to_owned(),
             Layout::LocalOverlay => self.create(),
             _ => format!("qemu-img convert -f raw -O {format} {original} {disk}; sync -f {disk}"),
         }
@@ -134,12 +150,15 @@ impl Paths {
         let (kind, key) =
             if self.layout == Layout::Block { ("block", "dev") } else { ("file", "file") };
         let (disk, cache) = (self.disk(), self.layout.cache());
-        format!(
-            "<disk type='{kind}'><driver name='qemu' type='{}' cache='{cache}'/>
-             <source {key}='{disk}'/><target dev='vdb'/></disk>
-             <controller type='scsi' model='virtio-scsi'/>",
-            self.format_of(&disk)
-        )
+        let format = self.format_of(&disk);
+        let disk = match &self.ceph {
+            Some((source, _)) => san::disk("vdb", cache, source),
+            None => format!(
+                "<disk type='{kind}'><driver name='qemu' type='{format}' cache='{cache}'/>
+                 <source {key}='{disk}'/><target dev='vdb'/></disk>"
+            ),
+        };
+        disk + "<controller type='scsi' model='virtio-scsi'/>"
     }
 }
 
@@ -152,11 +171,19 @@ struct Own {
 
 pub struct Storage<'a> {
     pub paths: Paths,
+    pub ceph: Option<Ceph>,
     throttle: Option<&'a Throttle>,
     slow_devices: Vec<u64>,
     hosts: Vec<Own>,
     _server: Process,
     shared: Volume,
+}
+
+fn ceph_with_clone(lab: &Lab) -> Result<Ceph> {
+    let ceph = San::connect(lab)?.ceph(SERVER)?;
+    ceph.import(&lab.folder().join("original"), "original")?;
+    ceph.make_parent("original")?;
+    ceph.clone_image("original", VM).map(|()| ceph)
 }
 
 impl<'a> Storage<'a> {
@@ -184,8 +211,10 @@ impl<'a> Storage<'a> {
             images.flush()?;
             hosts.push(Own { images, state, lun });
         }
-        let paths = Paths { layout, scratch: folder.to_owned() };
-        Ok(Self { paths, throttle, slow_devices: Vec::new(), hosts, _server: server, shared })
+        let ceph = (layout == Layout::Ceph).then(|| ceph_with_clone(lab)).transpose()?;
+        let at_ceph = ceph.as_ref().map(|ceph| (ceph.source(VM), ceph.settings()));
+        let paths = Paths { layout, scratch: folder.to_owned(), ceph: at_ceph };
+        Ok(Self { paths, ceph, throttle, slow_devices: Vec::new(), hosts, _server: server, shared })
     }
 
     /// The folders in which a host has images. Its agent keeps those of block devices with its state.
@@ -200,7 +229,7 @@ impl<'a> Storage<'a> {
         match self.paths.layout {
             Layout::LocalRaw | Layout::LocalOverlay => &self.hosts[at].images,
             Layout::Block => &self.hosts[at].state,
-            Layout::SharedRaw | Layout::SharedQcow2 => &self.shared,
+            Layout::SharedRaw | Layout::SharedQcow2 | Layout::Ceph => &self.shared,
         }
     }
 

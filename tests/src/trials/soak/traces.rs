@@ -11,6 +11,7 @@ use super::operator::SNAPSHOT;
 use super::patience::{Patience, pause};
 use super::step::Outcome;
 use super::{REST_WITHIN, Soak, VM};
+use crate::procs;
 
 const OURS: &str = ".rackferry-";
 /// `doctor` reports a job that is left after 30 s.
@@ -95,6 +96,10 @@ impl Soak<'_> {
     /// What the hosts have that a site without Rackferry would not have.
     fn traces(&self, home: usize) -> Result<Vec<String>> {
         let mut found = self.traces_of_bystander();
+        if self.storage.ceph.is_some() && self.notes.nbd.is_none() {
+            let readers = procs::marked(self.site.lab().prefix())?.into_iter();
+            found.extend(readers.map(|(_, name)| name).filter(|name| name == "qemu-nbd"));
+        }
         for (at, host) in self.consoles.iter().enumerate() {
             let mut note = |is_so: bool, what: &str| {
                 found.extend(is_so.then(|| format!("{what} on {}", host.name)));

@@ -26,6 +26,8 @@ pub enum Part {
     Labs,
     /// Slurm and fence agents.
     Rest,
+    /// Ceph, iSCSI and Open vSwitch.
+    Network,
     /// Real guests, untouched hosts, other releases of libvirt.
     Libvirt,
     /// As `--untouched`.
@@ -53,6 +55,7 @@ impl Part {
             Self::Emulated => setup::run_lab_b().and_then(|()| setup::hypervisor()),
             Self::Packages => setup::for_selinux().and_then(|_| setup::for_machines()),
             Self::Libvirt => setup::for_real_guests().and_then(|()| setup::for_other_libvirts()),
+            Self::Network => setup::for_network(),
             Self::Managers => setup::for_nova(),
             Self::Rest => setup::slurm().and_then(|()| setup::fencing()),
         }

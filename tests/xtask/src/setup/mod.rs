@@ -10,6 +10,7 @@ mod kernel;
 mod lab_b;
 mod libvirt;
 mod machines;
+mod network;
 mod nova;
 pub mod promtool;
 mod qemu;
@@ -46,6 +47,9 @@ pub struct Arguments {
     /// Build and save all real guests, for `cargo xtask bench real`; by default only two.
     #[arg(long, exclusive = true)]
     real: bool,
+    /// Install Ceph, iSCSI and Open vSwitch, for tests that are ignored by default.
+    #[arg(long, exclusive = true)]
+    network: bool,
 }
 
 /// Runs the steps that are asked for.
@@ -56,6 +60,7 @@ pub fn set_up(arguments: &Arguments) -> Result<()> {
         Arguments { group: true, .. } => for_groups(),
         Arguments { libvirts: true, .. } => for_other_libvirts(),
         Arguments { real: true, .. } => for_real_guests(),
+        Arguments { network: true, .. } => for_network(),
         _ => for_tests(),
     }
 }
@@ -140,6 +145,13 @@ pub fn libraries() -> Result<()> {
 /// Installs libvirt, for guests that are its domains.
 pub fn for_domains() -> Result<()> {
     libvirt::install()
+}
+
+/// Installs libvirt, Ceph, iSCSI and Open vSwitch.
+pub fn for_network() -> Result<()> {
+    for_hosts()?;
+    libvirt::install()?;
+    network::install()
 }
 
 /// Installs libvirt and OpenStack.

@@ -1,0 +1,201 @@
+//! Domains on Ceph, iSCSI, NBD and Open vSwitch: they move as by `virsh`, and what they have cached
+//! of their disks comes from storage that the inventory names.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use rackferry_tests::lab::rate::Rate;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::bare::domain;
+use rackferry_tests::libvirt::san::{self, Ceph, SERVER, San};
+use rackferry_tests::libvirt::switch::{BRIDGE, Switch};
+use rackferry_tests::libvirt::{Libvirt, Libvirts};
+use rackferry_tests::{Lab, procs};
+
+use super::blocks::{MIB, noise};
+use super::wait_for;
+use crate::common::libvirt_lab;
+
+const BYTES: usize = 16 * MIB;
+
+fn network_lab() -> Option<Lab> {
+    libvirt_lab(1).filter(|_| san::is_here())
+}
+
+fn file(lab: &Lab, name: &str, content: &[u8]) -> PathBuf {
+    let path = lab.folder().join(name);
+    fs::write(&path, content).unwrap();
+    path
+}
+
+/// Starts a domain that has `cached` in its memory, as if it had read that from its disk.
+fn start(site: &Site<'_>, host: &Libvirt<'_>, name: &str, devices: &str, cached: &[u8]) {
+    host.start_xml(name, &domain(site.lab(), name, devices)).unwrap();
+    let said = host.virsh(&["qemu-monitor-command", name, "--hmp", "gpa2hva 0x800000"]).unwrap();
+    let address = u64::from_str_radix(said.rsplit("0x").next().unwrap(), 16).unwrap();
+    let memory = format!("/proc/{}/mem", host.pid_of(name).unwrap());
+    File::options().write(true).open(memory).unwrap().write_all_at(cached, address).unwrap();
+    site.wait_listed(&[name]).unwrap();
+}
+
+fn up(lab: &Lab) -> Site<'_> {
+    Site::up(lab, Settings::with_libvirt()).unwrap()
+}
+
+fn import(site: &Site<'_>, storage: &str, vms: &str) {
+    let rack = |it| format!("{{name: {it}, hosts: [{{name: {it}-1}}], storage: [{storage}]}}");
+    let text = format!("version: 1\nracks: [{}, {}]\nvms: [{vms}]\n", rack("a"), rack("b"));
+    site.import_inventory(&text).unwrap();
+}
+
+/// Returns the bytes on the core link, as a part of what the domain has cached.
+fn crossed(lab: &Lab, migrate: impl FnOnce()) -> f64 {
+    let before = lab.core().bytes().unwrap();
+    migrate();
+    (lab.core().bytes().unwrap() - before).total() as f64 / BYTES as f64
+}
+
+fn migrate(site: &Site<'_>, name: &str, to: &Libvirt<'_>) -> f64 {
+    crossed(site.lab(), || {
+        let order = ["migrate", name, "--to", &to.host.name(), "--verify", "--compress=always"];
+        let moved = site.cli_json(&order).unwrap();
+        assert_eq!(moved["phase"], "done", "{moved:#}");
+    })
+}
+
+fn said(site: &Site<'_>, order: &[&str]) -> String {
+    let output = site.cli(order).unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+/// Writes through the domain's device, as its guest would.
+fn write(host: &Libvirt<'_>, name: &str, order: &str) {
+    let command = format!("qemu-io -d virtio-disk0/virtio-backend \"write -q -f {order}\"");
+    assert_eq!(host.virsh(&["qemu-monitor-command", name, "--hmp", &command]).unwrap(), "");
+}
+
+fn readers(lab: &Lab) -> usize {
+    procs::marked(lab.prefix()).unwrap().iter().filter(|(_, name)| name == "qemu-nbd").count()
+}
+
+#[test]
+#[ignore = "needs `cargo xtask setup --network`"]
+fn clones_at_ceph_leave_their_page_cache_behind_and_their_parent_is_read_once() {
+    let Some(lab) = network_lab() else { return };
+    let san = San::connect(&lab).unwrap();
+    let ceph = san.ceph(SERVER).unwrap();
+    let libvirts = Libvirts::start(&lab).unwrap();
+    let [here, there] = libvirts.all() else { panic!("two hosts") };
+    [here, there].into_iter().for_each(|host| ceph.give_secret(host).unwrap());
+    let (parent, own) = (noise(1, BYTES), noise(2, BYTES / 2));
+    ceph.import(&file(&lab, "parent", &parent), "parent").unwrap();
+    ceph.make_parent("parent").unwrap();
+    let site = up(&lab);
+    let written = format!("-s {} 0 {}", file(&lab, "own", &own).display(), own.len());
+    let begin = |name: &str| {
+        ceph.clone_image("parent", name).unwrap();
+        let disk = san::disk("vda", "writeback", &ceph.source(name));
+        start(&site, here, name, &disk, &[&own[..], &parent[own.len()..]].concat());
+        write(here, name, &written);
+    };
+    let end = |name: &str| {
+        ["destroy", "undefine"].into_iter().for_each(|it| drop(there.virsh(&[it, name]).unwrap()));
+        wait_for(|| readers(&lab) == 0);
+        ceph.run(&format!("rbd rm --no-progress vms/{name}")).unwrap();
+    };
+    let parent_reads = || {
+        let log = lab.printed("agent-b-1");
+        log.lines().filter(|it| it.contains(" indexed ") && it.contains("vms/parent")).count()
+    };
+
+    import(&site, "", "");
+    begin("unnamed");
+    wait_for(|| said(&site, &["doctor"]).contains("add rbd:vms to `storage`"));
+    assert!(said(&site, &["plan", "a", "--to", "b"]).contains("1 VM with disks at rbd:vms"));
+    assert!(migrate(&site, "unnamed", there) > 1.0);
+    end("unnamed");
+
+    import(&site, Ceph::STORAGE, "");
+    for name in ["first", "second"] {
+        begin(name);
+        assert!(!said(&site, &["doctor"]).contains("rbd:vms"));
+        assert!(migrate(&site, name, there) < 0.2, "{name}");
+        end(name);
+        assert_eq!(parent_reads(), 1);
+    }
+
+    import(&site, Ceph::STORAGE, "{name: tenant, labels: {dedup_domain: other}}");
+    begin("tenant");
+    assert!(migrate(&site, "tenant", there) < 0.2);
+    assert_eq!(parent_reads(), 2, "each dedup domain has its own digests");
+    assert_eq!(lab.fallbacks(), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs `cargo xtask setup --network`"]
+fn a_reader_at_ceph_leaves_the_lock_alone_and_ends_with_its_agent() {
+    let Some(lab) = network_lab() else { return };
+    let san = San::connect(&lab).unwrap();
+    let ceph = san.ceph(SERVER).unwrap();
+    let libvirts = Libvirts::start(&lab).unwrap();
+    let [here, there] = libvirts.all() else { panic!("two hosts") };
+    [here, there].into_iter().for_each(|host| ceph.give_secret(host).unwrap());
+    ceph.import(&file(&lab, "disk", &noise(1, BYTES)), "db").unwrap();
+    let mut site = up(&lab);
+    import(&site, Ceph::STORAGE, "");
+    start(&site, here, "db", &san::disk("vda", "none", &ceph.source("db")), &noise(2, BYTES));
+    write(here, "db", "0 4096");
+    let lock = || ceph.run("rbd lock list vms/db").unwrap();
+    let held = lock();
+    assert!(held.contains("1 exclusive lock"), "{held}");
+
+    // The migration outlasts the look at its reader.
+    lab.core().shape(Rate::mbit(2)).unwrap();
+    site.cli_json(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
+    wait_for(|| lab.printed("agent-b-1").contains(" indexed "));
+    assert_eq!((readers(&lab), lock()), (1, held));
+    site.kill_agent("b-1").unwrap();
+    wait_for(|| readers(&lab) == 0 && ceph.watchers("db").unwrap() == 1);
+    libvirts.assert_once(&["db"]).unwrap();
+}
+
+#[test]
+#[ignore = "needs `cargo xtask setup --network`"]
+fn domains_on_iscsi_nbd_and_open_vswitch_move_as_by_virsh_with_fewer_bytes() {
+    const PORT: &str = "c0ffee00-0000-4000-8003-000000000001";
+    let Some(lab) = network_lab() else { return };
+    let san = San::connect(&lab).unwrap();
+    let switches = Vec::from_iter(lab.hosts().iter().map(|it| Switch::start(&lab, it).unwrap()));
+    let libvirts = Libvirts::start(&lab).unwrap();
+    let [here, there] = libvirts.all() else { panic!("two hosts") };
+    let site = up(&lab);
+    import(&site, &format!("iscsi://{SERVER}, nbd://{SERVER}"), "");
+    let card = format!(
+        "<interface type='bridge'><source bridge='{BRIDGE}'/><vlan><tag id='42'/></vlan>
+         <virtualport type='openvswitch'><parameters interfaceid='{PORT}'/></virtualport>
+         <model type='virtio'/><rom enabled='no'/></interface>"
+    );
+    let assert_port_at = |at: usize| {
+        wait_for(|| switches[1 - at].ports().is_ok_and(|ports| ports.is_empty()));
+        assert_eq!(switches[at].ports().unwrap(), [("42".to_owned(), PORT.to_owned())]);
+    };
+    for (seed, name) in [(1, "iscsi"), (2, "nbd")] {
+        let content = noise(seed, BYTES);
+        let path = file(&lab, name, &content);
+        let server = if name == "iscsi" { san.iscsi(&path) } else { san.nbd(&path) }.unwrap();
+        start(&site, here, name, &(san::disk("vda", "none", &server.source) + &card), &content);
+
+        assert!(migrate(&site, name, there) < 0.2, "{name}");
+        assert_port_at(1);
+        write(there, name, "-P 7 0 512");
+        wait_for(|| here.state_of(name).is_none());
+        let by_virsh = || libvirts.migrate_with(name, &there.host, &here.host, &[]).unwrap();
+        assert!(crossed(&lab, by_virsh) > 1.0, "{name}");
+        assert_port_at(0);
+        write(here, name, "-P 8 512 512");
+        let expected = [&[7; 512][..], &[8; 512], &content[1024..]].concat();
+        assert!(fs::read(&path).unwrap() == expected, "{name} has lost a write");
+        ["destroy", "undefine"].into_iter().for_each(|it| drop(here.virsh(&[it, name]).unwrap()));
+    }
+}
