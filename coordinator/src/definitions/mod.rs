@@ -98,12 +98,23 @@ pub async fn plan(
     let mut moved = Vec::new();
     let mut staying = Vec::new();
     let mut brought = BTreeSet::new();
-    for (check, definition) in checks(handle, tasks, Targets::FirstFit).await {
+    let mut planned = steps::Planned::new();
+    let alone = checks(handle, tasks.clone(), Targets::FirstFit).await;
+    for (task, (mut check, mut definition)) in tasks.iter().zip(alone) {
+        if copied(&definition).next().is_some()
+            && steps::fit(&check).is_some_and(|host| planned.contains_key(&host))
+        {
+            (check, definition) =
+                steps::check_beside(handle, task, Targets::FirstFit, &planned).await;
+        }
         warned.extend(steps::warned(&check, &definition));
         match steps::fit(&check) {
             Some(target_host) => {
                 let rack = site.rack_of(&target_host.as_str().into());
                 let disk_bytes = disk_bytes(&definition.disks, &rack, &mut brought);
+                for disk in copied(&definition) {
+                    planned.entry(target_host.clone()).or_default().push(disk.clone());
+                }
                 moved.push(MovedDefinition {
                     vm: check.vm,
                     source_host: check.host,
@@ -115,6 +126,10 @@ pub async fn plan(
         }
     }
     (moved, staying)
+}
+
+fn copied(definition: &Definition) -> impl Iterator<Item = &DiskPlace> {
+    definition.disks.iter().filter(|disk| disk.usage() == DiskUsage::Copied)
 }
 
 /// What a domain's files take, without the bases that others have `brought` to this rack.

@@ -6,13 +6,15 @@
 //! target's definition is barred until that host is told its autostart, which it is only when the
 //! source has no definition any more.
 
+use std::collections::BTreeMap;
+
 use rackferry_fleet::{
     Connection, DefinitionMove, DefinitionStage, DefinitionTask, Digests, DiskCopy, HostName, Reach,
 };
 use rackferry_model::Counters;
 use rackferry_proto::v1::{
-    CheckReport, Definition, DefinitionOrder, DefinitionStep, DiskUsage, Finding, FindingCode,
-    Severity, TargetCheck, VmCheck,
+    CheckReport, Definition, DefinitionOrder, DefinitionStep, DiskPlace, DiskUsage, Finding,
+    FindingCode, Severity, TargetCheck, VmCheck,
 };
 use tracing::warn;
 
@@ -162,6 +164,19 @@ pub async fn check(
     task: &DefinitionTask,
     which: Targets,
 ) -> (VmCheck, Definition) {
+    check_beside(agents, task, which, &Planned::new()).await
+}
+
+/// The disks of other domains that a plan copies to each host.
+pub type Planned = BTreeMap<String, Vec<DiskPlace>>;
+
+/// As [`check`], but a target must have room for the `planned` disks too.
+pub async fn check_beside(
+    agents: &impl Agents,
+    task: &DefinitionTask,
+    which: Targets,
+    planned: &Planned,
+) -> (VmCheck, Definition) {
     let at = |reach| At { agents, reach, task };
     let host = task.of.source.to_string();
     let mut check = VmCheck { vm: task.of.vm.to_string(), host, ..VmCheck::default() };
@@ -175,7 +190,9 @@ pub async fn check(
     check.findings.extend(unlisted(&definition.xml, &definition.network_disks));
     let mut lacked = Vec::new();
     for (host, reach) in &task.targets {
-        let answer = at(*reach).send(DefinitionStep::Check, definition.clone()).await;
+        let mut together = definition.clone();
+        together.disks.extend(planned.get(host.as_str()).cloned().unwrap_or_default());
+        let answer = at(*reach).send(DefinitionStep::Check, together).await;
         check.can_move |= answer.is_ok();
         lacked = answer.as_ref().map(|report| report.disks.clone()).unwrap_or_default();
         let findings = answer.map_or_else(Failure::findings, |report| {
@@ -272,7 +289,7 @@ async fn begin(agents: &impl Agents, task: &DefinitionTask) -> Option<Definition
         }
         None => DefinitionStage::Stays { why: why_not(&check) },
     };
-    let has_disks = disks.iter().any(|disk| disk.usage() == DiskUsage::Copied);
+    let has_disks = disks.iter().any(|disk| disk.usage() == DiskUsage::Copied || disk.sendable);
     Some(DefinitionMove { target, stage, has_disks, ..task.of.clone() })
 }
 

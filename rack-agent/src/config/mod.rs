@@ -354,6 +354,9 @@ pub struct LibvirtSettings {
     /// Folders whose disks are this host's own: they are copied when their domains move.
     #[serde(default, deserialize_with = "folders")]
     pub local_disks: Vec<PathBuf>,
+    /// Folders whose block devices are this host's own, such as `/dev/vg0`: they are copied, too.
+    #[serde(default, deserialize_with = "folders")]
+    pub local_volumes: Vec<PathBuf>,
     /// Space for the images that domains leave there, MiB; 0: the agent does not touch them.
     #[serde(default, alias = "left_mib", deserialize_with = "setting::mib")]
     pub left_images_mib: u64,

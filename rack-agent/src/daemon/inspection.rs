@@ -34,9 +34,10 @@ const ROUND_LIMIT: Duration = Duration::from_secs(60);
 const SUBFOLDERS: usize = 1000;
 
 /// The parts of names that no disk has, and what such a file is.
-const SUFFIXES: [(Suffix, &str); 6] = [
+const SUFFIXES: [(Suffix, &str); 7] = [
     (Suffix::Doomed, "an image whose deletion was interrupted"),
     (Suffix::Unfinished, "a copy of a disk that may be unfinished"),
+    (Suffix::Unnamed, "a copy of a file that may be unfinished"),
     (Suffix::Blank, "a placeholder without data"),
     (Suffix::Left, "a disk that a VM has left here"),
     (Suffix::Unmerged, "a disk from before a failover"),

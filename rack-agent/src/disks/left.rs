@@ -62,6 +62,9 @@ pub struct Record {
     /// the number of its pair.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<Generation>,
+    /// The image is a base or a volume, which is not renamed when its VM leaves.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_name: bool,
 }
 
 /// The settings that limit an image.
@@ -99,6 +102,7 @@ impl Record {
             is_undone: false,
             is_unfinished: false,
             generation: None,
+            keeps_name: false,
         }
     }
 

@@ -172,10 +172,16 @@ impl<'a> Definitions<'a> {
     pub async fn read_out(&self, name: &str, domain: &Domain, live: &str) -> Result<Definition> {
         let xml = self.libvirt.connect().await?.call(call::definition(domain)).await?;
         self.keep_copy(name, &xml).await?;
-        let variables = match variables::file(live) {
+        let local = super::off::variables_elsewhere(live).filter(|it| self.libvirt.is_local(it));
+        let is_local = local.is_some();
+        let variables = match variables::file(live).or(local) {
             Some(path) => {
                 let domain = domain.clone();
-                let read = move |path: &Path| variables::read_current(&domain, path);
+                // Among disks, a small one could be taken for variables that were renamed.
+                let read = move |path: &Path| match is_local {
+                    true => variables::read(path),
+                    false => variables::read_current(&domain, path),
+                };
                 let read = self.storage.ask_within(FILES_WITHIN, &path, read).await;
                 read.with_context(|| format!("cannot read {}", path.display()))?
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, fchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -55,6 +55,9 @@ pub struct CopiedDisk {
     /// The ids of the left images that it continues. Older agents drop them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ancestors: Vec<u64>,
+    /// It is a block device, and so is its copy. Older agents refuse such a disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_device: bool,
     /// What its image has and a copy has not, such as `snapshot monday`. Only its source knows.
     #[serde(skip)]
     pub left_behind: Vec<String>,
@@ -157,6 +160,15 @@ impl CopiedDisk {
         Disks { names, socket, has_overlays: copied.iter().any(|disk| disk.base.is_some()) }
     }
 
+    /// Has these copies include the contents of their bases, which take about so many bytes.
+    pub fn make_whole(copied: &mut [Self], base_bytes: u64) {
+        for disk in copied {
+            if disk.base.take().is_some() {
+                disk.used = disk.used.saturating_add(base_bytes).min(disk.bytes.max(disk.used));
+            }
+        }
+    }
+
     /// Bytes that a copy of this qcow2 image takes without its bases: compressed clusters arrive
     /// expanded. Cancel safe.
     pub async fn measure(&self, storage: &Storage) -> Result<u64> {
@@ -200,6 +212,8 @@ impl CopiedDisk {
         if let Some(base) = backing_filename.filter(|_| drive.bases.is_none()) {
             bail!("{} is based on {base}: merge that first (virsh blockpull)", path.display());
         }
+        let is_device = image.metadata()?.file_type().is_block_device();
+        let actual_size = if is_device { virtual_size } else { actual_size };
         // Preallocated clusters of an encrypted image are holes of its file, but noise to its
         // guest.
         let used =
@@ -215,6 +229,7 @@ impl CopiedDisk {
             layout,
             access: access.ok(),
             ancestors: Vec::new(),
+            is_device,
             left_behind,
             snapshots,
             shared_copy: None,

@@ -45,6 +45,7 @@ mod unfit;
 mod user;
 mod variables;
 mod vms;
+mod volumes;
 mod xml;
 
 use std::fs;
@@ -98,7 +99,7 @@ pub struct Handover {
     pub autostart: bool,
     /// Disks that go along.
     pub copied: Vec<CopiedDisk>,
-    /// The source sends the base images that the target lacks.
+    /// The source sends the bases and other read-only files that the target lacks.
     pub sends_bases: bool,
     /// None of a transient domain, and from a source of an earlier version.
     pub definition: Option<Definition>,

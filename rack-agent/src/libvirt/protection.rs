@@ -99,7 +99,7 @@ impl ProtectionBackend for Domains {
         ToBackup(&mut call).offer(&handover).await.with_context(|| offer::cannot_reach(duty))?;
         tpm::send(vms.storage(), &mut call, &handover.offer.xml).await?;
         let first_copy = offer::wait_until_prepared(session, &mut call, duty).await?;
-        compare_disks(preflight, peers, session.id, vm, Address::from(&duty.peer)).await?;
+        compare_disks(preflight, peers, session.id, vm, Address::from(&duty.peer), false).await?;
         let mut shared = vms.find_copies(session.id, &shared).await?;
         shared.iter_mut().for_each(|file| file.is_unmirrored = !images.contains(&file.path));
         images.retain(|path| shared.iter().all(|file| file.path != *path));
@@ -232,7 +232,8 @@ async fn check(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<(Vec<Copie
             continue;
         }
         match vms.disk_kind(&disk.path).await?.0 {
-            DiskKind::Device => {}
+            // A backup takes no copy into a volume.
+            DiskKind::Device => disk.is_own = false,
             DiskKind::Local if disk.is_own => {}
             DiskKind::Local | DiskKind::SharedFile => {
                 shared_files::check(disk)?;

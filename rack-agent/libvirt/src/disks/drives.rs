@@ -82,6 +82,25 @@ pub struct Drive {
 }
 
 impl Drive {
+    /// A plain file that a domain writes, and that is none of its disks.
+    #[must_use]
+    pub fn of_file(name: &str, path: PathBuf) -> Self {
+        Self {
+            name: name.to_owned(),
+            alias: None,
+            index: None,
+            source: Source::Path(path),
+            format: "raw".to_owned(),
+            readonly: false,
+            shareable: false,
+            encrypted: false,
+            is_slice: false,
+            is_direct: false,
+            startup: Startup::Mandatory,
+            bases: None,
+        }
+    }
+
     /// Bytes that a copy takes on its target, if the guest sees `bytes` and has `used` of them.
     /// QEMU writes zeros to the rest: qcow2 only notes them, and a raw file may allocate them.
     #[must_use]

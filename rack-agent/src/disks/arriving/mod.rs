@@ -16,6 +16,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -94,6 +95,9 @@ impl Room {
     /// Looks at the file system of a path. `arriving` are the copies of all VMs that arrive.
     pub fn at(path: &Path, arriving: &[Copies]) -> io::Result<Self> {
         let device = fs::metadata(path)?.dev();
+        if statvfs(path)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+            return Err(io::ErrorKind::ReadOnlyFilesystem.into());
+        }
         let free = folder::free_bytes(path)?;
         let mut to_come = 0;
         for copies in arriving {

@@ -53,6 +53,8 @@ kinds! {
         "the [disks that a shut-off domain's move](../decisions/0091-files.md) has brought here";
     LEFT_IMAGE = "STATE/left-images/*.json", Write, Fails,
         "a [left image](../decisions/0089-left-images.md)";
+    FORMER_FILES = "STATE/former-files/*.json", Write, Fails,
+        "the bases and UEFI variables that a domain has left under their names";
     SPARED_IMAGE = "STATE/spared-images/*.json", Write, Fails,
         "an image that stays because others may have used it";
     PREPARED_BLOCKS = "STATE/prepared-blocks/*.json", Write, Absent,

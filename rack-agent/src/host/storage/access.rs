@@ -86,6 +86,10 @@ impl Access {
         Ok(Self { user, group, mode })
     }
 
+    pub fn is_read_only(&self) -> bool {
+        self.mode & 0o222 == 0
+    }
+
     /// False if this host lacks the user or the group. Unless libvirt `relabels` the image, its
     /// present user stays, so that QEMU can open it. Blocks.
     pub fn apply(&self, image: &File, qemu: Option<User>, relabels: bool) -> io::Result<bool> {

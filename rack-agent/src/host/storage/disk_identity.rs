@@ -200,7 +200,7 @@ pub struct Place {
     pub inode: u64,
     /// It is a block device.
     pub is_device: bool,
-    /// The number of that file system on this host.
+    /// The number of that file system, or of the block device, on this host.
     device: u64,
     /// The kind of that file system, if it is one of [`WITH_INODES`].
     system: &'static str,
@@ -242,7 +242,7 @@ pub fn place(path: &Path) -> io::Result<Place> {
     if about.file_type().is_block_device() {
         let folder = device_folder(Path::new("/sys/dev/block"), &about);
         let place = match device(&folder) {
-            Device::Named(name) => Place { name, ..Place::default() },
+            Device::Named(name) => Place { name, device: about.rdev(), ..Place::default() },
             Device::File(path) => place(&path)?,
         };
         let wwids = Vec::from_iter(disks_below(&folder));

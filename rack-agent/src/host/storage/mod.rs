@@ -18,6 +18,7 @@ pub(crate) mod open_files;
 pub(crate) mod shared;
 pub(crate) mod users;
 pub(crate) mod version;
+pub(crate) mod volume;
 pub(crate) mod writer;
 
 use std::fs::{self, File, Metadata, OpenOptions};

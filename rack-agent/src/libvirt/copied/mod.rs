@@ -14,12 +14,13 @@ use anyhow::{Context, Error, Result, bail};
 use futures::future::join_all;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::{Drive, PoolError, Source, Startup, drives};
-use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::identity::nvram;
 use rackferry_libvirt::wire::Domain;
-use rackferry_libvirt::wire::call::storage;
+use rackferry_libvirt::wire::call::{self, storage};
 use tokio::time::timeout;
 
+use super::off::variables_elsewhere;
 use super::{CopiedDisk, Libvirt, note_user, xml};
 use crate::host::storage::open_files::Named;
 use crate::host::storage::{Storage, StorageError};
@@ -45,6 +46,8 @@ pub struct Located {
     pub is_detached: bool,
     /// It is written and this host's own, so it has to go along.
     pub is_own: bool,
+    /// It is own, and a block device.
+    pub is_device: bool,
 }
 
 /// The disks of a domain, and of its definition.
@@ -53,7 +56,9 @@ pub struct Survey {
     client: Client,
     domain: Domain,
     /// The file of UEFI variables that it runs with.
-    variables: Option<PathBuf>,
+    pub variables: Option<PathBuf>,
+    /// Its kernel and initrd, if they are this host's own.
+    pub boot: Vec<PathBuf>,
     /// Those that it runs with come first.
     pub disks: Vec<Located>,
 }
@@ -90,7 +95,13 @@ impl Survey {
         });
         // All of them: what is not waited for is not known to hang.
         let disks: Vec<_> = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
-        let mut survey = Self { client, domain, variables, disks };
+        let mut survey = Self {
+            client,
+            domain,
+            variables,
+            boot: own_boot_files(storage, libvirt, &xml).await?,
+            disks,
+        };
         survey.straighten_bases(storage).await?;
         Ok(survey)
     }
@@ -109,8 +120,33 @@ impl Survey {
             let located = locate(vms.storage(), (libvirt, &client), drive, false).await;
             Some(located).filter(|located| !(is_optional && is_gone(located)))
         });
-        let disks = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
-        Ok(Self { client, domain: domain.clone(), variables: None, disks })
+        let mut disks: Vec<_> = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
+        // Its variables go along like a disk if they lie among its disks.
+        if let Some(path) = variables_elsewhere(xml).filter(|path| libvirt.is_local(path))
+            && vms.storage().find(&path).await?.is_some()
+        {
+            let drive = Drive::of_file("nvram", path);
+            let variables = locate(vms.storage(), (libvirt, &client), drive, false).await?;
+            disks.extend(variables.is_own.then_some(variables));
+        }
+        let boot = own_boot_files(vms.storage(), libvirt, xml).await?;
+        Ok(Self { client, domain: domain.clone(), variables: None, boot, disks })
+    }
+
+    /// Whether the disks of a running domain may arrive without their bases. libvirt would open a
+    /// base that its XML or its definition names.
+    pub async fn may_drop_bases(&self) -> Result<bool> {
+        let Self { client, domain, .. } = self;
+        for described in [call::migratable_xml(domain), storage::next_xml(domain)] {
+            let named = drives(&xml::or_live(client, domain, described).await?)?;
+            if named
+                .iter()
+                .any(|it| it.base().is_some() && self.own().any(|own| own.drive.name == it.name))
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     pub fn own(&self) -> impl Iterator<Item = &Located> {
@@ -153,6 +189,20 @@ impl Survey {
     }
 }
 
+async fn own_boot_files(storage: &Storage, libvirt: &Libvirt, xml: &str) -> Result<Vec<PathBuf>> {
+    let mut own = Vec::new();
+    // XML that is not understood is reported elsewhere.
+    let Some((kernel, initrd)) = Description::read(xml).ok().and_then(|it| it.boot) else {
+        return Ok(own);
+    };
+    for path in [kernel].into_iter().chain(initrd) {
+        if libvirt.is_own(storage, &path).await.with_context(|| path.display().to_string())? {
+            own.push(path);
+        }
+    }
+    Ok(own)
+}
+
 /// Its pool has no such volume.
 fn is_gone(located: &Result<Located>) -> bool {
     located.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(PoolError::is_gone))
@@ -177,9 +227,12 @@ async fn locate(
     for source in drive.bases.iter().flatten().filter_map(|base| base.source.as_ref()) {
         bases.push((source.clone(), source.path(client).await?));
     }
-    let is_own = !drive.readonly
-        && libvirt.is_own(storage, &path).await.with_context(|| path.display().to_string())?;
-    Ok(Located { drive, path, bases, is_detached, is_own })
+    let shown = || path.display().to_string();
+    let is_device =
+        !drive.readonly && libvirt.is_volume(storage, &path).await.with_context(shown)?;
+    let is_own =
+        is_device || !drive.readonly && libvirt.is_own(storage, &path).await.with_context(shown)?;
+    Ok(Located { drive, path, bases, is_detached, is_own, is_device })
 }
 
 /// Why one of this host's own disks cannot go along.
@@ -193,6 +246,13 @@ fn obstacle(disk: &Located, has_overlays: bool) -> Option<Obstacle> {
         (
             "is shareable: a copy would make two disks of it",
             "move it to storage that all hosts share",
+        )
+    } else if disk.is_device
+        && (disk.drive.format != "raw" || disk.drive.encrypted || disk.drive.is_slice)
+    {
+        (
+            "is a volume, and only those that are plain raw disks are copied",
+            "move it into a file or a raw volume: virsh blockcopy",
         )
     } else if disk.drive.base().is_some_and(|base| base.source.is_none()) {
         ("is based on an image on the network", "merge that first: virsh blockpull")
@@ -253,7 +313,10 @@ mod tests {
             let drive = drive("/a", more);
             let path = "/a".into();
             let bases = Vec::new();
-            let found = obstacle(&Located { drive, path, bases, is_detached, is_own: true }, true);
+            let found = obstacle(
+                &Located { drive, path, bases, is_detached, is_own: true, is_device: false },
+                true,
+            );
             found.map(|found| found.cause).unwrap_or_default()
         };
         assert_eq!(cause("", false), "");

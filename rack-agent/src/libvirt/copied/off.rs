@@ -17,6 +17,12 @@ impl Survey {
         if let Some(obstacle) = self.obstacle() {
             bail!(obstacle);
         }
+        if let Some(volume) = self.own().find(|disk| disk.is_device) {
+            bail!(Obstacle {
+                cause: format!("its volume {} is copied only while it runs", volume.path.display()),
+                remedy: "start it, and the volume is copied along: virsh start --paused",
+            });
+        }
         if let Some(obstacle) = users::other(vms.storage(), libvirt, self, &vms.all()).await? {
             bail!(obstacle);
         }
@@ -85,7 +91,8 @@ mod tests {
         );
         let drive = drives(&xml).unwrap().remove(0);
         let bases = vec![(Source::Path(middle.clone()), middle.clone())];
-        let mut disk = Located { drive, path, bases, is_detached: false, is_own: true };
+        let mut disk =
+            Located { drive, path, bases, is_detached: false, is_own: true, is_device: false };
         add_bases(&Storage::default(), &mut disk).await.unwrap();
         assert_eq!(Vec::from_iter(disk.bases.into_iter().map(|(_, path)| path)), [middle, base]);
     }

@@ -1,5 +1,5 @@
-//! Image files that are copied byte for byte: base images that a target lacks, and the local disks
-//! of shut-off domains (decision 91).
+//! Image files that are copied byte for byte: bases and other read-only files that a target lacks,
+//! and the local disks of shut-off domains (decision 91).
 //!
 //! Invariant: a copy gets its name only when it is complete and durable, and its original has not
 //! changed meanwhile. It replaces no file. An unfinished copy of a disk stays under another name

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use rackferry_libvirt::domain::Obstacle;
-use rackferry_proto::v1::{self, DiskUsage};
+use rackferry_proto::v1;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
@@ -16,7 +16,7 @@ use super::{Header, PIECE_BYTES, Version};
 use crate::host::files::unless_missing;
 use crate::host::storage::access::Access;
 use crate::host::storage::lock::{self, Against, Lock};
-use crate::host::storage::{Storage, StorageError, image};
+use crate::host::storage::{Storage, StorageError, disk_identity, image};
 use crate::libvirt::{FILES_WITHIN, user};
 use crate::vm::VmManager;
 
@@ -109,10 +109,10 @@ async fn with_original<T: Send + 'static>(
     }
 }
 
-/// Marks the bases that this host would send: those on its own storage that need no data file. One
-/// that was replaced under its QEMU has no inode in the list.
+/// Marks the bases and other read-only files that this host would send: those on its own storage that
+/// need no data file. One that was replaced under its QEMU has no inode in the list.
 pub async fn mark_bases(vms: &VmManager, disks: &mut [v1::DiskPlace]) -> Result<()> {
-    for base in disks.iter_mut().filter(|it| it.usage() == DiskUsage::BaseOfCopy && it.inode != 0) {
+    for base in disks.iter_mut().filter(|it| disk_identity::has_contents(it) && it.inode != 0) {
         let path = Path::new(&base.path);
         if !vms.is_own_disk(path).await.with_context(|| base.path.clone())? {
             continue;

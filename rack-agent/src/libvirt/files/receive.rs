@@ -1,8 +1,8 @@
 //! The target's end of a file's call.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io;
-use std::os::unix::fs::fchown;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,6 +28,7 @@ use super::dialogue::FromSender;
 use super::unnamed::Unnamed;
 use super::{Header, PIECE_BYTES, Permit, SILENCE, STORED_WITHIN, Version};
 use crate::disks::{in_the_way, not_own};
+use crate::host::storage::access::Access;
 use crate::host::storage::{image, real};
 use crate::libvirt::{Domains, FILES_WITHIN, Libvirt, images};
 use crate::metrics::Fallback;
@@ -159,6 +160,7 @@ impl Offer<'_> {
         let inside = move |path: &Path| Ok(policy::inside(&folders, path, real).is_some());
         let is_inside = self.vms.storage().ask_within(FILES_WITHIN, path, inside).await?;
         ensure!(is_inside && self.vms.is_own_disk(path).await?, not_own(path));
+        self.vms.supervisor().make_folders(&self.permit.vm, path).await?;
         let folder = path.parent().unwrap_or(path);
         let room = self.vms.make_room_for_file(folder, self.header.takes).await;
         let room = room.with_context(|| format!("cannot use {}", folder.display()))?;
@@ -282,12 +284,19 @@ impl Incoming<'_> {
 
     async fn give_access(&self) -> Result<()> {
         let permit = self.offer.permit.clone();
-        let access = self.offer.header.access.clone();
+        let (access, is_read) = (self.offer.header.access.clone(), self.offer.disk.sendable);
         let give = move |it: &mut Unnamed| {
             let (uid, gid) = images::owner(&permit.xml)?;
             fchown(&it.file, Some(uid), Some(gid))?;
+            let stays_read_only = is_read && access.as_ref().is_some_and(Access::is_read_only);
             let access = access.context("its source cannot tell it");
-            Ok(access.and_then(|access| images::give_access(Some(&access), &it.file, &permit.xml)))
+            let given =
+                access.and_then(|access| images::give_access(Some(&access), &it.file, &permit.xml));
+            if stays_read_only {
+                it.file
+                    .set_permissions(Permissions::from_mode(it.file.metadata()?.mode() & 0o444))?;
+            }
+            Ok(given)
         };
         if let Err(why) = self.with(give).await? {
             let why = format!("the owner of {}: {why:#}", self.path.display());

@@ -1,9 +1,10 @@
 //! A copy on its target. Until it has its name, the kernel removes it when it is closed, or after a
-//! power cut. All calls block.
+//! power cut. On storage without such files, as NFS, it has a hidden name instead: a copy that a kill
+//! has left there goes when that file is offered again. All calls block.
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,7 +12,9 @@ use rustix::fs::{FallocateFlags, Mode, OFlags, Timespec, Timestamps, fallocate, 
 use rustix::io::Errno;
 
 use super::{Header, Version};
-use crate::host::storage::folder;
+use crate::host::storage::folder::{self, Suffix};
+use crate::host::storage::version::ImageMark;
+use crate::metrics::Fallback;
 
 /// So much is written between two syncs: the last one must not take long.
 const SYNC_BYTES: u64 = 128 << 20;
@@ -20,10 +23,13 @@ pub struct Unnamed {
     pub file: Arc<File>,
     folder: File,
     name: PathBuf,
+    /// Its name until it gets its own, if it must have one.
+    hidden: Option<PathBuf>,
+    is_named: bool,
     original: Version,
     /// Holds the space that the copy will still need, so that all checks of free space count it.
-    /// Space in the copy itself would fill its holes.
-    reserve: File,
+    /// Space in the copy itself would fill its holes. A copy with a hidden name has none.
+    reserve: Option<File>,
     /// May be written until the next sync.
     released: u64,
     is_begun: bool,
@@ -31,27 +37,50 @@ pub struct Unnamed {
 
 impl Unnamed {
     pub fn create(folder: &File, name: &Path, header: &Header) -> io::Result<Self> {
-        let open = |flags| {
-            openat(folder, ".", flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR).map(File::from)
-        };
-        let file = open(OFlags::TMPFILE | OFlags::RDWR)?;
-        file.set_len(header.version.bytes)?;
-        let reserve = open(OFlags::TMPFILE | OFlags::RDWR)?;
-        match fallocate(&reserve, FallocateFlags::empty(), 0, header.takes.max(1)) {
-            // A write fails then if the space runs out.
-            Err(Errno::NOTSUP) => {}
-            reserved => reserved?,
+        match open(folder, OFlags::TMPFILE | OFlags::RDWR) {
+            Err(Errno::NOTSUP | Errno::ISDIR) => Self::create_hidden(folder, name, header),
+            file => {
+                let mut copy = Self::new(file?, folder, name, header)?;
+                let reserve = open(folder, OFlags::TMPFILE | OFlags::RDWR)?;
+                match fallocate(&reserve, FallocateFlags::empty(), 0, header.takes.max(1)) {
+                    // A write fails then if the space runs out.
+                    Err(Errno::NOTSUP) => {}
+                    reserved => reserved?,
+                }
+                copy.reserve = Some(reserve);
+                Ok(copy)
+            }
         }
-        let folder = open(OFlags::RDONLY)?;
+    }
+
+    /// The caller keeps other copies from this name, and has just been shown the original.
+    fn create_hidden(folder: &File, name: &Path, header: &Header) -> io::Result<Self> {
+        let hidden = Suffix::Unnamed.of(name);
+        folder::delete(folder, &hidden, |_| true)?;
+        let mut copy = Self::new(folder::create(folder, &hidden)?, folder, name, header)?;
+        copy.hidden = Some(hidden);
+        Ok(copy)
+    }
+
+    fn new(file: File, folder: &File, name: &Path, header: &Header) -> io::Result<Self> {
+        file.set_len(header.version.bytes)?;
         Ok(Self {
             file: Arc::new(file),
-            folder,
+            folder: open(folder, OFlags::RDONLY)?,
             name: name.to_owned(),
+            hidden: None,
+            is_named: false,
             original: header.version,
-            reserve,
+            reserve: None,
             released: 0,
             is_begun: false,
         })
+    }
+
+    fn release(&self, bytes: u64) -> io::Result<()> {
+        self.reserve
+            .iter()
+            .try_for_each(|it| it.set_len(it.metadata()?.len().saturating_sub(bytes)))
     }
 
     pub fn write(&mut self, offset: u64, piece: &[u8]) -> io::Result<()> {
@@ -61,7 +90,7 @@ impl Unnamed {
         }
         if self.released < length {
             self.file.sync_data()?;
-            self.reserve.set_len(self.reserve.metadata()?.len().saturating_sub(SYNC_BYTES))?;
+            self.release(SYNC_BYTES)?;
             self.released += SYNC_BYTES;
         }
         self.released = self.released.saturating_sub(length);
@@ -81,10 +110,10 @@ impl Unnamed {
     /// Gives a copy that has not become whole another name, durably. None if nothing was written to
     /// it, or if it has got its own name.
     pub fn set_aside(&mut self, name: &Path) -> io::Result<Option<Version>> {
-        if !self.is_begun || self.file.metadata()?.nlink() > 0 {
+        if !self.is_begun || self.is_named {
             return Ok(None);
         }
-        self.reserve.set_len(0)?;
+        self.release(u64::MAX)?;
         self.name = name.to_owned();
         if !self.link()? {
             return Err(io::Error::other(folder::in_the_way(name)));
@@ -94,7 +123,14 @@ impl Unnamed {
 
     /// Gives it its name, durably. False if that is taken.
     pub fn link(&mut self) -> io::Result<bool> {
-        if !folder::link_open(&self.file, &self.folder, &self.name)? {
+        self.is_named = match &self.hidden {
+            None => folder::link_open(&self.file, &self.folder, &self.name)?,
+            Some(hidden) => match folder::rename(&self.folder, hidden, &self.name) {
+                Err(why) if why.kind() == io::ErrorKind::AlreadyExists => false,
+                renamed => renamed.map(|()| true)?,
+            },
+        };
+        if !self.is_named {
             return Ok(false);
         }
         // The count of its links must be durable too.
@@ -104,10 +140,27 @@ impl Unnamed {
     }
 }
 
+impl Drop for Unnamed {
+    fn drop(&mut self) {
+        let Some(hidden) = self.hidden.as_ref().filter(|_| !self.is_named) else { return };
+        let deleted = self.file.metadata().and_then(|own| {
+            folder::delete(&self.folder, hidden, |about| ImageMark::of(&own).is_same_file(about))
+        });
+        if let Err(why) = deleted {
+            Fallback::LeftImageStays.report("", format!("{}: {why}", hidden.display()));
+        }
+    }
+}
+
+fn open(folder: &File, flags: OFlags) -> rustix::io::Result<File> {
+    openat(folder, ".", flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR).map(File::from)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
     use std::os::fd::AsRawFd;
+    use std::os::unix::fs::MetadataExt;
 
     use super::*;
     use crate::host::own_path;
@@ -141,6 +194,26 @@ mod tests {
         assert!(copy.link().unwrap());
         assert!(fs::read(&path).unwrap() == fs::read(own_path(file.as_raw_fd())).unwrap());
         assert!(fs::metadata(&path).unwrap().blocks() * 512 < 8 << 20);
+    }
+
+    #[test]
+    fn a_copy_with_a_hidden_name_replaces_nothing_and_leaves_nothing() {
+        for is_taken in [false, true] {
+            let temp = tempfile::tempdir().unwrap();
+            let (folder, path) = (File::open(temp.path()).unwrap(), temp.path().join("a"));
+            fs::write(Suffix::Unnamed.of(&path), "of an agent that was killed").unwrap();
+            let mut copy =
+                Unnamed::create_hidden(&folder, "a".as_ref(), &sparse().1.header).unwrap();
+            copy.write(0, b"copy").unwrap();
+            assert!(!path.exists());
+            if is_taken {
+                fs::write(&path, "mine").unwrap();
+            }
+            assert_eq!(copy.link().unwrap(), !is_taken);
+            drop(copy);
+            assert_eq!(crate::host::files::names_in(temp.path()).unwrap(), ["a"]);
+            assert!(fs::read(&path).unwrap().starts_with(if is_taken { b"mine" } else { b"copy" }));
+        }
     }
 
     #[test]

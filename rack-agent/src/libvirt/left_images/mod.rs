@@ -1,12 +1,14 @@
 //! The local images that domains have left on this host (decision 89). Migrations only record them;
 //! the daemon's image collector renames and deletes.
 
+mod former;
 mod lineage;
 mod off;
 
 use std::fs;
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use rackferry_libvirt::wire::Domain;
@@ -21,6 +23,7 @@ use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
 use crate::vm::{MigrationId, Supervisor};
+use former::FORMER;
 
 /// The images of a VM's last offer.
 const OFFERED: Note<Vec<Record>> = Note::json(&kinds::OFFERED_IMAGES);
@@ -41,8 +44,8 @@ impl Libvirt {
         migration: MigrationId,
         survey: &Survey,
     ) {
-        if self.keeps_images()
-            && let Err(why) = note(supervisor, domain, migration, survey).await
+        if (self.keeps_images() || survey.own().any(|disk| disk.is_device))
+            && let Err(why) = note(self, supervisor, domain, migration, survey).await
         {
             Fallback::LeftImageStays.report(&vm_name(domain), format!("{why:#}"));
         }
@@ -54,6 +57,10 @@ impl Libvirt {
         let offered = OFFERED.at(supervisor.state.vm(vm));
         let state = supervisor.config.state_dir.clone();
         let leave = async {
+            leave_named(supervisor, vm, offered.read()?.unwrap_or_default()).await?;
+            if !self.keeps_images() {
+                return Ok(());
+            }
             let files = spawn_blocking(move || record(&offered, &state, is_confirmed)).await??;
             let deadline = Instant::now() + RENAMED_WITHIN;
             for file in files {
@@ -64,27 +71,31 @@ impl Libvirt {
             }
             anyhow::Ok(())
         };
-        if self.keeps_images()
-            && let Err(why) = leave.await
-        {
+        if let Err(why) = leave.await {
             Fallback::LeftImageStays.report(vm, format!("{why:#}"));
         }
     }
 }
 
 async fn note(
+    libvirt: &Libvirt,
     supervisor: &Supervisor,
     domain: &Domain,
     migration: MigrationId,
     survey: &Survey,
 ) -> Result<()> {
-    let mut records = Vec::new();
-    for Located { drive, path, .. } in survey.own() {
+    let mut kept = Vec::from_iter(survey.variables.clone());
+    for disk in survey.own() {
+        kept.extend(disk.bases.iter().map(|(_, path)| path.clone()));
+    }
+    let mut records = libvirt.former_files(&supervisor.storage, domain, migration, kept).await?;
+    for Located { drive, path, is_device, .. } in survey.own() {
         let about =
             supervisor.storage.ask_within(FILES_WITHIN, path, |it| fs::metadata(it)).await?;
         records.push(Record {
             uuid: uuid(domain),
             quota: Quota::Libvirt,
+            keeps_name: *is_device,
             is_qcow2: drive.format == "qcow2",
             pinned: drive.is_slice.then(|| "only a slice of it was copied".to_owned()),
             ..Record::new(&vm_name(domain), migration, path.clone(), ImageMark::of(&about))
@@ -94,6 +105,23 @@ async fn note(
     Ok(OFFERED.at(dir).save(&records).await?)
 }
 
+/// Notes the offered images that keep their names. `doctor` names the volumes among them.
+async fn leave_named(supervisor: &Supervisor, vm: &str, mut offered: Vec<Record>) -> Result<()> {
+    offered.retain(|record| record.keeps_name);
+    for record in &mut offered {
+        record.left_at = SystemTime::now();
+        let about = supervisor.storage.find(&record.path).await?;
+        if about.is_some_and(|it| it.file_type().is_block_device()) {
+            let why = "its domain has left with a copy of this volume".to_owned();
+            supervisor.disks.note_spared(vm, &record.path, why).await;
+        }
+    }
+    if !offered.is_empty() {
+        FORMER.of(&supervisor.config.state_dir, vm).save(&offered).await?;
+    }
+    Ok(())
+}
+
 /// Gives the files of the records. One that fails does not keep the others from being saved. Blocks.
 fn record(
     offered: &NoteFile<Vec<Record>>,
@@ -101,7 +129,7 @@ fn record(
     is_confirmed: bool,
 ) -> Result<Vec<NoteFile<Record>>> {
     let mut files = Vec::new();
-    for record in offered.read()?.unwrap_or_default() {
+    for record in offered.read()?.into_iter().flatten().filter(|it| !it.keeps_name) {
         let (vm, file) = (record.vm.clone(), record.note(state));
         match record.leave(state, is_confirmed) {
             Ok(()) => files.push(file),

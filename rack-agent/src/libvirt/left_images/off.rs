@@ -28,13 +28,35 @@ impl Libvirt {
         copy: MigrationId,
         images: &[(PathBuf, Version)],
     ) {
-        for (path, version) in images.iter().filter(|_| self.keeps_images()) {
+        if !self.keeps_images() {
+            return;
+        }
+        if let Err(why) = self.leave_bases(vms, domain, copy, images).await {
+            Fallback::LeftImageStays
+                .report(&vm_name(domain), format!("its bases are not noted: {why:#}"));
+        }
+        for (path, version) in images {
             if let Err(why) = self.leave_file(vms, domain, copy, path, *version).await {
                 let why = format!("{} is not renamed: {why:#}", path.display());
                 Fallback::LeftImageStays.report(&vm_name(domain), why);
             }
             vms.supervisor().disks.news.notify_one();
         }
+    }
+
+    async fn leave_bases(
+        &self,
+        vms: &VmManager,
+        domain: &Domain,
+        copy: MigrationId,
+        images: &[(PathBuf, Version)],
+    ) -> Result<()> {
+        let mut bases = Vec::new();
+        for (path, _) in images {
+            bases.extend(vms.storage().chain(path).await?.images);
+        }
+        let records = self.former_files(vms.storage(), domain, copy, bases).await?;
+        super::leave_named(vms.supervisor(), &vm_name(domain), records).await
     }
 
     async fn leave_file(
@@ -63,7 +85,12 @@ impl Libvirt {
         save(vms, record).await.context(why)
     }
 
-    async fn rename_file(&self, vms: &VmManager, record: Record, copied: Version) -> Result<()> {
+    pub(super) async fn rename_file(
+        &self,
+        vms: &VmManager,
+        record: Record,
+        copied: Version,
+    ) -> Result<()> {
         let Record { vm, path, .. } = record.clone();
         users::ensure_unused(vms, Some(self), &path, FILES_WITHIN).await?;
         let about = vms.storage().ask_within(FILES_WITHIN, &path, |it| fs::metadata(it)).await?;

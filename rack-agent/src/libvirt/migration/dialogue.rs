@@ -12,7 +12,8 @@
 //! | source | the definition; nothing of a transient domain |
 //! | source | its UEFI variables, if it has some |
 //! | target | nothing, if the offer says that bases are sent: its hook has run. Earlier agents leave this out, and the next |
-//! | source | nothing: the bases were sent, by calls of their own |
+//! | source | the bases were sent, by calls of their own. The frame lists those that the domain can do without, if any |
+//! | target | only to such a list: whether it has their contents, or wants whole disks. Earlier agents leave this out |
 //! | target | the cookie of its libvirt, which has defined the domain and waits for the stream |
 //! | source | the cookie of the end of the stream |
 //! | target | nothing: it was received |
@@ -24,11 +25,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use prost::Message;
 use rackferry_libvirt::wire::call::Cookie;
 use rackferry_migrator_protocol::frame::{FrameError, Kind, MAX_PAYLOAD};
+use rackferry_proto::v1;
 use tokio::time::timeout;
 
 use super::wire;
+use crate::host::storage::READ_WITHIN;
 use crate::libvirt::{Definition, FILES_WITHIN, Handover};
 use crate::peer::{Call, CallError};
 
@@ -44,11 +48,17 @@ const HEARD_WITHIN: Duration = Duration::from_millis(500);
 /// A source that is silent for so long has given up: a VM may take hours to copy.
 const SILENCE: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// What a target says of the bases that a domain can do without. No cookie looks like these.
+const HAS_BASES: &[u8] = b"bases";
+const WANTS_WHOLE: &[u8] = b"whole";
+
 /// The source's end of a migration's dialogue.
 pub struct ToTarget {
     call: Call,
     host: String,
     prepared_within: Duration,
+    /// The cookie of a target that has not answered a list of bases.
+    early_cookie: Option<Cookie>,
 }
 
 /// What a target answers to an offer.
@@ -63,7 +73,7 @@ pub struct Answer {
 impl ToTarget {
     pub fn new(call: Call, host: &str, memory_bytes: u64) -> Self {
         let prepared_within = PREPARED_WITHIN + PREPARED_PER_GIB * (memory_bytes >> 30) as u32;
-        Self { call, host: host.to_owned(), prepared_within }
+        Self { call, host: host.to_owned(), prepared_within, early_cookie: None }
     }
 
     pub async fn offer(&mut self, handover: &Handover) -> Result<Answer> {
@@ -82,9 +92,25 @@ impl ToTarget {
         Ok(answer.ok().with_context(|| self.late())??)
     }
 
+    /// True if the target lacks the contents of one of the `dispensable` bases, and wants whole disks.
+    pub async fn bases_are_sent(&mut self, dispensable: Vec<v1::DiskPlace>) -> Result<bool> {
+        let list = v1::CheckTarget { disks: dispensable, ..Default::default() }.encode_to_vec();
+        self.call.send(Kind::Domain, &list).await?;
+        if list.is_empty() {
+            return Ok(false);
+        }
+        let answer = self.call.receive(Kind::Domain, READ_WITHIN + self.prepared_within).await?;
+        let wants_whole = answer == WANTS_WHOLE;
+        self.early_cookie = (!wants_whole && answer != HAS_BASES).then_some(answer);
+        Ok(wants_whole)
+    }
+
     /// Gives the cookie of the target's libvirt.
-    pub async fn bases_are_sent(&mut self) -> Result<Cookie> {
-        let prepared = self.call.ask(Kind::Domain, &[], Duration::MAX);
+    pub async fn prepared(&mut self) -> Result<Cookie> {
+        if let Some(cookie) = self.early_cookie.take() {
+            return Ok(cookie);
+        }
+        let prepared = self.call.receive(Kind::Domain, SILENCE);
         let cookie = timeout(self.prepared_within, prepared).await;
         Ok(cookie.ok().with_context(|| self.late())??)
     }
@@ -117,9 +143,15 @@ impl FromSource {
         read_offer(&mut self.0, PREPARED_WITHIN).await
     }
 
-    /// Returns when the source has sent the base images.
-    pub async fn ask_for_bases(&mut self) -> Result<(), CallError> {
-        self.0.ask(Kind::Domain, &[], Duration::MAX).await.map(drop)
+    /// Returns when the source has sent the base images. Gives those that the domain can do without.
+    pub async fn ask_for_bases(&mut self) -> Result<Vec<v1::DiskPlace>, CallError> {
+        let list = self.0.ask(Kind::Domain, &[], Duration::MAX).await?;
+        Ok(v1::CheckTarget::decode(&list[..]).map_err(|_| FrameError::Text)?.disks)
+    }
+
+    /// Answers a list that was not empty.
+    pub async fn say_whether_whole(&mut self, wants_whole: bool) -> Result<(), CallError> {
+        self.0.send(Kind::Domain, if wants_whole { WANTS_WHOLE } else { HAS_BASES }).await
     }
 
     /// Returns when a source that waits for the cookie has given up. Cancel safe, because such a
@@ -261,10 +293,30 @@ mod tests {
             let mut target = ToTarget::new(call, "b1", 0);
             let answer = target.offer(&handover()).await.unwrap();
             assert_eq!(answer, Answer { cookie: Vec::new(), has_definition: true });
-            assert_eq!(target.bases_are_sent().await.unwrap(), b"prepared");
+            assert!(!target.bases_are_sent(Vec::new()).await.unwrap());
+            assert_eq!(target.prepared().await.unwrap(), b"prepared");
             target.send_last_cookie(b"last").await.unwrap();
         })
         .await;
+    }
+
+    #[tokio::test]
+    async fn disks_are_whole_only_if_the_target_says_so() {
+        let list = vec![v1::DiskPlace { dispensable: true, ..Default::default() }];
+        let sent = v1::CheckTarget { disks: list.clone(), ..Default::default() }.encode_to_vec();
+        let sent: &'static [u8] = sent.leak();
+        for answer in [None, Some(HAS_BASES), Some(WANTS_WHOLE)] {
+            let mut script = vec![Hears(sent)];
+            script.extend(answer.map(Says));
+            script.push(Says(b"prepared"));
+            play(&script, async |call| {
+                let mut target = ToTarget::new(call, "b1", 0);
+                let are_whole = target.bases_are_sent(list.clone()).await.unwrap();
+                assert_eq!(are_whole, answer == Some(WANTS_WHOLE));
+                assert_eq!(target.prepared().await.unwrap(), b"prepared");
+            })
+            .await;
+        }
     }
 
     #[tokio::test]

@@ -37,19 +37,27 @@ pub struct Images {
     volumes: Vec<RawImage>,
 }
 
+impl Images {
+    pub fn drop_bases(&mut self) {
+        self.qcow2 = self.qcow2.iter().map(MirroredImage::without_bases).collect();
+    }
+}
+
 pub fn images(survey: &Survey) -> Result<Images> {
-    let (mut qcow2, mut raw) = (Vec::new(), Vec::new());
-    for Located { drive, path, bases, .. } in survey.own() {
+    let (mut qcow2, mut raw, mut volumes) = (Vec::new(), Vec::new(), Vec::new());
+    for Located { drive, path, bases, is_device, .. } in survey.own() {
         let export = drive.alias.as_ref().map(|alias| format!("drive-{alias}"));
-        if drive.format == "qcow2" {
-            let unknown = || format!("libvirt names no device for its disk {}", drive.name);
+        let unknown = || format!("libvirt names no device for its disk {}", drive.name);
+        if *is_device {
+            volumes.push((export.with_context(unknown)?, path.clone()));
+        } else if drive.format == "qcow2" {
             let bases = bases.iter().map(|(_, path)| path.clone()).collect();
             qcow2.push(MirroredImage::new(export.with_context(unknown)?, path.clone(), bases));
         } else if drive.format == "raw" {
             raw.extend(export.map(|export| (export, path.clone())));
         }
     }
-    Ok(Images { qcow2: qcow2.into(), raw, volumes: Vec::new() })
+    Ok(Images { qcow2: qcow2.into(), raw, volumes })
 }
 
 #[async_trait]

@@ -5,6 +5,7 @@ mod bases;
 pub mod dialogue;
 mod disks;
 pub mod off;
+mod places;
 mod wire;
 
 use std::convert::Infallible;
@@ -98,22 +99,32 @@ impl MigrationBackend for Domains {
         let route = DiskRoute::new(context, order, pace.clone());
         let files =
             FileRoute { libvirt: self.libvirt()?, context, order, pace, counters: &route.counters };
-        let (leaving, bytes, images) = offer(self, files, vm, runner).await?;
+        let Departing { leaving, bytes, images, are_whole } =
+            Box::pin(offer(self, files, vm, runner)).await?;
         let shut = leaving.shut();
-        let Some(bytes) = bytes else { return Ok(Offered { shut, disks: None }) };
+        let Some(bytes) = bytes else { return Ok(Offered { shut, disks: None, are_whole }) };
         let disks = LocalDisks { leaving, route, bytes, images };
-        Ok(Offered { shut, disks: Some(Box::new(disks)) })
+        Ok(Offered { shut, disks: Some(Box::new(disks)), are_whole })
     }
 }
 
-/// Offers a domain to its target. Gives the domain that leaves, and the bytes of disks that have to
-/// be copied first, if there are some, with their images.
+/// A domain whose target is prepared.
+struct Departing {
+    leaving: Arc<Leaving>,
+    /// The bytes of the disks that have to be copied first, if there are some.
+    bytes: Option<u64>,
+    images: Images,
+    /// Their copies have no bases.
+    are_whole: bool,
+}
+
+/// Offers a domain to its target.
 async fn offer(
     domains: &Domains,
     route: FileRoute<'_>,
     vm: &Vm,
     runner: &mut StepRunner,
-) -> anyhow::Result<(Arc<Leaving>, Option<u64>, Images)> {
+) -> anyhow::Result<Departing> {
     let FileRoute { libvirt, context: AgentContext { vms, peers, .. }, order, .. } = route;
     let driver = domains.driver(vm)?;
     let definitions = libvirt.definitions(vms.supervisor());
@@ -125,7 +136,7 @@ async fn offer(
     let mut copied = survey.copied(vms, libvirt, vm).await?;
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
     let bases = Bases::of(route, vm, &survey, bytes.unwrap_or(0)).await?;
-    let images = disks::images(&survey)?;
+    let mut images = disks::images(&survey)?;
     drop(survey);
     make_socket_folder(domain, &vm.driver().description(vm).await?)?;
     driver.await_last_guard().await;
@@ -139,13 +150,7 @@ async fn offer(
     let status_guard = driver.keep_status();
     let is_paused = offer.paused;
     let offered = async {
-        let described = Description::read(&offer.xml)?;
-        if let Some(shared) = shared_tpm(vms.storage(), described.has_tpm).await {
-            bail!("{}: {}", shared.cause, shared.fix);
-        }
-        if let Some(tie) = libvirt.obstacles(described, &offer.xml).into_iter().next() {
-            bail!("{}", tie.against_move());
-        }
+        ensure_untied(vms, libvirt, &offer.xml).await?;
         ensure!(!is_paused || vm.moves_paused().await, "it is paused: virsh resume");
         definitions
             .save_owners(name, copied.iter().map(|disk| disk.path.clone()).collect())
@@ -163,21 +168,26 @@ async fn offer(
         let answer = Box::pin(hand_over(peers, order, vm, &handover, bases, runner)).await?;
         Ok((answer, handover.definition.map(|definition| definition.xml)))
     };
-    let (PreparedTarget { call, cookie, has_definition }, definition) = match offered.await {
-        Ok(offered) => offered,
-        Err(error) => {
-            // Its autostart can be restored only when it is unlocked.
-            if timeout(PREPARED_WITHIN, departure.give_up()).await.is_err() {
-                warn!(
-                    vm = name,
-                    "libvirt has not unlocked the domain: its autostart stays off until then"
-                );
+    let (PreparedTarget { call, cookie, has_definition, base_bytes }, definition) =
+        match offered.await {
+            Ok(offered) => offered,
+            Err(error) => {
+                // Its autostart can be restored only when it is unlocked.
+                if timeout(PREPARED_WITHIN, departure.give_up()).await.is_err() {
+                    warn!(
+                        vm = name,
+                        "libvirt has not unlocked the domain: its autostart stays off until then"
+                    );
+                }
+                return Err(error);
             }
-            return Err(error);
-        }
-    };
+        };
     if has_definition {
         departure.is_defined_at_target();
+    }
+    if base_bytes.is_some() {
+        departure.copies_whole();
+        images.drop_bases();
     }
     let name = name.to_owned();
     let hand = Box::new(move |cookie| hand_last(name, call, cookie));
@@ -191,7 +201,25 @@ async fn offer(
         converges,
         status_guard,
     };
-    Ok((driver.departs(departs), bytes, images))
+    let bytes = bytes.map(|own| own + base_bytes.unwrap_or(0));
+    Ok(Departing {
+        leaving: driver.departs(departs),
+        bytes,
+        images,
+        are_whole: base_bytes.is_some(),
+    })
+}
+
+/// Fails if something in a domain's XML ties it to this host.
+async fn ensure_untied(vms: &VmManager, libvirt: &Libvirt, xml: &str) -> anyhow::Result<()> {
+    let described = Description::read(xml)?;
+    if let Some(shared) = shared_tpm(vms.storage(), described.has_tpm).await {
+        bail!("{}: {}", shared.cause, shared.fix);
+    }
+    match libvirt.obstacles(described, xml).into_iter().next() {
+        Some(tie) => bail!("{}", tie.against_move()),
+        None => Ok(()),
+    }
 }
 
 /// A target whose libvirt waits for a domain's stream.
@@ -200,6 +228,8 @@ struct PreparedTarget {
     /// The cookie of the target's libvirt.
     cookie: Cookie,
     has_definition: bool,
+    /// What the bases take, if the target wants the disks whole.
+    base_bytes: Option<u64>,
 }
 
 /// Has the target prepare a domain. A cancel ends each wait for it, as the domain is locked meanwhile.
@@ -226,11 +256,12 @@ async fn hand_over(
         ensure!(!handover.offer.paused, "it is paused, and {why}: update that");
         Fallback::LateDefinition.report(vm.name(), why);
     }
+    let mut base_bytes = None;
     if handover.sends_bases && cookie.is_empty() {
-        Box::pin(bases.send(runner)).await?;
-        cookie = runner.wait(call.bases_are_sent(), left_bytes).await?;
+        base_bytes = Box::pin(bases.send(&mut call, runner)).await?;
+        cookie = runner.wait(call.prepared(), left_bytes).await?;
     }
-    Ok(PreparedTarget { call, cookie, has_definition })
+    Ok(PreparedTarget { call, cookie, has_definition, base_bytes })
 }
 
 /// Sends libvirt's last cookie. The domain moves even if the target does not get it.
@@ -324,7 +355,7 @@ async fn take(
     id: MigrationId,
     name: &str,
     peer: &Peer,
-    handover: Handover,
+    mut handover: Handover,
 ) -> Result<(Arc<Vm>, Cookie), String> {
     let AgentContext { vms, hooks, .. } = context;
     let mark = vms.standing(name).and_then(|vm| vm.mark);
@@ -344,8 +375,13 @@ async fn take(
     if handover.sends_bases {
         let xml = handover.offer.xml.clone();
         let permit = Permit::new(name.to_owned(), peer.name(), xml, None);
-        bases::receive(vms, libvirt, call, id, permit).await?;
+        if let Some(base_bytes) = bases::receive(vms, libvirt, call, id, permit).await? {
+            CopiedDisk::make_whole(&mut handover.copied, base_bytes);
+        }
     }
+    Box::pin(places::prepare(vms, libvirt, name, &handover))
+        .await
+        .map_err(|why| format!("{why:#}"))?;
     let copied = handover.copied.clone();
     let xml = handover.offer.xml.clone();
     // QEMU would wait for a silent storage for minutes. What is unknown here, libvirt tries next.

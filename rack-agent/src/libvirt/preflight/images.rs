@@ -1,7 +1,7 @@
 //! The images of a domain: its source's list, and whether its QEMU could open them on a target.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use rackferry_libvirt::disks::Startup;
@@ -23,6 +23,21 @@ pub async fn list(vms: &VmManager, vm: &Vm, survey: &Survey) -> Result<Vec<v1::D
     Ok(disks)
 }
 
+/// As [`list`], and says which files this host would send, and which bases the domain can do without.
+/// A target must have those on shared storage, so that a missing mount never turns into a copy.
+pub async fn list_marked(vms: &VmManager, vm: &Vm, survey: &Survey) -> Result<Vec<v1::DiskPlace>> {
+    let mut disks = list(vms, vm, survey).await?;
+    libvirt::files::mark_bases(vms, &mut disks).await?;
+    let is_base = |disk: &v1::DiskPlace| disk.usage() == DiskUsage::BaseOfCopy && !disk.device;
+    if disks.iter().any(is_base) && survey.may_drop_bases().await? {
+        for disk in &mut disks {
+            // A base that was deleted or replaced has no inode.
+            disk.dispensable = is_base(disk) && (disk.sendable || disk.inode == 0);
+        }
+    }
+    Ok(disks)
+}
+
 /// Lists the images for a check, with warnings about the disks that are copied.
 pub async fn check(
     vms: &VmManager,
@@ -34,8 +49,7 @@ pub async fn check(
     if let Err(why) = survey.add_new_bitmaps(&vm.monitor(), &mut copied).await {
         Fallback::BitmapsUnknown.report(vm.name(), format!("{why:#}"));
     }
-    let mut disks = list(vms, vm, survey).await?;
-    libvirt::files::mark_bases(vms, &mut disks).await?;
+    let mut disks = list_marked(vms, vm, survey).await?;
     let mut findings = Vec::new();
     for (Located { drive, .. }, copy) in survey.own().zip(&copied) {
         let takes = drive.copy_takes(copy.bytes, copy.used);
@@ -49,7 +63,10 @@ pub async fn check(
 }
 
 pub fn chains(survey: &Survey) -> Vec<Chain> {
-    survey.disks.iter().map(chain).collect()
+    // QEMU has read these at its start.
+    let boot =
+        |path: &PathBuf| vec![Image { is_open: false, ..Image::at(path.clone(), DiskUsage::Read) }];
+    survey.disks.iter().map(chain).chain(survey.boot.iter().map(boot)).collect()
 }
 
 /// Names what goes along, and how much that is.
@@ -62,7 +79,7 @@ fn is_copied(disk: &CopiedDisk, takes: u64) -> v1::Finding {
 }
 
 fn chain(disk: &Located) -> Chain {
-    let Located { drive, path, bases, is_detached, is_own } = disk.clone();
+    let Located { drive, path, bases, is_detached, is_own, .. } = disk.clone();
     let (usage, below) = match (is_own, drive.readonly) {
         (true, _) => (DiskUsage::Copied, DiskUsage::BaseOfCopy),
         (false, true) => (DiskUsage::Read, DiskUsage::Read),

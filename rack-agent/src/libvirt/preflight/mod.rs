@@ -10,6 +10,8 @@ pub mod off;
 pub mod opening;
 mod servers;
 
+use std::path::Path;
+
 use async_trait::async_trait;
 use rackferry_libvirt::disks::{Source, Startup};
 use rackferry_libvirt::domain::Description;
@@ -135,6 +137,24 @@ impl PreflightBackend for Domains {
         images::barred(vms, disk, xml).await
     }
 
+    async fn check_volume(
+        &self,
+        vms: &VmManager,
+        disk: &v1::DiskPlace,
+        arriving: Option<&Vm>,
+    ) -> Option<v1::Finding> {
+        match self.libvirt() {
+            Ok(libvirt) => libvirt.check_volume(vms, disk, arriving).await,
+            Err(error) => Some(disks::refused(&error)),
+        }
+    }
+
+    async fn makes_way(&self, vms: &VmManager, vm: &str, path: &Path) -> bool {
+        let Some(libvirt) = &self.0 else { return false };
+        // The check reports the file that stays in the way.
+        libvirt.former_file(vms, vm, path).await.is_ok_and(|it| it.is_some())
+    }
+
     fn check_devices(&self, preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
         let Err(lack) = preflight.vms.lacks_functions(spec) else { return Vec::new() };
         vec![blocks(FindingCode::Device, lack.to_string(), devices::FREE_ONE)]
@@ -157,8 +177,13 @@ impl PreflightBackend for Domains {
 
     async fn check_arrival(&self, preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
         // Only its XML says which disks a domain can do without; libvirt insists on the others.
-        let optional: Vec<_> =
+        let mut optional: Vec<_> =
             spec.disks().iter().map(|disk| Source::Path(disk.path.clone())).collect();
+        // Its source may send its kernel.
+        for (path, _) in spec.needs().files {
+            optional
+                .extend(preflight.vms.may_copy(spec, path).then(|| Source::Path(path.to_owned())));
+        }
         // Its hook is called later.
         let mut findings =
             hook::can_mend(&preflight.hooks, target::not_ready(preflight, spec, &optional).await);

@@ -63,7 +63,11 @@ pub async fn leaves(
         refuse_own(&survey)?;
         let cause = "it is shut off: only its definition moves";
         findings.insert(0, warns(FindingCode::VmState, cause, "none needed"));
-        return Ok((findings, disks_of(vms, &survey, xml, None).await?));
+        let mut disks = disks_of(vms, &survey, xml, None).await?;
+        if with_disks {
+            files::mark_bases(vms, &mut disks).await?;
+        }
+        return Ok((findings, disks));
     }
     survey.examine_files(vms, libvirt).await?;
     let chains =
@@ -108,7 +112,9 @@ async fn disks_of(
     xml: &str,
     running: Option<(&Vm, &[Source])>,
 ) -> Result<Vec<v1::DiskPlace>> {
-    let state = Needs::read(xml)?.memory_files.into_iter().chain(off::variables_elsewhere(xml));
+    let variables =
+        off::variables_elsewhere(xml).filter(|it| survey.own().all(|own| own.path != *it));
+    let state = Needs::read(xml)?.memory_files.into_iter().chain(variables);
     disks::with_digests(vms, &spec_of(xml)?.1, images::chains(survey), state, running).await
 }
 
@@ -142,16 +148,17 @@ fn refuse_other_images(live: &[Drive], defined: &[Drive]) -> Result<()> {
     Ok(())
 }
 
-/// What this host lacks for a domain.
+/// What this host lacks for a domain. `coming`: the files that its source would send.
 pub async fn arrives(
     preflight: &Preflight,
     libvirt: &Libvirt,
     definition: &v1::Definition,
+    coming: Vec<Source>,
 ) -> Result<Vec<v1::Finding>> {
     let (described, spec) = spec_of(&definition.xml)?;
     note_user(&definition.xml);
     let optional = optional_media(&definition.xml, Startup::Optional);
-    let mut findings = target::lacks(preflight, &spec, &optional).await;
+    let mut findings = target::lacks(preflight, &spec, &[coming, optional.clone()].concat()).await;
     if findings.iter().any(|one| one.severity() == v1::Severity::Blocks) {
         return Ok(findings);
     }

@@ -31,6 +31,11 @@ impl Launcher<'_> {
         let (shared, copied): (Vec<_>, Vec<_>) =
             copied.into_iter().partition(|disk| disk.shared_copy.is_some());
         for disk in copied {
+            // A migration has made sure of its volume, and a backup takes none.
+            if disk.is_device {
+                ensure!(!is_backup, not_own(&disk.path));
+                continue;
+            }
             let drive = drives.iter().find(|drive| drive.name == disk.name);
             let drive = drive.with_context(|| format!("the domain has no disk {}", disk.name))?;
             let file = self.new_file(&client, drive, disk).await?;

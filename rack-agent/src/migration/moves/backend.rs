@@ -29,6 +29,8 @@ pub struct Offered {
     /// To be set before QEMU hears that the target has everything.
     pub shut: Arc<AtomicBool>,
     pub disks: Option<Box<dyn DiskCopy>>,
+    /// The target lacks the contents of a base, and gets the disks without any.
+    pub are_whole: bool,
 }
 
 /// Disks that must reach the target before memory does.

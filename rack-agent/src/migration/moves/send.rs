@@ -84,7 +84,7 @@ impl<'a> Source<'a> {
         self.vm.keep_settings().await?;
         let seed = self.release_devices(runner, suspended).await?;
         let offered = self.offer_and_send_bases(runner).await?;
-        let last_look = self.compare_disks(runner).await?;
+        let last_look = self.compare_disks(runner, offered.are_whole).await?;
         let memory = self.plan_memory(offered.shut).await?;
         let disks = self.copy_disks(runner, offered.disks, memory.channels()).await?;
         Ok(Ready { seed, last_look, memory, disks })
@@ -157,10 +157,11 @@ impl<'a> Source<'a> {
         context.backends.of(vm.spec()).offer(context, order, vm, pace, runner).await
     }
 
-    async fn compare_disks(&self, runner: &mut StepRunner) -> Result<LastLook> {
+    async fn compare_disks(&self, runner: &mut StepRunner, are_whole: bool) -> Result<LastLook> {
         let Self { context, order, vm, .. } = self;
         let (id, target) = (order.migration, self.target());
-        let compared = preflight::compare_disks(&context.preflight, &context.peers, id, vm, target);
+        let compared =
+            preflight::compare_disks(&context.preflight, &context.peers, id, vm, target, are_whole);
         runner.wait(compared, vm.spec().needed_bytes()).await
     }
 

@@ -1,6 +1,7 @@
 //! The checks that depend on who runs a VM's QEMU.
 
 use std::fmt::Debug;
+use std::path::Path;
 
 use async_trait::async_trait;
 use rackferry_libvirt::disks::Source;
@@ -117,6 +118,22 @@ pub(crate) trait PreflightBackend: Debug + Send + Sync {
         _xml: &str,
     ) -> Option<v1::Finding> {
         None
+    }
+
+    /// What speaks against copying a block device here. `arriving` is the VM whose QEMU waits for
+    /// that copy; without it this is a check.
+    async fn check_volume(
+        &self,
+        _vms: &VmManager,
+        disk: &v1::DiskPlace,
+        _arriving: Option<&Vm>,
+    ) -> Option<v1::Finding> {
+        Some(super::blocks(FindingCode::File, format!("{} is not copied", disk.path), "share it"))
+    }
+
+    /// Whether the file at this path gets another name when a disk of this VM arrives.
+    async fn makes_way(&self, _vms: &VmManager, _vm: &str, _path: &Path) -> bool {
+        false
     }
 
     /// Whether this host has the devices that the VM needs.

@@ -37,11 +37,12 @@ pub fn take_out<'a>(vms: &VmManager, spec: &VmSpec, needs: &mut Needs<'a>) -> Ve
 /// What speaks against copies of these disks at these paths.
 pub async fn arrive(
     preflight: &Preflight,
+    vm: &str,
     copies: &[(PathBuf, &v1::DiskPlace)],
 ) -> Vec<v1::Finding> {
     let looks =
         copies.iter().map(async |(path, disk)| match preflight.vms.is_own_disk(path).await {
-            Ok(true) => Ok((place_for(preflight, path, Some(disk)).await?, disk.bytes)),
+            Ok(true) => Ok((place_for(preflight, vm, path, Some(disk)).await?, disk.bytes)),
             Ok(false) => {
                 let fix =
                     "give all hosts the same local_disks and mounts, or choose another target";
@@ -70,7 +71,7 @@ pub async fn arrive(
 pub async fn presumed(preflight: &Preflight, spec: &VmSpec, bytes: u64) -> Vec<v1::Finding> {
     let copied = take_out(&preflight.vms, spec, &mut spec.needs());
     let looks = copied.iter().map(async |path| match preflight.vms.is_own_disk(path).await {
-        Ok(true) => Some(place_for(preflight, path, None).await),
+        Ok(true) => Some(place_for(preflight, spec.name(), path, None).await),
         Ok(false) => None,
         Err(error) => Some(Err(files::out_of_reach(path, &error))),
     });
@@ -90,13 +91,18 @@ pub async fn presumed(preflight: &Preflight, spec: &VmSpec, bytes: u64) -> Vec<v
 /// The room for a copy, if its name is free. `original`: where the disk is on its source.
 async fn place_for(
     preflight: &Preflight,
+    vm: &str,
     path: &Path,
     original: Option<&v1::DiskPlace>,
 ) -> Result<Room, v1::Finding> {
     match preflight.vms.storage().place(path).await {
         // Another VM has just brought this base.
         Ok(_) if original.is_some_and(|it| it.sendable) => {}
-        Ok(place) => return Err(is_taken(path, &place.of(""), original)),
+        Ok(place) => {
+            if !preflight.backends.libvirt.makes_way(&preflight.vms, vm, path).await {
+                return Err(is_taken(path, &place.of(""), original));
+            }
+        }
         Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(files::out_of_reach(path, &error)),
     }
@@ -130,7 +136,12 @@ pub fn is_shared(path: &Path) -> v1::Finding {
 /// The site's hook may make it when the domain comes.
 fn no_folder(hooks: &Hooks, folder: &Path, error: &StorageError) -> v1::Finding {
     let cause = format!("a disk is copied to {}: {}", folder.display(), causes(error));
-    let fix = "create that folder as on the VM's host";
+    let fix = match error {
+        StorageError::Failed(why) if why.kind() == ErrorKind::ReadOnlyFilesystem => {
+            "find out why it is read-only (dmesg), and mount it for writing"
+        }
+        _ => "create that folder as on the VM's host",
+    };
     match hooks.program() {
         Some(_) => warns(FindingCode::File, cause, fix),
         None => blocks(FindingCode::File, cause, fix),

@@ -48,7 +48,8 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
         // Nothing of it is tried: not even its QEMU is asked for its version.
         return findings;
     }
-    let Parts { missing, program } = parts(preflight, &spec, &optional).await;
+    let not_needed = Vec::from_iter(disks::bases::coming(&order.disks).chain(optional.clone()));
+    let Parts { missing, program } = parts(preflight, &spec, &not_needed).await;
     let missing = hook::can_mend(&preflight.hooks, missing);
     let runs = !missing.iter().any(is_blocker);
     findings.extend(missing);

@@ -64,7 +64,7 @@ pub async fn primary(context: ProtectionContext, order: v1::CheckSource) -> v1::
 /// Says what a backup needs for a disk of a migration's list.
 async fn describe(vms: &VmManager, disk: &mut v1::DiskPlace) -> anyhow::Result<()> {
     // A backup is sent no base images.
-    (disk.sendable, disk.takes) = (false, 0);
+    (disk.sendable, disk.dispensable, disk.takes) = (false, false, 0);
     if !matches!(disk.usage(), DiskUsage::Written | DiskUsage::Copied) || disk.detached {
         return Ok(());
     }

@@ -1,19 +1,22 @@
 //! What checks ask this host about the path of a disk.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use anyhow::{Context, Result};
 use rackferry_libvirt::disks::{PoolError, Volume};
 
+use crate::disks::DiskError;
 use crate::disks::IMAGE_LIMIT;
 use crate::disks::arriving::{Copies, Room};
 use crate::disks::prepared::Prepared;
-use crate::host::storage::{STORAGE_LIMIT, StorageError};
+use crate::host::files::unless_missing;
+use crate::host::storage::users::permitted;
+use crate::host::storage::{STORAGE_LIMIT, StorageError, folder};
 use crate::policy::Breach;
 use crate::spec::{Disk, VmSpec};
-use crate::vm::{Role, StateDir, VmDir, VmManager};
+use crate::vm::{Role, StateDir, Supervisor, VmDir, VmManager};
 
 impl VmDir {
     /// The copies of disks that were made for the VM.
@@ -44,6 +47,47 @@ impl StateDir {
     }
 }
 
+impl Supervisor {
+    async fn is_own_disk(&self, path: &Path) -> Result<bool, StorageError> {
+        if self.storage.is_own(&self.local_disks, path).await? {
+            return Ok(true);
+        }
+        let Some(toolstack) = &self.toolstack else { return Ok(false) };
+        toolstack.is_own(&self.storage, path).await
+    }
+
+    /// The folder itself, or the one below which it would be made. A folder that `local_disks` names
+    /// is never made: its file system may not be mounted.
+    async fn nearest_folder(&self, folder: &Path) -> Result<PathBuf, StorageError> {
+        let nearest = self.storage.ask(folder, nearest).await?;
+        let is_made = nearest != folder && self.is_own_disk(&nearest).await?;
+        Ok(if is_made { nearest } else { folder.to_owned() })
+    }
+
+    /// Makes the missing folders between one of `local_disks` and a file of a VM.
+    pub(crate) async fn make_folders(&self, vm: &str, file: &Path) -> Result<(), DiskError> {
+        let folder = file.parent().unwrap_or(file);
+        let failed =
+            |source| DiskError::Image { vm: vm.to_owned(), path: folder.to_owned(), source };
+        let mut path = self.nearest_folder(folder).await.map_err(failed)?;
+        for name in folder.iter().skip(path.iter().count()) {
+            path.push(name);
+            self.disks.in_folder(vm, &path, folder::make_folder).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The longest part of a path that exists; the path itself if it has a `..`. Blocks.
+fn nearest(path: &Path) -> io::Result<PathBuf> {
+    for part in path.ancestors().filter(|_| path.iter().all(|name| name != "..")) {
+        if unless_missing(permitted(|| fs::symlink_metadata(part)))?.is_some() {
+            return Ok(part.to_owned());
+        }
+    }
+    Ok(path.to_owned())
+}
+
 impl VmManager {
     /// What an enforced policy has against the path of a disk. Cancel safe.
     pub async fn breach_of_disk(&self, path: &Path) -> Result<Option<Breach>, StorageError> {
@@ -54,7 +98,8 @@ impl VmManager {
     pub async fn room_for_disks(&self, folder: &Path) -> Result<Room, StorageError> {
         let state = Arc::clone(&self.supervisor.state);
         let look = move |folder: &Path| state.room(folder);
-        self.storage().ask_within(STORAGE_LIMIT, folder, look).await
+        let folder = self.supervisor.nearest_folder(folder).await?;
+        self.storage().ask_within(STORAGE_LIMIT, &folder, look).await
     }
 
     /// As [`Self::room_for_disks`], before a file of so many bytes is written. Cancel safe.
@@ -95,11 +140,7 @@ impl VmManager {
 
     /// Whether the settings call a disk this host's own, whichever VM has it. Cancel safe.
     pub(crate) async fn is_own_disk(&self, path: &Path) -> Result<bool, StorageError> {
-        if self.storage().is_own(&self.supervisor.local_disks, path).await? {
-            return Ok(true);
-        }
-        let Some(toolstack) = &self.supervisor.toolstack else { return Ok(false) };
-        toolstack.is_own(self.storage(), path).await
+        self.supervisor.is_own_disk(path).await
     }
 
     /// Where a volume is, or would be if it `is_new`; `None` on a host without pools.
@@ -109,5 +150,18 @@ impl VmManager {
         is_new: bool,
     ) -> Option<Result<PathBuf, PoolError>> {
         Some(self.supervisor.toolstack.as_ref()?.volume_path(volume, is_new).await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folders_are_made_only_along_a_straight_path() {
+        let temp = tempfile::tempdir().unwrap();
+        assert_eq!(nearest(&temp.path().join("a/b")).unwrap(), temp.path());
+        let crooked = temp.path().join("../a/b");
+        assert_eq!(nearest(&crooked).unwrap(), crooked);
     }
 }

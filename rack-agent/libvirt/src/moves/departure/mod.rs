@@ -184,6 +184,13 @@ impl Departure {
         self.flags &= !PERSIST_DEST;
     }
 
+    /// The target's copies have no bases, so QEMU sends all that the guest sees of its disks.
+    pub fn copies_whole(&mut self) {
+        self.flags &= !self.disks.flag();
+        self.disks.has_overlays = false;
+        self.flags |= self.disks.flag();
+    }
+
     /// No rollback resumes the domain if the probe shows that somebody else has migrated it.
     pub fn use_probe(&mut self, probe: Box<dyn SentProbe>) {
         self.probe = Some(probe);

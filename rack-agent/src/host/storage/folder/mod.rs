@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use rackferry_agent_core::disks::{Copy, Name};
 use rustix::fs::{
-    AtFlags, CWD, Mode, OFlags, RenameFlags, linkat, openat, renameat, renameat_with, statat,
-    statvfs, unlinkat,
+    AtFlags, CWD, Mode, OFlags, RenameFlags, fchmod, linkat, mkdirat, openat, renameat,
+    renameat_with, statat, statvfs, unlinkat,
 };
 use rustix::io::Errno;
 
@@ -84,6 +84,18 @@ pub fn create(folder: &File, name: &Path) -> io::Result<File> {
     ensure_free(folder, name)?;
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     Ok(openat(folder, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Makes a folder for images, unless it exists. QEMU's user can pass through it, but not list it.
+pub fn make_folder(parent: &File, name: &Path) -> io::Result<()> {
+    let mode = Mode::RWXU | Mode::XGRP | Mode::XOTH;
+    match mkdirat(parent, name, mode) {
+        Err(Errno::EXIST) => return Ok(()),
+        made => made?,
+    }
+    // The agent's umask may be stricter.
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(fchmod(openat(parent, name, flags, Mode::empty())?, mode)?)
 }
 
 /// Renames an image. Replaces no file.

@@ -12,6 +12,8 @@ pub enum Suffix {
     Unfinished,
     /// A placeholder that is being made. Its name also begins with a dot.
     Blank,
+    /// A file that arrives on storage without unnamed files. Its name also begins with a dot.
+    Unnamed,
     /// An image or a placeholder that is about to be deleted. Its name also begins with a dot.
     Doomed,
     /// Blocks that were sent ahead. The name begins with a dot, and has a hash for that of the image.
@@ -47,6 +49,7 @@ impl Suffix {
         match self {
             Self::Unfinished => ".rackferry-new",
             Self::Blank => ".rackferry-blank",
+            Self::Unnamed => ".rackferry-unnamed",
             Self::Doomed => ".rackferry-doomed",
             Self::Prepared => ".rackferry-prepared",
             Self::Left => ".rackferry-left-",
@@ -71,7 +74,7 @@ impl Suffix {
         let name = image.file_name().unwrap_or_default().to_string_lossy();
         let hidden = |name: &str| image.with_file_name(format!(".{name}{self}"));
         match self {
-            Self::Unfinished | Self::Blank | Self::Prepared => hidden(&name),
+            Self::Unfinished | Self::Blank | Self::Unnamed | Self::Prepared => hidden(&name),
             Self::Doomed => hidden(&name[..name.floor_char_boundary(DOOMED_BYTES)]),
             _ => with_suffix(image, self.text()),
         }

@@ -11,7 +11,7 @@ use tracing::warn;
 
 use super::Host;
 use crate::host::storage::lock::Lock;
-use crate::libvirt::copied::Survey;
+use crate::libvirt::copied::{Located, Survey};
 use crate::libvirt::files::{Arrived, Permit, Version, lock_originals};
 use crate::libvirt::variables;
 use crate::migration::preflight::disks::{bases, judge};
@@ -42,6 +42,7 @@ impl Host<'_> {
     /// Takes the files that would be copied here out of a list. Gives what speaks against that.
     pub(super) async fn check_files(
         &self,
+        domain: &Domain,
         disks: &mut Vec<v1::DiskPlace>,
     ) -> Result<Vec<v1::Finding>> {
         // Headers arrive unchanged, and must lead to the bases that were compared.
@@ -57,13 +58,20 @@ impl Host<'_> {
                 });
             }
         }
-        Ok(judge::take_copies(&self.context.preflight, disks, &[]).await)
+        Ok(judge::take_copies(&self.context.preflight, &vm_name(domain), disks, &[]).await)
     }
 
     /// Takes the same files out of a list. True if one has yet to arrive.
-    pub(super) async fn lacks_files(&self, disks: &mut Vec<v1::DiskPlace>) -> Result<bool> {
+    pub(super) async fn lacks_files(
+        &self,
+        domain: &Domain,
+        disks: &mut Vec<v1::DiskPlace>,
+    ) -> Result<bool> {
         let mut lacks = !bases::take_lacked(self.vms, disks).await.is_empty();
         for disk in disks.iter().filter(|disk| is_copied(disk)) {
+            if let Ok(path) = judge::locate(self.vms, disk).await {
+                self.libvirt.make_way(self.vms, &vm_name(domain), &path).await?;
+            }
             lacks |= self.arrived()?.lacked(self.vms, disk).await?.is_some();
         }
         disks.retain(|disk| !is_copied(disk));
@@ -104,12 +112,19 @@ impl Host<'_> {
 
     /// Its local disks, if such go along.
     pub(super) async fn own_disks(&self, domain: &Domain) -> Result<Vec<(PathBuf, Version)>> {
-        let mut own = Vec::new();
-        if self.copy.is_none() {
-            return Ok(own);
+        match self.copy {
+            Some(_) => self.versions(&self.survey(domain).await?).await,
+            None => Ok(Vec::new()),
         }
+    }
+
+    async fn survey(&self, domain: &Domain) -> Result<Survey> {
         let xml = self.client.call(call::definition(domain)).await?;
-        let survey = Survey::of_definition(self.vms, self.libvirt, domain, &xml).await?;
+        Survey::of_definition(self.vms, self.libvirt, domain, &xml).await
+    }
+
+    async fn versions(&self, survey: &Survey) -> Result<Vec<(PathBuf, Version)>> {
+        let mut own = Vec::new();
         for disk in survey.own() {
             let about = self.vms.storage().find(&disk.path).await?;
             let about = about.with_context(|| format!("{} is gone", disk.path.display()))?;
@@ -129,8 +144,18 @@ impl Host<'_> {
 
     /// In doubt it has: the other host then keeps its files.
     pub(super) async fn has_lost_disks(&self, domain: &Domain) -> bool {
-        match self.own_disks(domain).await {
-            Ok(own) => self.copy.is_some() && own.is_empty(),
+        let has_none = async {
+            let survey = self.survey(domain).await?;
+            // A domain with shared disks may have brought only files that it reads.
+            let is_brought = |it: &Located| it.drive.readonly && self.libvirt.is_local(&it.path);
+            let has_brought = !survey.boot.is_empty() || survey.disks.iter().any(is_brought);
+            anyhow::Ok(self.versions(&survey).await?.is_empty() && !has_brought)
+        };
+        if self.copy.is_none() {
+            return false;
+        }
+        match has_none.await {
+            Ok(has_none) => has_none,
             Err(why) => {
                 warn!(vm = vm_name(domain), why = format!("{why:#}"), "a disk is not found");
                 true

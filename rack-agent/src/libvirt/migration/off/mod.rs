@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::libvirt::{Definitions, Domains, Libvirt, bar, off, preflight};
 use crate::migration::moves::AgentContext;
+use crate::migration::preflight::disks::bases;
 use crate::migration::preflight::{blocks, network_disks, warns};
 use crate::vm::identity::vm_name;
 use crate::vm::{MigrationId, VmManager};
@@ -184,17 +185,18 @@ impl Host<'_> {
         let mut report = v1::CheckReport { network_disks, ..Default::default() };
         match step {
             DefinitionStep::Check => {
-                report.findings = self.check_files(&mut definition.disks).await?;
+                report.findings = self.check_files(&domain, &mut definition.disks).await?;
                 let lacked =
                     listed.iter().filter(|it| it.sendable && !definition.disks.contains(it));
                 report.disks = lacked.cloned().collect();
             }
-            _ => report.copying = self.lacks_files(&mut definition.disks).await?,
+            _ => report.copying = self.lacks_files(&domain, &mut definition.disks).await?,
         }
         let preflight = &self.context.preflight;
+        let coming = Vec::from_iter(bases::coming(&listed));
         report
             .findings
-            .extend(preflight::off::arrives(preflight, self.libvirt, &definition).await?);
+            .extend(preflight::off::arrives(preflight, self.libvirt, &definition, coming).await?);
         if listed.iter().any(disks::is_copied) && step != DefinitionStep::Define {
             // Such a move has the time to read large bases.
             for unread in report.findings.iter_mut().filter(|one| one.delay() == v1::Delay::Digest)

@@ -126,6 +126,11 @@ impl MirroredImage {
         Self { export, path, bases, compared: Arc::default(), overtaken: Arc::default() }
     }
 
+    /// For a copy that has no bases.
+    pub fn without_bases(&self) -> Self {
+        Self { bases: Vec::new(), ..self.clone() }
+    }
+
     /// Compares all that was not sent. Blocks.
     fn missed(&self, is_sent: impl Fn(Range<u64>) -> bool) -> io::Result<Found> {
         let top = Blocks::open(&self.path)?;

@@ -31,17 +31,19 @@ use crate::vm::{MigrationId, Vm, VmManager};
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Makes sure that the target of an attempt has the VM's disks. Returns what checks that they are
-/// still in place. Cancel safe.
+/// still in place. `are_whole`: the copies of its disks have no bases. Cancel safe.
 pub async fn compare_disks(
     preflight: &Preflight,
     peers: &Peers,
     id: MigrationId,
     vm: &Vm,
     target: Address<'_>,
+    are_whole: bool,
 ) -> Result<LastLook> {
     let vms = &preflight.vms;
     let backend = preflight.backends.of(vm.spec());
-    let disks = backend.list_disks(vms, vm).await?;
+    let mut disks = backend.list_disks(vms, vm).await?;
+    disks.retain(|disk| !are_whole || disk.usage() != DiskUsage::BaseOfCopy);
     let mut network = backend.list_network_disks(vms, vm, &disks).await?;
     for disk in network.iter().filter(|disk| disk.ceph.is_some() && disk.image_id.is_empty()) {
         Fallback::DisksNotCompared.report(vm.name(), format!("{}: {}", disk.label, disk.why_no_id));
@@ -143,8 +145,10 @@ async fn compare(
         call => call.with_context(failed)?,
     };
     let unproved = disks.iter().find(|disk| is_nameless(disk)).map(nameless);
-    let answer =
-        ask(&mut call, disks, network, paused, ANSWERED_WITHIN).await.with_context(failed)?;
+    // The target reads all of a volume before it takes a copy into that.
+    let has_volume = disks.iter().any(|disk| disk.device && disk.usage() == DiskUsage::Copied);
+    let limit = if has_volume { READ_WITHIN + ANSWERED_WITHIN } else { ANSWERED_WITHIN };
+    let answer = ask(&mut call, disks, network, paused, limit).await.with_context(failed)?;
     if answer.network_disks.len() < labels.len() {
         let why = format!("{}: the agent of {host} is older", labels.join(", "));
         Fallback::DisksNotCompared.report(vm.name(), why);
@@ -224,7 +228,8 @@ pub async fn answer(
         let Some(vm) = name.and_then(|name| vms.get(&name).ok()) else {
             return call.refuse("it does not expect the VM").await;
         };
-        let verdicts = join_all(question.disks.iter().map(|disk| verdict(vms, &vm, disk))).await;
+        let verdicts =
+            join_all(question.disks.iter().map(|disk| verdict(preflight, &vm, disk))).await;
         let mut report = v1::CheckReport { paused: question.paused, ..Default::default() };
         if question.paused
             && let Err(error) = vm.note_paused().await
@@ -268,9 +273,16 @@ pub async fn answer(
     Ok(())
 }
 
-/// In the place of a disk that is copied there must be the file that was made for it.
-async fn verdict(vms: &VmManager, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
-    let mut is_copied = disk.usage() == DiskUsage::Copied;
+/// In the place of a disk that is copied there must be the file that was made for it, or a blank
+/// volume.
+async fn verdict(preflight: &Preflight, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
+    let vms = &preflight.vms;
+    let mut is_copied = disk.usage() == DiskUsage::Copied && !disk.device;
+    // A backup takes no copy into a volume, so it needs the same one.
+    if disk.usage() == DiskUsage::Copied && disk.device && !vm.status().standing.is_backup() {
+        let found = preflight.backends.of(vm.spec()).check_volume(vms, disk, Some(vm)).await;
+        return found.map_or(Verdict::Same, Verdict::Refused);
+    }
     // A backup has compared a shared image before it mounted its copy there.
     if disk.usage() == DiskUsage::Written
         && vm.status().standing.is_backup()

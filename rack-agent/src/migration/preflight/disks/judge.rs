@@ -50,10 +50,13 @@ pub async fn findings(
         disks.retain(|disk| needs.disks.contains(&Path::new(&disk.path)));
         findings = local::presumed(preflight, spec, order.copied_disk_bytes).await;
     }
-    findings.extend(take_copies(preflight, &mut disks, known).await);
+    findings.extend(take_copies(preflight, spec.name(), &mut disks, known).await);
     let backend = preflight.backends.of(spec);
     let verdicts = disks.iter().map(async |disk| {
         let mut verdict = verdict(&preflight.vms, disk, optional, DIGESTS_WITHIN).await;
+        if bases::is_done_without(disk, &verdict) {
+            return Some(bases::is_copied_whole(disk));
+        }
         if matches!(verdict, Verdict::Same | Verdict::Open(_))
             && let Some(barred) =
                 backend.check_access(&preflight.vms, disk, &order.domain_xml).await
@@ -98,6 +101,7 @@ async fn unproved(vms: &VmManager, disk: &v1::DiskPlace) -> Option<v1::Finding> 
 /// Takes the images that would be copied here out of a list. Gives what speaks against that.
 pub async fn take_copies(
     preflight: &Preflight,
+    vm: &str,
     disks: &mut Vec<v1::DiskPlace>,
     known: &[v1::Finding],
 ) -> Vec<v1::Finding> {
@@ -106,12 +110,17 @@ pub async fn take_copies(
     let mut copies: Vec<_> = lacked.iter().map(|(path, base)| (path.clone(), base)).collect();
     let copied: Vec<_> = disks.extract_if(.., |disk| disk.usage() == DiskUsage::Copied).collect();
     for disk in &copied {
+        if disk.device {
+            let found = preflight.backends.libvirt.check_volume(&preflight.vms, disk, None).await;
+            findings.extend(hook::can_mend(&preflight.hooks, Vec::from_iter(found)));
+            continue;
+        }
         match locate(&preflight.vms, disk).await {
             Ok(path) => copies.push((path, disk)),
             Err(verdict) => findings.extend(finding(&preflight.hooks, disk, verdict, known)),
         }
     }
-    findings.extend(local::arrive(preflight, &copies).await);
+    findings.extend(local::arrive(preflight, vm, &copies).await);
     findings
 }
 
@@ -227,7 +236,7 @@ pub async fn locate(vms: &VmManager, disk: &v1::DiskPlace) -> Result<PathBuf, Ve
 
 async fn of_volume(vms: &VmManager, disk: &v1::DiskPlace) -> Result<PathBuf, Verdict> {
     let volume = Volume { pool: disk.pool.clone(), name: disk.volume.clone() };
-    let found = vms.volume_path(&volume, disk.usage() == DiskUsage::Copied);
+    let found = vms.volume_path(&volume, disk.usage() == DiskUsage::Copied && !disk.device);
     let cause = match timeout(FOUND_WITHIN, found).await {
         Ok(Some(Ok(path))) => return Ok(path),
         Ok(Some(Err(error))) => error.to_string(),
@@ -263,6 +272,11 @@ fn differs(disk: &v1::DiskPlace, path: &Path) -> v1::Finding {
         true => (
             format!("{path} has other contents than the image that the VM reads"),
             "choose another target, or provide the same image here; keep the present one, as other VMs may need it",
+        ),
+        false if disk.device => (
+            format!("{path} is another device than the one that the VM uses, and is not copied"),
+            "if the hosts share the VM's volume, make it available here under that path. If each host has its own, \
+             name its folder in libvirt.local_volumes on both; only the volumes of running domains are copied",
         ),
         false => (
             format!("{path} is a different disk than the one that the VM uses"),

@@ -62,7 +62,7 @@ pub struct Image {
 pub type Chain = Vec<Image>;
 
 impl Image {
-    fn at(path: PathBuf, usage: DiskUsage) -> Self {
+    pub fn at(path: PathBuf, usage: DiskUsage) -> Self {
         let source = Source::Path(path.clone());
         Self {
             source,
@@ -166,7 +166,7 @@ pub fn refused(error: &Error) -> v1::Finding {
     }
 }
 
-async fn add_digest(storage: &Storage, disk: &mut v1::DiskPlace) -> Result<()> {
+pub async fn add_digest(storage: &Storage, disk: &mut v1::DiskPlace) -> Result<()> {
     // See `describe`.
     let path = if disk.place.starts_with("/proc/") { &disk.place } else { &disk.path };
     let digest = storage.digest(path.as_ref()).await;

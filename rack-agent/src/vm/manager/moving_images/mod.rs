@@ -58,6 +58,9 @@ impl Supervisor {
         if images.is_empty() {
             return Ok(());
         }
+        for image in images {
+            self.make_folders(name, &image.path).await?;
+        }
         let state = Arc::clone(&self.state);
         Ok(self
             .moving_images(name)?

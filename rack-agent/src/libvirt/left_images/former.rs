@@ -1,0 +1,82 @@
+//! The files that keep their names when their domain leaves: its bases, and its UEFI variables.
+//! Other domains may come to need a base, so such a file counts as a left image only when its domain
+//! returns with a disk of that name, as after a snapshot was merged. It is never deleted.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use rackferry_agent_core::disks::Name;
+use rackferry_libvirt::wire::Domain;
+
+use crate::disks::left::{Quota, Record};
+use crate::host::note::{Note, kinds};
+use crate::host::storage::Storage;
+use crate::host::storage::folder::Proofs;
+use crate::host::storage::version::{ImageMark, Version};
+use crate::libvirt::copied::users;
+use crate::libvirt::{FILES_WITHIN, Libvirt};
+use crate::vm::identity::{uuid, vm_name};
+use crate::vm::{MigrationId, VmManager};
+
+pub(super) const FORMER: Note<Vec<Record>> = Note::json(&kinds::FORMER_FILES);
+
+impl Libvirt {
+    /// The records of those of these files that are this host's own.
+    pub(super) async fn former_files(
+        &self,
+        storage: &Storage,
+        domain: &Domain,
+        migration: MigrationId,
+        paths: Vec<PathBuf>,
+    ) -> Result<Vec<Record>> {
+        let mut records = Vec::new();
+        for path in paths {
+            if storage.is_own(self.local_disks(), &path).await?
+                && let Some(about) = storage.find(&path).await?
+            {
+                records.push(Record {
+                    uuid: uuid(domain),
+                    quota: Quota::Libvirt,
+                    pinned: Some("no disk is known to continue it".to_owned()),
+                    keeps_name: true,
+                    ..Record::new(&vm_name(domain), migration, path, ImageMark::of(&about))
+                });
+            }
+        }
+        Ok(records)
+    }
+
+    /// The record and the version of the file at `path`, if that may make way for a disk of `vm`.
+    pub(in crate::libvirt) async fn former_file(
+        &self,
+        vms: &VmManager,
+        vm: &str,
+        path: &Path,
+    ) -> Result<Option<(Record, Version)>> {
+        let noted = FORMER.of(&vms.supervisor().config.state_dir, vm).read()?.unwrap_or_default();
+        let record = noted.into_iter().find(|it| it.path == path && self.keeps_images());
+        let Some(record) = record else { return Ok(None) };
+        let about = vms.storage().find(path).await?;
+        let Some(about) = about.filter(|it| record.prove(Name::Disk, it).is_ok()) else {
+            return Ok(None);
+        };
+        users::ensure_unused(vms, Some(self), path, FILES_WITHIN).await?;
+        Ok(Some((record, Version::of(&about))))
+    }
+
+    /// Gives such a file the name of a left image. Any other file stays in the way.
+    pub(in crate::libvirt) async fn make_way(
+        &self,
+        vms: &VmManager,
+        vm: &str,
+        path: &Path,
+    ) -> Result<()> {
+        let stays = || format!("{} exists already, and is not renamed", path.display());
+        let former = self.former_file(vms, vm, path).await.with_context(stays)?;
+        let Some((record, version)) = former else { return Ok(()) };
+        let record = Record { is_renamed: true, keeps_name: false, ..record };
+        self.rename_file(vms, record, version).await.with_context(stays)?;
+        vms.supervisor().disks.news.notify_one();
+        Ok(())
+    }
+}
