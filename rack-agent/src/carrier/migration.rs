@@ -227,13 +227,14 @@ impl CarriedMigration {
         state.outcome = Some(if has_moved { Outcome::Moved } else { Outcome::RolledBack });
         metrics::migration_ended(Side::Source, if has_moved { "moved" } else { "rolled_back" });
         info!(vm, has_moved, bytes = ?totals.bytes(), "a carried migration has ended");
-        self.course
-            .seen()
-            .unparsed
-            .into_iter()
-            .for_each(|why| Fallback::CarriedUnparsed.report(vm, why));
+        let seen = self.course.seen();
+        if seen.is_encrypted {
+            Fallback::CarriedEncrypted.report(vm, "QEMU's own TLS prevents any saving");
+        } else if let Some(why) = &seen.unparsed {
+            Fallback::CarriedUnparsed.report(vm, why);
+        }
         // A broken connection cannot be measured either.
-        if let Some(why) = self.course.seen().unmeasured.filter(|_| has_moved) {
+        if let Some(why) = seen.unmeasured.filter(|_| has_moved) {
             Fallback::CarriedUnmeasured
                 .report(vm, format!("{why}; load the kernel module tcp_diag"));
         }

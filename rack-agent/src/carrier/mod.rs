@@ -3,10 +3,11 @@
 //!
 //! | task | ends when |
 //! |---|---|
-//! | rules, reports, the looks for QEMUs and for streams in clear, the watchdog, two listeners | the agent ends |
+//! | rules, reports, the looks for QEMUs, their disks and streams in clear, the watchdog, two listeners | the agent ends |
 //! | one per connection | both its directions have ended, or one breaks |
 //! | one per migration, which also follows its mirrors | its outcome has been reported for a while |
 
+mod disks;
 mod in_clear;
 mod inbound;
 mod migration;
@@ -84,6 +85,7 @@ impl Carrier {
         });
         tokio::spawn(upkeep::keep_rules(shared.clone(), ports));
         tokio::spawn(in_clear::watch(shared.clone()));
+        tokio::spawn(disks::measure(shared.clone()));
         tokio::spawn(upkeep::report(shared.clone()));
         tokio::spawn(upkeep::offer_memories(shared.clone()));
         tokio::spawn(async { watchdog::guard().await.inspect_err(|error| warn!("{error:#}")) });

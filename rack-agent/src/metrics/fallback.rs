@@ -19,6 +19,8 @@ kinds! {
     ArrivalUnknown = "arrival_unknown",
     BitmapsUnknown = "bitmaps_unknown",
     CarriedDiskUnchecked = "carried_disk_unchecked",
+    CarriedDiskUnmeasured = "carried_disk_unmeasured",
+    CarriedEncrypted = "carried_encrypted",
     CarriedLongQueue = "carried_long_queue",
     CarriedMemoryUnread = "carried_memory_unread",
     CarriedUnmeasured = "carried_unmeasured",

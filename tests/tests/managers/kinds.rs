@@ -129,8 +129,12 @@ fn every_kind(lab: &Lab, qemu: Qemu) {
         let has_disk = moved["saving"]["disk_wire_bytes"].as_u64().is_some_and(|bytes| bytes > 0);
         assert_eq!(has_disk, kind == "nbd", "{kind}: {moved:#}");
         lab.heartbeats().check(&["web"], LIMIT).unwrap();
+        let says_why = moved["reason"].as_str().is_some_and(|it| it.contains("its own TLS"));
+        assert_eq!(says_why, kind == "tls", "{kind}: {moved:#}");
     }
-    assert_eq!(lab.fallbacks(), [""; 0]);
+    let fallbacks = lab.fallbacks();
+    assert!(matches!(&fallbacks[..], [one] if one.contains("carried_encrypted")), "{fallbacks:#?}");
+    assert!(printed(&site, &["doctor"]).contains("its own TLS"));
 }
 
 #[test]

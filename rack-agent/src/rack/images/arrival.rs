@@ -29,7 +29,8 @@ use crate::disks::{finished, unfinished};
 use crate::host::files::unless_missing;
 use crate::host::process::Process;
 use crate::host::storage::blocks::Blocks;
-use crate::host::storage::open_files::{self, OpenFile};
+use crate::host::storage::open_files::{self, FileKey, OpenFile};
+use crate::host::storage::users::permitted;
 use crate::metrics::Fallback;
 
 /// Blocks by which the disk's file is recognized.
@@ -258,5 +259,21 @@ fn file_with(
     }
     let Some((_, name, link)) = best else { return failure.map_or(Ok(None), Err) };
     let about = unless_missing(fs::metadata(link))?.filter(|about| about.nlink() > 0);
-    Ok(about.map(|about| (finished(&name), about)))
+    let Some(about) = about else { return Ok(None) };
+    Ok(Some((way_to(&Process::of(arrival.pid), &name, &about)?, about)))
+}
+
+/// The path by which the agent will reach a QEMU's file when that is whole. A QEMU in a container
+/// has names that lead the agent nowhere, or to another file. Blocks.
+fn way_to(qemu: &Process, name: &Path, about: &fs::Metadata) -> io::Result<PathBuf> {
+    for path in [name.to_owned(), qemu.reach(name)] {
+        // In this order, because it may get its name at any moment.
+        for now in [&path, &finished(&path)] {
+            let found = permitted(|| fs::metadata(now));
+            if found.is_ok_and(|found| FileKey::of(&found) == FileKey::of(about)) {
+                return Ok(finished(&path));
+            }
+        }
+    }
+    Err(io::Error::other(format!("the agent cannot reach {}", name.display())))
 }
