@@ -7,21 +7,26 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{Coordinator, create, free_port, players, request};
+use crate::common::{Agent, Coordinator, create, free_port, players, request, site::Site, vm};
 use rackferry_proto::{
     Reason, reason_of,
     v1::{
         BatchState, CancelMoveBatchRequest, EvacuationState, GetEvacuationRequest,
         ImportInventoryRequest, ListMigrationsRequest, ListMoveBatchesRequest, ListVmsRequest,
         MoveBatch, MoveOutcome, MoveVerdict, MoveWish, PlanRebalanceRequest, RejectionReason,
-        SubmitMovesRequest, VmLoad, WatchMoveBatchRequest,
+        RunState, SubmitMovesRequest, VmLoad, WatchMoveBatchRequest,
         balance_service_client::BalanceServiceClient,
         evacuation_service_client::EvacuationServiceClient,
         inventory_service_client::InventoryServiceClient,
         migration_service_client::MigrationServiceClient,
     },
 };
+use rackferry_tls::Role;
 use tonic::transport::Channel;
+use tonic_reflection::pb::v1alpha::{
+    ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
+    server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
+};
 
 type Balance = BalanceServiceClient<Channel>;
 
@@ -227,10 +232,11 @@ impl Python {
         Some(Self { program: program?, messages })
     }
 
-    /// Starts a balancer that looks every 50 ms, so many times.
-    fn start(&self, coordinator: &Coordinator, origin: &str, loads: &Path, rounds: u32) -> Child {
+    /// A balancer that looks every 50 ms, so many times.
+    fn balancer(&self, coordinator: &Coordinator, origin: &str, loads: &Path, rounds: u32) -> Command {
         let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/balancer/balancer.py");
-        Command::new(self.program)
+        let mut command = Command::new(self.program);
+        command
             .arg(example)
             .arg(format!("--coordinator=127.0.0.1:{}", coordinator.port))
             .arg(format!("--origin={origin}"))
@@ -238,9 +244,8 @@ impl Python {
             .args(["--interval=0.05", &format!("--rounds={rounds}")])
             .env("PYTHONPATH", self.messages.path())
             .env("PYTHONDONTWRITEBYTECODE", "1")
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap()
+            .stdout(Stdio::piped());
+        command
     }
 }
 
@@ -283,8 +288,8 @@ async fn balancers_with_loads_that_flap_and_opposite_wishes_move_each_vm_once() 
     busy(&one, &lists, &["a1"]);
     busy(&other, &lists, &["a2"]);
     let balancers = [
-        python.start(&coordinator, "one", &one, 30),
-        python.start(&coordinator, "other", &other, 30),
+        python.balancer(&coordinator, "one", &one, 30).spawn().unwrap(),
+        python.balancer(&coordinator, "other", &other, 30).spawn().unwrap(),
     ];
     // Each of them always finds the load where it has just brought VMs, and the two never agree.
     for round in 0..30 {
@@ -298,4 +303,35 @@ async fn balancers_with_loads_that_flap_and_opposite_wishes_move_each_vm_once() 
     let counts = moved(&coordinator).await;
     assert!(counts.len() > 1, "{said}");
     assert!(counts.values().all(|&count| count == 1), "{counts:?}\n{said}");
+}
+
+#[tokio::test]
+async fn the_balancer_in_python_asks_for_a_move_with_an_operators_certificate() {
+    let Some(python) = Python::find() else { return };
+    let site = Site::new();
+    let coordinator = site.start().await;
+    let mut agents = Vec::new();
+    for (host, vms) in [("a1", &["a", "b"][..]), ("a2", &[])] {
+        let channel = site.channel(&site.issue(Role::Agent, host)).await;
+        let vms = vms.iter().map(|name| vm(name, RunState::Running, "")).collect();
+        agents.push(Agent::over(channel, host, "a", vms).await.unwrap());
+    }
+    let loads = site.dir.path().join("loads");
+    std::fs::write(&loads, "a 2\nb 2\n").unwrap();
+    site.issue(Role::Operator, "balancer");
+    let mut balancer = python.balancer(&coordinator, "one", &loads, 1);
+    let said = ended(balancer.arg("--tls").arg(site.folder("balancer")).spawn().unwrap()).await;
+    assert_eq!(said, "a: batch-1 to a2\n");
+}
+
+#[tokio::test]
+async fn the_reflection_that_python_speaks_gives_the_messages() {
+    let site = Site::new();
+    let _coordinator = site.start().await;
+    let symbol = MessageRequest::FileContainingSymbol("rackferry.v1.BalanceService".to_owned());
+    let request = ServerReflectionRequest { host: String::new(), message_request: Some(symbol) };
+    let mut client = ServerReflectionClient::new(site.caller(Role::Viewer).await);
+    let answers = client.server_reflection_info(tokio_stream::once(request)).await.unwrap();
+    let answer = answers.into_inner().message().await.unwrap().unwrap().message_response;
+    assert!(matches!(answer, Some(MessageResponse::FileDescriptorResponse(_))), "{answer:?}");
 }

@@ -18,7 +18,10 @@ use tokio_util::sync::CancellationToken;
 use tonic_health::{
     ServingStatus, pb::health_server::SERVICE_NAME as HEALTH, server::HealthReporter,
 };
-use tonic_reflection::pb::v1::server_reflection_server::SERVICE_NAME as REFLECTION;
+use tonic_reflection::pb::{
+    v1::server_reflection_server::SERVICE_NAME as REFLECTION,
+    v1alpha::server_reflection_server::SERVICE_NAME as OLDER_REFLECTION,
+};
 
 use crate::{
     gate::{leader_elsewhere, leads},
@@ -44,7 +47,7 @@ const OF_THE_LEADER: [&str; 14] = [
     TRACE,
 ];
 /// Services that every coordinator answers, also without a leader.
-const OF_ALL: [&str; 4] = [CLUSTER, RAFT, HEALTH, REFLECTION];
+const OF_ALL: [&str; 5] = [CLUSTER, RAFT, HEALTH, REFLECTION, OLDER_REFLECTION];
 
 /// Keeps the answers to health checks true.
 pub struct Health {

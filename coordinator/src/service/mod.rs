@@ -45,7 +45,6 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status, service::Routes, transport::Server};
-use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
 use tower::layer::layer_fn;
 
 use crate::{
@@ -128,7 +127,9 @@ pub async fn serve(services: Services, listener: TcpListener) -> anyhow::Result<
         .http2_keepalive_timeout(Some(KEEPALIVE_ANSWER))
         .add_routes(routes(&services))
         .add_service(health_service)
-        .add_service(reflection()?)
+        .add_service(reflection().build_v1()?)
+        // Python's client knows only this version.
+        .add_service(reflection().build_v1alpha()?)
         .serve_with_incoming_shutdown(
             ReceiverStream::new(members),
             shutdown.clone().cancelled_owned(),
@@ -184,11 +185,10 @@ fn routes(services: &Services) -> Routes {
 }
 
 /// What the services are like, for clients that ask at run time.
-fn reflection() -> anyhow::Result<ServerReflectionServer<impl ServerReflection>> {
-    let described = tonic_reflection::server::Builder::configure()
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-    Ok(described.build_v1()?)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
 impl From<Away> for Status {

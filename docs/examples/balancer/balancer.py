@@ -1,25 +1,24 @@
 #!/usr/bin/env python3
 """A load balancer for Rackferry: it evens out the processors that VMs keep busy.
 
-It reads loads from a file or from a Prometheus, looks for the host that is loaded most, and asks the coordinator to move
-one of its VMs to a host that is loaded less. What the coordinator rejects it does not ask for again before the time that
-the answer names.
+It reads loads from a file or from a Prometheus, finds the host that is loaded most, and asks the
+coordinator to move one of its VMs to a host that is loaded less. It does not ask again for a VM
+that was rejected before the time that the answer names.
 
-Make the messages once, then start it (README.md beside this file):
-
-    protoc -I proto/proto --python_out=DIR --grpc_python_out=DIR \\
-        --plugin=protoc-gen-grpc_python=$(which grpc_python_plugin) proto/proto/rackferry/v1/*.proto
-    PYTHONPATH=DIR ./balancer.py --coordinator 10.0.0.5:7400 --tls ~/.config/rackferry --loads loads.txt
+README.md beside this file says how to generate the messages and start it.
 """
 
+from __future__ import annotations
+
 import argparse
-import collections
 import json
-import pathlib
 import time
 import urllib.parse
 import urllib.request
 import uuid
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import grpc
 from rackferry.v1 import balance_pb2 as balance
@@ -30,72 +29,90 @@ from rackferry.v1 import inventory_pb2 as inventory
 SERVER_NAME = "coordinator.rackferry.internal"
 # The most targets that a move may name.
 TARGETS = 100
+# Seconds for one call, which may include the checks of a move.
+TIMEOUT = 120
+ATTEMPTS = 10
+
+Loads = dict[str, float]
 
 
-class Coordinator:
+class Site(NamedTuple):
+    """Hosts that take VMs, VMs that run, and the revision that both are of."""
+
+    hosts: list[inventory.Host]
+    vms: list[inventory.Vm]
+    revision: str
+
+
+class Coordinators:
     """Calls whichever coordinator leads."""
 
-    def __init__(self, address, tls):
+    def __init__(self, addresses: list[str], tls: Path | None) -> None:
+        self.addresses = addresses
         self.tls = tls
-        self.dial(address)
+        self.dial(addresses[0])
 
-    def dial(self, address):
+    def dial(self, address: str) -> None:
         if self.tls is None:
             channel = grpc.insecure_channel(address)
         else:
-            ca, key, certificate = (
-                (self.tls / name).read_bytes() for name in ("ca.pem", "key.pem", "cert.pem")
+            credentials = grpc.ssl_channel_credentials(
+                root_certificates=(self.tls / "ca.pem").read_bytes(),
+                private_key=(self.tls / "key.pem").read_bytes(),
+                certificate_chain=(self.tls / "cert.pem").read_bytes(),
             )
-            channel = grpc.secure_channel(
-                address,
-                grpc.ssl_channel_credentials(ca, key, certificate),
-                [("grpc.ssl_target_name_override", SERVER_NAME)],
-            )
+            options = [("grpc.ssl_target_name_override", SERVER_NAME)]
+            channel = grpc.secure_channel(address, credentials, options)
         self.inventory = inventory_pb2_grpc.InventoryServiceStub(channel)
         self.balance = balance_pb2_grpc.BalanceServiceStub(channel)
 
-    def call(self, call):
-        """Makes a call; if another coordinator leads, there. A call that is made again says the same."""
-        for _ in range(5):
+    def call(self, call: Callable[[], Any]) -> Any:
+        """Repeats a call at the leader. That is safe, because it keeps its request_id."""
+        for attempt in range(1, ATTEMPTS + 1):
             try:
-                return call(self)
+                return call()
             except grpc.RpcError as error:
                 if error.code() != grpc.StatusCode.UNAVAILABLE:
                     raise
+                why = error.details()
                 leader = dict(error.trailing_metadata() or ()).get("rackferry-leader")
-                if leader:
-                    self.dial(leader)
-                else:
+                if not leader:
                     time.sleep(1)
-        raise SystemExit("no coordinator leads")
+                self.dial(leader or self.addresses[attempt % len(self.addresses)])
+        raise SystemExit(f"no coordinator leads, or none accepts the certificate: {why}")
 
-    def site(self):
-        """Hosts that take VMs, VMs that run, and the revision that both are of."""
+    def pages(self, method: str, request: Any) -> list[Any]:
+        pages: list[Any] = []
+        while not pages or request.page_token:
+            pages.append(self.call(lambda: getattr(self.inventory, method)(request, TIMEOUT)))
+            request.page_token = pages[-1].next_page_token
+        return pages
 
-        def pages(method, request, rows):
-            everything, revision = [], ""
-            while True:
-                answer = self.call(lambda this: getattr(this.inventory, method)(request))
-                everything += getattr(answer, rows)
-                revision = revision or answer.revision
-                if not answer.next_page_token:
-                    return everything, revision
-                request.page_token = answer.next_page_token
+    def site(self) -> Site:
+        pages = self.pages("ListHosts", inventory.ListHostsRequest())
+        hosts = [host for page in pages for host in page.hosts]
+        vms = [vm for page in self.pages("ListVms", inventory.ListVmsRequest()) for vm in page.vms]
+        return Site(
+            [host for host in hosts if host.connected and not host.cordoned],
+            [vm for vm in vms if vm.condition == inventory.VM_CONDITION_RUNNING],
+            pages[0].revision,
+        )
 
-        hosts, revision = pages("ListHosts", inventory.ListHostsRequest(), "hosts")
-        vms, _ = pages("ListVms", inventory.ListVmsRequest(), "vms")
-        hosts = [host for host in hosts if host.connected and not host.cordoned]
-        vms = [vm for vm in vms if vm.condition == inventory.VM_CONDITION_RUNNING]
-        return hosts, vms, revision
+    def submit(self, origin: str, move: balance.MoveWish, revision: str) -> balance.MoveBatch:
+        """The coordinator takes the target that costs the links between racks least."""
+        request = balance.SubmitMovesRequest(
+            origin=origin, request_id=str(uuid.uuid4()), moves=[move], basis_revision=revision
+        )
+        return self.call(lambda: self.balance.SubmitMoves(request, TIMEOUT)).batch
 
 
-def loads_of_file(path):
+def loads_of_file(path: Path) -> Loads:
     """A line for each VM: its name and the processors that it keeps busy."""
     lines = (line.split("#")[0].split() for line in path.read_text().splitlines())
     return {line[0]: float(line[1]) for line in lines if line}
 
 
-def loads_of_prometheus(url, query, label):
+def loads_of_prometheus(url: str, query: str, label: str) -> Loads:
     """The latest values of a query that has one series for each VM, named by a label."""
     address = f"{url.rstrip('/')}/api/v1/query?{urllib.parse.urlencode({'query': query})}"
     with urllib.request.urlopen(address, timeout=10) as answer:
@@ -103,58 +120,51 @@ def loads_of_prometheus(url, query, label):
     return {one["metric"][label]: float(one["value"][1]) for one in series}
 
 
-def choose(hosts, vms, loads, threshold, closed):
-    """The VM whose move evens out most, and the hosts that may take it, or None."""
-    busy = collections.Counter({host.name: 0.0 for host in hosts})
-    for vm in vms:
+def choose(site: Site, loads: Loads, threshold: float, held: set[str]) -> balance.MoveWish | None:
+    """The move that brings the most loaded host nearest to the mean."""
+    busy = {host.name: 0.0 for host in site.hosts}
+    for vm in site.vms:
         if vm.host in busy:
             busy[vm.host] += loads.get(vm.name, 0.0)
     if len(busy) < 2:
         return None
-    (most, load), mean = busy.most_common(1)[0], sum(busy.values()) / len(busy)
-    best = None
-    for vm in vms:
+    order = sorted(busy, key=busy.__getitem__)
+    most, mean = order[-1], sum(busy.values()) / len(busy)
+    moves = []
+    for vm in site.vms:
         part = loads.get(vm.name, 0.0)
-        if vm.host != most or vm.migration_id or vm.name in closed or part == 0.0:
+        if vm.host != most or vm.migration_id or vm.name in held or part == 0.0:
             continue
-        # The least loaded first.
-        targets = [name for name, other in reversed(busy.most_common()) if load - other - part >= threshold]
-        # The VM that brings its host nearest to the mean.
-        rest = abs(load - part - mean)
-        if targets and (best is None or rest < best[0]):
-            best = (rest, vm.name, targets[:TARGETS])
-    return best and best[1:]
+        targets = [host for host in order if busy[most] - busy[host] - part >= threshold]
+        if targets:
+            moves.append((abs(busy[most] - part - mean), vm.name, targets[:TARGETS]))
+    if not moves:
+        return None
+    _, name, targets = min(moves)
+    return balance.MoveWish(vm=name, targets=targets)
 
 
-def submit(coordinator, origin, vm, targets, revision):
-    """Asks for one move; the coordinator takes the target that costs the links between racks least."""
-    request = balance.SubmitMovesRequest(
-        origin=origin,
-        request_id=str(uuid.uuid4()),
-        moves=[balance.MoveWish(vm=vm, targets=targets)],
-        basis_revision=revision,
-    )
-    return coordinator.call(lambda this: this.balance.SubmitMoves(request)).batch
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description="Evens out the processors that VMs keep busy.")
+    add = parser.add_argument
+    add("--coordinator", default="127.0.0.1:7400", metavar="ADDR,...")
+    add("--tls", type=Path, metavar="DIR", help="folder of an operator's certificate")
+    add("--origin", default="example-balancer", help="name of this balancer")
+    source = parser.add_mutually_exclusive_group(required=True)
+    source.add_argument("--loads", type=Path, metavar="FILE", help="lines of VM and processors")
+    source.add_argument("--prometheus", metavar="URL")
+    add("--query", default="sum by (vm) (rate(vm_cpu_seconds_total[5m]))")
+    add("--label", default="vm", help="label of the query's series that names the VM")
+    add("--threshold", type=float, default=1.0, help="processors by which hosts may differ")
+    add("--interval", type=float, default=60.0, metavar="SECONDS")
+    add("--rounds", type=int, default=0, help="0 = for ever")
+    return parser.parse_args()
 
 
-def main():
-    arguments = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    arguments.add_argument("--coordinator", default="127.0.0.1:7400", metavar="ADDR")
-    arguments.add_argument("--tls", type=pathlib.Path, metavar="DIR", help="folder of the certificate")
-    arguments.add_argument("--origin", default="example-balancer", help="name of this balancer")
-    arguments.add_argument("--loads", type=pathlib.Path, metavar="FILE", help="lines of VM and processors")
-    arguments.add_argument("--prometheus", metavar="URL")
-    arguments.add_argument("--query", default="sum by (vm) (rate(vm_cpu_seconds_total[5m]))")
-    arguments.add_argument("--label", default="vm", help="label of the query's series that names the VM")
-    arguments.add_argument("--threshold", type=float, default=1.0, help="processors between two hosts that are left alone")
-    arguments.add_argument("--interval", type=float, default=60.0, metavar="SECONDS")
-    arguments.add_argument("--rounds", type=int, default=0, help="0 = for ever")
-    given = arguments.parse_args()
-    if (given.loads is None) == (given.prometheus is None):
-        arguments.error("name either --loads or --prometheus")
-
-    coordinator = Coordinator(given.coordinator, given.tls)
-    closed = {}  # VMs that were rejected, and until when
+def main() -> None:
+    given = parse_arguments()
+    coordinators = Coordinators(given.coordinator.split(","), given.tls)
+    rejected_until: dict[str, float] = {}
     rounds = 0
     while given.rounds == 0 or rounds < given.rounds:
         if rounds > 0:
@@ -164,26 +174,26 @@ def main():
             loads = loads_of_file(given.loads)
         else:
             loads = loads_of_prometheus(given.prometheus, given.query, given.label)
-        hosts, vms, revision = coordinator.site()
-        closed = {vm: until for vm, until in closed.items() if until > time.time()}
-        found = choose(hosts, vms, loads, given.threshold, closed)
-        if found is None:
+        site = coordinators.site()
+        rejected_until = {vm: at for vm, at in rejected_until.items() if at > time.time()}
+        wish = choose(site, loads, given.threshold, set(rejected_until))
+        if wish is None:
             continue
-        vm, targets = found
         try:
-            batch = submit(coordinator, given.origin, vm, targets, revision)
+            batch = coordinators.submit(given.origin, wish, site.revision)
         except grpc.RpcError as error:
-            # BASIS_CHANGED, say: the next round reads the site again.
-            print(f"{vm}: {error.details()}", flush=True)
+            # After BASIS_CHANGED, for example, the next round reads the site again.
+            print(f"{wish.vm}: {error.details()}", flush=True)
             continue
         move = batch.moves[0]
         if move.verdict == balance.MOVE_VERDICT_REJECTED:
             why = move.rejection
             reason = balance.RejectionReason.Name(why.reason).removeprefix("REJECTION_REASON_")
-            closed[vm] = why.until_unix_ms / 1000 or time.time() + 2 * given.interval
-            print(f"{vm}: {reason}: {why.detail}", flush=True)
+            rejected_until[wish.vm] = why.until_unix_ms / 1000 or time.time() + 2 * given.interval
+            print(f"{wish.vm}: {reason}: {why.detail}", flush=True)
         else:
-            print(f"{vm}: {batch.id or 'moves already'} to {move.target_host}", flush=True)
+            # A batch in which nothing starts has no id.
+            print(f"{wish.vm}: {batch.id or 'moves already'} to {move.target_host}", flush=True)
 
 
 if __name__ == "__main__":

@@ -47,6 +47,8 @@ const SCRIPTS: &[&str] = &[
     "tests/xtask/debian/prerm",
 ];
 
+/// Users copy these, so they are also checked for their types.
+const PYTHON_EXAMPLES: &[&str] = &["docs/examples/balancer/balancer.py"];
 const PYTHON: &[&str] = &["migrator/tests/replication/reader.py"];
 
 #[derive(Args, Default)]
@@ -86,7 +88,12 @@ fn scripts() -> Result<()> {
     run_command(Command::new("shellcheck").args(SCRIPTS).current_dir(root()))?;
     linter("flake8")?;
     let mut flake8 = Command::new("flake8");
-    run_command(flake8.arg("--max-line-length=100").args(PYTHON).current_dir(root()))
+    flake8.arg("--max-line-length=100").args(PYTHON).args(PYTHON_EXAMPLES);
+    run_command(flake8.current_dir(root()))?;
+    linter("mypy")?;
+    // gRPC and the generated messages come without types.
+    let strict = ["--strict", "--ignore-missing-imports", "--cache-dir=/dev/null"];
+    run_command(Command::new("mypy").args(strict).args(PYTHON_EXAMPLES).current_dir(root()))
 }
 
 fn dependencies(with_advisories: bool) -> Result<()> {
