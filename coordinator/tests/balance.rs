@@ -233,7 +233,13 @@ impl Python {
     }
 
     /// A balancer that looks every 50 ms, so many times.
-    fn balancer(&self, coordinator: &Coordinator, origin: &str, loads: &Path, rounds: u32) -> Command {
+    fn balancer(
+        &self,
+        coordinator: &Coordinator,
+        origin: &str,
+        loads: &Path,
+        rounds: u32,
+    ) -> Command {
         let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/balancer/balancer.py");
         let mut command = Command::new(self.program);
         command

@@ -35,7 +35,11 @@ const CHANGE: &[Role] = &[Admin];
 fn allowed(path: &str) -> Option<&'static [Role]> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     let Some(service) = service.strip_prefix("rackferry.v1.") else {
-        let foreign = ["grpc.health.v1.Health", "grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
+        let foreign = [
+            "grpc.health.v1.Health",
+            "grpc.reflection.v1.ServerReflection",
+            "grpc.reflection.v1alpha.ServerReflection",
+        ];
         return foreign.contains(&service).then_some(ALL);
     };
     Some(match (service, method) {
