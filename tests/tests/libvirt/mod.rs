@@ -32,6 +32,7 @@ mod rollbacks;
 mod same_disks;
 mod shared_devices;
 mod shared_files;
+mod spoilt;
 mod storage;
 mod strikes;
 mod survive;

@@ -39,6 +39,7 @@ const SCRIPTS: &[&str] = &[
     "tests/selinux/trial.sh",
     "tests/src/libvirt/certify.sh",
     "tests/support/isolated.sh",
+    "tests/tests/libvirt/spoilt/tools.sh",
     "tests/tests/recover/nfs3.sh",
     "tests/xtask/check-docs.sh",
     "tests/xtask/debian/no-vms",
