@@ -22,6 +22,7 @@ mod network;
 mod newer_disks;
 mod off;
 mod overlays;
+mod own_files;
 mod power;
 mod prepare;
 mod protect_policy;

@@ -112,3 +112,55 @@ fn the_same_holds_if_a_manager_copies_it() {
     assert_stays(&site, from, "bad");
     libvirts.assert_once(&["bad"]).unwrap();
 }
+
+/// A boot sector that writes itself to the next 64 KiB of its disk at each tick of the timer.
+fn appender() -> Vec<u8> {
+    let mut sector = [
+        &[0x31, 0xc0, 0x8e, 0xd8, 0xfb][..], // ds = 0, with interrupts
+        &[0xbe, 0x00, 0x7d],                 // si = the request
+        &[0xb8, 0x00, 0x43, 0xcd, 0x13],     // the BIOS writes
+        &[0x66, 0x81, 0x06, 0x08, 0x7d, 0x80, 0, 0, 0], // sector += 128
+        &[0xf4, 0xeb, 0xec],                 // wait, and again
+    ]
+    .concat();
+    sector.resize(MIB, 0);
+    sector[256..262].copy_from_slice(&[16, 0, 1, 0, 0x00, 0x7c]);
+    sector[510..512].copy_from_slice(&[0x55, 0xaa]);
+    sector
+}
+
+/// QEMU 10.0.2 misses what is written while its mirror scans the many tables of this overlay.
+#[test]
+#[ignore = "scans 64 GiB"]
+fn a_busy_overlay_arrives_with_every_write() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [from, to] = two_libvirts(&lab);
+    for host in [&from, &to] {
+        fs::write(path(host, "base"), appender()).unwrap();
+    }
+    let image = path(&from, "db");
+    let create = ["create", "-q", "-f", "qcow2", "-o", "size=64G", "-F", "raw", "-b", "base"];
+    run("qemu-img", &create, &image);
+    let writes = Vec::from_iter((1..128).map(|part| format!("-cwrite -q {}M 4k", part * 512)));
+    run("qemu-io", &Vec::from_iter(writes.iter().map(String::as_str)), &image);
+    let before = fs::metadata(&image).unwrap().len();
+    let disk = disk("vda", "type='qcow2'", &format!("file='{DISKS}/db'"), "");
+    from.start_xml("db", &domain(&lab, "db", &disk)).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    site.wait_listed(&["db"]).unwrap();
+    wait_for(|| fs::metadata(&image).unwrap().len() > before + MIB as u64);
+
+    let moved = site.cli_json(&["migrate", "db", "--to", "b-1"]).unwrap();
+    assert!(moved["phase"] == "done" && moved["attempt"] == 1, "{moved:#}");
+    to.virsh(&["destroy", "db"]).unwrap();
+    run("qemu-img", &["rebase", "-u", "-F", "raw", "-b", "base"], &path(&to, "db"));
+    let records = |image: PathBuf| {
+        let seen = lab.folder().join("seen");
+        let [input, output] = [format!("if={}", text(&image)), format!("of={}", text(&seen))];
+        run("qemu-img", &["dd", "-U", "bs=1M", "count=128", &input], output.as_ref());
+        Vec::from_iter(fs::read(seen).unwrap().chunks(64 << 10).map(|it| it[510] == 0x55))
+    };
+    let (left, arrived) = (records(image), records(path(&to, "db")));
+    let written = left.iter().take_while(|it| **it).count();
+    assert!(written > 8 && arrived[..written].iter().all(|it| *it), "{written}: {arrived:?}");
+}

@@ -35,12 +35,16 @@ fn make_disks(own: &Path, common: &Path) -> String {
         chown(own.join(name), Some(QEMU_USER), Some(QEMU_USER)).unwrap();
     }
     fs::write(own.join("setup.iso"), vec![6; MIB]).unwrap();
+    // A domain cannot do without a base that its XML names.
+    let base = format!(
+        "<backingStore type='file'><format type='raw'/><source file='{DISKS}/base'/></backingStore>"
+    );
     [
         format!(
             "<disk type='file' device='cdrom'><source file='{DISKS}/setup.iso' startupPolicy='requisite'/>
              <target dev='sda' bus='sata'/></disk>"
         ),
-        disk("vda", "type='qcow2'", &format!("file='{DISKS}/top'"), ""),
+        disk("vda", "type='qcow2'", &format!("file='{DISKS}/top'"), &base),
         disk("vdb", "type='raw'", "pool='own' volume='thin'", ""),
         disk("vdc", "type='raw'", "pool='common' volume='tools'", "<readonly/>"),
     ]
@@ -99,6 +103,8 @@ fn a_vm_gets_the_disks_that_it_had_or_stays() {
     pool(&here, "common", &common);
     pool(&here, "own", DISKS.as_ref());
     here.start_xml(WEB, &domain(&lab, WEB, &disks)).unwrap();
+    // Otherwise it would be sent.
+    fs::remove_file(from.join("setup.iso")).unwrap();
     site.wait_listed(&[WEB]).unwrap();
     copies_are_refused(&site, &here);
     a_backup_is_left_alone(&site, &here);
