@@ -247,6 +247,11 @@ impl Rack {
         view.members.get(&host).map(|(member, _)| member.host.clone())
     }
 
+    /// Whether a host is another live member of the rack.
+    pub fn has_neighbour(&self, host: &HostName) -> bool {
+        self.view.read().members.values().any(|(member, _)| member.host == *host)
+    }
+
     /// No other agent of the rack is known.
     fn is_alone(&self) -> bool {
         self.view.read().members.is_empty()

@@ -293,7 +293,7 @@ pub async fn receive_offer(
     // The network disks serve their blocks until the source has finished or rolled back.
     let (vm, _disks) = match take(context, libvirt, &mut call, id, &name, peer, handover).await {
         Ok((vm, cookie)) => {
-            let disks = index_network_disks(context, libvirt, &vm, offered).await;
+            let disks = index_network_disks(context, libvirt, &vm, peer, offered).await;
             call.say_prepared(&cookie).await?;
             (vm, disks)
         }
@@ -324,11 +324,17 @@ async fn index_network_disks(
     context: &AgentContext,
     libvirt: &Libvirt,
     vm: &Vm,
+    source: &Peer,
     offered: Instant,
 ) -> Option<Arc<OfferedDisks>> {
+    // Within a rack, pages cross no link that reads would spare.
+    let rack = context.peers.rack()?;
+    if source.name().is_some_and(|host| rack.has_neighbour(&host)) {
+        return None;
+    }
     let uuid = uuid(libvirt.driver(vm)?.domain());
     let guest = Guest::own(vm.name());
-    let disks = context.images.offer_network_disks(context.peers.rack()?, guest, &uuid)?;
+    let disks = context.images.offer_network_disks(rack, guest, &uuid)?;
     let left = DISKS_INDEXED_WITHIN.saturating_sub(offered.elapsed());
     tokio::select! { () = disks.indexed(vm.name(), left) => Some(disks), () = vm.died() => None }
 }
