@@ -30,6 +30,8 @@ const IDLE_FACTOR: u32 = 30;
 const PAUSE: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(120)];
 /// One round uses one thread, and the next one does not begin while it hangs.
 const ROUND_LIMIT: Duration = Duration::from_secs(60);
+/// A file that arrives is written at least so often, or its copy fails.
+const WRITTEN_EVERY: Duration = Duration::from_secs(600);
 /// No more subfolders of a folder with local disks are searched.
 const SUBFOLDERS: usize = 1000;
 
@@ -146,12 +148,20 @@ fn strays(vms: &VmManager, folders: &[PathBuf]) -> io::Result<Vec<HostProblem>> 
     for folder in folders {
         files.extend(with_suffixes(folder)?);
     }
+    files.retain(|file| !is_arriving(file));
     if !files.is_empty() {
         let known = [vms.recorded_images()?, unmerged::noted(&vms.supervisor().config.state_dir)?];
         let known: HashSet<_> = known.iter().flatten().filter_map(|it| real(it)).collect();
         files.retain(|file| real(file).is_some_and(|it| !known.contains(&it)));
     }
     Ok(files.iter().filter_map(|path| stray(path)).collect())
+}
+
+/// Whether a file is a copy that is still being written. It needs no record. Blocks.
+fn is_arriving(file: &Path) -> bool {
+    let age = || fs::metadata(file).ok()?.modified().ok()?.elapsed().ok();
+    file.to_string_lossy().ends_with(Suffix::Unnamed.text())
+        && age().is_some_and(|age| age < WRITTEN_EVERY)
 }
 
 /// The files with one of [`SUFFIXES`] in a folder and its subfolders. Blocks.
