@@ -29,6 +29,7 @@ use crate::disks::{finished, unfinished};
 use crate::host::files::unless_missing;
 use crate::host::process::Process;
 use crate::host::storage::blocks::Blocks;
+use crate::host::storage::disk_identity;
 use crate::host::storage::open_files::{self, FileKey, OpenFile};
 use crate::host::storage::users::permitted;
 use crate::metrics::Fallback;
@@ -217,7 +218,11 @@ fn open_copies(pid: u32) -> io::Result<Vec<(File, PathBuf)>> {
         let disk = finished(&name);
         if is_written && disk != name && copies.iter().all(|(_, known)| *known != disk) {
             // QEMU opens an image anew when its permissions change.
-            copies.extend(unless_missing(File::open(link))?.map(|file| (file, disk)));
+            let Some(place) = unless_missing(disk_identity::place(&link))? else { continue };
+            // NFS and FUSE would only rename a deleted file that is open.
+            if !place.is_shared() {
+                copies.extend(unless_missing(File::open(link))?.map(|file| (file, disk)));
+            }
         }
     }
     Ok(copies)
