@@ -14,6 +14,7 @@ use crate::vm::{Vm, VmManager};
 #[derive(Debug, Default)]
 pub struct LocalImages {
     pub disks: Vec<PathBuf>,
+    /// These only go if the target lacks them, as do media and kernels, which are listed here too.
     pub bases: Vec<PathBuf>,
 }
 
@@ -49,12 +50,17 @@ impl Domains {
 impl Survey {
     async fn local_images(&self, vms: &VmManager) -> Result<LocalImages> {
         let mut images = LocalImages::default();
-        for disk in Vec::from_iter(self.own()) {
-            images.disks.push(disk.path.clone());
-            for (_, base) in &disk.bases {
-                if !images.bases.contains(base) && vms.is_own_disk(base).await? {
-                    images.bases.push(base.clone());
-                }
+        let mut read = self.boot.clone();
+        for disk in self.disks.iter().filter(|disk| disk.is_own || disk.drive.readonly) {
+            read.extend(disk.bases.iter().map(|(_, base)| base.clone()));
+            let list = if disk.is_own { &mut images.disks } else { &mut read };
+            list.push(disk.path.clone());
+        }
+        for file in read {
+            let is_due = !images.bases.contains(&file) && vms.is_own_disk(&file).await?;
+            // An optional medium may be gone.
+            if is_due && vms.storage().find(&file).await?.is_some() {
+                images.bases.push(file);
             }
         }
         Ok(images)

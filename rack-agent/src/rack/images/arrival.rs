@@ -22,14 +22,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use super::failed::Ended;
+use super::failed::{self, Ended};
 use super::owners::Audience;
 use super::{ImageFile, Images, Known, READ_WITHIN, identity};
 use crate::disks::{finished, unfinished};
 use crate::host::files::unless_missing;
 use crate::host::process::Process;
 use crate::host::storage::blocks::Blocks;
-use crate::host::storage::disk_identity;
 use crate::host::storage::open_files::{self, FileKey, OpenFile};
 use crate::host::storage::users::permitted;
 use crate::metrics::Fallback;
@@ -218,11 +217,7 @@ fn open_copies(pid: u32) -> io::Result<Vec<(File, PathBuf)>> {
         let disk = finished(&name);
         if is_written && disk != name && copies.iter().all(|(_, known)| *known != disk) {
             // QEMU opens an image anew when its permissions change.
-            let Some(place) = unless_missing(disk_identity::place(&link))? else { continue };
-            // NFS and FUSE would only rename a deleted file that is open.
-            if !place.is_shared() {
-                copies.extend(unless_missing(File::open(link))?.map(|file| (file, disk)));
-            }
+            copies.extend(unless_missing(failed::open(&link))?.flatten().map(|file| (file, disk)));
         }
     }
     Ok(copies)

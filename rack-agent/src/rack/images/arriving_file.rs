@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::arrival::index_blocks;
-use super::failed::Ended;
+use super::failed::{self, Ended};
 use super::{Images, READ_WITHIN, identity};
 use crate::host::own_path;
 use crate::host::storage::version::Version;
@@ -62,11 +62,11 @@ impl BlockReader for ArrivingFile {
 }
 
 impl ArrivingFile {
-    /// Opens the file once more, for reading only. None if its copy has ended.
+    /// Opens the file once more, for reading only. None if it could not be kept.
     async fn reopen(&self) -> anyhow::Result<Option<File>> {
         let open = self.open.upgrade();
         let reopen =
-            move |_: &Path| open.map(|it| File::open(own_path(it.as_raw_fd()))).transpose();
+            move |_: &Path| open.map_or(Ok(None), |it| failed::open(&own_path(it.as_raw_fd())));
         Ok(self.storage.ask_within(READ_WITHIN, &self.path, reopen).await?)
     }
 

@@ -21,6 +21,7 @@ use super::{Images, READ_WITHIN};
 use crate::disks::prepared::FailedCopy;
 use crate::host::storage::Storage;
 use crate::host::storage::blocks::Blocks;
+use crate::host::storage::disk_identity::place;
 use crate::metrics::Fallback;
 use crate::vm::Role;
 
@@ -37,6 +38,12 @@ pub(super) struct Ended {
     pub domain: DomainId,
     /// A QEMU has written the copy. A placeholder may then have its name during the next attempt.
     pub is_mirrored: bool,
+}
+
+/// Opens a copy for reading. None on NFS and FUSE, which only rename a deleted file that is open.
+/// Blocks.
+pub(super) fn open(link: &Path) -> io::Result<Option<File>> {
+    (!place(link)?.is_shared()).then(|| File::open(link)).transpose()
 }
 
 struct Reader {
