@@ -131,7 +131,8 @@ pub enum Command {
     /// Send the memory and disks of VMs ahead, so that their evacuation takes less time.
     ///
     /// No VM is paused or changed, no host is cordoned, and any migration comes first. Evacuate,
-    /// plan and apply use it by themselves. Run it again to refresh now, or to add new VMs.
+    /// plan and apply use it by themselves. Run it again to refresh now, or to add new VMs; its
+    /// options replace the earlier ones.
     ///
     /// Exit code 4: a VM is left out, or could not be prepared.
     Prepare(Prepare),
