@@ -70,8 +70,9 @@ impl Unsaved {
             Self::NoCarrier => "add [carrier] to agent.toml, or see rackferry doctor",
             Self::Unreported => "keep agents and coordinators running during migrations",
             Self::Bypassed => {
-                "turn off tunnelled migration (Nova: live_migration_tunnelled), and let \
-                 carrier.ports and carrier.addresses cover the manager's migrations"
+                "let carrier.ports and carrier.addresses cover the manager's migrations; if it \
+                 tunnels them, set carrier.undiverted = \"reject\", so that they stay encrypted, \
+                 then turn the tunnel off (Nova: live_migration_tunnelled)"
             }
             Self::Encrypted => {
                 "set carrier.undiverted = \"reject\", so that the agents encrypt all migrations, \
