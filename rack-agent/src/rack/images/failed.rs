@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rackferry_dedup_index::{DomainId, Page, SEGMENT_BLOCKS, is_zero};
+use rackferry_dedup_index::{DomainId, Page, SEGMENT_BLOCKS};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::rack::images::{BlockReader, StoredImage};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use super::{Images, READ_WITHIN};
+use super::{Images, READ_WITHIN, add_blocks};
 use crate::disks::prepared::FailedCopy;
 use crate::host::storage::Storage;
 use crate::host::storage::blocks::Blocks;
@@ -168,11 +168,5 @@ fn index_segment(
     let mut numbers = Vec::new();
     let next = image.allocated(first, SEGMENT_BLOCKS as usize, &mut numbers)?;
     let blocks = image.read(&numbers)?;
-    let filled = numbers.into_iter().zip(&blocks).filter(|(_, block)| !is_zero(block));
-    let (numbers, filled): (Vec<_>, Vec<_>) = filled.unzip();
-    let mut digests = Vec::new();
-    rack.hasher.digest_batch(&filled, &mut digests);
-    rack.name(domain, &mut digests);
-    let prints = Vec::from_iter(numbers.into_iter().zip(rack.hasher.fingerprints(&digests)));
-    stored.add(domain, &prints).map(|()| next)
+    add_blocks(rack, stored, domain, numbers, &blocks).map(|()| next)
 }

@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use rackferry_dedup_index::{DomainId, PAGE_SIZE, Page, VmContent};
+use rackferry_dedup_index::{DomainId, PAGE_SIZE, Page, VmContent, is_zero};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::rack::images::{BlockReader, DigestFile, StoredImage};
 use rackferry_model::storage::NetworkStorage;
@@ -208,6 +208,23 @@ fn described_by(file: &Path) -> &str {
 fn remove_digests(folder: &Path, image: &str) -> io::Result<()> {
     let mut names = names_in(folder)?.into_iter().filter(|it| described_by(it.as_ref()) == image);
     names.try_for_each(|name| fs::remove_file(folder.join(name)))
+}
+
+/// Enters blocks that were just read from an image in the index. Blocks.
+fn add_blocks(
+    rack: &Rack,
+    stored: &StoredImage,
+    domain: DomainId,
+    numbers: impl IntoIterator<Item = u32>,
+    blocks: &[Page],
+) -> io::Result<()> {
+    let filled = numbers.into_iter().zip(blocks).filter(|(_, block)| !is_zero(block));
+    let (numbers, filled): (Vec<_>, Vec<_>) = filled.unzip();
+    let mut digests = Vec::new();
+    rack.hasher.digest_batch(&filled, &mut digests);
+    rack.name(domain, &mut digests);
+    let prints = numbers.into_iter().zip(rack.hasher.fingerprints(&digests));
+    stored.add(domain, &Vec::from_iter(prints))
 }
 
 /// Opened for each read, so that it can be deleted and its storage unmounted.

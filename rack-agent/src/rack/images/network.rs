@@ -5,7 +5,6 @@
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
@@ -15,7 +14,7 @@ use anyhow::{Result, anyhow};
 use async_trait::async_trait;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use rackferry_dedup_index::{DomainId, PAGE_SIZE, Page, is_zero};
+use rackferry_dedup_index::{DomainId, PAGE_SIZE, Page};
 use rackferry_libvirt::disks::Remote;
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::rack::images::{BlockReader, DigestFile, StoredImage};
@@ -27,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use super::{Images, READ_WITHIN};
+use super::{Images, READ_WITHIN, add_blocks};
 use crate::host::files::{names_in, unless_missing};
 use crate::host::storage::network::{Layer, Login, Reader};
 use crate::metrics::{self, Fallback};
@@ -246,7 +245,7 @@ impl Arrival {
             metrics::image_scanned(bytes);
             read_bytes += bytes;
             let (rack, stored) = (self.rack.clone(), stored.clone());
-            let add = move || add(&rack, &stored, domain, piece, &blocks).map(|()| blocks);
+            let add = move || add_blocks(&rack, &stored, domain, piece, &blocks).map(|()| blocks);
             buffer = spawn_blocking(add).await??;
         }
         if let Some((path, unfinished)) = kept {
@@ -256,23 +255,6 @@ impl Arrival {
         info!(vm = self.guest.name, image, snapshot, read_bytes, took = ?began.elapsed(), "indexed");
         Ok(stored)
     }
-}
-
-/// Blocks.
-fn add(
-    rack: &Rack,
-    stored: &StoredImage,
-    domain: DomainId,
-    numbers: Range<u32>,
-    blocks: &[Page],
-) -> io::Result<()> {
-    let filled = numbers.zip(blocks).filter(|(_, block)| !is_zero(block));
-    let (numbers, filled): (Vec<_>, Vec<_>) = filled.unzip();
-    let mut digests = Vec::new();
-    rack.hasher.digest_batch(&filled, &mut digests);
-    rack.name(domain, &mut digests);
-    let prints = numbers.into_iter().zip(rack.hasher.fingerprints(&digests));
-    stored.add(domain, &Vec::from_iter(prints))
 }
 
 /// A snapshot's digest file, if there is one. Its time says when it was last used. Blocks.
