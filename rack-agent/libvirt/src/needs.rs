@@ -24,8 +24,7 @@ pub struct Needs {
     pub networks: BTreeSet<String>,
     /// Network filters that libvirt must know, by name.
     pub filters: BTreeSet<String>,
-    /// Secrets that libvirt must know, by UUID: for disks at Ceph and iSCSI, encrypted ones, and
-    /// TPMs.
+    /// Secrets that libvirt must know, by UUID: for encrypted disks, and TPMs.
     pub secrets: BTreeSet<[u8; 16]>,
     /// Secrets of encrypted disks that libvirt must know, by usage.
     pub passphrases: BTreeSet<String>,
@@ -191,10 +190,9 @@ impl Needs {
             ("devices/interface/target", "ethernet") if get("managed").as_deref() == Some("no") => {
                 self.links.extend(get("dev"));
             }
-            (path, _) if path.ends_with("/secret") => {
+            (path, _) if path.ends_with("/encryption/secret") => {
                 self.secrets.extend(get("uuid").and_then(|text| uuid(&text)));
-                self.passphrases
-                    .extend(get("usage").filter(|_| path.ends_with("/encryption/secret")));
+                self.passphrases.extend(get("usage"));
             }
             ("devices/interface/rom" | "devices/hostdev/rom" | "sysinfo/entry", _) => {
                 self.files.extend(get("file").and_then(|file| absolute(&file)));
@@ -323,7 +321,7 @@ mod tests {
   <numatune><memory mode='strict' nodeset='1'/></numatune>
   <os><loader readonly='yes' type='pflash'>/fw/code.fd</loader><nvram template='/fw/vars.fd'>/nvram/a</nvram></os>
   <devices>
-    <disk type='network'><auth username='a'><secret type='ceph' uuid='00000000-0000-0000-0000-0000000000ff'/></auth></disk>
+    <disk type='file'><encryption format='luks'><secret uuid='00000000-0000-0000-0000-0000000000ff'/></encryption></disk>
     <interface type='network'><source network='lan' bridge='virbr0'/></interface>
     <interface type='bridge'><source bridge='br0'/><target dev='vnet1'/><rom file='/fw/card.rom'/></interface>
     <disk type='file'><encryption format='luks'><secret type='passphrase' usage='/a.luks'/></encryption></disk>

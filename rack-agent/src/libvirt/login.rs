@@ -16,8 +16,9 @@ impl Libvirt {
         let user = user::usual()?.context("QEMU's user is not known")?;
         let lookup = match (image.secret_uuid.as_str(), image.secret_usage.as_str()) {
             ("", "") => return Ok((Login { user, key: None }, None)),
-            ("", usage) if image.protocol == "iscsi" => call::iscsi_secret(usage),
-            ("", usage) => call::ceph_secret(usage),
+            ("", usage) if image.protocol == "rbd" => call::ceph_secret(usage),
+            // libvirt takes the secrets of all other protocols for those of iSCSI.
+            ("", usage) => call::iscsi_secret(usage),
             (uuid, _) => call::secret(Uuid::parse_str(uuid)?.into_bytes()),
         };
         let client = self.connect().await?;

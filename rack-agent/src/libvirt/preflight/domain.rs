@@ -9,7 +9,7 @@ use rackferry_libvirt::domain::{Description, Obstacle, Tie};
 use rackferry_libvirt::functions::interfaces;
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::needs::{Cpu, Needs};
-use rackferry_libvirt::wire::{Domain, Fault, call};
+use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{self, FindingCode};
 use rackferry_text::unit::show_size;
 use tokio::net::lookup_host;
@@ -346,19 +346,6 @@ async fn known(client: &Client, needs: &Needs) -> Result<Vec<v1::Finding>, Error
                 format!("its network filter: {error}"),
                 fix,
             ));
-        }
-    }
-    let by_uuid = needs.secrets.iter().map(|uuid| call::secret(*uuid));
-    let by_usage = needs.passphrases.iter().map(|usage| call::volume_secret(usage));
-    for lookup in Vec::from_iter(by_uuid.chain(by_usage)) {
-        let value = async { client.call(call::secret_value(&client.call(lookup).await?)).await };
-        // libvirt does not say whether a private one has a value.
-        if let Err(error) = answered(value.await)?
-            && error.code() == Some(Fault::NO_SECRET)
-        {
-            let cause = format!("the secret of a disk or TPM: {error}");
-            let fix = "define it as on the VM's host: virsh secret-define, secret-set-value";
-            findings.push(blocks(FindingCode::File, cause, fix));
         }
     }
     Ok(findings)

@@ -13,7 +13,9 @@ use futures::future::{join_all, select_ok};
 use rackferry_libvirt::disks::{Remote, remotes};
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::identity;
-use rackferry_libvirt::wire::Fault;
+use rackferry_libvirt::needs::Needs;
+use rackferry_libvirt::wire::call::{self, Secret};
+use rackferry_libvirt::wire::{Call, Fault};
 use rackferry_proto::v1::{self, Delay, FindingCode};
 use rackferry_tls::grpc::dial;
 use tokio::process::Command;
@@ -73,8 +75,8 @@ pub fn images(xml: &str) -> Result<Vec<Remote>> {
     Ok(all)
 }
 
-/// The network disks that the domain's QEMU could not open here, or of which that is unknown.
-/// Cancel safe.
+/// The network disks that the domain's QEMU could not open here, or of which that is unknown, and the
+/// secrets that it would lack for what is encrypted. Cancel safe.
 pub async fn unopened(libvirt: &Libvirt, xml: &str) -> Vec<v1::Finding> {
     // Other checks report an XML that is not understood.
     let images = images(xml).unwrap_or_default();
@@ -82,7 +84,27 @@ pub async fn unopened(libvirt: &Libvirt, xml: &str) -> Vec<v1::Finding> {
         let failure = Box::pin(try_out(libvirt, xml, image)).await.err()?;
         Some(finding(image, &failure))
     };
-    join_all(images.iter().map(one)).await.into_iter().flatten().collect()
+    let mut findings = Vec::from_iter(join_all(images.iter().map(one)).await.into_iter().flatten());
+    let Needs { secrets, passphrases, .. } = Needs::read(xml).unwrap_or_default();
+    let mut lookups = Vec::from_iter(secrets.into_iter().map(call::secret));
+    lookups.extend(passphrases.iter().map(|usage| call::volume_secret(usage)));
+    for lookup in lookups {
+        findings.extend(lacking_secret(libvirt, lookup).await);
+    }
+    findings
+}
+
+/// libvirt does not say whether a private secret has a value. Other checks report a libvirt that does
+/// not answer.
+async fn lacking_secret(libvirt: &Libvirt, lookup: Call<Secret>) -> Option<v1::Finding> {
+    let value = async {
+        let client = libvirt.connect().await?;
+        client.call(call::secret_value(&client.call(lookup).await?)).await
+    };
+    let error = timeout(ANSWERED_WITHIN, value).await.ok()?.err()?;
+    let cause = format!("the secret of a disk or TPM: {error}");
+    let fix = "define it as on the VM's host: virsh secret-define, secret-set-value";
+    (error.code() == Some(Fault::NO_SECRET)).then(|| blocks(FindingCode::File, cause, fix))
 }
 
 async fn try_out(libvirt: &Libvirt, xml: &str, image: &Remote) -> Result<(), Failure> {

@@ -77,7 +77,7 @@ pub(crate) trait PreflightBackend: Debug + Send + Sync {
         Ok([network_disks::in_arguments(vm.spec()), bases].concat())
     }
 
-    /// Those in `xml` that QEMU could not open here.
+    /// Those in `xml` that QEMU could not open here, and the secrets that it would lack.
     async fn open_network_disks(&self, _xml: &str) -> Vec<v1::Finding> {
         Vec::new()
     }
