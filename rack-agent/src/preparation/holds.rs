@@ -180,18 +180,19 @@ impl Holds {
     fn give_way(&self) {
         let _looking = self.looking.lock();
         let vms = &self.parts.context.vms;
+        // This comes first: a VM that is admitted meanwhile must not displace its own memory.
+        let room = self.room();
         let entry = |(vm, hold): (&VmName, &Hold)| {
             Some((vm.clone(), hold.memory.clone()?, hold.order.session.is_some()))
         };
         let memories = Vec::from_iter(self.all.lock().iter().filter_map(entry));
         let mut memories = Vec::from_iter(memories.into_iter().map(|(vm, memory, grows)| {
-            let held = Held { bytes: memory.bytes(), is_arriving: vms.get(vm.as_str()).is_ok() };
+            let held = Held { bytes: memory.bytes(), is_arriving: vms.has_memory_for(vm.as_str()) };
             (vm, memory, held, grows)
         }));
         // A round must not displace what is ready.
         memories.sort_by_key(|(_, _, held, grows)| (!held.is_arriving, *grows));
         let held = Vec::from_iter(memories.iter().map(|(_, _, held, _)| *held));
-        let room = self.room();
         self.ceiling.store(room.as_ref().map_or(0, |room| room.ceiling(&held)), Relaxed);
         let (kept, why) = match room {
             Ok(room) => (room.kept(&held), NO_ROOM.to_owned()),

@@ -126,6 +126,16 @@ async fn prepared_memory_gives_way_to_a_vm() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_vm_that_fills_its_target_keeps_its_own_prepared_memory() {
+    let Some(mut site) = Site::start("").await else { return };
+    site.round(1).await.unwrap();
+    let spec = VmSpec::parse("name = 'mover'\nmemory = '120MiB'\n").unwrap();
+    site.target.agent.vms().start(spec, 1).await.unwrap();
+    let second = site.round(2).await.unwrap();
+    assert!(second.changed_bytes < FILLED_BYTES / 4, "{second:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_round_ends_at_the_limit_of_its_target() {
     let Some(mut site) = Site::start("[scan]\nprepared_memory_mib = 4").await else { return };
     site.round(1).await.unwrap_err();

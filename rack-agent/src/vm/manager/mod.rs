@@ -219,6 +219,12 @@ impl VmManager {
         self.supervisor.free_bytes(&self.supervisor.table.lock())
     }
 
+    /// Whether memory is promised to the VM of this name. That begins before its QEMU is started.
+    #[must_use]
+    pub fn has_memory_for(&self, name: &str) -> bool {
+        self.supervisor.table.lock().get(name).is_some_and(|entry| entry.counted_bytes() > 0)
+    }
+
     /// Rises whenever [`VmManager::list`] may have changed.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
