@@ -107,3 +107,27 @@ fn a_load_balancer_moves_a_managers_vm() {
         assert_eq!(one, other, "{done:#}");
     });
 }
+
+#[test]
+#[ignore = "a further lab"]
+fn the_migrations_of_a_manager_find_prepared_memory() {
+    in_lab(2, |lab| {
+        let libvirts = boot(lab);
+        let coordinator = driver(lab, &libvirts);
+        let site = Site::up(lab, Settings { coordinator, ..Settings::with_carriers() }).unwrap();
+        site.wait_listed(&VMS).unwrap();
+        wait_diverting(lab);
+        let prepared = site.cli_json(&["prepare", "a", "--to", "b"]).unwrap();
+        let held = prepared["preparation"]["held"]["memory_bytes"].as_u64().unwrap();
+        let done = site.cli_json(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();
+        let vms = done["vms"].as_array().unwrap().iter();
+        let sent: u64 = vms.map(|vm| vm["wire_bytes"].as_u64().unwrap()).sum();
+        let ahead = prepared["preparation"]["wire_bytes"].as_u64().unwrap();
+        println!("{ahead} bytes were sent ahead, and {sent} in the window");
+        assert!(held > 96 << 20 && sent > 0 && sent * 4 < ahead, "{prepared:#} {done:#}");
+        libvirts.assert_once(&VMS).unwrap();
+        lab.heartbeats().check(&VMS, LIMIT).unwrap();
+        assert!(VMS.iter().all(|vm| lab.heartbeats().host_of(vm).unwrap().starts_with('b')));
+        assert_eq!(lab.fallbacks(), [""; 0]);
+    });
+}
