@@ -1,6 +1,6 @@
 //! Other VMs of this host that have a disk which is to be copied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -90,7 +90,8 @@ fn used_twice(path: &Path, user: &str, is_base: bool) -> Obstacle {
 async fn places_of(storage: &Storage, path: &Path, used: &Use) -> Result<Vec<Place>, StorageError> {
     let mut places = vec![storage.place(path).await?];
     if used.is_off && !used.is_raw {
-        match storage.ask_within(STORAGE_LIMIT, path, |it| parts(it, false)).await {
+        match storage.ask_within(STORAGE_LIMIT, path, |it| parts(it, false, &BTreeSet::new())).await
+        {
             Ok(parts) => places.extend(parts),
             // That domain cannot start either, and must not keep all others on this host.
             Err(why) => info!(image = %path.display(), %why, "its bases are not known"),
@@ -120,9 +121,14 @@ async fn any(vms: &VmManager, libvirt: Option<&Libvirt>, image: &Path) -> Result
         Some(libvirt) => images(&libvirt.connect().await?, None, &vms.all()).await?,
         None => files_of(&vms.all()),
     };
+    let open_bases = used.iter().filter(|(_, it)| it.is_base && !it.is_off);
+    let open_bases = Arc::new(BTreeSet::from_iter(open_bases.map(|(path, _)| path.clone())));
     for (path, Use { user, is_raw, .. }) in used {
-        let parts =
-            vms.storage().ask_within(FILES_WITHIN, &path, move |it| parts(it, is_raw)).await;
+        let listed = open_bases.clone();
+        let parts = vms
+            .storage()
+            .ask_within(FILES_WITHIN, &path, move |it| parts(it, is_raw, &listed))
+            .await;
         let parts = parts.with_context(|| format!("{} of {user}", path.display()))?;
         if parts.iter().any(|part| part.file() == wanted) {
             return Ok(Some(user));
@@ -131,8 +137,9 @@ async fn any(vms: &VmManager, libvirt: Option<&Libvirt>, image: &Path) -> Result
     Ok(None)
 }
 
-/// An image with its bases and their data files: definitions do not name those. Blocks.
-fn parts(path: &Path, is_raw: bool) -> io::Result<Vec<Place>> {
+/// An image with its bases and their data files: definitions do not name those. A chain may break off
+/// at a base of a running domain, because libvirt has `listed` all that follow that one. Blocks.
+fn parts(path: &Path, is_raw: bool, listed: &BTreeSet<PathBuf>) -> io::Result<Vec<Place>> {
     let is_no_image = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidInput)
             || Errno::from_io_error(error) == Some(Errno::NOMEDIUM)
@@ -143,7 +150,7 @@ fn parts(path: &Path, is_raw: bool) -> io::Result<Vec<Place>> {
     }
     let bases = match image::chain(path) {
         Err(error) if is_no_image(&error) => return Ok(Vec::new()),
-        Ok(image::Chain { broken: Some((base, why)), .. }) => {
+        Ok(image::Chain { broken: Some((base, why)), .. }) if !listed.contains(&base) => {
             return Err(io::Error::other(format!("its base {}: {why}", base.display())));
         }
         chain => chain?.images,
@@ -237,6 +244,15 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn a_deleted_base_hides_nothing_only_if_libvirt_lists_it() {
+        let temp = tempfile::tempdir().unwrap();
+        let [base, top] = ["base", "top"].map(|name| temp.path().join(name));
+        fs::write(&top, b"QFI\xfb\0\0\0\x02\0\0\0\0\0\0\0\x14\0\0\0\x04base").unwrap();
+        assert!(parts(&top, false, &BTreeSet::new()).is_err());
+        assert_eq!(parts(&top, false, &[base].into()).unwrap(), [place(&top).unwrap()]);
+    }
 
     #[tokio::test]
     async fn the_header_of_a_shut_off_domain_names_its_base() {

@@ -1,6 +1,7 @@
 //! What `doctor` says of [spared](crate::disks::spared) images.
 
 use std::fmt::Display;
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use anyhow::Result;
@@ -37,6 +38,10 @@ impl Supervisor {
     async fn look_at_spared(&self, file: &NoteFile<Spared>) -> Result<Option<HostProblem>> {
         let Some(Spared { vm, path, why, mark }) = file.read()? else { return Ok(None) };
         let about = self.storage.find(&path).await?;
+        let put_away = match about.as_ref().is_some_and(|it| it.file_type().is_block_device()) {
+            true => "remove the volume, or rename it",
+            false => "move it to another folder",
+        };
         let is_there = about.is_some_and(|about| mark.is_none_or(|it| it.is_same_file(&about)));
         if !is_there || self.runs_from(&vm, &path).await? {
             file.remove()?;
@@ -51,7 +56,7 @@ impl Supervisor {
             ),
             fix: format!(
                 "find out who has used it before {vm} is started here. If {vm} runs from a newer \
-                 disk elsewhere, and fuser shows no user of this file just before, move it to another folder; if it is to stay, \
+                 disk elsewhere, and fuser shows no user of this file just before, {put_away}; if it is to stay, \
                  delete the note {}",
                 file.path().display()
             ),
