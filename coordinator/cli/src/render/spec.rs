@@ -63,10 +63,15 @@ fn printable(line: &str) -> String {
     line.chars().map(|c| if odd(c) { '?' } else { c }).collect()
 }
 
-/// A spec that was accepted.
+/// A spec that was accepted. `detail` is from before that.
 pub fn accepted(detail: &VmDetail) -> String {
-    let name = &detail.vm.name;
-    format!("the spec that {} reports is now the registered spec of VM {name}", detail.vm.host)
+    let (name, host) = (&detail.vm.name, &detail.vm.host);
+    if detail.specs.registered_toml == detail.specs.reported_toml {
+        return format!(
+            "{host} reports no other spec of VM {name}; if you have just changed it, repeat this in a moment"
+        );
+    }
+    format!("the spec that {host} reports is now the registered spec of VM {name}")
 }
 
 /// The same for programs.
