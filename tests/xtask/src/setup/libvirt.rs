@@ -26,8 +26,13 @@ const PACKAGES: [&str; 7] = [
 
 /// The newer release. Its driver for networks is left out: it does not start without the programs
 /// of a firewall.
-const BACKPORTS: [&str; 4] =
-    ["libvirt-daemon", "libvirt-daemon-driver-qemu", "libvirt-common", "libvirt0"];
+const BACKPORTS: [&str; 5] = [
+    "libvirt-daemon",
+    "libvirt-daemon-driver-qemu",
+    "libvirt-daemon-driver-secret",
+    "libvirt-common",
+    "libvirt0",
+];
 
 /// What the modular daemons are built and started with.
 const BUILD: [&str; 11] = [
@@ -56,7 +61,7 @@ pub fn install() -> Result<()> {
 /// Unpacks the newer release beside it.
 pub fn unpack_newer() -> Result<()> {
     let newer = Release::V11_3;
-    Stamp::new("libvirt-11.3").step("1", &[newer.program()], || unpack(newer))
+    Stamp::new("libvirt-11.3").step("2", &[newer.program()], || unpack(newer))
 }
 
 /// Builds the modular daemons, which Debian does not package. They run with its libraries and
