@@ -29,6 +29,7 @@ fn content_outlasts_a_silent_manager_and_goes_with_its_vm() {
     assert_eq!((before[0].kind, before[0].uuid.as_deref()), (PreparedKind::Managed, Some("u0")));
 
     cloud.desk.restart();
+    cloud.desk.fleet.set_log_version(log_version::LATEST);
     (0..60).for_each(|_| cloud.desk.pass(SECOND));
     assert_eq!(held(&mut cloud.desk), before, "the new leader has no list of the manager yet");
 
