@@ -2,7 +2,7 @@
 //! must not be copied.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
 use std::process::Command;
 
@@ -35,13 +35,17 @@ fn make_disks(own: &Path, common: &Path) -> String {
         chown(own.join(name), Some(QEMU_USER), Some(QEMU_USER)).unwrap();
     }
     fs::write(own.join("setup.iso"), vec![6; MIB]).unwrap();
+    // By this name it is not in `local_disks`, and so is not sent.
+    let unlisted = common.with_file_name("unlisted");
+    symlink(DISKS, &unlisted).unwrap();
+    let unlisted = unlisted.display();
     // A domain cannot do without a base that its XML names.
     let base = format!(
         "<backingStore type='file'><format type='raw'/><source file='{DISKS}/base'/></backingStore>"
     );
     [
         format!(
-            "<disk type='file' device='cdrom'><source file='{DISKS}/setup.iso' startupPolicy='requisite'/>
+            "<disk type='file' device='cdrom'><source file='{unlisted}/setup.iso' startupPolicy='requisite'/>
              <target dev='sda' bus='sata'/></disk>"
         ),
         disk("vda", "type='qcow2'", &format!("file='{DISKS}/top'"), &base),
@@ -103,8 +107,6 @@ fn a_vm_gets_the_disks_that_it_had_or_stays() {
     pool(&here, "common", &common);
     pool(&here, "own", DISKS.as_ref());
     here.start_xml(WEB, &domain(&lab, WEB, &disks)).unwrap();
-    // Otherwise it would be sent.
-    fs::remove_file(from.join("setup.iso")).unwrap();
     site.wait_listed(&[WEB]).unwrap();
     copies_are_refused(&site, &here);
     a_backup_is_left_alone(&site, &here);
