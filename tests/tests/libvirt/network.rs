@@ -157,7 +157,8 @@ fn a_reader_at_ceph_leaves_the_lock_alone_and_ends_with_its_agent() {
     assert_eq!((readers(&lab), lock()), (1, held));
     site.kill_agent("b-1").unwrap();
     wait_for(|| readers(&lab) == 0 && ceph.watchers("db").unwrap() == 1);
-    libvirts.assert_once(&["db"]).unwrap();
+    assert_eq!(here.state_of("db").as_deref(), Some("running"));
+    write(here, "db", "0 4096");
 }
 
 #[test]
