@@ -118,13 +118,17 @@ impl Trial<'_> {
         let start = if way.is_off { "" } else { "a start $NAME" };
         let define = format!("cat >domain.xml <<'END'\n{xml}\nEND\na define domain.xml\n{start}");
         succeeded(&self.script(&format!("{}\n{define}", way.make)))?;
-        let check = || site.cli_outcome(&["check", name, "--to", "b-1"]);
+        // A domain that is shut off is checked only with its host, which has no other.
+        let place = if way.is_off { "a-1" } else { name };
+        let check = || site.cli_outcome(&["check", place, "--to", "b-1"]).unwrap();
         match way.is_off {
-            true => wait_for(|| check().is_ok()),
+            true => wait_for(|| check().to_string().contains(name)),
             false => site.wait_listed(&[name]).unwrap(),
         }
         succeeded(&self.script(&way.spoil))?;
-        let checked = check().unwrap()["vms"][0].clone();
+        let all = check();
+        let checked = all["vms"].get(0).unwrap_or(&all["unmanaged"][0]);
+        assert_eq!(checked["vm"], name, "{all:#}");
         for findings in [&checked["findings"], &checked["targets"][0]["findings"]] {
             for one in findings.as_array().into_iter().flatten() {
                 println!("  check {}: {}", one["severity"], one["cause"]);
