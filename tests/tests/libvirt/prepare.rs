@@ -6,6 +6,7 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
 use rackferry_tests::libvirt::bare::disk;
 use rackferry_tests::libvirt::{self, DISKS};
+use serde_json::json;
 
 use super::blocks::{MIB, noise};
 use super::off::define;
@@ -56,7 +57,9 @@ fn prepared_domains_are_left_alone_and_leave_without_their_content() {
     lab.heartbeats().check(&[GUEST], CHECK).unwrap();
     assert!(fs::read(to.join("base")).unwrap() == base);
     assert!(fs::read(to.join("archive")).unwrap() == archive);
-    run("qemu-io", &["-r", "-U", "-c", "read -P 2 1M 64k"], &to.join("top"));
+    // Its base has another path outside the host.
+    let top = json!({"driver": "qcow2", "backing": null, "file": {"filename": to.join("top")}});
+    run("qemu-io", &["-r", "-U", "-c", "read -P 2 1M 64k"], format!("json:{top}").as_ref());
     wait_for(|| site.preparation().unwrap().is_null() && fs::read_dir(&to).unwrap().count() == 3);
     assert_eq!(lab.fallbacks(), [""; 0]);
 }

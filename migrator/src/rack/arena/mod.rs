@@ -201,6 +201,13 @@ impl ContentStore {
         self.kept.write(|kept| kept.put_all(digests, contents, Some(domain)))
     }
 
+    /// Gives up all copies of [`Self::keep`], and their memory. Blocks.
+    pub fn drop_kept(&self) {
+        let kept = self.kept.open.write().take();
+        // Not under the lock, which every session needs.
+        drop(kept);
+    }
+
     /// The arena's memory, for a device that serves reads of it.
     pub fn arena_memory(&self) -> Result<Arc<MemoryFile>, MemoryError> {
         self.arena.write(|arena| Ok(arena.memory.clone()))
