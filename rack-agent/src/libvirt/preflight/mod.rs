@@ -120,6 +120,11 @@ impl PreflightBackend for Domains {
         (spec, optional_media(xml, Startup::Requisite))
     }
 
+    fn may_try(&self, spec: &VmSpec, xml: &str) -> bool {
+        let Some(judged) = spec.claims().qemu else { return false };
+        Description::read(xml).is_ok_and(|domain| domain.emulator == judged.binary)
+    }
+
     async fn check_definition(&self, vms: &VmManager, order: &v1::CheckTarget) -> Vec<v1::Finding> {
         let xml = order.domain_xml.as_str();
         let Some(libvirt) = self.0.as_ref().filter(|_| !xml.is_empty()) else { return Vec::new() };
@@ -189,5 +194,25 @@ impl PreflightBackend for Domains {
             hook::can_mend(&preflight.hooks, target::not_ready(preflight, spec, &optional).await);
         findings.extend(presumed_copies(preflight, spec, 0).await);
         findings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_runs_only_the_program_that_the_policy_has_judged() {
+        let xml = |program: &str| {
+            format!(
+                "<domain type='qemu'><name>web</name><memory unit='KiB'>98304</memory><vcpu>1</vcpu>
+                <os><type machine='pc-q35-7.2'>hvm</type></os>
+                <devices><emulator>{program}</emulator></devices></domain>"
+            )
+        };
+        let (own, other) = (xml("/usr/bin/qemu-system-x86_64"), xml("/srv/other"));
+        let spec = crate::libvirt::spec(&Description::read(&own).unwrap(), |_| false).unwrap();
+        assert!(Domains(None).may_try(&spec, &own));
+        assert!(!Domains(None).may_try(&spec, &other));
     }
 }

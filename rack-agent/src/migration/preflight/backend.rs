@@ -101,6 +101,12 @@ pub(crate) trait PreflightBackend: Debug + Send + Sync {
         (spec, Vec::new())
     }
 
+    /// Whether `xml` may be tried out once the host's policy has allowed `spec`. The policy has not
+    /// seen `xml`, which names the program that is run, and its user.
+    fn may_try(&self, _spec: &VmSpec, _xml: &str) -> bool {
+        false
+    }
+
     /// What this host lacks of the things that only `xml` names.
     async fn check_definition(
         &self,

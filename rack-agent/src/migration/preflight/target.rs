@@ -59,7 +59,9 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
     findings
         .extend(hook::can_mend(&preflight.hooks, networks(preflight, &needs, &order.taps).await));
     findings.extend(backend.check_definition(&preflight.vms, order).await);
-    let elsewhere = network_disks::at_target(preflight, xml, &order.network_disks).await;
+    // A migration refuses any other XML, because that is not as the spec says.
+    let tried = if backend.may_try(&spec, xml) { xml } else { "" };
+    let elsewhere = network_disks::at_target(preflight, tried, &order.network_disks).await;
     findings.extend(hook::can_mend(&preflight.hooks, elsewhere));
     if order.cpu_properties.is_empty() {
         findings.extend(features(order));
