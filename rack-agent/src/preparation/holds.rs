@@ -88,6 +88,13 @@ impl Hold {
     fn bytes(&self) -> u64 {
         self.memory.as_ref().map_or(0, |memory| memory.bytes())
     }
+
+    /// A `loss` of blocks keeps its round from becoming whole. A refusal ends the round, so the loss
+    /// is told only when the memory has come.
+    fn reported_refusal(&self, loss: Option<String>) -> String {
+        let awaits_memory = self.order.session.is_some() && self.whole != Some(self.began);
+        loss.filter(|_| !awaits_memory).unwrap_or_else(|| self.refusal.clone())
+    }
 }
 
 impl Drop for Hold {
@@ -124,12 +131,10 @@ impl Holds {
             let table =
                 hold.memory.as_ref().map_or(0, |it| PreparedMemory::table_bytes(it.pages()));
             let whole = hold.whole.filter(|_| loss.is_none());
-            // The round that is ordered makes up for the loss.
-            let loss = loss.filter(|_| hold.order.session.is_none());
             HeldReport {
                 vm: vm.clone(),
                 session: hold.order.session,
-                refusal: loss.unwrap_or_else(|| hold.refusal.clone()),
+                refusal: hold.reported_refusal(loss),
                 age_ms: whole.map(|at| at.elapsed().as_millis() as u64),
                 figures: HeldFigures {
                     memory_bytes,
@@ -336,5 +341,31 @@ impl Keeper for Arrival {
     fn completed(&self) {
         self.with_hold(|hold| hold.whole = Some(hold.began));
         self.holds.parts.changed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_model::preparation::{PreparedKind, PreparedVm};
+
+    use super::*;
+
+    #[test]
+    fn blocks_that_are_lost_during_a_round_fail_it_when_its_memory_has_come() {
+        let kind = PreparedKind::Live;
+        let mut hold = Hold::new(HoldOrder {
+            vm: PreparedVm { name: "web".into(), kind, uuid: None, domain: None },
+            source: "a1".into(),
+            memory_bytes: 0,
+            lasts_ms: None,
+            session: Some(MigrationId(1)),
+        });
+        let told = |hold: &Hold| hold.reported_refusal(Some("lost".to_owned()));
+        assert_eq!(told(&hold), "");
+        hold.whole = Some(hold.began);
+        assert_eq!(told(&hold), "lost");
+        assert_eq!(hold.reported_refusal(None), "");
+        (hold.whole, hold.order.session) = (None, None);
+        assert_eq!(told(&hold), "lost");
     }
 }
