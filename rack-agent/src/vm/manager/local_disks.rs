@@ -36,13 +36,12 @@ impl StateDir {
     }
 
     /// As [`Self::room`], for a caller who is about to write those disks, and `more` bytes. If all
-    /// that fits, prepared blocks give way to it. Blocks.
+    /// that fits, prepared blocks give way to it. Otherwise they still leave the reserve to disks
+    /// that grow. Blocks.
     pub(crate) fn make_room(&self, path: &Path, more: u64) -> io::Result<Room> {
         let room = self.room(path)?;
         let needed = room.to_come.saturating_add(more);
-        if needed <= room.free {
-            self.prepared.give_way(path, room.device, needed)?;
-        }
+        self.prepared.give_way(path, room.device, if needed <= room.free { needed } else { 0 })?;
         Ok(room)
     }
 }
