@@ -70,17 +70,20 @@ impl Disks {
     pub async fn send(&self, round: &Sending) -> Result<()> {
         let images = Box::pin(self.images_of(&round.vm)).await;
         let mut all: Vec<Opened> = Vec::new();
+        let mut all_sent = Ok(());
         for image in images.context("its disks cannot be listed")? {
             let path = image.path.clone();
             let opened = self.storage.ask_within(STORED_WITHIN, &path, move |_| Opened::new(image));
-            all.extend(opened.await.with_context(|| path.display().to_string())?);
+            match opened.await.with_context(|| path.display().to_string()) {
+                Ok(opened) => all.extend(opened),
+                Err(error) => all_sent = all_sent.and(Err(error)),
+            }
         }
         round.tally.expect(all.iter().map(|image| image.takes).sum());
         let names = Vec::from_iter(all.iter().map(|it| (it.offer.path.clone(), it.offer.crosses)));
         if let Some(last) = all.last_mut() {
             last.offer.all = Some(names);
         }
-        let mut all_sent = Ok(());
         for image in all {
             let sent = Box::pin(self.send_one(round, &image)).await;
             let failed = || format!("{} was not sent ahead", image.offer.path.display());
