@@ -156,8 +156,13 @@ impl PreflightBackend for Domains {
 
     async fn makes_way(&self, vms: &VmManager, vm: &str, path: &Path) -> bool {
         let Some(libvirt) = &self.0 else { return false };
-        // The check reports the file that stays in the way.
-        libvirt.former_file(vms, vm, path).await.is_ok_and(|it| it.is_some())
+        let former = libvirt.former_file(vms, vm, path).await;
+        // The check reports the file that stays in the way, and the log says why.
+        former.map(|it| it.is_some()).unwrap_or_else(|error| {
+            let why = format!("{error:#}");
+            tracing::warn!(vm, path = %path.display(), why, "a former base cannot make way");
+            false
+        })
     }
 
     fn check_devices(&self, preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
