@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::shared::Shared;
 use crate::host::process::{PROC, unless_gone};
 use crate::host::storage::users::permitted;
-use crate::host::storage::{Storage, disk_identity, open_files};
+use crate::host::storage::Storage;
 use crate::metrics::Fallback;
 use crate::vm::foreign::ForeignQemu;
 
@@ -40,23 +40,20 @@ pub(super) async fn measure(shared: Arc<Shared>) {
 /// By the UUIDs of the VMs that have any. Blocks.
 fn of_all() -> io::Result<BTreeMap<String, u64>> {
     let mut all = BTreeMap::new();
-    for qemu in ForeignQemu::all().map_err(io::Error::other)? {
-        let bytes = unless_gone(of_process(qemu.pid()))?.unwrap_or(0);
-        if bytes > 0 && !qemu.uuid.is_empty() && all.len() < CARRIER_DISKS {
-            all.insert(qemu.uuid.clone(), bytes);
+    for (uuid, qemu) in ForeignQemu::by_uuid()? {
+        let bytes = unless_gone(taken_by(&qemu))?.unwrap_or(0);
+        if bytes > 0 && all.len() < CARRIER_DISKS {
+            all.insert(uuid, bytes);
         }
     }
     Ok(all)
 }
 
-/// What the images take that a QEMU writes, and that no other host reaches. Their links in `/proc`
-/// also lead into a container. Blocks.
-fn of_process(pid: u32) -> io::Result<u64> {
+/// The space that a QEMU's local images take. Blocks.
+fn taken_by(qemu: &ForeignQemu) -> io::Result<u64> {
     let mut bytes = 0;
-    for file in open_files::of_process(pid)?.iter().filter(|it| it.is_written && it.is_locked) {
-        if !disk_identity::place(&file.link)?.is_shared() {
-            bytes += permitted(|| fs::metadata(&file.link))?.blocks() * 512;
-        }
+    for file in qemu.local_images()? {
+        bytes += permitted(|| fs::metadata(&file.link))?.blocks() * 512;
     }
     Ok(bytes)
 }

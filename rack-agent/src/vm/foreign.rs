@@ -1,6 +1,6 @@
 //! QEMUs that a manager runs in this host's network, found by their sockets. All of it blocks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{OwnedFd, RawFd};
@@ -16,6 +16,8 @@ use uuid::Uuid;
 
 use super::manager::unmanaged::{are_apart, as_vm, is_qemu, name, runs_no_guest};
 use crate::host::process::Process;
+use crate::host::storage::disk_identity::place;
+use crate::host::storage::open_files::{self, FileKey, OpenFile};
 
 /// For loopback, where the timers of BBR only cost time. Every kernel has it, for every user.
 pub const UNPACED: &[u8] = b"reno";
@@ -40,6 +42,13 @@ pub struct ForeignQemu {
 impl ForeignQemu {
     pub fn all() -> ProcResult<Vec<Self>> {
         Ok(Self::of_all_networks()?.into_iter().filter(Self::is_here).collect())
+    }
+
+    /// Those that have a UUID, by which their manager names them.
+    pub fn by_uuid() -> io::Result<BTreeMap<String, Self>> {
+        let all = Self::all().map_err(io::Error::other)?.into_iter();
+        let named = all.filter(|it| Uuid::parse_str(&it.uuid).is_ok());
+        Ok(named.map(|it| (it.uuid.clone(), it)).collect())
     }
 
     pub fn of_all_networks() -> ProcResult<Vec<Self>> {
@@ -98,6 +107,21 @@ impl ForeignQemu {
 
     pub fn pid(&self) -> u32 {
         self.process.pid()
+    }
+
+    /// The image files that it writes, and that no other host reaches. QEMU locks images, but no file
+    /// that holds a guest's memory. Their links in `/proc` also lead into a container.
+    pub fn local_images(&self) -> io::Result<Vec<OpenFile>> {
+        let mut images: Vec<OpenFile> = Vec::new();
+        for file in open_files::of_process(self.pid())? {
+            let is_image =
+                file.is_written && file.is_locked && matches!(file.key, FileKey::File { .. });
+            let is_new = images.iter().all(|known| known.name != file.name);
+            if is_image && is_new && !place(&file.link)?.is_shared() {
+                images.push(file);
+            }
+        }
+        Ok(images)
     }
 
     fn descriptors(&self, inodes: &BTreeSet<u64>) -> Vec<RawFd> {

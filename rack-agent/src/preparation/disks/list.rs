@@ -7,8 +7,6 @@ use anyhow::{Context, Result};
 use rackferry_model::preparation::{PreparedKind, PreparedVm};
 
 use super::{Crosses, Disks, STORED_WITHIN};
-use crate::host::storage::disk_identity::place;
-use crate::host::storage::open_files::{self, FileKey};
 use crate::vm::foreign::ForeignQemu;
 
 pub(super) struct Image {
@@ -48,20 +46,10 @@ impl Disks {
     }
 }
 
-/// The images on this host's own storage that a manager's QEMU writes. Their bases are the
-/// manager's to provide. QEMU locks images, but no file that holds a guest's memory. Blocks.
+/// The local images of a manager's VM. Their bases are the manager's to provide. Blocks.
 fn of_managed(uuid: &str) -> io::Result<Vec<Image>> {
-    let qemus = ForeignQemu::all().map_err(io::Error::other)?;
-    let qemu = qemus.iter().find(|qemu| !uuid.is_empty() && qemu.uuid == uuid);
-    let qemu = qemu.ok_or_else(|| io::Error::other("its QEMU does not run here"))?;
-    let mut images: Vec<Image> = Vec::new();
-    for file in open_files::of_process(qemu.pid())? {
-        let is_image =
-            file.is_written && file.is_locked && matches!(file.key, FileKey::File { .. });
-        let is_new = images.iter().all(|known| known.path != file.name);
-        if is_image && is_new && !place(&file.link)?.is_shared() {
-            images.push(Image { path: file.name, link: file.link, crosses: Crosses::Mirrored });
-        }
-    }
-    Ok(images)
+    let qemu = ForeignQemu::by_uuid()?.remove(uuid);
+    let files = qemu.ok_or_else(|| io::Error::other("its QEMU does not run here"))?.local_images()?;
+    let crosses = Crosses::Mirrored;
+    Ok(files.into_iter().map(|file| Image { path: file.name, link: file.link, crosses }).collect())
 }
