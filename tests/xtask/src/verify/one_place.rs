@@ -50,6 +50,7 @@ const RULES: &[Rule] = &[
             "rack-agent/src/disks/prepared/content.rs",
             "rack-agent/src/migration/console/leaving.rs",
             "rack-agent/src/rack/images/mod.rs",
+            "rack-agent/src/rack/images/network.rs",
             "rack-agent/src/vm/logs.rs",
             // and sockets.
             "migrator/src/replication/disks/journal.rs",
