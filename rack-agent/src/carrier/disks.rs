@@ -11,8 +11,8 @@ use tokio::time::sleep;
 
 use super::shared::Shared;
 use crate::host::process::{PROC, unless_gone};
-use crate::host::storage::users::permitted;
 use crate::host::storage::Storage;
+use crate::host::storage::users::permitted;
 use crate::metrics::Fallback;
 use crate::vm::foreign::ForeignQemu;
 

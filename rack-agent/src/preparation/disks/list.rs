@@ -49,7 +49,8 @@ impl Disks {
 /// The local images of a manager's VM. Their bases are the manager's to provide. Blocks.
 fn of_managed(uuid: &str) -> io::Result<Vec<Image>> {
     let qemu = ForeignQemu::by_uuid()?.remove(uuid);
-    let files = qemu.ok_or_else(|| io::Error::other("its QEMU does not run here"))?.local_images()?;
+    let files =
+        qemu.ok_or_else(|| io::Error::other("its QEMU does not run here"))?.local_images()?;
     let crosses = Crosses::Mirrored;
     Ok(files.into_iter().map(|file| Image { path: file.name, link: file.link, crosses }).collect())
 }
