@@ -1,5 +1,5 @@
 //! Gives a copy what its mirror has not: the writes that QEMU has [missed](super::missed), and the
-//! [head](super::head) of a volume. Each goes by a raw connection of its own, which all agents take.
+//! [head] of a volume. Each goes by a raw connection of its own, which all agents take.
 
 use std::sync::Arc;
 
