@@ -1,7 +1,6 @@
 //! The target's end of a carried connection.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rackferry_dedup_index::{Digest, DomainId};
 use rackferry_migrator_protocol::carried::{Piece, Reassembly};
@@ -9,7 +8,7 @@ use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use rackferry_migrator_protocol::nbd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, split};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::CarryError::{self, Packing, Peer, Qemu};
 use super::locate::Locator;
@@ -22,8 +21,6 @@ use crate::socket::Duplex;
 use crate::stats::Counters;
 
 const RETURN_BYTES: usize = 64 << 10;
-/// The source closes first, within this: a reset could overtake the last frames.
-const LINGER: Duration = Duration::from_secs(5);
 
 /// An NBD client has chosen its disk within so many bytes.
 const HANDSHAKE_BYTES: usize = 16 << 10;
@@ -100,9 +97,7 @@ impl Inbound {
             self.receiver.send(&FromTarget::Abort(error.to_string())).await;
         }
         if matches!(result, Ok(_) | Err(Qemu(_))) {
-            let closed =
-                async { while !matches!(self.receiver.ready(true).await, Ready::Lost(_)) {} };
-            let _ = timeout(LINGER, closed).await;
+            self.receiver.linger().await;
         }
         result
     }

@@ -1,19 +1,14 @@
 //! The target's end of a round.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
-use tokio::time::timeout;
 
 use super::{RoundError, prints};
 use crate::conn::Framed;
 use crate::rack::{PreparedMemory, Rack};
+use crate::receiver::Receiver;
 use crate::receiver::lane::Awaited;
-use crate::receiver::{Ready, Receiver};
-
-/// The source closes first, within this: a reset could overtake the last frame.
-const LINGER: Duration = Duration::from_secs(5);
 
 /// Whoever holds the prepared memory of a VM. Its errors are reasons for the source.
 pub trait Keeper: Sync {
@@ -59,8 +54,7 @@ pub async fn receive(
     };
     receiver.send(&last).await;
     if matches!(result, Ok(()) | Err(RoundError::Refused(_))) {
-        let closed = async { while !matches!(receiver.ready(true).await, Ready::Lost(_)) {} };
-        let _ = timeout(LINGER, closed).await;
+        receiver.linger().await;
     }
     result
 }

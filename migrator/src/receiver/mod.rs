@@ -199,6 +199,15 @@ impl Receiver {
         // Half a frame may be out: nothing can follow it, even if the link comes back.
         self.is_stalled |= sent.is_err();
     }
+
+    /// Lets the source close the connection first, because a reset could overtake the last frames.
+    pub async fn linger(&mut self) {
+        const LINGER: Duration = Duration::from_secs(5);
+        let closed = async { while !matches!(self.ready(true).await, Ready::Lost(_)) {} };
+        if timeout(LINGER, closed).await.is_err() {
+            debug!("the source has not closed its connection, so the target does");
+        }
+    }
 }
 
 impl Drop for Receiver {
