@@ -194,7 +194,7 @@ async fn memory_of(vms: &VmManager, vm: &PreparedVm) -> Result<Option<Arc<GuestM
         PreparedKind::Managed => {
             let uuid = vm.uuid.clone().context("it has no UUID")?;
             let open = move || {
-                let qemu = ForeignQemu::all()?.into_iter().find(|qemu| qemu.uuid == uuid);
+                let qemu = ForeignQemu::by_uuid()?.remove(&uuid);
                 qemu.context("its QEMU does not run on this host")?.memory()
             };
             Ok(Some(Arc::new(spawn_blocking(open).await??)))
