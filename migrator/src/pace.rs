@@ -481,25 +481,28 @@ mod tests {
     }
 
     /// Sessions of a host wait for its core, not for the link: that is loopback, and what comes is
-    /// thrown away.
+    /// thrown away. The same core does that, because a thread of its own would make the link short
+    /// indeed while other programs have all cores.
     #[tokio::test]
     async fn a_busy_core_does_not_look_like_a_short_link() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        use tokio::io::AsyncReadExt;
+        use tokio::net::{TcpListener, TcpStream};
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let link = async || {
-            let stream = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await;
-            let stream = stream.unwrap();
+            let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
             // As sessions have it.
             socket2::SockRef::from(&stream).set_tcp_notsent_lowat(32 << 10).unwrap();
-            let mut target = listener.accept().unwrap().0;
-            std::thread::spawn(move || std::io::copy(&mut target, &mut std::io::sink()));
+            stream.set_nodelay(true).unwrap();
+            let mut target = listener.accept().await.unwrap().0;
+            tokio::spawn(async move {
+                let mut taken = vec![0; 256 << 10];
+                while target.read(&mut taken).await.is_ok_and(|bytes| bytes > 0) {}
+            });
             stream
         };
-        // The link needs cores as well, and is short indeed while other programs have them all.
-        let mut parts = Vec::new();
-        while parts.last().is_none_or(|part| *part >= 0.1) {
-            assert!(parts.len() < 4, "{parts:?} of all batches");
-            parts.push(compressed_by(2, link).await);
-        }
+        let part = compressed_by(2, link).await;
+        assert!(part < 0.1, "{part} of all batches");
     }
 
     /// Takes 128 KiB, and is ready for more at once.
