@@ -81,3 +81,18 @@ impl Turns {
         (self.free, self.waited) = (self.free * REMEMBERED, self.waited * REMEMBERED);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A busy machine only lengthens the work.
+    #[tokio::test]
+    async fn a_thread_that_sleeps_now_and_then_is_not_free_while_it_works() {
+        let (began, mut turns) = (Instant::now(), Turns::new());
+        std::thread::sleep(3 * ASKED_AFTER);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let counted = turns.without(Duration::from_secs(3600));
+        assert!(counted + 2 * ASKED_AFTER < began.elapsed(), "{counted:?}");
+    }
+}

@@ -342,12 +342,13 @@ mod tests {
     /// nothing to decompress.
     #[tokio::test]
     async fn sessions_that_wait_for_a_core_do_not_wait_for_frames() {
-        // The sources need cores as well, and are waited for indeed while other programs have them
-        // all.
-        let mut parts = Vec::new();
-        while parts.last().is_none_or(|part| *part >= 0.1) {
-            assert!(parts.len() < 4, "{parts:?} of their time");
-            parts.push(waiting_of(3).await);
-        }
+        // This task is always ready, so the core is not free even while a source's thread is late.
+        tokio::spawn(async {
+            loop {
+                tokio::task::yield_now().await;
+            }
+        });
+        let part = waiting_of(3).await;
+        assert!(part <= 0.0, "{part} of their time");
     }
 }
