@@ -18,6 +18,9 @@ use crate::lab::{self, netns};
 
 /// Marks every process of a lab and its children in their environment: `RACKFERRY_LAB=<prefix>`.
 pub const MARK: &str = "RACKFERRY_LAB";
+/// `isolated.sh` names each test by this variable. Such tests have labs of their own, with the same
+/// prefix as a lab outside.
+const ISOLATED: &str = "ISOLATED_TEST";
 const END_WAIT: Duration = Duration::from_secs(10);
 
 /// What a signal has to clean up: it may come at any moment, to any lab of this program.
@@ -254,6 +257,7 @@ pub(crate) fn marked_among(
     mut is_wanted: impl FnMut(i32) -> bool,
 ) -> Result<Vec<(i32, String)>> {
     let mark = format!("{MARK}={prefix}");
+    let ours = isolated_test("self").context("cannot read the parents of this process")?;
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
@@ -265,12 +269,44 @@ pub(crate) fn marked_among(
         }
         // A process may end while we look at it.
         let Ok(environment) = fs::read(entry.path().join("environ")) else { continue };
-        if environment.split(|&byte| byte == 0).any(|word| word == mark.as_bytes()) {
+        if environment.split(|&byte| byte == 0).any(|word| word == mark.as_bytes())
+            && isolated_test(&pid.to_string()).is_ok_and(|test| test == ours)
+        {
             let name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
             found.push((pid, name.trim().to_string()));
         }
     }
     Ok(found)
+}
+
+/// The isolated test that a process belongs to, if any. An error if the process has ended.
+fn isolated_test(process: &str) -> io::Result<Option<Vec<u8>>> {
+    let name = format!("{ISOLATED}=");
+    let mut at = process.to_owned();
+    // libvirt gives QEMU a new environment, so the parents are asked as well.
+    while at != "0" {
+        let environment = fs::read(format!("/proc/{at}/environ")).unwrap_or_default();
+        let mut words = environment.split(|&byte| byte == 0);
+        if let Some(test) = words.find_map(|word| word.strip_prefix(name.as_bytes())) {
+            return Ok(Some(test.to_vec()));
+        }
+        at = match parent_of(&at) {
+            Ok(parent) => parent,
+            Err(error) if at == process => return Err(error),
+            // Only root may be able to see the first process.
+            Err(_) if !rustix::process::geteuid().is_root() => break,
+            // That parent has just ended, and its children have another one.
+            Err(_) => process.to_owned(),
+        };
+    }
+    Ok(None)
+}
+
+fn parent_of(process: &str) -> io::Result<String> {
+    let stat = fs::read(format!("/proc/{process}/stat"))?;
+    let stat = String::from_utf8_lossy(&stat);
+    let parent = stat.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(1));
+    parent.map(str::to_owned).ok_or_else(|| io::Error::other("its stat names no parent"))
 }
 
 /// Ends what a lab named `prefix` left behind: processes first, then their namespaces.
@@ -328,4 +364,38 @@ fn watch_signals() -> Result<()> {
 /// Whether a process was ended by a signal rather than by itself.
 pub fn was_killed(status: ExitStatus) -> bool {
     status.signal().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::process::Stdio;
+
+    use super::*;
+
+    /// Whether `cat` still repeats a byte.
+    fn answers(child: &mut Child) -> bool {
+        child.stdin.as_mut().unwrap().write_all(b"?").is_ok()
+            && child.stdout.as_mut().unwrap().read_exact(&mut [0]).is_ok()
+    }
+
+    #[test]
+    fn a_sweep_spares_the_processes_of_another_isolated_test() {
+        let prefix = format!("rfsweep{}", std::process::id());
+        let start = |test: Option<&str>| {
+            let mut shell = Command::new("sh");
+            // As QEMU does, this child has the mark but not the name of its test.
+            shell.args(["-c", &format!("env -u {ISOLATED} cat; exit")]).env(MARK, &prefix);
+            shell.envs(test.map(|test| (ISOLATED, test)));
+            let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            assert!(answers(&mut child));
+            child
+        };
+        let mut children = [None, Some("another")].map(start);
+        sweep(&prefix).unwrap();
+        assert_eq!(children.each_mut().map(answers), [false, true]);
+        for mut child in children {
+            child.wait().unwrap();
+        }
+    }
 }

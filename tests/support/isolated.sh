@@ -8,7 +8,8 @@ if [ $$ != 1 ]; then
     lab=$(mktemp -d /run/rackferry-test.XXXXXX)
     trap 'rm -rf "$lab"' EXIT
     chmod 755 "$lab"
-    unshare --net --pid --mount-proc --kill-child "$0" "$lab" "$@"
+    # Labs outside see this test's processes, and tell them from their own by this.
+    ISOLATED_TEST=$lab unshare --net --pid --mount-proc --kill-child "$0" "$lab" "$@"
     exit
 fi
 
