@@ -18,6 +18,10 @@ const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackfer
 /// The tests that also run on untouched hosts: comparisons with `virsh`, kills and power cuts.
 const UNTOUCHED: &str = "test(/^libvirt::/) & test(/every_kind_of_domain_moves|weights_are_raised|every_fault|whatever_is_killed|an_ordinary_domain|::survive::/) | test(/^post_copy::(killed_keepers|an_upgrade)/)";
 
+/// The simulation's tests only compute, in virtual time, so a whole run leaves them to the gaps.
+/// Unlike its release build, they check overflows and debug assertions.
+const SEEDS: &str = "seeds";
+
 #[derive(Args)]
 pub struct Arguments {
     /// Also run the tests and trials of tests/long.toml. Takes hours, unless parts are named.
@@ -100,7 +104,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 fn ordinary(arguments: &Arguments, simulation: InGaps) -> Result<()> {
     let examples = InGaps::start([cargo(["test", "--workspace", "--doc", "--quiet"])]);
-    step("tests", || run_command(&mut nextest(arguments)?))?;
+    let seeds = InGaps::start([cargo(["test", "--workspace", "--test", SEEDS, "--quiet"])]);
+    let others = format!("not binary(={SEEDS})");
+    step("tests", || run_command(nextest(arguments)?.args(["-E", &others])))?;
+    step("the rest of the simulation's tests", || seeds.finish())?;
     step("the rest of the simulation", || simulation.finish())?;
     step("the rest of the examples", || examples.finish())
 }
