@@ -9,21 +9,22 @@ use rackferry_migrator_protocol::session::pipelines::MOST;
 use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
 
-use super::{Config, SETUP_LEFT_IMAGES_MIB, default_left_days};
-use crate::host::storage::StorageError;
+use super::{Config, SETUP_LEFT_IMAGES_MIB, Scan, default_left_days};
+use crate::host::storage::{Storage, StorageError};
 use crate::vm::VmManager;
 
 /// Folders are made and mounted while the agent runs.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// LVM keeps a file here for each volume group.
+const VOLUME_GROUPS: &str = "/etc/lvm/backup";
 
 /// Keeps the report up to date for as long as the agent runs.
 pub(crate) async fn watch(config: &Config, vms: &VmManager) {
     loop {
         let mut found = of_values(config);
         for (key, path) in paths(config) {
-            // Whoever needs the folder reports storage that hangs or refuses.
-            if let Err(StorageError::Failed(error)) = vms.storage().metadata(path).await
-                && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+            if is_missing(vms.storage(), path).await
+                && is_missing(vms.storage(), &volume_group(path)).await
             {
                 found.push(missing(key, path));
             }
@@ -31,6 +32,18 @@ pub(crate) async fn watch(config: &Config, vms: &VmManager) {
         vms.supervisor().problems.set("settings", found);
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Whoever needs the folder reports storage that hangs or refuses.
+async fn is_missing(storage: &Storage, path: &Path) -> bool {
+    matches!(storage.metadata(path).await, Err(StorageError::Failed(error))
+        if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
+}
+
+/// What shows that `/dev/GROUP` is meant: a volume group has that folder only while it has an active
+/// volume. Other paths stand for themselves.
+fn volume_group(path: &Path) -> PathBuf {
+    path.strip_prefix("/dev").map_or(path.to_owned(), |group| Path::new(VOLUME_GROUPS).join(group))
 }
 
 fn problem(key: &str, why: &str, fix: &str) -> HostProblem {
@@ -80,6 +93,12 @@ fn of_values(config: &Config) -> Vec<HostProblem> {
             needs(is_off && !images.is_empty(), key, other, "0");
         }
     }
+    let is_chosen = ![0, Scan::default().prepared_disks_mib].contains(&scan.prepared_disks_mib);
+    for (other, is_off) in
+        [("scan.cpu_percent", !is_scanning), ("scan.images_index_mib", scan.images_index_mib == 0)]
+    {
+        needs(is_off && is_chosen, "scan.prepared_disks_mib", other, "0");
+    }
     let is_rdma_off = config.rdma.arena_pages() == 0;
     needs(is_rdma_off && config.rdma.device.is_some(), "rdma.device", "rdma.fabric", "off");
     if config.multifd_channels.is_some_and(|count| count > MOST) {
@@ -92,9 +111,11 @@ fn of_values(config: &Config) -> Vec<HostProblem> {
 /// The files and folders that must exist to have an effect, each with its key.
 fn paths(config: &Config) -> impl Iterator<Item = (&'static str, &PathBuf)> {
     let of_domains = config.libvirt.as_ref().map_or(&[][..], |libvirt| &libvirt.local_disks);
+    let volumes = config.libvirt.as_ref().map_or(&[][..], |libvirt| &libvirt.local_volumes);
     let all = [
         ("local_disks", &config.local_disks[..]),
         ("libvirt.local_disks", of_domains),
+        ("libvirt.local_volumes", volumes),
         ("scan.images", &config.scan.images[..]),
     ];
     all.into_iter().flat_map(|(key, paths)| paths.iter().map(move |path| (key, path)))
@@ -145,6 +166,16 @@ mod tests {
             (format!("{image}\nscan.cpu_percent = 0"), &["scan.images"]),
             (format!("{image}\nscan.images_read_mib = 0"), &["scan.images"]),
             (format!("{public}\nscan.images_index_mib = 0"), &["scan.public_images"]),
+            ("scan.prepared_disks_mib = 9".into(), &[]),
+            ("scan.prepared_disks_mib = 0\nscan.cpu_percent = 0".into(), &[]),
+            (
+                "scan.prepared_disks_mib = 9\nscan.cpu_percent = 0".into(),
+                &["scan.prepared_disks_mib"],
+            ),
+            (
+                "scan.prepared_disks_mib = 9\nscan.images_index_mib = 0".into(),
+                &["scan.prepared_disks_mib"],
+            ),
             ("rdma.device = 'mlx5_0'".into(), &["rdma.device"]),
             ("multifd_channels = 200".into(), &["multifd_channels"]),
         ] {
@@ -156,9 +187,12 @@ mod tests {
 
     #[test]
     fn every_list_of_folders_is_looked_at() {
-        let config =
-            settings("local_disks = ['/a']\nlibvirt.local_disks = ['/b']\nscan.images = ['/c']");
+        let config = settings(
+            "local_disks = ['/a']\nlibvirt.local_disks = ['/b']\nlibvirt.local_volumes = ['/v']\nscan.images = ['/c']",
+        );
         let all: Vec<_> = paths(&config).map(|(_, path)| path.to_str().unwrap()).collect();
-        assert_eq!(all, ["/a", "/b", "/c"]);
+        assert_eq!(all, ["/a", "/b", "/v", "/c"]);
+        assert_eq!(volume_group("/dev/vg0".as_ref()), Path::new("/etc/lvm/backup/vg0"));
+        assert_eq!(volume_group("/devices/a".as_ref()), Path::new("/devices/a"));
     }
 }
