@@ -10,7 +10,7 @@ use anyhow::{Context, Error, Result, bail};
 use futures::{StreamExt, stream};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::{PoolError, drives};
-use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
 use rustix::io::Errno;
@@ -21,6 +21,7 @@ use super::{Located, Survey};
 use crate::host::files::unless_missing;
 use crate::host::storage::disk_identity::{Place, place};
 use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError, image};
+use crate::libvirt::off::variables_elsewhere;
 use crate::libvirt::{FILES_WITHIN, Libvirt, xml};
 use crate::vm::{Vm, VmManager};
 
@@ -192,6 +193,10 @@ async fn images(
                 Err(error) if error.is_no_domain() => continue,
                 xml => xml?,
             };
+            for path in beside_drives(&xml) {
+                let used = Use { user: other.name.clone(), is_raw: true, is_base: false, is_off };
+                images.entry(path).or_insert(used);
+            }
             for drive in drives(&xml).with_context(|| format!("the domain {}", other.name))? {
                 sources.extend(
                     drive
@@ -224,6 +229,12 @@ async fn images(
     Ok(images)
 }
 
+/// The files of a domain that may lie among disks, and are none: its UEFI variables, kernel and initrd.
+fn beside_drives(xml: &str) -> Vec<PathBuf> {
+    let (kernel, initrd) = Description::read(xml).ok().and_then(|it| it.boot).unzip();
+    [variables_elsewhere(xml), kernel, initrd.flatten()].into_iter().flatten().collect()
+}
+
 /// The files of the VMs that are no domains.
 fn files_of(vms: &[Arc<Vm>]) -> BTreeMap<PathBuf, Use> {
     let mut images = BTreeMap::new();
@@ -244,6 +255,22 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn a_domain_also_uses_its_variables_kernel_and_initrd() {
+        for (os, expected) in [
+            ("", &[][..]),
+            ("<nvram>/var/lib/libvirt/qemu/nvram/a_VARS.fd</nvram>", &[]),
+            ("<nvram>/srv/v</nvram>", &["/srv/v"]),
+            ("<kernel>/srv/k</kernel><initrd>/srv/i</initrd>", &["/srv/k", "/srv/i"]),
+        ] {
+            let xml = format!(
+                "<domain type='qemu'><name>a</name><uuid/><memory unit='KiB'>1024</memory><vcpu>1</vcpu>
+                <os><type machine='pc'>hvm</type>{os}</os><devices><emulator>/q</emulator></devices></domain>"
+            );
+            assert_eq!(beside_drives(&xml), Vec::from_iter(expected.iter().map(Path::new)), "{os}");
+        }
+    }
 
     #[test]
     fn a_deleted_base_hides_nothing_only_if_libvirt_lists_it() {
