@@ -178,13 +178,13 @@ impl Wanted<'_> {
     }
 }
 
-/// LVM names a volume `/dev/GROUP/NAME`, and does not clear a new one.
+/// LVM names a volume `/dev/GROUP/NAME`, and does not clear a new one. `path` itself may lead to
+/// another device, which has data.
 fn how_to_make(path: &Path, bytes: u64) -> String {
     let name = path.file_name().unwrap_or_default().display();
     let group = path.parent().and_then(Path::file_name).unwrap_or_default().display();
     format!(
-        "make a blank volume of that size: lvcreate -L {bytes}b -n {name} {group} && blkdiscard --zeroout {}",
-        path.display()
+        "make a blank volume of that size: lvcreate -L {bytes}b -n {name} {group} && blkdiscard --zeroout /dev/{group}/{name}"
     )
 }
 
@@ -192,9 +192,10 @@ fn how_to_make(path: &Path, bytes: u64) -> String {
 mod tests {
     #[test]
     fn the_advice_zeroes_only_a_volume_that_it_has_made() {
-        let advice = super::how_to_make("/dev/vg0/db".as_ref(), 4096);
-        assert!(
-            advice.ends_with("lvcreate -L 4096b -n db vg0 && blkdiscard --zeroout /dev/vg0/db")
-        );
+        for path in ["/dev/vg0/db", "/dev/zvol/vg0/db", "/srv/links/vg0/db"] {
+            let advice = super::how_to_make(path.as_ref(), 4096);
+            let command = "lvcreate -L 4096b -n db vg0 && blkdiscard --zeroout /dev/vg0/db";
+            assert!(advice.ends_with(command), "{advice}");
+        }
     }
 }

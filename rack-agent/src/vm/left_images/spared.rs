@@ -39,7 +39,8 @@ impl Supervisor {
         let Some(Spared { vm, path, why, mark }) = file.read()? else { return Ok(None) };
         let about = self.storage.find(&path).await?;
         let put_away = match about.as_ref().is_some_and(|it| it.file_type().is_block_device()) {
-            true => "remove the volume, or rename it",
+            // A domain that is shut off may have it by now, and fuser does not show that.
+            true => "rename the volume (lvrename)",
             false => "move it to another folder",
         };
         let is_there = about.is_some_and(|about| mark.is_none_or(|it| it.is_same_file(&about)));
