@@ -147,6 +147,10 @@ impl Toolstack for Libvirt {
         self.pools.lock().clone()
     }
 
+    fn own_folders(&self) -> &[PathBuf] {
+        self.local_disks()
+    }
+
     async fn is_own(&self, storage: &Storage, path: &Path) -> Result<bool, StorageError> {
         storage.is_own(self.local_disks(), path).await
     }

@@ -204,6 +204,9 @@ pub(crate) trait Toolstack: VmBackend {
     /// The networks that hand out virtual functions, as last seen.
     fn pools(&self) -> Vec<Pool>;
 
+    /// The folders that the settings call this host's own.
+    fn own_folders(&self) -> &[PathBuf];
+
     /// Whether a disk is this host's own, or would be if it were made. Shared storage that is
     /// mounted or linked below a local folder is not, nor is a block device. Cancel safe.
     async fn is_own(&self, storage: &Storage, path: &Path) -> Result<bool, StorageError>;

@@ -59,7 +59,11 @@ impl Supervisor {
     /// is never made: its file system may not be mounted.
     async fn nearest_folder(&self, folder: &Path) -> Result<PathBuf, StorageError> {
         let nearest = self.storage.ask(folder, nearest).await?;
-        let is_made = nearest != folder && self.is_own_disk(&nearest).await?;
+        let of_domains = self.toolstack.iter().flat_map(|it| it.own_folders());
+        let lacks_named = of_domains
+            .chain(&self.local_disks)
+            .any(|named| folder.starts_with(named) && !nearest.starts_with(named));
+        let is_made = nearest != folder && !lacks_named && self.is_own_disk(&nearest).await?;
         Ok(if is_made { nearest } else { folder.to_owned() })
     }
 
@@ -155,6 +159,22 @@ impl VmManager {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::vm::ManagerConfig;
+    use crate::vm::manager::tests::open_in;
+
+    #[tokio::test]
+    async fn a_named_folder_is_not_made_even_below_another() {
+        let temp = tempfile::tempdir().unwrap();
+        let config = open_in(&temp.path().join("first")).await.supervisor.config.clone();
+        let config = ManagerConfig { state_dir: temp.path().join("state"), ..config };
+        let named = vec![temp.path().to_owned(), temp.path().join("fast")];
+        let vms = VmManager::open_with(config, None, named).await.unwrap().0;
+        for (folder, is_made) in [("web/a", true), ("fast", false), ("fast/web", false)] {
+            let folder = temp.path().join(folder);
+            let found = vms.supervisor.nearest_folder(&folder).await.unwrap();
+            assert_eq!(found != folder, is_made, "{folder:?}");
+        }
+    }
 
     #[test]
     fn folders_are_made_only_along_a_straight_path() {
