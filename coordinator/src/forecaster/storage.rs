@@ -1,44 +1,61 @@
-//! Says which network storage the inventory could name, so that page cache stays off the links.
+//! Says which network storage the inventory could name, so that page cache stays off the links, and
+//! how much that could save (decision 197).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use rackferry_fleet::{Fleet, HostName, Move, RackName};
+use rackferry_dedup_index::{THRESHOLD_BITS_MAX, Tally, VmContent};
+use rackferry_fleet::{Fleet, HostName, Move, RackName, VmName};
 use rackferry_model::counted;
-use rackferry_model::storage::StorageUse;
+use rackferry_model::storage::{NetworkStorage, StorageUse};
 use rackferry_text::unit::show_size;
+
+use super::Contents;
+
+/// An estimate rests on at most about so many samples, however many VMs there are.
+const SAMPLES: usize = 1 << 16;
 
 /// What the VMs of each host have their disks on.
 pub type StorageUses = BTreeMap<HostName, Vec<StorageUse>>;
 
+/// The storage that some rack does not name, by the entry that would name it.
+#[derive(Debug, Default)]
+pub struct Advice(BTreeMap<String, Unnamed>);
+
+#[derive(Debug, Default)]
+struct Unnamed {
+    racks: BTreeSet<String>,
+    memory_bytes: BTreeMap<VmName, u64>,
+}
+
 /// For `doctor`: storage that a rack's own VMs use. A site of one rack has nothing to save.
-pub fn advice_for_site(fleet: &Fleet, uses: &StorageUses) -> Vec<String> {
+pub fn advice_for_site(fleet: &Fleet, uses: &StorageUses) -> Advice {
+    let mut advice = Advice::default();
     let racks: Vec<_> = fleet.hosts().into_iter().map(|host| host.rack).collect();
     if racks.iter().all(|rack| *rack == racks[0]) {
-        return Vec::new();
+        return advice;
     }
-    let of_hosts = uses
-        .iter()
-        .flat_map(|(host, uses)| uses.iter().map(move |used| (fleet.rack_of(host), used.clone())));
-    advice(of_hosts, |rack| entries(fleet, rack))
+    for (host, uses) in uses {
+        let rack = fleet.rack_of(host);
+        for used in uses {
+            advice.add(&rack, entries(fleet, &rack), &used.storage, &used.memory_bytes);
+        }
+    }
+    advice
 }
 
 /// For `plan`: storage that the target racks of these moves would read.
-pub fn advice_for_moves(fleet: &Fleet, uses: &StorageUses, moves: &[Move]) -> Vec<String> {
-    let mut leaving: BTreeMap<(&HostName, RackName), (u32, u64)> = BTreeMap::new();
-    for step in moves.iter().filter(|step| uses.contains_key(&step.source)) {
+pub fn advice_for_moves(fleet: &Fleet, uses: &StorageUses, moves: &[Move]) -> Advice {
+    let mut advice = Advice::default();
+    for step in moves {
         let rack = fleet.rack_of(&step.target);
-        if rack != fleet.rack_of(&step.source) {
-            let (vms, bytes) = leaving.entry((&step.source, rack)).or_default();
-            (*vms, *bytes) = (*vms + 1, *bytes + step.memory_bytes);
+        let uses = uses.get(&step.source).filter(|_| rack != fleet.rack_of(&step.source));
+        for used in uses.into_iter().flatten() {
+            let vm = used.memory_bytes.get_key_value(&step.vm);
+            advice.add(&rack, entries(fleet, &rack), &used.storage, vm);
         }
     }
-    let of_hosts = leaving.into_iter().flat_map(|((host, rack), (vms, bytes))| {
-        uses[host].iter().map(move |used| {
-            let (vms, memory_bytes) = (used.vms.min(vms), used.memory_bytes.min(bytes));
-            (rack.clone(), StorageUse { vms, memory_bytes, storage: used.storage.clone() })
-        })
-    });
-    advice(of_hosts, |rack| entries(fleet, rack))
+    advice
 }
 
 fn entries<'a>(fleet: &'a Fleet, rack: &RackName) -> &'a [String] {
@@ -46,51 +63,111 @@ fn entries<'a>(fleet: &'a Fleet, rack: &RackName) -> &'a [String] {
     entries.map_or(&[], Vec::as_slice)
 }
 
-/// One sentence for each storage that some rack does not name.
-fn advice<'a>(
-    uses: impl Iterator<Item = (RackName, StorageUse)>,
-    entries: impl Fn(&RackName) -> &'a [String],
-) -> Vec<String> {
-    let mut unnamed: BTreeMap<String, (Vec<String>, u64, u64)> = BTreeMap::new();
-    for (rack, used) in uses.filter(|(rack, used)| !used.storage.is_among(entries(rack))) {
-        let (racks, vms, bytes) = unnamed.entry(used.storage.to_string()).or_default();
-        racks.push(rack.to_string());
-        *vms += u64::from(used.vms);
-        *bytes = bytes.saturating_add(used.memory_bytes);
+impl Advice {
+    /// Notes that a rack with these entries would read the storage for these VMs.
+    fn add<'a>(
+        &mut self,
+        rack: &RackName,
+        entries: &[String],
+        storage: &NetworkStorage,
+        vms: impl IntoIterator<Item = (&'a VmName, &'a u64)>,
+    ) {
+        if storage.is_among(entries) {
+            return;
+        }
+        for (vm, bytes) in vms {
+            let unnamed = self.0.entry(storage.to_string()).or_default();
+            unnamed.racks.insert(rack.to_string());
+            unnamed.memory_bytes.insert(vm.clone(), *bytes);
+        }
     }
-    let sentence = |(storage, (mut racks, vms, bytes)): (String, (Vec<String>, u64, u64))| {
-        racks.sort();
-        racks.dedup();
-        format!(
-            "the page cache of {} with disks at {storage} crosses the links between racks: at most \
-             {} of memory; rackferry assess measures it. To save that, add {storage} to `storage` \
-             in the inventory, for each of these racks that reaches it without such a link: {}",
-            counted(vms, "VM"),
-            show_size(bytes),
-            racks.join(", ")
-        )
-    };
-    unnamed.into_iter().map(sentence).collect()
+
+    /// One for each storage.
+    pub fn sentences(self, contents: &Contents) -> Vec<String> {
+        let sentence = |(storage, unnamed): (String, Unnamed)| {
+            format!(
+                "the page cache of {} with disks at {storage} crosses the links between racks. It \
+                 is a part of the {} that their memory is estimated to take there; rackferry \
+                 assess measures how large a part. To save it, add {storage} to `storage` in the \
+                 inventory, for each of these racks that reaches it without such a link: {}",
+                counted(unnamed.memory_bytes.len(), "VM"),
+                show_size(unnamed.link_bytes(contents)),
+                Vec::from_iter(unnamed.racks).join(", ")
+            )
+        };
+        self.0.into_iter().map(sentence).collect()
+    }
+}
+
+impl Unnamed {
+    /// A memory that has not been scanned counts with its size.
+    fn link_bytes(&self, contents: &Contents) -> u64 {
+        let (mut scanned, mut unscanned) = (Vec::new(), 0_u64);
+        for (vm, bytes) in &self.memory_bytes {
+            match contents.vm(vm) {
+                Some(memory) => scanned.push(memory),
+                None => unscanned = unscanned.saturating_add(*bytes),
+            }
+        }
+        distinct_bytes(&scanned).saturating_add(unscanned)
+    }
+}
+
+/// The contents of these memories, each once and compressed.
+fn distinct_bytes(memories: &[Arc<VmContent>]) -> u64 {
+    let Some(bits) = memories.iter().map(|it| it.sketch.threshold_bits()).max() else { return 0 };
+    let samples: usize = memories.iter().map(|it| it.sketch.len()).sum();
+    let halvings = samples.div_ceil(SAMPLES).next_power_of_two().ilog2() as u8;
+    let bits = (bits + halvings).min(THRESHOLD_BITS_MAX);
+    let mut sizes = BTreeMap::new();
+    for memory in memories {
+        sizes.extend(memory.sketch.coarser(bits).samples());
+    }
+    sizes.into_values().collect::<Tally>().bytes(bits).expected.round() as u64
 }
 
 #[cfg(test)]
 mod tests {
-    use rackferry_model::storage::NetworkStorage;
+    use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey};
 
     use super::*;
 
+    const GIB: u64 = 1 << 30;
+
+    /// Each VM has 1 GiB, and goes to the rack beside its name. Only `b` names the storage.
+    fn advice(vms: &[(&str, &str)]) -> Advice {
+        let storage = NetworkStorage::of_image("rbd", &[], "vms/db").unwrap();
+        let named = ["rbd:vms".to_owned()];
+        let mut advice = Advice::default();
+        for &(vm, rack) in vms {
+            let entries = &named[..usize::from(rack == "b")];
+            advice.add(&RackName::from(rack), entries, &storage, [(&VmName::from(vm), &GIB)]);
+        }
+        advice
+    }
+
     #[test]
     fn only_racks_that_do_not_name_the_storage_are_counted() {
-        let storage = NetworkStorage::of_image("rbd", &[], "vms/db").unwrap();
-        let used = StorageUse { storage, vms: 2, memory_bytes: 1 << 30 };
-        let uses = ["c", "a", "b", "a"].map(|rack| (RackName::from(rack), used.clone()));
-        let named = ["rbd:vms".to_owned()];
-        let said = advice(uses.into_iter(), |rack| &named[..usize::from(rack.as_str() == "b")]);
+        let advice = advice(&[("w", "c"), ("x", "a"), ("y", "b"), ("z", "a")]);
+        let said = advice.sentences(&Contents::default());
         let [said] = &said[..] else { panic!("{said:?}") };
-        assert!(
-            said.contains("6 VMs with disks at rbd:vms") && said.contains("at most 3"),
-            "{said}"
-        );
-        assert!(said.ends_with(": a, c"), "{said}");
+        assert!(said.contains("3 VMs with disks at rbd:vms"), "{said}");
+        assert!(said.contains(&show_size(3 * GIB)) && said.ends_with(": a, c"), "{said}");
+    }
+
+    #[test]
+    fn what_scanned_memories_have_in_common_counts_once_and_compressed() {
+        let mut builder = SketchBuilder::new(SketchKey::new(&DomainKey([1; 32]), 1), 10);
+        for number in 0..100 {
+            builder.insert(&Digest(((u128::MAX / 100 * number) >> 10).to_be_bytes()), 1024);
+        }
+        let memory = VmContent { sketch: builder.finish(), ..VmContent::default() };
+        let one = memory.sketch.bytes().expected.round() as u64;
+        assert!((1..GIB / 4).contains(&one), "{one}");
+        let contents = Contents::default();
+        contents.put_vm("x".into(), memory.clone());
+        contents.put_vm("y".into(), memory);
+        let advice = advice(&[("x", "a"), ("y", "a"), ("unscanned", "a")]);
+        assert_eq!(advice.0["rbd:vms"].link_bytes(&contents), one + GIB);
     }
 }

@@ -186,8 +186,9 @@ impl Says<'_> {
         self.contents.put_unread_bases(self.host, bases.collect());
         let uses = samples.storage_uses.into_iter().map(|it| StorageUse {
             storage: NetworkStorage { protocol: it.protocol, servers: it.servers, name: it.name },
-            vms: it.vms,
-            memory_bytes: it.memory_bytes,
+            memory_bytes: (it.memory_bytes.into_iter())
+                .map(|(vm, bytes)| (VmName::new(vm), bytes))
+                .collect(),
         });
         self.contents.put_storage_uses(self.host, uses.collect());
         let cpus = samples.cpus.map(TryInto::try_into).transpose()?;

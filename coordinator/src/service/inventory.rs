@@ -37,10 +37,14 @@ impl Services {
         problems.extend(self.config.without_effect());
         problems
             .extend(self.voters().silent().map(|(id, addr)| doctor::coordinator_away(id, addr)));
-        let uses = self.forecaster.contents().storage_uses();
+        let contents = self.forecaster.contents();
+        let uses = contents.storage_uses();
         let advice = match uses.is_empty() {
             true => Vec::new(),
-            false => self.handle.ask(move |fleet, _| advice_for_site(fleet, &uses)).await?,
+            false => {
+                let advice = self.handle.ask(move |fleet, _| advice_for_site(fleet, &uses)).await?;
+                advice.sentences(contents)
+            }
         };
         Ok(ListProblemsResponse { problems, advice })
     }

@@ -1,6 +1,9 @@
 //! Storage on the network, and how the inventory names what a rack reaches without the core.
 
+use std::collections::BTreeMap;
 use std::fmt;
+
+use crate::VmName;
 
 /// Where network disks lie: a pool of Ceph, a target of iSCSI, or an export of NBD.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,10 +84,8 @@ fn is_same_server(one: &str, other: &str) -> bool {
 pub struct StorageUse {
     /// Where the disks lie.
     pub storage: NetworkStorage,
-    /// How many VMs they are.
-    pub vms: u32,
-    /// The memory of all of them.
-    pub memory_bytes: u64,
+    /// The memory of each of these VMs.
+    pub memory_bytes: BTreeMap<VmName, u64>,
 }
 
 #[cfg(test)]

@@ -89,6 +89,7 @@ kinds! {
     SocketLabel = "socket_label",
     SourceUnproven = "source_unproven",
     StatusNotKept = "status_not_kept",
+    StorageNotListed = "storage_not_listed",
     TapsNotEmptied = "taps_not_emptied",
     Throttle = "throttle",
     TpmNotKept = "tpm_not_kept",

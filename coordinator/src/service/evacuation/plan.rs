@@ -194,7 +194,8 @@ impl Evacuations {
             let advice = advice_for_moves(fleet, &uses, &planned.moves);
             (fleet.left_by(&wanted, &planned), fleet.plan_definitions(&wanted), advice)
         };
-        let (mut left, off, warnings) = self.handle.ask(look).await?;
+        let (mut left, off, advice) = self.handle.ask(look).await?;
+        let warnings = advice.sentences(contents);
         let shown = self.handle.published().await?;
         let (definitions, staying) =
             definitions::plan(&self.handle, &shown, answer(off)?, &mut warned).await;
