@@ -72,9 +72,10 @@ impl Compression {
             return match self.ratio {
                 _ if is_always => Rung::Zstd9,
                 _ if is_forced => rung.max(Rung::Zstd1),
-                // The first batches show what the pages would save.
-                None => rung.max(Rung::Lz4),
-                Some(_) => rung,
+                Some(_) if self.known.is_likely() => rung,
+                // The first batches show what the pages would save. Pages that have not shrunk do
+                // not steer the ladder, so on its raw rung they would never be tried again.
+                _ => rung.max(Rung::Lz4),
             };
         }
         // Later passes must outrun the guest, and are often too short to steer the ladder.
@@ -101,8 +102,10 @@ impl Compression {
             // What differs in similar pages is mostly zeros, and not sent otherwise.
             _ if batch.similar() > 0 => Packing::Always(rung.max(Rung::Lz4)),
             Rung::Raw => Packing::Off,
-            _ if batch.sent() > 0 && self.known.is_tried() => Packing::Worthwhile(rung),
-            _ => Packing::Off,
+            _ if batch.sent() == 0 || !self.known.is_tried() => Packing::Off,
+            _ if self.known.is_likely() => Packing::Worthwhile(rung),
+            // lz4 finds only repetitions, and text such as base64 has none.
+            _ => Packing::Worthwhile(rung.max(Rung::Zstd1)),
         }
     }
 
@@ -206,6 +209,24 @@ mod tests {
         let bytes = async |megabytes| bounds(Compress::Always, megabytes, false).await;
         assert_eq!(bytes(10).await, [[Zstd9; 2], [Zstd3; 2], [Zstd1; 2]]);
         assert_eq!(bytes(1000).await, [[Zstd9; 2], [Zstd1, Zstd3], [Zstd1; 2]]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pages_that_have_not_shrunk_are_tried_with_zstd_wherever_the_ladder_is() {
+        let (flow, reading, mut batch) = (Flow::default(), Reading::default(), Batch::default());
+        batch.content((0, 0), (0, None), false);
+        for (ladder, expected) in [(Raw, Zstd1), (Lz4, Zstd1), (Zstd9, Zstd9)] {
+            let mut compression =
+                Compression { ratio: Some(1.0), ..Compression::new(Compress::Zstd) };
+            while compression.known.is_likely() {
+                compression.known.note(false);
+            }
+            let tried = (0..16).filter_map(|_| {
+                let rung = compression.bounded(ladder, &flow, &reading);
+                compression.packing(&batch, rung).rung()
+            });
+            assert_eq!(Vec::from_iter(tried), [expected], "{ladder:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
