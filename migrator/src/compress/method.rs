@@ -1,6 +1,5 @@
 //! Compresses the contents of a batch as its rung and its target ask, and gets them back.
 
-use std::cell::RefCell;
 use std::io;
 
 use lz4::block::{compress_bound, compress_to_buffer, decompress_to_buffer};
@@ -9,7 +8,7 @@ use rackferry_migrator_protocol::frame::{BatchView, Codec, Noise};
 use rackferry_migrator_protocol::session::ladder::Rung;
 
 use super::streams::{Packers, StreamUnpacker, Turn};
-use super::{compress, damaged, gathered, holds, with_decompressor};
+use super::{compress_parts, damaged, gathered, holds, with_decompressor};
 
 /// How one batch is compressed.
 pub enum Method {
@@ -20,9 +19,41 @@ pub enum Method {
     Stream(Turn),
 }
 
-thread_local! {
-    /// lz4 writes only to memory that is filled already.
-    static LZ4_OUTPUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+/// Compressed bytes, in memory that serves one batch after another.
+#[derive(Default)]
+pub struct Output {
+    /// It may be longer than the bytes, because lz4 writes only to memory that is filled already.
+    room: Vec<u8>,
+    length: usize,
+}
+
+impl Output {
+    pub fn bytes(&self) -> &[u8] {
+        &self.room[..self.length]
+    }
+
+    pub fn clear(&mut self) {
+        self.length = 0;
+    }
+
+    /// Replaces the bytes by what `write` puts into an empty vector.
+    pub fn fill(&mut self, write: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> io::Result<()> {
+        self.clear();
+        self.room.clear();
+        write(&mut self.room)?;
+        self.length = self.room.len();
+        Ok(())
+    }
+
+    fn fill_with_lz4(&mut self, input: &[u8]) -> io::Result<()> {
+        let most = compress_bound(input.len())?;
+        if self.room.len() < most {
+            self.room.reserve_exact(most - self.room.len());
+            self.room.resize(most, 0);
+        }
+        self.length = compress_to_buffer(input, None, false, &mut self.room)?;
+        Ok(())
+    }
 }
 
 impl Method {
@@ -39,37 +70,22 @@ impl Method {
         if matches!(self, Self::Portable(_)) { Noise::default() } else { Noise::among(pages) }
     }
 
-    /// Makes `out` the compressed pages. The next part of a stream must be sent, however large.
+    /// Makes `out` the compressed `parts`. The next part of a stream must be sent, however large.
     pub fn pack<'a>(
         self,
-        pages: impl Iterator<Item = &'a Page>,
-        out: &mut Vec<u8>,
+        parts: impl Iterator<Item = &'a [u8]>,
+        out: &mut Output,
     ) -> io::Result<Codec> {
-        out.clear();
         match self {
             Self::Portable(rung) | Self::Zstd(rung) => {
-                compress(pages, rung, out).map(|()| Codec::Zstd)
+                out.fill(|out| compress_parts(parts, rung, out)).map(|()| Codec::Zstd)
             }
-            Self::Lz4 => {
-                gathered(pages.map(|page| &page[..]), |input| lz4(input, out)).map(|()| Codec::Lz4)
-            }
+            Self::Lz4 => gathered(parts, |input| out.fill_with_lz4(input)).map(|()| Codec::Lz4),
             Self::Stream(Turn { number, mut stream }) => {
-                stream.pack(pages.map(|page| &page[..]), out).map(|()| Codec::Stream(number))
+                out.fill(|out| stream.pack(parts, out)).map(|()| Codec::Stream(number))
             }
         }
     }
-}
-
-fn lz4(input: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-    LZ4_OUTPUT.with_borrow_mut(|output| {
-        let most = compress_bound(input.len().max(super::FRAME_BYTES))?;
-        if output.len() < most {
-            *output = vec![0; most];
-        }
-        let length = compress_to_buffer(input, None, false, output)?;
-        out.extend_from_slice(&output[..length]);
-        Ok(())
-    })
 }
 
 /// Fills `out` with the contents of a compressed batch, for which it must be just large enough.

@@ -13,7 +13,7 @@ use rackferry_migrator_protocol::session::ladder::Rung;
 use zstd::bulk;
 
 pub(crate) use chain::{Chain, Unchain};
-pub(crate) use method::{Method, unpack};
+pub(crate) use method::{Method, Output, unpack};
 pub(crate) use streams::{Packers, StreamUnpacker, Unpackers};
 
 /// The lowest level of zstd that is used.
@@ -76,10 +76,16 @@ fn level(rung: Rung) -> i32 {
     rung.level().unwrap_or(LEVEL)
 }
 
-/// Calls `pack` with all of `parts` in one piece.
+/// Calls `pack` with all of `parts` in one piece. A single part is not copied.
 fn gathered<'a, T>(parts: impl Iterator<Item = &'a [u8]>, pack: impl FnOnce(&[u8]) -> T) -> T {
+    let mut parts = parts.peekable();
+    let first = parts.next().unwrap_or_default();
+    if parts.peek().is_none() {
+        return pack(first);
+    }
     INPUT.with_borrow_mut(|input| {
         input.clear();
+        input.extend_from_slice(first);
         parts.for_each(|part| input.extend_from_slice(part));
         pack(input)
     })

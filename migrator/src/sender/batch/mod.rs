@@ -12,7 +12,7 @@ use rackferry_migrator_protocol::session::ladder::Rung;
 
 use super::flow::{Kept, KeptPage};
 use super::pump::PageBuf;
-use crate::compress::{Chain, Method, is_worth_it};
+use crate::compress::{Chain, Method, Output, is_worth_it};
 use crate::stats::CpuMoment;
 
 /// Digests travel with pages that take so many times their bytes: the target's hashing costs more
@@ -70,7 +70,7 @@ pub struct Batch {
     /// The head as it is sent.
     meta: Vec<u8>,
     /// The contents but for their noise, compressed, if that is worth it.
-    packed: Vec<u8>,
+    packed: Output,
     /// Elapsed and CPU time of that.
     packing: Option<(Duration, Duration)>,
 }
@@ -205,7 +205,7 @@ impl Batch {
     /// Compresses the contents. If that `is_optional` and gains nothing, they stay as they are.
     fn compress(&mut self, buf: &PageBuf, method: Method, is_optional: bool) -> io::Result<Codec> {
         // Changes are never left out, because `kept` takes them before the batch is sent.
-        let noise = method.noise(self.contents(buf).take(self.raw.len()));
+        let noise = method.noise(self.raw.iter().map(|at| buf.page(*at as usize)));
         if is_optional && noise.pages() == self.sent() {
             return Ok(Codec::Plain);
         }
@@ -226,8 +226,12 @@ impl Batch {
 
     /// Compresses the whole payload, once it is packed with [`Packing::Off`].
     pub(super) fn chain(&mut self, buf: &PageBuf, chain: &mut Chain) -> io::Result<()> {
-        let spare = std::mem::take(&mut self.packed);
-        self.packed = chain.pack(&self.payload(buf), spare)?;
+        let mut packed = std::mem::take(&mut self.packed);
+        packed.fill(|out| {
+            *out = chain.pack(&self.payload(buf), std::mem::take(out))?;
+            Ok(())
+        })?;
+        self.packed = packed;
         self.meta.clear();
         Ok(())
     }
@@ -240,7 +244,7 @@ impl Batch {
     /// As they are sent.
     pub fn content_bytes(&self) -> usize {
         let whole = if self.is_packed() { self.head.noise.pages() } else { self.sent() };
-        self.packed.len() + whole * PAGE_SIZE
+        self.packed.bytes().len() + whole * PAGE_SIZE
     }
 
     /// Its compression was worth the time.
@@ -250,7 +254,7 @@ impl Batch {
 
     /// Its contents are compressed.
     pub fn is_packed(&self) -> bool {
-        !self.packed.is_empty()
+        !self.packed.bytes().is_empty()
     }
 
     /// Elapsed and CPU time of its compression, if that was tried.
@@ -263,11 +267,10 @@ impl Batch {
         let mut parts: Vec<&[u8]> = Vec::with_capacity(self.raw.len() + 1);
         parts.push(&self.meta);
         if self.is_packed() {
-            parts.push(&self.packed);
-            parts.extend(self.sifted(buf, true).map(<[u8; PAGE_SIZE]>::as_slice));
-        } else {
-            parts.extend(self.contents(buf).map(<[u8; PAGE_SIZE]>::as_slice));
+            parts.push(self.packed.bytes());
         }
+        // Only a compressed batch has noise.
+        parts.extend(self.sifted(buf, self.is_packed()));
         parts
     }
 
@@ -282,19 +285,22 @@ impl Batch {
         (self.seq, kept)
     }
 
-    /// What is sent as content: of pages for themselves, in order, then of similar ones.
-    fn contents<'a>(&'a self, buf: &'a PageBuf) -> impl Iterator<Item = &'a [u8; PAGE_SIZE]> {
-        self.raw.iter().map(|at| buf.page(*at as usize)).chain(&self.changes)
-    }
-
-    /// The contents that are noise, or the others.
-    fn sifted<'a>(
-        &'a self,
-        buf: &'a PageBuf,
-        is_noise: bool,
-    ) -> impl Iterator<Item = &'a [u8; PAGE_SIZE]> {
-        let contents = self.contents(buf).enumerate();
-        contents.filter(move |(at, _)| self.head.noise.has(*at) == is_noise).map(|(_, page)| page)
+    /// The contents that are noise, or the others: first those of pages for themselves, then what
+    /// differs in similar ones. Pages that follow each other in the buffer, as the blocks of a disk
+    /// do, make one part.
+    fn sifted<'a>(&'a self, buf: &'a PageBuf, is_noise: bool) -> impl Iterator<Item = &'a [u8]> {
+        let places = self.raw.iter().enumerate();
+        let places = places.filter(move |(at, _)| self.head.noise.has(*at) == is_noise);
+        let mut places = places.map(|(_, place)| *place as usize).peekable();
+        let runs = std::iter::from_fn(move || {
+            let start = places.next()?;
+            let mut end = start + PAGE_SIZE;
+            while places.next_if_eq(&end).is_some() {
+                end += PAGE_SIZE;
+            }
+            Some(&buf.bytes()[start..end])
+        });
+        runs.chain(Some(self.changes.as_flattened()).filter(|it| !is_noise && !it.is_empty()))
     }
 }
 

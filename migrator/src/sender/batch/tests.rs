@@ -139,6 +139,34 @@ async fn a_change_that_looks_like_noise_is_sent_although_the_batch_has_given_it_
 }
 
 #[tokio::test]
+async fn a_reused_batch_sends_only_its_own_pages_wherever_they_lie_in_the_buffer() {
+    let (mut ends, mut batch) = (Ends::new(), Batch::default());
+    let pages = Vec::from_iter((0..9).map(page));
+    let feeder = Feeder::new(Arc::default(), None, Arc::default());
+    let piece = feeder.unclaimed(|bytes| {
+        bytes.extend_from_slice(pages.as_flattened());
+        Ok::<_, ()>(Vec::new())
+    });
+    let buf = piece.await.unwrap().buf;
+    let choices: [&[u32]; 4] = [&[0, 1, 2, 3, 4, 7, 8], &[1, 2], &[5, 4, 4], &[6]];
+    for rung in [Rung::Lz4, Rung::Raw, Rung::Zstd1, Rung::Lz4, Rung::Zstd3, Rung::Lz4] {
+        for chosen in choices {
+            batch.clear();
+            for (number, at) in (0..).zip(chosen) {
+                batch.content((0, number), (at * PAGE_SIZE as u32, None), false);
+            }
+            let how = match rung {
+                Rung::Raw => (Packing::Off, None),
+                _ => (Packing::Always(rung), Some(Method::of(rung, &mut ends.packers, 0).await)),
+            };
+            batch.pack(&buf, None, how, false).unwrap();
+            let arrived = ends.unpack(&batch.payload(&buf).concat()).await.unwrap();
+            assert!(arrived == Vec::from_iter(chosen.iter().copied().map(page)), "{rung:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn each_rung_has_its_codec_and_only_low_ones_carry_digests() {
     let mut ends = Ends { is_direct: true, ..Ends::new() };
     let pages = Vec::from_iter((0..MAX_BATCH_PAGES as u32).map(page));
@@ -183,20 +211,22 @@ async fn a_further_stream_is_taken_only_for_an_idle_core() {
     }
     taken.remove(2);
     let method = Method::of(Rung::Zstd9, &mut packers, 0).await;
-    assert_eq!(method.pack([page(1)].iter(), &mut Vec::new()).unwrap(), Codec::Stream(6));
+    let codec = method.pack(std::iter::once(&page(1)[..]), &mut Output::default()).unwrap();
+    assert_eq!(codec, Codec::Stream(6));
 }
 
 #[tokio::test]
 async fn data_that_holds_more_or_less_than_its_head_says_is_refused() {
     for rung in [Rung::Lz4, Rung::Zstd1, Rung::Zstd3] {
         for (held, said) in [(3, 2), (2, 3), (5000, 1)] {
-            let (mut ends, mut data, mut payload) = (Ends::new(), Vec::new(), Vec::new());
+            let (mut ends, mut data, mut payload) = (Ends::new(), Output::default(), Vec::new());
             let method = Method::of(rung, &mut ends.packers, 0).await;
-            let codec = method.pack(std::iter::repeat_n(&[7; PAGE_SIZE], held), &mut data).unwrap();
+            let parts = std::iter::repeat_n(&[7_u8; PAGE_SIZE][..], held);
+            let codec = method.pack(parts, &mut data).unwrap();
             let mut head = BatchHead::default();
             (0..said).for_each(|page| head.raw(0, page));
-            head.encode(9, codec, Digests::None, data.len(), &mut payload);
-            payload.extend_from_slice(&data);
+            head.encode(9, codec, Digests::None, data.bytes().len(), &mut payload);
+            payload.extend_from_slice(data.bytes());
             let error = ends.unpack(&payload).await.map(drop).unwrap_err().to_string();
             assert!(error.starts_with("batch 9 cannot be unpacked"), "{error}");
         }
