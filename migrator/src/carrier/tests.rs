@@ -4,8 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rackferry_dedup_index::{DomainId, Holder, PAGE_SIZE};
+use rackferry_migrator_protocol::frame::{Feature, FromSource};
 use rackferry_migrator_protocol::nbd::{self, Request};
-use rackferry_model::Compress;
+use rackferry_model::{Compress, MoveOptions};
 use tokio::io::{AsyncReadExt, duplex};
 use tokio::time::timeout;
 
@@ -107,4 +108,29 @@ async fn a_short_extent_of_a_file_waits_for_its_holder() {
     let target = rack_that_waits().await;
     let carried = carry_as(Outbound::without_guest, target, Default::default(), &requests);
     assert!(timeout(PENDING_TIMEOUT / 2, carried).await.is_err());
+}
+
+/// The first frame that a target gets of such a connection.
+async fn first_frame(kind: fn(Outbound) -> Outbound) -> FromSource {
+    let (mut near, (mut far, _open)) = connection().await;
+    near.1.version = Some(Feature::Urgency.since());
+    let (options, claimant) = (MoveOptions::default(), Holder { host: 1, session: 3 });
+    let route = Route::new(rack(11), Arc::default(), &options, None, CROSSING, claimant);
+    let outbound = kind(Outbound::start(near, route));
+    let (mut client, mut from_client) = duplex(usize::MAX);
+    client.write_all(HANDSHAKE).await.unwrap();
+    let (course, mut payload) = (StreamProgress::default(), Vec::new());
+    let sending = Box::pin(outbound.run(&mut from_client, &course));
+    let got = tokio::select! {
+        ended = sending => panic!("{ended:?}"),
+        got = far.next(&mut payload) => got.unwrap(),
+    };
+    FromSource::decode(got, &payload).unwrap()
+}
+
+#[tokio::test]
+async fn only_a_connection_that_does_not_yield_is_urgent_before_its_first_byte() {
+    assert_eq!(first_frame(Outbound::without_yielding).await, FromSource::Urgent(true));
+    let usual = first_frame(|outbound| outbound).await;
+    assert!(matches!(usual, FromSource::Stream { .. }), "{usual:?}");
 }
