@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{Compress, Dedup, HostName, LinkLimit, LinkName, VmName, rules::GroupPolicy};
 
-use super::{evacuate::Move, survey::Survey};
+use super::{
+    evacuate::Move,
+    survey::{Leaving, Survey},
+};
 use crate::{
     hosts::rules,
-    placement::{Obstacle, Quota, Rules, SoftGroup, no_target},
+    placement::{Obstacle, Quota, Room, Rules, SoftGroup, no_target},
     records::{MigrationRecord, Unsaved, VmRecord},
     state::State,
 };
@@ -168,18 +171,18 @@ impl Survey {
             }
         }
     }
+}
 
-    /// Forecasts must not promise a saving that a VM's migration to one of the targets would lack.
-    pub(super) fn forgo_savings(&mut self, state: &State) {
-        let open = self.rooms.iter().map(|(_, room)| &room.host);
-        let open: Vec<_> = open.filter(|host| !state.manager.closed.contains(*host)).collect();
-        let mut sources = BTreeMap::new();
-        for one in self.leaving.iter_mut().filter(|it| state.store.is_managed(&it.demand.vm)) {
-            let saves_nothing = || open.iter().any(|it| state.unsaved(&one.source, it).is_some());
-            if *sources.entry(one.source.clone()).or_insert_with(saves_nothing) {
-                let options = &mut one.manner.options;
-                (options.dedup, options.compress) = (Dedup::Off, Compress::Off);
-            }
+/// Forecasts must not promise a saving that a VM's migration to one of the targets would lack.
+pub(super) fn forgo_savings(state: &State, leaving: &mut [Leaving], rooms: &[Room]) {
+    let open = rooms.iter().map(|room| &room.host);
+    let open: Vec<_> = open.filter(|host| !state.manager.closed.contains(*host)).collect();
+    let mut sources = BTreeMap::new();
+    for one in leaving.iter_mut().filter(|it| state.store.is_managed(&it.demand.vm)) {
+        let saves_nothing = || open.iter().any(|it| state.unsaved(&one.source, it).is_some());
+        if *sources.entry(one.source.clone()).or_insert_with(saves_nothing) {
+            let options = &mut one.manner.options;
+            (options.dedup, options.compress) = (Dedup::Off, Compress::Off);
         }
     }
 }

@@ -17,7 +17,7 @@ use super::{
     left_out::{self, Plan, Sorted},
     policy::{self, Manner},
     prepared::{self, PreparedAt},
-    remains, yielding,
+    remains, ruling, yielding,
 };
 use crate::{
     hosts::{capacity, cordoned, places},
@@ -220,37 +220,16 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
     if rooms.is_empty() {
         return Err(cordoned::no_rooms(state, &target_hosts));
     }
-    let rooms: Vec<_> = rooms.into_iter().map(|room| (state.rack_of(&room.host), room)).collect();
-    let from: BTreeSet<&RackName> = racks.iter().collect();
-    let to: BTreeSet<&RackName> = rooms.iter().map(|(rack, _)| rack).collect();
-    let routes = state.topology().map(|known| known.routes(&from, &to)).unwrap_or_default();
-    let own = &request.evacuation_options.link_limits;
-    let lanes = lane_rates(state, own, routes.values().flat_map(Route::keys));
-    let residents = residents(state, &to, |vm| leaving.contains_key(vm));
     let failover = |Leaving { demand, source, .. }: &Leaving| {
         let target = state.store.pair(&demand.vm)?.backup.clone();
         let vm = demand.vm.clone();
         let memory_bytes = demand.memory_bytes;
-        let is_target = rooms.iter().any(|(_, room)| room.host == target);
+        let is_target = rooms.iter().any(|room| room.host == target);
         is_target.then(|| Move { vm, memory_bytes, source: source.clone(), target })
     };
     let failovers = leaving.values().filter_map(failover).collect();
-    let leaving: Vec<_> = leaving.into_values().filter(|one| failover(one).is_none()).collect();
-    let limits = limits_for(state, &leaving);
-    let survey = Survey {
-        leaving,
-        failovers,
-        rooms,
-        residents,
-        left_out,
-        routes,
-        lanes,
-        limits,
-        cores: 0,
-        compressed: BTreeSet::new(),
-        prepared: BTreeMap::new(),
-    };
-    Ok(completed(state, survey, request.evacuation_options.prefer_bytes))
+    let leaving = leaving.into_values().filter(|one| failover(one).is_none()).collect();
+    Ok(assemble(state, Chosen { leaving, failovers, left_out, racks, rooms }, options))
 }
 
 /// Bytes of disks that go along with a VM, as its agent last said.
@@ -282,7 +261,6 @@ fn survey_of<'a>(
     options: AskedOptions,
     own: &EvacuationOptions,
 ) -> Survey {
-    let room = |host| (state.rack_of(&host), Room::new(host, ANY_ROOM));
     let vms = vms.filter_map(|vm| state.store.vm(vm));
     let leaving = vms.map(|vm| Leaving {
         disk_bytes: disk_bytes(state, vm),
@@ -292,50 +270,59 @@ fn survey_of<'a>(
         manner: policy::manner(state, &vm.name, options),
     });
     let leaving: Vec<_> = leaving.collect();
-    let rooms: Vec<_> = hosts.into_iter().map(room).collect();
-    let from = leaving.iter().map(|one| &one.rack).collect();
-    let to = rooms.iter().map(|(rack, _)| rack).collect();
-    let routes = state.topology().map(|known| known.routes(&from, &to)).unwrap_or_default();
-    let lanes = lane_rates(state, &own.link_limits, routes.values().flat_map(Route::keys));
-    let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
+    let racks = leaving.iter().map(|one| one.rack.clone()).collect();
+    let rooms = hosts.into_iter().map(|host| Room::new(host, ANY_ROOM)).collect();
+    let (failovers, left_out) = (Vec::new(), Vec::new());
+    assemble(state, Chosen { leaving, failovers, left_out, racks, rooms }, own)
+}
+
+/// The VMs and the targets of a survey.
+struct Chosen {
+    leaving: Vec<Leaving>,
+    failovers: Vec<Move>,
+    left_out: Vec<StayingVm>,
+    /// The racks that VMs leave.
+    racks: BTreeSet<RackName>,
+    rooms: Vec<Room>,
+}
+
+/// Adds what the state says of those VMs and hosts, and of the links between them.
+fn assemble(state: &State, chosen: Chosen, own: &EvacuationOptions) -> Survey {
+    let Chosen { mut leaving, failovers, left_out, racks, rooms } = chosen;
+    ruling::forgo_savings(state, &mut leaving, &rooms);
+    let rooms: Vec<_> = rooms.into_iter().map(|room| (state.rack_of(&room.host), room)).collect();
+    let from: BTreeSet<&RackName> = racks.iter().collect();
+    let to: BTreeSet<&RackName> = rooms.iter().map(|(rack, _)| rack).collect();
+    let topology = state.topology();
+    let routes = topology.map(|known| known.routes(&from, &to)).unwrap_or_default();
+    let compressed: BTreeSet<_> = routes
+        .iter()
+        .filter(|(_, route)| topology.is_some_and(|known| known.compresses(route)))
+        .map(|(ends, _)| ends.clone())
+        .collect();
+    // Only then is the compression certain whichever targets are chosen.
+    if own.prefer_bytes || (!routes.is_empty() && compressed.len() == routes.len()) {
+        leaving.iter_mut().for_each(|one| one.manner.options.prefer_bytes());
+    }
+    let moving = leaving.iter().map(|one| &one.demand.vm);
+    let moving: HashSet<&VmName> = moving.chain(failovers.iter().map(|it| &it.vm)).collect();
     let residents = residents(state, &to, |vm| moving.contains(vm));
-    let failovers = Vec::new();
-    let left_out = Vec::new();
-    let limits = limits_for(state, &leaving);
-    let survey = Survey {
+    let sources = leaving.iter().map(|one| &one.source);
+    let hosts = sources.chain(rooms.iter().map(|(_, room)| &room.host));
+    let cores = hosts.map(|host| topology?.cpus.get(host).copied()).min().flatten().unwrap_or(0);
+    Survey {
+        lanes: lane_rates(state, &own.link_limits, routes.values().flat_map(Route::keys)),
+        limits: limits_for(state, &leaving),
+        prepared: prepared::prepared_of(state, &leaving),
         leaving,
         failovers,
         rooms,
         residents,
         left_out,
         routes,
-        lanes,
-        limits,
-        cores: 0,
-        compressed: BTreeSet::new(),
-        prepared: BTreeMap::new(),
-    };
-    completed(state, survey, own.prefer_bytes)
-}
-
-/// Adds what is prepared, the cores of hosts, and compression that is certain whichever targets are
-/// chosen.
-fn completed(state: &State, mut survey: Survey, mut always: bool) -> Survey {
-    survey.forgo_savings(state);
-    survey.prepared = prepared::prepared_of(state, &survey.leaving);
-    if let Some(known) = state.store.inventory() {
-        let sources = survey.leaving.iter().map(|one| &one.source);
-        let hosts = sources.chain(survey.rooms.iter().map(|(_, room)| &room.host));
-        survey.cores =
-            hosts.map(|host| known.topology.cpus.get(host).copied()).min().flatten().unwrap_or(0);
-        let compressed = survey.routes.iter().filter(|(_, route)| known.topology.compresses(route));
-        survey.compressed = compressed.map(|(ends, _)| ends.clone()).collect();
-        always |= !survey.routes.is_empty() && survey.compressed.len() == survey.routes.len();
+        cores,
+        compressed,
     }
-    if always {
-        survey.leaving.iter_mut().for_each(|one| one.manner.options.prefer_bytes());
-    }
-    survey
 }
 
 fn limits_for(state: &State, leaving: &[Leaving]) -> Limits {
