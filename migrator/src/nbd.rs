@@ -26,6 +26,8 @@ const EIO: u32 = 5;
 const TEXT_BYTES: usize = 4096;
 /// Reads under way. Their requests fit the socket's buffer.
 const READS: usize = 256;
+/// The most blocks of one read: an object of Ceph, where each request costs much CPU time.
+const READ_BLOCKS: usize = 1024;
 /// QEMU's limit.
 const WRITE_BYTES: u64 = 32 << 20;
 
@@ -232,9 +234,11 @@ impl Client {
 
     /// Reads a block for each number. After an error the client is of no further use.
     pub async fn read(&mut self, numbers: &[u32], blocks: &mut [Page]) -> io::Result<()> {
-        for (numbers, mut rest) in numbers.chunks(READS).zip(blocks.chunks_mut(READS)) {
+        let mut rest = blocks;
+        let runs = runs(numbers);
+        for runs in runs.chunks(READS) {
             let mut buffers = Vec::new();
-            for run in numbers.chunk_by(|one, next| one.checked_add(1) == Some(*next)) {
+            for run in runs {
                 let request = Request {
                     command: READ,
                     cookie: buffers.len() as u64,
@@ -277,9 +281,45 @@ impl Client {
     }
 }
 
+/// The blocks that each request reads.
+fn runs(numbers: &[u32]) -> Vec<&[u32]> {
+    let runs = numbers.chunk_by(|one, next| one.checked_add(1) == Some(*next));
+    runs.flat_map(|run| run.chunks(READ_BLOCKS)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn long_runs_are_read_in_large_requests_that_are_under_way_together() {
+        let (near, mut far) = tokio::io::duplex(1 << 16);
+        let mut client = Client(BufStream::<Box<dyn Duplex>>::new(Box::new(near)));
+        let numbers = Vec::from_iter((0..1030).chain([2000]));
+        let mut blocks = vec![[0; PAGE_SIZE]; numbers.len()];
+        let serve = async {
+            let mut asked = Vec::new();
+            for expected in [(0, 1024), (1024, 6), (2000, 1)] {
+                let mut header = [0; Request::BYTES];
+                far.read_exact(&mut header).await.unwrap();
+                let Some((Header::Request(request), _)) = Header::decode(&header) else {
+                    panic!("no request")
+                };
+                let block = PAGE_SIZE as u64;
+                assert_eq!((request.offset / block, request.length / block), expected);
+                asked.push(request);
+            }
+            for (fill, request) in (1_u8..=3).zip(asked.into_iter().rev()) {
+                far.write_u32(REPLY).await.unwrap();
+                far.write_u32(0).await.unwrap();
+                far.write_u64(request.cookie).await.unwrap();
+                far.write_all(&vec![fill; request.length as usize]).await.unwrap();
+            }
+        };
+        let (read, ()) = tokio::join!(client.read(&numbers, &mut blocks), serve);
+        read.unwrap();
+        assert_eq!([1023, 1024, 1030].map(|at| blocks[at][0]), [3, 2, 1]);
+    }
 
     #[tokio::test]
     async fn a_client_that_writes_ahead_learns_why_it_is_refused() {
