@@ -9,8 +9,9 @@ use rackferry_libvirt::disks::Remote;
 use rackferry_model::storage::NetworkStorage;
 use rackferry_text::unit::show_size;
 use serde::Deserialize;
+use tracing::info;
 
-use super::{Login, Reader, rbd};
+use super::{Login, OpenError, Reader, rbd};
 
 /// A server that does not open an image within this time is not read.
 const OPENED_WITHIN: Duration = Duration::from_secs(10);
@@ -25,8 +26,16 @@ pub struct Layer {
     pub image: Remote,
     /// Tells a snapshot from all others, whatever their names. Only these never change.
     pub snapshot_id: Option<String>,
-    /// The bytes that a clone has written. It has the others from its parent.
-    written: Option<Vec<Range<u64>>>,
+    part: Part,
+}
+
+/// Which bytes of its image a layer has. The ranges are those that a clone has written, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Part {
+    All,
+    Written(Vec<Range<u64>>),
+    /// All but these: the clone shows them in the place of a parent that cannot be opened.
+    Inherited(Vec<Range<u64>>),
 }
 
 /// Where the image lies, if its blocks can be a guest's page cache as they are stored.
@@ -44,7 +53,7 @@ fn is_raw_at_ceph(image: &Remote) -> bool {
 impl Layer {
     /// The layers of an image, a parent first. Cancel safe.
     pub async fn all_of(image: &Remote, login: &Login) -> Result<Vec<Self>> {
-        let whole = Self { image: image.clone(), snapshot_id: None, written: None };
+        let whole = Self { image: image.clone(), snapshot_id: None, part: Part::All };
         if image.protocol != "rbd" {
             return Ok(vec![whole]);
         }
@@ -58,12 +67,23 @@ impl Layer {
         }
         let parent = info.separable_parent(image).filter(|_| is_raw_at_ceph(image));
         let Some((parent, id)) = parent else { return Ok(vec![whole]) };
-        let (parent, objects) = tokio::try_join!(
-            Self::snapshot(parent, &id, login),
+        let (opened, snapshot, objects) = tokio::join!(
+            Box::pin(Reader::open(&parent, login, OPENED_WITHIN)),
+            Self::snapshot(parent.clone(), &id, login),
             rbd::object_map(image, &info.id, login)
-        )?;
-        let written = existing(&objects, info.object_size).context("its object map is unknown")?;
-        Ok(vec![parent, Self { written: Some(written), ..whole }])
+        );
+        let written = existing(&objects?, info.object_size).context("its object map is unknown")?;
+        let base = match opened {
+            Ok(_closes) => snapshot?,
+            // QEMU opens every image for writing, and Nova's user may only read Glance's pool.
+            // Nor can it open a snapshot that was deleted while it had clones.
+            Err(OpenError::Refused(why)) => {
+                info!(%image, %why, "its parent is read through this clone");
+                Self { part: Part::Inherited(written.clone()), ..whole.clone() }
+            }
+            Err(error) => return Err(error.into()),
+        };
+        Ok(vec![base, Self { part: Part::Written(written), ..whole }])
     }
 
     /// A snapshot may be deleted and made again under its name, but then gets another number.
@@ -77,12 +97,17 @@ impl Layer {
         let all: Vec<Snapshot> = rbd::ask(&head, login, &["snap", "ls"]).await?;
         let own = all.iter().find(|it| it.name == image.snapshot);
         let number = own.with_context(|| format!("{} has lost its snapshot", image.name))?.id;
-        Ok(Self { image, snapshot_id: Some(format!("{image_id}@{number}")), written: None })
+        Ok(Self { image, snapshot_id: Some(format!("{image_id}@{number}")), part: Part::All })
     }
 
     /// Whether it is a clone that has written nothing.
     pub fn is_empty(&self) -> bool {
-        self.written.as_ref().is_some_and(Vec::is_empty)
+        matches!(&self.part, Part::Written(written) if written.is_empty())
+    }
+
+    /// Whether other VMs are likely to have its blocks too.
+    pub fn is_common(&self) -> bool {
+        self.snapshot_id.is_some() || matches!(self.part, Part::Inherited(_))
     }
 
     pub async fn open(&self, login: &Login) -> Result<Reader> {
@@ -92,19 +117,14 @@ impl Layer {
     /// The blocks to read, a few MiB at a time, if the image has this size. Fails if they are too
     /// many for what a guest with this memory can have cached.
     pub async fn pieces(&self, login: &Login, bytes: u64, memory: u64) -> Result<Vec<Range<u32>>> {
-        #[derive(Deserialize)]
-        struct Extent {
-            offset: u64,
-            length: u64,
-        }
-        let data = match &self.written {
-            Some(written) => written.clone(),
-            None if is_raw_at_ceph(&self.image) => {
+        let data = match &self.part {
+            Part::Written(written) => written.clone(),
+            _ if is_raw_at_ceph(&self.image) => {
                 let all: Vec<Extent> =
                     rbd::ask(&self.image, login, &["diff", "--whole-object"]).await?;
-                all.iter().map(|it| it.offset..it.offset.saturating_add(it.length)).collect()
+                with_data(&all)
             }
-            None => Vec::from_iter(Some(0..bytes)),
+            _ => Vec::from_iter(Some(0..bytes)),
         };
         let times =
             if self.snapshot_id.is_some() { SNAPSHOT_DATA_PER_MEMORY } else { DATA_PER_MEMORY };
@@ -114,7 +134,11 @@ impl Layer {
             "reading its {} would not pay: that is over {times} times the guest's memory",
             show_size(sum)
         );
-        Ok(in_pieces(&data, bytes))
+        let mut pieces = in_pieces(&data, bytes);
+        if let Part::Inherited(written) = &self.part {
+            pieces.retain(|piece| !begins_in(piece, written));
+        }
+        Ok(pieces)
     }
 }
 
@@ -131,6 +155,27 @@ fn in_pieces(data: &[Range<u64>], bytes: u64) -> Vec<Range<u32>> {
         }
     }
     pieces
+}
+
+/// The ranges ascend.
+fn begins_in(piece: &Range<u32>, ranges: &[Range<u64>]) -> bool {
+    let start = u64::from(piece.start) * PAGE_SIZE as u64;
+    ranges.get(ranges.partition_point(|it| it.end <= start)).is_some_and(|it| it.start <= start)
+}
+
+/// What `rbd diff` says of a range.
+#[derive(Deserialize)]
+struct Extent {
+    offset: u64,
+    length: u64,
+    /// The text `false` if the range was discarded.
+    #[serde(default)]
+    exists: serde_json::Value,
+}
+
+fn with_data(all: &[Extent]) -> Vec<Range<u64>> {
+    let kept = all.iter().filter(|it| it.exists != "false");
+    kept.map(|it| it.offset..it.offset.saturating_add(it.length)).collect()
 }
 
 /// What `rbd info` says.
@@ -216,6 +261,22 @@ mod tests {
         assert_eq!(existing(map, 4 * MIB).unwrap(), [4 * MIB..8 * MIB, 36 * MIB..40 * MIB]);
         assert_eq!(existing(&map[..21], 4 * MIB), None);
         assert_eq!(existing(&map[1..], 4 * MIB), None);
+    }
+
+    #[test]
+    fn discarded_objects_are_not_read() {
+        let said = r#"[{"offset":0,"length":4,"exists":"true"},
+            {"offset":4,"length":4,"exists":"false"},{"offset":8,"length":4,"exists":"true"}]"#;
+        assert_eq!(with_data(&serde_json::from_str::<Vec<Extent>>(said).unwrap()), [0..4, 8..12]);
+    }
+
+    #[tokio::test]
+    async fn what_a_clone_has_written_is_not_read_again_as_its_parents() {
+        let login = Login { user: User { uid: 0, gid: 0 }, key: None };
+        let part = Part::Inherited(vec![0..4 * MIB, 8 * MIB..12 * MIB]);
+        let layer = Layer { image: Remote::default(), snapshot_id: None, part };
+        let pieces = layer.pieces(&login, 16 * MIB, 16 * MIB).await.unwrap();
+        assert_eq!(pieces, [1024..2048, 3072..4096]);
     }
 
     #[test]
