@@ -75,6 +75,14 @@ fn write(host: &Libvirt<'_>, name: &str, order: &str) {
     assert_eq!(host.virsh(&["qemu-monitor-command", name, "--hmp", &command]).unwrap(), "");
 }
 
+/// The MiB that the target has read of each layer that it has indexed, in that order.
+fn indexed(lab: &Lab) -> Vec<usize> {
+    let read = |line: &str| line.split_once("read_bytes=")?.1.split(' ').next()?.parse().ok();
+    let log = lab.printed("agent-b-1");
+    let lines = log.lines().filter(|it| it.contains(" indexed "));
+    lines.filter_map(read).map(|bytes: usize| bytes / MIB).collect()
+}
+
 fn readers(lab: &Lab) -> usize {
     procs::marked(lab.prefix()).unwrap().iter().filter(|(_, name)| name == "qemu-nbd").count()
 }
@@ -89,12 +97,16 @@ fn clones_at_ceph_leave_their_page_cache_behind_and_their_parent_is_read_once() 
     let [here, there] = libvirts.all() else { panic!("two hosts") };
     [here, there].into_iter().for_each(|host| ceph.give_secret(host).unwrap());
     let (parent, own) = (noise(1, BYTES), noise(2, BYTES / 2));
-    ceph.import(&file(&lab, "parent", &parent), "parent").unwrap();
+    let with_hole = file(&lab, "parent", &[parent.clone(), vec![0; BYTES]].concat());
+    ceph.import(&with_hole, "parent").unwrap();
     ceph.make_parent("parent").unwrap();
     let site = up(&lab);
     let written = format!("-s {} 0 {}", file(&lab, "own", &own).display(), own.len());
     let begin = |name: &str| {
-        ceph.clone_image("parent", name).unwrap();
+        match name {
+            "nova" => ceph.clone_as_nova(&with_hole, name).unwrap(),
+            _ => ceph.clone_image("parent", name).unwrap(),
+        }
         let disk = san::disk("vda", "writeback", &ceph.source(name));
         start(&site, here, name, &disk, &[&own[..], &parent[own.len()..]].concat());
         write(here, name, &written);
@@ -103,10 +115,6 @@ fn clones_at_ceph_leave_their_page_cache_behind_and_their_parent_is_read_once() 
         ["destroy", "undefine"].into_iter().for_each(|it| drop(there.virsh(&[it, name]).unwrap()));
         wait_for(|| readers(&lab) == 0);
         ceph.run(&format!("rbd rm --no-progress vms/{name}")).unwrap();
-    };
-    let parent_reads = || {
-        let log = lab.printed("agent-b-1");
-        log.lines().filter(|it| it.contains(" indexed ") && it.contains("vms/parent")).count()
     };
 
     import(&site, "", "");
@@ -122,13 +130,18 @@ fn clones_at_ceph_leave_their_page_cache_behind_and_their_parent_is_read_once() 
         assert!(!said(&site, &["doctor"]).contains("rbd:vms"));
         assert!(migrate(&site, name, there) < 0.2, "{name}");
         end(name);
-        assert_eq!(parent_reads(), 1);
     }
+    assert_eq!(indexed(&lab), [8, 16, 8], "own objects come first, and no hole is read");
+
+    begin("nova");
+    assert!(migrate(&site, "nova", there) < 0.2);
+    end("nova");
+    assert_eq!(indexed(&lab)[3..], [8, 8], "the clone shows the rest of its parent");
 
     import(&site, Ceph::STORAGE, "{name: tenant, labels: {dedup_domain: other}}");
     begin("tenant");
     assert!(migrate(&site, "tenant", there) < 0.2);
-    assert_eq!(parent_reads(), 2, "each dedup domain has its own digests");
+    assert_eq!(indexed(&lab)[5..], [8, 16], "each dedup domain has its own digests");
     assert_eq!(lab.fallbacks(), [""; 0]);
 }
 

@@ -22,7 +22,7 @@ use tempfile::TempPath;
 use tokio::sync::OnceCell;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
@@ -99,7 +99,8 @@ impl Images {
         let entries = self.network.entries.lock().clone();
         let domain = self.tenancy.of(&guest).filter(|_| !entries.is_empty())?;
         let begin = || {
-            let arrival = Arrival { images: self.clone(), rack: rack.clone(), guest, domain };
+            let (images, own_read) = (self.clone(), CancellationToken::new());
+            let arrival = Arrival { images, rack: rack.clone(), guest, domain, own_read };
             let indexed = CancellationToken::new();
             let task = tokio::spawn(arrival.serve(uuid.to_owned(), entries, indexed.clone()));
             OfferedDisks { began: Instant::now(), indexed, _task: AbortOnDropHandle::new(task) }
@@ -130,6 +131,8 @@ struct Arrival {
     rack: Arc<Rack>,
     guest: Guest,
     domain: DomainId,
+    /// The layers that only this VM has are read no longer.
+    own_read: CancellationToken,
 }
 
 impl Arrival {
@@ -156,19 +159,35 @@ impl Arrival {
         else {
             return Vec::new();
         };
+        let reading = Arc::new(self.own_read.clone().drop_guard());
         let mut entering = Vec::new();
         for (image, login) in &images {
-            entering.push(self.enter_layers(image, login, memory_bytes));
+            entering.push(self.enter_layers(image, login, memory_bytes, reading.clone()));
         }
+        drop(reading);
         join_all(entering).await.concat()
     }
 
-    async fn enter_layers(&self, image: &Remote, login: &Login, memory: u64) -> Vec<Arc<Entry>> {
-        let layers = self.checked(image, Layer::all_of(image, login).await).unwrap_or_default();
+    /// Keeps `reading` until the image's own blocks are indexed.
+    async fn enter_layers(
+        &self,
+        image: &Remote,
+        login: &Login,
+        memory: u64,
+        reading: Arc<DropGuard>,
+    ) -> Vec<Arc<Entry>> {
+        let layers =
+            self.checked(image, Box::pin(Layer::all_of(image, login)).await).unwrap_or_default();
         let mut entering = Vec::new();
         for layer in layers.into_iter().filter(|layer| !layer.is_empty()) {
-            entering.push(self.enter(layer, login.clone(), memory));
+            let reading = (!layer.is_common()).then(|| reading.clone());
+            entering.push(async move {
+                let entry = self.enter(layer, login.clone(), memory).await;
+                drop(reading);
+                entry
+            });
         }
+        drop(reading);
         join_all(entering).await
     }
 
@@ -236,6 +255,10 @@ impl Arrival {
         };
         // A disk's own digests need no name, and a killed agent leaves none behind.
         let kept = kept.zip(Some(unfinished));
+        // A VM's own blocks save more: those of a parent cross only once for all of its clones.
+        if layer.is_common() {
+            self.own_read.cancelled().await;
+        }
         let mut buffer = Vec::new();
         let mut read_bytes = 0;
         for piece in layer.pieces(login, bytes, memory).await? {

@@ -19,7 +19,7 @@ const USERS: [(&str, &str, &str); 4] = [
     ("mon.", "allow *", "allow *"),
     ("osd.0", "allow profile osd", "allow *"),
     ("client.admin", "allow *", "allow *"),
-    ("client.libvirt", "profile rbd", "profile rbd pool=vms"),
+    ("client.libvirt", "profile rbd", "profile rbd pool=vms, profile rbd-read-only pool=images"),
 ];
 
 /// It has the pool `vms`, and ends when this is dropped.
@@ -116,6 +116,20 @@ impl Ceph {
 
     pub fn clone_image(&self, parent: &str, image: &str) -> Result<()> {
         self.run(&format!("rbd clone vms/{parent}@base vms/{image}")).map(drop)
+    }
+
+    /// Makes a clone as Nova does: of an image of Glance, in a pool that libvirt's user may only read.
+    pub fn clone_as_nova(&self, file: &Path, image: &str) -> Result<()> {
+        let within = format!("timeout {}", STARTED_WITHIN.as_secs());
+        let lines = [
+            format!("{within} ceph osd pool create images 1"),
+            format!("{within} rbd pool init images"),
+            format!("rbd import --no-progress --object-size 8M {} images/a", file.display()),
+            "rbd snap create --no-progress images/a@snap".to_owned(),
+            "rbd snap protect images/a@snap".to_owned(),
+            format!("rbd clone --object-size 4M images/a@snap vms/{image}"),
+        ];
+        lines.iter().try_for_each(|line| self.run(line).map(drop))
     }
 
     /// How many clients have an image open, as far as Ceph knows.
