@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use rackferry_libvirt::disks::{Source, drives, remotes};
@@ -24,7 +24,7 @@ use crate::host::files::names_in;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder::{self, Suffix};
 use crate::host::storage::users::{is_denied, permitted};
-use crate::host::storage::{Storage, disk_identity};
+use crate::host::storage::{Storage, disk_identity, image, lock};
 use crate::metrics::Fallback;
 use crate::migration::inputs::Input;
 use crate::vm::{Role, Vm, VmManager};
@@ -35,6 +35,9 @@ const TRIED_AGAIN: Duration = Duration::from_secs(2);
 const MARKED_WITHIN: Duration = Duration::from_secs(5);
 /// This is no list of disks, so it stops every restart until the next agent has replaced it.
 const UNWATCHED: &str = "unknown: its agent was stopped while it reached no coordinator\n";
+/// Nor is this a list of disks.
+const HELD_AS_BASE: &str =
+    "unknown: a restart has found this image locked as the base of a snapshot\n";
 /// Whoever can write to the storage can make a mark of any size.
 const MARK_BYTES: u64 = 1 << 20;
 
@@ -304,6 +307,39 @@ fn read(mark: &Path) -> io::Result<Option<String>> {
     })
 }
 
+/// Refuses a boot by the definition `xml` if its dead host has one of these shared `images` locked as
+/// the base of a snapshot (decision 189). That lock ends with the host's lease, so a mark takes its place.
+///
+/// # Errors
+/// [`Outdated`], or storage that fails.
+pub async fn refuse_bases(
+    storage: &Storage,
+    vm: &str,
+    xml: &str,
+    images: &[PathBuf],
+) -> Result<()> {
+    // A transient disk is always the base of an overlay, which ends with its domain.
+    if xml.is_empty() || xml.contains("<transient") {
+        return Ok(());
+    }
+    // The comparison of disks reports an image that does not open.
+    let is_base =
+        |path: &Path| image::open(path).map_or(Ok(false), |it| lock::is_held_as_base(&it));
+    for path in images {
+        let shown = path.display().to_string();
+        if storage.ask(path, is_base).await.with_context(|| shown.clone())? {
+            set(storage, vm, path, Some(HELD_AS_BASE.to_owned())).await?;
+            let mark = mark_of(storage, vm, path).await?.display().to_string();
+            bail!(Outdated(format!(
+                "{shown} is locked as the base of a snapshot is; if the VM has got one, start it on \
+                 that by hand, else end the program that reads the image, delete {mark}, and recover \
+                 again"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Precedes a boot by the definition `xml`, which writes to these shared `images`.
 ///
 /// # Errors
@@ -327,6 +363,8 @@ pub async fn refuse(storage: &Storage, vm: &str, xml: &str, images: &[PathBuf]) 
 
 #[cfg(test)]
 mod tests {
+    use std::process::{Child, Command, Stdio};
+
     use super::*;
     use crate::vm::manager::tests::open_in;
 
@@ -359,6 +397,36 @@ mod tests {
                 "{case}"
             );
             refuse(vms.storage(), "web", &saved, &images).await.unwrap();
+        }
+    }
+
+    /// Has a tool of QEMU hold the locks of an image, and of its bases, until it is waited for.
+    fn hold(image: &Path) -> Child {
+        let mut tool = Command::new("qemu-io");
+        let mut tool =
+            tool.arg(image).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        // Its prompt shows that it has opened them.
+        tool.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        tool
+    }
+
+    #[tokio::test]
+    async fn the_lock_of_a_base_stops_a_restart_also_after_it_has_ended() {
+        let temp = tempfile::tempdir().unwrap();
+        let vms = open_in(temp.path()).await;
+        let [disk, far] = ["disk", "far"].map(|it| temp.path().join(it));
+        let script = "qemu-img create -q -f qcow2 disk 1M
+                      qemu-img create -q -f qcow2 -F qcow2 -b disk far";
+        let made = Command::new("sh").args(["-ec", script]).current_dir(temp.path()).status();
+        assert!(made.unwrap().success());
+        let (saved, images) = (xml(&["/a"]), [disk.clone()]);
+        for (top, is_refused) in [(disk, None), (far, Some(true))] {
+            let mut qemu = hold(&top);
+            let locked = refuse_bases(vms.storage(), "db", &saved, &images).await;
+            qemu.wait().unwrap();
+            let later = refuse(vms.storage(), "db", &saved, &images).await;
+            let found = [locked, later].map(|it| it.err().map(|it| it.is::<Outdated>()));
+            assert_eq!(found, [is_refused; 2], "{}", top.display());
         }
     }
 

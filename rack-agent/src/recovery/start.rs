@@ -66,6 +66,8 @@ pub async fn claim_disks(
         }
     }
     let images = Vec::from_iter(shared.iter().map(|(path, _)| path.clone()));
+    // The claim waits until the dead host's locks have ended, and only these show a distant snapshot.
+    marks::refuse_bases(recovery.vms.storage(), name, &definition.xml, &images).await?;
     recovery.vms.claim_saved_disks(name, shared).await?;
     // The most exact verdict comes first: a mark lists the disks, and the images name a likely one.
     marks::refuse(recovery.vms.storage(), name, &definition.xml, &images).await?;

@@ -19,6 +19,8 @@ pub use rackferry_agent_core::disks::Against;
 use super::open_files::FileKey;
 use crate::host::process::{Process, own_path};
 
+/// The byte of a program that reads.
+const READS: Range<i64> = 100..101;
 /// The byte of a program that writes.
 const WRITES: Range<i64> = 101..102;
 /// The byte of a program that lets nobody else write.
@@ -94,6 +96,11 @@ pub fn ensure_no_qemu_writes(image: &File) -> io::Result<()> {
 /// Whether a QEMU has the image, on this host or on another that shares its locks.
 pub fn is_in_use(image: &File) -> io::Result<bool> {
     is_locked(image, WHOLE_FILE)
+}
+
+/// Whether the image is locked as a QEMU locks the base of its disk: it is read, and nobody may write it.
+pub fn is_held_as_base(image: &File) -> io::Result<bool> {
+    Ok(is_locked(image, READS)? && is_locked(image, DENIES_WRITING)? && !is_locked(image, WRITES)?)
 }
 
 /// Whether the error says that others use an image.
