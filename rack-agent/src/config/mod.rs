@@ -357,6 +357,9 @@ pub struct LibvirtSettings {
     /// Folders whose block devices are this host's own, such as `/dev/vg0`: they are copied, too.
     #[serde(default, deserialize_with = "folders")]
     pub local_volumes: Vec<PathBuf>,
+    /// The operator's word that this host reaches the same Ceph as all others, where nothing proves it.
+    #[serde(default)]
+    pub same_ceph: bool,
     /// Space for the images that domains leave there, MiB; 0: the agent does not touch them.
     #[serde(default, alias = "left_mib", deserialize_with = "setting::mib")]
     pub left_images_mib: u64,

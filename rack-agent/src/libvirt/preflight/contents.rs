@@ -49,7 +49,9 @@ impl Contents {
 
     /// How they show that this is not the disk of which its source has told.
     pub fn difference(&self, told: &NetworkDisk) -> Option<String> {
-        if self.bytes != told.bytes {
+        // Away from Ceph, only a size that was saved for a restart comes without a sample.
+        let may_have_grown = told.sample.is_empty() && told.ceph.is_none();
+        if self.bytes < told.bytes || self.bytes > told.bytes && !may_have_grown {
             return Some(format!("it has {} bytes, not {}", self.bytes, told.bytes));
         }
         (told.still && self.sample != told.sample).then(|| "its contents differ".to_owned())
@@ -70,6 +72,13 @@ mod tests {
         assert_eq!(offsets(0), [0_u64; 0]);
         assert_eq!(offsets(512), [0_u64; 16]);
         assert_eq!(offsets(16 << 30)[14..], [14 << 30, 15 << 30, FIRST_PARTITION]);
+    }
+
+    #[test]
+    fn a_disk_may_have_grown_since_its_size_was_saved() {
+        let saved = NetworkDisk { bytes: 8, ..Default::default() };
+        let differs = |bytes| Contents { bytes, sample: vec![2] }.difference(&saved).is_some();
+        assert_eq!([7, 8, 9].map(differs), [true, false, false]);
     }
 
     #[test]

@@ -34,6 +34,7 @@ const FORGOTTEN: Duration = Duration::from_secs(3600);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 
 static SERIALS: Answers<Result<String, String>> = Answers(Mutex::new(BTreeMap::new()));
+static CONTENTS: Answers<Result<Contents, String>> = Answers(Mutex::new(BTreeMap::new()));
 static IMAGES: Answers<Found> = Answers(Mutex::new(BTreeMap::new()));
 static ADDRESSES: Answers<Result<Vec<String>, String>> = Answers(Mutex::new(BTreeMap::new()));
 
@@ -107,6 +108,39 @@ async fn add_contents(
     Ok(())
 }
 
+/// Adds what a restart can still compare of those that are not at Ceph: the size of each disk and
+/// base, and the sample of a base. `disks` is what [`list`] has made of `xml`.
+async fn add_lasting(
+    libvirt: &Libvirt,
+    xml: &str,
+    disks: &mut [NetworkDisk],
+    run: &Domain,
+) -> Result<()> {
+    let images = opening::images(xml)?;
+    let all = images.iter().zip(disks).map(|(image, disk)| async move {
+        if disk.ceph.is_some() || disk.host_relative || !matters(image) {
+            return;
+        }
+        let read =
+            async { Contents::read(libvirt, xml, image).await.map_err(|why| format!("{why:#}")) };
+        let outlasts = |old: &Result<_, _>, new: &Result<_, _>| old.is_ok() && new.is_err();
+        match CONTENTS.get(Some(run), format!("{image:?}"), Box::pin(read), outlasts).await {
+            Ok(Contents { bytes, sample }) if image.is_base => {
+                (disk.bytes, disk.sample, disk.still) = (bytes, sample, true);
+            }
+            Ok(Contents { bytes, .. }) => disk.bytes = bytes,
+            Err(why) => disk.why_no_id += &format!("; its contents were not read: {why}"),
+        }
+    });
+    join_all(all).await;
+    Ok(())
+}
+
+/// A guest loses no writes on another CD-ROM.
+fn matters(image: &Remote) -> bool {
+    image.is_written || image.is_base
+}
+
 async fn serial(libvirt: &Libvirt, unit: &Remote) -> Result<String, String> {
     let asked = async { iscsi::serial(unit, &libvirt.login(unit).await?.0).await };
     let answer = timeout(ANSWERED_WITHIN, asked).await.map_err(anyhow::Error::from).flatten();
@@ -116,11 +150,14 @@ async fn serial(libvirt: &Libvirt, unit: &Remote) -> Result<String, String> {
 async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Result<NetworkDisk> {
     let mut disk = NetworkDisk { label: remote.to_string(), ..Default::default() };
     if remote.protocol == "rbd" {
-        let image = at_ceph(remote);
+        let image = at_ceph(remote.clone());
         let find = ceph::find(libvirt, &image);
         let outlasts =
             |old: &Found, new: &Found| matches!((old, new), (Found::Image(_), Found::Unknown(_)));
-        match IMAGES.get(run, format!("{image:?}"), find, outlasts).await {
+        let found = IMAGES.get(run, format!("{image:?}"), find, outlasts);
+        let (found, monitors) = tokio::join!(found, locate_all(&remote, run));
+        disk.servers = monitors?;
+        match found {
             Found::Image(id) => disk.image_id = id,
             Found::Nothing(why) | Found::Unknown(why) => disk.why_no_id = why,
         }
@@ -128,13 +165,10 @@ async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Re
         return Ok(disk);
     }
     disk.why_no_id = "its storage has no ID that tells it from a copy".to_owned();
-    // A guest loses no writes on another CD-ROM.
-    let matters = remote.is_written || remote.is_base;
-    if matters && remote.is_host_relative() {
+    if matters(&remote) && remote.is_host_relative() {
         disk.host_relative = true;
-    } else if matters {
-        let all = remote.servers.iter().map(|it| locate(servers::without_port(it), run));
-        disk.servers = join_all(all).await.into_iter().collect::<Result<_>>()?;
+    } else if matters(&remote) {
+        disk.servers = locate_all(&remote, run).await?;
         disk.host_relative = disk.servers.iter().any(servers::is_host_relative);
     }
     if remote.protocol == "iscsi" && !disk.host_relative && !remote.servers.is_empty() {
@@ -145,6 +179,11 @@ async fn describe(libvirt: &Libvirt, remote: Remote, run: Option<&Domain>) -> Re
         }
     }
     Ok(disk)
+}
+
+async fn locate_all(remote: &Remote, run: Option<&Domain>) -> Result<Vec<DiskServer>> {
+    let all = remote.servers.iter().map(|it| locate(servers::without_port(it), run));
+    join_all(all).await.into_iter().collect()
 }
 
 async fn locate(name: &str, run: Option<&Domain>) -> Result<DiskServer> {
@@ -167,9 +206,9 @@ pub async fn of_definition(
     run: Option<&Domain>,
 ) -> Result<Vec<NetworkDisk>> {
     let mut all = list(libvirt, xml, run).await?;
-    // What is saved for a restart would be outdated by then.
-    if run.is_none() {
-        add_contents(libvirt, xml, &mut all, false).await?;
+    match run {
+        Some(run) => add_lasting(libvirt, xml, &mut all, run).await?,
+        None => add_contents(libvirt, xml, &mut all, false).await?,
     }
     let named = Description { name: "any".to_owned(), ..Description::read(xml)? };
     all.extend(in_arguments(&spec(&named, |_| false)?));
@@ -218,14 +257,32 @@ pub async fn compare(libvirt: &Libvirt, xml: &str, disks: &mut [NetworkDisk]) ->
     // Other checks report an XML that is not understood.
     let images = &opening::images(xml).unwrap_or_default();
     let all = disks.iter_mut().map(|disk| async move {
-        if let Some(image) = disk.ceph.as_ref().filter(|_| !disk.image_id.is_empty()) {
-            return verdict(disk, ceph::find(libvirt, image).await);
-        }
-        if let Some(refusal) = other_server(disk).await {
-            return Some(refusal);
-        }
         // Two bases may have one label, on two servers.
         let named = Vec::from_iter(images.iter().filter(|it| it.to_string() == disk.label));
+        let needs_proof = named.iter().any(|it| matters(it)) && !libvirt.settings.same_ceph;
+        match &disk.ceph {
+            Some(image) if !disk.image_id.is_empty() => {
+                let here = ceph::find(libvirt, image).await;
+                if let Found::Unknown(why) = &here
+                    && needs_proof
+                    && let Some(refusal) = other_ceph(disk, why).await
+                {
+                    return Some(refusal);
+                }
+                return verdict(disk, here);
+            }
+            Some(_) if !needs_proof => {}
+            Some(_) => {
+                if let Some(refusal) = other_ceph(disk, &disk.why_no_id).await {
+                    return Some(refusal);
+                }
+            }
+            None => {
+                if let Some(refusal) = other_server(disk).await {
+                    return Some(refusal);
+                }
+            }
+        }
         let [image] = named[..] else { return None };
         match difference(libvirt, xml, image, disk).await {
             Ok(None) => None,
@@ -270,12 +327,30 @@ async fn other_server(disk: &NetworkDisk) -> Option<v1::Finding> {
     if let Some(refusal) = host_relative(disk) {
         return Some(refusal);
     }
-    let doubts = join_all(disk.servers.iter().map(servers::doubt)).await;
-    let why = doubts.into_iter().flatten().next()?;
+    let why = doubt(&disk.servers).await?;
     let cause = format!("its network disk {} may be on another server here: {why}", disk.label);
     let fix =
         "let the server's name lead to the same machine on all hosts, or choose another target";
     Some(blocks(FindingCode::File, cause, fix))
+}
+
+/// Refuses an image whose IDs cannot be compared, unless both hosts find the same monitors.
+async fn other_ceph(disk: &NetworkDisk, why_no_id: &str) -> Option<v1::Finding> {
+    let why = match disk.servers.is_empty() {
+        true => "each host takes the monitors from its own ceph.conf".to_owned(),
+        false => doubt(&disk.servers).await?,
+    };
+    let cause = format!(
+        "its network disk {} may be at another Ceph here: {why}, and its ID is unknown: {why_no_id}",
+        disk.label
+    );
+    let fix = "give both hosts the program rbd and a secret that is not private; or, if all hosts \
+               reach the same Ceph, set libvirt.same_ceph = true in this host's agent.toml";
+    Some(blocks(FindingCode::File, cause, fix))
+}
+
+async fn doubt(all: &[DiskServer]) -> Option<String> {
+    join_all(all.iter().map(servers::doubt)).await.into_iter().flatten().next()
 }
 
 fn verdict(disk: &NetworkDisk, here: Found) -> Option<v1::Finding> {
@@ -298,6 +373,7 @@ mod tests {
     use rackferry_proto::v1::Severity::{Blocks, Warns};
 
     use super::*;
+    use crate::config::LibvirtSettings;
     use crate::migration::preflight::network_disks::warnings;
 
     #[test]
@@ -334,6 +410,49 @@ mod tests {
         disks[0].servers[0].addresses = vec!["203.0.113.8".into()];
         let found = compare(&Libvirt::default(), xml, &mut disks).await;
         assert_eq!(Vec::from_iter(found.iter().map(v1::Finding::severity)), [Blocks]);
+    }
+
+    #[tokio::test]
+    async fn an_image_without_an_id_needs_the_same_monitors_or_the_operators_word() {
+        let monitor = |found: &str| DiskServer {
+            name: "203.0.113.7".into(),
+            addresses: vec![found.into()],
+            own_addresses: Vec::new(),
+        };
+        for (case, more, servers, same_ceph, is_refused) in [
+            ("the same monitor", "", vec![monitor("203.0.113.7")], false, false),
+            ("another monitor", "", vec![monitor("203.0.113.8")], false, true),
+            ("only ceph.conf names it", "", Vec::new(), false, true),
+            ("the operator's word", "", Vec::new(), true, false),
+            ("a CD-ROM", "<readonly/>", Vec::new(), false, false),
+        ] {
+            let xml = format!(
+                "<domain><devices><disk><source protocol='rbd' name='vms/db'/>{more}
+                <target dev='vda'/></disk></devices></domain>"
+            );
+            let (label, ceph) = ("vda (rbd vms/db)".to_owned(), Some(CephImage::default()));
+            let mut disks = [NetworkDisk { label, ceph, servers, ..Default::default() }];
+            let libvirt = Libvirt::new(LibvirtSettings { same_ceph, ..Default::default() });
+            let found = compare(&libvirt, &xml, &mut disks).await;
+            assert_eq!(found.iter().any(|it| it.severity() == Blocks), is_refused, "{case}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restart_is_told_the_size_of_a_disk_and_the_sample_of_its_base() {
+        let xml = "<domain><devices><disk><source protocol='nbd' name='top'/><backingStore>
+            <source protocol='nbd' name='base'/></backingStore><target dev='vda'/></disk>
+            </devices></domain>";
+        let run = Domain { name: "saved".into(), uuid: [7; 16], id: 1 };
+        // These earlier answers stand in for a server.
+        for image in opening::images(xml).unwrap() {
+            let read = async { Ok(Contents { bytes: 8, sample: vec![1] }) };
+            CONTENTS.get(Some(&run), format!("{image:?}"), read, |_, _| false).await.unwrap();
+        }
+        let mut disks = [NetworkDisk::default(), NetworkDisk::default()];
+        add_lasting(&Libvirt::default(), xml, &mut disks, &run).await.unwrap();
+        let told = disks.map(|it| (it.bytes, it.sample.len(), it.still));
+        assert_eq!(told, [(8, 0, false), (8, 1, true)]);
     }
 
     #[tokio::test]

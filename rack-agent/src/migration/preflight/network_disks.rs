@@ -96,7 +96,8 @@ fn served_by_source(disk: &NetworkDisk) -> Option<v1::Finding> {
     let cause = format!("its network disk {} is served by its own host, at {address}", disk.label);
     let fix =
         "keep that host running after the VM has left it, or move the disk to another server first";
-    (!disk.host_relative).then(|| warns(FindingCode::File, cause, fix))
+    // A Ceph goes on without one of its monitors.
+    (!disk.host_relative && disk.ceph.is_none()).then(|| warns(FindingCode::File, cause, fix))
 }
 
 fn replaced(disk: &NetworkDisk) -> v1::Finding {

@@ -65,7 +65,7 @@ pub async fn compare_disks(
 }
 
 fn is_comparable(disk: &v1::NetworkDisk) -> bool {
-    !disk.image_id.is_empty() || !disk.servers.is_empty() || disk.bytes != 0
+    disk.ceph.is_some() || !disk.servers.is_empty() || disk.bytes != 0
 }
 
 /// The target's QEMU opens a disk again by its path when it begins to write, and a domain's QEMU
