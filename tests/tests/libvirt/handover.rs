@@ -243,6 +243,25 @@ fn a_guarded_source_goes_on_if_its_target_never_ran() {
 
 #[test]
 #[ignore = "restarts an agent and libvirt"]
+fn a_source_goes_on_if_its_target_boots_after_the_death_of_its_agent() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (mut site, mut hosts, defined) = start(&lab);
+    let qemu = hosts[0].pid_of(NAME).unwrap();
+    let hold = lab.arm("b-1", Point::ResumeDue).unwrap();
+    migrate(&site);
+    hold.wait(CHECK).unwrap();
+    site.kill_agent("b-1").unwrap();
+    drop(hold);
+    wait_for(|| lab.folder().join("b-1/state/vms").join(NAME).join("ended-unrun.json").exists());
+    hosts[1].cut_power().unwrap();
+    hosts[1].boot_again().unwrap();
+    site.start_agent("b-1").unwrap();
+    ends_on(&site, &hosts, 0, &defined);
+    assert_eq!(hosts[0].pid_of(NAME).unwrap(), qemu);
+}
+
+#[test]
+#[ignore = "restarts an agent and libvirt"]
 fn a_suspended_domain_can_be_resumed_after_a_rollback_that_was_cut_short() {
     let Some(lab) = libvirt_lab(1) else { return };
     let (mut site, mut hosts, defined) = start(&lab);

@@ -6,6 +6,7 @@
 
 pub mod arriving;
 pub mod leaving;
+pub mod unrun;
 
 /// What libvirt shows of a domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

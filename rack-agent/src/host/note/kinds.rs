@@ -95,6 +95,8 @@ kinds! {
         "the domain's QEMU may be latched";
     NEVER_RESUMED = "VM/not-let-run", Nothing, Absent,
         "an arriving domain has not been resumed during the boot with this id";
+    ENDED_UNRUN = "VM/ended-unrun.json", Write, Absent,
+        "this QEMU of an arriving domain has ended before its guest ran";
     COPIED_DISKS = "VM/copied-disks.json", Write, Fails,
         "images created for an arriving VM";
     COPIES_BEGUN = "VM/copies-begun", Write, Fails,

@@ -47,6 +47,7 @@ fn an_unreadable_note_counts_as_absent_only_if_that_is_the_careful_answer() {
         // Without these the agent resumes no guest, and takes it that the target may have the VM.
         "VM/ending-mirrors",
         "VM/not-let-run",
+        "VM/ended-unrun.json",
         "VM/images-unsent",
     ];
     assert_eq!(absent, careful);

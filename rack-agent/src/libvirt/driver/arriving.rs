@@ -151,8 +151,7 @@ impl Arriving {
         stage.send_replace(Stage::Ending);
         tokio::spawn(async move {
             let Some(mut arrival) = arrival else { return };
-            let is_backup = || dir.read_status().is_ok_and(|it| it.standing.is_backup());
-            if cookie.is_none() && !is_backup() {
+            if cookie.is_none() && !is_backup(&dir).unwrap_or(false) {
                 Fallback::LastCookie.report(&name, "it has not come from the source");
             }
             let withdrawal = async {
@@ -244,10 +243,13 @@ async fn in_folder<T: Send + 'static>(
     spawn_blocking(move || work(&dir)).await?
 }
 
+fn is_backup(dir: &VmDir) -> io::Result<bool> {
+    Ok(dir.read_status().map_err(io::Error::other)?.standing.is_backup())
+}
+
 /// Whether a migration copies disks of the domain. Those of a backup have a life of their own.
 fn moves_disks(dir: &VmDir) -> io::Result<bool> {
-    let status = || dir.read_status().map_err(io::Error::other);
-    Ok(!dir.copies().are_none() && !status()?.standing.is_backup())
+    Ok(!dir.copies().are_none() && !is_backup(dir)?)
 }
 
 fn note_whole(dir: &VmDir) -> io::Result<()> {
@@ -258,7 +260,7 @@ fn note_whole(dir: &VmDir) -> io::Result<()> {
 #[async_trait]
 impl ArrivingVm for Arriving {
     async fn connect(&self) -> io::Result<UnixStream> {
-        if in_folder(&self.dir, moves_disks).await? {
+        if !in_folder(&self.dir, is_backup).await? {
             guards::names::start(&self.domain, &self.dir);
         }
         let connect = UnixStream::connect(sockets::arrival(&self.domain));

@@ -4,7 +4,8 @@
 //!
 //! For a domain that arrives, a note says that libvirt was not told to let it run. libvirt kills
 //! such a one when its agent ends. Without the note the next agent would take it for one that may
-//! have run, whose source must not go on.
+//! have run, whose source must not go on. That note holds for one boot, so a second one says for good
+//! that such a domain's QEMU has ended.
 //!
 //! For a domain that leaves, a note says that its stream is sent. If its user or its guest has
 //! stopped it, libvirt reports the same state before and after. A guard holds the domain's lock for
@@ -20,13 +21,15 @@ use rackferry_agent_core::domain::leaving::Noted;
 use rackferry_receipt::{Receipt, may_be_sent};
 use tokio::task::spawn_blocking;
 
-use super::remove_if_there;
+use super::{STATUS, remove_if_there};
 use crate::host::BOOT_ID;
 use crate::host::note::{Note, kinds};
-use crate::vm::{LocalRole, MigrationId, VmDir};
+use crate::vm::{LocalRole, MigrationId, ProcessId, VmDir};
 
 /// Holds the id of the host's boot.
 const NEVER_RESUMED: Note<String> = Note::text(&kinds::NEVER_RESUMED);
+/// Holds the QEMU that has ended, because the next arrival gets a folder of the same name.
+const ENDED_UNRUN: Note<ProcessId> = Note::json(&kinds::ENDED_UNRUN);
 const RECEIPT: &str = "finish-sent";
 /// Holds the number of the migration that has sent the domain.
 const SENT: Note<String> = Note::text(&kinds::STREAM_SENT);
@@ -39,6 +42,16 @@ pub(in crate::vm) const PAUSED: Note<String> = Note::text(&kinds::PAUSED);
 pub fn mark_never_resumed(dir: &VmDir) -> io::Result<()> {
     NEVER_RESUMED.at(dir).write(&fs::read_to_string(BOOT_ID)?)?;
     remove_if_there(&dir.path().join(RECEIPT))
+}
+
+/// Notes durably that this QEMU has ended before its guest ran. Nothing can void that.
+pub fn mark_ended_unrun(dir: &VmDir, qemu: &ProcessId) -> io::Result<()> {
+    Ok(ENDED_UNRUN.at(dir).write(qemu)?)
+}
+
+fn has_ended_unrun(dir: &VmDir) -> bool {
+    let Ok(Some(ended)) = ENDED_UNRUN.at(dir).read() else { return false };
+    STATUS.at(dir).require().is_ok_and(|status| status.process == Some(ended))
 }
 
 /// Voids the note in the system call that sends Finish.
@@ -56,6 +69,7 @@ pub fn remove(dir: &VmDir) -> io::Result<()> {
 pub fn never_resumed(dir: &VmDir) -> bool {
     fs::read_to_string(BOOT_ID).is_ok_and(|boot| NEVER_RESUMED.at(dir).says(&boot))
         && !may_be_sent(&dir.path().join(RECEIPT))
+        || has_ended_unrun(dir)
 }
 
 /// Notes that the stream of a domain is sent. No flush: a power cut ends its QEMU too.
@@ -183,9 +197,10 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let state = StateDir::open(temp.path()).unwrap();
         let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
+        let qemu = ProcessId { pid: 7, start_time: 1, boot_id: "another boot".into() };
         let status = Status {
             standing: LocalRole { about_to_run: true, ..LocalRole::incoming(mark) },
-            process: None,
+            process: Some(qemu.clone()),
             memfd: None,
             attached: true,
             uid: None,
@@ -211,5 +226,9 @@ mod tests {
         remove(&dir).unwrap();
         remove(&dir).unwrap();
         assert!(may_have_run());
+        mark_ended_unrun(&dir, &ProcessId { pid: 6, ..qemu.clone() }).unwrap();
+        assert!(may_have_run(), "the guard of an earlier arrival proves nothing");
+        mark_ended_unrun(&dir, &qemu).unwrap();
+        assert!(!may_have_run());
     }
 }
