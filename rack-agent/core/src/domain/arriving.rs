@@ -16,6 +16,24 @@ pub fn never_ran(is_paused: bool, is_arriving: bool) -> bool {
     (is_paused || planted!(ArrivingNeverRan)) && is_arriving
 }
 
+/// A QEMU that libvirt is starting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Start {
+    /// libvirt gives each start another one.
+    pub id: i32,
+    /// It is started for an incoming migration, and not to boot or to restore the domain.
+    pub is_arriving: bool,
+}
+
+/// Whether a QEMU is that of this agent's Prepare, by two looks while that call is unanswered.
+///
+/// libvirt refuses the call as soon as it finds another QEMU of the domain, so that one is not seen
+/// twice. Even if a hook delays the refusal, no QEMU that has a guest's state is taken for ours.
+#[must_use]
+pub fn is_own_start(earlier: Option<Start>, now: Option<Start>) -> bool {
+    earlier == now && now.is_some_and(|start| start.is_arriving)
+}
+
 /// The facts about a domain that was to arrive at an earlier agent, once libvirt has no job for it.
 #[derive(Clone, Copy, Debug)]
 pub struct Orphan {
@@ -62,6 +80,16 @@ mod tests {
         let cases = [(true, true), (true, false), (false, true), (false, false)];
         let found = cases.map(|(is_paused, is_arriving)| never_ran(is_paused, is_arriving));
         assert_eq!(found, [true, false, false, false]);
+    }
+
+    #[test]
+    fn only_an_arrival_that_outlasts_two_looks_is_the_start_of_a_prepare() {
+        let [ours, next, booted] = [(7, true), (8, true), (7, false)]
+            .map(|(id, is_arriving)| Some(Start { id, is_arriving }));
+        assert!(is_own_start(ours, ours));
+        for (earlier, now) in [(None, ours), (ours, next), (booted, booted), (None, None)] {
+            assert!(!is_own_start(earlier, now), "{earlier:?}, {now:?}");
+        }
     }
 
     #[test]

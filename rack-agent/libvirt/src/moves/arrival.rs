@@ -6,7 +6,7 @@ use rackferry_receipt::Receipt;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::{AGAIN, Disks, Offer, PAUSED, flags, look, text, uri};
+use super::{AGAIN, Disks, Offer, PAUSED, flags, look, look_once, text, uri};
 use crate::client::{Attachment, Client, Error};
 use crate::phases::{Copy, Step, Target, TargetEvent};
 use crate::wire::call::{self, Cookie};
@@ -29,11 +29,16 @@ impl Arrival {
     /// Kills what an earlier migration has left of a domain that runs where it comes from. Gives
     /// what the domain does then; none if this host does not know it.
     pub async fn clear(client: &Client, domain: &Domain) -> Result<Option<DomainState>, Error> {
-        // One that has a job is somebody's migration that goes on.
-        if client.state(domain).await? == Some(DomainState::Paused(Reason::Migration))
-            && matches!(client.call(call::job_statistics(domain)).await, Ok((0, _)))
-        {
-            client.call(call::destroy(domain)).await?;
+        const LEFT: Option<DomainState> = Some(DomainState::Paused(Reason::Migration));
+        if client.state(domain).await? == LEFT {
+            let found = client.call(call::lookup_by_uuid(domain.uuid)).await?;
+            // One that has a job is somebody's migration that goes on. A domain that somebody starts
+            // has the same state, and the question for its job waits until it runs.
+            if matches!(client.call(call::job_statistics(domain)).await, Ok((0, _)))
+                && look_once(client, &found, LEFT).await? == LEFT
+            {
+                client.call(call::destroy(domain)).await?;
+            }
         }
         client.state(domain).await
     }
@@ -193,7 +198,58 @@ fn spare(first: &[u8], has_disks: bool) -> Cookie {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::UnixListener;
+
     use super::*;
+    use crate::wire::{Header, Kind, Packet, Packets};
+
+    /// A daemon whose domain is paused, and has the `later` state and ID once it was asked for its
+    /// job. Gives whether it was told to destroy that.
+    async fn daemon(listener: UnixListener, first: [i32; 3], later: [i32; 3]) -> bool {
+        let mut stream = listener.accept().await.unwrap().0;
+        let (mut packets, mut now) = (Packets::default(), first);
+        while let Ok(byte) = stream.read_u8().await {
+            packets.push(&[byte]);
+            let Some(Packet { header, .. }) = packets.next_packet().unwrap() else { continue };
+            let words = match header.procedure {
+                // DomainDestroy, DomainGetJobStats, DomainGetState, DomainLookupByUUID, ConnectOpen
+                // and ConnectClose.
+                12 => return true,
+                298 => {
+                    now = later;
+                    vec![0, 0]
+                }
+                212 => now[..2].to_vec(),
+                24 => vec![0, 0, 0, 0, 0, now[2]],
+                1 => Vec::new(),
+                2 => break,
+                _ => vec![0],
+            };
+            let header = Header { kind: Kind::Reply, ..header };
+            let payload = words.iter().flat_map(|word| word.to_be_bytes()).collect();
+            stream.write_all(&Packet { header, payload }.encode()).await.unwrap();
+        }
+        false
+    }
+
+    #[tokio::test]
+    async fn a_domain_that_somebody_starts_is_not_cleared_away() {
+        for (case, first, later, is_destroyed) in [
+            ("it is left", [3, 2, 7], [3, 2, 7], true),
+            ("it was being started", [3, 11, 7], [1, 1, 7], false),
+            ("it is being started anew", [3, 2, 7], [3, 11, 8], false),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let socket = folder.path().join("libvirt");
+            let daemon = tokio::spawn(daemon(UnixListener::bind(&socket).unwrap(), first, later));
+            let client = Client::connect(&socket).await.unwrap();
+            let cleared = Arrival::clear(&client, &Domain::new("web".into(), [0; 16])).await;
+            drop(client);
+            assert_eq!(daemon.await.unwrap(), is_destroyed, "{case}: {cleared:?}");
+            assert!(is_destroyed || cleared.is_ok(), "{case}: {cleared:?}");
+        }
+    }
 
     #[test]
     fn a_spare_cookie_asks_for_nothing_that_finish_refuses() {

@@ -1,5 +1,6 @@
 //! The driver of domains: libvirt runs their QEMUs.
 
+pub mod abandoned;
 mod abort;
 mod arriving;
 pub mod guards;

@@ -8,8 +8,8 @@ pub mod off;
 mod places;
 mod wire;
 
-use std::convert::Infallible;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use rackferry_agent_core::MigrationId;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::Departure;
-use rackferry_libvirt::wire::call::{Cookie, destroy, is_starting};
+use rackferry_libvirt::wire::call::Cookie;
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator_protocol::frame::Role;
@@ -27,6 +27,7 @@ use rackferry_model::Disruption;
 use rackferry_model::control::{PrepareTarget, StartSource};
 use rackferry_text::causes;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::copied::Survey;
@@ -59,7 +60,6 @@ const DESTROYED_WITHIN: Duration = Duration::from_secs(60);
 /// A source waits for its target to read its network disks until its offer has this age.
 const DISKS_INDEXED_WITHIN: Duration = Duration::from_secs(45);
 const OWNERS_EVERY: Duration = Duration::from_millis(200);
-const ABANDONED_EVERY: Duration = Duration::from_secs(1);
 
 #[async_trait]
 impl MigrationBackend for Domains {
@@ -392,37 +392,16 @@ async fn take(
     let xml = handover.offer.xml.clone();
     // QEMU would wait for a silent storage for minutes. What is unknown here, libvirt tries next.
     ensure_unblocked(&opening::unopened(libvirt, &xml).await).map_err(|error| error.to_string())?;
+    let abandoned = CancellationToken::new();
+    let mut receiving = pin!(libvirt.receive(vms, name, id, handover, abandoned.clone()));
     let received = tokio::select! {
-        received = libvirt.receive(vms, name, id, handover) => received,
-        never = end_if_abandoned(libvirt, call, name, &xml) => match never {},
+        received = &mut receiving => received,
+        () = call.hung_up() => {
+            abandoned.cancel();
+            receiving.await
+        }
     };
     let (vm, cookie) = received.map_err(|error| causes(&error))?;
     libvirt.note_lineage(vms, &vm, &copied).await;
     Ok((vm, cookie))
-}
-
-/// Ends a QEMU that is still starting after its source has given up. One that hangs at its storage
-/// would keep the domain's place here, and libvirt would not answer.
-async fn end_if_abandoned(
-    libvirt: &Libvirt,
-    call: &mut FromSource,
-    name: &str,
-    xml: &str,
-) -> Infallible {
-    call.hung_up().await;
-    loop {
-        // One that starts in good time closes its disks when it is discarded.
-        sleep(ABANDONED_EVERY).await;
-        let ended = async {
-            let domain = rackferry_libvirt::identity::domain(xml)?;
-            let client = libvirt.connect().await?;
-            if client.call(is_starting(&domain)).await? {
-                client.call(destroy(&domain)).await?;
-            }
-            anyhow::Ok(())
-        };
-        if let Err(error) = ended.await {
-            warn!(vm = name, %error, "the QEMU of a cancelled migration is not ended");
-        }
-    }
 }

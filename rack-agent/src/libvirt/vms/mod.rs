@@ -13,8 +13,10 @@ use rackferry_libvirt::moves::{Arrival, Offer};
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_proto::v1;
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 
+use super::driver::abandoned::end_if_abandoned;
 use crate::libvirt::{self, CopiedDisk, DomainDriver, Handover, Libvirt};
 use crate::spec::VmSpec;
 use crate::vm::error::of_domain;
@@ -102,7 +104,8 @@ impl Libvirt {
         let name = spec.name().to_owned();
         vms.supervisor().expect(spec, LocalRole::BACKUP).await?;
         libvirt::shared_files::create_copies(vms, self, &name, handover, shared).await?;
-        Ok(self.launcher(vms.supervisor()).receive(&name, None, handover.clone()).await?.0)
+        let (launcher, never) = (self.launcher(vms.supervisor()), CancellationToken::new());
+        Ok(launcher.receive(&name, None, handover.clone(), &never).await?.0)
     }
 
     /// Makes sure that an offered domain is the one whose place is kept.
@@ -111,7 +114,7 @@ impl Libvirt {
     }
 
     /// Has libvirt prepare a domain whose place is kept, with files for the disks that are copied.
-    /// Gives what the source's libvirt needs.
+    /// Gives what the source's libvirt needs. Once it is `abandoned`, a QEMU that hangs is ended.
     ///
     /// Cancel safe: once polled it is carried out.
     ///
@@ -123,11 +126,15 @@ impl Libvirt {
         name: &str,
         migration: MigrationId,
         handover: Handover,
+        abandoned: CancellationToken,
     ) -> Result<(Arc<Vm>, Cookie), VmError> {
         let name = name.to_owned();
         let libvirt = self.clone();
         let receive = async move |supervisor: Arc<Supervisor>| {
-            libvirt.launcher(&supervisor).receive(&name, Some(migration), handover).await
+            libvirt
+                .launcher(&supervisor)
+                .receive(&name, Some(migration), handover, &abandoned)
+                .await
         };
         vms.detached(receive).await
     }
@@ -217,6 +224,7 @@ impl Launcher<'_> {
         name: &str,
         migration: Option<MigrationId>,
         handover: Handover,
+        abandoned: &CancellationToken,
     ) -> Result<(Arc<Vm>, Cookie), VmError> {
         let failed = of_domain(name);
         let (_busy, standing) = match self.supervisor.table.take(name).await {
@@ -229,7 +237,7 @@ impl Launcher<'_> {
         };
         let dir = self.supervisor.state.vm(name);
         let spec = self.expected(name, &handover.offer)?;
-        let prepared = self.prepare(&spec, &dir, handover, standing.is_backup()).await;
+        let prepared = self.prepare(&spec, &dir, handover, standing.is_backup(), abandoned).await;
         let (driver, cookie) = prepared.map_err(failed)?;
         let status = Status::new(standing, true);
         // Without its driver libvirt kills it.
@@ -248,6 +256,7 @@ impl Launcher<'_> {
         dir: &VmDir,
         Handover { mut offer, autostart, copied, definition, .. }: Handover,
         is_backup: bool,
+        abandoned: &CancellationToken,
     ) -> anyhow::Result<(Arc<DomainDriver>, Cookie)> {
         let name = spec.name();
         let domain = rackferry_libvirt::identity::domain(&offer.xml)?;
@@ -262,7 +271,10 @@ impl Launcher<'_> {
         offer.persistent &= definition.is_none();
         definitions.accept(name, &domain, &offer.xml, autostart, definition).await?;
         let client = libvirt.connect().await?;
-        let (arrival, cookie) = Arrival::prepare(client, &domain, &offer, &socket, &disks).await?;
+        let (arrival, cookie) = tokio::select! {
+            prepared = Arrival::prepare(client, &domain, &offer, &socket, &disks) => prepared?,
+            never = Box::pin(end_if_abandoned(libvirt, &domain, abandoned)) => match never {},
+        };
         definitions.save_owners_of(name, own, is_backup).await?;
         // A backup hides its copies when it has opened them, too.
         if !is_backup {
