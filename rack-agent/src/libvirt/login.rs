@@ -22,7 +22,13 @@ impl Libvirt {
             (uuid, _) => call::secret(Uuid::parse_str(uuid)?.into_bytes()),
         };
         let client = self.connect().await?;
-        let key = async { client.call(call::secret_value(&client.call(lookup).await?)).await };
+        let key = async {
+            // The XML is another host's, and may name any secret by its UUID.
+            let call = lookup.name;
+            let secret = client.call(lookup).await?.for_login(&image.protocol);
+            let secret = secret.map_err(|fault| Error::Refused { call, fault })?;
+            client.call(call::secret_value(&secret)).await
+        };
         Ok(match key.await {
             Ok(key) => (Login { user, key: Some(key) }, None),
             Err(refusal) => (Login { user, key: None }, Some(refusal)),
