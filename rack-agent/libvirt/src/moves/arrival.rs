@@ -29,16 +29,10 @@ impl Arrival {
     /// Kills what an earlier migration has left of a domain that runs where it comes from. Gives
     /// what the domain does then; none if this host does not know it.
     pub async fn clear(client: &Client, domain: &Domain) -> Result<Option<DomainState>, Error> {
-        const LEFT: Option<DomainState> = Some(DomainState::Paused(Reason::Migration));
-        if client.state(domain).await? == LEFT {
-            let found = client.call(call::lookup_by_uuid(domain.uuid)).await?;
-            // One that has a job is somebody's migration that goes on. A domain that somebody starts
-            // has the same state, and the question for its job waits until it runs.
-            if matches!(client.call(call::job_statistics(domain)).await, Ok((0, _)))
-                && look_once(client, &found, LEFT).await? == LEFT
-            {
-                client.call(call::destroy(domain)).await?;
-            }
+        match is_left(client, domain).await {
+            Ok(true) => client.call(call::destroy(domain)).await?,
+            Err(error) if !error.is_no_domain() => return Err(error),
+            _ => {}
         }
         client.state(domain).await
     }
@@ -184,6 +178,19 @@ impl Arrival {
             _ => {}
         }
     }
+}
+
+/// Whether a domain's QEMU stands still after a migration that has ended.
+async fn is_left(client: &Client, domain: &Domain) -> Result<bool, Error> {
+    const LEFT: Option<DomainState> = Some(DomainState::Paused(Reason::Migration));
+    if client.state(domain).await? != LEFT {
+        return Ok(false);
+    }
+    let found = client.call(call::lookup_by_uuid(domain.uuid)).await?;
+    // One that has a job is somebody's migration that goes on. A domain that somebody starts has the
+    // same state, and the question for its job waits until it runs.
+    Ok(matches!(client.call(call::job_statistics(domain)).await, Ok((0, _)))
+        && look_once(client, &found, LEFT).await? == LEFT)
 }
 
 /// A cookie for Finish, made of the first one: it names the domain and its source. With `<nbd/>`
