@@ -60,7 +60,8 @@ export function evacuation(one) {
     saving && saving.storage_bytes > 0 && h("p", { className: "note" }, `Storage: the targets found ${bytes(saving.storage_bytes)} in images`),
     totals.uncertain > 0 && h("p", {}, state("failed", `operator needed for ${count(totals.uncertain, "VM")}`)),
     one.overdue && h("p", {}, state("failed", "deadline passed")),
-    one.state === "done" && !one.restores && h("p", {}, "The sources were empty at its end."),
+    one.state === "done" && !one.restores && h("p", {}, "Switch the sources off only after ",
+      h("code", {}, `rackferry status ${one.id}`), " has exited with 0: it asks them what runs there now."),
     Boolean(ended) && one.state !== "done" && !one.restores && h("p", { className: "no" }, "VMs may be left on the sources: do not switch them off yet."));
 }
 

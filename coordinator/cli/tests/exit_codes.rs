@@ -390,14 +390,12 @@ async fn what_is_not_over_is_6() {
 }
 
 #[tokio::test]
-async fn a_silent_source_is_named_and_fails_whatever_waits_for_the_end() {
+async fn a_silent_source_is_named_and_never_gives_exit_code_0() {
     let address = serve(Acts::Silent).await;
-    for (args, code) in
-        [(&EVACUATE[..], 4), (&["status", "evac-7", "--watch"], 4), (&["status", "evac-7"], 0)]
-    {
+    for args in [&EVACUATE[..], &["status", "evac-7", "--watch"], &["status", "evac-7"]] {
         let output = rackferry(&address, args).await;
         let text = String::from_utf8(output.stdout).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{text}");
+        assert_eq!(output.status.code(), Some(4), "{text}");
         assert!(text.contains("No agent is connected on a1"), "{text}");
         assert!(!text.contains("The sources are empty"), "{text}");
     }

@@ -50,9 +50,6 @@ pub async fn show(
     progress.finish();
     let mut evacuation = last.unwrap_or_else(|| unseen(id));
     let (code, staying) = ending_now(context, &mut evacuation, staying).await?;
-    // Whoever waits for the end may cut the power next.
-    let is_unknown = code == Code::Done && !evacuation.silent_hosts.is_empty();
-    let code = if is_unknown { Code::Incomplete } else { code };
     let sources = sources_now(context, &evacuation, code).await;
     let text = || {
         if ending::is_over(&evacuation) {
@@ -82,7 +79,9 @@ pub async fn ending_now(
                 context.client.ask_sources(&evacuation.id).await?;
             evacuation.silent_hosts = silent_hosts;
             if come.is_empty() {
-                return Ok((Code::Done, come));
+                // Whoever reads the code may cut the power next.
+                let is_known = evacuation.silent_hosts.is_empty();
+                return Ok((if is_known { Code::Done } else { Code::Incomplete }, come));
             }
             print::note(render::left::since_end(&come));
             Ok((Code::Incomplete, come))
