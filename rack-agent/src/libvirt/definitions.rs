@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::owners::Owners;
+use super::redefinition::{keeping_changes, redefine};
 use super::saved_xml::{self, LAST};
 use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
 use crate::host::files::unless_missing;
@@ -157,7 +158,7 @@ impl<'a> Definitions<'a> {
         if !std::mem::replace(&mut held.barred, true) {
             self.write(name, &held).await?;
         }
-        client.call(call::define(&bar::set(&xml, is_barred))).await.context("cannot define it")?;
+        redefine(&client, &self.state_dir, name, &domain, |xml| bar::set(xml, is_barred)).await?;
         sync_definitions().await
     }
 
@@ -372,7 +373,7 @@ impl<'a> Definitions<'a> {
         domain: &Domain,
         is: bool,
     ) -> Result<()> {
-        if is {
+        let remove = async {
             let xml = client.call(call::definition(domain)).await?;
             self.keep_copy(name, &xml).await?;
             let undefine =
@@ -380,7 +381,10 @@ impl<'a> Definitions<'a> {
                     true => call::snapshot::undefine(domain),
                     false => call::undefine(domain),
                 };
-            client.call(undefine).await.context("cannot undefine it")?;
+            client.call(undefine).await.context("cannot undefine it")
+        };
+        if is {
+            keeping_changes(&self.state_dir, name, domain, remove).await?;
         }
         // Confirm does not report that it could not delete the file, by which the domain comes back
         // with libvirt's next start.
@@ -471,7 +475,7 @@ fn autostarted() -> Option<SystemTime> {
     fs::metadata(AUTOSTARTED).and_then(|about| about.modified()).ok()
 }
 
-fn file_of_libvirt(domain: &Domain) -> PathBuf {
+pub(super) fn file_of_libvirt(domain: &Domain) -> PathBuf {
     Path::new(OF_LIBVIRT).join(format!("{}.xml", domain.name))
 }
 

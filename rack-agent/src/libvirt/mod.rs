@@ -35,6 +35,7 @@ mod preflight;
 mod protection;
 mod qemu_conf;
 mod recovery;
+mod redefinition;
 mod saved_xml;
 mod shared_devices;
 mod shared_files;

@@ -47,7 +47,7 @@ pub(super) async fn keep_snapshots(
     Ok(true)
 }
 
-/// Saves a definition that was changed too late for its target.
+/// Saves a change of a definition that came too late for its target, or that was overwritten.
 pub(super) async fn keep_change(state_dir: &Path, name: &str, xml: &str) -> Result<()> {
     let file = LAST.of(state_dir, hashed(name, CHANGED, xml));
     file.save(&xml.to_owned()).await?;
@@ -58,7 +58,7 @@ pub(super) async fn keep_change(state_dir: &Path, name: &str, xml: &str) -> Resu
 fn why_kept(name: &str, path: &Path) -> String {
     let path = path.display();
     format!(
-        "the definition of {name} was changed here too late for its target; {path} has the change"
+        "the definition of {name} was changed here while it moved, and lacks that change now; {path} has it"
     )
 }
 

@@ -21,6 +21,7 @@ use crate::libvirt::bar;
 use crate::libvirt::definitions::{
     Held, held_in, keep_late_change, set_autostart, sync_definitions,
 };
+use crate::libvirt::redefinition::redefine;
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
 use crate::vm::state_dir::note;
@@ -96,7 +97,8 @@ async fn set_bar(client: &Client, domain: &Domain, dir: &VmDir) -> Result<()> {
     }
     let xml = client.call(call::definition(domain)).await?;
     if !bar::is_in(&xml) {
-        client.call(call::define(&bar::set_moved(&xml))).await.context("cannot define it")?;
+        let (state_dir, name) = place(dir)?;
+        redefine(client, state_dir, name, domain, bar::set_moved).await?;
         info!(domain = domain.name, "it is handed over, so libvirt will not start it here");
     }
     sync_definitions().await
@@ -152,7 +154,8 @@ pub(super) async fn give_back(client: &Client, domain: &Domain, dir: &VmDir) -> 
     if client.call(call::is_persistent(domain)).await? {
         let xml = client.call(call::definition(domain)).await?;
         if bar::is_in(&xml) {
-            client.call(call::define(&bar::set(&xml, false))).await.context("cannot define it")?;
+            let (state_dir, name) = place(dir)?;
+            redefine(client, state_dir, name, domain, |xml| bar::set(xml, false)).await?;
         }
         if has_autostart {
             set_autostart(client, domain, true).await?;

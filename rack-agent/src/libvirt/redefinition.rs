@@ -1,0 +1,217 @@
+//! Changes a definition without losing what somebody else defines at the same time (decision 192).
+//!
+//! libvirt has no call that replaces a definition only if it is unchanged. But it renames a new file
+//! into place for each change, before it answers. So the kernel can tell of every version.
+
+use std::fs::File;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::SystemTime;
+use std::{io, thread};
+
+use anyhow::{Context, Result};
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::wire::{Domain, call};
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
+use rustix::io::Errno;
+use tokio::sync::oneshot;
+
+use super::definitions::file_of_libvirt;
+use super::{bar, saved_xml};
+use crate::host::files::unless_missing;
+use crate::metrics::Fallback;
+
+/// Bytes of events that are read at a time; one with a name takes at most 272.
+const EVENTS: usize = 1024;
+/// Is kept in place of a version that was replaced before it could be read.
+const UNREAD: &str = "<!-- This change was replaced before it could be saved. Ask who has changed \
+                      the domain at the time of this file, and repeat that change. -->\n";
+
+/// Defines a domain with another bar, or without one. `name` is that of its VM.
+pub(super) async fn redefine(
+    client: &Client,
+    state_dir: &Path,
+    name: &str,
+    domain: &Domain,
+    change: impl FnOnce(&str) -> String,
+) -> Result<()> {
+    let step = async {
+        let xml = client.call(call::definition(domain)).await?;
+        client.call(call::define(&change(&xml))).await.map(drop).context("cannot define it")
+    };
+    keeping_changes(state_dir, name, domain, step).await
+}
+
+/// Does a step that reads a definition, and then replaces or removes it. A change that the step has
+/// overwritten is saved, and `doctor` names it.
+pub(super) async fn keeping_changes(
+    state_dir: &Path,
+    name: &str,
+    domain: &Domain,
+    step: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let watch = Watch::start(file_of_libvirt(domain));
+    let done = step.await;
+    let kept = async {
+        for xml in watch?.overwritten().await? {
+            saved_xml::keep_change(state_dir, name, &xml).await?;
+        }
+        anyhow::Ok(())
+    };
+    // The step is done, so its caller must go on.
+    if let Err(error) = kept.await {
+        Fallback::DefinitionNotCompared.report(name, format!("{error:#}"));
+    }
+    done
+}
+
+/// One file of a definition.
+#[derive(Debug)]
+struct Version {
+    /// Its inode and its time. Two files that follow each other never have the same inode.
+    id: (u64, SystemTime),
+    /// Without any bar.
+    xml: String,
+}
+
+/// None if the domain is not defined.
+fn read(path: &Path) -> io::Result<Option<Version>> {
+    let Some(file) = unless_missing(File::open(path))? else { return Ok(None) };
+    let about = file.metadata()?;
+    let xml = bar::set(&io::read_to_string(file)?, false);
+    Ok(Some(Version { id: (about.ino(), about.modified()?), xml }))
+}
+
+/// What a file was when the watch began, just after each of its replacements, and at the end.
+type Versions = Vec<Option<Version>>;
+
+/// A thread that reads each version of a definition, until this is dropped.
+struct Watch {
+    end: End,
+    versions: oneshot::Receiver<io::Result<Versions>>,
+}
+
+/// Ends a watch. Its thread closes the descriptor after it has answered, because the kernel takes
+/// milliseconds for that.
+struct End(Weak<OwnedFd>, i32);
+
+impl Drop for End {
+    fn drop(&mut self) {
+        if let Some(events) = self.0.upgrade() {
+            // This fails only if the folder has gone, which has ended the watch already.
+            let _ended = inotify::remove_watch(&*events, self.1);
+        }
+    }
+}
+
+impl Watch {
+    fn start(path: PathBuf) -> Result<Self> {
+        let (folder, name) = path.parent().zip(path.file_name()).context("it has no folder")?;
+        let events = Arc::new(inotify::init(CreateFlags::CLOEXEC).context("cannot watch it")?);
+        let number = inotify::add_watch(&*events, folder, WatchFlags::MOVED_TO)?;
+        let (end, name) = (End(Arc::downgrade(&events), number), name.to_owned());
+        let first = read(&path)?;
+        let (sender, versions) = oneshot::channel();
+        let follow = move |events: &OwnedFd| {
+            let mut versions = vec![first];
+            let mut buffer = [MaybeUninit::uninit(); EVENTS];
+            let mut reader = Reader::new(events, &mut buffer);
+            loop {
+                let event = match reader.next() {
+                    Err(Errno::INTR) => continue,
+                    event => event?,
+                };
+                let is_last = event.events().contains(ReadFlags::IGNORED);
+                if is_last || event.file_name().map(|it| it.to_bytes()) == Some(name.as_bytes()) {
+                    versions.push(read(&path)?);
+                }
+                if is_last {
+                    return io::Result::Ok(versions);
+                }
+            }
+        };
+        thread::Builder::new().name("definition".to_owned()).spawn(move || {
+            // The step may have been cancelled.
+            let _unheard = sender.send(follow(&events));
+        })?;
+        Ok(Self { end, versions })
+    }
+
+    async fn overwritten(self) -> Result<Vec<String>> {
+        let Self { end, versions } = self;
+        drop(end);
+        Ok(overwritten(&versions.await??))
+    }
+}
+
+/// The changes that a definition has had, and has not any more.
+fn overwritten(versions: &[Option<Version>]) -> Vec<String> {
+    let [first, replacements @ .., last] = versions else { return Vec::new() };
+    let is_known = |xml: &String| [first, last].into_iter().flatten().any(|it| it.xml == *xml);
+    let mut lost = Vec::from_iter(replacements.iter().flatten().map(|it| it.xml.clone()));
+    lost.retain(|xml| !is_known(xml));
+    // A look that comes too late finds the next file, or none.
+    let ids = Vec::from_iter(replacements.iter().map(|it| it.as_ref().map(|it| it.id)));
+    if ids.contains(&None) || ids.windows(2).any(|pair| pair[0] == pair[1]) {
+        lost.push(UNREAD.to_owned());
+    }
+    lost
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn only_a_change_that_is_gone_is_kept() {
+        // A version is its inode and its text; `--` is no file.
+        for (case, versions, expected) in [
+            ("a bar alone", "1a 2a 2a", vec![]),
+            ("a bar that libvirt writes in its own way", "1a 2A 2A", vec![]),
+            ("two bars", "1a 2a 3a 3a", vec![]),
+            ("a change before the reading", "1a 2b 3b 3b", vec![]),
+            ("a change after the bar", "1a 2a 3b 3b", vec![]),
+            ("a removal alone", "1a --", vec![]),
+            ("a change under the bar", "1a 2b 3a 3a", vec!["b"]),
+            ("a change before the removal", "1a 2b --", vec!["b"]),
+            ("a late look", "1a 3a 3a 3a", vec![UNREAD]),
+            ("a look after the removal", "1a -- --", vec![UNREAD]),
+        ] {
+            let version = |text: &str| {
+                let id = (text[..1].parse().ok()?, SystemTime::UNIX_EPOCH);
+                Some(Version { id, xml: text[1..].to_owned() })
+            };
+            let versions = Vec::from_iter(versions.split(' ').map(version));
+            assert_eq!(overwritten(&versions), expected, "{case}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_watch_misses_no_change_of_its_file() {
+        const OLD: &str = "<domain>\n</domain>\n";
+        const NEW: &str = "<domain><title/>\n</domain>\n";
+        let folder = tempfile::tempdir().unwrap();
+        let define = |name: &str, xml: &str| {
+            let new = folder.path().join("new");
+            fs::write(&new, xml).unwrap();
+            fs::rename(new, folder.path().join(name)).unwrap();
+        };
+        define("web.xml", OLD);
+        for changed in ["db.xml", "web.xml"] {
+            let watch = Watch::start(folder.path().join("web.xml")).unwrap();
+            define(changed, NEW);
+            define("web.xml", &bar::set_moved(OLD));
+            let lost = watch.overwritten().await.unwrap();
+            match changed {
+                "web.xml" => assert!(lost == [NEW] || lost == [UNREAD], "{lost:?}"),
+                _ => assert!(lost.is_empty(), "{lost:?}"),
+            }
+        }
+    }
+}
