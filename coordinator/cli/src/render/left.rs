@@ -65,7 +65,7 @@ pub fn remaining(evacuation: &Evacuation) -> String {
         return format!(
             "\n\nNo agent is connected on {}, so it is not known what runs there now.\nThat is \
              normal after a power-off. Switch no host off that is still on until this exits with \
-             0: rackferry status {} --watch",
+             0: rackferry status {}",
             first_names(&hosts, NAMED),
             evacuation.id
         );
