@@ -23,6 +23,7 @@ pub const fn grpc_code(reason: Reason) -> Code {
         | Reason::UnknownEvacuation
         | Reason::UnknownMigration
         | Reason::UnknownBatch
+        | Reason::UnknownPreparation
         | Reason::UnknownLink
         | Reason::UnknownNode => Code::NotFound,
         Reason::HostCordoned

@@ -340,6 +340,7 @@ fn unprepare_takes_a_rack_a_host_or_an_id() {
         let mut unprepare =
             |name: &str| desk.ask(|fleet, now, out| fleet.unprepare(&[name.to_owned()], now, out));
         assert_eq!(unprepare("x"), Err(Refusal::UnknownPlace("x".to_owned())));
+        assert_eq!(unprepare("prep-2"), Err(Refusal::UnknownPreparation(PreparationId(2))));
         assert_eq!(unprepare("a2"), Ok(vec![]));
         assert_eq!(unprepare(name), Ok(vec!["web".into()]));
         assert_eq!(unprepare(name), Ok(vec![]));

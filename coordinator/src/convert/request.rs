@@ -229,6 +229,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::UnknownMigration(_) => Reason::UnknownMigration,
         Refusal::UnknownLink(_) => Reason::UnknownLink,
         Refusal::UnknownBatch(_) => Reason::UnknownBatch,
+        Refusal::UnknownPreparation(_) => Reason::UnknownPreparation,
         Refusal::BasisChanged(_) => Reason::BasisChanged,
         Refusal::OlderCoordinator => Reason::OlderCoordinator,
         Refusal::Cordoned(_) | Refusal::Misplaced(_) | Refusal::NoTargets => Reason::HostCordoned,

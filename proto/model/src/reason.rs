@@ -42,6 +42,8 @@ reasons! {
     UnknownMigration = "UNKNOWN_MIGRATION", Usage;
     /// No batch of moves has this id.
     UnknownBatch = "UNKNOWN_BATCH", Usage;
+    /// No preparation has ever had this id.
+    UnknownPreparation = "UNKNOWN_PREPARATION", Usage;
     /// The inventory has no such link.
     UnknownLink = "UNKNOWN_LINK", Usage;
     /// Hosts that would have to take VMs are cordoned.

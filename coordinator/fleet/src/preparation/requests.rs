@@ -126,6 +126,10 @@ pub(crate) fn unprepare(state: &mut State, names: &[String]) -> Result<Vec<VmNam
             Err(unknown) => ids.push(name.parse().map_err(|_| unknown)?),
         }
     }
+    // One that has ended is no mistake: it may have expired, or the request is a repetition.
+    if let Some(id) = ids.iter().find(|id| !state.store.has_had_preparation(**id)) {
+        return Err(Refusal::UnknownPreparation(*id));
+    }
     let ended = take_out(state, |id, host| ids.contains(&id) || hosts.contains(host));
     Ok(ended.into_keys().collect())
 }

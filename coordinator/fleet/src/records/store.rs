@@ -270,6 +270,11 @@ impl Store {
         PreparationId(*self.numbers.preparation.insert(self.numbers.preparation.unwrap_or(0) + 1))
     }
 
+    /// Whether a preparation has this id, or had it before it ended.
+    pub(crate) fn has_had_preparation(&self, id: PreparationId) -> bool {
+        (1..=self.numbers.preparation.unwrap_or(0)).contains(&id.0)
+    }
+
     pub(crate) const fn has_had_preparations(&self) -> bool {
         self.numbers.preparation.is_some()
     }

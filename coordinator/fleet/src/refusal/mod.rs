@@ -2,7 +2,9 @@
 
 mod difference;
 
-use rackferry_model::{BatchId, EvacuationId, HostName, LinkName, MigrationId, VmName};
+use rackferry_model::{
+    BatchId, EvacuationId, HostName, LinkName, MigrationId, PreparationId, VmName,
+};
 use thiserror::Error;
 
 use crate::{
@@ -39,6 +41,9 @@ pub enum Refusal {
     /// No batch of moves has this id.
     #[error("there is no batch of moves {0}")]
     UnknownBatch(BatchId),
+    /// No preparation has ever had this id.
+    #[error("there is no preparation {0}; rackferry status shows all")]
+    UnknownPreparation(PreparationId),
     /// What a balancer decided by is not as it was.
     #[error("the site has changed: {}; read it again", shorten(.0))]
     BasisChanged(Vec<String>),
