@@ -68,6 +68,10 @@ impl Site<'_> {
             .arg("--tls")
             .arg(self.certificates(holder).unwrap_or_else(|| "off".into()))
             .args(arguments);
+        if arguments.contains(&"plan") {
+            // Without `--out`, the plan file would land in the source tree.
+            command.current_dir(self.lab.folder());
+        }
         command
     }
 
