@@ -148,11 +148,10 @@ impl Holds {
 
     /// Drops what has expired or has no room any more, until the agent ends.
     async fn watch(self: Arc<Self>) {
-        let (mut had_lost, mut has_traces) = (0, false);
+        let mut had_lost = 0;
         loop {
             let holds_any = !self.all.lock().is_empty();
-            has_traces = holds_any || has_traces && !self.drop_cache();
-            if !has_traces {
+            if !holds_any {
                 self.ordered.notified().await;
             }
             sleep(LOOK_EVERY).await;
@@ -164,18 +163,6 @@ impl Holds {
             }
             self.look().await;
         }
-    }
-
-    /// Rounds leave their last blocks in the host's cache of contents. This empties it, unless a
-    /// migration to the rack may still refer to it, and says whether it has.
-    fn drop_cache(&self) -> bool {
-        let context = &self.parts.context;
-        let Some(rack) = context.peers.rack().cloned() else { return true };
-        let is_idle = context.memories.traffic.is_quiet() && !rack.may_any_fetch();
-        if is_idle {
-            spawn_blocking(move || rack.store.drop_kept());
-        }
-        is_idle
     }
 
     fn expire(&self) {

@@ -153,13 +153,17 @@ impl Open {
         &mut self,
         digests: &[Digest],
         contents: &[[u8; PAGE_SIZE]],
+        session: Option<u64>,
         unverified: Option<DomainId>,
     ) -> Result<(), MemoryError> {
         let was_full = self.book.is_full();
         let mut new = Vec::with_capacity(contents.len());
         for (at, digest) in digests.iter().enumerate().take(contents.len()) {
-            if !matches!(self.book.find(digest), Place::Slot(_)) {
-                new.extend(self.book.put(*digest).map(|slot| (at, slot)));
+            if let Place::Slot(slot) = self.book.find(digest) {
+                self.book.came_again(slot, session);
+            } else if let Some(slot) = self.book.put(*digest) {
+                self.book.set_session(slot, session);
+                new.push((at, slot));
             }
         }
         if let Some(domain) = unverified {
@@ -187,25 +191,31 @@ impl ContentStore {
         digests: &[Digest],
         contents: &[[u8; PAGE_SIZE]],
     ) -> Result<(), MemoryError> {
-        self.kept.write(|kept| kept.put_all(digests, contents, None))
+        self.kept.write(|kept| kept.put_all(digests, contents, None, None))
     }
 
-    /// Like [`Self::keep`], for contents whose digests a source of `domain` has sent. Most are never
-    /// used, so they are hashed when they are read, like those in a guest's memory.
-    pub fn keep_unverified(
+    /// Like [`Self::keep`], for contents that a session has brought. With `unverified`, only their
+    /// source in that domain has named their digests. Most are never used, so they are hashed when
+    /// they are read, like those in a guest's memory.
+    pub fn keep_brought(
         &self,
-        domain: DomainId,
+        session: u64,
+        unverified: Option<DomainId>,
         digests: &[Digest],
         contents: &[[u8; PAGE_SIZE]],
     ) -> Result<(), MemoryError> {
-        self.kept.write(|kept| kept.put_all(digests, contents, Some(domain)))
+        self.kept.write(|kept| kept.put_all(digests, contents, Some(session), unverified))
     }
 
-    /// Gives up all copies of [`Self::keep`], and their memory. Blocks.
-    pub fn drop_kept(&self) {
-        let kept = self.kept.open.write().take();
-        // Not under the lock, which every session needs.
-        drop(kept);
+    /// Gives up the copies that only this session has brought, and their memory. Blocks.
+    pub fn drop_brought(&self, session: u64) -> Result<(), MemoryError> {
+        let mut open = self.kept.open.write();
+        let Some(kept) = &mut *open else { return Ok(()) };
+        let slots = kept.book.forget_session(session);
+        slots.chunk_by(|one, next| one + 1 == *next).try_for_each(|run| {
+            let start = u64::from(run[0]) * PAGE_SIZE as u64;
+            kept.memory.discard(start..start + (run.len() * PAGE_SIZE) as u64)
+        })
     }
 
     /// The arena's memory, for a device that serves reads of it.

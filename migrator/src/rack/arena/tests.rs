@@ -88,11 +88,26 @@ fn the_latest_are_kept_and_the_one_before_is_known_to_be_gone() {
 fn a_content_that_was_kept_unverified_serves_only_if_it_has_its_digest() {
     let mut host = Host::new();
     let digests = [0, 1, 2].map(|number| host.digest(number));
-    host.store.keep_unverified(DomainId::SITE, &digests, &[0, 9, 8].map(page)).unwrap();
+    host.store.keep_brought(1, Some(DomainId::SITE), &digests, &[0, 9, 8].map(page)).unwrap();
     assert_eq!(host.find([0, 1]), [Found::Here, Found::Gone]);
     assert_eq!(host.lease(ID, &[2]), [Leased::Gone]);
     host.keep(1..2);
     assert_eq!(host.find([0, 1]), [Found::Here; 2], "the wrong content hides no right one");
+}
+
+#[test]
+fn only_what_a_session_alone_has_brought_goes_with_it() {
+    let mut host = Host::new();
+    host.keep(0..1);
+    for (session, numbers) in [(1, [0, 1, 2]), (2, [2, 3, 3]), (1, [1, 4, 4])] {
+        let digests = numbers.map(|number| host.digest(number));
+        host.store.keep_brought(session, None, &digests, &numbers.map(page)).unwrap();
+    }
+    host.store.drop_brought(1).unwrap();
+    assert_eq!(host.find([0, 2, 3]), [Found::Here; 3]);
+    assert_eq!(host.find([1, 4]), [Found::Unknown; 2]);
+    let memory = GuestMemory::File(host.store.kept.read().as_ref().unwrap().memory().clone());
+    assert!(memory.is_hole(1..2) && memory.is_hole(4..5));
 }
 
 #[test]
@@ -101,8 +116,8 @@ fn an_unverified_content_is_hashed_in_the_domain_of_its_source() {
     let [own, other] = ["own", "other"].map(DomainId::named);
     let mut digests = [0, 1].map(|number| host.digest(number));
     host.hasher.rename(own, &mut digests, |_, _| false);
-    host.store.keep_unverified(own, &digests[..1], &[page(0)]).unwrap();
-    host.store.keep_unverified(other, &digests[1..], &[page(1)]).unwrap();
+    host.store.keep_brought(1, Some(own), &digests[..1], &[page(0)]).unwrap();
+    host.store.keep_brought(2, Some(other), &digests[1..], &[page(1)]).unwrap();
     host.store.read(&host.hasher, &digests, &mut host.reader);
     assert_eq!(host.reader.states(), [Found::Here, Found::Gone]);
 }

@@ -337,11 +337,13 @@ impl Applier {
                         } else {
                             let pages = &pages[raw..raw + count];
                             self.label(first, digests);
-                            let store = &self.rack.store;
-                            match view.raw_digests() {
-                                Some(_) => store.keep_unverified(self.domain, digests, pages)?,
-                                None => store.keep(digests, pages)?,
-                            }
+                            let unverified = view.raw_digests().map(|_| self.domain);
+                            self.rack.store.keep_brought(
+                                self.session,
+                                unverified,
+                                digests,
+                                pages,
+                            )?;
                         }
                     }
                     raw += count;

@@ -80,7 +80,8 @@ impl Applier {
         self.placer.runs(&runs(&placed, contents))?;
         for run in kept.chunk_by(|one, next| one.0 + 1 == next.0) {
             let digests = Vec::from_iter(run.iter().map(|(_, digest)| *digest));
-            self.rack.store.keep(&digests, &contents[run[0].0..][..run.len()])?;
+            let contents = &contents[run[0].0..][..run.len()];
+            self.rack.store.keep_brought(self.session, None, &digests, contents)?;
         }
         Ok(made)
     }
@@ -113,7 +114,12 @@ impl Applier {
         content: &Page,
     ) -> Result<(), ReceiveError> {
         if !self.note_place(page, digest) {
-            self.rack.store.keep(&[digest], std::slice::from_ref(content))?;
+            self.rack.store.keep_brought(
+                self.session,
+                None,
+                &[digest],
+                std::slice::from_ref(content),
+            )?;
         }
         Ok(())
     }

@@ -163,7 +163,13 @@ impl Images {
             }
             rack.session_closed(session);
             while copied.recv().await.is_some() {}
-            spawn_blocking(move || rack.revoke(session));
+            spawn_blocking(move || {
+                rack.revoke(session);
+                // The file serves the blocks from now on, and nothing is to outlast that.
+                if let Err(error) = rack.store.drop_brought(session) {
+                    Fallback::PreparedBlocksStay.report("", rackferry_text::causes(&error));
+                }
+            });
         });
         Ok(())
     }

@@ -49,6 +49,8 @@ struct Slot {
     used: AtomicBool,
     /// Only a source of this domain says that the content has that digest.
     unverified: Option<DomainId>,
+    /// The session that has brought the content, unless another has put it here too.
+    session: Option<u64>,
     leases: u32,
 }
 
@@ -122,6 +124,7 @@ impl Book {
         let forgotten = std::mem::replace(&mut slot.before, gone);
         slot.used = AtomicBool::new(true);
         slot.unverified = None;
+        slot.session = None;
         if let Some(forgotten) = forgotten.filter(|digest| self.places.get(digest) == Some(&at)) {
             self.places.remove(&forgotten);
         }
@@ -136,6 +139,28 @@ impl Book {
 
     pub(super) fn unverified(&self, slot: u32) -> Option<DomainId> {
         self.slots[slot as usize].unverified
+    }
+
+    /// The content that was just put into a slot has come with this session.
+    pub(super) fn set_session(&mut self, slot: u32, session: Option<u64>) {
+        self.slots[slot as usize].session = session;
+    }
+
+    /// A content that is in this slot has come once more.
+    pub(super) fn came_again(&mut self, slot: u32, session: Option<u64>) {
+        let first = &mut self.slots[slot as usize].session;
+        *first = first.filter(|first| Some(*first) == session);
+    }
+
+    /// Forgets the contents that only this session has brought. Returns their slots, ascending.
+    pub(super) fn forget_session(&mut self, session: u64) -> Vec<u32> {
+        let its = (0..).zip(&self.slots).filter(|(_, slot)| slot.session == Some(session));
+        let its: Vec<(u32, Digest)> =
+            its.filter_map(|(at, slot)| Some((at, slot.digest?))).collect();
+        for (_, digest) in &its {
+            self.forget(digest);
+        }
+        its.into_iter().map(|(at, _)| at).collect()
     }
 
     pub(super) fn is_full(&self) -> bool {
