@@ -24,6 +24,10 @@ pub use source::send;
 pub use tally::Tally;
 pub use target::{Keeper, receive};
 
+/// The checkpoint that ends a round whose disks have all arrived. Any other number ends one that
+/// has brought only its memory whole.
+const WHOLE: u64 = 0;
+
 /// Why a round is not whole.
 #[derive(Debug, Error)]
 pub enum RoundError {

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::history::Verdict;
 use super::prints::{self, EMPTY, print};
-use super::{History, RoundError, Tally};
+use super::{History, RoundError, Tally, WHOLE};
 use crate::conn::Framed;
 use crate::limits::{READ_BYTES, SESSION_EVENTS};
 use crate::memory::{GuestMemory, MemoryError};
@@ -23,11 +23,13 @@ use crate::source::seed;
 const PIECE_ITEMS: usize = 4096;
 
 /// Sends the pages of `memory` that the target lacks. It only reads, and only pages that are in
-/// RAM. A VM that is shut off has no memory. Cancel safe: the next round sends the rest.
+/// RAM. A VM that is shut off has no memory. If the round `lacks_disks`, the target does not take it
+/// for whole. Cancel safe: the next round sends the rest.
 pub async fn send(
     mut framed: Framed,
     route: Route,
     memory: Option<&GuestMemory>,
+    lacks_disks: bool,
     history: &mut History,
     tally: &Tally,
 ) -> Result<(), RoundError> {
@@ -57,7 +59,7 @@ pub async fn send(
             pass.run(memory).await?;
         }
         if sender.flow.all_placed().await {
-            sender.send(FromSource::Checkpoint(0)).await;
+            sender.send(FromSource::Checkpoint(WHOLE + u64::from(lacks_disks))).await;
         }
         // The target answers, or the sender says why the connection has broken.
         pending::<Result<Infallible, MemoryError>>().await

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 
-use super::{RoundError, prints};
+use super::{RoundError, WHOLE, prints};
 use crate::conn::Framed;
 use crate::rack::{PreparedMemory, Rack};
 use crate::receiver::Receiver;
@@ -18,7 +18,7 @@ pub trait Keeper: Sync {
     /// Whether the round may go on. It is asked before each frame.
     fn allows(&self) -> Result<(), String>;
 
-    /// All pages of the round are in place. The source hears of it afterwards.
+    /// All pages and blocks of the round are in place. The source hears of it afterwards.
     fn completed(&self);
 }
 
@@ -46,26 +46,32 @@ pub async fn receive(
     receiver.applier.prepares = true;
     let result = place(&mut receiver, keeper).await;
     let last = match &result {
-        Ok(()) => {
-            keeper.completed();
-            FromTarget::Checkpointed(0)
+        Ok(checkpoint) => {
+            if *checkpoint == WHOLE {
+                keeper.completed();
+            }
+            FromTarget::Checkpointed(*checkpoint)
         }
         Err(error) => FromTarget::Abort(error.to_string()),
     };
     receiver.send(&last).await;
-    if matches!(result, Ok(()) | Err(RoundError::Refused(_))) {
+    if matches!(result, Ok(_) | Err(RoundError::Refused(_))) {
         receiver.linger().await;
     }
-    result
+    result.map(drop)
 }
 
-async fn place(receiver: &mut Receiver, keeper: &dyn Keeper) -> Result<(), RoundError> {
+/// Returns the number of the checkpoint that has ended the round.
+async fn place(receiver: &mut Receiver, keeper: &dyn Keeper) -> Result<u64, RoundError> {
     loop {
         let ready = receiver.ready(true).await;
         keeper.allows().map_err(RoundError::Refused)?;
         match receiver.handle(ready).await? {
             None => receiver.answer().await?,
-            Some(FromSource::Checkpoint(_)) => return Ok(receiver.applier.all_resolved()?),
+            Some(FromSource::Checkpoint(number)) => {
+                receiver.applier.all_resolved()?;
+                return Ok(number);
+            }
             Some(_) => return Err(RoundError::unexpected()),
         }
     }

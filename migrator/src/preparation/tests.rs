@@ -57,6 +57,7 @@ struct Pair {
     history: History,
     target: Target,
     sessions: u64,
+    lacks_disks: bool,
 }
 
 fn empty_memory() -> GuestMemory {
@@ -74,7 +75,8 @@ impl Pair {
             whole_rounds: AtomicU64::new(0),
         };
         let (guest, history) = (empty_memory(), History::default());
-        let pair = Self { source: rack(11), guest, history, target, sessions: 0 };
+        let pair =
+            Self { source: rack(11), guest, history, target, sessions: 0, lacks_disks: false };
         pair.write(0..PAGES, 0);
         pair
     }
@@ -98,7 +100,14 @@ impl Pair {
     async fn round(&mut self) -> Result<[u64; 2], RoundError> {
         let (near, far) = connection().await;
         let (route, tally) = (self.route(self.target.domain), Tally::default());
-        let sending = Box::pin(send(near, route, Some(&self.guest), &mut self.history, &tally));
+        let sending = Box::pin(send(
+            near,
+            route,
+            Some(&self.guest),
+            self.lacks_disks,
+            &mut self.history,
+            &tally,
+        ));
         let target = &self.target;
         let receiving = Box::pin(receive(far, target.rack.clone(), self.sessions, target));
         let (sent, received) = tokio::join!(sending, receiving);
@@ -207,6 +216,13 @@ async fn refreshes_send_changes_skip_what_is_always_rewritten_and_stay_level() {
     let memory = pair.target.memory.lock().clone().unwrap();
     assert!(memory.placed.memory.is_hole(20..60) && memory.placed.memory.is_hole(500..600));
     assert_eq!((pair.round().await.unwrap(), pair.target.pages()), ([40, 0], 500));
+}
+
+#[tokio::test]
+async fn a_round_whose_disks_have_failed_brings_its_memory_and_is_not_whole() {
+    let mut pair = Pair { lacks_disks: true, ..Pair::new(DomainId::SITE) };
+    assert_eq!(pair.round().await.unwrap(), [600, 0]);
+    assert_eq!((pair.target.pages(), pair.target.whole_rounds.load(Relaxed)), (600, 0));
 }
 
 #[tokio::test]

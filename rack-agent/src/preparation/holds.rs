@@ -72,12 +72,15 @@ impl Hold {
         }
     }
 
-    fn follow(&mut self, order: HoldOrder) {
+    /// If it `has_lost` blocks, its earlier rounds are not whole any more. That must be noted here,
+    /// because the loss itself is forgotten when the next round begins.
+    fn follow(&mut self, order: HoldOrder, has_lost: bool) {
         if order.session != self.order.session {
             std::mem::take(&mut self.calls).cancel();
             if order.session.is_some() {
                 self.refusal.clear();
                 self.began = Instant::now();
+                self.whole = self.whole.filter(|_| !has_lost);
             }
         }
         self.until =
@@ -113,12 +116,14 @@ impl Holds {
 
     pub fn obey(&self, orders: Vec<HoldOrder>) {
         let mut all = self.all.lock();
+        let has_lost = |order: &HoldOrder| self.parts.disks.loss(order.vm.name.as_str()).is_some();
+        let losses = Vec::from_iter(orders.iter().map(has_lost));
         self.parts.disks.keep(&orders);
         let mut before = std::mem::take(&mut *all);
-        for order in orders {
+        for (order, has_lost) in orders.into_iter().zip(losses) {
             let known = before.remove(&order.vm.name).filter(|known| known.order.vm == order.vm);
             let mut hold = known.unwrap_or_else(|| Hold::new(order.clone()));
-            hold.follow(order);
+            hold.follow(order, has_lost);
             all.insert(hold.order.vm.name.clone(), hold);
         }
         self.ordered.notify_one();
@@ -337,16 +342,31 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn blocks_that_are_lost_during_a_round_fail_it_when_its_memory_has_come() {
+    fn order(round: u64) -> HoldOrder {
         let kind = PreparedKind::Live;
-        let mut hold = Hold::new(HoldOrder {
+        HoldOrder {
             vm: PreparedVm { name: "web".into(), kind, uuid: None, domain: None },
             source: "a1".into(),
             memory_bytes: 0,
             lasts_ms: None,
-            session: Some(MigrationId(1)),
-        });
+            session: Some(MigrationId(round)),
+        }
+    }
+
+    #[test]
+    fn content_that_has_lost_blocks_has_no_age_while_the_next_round_runs() {
+        let mut hold = Hold::new(order(1));
+        hold.whole = Some(hold.began);
+        hold.follow(order(2), false);
+        assert!(hold.whole.is_some());
+        hold.follow(order(3), true);
+        hold.follow(order(3), false);
+        assert_eq!(hold.whole, None);
+    }
+
+    #[test]
+    fn blocks_that_are_lost_during_a_round_fail_it_when_its_memory_has_come() {
+        let mut hold = Hold::new(order(1));
         let told = |hold: &Hold| hold.reported_refusal(Some("lost".to_owned()));
         assert_eq!(told(&hold), "");
         hold.whole = Some(hold.began);

@@ -176,7 +176,9 @@ impl Sending {
         let disks = Box::pin(parts.disks.send(&self)).await;
         let (call, route) = self.call_for(0).await?;
         let (framed, memory) = (call.into_framed(), memory.as_deref());
-        Box::pin(preparation::send(framed, route, memory, &mut history, &self.tally)).await?;
+        let lacks_disks = disks.is_err();
+        Box::pin(preparation::send(framed, route, memory, lacks_disks, &mut history, &self.tally))
+            .await?;
         disks
     }
 }
