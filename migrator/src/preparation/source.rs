@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::mem::take;
 
 use rackferry_dedup_index::{Digest, PAGE_SIZE, Page};
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget, SEED_BLOCK};
@@ -21,6 +22,8 @@ use crate::source::seed;
 
 /// A piece names at most so many pages, of which most are then to be emptied.
 const PIECE_ITEMS: usize = 4096;
+/// A piece with so many bytes is sent. Memory is read into the rest, in ever shorter parts.
+const FULL_BYTES: usize = READ_BYTES / 4 * 3;
 
 /// Sends the pages of `memory` that the target lacks. It only reads, and only pages that are in
 /// RAM. A VM that is shut off has no memory. If the round `lacks_disks`, the target does not take it
@@ -53,6 +56,8 @@ pub async fn send(
         pieces,
         contents: Vec::new(),
         items: Vec::new(),
+        digests: Vec::new(),
+        public: Vec::new(),
     };
     let sending = async {
         if let Some(memory) = memory {
@@ -92,22 +97,33 @@ struct Pass<'a> {
     /// The next piece. Changes lie far apart, and only whole batches compress well.
     contents: Vec<u8>,
     items: Vec<Item>,
+    digests: Vec<Digest>,
+    public: Vec<bool>,
+}
+
+/// A page that was read, and is not zero.
+#[derive(Clone, Copy)]
+struct Filled {
+    page: u32,
+    /// Its place in [`Pass::contents`].
+    at: usize,
+    digest: Digest,
+    is_public: bool,
 }
 
 impl Pass<'_> {
     async fn run(&mut self, memory: &GuestMemory) -> Result<(), MemoryError> {
-        let (mut next, mut buffer) = (0, Vec::new());
+        let mut next = 0;
         while next < memory.pages() {
             let first = next;
-            buffer.clear();
-            let filled = seed::read(memory, &mut next, &mut buffer)?;
-            let mut filled = self.hashed(&filled, &buffer).into_iter().peekable();
+            let filled = seed::read(memory, &mut next, &mut self.contents)?;
+            let mut filled = self.hashed(&filled).into_iter().peekable();
             for page in first as u32..next as u32 {
-                let content = filled.next_if(|(number, ..)| *number == page);
-                self.take(page, content.map(|(_, digest, content)| (digest, content)));
-                if self.contents.len() >= READ_BYTES || self.items.len() >= PIECE_ITEMS {
-                    self.flush().await;
-                }
+                self.take(page, filled.next_if(|it| it.page == page));
+            }
+            self.contents.truncate(self.digests.len() * PAGE_SIZE);
+            if self.contents.len() >= FULL_BYTES || self.items.len() >= PIECE_ITEMS {
+                self.flush().await;
             }
             self.tally.read((next - first) * PAGE_SIZE as u64);
             // Pages that the target holds make no piece that anything would wait for.
@@ -117,24 +133,29 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// The number, digest and content of each page.
-    fn hashed<'b>(&self, items: &[Item], buffer: &'b [u8]) -> Vec<(u32, Digest, &'b Page)> {
-        let (all, _) = buffer.as_chunks::<PAGE_SIZE>();
+    fn hashed(&self, items: &[Item]) -> Vec<Filled> {
+        let (all, _) = self.contents.as_chunks::<PAGE_SIZE>();
         let pages = items.iter().filter_map(|item| match *item {
-            Item::Page { page, at, .. } => Some((page, &all[at / PAGE_SIZE])),
+            Item::Page { page, at, .. } => Some(((page, at), &all[at / PAGE_SIZE])),
             _ => None,
         });
-        let (numbers, contents): (Vec<u32>, Vec<&Page>) = pages.unzip();
+        let (places, contents): (Vec<(u32, usize)>, Vec<&Page>) = pages.unzip();
         let Claiming { rack, domain, .. } = &self.claiming;
         let mut digests = Vec::with_capacity(contents.len());
         rack.hasher.digest_batch(&contents, &mut digests);
-        rack.name(*domain, &mut digests);
-        (0..numbers.len()).map(|at| (numbers[at], digests[at], contents[at])).collect()
+        let mut public = rack.name(*domain, &mut digests).into_iter();
+        let pages = places.into_iter().zip(digests).map(|((page, at), digest)| Filled {
+            page,
+            at,
+            digest,
+            is_public: public.next() == Some(true),
+        });
+        pages.collect()
     }
 
     /// Adds a page to the next piece if the target's copy of it is to change.
-    fn take(&mut self, page: u32, content: Option<(Digest, &Page)>) {
-        let digest = content.map(|(digest, _)| digest);
+    fn take(&mut self, page: u32, content: Option<Filled>) {
+        let digest = content.map(|it| it.digest);
         let held = self.held[page as usize];
         let verdict = self.history.judge(page, print(digest), held);
         if verdict == Verdict::Skip {
@@ -142,10 +163,16 @@ impl Pass<'_> {
         }
         match (verdict, content) {
             (Verdict::Held, _) => self.sent.set(page, digest),
-            (Verdict::Send, Some((_, content))) => {
+            (Verdict::Send, Some(filled)) => {
                 self.sent.set(page, digest);
-                self.items.push(Item::Page { block: SEED_BLOCK, page, at: self.contents.len() });
-                self.contents.extend_from_slice(content);
+                let at = self.digests.len() * PAGE_SIZE;
+                // A page moves only if one before it is not sent.
+                if at != filled.at {
+                    self.contents.copy_within(filled.at..filled.at + PAGE_SIZE, at);
+                }
+                self.items.push(Item::Page { block: SEED_BLOCK, page, at });
+                self.digests.push(filled.digest);
+                self.public.push(filled.is_public);
             }
             _ if held == EMPTY => {}
             // The outdated content would only take room.
@@ -157,12 +184,8 @@ impl Pass<'_> {
         if self.items.is_empty() {
             return;
         }
-        let Self { feeder, pieces, contents, items, .. } = self;
-        let fill = |empty: &mut Vec<u8>| {
-            std::mem::swap(empty, contents);
-            Ok::<_, Infallible>(std::mem::take(items))
-        };
-        let Ok(piece) = feeder.piece(fill).await;
+        let Self { feeder, pieces, contents, items, digests, public, .. } = self;
+        let piece = feeder.hashed(contents, take(items), take(digests), take(public)).await;
         if pieces.send(piece).await.is_err() {
             // The sender says why the connection has broken.
             pending::<()>().await;

@@ -33,8 +33,12 @@ impl Tally {
         self.connections.lock().push(counters);
     }
 
+    pub(super) fn totals(&self) -> Totals {
+        self.connections.lock().iter().map(|it| it.totals()).sum()
+    }
+
     pub fn figures(&self) -> RoundFigures {
-        let totals: Totals = self.connections.lock().iter().map(|it| it.totals()).sum();
+        let totals = self.totals();
         RoundFigures {
             changed_bytes: totals.raw_bytes + totals.supplied_bytes,
             wire_bytes: totals.wire_bytes,

@@ -112,6 +112,7 @@ impl Pair {
         let receiving = Box::pin(receive(far, target.rack.clone(), self.sessions, target));
         let (sent, received) = tokio::join!(sending, receiving);
         assert_eq!(sent.is_ok(), received.is_ok(), "{sent:?}, {received:?}");
+        assert_eq!(tally.totals().hash_ns, 0, "the sender has hashed the pages again");
         let figures = tally.figures();
         sent.map(|()| [figures.changed_bytes, figures.skipped_bytes].map(|bytes| bytes / PAGE))
     }
@@ -160,6 +161,17 @@ async fn a_migration_sends_only_what_has_changed_and_need_not_ask() {
     pair.target.memory.lock().take();
     let digests = [page(0), page(5000)].map(|page| pair.target.rack.hasher.digest(&page));
     assert_eq!(pair.target.rack.store.knows(&digests), [true, false], "the VM has its contents");
+}
+
+#[tokio::test]
+async fn a_refresh_brings_changes_that_lie_apart_to_their_places() {
+    let mut pair = Pair::new(DomainId::SITE);
+    let changed = || (0..PAGES).filter(|number| number % 3 != 0);
+    changed().for_each(|number| pair.write(number..number + 1, 5000 + number));
+    assert_eq!(pair.round().await.unwrap(), [600, 0]);
+    pair.write(0..PAGES, 0);
+    assert_eq!(pair.round().await.unwrap(), [400, 0]);
+    assert_eq!(pages(pair.migrate(DomainId::SITE, false).await), [0, 600, 0]);
 }
 
 #[tokio::test]

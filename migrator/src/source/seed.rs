@@ -96,20 +96,21 @@ async fn send(
     Ok(())
 }
 
-/// Reads a piece from page `next` on. It leaves out zeros: the target has them.
+/// Reads pages from `next` on behind those in `into`, until that is as long as a piece. The items
+/// leave out zeros: the target has them.
 pub(crate) fn read(
     memory: &GuestMemory,
     next: &mut u64,
     into: &mut Vec<u8>,
 ) -> Result<Vec<Item>, MemoryError> {
-    let first = *next;
-    *next = memory.pages().min(first + (READ_BYTES / PAGE_SIZE) as u64);
+    let (first, start) = (*next, into.len());
+    *next = memory.pages().min(first + ((READ_BYTES - start) / PAGE_SIZE) as u64);
     if !memory.is_hole(first..*next) {
-        into.resize((*next - first) as usize * PAGE_SIZE, 0);
-        memory.read_stored(first, into)?;
+        into.resize(start + (*next - first) as usize * PAGE_SIZE, 0);
+        memory.read_stored(first, &mut into[start..])?;
     }
-    let places = (first as u32..).zip((0..).step_by(PAGE_SIZE));
-    let filled = places.zip(into.as_chunks().0).filter(|(_, content)| !is_zero(content));
+    let places = (first as u32..).zip((start..).step_by(PAGE_SIZE));
+    let filled = places.zip(into[start..].as_chunks().0).filter(|(_, content)| !is_zero(content));
     Ok(filled.map(|((page, at), _)| Item::Page { block: SEED_BLOCK, page, at }).collect())
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rackferry_dedup_index::Digest;
 use rackferry_migrator_protocol::stream::Item;
 
 use super::intake::Intake;
@@ -26,6 +27,24 @@ impl Feeder {
         let mut parsed = self.unclaimed(fill).await?;
         self.claim(&mut parsed).await;
         Ok(parsed)
+    }
+
+    /// Like [`Self::piece`], for pages whose digests are known. It exchanges `contents` for an empty
+    /// buffer.
+    pub async fn hashed(
+        &self,
+        contents: &mut Vec<u8>,
+        items: Vec<Item>,
+        digests: Vec<Digest>,
+        public: Vec<bool>,
+    ) -> Parsed {
+        let Self(intake) = self;
+        intake.flow.may_take().await;
+        let mut buf = intake.pool.take(&[]);
+        std::mem::swap(&mut buf.bytes, contents);
+        let mut parsed = Parsed { digests, public, ..intake.take(Arc::new(buf), items) };
+        self.claim(&mut parsed).await;
+        parsed
     }
 
     pub async fn claim(&self, parsed: &mut Parsed) {

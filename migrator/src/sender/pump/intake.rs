@@ -108,11 +108,11 @@ impl Intake {
         result
     }
 
-    /// Hashes the pages of a piece.
-    pub(super) fn hash(&self, buf: Arc<PageBuf>, items: Vec<Item>) -> Parsed {
+    /// Counts the pages of a piece, which has no digests yet.
+    pub(super) fn take(&self, buf: Arc<PageBuf>, items: Vec<Item>) -> Parsed {
         let zeros = items.iter().filter(|item| matches!(item, Item::Zero { .. })).count();
         self.flow.take(items.iter().filter_map(Item::page).count() - zeros, zeros);
-        let mut parsed = Parsed {
+        Parsed {
             buf,
             items,
             digests: Vec::new(),
@@ -120,7 +120,12 @@ impl Intake {
             claims: None,
             asked: None,
             ram: None,
-        };
+        }
+    }
+
+    /// Like [`Self::take`], and hashes the pages.
+    pub(super) fn hash(&self, buf: Arc<PageBuf>, items: Vec<Item>) -> Parsed {
+        let mut parsed = self.take(buf, items);
         if let Some(claiming) = &self.claiming {
             let start = CpuMoment::now();
             let pages: Vec<&[u8; PAGE_SIZE]> = parsed
