@@ -72,6 +72,7 @@ impl PreparedMemory {
 
     /// The round with this number brings contents, and tells the rack of them.
     pub(crate) fn begins(&self, round: u64) {
+        self.rack.store.prepared.add(self.placed.id, &self.table);
         let mut rounds = self.rounds.lock();
         rounds.push(round);
         if rounds.len() > KNOWN_ROUNDS {

@@ -23,7 +23,7 @@ pub struct ContentStore {
     /// arrivals.
     scanned: ContentMap,
     /// Contents that preparations have brought, by their memories.
-    prepared: Tables,
+    pub(super) prepared: Tables,
     memories: RwLock<HashMap<u32, Known>>,
     next: AtomicU32,
     /// Copies of contents that lie in no guest memory.
