@@ -108,4 +108,7 @@ fn a_volume_is_copied_only_into_zeros_and_boots_only_when_it_is_whole() {
     assert!(fs::read(&blank).unwrap() == content);
     let doctor = || site.cli_outcome(&["doctor"]).unwrap().to_string();
     wait_for(|| doctor().contains("its domain has left with a copy of this volume"));
+    let left = fs::read(&own).unwrap();
+    assert!(left[..128 << 10].iter().all(|it| *it == 0), "the outdated volume does not boot");
+    assert!(left[128 << 10..] == content[128 << 10..] && doctor().contains("volume-heads/db-"));
 }

@@ -1,17 +1,22 @@
-//! Block devices that are to take the copy of a disk. All calls block.
+//! Block devices that are to take the copy of a disk, or whose disk has been copied. All calls block.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use rackferry_dedup_index::{PAGE_SIZE, is_zero};
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 
-use super::{image, lock};
+use super::lock::{Against, Lock};
+use super::{folder, image, lock};
 use crate::host::own_path;
 
+/// The *head* of a volume has its partition table or superblock, so nothing boots without it. The
+/// superblock of Btrfs, which lies farthest in, begins at 64 KiB.
+pub const HEAD_BYTES: u64 = 128 << 10;
 const READ_BYTES: usize = 1 << 20;
 
 /// The size of a block device.
@@ -35,6 +40,38 @@ pub fn is_blank(path: &Path, range: Range<u64>) -> io::Result<bool> {
     has_only_zeros(&open(path)?, range)
 }
 
+/// Moves the head of an outdated volume into a new file, which is to a volume what another name is
+/// to an image. Gives that file, whose name begins with `kept`; none if the head is blank.
+pub fn take_head(path: &Path, kept: &Path) -> io::Result<Option<PathBuf>> {
+    let volume = open(path)?;
+    let _lock = Lock::take(volume.try_clone()?, Against::Everybody)?;
+    let mut exclusively = OpenOptions::new();
+    exclusively.read(true).write(true).custom_flags(nix::libc::O_EXCL);
+    move_head(&exclusively.open(own_path(volume.as_raw_fd()))?, kept)
+}
+
+fn move_head(volume: &File, kept: &Path) -> io::Result<Option<PathBuf>> {
+    let bytes = seek(volume, SeekFrom::End(0))?.min(HEAD_BYTES);
+    if has_only_zeros(volume, 0..bytes)? {
+        return Ok(None);
+    }
+    // QEMU writes past the page cache.
+    fadvise(volume, 0, bytes.try_into().ok(), Advice::DontNeed)?;
+    let mut head = vec![0; bytes as usize];
+    volume.read_exact_at(&mut head, 0)?;
+    let (parent, name) = folder::of(kept)?;
+    let name = folder::free_name(&parent, name)?;
+    let mut file = folder::create(&parent, &name)?;
+    file.write_all(&head)?;
+    file.sync_all()?;
+    // The folder may be new too.
+    kept.ancestors().skip(1).take(2).try_for_each(|it| File::open(it)?.sync_all())?;
+    head.fill(0);
+    volume.write_all_at(&head, 0)?;
+    volume.sync_all()?;
+    Ok(Some(kept.with_file_name(name)))
+}
+
 fn open(path: &Path) -> io::Result<File> {
     let volume = image::open(path)?;
     match volume.metadata()?.file_type().is_block_device() {
@@ -47,11 +84,12 @@ fn has_only_zeros(volume: &File, Range { start, end }: Range<u64>) -> io::Result
     // What the page cache has may be outdated, and what is read here is of no further use.
     let forget = || fadvise(volume, start, (end - start).try_into().ok(), Advice::DontNeed);
     forget()?;
-    let (zeros, mut read) = (vec![0_u8; READ_BYTES], vec![0_u8; READ_BYTES]);
+    let mut read = vec![0_u8; READ_BYTES];
     for at in (start..end).step_by(READ_BYTES) {
         let length = (end - at).min(READ_BYTES as u64) as usize;
         volume.read_exact_at(&mut read[..length], at)?;
-        if read[..length] != zeros[..length] {
+        // The rest of the last page has zeros from earlier rounds.
+        if !read[..length.next_multiple_of(PAGE_SIZE)].as_chunks().0.iter().all(is_zero) {
             return Ok(false);
         }
     }
@@ -74,6 +112,20 @@ mod tests {
             assert!(!has_only_zeros(&volume, 0..end).unwrap(), "{at}");
             assert!(has_only_zeros(&volume, at + 1..end).unwrap(), "{at}");
         }
+    }
+
+    #[test]
+    fn a_volume_loses_its_head_and_no_data() {
+        let temp = tempfile::tempdir().unwrap();
+        let (volume, kept) = (tempfile::tempfile().unwrap(), temp.path().join("head"));
+        std::fs::write(&kept, "an earlier head").unwrap();
+        volume.write_all_at(&vec![7; HEAD_BYTES as usize + 1], 0).unwrap();
+        let file = move_head(&volume, &kept).unwrap().unwrap();
+        assert!(std::fs::read(file).unwrap() == vec![7; HEAD_BYTES as usize]);
+        assert_eq!(std::fs::read(&kept).unwrap(), b"an earlier head");
+        assert!(has_only_zeros(&volume, 0..HEAD_BYTES).unwrap());
+        assert!(!has_only_zeros(&volume, 0..HEAD_BYTES + 1).unwrap());
+        assert_eq!(move_head(&volume, &kept).unwrap(), None);
     }
 
     #[test]

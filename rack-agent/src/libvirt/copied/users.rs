@@ -109,27 +109,42 @@ pub async fn ensure_unused(
     image: &Path,
     within: Duration,
 ) -> Result<()> {
-    match timeout(within, any(vms, libvirt, image)).await.context("libvirt does not answer")?? {
+    ensure_unused_by(vms.storage(), &vms.all(), libvirt, image, within).await
+}
+
+/// As [`ensure_unused`], for these VMs and all domains.
+pub async fn ensure_unused_by(
+    storage: &Storage,
+    vms: &[Arc<Vm>],
+    libvirt: Option<&Libvirt>,
+    image: &Path,
+    within: Duration,
+) -> Result<()> {
+    let user = timeout(within, any(storage, vms, libvirt, image)).await;
+    match user.context("libvirt does not answer")?? {
         Some(user) => bail!("{user} uses it"),
         None => Ok(()),
     }
 }
 
 /// A domain or VM that has this image, or one whose header leads to it. Fails if one cannot be read.
-async fn any(vms: &VmManager, libvirt: Option<&Libvirt>, image: &Path) -> Result<Option<String>> {
-    let wanted = vms.storage().place(image).await?.file();
+async fn any(
+    storage: &Storage,
+    vms: &[Arc<Vm>],
+    libvirt: Option<&Libvirt>,
+    image: &Path,
+) -> Result<Option<String>> {
+    let wanted = storage.place(image).await?.file();
     let used = match libvirt {
-        Some(libvirt) => images(&libvirt.connect().await?, None, &vms.all()).await?,
-        None => files_of(&vms.all()),
+        Some(libvirt) => images(&libvirt.connect().await?, None, vms).await?,
+        None => files_of(vms),
     };
     let open_bases = used.iter().filter(|(_, it)| it.is_base && !it.is_off);
     let open_bases = Arc::new(BTreeSet::from_iter(open_bases.map(|(path, _)| path.clone())));
     for (path, Use { user, is_raw, .. }) in used {
         let listed = open_bases.clone();
-        let parts = vms
-            .storage()
-            .ask_within(FILES_WITHIN, &path, move |it| parts(it, is_raw, &listed))
-            .await;
+        let parts =
+            storage.ask_within(FILES_WITHIN, &path, move |it| parts(it, is_raw, &listed)).await;
         let parts = parts.with_context(|| format!("{} of {user}", path.display()))?;
         if parts.iter().any(|part| part.file() == wanted) {
             return Ok(Some(user));

@@ -4,9 +4,9 @@
 mod former;
 mod lineage;
 mod off;
+mod volume;
 
 use std::fs;
-use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -57,7 +57,11 @@ impl Libvirt {
         let offered = OFFERED.at(supervisor.state.vm(vm));
         let state = supervisor.config.state_dir.clone();
         let leave = async {
-            leave_named(supervisor, vm, offered.read()?.unwrap_or_default()).await?;
+            let records = offered.read()?.unwrap_or_default();
+            for record in records.iter().filter(|it| it.keeps_name) {
+                Box::pin(self.leave_volume(supervisor, record, is_confirmed)).await?;
+            }
+            leave_named(supervisor, vm, records).await?;
             if !self.keeps_images() {
                 return Ok(());
             }
@@ -105,16 +109,11 @@ async fn note(
     Ok(OFFERED.at(dir).save(&records).await?)
 }
 
-/// Notes the offered images that keep their names. `doctor` names the volumes among them.
+/// Notes the offered images that keep their names.
 async fn leave_named(supervisor: &Supervisor, vm: &str, mut offered: Vec<Record>) -> Result<()> {
     offered.retain(|record| record.keeps_name);
     for record in &mut offered {
         record.left_at = SystemTime::now();
-        let about = supervisor.storage.find(&record.path).await?;
-        if about.is_some_and(|it| it.file_type().is_block_device()) {
-            let why = "its domain has left with a copy of this volume".to_owned();
-            supervisor.disks.note_spared(vm, &record.path, why).await;
-        }
     }
     if !offered.is_empty() {
         FORMER.of(&supervisor.config.state_dir, vm).save(&offered).await?;

@@ -17,10 +17,8 @@ use rackferry_migrator_protocol::nbd::Decoder;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::thin::RawImage;
+use crate::host::storage::volume::HEAD_BYTES;
 use crate::host::storage::{Storage, image};
-
-/// The superblock of Btrfs, which lies farthest in, begins at 64 KiB.
-const HEAD_BYTES: u64 = 128 << 10;
 
 /// A mirror's connection, on which the heads of these volumes are written as zeros.
 pub fn withhold(qemu: Box<dyn Duplex>, volumes: &[RawImage]) -> Box<dyn Duplex> {
