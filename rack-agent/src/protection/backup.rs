@@ -291,11 +291,15 @@ async fn stand_by(
         *received = Some(Received { vm: vm.clone(), arriving: arriving.clone(), backup });
         Ok(interrupted(session, Effect::StandBy).await)
     };
-    tokio::select! {
+    let event = tokio::select! {
         event = receive => event,
         () = session.revoked() => Err(revocation::error()),
         error = lost(session, &vm, &*arriving) => Err(error),
+    };
+    if event.is_err() {
+        Box::pin(context.vms.supervisor().see_copies_at_failure(vm.name())).await;
     }
+    event
 }
 
 async fn load(

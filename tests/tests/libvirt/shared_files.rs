@@ -247,6 +247,7 @@ impl<'a> Pair<'a> {
         self.site.cli_json(&["failover", NAME]).unwrap();
         assert_eq!(self.protected(), 1);
         self.cut_power(0);
+        let copies = Vec::from_iter(self.extras().into_iter().filter(|it| it.contains("-copy-")));
         self.wait("alone", || self.view()["backup_host"].is_null());
         self.counts();
         self.cut_power(1);
@@ -259,6 +260,13 @@ impl<'a> Pair<'a> {
         self.counts();
         self.power_on(1);
         assert_eq!(self.protected(), 0);
+        // Nothing proves who has written the lost backup's copies in its last second.
+        for name in self.extras().iter().filter(|it| copies.iter().any(|copy| it.starts_with(copy)))
+        {
+            let doctor = || self.site.cli_outcome(&["doctor"]).unwrap().to_string();
+            self.wait("named", || doctor().contains(name));
+            fs::remove_file(self.stored.join(name)).unwrap();
+        }
     }
 
     fn unprotect(&self) {

@@ -1,27 +1,61 @@
-//! When a backup last had its copies of shared files (decision 178). A later change of such a copy
-//! is somebody else's, so its host does not delete it.
+//! The versions in which a backup was last seen to have its copies of shared files (decision 190).
+//! Once its QEMU has ended, a copy of any other version stays: nothing shows who has written that.
 
 use std::convert::Infallible;
-use std::fs::{self, File};
+use std::fs::{self, Metadata};
 use std::future::pending;
 use std::io;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use rackferry_agent_core::protection::custody::WITNESS_EVERY;
+use rackferry_agent_core::protection::custody::{WITNESS_EVERY, is_unwitnessed};
 use rackferry_text::causes;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+use tracing::info;
 
 use crate::disks::IMAGE_LIMIT;
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::shared::SharedFile;
+use crate::host::storage::version::Version;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::at;
 use crate::vm::{ReplicaNote, Supervisor, VmError};
 
-const SEEN: Note<()> = Note::mark(&kinds::COPIES_SEEN);
+/// One version in each line.
+const SEEN: Note<String> = Note::text(&kinds::COPIES_SEEN);
+
+pub(super) type Test = fn(&Seen, &Metadata) -> bool;
+
+/// The last look at the copies of a backup.
+pub(super) struct Seen {
+    at: SystemTime,
+    /// None until a backup receives, and if an older agent has begun it. `at` is then the time of
+    /// its record.
+    versions: Option<String>,
+}
+
+impl Seen {
+    /// Whether nobody has written a copy since that look.
+    pub(super) fn proves(&self, about: &Metadata) -> bool {
+        match &self.versions {
+            Some(all) => all.lines().any(|it| it == Version::of(about).to_string()),
+            None => about.modified().is_ok_and(|at| at <= self.at),
+        }
+    }
+
+    /// Whether a copy was written only while its backup received, or just afterwards. That counts
+    /// only as long as the backup's QEMU has the copy.
+    fn covers(&self, about: &Metadata) -> bool {
+        // The storage has a clock of its own, which is not asked about a copy that was seen just now.
+        let is_fresh = !is_unwitnessed(SystemTime::now(), self.at..=self.at);
+        let made = about.created().unwrap_or(SystemTime::UNIX_EPOCH);
+        self.proves(about)
+            || is_fresh
+            || about.modified().is_ok_and(|at| !is_unwitnessed(at, made..=self.at))
+    }
+}
 
 impl Supervisor {
     /// Notes that a backup has its copies, for as long as this is polled. Cancel safe.
@@ -40,22 +74,42 @@ impl Supervisor {
         }
     }
 
-    /// Precedes the end of a backup's QEMU, which may write to a qcow2 copy when it closes that. A
-    /// failure can only make the copies stay, so it must not keep that QEMU alive.
-    pub(super) async fn see_copies_last(&self, name: &str, note: &ReplicaNote) {
-        let runs = self.table.get(name).is_some_and(|vm| !vm.is_dead());
-        if !runs || !note.is_backup() || note.shared.is_empty() {
-            return;
-        }
-        let see = async {
-            match self.used_copies(name, note).await?.is_empty() {
-                true => self.note_copies_seen(name).await,
-                false => Ok(()),
-            }
-        };
-        if let Err(error) = see.await {
+    /// Notes the versions of copies that are known to be untouched. A failure can only make them stay.
+    pub(super) async fn see_copies(&self, name: &str) {
+        if let Err(error) = self.note_copies_seen(name).await {
             Fallback::GuardMissing.report(name, causes(&error));
         }
+    }
+
+    /// Follows at once when a backup that stood by has failed. No look has seen its last writes.
+    pub(crate) async fn see_copies_at_failure(&self, name: &str) {
+        // The next step reports a note that cannot be read.
+        let Ok(Some(note)) = self.replica_note(name) else { return };
+        let see = async {
+            if self.are_copies_as(name, &note, Seen::covers).await {
+                self.see_copies(name).await;
+            }
+        };
+        // The primary may wait to hear of the failure.
+        if timeout(WITNESS_EVERY, see).await.is_err() {
+            info!(vm = name, "the last look at the copies takes too long, so they may stay");
+        }
+    }
+
+    /// Precedes the end of a backup's QEMU, if that still runs.
+    pub(super) async fn are_copies_untouched(&self, name: &str, note: &ReplicaNote) -> bool {
+        let runs = self.table.get(name).is_some_and(|vm| !vm.is_dead());
+        self.are_copies_as(name, note, if runs { Seen::covers } else { Seen::proves }).await
+    }
+
+    /// False if there are no copies, or in doubt: a failure must not keep a QEMU alive.
+    async fn are_copies_as(&self, name: &str, note: &ReplicaNote, test: Test) -> bool {
+        if !note.is_backup() || note.shared.is_empty() {
+            return false;
+        }
+        let used = self.used_copies(name, note, test).await;
+        used.inspect_err(|error| Fallback::GuardMissing.report(name, causes(error)))
+            .is_ok_and(|used| used.is_empty())
     }
 
     /// The copies of a backup that somebody else may have written.
@@ -63,53 +117,58 @@ impl Supervisor {
         &self,
         name: &str,
         note: &ReplicaNote,
+        test: Test,
     ) -> Result<Vec<PathBuf>, VmError> {
         let seen = self.copies_seen(name).await?;
         let find = move |files: &[SharedFile]| -> io::Result<Vec<PathBuf>> {
-            files.iter().filter_map(|file| file.used_copy(seen).transpose()).collect()
+            // Their folder may be gone.
+            let used = |file: &SharedFile| unless_missing(file.used_copy(&|it| test(&seen, it)));
+            files.iter().filter_map(|file| used(file).map(Option::flatten).transpose()).collect()
         };
         self.with_shared(name, note, IMAGE_LIMIT, find).await
     }
 
-    /// Until a backup receives, and if an older agent has begun it, the time of its record counts.
-    pub(super) async fn copies_seen(&self, name: &str) -> Result<SystemTime, VmError> {
+    pub(super) async fn copies_seen(&self, name: &str) -> Result<Seen, VmError> {
+        let note = self.seen_note(name);
         let paths = [self.seen_note(name).path(), self.disks.replica_file(name).path()]
             .map(ToOwned::to_owned);
         let find = move || {
+            let versions = note.read()?;
             for path in &paths {
                 if let Some(about) = unless_missing(fs::metadata(path)).map_err(at(path))? {
-                    return about.modified().map_err(at(path));
+                    return about.modified().map(|at| Seen { at, versions }).map_err(at(path));
                 }
             }
-            Ok(SystemTime::UNIX_EPOCH)
+            Ok(Seen { at: SystemTime::UNIX_EPOCH, versions })
         };
         blocking(find).await
     }
 
     async fn note_copies_seen(&self, name: &str) -> Result<(), VmError> {
-        let (note, now) = (self.seen_note(name), SystemTime::now());
-        let touch = move || {
-            if !note.exists() {
-                note.write(&())?;
+        let Some(note) = self.replica_note(name)? else { return Ok(()) };
+        let look = |files: &[SharedFile]| -> io::Result<String> {
+            let mut versions = Vec::new();
+            for file in files {
+                let about = unless_missing(file.describe_copy())?.flatten();
+                versions.extend(about.map(|it| Version::of(&it).to_string()));
             }
-            let file = File::open(note.path()).map_err(at(note.path()))?;
-            file.set_modified(now).and_then(|()| file.sync_all()).map_err(at(note.path()))
+            Ok(versions.join("\n"))
         };
-        blocking(touch).await
+        let versions = self.with_shared(name, &note, IMAGE_LIMIT, look).await?;
+        Ok(self.seen_note(name).save(&versions).await?)
     }
 
-    pub(super) fn seen_note(&self, name: &str) -> NoteFile<()> {
+    pub(super) fn seen_note(&self, name: &str) -> NoteFile<String> {
         SEEN.of(&self.config.state_dir, name)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use rackferry_agent_core::protection::note::Role;
 
     use super::*;
+    use crate::host::storage::folder::tests::let_the_clock_tick;
     use crate::vm::MigrationId;
     use crate::vm::manager::tests::open_in;
 
@@ -125,11 +184,11 @@ mod tests {
             let copy = file.copy_path();
             let note = ReplicaNote { role: Role::Backup, shared: vec![file], ..Default::default() };
             vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
-            // The backup has lived until a minute before the last write, or until after it.
             supervisor.note_copies_seen("db").await.unwrap();
-            let (now, minute) = (SystemTime::now(), Duration::from_secs(60));
-            let seen = if is_used { now - minute } else { now + minute };
-            File::open(supervisor.seen_note("db").path()).unwrap().set_modified(seen).unwrap();
+            if is_used {
+                let_the_clock_tick();
+                fs::write(&copy, "just after the backup's end").unwrap();
+            }
             vms.remove_replica("db", MigrationId(0)).await.unwrap();
             assert_eq!(copy.exists(), is_used);
             assert_eq!(supervisor.spared_images().await.len(), usize::from(is_used));

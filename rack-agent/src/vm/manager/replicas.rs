@@ -244,20 +244,25 @@ impl VmManager {
             }
         }
         supervisor.shield_successor(name, &note).await;
-        supervisor.see_copies_last(name, &note).await;
+        let are_untouched = supervisor.are_copies_untouched(name, &note).await;
         match &taken {
             Some((_, taken)) => supervisor.step_of(taken, Step::Kill).await?,
             None => supervisor.withdraw_definition(name).await?,
         }
         supervisor.remove_device_copies(name).await?;
         let disks = &supervisor.disks;
-        if note.stage.is_complete() {
-            let closed = disks.close_copy(name, note.clone()).await?;
-            supervisor.leave_shared(name, &note).await?;
-            disks.keep(name, closed).await?;
-        } else {
-            supervisor.leave_shared(name, &note).await?;
-            disks.discard(name, &note).await?;
+        let closed = match note.stage.is_complete() {
+            true => Some(disks.close_copy(name, note.clone()).await?),
+            false => None,
+        };
+        if are_untouched {
+            // The end of its QEMU and the rest of its last checkpoint may have written them.
+            supervisor.see_copies(name).await;
+        }
+        supervisor.leave_shared(name, &note).await?;
+        match closed {
+            Some(closed) => disks.keep(name, closed).await?,
+            None => disks.discard(name, &note).await?,
         }
         supervisor.remove_replica_note(name).await
     }

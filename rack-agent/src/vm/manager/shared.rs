@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use rackferry_proto::v1;
 use rackferry_text::causes;
 
+use super::copies_seen::Seen;
 use crate::disks::IMAGE_LIMIT;
 use crate::disks::replica::ReplicaNote;
 use crate::host::files::unless_missing;
@@ -317,14 +318,15 @@ impl Supervisor {
                 || note.is_mixed() && note.is_torn();
             let seen = self.copies_seen(name).await?;
             let give_up = move |files: &[SharedFile]| {
+                let stays = shared::give_up(files, are_wanted, &|about| seen.proves(about));
                 // Their folder may be gone.
-                Ok(unless_missing(shared::give_up(files, are_wanted, seen))? == Some(true))
+                Ok(unless_missing(stays)? == Some(true))
             };
             if self.with_shared(name, note, IMAGE_LIMIT, give_up).await? {
                 let why = "somebody has used it, its image is gone, or its failover is incomplete";
                 Fallback::SharedCopyStays.report(name, why);
-                for copy in self.used_copies(name, note).await? {
-                    let why = "somebody may have written it after its backup had ended";
+                for copy in self.used_copies(name, note, Seen::proves).await? {
+                    let why = "it was written after its backup was last seen to have it";
                     self.disks.spare(name, &copy, why).await;
                 }
             }

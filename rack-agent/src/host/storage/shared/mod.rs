@@ -14,9 +14,8 @@ use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
-use rackferry_agent_core::protection::custody::{Custody, is_unwitnessed};
+use rackferry_agent_core::protection::custody::Custody;
 use rackferry_agent_core::protection::swap::{CopyName, Revoke, revoke};
 use rackferry_migrator::replication::Unfit;
 use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
@@ -42,6 +41,9 @@ pub const UNMERGED: &str = Suffix::Unmerged.text();
 const COPY: &str = Suffix::Copy.text();
 const MARKED: &str = Suffix::Next.text();
 const IMAGE: &str = "";
+
+/// Whether a copy is still as its backup has left it.
+pub type Proof<'a> = &'a (dyn Fn(&Metadata) -> bool + Sync);
 
 /// A writable file that both hosts of a pair see.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,30 +177,33 @@ impl SharedFile {
         Ok(if is_revoked { revoked } else { own })
     }
 
-    /// The path of the copy, if somebody else may have written or replaced it since its backup was
-    /// last `seen` to have it.
-    pub fn used_copy(&self, seen: SystemTime) -> io::Result<Option<PathBuf>> {
+    /// Describes the file that has the name of the copy.
+    pub fn describe_copy(&self) -> io::Result<Option<Metadata>> {
         let name = self.present_suffix()?;
         // Only opening a file makes NFS ask for its present time.
-        let describe = |folder: &Folder| folder.open(&name, OFlags::RDONLY)?.metadata();
-        let about = unless_missing(self.in_folder(describe))?;
-        Ok(about.filter(|it| !self.is_untouched(it, seen)).map(|_| with_suffix(&self.real, &name)))
+        unless_missing(self.in_folder(|folder| folder.open(&name, OFlags::RDONLY)?.metadata()))
     }
 
-    fn is_untouched(&self, about: &Metadata, seen: SystemTime) -> bool {
-        // The storage has a clock of its own, which is not asked about a copy that was seen just now.
-        let is_fresh = !is_unwitnessed(SystemTime::now(), seen..=seen);
-        let made = about.created().unwrap_or(SystemTime::UNIX_EPOCH);
-        let is_witnessed = about.modified().is_ok_and(|at| !is_unwitnessed(at, made..=seen));
-        about.ino() == self.inode && (is_fresh || is_witnessed)
+    /// The path of the copy, if somebody else may have written or replaced it.
+    pub fn used_copy(&self, proof: Proof<'_>) -> io::Result<Option<PathBuf>> {
+        match self.describe_copy()? {
+            Some(about) if !self.is_untouched(&about, proof) => {
+                Ok(Some(with_suffix(&self.real, &self.present_suffix()?)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn is_untouched(&self, about: &Metadata, proof: Proof<'_>) -> bool {
+        about.ino() == self.inode && proof(about)
     }
 
     /// True if the copy is kept although it is not `wanted`: its image is gone, or somebody uses it
     /// or has used it.
-    fn give_up(&self, is_wanted: bool, seen: SystemTime) -> io::Result<bool> {
+    fn give_up(&self, is_wanted: bool, proof: Proof<'_>) -> io::Result<bool> {
         let is_wanted = is_wanted || self.is_refused;
         // A used copy keeps its name: a definition may have that, and no later pair replaces it.
-        if !is_wanted && self.used_copy(seen)?.is_some() {
+        if !is_wanted && self.used_copy(proof)?.is_some() {
             return Ok(true);
         }
         let name = self.present_suffix()?;
@@ -207,7 +212,7 @@ impl SharedFile {
                 return Ok(false);
             };
             let is_needed = is_wanted || is_locked(copy) || folder.inode(IMAGE)?.is_none();
-            Ok(is_needed || !folder.delete(&name, |about| self.is_untouched(about, seen))?)
+            Ok(is_needed || !folder.delete(&name, |about| self.is_untouched(about, proof))?)
         })?;
         if stays {
             self.make_way(OF_BACKUP)?;
@@ -264,13 +269,13 @@ pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
 }
 
 /// Deletes the copies of a backup that will not run, or renames them if they are wanted. True if
-/// one stays that is not. The backup was last `seen` to have them at that time. May be repeated.
-pub fn give_up(files: &[SharedFile], are_wanted: bool, seen: SystemTime) -> io::Result<bool> {
+/// one stays that is not. May be repeated.
+pub fn give_up(files: &[SharedFile], are_wanted: bool, proof: Proof<'_>) -> io::Result<bool> {
     let names = files.iter().map(SharedFile::copy_name).collect::<io::Result<Vec<_>>>()?;
     if matches!(revoke(&names), Revoke::HalfSwapped(_)) {
         return Ok(true);
     }
-    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted, seen)? || stays))
+    files.iter().try_fold(false, |stays, file| Ok(file.give_up(are_wanted, proof)? || stays))
 }
 
 /// Makes sure that these images are of one moment, and that no backup replaces them any more. A

@@ -43,7 +43,7 @@ fn contents(files: &[SharedFile], suffix: &str) -> Vec<String> {
 
 /// Gives up the copies of a backup that has had them until now.
 fn give_up(files: &[SharedFile], are_wanted: bool) -> io::Result<bool> {
-    super::give_up(files, are_wanted, SystemTime::now())
+    super::give_up(files, are_wanted, &|_| true)
 }
 
 fn boot(files: &[SharedFile]) -> io::Result<Vec<PathBuf>> {
@@ -190,10 +190,10 @@ fn a_copy_that_a_qemu_has_is_not_deleted() {
 #[test]
 fn a_returning_host_deletes_only_the_copies_that_nobody_has_used() {
     let pairs = [false, true].map(|is_revoked| (pair(DEEDS.len()), is_revoked));
-    let seen = SystemTime::now();
-    // A backup's own writes may come up to 3 s after it was last seen.
-    std::thread::sleep(std::time::Duration::from_millis(3100));
     for ((_folder, files), is_revoked) in pairs {
+        let describe = |file: &SharedFile| Version::of(&file.describe_copy().unwrap().unwrap());
+        let versions = Vec::from_iter(files.iter().map(describe));
+        let seen: Proof<'_> = &|about| versions.contains(&Version::of(about));
         let copies = match is_revoked {
             true => boot(&files).unwrap(),
             false => files.iter().map(SharedFile::copy_path).collect(),
