@@ -79,6 +79,7 @@ kinds! {
     OwnerNotNoted = "owner_not_noted",
     PacketsDropped = "packets_dropped",
     PreparedBlocksStay = "prepared_blocks_stay",
+    PlainRename = "plain_rename",
     PreparedMemoryGivenUp = "prepared_memory_given_up",
     RanTwice = "ran_twice",
     ReplicaStepRepeated = "replica_step_repeated",

@@ -70,9 +70,7 @@ impl Kept {
         folder::of(&self.base)?.0.sync_all()?;
         if folder::is_free(&parent, overlay)? {
             let unfinished = Suffix::Unfinished.of(&self.overlay);
-            // The device still has all that an earlier attempt had saved.
-            folder::make_way(&parent, &unfinished, |_| true)?;
-            folder::create(&parent, &unfinished)?;
+            folder::create_anew(&parent, &unfinished)?;
             format_overlay(&unfinished, &self.base)?;
             plan.save_differences(Device::qcow2(&unfinished, socket)?)?;
             folder::rename(&parent, &unfinished, overlay)?;
@@ -119,6 +117,7 @@ mod tests {
             let (temp, kept) = setup();
             fs::write(Suffix::Unfinished.of(&kept.overlay), "of a killed agent").unwrap();
             (0..2).for_each(|_| save(&kept).unwrap());
+            assert!(with_suffix(&Suffix::Unfinished.of(&kept.overlay), "+").exists());
             fs::remove_file(&kept.copy).unwrap();
             let [raw, device] = ["raw", "device"].map(|it| temp.path().join(it));
             let converted =

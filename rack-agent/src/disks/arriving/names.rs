@@ -256,8 +256,11 @@ impl OneCopy<'_> {
     fn make_blank(&self, parent: &File, name: &Path, placeholder: Placeholder) -> io::Result<()> {
         let copy = self.made.at(&self.made.path)?.ok_or_else(|| io::Error::other(Doubt::Lost))?;
         let name = Suffix::Blank.of(name);
-        folder::delete(parent, &name, |_| true)?;
-        let file = folder::create(parent, &name)?;
+        // An earlier placeholder has a seal, unless its agent has ended while it was made.
+        if folder::metadata(parent, &name)?.is_some_and(|about| self.copies.is_sealed(&about)) {
+            folder::delete(parent, &name, |about| self.copies.is_sealed(about))?;
+        }
+        let file = folder::create_anew(parent, &name)?;
         match placeholder {
             Placeholder::Raw(bytes) => blank::write_raw(&file, bytes)?,
             Placeholder::Qcow2(bytes) => blank::write_qcow2(&file, bytes, &Layout::default())?,

@@ -1,10 +1,11 @@
 //! The files that keep their names when their domain leaves: its bases, and its UEFI variables.
 //! Other domains may come to need a base, so such a file counts as a left image only when its domain
-//! returns with a disk of that name, as after a snapshot was merged. It is never deleted.
+//! returns with a disk of that name, as after a snapshot was merged. It is never deleted. It keeps
+//! its new name if that move is undone: by then it is known to be an outdated copy of that disk.
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rackferry_agent_core::disks::Name;
 use rackferry_libvirt::wire::Domain;
 
@@ -68,15 +69,40 @@ impl Libvirt {
     pub(in crate::libvirt) async fn make_way(
         &self,
         vms: &VmManager,
-        vm: &str,
+        domain: &Domain,
         path: &Path,
     ) -> Result<()> {
         let stays = || format!("{} exists already, and is not renamed", path.display());
-        let former = self.former_file(vms, vm, path).await.with_context(stays)?;
+        let former = self.former_file(vms, &vm_name(domain), path).await.with_context(stays)?;
         let Some((record, version)) = former else { return Ok(()) };
+        ensure_same_domain(&record, domain).with_context(stays)?;
         let record = Record { is_renamed: true, keeps_name: false, ..record };
         self.rename_file(vms, record, version).await.with_context(stays)?;
         vms.supervisor().disks.news.notify_one();
         Ok(())
+    }
+}
+
+/// The records are found by the name of their VM, which another domain may have by now.
+fn ensure_same_domain(record: &Record, domain: &Domain) -> Result<()> {
+    ensure!(
+        record.uuid == uuid(domain),
+        "another domain of that name has left it, with the UUID {}; rename the file if nobody needs it",
+        record.uuid
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_former_base_does_not_make_way_for_a_namesake() {
+        let [own, namesake] = [1, 2].map(|it| Domain::new("web".to_owned(), [it; 16]));
+        let left = Record::new("web", MigrationId(1), "base".into(), ImageMark::noted(1, None));
+        let record = Record { uuid: uuid(&own), ..left };
+        assert!(ensure_same_domain(&record, &own).is_ok());
+        assert!(ensure_same_domain(&record, &namesake).is_err());
     }
 }

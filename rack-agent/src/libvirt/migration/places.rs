@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use rackferry_libvirt::disks::{Source, drives};
 
 use crate::host::storage::folder::{self, Suffix};
+use crate::host::storage::version::Version;
 use crate::libvirt::off::variables_elsewhere;
 use crate::libvirt::volumes::Wanted;
 use crate::libvirt::{Handover, Libvirt, images};
@@ -24,6 +25,7 @@ pub async fn prepare(
     handover: &Handover,
 ) -> Result<()> {
     let drives = drives(&handover.offer.xml)?;
+    let domain = rackferry_libvirt::identity::domain(&handover.offer.xml)?;
     for disk in &handover.copied {
         let drive = drives.iter().find(|drive| drive.name == disk.name);
         let drive = drive.with_context(|| format!("the domain has no disk {}", disk.name))?;
@@ -37,7 +39,7 @@ pub async fn prepare(
             volume.glance().await.map_err(Blocked)?;
         } else {
             vms.supervisor().make_folders(vm, &path).await?;
-            libvirt.make_way(vms, vm, &path).await?;
+            libvirt.make_way(vms, &domain, &path).await?;
         }
     }
     match variables_elsewhere(&handover.offer.xml).filter(|path| libvirt.is_local(path)) {
@@ -65,15 +67,16 @@ async fn bring_variables(
             return Ok(());
         }
         let hidden = Suffix::Unnamed.of(name);
-        folder::delete(parent, &hidden, |_| true)?;
-        let mut file = folder::create(parent, &hidden)?;
+        let mut file = folder::create_anew(parent, &hidden)?;
         let (uid, gid) = images::owner(&xml)?;
         fchown(&file, Some(uid), Some(gid))?;
         file.write_all(&content)?;
         file.sync_all()?;
+        let written = Version::of(&file.metadata()?);
+        drop(file);
         match folder::rename(parent, &hidden, name) {
             Err(why) if why.kind() == ErrorKind::AlreadyExists => {
-                folder::delete(parent, &hidden, |_| true).map(drop)
+                folder::delete(parent, &hidden, |about| written.matches(about)).map(drop)
             }
             renamed => renamed,
         }

@@ -4,7 +4,6 @@
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -118,7 +117,7 @@ impl VmManager {
         blocking(move || {
             fs::create_dir_all(&folder).map_err(at(&folder))?;
             let file =
-                File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+                folder::of(&path).and_then(|(parent, name)| folder::create_anew(&parent, name));
             // Up to the state directory.
             folder.ancestors().take(3).try_for_each(sync_dir)?;
             file.and_then(|file| DeviceCopy::new(&path, file, bytes)).map_err(at(&path))
@@ -132,14 +131,18 @@ impl Supervisor {
         self.config.state_dir.join(FOLDER).join(format!("{name}.copies"))
     }
 
-    /// Keeps them while a rollback is unfinished: the devices may hold no whole disk.
+    /// Keeps them while a rollback is unfinished, or if their note cannot be read: the devices may
+    /// hold no whole disk.
     pub(super) async fn remove_device_copies(&self, name: &str) -> Result<(), VmError> {
         let folder = self.device_copies(name);
-        let unfinished = self.replica_note(name).ok().flatten().filter(|note| note.is_torn());
+        let unfinished = match self.replica_note(name) {
+            Ok(note) => note.filter(|it| it.is_torn()).map(|it| it.session.0.to_string()),
+            Err(_) => Some("unknown".to_owned()),
+        };
         blocking(move || {
             let removed = match unfinished {
-                Some(note) => folder::of(&folder).and_then(|(parent, name)| {
-                    let kept = name.with_extension(format!("kept-{}", note.session.0));
+                Some(pair) => folder::of(&folder).and_then(|(parent, name)| {
+                    let kept = name.with_extension(format!("kept-{pair}"));
                     folder::rename(&parent, name, &folder::free_name(&parent, &kept)?)
                 }),
                 None => folder::unlink_all(&folder),

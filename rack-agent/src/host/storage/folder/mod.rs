@@ -25,6 +25,7 @@ use rustix::io::Errno;
 use super::lock::{Against, Lock, is_busy};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::own_path;
+use crate::metrics::Fallback;
 pub use steps::{Done, Files, OneFile, Proofs, proof};
 pub use suffix::Suffix;
 
@@ -86,6 +87,15 @@ pub fn create(folder: &File, name: &Path) -> io::Result<File> {
     Ok(openat(folder, name, flags, Mode::RUSR | Mode::WUSR)?.into())
 }
 
+/// As [`create`], for a name that an earlier attempt may have left a file at. Nothing proves that
+/// nobody has written such a file since, so it is [displaced](make_way) unless it is empty.
+pub fn create_anew(folder: &File, name: &Path) -> io::Result<File> {
+    if let Some((other, why)) = make_way(folder, name, |about| about.len() == 0)? {
+        Fallback::LeftImageStays.report("", format!("{}: {why}", other.display()));
+    }
+    create(folder, name)
+}
+
 /// Makes a folder for images, unless it exists. QEMU's user can pass through it, but not list it.
 pub fn make_folder(parent: &File, name: &Path) -> io::Result<()> {
     let mode = Mode::RWXU | Mode::XGRP | Mode::XOTH;
@@ -107,8 +117,31 @@ pub fn rename(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
+/// Others make files with the names of disks, so such a name is taken by a link, which fails if one
+/// has come first. Only agents make names with a [`Suffix`], and there the old name is the one that
+/// others may take, so that change stays one atomic step.
 fn rename_without_flag(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
     ensure_free(folder, to)?;
+    rename_after_look(folder, from, to)
+}
+
+fn rename_after_look(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
+    if !Suffix::is_in(to) {
+        let inode =
+            |name: &Path| statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map(|it| it.st_ino);
+        match linkat(folder, from, folder, to, AtFlags::empty()) {
+            Ok(()) if inode(from)? == inode(to)? => return unlink(folder, from),
+            // Some FUSE storage gives each name its own inode, by which no record would know the file.
+            Ok(()) => unlink(folder, to)?,
+            Err(Errno::PERM | Errno::NOTSUP | Errno::NOSYS) => {}
+            Err(Errno::EXIST) => {
+                return Err(io::Error::new(io::ErrorKind::AlreadyExists, in_the_way(to)));
+            }
+            Err(why) => return Err(why.into()),
+        }
+        // A refusal could come after the handover, and would then cost the VM.
+        Fallback::PlainRename.report("", to.display());
+    }
     Ok(renameat(folder, from, folder, to)?)
 }
 
@@ -232,6 +265,33 @@ pub mod tests {
             assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
             rename(&folder, "a".as_ref(), "c".as_ref()).unwrap();
             assert_eq!(fs::read(temp.path().join("c")).unwrap(), b"a");
+        }
+    }
+
+    #[test]
+    fn a_disk_that_is_made_between_the_look_and_the_rename_stays() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = File::open(temp.path()).unwrap();
+        let copy = Suffix::Unfinished.of("a".as_ref());
+        fs::write(temp.path().join(&copy), "copy").unwrap();
+        fs::write(temp.path().join("a"), "theirs").unwrap();
+        let error = rename_after_look(&folder, &copy, "a".as_ref()).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(fs::read(temp.path().join("a")).unwrap(), b"theirs");
+        rename_after_look(&folder, &copy, "b".as_ref()).unwrap();
+        assert_eq!(fs::read(temp.path().join("b")).unwrap(), b"copy");
+        assert!(is_free(&folder, &copy).unwrap());
+    }
+
+    #[test]
+    fn what_an_earlier_attempt_has_left_stays_unless_it_is_empty() {
+        for left in ["", "written since"] {
+            let temp = tempfile::tempdir().unwrap();
+            fs::write(temp.path().join("a"), left).unwrap();
+            let new = create_anew(&File::open(temp.path()).unwrap(), "a".as_ref()).unwrap();
+            assert_eq!(new.metadata().unwrap().len(), 0);
+            let kept = fs::read_to_string(temp.path().join("a+")).ok();
+            assert_eq!(kept.as_deref(), Some(left).filter(|it| !it.is_empty()));
         }
     }
 

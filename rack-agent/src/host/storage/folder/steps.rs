@@ -148,7 +148,9 @@ impl<'a> Files<'a> {
     fn prove_again(&self, name: Name, file: &Path) -> io::Result<()> {
         let slot = &self.slots[name as usize];
         slot.lock.iter().try_for_each(|lock| as_agent(|| lock.ensure_not_open()))?;
-        proof(describe(self.folder, file, OFlags::empty())?.as_ref().map(Version::of) == slot.seen)
+        // Only opening a file makes NFS ask its server what other hosts have written.
+        let about = open(self.folder, file)?.map(|it| it.metadata()).transpose()?;
+        proof(about.as_ref().map(Version::of) == slot.seen)
     }
 
     fn name(&self, name: Name) -> &Path {

@@ -12,7 +12,7 @@ pub enum Suffix {
     Unfinished,
     /// A placeholder that is being made. Its name also begins with a dot.
     Blank,
-    /// A file that arrives on storage without unnamed files. Its name also begins with a dot.
+    /// A file that is copied byte for byte, and is not whole yet. Its name also begins with a dot.
     Unnamed,
     /// An image or a placeholder that is about to be deleted. Its name also begins with a dot.
     Doomed,
@@ -67,15 +67,20 @@ impl Suffix {
         }
     }
 
+    /// Whether the name of a file has any of the suffixes.
+    pub fn is_in(file: &Path) -> bool {
+        file.file_name().is_some_and(|name| name.to_string_lossy().contains(".rackferry-"))
+    }
+
     /// The name of such a file beside an image.
     pub fn of(self, image: &Path) -> PathBuf {
-        /// The name of a doomed file may have another suffix already, and must stay within 255 bytes.
-        const DOOMED_BYTES: usize = 225;
+        /// A name must stay within 255 bytes. Where `+` tells namesakes apart, it may be cut.
+        const CUT_BYTES: usize = 225;
         let name = image.file_name().unwrap_or_default().to_string_lossy();
         let hidden = |name: &str| image.with_file_name(format!(".{name}{self}"));
         match self {
-            Self::Unfinished | Self::Blank | Self::Unnamed | Self::Prepared => hidden(&name),
-            Self::Doomed => hidden(&name[..name.floor_char_boundary(DOOMED_BYTES)]),
+            Self::Unfinished | Self::Blank | Self::Prepared => hidden(&name),
+            Self::Doomed | Self::Unnamed => hidden(&name[..name.floor_char_boundary(CUT_BYTES)]),
             _ => with_suffix(image, self.text()),
         }
     }

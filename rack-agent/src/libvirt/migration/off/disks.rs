@@ -70,7 +70,7 @@ impl Host<'_> {
         let mut lacks = !bases::take_lacked(self.vms, disks).await.is_empty();
         for disk in disks.iter().filter(|disk| is_copied(disk)) {
             if let Ok(path) = judge::locate(self.vms, disk).await {
-                self.libvirt.make_way(self.vms, &vm_name(domain), &path).await?;
+                self.libvirt.make_way(self.vms, domain, &path).await?;
             }
             lacks |= self.arrived()?.lacked(self.vms, disk).await?.is_some();
         }
