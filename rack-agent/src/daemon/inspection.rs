@@ -16,6 +16,7 @@ use crate::host::files::unless_missing;
 use crate::host::storage::folder::Suffix;
 use crate::host::storage::open_files::{self, Named};
 use crate::host::storage::users::permitted;
+use crate::host::storage::version::changed;
 use crate::host::storage::{real, shared};
 use crate::libvirt::late_changes;
 use crate::metrics::Fallback;
@@ -159,8 +160,9 @@ fn strays(vms: &VmManager, folders: &[PathBuf]) -> io::Result<Vec<HostProblem>> 
 
 /// Whether a file is a copy that is still being written. It needs no record. Blocks.
 fn is_arriving(file: &Path) -> bool {
-    let age = || fs::metadata(file).ok()?.modified().ok()?.elapsed().ok();
-    file.to_string_lossy().ends_with(Suffix::Unnamed.text())
+    // Its time of modification is that of its original.
+    let age = || changed(&fs::metadata(file).ok()?).elapsed().ok();
+    file.to_string_lossy().trim_end_matches('+').ends_with(Suffix::Unnamed.text())
         && age().is_some_and(|age| age < WRITTEN_EVERY)
 }
 

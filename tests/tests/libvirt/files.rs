@@ -132,12 +132,15 @@ fn an_interrupted_copy_leaves_the_domain_at_home_and_nothing_on_its_target() {
         let begun = site.cli_patient(&order).unwrap();
         let id = begun["id"].as_str().unwrap();
         // The last disk goes first.
-        wait_for(|| to.join("vdb").exists());
+        let half = to.join(".vda.rackferry-unnamed");
+        wait_for(|| to.join("vdb").exists() && fs::metadata(&half).is_ok_and(|it| it.blocks() > 0));
         match fault {
             0 => drop(site.cli_json(&["cancel", id]).unwrap()),
             1 => fs::write(from.join("vdb"), [2; 512]).unwrap(),
             _ => {
                 site.kill_agent("b-1").unwrap();
+                assert!(half.exists(), "it may be all that is left of that disk");
+                fs::write(&half, "salvaged").unwrap();
                 site.start_agent("b-1").unwrap();
             }
         }
@@ -145,5 +148,7 @@ fn an_interrupted_copy_leaves_the_domain_at_home_and_nothing_on_its_target() {
         wait_for(|| has_ended(&site, id));
         assert!(here.state_of("off").is_some() && there.state_of("off").is_none(), "{fault}");
         assert!(!to.join("vda").exists() && !to.join("vdb").exists(), "{fault}");
+        let kept = fs::read(&half).ok().map(|it| it == b"salvaged");
+        assert_eq!(kept, (fault == 2).then_some(true), "{fault}");
     }
 }

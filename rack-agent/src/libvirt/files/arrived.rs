@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::Version;
 use crate::disks::in_the_way;
 use crate::host::note::{Note, NoteFile, kinds};
-use crate::host::storage::folder::{self, Suffix};
+use crate::host::storage::folder;
 use crate::libvirt::copied::users;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::migration::preflight::disks::judge::{self, Verdict};
@@ -38,6 +38,9 @@ pub(super) struct Entry {
     /// The strict version of the copy, once that has its name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named: Option<Version>,
+    /// The disk that the file was to become, if it has the hidden name of an unfinished copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part_of: Option<PathBuf>,
 }
 
 impl Entry {
@@ -52,11 +55,6 @@ impl Arrived {
         Self { state: state.to_owned(), name, copy }
     }
 
-    /// Where the copy of a disk stays if it has not become whole.
-    pub(super) fn unfinished(&self, disk: &Path) -> PathBuf {
-        Suffix::Left.numbered(disk, format!("{}-unfinished", self.copy.0))
-    }
-
     fn note(&self) -> NoteFile<Vec<Entry>> {
         ARRIVED.of(&self.state, &self.name)
     }
@@ -65,7 +63,7 @@ impl Arrived {
         Ok(self.note().read()?.unwrap_or_default())
     }
 
-    /// Notes a copy before it gets its name.
+    /// Notes a copy before it is written, and before it gets its name.
     pub(super) async fn add(&self, entry: Entry) -> Result<()> {
         let mut entries = self.entries()?;
         entries.retain(|known| known.path != entry.path);
@@ -92,9 +90,9 @@ impl Arrived {
         Ok(None)
     }
 
-    /// Whether one of the copies was changed or replaced.
+    /// Whether one of the whole copies was changed or replaced.
     pub async fn is_written(&self, vms: &VmManager) -> Result<bool> {
-        for entry in self.entries()? {
+        for entry in self.entries()?.into_iter().filter(|it| it.part_of.is_none()) {
             if vms.storage().find(&entry.path).await?.is_some_and(|now| !entry.copy.matches(&now)) {
                 return Ok(true);
             }
@@ -107,7 +105,7 @@ impl Arrived {
         Self::delete_each(vms, libvirt, self.entries()?).await
     }
 
-    /// Deletes the unfinished copy of a disk that its source offers again.
+    /// Deletes the unfinished copies of a disk whose copy has become whole.
     pub(super) async fn delete_unfinished(
         &self,
         vms: &VmManager,
@@ -115,7 +113,7 @@ impl Arrived {
         disk: &Path,
     ) -> Result<()> {
         let mut entries = self.entries()?;
-        entries.retain(|entry| entry.path == self.unfinished(disk));
+        entries.retain(|entry| entry.part_of.as_deref() == Some(disk));
         Self::delete_each(vms, libvirt, entries).await
     }
 

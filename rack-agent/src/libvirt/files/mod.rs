@@ -2,8 +2,8 @@
 //! and the local disks of shut-off domains (decision 91).
 //!
 //! Invariant: a copy gets its name only when it is complete and durable, and its original has not
-//! changed meanwhile. It replaces no file. An unfinished copy of a disk stays under another name
-//! until its source has shown that it still has that disk (decision 178).
+//! changed meanwhile. It replaces no file. An unfinished copy of a disk stays under a hidden name
+//! until a whole one is here, or its source has shown that it still has that disk (decision 190).
 
 mod arrived;
 mod dialogue;
@@ -14,7 +14,6 @@ mod send;
 mod unnamed;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use rackferry_agent_core::{HostName, MigrationId};
 use rackferry_migrator::conn::Peer;
 use rackferry_proto::v1;
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::host::storage::Storage;
@@ -37,6 +37,9 @@ pub use send::FileRoute;
 const PIECE_BYTES: usize = 1 << 20;
 /// Storage reads, writes or syncs within this, or counts as hung.
 const STORED_WITHIN: Duration = Duration::from_secs(120);
+/// A call whose permit has ended closes its file within this, unless its storage is slow.
+const CLOSED_WITHIN: Duration = Duration::from_secs(5);
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// The other agent takes its next step within this.
 const SILENCE: Duration = Duration::from_secs(600);
 
@@ -58,8 +61,6 @@ pub struct Permit {
     /// The images of a shut-off domain, and the record of their copies. Other domains send only
     /// bases.
     pub disks: Option<(Vec<v1::DiskPlace>, Arrived)>,
-    /// The move is undone, and its source has shown that it has its disks.
-    source_stays: AtomicBool,
 }
 
 impl Permit {
@@ -69,7 +70,7 @@ impl Permit {
         xml: String,
         disks: Option<(Vec<v1::DiskPlace>, Arrived)>,
     ) -> Self {
-        Self { vm, source, xml, disks, source_stays: AtomicBool::new(false) }
+        Self { vm, source, xml, disks }
     }
 }
 
@@ -90,10 +91,14 @@ impl Files {
         self.permits.lock().insert(copy, (Arc::new(permit), CancellationToken::new()));
     }
 
-    /// Precedes the end of a copy whose unfinished files nobody needs.
-    pub fn note_source_stays(&self, copy: MigrationId) {
-        if let Some((permit, _)) = self.permits.lock().get(&copy) {
-            permit.source_stays.store(true, Ordering::SeqCst);
+    /// As [`Self::end`], and gives its calls time to stop writing. A file that is still being written
+    /// afterwards fails its proof, and stays.
+    pub async fn close(&self, copy: MigrationId) {
+        let calls = self.permits.lock().get(&copy).map(|(permit, _)| Arc::downgrade(permit));
+        self.end(copy);
+        let deadline = Instant::now() + CLOSED_WITHIN;
+        while calls.as_ref().is_some_and(|it| it.strong_count() > 0) && Instant::now() < deadline {
+            sleep(LOOK_AGAIN).await;
         }
     }
 

@@ -5,8 +5,6 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
@@ -18,6 +16,7 @@ use rackferry_migrator_protocol::frame::DiskData;
 use rackferry_proto::v1;
 use rackferry_text::unit::show_size;
 use tokio::io::{DuplexStream, duplex};
+use tokio::sync::MutexGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -26,7 +25,7 @@ use tracing::info;
 use super::arrived::{Arrived, Entry};
 use super::dialogue::FromSender;
 use super::unnamed::Unnamed;
-use super::{Header, PIECE_BYTES, Permit, SILENCE, STORED_WITHIN, Version};
+use super::{Header, LOOK_AGAIN, PIECE_BYTES, Permit, SILENCE, STORED_WITHIN, Version};
 use crate::disks::{in_the_way, not_own};
 use crate::host::storage::access::Access;
 use crate::host::storage::{image, real};
@@ -39,7 +38,6 @@ use crate::policy;
 use crate::rack::Guest;
 use crate::vm::{MigrationId, VmManager};
 
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
 const ENDED: &str = "it is not expected any more";
 
 /// Takes a file from a source that has a [`Permit`].
@@ -111,14 +109,29 @@ impl Offer<'_> {
     /// None if the file is not needed.
     async fn accept(&self) -> Result<Option<Incoming<'_>>> {
         let Some(path) = self.lacked().await? else { return Ok(None) };
-        if let Some(arrived) = self.arrived() {
-            arrived.delete_unfinished(self.vms, self.libvirt, &path).await?;
-        }
         self.check_place(&path).await?;
-        let header = self.header.clone();
-        let create = move |folder: &File, name: &Path| Unnamed::create(folder, name, &header);
+        let (header, is_disk) = (self.header.clone(), self.arrived().is_some());
+        let create =
+            move |folder: &File, name: &Path| Unnamed::create(folder, name, &header, is_disk);
         let file = self.vms.supervisor().disks.in_folder(&self.permit.vm, &path, create).await?;
+        if let Some((arrived, (hidden, copy))) = self.arrived().zip(file.hidden()) {
+            let part_of = Some(path.clone());
+            let entry = Entry { part_of, ..self.entry(path.with_file_name(hidden), copy) };
+            let _turn = self.turn().await?;
+            arrived.add(entry).await?;
+        }
         Ok(Some(Incoming { offer: self, path, file: Arc::new(Mutex::new(file)) }))
+    }
+
+    fn entry(&self, path: PathBuf, copy: Version) -> Entry {
+        let (vm, original) = (self.permit.vm.clone(), self.header.version);
+        Entry { vm, path, original, copy, named: None, part_of: None }
+    }
+
+    /// Keeps the steps of the move from its record. Fails once one of them has ended the permit.
+    async fn turn(&self) -> Result<MutexGuard<'_, ()>> {
+        let turn = self.ended.run_until_cancelled(self.libvirt.turn()).await;
+        turn.filter(|_| !self.ended.is_cancelled()).context(ENDED)
     }
 
     /// The record of the copy, if the file is a disk of a shut-off domain, and no base.
@@ -226,7 +239,7 @@ impl Incoming<'_> {
     }
 
     async fn finish(&self) -> Result<()> {
-        let Offer { libvirt, permit, ended, header, .. } = self.offer;
+        let Offer { vms, libvirt, permit, .. } = self.offer;
         self.check_base().await?;
         self.give_access().await?;
         let copy = self.with(Unnamed::seal).await?;
@@ -236,38 +249,32 @@ impl Incoming<'_> {
             return self.with(Unnamed::link).await.map(drop);
         };
         // The step that undoes the move either finds the file, or keeps it from getting its name.
-        let _turn = libvirt.turn().await;
-        ensure!(!ended.is_cancelled(), ENDED);
-        let path = self.path.clone();
-        let entry =
-            Entry { vm: permit.vm.clone(), path, original: header.version, copy, named: None };
+        let turn = self.offer.turn().await?;
+        let entry = self.offer.entry(self.path.clone(), copy);
         arrived.add(entry.clone()).await?;
         ensure!(self.with(Unnamed::link).await?, in_the_way(&self.path));
         // Its name has changed its ctime.
         let named = Some(Version::strict(&self.with(|it| it.file.metadata()).await?));
         arrived.add(Entry { named, ..entry }).await?;
+        drop(turn);
+        if let Err(why) = Box::pin(arrived.delete_unfinished(vms, libvirt, &self.path)).await {
+            Fallback::LeftImageStays.report(&permit.vm, format!("{why:#}"));
+        }
         Ok(())
     }
 
-    /// The source may be lost for good, so what has arrived of a disk stays. The step that undoes the
-    /// move deletes it if the source still has that disk.
+    /// The source may be lost for good, so what has arrived of a disk stays, and `doctor` names it.
+    /// The step that undoes the move deletes it if the source still has that disk.
     async fn keep_unfinished(&self) -> Result<()> {
-        let Offer { vms, libvirt, permit, header, .. } = self.offer;
-        let is_outdated = || permit.source_stays.load(Ordering::SeqCst);
-        let Some(arrived) = self.offer.arrived().filter(|_| !is_outdated()) else { return Ok(()) };
-        // Other moves must not wait for this flush.
-        self.with(|it| it.file.sync_data()).await?;
-        let _turn = libvirt.turn().await;
-        if is_outdated() {
+        let Offer { vms, permit, .. } = self.offer;
+        if self.offer.arrived().is_none() {
             return Ok(());
         }
-        let path = arrived.unfinished(&self.path);
-        let name = PathBuf::from(path.file_name().unwrap_or_default());
-        let Some(copy) = self.with(move |it| it.set_aside(&name)).await? else { return Ok(()) };
-        let why = "its copy has not become whole, so never boot from it";
-        vms.supervisor().disks.note_spared(&permit.vm, &path, why.to_owned()).await;
-        let vm = permit.vm.clone();
-        arrived.add(Entry { vm, path, original: header.version, copy, named: None }).await
+        let Some((hidden, _)) = self.with(|it| Ok(it.hidden())).await? else { return Ok(()) };
+        let why = "its copy has not become whole, so never boot from it".to_owned();
+        let path = self.path.with_file_name(hidden);
+        vms.supervisor().disks.note_spared(&permit.vm, &path, why).await;
+        self.with(|it| it.file.sync_all()).await
     }
 
     /// libvirt gives QEMU the files that a header names.

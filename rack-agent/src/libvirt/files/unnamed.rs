@@ -1,6 +1,11 @@
-//! A copy on its target. Until it has its name, the kernel removes it when it is closed, or after a
-//! power cut. On storage without such files, as NFS, it has a hidden name instead: a copy that a kill
-//! has left there goes when that file is offered again. All calls block.
+//! A copy on its target, until it has its name. All calls block.
+//!
+//! The copy of a base has no name at all, so the kernel removes it when it is closed. The copy of a
+//! disk may become all that is left of that disk, so it has a hidden name and outlasts its agent. So
+//! has a base on storage without unnamed files, such as NFS.
+//!
+//! After each write, a copy with a hidden name gets the time of its original back. Its [`Version`]
+//! therefore stays the same until somebody else writes it, and is a proof for a later agent too.
 
 use std::fs::File;
 use std::io;
@@ -12,8 +17,7 @@ use rustix::fs::{FallocateFlags, Mode, OFlags, Timespec, Timestamps, fallocate, 
 use rustix::io::Errno;
 
 use super::{Header, Version};
-use crate::host::storage::folder::{self, Suffix};
-use crate::host::storage::version::ImageMark;
+use crate::host::storage::folder::{self, Suffix, proof};
 use crate::metrics::Fallback;
 
 /// So much is written between two syncs: the last one must not take long.
@@ -23,12 +27,13 @@ pub struct Unnamed {
     pub file: Arc<File>,
     folder: File,
     name: PathBuf,
-    /// Its name until it gets its own, if it must have one.
-    hidden: Option<PathBuf>,
+    /// Its name until it gets its own, if it must have one, and its version under that name.
+    hidden: Option<(PathBuf, Version)>,
+    is_disk: bool,
     is_named: bool,
     original: Version,
     /// Holds the space that the copy will still need, so that all checks of free space count it.
-    /// Space in the copy itself would fill its holes. A copy with a hidden name has none.
+    /// Space in the copy itself would fill its holes. Only an unnamed file can hold it.
     reserve: Option<File>,
     /// May be written until the next sync.
     released: u64,
@@ -36,30 +41,39 @@ pub struct Unnamed {
 }
 
 impl Unnamed {
-    pub fn create(folder: &File, name: &Path, header: &Header) -> io::Result<Self> {
-        match open(folder, OFlags::TMPFILE | OFlags::RDWR) {
-            Err(Errno::NOTSUP | Errno::ISDIR) => Self::create_hidden(folder, name, header),
-            file => {
-                let mut copy = Self::new(file?, folder, name, header)?;
-                let reserve = open(folder, OFlags::TMPFILE | OFlags::RDWR)?;
-                match fallocate(&reserve, FallocateFlags::empty(), 0, header.takes.max(1)) {
-                    // A write fails then if the space runs out.
-                    Err(Errno::NOTSUP) => {}
-                    reserved => reserved?,
-                }
-                copy.reserve = Some(reserve);
-                Ok(copy)
+    pub fn create(folder: &File, name: &Path, header: &Header, is_disk: bool) -> io::Result<Self> {
+        let unnamed = || open(folder, OFlags::TMPFILE | OFlags::RDWR);
+        let reserve = match unnamed() {
+            Err(Errno::NOTSUP | Errno::ISDIR) => None,
+            reserve => Some(reserve?),
+        };
+        if let Some(reserve) = &reserve {
+            match fallocate(reserve, FallocateFlags::empty(), 0, header.takes.max(1)) {
+                // A write fails then if the space runs out.
+                Err(Errno::NOTSUP) => {}
+                reserved => reserved?,
             }
         }
+        let mut copy = match is_disk || reserve.is_none() {
+            true => Self::create_hidden(folder, name, header)?,
+            false => Self::new(unnamed()?, folder, name, header)?,
+        };
+        (copy.reserve, copy.is_disk) = (reserve, is_disk);
+        Ok(copy)
     }
 
-    /// The caller keeps other copies from this name, and has just been shown the original.
+    /// What earlier attempts have left stays as it is.
     fn create_hidden(folder: &File, name: &Path, header: &Header) -> io::Result<Self> {
-        let hidden = Suffix::Unnamed.of(name);
-        folder::delete(folder, &hidden, |_| true)?;
+        let hidden = folder::free_name(folder, &Suffix::Unnamed.of(name))?;
         let mut copy = Self::new(folder::create(folder, &hidden)?, folder, name, header)?;
-        copy.hidden = Some(hidden);
+        copy.stamp()?;
+        copy.hidden = Some((hidden, Version::of(&copy.file.metadata()?)));
         Ok(copy)
+    }
+
+    /// Its hidden name, and the version that it has there unless somebody else writes it.
+    pub fn hidden(&self) -> Option<(PathBuf, Version)> {
+        self.hidden.clone().filter(|_| !self.is_named)
     }
 
     fn new(file: File, folder: &File, name: &Path, header: &Header) -> io::Result<Self> {
@@ -69,6 +83,7 @@ impl Unnamed {
             folder: open(folder, OFlags::RDONLY)?,
             name: name.to_owned(),
             hidden: None,
+            is_disk: false,
             is_named: false,
             original: header.version,
             reserve: None,
@@ -95,43 +110,47 @@ impl Unnamed {
         }
         self.released = self.released.saturating_sub(length);
         self.is_begun = true;
-        self.file.write_all_at(piece, offset)
+        self.ensure_untouched()?;
+        let written = self.file.write_all_at(piece, offset);
+        if self.hidden.is_some() { written.and(self.stamp()) } else { written }
+    }
+
+    fn ensure_untouched(&self) -> io::Result<()> {
+        self.hidden.iter().try_for_each(|(_, own)| proof(own.matches(&self.file.metadata()?)))
+    }
+
+    /// Gives it the time of its original.
+    fn stamp(&self) -> io::Result<()> {
+        let (tv_sec, tv_nsec) = self.original.modified;
+        let time = Timespec { tv_sec, tv_nsec };
+        Ok(futimens(&self.file, &Timestamps { last_access: time, last_modification: time })?)
     }
 
     /// Makes it durable, with the time of its original.
     pub fn seal(&mut self) -> io::Result<Version> {
-        let (tv_sec, tv_nsec) = self.original.modified;
-        let time = Timespec { tv_sec, tv_nsec };
-        futimens(&self.file, &Timestamps { last_access: time, last_modification: time })?;
+        self.ensure_untouched()?;
+        self.stamp()?;
         self.file.sync_all()?;
         Ok(Version::of(&self.file.metadata()?))
-    }
-
-    /// Gives a copy that has not become whole another name, durably. None if nothing was written to
-    /// it, or if it has got its own name.
-    pub fn set_aside(&mut self, name: &Path) -> io::Result<Option<Version>> {
-        if !self.is_begun || self.is_named {
-            return Ok(None);
-        }
-        self.release(u64::MAX)?;
-        self.name = name.to_owned();
-        if !self.link()? {
-            return Err(io::Error::other(folder::in_the_way(name)));
-        }
-        Ok(Some(Version::strict(&self.file.metadata()?)))
     }
 
     /// Gives it its name, durably. False if that is taken.
     pub fn link(&mut self) -> io::Result<bool> {
         self.is_named = match &self.hidden {
             None => folder::link_open(&self.file, &self.folder, &self.name)?,
-            Some(hidden) => match folder::rename(&self.folder, hidden, &self.name) {
+            Some((hidden, _)) => match folder::rename(&self.folder, hidden, &self.name) {
                 Err(why) if why.kind() == io::ErrorKind::AlreadyExists => false,
                 renamed => renamed.map(|()| true)?,
             },
         };
         if !self.is_named {
             return Ok(false);
+        }
+        if let Some((_, own)) = self.hidden.as_ref().filter(|_| self.reserve.is_none()) {
+            // NFS keeps a name that an open file has lost until that is closed, which changes its ctime.
+            let named = folder::open(&self.folder, &self.name)?.ok_or(io::ErrorKind::NotFound)?;
+            proof(own.matches(&named.metadata()?))?;
+            self.file = Arc::new(named);
         }
         // The count of its links must be durable too.
         self.file.sync_all()?;
@@ -142,11 +161,9 @@ impl Unnamed {
 
 impl Drop for Unnamed {
     fn drop(&mut self) {
-        let Some(hidden) = self.hidden.as_ref().filter(|_| !self.is_named) else { return };
-        let deleted = self.file.metadata().and_then(|own| {
-            folder::delete(&self.folder, hidden, |about| ImageMark::of(&own).is_same_file(about))
-        });
-        if let Err(why) = deleted {
+        let stays = self.is_disk && self.is_begun;
+        let Some((hidden, own)) = self.hidden().filter(|_| !stays) else { return };
+        if let Err(why) = folder::delete(&self.folder, &hidden, |about| own.matches(about)) {
             Fallback::LeftImageStays.report("", format!("{}: {why}", hidden.display()));
         }
     }
@@ -164,6 +181,7 @@ mod tests {
 
     use super::*;
     use crate::host::own_path;
+    use crate::host::storage::folder::tests::{DEEDS, let_the_clock_tick};
     use crate::libvirt::files::Original;
 
     fn sparse() -> (File, Original) {
@@ -179,7 +197,7 @@ mod tests {
         let path = temp.path().join("a");
         let folder = File::open(temp.path()).unwrap();
         let (file, mut original) = sparse();
-        let mut copy = Unnamed::create(&folder, "a".as_ref(), &original.header).unwrap();
+        let mut copy = Unnamed::create(&folder, "a".as_ref(), &original.header, false).unwrap();
         while let Some((offset, piece)) = original.read().unwrap() {
             copy.write(offset, &piece).unwrap();
         }
@@ -197,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_with_a_hidden_name_replaces_nothing_and_leaves_nothing() {
+    fn a_copy_with_a_hidden_name_replaces_nothing_and_deletes_only_itself() {
         for is_taken in [false, true] {
             let temp = tempfile::tempdir().unwrap();
             let (folder, path) = (File::open(temp.path()).unwrap(), temp.path().join("a"));
@@ -211,32 +229,52 @@ mod tests {
             }
             assert_eq!(copy.link().unwrap(), !is_taken);
             drop(copy);
-            assert_eq!(crate::host::files::names_in(temp.path()).unwrap(), ["a"]);
+            assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 2);
+            assert_eq!(
+                fs::read(Suffix::Unnamed.of(&path)).unwrap(),
+                b"of an agent that was killed"
+            );
             assert!(fs::read(&path).unwrap().starts_with(if is_taken { b"mine" } else { b"copy" }));
         }
     }
 
     #[test]
-    fn only_a_copy_that_has_data_and_no_name_is_set_aside() {
-        for (is_begun, is_named) in [(false, false), (true, false), (true, true)] {
+    fn a_half_sent_disk_outlasts_its_agent_and_shows_whether_others_have_written_it() {
+        for (deed, act) in DEEDS.iter().skip(1) {
             let temp = tempfile::tempdir().unwrap();
-            let folder = File::open(temp.path()).unwrap();
-            let mut copy = Unnamed::create(&folder, "a".as_ref(), &sparse().1.header).unwrap();
-            if is_begun {
-                copy.write(0, b"half").unwrap();
-            }
-            assert!(!is_named || copy.link().unwrap());
-            let version = copy.set_aside("b".as_ref()).unwrap();
+            let (folder, header) = (File::open(temp.path()).unwrap(), sparse().1.header);
+            let create = || Unnamed::create(&folder, "a".as_ref(), &header, true).unwrap();
+            drop(create());
+            assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0, "it has no data yet");
+
+            let mut copy = create();
+            let (hidden, version) = copy.hidden().unwrap();
+            let path = temp.path().join(hidden);
+            let_the_clock_tick();
+            copy.write(0, b"half").unwrap();
             drop(copy);
-            let kept = fs::read(temp.path().join("b")).is_ok_and(|it| it.starts_with(b"half"));
-            assert_eq!([kept, version.is_some()], [is_begun && !is_named; 2]);
-            assert_eq!(temp.path().join("a").exists(), is_named);
+            assert!(fs::read(&path).unwrap().starts_with(b"half"));
+            assert!(version.matches(&fs::metadata(&path).unwrap()));
+            act(&path);
+            assert!(!version.matches(&fs::metadata(&path).unwrap()), "{deed}");
         }
     }
 
     #[test]
+    fn a_copy_that_others_write_while_it_arrives_fails_and_stays() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = File::open(temp.path()).unwrap();
+        let mut copy = Unnamed::create_hidden(&folder, "a".as_ref(), &sparse().1.header).unwrap();
+        let path = temp.path().join(copy.hidden().unwrap().0);
+        fs::write(&path, "theirs").unwrap();
+        assert!(copy.write(0, b"copy").is_err() && copy.seal().is_err());
+        drop(copy);
+        assert_eq!(fs::read(&path).unwrap(), b"theirs");
+    }
+
+    #[test]
     fn an_original_that_changes_is_not_read_to_its_end() {
-        for (deed, act) in &crate::host::storage::folder::tests::DEEDS {
+        for (deed, act) in &DEEDS {
             let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
             fs::write(&path, "disk").unwrap();
             File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();

@@ -422,6 +422,11 @@ fn log_indexed(image: &Path, audience: Audience) {
     }
 }
 
+/// Such a file keeps its time while it is written, so its hashes would seem current for ever.
+fn is_half_sent(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().contains(Suffix::Unnamed.text()))
+}
+
 fn is_prepared(path: &Path) -> bool {
     path.to_string_lossy().ends_with(Suffix::Prepared.text())
 }
@@ -434,6 +439,7 @@ fn list(folder: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
         match entry.and_then(|entry| Ok((entry.metadata()?, entry))) {
             // Those are in the index already, under their own dedup domains.
             Ok((_, entry)) if is_prepared(entry.path()) => {}
+            Ok((_, entry)) if is_half_sent(entry.path()) => {}
             Ok((about, entry)) if about.is_file() && about.blocks() * 512 >= IMAGE_BYTES_MIN => {
                 images.push((entry.into_path(), about));
             }

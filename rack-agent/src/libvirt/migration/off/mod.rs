@@ -73,10 +73,10 @@ async fn do_step(
     let _turn = if changes { Some(libvirt.turn().await) } else { None };
     let copy = (order.copy != 0).then_some(MigrationId(order.copy));
     if let Some(copy) = copy.filter(|_| changes) {
-        if order.step() == DefinitionStep::Remove && order.with_disks {
-            libvirt.files.note_source_stays(copy);
+        match order.step() {
+            DefinitionStep::Remove => libvirt.files.close(copy).await,
+            _ => libvirt.files.end(copy),
         }
-        libvirt.files.end(copy);
     }
     let client = libvirt.connect().await?;
     let uuid = Uuid::parse_str(&order.uuid)?.into_bytes();
