@@ -68,7 +68,7 @@ kinds! {
     LAST_PRIMARY = "STATE/primaries/*.json", Write, Fails,
         "a VM's last pair whose primary was here, and [when its QEMU was last seen](../decisions/0124-witness-of-local-disks.md)";
     COPIES_SEEN = "STATE/backups/*", Write, Fails,
-        "its time says when a backup last had its [copies of shared files](../decisions/0178-copies-that-others-may-need.md)";
+        "the versions in which a backup last had its [copies of shared files](../decisions/0190-proofs-by-versions.md)";
     SPEC = "VM/spec.toml", Write, Fails,
         "the VM's spec, with a fixed version of the machine type";
     STATUS = "VM/status.json", Write, Fails,
