@@ -28,8 +28,6 @@ use crate::rack::images::{Arrival, OfferedDisks};
 use crate::vm::foreign::ForeignQemu;
 
 const ANSWER: Duration = Duration::from_secs(10);
-/// A migration waits so long for its network disks to be read. Its source waits for `ANSWER`.
-const DISKS_INDEXED_WITHIN: Duration = Duration::from_secs(7);
 
 /// A connection to a QEMU, whose network disks serve their blocks as long as it lasts.
 type Connected = (Listener, TcpStream, Option<Placed>, Option<Arc<OfferedDisks>>);
@@ -92,9 +90,6 @@ async fn connect(
     call.receive(Kind::Go, ANSWER).await?;
     let guest = Guest::foreign(&listener.name, &listener.uuid);
     let disks = shared.images.offer_network_disks(rack, guest, &listener.uuid);
-    if let Some(disks) = &disks {
-        disks.indexed(&listener.name, DISKS_INDEXED_WITHIN).await;
-    }
     let stream =
         timeout(ANSWER, sockets::connect_here(to)).await?.context("cannot connect to QEMU")?;
     send(call, &FromTarget::Running).await?;

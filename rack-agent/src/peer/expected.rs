@@ -17,6 +17,8 @@ pub enum Purpose {
     Setup,
     /// The offer of a domain.
     Offer,
+    /// Beside that, if bytes matter more than time: the offer waits for network disks to be read.
+    PatientOffer,
     /// The offer of another VM's local disks.
     DiskOffer,
     /// The contents of a disk that is copied.

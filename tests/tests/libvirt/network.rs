@@ -142,6 +142,13 @@ fn clones_at_ceph_leave_their_page_cache_behind_and_their_parent_is_read_once() 
     begin("tenant");
     assert!(migrate(&site, "tenant", there) < 0.2);
     assert_eq!(indexed(&lab)[5..], [8, 16], "each dedup domain has its own digests");
+
+    // At this rate, Ceph takes longer for the disk than any migration may wait.
+    ceph.import(&file(&lab, "slow", &noise(3, 4 * BYTES)), "slow").unwrap();
+    ceph.run("rbd config image set vms/slow rbd_qos_read_bps_limit 524288").unwrap();
+    start(&site, here, "slow", &san::disk("vda", "none", &ceph.source("slow")), &[1]);
+    assert_eq!(site.cli_json(&["migrate", "slow", "--to", "b-1"]).unwrap()["phase"], "done");
+    assert_eq!(indexed(&lab).len(), 7, "who prefers time does not wait for the reads");
     assert_eq!(lab.fallbacks(), [""; 0]);
 }
 

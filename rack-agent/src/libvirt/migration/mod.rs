@@ -23,8 +23,8 @@ use rackferry_libvirt::wire::call::Cookie;
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator_protocol::frame::Role;
-use rackferry_model::Disruption;
 use rackferry_model::control::{PrepareTarget, StartSource};
+use rackferry_model::{Compress, Disruption};
 use rackferry_text::causes;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -57,7 +57,7 @@ use disks::{Images, LocalDisks};
 
 /// A source has ended its copy within this after its stream.
 const DESTROYED_WITHIN: Duration = Duration::from_secs(60);
-/// A source waits for its target to read its network disks until its offer has this age.
+/// A source that prefers bytes waits for its network disks to be read until its offer has this age.
 const DISKS_INDEXED_WITHIN: Duration = Duration::from_secs(45);
 const OWNERS_EVERY: Duration = Duration::from_millis(200);
 
@@ -75,7 +75,11 @@ impl MigrationBackend for Domains {
         let id = order.migration;
         self.libvirt()?.expect(&context.vms, spec, id, order.generation.0).await?;
         let source = order.source.clone();
-        context.peers.expected().insert(Purpose::Offer, id, order.vm.as_str(), source);
+        let expected = context.peers.expected();
+        if order.options.compress == Compress::Always {
+            expected.insert(Purpose::PatientOffer, id, order.vm.as_str(), source.clone());
+        }
+        expected.insert(Purpose::Offer, id, order.vm.as_str(), source);
         Ok(())
     }
 
@@ -289,11 +293,12 @@ pub async fn receive_offer(
     if !handover.copied.is_empty() {
         peers.expected().insert(Purpose::Disk, id, &name, peer.name());
     }
-    let offered = Instant::now();
+    let is_patient = peers.expected().take(Purpose::PatientOffer, id, peer).is_some();
+    let wait_until = is_patient.then(|| Instant::now() + DISKS_INDEXED_WITHIN);
     // The network disks serve their blocks until the source has finished or rolled back.
     let (vm, _disks) = match take(context, libvirt, &mut call, id, &name, peer, handover).await {
         Ok((vm, cookie)) => {
-            let disks = index_network_disks(context, libvirt, &vm, peer, offered).await;
+            let disks = index_network_disks(context, libvirt, &vm, peer, wait_until).await;
             call.say_prepared(&cookie).await?;
             (vm, disks)
         }
@@ -319,13 +324,14 @@ pub async fn receive_offer(
     call.confirm_last_cookie().await
 }
 
-/// Lets the domain's page cache come from its disks, if they are on storage beside the core.
+/// Lets the domain's page cache come from its disks, if they are on storage beside the core. Unless
+/// it is to wait, the migration uses the link while they are read (decision 196).
 async fn index_network_disks(
     context: &AgentContext,
     libvirt: &Libvirt,
     vm: &Vm,
     source: &Peer,
-    offered: Instant,
+    wait_until: Option<Instant>,
 ) -> Option<Arc<OfferedDisks>> {
     // Within a rack, pages cross no link that reads would spare.
     let rack = context.peers.rack()?;
@@ -335,7 +341,8 @@ async fn index_network_disks(
     let uuid = uuid(libvirt.driver(vm)?.domain());
     let guest = Guest::own(vm.name());
     let disks = context.images.offer_network_disks(rack, guest, &uuid)?;
-    let left = DISKS_INDEXED_WITHIN.saturating_sub(offered.elapsed());
+    let Some(until) = wait_until else { return Some(disks) };
+    let left = until.saturating_duration_since(Instant::now());
     tokio::select! { () = disks.indexed(vm.name(), left) => Some(disks), () = vm.died() => None }
 }
 

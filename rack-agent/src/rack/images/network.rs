@@ -7,6 +7,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -36,6 +37,10 @@ use crate::rack::Guest;
 const SNAPSHOTS: &str = "snapshot-digests";
 /// Such a file is deleted when no arrival has used it for so long.
 const SNAPSHOT_KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// A migration waits for its disks only while this host reads so many bytes of such disks
+const WAIT_BYTES: u64 = 256 << 20;
+/// in each period of this length.
+const WAIT_PERIOD: Duration = Duration::from_secs(15);
 
 /// Knows the disks of the QEMUs on this host.
 #[async_trait]
@@ -59,6 +64,8 @@ pub(super) struct Network {
     offers: Mutex<HashMap<String, Weak<OfferedDisks>>>,
     /// By their digest files.
     snapshots: Mutex<HashMap<PathBuf, Weak<Entry>>>,
+    /// For all arrivals, because one may wait for the parent that another reads.
+    read_bytes: Arc<AtomicU64>,
 }
 
 /// A layer in the index. All arriving clones of one dedup domain share that of their parent.
@@ -66,20 +73,30 @@ type Entry = OnceCell<Result<Arc<StoredImage>, String>>;
 
 /// The disks of one VM serve blocks until this is dropped.
 pub struct OfferedDisks {
-    began: Instant,
+    read_bytes: Arc<AtomicU64>,
     indexed: CancellationToken,
     _task: AbortOnDropHandle<()>,
 }
 
 impl OfferedDisks {
-    /// Waits until all blocks can be found, or the offer has this age. Blocks that are indexed
-    /// later still serve the rest of the migration. Cancel safe.
-    pub async fn indexed(&self, vm: &str, age: Duration) {
-        if timeout_at(self.began + age, self.indexed.cancelled()).await.is_err() {
-            let why = format!("its network disks were not read within {age:.0?}, so it moves now");
-            Fallback::ImageNotIndexed.report(vm, why);
-            self.indexed.cancel();
-        }
+    /// Waits until all blocks can be found, but not beyond this time, and not for slow storage.
+    /// Blocks that are indexed later still serve the rest of the migration. Cancel safe.
+    pub async fn indexed(&self, vm: &str, within: Duration) {
+        let end = Instant::now() + within;
+        let why = loop {
+            let before = self.read_bytes.load(Relaxed);
+            let look = end.min(Instant::now() + WAIT_PERIOD);
+            if timeout_at(look, self.indexed.cancelled()).await.is_ok() {
+                return;
+            }
+            if look == end {
+                break format!("were not read within {within:.0?}");
+            }
+            if self.read_bytes.load(Relaxed) - before < WAIT_BYTES {
+                break "are read too slowly".to_owned();
+            }
+        };
+        Fallback::ImageNotIndexed.report(vm, format!("its network disks {why}, so it moves now"));
     }
 }
 
@@ -103,7 +120,8 @@ impl Images {
             let arrival = Arrival { images, rack: rack.clone(), guest, domain, own_read };
             let indexed = CancellationToken::new();
             let task = tokio::spawn(arrival.serve(uuid.to_owned(), entries, indexed.clone()));
-            OfferedDisks { began: Instant::now(), indexed, _task: AbortOnDropHandle::new(task) }
+            let read_bytes = self.network.read_bytes.clone();
+            OfferedDisks { read_bytes, indexed, _task: AbortOnDropHandle::new(task) }
         };
         Some(shared(&self.network.offers, uuid.to_owned(), begin))
     }
@@ -267,6 +285,7 @@ impl Arrival {
             let bytes = (blocks.len() * PAGE_SIZE) as u64;
             metrics::image_scanned(bytes);
             read_bytes += bytes;
+            self.images.network.read_bytes.fetch_add(bytes, Relaxed);
             let (rack, stored) = (self.rack.clone(), stored.clone());
             let add = move || add_blocks(&rack, &stored, domain, piece, &blocks).map(|()| blocks);
             buffer = spawn_blocking(add).await??;
@@ -332,6 +351,30 @@ mod tests {
         assert_eq!((*shared(&all, "a", || 2), *shared(&all, "b", || 3)), (1, 3));
         drop(first);
         assert_eq!(*shared(&all, "a", || 4), 4);
+    }
+
+    /// The periods for which a migration waits for endless disks, if it may wait for three.
+    async fn periods_waited(bytes_per_period: u64) -> u64 {
+        let read_bytes = Arc::new(AtomicU64::new(0));
+        let counter = read_bytes.clone();
+        let reads = tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(WAIT_PERIOD / 8).await;
+                counter.fetch_add(bytes_per_period / 8, Relaxed);
+            }
+        });
+        let indexed = CancellationToken::new();
+        let disks = OfferedDisks { read_bytes, indexed, _task: AbortOnDropHandle::new(reads) };
+        let began = Instant::now();
+        disks.indexed("db", WAIT_PERIOD * 3).await;
+        began.elapsed().as_secs() / WAIT_PERIOD.as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_migration_goes_on_waiting_for_slow_storage() {
+        assert_eq!(periods_waited(0).await, 1);
+        assert_eq!(periods_waited(WAIT_BYTES / 2).await, 1);
+        assert_eq!(periods_waited(WAIT_BYTES * 2).await, 3);
     }
 
     #[test]

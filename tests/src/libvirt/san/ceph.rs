@@ -118,7 +118,7 @@ impl Ceph {
         self.run(&format!("rbd clone vms/{parent}@base vms/{image}")).map(drop)
     }
 
-    /// Makes a clone as Nova does: of an image of Glance, in a pool that libvirt's user may only read.
+    /// Clones as Nova does: from Glance's pool, which libvirt's user may only read.
     pub fn clone_as_nova(&self, file: &Path, image: &str) -> Result<()> {
         let within = format!("timeout {}", STARTED_WITHIN.as_secs());
         let lines = [
