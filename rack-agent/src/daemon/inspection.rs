@@ -1,7 +1,7 @@
 //! Looks at this host's images for what no record shows: a QEMU whose disk has lost its name, and
 //! files with Rackferry's suffixes that nothing explains. Also names saved changes of definitions.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -37,11 +37,12 @@ const WRITTEN_EVERY: Duration = Duration::from_secs(600);
 const SUBFOLDERS: usize = 1000;
 
 /// The parts of names that no disk has, and what such a file is.
-const SUFFIXES: [(Suffix, &str); 7] = [
+const SUFFIXES: [(Suffix, &str); 8] = [
     (Suffix::Doomed, "an image whose deletion was interrupted"),
     (Suffix::Unfinished, "a copy of a disk that may be unfinished"),
     (Suffix::Unnamed, "a copy of a file that may be unfinished"),
     (Suffix::Blank, "a placeholder without data"),
+    (Suffix::Prepared, "a file of prepared blocks"),
     (Suffix::Left, "a disk that a VM has left here"),
     (Suffix::Unmerged, "a disk from before a failover"),
     (Suffix::Partial, "a part of a protected VM's disks"),
@@ -149,9 +150,16 @@ fn strays(vms: &VmManager, folders: &[PathBuf]) -> io::Result<Vec<HostProblem>> 
     for folder in folders {
         files.extend(with_suffixes(folder)?);
     }
+    // One folder may lie within another.
+    files.sort();
+    files.dedup();
     files.retain(|file| !is_arriving(file));
     if !files.is_empty() {
-        let known = [vms.recorded_images()?, unmerged::noted(&vms.supervisor().config.state_dir)?];
+        let known = [
+            vms.recorded_images()?,
+            unmerged::noted(&vms.supervisor().config.state_dir)?,
+            vms.prepared().files(),
+        ];
         let known: HashSet<_> = known.iter().flatten().filter_map(|it| real(it)).collect();
         files.retain(|file| real(file).is_some_and(|it| !known.contains(&it)));
     }
@@ -166,16 +174,22 @@ fn is_arriving(file: &Path) -> bool {
         && age().is_some_and(|age| age < WRITTEN_EVERY)
 }
 
-/// The files with one of [`SUFFIXES`] in a folder and its subfolders. Blocks.
+/// The files with one of [`SUFFIXES`] in a folder and below it, as migrations make folders of any
+/// depth. The subfolders of other file systems are left out. Blocks.
 fn with_suffixes(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let (mut folders, mut found) = (vec![(folder.to_owned(), true)], Vec::new());
-    while let Some((folder, is_first)) = folders.pop() {
+    let device = |path: &Path| permitted(|| fs::metadata(path)).ok().map(|about| about.dev());
+    let own = device(folder);
+    let (mut folders, mut found) = (VecDeque::from([folder.to_owned()]), Vec::new());
+    let mut count = 0;
+    while let Some(folder) = folders.pop_front() {
+        let is_own = device(&folder) == own;
         for entry in unless_missing(permitted(|| fs::read_dir(&folder)))?.into_iter().flatten() {
             let entry = entry?;
             if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 found.extend(Some(entry.path()).filter(|path| kind_of(path).is_some()));
-            } else if is_first && folders.len() < SUBFOLDERS {
-                folders.push((entry.path(), false));
+            } else if is_own && count < SUBFOLDERS {
+                count += 1;
+                folders.push_back(entry.path());
             }
         }
     }
@@ -228,12 +242,14 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let vms = open_in(temp.path()).await;
         let folders = [temp.path().join("disks")];
-        fs::create_dir_all(folders[0].join("db")).unwrap();
+        fs::create_dir_all(folders[0].join("db/x/y")).unwrap();
         for (name, count) in [
             ("a", 0),
             ("a.rackferry-backup", 0),
             (".a.rackferry-new", 1),
             ("db/a.rackferry-left-7+", 1),
+            ("db/x/y/.a.rackferry-new", 1),
+            (".0f.rackferry-prepared", 1),
             ("a.rackferry-stale-7", 1),
             ("a.rackferry-partial", 1),
         ] {

@@ -182,6 +182,11 @@ impl Prepared {
         self.all().into_iter().filter(|it| is_confirmed && !it.is_given_up()).collect()
     }
 
+    /// The files of all blocks that are on record.
+    pub fn files(&self) -> Vec<PathBuf> {
+        self.all().iter().map(|it| it.path.clone()).collect()
+    }
+
     /// A path on each file system that has blocks.
     pub fn places(&self) -> Vec<PathBuf> {
         let state = self.state.lock();
