@@ -10,7 +10,7 @@ use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::wire::{Domain, call};
 
-use super::OF_QEMU;
+use super::{Libvirt, OF_QEMU};
 use crate::host::files::unless_missing;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::users::permitted;
@@ -42,17 +42,29 @@ pub(super) fn file_of(domain: &Domain, xml: &str) -> Option<PathBuf> {
         .then_some(path)
 }
 
+/// The file that an arriving domain's variables are written to, by the agent or by QEMU: one in
+/// libvirt's folder, or among the host's own disks.
+fn written(domain: &Domain, xml: &str, is_local: impl Fn(&Path) -> bool) -> Option<PathBuf> {
+    file_of(domain, xml)
+        .or_else(|| rackferry_libvirt::identity::nvram(xml).filter(|it| is_local(it)))
+}
+
 /// Refuses a domain whose UEFI variables would replace those of another one here. `virsh domrename`
 /// does not rename their file.
-pub async fn in_the_way(client: &Client, xml: &str) -> Result<Option<Obstacle>, Error> {
+pub async fn in_the_way(
+    libvirt: &Libvirt,
+    client: &Client,
+    xml: &str,
+) -> Result<Option<Obstacle>, Error> {
     let Ok(domain) = rackferry_libvirt::identity::domain(xml) else { return Ok(None) };
-    let Some(path) = file_of(&domain, xml) else { return Ok(None) };
+    let is_local = |path: &Path| libvirt.is_local(path);
+    let Some(path) = written(&domain, xml, is_local) else { return Ok(None) };
     let mut all = client.call(call::list_active()).await?;
     all.extend(client.call(call::list_inactive()).await?);
     for other in all.iter().filter(|other| other.uuid != domain.uuid) {
         let its = match super::xml::live(client, other).await {
             Err(error) if error.is_no_domain() => continue,
-            xml => file_of(other, &xml?),
+            xml => written(other, &xml?, is_local),
         };
         if its.as_ref() == Some(&path) {
             return Ok(Some(Obstacle {
@@ -152,6 +164,17 @@ pub(super) fn sync_all(folder: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn variables_among_local_disks_can_be_in_the_way_too() {
+        let domain = Domain::new("a".to_owned(), [0; 16]);
+        let usual = format!("{FOLDER}/a_VARS.fd");
+        for (path, is_written) in [(usual.as_str(), true), ("/srv/v", true), ("/nfs/v", false)] {
+            let xml = format!("<domain><name/><uuid/><os><nvram>{path}</nvram></os></domain>");
+            let found = written(&domain, &xml, |it| it.starts_with("/srv"));
+            assert_eq!(found, is_written.then(|| PathBuf::from(path)));
+        }
+    }
 
     #[test]
     fn only_files_in_the_folder_of_libvirt_are_written() {

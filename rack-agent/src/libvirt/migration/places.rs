@@ -1,7 +1,7 @@
 //! Makes the places ready to which the local files of a running domain come.
 
 use std::fs::File;
-use std::io::{ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::fchown;
 use std::path::{Path, PathBuf};
 
@@ -49,7 +49,7 @@ pub async fn prepare(
 }
 
 /// Makes the file of UEFI variables that lie among the disks, unless it exists: libvirt may know no
-/// template for it. QEMU writes them anew when the guest runs.
+/// template for it. QEMU writes them anew only when the guest runs.
 async fn bring_variables(
     vms: &VmManager,
     vm: &str,
@@ -62,8 +62,9 @@ async fn bring_variables(
     vms.supervisor().make_folders(vm, &path).await?;
     let content = handover.definition.as_ref().map(|it| it.variables.clone()).unwrap_or_default();
     let xml = handover.offer.xml.clone();
+    let is_paused = handover.offer.paused;
     let make = move |parent: &File, name: &Path| {
-        if content.is_empty() || !folder::is_free(parent, name)? {
+        if content.is_empty() || !is_lacked(parent, name, &content, is_paused)? {
             return Ok(());
         }
         let hidden = Suffix::Unnamed.of(name);
@@ -82,4 +83,49 @@ async fn bring_variables(
         }
     };
     Ok(vms.supervisor().disks.in_folder(vm, &path, make).await?)
+}
+
+/// Whether the file of variables has to be made. Fails if a paused domain would be left with other
+/// ones, as from an earlier stay: it would boot with those unless it is resumed first. Blocks.
+fn is_lacked(parent: &File, name: &Path, content: &[u8], is_paused: bool) -> io::Result<bool> {
+    let is_free = folder::is_free(parent, name)?;
+    if is_paused && !is_free {
+        let mut found = Vec::new();
+        if let Some(file) = folder::open(parent, name)? {
+            file.take(content.len() as u64 + 1).read_to_end(&mut found)?;
+        }
+        if found != content {
+            return Err(io::Error::other(
+                "it has other UEFI variables, and a paused domain writes none: rename that file, or resume the domain",
+            ));
+        }
+    }
+    Ok(is_free)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_paused_domain_is_not_left_with_other_variables() {
+        let temp = tempfile::tempdir().unwrap();
+        let parent = File::open(temp.path()).unwrap();
+        for (name, there, is_paused, expected) in [
+            ("missing", None, true, Some(true)),
+            ("equal", Some("new"), true, Some(false)),
+            ("QEMU writes it", Some("old"), false, Some(false)),
+            ("outdated", Some("old"), true, None),
+            ("longer", Some("newer"), true, None),
+        ] {
+            if let Some(there) = there {
+                std::fs::write(temp.path().join(name), there).unwrap();
+            }
+            assert_eq!(
+                is_lacked(&parent, name.as_ref(), b"new", is_paused).ok(),
+                expected,
+                "{name}"
+            );
+        }
+    }
 }
