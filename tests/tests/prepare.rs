@@ -32,8 +32,12 @@ fn noise(seed: u64, bytes: u64) -> Vec<u8> {
 }
 
 fn site(lab: &Lab) -> Site<'_> {
+    site_with(lab, [""; 2])
+}
+
+fn site_with<'a>(lab: &'a Lab, scan: [&'static str; 2]) -> Site<'a> {
     let agent = [&*format!("local_disks = [{:?}]\n", lab.folder().join("local")).leak(); 2];
-    Site::up(lab, Settings { local_disks: true, agent, ..Settings::default() }).unwrap()
+    Site::up(lab, Settings { local_disks: true, agent, scan, ..Settings::default() }).unwrap()
 }
 
 /// A VM without an operating system, for whose guest the test writes.
@@ -95,6 +99,21 @@ impl Vm {
         sent
     }
 
+    /// Cancels its migration when so many bytes have crossed. Returns those of the next attempt.
+    fn leave_after_a_cancel(&self, site: &Site<'_>, bytes: u64) -> u64 {
+        limit::import(site).unwrap();
+        site.cli_json(&["limit", "set", "core0=40Mbit"]).unwrap();
+        let before = site.lab().core().bytes().unwrap();
+        let begun = site.cli_patient(&["migrate", self.name, "--to", "b-1", "--detach"]).unwrap();
+        let sent = || (site.lab().core().bytes().unwrap() - before).total();
+        wait_until("enough has crossed", || sent() > bytes);
+        site.cli_json(&["cancel", begun["id"].as_str().unwrap()]).unwrap();
+        wait_until("the copy is deleted", || files_of(site, "b-1").is_empty());
+
+        site.cli_json(&["limit", "set", "core0=10Gbit"]).unwrap();
+        self.leave(site, &["migrate", self.name, "--to", "b-1"])
+    }
+
     fn evacuate(&self, site: &Site<'_>) -> u64 {
         self.leave(site, &["evacuate", "a", "--to", "b", "--yes"])
     }
@@ -127,6 +146,13 @@ fn taken(site: &Site<'_>, host: &str) -> u64 {
     let all = unnamed.chain(files(site.disks_of(host).unwrap()));
     let blocks: BTreeMap<_, _> = all.map(|it| ((it.dev(), it.ino()), it.blocks())).collect();
     own_kib * 1024 + blocks.values().sum::<u64>() * 512
+}
+
+/// Whether the agent of b-1 has a file open whose name has this part.
+fn has_open(site: &Site<'_>, part: &str) -> bool {
+    let open = fs::read_dir(format!("/proc/{}/fd", site.agent("b-1").unwrap().id())).unwrap();
+    let mut names = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    names.any(|name| name.to_string_lossy().contains(part))
 }
 
 fn files_of(site: &Site<'_>, host: &str) -> Vec<String> {
@@ -253,23 +279,23 @@ fn the_attempt_after_a_cancel_sends_only_the_blocks_that_are_missing() {
     let Some(lab) = test_lab(1) else { return };
     let site = site(&lab);
     let vm = Vm::start(&site, "db");
-    limit::import(&site).unwrap();
-    site.cli_json(&["limit", "set", "core0=40Mbit"]).unwrap();
-    let before = lab.core().bytes().unwrap();
-    let begun = site.cli_patient(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
-    let sent = || (lab.core().bytes().unwrap() - before).total();
-    wait_until("most of the disk has crossed", || sent() > DISK * 7 / 8);
-    site.cli_json(&["cancel", begun["id"].as_str().unwrap()]).unwrap();
-    wait_until("the copy is deleted", || files_of(&site, "b-1").is_empty());
-
-    site.cli_json(&["limit", "set", "core0=10Gbit"]).unwrap();
-    let again = vm.leave(&site, &["migrate", "db", "--to", "b-1"]);
+    let again = vm.leave_after_a_cancel(&site, DISK * 7 / 8);
     assert!(again < FILLED + DISK / 2, "{again} bytes");
-    wait_until("the failed copy is freed", || {
-        let open = fs::read_dir(format!("/proc/{}/fd", site.agent("b-1").unwrap().id())).unwrap();
-        let mut names = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-        !names.any(|name| name.to_string_lossy().contains(".rackferry-new"))
-    });
+    wait_until("the failed copy is freed", || !has_open(&site, ".rackferry-new"));
+    assert_eq!(lab.fallbacks(), [""; 0]);
+    drop(site);
+    lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "copies a disk and half a memory slowly"]
+fn the_attempt_after_a_cancel_sends_only_the_pages_that_are_missing() {
+    let Some(lab) = test_lab(1) else { return };
+    let site = site_with(&lab, ["", "left_memory_mib = 512"]);
+    let vm = Vm::start(&site, "db");
+    let again = vm.leave_after_a_cancel(&site, DISK + FILLED * 5 / 8);
+    assert!(again < FILLED * 3 / 4, "{again} bytes");
+    wait_until("the kept memory is freed", || !has_open(&site, "memfd:rackferry-db"));
     assert_eq!(lab.fallbacks(), [""; 0]);
     drop(site);
     lab.down().unwrap();

@@ -238,7 +238,7 @@ pub async fn target(folder: PathBuf, load: Load) -> Figures {
     let (_commands, queue) = mpsc::channel(QUEUE);
     let meter = Meter::begin();
     let (died, noted) = (std::future::pending(), async { Ok(()) });
-    let report = target::run(spec, parts, (reader, writer), died, noted, queue).await;
+    let report = target::run(spec, parts, (reader, writer), died, noted, async {}, queue).await;
     assert_eq!(report.outcome, TargetOutcome::Running);
     meter.end(0, &report.totals.stages())
 }

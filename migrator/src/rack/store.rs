@@ -42,14 +42,16 @@ struct Known {
     domain: OnceLock<DomainId>,
     /// Has the contents of a prepared memory, in place of the map.
     table: Option<Arc<Table>>,
+    /// It goes when its VM has arrived: a preparation or a failed attempt has brought it.
+    is_ahead: bool,
 }
 
 impl Known {
     fn read(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
-        match self.table {
+        match self.is_ahead {
             // Its pages may be given up at any time, and a mapping would bring them back.
-            Some(_) => self.memory.read_stored(first, into),
-            None => self.memory.read_present(first, into),
+            true => self.memory.read_stored(first, into),
+            false => self.memory.read_present(first, into),
         }
     }
 }
@@ -98,7 +100,8 @@ impl StoreReader {
         &self.states
     }
 
-    /// Whether the last [`ContentStore::read`] took some contents from a prepared memory.
+    /// Whether the last [`ContentStore::read`] took some contents from a prepared memory, or from
+    /// that of a failed attempt.
     pub fn has_prepared(&self) -> bool {
         self.has_prepared
     }
@@ -163,7 +166,13 @@ impl ContentStore {
 
     /// Makes a guest's memory a place where content can lie.
     pub fn add_memory(&self, memory: Arc<GuestMemory>) -> u32 {
-        self.add(Known { memory, runs: false, domain: OnceLock::new(), table: None })
+        self.add(Known {
+            memory,
+            runs: false,
+            domain: OnceLock::new(),
+            table: None,
+            is_ahead: false,
+        })
     }
 
     /// Like [`Self::add_memory`], for a prepared one whose contents are noted in `table`.
@@ -174,7 +183,13 @@ impl ContentStore {
         table: &Arc<Table>,
     ) -> u32 {
         let domain = domain.into();
-        let id = self.add(Known { memory, runs: false, domain, table: Some(table.clone()) });
+        let id = self.add(Known {
+            memory,
+            runs: false,
+            domain,
+            table: Some(table.clone()),
+            is_ahead: true,
+        });
         self.prepared.add(id, table);
         id
     }
@@ -183,6 +198,18 @@ impl ContentStore {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         self.memories.write().insert(id, known);
         id
+    }
+
+    /// The migration into a memory has failed. What it has brought is found in `copy` from now on,
+    /// which has the same pages and outlives QEMU.
+    pub fn keep_failed(&self, id: u32, copy: Arc<GuestMemory>) {
+        let replace = |known: &mut Known| {
+            (known.runs, known.is_ahead) = (true, true);
+            std::mem::replace(&mut known.memory, copy)
+        };
+        let replaced = self.memories.write().get_mut(&id).map(replace);
+        // Not under the lock, which every session needs.
+        drop(replaced);
     }
 
     /// Forgets these pages of a prepared memory, and gives them back to the host.
@@ -268,11 +295,9 @@ impl ContentStore {
     }
 
     /// Where contents lie: in a prepared memory, which no guest overwrites, or else as sessions have
-    /// brought them, or else as scans have found them. True if some lie in a prepared one.
-    fn locate(&self, digests: &[Digest], locations: &mut Vec<Option<Location>>) -> bool {
-        let prepared = self.prepared.locate(|_| true, digests);
-        let has_prepared = prepared.is_some();
-        match prepared {
+    /// brought them, or else as scans have found them.
+    fn locate(&self, digests: &[Digest], locations: &mut Vec<Option<Location>>) {
+        match self.prepared.locate(|_| true, digests) {
             Some(prepared) => {
                 *locations = prepared;
                 locate_rest(&self.map, digests, locations);
@@ -280,7 +305,6 @@ impl ContentStore {
             None => self.map.lookup_batch(digests, locations),
         }
         locate_rest(&self.scanned, digests, locations);
-        has_prepared
     }
 
     /// Notes contents of a memory.
@@ -330,7 +354,7 @@ impl ContentStore {
     /// that run go, for a session may bring the content yet.
     pub fn read(&self, hasher: &PageHasher, wanted: &[Digest], reader: &mut StoreReader) {
         reader.locations.clear();
-        reader.has_prepared = self.locate(wanted, &mut reader.locations);
+        self.locate(wanted, &mut reader.locations);
         reader.states.clear();
         reader.states.resize(wanted.len(), Found::Unknown);
         reader.unverified.clear();
@@ -418,8 +442,9 @@ impl ContentStore {
         arena: Option<&Arc<MemoryFile>>,
         kept: Option<&Arc<MemoryFile>>,
     ) {
-        let StoreReader { locations, found, pages, .. } = reader;
+        let StoreReader { locations, found, pages, has_prepared, .. } = reader;
         found.clear();
+        *has_prepared = false;
         if pages.len() < locations.len() {
             pages.resize(locations.len(), [0; PAGE_SIZE]);
         }
@@ -432,7 +457,10 @@ impl ContentStore {
             let done = match start.memory {
                 ARENA => arena.map(|arena| arena.read_present(first, into)),
                 KEPT => kept.map(|kept| kept.read_present(first, into)),
-                guest => memories.get(&guest).map(|known| known.read(first, into)),
+                guest => memories.get(&guest).map(|known| {
+                    *has_prepared |= known.is_ahead;
+                    known.read(first, into)
+                }),
             };
             if !matches!(done, Some(Ok(()))) {
                 found.truncate(found.len() - count);

@@ -223,6 +223,11 @@ impl Placer {
         Ok(())
     }
 
+    /// Whether QEMU was given the end of guest memory, or loads the rest by itself.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
     pub fn has_blocks(&self) -> bool {
         !self.blocks.is_empty()
     }

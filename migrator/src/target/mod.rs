@@ -132,7 +132,8 @@ struct Session {
 /// Receives a VM. Ends when it runs here, must be discarded, or is left for the coordinator to
 /// decide. `died` completes when the target QEMU's process is known to be gone. `about_to_run` is
 /// polled as [`TargetSpec::notes_early`] says: it writes down, durably, that the guest may run here
-/// from now on.
+/// from now on. `broke_off` is awaited if the VM is to be discarded before its memory was whole,
+/// while QEMU still has that memory.
 ///
 /// Not cancel safe: a dropped session leaves a QEMU that waits for its stream.
 pub async fn run(
@@ -141,6 +142,7 @@ pub async fn run(
     framed: Framed,
     died: impl Future<Output = ()> + Send + 'static,
     about_to_run: impl Future<Output = Result<(), String>> + Send + 'static,
+    broke_off: impl Future<Output = ()>,
     mut commands: mpsc::Receiver<Command>,
 ) -> TargetReport {
     let (inputs, mut queue) = mpsc::channel(SESSION_EVENTS);
@@ -195,6 +197,12 @@ pub async fn run(
         session.check(answered).await;
     }
     session.tell_rack();
+    // After the end of memory, a paused source may wait for the discard.
+    if matches!(session.outcome, Some(TargetOutcome::Discard(_)))
+        && !session.receiver.applier.placer.has_ended()
+    {
+        broke_off.await;
+    }
     session.report()
 }
 

@@ -64,7 +64,8 @@ struct Foreign {
     sessions: Vec<u64>,
 }
 
-/// The memory of a VM that has moved away, as it was when the VM stopped.
+/// The memory of a VM that has moved away, as it was when the VM stopped; or the part of a memory
+/// that a failed migration has brought.
 #[derive(Debug)]
 struct Left {
     vm: String,
@@ -336,6 +337,42 @@ impl Memories {
         // A new number: what it holds has changed since it was scanned, and is scanned next.
         let id = rack.store.add_memory(memory.clone());
         debug!(vm, "its memory is kept in case it returns");
+        self.add_left(vm, id, memory, domain);
+    }
+
+    /// Keeps what has arrived of a VM that is about to be discarded, if the settings allow it, so
+    /// that the next attempt sends only the rest (decision 195).
+    pub async fn keep_failed(&self, vm: &Vm) {
+        let Some(id) = self.known.get(vm.name()).map(|known| known.id) else { return };
+        // Until its QEMU has ended, the host has the memory twice.
+        let fits = vm.memory().is_some_and(|it| it.bytes() <= self.vms.memory_free_bytes());
+        if fits
+            && self.domain_of_remains(vm.name(), id).is_some()
+            && let Some(copy) = self.outliving(vm.name()).await
+        {
+            self.keep_arrived(vm.name(), id, copy);
+        }
+    }
+
+    /// None if a memory has no contents, or may offer them to nobody once its VM is gone.
+    fn domain_of_remains(&self, vm: &str, id: u32) -> Option<DomainId> {
+        let domain = self.peers.rack()?.store.domain(id);
+        domain.filter(|_| self.peers.tenancy().of_remains(vm, domain) == domain)
+    }
+
+    /// The copy takes the memory's number: the retry comes before any scan, and the store knows
+    /// the contents under that number.
+    fn keep_arrived(&self, vm: &str, id: u32, copy: Arc<GuestMemory>) {
+        let Some(rack) = self.peers.rack() else { return };
+        let domain = self.domain_of_remains(vm, id);
+        if domain.is_some() && self.known.remove_if(vm, |_, known| known.id == id).is_some() {
+            rack.store.keep_failed(id, copy.clone());
+            info!(vm, "what has arrived of its memory serves the next attempt");
+            self.add_left(vm, id, copy, domain);
+        }
+    }
+
+    fn add_left(&self, vm: &str, id: u32, memory: Arc<GuestMemory>, domain: Option<DomainId>) {
         self.left.lock().push(Left {
             vm: vm.to_owned(),
             id,
@@ -434,6 +471,28 @@ mod tests {
         assert_eq!(["b", "b"].map(offers), [false; 2]);
         memories.keep_left("web", memory(ROOM));
         assert_eq!(memories.offer_memories(rack).0[0].domain, Some(DomainId::named("b")));
+    }
+
+    #[tokio::test]
+    async fn the_memory_of_a_failed_attempt_serves_without_a_scan_until_its_vm_is_here() {
+        let folder = tempfile::tempdir().unwrap();
+        let memories = memories(&folder).await;
+        let rack = memories.peers.rack().unwrap();
+        let Placed { memory: arriving, id } = memories.place(rack, "web", memory(ROOM), 3);
+        let content = [7; rackferry_dedup_index::PAGE_SIZE];
+        let digest = rack.hasher.digest(&content);
+        arriving.write_page(5, &content).unwrap();
+        rack.store.insert(id, DomainId::SITE, &[(digest, 5)]);
+        memories.keep_arrived("web", id, Arc::new(arriving.copy("rackferry-copy").unwrap()));
+        arriving.zero_pages(5..6).unwrap();
+        memories.memory_gone("web");
+        let mut reader = rackferry_migrator::rack::StoreReader::default();
+        rack.store.read(&rack.hasher, &[digest], &mut reader);
+        assert!(reader.pages() == [content] && reader.has_prepared());
+        assert_eq!(memories.left_bytes(), ROOM);
+        memories.forget_left("web");
+        rack.store.read(&rack.hasher, &[digest], &mut reader);
+        assert_eq!((reader.pages().len(), memories.left_bytes()), (0, 0));
     }
 
     /// VMs move for hours while a rack is emptied, and scans rest as long.

@@ -162,6 +162,7 @@ impl Pair {
                         framed,
                         pending(),
                         async { Ok(()) },
+                        async {},
                         mpsc::channel(1).1,
                     ));
                 } else if let Some(puller) = puller

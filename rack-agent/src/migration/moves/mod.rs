@@ -205,7 +205,9 @@ pub async fn receive(
         written.write(Writing::AboutToRun).await.map_err(failed)
     };
     let mut meter = Meter::new(Side::Target);
-    let report = target::run(spec, parts, (reader, writer), died, about_to_run, queue).await;
+    let broke_off = context.memories.keep_failed(&vm);
+    let framed = (reader, writer);
+    let report = target::run(spec, parts, framed, died, about_to_run, broke_off, queue).await;
     meter.read(&report.totals);
     if let Some(why) = &report.unplaced {
         Fallback::MemoryAsRecords.report(vm.name(), why);
