@@ -98,6 +98,10 @@ impl<'a> Definitions<'a> {
         Self { libvirt, state_dir: state_dir.to_owned(), storage }
     }
 
+    pub(super) fn state_dir(&self) -> &Path {
+        &self.state_dir
+    }
+
     /// The VMs whose definitions are held.
     pub(crate) fn held(&self) -> Vec<String> {
         HELD.names(&self.state_dir).unwrap_or_else(|error| {

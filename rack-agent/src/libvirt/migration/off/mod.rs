@@ -12,6 +12,7 @@ use rackferry_proto::v1::{self, DefinitionStep, FindingCode};
 use tracing::{info, warn};
 use uuid::Uuid;
 
+use crate::libvirt::redefinition::{keeping_changes, redefine};
 use crate::libvirt::{Definitions, Domains, Libvirt, bar, off, preflight};
 use crate::migration::moves::AgentContext;
 use crate::migration::preflight::disks::bases;
@@ -109,7 +110,11 @@ async fn do_step(
                 report.disks_lost = host.has_lost_disks(&domain).await;
             }
         }
-        (DefinitionStep::Remove, Some(domain)) => host.remove(&domain, &order).await?,
+        (DefinitionStep::Remove, Some(domain)) => {
+            let remove = Box::pin(host.remove(&domain, &order));
+            keeping_changes(host.definitions.state_dir(), &vm_name(&domain), &domain, remove)
+                .await?;
+        }
     }
     Ok(report)
 }
@@ -248,7 +253,9 @@ impl Host<'_> {
     async fn lift_bar(&self, domain: &Domain) -> Result<()> {
         let xml = self.client.call(call::definition(domain)).await?;
         if bar::is_arriving(&xml) {
-            let lifted = self.client.call(call::define(&bar::set(&xml, false))).await;
+            let (state_dir, name) = (self.definitions.state_dir(), vm_name(domain));
+            let lifted =
+                redefine(self.client, state_dir, &name, domain, |xml| bar::set(xml, false)).await;
             lifted.context("cannot lift its bar")?;
         }
         Ok(())
