@@ -142,6 +142,7 @@ fn clones_at_ceph_leave_their_page_cache_behind_and_their_parent_is_read_once() 
     begin("tenant");
     assert!(migrate(&site, "tenant", there) < 0.2);
     assert_eq!(indexed(&lab)[5..], [8, 16], "each dedup domain has its own digests");
+    assert_eq!(lab.fallbacks(), [""; 0]);
 
     // At this rate, Ceph takes longer for the disk than any migration may wait.
     ceph.import(&file(&lab, "slow", &noise(3, 4 * BYTES)), "slow").unwrap();
@@ -149,7 +150,7 @@ fn clones_at_ceph_leave_their_page_cache_behind_and_their_parent_is_read_once() 
     start(&site, here, "slow", &san::disk("vda", "none", &ceph.source("slow")), &[1]);
     assert_eq!(site.cli_json(&["migrate", "slow", "--to", "b-1"]).unwrap()["phase"], "done");
     assert_eq!(indexed(&lab).len(), 7, "who prefers time does not wait for the reads");
-    assert_eq!(lab.fallbacks(), [""; 0]);
+    assert!(!lab.printed("agent-b-1").contains("so it moves now"), "nor for a time limit");
 }
 
 #[test]

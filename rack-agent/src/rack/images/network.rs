@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use async_trait::async_trait;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -41,6 +41,11 @@ const SNAPSHOT_KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 const WAIT_BYTES: u64 = 256 << 20;
 /// in each period of this length.
 const WAIT_PERIOD: Duration = Duration::from_secs(15);
+/// A layer is given up if it is read at fewer bytes per second: fetches queue behind these reads,
+/// and would hold their migration up.
+const SLOWEST_RATE: u64 = 4 << 20;
+/// It may lag behind that rate by this much.
+const LAG: Duration = Duration::from_secs(15);
 
 /// Knows the disks of the QEMUs on this host.
 #[async_trait]
@@ -279,7 +284,11 @@ impl Arrival {
         }
         let mut buffer = Vec::new();
         let mut read_bytes = 0;
-        for piece in layer.pieces(login, bytes, memory).await? {
+        let pieces = layer.pieces(login, bytes, memory).await?;
+        let reading = Instant::now();
+        for piece in pieces {
+            let took = reading.elapsed();
+            ensure!(is_fast_enough(read_bytes, took), "its storage is too slow to be of use");
             buffer.resize(piece.len(), [0; PAGE_SIZE]);
             let blocks = reader.read(piece.clone().collect(), buffer).await?;
             let bytes = (blocks.len() * PAGE_SIZE) as u64;
@@ -297,6 +306,10 @@ impl Arrival {
         info!(vm = self.guest.name, image, snapshot, read_bytes, took = ?began.elapsed(), "indexed");
         Ok(stored)
     }
+}
+
+fn is_fast_enough(read_bytes: u64, took: Duration) -> bool {
+    took <= LAG + Duration::from_secs(read_bytes / SLOWEST_RATE)
 }
 
 /// A snapshot's digest file, if there is one. Its time says when it was last used. Blocks.
@@ -375,6 +388,13 @@ mod tests {
         assert_eq!(periods_waited(0).await, 1);
         assert_eq!(periods_waited(WAIT_BYTES / 2).await, 1);
         assert_eq!(periods_waited(WAIT_BYTES * 2).await, 3);
+    }
+
+    #[test]
+    fn a_pause_of_the_storage_is_borne_but_not_a_trickle() {
+        assert!(is_fast_enough(0, LAG));
+        assert!(is_fast_enough(1 << 30, LAG * 10));
+        assert!(!is_fast_enough(16 << 20, LAG * 2));
     }
 
     #[test]
