@@ -26,7 +26,6 @@ const ARRIVED: Note<Vec<Entry>> = Note::json(&kinds::ARRIVED_DISKS);
 pub struct Arrived {
     state: PathBuf,
     name: String,
-    copy: MigrationId,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -52,7 +51,7 @@ impl Entry {
 impl Arrived {
     pub fn new(state: &Path, uuid: [u8; 16], copy: MigrationId) -> Self {
         let name = format!("{}-{}", Uuid::from_bytes(uuid), copy.0);
-        Self { state: state.to_owned(), name, copy }
+        Self { state: state.to_owned(), name }
     }
 
     fn note(&self) -> NoteFile<Vec<Entry>> {
