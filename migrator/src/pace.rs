@@ -428,8 +428,9 @@ mod tests {
 
     /// The part of its batches that a session compresses once its ladder has settled. Each batch
     /// takes the core for a millisecond, as reading, hashing and encryption do, and five more to
-    /// compress with zstd's level 1.
-    async fn compressed(link: impl AsyncWrite + Unpin) -> f64 {
+    /// compress with zstd's level 1. The ladder is told these times for each of the `sessions`,
+    /// because other programs lengthen the real ones. Only the wait for the link is measured.
+    async fn compressed(link: impl AsyncWrite + Unpin, sessions: u32) -> f64 {
         use rackferry_migrator_protocol::frame::{Checksums, Kind};
         use rackferry_migrator_protocol::session::ladder::{Ladder, Rung, Spent};
 
@@ -440,23 +441,24 @@ mod tests {
             while began.elapsed().as_secs_f64() * 1e3 < milliseconds {
                 std::hint::spin_loop();
             }
-            began.elapsed()
+            Duration::from_secs_f64(milliseconds / 1e3)
         };
         let paced = Paced::new(link, Arc::default(), Arc::default());
         let mut writer = crate::conn::FrameWriter::new(paced, Checksums::None);
         let (mut ladder, batch) = (Ladder::default(), vec![7; 255 * 4096]);
-        let (began, mut counted, mut packed) = (Instant::now(), 0, 0);
+        let (mut now, mut counted, mut packed) = (Duration::ZERO, 0, 0);
         while counted < COUNTED {
-            let (turn, rung) = (Instant::now(), ladder.pick());
-            work(1.0);
-            let packing = work(5.0 * rung.cost());
+            let rung = ladder.pick();
+            let (reading, packing) = (work(1.0), work(5.0 * rung.cost()));
             let bytes = (batch.len() as f64 * rung.bytes() / Rung::Raw.bytes()) as usize;
             let before = writer.get_ref().waited();
             writer.send(Kind::Batch, &[&batch[..bytes.min(batch.len())]]).await.unwrap();
-            let (passed, writing) = (turn.elapsed(), writer.get_ref().waited() - before);
+            let writing = writer.get_ref().waited() - before;
+            let passed = (reading + packing) * sessions + writing;
             let spent = Spent { pages: 255, passed, writing, packing, ..Spent::default() };
-            ladder.note(began.elapsed(), &spent);
-            if began.elapsed() > SETTLING {
+            now += passed;
+            ladder.note(now, &spent);
+            if now > SETTLING {
                 counted += 1;
                 packed += u32::from(rung > Rung::Raw);
             }
@@ -465,19 +467,19 @@ mod tests {
     }
 
     /// The mean of so many sessions that share a core.
-    async fn compressed_by<W>(sessions: usize, link: impl AsyncFn() -> W) -> f64
+    async fn compressed_by<W>(sessions: u32, link: impl AsyncFn() -> W) -> f64
     where
         W: AsyncWrite + Unpin + Send + 'static,
     {
         let mut all = Vec::new();
         for _ in 0..sessions {
-            all.push(tokio::spawn(compressed(link().await)));
+            all.push(tokio::spawn(compressed(link().await, sessions)));
         }
         let mut sum = 0.0;
         for one in all {
             sum += one.await.unwrap();
         }
-        sum / sessions as f64
+        sum / f64::from(sessions)
     }
 
     /// Sessions of a host wait for its core, not for the link: that is loopback, and what comes is
@@ -488,6 +490,12 @@ mod tests {
         use tokio::io::AsyncReadExt;
         use tokio::net::{TcpListener, TcpStream};
 
+        // This task is always ready, so the core is not free even while the kernel is late.
+        tokio::spawn(async {
+            loop {
+                tokio::task::yield_now().await;
+            }
+        });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let link = async || {
             let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
