@@ -226,6 +226,13 @@ fn options_of_a_later_version_are_the_sources_to_refuse() {
 }
 
 #[test]
+fn a_target_learns_that_bytes_are_preferred() {
+    let mut order = prepare();
+    order.options.compress = rackferry_model::Compress::Always;
+    assert_eq!(PrepareTarget::try_from(v1::PrepareTarget::from(order.clone())), Ok(order));
+}
+
+#[test]
 fn a_session_has_the_number_of_its_migration() {
     let message = v1::PrepareTarget { session: 8, ..prepare().into() };
     assert_eq!(PrepareTarget::try_from(message), Err(Invalid("session")));

@@ -149,6 +149,7 @@ impl TryFrom<Message> for Order {
 impl From<PrepareTarget> for v1::PrepareTarget {
     fn from(order: PrepareTarget) -> Self {
         Self {
+            compress_always: order.options.compress == Compress::Always,
             migration_id: order.migration.to_string(),
             session: order.migration.0,
             vm: order.vm.to_string(),
@@ -166,7 +167,13 @@ impl TryFrom<v1::PrepareTarget> for PrepareTarget {
     type Error = Invalid;
 
     fn try_from(order: v1::PrepareTarget) -> Result<Self, Invalid> {
-        let options = order.options.unwrap_or_default();
+        let asked = order.options.unwrap_or_default();
+        // What a later version means by the others is for the source to know.
+        let mut options = MoveOptions::try_from(asked)
+            .unwrap_or(MoveOptions { verify: asked.verify, ..MoveOptions::default() });
+        if order.compress_always {
+            options.prefer_bytes();
+        }
         Ok(Self {
             migration: session(&order.migration_id, order.session)?,
             vm: VmName::new(order.vm),
@@ -175,9 +182,7 @@ impl TryFrom<v1::PrepareTarget> for PrepareTarget {
             spec_toml: order.spec_toml,
             cpu_properties: order.cpu_properties,
             memory_bytes: order.memory_bytes,
-            // What a later version means by the others is for the source to know.
-            options: MoveOptions::try_from(options)
-                .unwrap_or(MoveOptions { verify: options.verify, ..MoveOptions::default() }),
+            options,
         })
     }
 }

@@ -31,6 +31,7 @@ fn id() -> String {
 
 fn prepare(spec: &str) -> Down {
     Down::PrepareTarget(v1::PrepareTarget {
+        compress_always: false,
         migration_id: id(),
         session: 7,
         vm: "mover".to_owned(),
