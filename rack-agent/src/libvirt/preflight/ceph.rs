@@ -43,6 +43,7 @@ async fn ask(libvirt: &Libvirt, image: &CephImage) -> Result<Found> {
         image.clone();
     let image =
         Remote { name, servers, config, user, secret_uuid, secret_usage, ..Remote::default() };
+    let image = Remote { protocol: "rbd".to_owned(), ..image };
     let (login, refusal) = libvirt.login(&image).await?;
     if let Some(missing) = refusal.as_ref().filter(|it| it.code() == Some(Fault::NO_SECRET)) {
         return Ok(Found::Nothing(missing.to_string()));
