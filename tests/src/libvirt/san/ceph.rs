@@ -127,7 +127,7 @@ impl Ceph {
             format!("rbd import --no-progress --object-size 8M {} images/a", file.display()),
             "rbd snap create --no-progress images/a@snap".to_owned(),
             "rbd snap protect images/a@snap".to_owned(),
-            format!("rbd clone --object-size 4M images/a@snap vms/{image}"),
+            format!("rbd clone images/a@snap vms/{image}"),
         ];
         lines.iter().try_for_each(|line| self.run(line).map(drop))
     }
