@@ -12,7 +12,7 @@ use crate::host::storage::volume;
 use crate::libvirt::copied::users;
 use crate::libvirt::{FILES_WITHIN, Libvirt};
 use crate::metrics::Fallback;
-use crate::vm::Supervisor;
+use crate::vm::{LocalRole, Supervisor};
 
 const HEADS: &str = "volume-heads";
 const LEFT: &str = "its domain has left with a copy of this volume";
@@ -30,6 +30,9 @@ impl Libvirt {
         let Some(about) = about.filter(|it| it.file_type().is_block_device()) else {
             return Ok(());
         };
+        if !is_of_this_move(record, &supervisor.state.vm(&record.vm).read_status()?.standing) {
+            return Ok(());
+        }
         let taken = async {
             ensure!(is_confirmed, "its domain may have run here after the copy");
             ensure!(record.mark.matches(&about), "another volume may have got its name");
@@ -65,5 +68,29 @@ impl Libvirt {
             volume::take_head(path, &kept)
         };
         Ok(storage.ask_within(FILES_WITHIN, path, take).await?)
+    }
+}
+
+/// The record of an attempt that has failed lasts until another one replaces it. Its volume may have
+/// been detached since, or found to be shared, and then no copy of it has left.
+fn is_of_this_move(record: &Record, standing: &LocalRole) -> bool {
+    standing.mark.is_some_and(|mark| mark.migration == record.migration)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::storage::version::ImageMark;
+    use crate::vm::{Mark, MigrationId, Side};
+
+    #[test]
+    fn a_volume_that_only_an_earlier_attempt_has_offered_is_not_left() {
+        let record = Record::new("db", MigrationId(1), "volume".into(), ImageMark::noted(1, None));
+        let found = [Some(1), Some(2), None].map(|id| {
+            let mark =
+                id.map(|id| Mark { migration: MigrationId(id), generation: 1, side: Side::Source });
+            is_of_this_move(&record, &LocalRole { mark, ..LocalRole::owned(0) })
+        });
+        assert_eq!(found, [true, false, false]);
     }
 }
