@@ -16,6 +16,8 @@ use super::session::Session;
 use super::unmerged::{self, Stale};
 use crate::host::files::with_suffix;
 use crate::host::storage::folder::{self, Suffix};
+use crate::host::storage::version::ImageMark;
+use crate::metrics::Fallback;
 use crate::vm::SharedDevice;
 
 /// The files of one kept device.
@@ -70,9 +72,16 @@ impl Kept {
         folder::of(&self.base)?.0.sync_all()?;
         if folder::is_free(&parent, overlay)? {
             let unfinished = Suffix::Unfinished.of(&self.overlay);
-            folder::create_anew(&parent, &unfinished)?;
-            format_overlay(&unfinished, &self.base)?;
-            plan.save_differences(Device::qcow2(&unfinished, socket)?)?;
+            let own = ImageMark::of(&folder::create_anew(&parent, &unfinished)?.metadata()?);
+            let saved = format_overlay(&unfinished, &self.base)
+                .and_then(|()| plan.save_differences(Device::qcow2(&unfinished, socket)?));
+            // The device still has all that was saved, and the next attempt needs the room.
+            if saved.is_err()
+                && let Err(why) = folder::delete(&parent, &unfinished, |it| own.is_same_file(it))
+            {
+                Fallback::LeftImageStays.report("", format!("{}: {why}", unfinished.display()));
+            }
+            saved?;
             folder::rename(&parent, &unfinished, overlay)?;
         }
         self.overlay.ancestors().skip(1).take(2).try_for_each(|it| File::open(it)?.sync_all())
@@ -126,6 +135,19 @@ mod tests {
             assert!(fs::read(raw).unwrap() == fs::read(device).unwrap());
         };
         spawn_blocking(test).await.unwrap();
+    }
+
+    #[test]
+    fn attempts_that_fail_leave_no_overlays() {
+        let (temp, kept) = setup();
+        let device = Device::Raw(File::open(temp.path().join("device")).unwrap());
+        let mut plan = Rollback::plan(File::open(&kept.copy).unwrap(), device).unwrap();
+        // Without a base, qemu-img makes no overlay.
+        fs::remove_file(&kept.copy).unwrap();
+        for _ in 0..2 {
+            assert!(kept.save(&mut plan, &temp.path().join("socket")).is_err());
+        }
+        assert_eq!(crate::host::files::names_in(temp.path()).unwrap(), ["device"]);
     }
 
     #[test]
