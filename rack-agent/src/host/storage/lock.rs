@@ -100,7 +100,12 @@ pub fn is_in_use(image: &File) -> io::Result<bool> {
 
 /// Whether the image is locked as a QEMU locks the base of its disk: it is read, and nobody may write it.
 pub fn is_held_as_base(image: &File) -> io::Result<bool> {
-    Ok(is_locked(image, READS)? && is_locked(image, DENIES_WRITING)? && !is_locked(image, WRITES)?)
+    shows_base(|bytes| is_locked(image, bytes))
+}
+
+/// The locks of a writer may come or end between two looks, so its byte is looked at first and last.
+fn shows_base(mut is_held: impl FnMut(Range<i64>) -> io::Result<bool>) -> io::Result<bool> {
+    Ok(!is_held(WRITES)? && is_held(READS)? && is_held(DENIES_WRITING)? && !is_held(WRITES)?)
 }
 
 /// Whether the error says that others use an image.
@@ -191,6 +196,18 @@ pub mod tests {
     use std::process::{Child, Command, Stdio};
 
     use super::*;
+
+    #[test]
+    fn a_writer_whose_locks_come_or_end_meanwhile_shows_no_base() {
+        for (change, is_held_first) in (0..5).flat_map(|at| [(at, true), (at, false)]) {
+            let mut looks = 0;
+            let is_held = |_| {
+                looks += 1;
+                Ok((looks <= change) == is_held_first)
+            };
+            assert!(!shows_base(is_held).unwrap(), "{change}, {is_held_first}");
+        }
+    }
 
     fn like_qemu(path: &Path, bytes: Range<i64>) -> Lock {
         let file = File::open(path).unwrap();
