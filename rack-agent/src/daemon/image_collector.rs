@@ -465,6 +465,31 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_spared_volume_is_still_named_after_a_boot() {
+        use crate::disks::spared::{SPARED, Spared};
+        use crate::host::storage::version::ImageMark;
+
+        let temp = tempfile::tempdir().unwrap();
+        let vms = manager(&temp.path().join("state")).await;
+        let path = temp.path().join("volume");
+        let note = Spared {
+            vm: "web".to_owned(),
+            path: path.clone(),
+            why: String::new(),
+            mark: Some(ImageMark::noted(0, None)),
+            boot: Some("earlier".to_owned()),
+        };
+        let file = SPARED.of(&vms.supervisor().config.state_dir, "a");
+        file.save(&note).await.unwrap();
+        assert_eq!(vms.supervisor().spared_images().await, []);
+        fs::write(&path, "").unwrap();
+        assert_eq!(vms.supervisor().spared_images().await.len(), 1);
+        fs::remove_file(&path).unwrap();
+        assert_eq!(vms.supervisor().spared_images().await, []);
+        assert!(file.read().unwrap().is_none());
+    }
+
+    #[tokio::test]
     async fn a_failed_rename_is_a_problem_until_the_name_is_free() {
         let temp = tempfile::tempdir().unwrap();
         let state = temp.path().join("state");

@@ -4,6 +4,7 @@
 
 use std::fmt::Display;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,7 @@ use super::Disks;
 use crate::host::note::{Note, kinds};
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
+use crate::vm::process::boot_id;
 
 pub const SPARED: Note<Spared> = Note::json(&kinds::SPARED_IMAGE);
 
@@ -23,6 +25,9 @@ pub struct Spared {
     pub why: String,
     /// None if the image's storage did not answer.
     pub mark: Option<ImageMark>,
+    /// For a volume, the boot of the host in which `mark` holds: each boot makes device files anew.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot: Option<String>,
 }
 
 impl Disks {
@@ -37,12 +42,16 @@ impl Disks {
 
     /// Counts no fallback, for an image that usually goes soon. False if there is no such image.
     pub async fn note_spared(&self, vm: &str, path: &Path, why: String) -> bool {
-        let mark = match self.storage.find(path).await {
+        let about = match self.storage.find(path).await {
             Ok(None) => return false,
-            about => about.ok().flatten().as_ref().map(ImageMark::of),
+            about => about.ok().flatten(),
         };
+        let mark = about.as_ref().map(ImageMark::of);
+        let is_volume = about.is_some_and(|it| it.file_type().is_block_device());
+        // A boot that is not known counts as an earlier one.
+        let boot = is_volume.then(|| boot_id().unwrap_or_default());
         let name = blake3::hash(path.as_os_str().as_bytes()).to_hex();
-        let note = Spared { vm: vm.to_owned(), path: path.to_owned(), why, mark };
+        let note = Spared { vm: vm.to_owned(), path: path.to_owned(), why, mark, boot };
         if let Err(error) = SPARED.of(&self.state_dir, &name[..16]).save(&note).await {
             warn!(vm, error = %rackferry_text::causes(&error), "doctor will not name that image");
         }

@@ -11,6 +11,8 @@ use rackferry_model::control::HostProblem;
 use crate::disks::spared::{SPARED, Spared};
 use crate::host::note::NoteFile;
 use crate::host::storage::open_files::Named;
+use crate::host::storage::version::ImageMark;
+use crate::vm::process::boot_id;
 use crate::vm::{Role, Supervisor, Vm};
 
 impl Supervisor {
@@ -36,8 +38,16 @@ impl Supervisor {
     }
 
     async fn look_at_spared(&self, file: &NoteFile<Spared>) -> Result<Option<HostProblem>> {
-        let Some(Spared { vm, path, why, mark }) = file.read()? else { return Ok(None) };
-        let about = self.storage.find(&path).await?;
+        let Some(mut note) = file.read()? else { return Ok(None) };
+        let about = self.storage.find(&note.path).await?;
+        let boot = Some(boot_id()?);
+        if note.boot.is_some() && note.boot != boot {
+            // Its volume group may become active later.
+            let Some(about) = &about else { return Ok(None) };
+            note = Spared { mark: Some(ImageMark::of(about)), boot, ..note };
+            file.save(&note).await?;
+        }
+        let Spared { vm, path, why, mark, .. } = note;
         let put_away = match about.as_ref().is_some_and(|it| it.file_type().is_block_device()) {
             // A domain that is shut off may have it by now, and fuser does not show that.
             true => "rename the volume (lvrename)",
