@@ -13,6 +13,7 @@ use rackferry_libvirt::disks::{PoolError, drives};
 use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
+use rackferry_proto::v1::{Finding, FindingCode};
 use rustix::io::Errno;
 use tokio::time::timeout;
 use tracing::info;
@@ -23,6 +24,7 @@ use crate::host::storage::disk_identity::{Place, place};
 use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError, image};
 use crate::libvirt::off::variables_elsewhere;
 use crate::libvirt::{FILES_WITHIN, Libvirt, xml};
+use crate::migration::preflight::warns;
 use crate::vm::{Vm, VmManager};
 
 /// Images that are looked up at a time.
@@ -70,6 +72,41 @@ pub async fn other(
         }
     }
     Ok(found)
+}
+
+/// Warns of a read-only local disk that another domain or VM writes to: its copy will not follow.
+pub async fn warn_of_writer(vms: &VmManager, survey: &Survey) -> Option<Finding> {
+    let cause = match writer_of_read(vms, survey).await {
+        Ok(found) => found.map(|(path, writer)| {
+            let path = path.display();
+            format!("its read-only disk {path} is a writable disk of {writer}: a copy will not get later changes")
+        })?,
+        Err(why) => format!("it is not known who writes to its read-only local disks: {why:#}"),
+    };
+    let fix = "if the guest needs those changes, move the disk to storage that all hosts share";
+    Some(warns(FindingCode::File, cause, fix))
+}
+
+async fn writer_of_read(vms: &VmManager, survey: &Survey) -> Result<Option<(PathBuf, String)>> {
+    let mut read = Vec::new();
+    for disk in survey.disks.iter().filter(|disk| disk.drive.readonly) {
+        // An optional medium may be gone.
+        if vms.is_own_disk(&disk.path).await? && vms.storage().find(&disk.path).await?.is_some() {
+            read.push((vms.storage().place(&disk.path).await?.file(), &disk.path));
+        }
+    }
+    if read.is_empty() {
+        return Ok(None);
+    }
+    for (path, used) in images(&survey.client, Some(&survey.domain), &vms.all()).await? {
+        let Some(writer) = used.writer else { continue };
+        // It is missing, or on storage that hangs, whereas these disks have answered.
+        let Ok(place) = vms.storage().place(&path).await else { continue };
+        if let Some((_, own)) = read.iter().find(|(file, _)| *file == place.file()) {
+            return Ok(Some((own.to_path_buf(), writer)));
+        }
+    }
+    Ok(None)
 }
 
 fn used_twice(path: &Path, user: &str, is_base: bool) -> Obstacle {
@@ -188,6 +225,14 @@ struct Use {
     is_base: bool,
     /// libvirt reads the headers of a domain's images only when it starts.
     is_off: bool,
+    /// One of all that have the image, and may write to it.
+    writer: Option<String>,
+}
+
+/// The later use of an image counts, but hides no writer.
+fn note(images: &mut BTreeMap<PathBuf, Use>, path: PathBuf, used: Use) {
+    let earlier = images.remove(&path).and_then(|it| it.writer);
+    images.insert(path, Use { writer: used.writer.or(earlier), ..used });
 }
 
 /// The images of these VMs and of all domains `except` one. Without that, a pool that does not
@@ -209,7 +254,13 @@ async fn images(
                 xml => xml?,
             };
             for path in beside_drives(&xml) {
-                let used = Use { user: other.name.clone(), is_raw: true, is_base: false, is_off };
+                let used = Use {
+                    user: other.name.clone(),
+                    is_raw: true,
+                    is_base: false,
+                    is_off,
+                    writer: None,
+                };
                 images.entry(path).or_insert(used);
             }
             for drive in drives(&xml).with_context(|| format!("the domain {}", other.name))? {
@@ -218,17 +269,19 @@ async fn images(
                         .bases
                         .into_iter()
                         .flatten()
-                        .filter_map(|base| Some((base.source?, base.format == "raw", true))),
+                        .filter_map(|base| Some((base.source?, base.format == "raw", true, false))),
                 );
-                sources.push((drive.source, drive.format == "raw", false));
+                sources.push((drive.source, drive.format == "raw", false, !drive.readonly));
             }
         }
         sources.dedup();
-        for (source, is_raw, is_base) in sources {
+        for (source, is_raw, is_base, is_written) in sources {
             match source.path(client).await {
-                Ok(path) => drop(
-                    images.insert(path, Use { user: other.name.clone(), is_raw, is_base, is_off }),
-                ),
+                Ok(path) => {
+                    let user = other.name.clone();
+                    let writer = is_written.then(|| user.clone());
+                    note(&mut images, path, Use { user, is_raw, is_base, is_off, writer });
+                }
                 Err(PoolError::Libvirt(_, error)) if error.code().is_none() => {
                     return Err(error.into());
                 }
@@ -240,7 +293,9 @@ async fn images(
             }
         }
     }
-    images.extend(files_of(vms));
+    for (path, used) in files_of(vms) {
+        note(&mut images, path, used);
+    }
     Ok(images)
 }
 
@@ -254,13 +309,12 @@ fn beside_drives(xml: &str) -> Vec<PathBuf> {
 fn files_of(vms: &[Arc<Vm>]) -> BTreeMap<PathBuf, Use> {
     let mut images = BTreeMap::new();
     for other in vms.iter().filter(|other| !other.spec().is_domain()) {
-        let files = other.spec().needs().files.into_iter();
-        images.extend(files.map(|(path, _)| {
-            (
-                path.to_owned(),
-                Use { user: other.name().to_owned(), is_raw: false, is_base: false, is_off: false },
-            )
-        }));
+        for (path, is_written) in other.spec().needs().files {
+            let user = other.name().to_owned();
+            let writer = is_written.then(|| user.clone());
+            let used = Use { user, is_raw: false, is_base: false, is_off: false, writer };
+            note(&mut images, path.to_owned(), used);
+        }
     }
     images
 }
@@ -288,6 +342,21 @@ mod tests {
     }
 
     #[test]
+    fn a_reader_of_an_image_hides_no_writer() {
+        for (writes, expected) in
+            [([true, false], Some("a")), ([false, true], Some("b")), ([false, false], None)]
+        {
+            let mut images = BTreeMap::new();
+            for (user, is_written) in ["a", "b"].map(str::to_owned).into_iter().zip(writes) {
+                let writer = is_written.then(|| user.clone());
+                let used = Use { user, is_raw: true, is_base: false, is_off: true, writer };
+                note(&mut images, "/srv/a".into(), used);
+            }
+            assert_eq!(images[Path::new("/srv/a")].writer.as_deref(), expected);
+        }
+    }
+
+    #[test]
     fn a_deleted_base_hides_nothing_only_if_libvirt_lists_it() {
         let temp = tempfile::tempdir().unwrap();
         let [base, top] = ["base", "top"].map(|name| temp.path().join(name));
@@ -309,7 +378,13 @@ mod tests {
         fs::write(&top, header).unwrap();
         fs::write(&base, [0; 512]).unwrap();
         for is_raw in [false, true] {
-            let used = Use { user: "clone".to_owned(), is_raw, is_base: false, is_off: true };
+            let used = Use {
+                user: "clone".to_owned(),
+                is_raw,
+                is_base: false,
+                is_off: true,
+                writer: None,
+            };
             let places = places_of(&Storage::default(), &top, &used).await.unwrap();
             assert_eq!(places.iter().any(|it| it.file() == place(&base).unwrap().file()), !is_raw);
         }
