@@ -210,7 +210,9 @@ impl<'a> Definitions<'a> {
             matches!(found, None | Some(DomainState::Off(_))),
             "a domain of its UUID is active"
         );
-        if let Some(obstacle) = variables::in_the_way(self.libvirt, &client, live).await? {
+        if let Some(obstacle) =
+            variables::in_the_way(self.libvirt, self.storage, &client, live).await?
+        {
             bail!(obstacle);
         }
         let Some(Definition { xml, variables }) = definition else {

@@ -121,11 +121,23 @@ fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
 /// Frees the name of a kept state for a newer one. Nothing proves that the earlier one is of no use,
 /// so that gets the time of its last change appended, in seconds since 1970.
 pub(super) fn keep_earlier(kept: &Path) -> io::Result<()> {
-    let Some(about) = unless_missing(fs::symlink_metadata(kept))? else { return Ok(()) };
+    if unless_missing(fs::symlink_metadata(kept))?.is_none() {
+        return Ok(());
+    }
     let (parent, name) = folder::of(kept)?;
-    let dated = with_suffix(name, &format!(".{}", about.ctime()));
-    folder::rename(&parent, name, &folder::free_name(&parent, &dated)?)?;
+    keep_earlier_in(&parent, name)?;
     parent.sync_all()
+}
+
+/// As [`keep_earlier`]. The caller syncs the folder.
+pub(super) fn keep_earlier_in(parent: &fs::File, name: &Path) -> io::Result<()> {
+    if folder::is_free(parent, name)? {
+        return Ok(());
+    }
+    // A link may lead nowhere.
+    let changed = folder::metadata(parent, name)?.map_or(0, |about| about.ctime());
+    let dated = with_suffix(name, &format!(".{changed}"));
+    folder::rename(parent, name, &folder::free_name(parent, &dated)?)
 }
 
 /// Somebody may have run the domain here, so the variables that others replace are kept. Those on

@@ -14,7 +14,7 @@ use super::{Libvirt, OF_QEMU};
 use crate::host::files::unless_missing;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::users::permitted;
-use crate::host::storage::{image, open_files, real};
+use crate::host::storage::{Storage, StorageError, image, open_files, real};
 use crate::vm::identity::uuid;
 
 /// Where libvirt keeps UEFI variables unless a domain names another place.
@@ -22,7 +22,7 @@ const FOLDER: &str = "/var/lib/libvirt/qemu/nvram";
 /// Where it keeps the state of emulated TPMs, by UUID.
 pub const TPMS: &str = "/var/lib/libvirt/swtpm";
 /// Variables of x86 have a quarter of this.
-const BYTES_MAX: u64 = 2 << 20;
+pub(super) const BYTES_MAX: u64 = 2 << 20;
 
 /// The file of a domain's UEFI variables, if it is in libvirt's folder. No other file is written
 /// for a peer.
@@ -53,20 +53,36 @@ fn written(domain: &Domain, xml: &str, is_local: impl Fn(&Path) -> bool) -> Opti
 /// does not rename their file.
 pub async fn in_the_way(
     libvirt: &Libvirt,
+    storage: &Storage,
     client: &Client,
     xml: &str,
 ) -> Result<Option<Obstacle>, Error> {
     let Ok(domain) = rackferry_libvirt::identity::domain(xml) else { return Ok(None) };
     let is_local = |path: &Path| libvirt.is_local(path);
     let Some(path) = written(&domain, xml, is_local) else { return Ok(None) };
+    let mut own = None;
     let mut all = client.call(call::list_active()).await?;
     all.extend(client.call(call::list_inactive()).await?);
     for other in all.iter().filter(|other| other.uuid != domain.uuid) {
         let its = match super::xml::live(client, other).await {
             Err(error) if error.is_no_domain() => continue,
-            xml => written(other, &xml?, is_local),
+            xml => xml?,
         };
-        if its.as_ref() == Some(&path) {
+        let its = file_of(other, &its).or_else(|| rackferry_libvirt::identity::nvram(&its));
+        let Some(its) = its else { continue };
+        if own.is_none() {
+            own = match storage.ask(&path, |it| Ok(Lead::of(it))).await {
+                Ok(lead) => Some(lead),
+                Err(why) => return Ok(Some(not_compared(&path, &why))),
+            };
+        }
+        let is_same = match storage.ask(&its, |it| Ok(Lead::of(it))).await {
+            Ok(lead) => own.as_ref().is_some_and(|own| own.is_same(&lead)),
+            Err(why) if is_local(&its) => return Ok(Some(not_compared(&its, &why))),
+            // That storage hangs, whereas the file of the arriving domain has answered.
+            Err(_) => false,
+        };
+        if is_same || its == path {
             return Ok(Some(Obstacle {
                 cause: format!(
                     "{} has the UEFI variables of the domain {}",
@@ -78,6 +94,32 @@ pub async fn in_the_way(
         }
     }
     Ok(None)
+}
+
+fn not_compared(path: &Path, why: &StorageError) -> Obstacle {
+    Obstacle {
+        cause: format!("the UEFI variables {} cannot be compared: {why}", path.display()),
+        remedy: "check this host's storage",
+    }
+}
+
+/// Where a path leads. A file that is not made yet has only a name.
+struct Lead {
+    name: Option<PathBuf>,
+    file: Option<(u64, u64)>,
+}
+
+impl Lead {
+    /// Blocks.
+    fn of(path: &Path) -> Self {
+        let about = permitted(|| fs::metadata(path)).ok();
+        Self { name: real(path), file: about.map(|it| (it.dev(), it.ino())) }
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        (self.name.is_some() && self.name == other.name)
+            || (self.file.is_some() && self.file == other.file)
+    }
 }
 
 /// The variables; none if the domain has not made them yet, or if they are too large to be sent.
@@ -173,6 +215,26 @@ mod tests {
             let xml = format!("<domain><name/><uuid/><os><nvram>{path}</nvram></os></domain>");
             let found = written(&domain, &xml, |it| it.starts_with("/srv"));
             assert_eq!(found, is_written.then(|| PathBuf::from(path)));
+        }
+    }
+
+    #[test]
+    fn no_link_hides_that_two_domains_have_one_file() {
+        let temp = tempfile::tempdir().unwrap();
+        let at = |name: &str| temp.path().join(name);
+        fs::write(at("a"), "equal").unwrap();
+        fs::write(at("b"), "equal").unwrap();
+        fs::hard_link(at("a"), at("hard")).unwrap();
+        std::os::unix::fs::symlink("a", at("soft")).unwrap();
+        std::os::unix::fs::symlink(".", at("here")).unwrap();
+        for (one, other, is_same) in [
+            ("a", "hard", true),
+            ("a", "soft", true),
+            ("new", "here/new", true),
+            ("a", "b", false),
+            ("new", "newer", false),
+        ] {
+            assert_eq!(Lead::of(&at(one)).is_same(&Lead::of(&at(other))), is_same, "{other}");
         }
     }
 

@@ -240,7 +240,7 @@ pub async fn arrives(
     }
     let asked = async {
         let client = libvirt.connect().await?;
-        let taken = variables_in_the_way(libvirt, &client, xml).await?;
+        let taken = variables_in_the_way(libvirt, vms.storage(), &client, xml).await?;
         let taken = taken.map(|one| blocks(FindingCode::File, one.cause, one.remedy));
         let taken = taken.into_iter().chain(namesake(&client, xml).await?);
         Ok([known(&client, &needs).await?, taken.collect()].concat())
