@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::Disks;
+use crate::host::boot_id;
 use crate::host::note::{Note, kinds};
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
-use crate::vm::process::boot_id;
 
 pub const SPARED: Note<Spared> = Note::json(&kinds::SPARED_IMAGE);
 

@@ -21,3 +21,8 @@ pub(crate) use process::own_path;
 
 /// The file whose content changes with every boot. Saved notes and hashes include its newline.
 pub(crate) const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+/// That content without its newline.
+pub(crate) fn boot_id() -> std::io::Result<String> {
+    Ok(std::fs::read_to_string(BOOT_ID)?.trim().to_owned())
+}

@@ -21,12 +21,12 @@ use super::owners::Owners;
 use super::redefinition::{keeping_changes, redefine};
 use super::saved_xml::{self, LAST};
 use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
+use crate::host::boot_id;
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::Storage;
 use crate::metrics::Fallback;
 use crate::vm::identity::{Saved, uuid};
-use crate::vm::process::boot_id;
 use crate::vm::state_dir::sync_dir;
 
 const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);

@@ -20,13 +20,13 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::session::Session;
+use crate::host::boot_id;
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteError, NoteFile, kinds};
 use crate::host::storage::users::permitted;
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
 use crate::vm::VmManager;
-use crate::vm::process::boot_id;
 
 const NOTE: Note<Record> = Note::json(&kinds::LAST_PRIMARY);
 

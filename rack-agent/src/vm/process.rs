@@ -2,7 +2,7 @@
 //! held by a pidfd: another process with a reused pid is never killed.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
@@ -20,7 +20,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
 use super::VmError;
-use crate::host::BOOT_ID;
+use crate::host::boot_id;
 use crate::host::process::{Process, own_path, unless_gone};
 use crate::host::user::{self, User};
 
@@ -191,13 +191,10 @@ impl QemuProcess {
     }
 }
 
-pub(crate) fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string(BOOT_ID)?.trim().to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     fn start(dir: &Path, argv: &[&str]) -> Start {
         Start {

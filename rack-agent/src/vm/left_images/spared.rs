@@ -9,10 +9,10 @@ use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
 
 use crate::disks::spared::{SPARED, Spared};
+use crate::host::boot_id;
 use crate::host::note::NoteFile;
 use crate::host::storage::open_files::Named;
 use crate::host::storage::version::ImageMark;
-use crate::vm::process::boot_id;
 use crate::vm::{Role, Supervisor, Vm};
 
 impl Supervisor {
