@@ -193,8 +193,9 @@ impl QemuProcess {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs;
+
+    use super::*;
 
     fn start(dir: &Path, argv: &[&str]) -> Start {
         Start {
