@@ -73,7 +73,7 @@ fn an_evacuation_runs_from_the_page() {
     page.look("overview");
     limit(&page, "off", "no limit");
     page.click("evac-1");
-    page.sees("The sources were empty");
+    page.sees("Switch the sources off only after");
     page.sees("plan: about");
     page.look("evacuation");
     page.click("Overview");
@@ -124,7 +124,7 @@ fn the_page_outlives_its_coordinator_and_serves_scripts() {
     site.start_coordinators().unwrap();
     limit(&page, "off", "no limit");
     page.click("evac-3");
-    page.sees("The sources were empty");
+    page.sees("Switch the sources off only after");
     page.sees("plan: about");
     api::plan_the_way_back(&mut script);
     page.click("Bring back evac-3");
