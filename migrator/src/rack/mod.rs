@@ -212,11 +212,6 @@ impl Rack {
         view.members.get(&host).is_some_and(|(member, _)| member.receives)
     }
 
-    /// Whether [`Self::may_fetch`] holds for any neighbour.
-    pub fn may_any_fetch(&self) -> bool {
-        self.view.read().members.values().any(|(member, _)| member.receives)
-    }
-
     /// A session from another rack brings content to this host from now on.
     pub fn session_opened(&self, session: u64) {
         self.incoming.insert(session);
