@@ -53,6 +53,8 @@ words! {
         Policy = "policy",
         /// The target has no free device of a kind that the VM needs, or the VM's device keeps it.
         Device = "device",
+        /// A source would still serve the VM after its move. That blocks only evacuations.
+        NeedsSource = "needs_source",
     }
 
     /// What is wrong at a site.

@@ -6,7 +6,7 @@ use serde::{Serialize, Serializer};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ResultCode {
-    /// The command is done; after an evacuation, the sources are empty.
+    /// The command is done. Only a command that has asked the sources proves them empty by this.
     Done = 0,
     /// An unexpected error.
     Unexpected = 1,
@@ -49,7 +49,9 @@ impl ResultCode {
     /// The meaning of the code, for the man page and for docs/codes.md; Markdown without blocks.
     pub const fn meaning(self) -> &'static str {
         match self {
-            Self::Done => "done; after an evacuation, the sources are empty and no VM was harmed",
+            Self::Done => {
+                "done; after `evacuate`, `apply` or `status EVACUATION`, the sources are empty and no VM was harmed"
+            }
             Self::Unexpected => "unexpected error",
             Self::Usage => {
                 "wrong usage: bad arguments, missing `--yes` without a terminal, unknown name, invalid inventory file, \

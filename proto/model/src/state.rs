@@ -84,7 +84,7 @@ words! {
         Paused = "paused",
         /// The evacuation stops as asked.
         Cancelling = "cancelling",
-        /// Every VM moved, and nothing is left on the sources.
+        /// Every VM moved. This tells how it ended, and does not prove the sources empty now.
         Done = "done",
         /// The evacuation ended, and its sources are not known to be empty.
         Incomplete = "incomplete",
