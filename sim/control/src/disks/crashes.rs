@@ -5,7 +5,7 @@ use rackferry_agent_core::disks::Name::{Aside, Blank, Disk, Unfinished};
 use rackferry_agent_core::disks::{Arrival, Copy, Left, Name, Step, may_have_written};
 
 use super::arriving;
-use super::folder::{Data, Folder, Image, Record};
+use super::folder::{Data, Folder, Image, Record, Use};
 
 /// The inode of the copy that the rule is asked about.
 const COPY: u32 = 1;
@@ -96,9 +96,11 @@ fn cases() -> Vec<Case> {
 }
 
 /// What somebody else does to the file of a name.
-const DEEDS: [fn(&mut Option<Image>); 4] = [
+const DEEDS: [fn(&mut Option<Image>); 5] = [
     // A QEMU opens it, and has not written yet.
-    |file| file.iter_mut().for_each(|image| image.is_used = true),
+    |file| file.iter_mut().for_each(|image| image.used = Some(Use::Writes)),
+    // A QEMU reads it as the base of an overlay.
+    |file| file.iter_mut().for_each(|image| image.used = Some(Use::Reads)),
     // A tool writes it, and ends.
     |file| file.iter_mut().for_each(|image| image.write(Data::Theirs)),
     // A new file gets its name.
@@ -126,7 +128,7 @@ impl Trial<'_> {
             died.explore()?;
         }
         // No definition has the hidden names, so only a lock protects their files.
-        let opens = &DEEDS[..1];
+        let opens = &DEEDS[..2];
         for (name, deeds) in
             [(Disk, &DEEDS[..]), (Aside, &DEEDS[..]), (Unfinished, opens), (Blank, opens)]
         {
@@ -140,7 +142,8 @@ impl Trial<'_> {
             }
         }
         let (step, destroyed) = self.folder.step(copy, self.record);
-        if destroyed.is_some_and(|it| it.is_used || [LAST, Data::Theirs].contains(&it.data)) {
+        if destroyed.is_some_and(|it| it.used.is_some() || [LAST, Data::Theirs].contains(&it.data))
+        {
             return Err(format!("{copy:?}: {step:?} destroys {destroyed:?}"));
         }
         let named = self.folder.get(Disk).map(|image| image.data);

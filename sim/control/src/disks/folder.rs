@@ -1,6 +1,6 @@
 //! A model of the folder of one disk, and of the shell that carries out the core's rule in it.
 
-use rackferry_agent_core::disks::{self, Copy, Facts, Locking, Name, Step, Whose};
+use rackferry_agent_core::disks::{self, Against, Copy, Facts, Locking, Name, Step, Whose};
 
 /// What an image holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,19 +13,27 @@ pub enum Data {
     Theirs,
 }
 
+/// How a QEMU has an image open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Use {
+    Writes,
+    /// The image is the base of an overlay, as after a snapshot.
+    Reads,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Image {
     pub inode: u32,
     /// Rises with each write, as the time of a file does.
     pub writes: u32,
     pub data: Data,
-    /// A QEMU has it, and holds its lock.
-    pub is_used: bool,
+    /// A QEMU has the image, and holds its lock.
+    pub used: Option<Use>,
 }
 
 impl Image {
     pub const fn new(inode: u32, data: Data) -> Self {
-        Self { inode, writes: 0, data, is_used: false }
+        Self { inode, writes: 0, data, used: None }
     }
 
     pub fn write(&mut self, data: Data) {
@@ -117,8 +125,13 @@ impl Folder {
         let step = disks::next(copy, &facts);
         let mut destroyed = None;
         match step {
-            Step::Lock(name, _) => {
-                let is_free = self.get(name).is_some_and(|image| !image.is_used);
+            Step::Lock(name, against) => {
+                let is_free = self.get(name).is_some_and(|image| {
+                    matches!(
+                        (image.used, against),
+                        (None, _) | (Some(Use::Reads), Against::Writers)
+                    )
+                });
                 self.run[name as usize].0 = if is_free { Locking::Held } else { Locking::Refused };
             }
             // A real rename would fail at a name that is taken, but the rule must not rely on that.

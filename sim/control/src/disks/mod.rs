@@ -2,7 +2,7 @@
 //! two hosts, whose agents follow the production rule [`rackferry_agent_core::disks::next`].
 //!
 //! An agent may die before any step, and a host may be lost. While an agent is down, an operator
-//! finishes the move with `virsh migrate`, or copies an image to the disk's name.
+//! does to the image at the disk's name what the soak's does: see `Act`.
 //!
 //! **Invariants:** no agent destroys the newest whole copy, an image in use, or an operator's. A copy
 //! whose source runs on does not have the name of its disk. One that its domain needs gets that name.
@@ -17,7 +17,7 @@ use crate::dice::Dice;
 use crate::invariants::Violation;
 use crate::trace::Trace;
 use crate::world::START;
-use folder::{Data, Folder, Image, Record};
+use folder::{Data, Folder, Image, Record, Use};
 
 const MIGRATIONS: usize = 6;
 /// An agent dies before so many of a thousand steps.
@@ -31,8 +31,39 @@ enum End {
     Died,
 }
 
+/// What an operator does on a host whose agent is down.
+#[derive(Clone, Copy, Debug)]
+enum Act {
+    /// Moves the domain here with `virsh migrate`.
+    Migrate,
+    /// Copies an image over the disk with `cp`.
+    Overwrite,
+    Destroy,
+    Wait,
+    /// Repairs a copy of the image, and puts it back with `mv`.
+    Replace,
+    /// Puts an overlay on the image, so that a QEMU only reads it.
+    Snapshot,
+    /// Merges that overlay into the image.
+    Blockcommit,
+    /// Opens the image with `qemu-nbd`, or writes to it and closes it.
+    Nbd,
+}
+
+const ACTS: [Act; 8] = [
+    Act::Migrate,
+    Act::Overwrite,
+    Act::Destroy,
+    Act::Wait,
+    Act::Replace,
+    Act::Snapshot,
+    Act::Blockcommit,
+    Act::Nbd,
+];
+
 struct Site<'a> {
     dice: Dice,
+    acts: &'a [Act],
     trace: &'a mut Trace,
     folders: [Folder; 2],
     /// The host on which the domain has run last.
@@ -42,10 +73,15 @@ struct Site<'a> {
     inodes: u32,
 }
 
-/// Runs the world of a seed.
+/// Runs the world of a seed twice. The first run has few acts, so that the others do not hide them.
 pub fn play(seed: u64, trace: &mut Trace) -> Result<(), Violation> {
+    play_with(seed, &ACTS[..4], trace)?;
+    play_with(!seed, &ACTS, trace)
+}
+
+fn play_with(seed: u64, acts: &[Act], trace: &mut Trace) -> Result<(), Violation> {
     let (dice, folders) = (Dice::new(seed ^ 0xd15c), Default::default());
-    let mut site = Site { dice, trace, folders, home: 0, confirmed: 0, inodes: 0 };
+    let mut site = Site { dice, acts, trace, folders, home: 0, confirmed: 0, inodes: 0 };
     site.create(0, Name::Disk, Data::Whole(0));
     for _ in 0..MIGRATIONS {
         if !site.migrate()? {
@@ -188,7 +224,7 @@ impl Site<'_> {
             let (step, destroyed) = self.folders[host].step(copy, record);
             self.trace.say(START, || format!("disks: host {host}, {copy:?}: {step:?}"));
             if let Some(image) = destroyed
-                && (image.is_used || image.data == Data::Theirs || self.newest() < newest)
+                && (image.used.is_some() || image.data == Data::Theirs || self.newest() < newest)
             {
                 return violated(
                     "disks kept",
@@ -211,17 +247,50 @@ impl Site<'_> {
 impl Site<'_> {
     /// Does what an operator may do on a host whose agent is down.
     fn operate(&mut self, host: usize) {
-        match self.dice.below(4) {
-            0 if host != self.home => {
-                self.trace.say(START, || format!("disks: virsh migrate to host {host}"));
+        let act = self.acts[self.dice.index(self.acts.len())];
+        let is_home = host == self.home;
+        match (act, self.folders[host].get(Name::Disk).map(|image| image.used)) {
+            (Act::Migrate, _) if !is_home => {
                 self.stop_guest();
                 self.home = host;
                 self.run_guest();
             }
-            1 => self.copy_an_image(host),
-            2 => self.stop_guest(),
-            _ => {}
+            (Act::Overwrite, _) => self.copy_an_image(host),
+            (Act::Destroy, _) => self.stop_guest(),
+            (Act::Replace, Some(None)) => {
+                let data = self.changed(host);
+                self.create(host, Name::Disk, data);
+            }
+            // Away from the domain's home, the overlay is that of a clone.
+            (Act::Snapshot, Some(used)) if is_home || used.is_none() => {
+                self.set_use(host, Some(Use::Reads));
+            }
+            (Act::Blockcommit, Some(Some(Use::Reads))) => self.change(host, Some(Use::Writes)),
+            (Act::Nbd, Some(None)) => self.set_use(host, Some(Use::Writes)),
+            (Act::Nbd, Some(Some(Use::Writes))) if !is_home => self.change(host, None),
+            _ => return,
         }
+        self.trace.say(START, || format!("disks: operator on host {host}: {act:?}"));
+    }
+
+    /// The contents of a host's disk after the next write to it.
+    fn changed(&mut self, host: usize) -> Data {
+        if host != self.home {
+            return Data::Theirs;
+        }
+        self.confirmed += 1;
+        Data::Whole(self.confirmed)
+    }
+
+    /// Writes to a host's disk, which is `used` so afterwards.
+    fn change(&mut self, host: usize, used: Option<Use>) {
+        let data = self.changed(host);
+        self.write(host, Name::Disk, data);
+        self.set_use(host, used);
+    }
+
+    fn set_use(&mut self, host: usize, used: Option<Use>) {
+        self.folders[host].at(Name::Disk).iter_mut().for_each(|it| it.used = used);
     }
 
     /// `cp` fills the file at the disk's name, or makes a new one, unless the domain has that disk.
@@ -232,15 +301,13 @@ impl Site<'_> {
         }
     }
 
-    /// The guest runs on its home, and confirms a write.
+    /// The guest runs on its home, and confirms a write. A snapshot is merged first.
     fn run_guest(&mut self) {
-        self.confirmed += 1;
-        self.write(self.home, Name::Disk, Data::Whole(self.confirmed));
-        self.folders[self.home].at(Name::Disk).iter_mut().for_each(|it| it.is_used = true);
+        self.change(self.home, Some(Use::Writes));
     }
 
     fn stop_guest(&mut self) {
-        self.folders[self.home].at(Name::Disk).iter_mut().for_each(|it| it.is_used = false);
+        self.set_use(self.home, None);
     }
 
     fn lose(&mut self, host: usize) {
@@ -268,5 +335,23 @@ impl Site<'_> {
             _ => None,
         });
         writes.max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_disks_are_kept_whatever_the_operator_does() {
+        let mut unseen = Vec::from(["Migrate", "Replace", "Snapshot", "Blockcommit", "Nbd"]);
+        for seed in 0..2000 {
+            let mut trace = Trace::new(true);
+            let violation = play(seed, &mut trace).err();
+            let lines = trace.into_lines();
+            assert!(violation.is_none(), "seed {seed}: {violation:?}\n{}", lines.join("\n"));
+            unseen.retain(|act| !lines.iter().any(|line| line.ends_with(*act)));
+        }
+        assert_eq!(unseen, [""; 0]);
     }
 }
