@@ -71,7 +71,7 @@ pub const PACKED_BATCHES: usize = 8;
 /// packed while that write waits for the link, even if some take much longer than others.
 pub const PACKED_AHEAD: usize = 4;
 
-/// The same if no core is free, so that the session's own task would pack the next.
+/// Batches that are begun ahead if no core is free, so that the session's own task packs them.
 pub const PACKED_AHEAD_LEAST: usize = 2;
 
 /// Pages to compress, or to decompress and hash, for which it is worth waking another core: half a

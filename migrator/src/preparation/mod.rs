@@ -22,7 +22,7 @@ use crate::receiver::apply::ReceiveError;
 pub use history::History;
 pub use source::send;
 pub use tally::Tally;
-pub use target::{Keeper, receive};
+pub use target::{MemoryProvider, receive};
 
 /// The checkpoint that ends a round whose disks have all arrived. Any other number ends one that
 /// has brought only its memory whole.

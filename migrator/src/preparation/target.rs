@@ -11,7 +11,7 @@ use crate::receiver::Receiver;
 use crate::receiver::lane::Awaited;
 
 /// Whoever holds the prepared memory of a VM. Its errors are reasons for the source.
-pub trait Keeper: Sync {
+pub trait MemoryProvider: Sync {
     /// The memory for a guest of so many pages; none if that has no pages.
     fn memory(&self, pages: u32) -> Result<Option<Arc<PreparedMemory>>, String>;
 
@@ -27,10 +27,10 @@ pub async fn receive(
     mut framed: Framed,
     rack: Arc<Rack>,
     session: u64,
-    keeper: &dyn Keeper,
+    provider: &dyn MemoryProvider,
 ) -> Result<(), RoundError> {
     let pages = prints::asked(&mut framed).await?;
-    let memory = match keeper.allows().and_then(|()| keeper.memory(pages)) {
+    let memory = match provider.allows().and_then(|()| provider.memory(pages)) {
         Ok(memory) => memory,
         Err(why) => {
             let mut payload = Vec::new();
@@ -44,11 +44,11 @@ pub async fn receive(
     let placed = memory.as_ref().map(|memory| memory.placed.clone());
     let mut receiver = Box::new(Receiver::start(framed, Awaited::None, rack, session, placed));
     receiver.applier.prepares = true;
-    let result = place(&mut receiver, keeper).await;
+    let result = place(&mut receiver, provider).await;
     let last = match &result {
         Ok(checkpoint) => {
             if *checkpoint == WHOLE {
-                keeper.completed();
+                provider.completed();
             }
             FromTarget::Checkpointed(*checkpoint)
         }
@@ -62,10 +62,10 @@ pub async fn receive(
 }
 
 /// Returns the number of the checkpoint that has ended the round.
-async fn place(receiver: &mut Receiver, keeper: &dyn Keeper) -> Result<u64, RoundError> {
+async fn place(receiver: &mut Receiver, provider: &dyn MemoryProvider) -> Result<u64, RoundError> {
     loop {
         let ready = receiver.ready(true).await;
-        keeper.allows().map_err(RoundError::Refused)?;
+        provider.allows().map_err(RoundError::Refused)?;
         match receiver.handle(ready).await? {
             None => receiver.answer().await?,
             Some(FromSource::Checkpoint(number)) => {

@@ -36,7 +36,7 @@ impl Target {
     }
 }
 
-impl Keeper for Target {
+impl MemoryProvider for Target {
     fn memory(&self, pages: u32) -> Result<Option<Arc<PreparedMemory>>, String> {
         let new = || Arc::new(PreparedMemory::new(self.rack.clone(), self.domain, pages).unwrap());
         Ok((pages > 0).then(|| self.memory.lock().get_or_insert_with(new).clone()))

@@ -100,7 +100,7 @@ impl CpuMeter {
         })
     }
 
-    /// The same for a host that is read only once, so all timings are taken now.
+    /// Describes the CPUs of a host that is read only once, so all timings are taken now.
     pub fn finish(mut self) -> Result<Cpus> {
         while self.timings.len() < TIMINGS {
             self.timings.push_front(page_ns()?);

@@ -15,7 +15,7 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Of this process. Blocks.
+    /// Reads the quota of this process. Blocks.
     pub fn read() -> Result<Self> {
         let groups = text(Path::new("/proc/self/cgroup"))?.unwrap_or_default();
         Self::of(Path::new("/sys/fs/cgroup"), &groups)

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use procfs::{Current, Meminfo};
 use rackferry_agent_core::sharing;
 use rackferry_migrator::conn::{Framed, Peer};
-use rackferry_migrator::preparation::{self, Keeper, RoundError};
+use rackferry_migrator::preparation::{self, MemoryProvider, RoundError};
 use rackferry_migrator::rack::{PreparedMemory, Rack};
 use rackferry_model::preparation::{HeldFigures, HeldReport, HoldOrder};
 use rackferry_model::{MigrationId, VmName};
@@ -311,7 +311,7 @@ impl Arrival {
     }
 }
 
-impl Keeper for Arrival {
+impl MemoryProvider for Arrival {
     fn memory(&self, pages: u32) -> Result<Option<Arc<PreparedMemory>>, String> {
         let known = self.with_hold(|hold| hold.memory.clone()).flatten();
         if let Some(known) = known.filter(|memory| memory.pages() == pages) {

@@ -71,7 +71,7 @@ impl World {
         Clocks { boot, uptime_ns: now - since, unix_ns: now + ahead }
     }
 
-    /// The same for the fleet of a leader, which writes some of it down. Worlds in which no clock
+    /// The clocks as the fleet of a leader sees them, and writes them down. Worlds in which no clock
     /// is set stay as they were, and with them the seeds that find the rarest bugs.
     pub fn seen_clocks(&self, node: usize) -> Option<Clocks> {
         self.sets_clocks().then(|| self.clocks(node))

@@ -38,7 +38,7 @@ impl Packing {
         }
     }
 
-    /// The same, but on no lower rung than this if it compresses at all.
+    /// This packing, but on no lower rung than `least` if it compresses at all.
     pub fn at_least(self, least: Rung) -> Self {
         match self {
             Self::Off => Self::Off,

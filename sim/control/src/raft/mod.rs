@@ -24,7 +24,7 @@ pub const BEAT: u64 = 250 * crate::clock::MS;
 /// One write.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// Of the leader that made it.
+    /// The term of the leader that made the entry.
     pub term: u64,
     /// Empty for the first entry of a term.
     pub changes: Rc<Vec<Change>>,
@@ -76,38 +76,38 @@ pub struct Node {
 pub enum Message {
     /// Vote for me.
     Ask {
-        /// Of the candidate.
+        /// The candidate's term.
         term: u64,
         /// Term of its last entry, and how many it has.
         last: (u64, usize),
     },
     /// The answer.
     Vote {
-        /// Of the voter.
+        /// The voter's term.
         term: u64,
-        /// Yes.
+        /// The candidate has the vote.
         granted: bool,
     },
     /// I lead, and here is what you lack.
     Append {
-        /// Of the leader.
+        /// The leader's term.
         term: u64,
         /// How many entries come before these, and the term of the last of them.
         after: (usize, u64),
-        /// Those.
+        /// The entries that the follower lacks.
         entries: Vec<Entry>,
-        /// Of the leader.
+        /// How many entries the leader knows to be committed.
         commit: usize,
         /// Number of the leader's latest question whether it still leads; the answer repeats it.
         round: u64,
     },
     /// The answer.
     Appended {
-        /// Of the follower.
+        /// The follower's term.
         term: u64,
         /// As many entries are the leader's, and on disk; or so many to try next.
         upto: Result<usize, usize>,
-        /// As asked.
+        /// The number of the leader's question that this answers.
         round: u64,
     },
 }
@@ -163,7 +163,7 @@ impl Node {
         }
     }
 
-    /// The same, to change it.
+    /// The node's leadership, for changing it.
     pub fn leader_mut(&mut self) -> Option<&mut Leader> {
         match &mut self.role {
             Role::Leader(leader) if self.up => Some(leader),
