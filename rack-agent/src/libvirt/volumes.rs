@@ -12,9 +12,11 @@ use rackferry_proto::v1::{self, FindingCode};
 use tokio::time::Instant;
 
 use super::copied::users;
+use super::left_images::volume::note_arriving;
 use super::{FILES_WITHIN, Libvirt};
 use crate::host::storage::open_files::Named;
-use crate::host::storage::{READ_WITHIN, Storage, StorageError, disk_identity, real, volume};
+use crate::host::storage::{READ_WITHIN, Storage, StorageError, real, volume};
+use crate::migration::preflight::disks::apart;
 use crate::migration::preflight::disks::judge::{self, Verdict};
 use crate::migration::preflight::{blocks, files, warns};
 use crate::policy;
@@ -60,18 +62,15 @@ impl Libvirt {
             Err(_) => PathBuf::from(&there.path),
         };
         let bytes = there.extent.as_ref().map_or(0, |it| it.sectors.saturating_mul(SECTOR_BYTES));
-        if let Ok(here) = judge::counterpart(vms, there, &path).await
-            && !there.place.is_empty()
-            && disk_identity::is_same(&here, there)
-        {
-            let cause = format!(
-                "{} is the volume that the VM uses, but its host calls it its own",
-                path.display()
-            );
-            let fix = "keep the volume, and take its folder out of libvirt.local_volumes";
-            return Some(blocks(FindingCode::File, cause, fix));
-        }
         let volume = Wanted { libvirt: self, vms, path: &path, bytes };
+        let objection = match judge::counterpart(vms, there, &path).await {
+            Ok(here) => apart::objection(&here, there),
+            // For a volume that is missing, the advice says how to make it.
+            Err(why) => volume.ensure_fit().await.err().or(Some(files::out_of_reach(&path, &why))),
+        };
+        if objection.is_some() {
+            return objection;
+        }
         match arriving {
             Some(vm) => volume.prove(vm).await.err(),
             None => match volume.glance().await {
@@ -114,6 +113,10 @@ impl Wanted<'_> {
         }
         if !self.read(READ_WITHIN).await? {
             return Err(self.is_taken("was not read to its end in time"));
+        }
+        if let Err(why) = note_arriving(self.vms.supervisor(), vm, self.path).await {
+            let cause = format!("the copy into {} cannot be noted: {why:#}", self.path.display());
+            return Err(blocks(FindingCode::File, cause, "check this host's state directory"));
         }
         let why = "a migration has begun to copy that disk into this volume".to_owned();
         self.vms.supervisor().disks.note_spared(vm.name(), self.path, why).await;

@@ -107,6 +107,8 @@ kinds! {
         "local images of a migrating VM without libvirt";
     OFFERED_IMAGES = "VM/offered-images.json", Write, Fails,
         "local images of a migrating domain";
+    ARRIVING_VOLUMES = "VM/arriving-volumes.json", Write, Fails,
+        "the volumes that were blank, and take the copies of an arriving domain's disks";
     IMAGES_UNSENT = "VM/images-unsent", Write, Absent,
         "the target cannot have whole copies of the local disks yet";
     LINEAGE = "VM/lineage.json", Write, Fails,

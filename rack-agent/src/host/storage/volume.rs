@@ -2,6 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
+use std::iter::successors;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
@@ -12,6 +13,7 @@ use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 
 use super::lock::{Against, Lock};
 use super::{folder, image, lock};
+use crate::host::files::with_suffix;
 use crate::host::own_path;
 
 /// The *head* of a volume has its partition table or superblock, so nothing boots without it. The
@@ -40,8 +42,24 @@ pub fn is_blank(path: &Path, range: Range<u64>) -> io::Result<bool> {
     has_only_zeros(&open(path)?, range)
 }
 
+/// Whether the head of a disk has data on its storage, where other hosts would see it.
+pub fn has_head(path: &Path) -> io::Result<bool> {
+    let disk = image::open(path)?;
+    let bytes = seek(&disk, SeekFrom::End(0))?.min(HEAD_BYTES);
+    // The page cache may have what the storage has not yet. A direct read needs aligned memory.
+    let is_device = disk.metadata()?.file_type().is_block_device();
+    let mut direct = OpenOptions::new();
+    direct.read(true).custom_flags(if is_device { nix::libc::O_DIRECT } else { 0 });
+    let mut memory = vec![0_u8; HEAD_BYTES as usize + PAGE_SIZE];
+    let start = memory.as_ptr().addr().wrapping_neg() % PAGE_SIZE;
+    let head = &mut memory[start..][..bytes as usize];
+    direct.open(own_path(disk.as_raw_fd()))?.read_exact_at(head, 0)?;
+    Ok(head.iter().any(|byte| *byte != 0))
+}
+
 /// Moves the head of an outdated volume into a new file, which is to a volume what another name is
-/// to an image. Gives that file, whose name begins with `kept`; none if the head is blank.
+/// to an image. Gives that file, whose name begins with `kept`; none if the head has always been blank.
+/// May be repeated.
 pub fn take_head(path: &Path, kept: &Path) -> io::Result<Option<PathBuf>> {
     let volume = open(path)?;
     let _lock = Lock::take(volume.try_clone()?, Against::Everybody)?;
@@ -53,7 +71,9 @@ pub fn take_head(path: &Path, kept: &Path) -> io::Result<Option<PathBuf>> {
 fn move_head(volume: &File, kept: &Path) -> io::Result<Option<PathBuf>> {
     let bytes = seek(volume, SeekFrom::End(0))?.min(HEAD_BYTES);
     if has_only_zeros(volume, 0..bytes)? {
-        return Ok(None);
+        // An agent that has ended since may have taken it.
+        let names = successors(Some(kept.to_owned()), |it| Some(with_suffix(it, "+")));
+        return Ok(names.take_while(|it| it.exists()).last());
     }
     // QEMU writes past the page cache.
     fadvise(volume, 0, bytes.try_into().ok(), Advice::DontNeed)?;
@@ -121,11 +141,12 @@ mod tests {
         std::fs::write(&kept, "an earlier head").unwrap();
         volume.write_all_at(&vec![7; HEAD_BYTES as usize + 1], 0).unwrap();
         let file = move_head(&volume, &kept).unwrap().unwrap();
-        assert!(std::fs::read(file).unwrap() == vec![7; HEAD_BYTES as usize]);
+        assert!(std::fs::read(&file).unwrap() == vec![7; HEAD_BYTES as usize]);
         assert_eq!(std::fs::read(&kept).unwrap(), b"an earlier head");
         assert!(has_only_zeros(&volume, 0..HEAD_BYTES).unwrap());
         assert!(!has_only_zeros(&volume, 0..HEAD_BYTES + 1).unwrap());
-        assert_eq!(move_head(&volume, &kept).unwrap(), None);
+        assert_eq!(move_head(&volume, &kept).unwrap(), Some(file), "the next agent finds it");
+        assert_eq!(move_head(&volume, &temp.path().join("other")).unwrap(), None);
     }
 
     #[test]

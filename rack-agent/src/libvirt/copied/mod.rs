@@ -25,7 +25,7 @@ use super::{CopiedDisk, Libvirt, note_user, xml};
 use crate::host::storage::open_files::Named;
 use crate::host::storage::{Storage, StorageError};
 use crate::metrics::Fallback;
-use crate::migration::preflight::disks::not_open;
+use crate::migration::preflight::disks::{apart, not_open};
 use crate::vm::{Toolstack, Vm, VmManager};
 
 /// `qemu-img` has looked at an image within this, or its storage counts as hung.
@@ -179,6 +179,9 @@ impl Survey {
         let written: Vec<_> = written.map(|path| Named { path, is_written: true }).collect();
         if let Some((path, open)) = vm.displaced(vms.storage(), &written).await?.iter().next() {
             bail!(not_open(path, open.as_ref()));
+        }
+        for disk in own.iter().filter(|disk| disk.is_device) {
+            apart::ensure_provable(vms.storage(), &disk.path).await?;
         }
         let looks = join_all(own.iter().map(|disk| look(vms.storage(), vm.name(), disk))).await;
         let copied: Vec<_> = looks.into_iter().collect::<Result<_>>()?;

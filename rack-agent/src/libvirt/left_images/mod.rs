@@ -4,7 +4,7 @@
 mod former;
 mod lineage;
 mod off;
-mod volume;
+pub(super) mod volume;
 
 use std::fs;
 use std::path::Path;

@@ -85,6 +85,8 @@ impl VmBackend for Libvirt {
         supervisor.withdraw_definition(name).await?;
         if step == Step::Quit {
             self.leave_images(supervisor, name, is_confirmed).await;
+        } else {
+            Box::pin(self.undo_volumes(supervisor, name)).await;
         }
         Ok(())
     }

@@ -18,7 +18,9 @@ use rackferry_proto::v1::{self, DiskUsage, FindingCode, Severity};
 use tracing::info;
 
 use super::judge::{self, Verdict};
-use super::{add_digest, describe_all, is_nameless, nameless, not_open, of_spec, qualify_all};
+use super::{
+    add_digest, apart, describe_all, is_nameless, nameless, not_open, of_spec, qualify_all,
+};
 use crate::host::storage::open_files::FileKey;
 use crate::host::storage::{READ_WITHIN, Storage, disk_identity};
 use crate::metrics::Fallback;
@@ -44,6 +46,10 @@ pub async fn compare_disks(
     let backend = preflight.backends.of(vm.spec());
     let mut disks = backend.list_disks(vms, vm).await?;
     disks.retain(|disk| !are_whole || disk.usage() != DiskUsage::BaseOfCopy);
+    // The target has seen zeros in its volume before this, and reads all of it afterwards.
+    for disk in disks.iter().filter(|disk| disk.device && disk.usage() == DiskUsage::Copied) {
+        apart::ensure_provable(vms.storage(), disk.path.as_ref()).await?;
+    }
     let mut network = backend.list_network_disks(vms, vm, &disks).await?;
     for disk in network.iter().filter(|disk| disk.ceph.is_some() && disk.image_id.is_empty()) {
         Fallback::DisksNotCompared.report(vm.name(), format!("{}: {}", disk.label, disk.why_no_id));

@@ -3,6 +3,7 @@
 //!
 //! [decision 62]: ../../../../../docs/decisions/0062-disks-are-compared-in-every-attempt.md
 
+pub mod apart;
 pub mod attempt;
 pub mod bases;
 pub mod copied;
