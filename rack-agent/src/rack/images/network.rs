@@ -221,6 +221,10 @@ impl Arrival {
             Some(file) => shared(&self.images.network.snapshots, file.clone(), Entry::new),
             None => Arc::default(),
         };
+        // Another arrival reads it, which may take long.
+        if Arc::strong_count(&entry) > 1 {
+            layer.close();
+        }
         let is_lasting = file.is_some();
         let (arrival, filled) = (self.clone(), entry.clone());
         let fill = async move {

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use parking_lot::Mutex;
 use rackferry_dedup_index::{PAGE_SIZE, SEGMENT_BLOCKS};
 use rackferry_libvirt::disks::Remote;
 use rackferry_model::storage::NetworkStorage;
@@ -21,16 +22,16 @@ const DATA_PER_MEMORY: u64 = 8;
 const SNAPSHOT_DATA_PER_MEMORY: u64 = 32;
 
 /// An image that is read by itself: a disk, or the snapshot that it was cloned from.
-#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
     pub image: Remote,
     /// Tells a snapshot from all others, whatever their names. Only these never change.
     pub snapshot_id: Option<String>,
     part: Part,
+    /// The reader that has shown that a parent opens, until [`Self::open`] takes it.
+    opened: Mutex<Option<Box<Reader>>>,
 }
 
 /// Which bytes of its image a layer has. The ranges are those that a clone has written, in order.
-#[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     All,
     Written(Vec<Range<u64>>),
@@ -51,15 +52,19 @@ fn is_raw_at_ceph(image: &Remote) -> bool {
 }
 
 impl Layer {
+    fn new(image: &Remote, part: Part) -> Self {
+        Self { image: image.clone(), snapshot_id: None, part, opened: Mutex::default() }
+    }
+
     /// The layers of an image, a parent first. Cancel safe.
     pub async fn all_of(image: &Remote, login: &Login) -> Result<Vec<Self>> {
-        let whole = Self { image: image.clone(), snapshot_id: None, part: Part::All };
+        let whole = Self::new(image, Part::All);
         if image.protocol != "rbd" {
             return Ok(vec![whole]);
         }
         let info: Info = rbd::ask(image, login, &["info"]).await?;
         if !image.snapshot.is_empty() {
-            return Ok(vec![Self::snapshot(whole.image, &info.block_name_prefix, login).await?]);
+            return Ok(vec![Self::snapshot(image, &info.block_name_prefix, login).await?]);
         }
         let settings: Vec<Setting> = rbd::ask(image, login, &["config", "image", "list"]).await?;
         if let Some(cause) = info.makes_readers_lock(&settings) {
@@ -69,17 +74,17 @@ impl Layer {
         let Some((parent, id)) = parent else { return Ok(vec![whole]) };
         let (opened, snapshot, objects) = tokio::join!(
             Box::pin(Reader::open(&parent, login, OPENED_WITHIN)),
-            Self::snapshot(parent.clone(), &id, login),
+            Self::snapshot(&parent, &id, login),
             rbd::object_map(image, &info.id, login)
         );
         let written = existing(&objects?, info.object_size).context("its object map is unknown")?;
         let base = match opened {
-            Ok(_closes) => snapshot?,
+            Ok(reader) => Self { opened: Mutex::new(Some(Box::new(reader))), ..snapshot? },
             // QEMU opens every image for writing, and Nova's user may only read Glance's pool.
             // Nor can it open a snapshot that was deleted while it had clones.
             Err(OpenError::Refused(why)) => {
                 info!(%image, %why, "its parent is read through this clone");
-                Self { part: Part::Inherited(written.clone()), ..whole.clone() }
+                Self::new(image, Part::Inherited(written.clone()))
             }
             Err(error) => return Err(error.into()),
         };
@@ -87,7 +92,7 @@ impl Layer {
     }
 
     /// A snapshot may be deleted and made again under its name, but then gets another number.
-    async fn snapshot(image: Remote, image_id: &str, login: &Login) -> Result<Self> {
+    async fn snapshot(image: &Remote, image_id: &str, login: &Login) -> Result<Self> {
         #[derive(Deserialize)]
         struct Snapshot {
             id: u64,
@@ -97,7 +102,10 @@ impl Layer {
         let all: Vec<Snapshot> = rbd::ask(&head, login, &["snap", "ls"]).await?;
         let own = all.iter().find(|it| it.name == image.snapshot);
         let number = own.with_context(|| format!("{} has lost its snapshot", image.name))?.id;
-        Ok(Self { image, snapshot_id: Some(format!("{image_id}@{number}")), part: Part::All })
+        Ok(Self {
+            snapshot_id: Some(format!("{image_id}@{number}")),
+            ..Self::new(image, Part::All)
+        })
     }
 
     /// Whether it is a clone that has written nothing.
@@ -111,7 +119,16 @@ impl Layer {
     }
 
     pub async fn open(&self, login: &Login) -> Result<Reader> {
-        Ok(Reader::open(&self.image, login, OPENED_WITHIN).await?)
+        let opened = self.opened.lock().take();
+        match opened {
+            Some(reader) => Ok(*reader),
+            None => Ok(Reader::open(&self.image, login, OPENED_WITHIN).await?),
+        }
+    }
+
+    /// Closes the image if it was open only to be read soon.
+    pub fn close(&self) {
+        *self.opened.lock() = None;
     }
 
     /// The blocks to read, a few MiB at a time, if the image has this size. Fails if they are too
@@ -274,7 +291,7 @@ mod tests {
     async fn what_a_clone_has_written_is_not_read_again_as_its_parents() {
         let login = Login { user: User { uid: 0, gid: 0 }, key: None };
         let part = Part::Inherited(vec![0..4 * MIB, 8 * MIB..12 * MIB]);
-        let layer = Layer { image: Remote::default(), snapshot_id: None, part };
+        let layer = Layer::new(&Remote::default(), part);
         let pieces = layer.pieces(&login, 16 * MIB, 16 * MIB).await.unwrap();
         assert_eq!(pieces, [1024..2048, 3072..4096]);
     }
