@@ -150,6 +150,8 @@ pub struct Duty {
     pub device_writer: Option<DeviceWriter>,
     /// A third host runs the VM on the block devices that this backup is about to roll back.
     pub runs_elsewhere: bool,
+    /// A silent third host may run the VM on those devices, so the backup does not seal them yet.
+    pub awaits_host: bool,
     /// For [`ReplicaTask::Run`].
     pub generation: Generation,
     /// For a backup that is seeded.

@@ -44,6 +44,7 @@ impl From<Duty> for v1::Duty {
                 .unwrap_or_default()
                 .into(),
             runs_elsewhere: duty.runs_elsewhere,
+            awaits_host: duty.awaits_host,
             generation: duty.generation.0,
             incarnation: duty.incarnation,
             spec_toml: duty.spec_toml,
@@ -66,6 +67,7 @@ impl TryFrom<v1::Duty> for Duty {
             crossing: Crossing(duty.crossing),
             device_writer: word(duty.device_writer),
             runs_elsewhere: duty.runs_elsewhere,
+            awaits_host: duty.awaits_host,
             generation: Generation(duty.generation),
             incarnation: duty.incarnation,
             spec_toml: duty.spec_toml,

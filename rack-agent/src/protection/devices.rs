@@ -7,15 +7,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_agent_core::protection::rollback::{
-    self, Facts, Files, RollbackStage, Seals, Verdict, Write,
+    self, Facts, Files, RollbackStage, Seals, Unheard, Used, Verdict, Write,
 };
 use rackferry_migrator::replication::{Device, Image, Replicas, Rollback, Unfit, check_image_tool};
+use rackferry_model::protection::ReplicaTask;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::offer::READ_WITHIN;
-use super::session::Session;
+use super::session::{RETRY, Session};
 use super::{other_writer, stale_device};
 use crate::host::storage::StorageError;
 use crate::host::storage::folder::Suffix;
@@ -127,7 +129,7 @@ pub(super) async fn note_rollback(session: &Session) -> Result<()> {
 
 /// Takes the devices back to the checkpoint, if that is due. May be repeated. Not cancel safe.
 /// `keeps` says whether what this undoes may have been confirmed, so that an image of each device is
-/// kept. Fails with [`rollback::Used`] if the devices must stay as they are.
+/// kept. Fails with [`Used`] if the devices must stay as they are.
 pub(super) async fn roll_back(session: &Session, keeps: impl Fn() -> bool) -> Result<()> {
     let name = session.vm.as_str();
     let ReplicaNote { devices, rollback: stage, .. } = session.note()?.unwrap_or_default();
@@ -171,6 +173,9 @@ pub(super) async fn roll_back(session: &Session, keeps: impl Fn() -> bool) -> Re
         Err(error) => {
             // This attempt has written nothing.
             session.change_note(|note| note.rollback = stage).await?;
+            if error.is::<Unheard>() {
+                await_hosts(session).await?;
+            }
             return Err(error);
         }
     };
@@ -183,6 +188,19 @@ pub(super) async fn roll_back(session: &Session, keeps: impl Fn() -> bool) -> Re
     rackferry_hold::hold!(DevicesUnsealed);
     // Another rollback would undo the guest's writes.
     session.change_note(|note| note.rollback = None).await
+}
+
+/// Waits until no silent host may run the VM, or the rollback is no longer due.
+async fn await_hosts(session: &Session) -> Result<()> {
+    warn!(vm = %session.vm, "its rollback waits for a silent host: see rackferry doctor");
+    while session.wanted().awaits_host && is_due(session).await? {
+        sleep(RETRY).await;
+    }
+    // The end of its duty ends the wait too, but vouches for no host.
+    if session.wanted().task != Some(ReplicaTask::Run) {
+        bail!(Used::GivenUp);
+    }
+    Ok(())
 }
 
 /// Returns the bytes that differed, and are durable now. Blocks.
@@ -247,7 +265,7 @@ pub(super) async fn finish_rollback(session: &Session) -> Result<()> {
     let (seals, lives) = (seals(session).await, backup_lives(session).await);
     if seals.let_leaver_finish(lives, session.wanted().task.is_some()) {
         match roll_back(session, || false).await {
-            Err(why) if why.is::<rollback::Used>() => info!(vm = %session.vm, "{why}"),
+            Err(why) if why.is::<Used>() => info!(vm = %session.vm, "{why}"),
             ended => return ended,
         }
     }

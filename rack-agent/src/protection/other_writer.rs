@@ -3,8 +3,8 @@
 
 use std::io;
 
-use anyhow::{Context, Result};
-use rackferry_agent_core::protection::rollback::{Compared, LastLook, Seals};
+use anyhow::{Context, Result, bail};
+use rackferry_agent_core::protection::rollback::{Compared, LastLook, Seals, Unheard};
 use rackferry_migrator::replication::Rollback;
 use tokio::task::spawn_blocking;
 
@@ -21,8 +21,8 @@ pub async fn note(session: &Session, digests: Vec<String>) -> Result<()> {
     session.change_note(add).await
 }
 
-/// Fails with the error of [`LastLook::verdict`] if the plans must not be carried out. `has_begun`:
-/// an earlier attempt may have written to the devices.
+/// Fails with the error of [`LastLook::verdict`] if the plans must not be carried out, and with
+/// [`Unheard`] if not yet. `has_begun`: an earlier attempt may have written to the devices.
 pub async fn ensure_none(
     session: &Session,
     devices: Vec<SharedDevice>,
@@ -31,7 +31,11 @@ pub async fn ensure_none(
 ) -> Result<Vec<Rollback>> {
     let look = move || io::Result::Ok((look(&devices, &mut plans, has_begun)?, plans));
     let (found, plans) = spawn_blocking(look).await?.context("cannot read its block devices")?;
-    found.verdict(session.wanted().runs_elsewhere)?;
+    let wanted = session.wanted();
+    found.verdict(wanted.runs_elsewhere)?;
+    if found.must_wait(wanted.awaits_host) {
+        bail!(Unheard);
+    }
     Ok(plans)
 }
 

@@ -8,7 +8,7 @@ use rackferry_model::{
     protection::{DeviceWriter, Duty, ReplicaTask},
 };
 
-use super::verdict::third_host;
+use super::{devices::unheard_host, verdict::third_host};
 use crate::{
     records::{OrphanStage, Pair, PairStage, ProtectionRecord},
     state::{Signal, State},
@@ -45,6 +45,11 @@ pub(super) fn is_contested(state: &State, record: &ProtectionRecord, pair: &Pair
     pair.is_rolling_back() && third_host(state, record, pair).is_some()
 }
 
+/// Whether a backup that owns its VM must not seal the devices yet.
+pub(super) fn awaits_host(state: &State, record: &ProtectionRecord, pair: &Pair) -> bool {
+    pair.is_rolling_back() && unheard_host(state, &record.vm, pair).is_some()
+}
+
 fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Duty> {
     let vm = state.store.vm(&record.vm);
     let paused = |pair: &Pair| pair.is_handed_over.then_some(DeviceWriter::Paused);
@@ -64,6 +69,7 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
         crossing,
         device_writer: device_writer.or(Some(DeviceWriter::Active)),
         runs_elsewhere: false,
+        awaits_host: false,
         generation: vm.map(|vm| vm.generation).unwrap_or_default(),
         spec_toml: String::new(),
         cpu_properties: Vec::new(),
@@ -99,6 +105,7 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
     };
     let mut duty = duty(pair.session, task, &pair.primary, pair.crossing);
     duty.runs_elsewhere = is_contested(state, record, pair);
+    duty.awaits_host = awaits_host(state, record, pair);
     let listed = state.listed_vm(&pair.primary, &record.vm);
     if let Some(listed) = listed.filter(|_| pair.stage == PairStage::Seeding) {
         duty.spec_toml = crate::ownership::spec::spec_for_target(state, listed);

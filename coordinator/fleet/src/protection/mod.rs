@@ -48,6 +48,8 @@ pub(crate) struct Protector {
     due: BTreeSet<VmName>,
     /// Hosts that need their list of duties.
     outdated: BTreeSet<HostName>,
+    /// VMs whose backups were told to wait for a silent host.
+    held: BTreeSet<VmName>,
     claims_dropped: Moment,
     /// When a host was last looked for, for the VMs of policies.
     turns: BTreeMap<VmName, Moment>,
@@ -130,9 +132,14 @@ impl Protector {
             orphans::settle(state, &mut record);
             down::watch(state, &mut record);
             devices::learn(state, &mut record);
+            let was_held = self.held.remove(&vm);
             match record.pair.clone() {
                 Some(pair) => {
-                    if duties::is_contested(state, &record, &pair) {
+                    let is_held = duties::awaits_host(state, &record, &pair);
+                    if is_held {
+                        self.held.insert(vm.clone());
+                    }
+                    if is_held != was_held || duties::is_contested(state, &record, &pair) {
                         self.outdated.insert(pair.backup.clone());
                     }
                     let verdict = verdict::of(state, &record, &pair);

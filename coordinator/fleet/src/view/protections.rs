@@ -256,12 +256,12 @@ fn of_pair(
             fix += &own_disks;
         }
         (code, format!("its backup's host {other} does not report"), fix)
-    } else if pair.is_rolling_back() {
-        let cause = format!("{other} rolls its block devices back to the last checkpoint");
-        (ProblemCode::Halted, cause, format!("wait; errors are in the log of the agent of {other}"))
     } else if let Some(third) = devices::unheard_host(state, vm, pair) {
         let [cause, fix] = devices::explain_unheard(third);
         (ProblemCode::VmDown, cause, fix)
+    } else if pair.is_rolling_back() {
+        let cause = format!("{other} rolls its block devices back to the last checkpoint");
+        (ProblemCode::Halted, cause, format!("wait; errors are in the log of the agent of {other}"))
     } else if is_moving && !awaits_operator(state, vm, pair) {
         return None;
     } else if may_be_outdated(state, vm, pair) {

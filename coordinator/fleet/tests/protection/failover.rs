@@ -135,6 +135,32 @@ fn a_late_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
 }
 
 #[test]
+fn a_rollback_that_becomes_late_waits_for_a_host_that_falls_silent() {
+    for is_cordoned in [false, true] {
+        let (mut desk, a1, b1) = protected(Full);
+        report_devices(&mut desk, b1);
+        let c1 = join(&mut desk, "c1", vec![]);
+        say(&mut desk, a1, Died, 0);
+        say(&mut desk, b1, Loaded, 1000);
+        desk.handle(Event::Disconnected(c1));
+        let waits_at = |desk: &mut Desk, age_ms| {
+            say(desk, b1, Loaded, age_ms);
+            assert_eq!(pair(desk).unwrap().stage, PairStage::TakenOver);
+            duties(desk, b1).unwrap()[0].awaits_host
+        };
+        assert!(!waits_at(&mut desk, 2000));
+        assert!(waits_at(&mut desk, 16_000));
+        assert!(problems(&desk).contains(&ProblemCode::VmDown));
+        if is_cordoned {
+            desk.cordon("c1", true);
+        } else {
+            join(&mut desk, "c1", vec![]);
+        }
+        assert!(!waits_at(&mut desk, 17_000));
+    }
+}
+
+#[test]
 fn block_devices_wait_for_the_end_of_their_writer_and_of_their_rollback() {
     let (mut desk, a1, b1) = protected(Full);
     report_devices(&mut desk, b1);

@@ -51,6 +51,8 @@ pub struct Wanted {
     pub device_writer: Option<DeviceWriter>,
     /// A third host runs the VM on the block devices of this backup (decision 152).
     pub runs_elsewhere: bool,
+    /// A silent third host may run the VM on them (decision 202).
+    pub awaits_host: bool,
 }
 
 impl Wanted {
@@ -89,6 +91,7 @@ impl From<&Duty> for Wanted {
             session,
             device_writer,
             runs_elsewhere,
+            awaits_host: duty.awaits_host,
         }
     }
 }

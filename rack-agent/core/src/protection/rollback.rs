@@ -146,7 +146,15 @@ pub enum Used {
     RunsElsewhere,
     #[error("its block devices have changed during the failover, perhaps by another QEMU")]
     Written,
+    #[error("its failover was given up while it waited for a silent host")]
+    GivenUp,
 }
+
+/// Ends an attempt at a rollback. The next one compares the whole devices again, because they may
+/// have been written during the wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a silent host may have run the VM, so its block devices are compared again")]
+pub struct Unheard;
 
 /// What a backup finds on one device just before the seal.
 #[derive(Clone, Copy, Debug)]
@@ -179,11 +187,26 @@ impl LastLook {
             _ => Ok(()),
         }
     }
+
+    /// Whether a rollback that the devices allow must wait all the same, because they do not show a
+    /// guest that has not written yet. `awaits_host`: a silent third host may run the VM.
+    pub fn must_wait(&self, awaits_host: bool) -> bool {
+        awaits_host && self.seals == Seals::None
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_silent_host_holds_a_rollback_up_only_before_its_first_seal() {
+        for seals in [Seals::None, Seals::Some, Seals::All, Seals::Unknown] {
+            let look = LastLook { seals, devices: Vec::new() };
+            let waits = [false, true].map(|awaits_host| look.must_wait(awaits_host));
+            assert_eq!(waits, [false, seals == Seals::None], "{seals:?}");
+        }
+    }
 
     #[test]
     fn a_rollback_begins_only_on_devices_that_nobody_has_used_and_goes_on_once_they_are_sealed() {

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use rackferry_agent_core::protection::Wanted;
 use rackferry_agent_core::protection::custody::{Custody, Lock, Look, Stamp};
 use rackferry_agent_core::protection::primary::Note;
 use rackferry_agent_core::protection::rollback::RollbackStage;
@@ -96,7 +97,7 @@ impl World<'_> {
         self.write_device()?;
         let mut writes = Writes::new();
         for _ in 0..FAILOVER_STEPS {
-            if self.roll_back(backup, &mut writes, false)? {
+            if self.roll_back(backup, &mut writes, Wanted::default())? {
                 break;
             }
         }

@@ -1,6 +1,7 @@
 //! Worlds in which the VM's disk is a block device that all hosts share. In some of them the VM
 //! also has a shared file, whose swap is one step.
 
+use rackferry_agent_core::protection::Wanted;
 use rackferry_agent_core::protection::rollback::{
     self, Compared, Facts, Files, LastLook, RollbackStage, Seals, Verdict, Write,
 };
@@ -84,7 +85,7 @@ impl World<'_> {
         &mut self,
         at: usize,
         writes: &mut Writes,
-        runs_elsewhere: bool,
+        Wanted { runs_elsewhere, awaits_host, .. }: Wanted,
     ) -> Result<bool, Violation> {
         let (Some(device), Some(standby)) = (&mut self.device, &mut self.hosts[at].standby) else {
             return Ok(true);
@@ -100,10 +101,12 @@ impl World<'_> {
             Facts { stage: standby.rollback, files, backup_lives, is_destroyed: !backup_lives };
         let is_used =
             writes.is_empty() && device.last_look(standby).verdict(runs_elsewhere).is_err();
+        let waits = writes.is_empty() && device.last_look(standby).must_wait(awaits_host);
         match rollback::verdict(facts) {
             Verdict::RollBack if is_used => {
                 (standby.is_dead, standby.is_outdated, standby.rollback) = (true, true, None);
             }
+            Verdict::RollBack if waits => {}
             Verdict::RollBack => self.write_next(at, writes),
             Verdict::Lost(_) => standby.is_dead = true,
             Verdict::Leave if backup_lives && device.count != count => {

@@ -259,8 +259,7 @@ impl World<'_> {
         let are_disks_ready = match effect {
             Effect::Run(_) => {
                 self.hosts[at].origin.clone_from(&pair.origin);
-                self.roll_back(at, &mut pair.writes, pair.wanted.runs_elsewhere)?
-                    && self.swap(at, pair.id)
+                self.roll_back(at, &mut pair.writes, pair.wanted)? && self.swap(at, pair.id)
             }
             Effect::Remove => {
                 self.finish_rollback(at, &mut pair.writes, pair.wanted.task.is_some())
