@@ -19,7 +19,7 @@ use rackferry_proto::v1::{
 use tracing::warn;
 
 use crate::preflight::network_disks::{not_compared, unlisted};
-use crate::preflight::{against, has_warnings};
+use crate::preflight::{Emptied, against, has_warnings};
 use crate::{convert::REASON_LIMIT, preflight::blocker};
 
 /// The agents of the site.
@@ -188,6 +188,8 @@ pub async fn check_beside(
         }
     };
     check.findings.extend(unlisted(&definition.xml, &definition.network_disks));
+    // A domain that is shut off loses nothing with its server, so this never blocks.
+    check.findings.extend(Emptied::default().serving(&task.of.source, &definition.network_disks));
     let mut lacked = Vec::new();
     for (host, reach) in &task.targets {
         let mut together = definition.clone();

@@ -27,7 +27,7 @@ pub(super) async fn one(
     addresses: &Addresses,
     post_copy: bool,
 ) -> VmCheck {
-    let Wish { candidate, mut targets, verify, .. } = wish;
+    let Wish { candidate, mut targets, verify, emptied, .. } = wish;
     targets.retain(|(host, _)| *host != candidate.host);
     let mut findings = Vec::new();
     let reached = targets.iter().filter_map(|(host, _)| {
@@ -46,6 +46,7 @@ pub(super) async fn one(
             findings.extend(report.findings.iter().cloned());
             findings.extend(clock(report));
             findings.extend(network_disks::unlisted(&report.domain_xml, &report.network_disks));
+            findings.extend(emptied.serving(&candidate.host, &report.network_disks));
             if post_copy {
                 findings.extend(post_copy::of_source(report, &candidate.spec_toml));
             }
@@ -75,6 +76,8 @@ pub(super) async fn one(
         }
     }
     targets.iter_mut().for_each(|target| correct_name_taken(&candidate, target));
+    emptied.block(&candidate.host, &mut findings);
+    targets.iter_mut().for_each(|target| emptied.block(&candidate.host, &mut target.findings));
     let can_move = !is_blocked(&findings)
         && (targets.is_empty() || targets.iter().any(|t| !is_blocked(&t.findings)));
     VmCheck {

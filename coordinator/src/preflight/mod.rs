@@ -1,6 +1,7 @@
 //! Preflight checks: questions to the agents of VMs and of their targets, all at once.
 
 mod agents;
+mod needs_source;
 pub mod network_disks;
 mod post_copy;
 pub mod protection;
@@ -10,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
-    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Immovable, ManagedCandidate,
-    Move, Plan, StayingVm, Stranger, VmName, shorten,
+    AskedOptions, Candidate, Checked, Connection, EvacuationRequest, Fleet, HostName, Immovable,
+    ManagedCandidate, Move, Plan, StayingVm, Stranger, VmName, shorten,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -22,6 +23,7 @@ use tonic::Status;
 use crate::{convert, driver::Handle};
 
 pub use agents::clock;
+pub use needs_source::Emptied;
 
 /// VMs looked at at a time.
 const VMS: usize = 16;
@@ -42,6 +44,8 @@ pub struct Wish {
     pub verify: bool,
     /// None: as its policies say.
     pub post_copy: Option<bool>,
+    /// None of these hosts may serve the VM afterwards.
+    pub emptied: Emptied,
 }
 
 /// Checks every VM against its targets. Cancel safe.
@@ -107,17 +111,44 @@ pub async fn of_moves(
     moves: Vec<Move>,
     options: &AskedOptions,
 ) -> Result<Found, Status> {
+    of_moves_from(handle, moves, options, Emptied::default()).await
+}
+
+/// As [`of_moves`], and a VM is blocked if one of the sources would still serve it. Cancel safe.
+pub async fn of_evacuation(
+    handle: &Handle,
+    moves: Vec<Move>,
+    request: &EvacuationRequest,
+) -> Result<Found, Status> {
+    let sources = request.sources.clone();
+    let emptied = handle.ask(move |fleet, _| Emptied::of(fleet, &sources)).await?;
+    of_moves_from(handle, moves, &request.options, emptied).await
+}
+
+async fn of_moves_from(
+    handle: &Handle,
+    moves: Vec<Move>,
+    options: &AskedOptions,
+    emptied: Emptied,
+) -> Result<Found, Status> {
     let AskedOptions { verify, post_copy, .. } = *options;
     let mut found = Found::default();
     let soft = rules::against_soft_groups(handle, &moves).await?;
     let mut moves = moves.into_iter().peekable();
     while moves.peek().is_some() {
         let some: Vec<Move> = moves.by_ref().take(A_TURN).collect();
+        let emptied = emptied.clone();
         let wishes = move |fleet: &Fleet, _| {
             let wish = |step: &Move| {
                 let candidate = fleet.candidate(&step.vm)?;
                 let target = (step.target.clone(), fleet.connection_of(&step.target));
-                Some(Wish { candidate, targets: vec![target], verify, post_copy })
+                Some(Wish {
+                    candidate,
+                    targets: vec![target],
+                    verify,
+                    post_copy,
+                    emptied: emptied.clone(),
+                })
             };
             some.iter().filter_map(wish).collect()
         };
@@ -142,7 +173,13 @@ pub async fn everywhere(
     let wishes = move |fleet: &Fleet, _| -> Vec<Wish> {
         let targets = hosts.into_iter().map(|host| (host.clone(), fleet.connection_of(&host)));
         let targets: Vec<_> = targets.collect();
-        let wish = |candidate| Wish { candidate, targets: targets.clone(), verify, post_copy };
+        let wish = |candidate| Wish {
+            candidate,
+            targets: targets.clone(),
+            verify,
+            post_copy,
+            emptied: Emptied::default(),
+        };
         vms.iter().filter_map(|vm| fleet.candidate(vm)).map(wish).collect()
     };
     Ok(all(handle, handle.ask(wishes).await?).await)

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use super::{Reply, Services, agents_back, answer, listed_anew, rules_read};
 use crate::{
     convert, definitions,
-    preflight::{self, Wish},
+    preflight::{self, Emptied, Wish},
 };
 
 /// The most VMs times targets of one check.
@@ -66,11 +66,13 @@ impl CheckService for Services {
                 return Err(too_many(names.len(), targets.len()));
             }
             let all = names.iter().filter_map(|name| fleet.candidate(name));
+            let emptied = Emptied::of(fleet, &places);
             let wishes = all.map(|candidate| Wish {
                 candidate,
                 targets: targets.clone(),
                 verify,
                 post_copy: post_copy.then_some(true),
+                emptied: emptied.clone(),
             });
             let hosts: Vec<_> = targets.iter().map(|(host, _)| host.clone()).collect();
             let off = fleet.definition_tasks(fleet.definitions_at(&places), &hosts);

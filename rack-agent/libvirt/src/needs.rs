@@ -41,6 +41,8 @@ pub struct Needs {
     pub folders: BTreeSet<PathBuf>,
     /// Addresses at which it is served, with the port if that is fixed.
     pub listens: BTreeSet<(IpAddr, u16)>,
+    /// Names and addresses of the servers that its ports and interfaces connect to.
+    pub peers: BTreeSet<String>,
     /// CPUs that it is pinned to.
     pub cpus: BTreeSet<u32>,
     /// NUMA nodes that its memory is taken from.
@@ -186,6 +188,7 @@ impl Needs {
             // Which bridge that is, the target's network says.
             ("devices/interface/source", "network") => self.networks.extend(get("network")),
             ("devices/interface/source", "bridge") => self.links.extend(get("bridge")),
+            ("devices/interface/source", "client" | "udp") => self.peers.extend(get("address")),
             ("devices/interface/source", "direct") => self.links.extend(get("dev")),
             ("devices/interface/target", "ethernet") if get("managed").as_deref() == Some("no") => {
                 self.links.extend(get("dev"));
@@ -241,6 +244,7 @@ impl Needs {
             (_, Some("source"), "tcp" | "udp") if is_bound => {
                 self.listens.extend(element.address("host", "service"));
             }
+            (_, Some("source"), "tcp" | "udp") => self.peers.extend(element.get("host")),
             _ => {}
         }
     }

@@ -80,7 +80,7 @@ impl Evacuations {
     ) -> Result<Checked, Status> {
         let options = &request.options;
         let Found { blocked, warned } =
-            preflight::of_moves(&self.handle, plan.moves.clone(), options).await?;
+            preflight::of_evacuation(&self.handle, plan.moves.clone(), request).await?;
         let mut best = Checked { plan, forecast, blocked, warned };
         let mut avoid: BTreeMap<VmName, BTreeSet<HostName>> = BTreeMap::new();
         for _ in 0..REPLANS {
@@ -112,7 +112,7 @@ impl Evacuations {
                 break;
             };
             let Found { blocked, warned } =
-                preflight::of_moves(&self.handle, plan.moves.clone(), options).await?;
+                preflight::of_evacuation(&self.handle, plan.moves.clone(), request).await?;
             if blocked.len() > best.blocked.len() {
                 break;
             }
@@ -171,7 +171,7 @@ impl Evacuations {
             Ok((plan, forecast)) => {
                 let moves = plan.moves.clone();
                 let Found { blocked, warned } =
-                    preflight::of_moves(&self.handle, moves, &request.options).await?;
+                    preflight::of_evacuation(&self.handle, moves, &request).await?;
                 Checked { plan, forecast, blocked, warned }
             }
             Err(refusal) => self.plan_others(&request, &refusal).await?,
@@ -334,11 +334,14 @@ impl Evacuations {
         let warned = if skips && !plan.moves.is_empty() {
             let moves = planned.moves.clone();
             let Found { blocked, warned } =
-                preflight::of_moves(&self.handle, moves, &request.options).await?;
+                preflight::of_evacuation(&self.handle, moves, &request).await?;
             planned = answer(some_move(preflight::without(planned, &blocked)))?;
             warned
         } else {
-            preflight::before(&self.handle, plan.moves, &request.options).await?
+            let Found { blocked, warned } =
+                preflight::of_evacuation(&self.handle, plan.moves, &request).await?;
+            preflight::refuse_if(&blocked)?;
+            warned
         };
         let figures = forecast.as_ref().and_then(convert::kept_figures);
         let start = move |fleet: &mut Fleet, now, out: &mut _| {

@@ -263,11 +263,16 @@ pub fn place(path: &Path) -> io::Result<Place> {
     Ok(Place { name, inode, is_device: false, device, system, bytes, extent: None })
 }
 
-/// Which of [`WITH_INODES`] a file system is.
-fn system(mounts: &str, device: u64) -> Option<&'static str> {
+/// The kind, the source and the options of a file system, from the lines of `mountinfo`.
+pub fn mount_of(mounts: &str, device: u64) -> Option<&str> {
     let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
     let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some(&number))?;
-    let kind = mount.split_once(" - ")?.1.split(' ').next()?;
+    Some(mount.split_once(" - ")?.1)
+}
+
+/// Which of [`WITH_INODES`] a file system is.
+fn system(mounts: &str, device: u64) -> Option<&'static str> {
+    let kind = mount_of(mounts, device)?.split(' ').next()?;
     WITH_INODES.into_iter().find(|known| *known == kind.trim_end_matches(char::is_numeric))
 }
 

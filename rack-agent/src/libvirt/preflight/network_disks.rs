@@ -137,7 +137,7 @@ async fn add_lasting(
 }
 
 /// A guest loses no writes on another CD-ROM.
-fn matters(image: &Remote) -> bool {
+pub(super) fn matters(image: &Remote) -> bool {
     image.is_written || image.is_base
 }
 

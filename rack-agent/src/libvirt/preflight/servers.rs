@@ -6,11 +6,15 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use rackferry_proto::v1::DiskServer;
+use futures::future::join_all;
+use rackferry_libvirt::disks::remotes;
+use rackferry_libvirt::needs::Needs;
+use rackferry_proto::v1::{DiskServer, Finding};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use crate::host::addresses::{own_addresses, reaches_other_hosts};
+use crate::migration::preflight::needs_source;
 
 /// A resolver asks its second name server after 5 s.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(8);
@@ -35,6 +39,33 @@ pub async fn resolve(name: &str) -> io::Result<Vec<String>> {
 pub fn own(addresses: &[String]) -> io::Result<Vec<String>> {
     let own = own_addresses()?.into_iter().map(|it| it.to_string());
     Ok(own.filter(|it| addresses.contains(it)).collect())
+}
+
+/// Warns of each of a domain's [`unlisted`] servers that is this host.
+pub async fn here(xml: &str) -> Vec<Finding> {
+    let one = |(what, name): (String, String)| async move {
+        // A name that this host does not find is not its own.
+        let cause = match own(&resolve(&name).await.ok()?) {
+            Ok(own) => format!("{what} is served by its own host, at {}", own.first()?),
+            Err(why) => format!("it is not known whether its own host serves {what}: {why}"),
+        };
+        Some(needs_source::finding(cause))
+    };
+    join_all(unlisted(xml).into_iter().map(one)).await.into_iter().flatten().collect()
+}
+
+/// The servers that the list of its network disks lacks, each after what it serves: those of ports,
+/// of interfaces, and of disks that are only read. Other checks report an XML that is not understood.
+fn unlisted(xml: &str) -> Vec<(String, String)> {
+    let peers = Needs::read(xml).unwrap_or_default().peers.into_iter();
+    let mut all = Vec::from_iter(peers.map(|name| ("a port or an interface".to_owned(), name)));
+    for disk in remotes(xml).unwrap_or_default() {
+        if disk.protocol != "rbd" && !super::network_disks::matters(&disk) {
+            let what = format!("its network disk {disk}");
+            all.extend(disk.servers.iter().map(|it| (what.clone(), without_port(it).to_owned())));
+        }
+    }
+    all
 }
 
 /// Whether its name leads to an address that means another machine on each host or link.
@@ -66,6 +97,19 @@ fn difference(server: &DiskServer, here: &[String], own: &[String]) -> Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_servers_of_ports_interfaces_and_read_only_disks_are_found() {
+        let xml = "<domain><devices>
+            <disk><source protocol='nbd'><host name='listed'/></source><target dev='vda'/></disk>
+            <disk><source protocol='nbd'><host name='iso' port='1'/></source><target dev='vdb'/><readonly/></disk>
+            <interface type='client'><source address='192.0.2.1' port='1'/></interface>
+            <serial type='tcp'><source mode='connect' host='console' service='1'/></serial>
+            <serial type='tcp'><source mode='bind' host='192.0.2.2' service='1'/></serial>
+            </devices></domain>";
+        let names = Vec::from_iter(unlisted(xml).into_iter().map(|(_, name)| name));
+        assert_eq!(names, ["192.0.2.1", "console", "iso"]);
+    }
 
     #[test]
     fn a_server_is_the_same_only_at_addresses_that_the_vms_host_has_found_too() {

@@ -10,6 +10,7 @@ mod free_space;
 pub(crate) mod hook;
 pub(crate) mod host;
 mod local;
+pub(crate) mod needs_source;
 pub(crate) mod network;
 pub(crate) mod network_disks;
 pub(crate) mod post_copy;

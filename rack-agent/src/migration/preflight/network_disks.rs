@@ -86,18 +86,7 @@ pub fn warnings(disks: &[NetworkDisk]) -> Vec<v1::Finding> {
         host_relative(disk).unwrap_or_else(|| not_compared(disk, &disk.why_no_id))
     };
     let replaced = disks.iter().filter(|disk| disk.replaced).map(replaced);
-    unknown.map(finding).chain(replaced).chain(disks.iter().filter_map(served_by_source)).collect()
-}
-
-/// Such a host is still needed when the VM has left it. Its address may also be one that another
-/// server takes over, so the VM may move.
-fn served_by_source(disk: &NetworkDisk) -> Option<v1::Finding> {
-    let address = disk.servers.iter().flat_map(|server| &server.own_addresses).next()?;
-    let cause = format!("its network disk {} is served by its own host, at {address}", disk.label);
-    let fix =
-        "keep that host running after the VM has left it, or move the disk to another server first";
-    // A Ceph goes on without one of its monitors.
-    (!disk.host_relative && disk.ceph.is_none()).then(|| warns(FindingCode::File, cause, fix))
+    unknown.map(finding).chain(replaced).collect()
 }
 
 fn replaced(disk: &NetworkDisk) -> v1::Finding {
@@ -160,15 +149,6 @@ mod tests {
             let expected = protocol.map(|it| format!("in QEMU's arguments ({it})"));
             let found = in_arguments(&VmSpec::parse(&text).unwrap());
             assert_eq!(labels(found), expected.unwrap_or_default(), "{arguments}");
-        }
-    }
-
-    #[test]
-    fn a_host_that_serves_the_disk_of_a_leaving_vm_is_named() {
-        for (own_addresses, is_named) in [(vec![], false), (vec!["192.0.2.1".to_owned()], true)] {
-            let servers = vec![v1::DiskServer { own_addresses, ..Default::default() }];
-            let found = warnings(&[NetworkDisk { servers, ..Default::default() }]);
-            assert_eq!(found.iter().any(|it| it.cause.contains("its own host")), is_named);
         }
     }
 

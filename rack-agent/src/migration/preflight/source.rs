@@ -7,7 +7,7 @@ use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_proto::v1::{self, DiskUsage, FindingCode, Severity};
 
 use super::{
-    Advice, Preflight, SourceCheck, blocks, devices, free_space, hook, host, network,
+    Advice, Preflight, SourceCheck, blocks, devices, free_space, hook, host, needs_source, network,
     network_disks, post_copy, settled, unless_late, warns,
 };
 use crate::spec::{DiskFormat, VmSpec};
@@ -73,6 +73,7 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
         is_silent,
     } = backend.check_source(&preflight.vms, &vm).await;
     findings.extend(obstacles);
+    findings.extend(needs_source::mounted(preflight.vms.storage(), &disks).await);
     let network_disks = match is_silent {
         true => Vec::new(),
         false => network_disks::check(&**backend, &preflight.vms, &vm, &disks, &mut findings).await,

@@ -13,7 +13,9 @@ use super::{DIGESTS_WITHIN, READ_OFF, READS_ON, bases, qualified};
 use crate::host::storage::disk_identity::{self, Likeness};
 use crate::host::storage::{StorageError, image, lock};
 use crate::migration::hooks::Hooks;
-use crate::migration::preflight::{Preflight, blocks, files, hook, local, not_allowed, warns};
+use crate::migration::preflight::{
+    Preflight, blocks, files, hook, local, needs_source, not_allowed, warns,
+};
 use crate::spec::VmSpec;
 use crate::vm::VmManager;
 
@@ -70,7 +72,18 @@ pub async fn findings(
         finding(&preflight.hooks, disk, verdict, known)
     });
     findings.extend(join_all(verdicts).await.into_iter().flatten());
+    let exports = disks.iter().map(|disk| exported(&preflight.vms, disk));
+    findings.extend(join_all(exports).await.into_iter().flatten());
     findings
+}
+
+/// Warns of a disk that this host gets from the VM's. Its verdict names one that is not found.
+async fn exported(vms: &VmManager, disk: &v1::DiskPlace) -> Option<v1::Finding> {
+    if disk.device || disk_identity::is_shared(disk) {
+        return None;
+    }
+    let path = locate(vms, disk).await.ok()?;
+    needs_source::exported(&counterpart(vms, disk, &path).await.ok()?, disk)
 }
 
 /// Warns of a disk that counts as the same although its storage does not prove that.

@@ -1,0 +1,122 @@
+//! VMs that a source would still serve after their move (decision 201). A migration only warns of
+//! that. An evacuation refuses them, because its exit code 0 lets the sources be switched off.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use rackferry_fleet::{Fleet, HostName};
+use rackferry_proto::v1::{Finding, FindingCode, NetworkDisk, Severity};
+
+use super::warning;
+
+/// The hosts that are to be emptied, each with the address of its agent if that is known.
+#[derive(Clone, Debug, Default)]
+pub struct Emptied(Arc<BTreeMap<HostName, Option<IpAddr>>>);
+
+impl Emptied {
+    /// The hosts of racks and hosts. A place that is a VM has none.
+    pub fn of(fleet: &Fleet, places: &[String]) -> Self {
+        let locate = |host: HostName| {
+            let address = fleet.page_addr_of(&host).and_then(|it| it.parse::<SocketAddr>().ok());
+            (host, address.map(|it| it.ip().to_canonical()).filter(|it| !it.is_loopback()))
+        };
+        Self(Arc::new(fleet.hosts_to_empty(places).into_iter().map(locate).collect()))
+    }
+
+    fn host_at(&self, address: &str) -> Option<&HostName> {
+        let address = Some(address.parse::<IpAddr>().ok()?);
+        self.0.iter().find(|(_, it)| **it == address).map(|(host, _)| host)
+    }
+
+    /// Lets these findings block, if the VM's `host` is to be emptied.
+    pub fn block(&self, host: &HostName, findings: &mut [Finding]) {
+        if self.0.contains_key(host) {
+            let needs = findings.iter_mut().filter(|it| it.code() == FindingCode::NeedsSource);
+            needs.for_each(|it| it.set_severity(Severity::Blocks));
+        }
+    }
+
+    /// Warns of the network disks that the VM's `host` serves, or one of these hosts.
+    pub fn serving(&self, host: &HostName, disks: &[NetworkDisk]) -> Vec<Finding> {
+        let warn = |disk: &NetworkDisk| {
+            let all: BTreeSet<&String> = disk.servers.iter().flat_map(|it| &it.addresses).collect();
+            let source_at = |address: &String| {
+                let is_own = disk.servers.iter().any(|it| it.own_addresses.contains(address));
+                let source = if is_own { host } else { self.host_at(address)? };
+                Some(format!("{source} at {address}"))
+            };
+            let sources: Vec<String> = all.iter().copied().filter_map(source_at).collect();
+            // A Ceph or a Gluster goes on while most of its servers do.
+            let is_cluster = disk.ceph.is_some() || disk.servers.len() > 1;
+            if sources.is_empty() || (is_cluster && 2 * sources.len() < all.len()) {
+                return None;
+            }
+            let cause =
+                format!("its network disk {} is served by {}", disk.label, sources.join(", "));
+            let fix = "serve the disk from another host first; or move the VM with rackferry \
+                       migrate, and keep its server running";
+            Some(warning(FindingCode::NeedsSource, &cause, fix))
+        };
+        disks.iter().filter_map(warn).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_proto::v1::{CephImage, DiskServer};
+
+    use super::*;
+
+    const OWN: &str = "192.0.2.1";
+    const NEIGHBOUR: &str = "192.0.2.2";
+
+    /// The VM runs on a-1, whose agent has another address than its storage network.
+    fn rack() -> Emptied {
+        let hosts = [("a-1", "198.51.100.1"), ("a-2", NEIGHBOUR)];
+        let hosts = hosts.map(|(host, at)| (HostName::from(host), at.parse::<IpAddr>().ok()));
+        Emptied(Arc::new(BTreeMap::from(hosts)))
+    }
+
+    fn severity(emptied: &Emptied, is_ceph: bool, servers: &[&str]) -> Option<Severity> {
+        let server = |address: &&str| DiskServer {
+            name: (*address).to_owned(),
+            addresses: vec![(*address).to_owned()],
+            own_addresses: Vec::from_iter((*address == OWN).then(|| OWN.to_owned())),
+        };
+        let servers = servers.iter().map(server).collect();
+        let ceph = is_ceph.then(CephImage::default);
+        let host = HostName::from("a-1");
+        let mut found =
+            emptied.serving(&host, &[NetworkDisk { servers, ceph, ..Default::default() }]);
+        emptied.block(&host, &mut found);
+        found.first().map(Finding::severity)
+    }
+
+    #[test]
+    fn a_source_that_serves_a_disk_blocks_an_evacuation_and_no_migration() {
+        let (warns, blocks) = (Some(Severity::Warns), Some(Severity::Blocks));
+        let [x, y] = ["203.0.113.1", "203.0.113.2"];
+        for (case, is_ceph, servers, alone, evacuated) in [
+            ("its own host", false, vec![OWN], warns, blocks),
+            ("another source", false, vec![NEIGHBOUR], None, blocks),
+            ("a server elsewhere", false, vec![x], None, None),
+            ("the only monitor", true, vec![OWN], warns, blocks),
+            ("one monitor of three", true, vec![OWN, x, y], None, None),
+            ("two monitors of three", true, vec![OWN, NEIGHBOUR, x], None, blocks),
+            ("only ceph.conf names them", true, Vec::new(), None, None),
+        ] {
+            assert_eq!(severity(&Emptied::default(), is_ceph, &servers), alone, "{case}");
+            assert_eq!(severity(&rack(), is_ceph, &servers), evacuated, "{case}");
+        }
+    }
+
+    #[test]
+    fn an_evacuation_lets_other_warnings_be() {
+        let mut found = [FindingCode::File, FindingCode::NeedsSource].map(|it| warning(it, "", ""));
+        rack().block(&HostName::from("a-1"), &mut found);
+        assert_eq!(found.map(|it| it.severity()), [Severity::Warns, Severity::Blocks]);
+    }
+}
