@@ -13,7 +13,6 @@ use rackferry_libvirt::disks::{PoolError, drives};
 use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
-use rackferry_proto::v1::{Finding, FindingCode};
 use rustix::io::Errno;
 use tokio::time::timeout;
 use tracing::info;
@@ -24,7 +23,6 @@ use crate::host::storage::disk_identity::{Place, place};
 use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError, image};
 use crate::libvirt::off::variables_elsewhere;
 use crate::libvirt::{FILES_WITHIN, Libvirt, xml};
-use crate::migration::preflight::warns;
 use crate::vm::{Vm, VmManager};
 
 /// Images that are looked up at a time.
@@ -74,39 +72,46 @@ pub async fn other(
     Ok(found)
 }
 
-/// Warns of a read-only local disk that another domain or VM writes to: its copy will not follow.
-pub async fn warn_of_writer(vms: &VmManager, survey: &Survey) -> Option<Finding> {
-    let cause = match writer_of_read(vms, survey).await {
-        Ok(found) => found.map(|(path, writer)| {
-            let path = path.display();
-            format!("its read-only disk {path} is a writable disk of {writer}: a copy will not get later changes")
-        })?,
-        Err(why) => format!("it is not known who writes to its read-only local disks: {why:#}"),
-    };
-    let fix = "if the guest needs those changes, move the disk to storage that all hosts share";
-    Some(warns(FindingCode::File, cause, fix))
-}
-
-async fn writer_of_read(vms: &VmManager, survey: &Survey) -> Result<Option<(PathBuf, String)>> {
+/// Refuses a read-only local disk that another domain or VM may write to: its copy would not follow.
+pub async fn refuse_writer(vms: &VmManager, survey: &Survey) -> Result<()> {
     let mut read = Vec::new();
     for disk in survey.disks.iter().filter(|disk| disk.drive.readonly) {
         // An optional medium may be gone.
         if vms.is_own_disk(&disk.path).await? && vms.storage().find(&disk.path).await?.is_some() {
-            read.push((vms.storage().place(&disk.path).await?.file(), &disk.path));
+            read.push(disk.path.clone());
         }
     }
     if read.is_empty() {
-        return Ok(None);
+        return Ok(());
     }
-    for (path, used) in images(&survey.client, Some(&survey.domain), &vms.all()).await? {
+    let others = images(&survey.client, Some(&survey.domain), &vms.all()).await?;
+    refuse_writer_among(vms.storage(), &read, others).await
+}
+
+async fn refuse_writer_among(
+    storage: &Storage,
+    read: &[PathBuf],
+    others: BTreeMap<PathBuf, Use>,
+) -> Result<()> {
+    let mut files = BTreeMap::new();
+    for path in read {
+        files.insert(storage.place(path).await?.file(), path);
+    }
+    for (path, used) in others {
         let Some(writer) = used.writer else { continue };
         // It is missing, or on storage that hangs, whereas these disks have answered.
-        let Ok(place) = vms.storage().place(&path).await else { continue };
-        if let Some((_, own)) = read.iter().find(|(file, _)| *file == place.file()) {
-            return Ok(Some((own.to_path_buf(), writer)));
+        let Ok(place) = storage.place(&path).await else { continue };
+        if let Some(own) = files.get(&place.file()) {
+            let own = own.display();
+            bail!(Obstacle {
+                cause: format!(
+                    "its read-only disk {own} is a writable disk of {writer}: a copy would not get later changes"
+                ),
+                remedy: "move it to storage that all hosts share, make it read-only for both, or detach it from one",
+            });
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 fn used_twice(path: &Path, user: &str, is_base: bool) -> Obstacle {
@@ -353,6 +358,29 @@ mod tests {
                 note(&mut images, "/srv/a".into(), used);
             }
             assert_eq!(images[Path::new("/srv/a")].writer.as_deref(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_read_only_disk_that_another_domain_writes_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let [disk, link, other] = ["disk", "link", "other"].map(|name| temp.path().join(name));
+        fs::write(&disk, b"a").unwrap();
+        fs::write(&other, b"a").unwrap();
+        std::os::unix::fs::symlink(&disk, &link).unwrap();
+        for (path, is_written, is_refused) in
+            [(&disk, true, true), (&link, true, true), (&disk, false, false), (&other, true, false)]
+        {
+            let (user, writer) = ("db".to_owned(), is_written.then(|| "db".to_owned()));
+            let used = Use { user, is_raw: true, is_base: false, is_off: true, writer };
+            let others = BTreeMap::from([(path.clone(), used)]);
+            let read = std::slice::from_ref(&disk);
+            let refusal = refuse_writer_among(&Storage::default(), read, others).await.err();
+            assert_eq!(
+                refusal.map(|it| it.is::<Obstacle>()),
+                is_refused.then_some(true),
+                "{path:?}"
+            );
         }
     }
 

@@ -14,6 +14,7 @@ use super::dialogue::{FromSource, ToTarget};
 use crate::host::storage::READ_WITHIN;
 use crate::libvirt::Libvirt;
 use crate::libvirt::copied::Survey;
+use crate::libvirt::copied::users::refuse_writer;
 use crate::libvirt::files::{FileRoute, Permit};
 use crate::libvirt::preflight::images;
 use crate::migration::moves::runner::StepRunner;
@@ -43,6 +44,7 @@ impl<'a> Bases<'a> {
         let vms = &route.context.vms;
         let mut files = Vec::new();
         if !route.libvirt.local_disks().is_empty() {
+            Box::pin(refuse_writer(vms, survey)).await?;
             files = images::list_marked(vms, vm, survey).await?;
         }
         let dispensable = files.iter().filter(|file| file.dispensable).cloned().collect();

@@ -8,7 +8,7 @@ use rackferry_libvirt::disks::Startup;
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 
 use crate::host::storage::{STORAGE_LIMIT, StorageError, disk_identity};
-use crate::libvirt::copied::users::warn_of_writer;
+use crate::libvirt::copied::users::refuse_writer;
 use crate::libvirt::copied::{Located, Survey};
 use crate::libvirt::{self, CopiedDisk, Libvirt};
 use crate::metrics::Fallback;
@@ -60,7 +60,7 @@ pub async fn check(
             disk.bytes = takes;
         }
     }
-    findings.extend(Box::pin(warn_of_writer(vms, survey)).await);
+    Box::pin(refuse_writer(vms, survey)).await?;
     Ok((findings, disks))
 }
 

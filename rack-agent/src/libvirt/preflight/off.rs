@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::libvirt::copied::users::warn_of_writer;
+use crate::libvirt::copied::users::refuse_writer;
 use crate::libvirt::files::{self, Original};
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
@@ -61,7 +61,7 @@ pub async fn leaves(
     let mut survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
     files::refuse_written(vms.storage(), variables::file_of(domain, xml).as_slice()).await?;
     if with_disks {
-        findings.extend(Box::pin(warn_of_writer(vms, &survey)).await);
+        Box::pin(refuse_writer(vms, &survey)).await?;
     }
     if !with_disks || survey.own().next().is_none() {
         refuse_own(&survey)?;
