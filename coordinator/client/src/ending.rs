@@ -30,7 +30,7 @@ pub fn is_stuck_one(migration: &Migration) -> bool {
     migration.phase.0.is_some_and(Phase::is_stuck)
 }
 
-/// How an evacuation ended, or how it stands.
+/// How an evacuation ended, or how it stands. Only `ask_sources` proves that its sources are empty.
 pub fn of_evacuation(evacuation: &Evacuation) -> Code {
     if is_over(evacuation) {
         return evacuation.result_code.unwrap_or(Code::Unexpected);

@@ -174,7 +174,7 @@ pub enum Command {
     Doctor(Doctor),
     /// Show evacuations.
     Status(Status),
-    /// Print the result of an evacuation with its dates, or write it as HTML or CSV.
+    /// Print how an evacuation has ended, or write it as HTML or CSV (proves no host empty).
     Report(Report),
     /// Watch and steer the site in a browser.
     Dashboard(Dashboard),

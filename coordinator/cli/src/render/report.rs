@@ -2,7 +2,7 @@
 
 use rackferry_charts::{Line, card, document, downtimes, escape, progress};
 use rackferry_model::{
-    Phase,
+    EvacuationState, Phase,
     view::{Estimate, Evacuation, Migration, PlannedFigures},
 };
 use serde::Serialize;
@@ -111,7 +111,7 @@ pub fn text(one: &Evacuation, now_unix_ms: u64) -> String {
     let rows =
         compared(one, now_unix_ms).map(|it| vec![it.name.to_lowercase(), it.actual, it.planned]);
     let rest = if one.ended_unix_ms.is_some() {
-        format!("At its end:\n\n{}", evacuation::outcome(one))
+        format!("At its end:\n\n{}{}", evacuation::outcome(one), no_proof(one))
     } else {
         evacuation::detail(one, now_unix_ms)
     };
@@ -121,6 +121,18 @@ pub fn text(one: &Evacuation, now_unix_ms: u64) -> String {
         fields(dates(one)),
         super::table(&["", "actual", "planned"], &["actual"], rows),
         details(one)
+    )
+}
+
+/// A report asks no host, so its `done` must not be taken for leave to cut the power.
+fn no_proof(one: &Evacuation) -> String {
+    if one.state != EvacuationState::Done || one.restores.is_some() {
+        return String::new();
+    }
+    format!(
+        "\n\nThis report does not prove that the sources are empty now.\n\
+         Before you switch them off, run: rackferry status {}",
+        one.id
     )
 }
 
@@ -142,7 +154,7 @@ pub fn html(one: &Evacuation, now_unix_ms: u64) -> String {
     let cards = compared(one, now_unix_ms)
         .map(|it| card(&it.actual, it.name, None, &format!("planned: {}", it.planned)));
     let result = if one.ended_unix_ms.is_some() {
-        format!("At its end:\n\n{}", evacuation::result(one))
+        format!("At its end:\n\n{}{}", evacuation::result(one), no_proof(one))
     } else {
         evacuation::summary(one)
     };

@@ -1,6 +1,7 @@
 //! Reports of evacuations.
 
 use rackferry_model::view::Evacuation;
+use rackferry_proto::v1;
 
 use super::{NOW, incomplete, running};
 use crate::render::{evacuation, report};
@@ -13,6 +14,16 @@ fn a_report_is_the_outcome_with_dates() {
     assert!(text.ends_with("896.0 MiB by deduplication, 64.0 MiB by compression"), "{text}");
     assert!(text.contains("1970-01-01T00:16:40Z") && text.contains("1970-01-01T00:17:55Z"));
     assert!(report::text(&running().into(), NOW).contains("not yet"));
+}
+
+#[test]
+fn a_report_gives_no_leave_to_cut_the_power() {
+    let state = v1::EvacuationState::Done.into();
+    let done = Evacuation::from(v1::Evacuation { state, ..incomplete() });
+    let advice = format!("Before you switch them off, run: rackferry status {}", done.id);
+    for text in [report::text(&done, NOW), report::html(&done, NOW)] {
+        assert!(text.contains(&advice), "{text}");
+    }
 }
 
 #[test]
