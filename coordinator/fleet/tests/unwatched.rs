@@ -121,6 +121,38 @@ fn doctor_says_why_a_host_is_not_recovered() {
     }
 }
 
+/// Whether `doctor` advises to recover a1 with `--force`. It must ask for a power-off exactly then.
+fn advises_force(desk: &Desk) -> bool {
+    let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
+    let force = advice.contains("--force");
+    let expected = match force {
+        true => "power it off, then: rackferry recover a1 --force",
+        false => "rackferry recover a1 (that powers it off)",
+    };
+    assert!(advice.contains(expected), "{advice}");
+    force
+}
+
+#[test]
+fn the_recovery_that_doctor_advises_works_and_begins_with_a_power_off() {
+    let mut desk = Desk::with(Limits::default());
+    let a1 = join_a1(&mut desk);
+    join(&mut desk, "b1", vec![]);
+    assert_eq!(task(&mut desk), None);
+    desk.handle(Event::Disconnected(a1));
+    desk.pass(40 * SECOND);
+    assert!(advises_force(&desk), "nothing fences");
+    assert!(recover(&mut desk, false).is_err());
+    recover(&mut desk, true).unwrap();
+
+    let mut desk = without_agent(false);
+    desk.pass(40 * SECOND);
+    assert!(!advises_force(&desk));
+    recover(&mut desk, false).unwrap();
+    assert!(matches!(obey(&mut desk, "a1", Refused("no BMC".into())), RecoveryStep::Fence(_)));
+    assert!(advises_force(&desk), "the fencing has failed");
+}
+
 #[test]
 fn doctor_advises_no_boot_by_a_definition_that_a_host_has_refused() {
     let mut desk = without_agent(true);

@@ -4,9 +4,9 @@ use rackferry_model::{Generation, HostName, ProblemCode, VmName};
 
 use super::{Problem, about, kind};
 use crate::{
-    ownership::{astray, dead, installation, reconcile},
+    ownership::{astray, dead, installation, post_copy, reconcile},
     protection::kept,
-    records::{VmRecord, shorten},
+    records::{RecoveryStage, VmRecord, shorten},
     recovery,
     state::State,
     view::{
@@ -122,10 +122,22 @@ fn or_recover(state: &State, host: &HostName) -> String {
     } else {
         ""
     };
-    if can {
-        format!("; if the host is dead: rackferry recover {host}{but}")
+    let lends = if post_copy::is_lender(state, host) {
+        " (be sure of that: it has memory of a VM in post-copy, which a power-off loses)"
     } else {
+        ""
+    };
+    // Without --force the command needs a fencing program that works.
+    let has_failed =
+        recovery::of(state, host).is_some_and(|it| matches!(it.stage, RecoveryStage::NotFenced(_)));
+    if !can {
         String::new()
+    } else if state.limits.recovery.fences && !has_failed {
+        format!("; if the host is dead{lends}: rackferry recover {host} (that powers it off){but}")
+    } else {
+        format!(
+            "; if the host is dead{lends}, power it off, then: rackferry recover {host} --force{but}"
+        )
     }
 }
 
