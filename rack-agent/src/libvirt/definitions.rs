@@ -232,6 +232,7 @@ impl<'a> Definitions<'a> {
         self.keep_copy(name, &xml).await?;
         let held = Held { barred: true, ..Held::new(domain, autostart, leaves)? };
         self.write(name, &held).await?;
+        saved_xml::keep_replaced(&self.state_dir, name, &file_of_libvirt(domain)).await?;
         client.call(call::define(&bar::set_arriving(&xml))).await.context("cannot define it")?;
         set_autostart(&client, domain, false).await?;
         self.write(name, &Held { defined: defined(domain), ..held }).await?;
@@ -347,6 +348,10 @@ impl<'a> Definitions<'a> {
                 return self.leave(name, "somebody has defined the domain here").await;
             }
             keep_late_change(&client, &self.state_dir, name, &domain).await?;
+        }
+        if held.barred && held.defined.is_none() {
+            // No time shows whether somebody has defined it since an acceptance was interrupted.
+            saved_xml::keep_replaced(&self.state_dir, name, &file_of_libvirt(&domain)).await?;
         }
         match held.leaves {
             Leaves::AsItIs => {}

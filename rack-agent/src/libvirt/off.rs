@@ -12,13 +12,15 @@ use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{Definition, TpmFile};
 
-use super::FILES_WITHIN;
+use super::definitions::file_of_libvirt;
 use super::variables::{self, TPMS};
+use super::{FILES_WITHIN, saved_xml};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::storage::Storage;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::folder::{self, Suffix};
-use crate::vm::identity::uuid;
+use crate::vm::Supervisor;
+use crate::vm::identity::{uuid, vm_name};
 
 pub use super::definitions::set_autostart;
 
@@ -183,10 +185,11 @@ pub(super) fn keep_tpm_as(kept: &Path, files: &[TpmFile]) -> io::Result<()> {
 /// Defines a domain without autostart. Durable when this returns.
 pub async fn define(
     client: &Client,
-    storage: &Storage,
+    supervisor: &Supervisor,
     domain: &Domain,
     Definition { xml, variables, tpm_files, .. }: Definition,
 ) -> Result<()> {
+    let storage = &supervisor.storage;
     // The files first: a domain that is started without them makes new ones.
     if let Some(path) = variables::file_of(domain, &xml).filter(|_| !variables.is_empty()) {
         let write = move |path: &Path| {
@@ -203,6 +206,8 @@ pub async fn define(
     };
     let written = storage.ask_within(FILES_WITHIN, &folder, write).await;
     written.with_context(|| format!("cannot write {}", folder.display()))?;
+    let state_dir = &supervisor.config.state_dir;
+    saved_xml::keep_replaced(state_dir, &vm_name(domain), &file_of_libvirt(domain)).await?;
     client.call(call::define(&xml)).await.context("cannot define it")?;
     set_autostart(client, domain, false).await
 }

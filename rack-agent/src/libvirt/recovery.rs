@@ -185,7 +185,6 @@ async fn boot(
     if is_defined {
         let is_saved = client.call(call::has_saved_memory(domain)).await?;
         ensure!(!is_saved, "it has outdated saved memory here: virsh managedsave-remove");
-        definitions.keep_copy(&name, &client.call(call::definition(domain)).await?).await?;
     }
     definition.tpm_files = tpm::kept(vms.storage(), &definition.xml).await?;
     if off::shares_variables(vms.storage(), domain, &definition.xml).await {
@@ -193,7 +192,7 @@ async fn boot(
         definition.variables.clear();
     }
     let owners = DiskOwners::read(vms, &definition.disks).await?;
-    off::define(client, vms.storage(), domain, definition).await?;
+    off::define(client, vms.supervisor(), domain, definition).await?;
     let Err(error) = client.call(call::start(domain)).await else { return Ok(owners) };
     take_back(vms, libvirt, client, domain, is_defined).await?;
     owners.restore(vms, &name).await;

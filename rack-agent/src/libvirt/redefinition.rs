@@ -47,21 +47,17 @@ pub(super) async fn redefine(
 }
 
 /// Does a step that reads a definition, and then replaces or removes it. A change that the step has
-/// overwritten is saved, and `doctor` names it.
+/// overwritten is saved, and `doctor` names it. Each change is saved as soon as it is seen, because
+/// the agent may be killed before it knows whether the step has overwritten that one.
 pub(super) async fn keeping_changes(
     state_dir: &Path,
     name: &str,
     domain: &Domain,
     step: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    let watch = Watch::start(file_of_libvirt(domain));
+    let watch = Watch::start(file_of_libvirt(domain), state_dir, name);
     let done = step.await;
-    let kept = async {
-        for xml in watch?.overwritten().await? {
-            saved_xml::keep_change(state_dir, name, &xml).await?;
-        }
-        anyhow::Ok(())
-    };
+    let kept = async { watch?.settle(state_dir, name).await };
     // The step is done, so its caller must go on.
     if let Err(error) = kept.await {
         Fallback::DefinitionNotCompared.report(name, format!("{error:#}"));
@@ -89,10 +85,13 @@ fn read(path: &Path) -> io::Result<Option<Version>> {
 /// What a file was when the watch began, just after each of its replacements, and at the end.
 type Versions = Vec<Option<Version>>;
 
-/// A thread that reads each version of a definition, until this is dropped.
+/// What a watch has seen, and the changes for which it has made a file.
+type Seen = (Versions, Vec<String>);
+
+/// A thread that reads each version of a definition and saves each change, until this is dropped.
 struct Watch {
     end: End,
-    versions: oneshot::Receiver<io::Result<Versions>>,
+    versions: oneshot::Receiver<io::Result<Seen>>,
 }
 
 /// Ends a watch. Its thread closes the descriptor after it has answered, because the kernel takes
@@ -109,7 +108,8 @@ impl Drop for End {
 }
 
 impl Watch {
-    fn start(path: PathBuf) -> Result<Self> {
+    fn start(path: PathBuf, state_dir: &Path, vm: &str) -> Result<Self> {
+        let (state_dir, vm) = (state_dir.to_owned(), vm.to_owned());
         let (folder, name) = path.parent().zip(path.file_name()).context("it has no folder")?;
         let events = Arc::new(inotify::init(CreateFlags::CLOEXEC).context("cannot watch it")?);
         let number = inotify::add_watch(&*events, folder, WatchFlags::MOVED_TO)?;
@@ -117,7 +117,8 @@ impl Watch {
         let first = read(&path)?;
         let (sender, versions) = oneshot::channel();
         let follow = move |events: &OwnedFd| {
-            let mut versions = vec![first];
+            let original = first.as_ref().map(|it| it.xml.clone());
+            let (mut versions, mut saved) = (vec![first], Vec::new());
             let mut buffer = [MaybeUninit::uninit(); EVENTS];
             let mut reader = Reader::new(events, &mut buffer);
             loop {
@@ -127,10 +128,20 @@ impl Watch {
                 };
                 let is_last = event.events().contains(ReadFlags::IGNORED);
                 if is_last || event.file_name().map(|it| it.to_bytes()) == Some(name.as_bytes()) {
-                    versions.push(read(&path)?);
+                    let version = read(&path)?;
+                    let xml = version.as_ref().map(|it| &it.xml);
+                    if let Some(xml) = xml.filter(|xml| !is_last && original.as_ref() != Some(*xml))
+                    {
+                        let file = saved_xml::file_of_change(&state_dir, &vm, xml);
+                        // If this fails, `settle` saves a lost change again, and reports its error.
+                        if !file.exists() && file.write(xml).is_ok() {
+                            saved.push(xml.clone());
+                        }
+                    }
+                    versions.push(version);
                 }
                 if is_last {
-                    return io::Result::Ok(versions);
+                    return io::Result::Ok((versions, saved));
                 }
             }
         };
@@ -141,10 +152,19 @@ impl Watch {
         Ok(Self { end, versions })
     }
 
-    async fn overwritten(self) -> Result<Vec<String>> {
+    /// Ends the watch, and keeps only the changes that were overwritten.
+    async fn settle(self, state_dir: &Path, name: &str) -> Result<()> {
         let Self { end, versions } = self;
         drop(end);
-        Ok(overwritten(&versions.await??))
+        let (versions, saved) = versions.await??;
+        let lost = overwritten(&versions);
+        for xml in &lost {
+            saved_xml::keep_change(state_dir, name, xml).await?;
+        }
+        for xml in saved.iter().filter(|xml| !lost.contains(xml)) {
+            saved_xml::file_of_change(state_dir, name, xml).remove()?;
+        }
+        Ok(())
     }
 }
 
@@ -192,26 +212,51 @@ mod tests {
         }
     }
 
+    const OLD: &str = "<domain>\n</domain>\n";
+    const NEW: &str = "<domain><title/>\n</domain>\n";
+
+    fn define(folder: &Path, name: &str, xml: &str) {
+        let new = folder.join("new");
+        fs::write(&new, xml).unwrap();
+        fs::rename(new, folder.join(name)).unwrap();
+    }
+
+    fn saved(state_dir: &Path) -> Vec<String> {
+        saved_xml::LAST.read_all(state_dir).unwrap().into_iter().map(|(_, xml)| xml).collect()
+    }
+
     #[tokio::test]
     async fn a_watch_misses_no_change_of_its_file() {
-        const OLD: &str = "<domain>\n</domain>\n";
-        const NEW: &str = "<domain><title/>\n</domain>\n";
-        let folder = tempfile::tempdir().unwrap();
-        let define = |name: &str, xml: &str| {
-            let new = folder.path().join("new");
-            fs::write(&new, xml).unwrap();
-            fs::rename(new, folder.path().join(name)).unwrap();
-        };
-        define("web.xml", OLD);
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path();
+        define(folder, "web.xml", OLD);
         for changed in ["db.xml", "web.xml"] {
-            let watch = Watch::start(folder.path().join("web.xml")).unwrap();
-            define(changed, NEW);
-            define("web.xml", &bar::set_moved(OLD));
-            let lost = watch.overwritten().await.unwrap();
+            let watch = Watch::start(folder.join("web.xml"), folder, "web").unwrap();
+            define(folder, changed, NEW);
+            define(folder, "web.xml", &bar::set_moved(OLD));
+            watch.settle(folder, "web").await.unwrap();
+            let lost = saved(folder);
             match changed {
                 "web.xml" => assert!(lost == [NEW] || lost == [UNREAD], "{lost:?}"),
                 _ => assert!(lost.is_empty(), "{lost:?}"),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_change_is_saved_before_its_step_ends_and_goes_if_libvirt_still_has_it() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path();
+        define(folder, "web.xml", OLD);
+        let watch = Watch::start(folder.join("web.xml"), folder, "web").unwrap();
+        define(folder, "web.xml", NEW);
+        let is_saved = async {
+            while saved(folder) != [NEW] {
+                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(60), is_saved).await.unwrap();
+        watch.settle(folder, "web").await.unwrap();
+        assert_eq!(saved(folder), [""; 0]);
     }
 }

@@ -1,16 +1,18 @@
 //! XML that stays in `definitions` in the state directory when libvirt forgets it.
 
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
-use tracing::warn;
+use tracing::{info, warn};
 
-use crate::host::note::{Note, kinds};
+use super::bar;
+use crate::host::files::unless_missing;
+use crate::host::note::{Note, NoteFile, kinds};
 use crate::metrics::Fallback;
 
 /// The last definition that has left or come. Late changes are of this kind too.
@@ -18,6 +20,8 @@ pub(super) const LAST: Note<String> = Note::text(&kinds::LAST_DEFINITION);
 const SNAPSHOTS: Note<String> = Note::text(&kinds::SNAPSHOTS);
 /// Stands between a VM's name and the hash in the name of a late change.
 const CHANGED: &str = ".changed-";
+/// Stands there in the name of a definition that an arriving one has replaced.
+const REPLACED: &str = ".replaced-";
 const HASH_DIGITS: usize = 8;
 
 /// The name of a file that replaces no earlier one with another text.
@@ -47,9 +51,30 @@ pub(super) async fn keep_snapshots(
     Ok(true)
 }
 
+/// Saves libvirt's `file` of a domain, if there is one, before a step that replaces or removes it.
+/// Durable when this returns. The last look follows the last flush, so that step can come at once.
+pub(super) async fn keep_replaced(state_dir: &Path, name: &str, file: &Path) -> Result<()> {
+    let mut saved = None;
+    loop {
+        let found = unless_missing(fs::read_to_string(file));
+        let found = found.with_context(|| format!("cannot read {}", file.display()))?;
+        let Some(xml) = found.filter(|xml| saved.as_ref() != Some(xml)) else { return Ok(()) };
+        let unbarred = bar::set(&xml, false);
+        let copy = LAST.of(state_dir, hashed(name, REPLACED, &unbarred));
+        copy.save(&unbarred).await?;
+        info!(vm = name, file = %copy.path().display(), "this host's own definition is saved");
+        saved = Some(xml);
+    }
+}
+
+/// The file in which a change is saved.
+pub(super) fn file_of_change(state_dir: &Path, name: &str, xml: &str) -> NoteFile<String> {
+    LAST.of(state_dir, hashed(name, CHANGED, xml))
+}
+
 /// Saves a change of a definition that came too late for its target, or that was overwritten.
 pub(super) async fn keep_change(state_dir: &Path, name: &str, xml: &str) -> Result<()> {
-    let file = LAST.of(state_dir, hashed(name, CHANGED, xml));
+    let file = file_of_change(state_dir, name, xml);
     file.save(&xml.to_owned()).await?;
     Fallback::DefinitionChanged.report(name, why_kept(name, file.path()));
     Ok(())
@@ -82,6 +107,22 @@ pub(crate) fn late_changes(state_dir: &Path) -> io::Result<Vec<HostProblem>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn each_definition_that_is_to_be_replaced_is_saved_once() {
+        let temp = tempfile::tempdir().unwrap();
+        let (state, file) = (temp.path(), temp.path().join("web.xml"));
+        let (one, other) = ("<domain>1</domain>", "<domain>2</domain>");
+        keep_replaced(state, "web", &file).await.unwrap();
+        for xml in [one, other, &bar::set_arriving(one)] {
+            fs::write(&file, xml).unwrap();
+            keep_replaced(state, "web", &file).await.unwrap();
+        }
+        let mut saved = Vec::from_iter(LAST.read_all(state).unwrap().into_iter().map(|it| it.1));
+        saved.sort();
+        assert_eq!(saved, [one, other]);
+        assert_eq!(late_changes(state).unwrap(), []);
+    }
 
     #[tokio::test]
     async fn each_late_change_is_a_problem_and_no_other_copy_is() {

@@ -244,7 +244,7 @@ impl Host<'_> {
         // A hold is left if its operator has ended the domain in mid-move, and undefined it since.
         self.definitions.release(&name).await?;
         definition.xml = bar::set_arriving(&definition.xml);
-        off::define(self.client, self.vms.storage(), domain, definition).await?;
+        off::define(self.client, self.vms.supervisor(), domain, definition).await?;
         info!(vm = name, "a domain that is shut off is defined");
         self.report().await
     }
