@@ -215,6 +215,13 @@ impl<'a> Definitions<'a> {
         {
             bail!(obstacle);
         }
+        if let Some(path) = variables::file(live) {
+            // QEMU overwrites the file even if no variables come ahead.
+            let new = definition.as_ref().map(|it| it.variables.clone()).unwrap_or_default();
+            let keep = move |path: &Path| super::off::keep_variables(path, &new);
+            let kept = self.storage.ask_within(FILES_WITHIN, &path, keep).await;
+            kept.with_context(|| format!("cannot keep what {} has", path.display()))?;
+        }
         let Some(Definition { xml, variables }) = definition else {
             return self.write(name, &Held::new(domain, autostart, Leaves::AsItIs)?).await;
         };

@@ -142,9 +142,9 @@ pub(super) fn keep_earlier_in(parent: &fs::File, name: &Path) -> io::Result<()> 
     folder::rename(parent, name, &folder::free_name(parent, &dated)?)
 }
 
-/// Somebody may have run the domain here, so the variables that others replace are kept. Those on
-/// shared storage are never replaced.
-fn keep_variables(path: &Path, new: &[u8]) -> io::Result<()> {
+/// Nothing proves whose variables a file has, so those that others replace are kept. Those on shared
+/// storage are never replaced. `new` is empty if QEMU alone brings them. Blocks.
+pub(super) fn keep_variables(path: &Path, new: &[u8]) -> io::Result<()> {
     match variables::read(path)? {
         Some(old) if old != new && !place(path)?.is_shared() => {
             let kept = Suffix::Replaced.of(path);
@@ -152,6 +152,12 @@ fn keep_variables(path: &Path, new: &[u8]) -> io::Result<()> {
                 keep_earlier(&kept)?;
             }
             rackferry_text::file::replace(&kept, &old, 0o600)
+        }
+        None if !new.is_empty()
+            && fs::symlink_metadata(path).is_ok_and(|it| it.is_file())
+            && !place(path)?.is_shared() =>
+        {
+            Err(io::Error::other("it has more than 2 MiB, so it is another domain's: rename it"))
         }
         _ => Ok(()),
     }
@@ -230,6 +236,19 @@ mod tests {
             let tpm = read_tpm(&Suffix::Replaced.of(&tpm)).unwrap();
             assert_eq!(tpm, kept.map(state).unwrap_or_default());
         }
+    }
+
+    #[test]
+    fn a_file_of_no_domain_is_kept_or_refused() {
+        let all = tempfile::tempdir().unwrap();
+        let path = all.path().join("vars");
+        keep_variables(&path, &[]).unwrap();
+        assert_eq!(fs::read_dir(all.path()).unwrap().count(), 0);
+        fs::write(&path, [1]).unwrap();
+        keep_variables(&path, &[]).unwrap();
+        assert_eq!(fs::read(Suffix::Replaced.of(&path)).unwrap(), [1]);
+        fs::File::create(&path).unwrap().set_len(variables::BYTES_MAX + 1).unwrap();
+        assert!(keep_variables(&path, &[2]).is_err());
     }
 
     #[test]

@@ -77,7 +77,7 @@ pub async fn in_the_way(
             };
         }
         let is_same = match storage.ask(&its, |it| Ok(Lead::of(it))).await {
-            Ok(lead) => own.as_ref().is_some_and(|own| own.is_same(&lead)),
+            Ok(lead) => own == Some(lead),
             Err(why) if is_local(&its) => return Ok(Some(not_compared(&its, &why))),
             // That storage hangs, whereas the file of the arriving domain has answered.
             Err(_) => false,
@@ -103,22 +103,21 @@ fn not_compared(path: &Path, why: &StorageError) -> Obstacle {
     }
 }
 
-/// Where a path leads. A file that is not made yet has only a name.
-struct Lead {
-    name: Option<PathBuf>,
-    file: Option<(u64, u64)>,
+/// Where a path leads.
+#[derive(PartialEq, Eq)]
+enum Lead {
+    File((u64, u64)),
+    /// A file that is not made yet has only this.
+    Name(PathBuf),
 }
 
 impl Lead {
     /// Blocks.
     fn of(path: &Path) -> Self {
-        let about = permitted(|| fs::metadata(path)).ok();
-        Self { name: real(path), file: about.map(|it| (it.dev(), it.ino())) }
-    }
-
-    fn is_same(&self, other: &Self) -> bool {
-        (self.name.is_some() && self.name == other.name)
-            || (self.file.is_some() && self.file == other.file)
+        match place(path) {
+            Ok(place) => Self::File(place.file()),
+            Err(_) => Self::Name(real(path).unwrap_or_else(|| path.to_owned())),
+        }
     }
 }
 
@@ -234,7 +233,7 @@ mod tests {
             ("a", "b", false),
             ("new", "newer", false),
         ] {
-            assert_eq!(Lead::of(&at(one)).is_same(&Lead::of(&at(other))), is_same, "{other}");
+            assert_eq!(Lead::of(&at(one)) == Lead::of(&at(other)), is_same, "{other}");
         }
     }
 

@@ -213,7 +213,9 @@ pub(crate) fn lost_domain(vm: &VmName, source: &HostName, target: &HostName) -> 
     format!(
         "do not resume or start it on {source}. Unless it runs, start it on {target}, which has its latest disks: virsh \
          start {vm}; if it is not defined there, first take its definition from {source}: virsh dumpxml --inactive \
-         --security-info {vm}, and on {target}: virsh define. The copy on {source} is removed when it runs"
+         --security-info {vm}, and on {target}: virsh define. The copy on {source} is removed when it runs. A domain \
+         with UEFI that has never run on {target} needs the file of its variables from {source} before that start, \
+         because that file may be newer"
     )
 }
 
