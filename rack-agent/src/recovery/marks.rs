@@ -318,14 +318,18 @@ pub async fn refuse_bases(
     xml: &str,
     images: &[PathBuf],
 ) -> Result<()> {
-    // A transient disk is always the base of an overlay, which ends with its domain.
-    if xml.is_empty() || xml.contains("<transient") {
+    if xml.is_empty() || images.is_empty() {
         return Ok(());
     }
+    // A transient disk is always the base of an overlay, which ends with its domain.
+    let drives = drives(xml)?;
+    let is_transient = |path: &Path| {
+        drives.iter().any(|it| it.is_transient && it.source == Source::Path(path.to_owned()))
+    };
     // The comparison of disks reports an image that does not open.
     let is_base =
         |path: &Path| image::open(path).map_or(Ok(false), |it| lock::is_held_as_base(&it));
-    for path in images {
+    for path in images.iter().filter(|path| !is_transient(path)) {
         let shown = path.display().to_string();
         if storage.ask(path, is_base).await.with_context(|| shown.clone())? {
             set(storage, vm, path, Some(HELD_AS_BASE.to_owned())).await?;
@@ -428,6 +432,25 @@ mod tests {
             let found = [locked, later].map(|it| it.err().map(|it| it.is::<Outdated>()));
             assert_eq!(found, [is_refused; 2], "{}", top.display());
         }
+    }
+
+    #[tokio::test]
+    async fn only_the_transient_disk_itself_may_be_locked_as_a_base() {
+        let temp = tempfile::tempdir().unwrap();
+        let vms = open_in(temp.path()).await;
+        let images = [temp.path().join("disk")];
+        let script = "qemu-img create -q -f qcow2 disk 1M
+                      qemu-img create -q -f qcow2 -F qcow2 -b disk far";
+        let made = Command::new("sh").args(["-ec", script]).current_dir(temp.path()).status();
+        assert!(made.unwrap().success());
+        let mut qemu = hold(&temp.path().join("far"));
+        let disk = images[0].to_str().unwrap();
+        for (disks, is_refused) in [([disk, "/a"], None), (["/a", disk], Some(true))] {
+            let saved = xml(&disks).replacen("</disk>", "<transient/></disk>", 1);
+            let found = refuse_bases(vms.storage(), "db", &saved, &images).await;
+            assert_eq!(found.err().map(|it| it.is::<Outdated>()), is_refused, "{saved}");
+        }
+        qemu.wait().unwrap();
     }
 
     #[tokio::test]

@@ -69,6 +69,8 @@ pub struct Drive {
     pub readonly: bool,
     /// Several domains may write to it.
     pub shareable: bool,
+    /// Its guest writes to an overlay, which ends with the domain.
+    pub is_transient: bool,
     /// Its image opens only with a secret.
     pub encrypted: bool,
     /// The guest sees only a part of its image.
@@ -93,6 +95,7 @@ impl Drive {
             format: "raw".to_owned(),
             readonly: false,
             shareable: false,
+            is_transient: false,
             encrypted: false,
             is_slice: false,
             is_direct: false,
@@ -140,6 +143,7 @@ struct Disk {
     base: Option<Backing>,
     readonly: Option<IgnoredAny>,
     shareable: Option<IgnoredAny>,
+    transient: Option<IgnoredAny>,
     encryption: Option<IgnoredAny>,
 }
 
@@ -230,6 +234,7 @@ impl Disk {
             format: self.driver.format.unwrap_or_else(|| "raw".to_owned()),
             readonly: self.readonly.is_some(),
             shareable: self.shareable.is_some(),
+            is_transient: self.transient.is_some(),
             bases: self.base.map(Backing::chain),
         })
     }
