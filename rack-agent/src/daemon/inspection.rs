@@ -36,8 +36,8 @@ const WRITTEN_EVERY: Duration = Duration::from_secs(600);
 /// No more subfolders of a folder with local disks are searched.
 const SUBFOLDERS: usize = 1000;
 
-/// The parts of names that no disk has, and what such a file is.
-const SUFFIXES: [(Suffix, &str); 8] = [
+/// Every suffix, and what such a file is. The first one that a name has counts.
+const SUFFIXES: [(Suffix, &str); 17] = [
     (Suffix::Doomed, "an image whose deletion was interrupted"),
     (Suffix::Unfinished, "a copy of a disk that may be unfinished"),
     (Suffix::Unnamed, "a copy of a file that may be unfinished"),
@@ -46,7 +46,18 @@ const SUFFIXES: [(Suffix, &str); 8] = [
     (Suffix::Left, "a disk that a VM has left here"),
     (Suffix::Unmerged, "a disk from before a failover"),
     (Suffix::Partial, "a part of a protected VM's disks"),
+    (Suffix::Journal, "the journal of a backup"),
+    (Suffix::Copy, "a backup's copy of a shared disk"),
+    (Suffix::Next, "a backup's copy whose failover was interrupted"),
+    (Suffix::Link, "a file by which the agent has tried its storage"),
+    (Suffix::Backup, "the kept copy of a backup"),
+    (Suffix::Stale, "the kept copy of a replaced primary"),
+    (Suffix::Replaced, "an earlier state of a domain's UEFI variables or TPM"),
+    (Suffix::Changed, "a mark that a domain has got other disks"),
+    (Suffix::Device, "a backup's copy of a block device"),
 ];
+/// The agent keeps these on purpose, and without a record, beside the file whose name they extend.
+const BESIDE: [Suffix; 4] = [Suffix::Backup, Suffix::Stale, Suffix::Replaced, Suffix::Changed];
 
 /// Runs until the agent ends. `folders` have the host's own disks.
 pub async fn run(vms: &VmManager, folders: Vec<PathBuf>) {
@@ -139,9 +150,9 @@ fn lost_disks(pid: u32, disks: &[PathBuf]) -> io::Result<Vec<(String, &'static s
     Ok(found)
 }
 
-fn kind_of(path: &Path) -> Option<&'static str> {
+fn kind_of(path: &Path) -> Option<(Suffix, &'static str)> {
     let name = path.file_name()?.to_string_lossy();
-    SUFFIXES.iter().find(|(suffix, _)| name.contains(suffix.text())).map(|(_, kind)| *kind)
+    SUFFIXES.into_iter().find(|(suffix, _)| name.contains(suffix.text()))
 }
 
 /// Only folders of local disks are searched: on shared storage, other hosts have the records. Blocks.
@@ -153,7 +164,7 @@ fn strays(vms: &VmManager, folders: &[PathBuf]) -> io::Result<Vec<HostProblem>> 
     // One folder may lie within another.
     files.sort();
     files.dedup();
-    files.retain(|file| !is_arriving(file));
+    files.retain(|file| !is_arriving(file) && !is_beside_original(file));
     if !files.is_empty() {
         let known = [
             vms.recorded_images()?,
@@ -172,6 +183,14 @@ fn is_arriving(file: &Path) -> bool {
     let age = || changed(&fs::metadata(file).ok()?).elapsed().ok();
     file.to_string_lossy().trim_end_matches('+').ends_with(Suffix::Unnamed.text())
         && age().is_some_and(|age| age < WRITTEN_EVERY)
+}
+
+/// Whether a file is one of [`BESIDE`], and its original is still there. Blocks.
+fn is_beside_original(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let suffix = kind_of(file).map(|(suffix, _)| suffix).filter(|it| BESIDE.contains(it));
+    let parts = suffix.and_then(|it| name.split_once(it.text()));
+    parts.is_some_and(|(name, _)| permitted(|| fs::metadata(file.with_file_name(name))).is_ok())
 }
 
 /// The files with one of [`SUFFIXES`] in a folder and below it, as migrations make folders of any
@@ -200,7 +219,7 @@ fn stray(path: &Path) -> Option<HostProblem> {
     Some(HostProblem {
         code: ProblemCode::Leftover,
         vm: None,
-        cause: format!("{} is {}, and no record explains it", path.display(), kind_of(path)?),
+        cause: format!("{} is {}, and no record explains it", path.display(), kind_of(path)?.1),
         fix:
             "it may be the only copy of its data, so first make sure that its VM runs from a newer \
               disk. Then, if fuser shows no user of it and no migration or backup comes to this host, \
@@ -252,6 +271,20 @@ mod tests {
             (".0f.rackferry-prepared", 1),
             ("a.rackferry-stale-7", 1),
             ("a.rackferry-partial", 1),
+            (".a.rackferry-doomed", 1),
+            (".a.rackferry-blank", 1),
+            ("a.rackferry-journal-7", 1),
+            ("a.rackferry-copy-7+", 1),
+            ("a.rackferry-next-7", 1),
+            ("a.rackferry-link", 1),
+            ("a.rackferry-device-0", 1),
+            ("a.rackferry-stale", 0),
+            ("a.rackferry-replaced.17", 0),
+            ("a.rackferry-changed-db", 0),
+            ("gone.rackferry-backup", 1),
+            ("gone.rackferry-stale", 1),
+            ("gone.rackferry-replaced.17", 1),
+            ("gone.rackferry-changed-db", 1),
         ] {
             let path = folders[0].join(name);
             fs::write(&path, "").unwrap();

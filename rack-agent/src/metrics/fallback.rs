@@ -78,7 +78,6 @@ kinds! {
     OwnerNotChecked = "owner_not_checked",
     OwnerNotNoted = "owner_not_noted",
     PacketsDropped = "packets_dropped",
-    PlainRename = "plain_rename",
     PreparedBlocksStay = "prepared_blocks_stay",
     PreparedMemoryGivenUp = "prepared_memory_given_up",
     RanTwice = "ran_twice",

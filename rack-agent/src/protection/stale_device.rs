@@ -75,7 +75,8 @@ impl Kept {
             let own = ImageMark::of(&folder::create_anew(&parent, &unfinished)?.metadata()?);
             let saved = format_overlay(&unfinished, &self.base)
                 .and_then(|()| plan.save_differences(Device::qcow2(&unfinished, socket)?));
-            // The device still has all that was saved, and the next attempt needs the room.
+            // The next attempt needs the room. The overlay needs no version: this call has made it
+            // for root alone, and it has only blocks that the device still has.
             if saved.is_err()
                 && let Err(why) = folder::delete(&parent, &unfinished, |it| own.is_same_file(it))
             {

@@ -4,19 +4,20 @@
 //! libvirt's QEMU opens a disk by its name when it starts, and again when its guest is resumed. In
 //! between it writes to its descriptor, whatever the file is called.
 
-use std::fs::{File, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use rackferry_agent_core::disks::{Arrival, Copy, Doubt, Name, Whose};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use super::{BEGUN, Copies, Made, WHOLE};
+use super::{BEGUN, Copies, MADE, Made, WHOLE};
 use crate::disks::left::place_aside;
-use crate::disks::unfinished;
+use crate::disks::{IMAGE_LIMIT, unfinished};
 use crate::host::files::unless_missing;
 use crate::host::note::NoteError;
 use crate::host::storage::blank;
@@ -47,6 +48,7 @@ pub fn create(parent: &File, name: &Path) -> io::Result<File> {
     if folder::metadata(parent, &new)?.is_some_and(|about| about.len() == 0) {
         folder::delete(parent, &new, |about| about.len() == 0)?;
     }
+    folder::try_rename(parent, name)?;
     folder::create(parent, &new)
 }
 
@@ -95,8 +97,21 @@ impl Copies {
 
     /// Notes that no unnamed copy here is the last one, for example because the VM stays at its source.
     pub fn note_outdated(&self) -> Result<(), NoteError> {
+        // Their QEMU may have written them until now.
+        let path = MADE.at(&self.vm_folder).path().to_owned();
+        let touched = File::open(&path).and_then(|note| note.set_modified(SystemTime::now()));
+        unless_missing(touched).map_err(|source| NoteError { path, source })?;
         BEGUN.at(&self.vm_folder).remove()?;
         WHOLE.at(&self.vm_folder).remove().map(drop)
+    }
+
+    /// Whether a copy under its hidden name was last written by the QEMU that it was made for. That
+    /// has written nothing since the copies were noted or [outdated](Self::note_outdated), but for
+    /// the flush at its end, which leaves a version that nobody can know beforehand.
+    fn is_as_left(&self, about: &Metadata) -> io::Result<bool> {
+        let noted = fs::metadata(MADE.at(&self.vm_folder).path())?.modified()?;
+        let made = about.created().unwrap_or(SystemTime::UNIX_EPOCH);
+        Ok((made..=noted + IMAGE_LIMIT).contains(&about.modified()?))
     }
 
     /// Fails if a copy could not get its name.
@@ -313,9 +328,11 @@ impl Proofs for OneCopy<'_> {
         }
     }
 
-    /// Anybody may have taken a file with the disk's name for the disk, and a placeholder that is
-    /// set aside has had that name. No definition has the others.
+    /// Anybody may have taken any of the files for the disk, also one with a hidden name.
     fn prove(&self, name: Name, about: &Metadata) -> io::Result<()> {
-        proof(matches!(name, Name::Unfinished | Name::Blank) || self.copies.is_sealed(about))
+        proof(
+            self.copies.is_sealed(about)
+                || name == Name::Unfinished && self.copies.is_as_left(about)?,
+        )
     }
 }

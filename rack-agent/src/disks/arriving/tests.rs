@@ -103,6 +103,41 @@ fn what_others_have_used_stays_and_is_reported() {
 }
 
 #[test]
+fn a_hidden_copy_stays_if_it_was_written_or_restored_after_its_qemu_had_it() {
+    let later = SystemTime::now() + 10 * crate::disks::IMAGE_LIMIT;
+    for modified in [later, SystemTime::UNIX_EPOCH] {
+        let arrival = Arrival::at(Stage::Whole);
+        arrival.copies.note_outdated().unwrap();
+        let hidden = unfinished(&arrival.path);
+        File::open(&hidden).unwrap().set_modified(modified).unwrap();
+        assert_eq!(arrival.spared(false), [hidden]);
+        assert_eq!(arrival.files(), [HIDDEN]);
+    }
+}
+
+#[test]
+fn a_copy_that_took_long_goes_when_its_source_keeps_the_disk() {
+    let arrival = Arrival::at(Stage::HalfWritten);
+    let note = File::open(MADE.at(&arrival.copies.vm_folder).path()).unwrap();
+    note.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    arrival.copies.note_outdated().unwrap();
+    assert_eq!((arrival.spared(false).len(), arrival.files().len()), (0, 0));
+}
+
+#[test]
+fn a_blank_under_its_hidden_name_goes_only_if_nobody_has_used_it() {
+    for act in DEEDS.map(|(_, act)| Some(act)).into_iter().chain([None]) {
+        let arrival = Arrival::at(Stage::HalfWritten);
+        arrival.copies.note_outdated().unwrap();
+        let blank = Suffix::Blank.of(&arrival.path);
+        fs::rename(&arrival.path, &blank).unwrap();
+        let user = act.map(|act| act(&blank));
+        assert_eq!(arrival.spared(false).len(), usize::from(user.is_some()));
+        assert_eq!(blank.exists(), user.is_some());
+    }
+}
+
+#[test]
 fn a_placeholder_stays_if_a_program_without_a_lock_has_it_while_the_copy_gets_its_name() {
     for has_ended in [false, true] {
         let arrival = Arrival::at(Stage::Whole);

@@ -108,10 +108,8 @@ impl Disks {
     async fn ensure_devices_fit(&self, name: &str, note: &ReplicaNote) -> Result<()> {
         for device in &note.devices {
             let Some(copy) = &device.copy else { continue };
-            let suffix = format!(".written-{}", note.session.0);
-            let receipt = with_suffix(copy, &suffix);
-            let find =
-                move |folder: &File, file: &Path| metadata(folder, &with_suffix(file, &suffix));
+            let (receipt, noted) = (note.receipt(copy), note.clone());
+            let find = move |folder: &File, file: &Path| metadata(folder, &noted.receipt(file));
             let (path, kept) = (&device.path, with_suffix(copy, &note.suffix()));
             let format = if device.is_qcow2() { "qcow2" } else { "raw" };
             ensure!(

@@ -233,10 +233,7 @@ impl Journal {
     fn precedes(&self, image: &Metadata, started: SystemTime) -> io::Result<bool> {
         let Some(journal) = unless_missing(File::open(&self.path))? else { return Ok(false) };
         let touched = changed(&journal.metadata()?);
-        // A journal begins with a hash for as long as its checkpoint is being stored.
-        let mut hash = [0; blake3::OUT_LEN];
-        let is_storing =
-            journal.read_at(&mut hash, 0)? < hash.len() || hash != [0; blake3::OUT_LEN];
+        let is_storing = journal.metadata()?.len() == 0 || has_checkpoint(&journal)?;
         let ended =
             touched + if is_storing || self.is_encrypted { IMAGE_LIMIT } else { CLOSED_WITHIN };
         // The image's ctime says nothing, as libvirt changes its owner. But `cp -p` sets the other
@@ -245,4 +242,12 @@ impl Journal {
         let is_restored = image.created().is_ok_and(|created| modified < created);
         Ok(touched < started && (modified > ended || is_restored))
     }
+}
+
+/// Whether a journal has writes that its images may lack. It begins with a hash for as long as its
+/// checkpoint is being stored. Blocks.
+pub fn has_checkpoint(journal: &File) -> io::Result<bool> {
+    let mut hash = [0; blake3::OUT_LEN];
+    let read = journal.read_at(&mut hash, 0)?;
+    Ok(hash[..read].iter().any(|byte| *byte != 0))
 }

@@ -23,9 +23,10 @@ use super::{DiskError, Disks, IMAGE_LIMIT};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::note::{Note, NoteError, NoteFile, kinds};
 use crate::host::storage::folder::{self, Suffix, metadata};
+use crate::host::storage::shared::SharedFile;
 use crate::host::storage::version::{Version, changed};
 use crate::metrics::Fallback;
-use image::{Journal, KeptImage, Seal};
+use image::{Journal, KeptImage, Seal, has_checkpoint};
 
 pub(crate) const KEPT: Note<ReplicaNote> = Note::json(&kinds::KEPT_COPY);
 
@@ -51,7 +52,7 @@ impl Disks {
         let is_used = self.spare_if_used(name, &note).await?;
         let fate = Fate::of(is_used, self.is_whole(name, &note).await?);
         if fate != Fate::Kept {
-            self.remove_journal(name, &note).await?;
+            self.give_up_journal(name, &note).await;
         } else if note.seals.is_empty() {
             Box::pin(self.finish(name, &mut note)).await?;
         }
@@ -224,7 +225,28 @@ impl Disks {
         Ok(self.remove_journal(name, note).await?)
     }
 
-    /// Deletes the journal of a backup. Its name has the number of its pair, so it is no other's.
+    /// Deletes a journal that no agent will replay, unless it has a checkpoint. Such a one stays, as
+    /// nothing else shows that its images are torn. A failure must not keep a VM from starting.
+    pub(crate) async fn give_up_journal(&self, name: &str, note: &ReplicaNote) {
+        let Some((image, journal)) = note.disks.last().zip(note.journal()) else { return };
+        let file = PathBuf::from(journal.file_name().unwrap_or_default());
+        let remove = move |parent: &File, _: &Path| {
+            let Some(open) = folder::open(parent, &file)? else { return Ok(true) };
+            let version = Version::of(&open.metadata()?);
+            Ok(!has_checkpoint(&open)? && folder::delete(parent, &file, |it| version.matches(it))?)
+        };
+        match self.in_folder(name, &image.path, remove).await {
+            Ok(true) => {}
+            Ok(false) => {
+                let why = "it has a checkpoint that the backup's images may have only in part";
+                self.spare(name, &journal, why).await;
+            }
+            Err(error) => Fallback::JournalStays.report(name, rackferry_text::causes(&error)),
+        }
+    }
+
+    /// Deletes the journal of a backup whose images have all its writes, or are no copy that it could
+    /// complete. It needs no version: it is no image that anybody could boot, and only its pair writes it.
     pub(crate) async fn remove_journal(
         &self,
         name: &str,
@@ -274,6 +296,21 @@ impl ReplicaNote {
         let all = self.images.iter().cloned().zip(self.marks.iter().copied());
         let (images, marks) = all.filter(|(path, _)| is_copy(path)).unzip();
         Self { images, marks, ..self.clone() }
+    }
+
+    /// All files with a suffix that this note explains.
+    pub(crate) fn files(&self) -> Vec<PathBuf> {
+        let copies = self.devices.iter().filter_map(|device| device.copy.as_deref());
+        let mut all = Vec::from_iter(copies.map(|copy| self.receipt(copy)));
+        all.extend(self.images.iter().chain(self.seals.keys()).cloned());
+        all.extend(self.kept_images().chain(self.journal()));
+        all.extend(self.shared.iter().map(SharedFile::copy_path));
+        all
+    }
+
+    /// By this file an operator says that a device has got the contents of its kept copy.
+    fn receipt(&self, copy: &Path) -> PathBuf {
+        with_suffix(copy, &format!(".written-{}", self.session.0))
     }
 
     pub(crate) fn kept_images(&self) -> impl Iterator<Item = PathBuf> {

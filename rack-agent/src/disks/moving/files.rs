@@ -77,12 +77,8 @@ impl Image<'_> {
     }
 
     /// Deletes a copy that its QEMU still keeps others from.
-    pub fn discard_open(&self) -> io::Result<()> {
-        self.arrive(self.files().held(Name::Unfinished), Arrival::Discarded)
-    }
-
     pub fn discard(&self) -> io::Result<()> {
-        self.arrive(self.files(), Arrival::Discarded)
+        self.arrive(self.files().held(Name::Unfinished), Arrival::Discarded)
     }
 
     pub fn set_aside(&self) -> io::Result<()> {
@@ -132,7 +128,7 @@ impl Proofs for Image<'_> {
         if self.mark.matches(about) { Whose::Copy } else { Whose::Foreign }
     }
 
-    /// The rule deletes such an image only under its hidden name, which no spec has.
+    /// The rule deletes such an image only while the QEMU that it was made for still has it.
     fn prove(&self, _: Name, _: &Metadata) -> io::Result<()> {
         Ok(())
     }
@@ -164,7 +160,7 @@ mod tests {
         assert!(image.check().is_err() && image.take_name().is_err());
         fs::rename(at("a"), at("a.rackferry-left-7")).unwrap();
         let user = writer(&at(".a.rackferry-new"));
-        assert!(image.discard().is_err() && image.set_aside().is_err(), "a QEMU has it");
+        assert!(image.set_aside().is_err(), "a QEMU has it");
         drop(user);
         for step in [Image::take_name, Image::discard, Image::set_aside] {
             step(&image).unwrap();

@@ -109,11 +109,9 @@ impl Moving<'_> {
         self.for_each(|image| image.take_name()).await
     }
 
-    /// Deletes the copies that never had their names. `is_open`: their QEMU still lives.
-    pub async fn discard(&self, is_open: bool) -> Result<(), DiskError> {
-        let discard: fn(Image<'_>) -> io::Result<()> =
-            if is_open { |image| image.discard_open() } else { |image| image.discard() };
-        self.for_each(discard).await
+    /// Deletes the copies that never had their names. Their QEMU must still have them.
+    pub async fn discard(&self) -> Result<(), DiskError> {
+        self.for_each(|image| image.discard()).await
     }
 
     /// Renames the images of a VM that is removed, and spares those that are in use. May be repeated.

@@ -58,6 +58,14 @@ impl Lock {
         if is_locked(&lock.0, theirs)? { Err(locked()) } else { Ok(lock) }
     }
 
+    /// Keeps later QEMUs from writing an image that one has open, also once that one has ended.
+    pub fn against_later_writers(image: File) -> io::Result<Self> {
+        match set(&image, libc::F_RDLCK, DENIES_WRITING) {
+            Err(error) if !has_no_locks(error) => Err(error.into()),
+            _ => Ok(Self(image)),
+        }
+    }
+
     /// Looks again for programs that write the image without a lock.
     pub fn ensure_not_open(&self) -> io::Result<()> {
         ensure_not_open(&self.0)

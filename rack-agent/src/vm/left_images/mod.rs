@@ -12,10 +12,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rackferry_model::control::LeftImages;
 
+use crate::disks::kept::KEPT;
 use crate::disks::left::LEFT_IMAGE;
+use crate::disks::replica::REPLICA;
 use crate::disks::spared::SPARED;
 use crate::host::note::Note;
-use crate::vm::VmManager;
+use crate::vm::{ReplicaNote, VmManager};
 
 /// An image is looked at within this, or its storage counts as hung.
 pub const LOOKED_AT_WITHIN: Duration = Duration::from_secs(10);
@@ -43,7 +45,7 @@ impl VmManager {
         (!doubts.is_empty()).then(|| doubts.join("\n"))
     }
 
-    /// The paths of all left, spared and unfinished images that a readable record names. So the
+    /// The paths of all images, copies and journals that a readable record names. So the
     /// image of a damaged record counts as unexplained, and no other does. Blocks.
     pub(crate) fn recorded_images(&self) -> io::Result<Vec<PathBuf>> {
         let supervisor = self.supervisor();
@@ -51,6 +53,9 @@ impl VmManager {
         let left = readable(&LEFT_IMAGE, state)?;
         let mut all = Vec::from_iter(left.iter().map(|record| record.aside(&record.path)));
         all.extend(readable(&SPARED, state)?.into_iter().map(|note| note.path));
+        for pairs in [REPLICA, KEPT] {
+            all.extend(readable(&pairs, state)?.iter().flat_map(ReplicaNote::files));
+        }
         for (_, dir) in supervisor.state.all().map_err(io::Error::other)? {
             all.extend(dir.copies().hidden_names().unwrap_or_default());
         }

@@ -106,6 +106,7 @@ impl Supervisor {
                     return Err(VmError::RollingBack { name });
                 }
                 self.leave_shared(&name, &note).await?;
+                self.disks.give_up_journal(&name, &note).await;
             }
             // The end of an earlier replication must not take the disks of this VM.
             self.remove_replica_note(&name).await?;

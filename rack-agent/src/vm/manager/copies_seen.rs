@@ -16,6 +16,7 @@ use tracing::info;
 use crate::disks::IMAGE_LIMIT;
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
+use crate::host::storage::lock::Lock;
 use crate::host::storage::shared::SharedFile;
 use crate::host::storage::version::Version;
 use crate::metrics::Fallback;
@@ -74,9 +75,12 @@ impl Supervisor {
         }
     }
 
-    /// Notes the versions of copies that are known to be untouched. A failure can only make them stay.
-    pub(super) async fn see_copies(&self, name: &str) {
-        if let Err(error) = self.note_copies_seen(name).await {
+    /// Notes the versions of copies that only their backup has written. A failure can only make them
+    /// stay.
+    async fn see_copies(&self, name: &str, note: &ReplicaNote) {
+        if self.are_copies_covered(name, note).await
+            && let Err(error) = self.note_copies_seen(name).await
+        {
             Fallback::GuardMissing.report(name, causes(&error));
         }
     }
@@ -85,29 +89,44 @@ impl Supervisor {
     pub(crate) async fn see_copies_at_failure(&self, name: &str) {
         // The next step reports a note that cannot be read.
         let Ok(Some(note)) = self.replica_note(name) else { return };
-        let see = async {
-            if self.are_copies_as(name, &note, Seen::covers).await {
-                self.see_copies(name).await;
-            }
-        };
         // The primary may wait to hear of the failure.
-        if timeout(WITNESS_EVERY, see).await.is_err() {
+        if timeout(WITNESS_EVERY, self.see_copies(name, &note)).await.is_err() {
             info!(vm = name, "the last look at the copies takes too long, so they may stay");
         }
     }
 
-    /// Precedes the end of a backup's QEMU, if that still runs.
-    pub(super) async fn are_copies_untouched(&self, name: &str, note: &ReplicaNote) -> bool {
-        let runs = self.table.get(name).is_some_and(|vm| !vm.is_dead());
-        self.are_copies_as(name, note, if runs { Seen::covers } else { Seen::proves }).await
+    /// Runs the `end` of a backup's QEMU, which may write the copies as it closes them. A lock keeps
+    /// other QEMUs from them meanwhile, and a later write is not taken for one of that QEMU.
+    pub(super) async fn see_copies_across<T>(
+        &self,
+        name: &str,
+        note: &ReplicaNote,
+        end: impl Future<Output = T>,
+    ) -> T {
+        let report = |error: VmError| Fallback::GuardMissing.report(name, causes(&error));
+        let lock = |files: &[SharedFile]| -> io::Result<Vec<Lock>> {
+            files.iter().filter_map(|file| unless_missing(file.lock_copy()).transpose()).collect()
+        };
+        let locks = self.with_shared(name, note, IMAGE_LIMIT, lock).await.map_err(report);
+        let Ok(locks) = locks else { return end.await };
+        self.see_copies(name, note).await;
+        let ended = end.await;
+        self.see_copies(name, note).await;
+        // Storage may hang in an unlock too.
+        let unlock = move |_: &[SharedFile]| {
+            drop(locks);
+            Ok(())
+        };
+        self.with_shared(name, note, IMAGE_LIMIT, unlock).await.unwrap_or_else(report);
+        ended
     }
 
     /// False if there are no copies, or in doubt: a failure must not keep a QEMU alive.
-    async fn are_copies_as(&self, name: &str, note: &ReplicaNote, test: Test) -> bool {
+    async fn are_copies_covered(&self, name: &str, note: &ReplicaNote) -> bool {
         if !note.is_backup() || note.shared.is_empty() {
             return false;
         }
-        let used = self.used_copies(name, note, test).await;
+        let used = self.used_copies(name, note, Seen::covers).await;
         used.inspect_err(|error| Fallback::GuardMissing.report(name, causes(error)))
             .is_ok_and(|used| used.is_empty())
     }
@@ -165,6 +184,8 @@ impl Supervisor {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use rackferry_agent_core::protection::note::Role;
 
     use super::*;
@@ -193,6 +214,38 @@ mod tests {
             assert_eq!(copy.exists(), is_used);
             assert_eq!(supervisor.spared_images().await.len(), usize::from(is_used));
             assert!(!supervisor.seen_note("db").exists());
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_writes_of_the_qemu_that_ends_leave_a_copy_untouched() {
+        for is_late in [false, true] {
+            let temp = tempfile::tempdir().unwrap();
+            let vms = open_in(temp.path()).await;
+            let (supervisor, image) = (&vms.supervisor, temp.path().join("disk"));
+            fs::write(&image, "").unwrap();
+            let mut file = SharedFile::find(&image, 0).unwrap();
+            file.inode = file.create_copy(|_, copy| copy.set_len(512)).unwrap();
+            let copy = file.copy_path();
+            let note = ReplicaNote { role: Role::Backup, shared: vec![file], ..Default::default() };
+            vms.change_replica_note("db", |old| *old = Some(note.clone())).await.unwrap();
+            let touch = |path: &std::path::Path, at: SystemTime| {
+                fs::File::open(path).unwrap().set_modified(at).unwrap();
+            };
+            let end = async {
+                let mut other = Command::new("qemu-io");
+                let other = other.args(["-f", "raw", "-c", "write 0 512"]).arg(&copy);
+                assert!(!other.output().unwrap().status.success());
+                let_the_clock_tick();
+                let now = SystemTime::now();
+                touch(&copy, now);
+                // A late write follows the last look after an agent was frozen.
+                let seen = if is_late { now - IMAGE_LIMIT } else { now };
+                touch(supervisor.seen_note("db").path(), seen);
+            };
+            supervisor.see_copies_across("db", &note, end).await;
+            vms.remove_replica("db", MigrationId(0)).await.unwrap();
+            assert_eq!(copy.exists(), is_late);
         }
     }
 }

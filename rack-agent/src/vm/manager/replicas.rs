@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rackferry_agent_core::{Step, Writing};
 use rackferry_migrator::replication::{Files, Image};
 use rackferry_model::Generation;
-use rustix::fs::{Mode, OFlags, openat};
+use rustix::fs::{Mode, OFlags};
 
 use super::shared::failed;
 use crate::disks::IMAGE_LIMIT;
@@ -107,9 +107,9 @@ impl VmManager {
         };
         let mut journal = None;
         if let Some(path) = note.journal() {
-            let create = move |folder: &fs::File, _: &Path| {
-                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
-                open(folder, path.file_name().unwrap_or_default().as_ref(), flags)
+            // Restored coordinators use the numbers of pairs again.
+            let create = move |parent: &fs::File, _: &Path| {
+                folder::create_anew(parent, path.file_name().unwrap_or_default().as_ref())
             };
             journal = Some(self.supervisor.disks.in_folder(name, &last.path, create).await?);
         }
@@ -229,7 +229,8 @@ impl VmManager {
             return Ok(());
         };
         if note.is_backup() && supervisor.table.standing(name).is_some_and(|it| !it.is_backup()) {
-            // The backup has become the VM.
+            // The backup has become the VM, or somebody has brought the VM here.
+            supervisor.disks.give_up_journal(name, &note).await;
             supervisor.disks.remove_device_images(name).await?;
             return supervisor.remove_replica_note(name).await;
         }
@@ -244,10 +245,17 @@ impl VmManager {
             }
         }
         supervisor.shield_successor(name, &note).await;
-        let are_untouched = supervisor.are_copies_untouched(name, &note).await;
-        match &taken {
-            Some((_, taken)) => supervisor.step_of(taken, Step::Kill).await?,
-            None => supervisor.withdraw_definition(name).await?,
+        let end = Box::pin(async {
+            match &taken {
+                Some((_, taken)) => supervisor.step_of(taken, Step::Kill).await,
+                None => supervisor.withdraw_definition(name).await,
+            }
+        });
+        let runs = supervisor.table.get(name).is_some_and(|vm| !vm.is_dead());
+        if runs && note.is_backup() && !note.shared.is_empty() {
+            supervisor.see_copies_across(name, &note, end).await?;
+        } else {
+            end.await?;
         }
         supervisor.remove_device_copies(name).await?;
         let disks = &supervisor.disks;
@@ -255,10 +263,6 @@ impl VmManager {
             true => Some(disks.close_copy(name, note.clone()).await?),
             false => None,
         };
-        if are_untouched {
-            // The end of its QEMU and the rest of its last checkpoint may have written them.
-            supervisor.see_copies(name).await;
-        }
         supervisor.leave_shared(name, &note).await?;
         match closed {
             Some(closed) => disks.keep(name, closed).await?,
@@ -330,9 +334,4 @@ impl Supervisor {
         let (note, seen) = (self.disks.replica_file(name), self.seen_note(name));
         blocking(move || Ok(note.remove().and_then(|_| seen.remove()).map(drop)?)).await
     }
-}
-
-fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
-    let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(openat(folder, file, flags, Mode::RUSR | Mode::WUSR)?.into())
 }

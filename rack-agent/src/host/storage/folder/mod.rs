@@ -108,12 +108,17 @@ pub fn make_folder(parent: &File, name: &Path) -> io::Result<()> {
     Ok(fchmod(openat(parent, name, flags, Mode::empty())?, mode)?)
 }
 
-/// Renames an image. Replaces no file.
+/// Renames an image. Replaces no file, and fails on storage that has no way to promise that.
 pub fn rename(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
+    if rename_by_flag(folder, from, to)? { Ok(()) } else { rename_without_flag(folder, from, to) }
+}
+
+/// Renames an image in one step that replaces no file. False if the storage cannot, as NFS, CephFS,
+/// ZFS before 2.2 and much of FUSE.
+pub fn rename_by_flag(folder: &File, from: &Path, to: &Path) -> io::Result<bool> {
     match renameat_with(folder, from, folder, to, RenameFlags::NOREPLACE) {
-        // ZFS before 2.2, NFS and much of FUSE lack the flag.
-        Err(Errno::INVAL) => rename_without_flag(folder, from, to),
-        renamed => Ok(renamed?),
+        Err(Errno::INVAL) => Ok(false),
+        renamed => Ok(renamed.map(|()| true)?),
     }
 }
 
@@ -122,27 +127,42 @@ pub fn rename(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
 /// others may take, so that change stays one atomic step.
 fn rename_without_flag(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
     ensure_free(folder, to)?;
-    rename_after_look(folder, from, to)
+    match Suffix::is_in(to) {
+        true => rename_over(folder, from, to),
+        false => rename_by_link(folder, from, to),
+    }
 }
 
-fn rename_after_look(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
-    if !Suffix::is_in(to) {
-        let inode =
-            |name: &Path| statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map(|it| it.st_ino);
-        match linkat(folder, from, folder, to, AtFlags::empty()) {
-            Ok(()) if inode(from)? == inode(to)? => return unlink(folder, from),
-            // Some FUSE storage gives each name its own inode, by which no record would know the file.
-            Ok(()) => unlink(folder, to)?,
-            Err(Errno::PERM | Errno::NOTSUP | Errno::NOSYS) => {}
-            Err(Errno::EXIST) => {
-                return Err(io::Error::new(io::ErrorKind::AlreadyExists, in_the_way(to)));
-            }
-            Err(why) => return Err(why.into()),
+fn rename_by_link(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
+    let inode = |name: &Path| statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map(|it| it.st_ino);
+    match linkat(folder, from, folder, to, AtFlags::empty()) {
+        Ok(()) if inode(from)? == inode(to)? => return unlink(folder, from),
+        // Some FUSE storage gives each name its own inode, by which no record would know the file.
+        Ok(()) => unlink(folder, to)?,
+        Err(Errno::PERM | Errno::NOTSUP | Errno::NOSYS) => {}
+        Err(Errno::EXIST) => {
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, in_the_way(to)));
         }
-        // A refusal could come after the handover, and would then cost the VM.
-        Fallback::PlainRename.report("", to.display());
+        Err(why) => return Err(why.into()),
     }
-    Ok(renameat(folder, from, folder, to)?)
+    let why = format!(
+        "a rename of {} could replace another file, because its storage has neither \
+         RENAME_NOREPLACE nor usable hard links; keep disks on a file system such as ext4 or XFS",
+        from.display()
+    );
+    Err(io::Error::new(io::ErrorKind::Unsupported, why))
+}
+
+/// Fails if [`rename`] could not give the name of this disk to its copy. After a handover that
+/// refusal would cost the VM, so it is tried first, with an empty file and the copy's hidden name.
+pub fn try_rename(folder: &File, disk: &Path) -> io::Result<()> {
+    let (from, to) = (Suffix::Link.of(disk), Suffix::Unfinished.of(disk));
+    ensure_free(folder, &to)?;
+    drop(create_anew(folder, &from)?);
+    let renamed = rename_by_flag(folder, &from, &to)
+        .and_then(|is_done| if is_done { Ok(()) } else { rename_by_link(folder, &from, &to) });
+    let removed = unlink(folder, if renamed.is_ok() { &to } else { &from });
+    renamed.and(removed)
 }
 
 /// Gives an image a second name, unless it is gone. Replaces no file. May be repeated.
@@ -275,12 +295,24 @@ pub mod tests {
         let copy = Suffix::Unfinished.of("a".as_ref());
         fs::write(temp.path().join(&copy), "copy").unwrap();
         fs::write(temp.path().join("a"), "theirs").unwrap();
-        let error = rename_after_look(&folder, &copy, "a".as_ref()).unwrap_err();
+        let error = rename_by_link(&folder, &copy, "a".as_ref()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(fs::read(temp.path().join("a")).unwrap(), b"theirs");
-        rename_after_look(&folder, &copy, "b".as_ref()).unwrap();
+        rename_by_link(&folder, &copy, "b".as_ref()).unwrap();
         assert_eq!(fs::read(temp.path().join("b")).unwrap(), b"copy");
         assert!(is_free(&folder, &copy).unwrap());
+    }
+
+    #[test]
+    fn without_the_flag_and_a_link_nothing_gets_the_name_of_a_disk() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = File::open(temp.path()).unwrap();
+        // A link to a folder fails as each link does on storage that has none.
+        fs::create_dir(temp.path().join("a")).unwrap();
+        let error = rename_without_flag(&folder, "a".as_ref(), "b".as_ref()).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported);
+        try_rename(&folder, "b".as_ref()).unwrap();
+        assert_eq!(crate::host::files::names_in(temp.path()).unwrap(), ["a"]);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use rackferry_agent_core::disks::{Copy, Name};
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, openat2, statat};
 use rustix::io::Errno;
 
+use super::{IMAGE, OF_PRIMARY};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::own_path;
 use crate::host::storage::folder::{self, Done, Files, OneFile, Suffix};
@@ -89,9 +90,24 @@ impl Folder {
         self.sync()
     }
 
-    /// The file that has the name `to` must have another name too.
-    pub fn rename_over(&self, from: &str, to: &str) -> io::Result<()> {
-        folder::rename_over(&self.folder, &self.name(from), &self.name(to))?;
+    /// Gives a copy the image's name. `seen` is the inode that had that name at the last look, and
+    /// has another one too. Does nothing if it finds that another file has come since.
+    pub fn place(&self, copy: &str, seen: Option<u64>, may_vacate: bool) -> io::Result<()> {
+        let (copy, image) = (self.name(copy), self.name(IMAGE));
+        let aside = folder::free_name(&self.folder, &self.name(&format!("{OF_PRIMARY}+")))?;
+        // Unlike a rename over it, this keeps whichever file has the name by now.
+        let is_vacated =
+            may_vacate && seen.is_some() && folder::rename_by_flag(&self.folder, &image, &aside)?;
+        let is_placed =
+            (is_vacated || seen.is_none()) && folder::rename_by_flag(&self.folder, &copy, &image)?;
+        // NFS has only this way: a link and an unlink would leave the open copy as `.nfsN`.
+        if !is_placed && self.inode(IMAGE)? == seen {
+            folder::rename_over(&self.folder, &copy, &image)?;
+        }
+        let is_spare = |about: Metadata| Some(about.ino()) == seen && about.nlink() > 1;
+        if is_vacated && folder::metadata(&self.folder, &aside)?.is_some_and(is_spare) {
+            folder::unlink(&self.folder, &aside)?;
+        }
         self.sync()
     }
 

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access;
 use super::folder::Suffix;
+use super::lock::Lock;
 use super::users::{is_denied, permitted, run_as};
 use super::version::Version;
 use crate::host::files::{unless_missing, with_suffix};
@@ -182,6 +183,12 @@ impl SharedFile {
         let name = self.present_suffix()?;
         // Only opening a file makes NFS ask for its present time.
         unless_missing(self.in_folder(|folder| folder.open(&name, OFlags::RDONLY)?.metadata()))
+    }
+
+    /// Keeps all QEMUs but the one that has the copy from writing it.
+    pub fn lock_copy(&self) -> io::Result<Lock> {
+        let name = self.present_suffix()?;
+        Lock::against_later_writers(self.in_folder(|folder| folder.open(&name, OFlags::RDONLY))?)
     }
 
     /// The path of the copy, if somebody else may have written or replaced it.

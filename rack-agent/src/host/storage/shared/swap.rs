@@ -28,8 +28,9 @@ pub fn put_in_place(files: &[SharedFile]) -> io::Result<()> {
 
 pub(super) struct Swapper<'a> {
     files: Vec<&'a SharedFile>,
-    /// The links that this swapper has made. Some FUSE storage gives each name its own inode.
-    linked: Vec<(usize, Aside)>,
+    /// The links that this swapper has made, each with the inode of its image. Some FUSE storage
+    /// gives each name its own inode.
+    linked: Vec<(usize, Aside, Option<u64>)>,
 }
 
 impl<'a> Swapper<'a> {
@@ -41,8 +42,9 @@ impl<'a> Swapper<'a> {
 
     /// Carries out the next step, and returns it.
     pub(super) fn step(&mut self) -> io::Result<Swap> {
-        let names =
+        let looks =
             (0..self.files.len()).map(|at| self.names(at)).collect::<io::Result<Vec<_>>>()?;
+        let (names, images): (Vec<_>, Vec<_>) = looks.into_iter().unzip();
         let (files, step) = (&self.files, swap(&names));
         match step {
             Swap::Free(at, Aside::Stale) => files[at].make_way(OF_PRIMARY)?,
@@ -54,13 +56,13 @@ impl<'a> Swapper<'a> {
             Swap::Link(at, aside) => {
                 let suffix = files[at].suffix(aside);
                 files[at].in_folder(|folder| folder.link(IMAGE, &suffix))?;
-                self.linked.push((at, aside));
+                self.linked.push((at, aside, images[at]));
             }
             Swap::Mark(at) => {
                 files[at].rename(&files[at].numbered(COPY), &files[at].numbered(MARKED))?;
             }
             Swap::Vacate(at) => files[at].rename(IMAGE, OF_PRIMARY)?,
-            Swap::Place(at) => files[at].place(names[at])?,
+            Swap::Place(at) => files[at].place(names[at].copy, images[at])?,
             // An earlier agent may have ended between a rename and its flush.
             Swap::Run => files.iter().try_for_each(|file| file.in_folder(Folder::sync))?,
             Swap::Lost(at) => {
@@ -74,7 +76,8 @@ impl<'a> Swapper<'a> {
         Ok(step)
     }
 
-    fn names(&self, at: usize) -> io::Result<Names> {
+    /// Also gives the inode that has the image's name.
+    fn names(&self, at: usize) -> io::Result<(Names, Option<u64>)> {
         let file = self.files[at];
         let copy = file.copy_name()?;
         file.in_folder(|folder| {
@@ -82,17 +85,20 @@ impl<'a> Swapper<'a> {
             let holder = |aside: Aside| -> io::Result<Holder> {
                 Ok(match folder.inode(&file.suffix(aside))? {
                     None => Holder::Nothing,
-                    found if found == image || self.linked.contains(&(at, aside)) => Holder::Image,
+                    found if found == image || self.linked.contains(&(at, aside, image)) => {
+                        Holder::Image
+                    }
                     Some(_) => Holder::Other,
                 })
             };
-            Ok(Names {
+            let names = Names {
                 copy,
                 has_image: image.is_some(),
                 stale: holder(Aside::Stale)?,
                 unmerged: file.is_ahead.then(|| holder(Aside::Unmerged)).transpose()?,
                 is_variables: file.is_unmirrored,
-            })
+            };
+            Ok((names, image))
         })
     }
 }
@@ -125,14 +131,16 @@ impl SharedFile {
         self.in_folder(|folder| folder.rename(from, to))
     }
 
-    fn place(&self, names: Names) -> io::Result<()> {
-        let copy = self.numbered(if names.copy == CopyName::Marked { MARKED } else { COPY });
+    /// `seen` is the inode that had the image's name at the last look.
+    pub(super) fn place(&self, name: CopyName, seen: Option<u64>) -> io::Result<()> {
+        let copy = self.numbered(if name == CopyName::Marked { MARKED } else { COPY });
         self.in_folder(|folder| {
-            if names.has_image && names.is_variables {
+            if seen.is_some() && self.is_unmirrored {
                 let image = folder.open(IMAGE, OFlags::RDONLY)?;
                 update_variables(&image, &folder.open(&copy, OFlags::RDWR)?)?;
             }
-            folder.rename_over(&copy, IMAGE)
+            // libvirt would make variables anew if they had no name.
+            folder.place(&copy, seen, !self.is_unmirrored)
         })
     }
 }

@@ -166,6 +166,39 @@ fn no_foreign_write_is_lost_between_any_two_steps_of_a_swap() {
 }
 
 #[test]
+fn no_swap_replaces_a_file_that_has_got_the_name_of_the_image_since_the_last_look() {
+    // Variables take the way of storage that lacks `RENAME_NOREPLACE`.
+    for (is_unmirrored, is_placing) in [(false, false), (false, true), (true, true)] {
+        let (folder, mut files) = pair(1);
+        files[0].is_unmirrored = is_unmirrored;
+        let file = &files[0];
+        let seen = fs::metadata(&file.real).unwrap().ino();
+        let mut swapper = Swapper::new(&files);
+        assert!(matches!(swapper.step().unwrap(), Swap::Link(..)));
+        let restored = folder.path().join("restored");
+        fs::write(&restored, "theirs").unwrap();
+        fs::rename(restored, &file.real).unwrap();
+        if is_placing {
+            file.place(CopyName::Own, Some(seen)).unwrap();
+        }
+        while swapper.step().unwrap() != Swap::Run {}
+        assert!(file.is_in_place().unwrap());
+        let mut kept = [OF_PRIMARY, ".rackferry-stale+"].map(|it| contents(&files, it)).concat();
+        kept.sort();
+        assert_eq!(kept, ["primary", "theirs"], "{is_unmirrored}, {is_placing}");
+    }
+}
+
+#[test]
+fn a_swap_leaves_only_the_image_and_its_stale_forerunner() {
+    let (folder, files) = pair(1);
+    put_in_place(&files).unwrap();
+    let mut names = names_in(folder.path()).unwrap();
+    names.sort();
+    assert_eq!(names, ["link0", "real0", "real0.rackferry-stale"]);
+}
+
+#[test]
 fn a_writer_without_a_lock_spares_the_outdated_image_of_any_disk() {
     for used in 0..3 {
         let (_folder, files) = pair_beside_older(3);

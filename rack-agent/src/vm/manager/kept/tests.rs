@@ -301,3 +301,25 @@ async fn a_primary_is_not_released_onto_a_replaced_image() {
     fs::write(host.path(""), "").unwrap();
     host.vms.ensure_not_replaced("db").await.unwrap_err();
 }
+
+#[tokio::test]
+async fn a_journal_that_nobody_will_replay_goes_unless_it_has_a_checkpoint() {
+    for (content, stays) in [(vec![0; 40], false), (vec![], false), (vec![7; 40], true)] {
+        let host = Host::new().await;
+        // Its image is missing, so the copy is not kept.
+        let note = ReplicaNote {
+            role: Role::Backup,
+            stage: Stage::Complete,
+            images: vec![host.path("")],
+            marks: vec![ImageMark::noted(0, None)],
+            disks: vec![Image { disk: 0, path: host.path(""), format: "raw".into() }],
+            ..Default::default()
+        };
+        let journal = note.journal().unwrap();
+        fs::write(&journal, content).unwrap();
+        host.vms.change_replica_note("db", |old| *old = Some(note)).await.unwrap();
+        assert!(host.vms.recorded_images().unwrap().contains(&journal));
+        host.vms.remove_replica("db", MigrationId(0)).await.unwrap();
+        assert_eq!((journal.exists(), host.spared().await), (stays, usize::from(stays)));
+    }
+}

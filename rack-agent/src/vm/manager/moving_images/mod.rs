@@ -98,13 +98,15 @@ impl Supervisor {
     /// Gives up the copies that never had their names, unless they may be the last ones. A
     /// failure must not keep their QEMU alive.
     pub(super) async fn discard_images(&self, name: &str) {
-        let is_open = self.table.get(name).is_some_and(|vm| !vm.is_dead());
+        // Copies that no QEMU has need a proof, and go with the VM's folder, as those of a domain do.
+        if self.table.get(name).is_none_or(|vm| vm.is_dead()) {
+            return;
+        }
         let discard = async {
-            // The copies of a domain go with its folder.
             let copies = self.state.vm(name).copies();
             let may_be_last = blocking(move || Ok(copies.may_be_last())).await?;
             let Some(images) = self.moving(name).filter(|_| !may_be_last) else { return Ok(()) };
-            images.discard(is_open).await.map_err(VmError::from)
+            images.discard().await.map_err(VmError::from)
         };
         if let Err(error) = discard.await {
             warn!(vm = name, error = %causes(&error), "cannot remove the copy of a disk");
