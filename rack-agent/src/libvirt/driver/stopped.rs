@@ -53,6 +53,10 @@ pub(super) async fn guard(
         ensure!(!is_alive(&domain), "cannot lock the stopped domain for its handover: {error}");
         return bar.set().await;
     }
+    // A lender's pages are trusted under this lock, and only now can it still roll back.
+    if dir.lends_pages() && departure.may_be_reset().await {
+        ensure!(!is_alive(&domain), "it may have been reset while libvirt had not locked it");
+    }
     // The bar is there already, unless QEMU has stopped the guest without waiting for its limit. It
     // comes first, because after its failure the domain must be free to run again.
     bar.set().await?;

@@ -60,6 +60,8 @@ pub struct Departure {
     /// Why libvirt has not confirmed the migration.
     unconfirmed: Option<Error>,
     probe: Option<Box<dyn SentProbe>>,
+    /// The stopped domain has been without a lock, so other clients' commands may have reached it.
+    was_unlocked: bool,
 }
 
 fn has(cookie: &[u8], text: &[u8]) -> bool {
@@ -145,6 +147,7 @@ impl Departure {
         if self.is_locked() {
             return Ok(());
         }
+        self.was_unlocked = true;
         let client = self.client.again().await?;
         lock(&client, &self.domain).await?;
         let (state, now) = tokio::try_join!(
@@ -175,6 +178,7 @@ impl Departure {
             awaits_ack: false,
             unconfirmed: None,
             probe: None,
+            was_unlocked: false,
         }
     }
 
@@ -245,6 +249,15 @@ impl Departure {
         self.rules.is_held() && !self.client.is_closed()
     }
 
+    /// Whether `virsh reset` may have changed the memory of the stopped domain between two locks.
+    /// libvirt shows no trace of that, so QEMU must say that it is still as its migration has left it.
+    pub async fn may_be_reset(&self) -> bool {
+        match &self.probe {
+            Some(probe) if self.was_unlocked => probe.is_sent().await != Some(true),
+            _ => self.was_unlocked,
+        }
+    }
+
     /// Why the copy was destroyed, and not ended as migrated. libvirt has given the domain's files
     /// back to their owners then.
     #[must_use]
@@ -307,6 +320,7 @@ impl Departure {
         if self.is_locked() && self.client.call(call::state(&self.domain)).await?.is_by_guest() {
             return Ok(());
         }
+        self.was_unlocked = true;
         let next = match self.spare.take().filter(|spare| !spare.is_closed()) {
             Some(spare) => spare,
             None => self.client.again().await?,

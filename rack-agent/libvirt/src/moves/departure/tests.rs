@@ -41,27 +41,28 @@ async fn a_source_is_not_stopped_while_a_new_daemon_may_resume_it() {
 }
 
 #[derive(Debug)]
-struct Sent;
+struct Sent(Option<bool>);
 
 impl SentProbe for Sent {
     fn is_sent(&self) -> Pin<Box<dyn Future<Output = Option<bool>> + Send + '_>> {
-        Box::pin(async { Some(true) })
+        Box::pin(async { self.0 })
     }
 }
 
 /// A daemon whose domain is paused by a migration. Gives whether it was told to resume that.
-async fn keep_paused(listener: UnixListener) -> bool {
+async fn keep_paused(listener: Arc<UnixListener>) -> bool {
     let mut stream = listener.accept().await.unwrap().0;
     let mut packets = Packets::default();
     while let Ok(byte) = stream.read_u8().await {
         packets.push(&[byte]);
         let Some(Packet { header, .. }) = packets.next_packet().unwrap() else { continue };
         let words: &[i32] = match header.procedure {
-            // DomainResume, DomainGetState, DomainLookupByUUID, ConnectOpen.
+            // DomainResume, DomainGetState, DomainLookupByUUID, ConnectOpen, and Begin.
             28 => return true,
             212 => &[3, 2],
             24 => &[0; 6],
             1 => &[],
+            302 => &[0, 0],
             _ => &[0],
         };
         let header = Header { kind: Kind::Reply, ..header };
@@ -76,17 +77,38 @@ async fn a_rollback_does_not_resume_a_domain_that_somebody_else_has_migrated() {
     for has_probe in [false, true] {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("libvirt");
-        let daemon = tokio::spawn(keep_paused(UnixListener::bind(&socket).unwrap()));
+        let daemon = tokio::spawn(keep_paused(UnixListener::bind(&socket).unwrap().into()));
         let client = Client::connect(&socket).await.unwrap();
         let mut rules = Source::default();
         rules.handle(SourceEvent::Lost);
         let mut departure = Departure::new(client, Domain::new("web".into(), [0; 16]), 0, rules);
         if has_probe {
-            departure.use_probe(Box::new(Sent));
+            departure.use_probe(Box::new(Sent(Some(true))));
         }
         let rollback = tokio::spawn(async move { departure.settle().await });
         assert_eq!(daemon.await.unwrap(), !has_probe);
         rollback.abort();
+    }
+}
+
+#[tokio::test]
+async fn a_source_that_was_between_two_locks_may_be_reset_unless_qemu_denies_it() {
+    for answer in [Some(true), Some(false), None] {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("libvirt");
+        let listener = Arc::new(UnixListener::bind(&socket).unwrap());
+        for _ in 0..2 {
+            tokio::spawn(keep_paused(listener.clone()));
+        }
+        let client = Client::connect(&socket).await.unwrap();
+        let domain = client.call(call::lookup_by_uuid([0; 16])).await.unwrap();
+        let mut departure = Departure::new(client, domain, 0, Source::left(true));
+        departure.use_probe(Box::new(Sent(answer)));
+        departure.lock_again().await.unwrap();
+        assert!(!departure.may_be_reset().await, "its first lock has held");
+        departure.rules = Source::left(false);
+        departure.lock_again().await.unwrap();
+        assert_eq!(departure.may_be_reset().await, answer != Some(true), "{answer:?}");
     }
 }
 
