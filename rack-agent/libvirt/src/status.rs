@@ -88,6 +88,16 @@ pub fn was_resumed_by_rollback(status: &str) -> bool {
     root(status).starts_with("state='running' reason='migration canceled'")
 }
 
+/// The state of a domain whose status file has no incoming migration: its name, and libvirt's reason.
+/// None while the domain arrives, and for a text that is no status.
+#[must_use]
+pub fn state_without_arrival(status: &str) -> Option<(&str, &str)> {
+    // The domain's XML follows, with text of its users.
+    let own = &status[..status.find("<domain ")?];
+    let (state, rest) = root(own).strip_prefix("state='")?.split_once("' reason='")?;
+    (!own.contains(" async='migration in'")).then_some((state, rest.split_once('\'')?.0))
+}
+
 fn root(status: &str) -> &str {
     status.split_once("<domstatus ").map_or("", |(_, root)| root)
 }

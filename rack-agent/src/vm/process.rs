@@ -183,11 +183,16 @@ impl QemuProcess {
     /// Cancel safe: the signal stays sent.
     pub async fn kill(&self) -> Result<(), VmError> {
         let pid = self.id.pid;
-        match pidfd_send_signal(self.pidfd.get_ref(), Signal::KILL) {
-            Ok(()) | Err(rustix::io::Errno::SRCH) => {}
-            Err(error) => return Err(VmError::Process { pid, source: error.into() }),
-        }
+        self.signal(Signal::KILL)?;
         timeout(KILL_LIMIT, self.gone()).await.unwrap_or(Err(VmError::WillNotEnd { pid }))
+    }
+
+    /// Sends it a signal, unless it has ended.
+    pub(crate) fn signal(&self, signal: Signal) -> Result<(), VmError> {
+        match pidfd_send_signal(self.pidfd.get_ref(), signal) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+            Err(error) => Err(VmError::Process { pid: self.id.pid, source: error.into() }),
+        }
     }
 }
 

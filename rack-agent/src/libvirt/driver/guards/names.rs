@@ -2,28 +2,35 @@
 //! its source may go on. The guard then notes that durably, because the host may boot before the next
 //! agent starts (decision 188). Copied disks get their names just before Finish, so it also hides them
 //! again: no outdated one may have the name of its disk (decision 148).
+//!
+//! If libvirt's daemon dies before that kill, the guard ends the domain itself (decision 202).
 
+use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rackferry_agent_core::domain::unrun::outlasts_boot;
+use rackferry_agent_core::domain::Shown;
+use rackferry_agent_core::domain::unrun::{Exposed, outlasts_boot};
+use rackferry_libvirt::status::state_without_arrival;
 use rackferry_libvirt::wire::Domain;
+use rustix::process::Signal;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::super::withdrawal::is_arriving;
 use super::{Guard, Kind, NAME};
 use crate::metrics::Fallback;
-use crate::vm::VmDir;
 use crate::vm::state_dir::note;
+use crate::vm::{QemuProcess, VmDir};
 
 const KIND: Kind = Kind { name: "names", failure: Fallback::NamesNotKept, is_needed };
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// libvirt drops its job just before it kills a QEMU. One that lives for more looks without that job
-/// is open to `virsh resume`.
-const KILLED_WITHIN_LOOKS: u32 = 10;
+/// A daemon keeps a domain locked from dropping its job until it has signalled its QEMU. So only the
+/// next daemon could resume it, and that takes longer to start.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 pub(in super::super) fn start(domain: &Domain, dir: &VmDir) {
     let guard = Guard::new(KIND, domain, dir);
@@ -42,15 +49,20 @@ pub async fn keep_names(folder: PathBuf, file: PathBuf) -> Result<()> {
     let dir = VmDir::at(folder);
     let mut noted = Ok(());
     if let Some(qemu) = dir.process()? {
-        let mut without_job = 0;
+        let mut was_resumable = false;
         while !qemu.has_ended() {
-            if !is_needed(&dir, &file) {
-                return Ok(());
+            match look(&dir, &file, &qemu) {
+                Ok(true) => {}
+                Ok(false) => return Ok(()),
+                Err(error) if !std::mem::replace(&mut was_resumable, true) => {
+                    let (vm, error) = (dir.path().display(), format!("{error:#}"));
+                    warn!(%vm, error, "nothing may keep virsh resume from the arriving domain");
+                }
+                Err(_) => {}
             }
-            without_job += u32::from(!is_arriving(&file).unwrap_or(false));
             timeout(LOOK_EVERY, qemu.gone()).await.unwrap_or(Ok(()))?;
         }
-        if outlasts_boot(note::never_resumed(&dir), without_job > KILLED_WITHIN_LOOKS) {
+        if outlasts_boot(note::never_resumed(&dir), was_resumable) {
             noted = note::mark_ended_unrun(&dir, qemu.id());
         }
     }
@@ -60,4 +72,86 @@ pub async fn keep_names(folder: PathBuf, file: PathBuf) -> Result<()> {
     }
     spawn_blocking(move || dir.copies().take_names_back()).await?.context("cannot hide a copy")?;
     noted.context("cannot note that the domain has not run")
+}
+
+/// Keeps the note true that a domain has never run. False once the guard is not needed.
+fn look(dir: &VmDir, file: &Path, qemu: &QemuProcess) -> Result<bool> {
+    // This comes before the note, which Finish voids before libvirt ends its job.
+    let status = match fs::read_to_string(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(note::never_resumed(dir)),
+        status => status?,
+    };
+    // The status of a later QEMU says nothing of this one.
+    let Some(state) = state_without_arrival(&status).filter(|_| !qemu.has_ended()) else {
+        return Ok(true);
+    };
+    if !note::never_resumed(dir) {
+        return Ok(false);
+    }
+    match Exposed::of(shown(state)) {
+        // libvirt sends the same signal, by which QEMU closes its disks.
+        Some(Exposed::End) => qemu.signal(Signal::TERM)?,
+        Some(Exposed::HasRun) => {
+            warn!(vm = %dir.path().display(), "somebody has resumed the arriving domain");
+            note::remove(dir)?;
+            return Ok(false);
+        }
+        None => {}
+    }
+    Ok(true)
+}
+
+fn shown(state: (&str, &str)) -> Shown {
+    match state {
+        ("running", _) => Shown::Running,
+        ("paused", "migration" | "starting up") => Shown::PausedByMigration,
+        ("shutdown" | "shutoff", _) | ("paused", "shutdown") => Shown::Off,
+        _ => Shown::Stopped,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_copy_that_has_lost_its_job_is_ended_or_counts_as_run() {
+        const JOB: &str = "<job type='none' async='migration in' phase='prepare'/>";
+        // Its status, whether it was told to run, and whether its guard stays and ends it.
+        for (state, reason, job, is_told, stays, is_ended) in [
+            ("paused", "migration", JOB, false, true, false),
+            ("paused", "migration", JOB, true, true, false),
+            ("paused", "migration", "", false, true, true),
+            ("paused", "migration", "", true, false, false),
+            ("shutdown", "unknown", "", false, true, false),
+            ("running", "unpaused", "", false, false, false),
+            ("paused", "user", "", false, false, false),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let (dir, file) = (VmDir::at(folder.path().to_owned()), folder.path().join("web.xml"));
+            let status = format!(
+                "<domstatus state='{state}' reason='{reason}' pid='7'>{job}<domain type='kvm'>{JOB}"
+            );
+            fs::write(&file, &status).unwrap();
+            if !is_told {
+                note::mark_never_resumed(&dir).unwrap();
+            }
+            let mut child = Command::new("sleep").arg("600").spawn().unwrap();
+            let qemu = QemuProcess::of_pid(child.id()).unwrap().unwrap();
+            // A process has no arguments for a moment after its start.
+            while qemu.has_ended() {
+                tokio::task::yield_now().await;
+            }
+            let found = look(&dir, &file, &qemu);
+            // The first deadly signal decides how a process ends.
+            child.kill().unwrap();
+            let by = child.wait().unwrap().signal();
+            assert_eq!(found.unwrap(), stays, "{status}");
+            assert_eq!(by == Some(Signal::TERM.as_raw()), is_ended, "{status}");
+            assert_eq!(note::never_resumed(&dir), stays && !is_told, "{status}");
+        }
+    }
 }
