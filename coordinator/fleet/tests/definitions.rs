@@ -205,6 +205,19 @@ fn a_dead_domain_is_not_started_beside_a_copy() {
     }
 }
 
+/// The agents of a desk give the version of the releases up to 0.5.
+#[test]
+fn a_stopped_source_stays_paused_if_an_old_agent_has_left_its_target_unbarred() {
+    for (boot, goes_on) in [("boot-b", true), ("boot-b2", false)] {
+        let (mut desk, ..) = stopped();
+        let unrun = VmReport { may_have_run: false, ..marked(RunState::Dead).remove(0) };
+        desk.connect("b1", "b", boot, vec![unrun]);
+        let resumes = |order: &Order| matches!(order, Order::ReleaseSource { resume: true, .. });
+        assert_eq!(desk.move_orders().iter().any(resumes), goes_on, "{boot}");
+        assert!(goes_on || problems(&desk).iter().any(|it| it.vm.is_some()));
+    }
+}
+
 #[test]
 fn a_source_that_was_resumed_by_hand_is_unmarked() {
     let (mut desk, a, b) = started();

@@ -42,6 +42,7 @@ pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hel
     let Some(migration) = state.store.migration(id) else { return };
     let Some(agent) = state.reports.agents.get(host) else { return };
     let lost = state.store.lost(host, migration.generation);
+    let is_domain = state.store.vm(&migration.vm).is_some_and(|vm| vm.is_domain());
     let Some(live) = state.live.get_mut(&id) else { return };
     let listed = agent.vms.get(&migration.vm);
     // A copy on the target counts only if this migration has brought it.
@@ -83,8 +84,14 @@ pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hel
             _ => (None, true),
         };
         let word = target_word(ours, boot == Some(&agent.boot), conclusive);
-        // An installation that is dead may have run it.
+        // An agent of 0.5 bars no definition, so anybody could start the domain while it was away.
+        let was_open = is_domain
+            && !is_uncommitted
+            && agent.is_unnumbered()
+            && boot.is_some_and(|boot| *boot != agent.boot);
         let word = match word {
+            Some(Target::Gone) if was_open => Some(Target::Died),
+            // An installation that is dead may have run it.
             Some(Target::Gone) if listed.is_none() && lost => Some(Target::Died),
             word => word,
         };

@@ -48,6 +48,11 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
+    /// The agent is of a release up to 0.5, whose programs all give the same version.
+    pub(crate) fn is_unnumbered(&self) -> bool {
+        self.version.starts_with("0.1.0")
+    }
+
     /// The agent has only just connected, and says in a moment what runs beside its VMs.
     pub(crate) fn is_heard_in_part(&self, now: Moment) -> bool {
         self.strangers.is_none() && now.since(self.connected) <= HEARD_WITHIN_NS

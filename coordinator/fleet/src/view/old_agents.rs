@@ -10,12 +10,9 @@ use crate::{
     state::{Agent, State},
 };
 
-/// The programs of the releases up to 0.5 all give this version.
-const UNNUMBERED: &str = "0.1.0";
-
 /// The harm that a host's agent can do to the VMs that it has now.
 pub(super) fn hazard(state: &State, host: &HostName, agent: &Agent) -> Option<Problem> {
-    if !agent.version.starts_with(UNNUMBERED) {
+    if !agent.is_unnumbered() {
         return None;
     }
     // Dedup domains came with 0.5.

@@ -20,7 +20,7 @@ use crate::vm::error::{Named, blocking};
 use crate::vm::machine::devices::Given;
 use crate::vm::machine::memory::Memory;
 use crate::vm::machine::{OBSERVE_LIMIT, Parts, gone, paused, saved_settings};
-use crate::vm::state_dir::{at, find_process};
+use crate::vm::state_dir::{at, find_process, note};
 use crate::vm::{
     LocalRole, QemuProcess, Role, Status, Supervisor, Vm, VmDir, VmError, VmState, VmSummary,
     Writing, identity, precedence,
@@ -161,6 +161,10 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
     let spec = parse(dir)?;
     let mut process = find_process(dir, &status)?;
     if process.is_none() && !(status.attached && status.process.is_none()) {
+        if note::never_resumed(dir) {
+            note::void_if_unbarred(dir, &status.standing).map_err(at(dir.path()))?;
+            status = dir.read_status()?;
+        }
         return Ok(Found::Dead(status));
     }
     if status.standing.role == Role::Incoming {

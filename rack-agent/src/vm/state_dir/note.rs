@@ -31,6 +31,8 @@ const NEVER_RESUMED: Note<String> = Note::text(&kinds::NEVER_RESUMED);
 /// Holds the QEMU that has ended, because the next arrival gets a folder of the same name.
 const ENDED_UNRUN: Note<ProcessId> = Note::json(&kinds::ENDED_UNRUN);
 const RECEIPT: &str = "finish-sent";
+/// The lock of an arrival's guard. Agents that start that guard also bar the definition.
+pub(crate) const ARRIVAL_GUARD: &str = "names-keeper.lock";
 /// Holds the number of the migration that has sent the domain.
 const SENT: Note<String> = Note::text(&kinds::STREAM_SENT);
 /// Holds the number of the migration whose stream is not known to have stopped the domain.
@@ -62,6 +64,15 @@ pub fn receipt(dir: &VmDir) -> io::Result<Receipt> {
 /// Removes a void note, for agents of earlier releases do not read its receipt.
 pub fn remove(dir: &VmDir) -> io::Result<()> {
     Ok(NEVER_RESUMED.at(dir).remove().map(drop)?)
+}
+
+/// Voids the note of a dead copy that an agent of 0.5 has received. Its definition has had no bar, so
+/// somebody may have started the domain here since. A backup has had its bar in that release too.
+pub(crate) fn void_if_unbarred(dir: &VmDir, standing: &LocalRole) -> io::Result<()> {
+    match standing.is_backup() || dir.path().join(ARRIVAL_GUARD).try_exists()? {
+        true => Ok(()),
+        false => remove(dir),
+    }
 }
 
 /// Whether a note proves that libvirt was not told to resume the domain.
@@ -189,6 +200,25 @@ mod tests {
             // The agent that adopts the domain starts a guard.
             mark_if_unproven(&dir, &standing, true).unwrap();
             assert_eq!(of_stream(&dir, &standing), expected, "{note:?} {names} {has_guard}");
+        }
+    }
+
+    #[test]
+    fn the_note_of_a_dead_copy_counts_only_if_its_definition_was_barred() {
+        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
+        for (standing, was_guarded, holds) in [
+            (LocalRole::incoming(mark), true, true),
+            (LocalRole::incoming(mark), false, false),
+            (LocalRole::BACKUP, false, true),
+        ] {
+            let temp = tempfile::tempdir().unwrap();
+            let dir = VmDir::at(temp.path().to_owned());
+            mark_never_resumed(&dir).unwrap();
+            if was_guarded {
+                fs::write(dir.path().join(ARRIVAL_GUARD), "").unwrap();
+            }
+            void_if_unbarred(&dir, &standing).unwrap();
+            assert_eq!(never_resumed(&dir), holds, "{standing:?} {was_guarded}");
         }
     }
 

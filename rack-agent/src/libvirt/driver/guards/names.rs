@@ -117,6 +117,14 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn the_guard_leaves_the_file_that_tells_its_arrival_from_one_of_an_old_agent() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = VmDir::at(folder.path().to_owned());
+        assert!(!Guard::new(KIND, &Domain::new("web".into(), [0; 16]), &dir).runs());
+        assert!(dir.path().join(note::ARRIVAL_GUARD).exists());
+    }
+
     #[tokio::test]
     async fn a_copy_that_has_lost_its_job_is_ended_or_counts_as_run() {
         const JOB: &str = "<job type='none' async='migration in' phase='prepare'/>";
