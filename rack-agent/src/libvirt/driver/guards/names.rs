@@ -49,9 +49,9 @@ pub async fn keep_names(folder: PathBuf, file: PathBuf) -> Result<()> {
     let dir = VmDir::at(folder);
     let mut noted = Ok(());
     if let Some(qemu) = dir.process()? {
-        let mut was_resumable = false;
+        let (mut was_resumable, mut end) = (false, Some(Signal::TERM));
         while !qemu.has_ended() {
-            match look(&dir, &file, &qemu) {
+            match look(&dir, &file, &qemu, &mut end) {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 Err(error) if !std::mem::replace(&mut was_resumable, true) => {
@@ -74,8 +74,9 @@ pub async fn keep_names(folder: PathBuf, file: PathBuf) -> Result<()> {
     noted.context("cannot note that the domain has not run")
 }
 
-/// Keeps the note true that a domain has never run. False once the guard is not needed.
-fn look(dir: &VmDir, file: &Path, qemu: &QemuProcess) -> Result<bool> {
+/// Keeps the note true that a domain has never run. False once the guard is not needed. `end` is
+/// the signal that ends its QEMU, until that is sent.
+fn look(dir: &VmDir, file: &Path, qemu: &QemuProcess, end: &mut Option<Signal>) -> Result<bool> {
     // This comes before the note, which Finish voids before libvirt ends its job.
     let status = match fs::read_to_string(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(note::never_resumed(dir)),
@@ -90,7 +91,7 @@ fn look(dir: &VmDir, file: &Path, qemu: &QemuProcess) -> Result<bool> {
     }
     match Exposed::of(shown(state)) {
         // libvirt sends the same signal, by which QEMU closes its disks.
-        Some(Exposed::End) => qemu.signal(Signal::TERM)?,
+        Some(Exposed::End) => end.take().map_or(Ok(()), |signal| qemu.signal(signal))?,
         Some(Exposed::HasRun) => {
             warn!(vm = %dir.path().display(), "somebody has resumed the arriving domain");
             note::remove(dir)?;
@@ -153,7 +154,7 @@ mod tests {
             while qemu.has_ended() {
                 tokio::task::yield_now().await;
             }
-            let found = look(&dir, &file, &qemu);
+            let found = look(&dir, &file, &qemu, &mut Some(Signal::TERM));
             // The first deadly signal decides how a process ends.
             child.kill().unwrap();
             let by = child.wait().unwrap().signal();
