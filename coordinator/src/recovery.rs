@@ -68,7 +68,11 @@ async fn carry_out(
                 ..about(step, vm.as_str(), uuid)
             }
         }
-        RecoveryStep::Remove { vm, uuid } => about(v1::RecoveryStep::Remove, vm.as_str(), uuid),
+        RecoveryStep::Remove { vm, uuid, runs_nowhere_else, age_ms } => RecoveryOrder {
+            runs_nowhere_else,
+            age_ms,
+            ..about(v1::RecoveryStep::Remove, vm.as_str(), uuid)
+        },
     };
     let report = async { handle.check(task.connection?, Question::Recovery(order)).await };
     match report.await {

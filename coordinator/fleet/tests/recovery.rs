@@ -333,6 +333,32 @@ fn a_domain_that_is_shut_off_on_its_new_host_is_removed_where_autostart_has_boot
     assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Remove { .. }));
 }
 
+#[test]
+fn a_returning_host_is_told_whether_its_vm_may_run_elsewhere() {
+    for (there, is_silent, expected) in
+        [(Running, false, false), (Dead, true, false), (Dead, false, true)]
+    {
+        let (mut desk, b1) = site(POLICY);
+        recover(&mut desk, true).unwrap();
+        obey(&mut desk, "b1", Done);
+        desk.report(b1, db(Running));
+        obey(&mut desk, "b1", Done);
+        desk.pass(SECOND);
+        desk.report(b1, db(there));
+        if is_silent {
+            desk.handle(Event::Disconnected(b1));
+        }
+        join(&mut desk, "a1", db(Running));
+        let told = obey_all(&mut desk).into_iter().find_map(|task| match task.step {
+            RecoveryStep::Remove { runs_nowhere_else, age_ms, .. } => {
+                Some((runs_nowhere_else, age_ms >= 1000))
+            }
+            _ => None,
+        });
+        assert_eq!(told, Some((expected, true)), "{there:?}, {is_silent}");
+    }
+}
+
 fn reason(desk: &Desk, host: &str) -> String {
     desk.fleet.recovery(&host.into()).expect("it is recovered").restarts[&"db".into()]
         .reason

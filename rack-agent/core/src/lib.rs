@@ -12,6 +12,7 @@
 //! * [`disks`] says which copy of a disk may be named, set aside, booted or deleted.
 //! * [`loan`] says when a source stops lending its pages, and what its shutdown waits for.
 //! * [`protection`] has the machines of a protected VM's primary and backup.
+//! * [`restarted`] says whether a returning host ends a QEMU of a VM that was restarted elsewhere.
 //! * [`epochs`] says how long a protected VM runs between two checkpoints.
 //! * [`sharing`] says which dedup domain may use the blocks of an image.
 //! * [`silent`] says what is known of one that does not answer, or whose session was lost.
@@ -46,6 +47,7 @@ pub mod loan;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 pub mod protection;
+pub mod restarted;
 pub mod scan;
 pub mod sharing;
 pub mod silent;

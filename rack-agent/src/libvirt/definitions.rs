@@ -31,7 +31,7 @@ use crate::vm::state_dir::sync_dir;
 
 const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);
 /// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
-const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
+pub(super) const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
 /// libvirt creates it when it starts those.
 const AUTOSTARTED: &str = "/run/libvirt/qemu/autostarted";
 /// libvirt knows within this that a QEMU has died.
@@ -489,7 +489,7 @@ pub(super) async fn is_barred_as_moved(domain: &Domain) -> Result<bool> {
     Ok(xml.is_some_and(|xml| bar::is_moved(&xml)))
 }
 
-fn autostarted() -> Option<SystemTime> {
+pub(super) fn autostarted() -> Option<SystemTime> {
     fs::metadata(AUTOSTARTED).and_then(|about| about.modified()).ok()
 }
 
@@ -498,7 +498,7 @@ pub(super) fn file_of_libvirt(domain: &Domain) -> PathBuf {
 }
 
 /// When a domain was last defined; none if it is not.
-fn defined(domain: &Domain) -> Option<SystemTime> {
+pub(super) fn defined(domain: &Domain) -> Option<SystemTime> {
     fs::metadata(file_of_libvirt(domain)).and_then(|about| about.modified()).ok()
 }
 

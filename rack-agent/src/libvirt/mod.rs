@@ -36,6 +36,7 @@ mod protection;
 mod qemu_conf;
 mod recovery;
 mod redefinition;
+mod restarted;
 mod saved_xml;
 mod shared_devices;
 mod shared_files;
@@ -51,6 +52,7 @@ mod xml;
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -130,6 +132,8 @@ pub struct Libvirt {
     /// The drivers that VMs were given. Held for look-ups only.
     drivers: Arc<Mutex<Vec<Weak<DomainDriver>>>>,
     files: Arc<files::Files>,
+    /// How many domains had autostart at the boot; some may have been removed since.
+    autostarts: Arc<AtomicUsize>,
 }
 
 impl Libvirt {

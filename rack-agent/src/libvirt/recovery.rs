@@ -10,16 +10,13 @@ use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_proto::v1;
 use tokio::time::sleep;
-use uuid::Uuid;
 
-use super::{Domains, Libvirt, bar, off, preflight, tpm};
-use crate::metrics::Fallback;
+use super::{Domains, Libvirt, bar, off, preflight, restarted, tpm};
 use crate::recovery::{
     DiskOwners, MayRun, Outdated, Recovery, RecoveryBackend, claim_disks, obstacle, passes,
 };
 use crate::vm::error::of_domain;
-use crate::vm::manager::restarted::ran_twice;
-use crate::vm::{Supervisor, Vm, VmManager, identity};
+use crate::vm::{Vm, VmManager, identity};
 
 /// Where libvirt keeps the definitions of persistent domains.
 const DEFINED: &str = "/etc/libvirt/qemu";
@@ -90,16 +87,15 @@ impl RecoveryBackend for Domains {
     async fn remove(&self, vms: &VmManager, order: &v1::RecoveryOrder) -> Result<()> {
         let name = order.vm.as_str();
         let listed = vms.summary(name).await;
-        if !vms.disown(name, &order.uuid, listed.as_ref()).await {
+        if !vms.may_disown(name, &order.uuid, listed.as_ref()) {
             return Ok(());
         }
         let libvirt = self.libvirt().map_err(of_domain(name))?;
         let supervisor = vms.supervisor();
         let busy = supervisor.table.busy(name).await;
-        let removed = remove_domain(supervisor, libvirt, name, &order.uuid).await;
+        let removed = Box::pin(restarted::remove(vms, libvirt, order)).await;
         supervisor.table.forget_unused(name, busy);
-        removed?;
-        if let Some(_taken) = supervisor.table.take(name).await {
+        if removed? && let Some(_taken) = supervisor.table.take(name).await {
             supervisor.remove(name).await?;
         }
         Ok(())
@@ -224,34 +220,6 @@ async fn take_back(
     }
     let definitions = libvirt.definitions(vms.supervisor());
     definitions.undefine(&identity::vm_name(domain), client, domain, state.is_some()).await
-}
-
-/// Removes a domain, also one that libvirt has just started and that is not managed yet.
-async fn remove_domain(
-    supervisor: &Supervisor,
-    libvirt: &Libvirt,
-    name: &str,
-    uuid: &str,
-) -> Result<()> {
-    let client = libvirt.connect().await?;
-    let domain = match client.call(call::lookup_by_uuid(Uuid::parse_str(uuid)?.into_bytes())).await
-    {
-        Err(error) if error.is_no_domain() => return Ok(()),
-        found => found?,
-    };
-    let definitions = libvirt.definitions(supervisor);
-    definitions.hold(name, &domain).await?;
-    tpm::set_aside(&supervisor.storage, name, &super::xml::live(&client, &domain).await?).await;
-    if !matches!(client.state(&domain).await?, None | Some(DomainState::Off(_))) {
-        ran_twice(name);
-        if let Err(error) = definitions.save_owners(name, Vec::new()).await {
-            Fallback::FileOwner.report(name, format!("{error:#}"));
-        }
-        client.call(call::destroy(&domain)).await?;
-    }
-    definitions.remove(name).await?;
-    anyhow::ensure!(client.state(&domain).await?.is_none(), "it was started again");
-    Ok(())
 }
 
 #[cfg(test)]

@@ -85,6 +85,6 @@ impl RecoveryBackend for Direct {
     }
 
     async fn remove(&self, vms: &VmManager, order: &v1::RecoveryOrder) -> Result<()> {
-        vms.remove_restarted(&order.vm).await
+        vms.remove_restarted(order).await
     }
 }

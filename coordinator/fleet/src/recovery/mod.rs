@@ -53,6 +53,10 @@ pub enum RecoveryStep {
     Remove {
         vm: VmName,
         uuid: Option<String>,
+        /// No other host has, or may have, a QEMU of the VM.
+        runs_nowhere_else: bool,
+        /// The recovery began at least so long ago.
+        age_ms: u64,
     },
 }
 

@@ -327,11 +327,18 @@ impl Recoverer {
             if is_outdated && (is_fenced || lends) {
                 continue;
             } else if is_outdated {
-                self.order(
-                    state,
-                    host,
-                    RecoveryStep::Remove { vm: name.clone(), uuid: restart.uuid.clone() },
-                );
+                let is_owner_silent = state.store.vm(name).is_some_and(|vm| {
+                    !can_protect(state, &vm.owner) && !state.is_declared_dead(&vm.owner)
+                });
+                let step = RecoveryStep::Remove {
+                    vm: name.clone(),
+                    uuid: restart.uuid.clone(),
+                    runs_nowhere_else: !is_owner_silent
+                        && state.move_of(name).is_none()
+                        && alive_beside(state, name, &[host]).is_none(),
+                    age_ms: state.now.since(recovery.since) / 1_000_000,
+                };
+                self.order(state, host, step);
             } else {
                 change(state, host, |recovery| drop(recovery.restarts.remove(name)));
             }
@@ -349,7 +356,11 @@ impl Recoverer {
             state.note(true, format!("{host} keeps its old copy of VM {vm}: {why}"));
             self.rests.insert(host.clone(), state.now);
         } else {
-            state.happened(Action::OldCopyRemoved, format!("VM {vm}"), &format!("on {host}"));
+            // An agent keeps a QEMU that somebody has started there since the restart.
+            let listed = state.listed_vm(host, vm).map(|it| it.run_state);
+            if !matches!(listed, Some(RunState::Running | RunState::Paused)) {
+                state.happened(Action::OldCopyRemoved, format!("VM {vm}"), &format!("on {host}"));
+            }
             change(state, host, |recovery| drop(recovery.restarts.remove(vm)));
         }
     }

@@ -21,7 +21,7 @@ use crate::vm::{VmDir, VmManager, foreign_managers};
 /// for each.
 const HOLDS: Duration = Duration::from_secs(1);
 /// Clock ticks in a second, as /proc counts them on every machine.
-const TICKS: u64 = 100;
+pub(super) const TICKS: u64 = 100;
 /// Ticks. QEMUs that only say what they are live for less.
 const SETTLED: u64 = 2 * TICKS;
 /// The names of QEMUs that run whole machines, without what is behind them.
@@ -202,7 +202,7 @@ pub(in crate::vm) fn is_qemu(program: &str) -> bool {
 }
 
 /// Ticks since the host was started.
-fn uptime(proc: &Path) -> u64 {
+pub(super) fn uptime(proc: &Path) -> u64 {
     let text = fs::read_to_string(proc.join("uptime")).unwrap_or_default();
     let seconds = text.split_whitespace().next().and_then(|text| text.parse::<f64>().ok());
     seconds.map_or(u64::MAX, |seconds| (seconds * TICKS as f64) as u64)
