@@ -27,6 +27,7 @@ use super::{devices, offer, revocation, taps};
 use crate::host::files::unless_missing;
 use crate::host::storage::shared::{OF_BACKUP, SharedFile};
 use crate::metrics::Fallback;
+use crate::migration::preflight::disks::compared;
 use crate::peer::Purpose;
 use crate::vm::{ReplicaNote, Vm, VmState};
 
@@ -286,7 +287,7 @@ async fn stand_by(
     let receive = async {
         let mut backup =
             replication::Backup::start(arriving.clone(), disks, receiver, first_copy).await?;
-        follow(session, &mut backup, vigil).await?;
+        follow(session, &vm, &mut backup, vigil).await?;
         vigil.stream_ended();
         *received = Some(Received { vm: vm.clone(), arriving: arriving.clone(), backup });
         Ok(interrupted(session, Effect::StandBy).await)
@@ -313,6 +314,7 @@ async fn load(
     info!(vm = vm.name(), age_ms = session.report().age_ms, "loading the last checkpoint");
     let load = async {
         check(session, mode, vigil).await?;
+        Box::pin(compared::ensure_fit_for_failover(session.context.vms.storage(), &vm)).await?;
         session.context.vms.set_covers_writable(vm.name(), true).await?;
         devices::note_rollback(session).await?;
         rackferry_hold::hold!(LoadDue);
@@ -360,7 +362,12 @@ async fn lost(session: &Session, vm: &Vm, arriving: &dyn ArrivingVm) -> Error {
 }
 
 /// Receives checkpoints while that is its task and the primary sends them.
-async fn follow(session: &Session, backup: &mut replication::Backup, vigil: &Vigil) -> Result<()> {
+async fn follow(
+    session: &Session,
+    vm: &Vm,
+    backup: &mut replication::Backup,
+    vigil: &Vigil,
+) -> Result<()> {
     let mut checkpoints = backup.checkpoints();
     let reporting = async {
         checkpoints.changed().await?;
@@ -378,6 +385,7 @@ async fn follow(session: &Session, backup: &mut replication::Backup, vigil: &Vig
     let followed = tokio::select! {
         followed = backup.follow(stop) => followed,
         failed = reporting => return failed,
+        changed = Box::pin(compared::watch(session.context.vms.storage(), vm)) => return Err(changed),
         never = session.context.vms.supervisor().witness_copies(session.vm.as_str()) => match never {},
     };
     match followed {

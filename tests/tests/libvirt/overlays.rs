@@ -113,6 +113,48 @@ fn the_same_holds_if_a_manager_copies_it() {
     libvirts.assert_once(&["bad"]).unwrap();
 }
 
+/// The first attempt of each domain rolls back. The next finds the other base, and copies the disk
+/// whole.
+#[test]
+#[ignore = "a further lab"]
+fn a_base_that_changes_on_the_target_in_mid_copy_is_not_used() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [from, to] = two_libvirts(&lab);
+    let vms = ["written", "replaced"];
+    for vm in vms {
+        let image = create(&from, vm);
+        fs::write(lab.folder().join("data"), noise(vm.len() as u64, 2 * MIB)).unwrap();
+        let write = format!("write -s {} 0 2M", text(&lab.folder().join("data")));
+        run("qemu-io", &["-c", &write], &image);
+    }
+    for vm in vms {
+        let disk = disk("vda", "type='qcow2'", &format!("file='{DISKS}/{vm}'"), "");
+        from.start_xml(vm, &domain(&lab, vm, &disk)).unwrap();
+    }
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    site.wait_listed(&vms).unwrap();
+    for vm in vms {
+        fs::write(path(&to, "base"), noise(1, 8 * MIB)).unwrap();
+        lab.core().shape(Rate::mbit(4)).unwrap();
+        let before = lab.core().bytes().unwrap();
+        let moved = std::thread::scope(|scope| {
+            let moved = scope.spawn(|| site.cli_json(&["migrate", vm, "--to", "b-1"]).unwrap());
+            wait_for(|| (lab.core().bytes().unwrap() - before).total() > MIB as u64 / 2);
+            let name = if vm == "written" { "base" } else { "new" };
+            fs::write(path(&to, name), noise(2, 8 * MIB)).unwrap();
+            fs::rename(path(&to, name), path(&to, "base")).unwrap();
+            lab.core().shape(Rate::gbit(1)).unwrap();
+            moved.join().unwrap()
+        });
+        assert!(moved["phase"] == "done" && moved["attempt"] == 2, "{moved:#}");
+        to.virsh(&["destroy", vm]).unwrap();
+        let header = run("qemu-img", &["info"], &path(&to, vm));
+        assert!(!header.contains("backing file"), "{header}");
+        run("qemu-img", &["compare", "-U", &text(&path(&from, vm))], &path(&to, vm));
+    }
+    assert!(lab.printed("agent-b-1").contains("base was written or replaced"));
+}
+
 /// A boot sector that writes itself to the next 64 KiB of its disk at each tick of the timer.
 fn appender() -> Vec<u8> {
     let mut sector = [

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, Metadata};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Storage, folder};
+use super::{Storage, folder, users};
 use crate::host::files::unless_missing;
 
 /// Busy storage describes a file within this.
@@ -82,6 +82,34 @@ impl Version {
     pub fn matches(self, about: &Metadata) -> bool {
         self == Self::of(about) || self == Self::strict(about)
     }
+}
+
+/// A file whose contents were compared with those of another host's file.
+#[derive(Clone, Debug)]
+pub struct Compared {
+    pub path: PathBuf,
+    /// What the other host has found in its file; empty on a source, which is not told.
+    pub digest: Vec<u8>,
+    /// Not strict, because libvirt gives a base an owner and labels for each domain that uses it.
+    version: Option<Version>,
+}
+
+impl Compared {
+    /// Must precede the read of the file. Cancel safe.
+    pub async fn note(storage: &Storage, path: &Path, digest: Vec<u8>) -> Result<Self> {
+        Ok(Self { path: path.to_owned(), digest, version: version_at(storage, path).await? })
+    }
+
+    /// Whether its path still leads to the file that was read, and nobody has written that.
+    pub async fn is_unchanged(&self, storage: &Storage) -> Result<bool> {
+        Ok(version_at(storage, &self.path).await? == self.version)
+    }
+}
+
+async fn version_at(storage: &Storage, path: &Path) -> Result<Option<Version>> {
+    let look = |path: &Path| unless_missing(users::permitted(|| fs::metadata(path)));
+    let about = storage.ask_within(DESCRIBED_WITHIN, path, look).await;
+    Ok(about.with_context(|| path.display().to_string())?.as_ref().map(Version::of))
 }
 
 /// The ctime of a file: when its contents, its name or its owner last changed.

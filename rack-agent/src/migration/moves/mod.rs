@@ -25,6 +25,7 @@ use super::disks::direct;
 use super::hooks::Hooks;
 use super::inputs::Inputs;
 use super::pipelines::Pipelines;
+use super::preflight::disks::compared;
 use super::preflight::{self, Preflight};
 use crate::config::Config;
 use crate::metrics::{self, Fallback, Meter};
@@ -170,6 +171,7 @@ pub async fn receive(
             return Event::TargetOver(id, TargetEnd::NotBegun);
         }
     };
+    let arriving = compared::guarding(context.vms.storage(), &vm, arriving);
     let _moving = context.memories.traffic.begin();
     let (reader, mut writer) = framed;
     rack.session_opened(session);

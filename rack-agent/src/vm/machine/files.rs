@@ -4,6 +4,7 @@ use anyhow::{Error, Result};
 
 use super::Vm;
 use crate::host::storage::open_files::{Displaced, Named};
+use crate::host::storage::version::Compared;
 use crate::host::storage::{Storage, StorageError, users};
 use crate::host::user::user_of;
 use crate::metrics::Fallback;
@@ -13,6 +14,15 @@ impl Vm {
     pub(crate) fn note_user(&self) {
         let process = self.process().filter(|_| self.status().attached);
         process.and_then(|process| user_of(process.id().pid)).into_iter().for_each(users::note);
+    }
+
+    pub(crate) fn note_compared(&self, file: Compared) {
+        self.compared.lock().push(file);
+    }
+
+    /// The files that were compared by their contents for its arrival.
+    pub(crate) fn compared(&self) -> Vec<Compared> {
+        self.compared.lock().clone()
     }
 
     /// Those of its images whose paths do not lead to what its QEMU has open. Cancel safe.

@@ -34,6 +34,7 @@ use super::state_dir::note;
 use super::{
     DriverError, QemuProcess, Role, Status, VmDir, VmError, VmState, Writing, foreign_managers,
 };
+use crate::host::storage::version::Compared;
 use crate::spec::VmSpec;
 use devices::Given;
 use memory::Memory;
@@ -79,6 +80,9 @@ pub struct Vm {
     device_failure: Mutex<Option<String>>,
     /// How often its guest was shut down for a move.
     pub(super) shut_downs: AtomicU64,
+    /// The files that were compared by their contents for its arrival. Not written down: a session
+    /// ends with its agent.
+    compared: Mutex<Vec<Compared>>,
     dead: watch::Sender<bool>,
     changes: watch::Sender<u64>,
     watcher: OnceLock<AbortOnDropHandle<()>>,
@@ -122,6 +126,7 @@ impl Vm {
             without_devices: AtomicBool::new(false),
             device_failure: Mutex::default(),
             shut_downs: AtomicU64::new(0),
+            compared: Mutex::default(),
             dead: watch::Sender::new(false),
             changes: parts.changes,
             watcher: OnceLock::new(),

@@ -19,9 +19,11 @@ use tracing::info;
 
 use super::judge::{self, Verdict};
 use super::{
-    add_digest, apart, describe_all, is_nameless, nameless, not_open, of_spec, qualify_all,
+    add_digest, apart, compared, describe_all, is_nameless, nameless, not_open, of_spec,
+    qualify_all,
 };
 use crate::host::storage::open_files::FileKey;
+use crate::host::storage::version::Compared;
 use crate::host::storage::{READ_WITHIN, Storage, disk_identity};
 use crate::metrics::Fallback;
 use crate::migration::preflight::{Preflight, blocks, ensure_unblocked, files, network_disks};
@@ -57,9 +59,10 @@ pub async fn compare_disks(
     // The disk may have been attached since the check, and an older target would not refuse it.
     ensure_unblocked(&network_disks::warnings(&network))?;
     network.retain(is_comparable);
-    let last_look = last_look(vms.storage().clone(), &disks).await?;
+    let LastLook(at_written) = last_look(vms.storage().clone(), &disks).await?;
     let host = target.host;
-    let theirs = compare(vms, peers, id, vm, target, disks.clone(), network.clone()).await?;
+    let (theirs, read) =
+        compare(vms, peers, id, vm, target, disks.clone(), network.clone()).await?;
     if network.iter().zip(&theirs).any(|(own, theirs)| own.sample != theirs.sample) {
         let mut after = backend.list_network_disks(vms, vm, &disks).await?;
         after.retain(is_comparable);
@@ -67,7 +70,15 @@ pub async fn compare_disks(
             bail!("its network disk {} is another one at {host}: its contents differ", disk.label);
         }
     }
-    Ok(last_look)
+    let storage = vms.storage().clone();
+    Ok(LastLook(Box::new(move || {
+        let (written, storage, read) = (at_written(), storage.clone(), read.clone());
+        let look = async move {
+            written.await?;
+            compared::ensure_unchanged(&storage, &read).await.map_err(|error| format!("{error:#}"))
+        };
+        look.boxed()
+    })))
 }
 
 fn is_comparable(disk: &v1::NetworkDisk) -> bool {
@@ -120,7 +131,8 @@ pub async fn compare_read_only(
     compare(vms, peers, id, vm, backup, disks, Vec::new()).await.map(drop)
 }
 
-/// Gives the network disks with the samples that the other host has read.
+/// Gives the network disks with the samples that the other host has read, and the files of this host
+/// whose contents were compared.
 async fn compare(
     vms: &VmManager,
     peers: &Peers,
@@ -129,12 +141,12 @@ async fn compare(
     to: Address<'_>,
     disks: Vec<v1::DiskPlace>,
     network: Vec<v1::NetworkDisk>,
-) -> Result<Vec<v1::NetworkDisk>> {
+) -> Result<(Vec<v1::NetworkDisk>, Vec<Compared>)> {
     let host = to.host;
     let paused = vm.stays_paused();
     let resumes = || format!("it is paused, and the agent of {host} would resume it: update that");
     if disks.is_empty() && network.is_empty() && !paused {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
     let labels = Vec::from_iter(network.iter().map(|disk| disk.label.clone()));
     let role = Role::Compare { migration_id: id.to_string() };
@@ -146,7 +158,7 @@ async fn compare(
             let all = Vec::from_iter(disks.into_iter().map(|disk| disk.path).chain(labels));
             let why = format!("{}: the agent of {host} is older", all.join(", "));
             Fallback::DisksNotCompared.report(vm.name(), why);
-            return Ok(Vec::new());
+            return Ok(Default::default());
         }
         call => call.with_context(failed)?,
     };
@@ -162,6 +174,11 @@ async fn compare(
     ensure!(answer.paused == paused, resumes());
     let theirs = answer.network_disks.clone();
     let mut open = accepted(answer, host)?;
+    let mut read = Vec::new();
+    // One that was replaced under its QEMU has no inode, and its path is not read.
+    for disk in open.iter().filter(|disk| disk.inode != 0) {
+        read.push(Compared::note(vms.storage(), disk.path.as_ref(), Vec::new()).await?);
+    }
     if !open.is_empty() {
         info!(%id, images = open.len(), "the contents of images are compared");
         let digests = join_all(open.iter_mut().map(|disk| add_digest(vms.storage(), disk))).await;
@@ -173,7 +190,7 @@ async fn compare(
     if let Some(why) = unproved {
         Fallback::DisksNotCompared.report(vm.name(), why);
     }
-    Ok(theirs)
+    Ok((theirs, read))
 }
 
 /// An earlier agent would make an overlay without its base, and would not judge volumes.
@@ -234,6 +251,11 @@ pub async fn answer(
         let Some(vm) = name.and_then(|name| vms.get(&name).ok()) else {
             return call.refuse("it does not expect the VM").await;
         };
+        // The second question has the images of the first answer, in their order.
+        let read = open.iter().cloned().zip(&question.disks).collect();
+        if let Err(error) = Box::pin(compared::note(vms.storage(), &vm, read)).await {
+            return call.refuse(&format!("{error:#}")).await;
+        }
         let verdicts =
             join_all(question.disks.iter().map(|disk| verdict(preflight, &vm, disk))).await;
         let mut report = v1::CheckReport { paused: question.paused, ..Default::default() };

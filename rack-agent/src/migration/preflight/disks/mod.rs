@@ -6,6 +6,7 @@
 pub mod apart;
 pub mod attempt;
 pub mod bases;
+pub mod compared;
 pub mod copied;
 pub mod judge;
 
