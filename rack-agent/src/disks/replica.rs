@@ -17,7 +17,7 @@ use super::Disks;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder::Suffix;
 use crate::host::storage::shared::SharedFile;
-use crate::host::storage::version::{ImageMark, Version};
+use crate::host::storage::version::{Compared, ImageMark, Version};
 
 const MIXED: &str = "mixed:";
 const QCOW2: &str = "qcow2:";
@@ -64,6 +64,9 @@ pub(crate) struct ReplicaNote {
     pub disks: Vec<Image>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain: Option<NotedDomain>,
+    /// The read-only files of a backup that had the contents of its primary's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub compared: Vec<Compared>,
 }
 
 impl ReplicaNote {

@@ -276,6 +276,7 @@ async fn stand_by(
         Some(first_copy) = offer::confirmed(&mut call) => first_copy,
         event = interrupted(session, Effect::StandBy) => return Ok(event),
     };
+    session.change_note(|note| note.compared = vm.compared()).await?;
     context.vms.note_first_copy(vm.name(), duty.generation).await?;
     let placed = context.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
     let lane = context.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::saved::{WITH_TPM, unpack};
 use super::{Outdated, Recovery, chains, marks};
 use crate::host::storage::{ImageLocked, StorageError, disk_identity};
+use crate::migration::preflight::disks::compared;
 use crate::migration::preflight::{self, Blocked};
 use crate::spec::VmSpec;
 use crate::vm::{MigrationId, NotedDomain, Role, VmState};
@@ -116,6 +117,7 @@ pub async fn start_copy(recovery: &Recovery, order: &v1::RecoveryOrder) -> Resul
             }
         };
         if !runs {
+            Box::pin(compared::ensure_fit_for_boot(vms.storage(), &note.compared)).await?;
             vms.bring_back(name, &note).await?;
         }
         start_from(recovery, order, definition).await

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use anyhow::{Context, Result};
+use rackferry_proto::v1::{self, DiskUsage};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -85,19 +86,26 @@ impl Version {
 }
 
 /// A file whose contents were compared with those of another host's file.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
     pub path: PathBuf,
     /// What the other host has found in its file; empty on a source, which is not told.
     pub digest: Vec<u8>,
+    /// A disk that is copied is based on it.
+    pub is_base: bool,
     /// Not strict, because libvirt gives a base an owner and labels for each domain that uses it.
     version: Option<Version>,
 }
 
 impl Compared {
     /// Must precede the read of the file. Cancel safe.
-    pub async fn note(storage: &Storage, path: &Path, digest: Vec<u8>) -> Result<Self> {
-        Ok(Self { path: path.to_owned(), digest, version: version_at(storage, path).await? })
+    pub async fn note(storage: &Storage, path: &Path, listed: &v1::DiskPlace) -> Result<Self> {
+        Ok(Self {
+            path: path.to_owned(),
+            digest: listed.digest.clone(),
+            is_base: listed.usage() == DiskUsage::BaseOfCopy && !listed.detached,
+            version: version_at(storage, path).await?,
+        })
     }
 
     /// Whether its path still leads to the file that was read, and nobody has written that.

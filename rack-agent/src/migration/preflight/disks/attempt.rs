@@ -177,7 +177,7 @@ async fn compare(
     let mut read = Vec::new();
     // One that was replaced under its QEMU has no inode, and its path is not read.
     for disk in open.iter().filter(|disk| disk.inode != 0) {
-        read.push(Compared::note(vms.storage(), disk.path.as_ref(), Vec::new()).await?);
+        read.push(Compared::note(vms.storage(), disk.path.as_ref(), disk).await?);
     }
     if !open.is_empty() {
         info!(%id, images = open.len(), "the contents of images are compared");

@@ -11,10 +11,11 @@ use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use futures::future::try_join_all;
 use rackferry_migrator::vm::{ArrivingVm, VmFailure};
-use rackferry_proto::v1::{self, DiskUsage};
+use rackferry_proto::v1;
 use tokio::net::UnixStream;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use super::READ_OFF;
 use crate::host::storage::Storage;
 use crate::host::storage::open_files::Named;
 use crate::host::storage::version::Compared;
@@ -40,16 +41,17 @@ pub async fn ensure_unchanged(storage: &Storage, files: &[Compared]) -> Result<(
 /// Notes the files whose contents this host is about to compare for a VM that arrives. Its QEMU has
 /// opened them already, so a file that has got its path since then proves nothing.
 pub async fn note(storage: &Storage, vm: &Vm, files: Vec<(PathBuf, &v1::DiskPlace)>) -> Result<()> {
+    let mut named = Vec::new();
     for (path, disk) in &files {
-        vm.note_compared(Compared::note(storage, path, disk.digest.clone()).await?);
+        vm.note_compared(Compared::note(storage, path, disk).await?);
+        named.push(Named { path, is_written: false });
     }
-    let named = Vec::from_iter(files.iter().map(|(path, _)| Named { path, is_written: false }));
     let displaced = vm.displaced(storage, &named).await?;
     let is_backup = vm.status().standing.is_backup();
-    for (path, disk) in &files {
-        let Some(Some(open)) = displaced.get(path) else { continue };
+    for Compared { path, is_base, .. } in vm.compared() {
+        let Some(Some(open)) = displaced.get(&path) else { continue };
         // QEMU need not have the other files open, so what it has instead may be a wrong guess.
-        let must_be_open = disk.usage() == DiskUsage::BaseOfCopy && !disk.detached && !is_backup;
+        let must_be_open = is_base && !is_backup;
         let deleted = format!("{} (deleted)", path.display());
         if must_be_open || open.name == Path::new(&deleted) {
             bail!("{} was replaced after the QEMU here had opened it", path.display());
@@ -88,6 +90,23 @@ pub async fn ensure_fit_for_failover(storage: &Storage, vm: &Vm) -> Result<()> {
             let why = format!("{why}: put the old file back before the VM's next start");
             Fallback::DisksNotCompared.report(vm.name(), why);
         }
+    }
+    Ok(())
+}
+
+/// Fails unless the bases of a backup's kept copy have the contents that its primary has read. A boot
+/// may have a newer CD-ROM or kernel. Cancel safe.
+pub async fn ensure_fit_for_boot(storage: &Storage, files: &[Compared]) -> Result<()> {
+    for file in files {
+        if !file.is_base || file.is_unchanged(storage).await? {
+            continue;
+        }
+        let why = has_changed(&file.path);
+        let Ok(digest) = timeout(READ_OFF, storage.digest(&file.path)).await else {
+            bail!("{why}, and is still being read: recover again in some minutes");
+        };
+        let digest = digest.with_context(|| why.clone())?;
+        ensure!(digest[..] == file.digest[..], "{why}: put the old base back, and recover again");
     }
     Ok(())
 }
@@ -144,6 +163,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_kept_copy_boots_only_on_the_contents_of_its_base() {
+        let (storage, base) = (Storage::default(), tempfile::NamedTempFile::new().unwrap());
+        let digest = blake3::hash(b"old").as_bytes().to_vec();
+        let usage = v1::DiskUsage::BaseOfCopy.into();
+        let listed = v1::DiskPlace { digest, usage, ..Default::default() };
+        let files = [Compared::note(&storage, base.path(), &listed).await.unwrap()];
+        for (contents, boots) in [("other", false), ("old", true)] {
+            fs::write(base.path(), contents).unwrap();
+            assert_eq!(ensure_fit_for_boot(&storage, &files).await.is_ok(), boots);
+        }
+    }
+
+    #[tokio::test]
     async fn a_comparison_outlasts_new_permissions_but_no_new_contents() {
         fn write_old(path: &Path) {
             fs::write(path, "old").unwrap();
@@ -163,7 +195,7 @@ mod tests {
         let path = folder.path().join("base");
         for (change, holds) in changes {
             write_old(&path);
-            let files = [Compared::note(&storage, &path, Vec::new()).await.unwrap()];
+            let files = [Compared::note(&storage, &path, &Default::default()).await.unwrap()];
             change(&path);
             let found = ensure_unchanged(&storage, &files).await.map_err(|why| why.to_string());
             assert_eq!(found, if holds { Ok(()) } else { Err(has_changed(&path)) });
