@@ -137,7 +137,8 @@ impl Soak<'_> {
         self.join_before_a_crash();
         self.history.moves += 1;
         // Waiting is of use only while all that the evacuation needs works.
-        let timeout = if self.history.is_disturbed || self.hold.is_some() { "5s" } else { "30s" };
+        let is_held = self.hold.is_some() || self.broken.crawling.is_some();
+        let timeout = if self.history.is_disturbed || is_held { "5s" } else { "30s" };
         let (from, to) = (self.name(role), self.name(Role::Third));
         self.broken.is_cordoned = true;
         let done = self.cli(&format!("evacuate {from} --to {to} --yes --timeout {timeout}"));
@@ -164,8 +165,14 @@ impl Soak<'_> {
         let name = &self.consoles[at].name;
         let _ = LISTED_WITHIN.every_ms(300).sees(|| !self.connected().contains(name));
         // The operator gives his word only if he has changed nothing that may be unsaved.
-        let word = if self.history.is_unsaved { "" } else { " --as-saved" };
+        let word = if self.history.is_unsaved || !self.asks_word() { "" } else { " --as-saved" };
         Some(self.cli(&format!("recover {name} --force{word} --timeout 20s")))
+    }
+
+    /// Release 0.5 restarts a domain without the operator's word.
+    fn asks_word(&self) -> bool {
+        let help = self.site.cli(&["recover", "--help"]);
+        help.is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains("--as-saved"))
     }
 
     /// The hosts whose agents are connected.
@@ -186,7 +193,6 @@ impl Soak<'_> {
 
     /// The quiet guest leaves few pages to a post-copy, so their link is slowed down as it begins.
     fn prolong_post_copy(&mut self) -> Result<()> {
-        let at = self.host(Role::Home);
         let log = self.site.lab().log_path(&format!("agent-{}", self.name(Role::Home)));
         let mut log = File::open(log)?;
         log.seek(SeekFrom::End(0))?;
@@ -195,10 +201,26 @@ impl Soak<'_> {
             log.read_to_string(&mut news).is_ok() && news.contains("post-copy begins")
         };
         if self.migrates_until(has_begun)? {
-            self.broken.crawling = Some(at);
-            self.link(at).crawl()?;
+            self.crawl()?;
         }
         Ok(())
+    }
+
+    /// Keeps a migration in its phase until the links are mended, with or without hold points.
+    fn crawl(&mut self) -> Result<()> {
+        let at = self.host(Role::Home);
+        self.broken.crawling = Some(at);
+        self.link(at).crawl()
+    }
+
+    /// Goes on without entries if no copy runs, or if a fault keeps the guest mute.
+    pub(super) fn confirm(&self) {
+        let began = Instant::now();
+        let has_booted = self.notes.has_destroyed;
+        let patience = if has_booted { MOMENT_WITHIN } else { CHECKPOINT_WITHIN };
+        if !Copies::on(&self.consoles).running().is_empty() {
+            let _ = patience.wait().every_ms(50).sees(|| self.client.since(began).len() > 2);
+        }
     }
 
     /// Whether a sign comes in the migration's first attempt; a retry may wait for long. The
@@ -222,7 +244,12 @@ impl Soak<'_> {
             let source = &self.consoles[self.host(Role::Home)];
             let before = source.sent_bytes()?;
             let flows = || source.sent_bytes().is_ok_and(|now| now > before + COPYING_BYTES);
-            return self.migrates_until(flows).map(drop);
+            if self.migrates_until(flows)? && self.history.protection.is_none() {
+                // The product may give up on such a link.
+                self.history.is_disturbed = true;
+                self.crawl()?;
+            }
+            return Ok(());
         }
         let mut phase = None;
         MOMENT_WITHIN.wait().every_ms(250).try_find(|| {

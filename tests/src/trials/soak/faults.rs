@@ -26,7 +26,7 @@ const ENDS_WITHIN: Patience = Patience::seconds(10);
 #[derive(Debug, Default)]
 pub struct Broken {
     pub is_cordoned: bool,
-    /// The host whose link is slowed down for a post-copy.
+    /// The host whose link is slowed down, to prolong a copy or a post-copy.
     pub crawling: Option<usize>,
     frozen: BTreeSet<usize>,
     cut: BTreeSet<usize>,

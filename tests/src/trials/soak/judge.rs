@@ -20,6 +20,8 @@ const ANSWERS_WITHIN: Wait = Wait::within(Duration::from_secs(4)).every_ms(50);
 /// Each new QEMU prolongs the time in which a site comes to rest, but not beyond this.
 const REST_AT_LAST: Patience = Patience::seconds(300);
 const REPORTED_WITHIN: Patience = Patience::seconds(20);
+/// A replaced primary has ended within this, once all agents are back.
+const FENCED_WITHIN: Patience = Patience::seconds(20);
 /// The operator asks `doctor` about a guest that runs, but does not answer for so long.
 const ASK_AFTER: Duration = Duration::from_secs(10);
 /// After a crash the operator boots a guest anew that has shown nothing for so long.
@@ -39,6 +41,7 @@ impl Soak<'_> {
     fn verdict(&mut self) -> Result<usize> {
         self.repair()?;
         self.bring_up()?;
+        self.tell("the guest answers");
         if self.check_guest()? {
             let is_reported = || {
                 let since = format!("{}s", self.began.elapsed().as_secs() + 1);
@@ -54,7 +57,7 @@ impl Soak<'_> {
             self.history.is_promised = false;
             self.bring_up()?;
         }
-        let home = REST_WITHIN.wait().retry(|| self.only_copy())?;
+        let home = self.only_copy()?;
         self.check_disk(home)?;
         self.check_changes(home)?;
         self.bring_bystander_up()?;
@@ -71,10 +74,17 @@ impl Soak<'_> {
         Ok(home)
     }
 
+    /// Waits until one copy runs. A second one, or a lost entry, ends the wait early.
     fn only_copy(&self) -> Result<usize> {
-        match Copies::on(&self.consoles).running()[..] {
-            [at] => Ok(at),
-            _ => bail!("not exactly one copy runs"),
+        let began = Instant::now();
+        loop {
+            self.check_guest()?;
+            match Copies::on(&self.consoles).running()[..] {
+                [at] => return Ok(at),
+                [] => ensure!(!REST_WITHIN.is_over(began), "no copy runs"),
+                _ => ensure!(!FENCED_WITHIN.is_over(began), "the domain runs twice"),
+            }
+            pause(began);
         }
     }
 

@@ -221,6 +221,10 @@ impl Soak<'_> {
             Step::Arm(point) => return self.arm(point),
             Step::Held(otherwise) => return self.held(otherwise),
             Step::Reach(phase) => return self.reach(phase),
+            Step::Confirm => {
+                self.confirm();
+                None
+            }
             Step::SleepMs(ms) => {
                 thread::sleep(Duration::from_millis(ms));
                 None

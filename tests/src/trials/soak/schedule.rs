@@ -68,6 +68,12 @@ impl Schedule {
         of[self.random.below(of.len() as u64) as usize]
     }
 
+    /// The index of one of the shares.
+    fn by_share(&mut self, shares: &[usize]) -> usize {
+        let lots = shares.iter().enumerate().flat_map(|(at, share)| vec![at; *share]);
+        self.one(&lots.collect::<Vec<_>>())
+    }
+
     fn percent(&mut self, chance: u64) -> bool {
         self.random.below(100) < chance
     }
@@ -145,7 +151,7 @@ impl Schedule {
             let act = self.one(&[Act::Describe, Act::Describe, Act::Suspend]);
             self.act(act);
         }
-        if self.percent(20) {
+        if self.percent(25) {
             let role = self.role();
             self.strike(Fault::Delay(role));
         }
@@ -186,6 +192,7 @@ impl Schedule {
         self.steps.push(moment);
         self.hiccups();
         if !is_post_copy && self.percent(10) {
+            self.steps.push(Step::Mend(Mend::Links));
             let held = self.arm(&[Occasion::LogWrite]);
             self.steps.push(held);
         }
@@ -206,10 +213,10 @@ impl Schedule {
         }
         self.begin(Command::Protect(mode));
         self.hiccups();
-        if self.percent(25) {
+        if self.percent(20) {
             let held = self.arm(&[Occasion::Checkpoint]);
             self.steps.push(held);
-        } else if self.percent(50) {
+        } else if self.percent(30) {
             self.fail_over();
         }
     }
@@ -302,10 +309,12 @@ impl Schedule {
         {
             self.act(act);
         }
-        if self.percent(50) {
-            self.run(Command::Evacuate(Home));
-        }
         if self.percent(70) {
+            // Only then is the domain listed as shut off.
+            let ms = self.one(&[200, 2000, 2000]);
+            self.steps.extend([Step::SleepMs(ms), Step::Product(Command::Evacuate(Home))]);
+        }
+        if self.percent(80) {
             self.act(Act::Start);
         }
     }
@@ -324,30 +333,43 @@ impl Schedule {
         }
     }
 
-    /// A part of Rackferry goes down, and the operator does its work by hand.
+    /// A part of Rackferry goes down, and the operator does its work by hand. The part then returns
+    /// to a site that has changed, and has time to act on what it remembers.
     fn take_over(&mut self) {
         let role = self.one(&[Home, Peer, Peer]);
         let (kill, freeze) = (Fault::KillAgent(role), Fault::FreezeAgent(role));
-        let fault = self.one(&[kill, kill, kill, freeze, Fault::KillCoordinator]);
-        self.strike(fault);
+        let agent = (self.one(&[kill, kill, kill, kill, freeze]), Mend::Host(role));
+        let (fault, mend) =
+            self.one(&[agent, agent, agent, (Fault::KillCoordinator, Mend::Coordinator)]);
+        self.steps.extend([Step::Fault(fault), Step::Mend(Mend::Links)]);
         self.pause();
-        if self.percent(if fault == Fault::KillCoordinator { 30 } else { 85 }) {
-            let to = self.one(&[Peer, Peer, Peer, Third]);
-            return self.act(Act::Migrate(to));
+        let moves = self.percent(if fault == Fault::KillCoordinator { 30 } else { 85 });
+        if moves {
+            let to = self.one(&[Peer, Peer, Peer, Peer, Third]);
+            self.act(Act::Migrate(to));
+        } else {
+            self.shut_off();
         }
-        self.shut_off();
-        if self.percent(50) {
-            self.crash();
+        self.steps.push(Step::Confirm);
+        // The host that knows of the change may be silent when the part returns.
+        match self.random.below(4) {
+            _ if moves => {}
+            0 => self.crash(),
+            1 | 2 => self.strike(Fault::Isolate(Home)),
+            _ => {}
+        }
+        if self.percent(70) {
+            self.steps.extend([Step::Mend(mend), Step::SleepMs(if moves { 2000 } else { 8000 })]);
         }
     }
 
     /// The operator needs a host for something else, in the middle of its work.
     fn leave(&mut self) {
-        let role = self.one(&[Home, Home, Peer]);
-        match self.random.below(5) {
-            0 | 1 => self.run(Command::Evacuate(role)),
-            2 => self.strike(Fault::Shutdown(role)),
-            3 => self.crash(),
+        let role = self.one(&[Home, Home, Home, Peer]);
+        match self.random.below(10) {
+            0..5 => self.run(Command::Evacuate(role)),
+            5..8 => self.strike(Fault::Shutdown(role)),
+            8 => self.crash(),
             _ => self.shut_off(),
         }
     }
@@ -355,12 +377,12 @@ impl Schedule {
     /// Boots are what a soak spends most on, so many episodes have no such ending.
     fn ending(&mut self) {
         match self.random.below(20) {
-            0..3 => self.crash(),
-            3..6 => {
+            0..2 => self.crash(),
+            2..4 => {
                 let role = self.one(&[Home, Home, Peer]);
                 self.run(Command::Evacuate(role));
             }
-            6 => self.shut_off(),
+            4 => self.shut_off(),
             _ => {}
         }
     }
@@ -373,18 +395,22 @@ impl Iterator for Schedule {
     fn next(&mut self) -> Option<Episode> {
         self.set_scene();
         let work = self.steps.len();
-        match self.random.below(20) {
-            0..6 => self.migrate(false),
-            6..11 => self.migrate(true),
-            11..18 => self.protect(),
-            18 => self.shut_off(),
+        // A local disk is at stake when it is copied, a shared one when it is protected.
+        let shares = if self.layout.is_local() { [7, 4, 4, 4, 1] } else { [3, 6, 9, 1, 1] };
+        let kind = self.by_share(&shares);
+        match kind {
+            0 => self.migrate(false),
+            1 => self.migrate(true),
+            2 => self.protect(),
+            3 => self.shut_off(),
             _ => self.crash(),
         }
         let under_way = self.steps.len();
-        match self.random.below(20) {
-            0..8 => self.take_over(),
-            8..12 => self.leave(),
-            12..14 => self.work(),
+        // `virsh` can do little in a post-copy, whose danger is that a host leaves.
+        match self.by_share(if kind == 1 { &[3, 11, 2, 4] } else { &[11, 4, 1, 4] }) {
+            0 => self.take_over(),
+            1 => self.leave(),
+            2 => self.work(),
             _ => {
                 (0..self.one(&[1, 1, 2])).for_each(|_| self.fault());
                 self.work();

@@ -24,6 +24,8 @@ pub enum Step {
     Held(Phase),
     /// Waits until the migration has reached this phase, or has ended.
     Reach(Phase),
+    /// Waits until a guest that runs confirms entries, so that the next steps have some to lose.
+    Confirm,
     SleepMs(u64),
 }
 
@@ -124,7 +126,7 @@ pub enum Way {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mend {
     Hold,
-    /// Leaves a delay, and the slow link of a post-copy.
+    /// Leaves a delay, and the slow link of a migration.
     Cuts,
     Links,
     Storage,
