@@ -236,7 +236,8 @@ impl Soak<'_> {
     }
 
     pub(super) fn reach(&mut self, wanted: Phase) -> Result<()> {
-        if wanted >= Phase::Switching && self.history.is_post_copy {
+        // A delay prolongs a post-copy by itself. On a link that crawls too, the guest never stops.
+        if wanted >= Phase::Switching && self.history.is_post_copy && self.broken.delay.is_none() {
             self.prolong_post_copy()?;
         }
         if wanted == Phase::Copying {

@@ -31,7 +31,7 @@ pub struct Broken {
     frozen: BTreeSet<usize>,
     cut: BTreeSet<usize>,
     full: BTreeSet<usize>,
-    delay: Option<Delay>,
+    pub delay: Option<Delay>,
 }
 
 impl Soak<'_> {

@@ -252,6 +252,10 @@ impl Soak<'_> {
 
     fn join(&mut self) {
         let Some(Pending { act, met, thread }) = self.pending.take() else { return };
+        // The act may wait for the end of a migration. The next mend of the links reports an error.
+        if let Some(at) = self.broken.crawling.filter(|_| act.may_wait() && !thread.is_finished()) {
+            let _ = self.link(at).shape(LINK);
+        }
         let outcome;
         (outcome, self.notes) = thread.join().unwrap_or_else(|it| std::panic::resume_unwind(it));
         self.count(Step::Operator(act), outcome, met);
