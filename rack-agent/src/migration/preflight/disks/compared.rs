@@ -185,7 +185,8 @@ mod tests {
             write_old(&path.with_extension("new"));
             fs::rename(path.with_extension("new"), path).unwrap();
         }
-        let changes: [(fn(&Path), bool); 4] = [
+        type Change = fn(&Path);
+        let changes: [(Change, bool); 4] = [
             (|path| fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap(), true),
             (|path| fs::write(path, "new").unwrap(), false),
             (replace, false),
