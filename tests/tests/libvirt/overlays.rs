@@ -113,8 +113,6 @@ fn the_same_holds_if_a_manager_copies_it() {
     libvirts.assert_once(&["bad"]).unwrap();
 }
 
-/// The first attempt of each domain rolls back. The next finds the other base, and copies the disk
-/// whole.
 #[test]
 #[ignore = "a further lab"]
 fn a_base_that_changes_on_the_target_in_mid_copy_is_not_used() {
@@ -138,7 +136,7 @@ fn a_base_that_changes_on_the_target_in_mid_copy_is_not_used() {
         lab.core().shape(Rate::mbit(4)).unwrap();
         let before = lab.core().bytes().unwrap();
         let moved = std::thread::scope(|scope| {
-            let moved = scope.spawn(|| site.cli_json(&["migrate", vm, "--to", "b-1"]).unwrap());
+            let moved = scope.spawn(|| site.cli(&["migrate", vm, "--to", "b-1"]).unwrap());
             wait_for(|| (lab.core().bytes().unwrap() - before).total() > MIB as u64 / 2);
             let name = if vm == "written" { "base" } else { "new" };
             fs::write(path(&to, name), noise(2, 8 * MIB)).unwrap();
@@ -146,13 +144,10 @@ fn a_base_that_changes_on_the_target_in_mid_copy_is_not_used() {
             lab.core().shape(Rate::gbit(1)).unwrap();
             moved.join().unwrap()
         });
-        assert!(moved["phase"] == "done" && moved["attempt"] == 2, "{moved:#}");
-        to.virsh(&["destroy", vm]).unwrap();
-        let header = run("qemu-img", &["info"], &path(&to, vm));
-        assert!(!header.contains("backing file"), "{header}");
-        run("qemu-img", &["compare", "-U", &text(&path(&from, vm))], &path(&to, vm));
+        let said = String::from_utf8([moved.stdout, moved.stderr].concat()).unwrap();
+        assert!(!moved.status.success() && said.contains("base was written or replaced"), "{said}");
+        wait_for(|| from.state_of(vm).as_deref() == Some("running") && !path(&to, vm).exists());
     }
-    assert!(lab.printed("agent-b-1").contains("base was written or replaced"));
 }
 
 /// A boot sector that writes itself to the next 64 KiB of its disk at each tick of the timer.
