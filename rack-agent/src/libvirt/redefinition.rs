@@ -112,7 +112,9 @@ impl Watch {
         let (state_dir, vm) = (state_dir.to_owned(), vm.to_owned());
         let (folder, name) = path.parent().zip(path.file_name()).context("it has no folder")?;
         let events = Arc::new(inotify::init(CreateFlags::CLOEXEC).context("cannot watch it")?);
-        let number = inotify::add_watch(&*events, folder, WatchFlags::MOVED_TO)?;
+        // The kernel merges equal events that follow each other. Those of the old names part them.
+        let renames = WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO;
+        let number = inotify::add_watch(&*events, folder, renames)?;
         let (end, name) = (End(Arc::downgrade(&events), number), name.to_owned());
         let first = read(&path)?;
         let (sender, versions) = oneshot::channel();
