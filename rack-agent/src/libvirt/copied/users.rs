@@ -276,7 +276,8 @@ async fn images(
                         .flatten()
                         .filter_map(|base| Some((base.source?, base.format == "raw", true, false))),
                 );
-                sources.push((drive.source, drive.format == "raw", false, !drive.readonly));
+                let is_written = !drive.readonly && !drive.is_transient;
+                sources.push((drive.source, drive.format == "raw", false, is_written));
             }
         }
         sources.dedup();
