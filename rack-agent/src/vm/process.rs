@@ -38,6 +38,15 @@ pub struct ProcessId {
     pub boot_id: String,
 }
 
+impl ProcessId {
+    /// As [`QemuProcess::has_ended`], for a process of this boot.
+    pub(crate) fn has_ended(&self) -> bool {
+        let process = Process::of(self.pid);
+        process.birth().is_ok_and(|it| it.map(|it| it.start_time) != Some(self.start_time))
+            || unless_gone(process.arguments()).is_ok_and(|it| it.unwrap_or_default().is_empty())
+    }
+}
+
 /// How a program is started.
 #[derive(Debug)]
 pub struct Start {
@@ -149,9 +158,7 @@ impl QemuProcess {
 
     /// Whether the process is known to be dead, or to have let go of its memory on its way there.
     pub(crate) fn has_ended(&self) -> bool {
-        let process = Process::of(self.id.pid);
-        process.birth().is_ok_and(|it| it.map(|it| it.start_time) != Some(self.id.start_time))
-            || unless_gone(process.arguments()).is_ok_and(|it| it.unwrap_or_default().is_empty())
+        self.id.has_ended()
     }
 
     /// The uid that it runs as, if that is another one than ours.

@@ -175,7 +175,10 @@ impl Arriving {
                 copy
             };
             rackferry_hold::hold!(Finished);
-            if note_outcome(&name, &dir, copy).await {
+            if note::has_ended_unseen(&dir) {
+                // A later daemon may have resumed it, so that it is gone proves nothing.
+                let_run.store(true, Ordering::SeqCst);
+            } else if note_outcome(&name, &dir, copy).await {
                 let_run.store(false, Ordering::SeqCst);
             }
             stage.send_replace(Stage::Over(copy));

@@ -15,6 +15,8 @@
 //! domain paused just as our own stream would. With neither note and no guard, nothing tells the two
 //! apart, so the next agent notes the stream as incomplete.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::{fs, io};
 
 use rackferry_agent_core::domain::leaving::Noted;
@@ -31,6 +33,8 @@ const NEVER_RESUMED: Note<String> = Note::text(&kinds::NEVER_RESUMED);
 /// Holds the QEMU that has ended, because the next arrival gets a folder of the same name.
 const ENDED_UNRUN: Note<ProcessId> = Note::json(&kinds::ENDED_UNRUN);
 const RECEIPT: &str = "finish-sent";
+/// Names the last daemon of libvirt that is known not to let anybody resume the arriving domain.
+const DAEMON: &str = "harmless-daemon";
 /// The lock of an arrival's guard. Agents that start that guard also bar the definition.
 pub(crate) const ARRIVAL_GUARD: &str = "names-keeper.lock";
 /// Holds the number of the migration that has sent the domain.
@@ -43,7 +47,41 @@ pub(in crate::vm) const PAUSED: Note<String> = Note::text(&kinds::PAUSED);
 /// The note holds until the host boots again: its removal may not have reached the disk by then.
 pub fn mark_never_resumed(dir: &VmDir) -> io::Result<()> {
     NEVER_RESUMED.at(dir).write(&fs::read_to_string(BOOT_ID)?)?;
+    remove_if_there(&dir.path().join(DAEMON))?;
     remove_if_there(&dir.path().join(RECEIPT))
+}
+
+/// Tells one start of libvirt's daemon from every other, by the pid file that each writes anew.
+pub(crate) fn daemon(pid_file: &Path) -> Option<String> {
+    let written = fs::metadata(pid_file).ok()?;
+    let (inode, seconds, nanos) = (written.ino(), written.mtime(), written.mtime_nsec());
+    Some(format!("{inode} {seconds} {nanos}\n{}", pid_file.display()))
+}
+
+/// Notes that nobody has resumed the arriving domain, and that nobody can through this [`daemon`].
+pub(crate) fn mark_harmless(dir: &VmDir, daemon: &str) -> io::Result<()> {
+    let file = dir.path().join(DAEMON);
+    if fs::read_to_string(&file).is_ok_and(|noted| noted == daemon) {
+        return Ok(());
+    }
+    fs::write(file, daemon)
+}
+
+/// Whether the QEMU of an arrival has ended without Finish, and nobody has seen what a later daemon
+/// did with it. A QEMU that lives shows by itself whether it was resumed.
+pub(crate) fn has_ended_unseen(dir: &VmDir) -> bool {
+    let is_harmless = match fs::read_to_string(dir.path().join(DAEMON)) {
+        Ok(noted) => noted
+            .split_once('\n')
+            .and_then(|(_, pid_file)| daemon(Path::new(pid_file)))
+            .is_some_and(|now| now == noted),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    let lives = || {
+        let status = STATUS.at(dir).require();
+        status.is_ok_and(|status| status.process.is_some_and(|qemu| !qemu.has_ended()))
+    };
+    !(is_harmless || lives() || may_be_sent(&dir.path().join(RECEIPT)) || has_ended_unrun(dir))
 }
 
 /// Notes durably that this QEMU has ended before its guest ran. Nothing can void that.
@@ -79,6 +117,7 @@ pub(crate) fn void_if_unbarred(dir: &VmDir, standing: &LocalRole) -> io::Result<
 #[must_use]
 pub fn never_resumed(dir: &VmDir) -> bool {
     fs::read_to_string(BOOT_ID).is_ok_and(|boot| NEVER_RESUMED.at(dir).says(&boot))
+        && !has_ended_unseen(dir)
         && !may_be_sent(&dir.path().join(RECEIPT))
         || has_ended_unrun(dir)
 }
@@ -220,6 +259,28 @@ mod tests {
             void_if_unbarred(&dir, &standing).unwrap();
             assert_eq!(never_resumed(&dir), holds, "{standing:?} {was_guarded}");
         }
+    }
+
+    #[test]
+    fn the_note_of_a_dead_copy_does_not_outlast_a_daemon_that_nobody_has_seen() {
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, pid_file) = (VmDir::at(temp.path().to_owned()), temp.path().join("driver.pid"));
+        let start_daemon = |second| {
+            let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(second);
+            fs::File::create(&pid_file).unwrap().set_modified(time).unwrap();
+            daemon(&pid_file).unwrap()
+        };
+        mark_never_resumed(&dir).unwrap();
+        mark_harmless(&dir, &start_daemon(1)).unwrap();
+        assert!(never_resumed(&dir));
+        let later = start_daemon(2);
+        assert!(!never_resumed(&dir));
+        mark_harmless(&dir, &later).unwrap();
+        assert!(never_resumed(&dir));
+        fs::remove_file(&pid_file).unwrap();
+        assert!(!never_resumed(&dir), "a later daemon may have come and gone");
+        mark_never_resumed(&dir).unwrap();
+        assert!(never_resumed(&dir), "QEMU's own answer needs no daemon");
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //! agent starts (decision 188). Copied disks get their names just before Finish, so it also hides them
 //! again: no outdated one may have the name of its disk (decision 148).
 //!
-//! If libvirt's daemon dies before that kill, the guard ends the domain itself (decision 202).
+//! If libvirt's daemon dies before that kill, the guard ends the domain itself (decision 202). It
+//! also notes each daemon that cannot resume the domain. After any other, the domain may have run.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -31,9 +32,17 @@ const KIND: Kind = Kind { name: "names", failure: Fallback::NamesNotKept, is_nee
 /// A daemon keeps a domain locked from dropping its job until it has signalled its QEMU. So only the
 /// next daemon could resume it, and that takes longer to start.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Each daemon writes this file beside the status files, before it reads those.
+const PID_FILE: &str = "driver.pid";
 
 pub(in super::super) fn start(domain: &Domain, dir: &VmDir) {
     let guard = Guard::new(KIND, domain, dir);
+    // This daemon has prepared the domain, or else the arrival fails before its commit.
+    if let Some(daemon) = note::daemon(&guard.status.with_file_name(PID_FILE))
+        && let Err(error) = note::mark_harmless(dir, &daemon)
+    {
+        Fallback::NamesNotKept.report(&domain.name, error);
+    }
     let spawned = guard.spawn(Stdio::null());
     tokio::spawn(guard.supervise(spawned));
 }
@@ -51,7 +60,13 @@ pub async fn keep_names(folder: PathBuf, file: PathBuf) -> Result<()> {
     if let Some(qemu) = dir.process()? {
         let (mut was_resumable, mut end) = (false, Some(Signal::TERM));
         while !qemu.has_ended() {
-            match look(&dir, &file, &qemu, &mut end) {
+            let looked = look(&dir, &file, &qemu, &mut end).and_then(|is_needed| {
+                if is_needed {
+                    note_daemon(&dir, &file, &qemu, end.is_none())?;
+                }
+                Ok(is_needed)
+            });
+            match looked {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 Err(error) if !std::mem::replace(&mut was_resumable, true) => {
@@ -100,6 +115,30 @@ fn look(dir: &VmDir, file: &Path, qemu: &QemuProcess, end: &mut Option<Signal>) 
         None => {}
     }
     Ok(true)
+}
+
+/// Notes the present daemon if it cannot resume the domain: a daemon that has or finds the job ends
+/// the domain, and a QEMU that `is_signalled` while it is still paused ends by itself.
+fn note_daemon(dir: &VmDir, file: &Path, qemu: &QemuProcess, is_signalled: bool) -> Result<()> {
+    // This comes before the status, which says nothing of a daemon that starts later.
+    let Some(daemon) = note::daemon(&file.with_file_name(PID_FILE)) else { return Ok(()) };
+    let status = match fs::read_to_string(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        status => status?,
+    };
+    let is_harmless = match state_without_arrival(&status) {
+        Some(state) => is_signalled && shown(state) == Shown::PausedByMigration,
+        None => status.contains(" async='migration in'"),
+    };
+    // The status of a later QEMU says nothing of this one.
+    if is_harmless && status.contains(&format!(" pid='{}'", qemu.id().pid)) {
+        match note::mark_harmless(dir, &daemon) {
+            // A living agent may have removed the folder meanwhile.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            noted => noted?,
+        }
+    }
+    Ok(())
 }
 
 fn shown(state: (&str, &str)) -> Shown {
