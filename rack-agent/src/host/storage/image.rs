@@ -238,14 +238,14 @@ pub(super) fn number(header: &[u8], at: usize) -> Option<u32> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
 
     /// The header of an image with this base.
-    fn header(version: u32, name: &str, format: Option<&str>) -> Vec<u8> {
+    pub(crate) fn header(version: u32, name: &str, format: Option<&str>) -> Vec<u8> {
         let mut bytes = vec![0; if version < 3 { 72 } else { 104 }];
         let length = u32::try_from(bytes.len()).unwrap();
         let mut extension = |kind: u32, text: &str| {

@@ -5,6 +5,7 @@
 //! the life of a copy; [`delete`] and [`make_way`] do that for one file. [`rename_over`],
 //! [`unlink`] and [`unlink_all`] prove nothing, so `verify` lists their callers with the proof that each has.
 
+mod overlays;
 mod steps;
 mod suffix;
 

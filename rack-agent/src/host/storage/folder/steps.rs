@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rackferry_agent_core::disks::{self, Against, Copy, Doubt, Facts, Locking, Name, Step, Whose};
 use rustix::fs::OFlags;
 
-use super::{Suffix, describe, free_name, in_the_way, lock, open, rename, unlink};
+use super::{Suffix, describe, free_name, in_the_way, lock, open, overlays, rename, unlink};
 use crate::host::storage::lock::Lock;
 use crate::host::storage::users::as_agent;
 use crate::host::storage::version::{ImageMark, Version};
@@ -125,6 +125,13 @@ impl<'a> Files<'a> {
     /// file gets such a name, and is deleted only if its proof still holds then.
     fn delete(&mut self, name: Name, done: &mut Done) -> io::Result<()> {
         let mut file = self.name(name).to_owned();
+        if name == Name::Aside
+            && let Err(why) = overlays::ensure_none(self.folder, &file)
+        {
+            let slot = &mut self.slots[name as usize];
+            (slot.locking, slot.why) = (Locking::Refused, Some(why));
+            return Ok(());
+        }
         if matches!(name, Name::Disk | Name::Aside) {
             file = free_name(self.folder, &Suffix::Doomed.of(&file))?;
             rename(self.folder, self.name(name), &file)?;

@@ -72,6 +72,12 @@ impl Suffix {
         file.file_name().is_some_and(|name| name.to_string_lossy().contains(".rackferry-"))
     }
 
+    /// What precedes the suffix in a name; none for a hidden file, which has never been a disk.
+    pub fn original(name: &Path) -> Option<&Path> {
+        let (original, _) = name.to_str()?.rsplit_once(".rackferry-")?;
+        (!original.is_empty() && !original.starts_with('.')).then_some(original.as_ref())
+    }
+
     /// The name of such a file beside an image.
     pub fn of(self, image: &Path) -> PathBuf {
         /// A name must stay within 255 bytes. Where `+` tells namesakes apart, it may be cut.
