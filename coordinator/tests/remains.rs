@@ -4,8 +4,9 @@ use crate::common::{Agent, Coordinator, create, free_port, moves, request, vm};
 use rackferry_proto::{
     Reason, reason_of,
     v1::{
-        Evacuation, EvacuationState, GetEvacuationRequest, ListHostsRequest, ListVmsRequest,
-        RunState, UncordonHostsRequest, WatchEvacuationRequest,
+        Evacuation, EvacuationState, GetDepartureRequest, GetEvacuationRequest, HostReport,
+        ListHostsRequest, ListVmsRequest, RunState, UncordonHostsRequest, WatchEvacuationRequest,
+        agent_service_client::AgentServiceClient, connect_request::Message,
         evacuation_service_client::EvacuationServiceClient,
         inventory_service_client::InventoryServiceClient,
     },
@@ -108,4 +109,45 @@ async fn a_source_is_called_empty_only_by_a_list_that_follows_the_question() {
     };
     assert_eq!(got.unwrap().into_inner().since_end[0].vm, "new");
     assert_eq!(reason_of(&again.unwrap_err()), Some(Reason::NotEmpty));
+}
+
+#[tokio::test]
+async fn a_left_image_may_go_only_by_a_list_that_follows_the_question() {
+    let dir = tempfile::tempdir().unwrap();
+    let coordinator = Coordinator::start(dir.path(), free_port()).await;
+    let web = || vec![vm("web", RunState::Running, "")];
+    let mut source = Agent::connect(&coordinator, "a1", "a", web()).await;
+    let mut target = Agent::connect(&coordinator, "b1", "b", vec![]).await;
+    create(&coordinator, request("r")).await;
+    moves(&mut source, &mut target).await;
+
+    let mut client = AgentServiceClient::new(coordinator.channel().await);
+    let question = GetDepartureRequest {
+        vm: "web".into(),
+        host: "a1".into(),
+        migration: 1,
+        image: Some(7),
+        ..GetDepartureRequest::default()
+    };
+    let pause = std::time::Duration::from_millis(100);
+    let lists = async {
+        loop {
+            let list = HostReport { vms: web(), continued_images: vec![7], ..Default::default() };
+            target.say(Message::HostReport(list)).await;
+            tokio::time::sleep(pause).await;
+        }
+    };
+    let settles = async {
+        while !client.get_departure(question.clone()).await.unwrap().into_inner().is_settled {
+            tokio::time::sleep(pause).await;
+        }
+    };
+    tokio::select! {
+        settled = tokio::time::timeout(crate::common::LIMIT, settles) => settled.unwrap(),
+        () = lists => unreachable!(),
+    }
+
+    // The owner stays connected, and its last list vouches for the image.
+    let stale = client.get_departure(question).await.unwrap().into_inner();
+    assert!(stale.has_moved && !stale.is_settled, "{stale:?}");
 }

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use rackferry_fleet::{
-    Act, Action, Connection, Departure, Devices, Generation, Hello, HostName, MigrationId, Said,
-    Strangers, VmName,
+    Act, Action, Connection, Departure, Devices, Fleet, Generation, Hello, HostName, MigrationId,
+    Said, Strangers, VmName,
 };
 use rackferry_model::storage::{NetworkStorage, StorageUse};
 use rackferry_proto::{
@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Reply, Services, audit, outlived};
+use super::{Reply, Services, audit, evacuation::roll_call, outlived};
 use crate::{
     convert::{self, Details},
     driver::{Handle, ORDERS},
@@ -34,6 +34,8 @@ use crate::{
 
 /// How long an agent may take to introduce itself.
 const HELLO_WITHIN: Duration = Duration::from_secs(10);
+/// How long the owner of a VM has for its roll call. The host that asks waits for 10 s.
+const OWNER_WITHIN: Duration = Duration::from_secs(8);
 
 #[tonic::async_trait]
 impl AgentService for Services {
@@ -114,13 +116,36 @@ impl AgentService for Services {
         let GetDepartureRequest { vm, uuid, host, migration, image, generation } =
             request.into_inner();
         let (vm, id) = (VmName::from(vm.as_str()), MigrationId(migration));
-        let asked = self.handle.ask(move |fleet, _| match generation {
-            Some(generation) => fleet.after_pair(&vm, &uuid, id, Generation(generation)),
-            None => fleet.departure(&vm, &uuid, &host.as_str().into(), id, image),
-        });
-        let Departure { has_moved, is_alive, is_settled } = asked.await?;
+        let look = move |fleet: &Fleet| {
+            let departure = match generation {
+                Some(generation) => fleet.after_pair(&vm, &uuid, id, Generation(generation)),
+                None => fleet.departure(&vm, &uuid, &host.as_str().into(), id, image),
+            };
+            (departure, fleet.vm(&vm).map(|it| it.owner))
+        };
+        let Departure { has_moved, is_alive, is_settled } = confirmed(&self.handle, look).await?;
         Ok(Response::new(GetDepartureResponse { has_moved, is_alive, is_settled }))
     }
+}
+
+/// A departure that is settled only by a list which the VM's owner has made after the question,
+/// because an image may be deleted on it. `look` gives the departure and the owner. Cancel safe.
+async fn confirmed(
+    handle: &Handle,
+    look: impl Fn(&Fleet) -> (Departure, Option<HostName>) + Clone + Send + 'static,
+) -> Result<Departure, Status> {
+    let first = look.clone();
+    let (known, owner) = handle.ask(move |fleet, _| first(fleet)).await?;
+    let Some(asked) = owner.filter(|_| known.is_settled) else {
+        return Ok(Departure { is_settled: false, ..known });
+    };
+    let answered = roll_call::answer_in(handle, &asked, OWNER_WITHIN).await?;
+    let again = handle.ask(move |fleet, _| {
+        let (now, owner) = look(fleet);
+        let is_heard = answered.is_some() && fleet.agent_to_ask(&asked, answered).is_none();
+        Departure { is_settled: now.is_settled && is_heard && owner == Some(asked), ..now }
+    });
+    Ok(again.await?)
 }
 
 /// The next message of an agent that introduces itself; none if it hangs up, or sends what this

@@ -290,7 +290,7 @@ impl Agent {
         // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
         let vms = self.vm_reports().await;
         let mut strangers = self.vms().unmanaged().await;
-        strangers.left_images = self.vms().left_images();
+        strangers.left_images = self.vms().left_images().await;
         strangers.problems = self.vms().supervisor().problems.list();
         host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }

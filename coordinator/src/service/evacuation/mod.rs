@@ -3,7 +3,7 @@
 mod plan;
 mod preparation;
 mod restore;
-mod roll_call;
+pub(super) mod roll_call;
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,5 @@
-//! Asks the agents of hosts that are about to be called empty. The fleet judges the answers.
+//! Asks the agents of hosts that are about to be called empty, or whose lists are about to let
+//! another host delete an image. The fleet judges the answers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,12 +37,17 @@ async fn answers(
     hosts: &BTreeSet<HostName>,
 ) -> Result<BTreeMap<HostName, Moment>, Away> {
     agents_back(handle).await?;
-    let answers = try_join_all(hosts.iter().map(|host| answer_in_time(handle, host))).await?;
+    let answers = try_join_all(hosts.iter().map(|host| answer_in(handle, host, WITHIN))).await?;
     Ok(hosts.iter().zip(answers).filter_map(|(host, at)| Some((host.clone(), at?))).collect())
 }
 
-async fn answer_in_time(handle: &Handle, host: &HostName) -> Result<Option<Moment>, Away> {
-    tokio::time::timeout(WITHIN, answer(handle, host)).await.unwrap_or(Ok(None))
+/// When a host's agent answered, unless its new lists have not come in time. Cancel safe.
+pub(in crate::service) async fn answer_in(
+    handle: &Handle,
+    host: &HostName,
+    limit: Duration,
+) -> Result<Option<Moment>, Away> {
+    tokio::time::timeout(limit, answer(handle, host)).await.unwrap_or(Ok(None))
 }
 
 /// Asks an agent for as long as the fleet wants that, and returns when it answered first.

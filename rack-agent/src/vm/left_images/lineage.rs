@@ -4,16 +4,19 @@
 //! keeps that file attached. A host reports them, and passes them on, only after checking that.
 
 use std::collections::{BTreeSet, HashSet};
-use std::fs::Metadata;
-use std::path::PathBuf;
+use std::fs::{self, Metadata};
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
+use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::disks::left::Record;
+use crate::disks::unfinished;
 use crate::host::note::{Note, kinds};
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
@@ -29,12 +32,19 @@ const CHECKED_WITHIN: Duration = Duration::from_secs(10);
 const VALID_FOR: Duration = Duration::from_secs(30);
 
 /// A disk as it has arrived.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Lineage {
     attachment: Attachment,
     mark: ImageMark,
     /// The newest first.
     ancestors: Vec<u64>,
+}
+
+/// Fails unless a name still leads to the file that has arrived. Blocks.
+fn ensure_named(mark: ImageMark, path: &Path) -> io::Result<()> {
+    // In this order, so that a copy is found while it gets its name.
+    let about = fs::metadata(unfinished(path)).or_else(|_| fs::metadata(path))?;
+    if mark.matches(&about) { Ok(()) } else { Err(io::Error::other("it was replaced")) }
 }
 
 /// Differs once the VM was started again, or the disk attached again.
@@ -53,10 +63,12 @@ struct Attached {
 }
 
 impl Attached {
+    fn is(&self, arrived: &Lineage) -> bool {
+        arrived.attachment == self.attachment && arrived.mark.matches(&self.about)
+    }
+
     fn ancestors<'a>(&self, arrived: &'a [Lineage]) -> &'a [u64] {
-        let is_same =
-            |it: &&Lineage| it.attachment == self.attachment && it.mark.matches(&self.about);
-        arrived.iter().find(is_same).map_or(&[], |it| &it.ancestors)
+        arrived.iter().find(|it| self.is(it)).map_or(&[], |it| &it.ancestors)
     }
 
     /// Those of its copy: this image too, if it is to be kept.
@@ -72,7 +84,8 @@ impl Attached {
 #[derive(Debug)]
 pub(super) struct Proof {
     process: ProcessId,
-    ancestors: Vec<u64>,
+    /// The disks that were still attached.
+    disks: Vec<Lineage>,
     at: Instant,
 }
 
@@ -118,8 +131,23 @@ pub async fn check_all<'a>(vms: &'a VmManager, guest: impl Fn(&Vm) -> Option<Gue
     }
 }
 
-/// The left images that the disks of this host's VMs are known to continue.
-pub(super) fn continued(vms: &VmManager) -> BTreeSet<u64> {
+/// The left images that the disks of this host's VMs are known to continue. Another host deletes
+/// on this word, and the last check may be old, so each process and file is looked at anew.
+pub(super) async fn continued(vms: &VmManager) -> BTreeSet<u64> {
+    let mut looks = Vec::new();
+    for Lineage { attachment, mark, ancestors } in checked(vms) {
+        looks.push(async move {
+            let look = move |path: &Path| ensure_named(mark, path);
+            // The next check reports a file that is gone or does not answer.
+            let is_named = vms.storage().ask(&attachment.path, look).await.is_ok();
+            (is_named && !attachment.process.has_ended()).then_some(ancestors)
+        });
+    }
+    join_all(looks).await.into_iter().flatten().flatten().collect()
+}
+
+/// The disks that have passed a recent check.
+fn checked(vms: &VmManager) -> Vec<Lineage> {
     let all = vms.all();
     let mut proofs = vms.supervisor().left_images.proofs.lock();
     proofs.retain(|_, proof| proof.at.elapsed() < VALID_FOR);
@@ -127,7 +155,7 @@ pub(super) fn continued(vms: &VmManager) -> BTreeSet<u64> {
         let process = vm.process()?.id();
         proofs.get(vm.name()).filter(|proof| proof.process == *process)
     });
-    valid.flat_map(|proof| &proof.ancestors).copied().collect()
+    valid.flat_map(|proof| &proof.disks).cloned().collect()
 }
 
 impl<'a> Guest<'a> {
@@ -182,13 +210,15 @@ impl<'a> Guest<'a> {
     async fn check(&self) -> Result<()> {
         let at = Instant::now();
         let arrived = self.arrived()?;
-        let mut ancestors = Vec::new();
+        let mut disks = Vec::new();
         for lineage in &arrived {
-            if let Some(attached) = self.attached(&lineage.attachment.disk).await? {
-                ancestors.extend_from_slice(attached.ancestors(&arrived));
+            if let Some(attached) = self.attached(&lineage.attachment.disk).await?
+                && attached.is(lineage)
+            {
+                disks.push(lineage.clone());
             }
         }
-        let proof = Proof { process: self.process.clone(), ancestors, at };
+        let proof = Proof { process: self.process.clone(), disks, at };
         self.vms.supervisor().left_images.proofs.lock().insert(self.name.clone(), proof);
         Ok(())
     }
@@ -220,10 +250,19 @@ impl<'a> Guest<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
     use crate::disks::left::tests::left;
+
+    #[test]
+    fn a_disk_that_was_replaced_or_removed_has_lost_its_name() {
+        let temp = tempfile::tempdir().unwrap();
+        let Record { path, mark, .. } = left(temp.path().join("a"));
+        ensure_named(mark, &path).unwrap();
+        fs::rename(left(temp.path().join("backup")).path, &path).unwrap();
+        assert!(ensure_named(mark, &path).is_err());
+        fs::remove_file(&path).unwrap();
+        assert!(ensure_named(mark, &path).is_err());
+    }
 
     #[test]
     fn only_a_disk_that_stayed_attached_passes_its_ancestors_on() {

@@ -63,8 +63,8 @@ impl VmManager {
     }
 
     /// The left images as the image collector has last seen them.
-    pub(crate) fn left_images(&self) -> LeftImages {
-        let continued = lineage::continued(self);
+    pub(crate) async fn left_images(&self) -> LeftImages {
+        let continued = lineage::continued(self).await;
         LeftImages { continued, ..self.supervisor().left_images.report.lock().clone() }
     }
 }
