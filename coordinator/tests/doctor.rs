@@ -31,15 +31,27 @@ async fn a_leftover_is_told_and_removed() {
     let dir = tempfile::tempdir().unwrap();
     let coordinator = Coordinator::start(dir.path(), free_port()).await;
     let mut client = InventoryServiceClient::new(coordinator.channel().await);
-    let _owner =
-        Agent::connect(&coordinator, "a1", "a", vec![vm("web", RunState::Running, "")]).await;
+    let web = || vec![vm("web", RunState::Running, "")];
+    let owner = Agent::connect(&coordinator, "a1", "a", web()).await;
     // The coordinator does not remember that move.
     let left = vm("web", RunState::Loaded, "mig-77");
     let mut other = Agent::connect(&coordinator, "b1", "b", vec![left]).await;
     let found = problems(&mut client).await;
     assert_eq!(about(&found), [(ProblemCode::Leftover, "b1", "web", true)]);
     assert_eq!(found[0].fix, "rackferry doctor --repair");
-    let repair = client.repair_problems(RepairProblemsRequest {}).await.unwrap().into_inner();
+    // The owner is connected, but makes no new list.
+    let refused = client.repair_problems(RepairProblemsRequest {}).await.unwrap_err();
+    assert_eq!(reason_of(&refused), Some(Reason::HostDisconnected));
+    let lists = async {
+        loop {
+            owner.report(web()).await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let repair = tokio::select! {
+        repair = client.repair_problems(RepairProblemsRequest {}) => repair.unwrap().into_inner(),
+        () = lists => unreachable!(),
+    };
     assert_eq!(about(&repair.repaired), [(ProblemCode::Leftover, "b1", "web", true)]);
     let down::Message::DiscardTarget(order) = other.hear().await else { panic!("not removed") };
     assert_eq!(order.migration_id, "mig-77");

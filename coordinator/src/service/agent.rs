@@ -34,8 +34,6 @@ use crate::{
 
 /// How long an agent may take to introduce itself.
 const HELLO_WITHIN: Duration = Duration::from_secs(10);
-/// How long the owner of a VM has for its roll call. The host that asks waits for 10 s.
-const OWNER_WITHIN: Duration = Duration::from_secs(8);
 
 #[tonic::async_trait]
 impl AgentService for Services {
@@ -139,7 +137,7 @@ async fn confirmed(
     let Some(asked) = owner.filter(|_| known.is_settled) else {
         return Ok(Departure { is_settled: false, ..known });
     };
-    let answered = roll_call::answer_in(handle, &asked, OWNER_WITHIN).await?;
+    let answered = roll_call::answer_in(handle, &asked, roll_call::OWNER_WITHIN).await?;
     let again = handle.ask(move |fleet, _| {
         let (now, owner) = look(fleet);
         let is_heard = answered.is_some() && fleet.agent_to_ask(&asked, answered).is_none();

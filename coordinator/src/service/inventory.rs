@@ -1,7 +1,8 @@
 //! The gRPC service for hosts, VMs and links.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use futures::future::try_join_all;
 use rackferry_fleet::{
     Act, Done, Fleet, HostName, Installation, Published, RackName, Refusal, VmName,
 };
@@ -26,6 +27,7 @@ use tonic::{Request, Response, Status};
 use super::{
     Reply, Services, answer,
     audit::{applied, recorded},
+    evacuation::roll_call::{OWNER_WITHIN, answer_in},
     page::Page,
 };
 use crate::{convert, doctor, forecaster::advice_for_site};
@@ -273,13 +275,31 @@ impl InventoryService for Services {
         &self,
         request: Request<RepairProblemsRequest>,
     ) -> Reply<RepairProblemsResponse> {
-        applied(&self.handle, request, |_, fleet, now, out| {
+        // A leftover is the last copy of its VM if the last list of the owner is outdated.
+        let owners = self.handle.ask(|fleet, _| owners_of_leftovers(fleet)).await?;
+        let asked = owners.iter().map(|host| answer_in(&self.handle, host, OWNER_WITHIN));
+        let answers = try_join_all(asked).await?;
+        let answers: BTreeMap<_, _> = owners.into_iter().zip(answers).collect();
+        applied(&self.handle, request, move |_, fleet, now, out| {
+            for owner in owners_of_leftovers(fleet) {
+                let answered = answers.get(&owner).copied().flatten();
+                if fleet.agent_to_ask(&owner, answered).is_some() {
+                    return Err(Refusal::Disconnected(owner));
+                }
+            }
             let repaired = Vec::from_iter(fleet.repair(now, out).into_iter().map(convert::problem));
             let detail = format!("{} removed", counted(repaired.len(), "leftover"));
             Ok(Done::new(RepairProblemsResponse { repaired }, detail))
         })
         .await
     }
+}
+
+/// The hosts that own the VMs whose leftovers a repair would remove.
+fn owners_of_leftovers(fleet: &Fleet) -> BTreeSet<HostName> {
+    let repairable =
+        fleet.problems(env!("CARGO_PKG_VERSION")).into_iter().filter(|it| it.repairable);
+    repairable.filter_map(|it| Some(fleet.vm(it.vm.as_ref()?)?.owner)).collect()
 }
 
 /// Lifting a cordon stops no evacuation, although an operator may expect that.

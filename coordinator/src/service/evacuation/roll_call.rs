@@ -15,6 +15,8 @@ use crate::{driver::Handle, gate::Away, questions::Question, service::agents_bac
 /// How long an agent has for its answer and its lists. One that is frozen or cut off has been
 /// disconnected by then.
 const WITHIN: Duration = Duration::from_secs(20);
+/// How long the owner of a VM has before a copy of it is deleted. A host that asks waits for 10 s.
+pub(in crate::service) const OWNER_WITHIN: Duration = Duration::from_secs(8);
 /// The pause between two questions. Each brings a list forward, except from agents of 0.5.
 const PAUSE: Duration = Duration::from_millis(100);
 
