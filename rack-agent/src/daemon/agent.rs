@@ -289,7 +289,15 @@ impl Agent {
         let cards = self.cards.list(self.vms().functions());
         // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
         let vms = self.vm_reports().await;
-        let mut strangers = self.vms().unmanaged().await;
+        let defined = match &self.domains.0 {
+            Some(_) => Ok(Vec::new()),
+            None => crate::libvirt::defined_domains().await,
+        };
+        let mut strangers = self.vms().unmanaged(defined.as_deref().unwrap_or_default()).await;
+        if let Err(error) = defined {
+            tracing::warn!(%error, "cannot list libvirt's definitions, so this host may have some");
+            strangers.domains_unknown = true;
+        }
         strangers.left_images = self.vms().left_images().await;
         strangers.problems = self.vms().supervisor().problems.list();
         host_report(free, vms, strangers, self.vms().free_devices(), cards)

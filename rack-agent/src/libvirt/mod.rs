@@ -44,6 +44,7 @@ mod sockets;
 mod spec;
 mod tpm;
 mod unfit;
+mod unlisted;
 mod user;
 mod variables;
 mod vms;
@@ -83,6 +84,7 @@ pub use owners::Owners;
 pub(crate) use saved_xml::late_changes;
 pub use sockets::{disk_socket, listen_for_disks, make_folder as make_socket_folder};
 pub use spec::spec;
+pub(crate) use unlisted::defined_domains;
 pub use user::{may_open, note_user};
 pub use variables::{TPMS, in_the_way as variables_in_the_way};
 

@@ -60,11 +60,12 @@ pub struct Managed {
 }
 
 impl VmManager {
-    /// QEMUs that this agent does not manage, and domains that are shut off. Cancel safe.
-    pub async fn unmanaged(&self) -> Strangers {
+    /// QEMUs that this agent does not manage, and domains that are shut off. `defined` has the
+    /// domains of a libvirt that the agent does not ask. Cancel safe.
+    pub async fn unmanaged(&self, defined: &[Domain]) -> Strangers {
         let running = self.supervisor.unmanaged.look(self.supervisor.managed()).await;
         let off = self.supervisor.unmanaged.off.borrow();
-        let mut all = report(&running, off.as_ref().unwrap_or(&BTreeMap::new()));
+        let mut all = report(&running, off.as_ref().unwrap_or(&shut_off(defined, &running)));
         all.moves_definitions = self.supervisor.toolstack.is_some();
         all.domains_unknown = all.moves_definitions && off.is_none();
         all
@@ -88,6 +89,12 @@ impl VmManager {
             self.supervisor.table.changed();
         }
     }
+}
+
+/// Those of these domains that have no QEMU, by the names of their VMs, with their UUIDs.
+fn shut_off(defined: &[Domain], running: &[UnmanagedQemu]) -> BTreeMap<String, String> {
+    let runs = |name: &String| running.iter().any(|it| !it.is_contained && it.name == *name);
+    defined.iter().map(|one| (vm_name(one), uuid(one))).filter(|(name, _)| !runs(name)).collect()
 }
 
 /// What is on a host beside its agent's VMs: QEMUs of others, and domains that are shut off, by
@@ -336,6 +343,16 @@ mod tests {
         let uuid = "00000000-0000-0000-0000-0000000000ab";
         with(host.path(), 1, QEMU, "net:[1]", &["qemu", "-name", "guest=My Web", "-uuid", uuid]);
         assert_eq!(seen_by_new_agent(host.path()), ["My-Web-000000ab"]);
+    }
+
+    #[test]
+    fn a_definition_without_a_qemu_is_reported_as_shut_off() {
+        let host = host("net:[1]");
+        with(host.path(), 1, QEMU, "net:[1]", &["qemu", "-name", "guest=web"]);
+        with(host.path(), 2, QEMU, "net:[2]", &["qemu", "-name", "guest=db"]);
+        let running = seen(host.path(), AGENT, &Managed::default());
+        let defined = ["web", "db"].map(|name| Domain::new(name.to_owned(), [7; 16]));
+        assert_eq!(report(&running, &shut_off(&defined, &running)).off, ["db"]);
     }
 
     #[test]
