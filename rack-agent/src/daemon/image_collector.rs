@@ -216,6 +216,8 @@ impl ImageCollector<'_> {
         let GetDepartureResponse { has_moved, is_alive, .. } = self.departure(record).await?;
         let left = without_doubt(Left::Named { has_moved, is_alive })?;
         self.check_unused(record).await?;
+        // An overlay that has left too is renamed first, and this image at the next look.
+        self.vms.supervisor().disks.ensure_no_overlay(&record.vm, &record.path, Vec::new()).await?;
         self.follow(record, left).await?;
         info!(vm = record.vm, image = %record.path.display(), "a left image is renamed");
         self.note_renamed(record).await
@@ -510,6 +512,34 @@ mod tests {
         assert!(collector.look().await.problems.concat().ends_with("is not renamed: it is a link"));
         fs::rename(&record.path, temp.path().join("b")).unwrap();
         assert!(collector.look().await.problems.is_empty());
+    }
+
+    #[tokio::test]
+    async fn an_image_is_not_renamed_while_it_has_an_overlay() {
+        use crate::host::storage::image::tests::header;
+
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let mut record = left(temp.path().join("a"));
+        let overlay = temp.path().join("linked");
+        fs::write(&overlay, header(3, "a", Some("raw"))).unwrap();
+        let collector = ImageCollector {
+            vms,
+            libvirt: None,
+            of_domains: Limits::default(),
+            of_others: Limits::default(),
+            coordinator: &GetDepartureResponse {
+                has_moved: true,
+                is_alive: true,
+                is_settled: true,
+            },
+        };
+        let why = format!("{:#}", collector.rename(&mut record).await.unwrap_err());
+        assert!(why.contains("it is the backing file of linked") && record.path.exists(), "{why}");
+        fs::remove_file(&overlay).unwrap();
+        collector.rename(&mut record).await.unwrap();
+        assert!(!record.path.exists());
     }
 
     #[tokio::test]

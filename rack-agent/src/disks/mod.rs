@@ -32,8 +32,8 @@ use rustix::fs::{Mode, OFlags, fsync, openat};
 use tokio::sync::Notify;
 
 use crate::host::note::NoteError;
-use crate::host::storage::folder::Suffix;
 pub use crate::host::storage::folder::in_the_way;
+use crate::host::storage::folder::{Suffix, ensure_no_overlay};
 use crate::host::storage::{Storage, StorageError};
 use crate::policy::Policy;
 
@@ -79,6 +79,18 @@ impl Disks {
             Ok(changed)
         };
         self.look_in_folder(vm, path, durably).await
+    }
+
+    /// Fails if an image must keep its name for an overlay beside it, other than an `outdated` one.
+    /// It reads the header of every file in the folder, so no guest may wait for it.
+    pub async fn ensure_no_overlay(
+        &self,
+        vm: &str,
+        path: &Path,
+        outdated: Vec<PathBuf>,
+    ) -> Result<(), DiskError> {
+        let look = move |folder: &File, file: &Path| ensure_no_overlay(folder, file, &outdated);
+        self.look_in_folder(vm, path, look).await
     }
 
     /// As [`Self::in_folder`], but without a flush.

@@ -77,7 +77,10 @@ impl Libvirt {
         let Some((record, version)) = former else { return Ok(()) };
         ensure_same_domain(&record, domain).with_context(stays)?;
         let record = Record { is_renamed: true, keeps_name: false, ..record };
-        self.rename_file(vms, record, version).await.with_context(stays)?;
+        // The other former bases of the domain may have been merged into this one.
+        let noted = FORMER.of(&vms.supervisor().config.state_dir, record.vm.as_str()).read()?;
+        let outdated = Vec::from_iter(noted.into_iter().flatten().map(|it| it.path));
+        self.rename_file(vms, record, version, outdated).await.with_context(stays)?;
         vms.supervisor().disks.news.notify_one();
         Ok(())
     }

@@ -35,7 +35,14 @@ impl Libvirt {
             Fallback::LeftImageStays
                 .report(&vm_name(domain), format!("its bases are not noted: {why:#}"));
         }
+        let mut ordered = Vec::new();
         for (path, version) in images {
+            let bases = vms.storage().chain(path).await.map_or(0, |chain| chain.images.len());
+            ordered.push((bases, path, version));
+        }
+        // Overlays go first, or their bases would keep their names for them.
+        ordered.sort_by_key(|(bases, ..)| std::cmp::Reverse(*bases));
+        for (_, path, version) in ordered {
             if let Err(why) = self.leave_file(vms, domain, copy, path, *version).await {
                 let why = format!("{} is not renamed: {why:#}", path.display());
                 Fallback::LeftImageStays.report(&vm_name(domain), why);
@@ -78,21 +85,26 @@ impl Libvirt {
             is_renamed: true,
             ..Record::new(&vm_name(domain), copy, path.to_owned(), ImageMark::of(&about))
         };
-        let Err(why) = self.rename_file(vms, record.clone(), copied).await else { return Ok(()) };
+        let Err(why) = self.rename_file(vms, record.clone(), copied, Vec::new()).await else {
+            return Ok(());
+        };
         // The image collector reports it for as long as the image is in the way.
         let why = format!("{why:#}");
         let record = Record { is_renamed: false, rename_error: Some(why.clone()), ..record };
         save(vms, record).await.context(why)
     }
 
+    /// `outdated`: overlays that need the image no more.
     pub(super) async fn rename_file(
         &self,
         vms: &VmManager,
         record: Record,
         copied: Version,
+        outdated: Vec<PathBuf>,
     ) -> Result<()> {
         let Record { vm, path, .. } = record.clone();
         users::ensure_unused(vms, Some(self), &path, FILES_WITHIN).await?;
+        vms.supervisor().disks.ensure_no_overlay(&vm, &path, outdated).await?;
         let about = vms.storage().ask_within(FILES_WITHIN, &path, |it| fs::metadata(it)).await?;
         ensure!(copied.matches(&about), "it has changed since it was copied");
         save(vms, record.clone()).await?;

@@ -27,6 +27,7 @@ use super::lock::{Against, Lock, is_busy};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::own_path;
 use crate::metrics::Fallback;
+pub use overlays::ensure_no_overlay;
 pub use steps::{Done, Files, OneFile, Proofs, proof};
 pub use suffix::Suffix;
 

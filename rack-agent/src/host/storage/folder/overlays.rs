@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Dir, Mode, OFlags, openat};
 
@@ -19,6 +19,26 @@ use crate::host::storage::users::{is_denied, permitted};
 pub fn ensure_none(folder: &File, image: &Path) -> io::Result<()> {
     let Some(former) = Suffix::original(image) else { return Ok(()) };
     let is_vacant = is_free(folder, former)?;
+    // An overlay that was set aside too is no more needed than its base.
+    refuse(folder, |other, base| {
+        base == image || base == former && is_vacant && !Suffix::is_in(other)
+    })
+}
+
+/// Fails if a file in the folder would lose its base with the name of an image. Files that were set
+/// aside do not count, nor do the `outdated` ones.
+pub fn ensure_no_overlay(folder: &File, image: &Path, outdated: &[PathBuf]) -> io::Result<()> {
+    refuse(folder, |other, base| {
+        // The image's own base may be a namesake in another folder.
+        base == image
+            && other != image
+            && !Suffix::is_in(other)
+            && !outdated.iter().any(|it| it.ends_with(other))
+    })
+}
+
+/// Fails for the first overlay that `counts`, given its name and that of its base.
+fn refuse(folder: &File, counts: impl Fn(&Path, &Path) -> bool) -> io::Result<()> {
     // The descriptor of the folder may be one that cannot be read.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     for entry in Dir::new(permitted(|| Ok(openat(folder, ".", flags, Mode::empty())?))?)? {
@@ -30,8 +50,7 @@ pub fn ensure_none(folder: &File, image: &Path) -> io::Result<()> {
             continue;
         }
         let Some(base) = header? else { continue };
-        // An overlay that was set aside too is no more needed than its base.
-        if *base == *image || *base == *former && is_vacant && !Suffix::is_in(other) {
+        if counts(other, &base) {
             return Err(io::Error::other(format!("it is the backing file of {}", other.display())));
         }
     }
@@ -54,6 +73,27 @@ mod tests {
     use super::super::delete;
     use super::*;
     use crate::host::storage::image::tests::header;
+
+    #[test]
+    fn an_image_keeps_its_name_only_for_an_overlay_of_others() {
+        for (overlay, base, keeps) in [
+            ("test", "a", true),
+            ("test", "/images/a", true),
+            ("test", "b", false),
+            ("a", "/templates/a", false),
+            ("top.rackferry-left-3", "a", false),
+            ("merged", "a", false),
+        ] {
+            let temp = tempfile::tempdir().unwrap();
+            fs::write(temp.path().join("a"), "data").unwrap();
+            fs::write(temp.path().join(overlay), header(3, base, Some("raw"))).unwrap();
+            let (folder, outdated) =
+                (File::open(temp.path()).unwrap(), [temp.path().join("merged")]);
+            let why = ensure_no_overlay(&folder, Path::new("a"), &outdated).err();
+            let expected = keeps.then(|| format!("it is the backing file of {overlay}"));
+            assert_eq!(why.map(|why| why.to_string()), expected, "{overlay} on {base}");
+        }
+    }
 
     #[test]
     fn an_image_stays_while_an_overlay_beside_it_has_no_other_base() {
