@@ -380,7 +380,11 @@ impl<'a> Definitions<'a> {
 
     /// Saves a copy of a definition that leaves or comes.
     pub(crate) async fn keep_copy(&self, name: &str, xml: &str) -> Result<()> {
-        Ok(LAST.of(&self.state_dir, name).save(&bar::set(xml, false)).await?)
+        Ok(self.copy(name).save(&bar::set(xml, false)).await?)
+    }
+
+    fn copy(&self, name: &str) -> NoteFile<String> {
+        LAST.of(&self.state_dir, name)
     }
 
     /// Removes a definition for good; `is`: libvirt still knows it.
@@ -403,6 +407,9 @@ impl<'a> Definitions<'a> {
         };
         if is {
             keeping_changes(&self.state_dir, name, domain, remove).await?;
+            // It is the last one if an operator has undefined the domain on the other host.
+            let copy = self.copy(name);
+            info!(vm = name, file = %copy.path().display(), "its definition is removed and saved");
         }
         // Confirm does not report that it could not delete the file, by which the domain comes back
         // with libvirt's next start.
@@ -547,6 +554,18 @@ mod tests {
     fn what_released_agents_have_held_opens_whole() {
         let all = rackferry_tests::released::agents::reopened::<Held>("definitions", ".json");
         assert!(all.unwrap().iter().all(|held| held.leaves == Leaves::Nothing));
+    }
+
+    /// docs/recover.md sends operators to that file.
+    #[tokio::test]
+    async fn the_logged_copy_of_a_definition_has_no_bar() {
+        let (temp, xml) = (tempfile::tempdir().unwrap(), "<domain>1</domain>");
+        let (libvirt, storage) = (Libvirt::default(), Storage::default());
+        let definitions = Definitions::new(&libvirt, temp.path(), &storage);
+        definitions.keep_copy("web", &bar::set_arriving(xml)).await.unwrap();
+        let file = temp.path().join("definitions/web.xml");
+        assert_eq!(definitions.copy("web").path(), file.as_path());
+        assert_eq!(fs::read_to_string(file).unwrap(), xml);
     }
 
     /// Later agents read it, too.
