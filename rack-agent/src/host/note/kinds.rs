@@ -95,6 +95,8 @@ kinds! {
         "the domain's QEMU may be latched";
     NEVER_RESUMED = "VM/not-let-run", Nothing, Absent,
         "an arriving domain has not been resumed during the boot with this id";
+    HARMLESS_DAEMON = "VM/harmless-daemon", Nothing, Fails,
+        "the last daemon of libvirt that cannot resume an arriving domain; after its QEMU's end, any other voids `not-let-run`";
     ENDED_UNRUN = "VM/ended-unrun.json", Write, Absent,
         "this QEMU of an arriving domain has ended before its guest ran";
     COPIED_DISKS = "VM/copied-disks.json", Write, Fails,

@@ -34,7 +34,7 @@ const NEVER_RESUMED: Note<String> = Note::text(&kinds::NEVER_RESUMED);
 const ENDED_UNRUN: Note<ProcessId> = Note::json(&kinds::ENDED_UNRUN);
 const RECEIPT: &str = "finish-sent";
 /// Names the last daemon of libvirt that is known not to let anybody resume the arriving domain.
-const DAEMON: &str = "harmless-daemon";
+const DAEMON: Note<String> = Note::text(&kinds::HARMLESS_DAEMON);
 /// The lock of an arrival's guard. Agents that start that guard also bar the definition.
 pub(crate) const ARRIVAL_GUARD: &str = "names-keeper.lock";
 /// Holds the number of the migration that has sent the domain.
@@ -47,7 +47,7 @@ pub(in crate::vm) const PAUSED: Note<String> = Note::text(&kinds::PAUSED);
 /// The note holds until the host boots again: its removal may not have reached the disk by then.
 pub fn mark_never_resumed(dir: &VmDir) -> io::Result<()> {
     NEVER_RESUMED.at(dir).write(&fs::read_to_string(BOOT_ID)?)?;
-    remove_if_there(&dir.path().join(DAEMON))?;
+    DAEMON.at(dir).remove()?;
     remove_if_there(&dir.path().join(RECEIPT))
 }
 
@@ -60,22 +60,23 @@ pub(crate) fn daemon(pid_file: &Path) -> Option<String> {
 
 /// Notes that nobody has resumed the arriving domain, and that nobody can through this [`daemon`].
 pub(crate) fn mark_harmless(dir: &VmDir, daemon: &str) -> io::Result<()> {
-    let file = dir.path().join(DAEMON);
-    if fs::read_to_string(&file).is_ok_and(|noted| noted == daemon) {
+    let file = DAEMON.at(dir);
+    if file.read().is_ok_and(|noted| noted.as_deref() == Some(daemon)) {
         return Ok(());
     }
-    fs::write(file, daemon)
+    Ok(file.write(&daemon.to_owned())?)
 }
 
 /// Whether the QEMU of an arrival has ended without Finish, and nobody has seen what a later daemon
 /// did with it. A QEMU that lives shows by itself whether it was resumed.
 pub(crate) fn has_ended_unseen(dir: &VmDir) -> bool {
-    let is_harmless = match fs::read_to_string(dir.path().join(DAEMON)) {
-        Ok(noted) => noted
+    let is_harmless = match DAEMON.at(dir).read() {
+        Ok(Some(noted)) => noted
             .split_once('\n')
             .and_then(|(_, pid_file)| daemon(Path::new(pid_file)))
             .is_some_and(|now| now == noted),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
+        Ok(None) => true,
+        Err(_) => false,
     };
     let lives = || {
         let status = STATUS.at(dir).require();
