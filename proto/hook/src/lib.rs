@@ -70,7 +70,7 @@ impl Call {
         Self::spawn(program, arguments, variable, input, None)
     }
 
-    /// The same for a program whose standard output is an answer, which goes to the returned file.
+    /// Starts a program whose standard output is an answer, which goes to the returned file.
     pub fn ask(program: &Path, arguments: &[&str], input: &[u8]) -> Result<(Self, File), String> {
         let file = memfd_create("rackferry-answer", MemfdFlags::CLOEXEC).map(File::from);
         let file = file

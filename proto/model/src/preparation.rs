@@ -117,7 +117,7 @@ pub struct HeldReport {
 pub struct HeldFigures {
     /// Guest memory other than zeros that need not cross again unless it changes.
     pub memory_bytes: u64,
-    /// The same of local disks and bases.
+    /// The data of local disks and bases that need not cross again unless it changes.
     pub disk_bytes: u64,
     /// What that takes of the target's memory.
     pub taken_memory_bytes: u64,

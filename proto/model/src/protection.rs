@@ -10,7 +10,7 @@ use crate::{Crossing, Generation, HostName, MigrationId, VmName};
 /// In standby mode.
 pub const DEFAULT_BUDGET_PERCENT: u32 = 5;
 pub const BUDGET_PERCENT: std::ops::RangeInclusive<u32> = 1..=50;
-/// Of the definition that is saved for the restart of a VM.
+/// The largest size of the definition that is saved for the restart of a VM.
 pub const PACKED_BYTES: usize = 128 << 10;
 /// The reason of a primary that is [`ReplicaState::Hung`] although its QEMU answers.
 pub const DISK_ERROR: &str = "a disk error has paused it";
@@ -157,7 +157,7 @@ pub struct Duty {
     /// For a backup that is seeded.
     pub spec_toml: String,
     pub cpu_properties: Vec<String>,
-    /// Of the cluster. None from an older coordinator.
+    /// The incarnation of the cluster. An older coordinator sends none.
     pub incarnation: Option<u64>,
 }
 
@@ -175,7 +175,7 @@ pub struct ReplicaReport {
     pub vm: VmName,
     pub session: MigrationId,
     pub state: ReplicaState,
-    /// Of a backup: it shares block devices with its primary.
+    /// This copy is a backup that shares block devices with its primary.
     pub has_devices: bool,
     /// None if an older program has begun the pair, or the VM was started anew.
     pub origin: Option<ReplicaOrigin>,

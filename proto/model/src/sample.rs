@@ -14,7 +14,7 @@ pub const WINDOWS_MAX: usize = 8;
 /// A guest's memory, estimated from a few thousand pages all over it. It cannot show equal pages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemorySample {
-    /// Of the whole memory, as are all other figures.
+    /// The number of pages in the whole memory. All other figures are for the whole memory too.
     pub pages: u64,
     pub zero_pages: u64,
     /// The other pages, compressed by zstd.
@@ -93,7 +93,8 @@ pub struct VmSample {
     /// How many of their blocks were read, and what those hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_scan: Option<(u64, Scan)>,
-    /// The same for its images on storage that the target rack reaches without the core link.
+    /// How many blocks were read, and what those hold, of the VM's images on storage that the
+    /// target rack reaches without the core link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_scan: Option<(u64, Scan)>,
     /// Whether its devices and disks could be checked.

@@ -54,7 +54,8 @@ impl Role {
         }
     }
 
-    /// The same for TLS. A role that is never called gets a name that no certificate has.
+    /// The role's DNS name as TLS takes it. A role that is never called gets a name that no
+    /// certificate has.
     pub(crate) fn called(self) -> ServerName<'static> {
         let name = self.server_name().unwrap_or("no-server.rackferry.internal");
         ServerName::try_from(name).expect("the names above are DNS names")

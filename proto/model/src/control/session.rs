@@ -28,7 +28,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Of a session that has so much to send, and has not begun.
+    /// The progress of a session that has `remaining_bytes` to send, and has not begun.
     pub fn none(remaining_bytes: u64) -> Self {
         Self {
             round: 1,

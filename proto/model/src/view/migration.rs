@@ -170,7 +170,7 @@ pub struct MovedDefinition {
     pub source_host: String,
     /// The host that gets it.
     pub target_host: String,
-    /// Of the files that go along, before compression.
+    /// The size of the files that go along, before compression.
     #[serde(skip_serializing_if = "crate::options::is_default")]
     pub disk_bytes: u64,
 }

@@ -51,7 +51,7 @@ pub struct VmCopy {
     pub run_state: Option<RunState>,
     /// The copy is so at least since then.
     pub since_unix_ms: u64,
-    /// Of the ownership that it has or would get; none: no ownership.
+    /// The generation of the ownership that the copy has or would get, if there is one.
     pub generation: Option<u64>,
     /// The migration that its agent counts it to.
     pub migration_id: Option<String>,
