@@ -32,7 +32,7 @@ pub fn unix() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The same in milliseconds.
+/// The time since the Unix epoch, in milliseconds.
 pub fn unix_ms() -> u64 {
     u64::try_from(unix().as_millis()).unwrap_or(u64::MAX)
 }

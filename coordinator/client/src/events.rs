@@ -31,7 +31,7 @@ pub struct EventFilter {
 struct Topic {
     name: String,
     rack: Option<String>,
-    /// Of its migrations, evacuations and batches.
+    /// The ids of the topic's migrations, evacuations and batches.
     ids: BTreeSet<String>,
 }
 

@@ -166,7 +166,7 @@ fn a_host_brings_so_many_new_vms_at_a_time() {
     desk.report(e, names(0));
     let first = known(&desk);
     assert!((1500..3000).contains(&first), "{first}");
-    // The same ones come to their turn, others have none.
+    // VMs that are reported again come to their turn; others have none.
     desk.now = Moment(desk.now.0 + 10 * crate::common::SECOND);
     desk.report(e, names(0));
     assert_eq!(known(&desk), first + 100);

@@ -19,7 +19,7 @@ pub(crate) fn host_rate(cores: u32) -> f64 {
     HOST_RATE * f64::from(pipelines::of_host(cores))
 }
 
-/// The same for one VM, as far as links allow it.
+/// Guest bytes per second of the migration of one VM, as far as links allow it.
 pub(crate) fn vm_rate(memory_bytes: u64, cores: u32) -> f64 {
     HOST_RATE * f64::from(pipelines::of_vm(memory_bytes, cores, f64::INFINITY))
 }

@@ -69,7 +69,7 @@ pub struct Comparison {
     pub rackferry: Modes,
     /// Rackferry an hour after a preparation; none if a VM would not converge even then.
     pub prepared: Option<PlanForecast>,
-    /// The same if the targets reach shared storage without the link; none if no image was read
+    /// Rackferry if the targets reach shared storage without the link; none if no image was read
     /// there.
     pub beside_storage: Option<Modes>,
     /// VMs that would not converge by some method, and how each of the four would end. Their

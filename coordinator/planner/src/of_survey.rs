@@ -14,7 +14,7 @@ pub trait Memories {
     /// What a VM's memory holds, if that is known.
     fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>>;
 
-    /// The same for the disks that go along with it, as far as they were read.
+    /// What the disks that go along with a VM hold, as far as they were read.
     fn disks(&self, _vm: &VmName) -> Option<Arc<VmContent>> {
         None
     }

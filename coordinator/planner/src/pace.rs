@@ -6,7 +6,7 @@ use rackferry_fleet::RackName;
 
 /// Times that differ by less are the same: bytes decide.
 const SAME_TIME: f64 = 1.02;
-/// The same for bytes, where they are preferred: what rounding leaves.
+/// Where bytes are preferred, sums that differ by less are equal: rounding leaves so much.
 const SAME_BYTES: f64 = 1.000_001;
 
 /// How fast links and hosts are. By default nothing is known, and bytes alone count.
@@ -40,7 +40,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// The same with another VM.
+    /// This load with one more VM.
     pub(crate) fn with(self, bytes: u64) -> Self {
         Self { vms: self.vms + 1, bytes: self.bytes + bytes }
     }

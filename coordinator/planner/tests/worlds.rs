@@ -96,7 +96,7 @@ fn vms_that_share_nothing_take_the_fast_link_too() {
     assert_eq!(coming(&solution, "slow"), 0, "{:?}", loads(&solution));
 }
 
-/// The same with a single VM: `evacuate` of a host with one VM.
+/// A fast and a slow link, and a single VM: `evacuate` of a host with one VM.
 #[test]
 fn a_single_vm_takes_the_fast_link() {
     let racks = vec![rack("fast", &[100], vec![]), rack("slow", &[110], vec![])];
@@ -119,7 +119,7 @@ fn an_empty_host_does_not_get_all_vms() {
     assert!(most <= 24, "even: 12 GiB a host; planned: {:?}", loads(&solution));
 }
 
-/// The same with another rack.
+/// An empty host beside fuller ones, and a second target rack.
 #[test]
 fn an_empty_host_does_not_get_all_vms_of_two_racks() {
     let racks = vec![rack("a", &[512, 64, 64, 64], vec![]), rack("b", &[64, 64], vec![])];
@@ -147,9 +147,8 @@ fn who_prefers_bytes_gets_the_fewest_bytes() {
     assert!(sent <= least * 1.01, "{sent} bytes; possible are {least}");
 }
 
-/// The same without the preference, where the source's host is what is waited for: all plans are as
-/// fast. The hosts behind the narrow link have more memory, so placement by memory sends all VMs
-/// there.
+/// Bytes are not preferred, and the source's host is what is waited for: all plans are as fast. The
+/// hosts behind the narrow link have more memory, so placement by memory sends all VMs there.
 #[test]
 fn no_plan_sends_more_than_placement_by_memory_over_links_of_other_rates_either() {
     let vms = || (0..4).map(|number| vm(number, Some(content(&[(1, 900), (10 + number, 100)]))));

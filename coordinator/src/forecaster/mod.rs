@@ -70,7 +70,8 @@ impl Forecaster {
         Self { placement, ..Self::default() }
     }
 
-    /// The same, for work that must not hold up evacuations: it waits for its turn among itself.
+    /// A forecaster for work that must not hold up evacuations: its plans have a queue of their
+    /// own.
     pub fn beside(&self) -> Self {
         Self { plans: PlanQueue::default(), ..self.clone() }
     }

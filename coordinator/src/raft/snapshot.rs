@@ -59,7 +59,7 @@ struct Header {
 }
 
 impl Contents {
-    /// Of the oldest version that can say it.
+    /// Makes contents in the oldest version of the format that can hold them.
     pub fn new(
         domain_key: Option<DomainKey>,
         records: Vec<Record>,

@@ -113,7 +113,7 @@ impl State {
 
     fn hear(&mut self, mark: Option<Mark>) {
         let at = |mark: Option<Mark>| mark.map(|mark| mark.at);
-        // The same one written again says nothing new.
+        // A mark that is written again says nothing new.
         if at(self.heard) != at(mark) {
             self.heard = mark.map(|mark| mark.heard(&clock::read()));
         }

@@ -38,7 +38,7 @@ const ADDR_LIMIT: usize = 255;
 
 /// What events say of a change that has begun.
 const BEGUN: &str = "begun";
-/// The same of one that is complete.
+/// What events say of a change that is complete.
 const DONE: &str = "done";
 
 impl Services {

@@ -27,13 +27,13 @@ impl Voters {
         Self(voters.collect())
     }
 
-    /// The same without one that is to be removed.
+    /// The voters without one that is to be removed.
     pub fn without(mut self, id: NodeId) -> Self {
         self.0.remove(&id);
         self
     }
 
-    /// The same, if those whom it concerns answer no more. It is told the number and the address.
+    /// The voters if those whom `concerns` picks, by number and address, answer no more.
     pub fn silenced(mut self, concerns: impl Fn(NodeId, &str) -> bool) -> Self {
         for (id, voter) in &mut self.0 {
             voter.answers &= !concerns(*id, &voter.addr);

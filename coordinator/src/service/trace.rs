@@ -48,7 +48,7 @@ impl TraceService for Services {
 /// What a trace needs of the fleet.
 struct Site {
     vms: Vec<VmView>,
-    /// Of each VM; empty if the caller knows no disks.
+    /// The size of each VM's disks; empty if the caller knows no disks.
     disk_bytes: Vec<u64>,
     racks: BTreeMap<RackName, Target>,
     limits: Limits,

@@ -79,7 +79,7 @@ pub enum Since {
     Ago(Duration),
     /// From a time on, in milliseconds since the Unix epoch.
     Time(u64),
-    /// The same for a date.
+    /// From a date on, in milliseconds since the Unix epoch.
     Day(u64),
     /// Behind an event.
     Event(EventId),

@@ -74,7 +74,7 @@ pub fn accepted(detail: &VmDetail) -> String {
     format!("the spec that {host} reports is now the registered spec of VM {name}")
 }
 
-/// The same for programs.
+/// The specs of a VM as JSON, for programs.
 pub fn json(detail: &VmDetail) -> String {
     #[derive(Serialize)]
     struct Specs<'a> {

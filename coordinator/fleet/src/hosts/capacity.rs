@@ -84,7 +84,7 @@ fn free_devices(state: &State, host: &HostName, except: Option<MigrationId>) -> 
     free
 }
 
-/// The same without those for what balancers have queued.
+/// The free devices of a host, without those for the moves that balancers have queued.
 pub(crate) fn unpromised_devices(state: &State, host: &HostName) -> Devices {
     let mut free = free_devices(state, host, None);
     let queued = state.store.index().reaching(host).filter(|&id| gives_way(state, id));
@@ -141,7 +141,7 @@ pub(crate) fn demand(state: &State, vm: &VmName, memory_bytes: u64) -> Demand {
     Demand { group, avoid, devices, ..Demand::new(vm.clone(), memory_bytes) }
 }
 
-/// The same with those rules for some hosts.
+/// What a VM needs of a host, with its manager's rules for these hosts.
 pub(crate) fn demand_among<'a>(
     state: &State,
     vm: &VmName,
@@ -152,7 +152,7 @@ pub(crate) fn demand_among<'a>(
     Demand { rules, ..demand(state, vm, memory_bytes) }
 }
 
-/// The same of one host, where its backup may have its memory already.
+/// What a VM needs of this host, where its backup may have its memory already.
 pub(crate) fn demand_at(state: &State, vm: &VmName, memory_bytes: u64, host: &HostName) -> Demand {
     let need = if state.store.has_backup_on(vm, host) { 0 } else { memory_bytes };
     demand_among(state, vm, need, [host])

@@ -125,7 +125,7 @@ fn mates<'a>(
     found
 }
 
-/// The same for one host.
+/// The manager's rules for a VM on one host.
 pub(crate) fn at(state: &State, vm: &VmName, host: &HostName) -> Rules {
     of(state, vm, [host], MigrationRecord::is_active)
 }

@@ -18,7 +18,7 @@ const SWITCHED: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Lister {
     pace: Pace,
-    /// Of the list that is under way.
+    /// When the list that is under way was asked for.
     asked: Option<Moment>,
     /// Since when a plan waits for a list.
     pub(super) wanted: Option<Moment>,

@@ -67,7 +67,8 @@ pub(crate) fn alive_beside<'a>(
     copy_beside(state, vm, others, |_| true).or_else(unmanaged)
 }
 
-/// The same, of those copies that agents list and that count.
+/// A host, other than these, whose agent lists a copy of the VM that runs or may run, and that
+/// `counts` accepts.
 pub(super) fn copy_beside<'a>(
     state: &'a State,
     vm: &VmName,

@@ -16,7 +16,8 @@ use crate::{
 pub(super) fn sweep_forgotten(state: &mut State, host: &HostName, vm: &VmReport) {
     let Some(id) = vm.migration else { return };
     let Some(record) = unmanaged::record_of(state, host, vm) else {
-        // Of a VM that has ended, too. What has arrived whole is left to a person.
+        // An incoming copy goes even if its VM has ended. What has arrived whole is left to a
+        // person.
         if vm.run_state == RunState::Incoming {
             state.tell(host, Order::DiscardTarget(id, "it is over".to_owned()));
         }

@@ -42,7 +42,7 @@ pub(crate) fn is_being_removed(state: &State, host: &HostName, agent: &Agent, vm
     })
 }
 
-/// The same of any domain of a host.
+/// Whether any domain of a host is about to go because its migration has just ended.
 pub(crate) fn removes_domains(state: &State, host: &HostName, agent: &Agent) -> bool {
     let listed = agent.vms.values().filter(|vm| vm.is_domain()).map(|vm| vm.name.clone());
     let others = agent.strangers.iter().flat_map(|all| all.off.iter().chain(&all.names));

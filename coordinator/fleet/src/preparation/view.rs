@@ -43,7 +43,7 @@ pub struct PreparedVmView {
     /// When its last whole round began, if the target still holds its content.
     pub fresh: Option<Moment>,
     pub held: HeldFigures,
-    /// Of the latest round.
+    /// The figures of the latest round.
     pub round: RoundFigures,
 }
 

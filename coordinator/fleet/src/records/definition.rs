@@ -79,9 +79,9 @@ pub enum DefinitionStage {
 /// What tells whether a domain has changed; empty where that is not known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
-    /// Of its XML, which each libvirt writes in its own way.
+    /// The digest of the domain's XML, which each libvirt writes in its own way.
     pub xml: String,
-    /// Of its UEFI variables and its TPM.
+    /// The digest of the domain's UEFI variables and its TPM.
     pub firmware: String,
 }
 

@@ -58,7 +58,7 @@ pub(crate) enum Blocker {
 pub(crate) struct Queue {
     /// To be looked at.
     ready: BTreeSet<Turn>,
-    /// Of all that are queued and not of the first class.
+    /// The class of each queued migration that is not of the first class.
     classes: BTreeMap<MigrationId, Class>,
     waiting: BTreeMap<MigrationId, Blocker>,
     /// With the memory each needs.

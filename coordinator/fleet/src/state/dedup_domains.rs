@@ -29,7 +29,7 @@ impl State {
         if mixes { MoveOptions { dedup: Dedup::Off, ..asked } } else { asked }
     }
 
-    /// Of a VM on record.
+    /// The dedup domain of a VM on record.
     pub(crate) fn dedup_domain(&self, vm: &VmName) -> Option<DedupDomain> {
         match self.manager.vms().get(vm) {
             Some(managed) => self.dedup_domain_of_managed(managed),
@@ -37,7 +37,7 @@ impl State {
         }
     }
 
-    /// Of a VM whose name an operator has chosen.
+    /// The dedup domain of a VM whose name an operator has chosen.
     pub(crate) fn dedup_domain_by_name(&self, vm: &VmName) -> Option<DedupDomain> {
         match self.dedup_label(vm) {
             Some(value) => labelled(value),
@@ -59,7 +59,7 @@ impl State {
         }
     }
 
-    /// Of a QEMU that no agent manages.
+    /// The dedup domain of a QEMU that no agent manages.
     pub(crate) fn dedup_domain_of_stranger(&self, name: &str, uuid: &str) -> Option<DedupDomain> {
         if self.limits.manager_per_host > 0 {
             return self.dedup_domain_of_managed(self.manager.by_uuid(uuid)?);

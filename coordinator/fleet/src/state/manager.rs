@@ -14,7 +14,7 @@ use crate::records::{EvacuationRecord, MigrationRecord, Moment, Stage, Store, Vm
 
 #[derive(Debug, Default)]
 pub(crate) struct Manager {
-    /// Of the last call for its list; none before the first.
+    /// The result of the last call for the manager's list; none before the first.
     pub(crate) listed: Option<Result<(), String>>,
     /// When the last list was asked for. None if a host was disabled or enabled since.
     pub(crate) listed_at: Option<Moment>,
@@ -94,7 +94,7 @@ impl Manager {
         }
     }
 
-    /// The same, with the manager's advice.
+    /// Why a VM cannot move, with the manager's advice.
     pub(crate) fn why_stuck(&self, vm: &ManagedVm) -> Option<String> {
         let why = self.obstacle(vm)?;
         let advice = self.silence().unwrap_or(&vm.advice);

@@ -24,9 +24,9 @@ pub(crate) struct Readiness {
     pub(crate) held: HeldFigures,
     /// When the last whole round began, if the target still holds its content.
     pub(crate) fresh: Option<Moment>,
-    /// Of the latest round.
+    /// The figures of the latest round.
     pub(crate) figures: RoundFigures,
-    /// Of the latest round.
+    /// The crossing of the latest round.
     pub(crate) crossing: Option<Crossing>,
     /// None once a round has been whole again.
     pub(crate) failure: Option<RoundFailure>,
@@ -49,7 +49,8 @@ pub(crate) struct LiveRound {
     pub(crate) crossing: Crossing,
     /// As the record had it when the round began. The round ends if that changes.
     pub(crate) step: PreparedMove,
-    /// Of the source and the target. An agent that connects anew may have been restarted.
+    /// The connections of the source and the target. An agent that connects anew may have been
+    /// restarted.
     pub(crate) connections: [Option<Connection>; 2],
     pub(crate) stage: RoundStage,
     pub(crate) began: Moment,

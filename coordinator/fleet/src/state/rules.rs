@@ -14,7 +14,7 @@ pub(crate) struct KnownRules {
     /// Only of VMs that are about to move, or were lately.
     pub(crate) read: BTreeMap<VmName, Reading>,
     pub(crate) vetoes: BTreeMap<VmName, Vetoes>,
-    /// Of the VMs of one kind from one rack.
+    /// The vetoes for the VMs of one kind from one rack.
     pub(crate) vetoes_of_kind: BTreeMap<(u64, RackName), Vetoes>,
     /// The hosts to which the manager migrates no VM from a host.
     pub(crate) apart: BTreeMap<HostName, Vetoes>,

@@ -12,7 +12,8 @@ use crate::records::{MigrationRecord, Stage, Store, Unsaved};
 pub(crate) struct Savings {
     /// The source of the site's latest migration, if that saved nothing for a lasting cause.
     latest: Option<(HostName, Unsaved)>,
-    /// Of the latest migration from each host. It counts while that agent stays connected.
+    /// Why the latest migration from each host saved nothing, if so. It counts while that agent
+    /// stays connected.
     of_hosts: BTreeMap<HostName, (Connection, Option<Unsaved>)>,
     /// Migrations that have saved nothing, and that the metrics lack.
     pub(crate) uncounted: u64,

@@ -173,7 +173,7 @@ impl Published {
         self.evacuations.get(&id).map(|record| &**record)
     }
 
-    /// The same of every one that is remembered, the oldest first.
+    /// The records of all evacuations that are remembered, the oldest first.
     pub fn evacuation_records(&self) -> impl Iterator<Item = &EvacuationRecord> {
         self.evacuations.values().map(|record| &**record)
     }

@@ -60,7 +60,7 @@ type Row<V> = (u64, Arc<V>);
 
 #[derive(Clone, Debug)]
 struct Bucket<K, V> {
-    /// Of its latest change.
+    /// The revision of the bucket's latest change.
     revision: u64,
     rows: BTreeMap<K, Row<V>>,
 }

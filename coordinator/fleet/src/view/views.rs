@@ -111,9 +111,9 @@ pub struct VmView {
     pub rack: RackName,
     /// Guest memory.
     pub memory_bytes: u64,
-    /// Of its ownership.
+    /// The generation of the VM's ownership.
     pub generation: Generation,
-    /// Of its ownership.
+    /// The state of the VM's ownership.
     pub standing: OwnerState,
     /// What it does.
     pub condition: Condition,

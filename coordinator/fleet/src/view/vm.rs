@@ -45,7 +45,7 @@ pub struct CopyView {
     pub listed: Option<VmReport>,
     /// The copy is so at least since then: listed in this state, not listed, or without agent.
     pub since: Moment,
-    /// Of the ownership that it has, or would get.
+    /// The generation of the ownership that the copy has, or would get.
     pub generation: Option<Generation>,
 }
 

@@ -37,7 +37,7 @@ struct Sums {
 pub(super) struct Meter {
     sums: VecDeque<Sums>,
     sampled: f64,
-    /// Of each VM at the last sample: bytes sent, and work left.
+    /// The bytes that each VM had sent at the last sample, and the work that it had left.
     before: Vec<(f64, f64)>,
 }
 

@@ -18,7 +18,7 @@ pub const UNREAD: Estimate = Estimate { expected: 1.0, low: 0.1, high: 1.0 };
 pub(super) struct Parts {
     pub memory: Option<(Arc<VmContent>, Cost)>,
     disks: Option<(Arc<VmContent>, Cost)>,
-    /// Of the disks.
+    /// The bytes of the disks that were not read.
     unread_bytes: f64,
     /// None unless the VM finds prepared content.
     pub changes: Option<Changes>,
@@ -165,7 +165,7 @@ mod tests {
         planning.plan(survey, true).unwrap().1.vms.into_values().next().unwrap()
     }
 
-    /// Of the whole VM, and of its disks.
+    /// The GiB that cross for the whole VM, and for its disks.
     fn gib(vm: &VmForecast) -> [f64; 2] {
         [vm.before.core_bytes.expected, vm.disk_wire_bytes]
             .map(|it| (it / f64::from(1 << 30)).round())

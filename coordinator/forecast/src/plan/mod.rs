@@ -57,12 +57,12 @@ pub enum Class {
 /// What an evacuation will take.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlanForecast {
-    /// Of each VM.
+    /// The forecast for each VM.
     pub vms: BTreeMap<VmName, VmForecast>,
     /// All together: bytes between the racks, the time until the last VM has moved, the longest
     /// stop. `ending` says nothing.
     pub all: Forecast,
-    /// The same before it was corrected by what was learned; without the stop.
+    /// The forecast `all` before it was corrected by what was learned; without the stop.
     pub before: Forecast,
     /// Bytes that no plan could save: contents that no target has.
     pub bound_bytes: f64,

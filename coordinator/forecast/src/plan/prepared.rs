@@ -26,7 +26,7 @@ pub struct Prepared {
     pub vms: u32,
     /// The age of the oldest of that content.
     pub age_ms: u64,
-    /// The same moves without it.
+    /// The forecast for the same moves without prepared content.
     pub unprepared: Forecast,
 }
 

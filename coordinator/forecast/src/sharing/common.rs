@@ -51,7 +51,7 @@ pub fn common(vms: &[Option<Arc<VmContent>>], served: &[Vec<Arc<VmContent>>]) ->
     }
 }
 
-/// The same by one content in 2^`bits`.
+/// What the sketches have in common, estimated from one content in 2^`bits`.
 fn sampled(sketches: &[(u32, &Sketch)], bits: u8) -> Vec<Common> {
     let mut samples: Vec<(u64, u32, u32)> = Vec::new();
     for (holder, sketch) in sketches {

@@ -13,7 +13,7 @@ pub struct RackSharing {
     pub known: usize,
     /// What each of them has, added up.
     pub alone_bytes: f64,
-    /// The same with each content once.
+    /// What they have together, with each content counted once.
     pub together_bytes: f64,
     /// Of that, what other racks can hand out, the most first.
     pub elsewhere: Vec<(RackName, f64)>,

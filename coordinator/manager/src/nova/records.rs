@@ -18,7 +18,7 @@ pub(super) struct Service {
     status: String,
     state: Option<String>,
     disabled_reason: Option<String>,
-    /// Of its last heartbeat.
+    /// The time of the service's last heartbeat.
     pub updated_at: Option<String>,
 }
 

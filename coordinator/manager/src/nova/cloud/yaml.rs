@@ -8,7 +8,7 @@ use serde_saphyr::granit_parser::{Event, ParseResult, Parser, ScalarStyle, Tag};
 use super::SECRETS;
 
 const DEPTH: usize = 32;
-/// Of all that anchors and aliases copy.
+/// The most bytes that all anchors and aliases together may copy.
 const COPIED_BYTES: usize = 4 << 20;
 
 /// The error is the number of a line. It quotes nothing: the text has secrets.
@@ -65,7 +65,7 @@ impl<'a, E: Iterator<Item = ParseResult<'a>>> Reader<E> {
         Ok(None)
     }
 
-    /// Of a key that is written twice the last counts, and a map's own before a merged one.
+    /// If a key is written twice, the last counts. A map's own key counts before a merged one.
     fn map(&mut self, depth: usize) -> Result<Value, usize> {
         let (mut merged, mut own) = (Map::new(), Map::new());
         while let Some(key) = self.node(depth)? {

@@ -51,7 +51,7 @@ pub(super) struct Mirror {
     doubted: BTreeSet<String>,
     /// The cloud's open migrations, by UUID.
     moves: Option<BTreeMap<String, Migration>>,
-    /// Of the last list and the last review.
+    /// The marks of the last list and the last review.
     marks: Option<(Mark, Mark)>,
     /// Hosts of cells that are down.
     hidden: BTreeSet<String>,
