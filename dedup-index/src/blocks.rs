@@ -52,7 +52,7 @@ struct Cache {
 
 #[derive(Debug, Default)]
 pub struct BlockIndex {
-    /// Of the hooks. Each cache has half as many entries.
+    /// The most hooks that the index keeps. Each cache has half as many entries.
     capacity: usize,
     halvings: u32,
     hooks: HashMap<Fingerprint, Block>,

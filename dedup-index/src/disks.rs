@@ -3,9 +3,9 @@
 
 use crate::{Sketch, THRESHOLD_BITS, VmContent};
 
-/// Of an image, or of a VM's disks together: 32 GiB at [`THRESHOLD_BITS`].
+/// The most samples of an image, or of a VM's disks together: 32 GiB at [`THRESHOLD_BITS`].
 const DISK_SAMPLES_MAX: usize = 1 << 13;
-/// Of all images that a host reports.
+/// The most samples of all images that a host reports.
 pub const HOST_SAMPLES_MAX: usize = 1 << 16;
 pub const HOST_IMAGES_MAX: usize = 1 << 10;
 

@@ -145,7 +145,7 @@ pub struct Sketch {
     bits: u8,
     /// Ascending, each once.
     tokens: Vec<Token>,
-    /// Of each token; see [`size_of`].
+    /// The size class of each token; see [`size_of`].
     sizes: Vec<u8>,
 }
 

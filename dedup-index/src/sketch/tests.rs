@@ -104,7 +104,7 @@ fn a_token_tells_no_more_of_its_digest_than_its_leading_zeros() {
         assert_eq!(token.0.leading_zeros() - 8, zeros);
         assert_ne!(token, next.token(&digest), "another epoch, another token");
         let prefix = (digest.to_u128() >> 72) as u64;
-        // Of the 16 bits after the first one: chance makes half of them equal.
+        // Chance makes half of the 16 bits after the first one equal.
         let differing = (prefix ^ token.0) >> (39 - zeros) & 0xffff;
         shared_bits += 16 - differing.count_ones();
     }
