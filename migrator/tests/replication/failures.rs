@@ -403,7 +403,7 @@ async fn a_page_that_the_backup_has_paged_out_is_restored() {
     let (vm, mut primary, standby) = protected(&Hosts::new(), &machine).await;
     vm.write(PAGES.take(1), 1).await;
     let (_, contents) = checkpoint(&mut primary, &vm, &standby).await;
-    // The same content, but not in QEMU's page tables.
+    // The page keeps its content, but leaves QEMU's page tables.
     let path = descriptors(&standby.qemu, "memory-backend-memfd").remove(0);
     let file = File::options().read(true).write(true).open(path).unwrap();
     let (mut page, at) = ([0; 4096], PAGES.start * 4096);

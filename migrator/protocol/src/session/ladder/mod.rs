@@ -19,8 +19,8 @@ const TICK: Duration = Duration::from_millis(100);
 const TICK_PAGES: usize = 256;
 /// The part of the sums that is kept from one step to the next.
 const REMEMBERED: f64 = 0.4;
-/// The same for what compression has shown of the CPUs. If that faded as fast, a ladder on the raw
-/// rung would take full CPUs for idle ones every few steps.
+/// The part that is kept of what compression has shown of the CPUs. If that faded as fast, a ladder
+/// on the raw rung would take full CPUs for idle ones every few steps.
 const CROWDING_REMEMBERED: f64 = 0.9;
 /// One step changes the CPU time for a page by about this part at most.
 const STEP: f64 = 0.18;
