@@ -131,7 +131,7 @@ impl World {
             ],
             Step::Finish | Step::Discard => vec![done(Guest::Dead, TargetEvent::Failed)],
             Step::Look => vec![done(self.there, TargetEvent::Seen(standing(self.there)))],
-            // Of a copy that was never let run.
+            // This ends a copy that was never let run.
             Step::End if self.there != Guest::Runs => vec![self.with(|w| {
                 (w.at_target, w.there) = (Some(Step::Look), Guest::Dead);
             })],

@@ -74,7 +74,7 @@ impl<'a> Bases<'a> {
     }
 }
 
-/// Of a deleted base only the size is known.
+/// The space that the bases take. Only the size of a deleted base is known.
 fn taken_by(bases: &[v1::DiskPlace]) -> u64 {
     let takes = bases.iter().map(|base| if base.sendable { base.takes } else { base.bytes });
     takes.fold(0, u64::saturating_add)
