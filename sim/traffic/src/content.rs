@@ -64,7 +64,7 @@ pub struct Zstd {
 }
 
 impl Zstd {
-    /// The same of all.
+    /// Compression that leaves the same percentage of all contents.
     pub const fn even(percent: u64) -> Self {
         Self { own: percent, common: percent }
     }
@@ -122,7 +122,7 @@ pub struct Part {
     pub common: u64,
     /// Sent as references.
     pub referred: u64,
-    /// Of the referred: fetched from another host of the target rack.
+    /// The part of `referred` that is fetched from another host of the target rack.
     pub fetched: u64,
 }
 

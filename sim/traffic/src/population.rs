@@ -74,7 +74,7 @@ pub struct Population {
 }
 
 impl Population {
-    /// The same for the same seed.
+    /// Draws the hosts and VMs of a scenario. The same seed gives the same ones.
     pub fn new(scenario: &Scenario, seed: u64) -> Self {
         let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut table = PoolTable::default();

@@ -94,7 +94,7 @@ pub struct Recorded {
 }
 
 impl Recorded {
-    /// Of a trace as [`read`] gives it.
+    /// Takes a trace as [`read`] gives it.
     pub fn new(trace: Trace) -> Self {
         let mut of_vm = vec![Vec::new(); trace.vms.len()];
         let mut of_disks = of_vm.clone();
@@ -127,7 +127,7 @@ impl Recorded {
         Some(self.divide(whole.memory_bytes, whole.content.as_ref()?, &self.of_vm[vm], pool))
     }
 
-    /// The same for its local disks; none if it has none.
+    /// The local disks of a VM; none if it has none.
     pub fn disks(&self, vm: usize, pool: impl FnMut(u32, u64) -> PoolId) -> Option<Disks> {
         let TracedDisks { bytes, read_bytes, zero_bytes, distinct_bytes, compressed_bytes } =
             self.trace.vms[vm].disks?;

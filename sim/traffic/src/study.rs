@@ -130,7 +130,7 @@ pub struct LinkCase {
 /// How it goes with other contents.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct ContentCase {
-    /// Of the memory in use: what VMs of an image share, percent.
+    /// The percentage of the memory in use that VMs of an image share.
     pub shared_percent: u64,
     /// Until the racks are empty; none: they do not get empty.
     pub seconds: Option<f64>,
@@ -207,7 +207,7 @@ pub struct Answer {
     pub busiest_link: String,
     /// The largest part that tenants lose on any link, in any run.
     pub tenants_lost: f64,
-    /// The same, at the worst moment.
+    /// The largest part that tenants lose at the worst moment.
     pub tenants_lost_most: f64,
     /// Stops of VMs: median, 99th percentile and the longest, milliseconds.
     pub stop_ms: [f64; 3],

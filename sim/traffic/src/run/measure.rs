@@ -39,7 +39,7 @@ impl Bytes {
 /// sent. Bytes, with the headers of the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Saving {
-    /// Of a zero page only its record.
+    /// What stock QEMU would send. A zero page counts only with its record.
     pub stock_bytes: u64,
     /// Pages that are sent as references.
     pub deduplication_bytes: u64,

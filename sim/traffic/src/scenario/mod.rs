@@ -99,7 +99,7 @@ pub struct Moves {
     pub placement: Placement,
     /// What moves may put on each link between racks, all together.
     pub link_limit: Option<LinkLimit>,
-    /// The same for single links, in place of `link_limit`.
+    /// What moves may put on single links, in place of `link_limit`.
     pub link_limits: BTreeMap<String, LinkLimit>,
     /// What a VM accepts that no policy is for.
     pub accepted: Accepted,
@@ -137,7 +137,7 @@ pub enum Placement {
 /// What hosts get through, whatever the links carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Processing {
-    /// Of each host; 0: every VM has one pipeline.
+    /// The cores of each host; 0: every VM has one pipeline.
     pub cores: u32,
     /// Bytes of guest memory per second for one pipeline.
     pub per_move: u64,
@@ -150,7 +150,7 @@ pub struct Processing {
 }
 
 impl Processing {
-    /// The same with so many cores, unless that is 0.
+    /// What hosts get through with so many cores, unless that is 0.
     #[must_use]
     pub fn with_cores(self, cores: u32) -> Self {
         let per_host = self.per_move.saturating_mul(pipelines::of_host(cores).into());
@@ -317,7 +317,7 @@ impl Scenario {
         (links > 0).then(|| hosts as f64 / links as f64)
     }
 
-    /// The same with faster or slower links between racks.
+    /// This scenario with faster or slower links between racks.
     pub fn with_oversubscription(&self, wanted: f64) -> Self {
         let mut other = self.clone();
         let factor = self.oversubscription().unwrap_or(wanted) / wanted;
@@ -327,14 +327,14 @@ impl Scenario {
         other
     }
 
-    /// The same with a link that is down from the beginning.
+    /// This scenario with a link that is down from the beginning.
     pub fn without(&self, link: &str) -> Self {
         let mut other = self.clone();
         other.failures.push(Failure { link: link.to_owned(), at_ns: 0, for_ns: None });
         other
     }
 
-    /// The same with so much of the memory in use (percent) alike in all VMs of an image.
+    /// This scenario with so much of the memory in use (percent) alike in all VMs of an image.
     pub fn with_shared(&self, percent: u64) -> Self {
         let mut other = self.clone();
         for kind in &mut other.vms {
