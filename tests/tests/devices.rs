@@ -46,7 +46,7 @@ fn disk(obeys: bool) -> Vec<u8> {
 
 /// Set in the emulated machine.
 const INSIDE: &str = "RACKFERRY_DEVICES_INSIDE";
-/// Of the emulated machine, on a busy one.
+/// How long the emulated machine may run on a busy host.
 const INSIDE_LIMIT: Duration = Duration::from_secs(600);
 
 struct Guests<'a> {

@@ -11,7 +11,7 @@ use rackferry_tests::lab::site::{Settings, Site};
 
 use crate::common::test_lab;
 
-/// Of a VM's memory, and of its disk.
+/// The size of a VM's content in its memory, and on its disk.
 const PART: usize = 4 << 20;
 const QUICK: &str = "cpu_percent = 100";
 

@@ -22,7 +22,7 @@ pub fn fill(pid: u32, bytes: u64, common: u64) -> Result<()> {
     fill_part(pid, (bytes, bytes), common)
 }
 
-/// The same for the start of a memory; `bytes` are its size, and how much of it.
+/// Fills the start of a memory; `bytes` are its size, and how much of it.
 pub fn fill_part(pid: u32, bytes: (u64, u64), common: u64) -> Result<()> {
     let (mut everywhere, mut own) = (1, u64::from(pid) << 32);
     fill_with(pid, bytes, |offset, piece| {
@@ -34,7 +34,7 @@ pub fn fill_part(pid: u32, bytes: (u64, u64), common: u64) -> Result<()> {
     })
 }
 
-/// The same with the files of a disk image, which compress as real data does.
+/// Fills the start of a memory with the files of a disk image, which compress as real data does.
 pub fn fill_from(pid: u32, bytes: (u64, u64), image: &Path) -> Result<()> {
     let image = File::open(image).context("cannot open the image")?;
     let pieces = image.metadata()?.len() / PIECE;

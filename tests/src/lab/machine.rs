@@ -53,7 +53,7 @@ impl<'a> Machine<'a> {
         Self::boot_from(lab, name, namespace, image::machine_root(), Vec::new())
     }
 
-    /// The same from another root file system, with `--bind` options of `systemd-nspawn`.
+    /// Boots a machine from another root file system, with `--bind` options of `systemd-nspawn`.
     pub(crate) fn boot_from(
         lab: &'a Lab,
         name: &str,

@@ -27,7 +27,7 @@ pub struct Mapping {
 }
 
 impl Ram {
-    /// Of a QEMU with one block of this size.
+    /// Finds the memory of a QEMU with one block of this size.
     pub fn of(pid: u32, bytes: u64) -> Result<Self> {
         let found = Self::all(pid, bytes)?.pop();
         found.with_context(|| format!("QEMU {pid} has no memory of {bytes} bytes"))

@@ -20,7 +20,7 @@ impl<'a> Libvirts<'a> {
         Self::start_with(lab, Release::default())
     }
 
-    /// The same with another release.
+    /// Starts the daemons of this release of libvirt.
     pub fn start_with(lab: &'a Lab, release: Release) -> Result<Self> {
         let start = |host| Libvirt::start_with(lab, host, release, QEMU);
         lab.hosts().iter().map(start).collect::<Result<_>>().map(Self)

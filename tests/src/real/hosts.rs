@@ -53,11 +53,11 @@ impl Disks {
 pub enum Virsh {
     /// Over two connections.
     Plain,
-    /// The same with TLS.
+    /// As `Plain`, with TLS.
     Tls,
-    /// The same with zstd.
+    /// As `Tls`, with zstd.
     ZstdTls,
-    /// The same with throttling.
+    /// As `ZstdTls`, with throttling.
     AutoConverge,
     /// With a cache for all memory.
     Xbzrle,
@@ -153,7 +153,7 @@ impl<'a> Hosts<'a> {
         self.site_with(guests, "")
     }
 
-    /// The same, and the guests' base images are public.
+    /// Starts Rackferry as `site` does, and makes the guests' base images public.
     pub fn public_site(&self, guests: &[Guest]) -> Result<Site<'a>> {
         self.site_with(guests, format!("public_images = {:?}\n", bases(guests)).leak())
     }

@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::libvirt::QEMU_USER;
 
 const MIB: u64 = 1 << 20;
-/// Of the source, so many MiB are stored at a time.
+/// So many MiB of the source are stored at a time.
 pub const STORED_MIB: u64 = 4096;
 /// More than a copy has under way.
 const MARGIN_MIB: u64 = 256;

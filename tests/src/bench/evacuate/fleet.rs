@@ -142,7 +142,7 @@ impl<'a> Fleet<'a> {
         self.names().iter().map(count).collect()
     }
 
-    /// The same of all VMs together: a content that several have counts once.
+    /// What the memories of all VMs hold together: a content that several have counts once.
     pub fn counted_together(&self) -> Result<Bound> {
         self.bound(self.monitors()?.iter_mut().map(|(pid, qmp)| (*pid, qmp)))
     }

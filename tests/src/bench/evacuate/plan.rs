@@ -33,7 +33,7 @@ pub const BUSY_KIB: u32 = 1024;
 pub enum Method {
     /// Rackferry, each content once per rack.
     Rack,
-    /// The same with `--prefer bytes`.
+    /// As `Rack`, with `--prefer bytes`.
     Bytes,
     /// As `Rack`, with post-copy as soon as precopy stalls.
     Postcopy,

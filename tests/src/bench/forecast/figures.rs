@@ -41,7 +41,7 @@ pub struct Round {
     pub seconds: Beside,
     /// The longest stop of a VM.
     pub stop_ms: Beside,
-    /// The same of each VM, its bytes by Rackferry's own count.
+    /// The bytes, time and stop of each VM, its bytes by Rackferry's own count.
     pub vms: Vec<[Beside; 3]>,
 }
 

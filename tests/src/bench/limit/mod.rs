@@ -61,12 +61,12 @@ pub fn import(site: &Site<'_>) -> Result<()> {
     import_with(site, LINK)
 }
 
-/// The same with another rate of the core link.
+/// Imports the lab's inventory with another rate of the core link.
 pub fn import_with(site: &Site<'_>, core: Rate) -> Result<()> {
     import_dedup_domains(site, core, &[])
 }
 
-/// The same with VMs, each in the dedup domain of this number.
+/// Imports the lab's inventory with VMs, each in the dedup domain of this number.
 pub fn import_dedup_domains(site: &Site<'_>, core: Rate, vms: &[(&str, usize)]) -> Result<()> {
     let mut text = inventory(site.lab(), core);
     text.extend(vms.first().map(|_| "\nvms:\n"));

@@ -36,7 +36,8 @@ impl Bound {
         Ok((bytes + zstd::bulk::compress(&batch, 1)?.len()) as u64)
     }
 
-    /// The same for what a qcow2 image has itself. Overwrites and deletes `scratch`.
+    /// Adds the blocks that a qcow2 image has itself, as `add` does. Overwrites and deletes
+    /// `scratch`.
     pub fn add_qcow2(&mut self, image: &Path, scratch: &Path) -> Result<u64> {
         let file = serde_json::json!({"driver": "file", "filename": image});
         let image = serde_json::json!({"driver": "qcow2", "backing": null, "file": file});

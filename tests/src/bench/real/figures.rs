@@ -22,11 +22,11 @@ pub enum Method {
     Prepared,
     /// `virsh migrate --parallel` with TLS, and without compression.
     Tls,
-    /// The same with zstd at level 1.
+    /// As `Tls`, with zstd at level 1.
     Multifd,
-    /// The same at level 3.
+    /// As `Tls`, with zstd at level 3.
     Zstd3,
-    /// The same at level 9.
+    /// As `Tls`, with zstd at level 9.
     Zstd9,
     /// `virsh migrate --parallel` in plain text.
     Parallel,

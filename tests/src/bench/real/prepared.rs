@@ -24,7 +24,7 @@ pub struct Preparation {
     pub taken_storage_bytes: u64,
     /// The 99th percentile of the waits for small requests while it was sent.
     pub wait_p99_ms: f64,
-    /// The same between its end and the window.
+    /// The 99th percentile of those waits between the preparation's end and the window.
     pub quiet_wait_p99_ms: f64,
     /// How long the guests ran in between.
     pub age_seconds: u64,

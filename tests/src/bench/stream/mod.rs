@@ -98,8 +98,8 @@ pub struct Run {
     pub gib_per_s: f64,
     /// CPU seconds per GiB of each process.
     pub cpu_s_per_gib: Vec<(String, f64)>,
-    /// The same of the busiest serial stage of each process, a thread of QEMU or a task of an agent:
-    /// on many cores, a VM leaves no faster than that.
+    /// CPU seconds per GiB of the busiest serial stage of each process, a thread of QEMU or a task
+    /// of an agent: on many cores, a VM leaves no faster than that.
     pub busiest_thread_s_per_gib: Vec<(String, f64)>,
     /// CPU seconds per GiB of each stage, as the agents count them; empty for stock QEMU.
     pub stages: Vec<(String, f64)>,

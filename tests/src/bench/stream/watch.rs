@@ -34,7 +34,7 @@ pub struct Watched {
     crossed: Vec<(Duration, u64)>,
     /// CPU time by name, before and after.
     cpu: BTreeMap<String, (Duration, Duration)>,
-    /// The same of each thread, by the process's name and the thread's number.
+    /// The CPU time of each thread, by the process's name and the thread's number.
     threads: BTreeMap<(String, u32), (Duration, Duration)>,
 }
 

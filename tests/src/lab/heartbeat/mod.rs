@@ -24,7 +24,7 @@ use watch::Connection;
 
 /// Serial lines are abstract sockets of this name and the VM's.
 pub const SERIAL: &str = "rf-serial-";
-/// Of a guest that has fallen silent: enough for its kernel's last words.
+/// So many lines of a guest that has fallen silent are shown: enough for its kernel's last words.
 const SHOWN_LINES: usize = 30;
 
 /// Listens to every guest of the lab.

@@ -13,7 +13,7 @@ use anyhow::Result;
 use crate::lab::topology::{MANAGEMENT, management};
 use crate::lab::{Lab, netns};
 
-/// Of the switch, and of the guest of rank 0; the others follow.
+/// The port of the switch, and of the guest of rank 0; the others follow.
 const PORT: u16 = 7500;
 
 /// It runs as long as this lives.

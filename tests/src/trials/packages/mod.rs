@@ -150,7 +150,7 @@ impl<'a> Site<'a> {
         machine.run(self.page.block(title, "sh")?)
     }
 
-    /// The same with other values than the example's.
+    /// Follows the page with other values than the example's.
     fn follow_with(
         &self,
         machine: &Machine<'_>,

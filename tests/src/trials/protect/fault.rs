@@ -22,7 +22,7 @@ pub enum Fault {
     Qemu,
     Agent,
     Host,
-    /// The same on the backup's host.
+    /// `kill -9` of the agent and the QEMUs on the backup's host.
     BackupHost,
     /// The primary's agent stands still.
     Frozen,

@@ -18,7 +18,7 @@ use nix::sys::socket::{
 use crate::Lab;
 use crate::lab::{netns, topology};
 
-/// Of the bridge in the management namespace.
+/// The interface index of the bridge in the management namespace.
 const INDEX: u32 = 900;
 /// Its ports are named after their hosts, behind this.
 const PORT: &str = "g-";
