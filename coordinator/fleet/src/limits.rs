@@ -54,7 +54,7 @@ pub struct Limits {
     /// Nanoseconds before an evacuation tries a VM again; doubled with every attempt, up to ten
     /// minutes.
     pub retry_pause_ns: u64,
-    /// Nanoseconds before an evacuation tries a VM again that did not converge.
+    /// Replaces `retry_pause_ns` for a VM that did not converge.
     pub non_converged_retry_ns: u64,
     /// Nanoseconds after which a move that cannot have begun looks for another target. Ownership
     /// never depends on it.

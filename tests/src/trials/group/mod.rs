@@ -40,7 +40,7 @@ const GROUP: &str = "vms: [{name: \"rank-[0-3]\", labels: {suspend_group: ranks}
 /// What makes a move take time.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Of the core link.
+    /// The rate of the core link.
     pub core: Rate,
     /// Random bytes in each guest.
     pub noise_mib: u32,

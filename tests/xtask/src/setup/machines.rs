@@ -29,7 +29,7 @@ pub fn build() -> Result<()> {
     build_root("machines", image::machine_root(), PACKAGES, &[])
 }
 
-/// The same for untouched hosts of domains.
+/// Builds the root for untouched hosts of domains.
 pub fn hypervisor() -> Result<()> {
     let backports = format!("deb {MIRROR} bookworm-backports main");
     build_root("hypervisor", image::hypervisor_root(), HYPERVISOR, &[&backports, NFS_OFF])
