@@ -8,7 +8,7 @@ use rackferry_model::{
     protection::{DeviceWriter, ReplicaState},
 };
 
-use super::verdict::{OUTDATED_MS, Side};
+use super::verdict::Side;
 use crate::{
     hosts::cordoned::is_cordoned,
     ownership::dead::is_lost_with_its_host,
@@ -50,18 +50,12 @@ pub(super) fn writer_at(
     })
 }
 
-/// A third host that does not answer, although somebody had time to start the VM there. A device
-/// does not show a guest that has not written yet, so the backup waits: for its ownership (decision
-/// 167), and again before its seal (decision 202). An operator vouches for a host by its cordon.
-pub(crate) fn unheard_host<'a>(state: &'a State, vm: &VmName, pair: &Pair) -> Option<&'a HostName> {
-    let [_, backup] = Side::both(state, vm, pair);
-    let is_late = match pair.stage {
-        PairStage::Loading => backup.age_ms > OUTDATED_MS,
-        // A backup that does not report still goes on with its rollback.
-        PairStage::TakenOver => backup.age_ms > OUTDATED_MS || backup.state.is_none(),
-        _ => false,
-    };
-    if !is_late || pair.device_writer != Some(DeviceWriter::Gone) {
+/// A third host that does not answer, and on which somebody may have started the VM. A device does
+/// not show a guest that has not written yet, so the backup waits: for its ownership (decision 167),
+/// and again before its seal (decision 202). An operator vouches for a host by its cordon.
+pub(crate) fn unheard_host<'a>(state: &'a State, pair: &Pair) -> Option<&'a HostName> {
+    let is_failing_over = matches!(pair.stage, PairStage::Loading | PairStage::TakenOver);
+    if !is_failing_over || pair.device_writer != Some(DeviceWriter::Gone) {
         return None;
     }
     let is_third = |host: &HostName| *host != pair.primary && *host != pair.backup;

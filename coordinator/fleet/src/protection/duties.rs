@@ -46,8 +46,8 @@ pub(super) fn is_contested(state: &State, record: &ProtectionRecord, pair: &Pair
 }
 
 /// Whether a backup that owns its VM must not seal the devices yet.
-pub(super) fn awaits_host(state: &State, record: &ProtectionRecord, pair: &Pair) -> bool {
-    pair.is_rolling_back() && unheard_host(state, &record.vm, pair).is_some()
+pub(super) fn awaits_host(state: &State, pair: &Pair) -> bool {
+    pair.is_rolling_back() && unheard_host(state, pair).is_some()
 }
 
 fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Duty> {
@@ -105,7 +105,7 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
     };
     let mut duty = duty(pair.session, task, &pair.primary, pair.crossing);
     duty.runs_elsewhere = is_contested(state, record, pair);
-    duty.awaits_host = awaits_host(state, record, pair);
+    duty.awaits_host = awaits_host(state, pair);
     let listed = state.listed_vm(&pair.primary, &record.vm);
     if let Some(listed) = listed.filter(|_| pair.stage == PairStage::Seeding) {
         duty.spec_toml = crate::ownership::spec::spec_for_target(state, listed);

@@ -135,7 +135,7 @@ impl Protector {
             let was_held = self.held.remove(&vm);
             match record.pair.clone() {
                 Some(pair) => {
-                    let is_held = duties::awaits_host(state, &record, &pair);
+                    let is_held = duties::awaits_host(state, &pair);
                     if is_held {
                         self.held.insert(vm.clone());
                     }

@@ -119,7 +119,7 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
         (Loading, ..) if awaits_operator(state, vm, pair) => Verdict::Wait,
         (Loading, _, Some(Loaded)) => match third_host(state, record, pair) {
             Some(host) => alone(host, "runs the VM, so its last checkpoint is outdated"),
-            None if devices::unheard_host(state, vm, pair).is_some() => Verdict::Wait,
+            None if devices::unheard_host(state, pair).is_some() => Verdict::Wait,
             None => Verdict::Enter(TakenOver),
         },
         (Loading, Some(HandedOver), _) if is_overdue => {

@@ -256,7 +256,7 @@ fn of_pair(
             fix += &own_disks;
         }
         (code, format!("its backup's host {other} does not report"), fix)
-    } else if let Some(third) = devices::unheard_host(state, vm, pair) {
+    } else if let Some(third) = devices::unheard_host(state, pair) {
         let [cause, fix] = devices::explain_unheard(third);
         (ProblemCode::VmDown, cause, fix)
     } else if pair.is_rolling_back() {

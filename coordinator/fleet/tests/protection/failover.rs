@@ -102,7 +102,7 @@ fn a_backup_that_rolls_back_hears_of_a_start_on_a_third_host() {
 }
 
 #[test]
-fn a_late_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
+fn a_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
     let with_silent_host = |age_ms| {
         let (mut desk, a1, b1) = protected(Full);
         report_devices(&mut desk, b1);
@@ -114,14 +114,15 @@ fn a_late_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
     };
     // A pair that has ended may be followed by a new one at once.
     let stage = |desk: &Desk| pair(desk).map(|it| it.stage).filter(|it| *it != PairStage::Seeding);
-    assert_eq!(stage(&with_silent_host(1000)), Some(PairStage::TakenOver));
     // What the host reports on its return, unless it is cordoned instead.
-    for (report, expected) in [
+    let cases = [
         (None, Some(PairStage::TakenOver)),
         (Some(vec![]), Some(PairStage::TakenOver)),
         (Some(db(RunState::Running)), None),
-    ] {
-        let mut desk = with_silent_host(16_000);
+    ];
+    let aged = cases.into_iter().flat_map(|case| [(case.clone(), 1000), (case, 16_000)]);
+    for ((report, expected), age_ms) in aged {
+        let mut desk = with_silent_host(age_ms);
         assert_eq!(stage(&desk), Some(PairStage::Loading));
         assert!(problems(&desk).contains(&ProblemCode::VmDown));
         if let Some(vms) = report {
@@ -135,7 +136,7 @@ fn a_late_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
 }
 
 #[test]
-fn a_rollback_that_becomes_late_waits_for_a_host_that_falls_silent() {
+fn a_rollback_that_is_ordered_waits_for_a_host_that_falls_silent() {
     for is_cordoned in [false, true] {
         let (mut desk, a1, b1) = protected(Full);
         report_devices(&mut desk, b1);
@@ -148,7 +149,7 @@ fn a_rollback_that_becomes_late_waits_for_a_host_that_falls_silent() {
             assert_eq!(pair(desk).unwrap().stage, PairStage::TakenOver);
             duties(desk, b1).unwrap()[0].awaits_host
         };
-        assert!(!waits_at(&mut desk, 2000));
+        assert!(waits_at(&mut desk, 2000));
         assert!(waits_at(&mut desk, 16_000));
         assert!(problems(&desk).contains(&ProblemCode::VmDown));
         if is_cordoned {
