@@ -20,6 +20,7 @@ pub(crate) mod users;
 pub(crate) mod version;
 pub(crate) mod volume;
 pub(crate) mod writer;
+mod writes;
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;
@@ -37,6 +38,7 @@ use super::user::{self, Access};
 use digests::Digests;
 use image::Chain;
 use version::Version;
+use writes::Writes;
 
 pub(crate) use digests::READ_WITHIN;
 
@@ -89,6 +91,7 @@ pub struct Storage {
     free: Arc<Semaphore>,
     hung: Arc<Hung>,
     digests: Arc<Digests>,
+    writes: Arc<Writes>,
 }
 
 /// Paths of calls that have not come back in time, one entry a call. Held for look-ups only.
@@ -126,7 +129,8 @@ impl Default for Storage {
 impl Storage {
     pub(crate) fn new(limit: Duration, threads: usize) -> Self {
         let free = Arc::new(Semaphore::new(threads));
-        Self { limit, threads, free, hung: Arc::default(), digests: Arc::default() }
+        let (hung, digests, writes) = (Arc::default(), Arc::default(), Arc::default());
+        Self { limit, threads, free, hung, digests, writes }
     }
 
     /// Opens a file as the agent itself, and closes it again. Takes no longer than

@@ -4,6 +4,7 @@
 use std::fs::{self, File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
@@ -12,8 +13,10 @@ use rackferry_proto::v1::{self, DiskUsage};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::writes::Tally;
 use super::{Storage, folder, users};
 use crate::host::files::unless_missing;
+use crate::metrics::Fallback;
 
 /// Busy storage describes a file within this.
 const DESCRIBED_WITHIN: Duration = Duration::from_secs(10);
@@ -95,6 +98,9 @@ pub struct Compared {
     pub is_base: bool,
     /// Not strict, because libvirt gives a base an owner and labels for each domain that uses it.
     version: Option<Version>,
+    /// Shows a write that has restored the version. It holds only for the agent that has made it.
+    #[serde(skip)]
+    tally: Option<Tally>,
 }
 
 impl Compared {
@@ -105,13 +111,26 @@ impl Compared {
             digest: listed.digest.clone(),
             is_base: listed.usage() == DiskUsage::BaseOfCopy && !listed.detached,
             version: version_at(storage, path).await?,
+            tally: tally_at(storage, path).await,
         })
     }
 
     /// Whether its path still leads to the file that was read, and nobody has written that.
     pub async fn is_unchanged(&self, storage: &Storage) -> Result<bool> {
-        Ok(version_at(storage, &self.path).await? == self.version)
+        let version = version_at(storage, &self.path).await?;
+        let is_written = self.tally.map(|it| storage.writes.have_followed(it)).transpose()?;
+        Ok(version == self.version && is_written != Some(true))
     }
+}
+
+async fn tally_at(storage: &Storage, path: &Path) -> Option<Tally> {
+    let writes = Arc::clone(&storage.writes);
+    let watch = move |path: &Path| unless_missing(users::permitted(|| writes.watch(path)));
+    storage.ask_within(DESCRIBED_WITHIN, path, watch).await.unwrap_or_else(|error| {
+        let why = format!("writes to {} cannot be watched: {error}", path.display());
+        Fallback::GuardMissing.report("", why);
+        None
+    })
 }
 
 async fn version_at(storage: &Storage, path: &Path) -> Result<Option<Version>> {

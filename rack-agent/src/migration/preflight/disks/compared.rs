@@ -186,9 +186,11 @@ mod tests {
             fs::rename(path.with_extension("new"), path).unwrap();
         }
         type Change = fn(&Path);
-        let changes: [(Change, bool); 4] = [
+        let changes: [(Change, bool); 5] = [
             (|path| fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap(), true),
             (|path| fs::write(path, "new").unwrap(), false),
+            // The file keeps its inode, size and time, as after `cp -p`.
+            (write_old, false),
             (replace, false),
             (|path| fs::remove_file(path).unwrap(), false),
         ];
