@@ -67,17 +67,22 @@ pub(crate) fn mark_harmless(dir: &VmDir, daemon: &str) -> io::Result<()> {
     Ok(file.write(&daemon.to_owned())?)
 }
 
-/// Whether the QEMU of an arrival has ended without Finish, and nobody has seen what a later daemon
-/// did with it. A QEMU that lives shows by itself whether it was resumed.
-pub(crate) fn has_ended_unseen(dir: &VmDir) -> bool {
-    let is_harmless = match DAEMON.at(dir).read() {
+/// Whether no daemon has started since the last one that is known to be harmless.
+pub(crate) fn has_harmless_daemon(dir: &VmDir) -> bool {
+    match DAEMON.at(dir).read() {
         Ok(Some(noted)) => noted
             .split_once('\n')
             .and_then(|(_, pid_file)| daemon(Path::new(pid_file)))
             .is_some_and(|now| now == noted),
         Ok(None) => true,
         Err(_) => false,
-    };
+    }
+}
+
+/// Whether the QEMU of an arrival has ended without Finish, and nobody has seen what a later daemon
+/// did with it. A QEMU that lives shows by itself whether it was resumed.
+pub(crate) fn has_ended_unseen(dir: &VmDir) -> bool {
+    let is_harmless = has_harmless_daemon(dir);
     let lives = || {
         let status = STATUS.at(dir).require();
         status.is_ok_and(|status| status.process.is_some_and(|qemu| !qemu.has_ended()))

@@ -35,6 +35,16 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Each daemon writes this file beside the status files, before it reads those.
 const PID_FILE: &str = "driver.pid";
 
+/// Whether the guard has signalled a QEMU that has lost libvirt's job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Signalled {
+    No,
+    /// No daemon that could resume the domain had started by then.
+    InTime,
+    /// A daemon may have resumed the domain, for it saves that only afterwards.
+    Late,
+}
+
 pub(in super::super) fn start(domain: &Domain, dir: &VmDir) {
     let guard = Guard::new(KIND, domain, dir);
     // This daemon has prepared the domain, or else the arrival fails before its commit.
@@ -58,15 +68,9 @@ pub async fn keep_names(folder: PathBuf, file: PathBuf) -> Result<()> {
     let dir = VmDir::at(folder);
     let mut noted = Ok(());
     if let Some(qemu) = dir.process()? {
-        let (mut was_resumable, mut end) = (false, Some(Signal::TERM));
+        let (mut was_resumable, mut signalled) = (false, Signalled::No);
         while !qemu.has_ended() {
-            let looked = look(&dir, &file, &qemu, &mut end).and_then(|is_needed| {
-                if is_needed {
-                    note_daemon(&dir, &file, &qemu, end.is_none())?;
-                }
-                Ok(is_needed)
-            });
-            match looked {
+            match look(&dir, &file, &qemu, &mut signalled) {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 Err(error) if !std::mem::replace(&mut was_resumable, true) => {
@@ -89,16 +93,31 @@ pub async fn keep_names(folder: PathBuf, file: PathBuf) -> Result<()> {
     noted.context("cannot note that the domain has not run")
 }
 
-/// Keeps the note true that a domain has never run. False once the guard is not needed. `end` is
-/// the signal that ends its QEMU, until that is sent.
-fn look(dir: &VmDir, file: &Path, qemu: &QemuProcess, end: &mut Option<Signal>) -> Result<bool> {
+/// Keeps the note true that a domain has never run. False once the guard is not needed.
+fn look(dir: &VmDir, file: &Path, qemu: &QemuProcess, signalled: &mut Signalled) -> Result<bool> {
+    // This comes before the status, which says nothing of a daemon that starts later.
+    let daemon = note::daemon(&file.with_file_name(PID_FILE));
     // This comes before the note, which Finish voids before libvirt ends its job.
     let status = match fs::read_to_string(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(note::never_resumed(dir)),
         status => status?,
     };
+    let is_needed = end_if_exposed(dir, &status, qemu, signalled)?;
+    if is_needed && let Some(daemon) = daemon {
+        note_daemon(dir, &daemon, &status, qemu, *signalled)?;
+    }
+    Ok(is_needed)
+}
+
+/// Ends a QEMU that has lost its job, unless it was told to run or has run. False in these cases.
+fn end_if_exposed(
+    dir: &VmDir,
+    status: &str,
+    qemu: &QemuProcess,
+    signalled: &mut Signalled,
+) -> Result<bool> {
     // The status of a later QEMU says nothing of this one.
-    let Some(state) = state_without_arrival(&status).filter(|_| !qemu.has_ended()) else {
+    let Some(state) = state_without_arrival(status).filter(|_| !qemu.has_ended()) else {
         return Ok(true);
     };
     if !note::never_resumed(dir) {
@@ -106,33 +125,39 @@ fn look(dir: &VmDir, file: &Path, qemu: &QemuProcess, end: &mut Option<Signal>) 
     }
     match Exposed::of(shown(state)) {
         // libvirt sends the same signal, by which QEMU closes its disks.
-        Some(Exposed::End) => end.take().map_or(Ok(()), |signal| qemu.signal(signal))?,
+        Some(Exposed::End) if *signalled == Signalled::No => {
+            *signalled = Signalled::Late;
+            qemu.signal(Signal::TERM)?;
+            if note::has_harmless_daemon(dir) {
+                *signalled = Signalled::InTime;
+            }
+        }
         Some(Exposed::HasRun) => {
             warn!(vm = %dir.path().display(), "somebody has resumed the arriving domain");
             note::remove(dir)?;
             return Ok(false);
         }
-        None => {}
+        Some(Exposed::End) | None => {}
     }
     Ok(true)
 }
 
-/// Notes the present daemon if it cannot resume the domain: a daemon that has or finds the job ends
-/// the domain, and a QEMU that `is_signalled` while it is still paused ends by itself.
-fn note_daemon(dir: &VmDir, file: &Path, qemu: &QemuProcess, is_signalled: bool) -> Result<()> {
-    // This comes before the status, which says nothing of a daemon that starts later.
-    let Some(daemon) = note::daemon(&file.with_file_name(PID_FILE)) else { return Ok(()) };
-    let status = match fs::read_to_string(file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        status => status?,
-    };
-    let is_harmless = match state_without_arrival(&status) {
-        Some(state) => is_signalled && shown(state) == Shown::PausedByMigration,
+/// Notes a daemon if it cannot resume the domain: one that has or finds the job ends the domain, and
+/// a QEMU that was signalled before such a daemon started ends by itself.
+fn note_daemon(
+    dir: &VmDir,
+    daemon: &str,
+    status: &str,
+    qemu: &QemuProcess,
+    signalled: Signalled,
+) -> Result<()> {
+    let is_harmless = match state_without_arrival(status) {
+        Some(state) => signalled == Signalled::InTime && shown(state) == Shown::PausedByMigration,
         None => status.contains(" async='migration in'"),
     };
     // The status of a later QEMU says nothing of this one.
     if is_harmless && status.contains(&format!(" pid='{}'", qemu.id().pid)) {
-        match note::mark_harmless(dir, &daemon) {
+        match note::mark_harmless(dir, daemon) {
             // A living agent may have removed the folder meanwhile.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             noted => noted?,
@@ -156,6 +181,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+    use crate::vm::{LocalRole, Mark, MigrationId, Side, Status};
 
     #[test]
     fn the_guard_leaves_the_file_that_tells_its_arrival_from_one_of_an_old_agent() {
@@ -163,6 +189,55 @@ mod tests {
         let dir = VmDir::at(folder.path().to_owned());
         assert!(!Guard::new(KIND, &Domain::new("web".into(), [0; 16]), &dir).runs());
         assert!(dir.path().join(note::ARRIVAL_GUARD).exists());
+    }
+
+    #[tokio::test]
+    async fn a_daemon_that_has_started_before_the_signal_may_have_resumed_the_domain() {
+        for is_late in [false, true] {
+            let folder = tempfile::tempdir().unwrap();
+            let (dir, file) = (VmDir::at(folder.path().to_owned()), folder.path().join("web.xml"));
+            let pid_file = file.with_file_name(PID_FILE);
+            let start_daemon = |second| {
+                let time = std::time::UNIX_EPOCH + Duration::from_secs(second);
+                fs::File::create(&pid_file).unwrap().set_modified(time).unwrap();
+                note::daemon(&pid_file).unwrap()
+            };
+            note::mark_never_resumed(&dir).unwrap();
+            note::mark_harmless(&dir, &start_daemon(1)).unwrap();
+            let mut child = Command::new("sleep").arg("600").spawn().unwrap();
+            let qemu = QemuProcess::of_pid(child.id()).unwrap().unwrap();
+            while qemu.has_ended() {
+                tokio::task::yield_now().await;
+            }
+            let pid = child.id();
+            let status = format!(
+                "<domstatus state='paused' reason='migration' pid='{pid}'><domain type='kvm'>"
+            );
+            fs::write(&file, &status).unwrap();
+            // A folder that names its living QEMU keeps the note under any daemon.
+            let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
+            let own = Status {
+                standing: LocalRole::incoming(mark),
+                process: Some(qemu.id().clone()),
+                memfd: None,
+                attached: true,
+                uid: None,
+                powered_off: false,
+                devices: Vec::new(),
+            };
+            dir.write_status(&own).unwrap();
+            if is_late {
+                start_daemon(2);
+            }
+            let mut signalled = Signalled::No;
+            let stays = look(&dir, &file, &qemu, &mut signalled);
+            child.kill().unwrap();
+            child.wait().unwrap();
+            assert!(stays.unwrap());
+            assert_eq!(note::never_resumed(&dir), !is_late);
+            note_daemon(&dir, &start_daemon(3), &status, &qemu, signalled).unwrap();
+            assert_eq!(note::never_resumed(&dir), !is_late);
+        }
     }
 
     #[tokio::test]
@@ -193,7 +268,7 @@ mod tests {
             while qemu.has_ended() {
                 tokio::task::yield_now().await;
             }
-            let found = look(&dir, &file, &qemu, &mut Some(Signal::TERM));
+            let found = look(&dir, &file, &qemu, &mut Signalled::No);
             // The first deadly signal decides how a process ends.
             child.kill().unwrap();
             let by = child.wait().unwrap().signal();
