@@ -243,7 +243,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::BeingEmptied(..) => Reason::EvacuationRunning,
         Refusal::VmBusy { .. } => Reason::VmBusy,
         Refusal::NotMovable(_) => Reason::VmNotMovable,
-        Refusal::Disconnected(_) => Reason::HostDisconnected,
+        Refusal::Disconnected(_) | Refusal::Unheard(_) => Reason::HostDisconnected,
         Refusal::Connected(_) => Reason::HostConnected,
         Refusal::HostInUse(..) => Reason::HostInUse,
         Refusal::Installation(_) | Refusal::DeclaredDead(_) => Reason::InstallationRefused,

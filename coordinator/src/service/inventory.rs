@@ -284,7 +284,7 @@ impl InventoryService for Services {
             for owner in owners_of_leftovers(fleet) {
                 let answered = answers.get(&owner).copied().flatten();
                 if fleet.agent_to_ask(&owner, answered).is_some() {
-                    return Err(Refusal::Disconnected(owner));
+                    return Err(Refusal::Unheard(owner));
                 }
             }
             let repaired = Vec::from_iter(fleet.repair(now, out).into_iter().map(convert::problem));

@@ -102,6 +102,11 @@ pub enum Refusal {
     /// A host that is needed has no connected agent.
     #[error("the agent of {0} is not connected")]
     Disconnected(HostName),
+    /// A connected agent has not answered a roll call.
+    #[error(
+        "the agent of {0} is connected, but has not listed its VMs in time: read its log, and try again"
+    )]
+    Unheard(HostName),
     /// A host that is to be declared dead has a connected agent.
     #[error("{0} is not dead: its agent is connected")]
     Connected(HostName),
