@@ -6,6 +6,7 @@ pub mod network_disks;
 mod post_copy;
 pub mod protection;
 pub mod rules;
+pub mod served;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,50 +12,73 @@ use rackferry_proto::v1::{Finding, FindingCode, NetworkDisk, Severity};
 
 use super::warning;
 
-/// The hosts that are to be emptied, each with the address of its agent if that is known.
+/// The hosts that are to be emptied, each with those of its addresses that are known.
 #[derive(Clone, Debug, Default)]
-pub struct Emptied(Arc<BTreeMap<HostName, Option<IpAddr>>>);
+pub struct Emptied(Arc<BTreeMap<HostName, Vec<IpAddr>>>);
 
 impl Emptied {
     /// The hosts of racks and hosts. A place that is a VM has none.
     pub fn of(fleet: &Fleet, places: &[String]) -> Self {
+        Self::of_hosts(fleet, fleet.hosts_to_empty(places))
+    }
+
+    /// These hosts, with the addresses of their agents.
+    pub(super) fn of_hosts(fleet: &Fleet, hosts: BTreeSet<HostName>) -> Self {
         let locate = |host: HostName| {
             let address = fleet.page_addr_of(&host).and_then(|it| it.parse::<SocketAddr>().ok());
-            (host, address.map(|it| it.ip().to_canonical()).filter(|it| !it.is_loopback()))
+            let address = address.map(|it| it.ip().to_canonical()).filter(|it| !it.is_loopback());
+            (host, Vec::from_iter(address))
         };
-        Self(Arc::new(fleet.hosts_to_empty(places).into_iter().map(locate).collect()))
+        Self(Arc::new(hosts.into_iter().map(locate).collect()))
+    }
+
+    pub(super) fn add_addresses(&mut self, host: &HostName, addresses: &[String]) {
+        let known = Arc::make_mut(&mut self.0).entry(host.clone()).or_default();
+        known.extend(addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok()));
+    }
+
+    pub(super) fn contains(&self, host: &HostName) -> bool {
+        self.0.contains_key(host)
     }
 
     fn host_at(&self, address: &str) -> Option<&HostName> {
-        let address = Some(address.parse::<IpAddr>().ok()?);
-        self.0.iter().find(|(_, it)| **it == address).map(|(host, _)| host)
+        let address = address.parse::<IpAddr>().ok()?;
+        self.0.iter().find(|(_, it)| it.contains(&address)).map(|(host, _)| host)
     }
 
     /// Lets these findings block, if the VM's `host` is to be emptied.
     pub fn block(&self, host: &HostName, findings: &mut [Finding]) {
-        if self.0.contains_key(host) {
+        if self.contains(host) {
             let needs = findings.iter_mut().filter(|it| it.code() == FindingCode::NeedsSource);
             needs.for_each(|it| it.set_severity(Severity::Blocks));
         }
     }
 
+    /// Names those of these hosts without which a disk is gone, if there are any. The addresses of
+    /// the VM's own host count only if that host is `leaving`.
+    pub(super) fn servers_of(
+        &self,
+        leaving: Option<&HostName>,
+        disk: &NetworkDisk,
+    ) -> Option<String> {
+        let all: BTreeSet<&String> = disk.servers.iter().flat_map(|it| &it.addresses).collect();
+        let source_at = |address: &String| {
+            let is_own = disk.servers.iter().any(|it| it.own_addresses.contains(address));
+            let source = if is_own { leaving } else { self.host_at(address) };
+            Some(format!("{} at {address}", source?))
+        };
+        let sources: Vec<String> = all.iter().copied().filter_map(source_at).collect();
+        // A Ceph or a Gluster goes on while most of its servers do.
+        let is_cluster = disk.ceph.is_some() || disk.servers.len() > 1;
+        let goes_on = sources.is_empty() || (is_cluster && 2 * sources.len() < all.len());
+        (!goes_on).then(|| sources.join(", "))
+    }
+
     /// Warns of the network disks that the VM's `host` serves, or one of these hosts.
     pub fn serving(&self, host: &HostName, disks: &[NetworkDisk]) -> Vec<Finding> {
         let warn = |disk: &NetworkDisk| {
-            let all: BTreeSet<&String> = disk.servers.iter().flat_map(|it| &it.addresses).collect();
-            let source_at = |address: &String| {
-                let is_own = disk.servers.iter().any(|it| it.own_addresses.contains(address));
-                let source = if is_own { host } else { self.host_at(address)? };
-                Some(format!("{source} at {address}"))
-            };
-            let sources: Vec<String> = all.iter().copied().filter_map(source_at).collect();
-            // A Ceph or a Gluster goes on while most of its servers do.
-            let is_cluster = disk.ceph.is_some() || disk.servers.len() > 1;
-            if sources.is_empty() || (is_cluster && 2 * sources.len() < all.len()) {
-                return None;
-            }
-            let cause =
-                format!("its network disk {} is served by {}", disk.label, sources.join(", "));
+            let sources = self.servers_of(Some(host), disk)?;
+            let cause = format!("its network disk {} is served by {sources}", disk.label);
             let fix = "serve the disk from another host first; or move the VM with rackferry \
                        migrate, and keep its server running";
             Some(warning(FindingCode::NeedsSource, &cause, fix))
@@ -76,7 +99,8 @@ mod tests {
     /// The VM runs on a-1, whose agent has another address than its storage network.
     fn rack() -> Emptied {
         let hosts = [("a-1", "198.51.100.1"), ("a-2", NEIGHBOUR)];
-        let hosts = hosts.map(|(host, at)| (HostName::from(host), at.parse::<IpAddr>().ok()));
+        let hosts =
+            hosts.map(|(host, at)| (HostName::from(host), vec![at.parse::<IpAddr>().unwrap()]));
         Emptied(Arc::new(BTreeMap::from(hosts)))
     }
 

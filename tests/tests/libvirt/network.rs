@@ -2,9 +2,12 @@
 //! of their disks comes from storage that the inventory names.
 
 use std::fs::{self, File};
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::process::Command;
 
+use rackferry_tests::lab::netns;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::bare::domain;
@@ -220,4 +223,43 @@ fn domains_on_iscsi_nbd_and_open_vswitch_move_as_by_virsh_with_fewer_bytes() {
         assert!(fs::read(&path).unwrap() == expected, "{name} has lost a write");
         ["destroy", "undefine"].into_iter().for_each(|it| drop(here.virsh(&[it, name]).unwrap()));
     }
+}
+
+#[test]
+#[ignore = "needs `cargo xtask setup --network`"]
+fn a_host_that_serves_a_disk_is_not_called_empty_wherever_its_domain_runs() {
+    let Some(lab) = network_lab() else { return };
+    let _san = San::connect(&lab).unwrap();
+    let libvirts = Libvirts::start(&lab).unwrap();
+    let [here, there] = libvirts.all() else { panic!("two hosts") };
+    let site = up(&lab);
+    // Its address for storage is not that of its agent.
+    let [.., rack, number] = here.host.management.octets();
+    let address = format!("172.20.{rack}.{number}");
+    let mut nbd = Command::new("qemu-nbd");
+    nbd.args(["--persistent", "--shared=0", "--format=raw", "--bind", &address]);
+    let _nbd = lab.spawn(&here.host, "nbd", nbd.arg(file(&lab, "disk", &noise(1, MIB)))).unwrap();
+    let connect = || TcpStream::connect((address.as_str(), 10809)).is_ok();
+    wait_for(|| netns::inside(&here.host.namespace, connect).unwrap());
+    let source = format!("<source protocol='nbd'><host name='{address}' port='10809'/></source>");
+    start(&site, here, "db", &san::disk("vda", "none", &source), &[1]);
+    let evacuate = |code, cause: &str| {
+        let output = site.cli(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(
+            output.status.code() == Some(code) && said.contains(cause),
+            "{:?}: {said}",
+            output.status
+        );
+    };
+    let served = format!("is served by a-1 at {address}");
+
+    evacuate(3, &served);
+    assert_eq!(site.cli_json(&["migrate", "db", "--to", "b-1"]).unwrap()["phase"], "done");
+    wait_for(|| here.state_of("db").is_none() && !said(&site, &["check", "a"]).contains("db"));
+    // The first one cordons the host, and the second one has nothing to do.
+    evacuate(4, &served);
+    evacuate(4, &served);
+    there.virsh(&["destroy", "db"]).unwrap();
+    evacuate(0, "");
 }

@@ -138,3 +138,49 @@ fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
     drop((site, hosts));
     lab.down().unwrap();
 }
+
+#[test]
+#[ignore = "takes half a minute"]
+fn a_returning_host_keeps_its_operators_only_qemu_and_pauses_a_second_one() {
+    const VMS: [&str; 2] = ["only", "second"];
+    let Some(lab) = libvirt_lab(1) else { return };
+    let fence = lab.folder().join("fence");
+    fs::write(&fence, "#!/bin/sh\necho off\n").unwrap();
+    fs::set_permissions(&fence, Permissions::from_mode(0o755)).unwrap();
+    let (mut hosts, mut site) = up(&lab, format!("[recovery]\nfence = {fence:?}\n").leak());
+    site.kill_agent("a-1").unwrap();
+    for vm in VMS {
+        hosts[0].start_xml(vm, &libvirt::bare::domain(&lab, vm, "")).unwrap();
+    }
+    site.start_agent("a-1").unwrap();
+    site.wait_listed(&VMS).unwrap();
+    wait_for(|| lab.printed("agent-a-1").matches("saved for a restart").count() >= VMS.len());
+    cut_power(&mut site, &mut hosts[0]);
+    wait_for(|| site.cli_patient(&["host", "list"]).unwrap()["hosts"][0]["connected"] == false);
+    site.cli_json(&["recover", "a-1", "--as-saved"]).unwrap();
+
+    let runs_on = |site: &Site<'_>, host: &str| {
+        let list = site.cli_json(&["vm", "list"]).unwrap();
+        let is_it =
+            |vm: &Value| vm["name"] == "only" && vm["host"] == host && vm["condition"] == "running";
+        list["vms"].as_array().unwrap().iter().any(is_it)
+    };
+    wait_for(|| runs_on(&site, "b-1"));
+    hosts[1].virsh(&["destroy", "only"]).unwrap();
+    wait_for(|| !runs_on(&site, "b-1"));
+    hosts[0].boot_again().unwrap();
+    for vm in VMS {
+        hosts[0].virsh(&["start", vm]).unwrap();
+    }
+    let qemus = VMS.map(|vm| hosts[0].pid_of(vm).unwrap());
+    site.start_agent("a-1").unwrap();
+    wait_for(|| runs_on(&site, "a-1") && hosts[0].state_of("second").as_deref() == Some("paused"));
+    assert_eq!(VMS.map(|vm| hosts[0].pid_of(vm).unwrap()), qemus);
+    assert_eq!(hosts[1].state_of("second").as_deref(), Some("running"));
+
+    hosts[0].virsh(&["destroy", "second"]).unwrap();
+    wait_for(|| hosts[0].state_of("second").is_none());
+    assert_eq!(hosts[0].state_of("only").as_deref(), Some("running"));
+    drop((site, hosts));
+    lab.down().unwrap();
+}

@@ -113,11 +113,16 @@ impl Evacuations {
         let mut outcome = attempt().await;
         // This answer says that the sources can be switched off, so their last lists will not do.
         if !validate_only && is_nothing_to_move(&outcome) {
-            let unheard = roll_call::unheard(&self.handle, request.sources.clone()).await?;
+            let (unheard, served) =
+                roll_call::doubts(&self.handle, request.sources.clone()).await?;
             outcome = attempt().await;
             if !unheard.is_empty() && is_nothing_to_move(&outcome) {
                 let hosts = shorten(&unheard);
                 let why = format!("the sources may not be empty: no agent answers on {hosts}");
+                outcome = Err(refuse(Reason::NotEmpty, why));
+            }
+            if !served.is_empty() && is_nothing_to_move(&outcome) {
+                let why = format!("VMs of other hosts may need the sources: {}", shorten(&served));
                 outcome = Err(refuse(Reason::NotEmpty, why));
             }
         }

@@ -6,11 +6,13 @@ use std::{
     time::Duration,
 };
 
-use futures::future::try_join_all;
-use rackferry_fleet::{EvacuationId, HostName, Moment, Remains};
+use futures::future::{try_join, try_join_all};
+use rackferry_fleet::{EvacuationId, HostName, Moment, Remains, StayingVm};
 use rackferry_proto::v1::CheckSource;
 
-use crate::{driver::Handle, gate::Away, questions::Question, service::agents_back};
+use crate::{
+    driver::Handle, gate::Away, preflight::served, questions::Question, service::agents_back,
+};
 
 /// How long an agent has for its answer and its lists. One that is frozen or cut off has been
 /// disconnected by then.
@@ -20,27 +22,37 @@ pub(in crate::service) const OWNER_WITHIN: Duration = Duration::from_secs(8);
 /// The pause between two questions. Each brings a list forward, except from agents of 0.5.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What is on the sources of an evacuation that is done, or may be. Cancel safe.
+/// What is on the sources of an evacuation that is done, or needs them, or may. Cancel safe.
 pub(super) async fn remains(handle: &Handle, id: EvacuationId) -> Result<Remains, Away> {
     let hosts = handle.ask(move |fleet, _| fleet.emptied_by(id)).await?;
-    let answers = answers(handle, &hosts).await?;
-    handle.ask(move |fleet, _| fleet.remains_after_roll_call(id, &answers)).await
+    let (answers, served) = answers(handle, &hosts).await?;
+    let mut remains =
+        handle.ask(move |fleet, _| fleet.remains_after_roll_call(id, &answers)).await?;
+    remains.vms.extend(served);
+    Ok(remains)
 }
 
-/// Gets new lists of the hosts of some places, and returns the hosts that give none. Cancel safe.
-pub(super) async fn unheard(handle: &Handle, places: Vec<String>) -> Result<Vec<HostName>, Away> {
+/// Gets new lists of the hosts of some places. Returns the hosts that give none, and the VMs of other
+/// hosts that need these. Cancel safe.
+pub(super) async fn doubts(
+    handle: &Handle,
+    places: Vec<String>,
+) -> Result<(Vec<HostName>, Vec<StayingVm>), Away> {
     let hosts = handle.ask(move |fleet, _| fleet.hosts_to_empty(&places)).await?;
-    let answers = answers(handle, &hosts).await?;
-    handle.ask(move |fleet, _| fleet.unheard(hosts, &answers)).await
+    let (answers, served) = answers(handle, &hosts).await?;
+    Ok((handle.ask(move |fleet, _| fleet.unheard(hosts, &answers)).await?, served))
 }
 
+/// When these hosts have answered, and what they serve.
 async fn answers(
     handle: &Handle,
     hosts: &BTreeSet<HostName>,
-) -> Result<BTreeMap<HostName, Moment>, Away> {
+) -> Result<(BTreeMap<HostName, Moment>, Vec<StayingVm>), Away> {
     agents_back(handle).await?;
-    let answers = try_join_all(hosts.iter().map(|host| answer_in(handle, host, WITHIN))).await?;
-    Ok(hosts.iter().zip(answers).filter_map(|(host, at)| Some((host.clone(), at?))).collect())
+    let answers = try_join_all(hosts.iter().map(|host| answer_in(handle, host, WITHIN)));
+    let (answers, served) = try_join(answers, served::by(handle, hosts)).await?;
+    let answers = hosts.iter().zip(answers).filter_map(|(host, at)| Some((host.clone(), at?)));
+    Ok((answers.collect(), served))
 }
 
 /// When a host's agent answered, unless its new lists have not come in time. Cancel safe.

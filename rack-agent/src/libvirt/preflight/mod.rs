@@ -9,6 +9,7 @@ pub mod network_disks;
 pub mod off;
 pub mod opening;
 mod servers;
+pub mod used_servers;
 
 use std::path::Path;
 

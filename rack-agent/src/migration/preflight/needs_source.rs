@@ -43,7 +43,7 @@ async fn own_server(storage: &Storage, path: &Path) -> Result<Option<IpAddr>> {
 }
 
 /// The address from which a file system is mounted, by the lines of `mountinfo`.
-fn server(mounts: &str, device: u64) -> Option<IpAddr> {
+pub fn server(mounts: &str, device: u64) -> Option<IpAddr> {
     let options = disk_identity::mount_of(mounts, device)?.split(' ').nth(2)?;
     options.split(',').find_map(|it| it.strip_prefix("addr=")?.parse().ok())
 }

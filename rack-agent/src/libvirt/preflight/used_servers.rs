@@ -1,0 +1,188 @@
+//! The servers that the VMs of this host use, whoever manages them, and what this host may serve
+//! itself. From the answers of all hosts, the coordinator learns who needs a source (decision 213).
+//!
+//! Neither libvirt nor a QEMU is asked, so one that hangs hides nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::{Context, Result};
+use futures::future::join_all;
+use rackferry_libvirt::disks::remotes;
+use rackferry_libvirt::identity;
+use rackferry_libvirt::needs::Needs;
+use rackferry_proto::v1::{CephImage, CheckReport, DiskServer, NetworkDisk};
+
+use super::servers::{resolve, without_port};
+use crate::host::addresses::own_addresses;
+use crate::host::files::unless_missing;
+use crate::host::process::Process;
+use crate::host::storage::open_files::{self, FileKey};
+use crate::libvirt::{PIDS, has_died, pid};
+use crate::migration::preflight::needs_source;
+use crate::vm::VmManager;
+use crate::vm::identity::vm_name;
+
+/// The name by which a coordinator asks about the servers of all VMs. No VM can have it.
+pub const ALL_VMS: &str = "*";
+/// With the time for name servers, this is less than the coordinator waits.
+const READ_WITHIN: Duration = Duration::from_secs(5);
+/// The usual ports of NFS, iSCSI and NBD.
+const STORAGE_PORTS: [u16; 3] = [2049, 3260, 10809];
+
+/// The first of the report's network disks stands for this host. It has no label, a server with the
+/// host's addresses, and in `why_no_id` the reason if the rest is incomplete. Each other one has the
+/// label `VM: WHAT`. A finding says that other machines use storage of this host. Cancel safe.
+pub async fn used_servers(vms: VmManager, check: u64) -> CheckReport {
+    let qemu = |vm: &crate::vm::Vm| {
+        let process = vm.process().filter(|_| !vm.is_dead())?;
+        Some((process.id().pid, vm.name().to_owned()))
+    };
+    let qemus = BTreeMap::from_iter(vms.all().iter().filter_map(|vm| qemu(vm)));
+    let read = move |folder: &Path| read(folder, qemus);
+    let used = vms.storage().ask_within(READ_WITHIN, Path::new(PIDS), read).await;
+    let mut doubts = Vec::from_iter(used.as_ref().err().map(ToString::to_string));
+    let mut disks = used.unwrap_or_default();
+    let own = own_addresses().unwrap_or_else(|why| {
+        doubts.push(format!("its addresses are unknown: {why}"));
+        Vec::new()
+    });
+    let own = Vec::from_iter(own.iter().map(ToString::to_string));
+    doubts.extend(locate(&mut disks, &own).await);
+    let servers = vec![DiskServer { own_addresses: own, ..Default::default() }];
+    disks.insert(0, NetworkDisk { servers, why_no_id: doubts.join("; "), ..Default::default() });
+    let cause = match has_clients() {
+        Ok(has) => has.then(|| "has clients of NFS, iSCSI or NBD".to_owned()),
+        Err(why) => Some(format!("may have clients of NFS, iSCSI or NBD ({why})")),
+    };
+    let findings = Vec::from_iter(cause.map(needs_source::finding));
+    CheckReport { check, findings, network_disks: disks, ..Default::default() }
+}
+
+/// Gives each server its addresses, and names those that are not found.
+async fn locate(disks: &mut [NetworkDisk], own: &[String]) -> Vec<String> {
+    let names = disks.iter().flat_map(|disk| &disk.servers).map(|server| server.name.clone());
+    let names: BTreeSet<String> = names.collect();
+    let answers = join_all(names.iter().map(|name| resolve(name))).await;
+    let found: BTreeMap<String, _> = names.into_iter().zip(answers).collect();
+    for server in disks.iter_mut().flat_map(|disk| &mut disk.servers) {
+        if let Some(Ok(addresses)) = found.get(&server.name) {
+            server.addresses.clone_from(addresses);
+            server.own_addresses =
+                own.iter().filter(|it| addresses.contains(it)).cloned().collect();
+        }
+    }
+    let lost = found.iter().filter(|(_, answer)| answer.is_err());
+    lost.map(|(name, _)| format!("the server {name} is not found")).collect()
+}
+
+/// What the domains with status files in `folder` use, and the VMs of these `qemus`. Blocks.
+fn read(folder: &Path, mut qemus: BTreeMap<u32, String>) -> io::Result<Vec<NetworkDisk>> {
+    let mut used = Vec::new();
+    for entry in unless_missing(fs::read_dir(folder))?.into_iter().flatten() {
+        let file = entry?.path();
+        if file.extension().is_none_or(|it| it != "xml") {
+            continue;
+        }
+        let Some(status) = unless_missing(fs::read_to_string(&file))? else { continue };
+        let unread = |why| io::Error::other(format!("{}: {why:#}", file.display()));
+        used.extend(of_domain(&status, &mut qemus).map_err(unread)?);
+    }
+    let mounts = Process::own().mounts()?;
+    // A host without such mounts need not touch its VMs' files.
+    if mounts.contains(",addr=") {
+        for (pid, vm) in qemus {
+            for file in unless_missing(open_files::of_process(pid))?.unwrap_or_default() {
+                let FileKey::File { device, .. } = file.key else { continue };
+                let what = format!("its file {}", file.name.display());
+                let server = needs_source::server(&mounts, device);
+                used.extend(server.map(|address| used_by(&vm, &what, [address.to_string()])));
+            }
+        }
+    }
+    Ok(used)
+}
+
+/// What the XML in a status file names. Its QEMU is added to `qemus`.
+fn of_domain(status: &str, qemus: &mut BTreeMap<u32, String>) -> Result<Vec<NetworkDisk>> {
+    let bounds = status.find("<domain ").zip(status.rfind("</domstatus>"));
+    let xml = bounds.and_then(|(from, to)| status.get(from..to)).context("it has no domain")?;
+    let domain = identity::domain(xml)?;
+    if has_died(&domain) {
+        return Ok(Vec::new());
+    }
+    let vm = vm_name(&domain);
+    qemus.extend(pid(&domain).map(|pid| (pid, vm.clone())));
+    let peers = Needs::read(xml)?.peers.into_iter();
+    let mut used = Vec::from_iter(peers.map(|it| used_by(&vm, "a port or an interface", [it])));
+    for disk in remotes(xml)?.into_iter().filter(|disk| !disk.is_host_relative()) {
+        let names = disk.servers.iter().map(|it| without_port(it).to_owned());
+        let ceph = (disk.protocol == "rbd").then(CephImage::default);
+        used.push(NetworkDisk { ceph, ..used_by(&vm, &format!("its network disk {disk}"), names) });
+    }
+    Ok(used)
+}
+
+fn used_by(vm: &str, what: &str, names: impl IntoIterator<Item = String>) -> NetworkDisk {
+    let servers = names.into_iter().map(|name| DiskServer { name, ..Default::default() }).collect();
+    NetworkDisk { label: format!("{vm}: {what}"), servers, ..Default::default() }
+}
+
+/// Whether another machine is connected to one of [`STORAGE_PORTS`] here.
+fn has_clients() -> io::Result<bool> {
+    for table in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
+        if unless_missing(fs::read_to_string(table))?.is_some_and(|it| it.lines().any(is_client)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn is_client(line: &str) -> bool {
+    const ESTABLISHED: &str = "01";
+    let fields = Vec::from_iter(line.split([' ', ':']).filter(|it| !it.is_empty()).take(6));
+    let [_, here, port, there, _, ESTABLISHED] = fields[..] else { return false };
+    here != there && u16::from_str_radix(port, 16).is_ok_and(|it| STORAGE_PORTS.contains(&it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_servers_of_every_running_domain_are_listed() {
+        let folder = tempfile::tempdir().unwrap();
+        let status = "<domstatus state='running'><domain type='kvm'><name>used-servers</name>
+            <uuid>07070707-0707-0707-0707-070707070707</uuid><devices>
+            <disk><source protocol='nbd'><host name='192.0.2.1' port='1'/></source><target dev='vda'/></disk>
+            <disk><source protocol='nbd'><host name='localhost'/></source><target dev='vdb'/></disk>
+            <serial type='tcp'><source mode='connect' host='192.0.2.2' service='1'/></serial>
+            </devices></domain></domstatus>";
+        fs::write(folder.path().join("used-servers.xml"), status).unwrap();
+        fs::write(folder.path().join("driver.pid"), "1").unwrap();
+        let mut used = read(folder.path(), BTreeMap::new()).unwrap();
+        assert!(locate(&mut used, &["192.0.2.2".to_owned()]).await.is_empty());
+        let [port, disk] = &used[..] else { panic!("{used:?}") };
+        assert_eq!(port.servers[0].own_addresses, ["192.0.2.2"]);
+        assert_eq!(disk.label, "used-servers: its network disk vda (nbd)");
+        assert_eq!(disk.servers[0].addresses, ["192.0.2.1"]);
+        assert!(disk.servers[0].own_addresses.is_empty());
+        fs::write(folder.path().join("cut.xml"), "<domst").unwrap();
+        assert!(read(folder.path(), BTreeMap::new()).is_err());
+    }
+
+    #[test]
+    fn only_another_machine_at_a_port_of_storage_is_a_client() {
+        for (line, expected) in [
+            ("   0: 010200C0:0801 020200C0:03FF 01 00000000:00000000", true),
+            ("   1: 010200C0:0801 010200C0:03FF 01 00000000:00000000", false),
+            ("   2: 010200C0:0801 00000000:0000 0A 00000000:00000000", false),
+            ("   3: 010200C0:03FF 020200C0:0801 01 00000000:00000000", false),
+            ("  sl  local_address rem_address   st tx_queue rx_queue", false),
+        ] {
+            assert_eq!(is_client(line), expected, "{line}");
+        }
+    }
+}
