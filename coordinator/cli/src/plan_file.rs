@@ -38,7 +38,7 @@ pub enum PlanError {
         "it was changed after it was written (digest {found} instead of {told}); make a new plan"
     )]
     Digest {
-        /// Of what is there.
+        /// The digest of the plan as it is now.
         found: String,
         /// What stands in it.
         told: String,

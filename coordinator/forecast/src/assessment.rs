@@ -22,7 +22,7 @@ const PREPARED_AGE_MS: u64 = 3_600_000;
 /// Sampled hosts and their VMs.
 #[derive(Debug, Default)]
 pub struct Assessment {
-    /// Of sources and targets.
+    /// The CPUs of sources and targets.
     cpus: BTreeMap<HostName, Cpus>,
     targets: Vec<HostName>,
     vms: BTreeMap<VmName, AssessedVm>,

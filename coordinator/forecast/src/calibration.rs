@@ -42,7 +42,7 @@ const MILLISECONDS: Scale =
 /// The shortest stop.
 const STOP_MIN_MS: f64 = 1.0;
 
-/// Of bytes, of times, of stops.
+/// The scales of bytes, of times, and of stops.
 const SCALES: [Scale; 3] = [FACTORS, FACTORS, MILLISECONDS];
 
 /// What a migration took.

@@ -37,7 +37,7 @@ struct State {
     vms: HashMap<VmName, Heard>,
     /// VMs by the turn in which they were last heard of.
     order: BTreeMap<u64, VmName>,
-    /// Of connected agents.
+    /// The hosts whose agents are connected.
     hosts: HashMap<HostName, Host>,
     images: HashMap<HostName, Vec<Arc<VmContent>>>,
     unread_bases: HashMap<HostName, Arc<[UnreadBase]>>,

@@ -59,7 +59,7 @@ pub struct Forecaster {
 struct Kept {
     forecasts: BTreeMap<EvacuationId, Arc<PlanForecast>>,
     batches: BTreeMap<BatchId, Arc<PlanForecast>>,
-    /// Of running evacuations whose time left is known, with the time of the estimate.
+    /// The time left of running evacuations, where it is known, with the time of the estimate.
     left: BTreeMap<EvacuationId, (Instant, Arc<TimeLeft>)>,
     calibration: Calibration<Class>,
 }

@@ -50,7 +50,7 @@ pub async fn play(
 
 impl Player {
     async fn play(self, mut agent: Agent) {
-        // Of migrations to and from this host: the VM, and the other host.
+        // The VM and the other host of each migration to or from this host.
         let mut known: BTreeMap<String, (String, String)> = BTreeMap::new();
         while let Some(Ok(message)) = agent.hears.recv().await {
             match message {

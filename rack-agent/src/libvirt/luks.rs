@@ -32,7 +32,8 @@ const HEADER_LENGTH: u64 = 100;
 const BY_LUKS: u32 = 2;
 /// The type of the header extension that locates the LUKS header.
 const EXTENSION: u32 = 0x0537_be77;
-/// Of `Layout::for_luks`, which also has version 3 and reference counts of 16 bits.
+/// The cluster size of `Layout::for_luks`, which also has version 3 and reference counts of 16
+/// bits.
 const CLUSTER: u64 = 1 << 16;
 
 /// A LUKS header up to its last key slot in use, in Base64. The keys in it are encrypted.

@@ -57,9 +57,9 @@ impl Memory {
 /// What zstd leaves of contents, percent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Zstd {
-    /// Of those that no other VM has, and of what the guest writes.
+    /// The percentage for contents that no other VM has, and for what the guest writes.
     pub own: u64,
-    /// Of those that others have, too.
+    /// The percentage for contents that other VMs have, too.
     pub common: u64,
 }
 
@@ -118,7 +118,7 @@ pub struct Part {
     pub zero: u64,
     /// Sent as content.
     pub content: u64,
-    /// Of that: contents that other VMs have, too.
+    /// The part of `content` that other VMs have, too.
     pub common: u64,
     /// Sent as references.
     pub referred: u64,

@@ -42,7 +42,7 @@ pub struct Options {
     pub has_libvirt: bool,
     /// For Redis; none: the default.
     pub budget_percent: Option<u32>,
-    /// Of one measurement of Redis. Builds get three times as much.
+    /// The length of one measurement of Redis. Builds get three times as much.
     pub time: Duration,
 }
 

@@ -21,7 +21,7 @@ use crate::trials::memory::of_device;
 
 /// MiB of a VM. `fill` leaves out the first 16 and the last 18.
 pub(super) const MEMORY_MIB: u64 = 96;
-/// Of it, up to here all VMs have the same.
+/// Up to here all VMs have the same memory.
 const COMMON_MIB: u64 = 72;
 /// Pages that VMs have in common.
 const COMMON_PAGES: u64 = (COMMON_MIB - 16) << 8;

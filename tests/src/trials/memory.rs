@@ -57,7 +57,7 @@ pub struct Options {
     pub rdma: Option<String>,
     /// The VMs are domains of libvirt.
     pub libvirt: bool,
-    /// Of VMs that leave each rack. Single connections are then stalled and cut.
+    /// The pipelines of the VMs that leave each rack. Single connections are then stalled and cut.
     pub pipelines: Option<[u8; 2]>,
     /// Every batch gets a random rung, and a connection is cut in every evacuation. Needs debug
     /// builds.
@@ -75,7 +75,7 @@ pub struct Report {
     pub runs: usize,
     /// VMs that reached their target with their memory verified.
     pub moved: usize,
-    /// Of them, those that needed more than one attempt.
+    /// The moved VMs that needed more than one attempt.
     pub again: usize,
     /// VMs that stayed.
     pub stayed: usize,

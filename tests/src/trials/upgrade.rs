@@ -54,7 +54,7 @@ pub struct Report {
     pub restarts: Vec<(String, usize)>,
     /// VMs, all of which have moved.
     pub vms: usize,
-    /// Of them, those that needed more than one attempt.
+    /// The VMs that needed more than one attempt.
     pub again: usize,
     /// From the order to the last VM.
     pub whole: Duration,

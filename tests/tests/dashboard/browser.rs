@@ -127,7 +127,7 @@ impl Browser {
         self.act(&format!("//input[@id='{id}']"), "value", &json!({"text": text}));
     }
 
-    /// Of scripts and of the security policy.
+    /// The errors of scripts and of the security policy.
     pub fn errors(&self) -> Vec<Value> {
         let log = self.post("/se/log", json!({"type": "browser"})).unwrap();
         log.as_array().unwrap().iter().filter(|it| it["source"] != "network").cloned().collect()

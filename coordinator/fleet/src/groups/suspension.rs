@@ -38,7 +38,7 @@ pub(super) enum Answer {
 /// What is known of a group.
 #[derive(Debug)]
 pub(super) struct Sight {
-    /// Of those who are ordered.
+    /// The answers of the VMs that have an order.
     pub(super) answers: BTreeMap<VmName, Answer>,
     /// Migrations of the group that can still move their VMs; of each whether it is ready for the
     /// suspension.

@@ -48,14 +48,14 @@ pub enum DefinitionStage {
     Committed {
         /// The domain starts with its host.
         autostart: bool,
-        /// Of what the target has: the source removes nothing else.
+        /// The digests of what the target has: the source removes nothing else.
         digests: Digests,
     },
     /// The source gets autostart back.
     Undoing {
         /// The domain starts with its host.
         autostart: bool,
-        /// Of what the target may have.
+        /// The digests of what the target may have.
         digests: Digests,
         /// What has failed.
         why: String,

@@ -56,7 +56,7 @@ pub(crate) struct Audit {
     /// The last time that the budget rose.
     raised: Moment,
     counted: BTreeMap<Same, Counted>,
-    /// Of more kinds than are counted.
+    /// The sum for all kinds that `counted` has no room for.
     others: u64,
     /// No event was ever written, and the first one may be.
     begins: bool,

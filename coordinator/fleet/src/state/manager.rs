@@ -28,7 +28,8 @@ pub(crate) struct Manager {
     pub(crate) down: BTreeSet<HostName>,
     /// Its hosts that no agent has the name of.
     pub(crate) without_agent: Vec<HostName>,
-    /// Of migrations that it began by itself, each with the end of the last one.
+    /// The crossings of migrations that the manager began by itself, each with the end of the last
+    /// one.
     pub(crate) crossings: BTreeMap<Crossing, Moment>,
     pub(crate) trust: BTreeMap<Work, Trust>,
     pub(crate) rules: KnownRules,

@@ -34,7 +34,7 @@ struct Cloud {
     /// In the place of `result`, for a start call with this number; whether its VM leaves.
     mishap: fn(usize) -> Option<(Its, Vm, bool)>,
     refuses: fn(&str) -> Option<ManagerError>,
-    /// Of every VM.
+    /// The rules that every VM has.
     rules: VmRules,
     gaps: Vec<String>,
     /// The hosts that it does not accept are in another cell.

@@ -68,7 +68,7 @@ impl Changes {
         with_only(disks, self.disk_blocks())
     }
 
-    /// Of disks that nobody has read, so that their blocks count raw.
+    /// The bytes that cross for disks that nobody has read, so that their blocks count raw.
     pub fn of_unread(self, bytes: f64) -> Estimate {
         let page = PAGE_SIZE as f64;
         let references = Estimate::exact(bytes / page * crate::REFERENCE_BYTES);

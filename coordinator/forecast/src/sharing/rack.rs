@@ -15,7 +15,7 @@ pub struct RackSharing {
     pub alone_bytes: f64,
     /// What they have together, with each content counted once.
     pub together_bytes: f64,
-    /// Of that, what other racks can hand out, the most first.
+    /// The part of `together_bytes` that each other rack can hand out, the most first.
     pub elsewhere: Vec<(RackName, f64)>,
 }
 

@@ -76,7 +76,7 @@ struct Flavor {
     ram: Option<u32>,
 }
 
-/// Of `nova/compute/power_state.py`.
+/// The power states of `nova/compute/power_state.py`.
 mod power {
     pub const RUNNING: u8 = 1;
     pub const PAUSED: u8 = 3;

@@ -4,7 +4,7 @@ use rackferry_fleet::Record;
 
 use crate::world::World;
 
-/// Of evacuations: whoever moves a single VM has to know what runs in it.
+/// This holds only for evacuations: whoever moves a single VM has to know what runs in it.
 pub(super) fn moved_idle(world: &World) -> Option<String> {
     if !world.plan.jobs || world.job.is_idle(world.clock.now) {
         return None;

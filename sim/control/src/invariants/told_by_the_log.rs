@@ -67,7 +67,7 @@ pub(super) fn leaves(
     }
     let id = subject(order)?;
     let key = Key::Migration(id);
-    // Of one that is forgotten the VM's record decides; whether rightly, other invariants see.
+    // The VM's record decides on a forgotten migration; other invariants see whether rightly.
     if world.watch.forgotten.contains(&key) {
         return None;
     }

@@ -161,7 +161,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Of some values; zeros if there are none.
+    /// The spread of some values; zeros if there are none.
     pub fn of(values: impl Iterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.collect();
         values.sort_by(f64::total_cmp);
@@ -182,11 +182,11 @@ impl Spread {
 pub struct Transfer {
     /// Pages QEMU gave it, those given again included.
     pub logical: u64,
-    /// Of these, zeros.
+    /// The logical pages that are zeros.
     pub zero: u64,
-    /// Of these, sent as references.
+    /// The logical pages that were sent as references.
     pub duplicate: u64,
-    /// Of these, sent as content, before compression.
+    /// The logical pages that were sent as content, before compression.
     pub raw: u64,
     /// Content sent in spite of a reference, because the target could not find it.
     pub supplied: u64,

@@ -111,7 +111,7 @@ pub struct Figures {
     pub setup_seconds: f64,
     pub downtimes_ms: Vec<f64>,
     pub answers: Answers,
-    /// Of small requests, until the first switchover.
+    /// The waits of small requests, until the first switchover.
     #[serde(skip)]
     pub copy_waits_ms: Vec<f64>,
     pub copy_wait_p99_ms: f64,

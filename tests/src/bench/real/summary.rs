@@ -56,7 +56,7 @@ impl Record {
     }
 }
 
-/// Of one method in one case.
+/// The medians of one method in one case.
 struct Medians {
     method: Method,
     runs: usize,

@@ -72,7 +72,7 @@ fn text(value: &Value) -> Option<&str> {
     value.as_str().filter(|text| !text.is_empty())
 }
 
-/// Of one interface, or of a list.
+/// The name of one interface, or the names in a list.
 fn names(given: &Value) -> Vec<&str> {
     items(given).chain([given]).filter_map(text).map(|it| it.trim_end_matches("URL")).collect()
 }
