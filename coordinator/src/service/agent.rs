@@ -116,7 +116,7 @@ impl AgentService for Services {
         let (vm, id) = (VmName::from(vm.as_str()), MigrationId(migration));
         let look = move |fleet: &Fleet| {
             let departure = match generation {
-                Some(generation) => fleet.after_pair(&vm, &uuid, id, Generation(generation)),
+                Some(generation) => fleet.after_pair(&vm, &uuid, id, Generation(generation), image),
                 None => fleet.departure(&vm, &uuid, &host.as_str().into(), id, image),
             };
             (departure, fleet.vm(&vm).map(|it| it.owner))

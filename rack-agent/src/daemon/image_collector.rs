@@ -23,6 +23,7 @@ use crate::libvirt::{Libvirt, ensure_image_unused, extras};
 use crate::metrics::Fallback;
 use crate::vm::VmManager;
 use crate::vm::left_images::LOOKED_AT_WITHIN;
+use crate::vm::left_images::lineage::own_disks;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// The first look waits until libvirt and the coordinator are likely to answer.
@@ -242,7 +243,8 @@ impl ImageCollector<'_> {
     }
 
     async fn departure(&self, record: &Record) -> Result<GetDepartureResponse> {
-        let Record { vm, uuid, migration, id: image, generation, .. } = record.clone();
+        let Record { vm, uuid, migration, id, generation, .. } = record.clone();
+        let image = if record.is_undone { Some(own_disks(&vm)) } else { id };
         let (migration, generation) = (migration.0, generation.map(|it| it.0));
         let request =
             GetDepartureRequest { vm, uuid, migration, image, generation, ..Default::default() };
@@ -251,7 +253,9 @@ impl ImageCollector<'_> {
 
     /// What the rule needs to know before it deletes the image. Fails if that rule would refuse.
     async fn expired(&self, record: &Record) -> Result<Left> {
-        let is_settled = self.departure(record).await?.is_settled;
+        let GetDepartureResponse { has_moved, is_settled, .. } = self.departure(record).await?;
+        // A recovered cluster may have given the number of an undone migration to another one.
+        let is_settled = is_settled && !(record.is_undone && has_moved);
         without_doubt(Left::Expired { is_pinned: record.pinned.is_some(), is_settled })
     }
 
@@ -432,6 +436,39 @@ mod tests {
             };
             assert_eq!(collector.look().await.problems.len(), 1, "the damaged record is named");
             assert_eq!(image.exists(), !is_settled);
+        }
+    }
+
+    /// The owner of `web` vouches for this id.
+    struct Owner(u64);
+
+    #[async_trait]
+    impl Coordinator for Owner {
+        async fn departure(&self, request: GetDepartureRequest) -> Result<GetDepartureResponse> {
+            let is_settled = request.image == Some(self.0);
+            Ok(GetDepartureResponse { has_moved: false, is_alive: true, is_settled })
+        }
+    }
+
+    #[tokio::test]
+    async fn an_undone_copy_goes_only_if_the_owner_vouches_for_the_disks_of_its_vm() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let record = Record { is_renamed: true, is_undone: true, ..left(temp.path().join("a")) };
+        let image = record.present_path();
+        fs::rename(&record.path, &image).unwrap();
+        record.leave(&state, true).unwrap();
+        for (vouched, stays) in [("db", true), ("web", false)] {
+            let collector = ImageCollector {
+                vms,
+                libvirt: None,
+                of_domains: Limits::default(),
+                of_others: Limits::default(),
+                coordinator: &Owner(own_disks(vouched)),
+            };
+            collector.look().await;
+            assert_eq!(image.exists(), stays, "{vouched}");
         }
     }
 

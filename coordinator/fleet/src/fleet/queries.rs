@@ -331,8 +331,9 @@ impl Fleet {
         uuid: &str,
         session: MigrationId,
         generation: Generation,
+        image: Option<u64>,
     ) -> Departure {
-        departure::after_pair(&self.state, vm, uuid, session, generation)
+        departure::after_pair(&self.state, vm, uuid, session, generation, image)
     }
 
     pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {

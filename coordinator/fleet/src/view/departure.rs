@@ -17,7 +17,8 @@ pub struct Departure {
     pub is_alive: bool,
     /// It runs there and nowhere else, and does not migrate. A paused VM may have a disk error.
     /// It has come there by migrations alone, and its owner vouches that a disk continues the image.
-    /// For the target of an undone migration: the VM runs on from the disks that were copied.
+    /// For the target of an undone migration: the VM runs on from the disks that were copied, and its
+    /// owner vouches that these have their names.
     pub is_settled: bool,
 }
 
@@ -31,11 +32,9 @@ pub(crate) fn of(
 ) -> Departure {
     let Some(record) = record(state, vm, uuid) else { return Departure::default() };
     let migration = state.store.migration(id);
-    // A left image of that host has an id, and a recovered cluster may repeat its migration's number.
-    let undone = migration.filter(|it| it.vm == *vm && it.target == *source && image.is_none());
-    if let Some(undone) = undone {
+    if let Some(undone) = migration.filter(|it| it.vm == *vm && it.target == *source) {
         let is_alive = adopt::runs_at_owner(state, vm);
-        let is_settled = has_gone_on(state, record, undone);
+        let is_settled = has_gone_on(state, record, undone) && is_vouched(state, record, image);
         return Departure { has_moved: false, is_alive, is_settled };
     }
     let listed = state.listed_vm(&record.owner, vm);
@@ -44,17 +43,14 @@ pub(crate) fn of(
     // A domain that has ended is recorded anew, and may have been restored from a backup.
     let generation = moves.clone().next_back().map(|it| it.generation);
     let reached = moves.try_fold(source, |at, it| (it.source == *at).then_some(&it.target));
-    // The log misses a new start between two reports, or before a further migration.
-    let report = state.reports.agents.get(&record.owner).and_then(|it| it.strangers.as_ref());
-    let is_continued =
-        report.zip(image).is_some_and(|(it, image)| it.left_images.continued.contains(&image));
+    let has_moved =
+        migration.is_some_and(|it| it.vm == *vm && it.source == *source && it.has_moved());
     Departure {
-        has_moved: migration
-            .is_some_and(|it| it.vm == *vm && it.source == *source && it.has_moved()),
+        has_moved,
         is_alive: adopt::runs_at_owner(state, vm),
         is_settled: listed.is_some_and(|it| it.run_state == RunState::Running)
-            && is_continued
-            && migration.is_some()
+            && is_vouched(state, record, image)
+            && has_moved
             && reached == Some(&record.owner)
             && generation == Some(record.generation)
             && record.standing == OwnerState::Stable
@@ -70,14 +66,23 @@ pub(crate) fn after_pair(
     uuid: &str,
     session: MigrationId,
     generation: Generation,
+    image: Option<u64>,
 ) -> Departure {
     let Some(record) = record(state, vm, uuid) else { return Departure::default() };
     let listed = state.listed_vm(&record.owner, vm);
     // A report that still names the pair may be the last one of a host that is lost.
     let is_settled = listed.is_some_and(|it| it.run_state == RunState::Running)
         && state.replica(&record.owner, vm, session).is_none()
-        && record.generation == generation;
+        && record.generation == generation
+        && is_vouched(state, record, image);
     Departure { has_moved: false, is_alive: adopt::runs_at_owner(state, vm), is_settled }
+}
+
+/// Whether a VM's owner reports the id by which a host asks. The log misses a new start between two
+/// reports, and a disk that has lost its name under its QEMU.
+fn is_vouched(state: &State, vm: &VmRecord, image: Option<u64>) -> bool {
+    let report = state.reports.agents.get(&vm.owner).and_then(|it| it.strangers.as_ref());
+    report.zip(image).is_some_and(|(it, image)| it.left_images.continued.contains(&image))
 }
 
 /// Only domains have a UUID.

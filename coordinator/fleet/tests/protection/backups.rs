@@ -2,7 +2,7 @@
 
 use rackferry_fleet::{
     Event, Generation, Key, Link, LinkLimit, Moment, Order, PairStage, ProblemCode, Record,
-    Refusal, RunState, Said, Topology, log_version,
+    Refusal, RunState, Said, Strangers, Topology, log_version,
 };
 use rackferry_model::protection::ProtectionMode::{Full, Standby};
 use rackferry_model::protection::ReplicaState::{Failed, Ready};
@@ -155,12 +155,21 @@ fn an_unfinished_first_copy_may_go_only_once_its_primary_runs_on() {
     let (session, generation) =
         (pair(&desk).unwrap().session, duties(&desk, b1).unwrap()[0].generation);
     let may_go = |desk: &Desk, generation| {
-        desk.fleet.after_pair(&"db".into(), "", session, generation).is_settled
+        desk.fleet.after_pair(&"db".into(), "", session, generation, Some(7)).is_settled
     };
+    let vouch = |desk: &mut Desk, images: &[u64]| {
+        let mut strangers = Strangers::default();
+        strangers.left_images.continued.extend(images);
+        desk.say(a1, Said::Strangers(strangers));
+    };
+    vouch(&mut desk, &[7]);
     say(&mut desk, a1, rackferry_model::protection::ReplicaState::Seeding, 0);
     say(&mut desk, b1, Failed, 0);
     assert!(!may_go(&desk, generation), "that report may be the primary's last one");
     desk.say(a1, Said::Replicas(vec![]));
+    vouch(&mut desk, &[]);
+    assert!(!may_go(&desk, generation), "a disk may have lost its name");
+    vouch(&mut desk, &[7]);
     assert!(may_go(&desk, generation));
     assert!(!may_go(&desk, Generation(generation.0 + 1)), "it is another run of the VM");
     desk.report(a1, db(RunState::Paused));

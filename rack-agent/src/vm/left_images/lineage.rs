@@ -2,6 +2,9 @@
 //!
 //! A copied disk carries the ids of its ancestors. They hold while the QEMU that received the disk
 //! keeps that file attached. A host reports them, and passes them on, only after checking that.
+//!
+//! An undone copy has no descendant. For such a copy the VM's host reports [`own_disks`] in the same
+//! way, while each local file that the VM writes has its name (decision 209).
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, Metadata};
@@ -14,13 +17,17 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::disks::left::Record;
 use crate::disks::unfinished;
 use crate::host::note::{Note, kinds};
+use crate::host::storage::open_files::{self, FileKey};
+use crate::host::storage::users::permitted;
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
-use crate::vm::{ProcessId, QemuProcess, Vm, VmDir, VmManager};
+use crate::vm::{DiskKind, ProcessId, QemuProcess, Vm, VmDir, VmManager};
 
 /// The lineages with which a VM's disks have arrived.
 const ARRIVED: Note<Vec<Lineage>> = Note::json(&kinds::LINEAGE);
@@ -45,6 +52,35 @@ fn ensure_named(mark: ImageMark, path: &Path) -> io::Result<()> {
     // In this order, so that a copy is found while it gets its name.
     let about = fs::metadata(unfinished(path)).or_else(|_| fs::metadata(path))?;
     if mark.matches(&about) { Ok(()) } else { Err(io::Error::other("it was replaced")) }
+}
+
+/// The id by which a host says that a VM's local disks would outlast its QEMU. Agents of different
+/// versions must agree on it.
+pub fn own_disks(vm: &str) -> u64 {
+    xxh3_64(vm.as_bytes())
+}
+
+/// The images that a process writes, by their names. Fails if one has lost its name. Blocks.
+fn written_images(pid: u32, disks: &[PathBuf]) -> io::Result<Vec<(PathBuf, ImageMark)>> {
+    let open = open_files::of_process(pid)?;
+    let named = |path: &Path, is_it: &dyn Fn(FileKey) -> bool| {
+        let about = permitted(|| fs::metadata(path))?;
+        match is_it(FileKey::of(&about)) {
+            true => Ok((path.to_owned(), about)),
+            false => Err(io::Error::other(format!("{} was replaced", path.display()))),
+        }
+    };
+    let mut found = Vec::new();
+    for path in disks {
+        found.push(named(path, &|key| open.iter().any(|it| it.key == key))?);
+    }
+    // A spec does not name the volumes of pools.
+    for file in open.iter().filter(|it| it.is_written && it.is_locked) {
+        if found.iter().all(|(_, about)| FileKey::of(about) != file.key) {
+            found.push(named(&file.name, &|key| key == file.key)?);
+        }
+    }
+    Ok(found.into_iter().map(|(path, about)| (path, ImageMark::of(&about))).collect())
 }
 
 /// Differs once the VM was started again, or the disk attached again.
@@ -84,9 +120,15 @@ impl Attached {
 #[derive(Debug)]
 pub(super) struct Proof {
     process: ProcessId,
-    /// The disks that were still attached.
-    disks: Vec<Lineage>,
+    claims: Vec<Claim>,
     at: Instant,
+}
+
+/// Ids that a host reports for as long as some attached files have their names.
+#[derive(Clone, Debug)]
+struct Claim {
+    files: Vec<(PathBuf, ImageMark)>,
+    ids: Vec<u64>,
 }
 
 /// An image that a QEMU has attached.
@@ -110,6 +152,8 @@ pub struct Guest<'a> {
     drives: Box<dyn Drives + 'a>,
     dir: VmDir,
     process: ProcessId,
+    /// The writable disks in its spec.
+    disks: Vec<PathBuf>,
 }
 
 /// Runs until the agent ends, also on a host that keeps no images itself.
@@ -119,7 +163,11 @@ pub async fn check_all<'a>(vms: &'a VmManager, guest: impl Fn(&Vm) -> Option<Gue
         let guests: Vec<_> = vms.all().iter().filter_map(|vm| guest(vm)).collect();
         let reported = std::mem::take(&mut failed);
         for guest in guests {
-            if let Err(why) = guest.check().await {
+            // The inspection of the host tells `doctor` of a disk that has lost its name.
+            let own = guest.own_claim().await.inspect_err(|why| {
+                debug!(vm = guest.name, "its disks are not known to have their names: {why:#}");
+            });
+            if let Err(why) = guest.check(own.ok()).await {
                 vms.supervisor().left_images.proofs.lock().remove(&guest.name);
                 if !reported.contains(&guest.name) {
                     guest.report(&why);
@@ -135,19 +183,21 @@ pub async fn check_all<'a>(vms: &'a VmManager, guest: impl Fn(&Vm) -> Option<Gue
 /// on this word, and the last check may be old, so each process and file is looked at anew.
 pub(super) async fn continued(vms: &VmManager) -> BTreeSet<u64> {
     let mut looks = Vec::new();
-    for Lineage { attachment, mark, ancestors } in checked(vms) {
+    for (process, Claim { files, ids }) in checked(vms) {
         looks.push(async move {
-            let look = move |path: &Path| ensure_named(mark, path);
-            // The next check reports a file that is gone or does not answer.
-            let is_named = vms.storage().ask(&attachment.path, look).await.is_ok();
-            (is_named && !attachment.process.has_ended()).then_some(ancestors)
+            for (path, mark) in files {
+                let look = move |path: &Path| ensure_named(mark, path);
+                // The next check reports a file that is gone or does not answer.
+                vms.storage().ask(&path, look).await.ok()?;
+            }
+            (!process.has_ended()).then_some(ids)
         });
     }
     join_all(looks).await.into_iter().flatten().flatten().collect()
 }
 
-/// The disks that have passed a recent check.
-fn checked(vms: &VmManager) -> Vec<Lineage> {
+/// The claims that have passed a recent check, each with its QEMU.
+fn checked(vms: &VmManager) -> Vec<(ProcessId, Claim)> {
     let all = vms.all();
     let mut proofs = vms.supervisor().left_images.proofs.lock();
     proofs.retain(|_, proof| proof.at.elapsed() < VALID_FOR);
@@ -155,7 +205,9 @@ fn checked(vms: &VmManager) -> Vec<Lineage> {
         let process = vm.process()?.id();
         proofs.get(vm.name()).filter(|proof| proof.process == *process)
     });
-    valid.flat_map(|proof| &proof.disks).cloned().collect()
+    valid
+        .flat_map(|proof| proof.claims.iter().map(move |it| (proof.process.clone(), it.clone())))
+        .collect()
 }
 
 impl<'a> Guest<'a> {
@@ -166,6 +218,7 @@ impl<'a> Guest<'a> {
             drives: Box::new(drives),
             dir: vm.dir().clone(),
             process: vm.process()?.id().clone(),
+            disks: vm.spec().writable().map(|disk| disk.path.clone()).collect(),
         })
     }
 
@@ -204,21 +257,38 @@ impl<'a> Guest<'a> {
         if !arrived.is_empty() {
             ARRIVED.at(&self.dir).save(&arrived).await?;
         }
-        self.check().await
+        self.check(None).await
     }
 
-    async fn check(&self) -> Result<()> {
+    /// The claim of [`own_disks`]. No migration waits for it, as it reads all open files of QEMU.
+    async fn own_claim(&self) -> Result<Claim> {
+        let (pid, disks) = (self.process.pid, self.disks.clone());
+        // All VMs ask under one name, so that storage that hangs takes only one thread.
+        let turn = self.vms.supervisor().config.state_dir.join("own-disks");
+        let look = move |_: &Path| written_images(pid, &disks);
+        let mut files = Vec::new();
+        for (path, mark) in self.vms.storage().ask(&turn, look).await? {
+            // Each report looks at these files, and must not wait for shared storage.
+            if self.vms.disk_kind(&path).await?.0 == DiskKind::Local {
+                files.push((path, mark));
+            }
+        }
+        Ok(Claim { files, ids: vec![own_disks(&self.name)] })
+    }
+
+    async fn check(&self, own: Option<Claim>) -> Result<()> {
         let at = Instant::now();
         let arrived = self.arrived()?;
-        let mut disks = Vec::new();
+        let mut claims = Vec::from_iter(own);
         for lineage in &arrived {
             if let Some(attached) = self.attached(&lineage.attachment.disk).await?
                 && attached.is(lineage)
             {
-                disks.push(lineage.clone());
+                let files = vec![(attached.attachment.path, lineage.mark)];
+                claims.push(Claim { files, ids: lineage.ancestors.clone() });
             }
         }
-        let proof = Proof { process: self.process.clone(), disks, at };
+        let proof = Proof { process: self.process.clone(), claims, at };
         self.vms.supervisor().left_images.proofs.lock().insert(self.name.clone(), proof);
         Ok(())
     }
@@ -262,6 +332,27 @@ mod tests {
         assert!(ensure_named(mark, &path).is_err());
         fs::remove_file(&path).unwrap();
         assert!(ensure_named(mark, &path).is_err());
+    }
+
+    #[test]
+    fn the_images_of_a_process_count_only_while_they_have_their_names() {
+        use std::process::{Command, Stdio};
+
+        for (script, is_named) in
+            [("true", true), ("rm a", false), ("mv a b", false), ("cp a b; mv b a", false)]
+        {
+            let temp = tempfile::tempdir().unwrap();
+            let disks = [temp.path().join("a")];
+            // It has the file as its output, until its input is closed.
+            let mut qemu = Command::new("cat");
+            qemu.stdin(Stdio::piped()).stdout(fs::File::create(&disks[0]).unwrap());
+            let mut qemu = qemu.spawn().unwrap();
+            let mut shell = Command::new("sh");
+            assert!(shell.args(["-ec", script]).current_dir(&temp).status().unwrap().success());
+            let found = written_images(qemu.id(), &disks);
+            qemu.wait().unwrap();
+            assert_eq!(found.ok().map(|all| all.len()), is_named.then_some(1), "{script}");
+        }
     }
 
     #[test]
