@@ -79,7 +79,9 @@ fn libvirt_section() -> String {
          # To have local disks copied with each migration, name their folders:\n\
          # local_disks = [\"/var/lib/libvirt/images\"]\n\
          # Space for the old images that domains leave there. With 0, domains cannot return.\n\
-         left_images_mib = {SETUP_LEFT_IMAGES_MIB}\n"
+         left_images_mib = {SETUP_LEFT_IMAGES_MIB}\n\
+         # Remove this to have the agent delete them, unless you base overlays on such images.\n\
+         keep_left_images = true\n"
     )
 }
 
@@ -129,6 +131,14 @@ mod tests {
         let racks =
             ["r12-h01", "fra1-rack3-n-2", "kvm-01", "fra1-kvm2", "r12", "rhel9-1"].map(rack_in);
         assert_eq!(racks, [Some("r12"), Some("fra1-rack3"), None, None, None, None]);
+    }
+
+    #[test]
+    fn a_new_host_deletes_no_left_image() {
+        let settings: toml::Table = toml::from_str(&libvirt_section()).unwrap();
+        let libvirt: rackferry_agent::config::LibvirtSettings =
+            settings["libvirt"].clone().try_into().unwrap();
+        assert!(libvirt.keep_left_images && libvirt.left_images_mib > 0);
     }
 
     #[test]

@@ -366,6 +366,9 @@ pub struct LibvirtSettings {
     /// Days after which such an image is deleted; 0: no limit.
     #[serde(default = "default_left_days", deserialize_with = "setting::days")]
     pub left_days: u32,
+    /// Such images are not deleted: `doctor` names those beyond the limits.
+    #[serde(default)]
+    pub keep_left_images: bool,
 }
 
 /// What `setup` writes as `libvirt.left_images_mib`, so that domains can return as soon as

@@ -41,11 +41,12 @@ pub trait Coordinator: Sync {
     async fn departure(&self, request: GetDepartureRequest) -> Result<GetDepartureResponse>;
 }
 
-/// The settings `left_images_mib` and `left_days`.
+/// The settings `left_images_mib`, `left_days` and `keep_left_images`.
 #[derive(Clone, Copy, Default)]
 pub struct Limits {
     pub mib: u64,
     pub days: u32,
+    pub keeps: bool,
 }
 
 pub struct ImageCollector<'a> {
@@ -228,6 +229,9 @@ impl ImageCollector<'_> {
         if let Some(why) = &record.pinned {
             bail!("{why}");
         }
+        // No search finds every overlay, so the operator says whether a former disk may go.
+        let is_kept = self.limits(record.quota).keeps && !record.is_undone;
+        ensure!(!is_kept, "with keep_left_images, only an operator deletes it");
         self.expired(record).await?;
         let path = record.present_path();
         if record.is_qcow2 {
@@ -369,7 +373,7 @@ mod tests {
             [(0, true, 0, true), (9, true, 0, true), (1, false, 2, true), (1, true, 1, false)]
         {
             let coordinator = &GetDepartureResponse { has_moved: true, is_alive: true, is_settled };
-            let of_others = Limits { mib, days: 7 };
+            let of_others = Limits { mib, days: 7, keeps: false };
             let collector = ImageCollector {
                 vms,
                 libvirt: None,
@@ -380,6 +384,36 @@ mod tests {
             let report = collector.look().await;
             assert_eq!((report.problems.len(), sent.exists()), (problems, stays), "{report:?}");
             assert!(doubtful.exists() && report.bytes > 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_image_that_is_left_to_the_operator_is_named_beyond_a_limit() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let vms = &manager(&state).await;
+        let record =
+            Record { quota: Quota::Libvirt, is_renamed: true, ..left(temp.path().join("a")) };
+        let image = record.present_path();
+        fs::rename(&record.path, &image).unwrap();
+        File::open(&image).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        Record { left_at: SystemTime::UNIX_EPOCH, handled_at: None, ..record }
+            .save(&state)
+            .unwrap();
+        for keeps in [true, false] {
+            let collector = ImageCollector {
+                vms,
+                libvirt: None,
+                of_domains: Limits { mib: 1, days: 7, keeps },
+                of_others: Limits::default(),
+                coordinator: &GetDepartureResponse {
+                    has_moved: true,
+                    is_alive: true,
+                    is_settled: true,
+                },
+            };
+            let problems = collector.look().await.problems.concat();
+            assert_eq!((problems.contains("keep_left_images"), image.exists()), (keeps, keeps));
         }
     }
 
@@ -538,7 +572,7 @@ mod tests {
         record.save(&state).unwrap();
         let coordinator =
             &GetDepartureResponse { has_moved: true, is_alive: true, is_settled: true };
-        let limits = Limits { mib: 1, days: 7 };
+        let limits = Limits { mib: 1, days: 7, keeps: false };
         let collector = ImageCollector {
             vms,
             libvirt: None,
@@ -584,7 +618,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let state = temp.path().join("state");
         let vms = &manager(&state).await;
-        let of_domains = Limits { mib: 1, days: 7 };
+        let of_domains = Limits { mib: 1, days: 7, keeps: false };
         let record = Record {
             quota: Quota::Libvirt,
             left_at: SystemTime::UNIX_EPOCH,

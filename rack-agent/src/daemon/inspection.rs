@@ -222,8 +222,8 @@ fn stray(path: &Path) -> Option<HostProblem> {
         cause: format!("{} is {}, and no record explains it", path.display(), kind_of(path)?.1),
         fix:
             "it may be the only copy of its data, so first make sure that its VM runs from a newer \
-              disk. Then, if fuser shows no user of it and no migration or backup comes to this host, \
-              move it out of local_disks"
+              disk. Then, if fuser shows no user of it, no overlay is based on it, and no migration or \
+              backup comes to this host, move it out of local_disks"
                 .to_owned(),
     })
 }

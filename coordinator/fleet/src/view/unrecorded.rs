@@ -157,8 +157,9 @@ pub(super) fn stranger_problems(state: &State, host: &HostName, agent: &Agent) -
         let problem = (!passes).then(|| Problem { vm: Some(vm), ..about(kind, host, why, fix) });
         backups::spare(state, problem?)
     };
-    let fix = "unless a VM uses it, rename the image to keep it; delete it only if its VM has newer \
-               disks and nothing else needs it";
+    let fix = "leave it as it is while a VM uses it, or an overlay in any folder has it as its backing \
+               file (qemu-img info --backing-chain OVERLAY). Otherwise rename the image to keep it; \
+               delete it only if its VM runs from newer disks";
     let images = agent.strangers.iter().flat_map(|all| &all.left_images.problems);
     let images = images.map(|why| about(ProblemCode::Leftover, host, why.clone(), fix.to_owned()));
     let seen = agent.strangers.iter().flat_map(|all| &all.problems).cloned();

@@ -23,13 +23,16 @@ pub async fn keep_images(agent: Arc<Agent>, libvirt: Option<Libvirt>) {
     let vms = agent.vms();
     let config = agent.config();
     let libvirt = libvirt.as_ref();
-    let of_domains =
-        config.libvirt.as_ref().map(|it| Limits { mib: it.left_images_mib, days: it.left_days });
+    let of_domains = config.libvirt.as_ref().map(|it| Limits {
+        mib: it.left_images_mib,
+        days: it.left_days,
+        keeps: it.keep_left_images,
+    });
     let collector = ImageCollector {
         vms,
         libvirt,
         of_domains: of_domains.unwrap_or_default(),
-        of_others: Limits { mib: config.left_images_mib, days: config.left_days },
+        of_others: Limits { mib: config.left_images_mib, days: config.left_days, keeps: false },
         coordinator: &*agent,
     };
     let guest = |vm: &Vm| libvirt.and_then(|it| it.guest(vms, vm)).or_else(|| vms.guest(vm));

@@ -67,8 +67,8 @@ impl Supervisor {
             ),
             fix: format!(
                 "find out who has used it before {vm} is started here. If {vm} runs from a newer \
-                 disk elsewhere, and fuser shows no user of this file just before, {put_away}; if it is to stay, \
-                 delete the note {}",
+                 disk elsewhere, no overlay is based on this file, and fuser shows no user of it just \
+                 before, {put_away}; if it is to stay, delete the note {}",
                 file.path().display()
             ),
         }))
