@@ -154,11 +154,15 @@ async fn take_over(
     Event::Done
 }
 
-/// Follows the end of a backup. Has `doctor` name the older images that its files have not replaced.
+/// Follows the end of a backup. Deletes the older images that its files have replaced, and has
+/// `doctor` name those that stay.
 async fn spare_displaced(session: &Session, files: Vec<SharedFile>) {
     let (vms, name) = (&session.context.vms, session.vm.as_str());
     for file in files {
-        match vms.on_storage(&file.path.clone(), move |_| unless_missing(file.displaced())).await {
+        match vms
+            .on_storage(&file.path.clone(), move |_| unless_missing(file.clear_displaced()))
+            .await
+        {
             Ok(displaced) => {
                 for path in displaced.unwrap_or_default() {
                     let why = "a newer copy has taken its name, and somebody may have used it";

@@ -13,32 +13,23 @@ use super::{Suffix, describe, is_free, open};
 use crate::host::storage::image::base_path;
 use crate::host::storage::users::{is_denied, permitted};
 
-/// Fails if a file in the folder names an image that was set aside as its base: by its present name,
-/// or by its former one if no other file has got that. Only names are compared, because the path in
-/// a header may lead to storage that hangs.
-pub fn ensure_none(folder: &File, image: &Path) -> io::Result<()> {
-    let Some(former) = Suffix::original(image) else { return Ok(()) };
-    let is_vacant = is_free(folder, former)?;
-    // An overlay that was set aside too is no more needed than its base.
-    refuse(folder, |other, base| {
-        base == image || base == former && is_vacant && !Suffix::is_in(other)
-    })
-}
-
-/// Fails if a file in the folder would lose its base with the name of an image. Files that were set
-/// aside do not count, nor do the `outdated` ones.
+/// Fails if a file in the folder, other than the `outdated` ones, would lose its base with this image
+/// or its name. Only names are compared, because the path in a header may lead to storage that hangs.
+/// It reads the header of every file in the folder, so no guest may wait for it.
 pub fn ensure_no_overlay(folder: &File, image: &Path, outdated: &[PathBuf]) -> io::Result<()> {
-    refuse(folder, |other, base| {
-        // The image's own base may be a namesake in another folder.
-        base == image
+    // An image gets a `+` when a newer one takes its name.
+    let undisplaced = image.to_str().map_or(image, |name| Path::new(name.trim_end_matches('+')));
+    let (aside, disk) = match Suffix::original(image) {
+        Some(former) => (vec![image, undisplaced], is_free(folder, former)?.then_some(former)),
+        None => (Vec::new(), Some(image)),
+    };
+    // An overlay that was set aside too needs the name of the disk no more than its base does. The
+    // image's own base may be a namesake in another folder.
+    let counts = |other: &Path, base: &Path| {
+        (aside.contains(&base) || disk == Some(base) && !Suffix::is_in(other))
             && other != image
-            && !Suffix::is_in(other)
             && !outdated.iter().any(|it| it.ends_with(other))
-    })
-}
-
-/// Fails for the first overlay that `counts`, given its name and that of its base.
-fn refuse(folder: &File, counts: impl Fn(&Path, &Path) -> bool) -> io::Result<()> {
+    };
     // The descriptor of the folder may be one that cannot be read.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     for entry in Dir::new(permitted(|| Ok(openat(folder, ".", flags, Mode::empty())?))?)? {

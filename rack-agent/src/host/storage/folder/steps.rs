@@ -126,7 +126,8 @@ impl<'a> Files<'a> {
     fn delete(&mut self, name: Name, done: &mut Done) -> io::Result<()> {
         let mut file = self.name(name).to_owned();
         if name == Name::Aside
-            && let Err(why) = overlays::ensure_none(self.folder, &file)
+            && Suffix::original(&file).is_some()
+            && let Err(why) = overlays::ensure_no_overlay(self.folder, &file, &[])
         {
             let slot = &mut self.slots[name as usize];
             (slot.locking, slot.why) = (Locking::Refused, Some(why));

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use super::{IMAGE, OF_PRIMARY};
 use crate::host::files::{unless_missing, with_suffix};
 use crate::host::own_path;
-use crate::host::storage::folder::{self, Done, Files, OneFile, Suffix};
+use crate::host::storage::folder::{self, Files, OneFile, Suffix};
 
 /// The folder of one image. Its functions take the suffixes of names, and flush what they change.
 pub struct Folder {
@@ -120,40 +120,25 @@ impl Folder {
         self.sync().map(|()| other)
     }
 
-    /// Frees a name. Its file is displaced, unless it has another name, or is unused and untouched.
-    pub fn make_way(
-        &self,
-        suffix: &str,
-        is_untouched: impl Fn(&Metadata) -> bool,
-    ) -> io::Result<()> {
+    /// Frees a name for a guest that waits. Its file is displaced, unless it has another name.
+    pub fn make_way(&self, suffix: &str) -> io::Result<()> {
         match unless_missing(self.open(suffix, OFlags::PATH).and_then(|file| file.metadata())) {
             Ok(None) => Ok(()),
             Ok(Some(about)) if about.nlink() > 1 => self.remove(suffix),
-            Ok(Some(_)) => self.follow(suffix, Copy::Superseded, is_untouched).map(drop),
             // The name may be a symbolic link, which is not followed.
-            Err(_) => self.displace(suffix).map(drop),
+            _ => self.displace(suffix).map(drop),
         }
     }
 
-    /// Deletes a pair's copy. False if it stays, because it is in use or is not untouched.
+    /// Deletes a file of a pair. False if it stays, because it is in use or is not untouched.
     pub fn delete(
         &self,
         suffix: &str,
         is_untouched: impl Fn(&Metadata) -> bool,
     ) -> io::Result<bool> {
-        Ok(self.follow(suffix, Copy::Surplus, is_untouched)?.spared.is_empty())
-    }
-
-    /// Follows the rule of all images for one file, for which a guest may wait.
-    fn follow(
-        &self,
-        suffix: &str,
-        copy: Copy,
-        is_untouched: impl Fn(&Metadata) -> bool,
-    ) -> io::Result<Done> {
         let files = Files::new(&self.folder).at(Name::Aside, self.name(suffix)).hurried();
-        let done = files.run(copy, &OneFile(is_untouched))?;
-        self.sync().map(|()| done)
+        let done = files.run(Copy::Surplus, &OneFile(is_untouched))?;
+        self.sync().map(|()| done.spared.is_empty())
     }
 
     pub fn remove(&self, suffix: &str) -> io::Result<()> {

@@ -155,14 +155,17 @@ impl SharedFile {
         self.is_ahead.then(|| with_suffix(&self.real, &self.numbered(UNMERGED)))
     }
 
-    /// The outdated images beside this one that have made way for newer ones.
-    pub fn displaced(&self) -> io::Result<Vec<PathBuf>> {
+    /// Deletes the outdated images beside this one that have made way for newer ones, and gives those
+    /// that must stay. That reads the whole folder, so a failover leaves it until its guest runs.
+    pub fn clear_displaced(&self) -> io::Result<Vec<PathBuf>> {
         self.in_folder(|folder| {
             let mut found = Vec::new();
             for suffix in [OF_PRIMARY, OF_BACKUP, &self.numbered(UNMERGED)] {
                 let mut other = format!("{suffix}+");
                 while folder.inode(&other)?.is_some() {
-                    found.push(with_suffix(&self.real, &other));
+                    if !self.delete_older(folder, &other)? {
+                        found.push(with_suffix(&self.real, &other));
+                    }
                     other.push('+');
                 }
             }
@@ -222,20 +225,21 @@ impl SharedFile {
             Ok(is_needed || !folder.delete(&name, |about| self.is_untouched(about, proof))?)
         })?;
         if stays {
-            self.make_way(OF_BACKUP)?;
+            self.in_folder(|folder| self.delete_older(folder, OF_BACKUP))?;
+            self.in_folder(|folder| folder.make_way(OF_BACKUP))?;
             self.in_folder(|folder| folder.rename(&name, OF_BACKUP))?;
         }
         Ok(stays && !is_wanted)
     }
 
-    /// Frees the name of an outdated image. If somebody may have used that since the pair began, and
-    /// it has no other name, it gets one.
-    fn make_way(&self, suffix: &str) -> io::Result<()> {
-        self.in_folder(|folder| {
-            // Some NFS 3 servers hide a QEMU's locks from a test, but refuse a write lock (decision 102).
-            let is_used = folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked);
-            folder.make_way(suffix, |about| !is_used && self.older.contains(&Version::of(about)))
-        })
+    /// Deletes an outdated image, unless somebody may have used it since the pair began.
+    fn delete_older(&self, folder: &Folder, suffix: &str) -> io::Result<bool> {
+        let is_older = |about: &Metadata| self.older.contains(&Version::of(about));
+        // Some NFS 3 servers hide a QEMU's locks from a test, but refuse a write lock (decision 102).
+        let is_used = folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked);
+        // A symbolic link cannot be opened, and stays.
+        let about = folder.open(suffix, OFlags::PATH).and_then(|file| file.metadata());
+        Ok(!is_used && about.is_ok_and(|it| is_older(&it)) && folder.delete(suffix, is_older)?)
     }
 
     fn numbered(&self, suffix: &str) -> String {

@@ -47,7 +47,7 @@ impl<'a> Swapper<'a> {
         let (names, images): (Vec<_>, Vec<_>) = looks.into_iter().unzip();
         let (files, step) = (&self.files, swap(&names));
         match step {
-            Swap::Free(at, Aside::Stale) => files[at].make_way(OF_PRIMARY)?,
+            Swap::Free(at, Aside::Stale) => files[at].in_folder(|it| it.make_way(OF_PRIMARY))?,
             // Restored coordinators use the numbers of pairs again.
             Swap::Free(at, Aside::Unmerged) => {
                 let suffix = files[at].suffix(Aside::Unmerged);

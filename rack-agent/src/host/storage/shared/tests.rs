@@ -107,8 +107,8 @@ fn an_outdated_image_is_replaced_only_if_nobody_has_written_it_since_the_pair_be
                 _ => put_in_place(&files).unwrap(),
             }
             for file in &files {
+                assert_eq!(file.clear_displaced().unwrap().len(), usize::from(is_written));
                 let kept = fs::read_to_string(with_suffix(&file.real, &format!("{suffix}+"))).ok();
-                assert_eq!(file.displaced().unwrap().len(), usize::from(is_written));
                 assert_eq!(kept.as_deref(), is_written.then_some("in use again"), "{suffix}");
             }
         }
@@ -141,7 +141,7 @@ fn no_image_is_lost_if_the_agent_dies_after_each_step_of_a_swap() {
     ] {
         assert_eq!(contents(&files, suffix), [expected; 2], "{suffix}");
     }
-    assert_eq!(files[0].displaced().unwrap().len(), 2);
+    assert_eq!(files[0].clear_displaced().unwrap().len(), 2);
 }
 
 #[test]
@@ -204,9 +204,23 @@ fn a_writer_without_a_lock_spares_the_outdated_image_of_any_disk() {
         let (_folder, files) = pair_beside_older(3);
         let mut cat = unlocked_writer(&with_suffix(&files[used].real, OF_PRIMARY));
         put_in_place(&files).unwrap();
+        let displaced = Vec::from_iter(files.iter().map(|it| it.clear_displaced().unwrap().len()));
         cat.wait().unwrap();
-        let displaced = Vec::from_iter(files.iter().map(|it| it.displaced().unwrap().len()));
         assert_eq!(displaced, [0, 1, 2].map(|at| usize::from(at == used)));
+    }
+}
+
+#[test]
+fn an_outdated_image_goes_only_after_the_swap_and_stays_for_an_overlay() {
+    use crate::host::storage::image::tests::header;
+
+    let (folder, files) = pair_beside_older(2);
+    fs::write(folder.path().join("test"), header(3, "real1.rackferry-stale", Some("raw"))).unwrap();
+    put_in_place(&files).unwrap();
+    assert_eq!(contents(&files, ".rackferry-stale+"), ["older"; 2]);
+    for (file, stays) in files.iter().zip([false, true]) {
+        assert_eq!(file.clear_displaced().unwrap().len(), usize::from(stays));
+        assert_eq!(with_suffix(&file.real, ".rackferry-stale+").exists(), stays);
     }
 }
 
