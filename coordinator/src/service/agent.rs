@@ -114,36 +114,33 @@ impl AgentService for Services {
         let GetDepartureRequest { vm, uuid, host, migration, image, generation } =
             request.into_inner();
         let (vm, id) = (VmName::from(vm.as_str()), MigrationId(migration));
-        let look = move |fleet: &Fleet| {
-            let departure = match generation {
-                Some(generation) => fleet.after_pair(&vm, &uuid, id, Generation(generation), image),
-                None => fleet.departure(&vm, &uuid, &host.as_str().into(), id, image),
-            };
-            (departure, fleet.vm(&vm).map(|it| it.owner))
+        let name = vm.clone();
+        let look = move |fleet: &Fleet| match generation {
+            Some(generation) => fleet.after_pair(&vm, &uuid, id, Generation(generation), image),
+            None => fleet.departure(&vm, &uuid, &host.as_str().into(), id, image),
         };
-        let Departure { has_moved, is_alive, is_settled } = confirmed(&self.handle, look).await?;
+        let Departure { has_moved, is_alive, is_settled } =
+            confirmed(&self.handle, name, look).await?;
         Ok(Response::new(GetDepartureResponse { has_moved, is_alive, is_settled }))
     }
 }
 
-/// A departure that is settled only by a list which the VM's owner has made after the question,
-/// because an image may be deleted on it. `look` gives the departure and the owner. Cancel safe.
+/// Asks the owner of a VM whose departure seems settled, and has the fleet judge that departure
+/// again. Cancel safe.
 async fn confirmed(
     handle: &Handle,
-    look: impl Fn(&Fleet) -> (Departure, Option<HostName>) + Clone + Send + 'static,
+    vm: VmName,
+    look: impl Fn(&Fleet) -> Departure + Clone + Send + 'static,
 ) -> Result<Departure, Status> {
-    let first = look.clone();
-    let (known, owner) = handle.ask(move |fleet, _| first(fleet)).await?;
-    let Some(asked) = owner.filter(|_| known.is_settled) else {
+    let (first, name) = (look.clone(), vm.clone());
+    let known = handle.ask(move |fleet, _| (first(fleet), fleet.vm(&name).map(|it| it.owner)));
+    let (known, owner) = known.await?;
+    let Some(owner) = owner.filter(|_| known.is_settled) else {
         return Ok(Departure { is_settled: false, ..known });
     };
-    let answered = roll_call::answer_in(handle, &asked, roll_call::OWNER_WITHIN).await?;
-    let again = handle.ask(move |fleet, _| {
-        let (now, owner) = look(fleet);
-        let is_heard = answered.is_some() && fleet.agent_to_ask(&asked, answered).is_none();
-        Departure { is_settled: now.is_settled && is_heard && owner == Some(asked), ..now }
-    });
-    Ok(again.await?)
+    let answered = roll_call::answer_in(handle, &owner, roll_call::OWNER_WITHIN).await?;
+    let answers = answered.map(|at| (owner, at)).into_iter().collect();
+    Ok(handle.ask(move |fleet, _| fleet.confirmed(&vm, look(fleet), &answers)).await?)
 }
 
 /// The next message of an agent that introduces itself; none if it hangs up, or sends what this

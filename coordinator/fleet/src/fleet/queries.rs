@@ -336,6 +336,10 @@ impl Fleet {
         departure::after_pair(&self.state, vm, uuid, session, generation, image)
     }
 
+    pub fn confirmed(&self, vm: &VmName, departure: Departure, answers: &Answers) -> Departure {
+        roll_call::confirmed(&self.state, vm, departure, answers)
+    }
+
     pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {
         remains::strangers_on(&self.state, places)
     }

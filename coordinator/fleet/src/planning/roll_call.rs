@@ -6,12 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::{Connection, EvacuationId, HostName};
+use rackferry_model::{Connection, EvacuationId, HostName, VmName};
 
 use super::remains;
 use crate::{
     records::{Moment, Remains, StayingVm},
     state::State,
+    view::departure::Departure,
 };
 
 /// When the agent of each host answered, if it did.
@@ -41,6 +42,19 @@ pub(crate) fn to_ask(
 fn is_heard(state: &State, host: &HostName, answered: Option<Moment>) -> bool {
     planted!(state, LastListTrusted)
         || answered.is_some_and(|at| state.reports.has_listed_since(host, at))
+}
+
+/// A departure that is settled only by a list which the VM's present owner has made after its answer,
+/// because an image may be deleted on it.
+pub(crate) fn confirmed(
+    state: &State,
+    vm: &VmName,
+    departure: Departure,
+    answers: &Answers,
+) -> Departure {
+    let owner = state.store.vm(vm).map(|record| &record.owner);
+    let is_known = owner.is_some_and(|host| is_heard(state, host, answers.get(host).copied()));
+    Departure { is_settled: departure.is_settled && is_known, ..departure }
 }
 
 /// The hosts on which anything may run, although their last lists do not show it.
