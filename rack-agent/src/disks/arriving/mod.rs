@@ -34,6 +34,9 @@ const BEGUN: Note<()> = Note::mark(&kinds::COPIES_BEGUN);
 const WHOLE: Note<()> = Note::mark(&kinds::COPIES_WHOLE);
 /// The sealed versions, one on each line, in the folder of the VM.
 const SEALS: &str = "copied-disks.seals";
+/// After either of these lines among the seals, no other version is the doing of the VM's QEMU.
+const END_SEEN: &str = "ended";
+const END_UNSEEN: &str = "ended unseen";
 
 /// A file that was made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,9 +168,13 @@ impl Copies {
     /// Notes that nobody else has used a file up to this version. That is durable only once the
     /// result is synced; a lost seal keeps a file from being deleted.
     pub fn seal(&self, about: &Metadata) -> io::Result<File> {
+        self.add_line(&Version::of(about).to_string())
+    }
+
+    fn add_line(&self, line: &str) -> io::Result<File> {
         let path = self.vm_folder.join(SEALS);
         let mut seals = File::options().append(true).create(true).mode(0o600).open(path)?;
-        seals.write_all(format!("{}\n", Version::of(about)).as_bytes())?;
+        seals.write_all(format!("{line}\n").as_bytes())?;
         Ok(seals)
     }
 
@@ -181,10 +188,49 @@ impl Copies {
         Ok(())
     }
 
-    /// Seals that cannot be read prove nothing.
+    /// Seals the hidden copies as their QEMU has left them just now (decision 211). Only the first
+    /// witness of that end counts.
+    pub fn seal_at_end(&self) -> io::Result<()> {
+        let all = self.noted()?;
+        if all.is_empty() || self.has_line(END_SEEN) {
+            return Ok(());
+        }
+        // The agent may be removing the copies and the VM's folder already.
+        for made in &all {
+            match made.at(&unfinished(&made.path))? {
+                Some(about) => drop(unless_missing(self.seal(&about))?),
+                None if made.at(&made.path)?.is_some() => {}
+                None => return Ok(()),
+            }
+        }
+        unless_missing(self.add_line(END_SEEN)).map(drop)
+    }
+
+    /// Notes that the QEMU has ended while no agent ran. Only a guard may have sealed its last writes.
+    pub fn note_unseen_end(&self) -> io::Result<()> {
+        if self.noted()?.is_empty() || self.has_line(END_UNSEEN) {
+            return Ok(());
+        }
+        self.add_line(END_UNSEEN).map(drop)
+    }
+
+    /// Whether somebody else may have written a copy since its QEMU's end.
+    pub fn may_be_used(&self, about: &Metadata) -> bool {
+        (self.has_line(END_SEEN) || self.has_line(END_UNSEEN)) && !self.is_sealed(about)
+    }
+
+    /// [`Self::may_be_used`] of a copy that still has its hidden name.
+    pub fn may_be_used_hidden(&self, made: &Made) -> io::Result<bool> {
+        Ok(made.at(&unfinished(&made.path))?.is_some_and(|about| self.may_be_used(&about)))
+    }
+
     fn is_sealed(&self, about: &Metadata) -> bool {
-        let version = Version::of(about).to_string();
+        self.has_line(&Version::of(about).to_string())
+    }
+
+    /// Seals that cannot be read prove nothing.
+    fn has_line(&self, line: &str) -> bool {
         let seals = fs::read_to_string(self.vm_folder.join(SEALS));
-        seals.is_ok_and(|all| all.lines().any(|it| it == version))
+        seals.is_ok_and(|all| all.lines().any(|it| it == line))
     }
 }

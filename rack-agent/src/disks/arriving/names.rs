@@ -107,8 +107,12 @@ impl Copies {
 
     /// Whether a copy under its hidden name was last written by the QEMU that it was made for. That
     /// has written nothing since the copies were noted or [outdated](Self::note_outdated), but for
-    /// the flush at its end, which leaves a version that nobody can know beforehand.
+    /// the flush at its end, which leaves a version that nobody can know beforehand. Times serve
+    /// only in the moment of that end, until it is [sealed](Self::seal_at_end).
     fn is_as_left(&self, about: &Metadata) -> io::Result<bool> {
+        if self.may_be_used(about) {
+            return Ok(false);
+        }
         let noted = fs::metadata(MADE.at(&self.vm_folder).path())?.modified()?;
         let made = about.created().unwrap_or(SystemTime::UNIX_EPOCH);
         Ok((made..=noted + IMAGE_LIMIT).contains(&about.modified()?))

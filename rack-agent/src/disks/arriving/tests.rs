@@ -116,6 +116,29 @@ fn a_hidden_copy_stays_if_it_was_written_or_restored_after_its_qemu_had_it() {
 }
 
 #[test]
+fn a_hidden_copy_goes_only_in_the_version_that_its_qemu_was_seen_to_leave() {
+    for (is_seen, is_written) in [(true, false), (true, true), (false, false)] {
+        let arrival = Arrival::at(Stage::HalfWritten);
+        let hidden = unfinished(&arrival.path);
+        arrival.copies.note_outdated().unwrap();
+        if is_seen {
+            arrival.copies.seal_at_end().unwrap();
+        }
+        if is_written {
+            let_the_clock_tick();
+            fs::write(&hidden, "mine").unwrap();
+            // A late witness must not vouch for this write.
+            arrival.copies.seal_at_end().unwrap();
+        } else {
+            arrival.copies.note_unseen_end().unwrap();
+        }
+        let stays = is_written || !is_seen;
+        assert_eq!(arrival.spared(false), Vec::from_iter(stays.then(|| hidden.clone())));
+        assert_eq!(hidden.exists(), stays);
+    }
+}
+
+#[test]
 fn a_copy_that_took_long_goes_when_its_source_keeps_the_disk() {
     let arrival = Arrival::at(Stage::HalfWritten);
     let note = File::open(MADE.at(&arrival.copies.vm_folder).path()).unwrap();

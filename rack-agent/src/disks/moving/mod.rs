@@ -79,6 +79,7 @@ impl Moving<'_> {
             let format = move |_: &File, _: &Path| {
                 copies.note(made)?;
                 image.format(&file)?;
+                copies.seal(&file.metadata()?)?;
                 // After the note, so that one of two VMs that arrive at once sees the other.
                 let room = room(&unfinished(&image.path))?;
                 if room.to_come > room.free {

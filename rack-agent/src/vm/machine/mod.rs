@@ -35,6 +35,7 @@ use super::{
     DriverError, QemuProcess, Role, Status, VmDir, VmError, VmState, Writing, foreign_managers,
 };
 use crate::host::storage::version::Compared;
+use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use devices::Given;
 use memory::Memory;
@@ -468,6 +469,15 @@ async fn watch_vm(
         }
     };
     let Some(vm) = vm.upgrade() else { return };
+    if gone.is_ok() {
+        // Nothing waits for this, because the storage may hang.
+        let (name, copies) = (vm.name().to_owned(), vm.dir().copies());
+        drop(spawn_blocking(move || {
+            if let Err(error) = copies.seal_at_end() {
+                Fallback::LeftImageStays.report(&name, error);
+            }
+        }));
+    }
     // What it reported before it ended may not have been read yet.
     let last_events = async {
         while let Some(event) = events.next().await.filter(|event| *event != Event::Closed) {

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use super::backend::Connected;
 use super::moving_images::end_copy;
+use crate::disks::arriving::Copies;
 use crate::host::{devices, scope};
 use crate::metrics::Fallback;
 use crate::spec::{SpecError, VmSpec};
@@ -156,6 +157,14 @@ async fn finish_naming(name: &str, dir: &VmDir) {
     }
 }
 
+/// Tells the copies of a VM's disks that their QEMU has ended.
+async fn note_end(name: &str, dir: &VmDir, note: fn(&Copies) -> std::io::Result<()>) {
+    let dir = dir.clone();
+    if let Err(error) = blocking(move || note(&dir.copies()).map_err(at(dir.path()))).await {
+        Fallback::LeftImageStays.report(name, causes(&error));
+    }
+}
+
 async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found, VmError> {
     let mut status = dir.read_status()?;
     let spec = parse(dir)?;
@@ -165,6 +174,7 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
             note::void_if_unbarred(dir, &status.standing).map_err(at(dir.path()))?;
             status = dir.read_status()?;
         }
+        note_end(name, dir, Copies::note_unseen_end).await;
         return Ok(Found::Dead(status));
     }
     if status.standing.role == Role::Incoming {
@@ -177,7 +187,10 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
     precedence::of(name, dir, process.as_ref().map(|process| process.id().pid)).end_of_before();
     let connected = tokio::select! {
         connected = async { supervisor.backend(&spec)?.adopt(&spec, dir, &status).await } => connected?,
-        _ = gone(process.as_ref()) => return Ok(Found::Dead(status)),
+        _ = gone(process.as_ref()) => {
+            note_end(name, dir, Copies::seal_at_end).await;
+            return Ok(Found::Dead(status));
+        }
     };
     let Connected { driver, memfd } = connected;
     let backend = supervisor.backend(&spec)?;

@@ -32,6 +32,8 @@ const KIND: Kind = Kind { name: "names", failure: Fallback::NamesNotKept, is_nee
 /// A daemon keeps a domain locked from dropping its job until it has signalled its QEMU. So only the
 /// next daemon could resume it, and that takes longer to start.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// The last thread of a QEMU that ends is gone within this, unless its storage hangs.
+const GONE_WITHIN: Duration = Duration::from_secs(2);
 /// Each daemon writes this file beside the status files, before it reads those.
 const PID_FILE: &str = "driver.pid";
 
@@ -83,6 +85,12 @@ pub async fn keep_names(folder: PathBuf, file: PathBuf) -> Result<()> {
         }
         if outlasts_boot(note::never_resumed(&dir), was_resumable) {
             noted = note::mark_ended_unrun(&dir, qemu.id());
+        }
+        // A thread may still write while its process shows as ended.
+        if matches!(timeout(GONE_WITHIN, qemu.gone()).await, Ok(Ok(())))
+            && let Err(error) = dir.copies().seal_at_end()
+        {
+            warn!(vm = %dir.path().display(), %error, "the copies of its disks may stay");
         }
     }
     // A living agent may have removed the folder meanwhile.

@@ -1,7 +1,9 @@
 //! The copies of a migration that is undone, and those of a backup that never became complete
 //! (decisions 148, 165 and 178). The source's host may be lost for good, so they become left images
-//! unless that host has called the move off itself.
+//! unless that host has called the move off itself. One that somebody may have written since its
+//! QEMU's end always does, and is pinned (decision 211).
 
+use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
@@ -15,6 +17,8 @@ use crate::disks::moving::MOVING_IMAGES;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::{MigrationId, Side, Supervisor, VmDir, identity};
+
+const MAY_BE_USED: &str = "nothing proves that nobody has written it since its QEMU ended";
 
 impl Supervisor {
     /// The source has said that it keeps the VM, so the copies here go with the VM's folder.
@@ -55,7 +59,11 @@ fn keep(
     generation: Option<Generation>,
 ) -> Result<bool> {
     let copies = dir.copies();
-    if !copies.may_be_last() {
+    let may_be_last = copies.may_be_last();
+    // Whatever cannot be looked at here is spared when the VM's folder goes.
+    let mut all = if may_be_last { copies.noted()? } else { copies.noted().unwrap_or_default() };
+    all.retain(|made| may_be_last || copies.may_be_used_hidden(made).unwrap_or(false));
+    if !may_be_last && all.is_empty() {
         return Ok(false);
     }
     let report = |why: anyhow::Error| Fallback::LeftImageStays.report(vm, format!("{why:#}"));
@@ -64,7 +72,7 @@ fn keep(
     let uuid = identity::read(dir)?.as_ref().map(identity::uuid).unwrap_or_default();
     // A VM that is no domain has records already, and each image must get only one.
     let noted = MOVING_IMAGES.at(dir.path()).read()?.unwrap_or_default();
-    for made in copies.noted()? {
+    for made in all {
         let known = noted.iter().find(|it| it.path == made.path).cloned();
         let record =
             known.unwrap_or_else(|| Record::new(vm, migration, made.path.clone(), made.mark()));
@@ -75,8 +83,11 @@ fn keep(
             let aside = copies.set_aside(&made, &record.label(), may_have_run)?;
             let Some(namesakes) = aside else { return Ok(()) };
             let record = Record { id: None, namesakes, is_undone: true, generation, ..record };
-            Record { is_renamed: true, is_doubted: true, ..record }
-                .leave(state, !may_have_written(made.placeholder.is_some(), may_have_run))
+            let mut record = Record { is_renamed: true, is_doubted: true, ..record };
+            if copies.may_be_used(&fs::metadata(record.present_path())?) {
+                record.pinned = Some(MAY_BE_USED.to_owned());
+            }
+            record.leave(state, !may_have_written(made.placeholder.is_some(), may_have_run))
         };
         leave().unwrap_or_else(report);
     }
@@ -85,8 +96,6 @@ fn keep(
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
     use crate::disks::arriving::{Made, Placeholder};
     use crate::disks::left::LEFT_IMAGE;
@@ -130,6 +139,30 @@ mod tests {
             let records = LEFT_IMAGE.read_all(&vms.supervisor.config.state_dir).unwrap();
             let found = Vec::from_iter(records.iter().map(|(_, it)| (it.is_undone, it.generation)));
             assert_eq!(found, Vec::from_iter(has_begun.then_some((true, Some(Generation(3))))));
+        }
+    }
+
+    #[test]
+    fn a_copy_that_was_written_after_its_qemu_is_pinned_whatever_its_source_has_said() {
+        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
+        for (may_be_last, is_written) in [(true, false), (true, true), (false, true)] {
+            let temp = tempfile::tempdir().unwrap();
+            let status = status(LocalRole::incoming(mark));
+            let dir = StateDir::open(temp.path()).unwrap().create("web", "", &status).unwrap();
+            let (disk, copies) = (temp.path().join("disk"), dir.copies());
+            fs::write(unfinished(&disk), "data").unwrap();
+            let about = fs::metadata(unfinished(&disk)).unwrap();
+            copies.note(vec![Made::new(disk.clone(), &about, 0, None)]).unwrap();
+            if may_be_last {
+                copies.note_begun().unwrap();
+            }
+            copies.seal_at_end().unwrap();
+            if is_written {
+                fs::write(unfinished(&disk), "repaired").unwrap();
+            }
+            assert!(keep("web", &dir, temp.path(), mark.migration, None).unwrap());
+            let (_, record) = LEFT_IMAGE.read_all(temp.path()).unwrap().remove(0);
+            assert_eq!(record.pinned.as_deref(), is_written.then_some(MAY_BE_USED));
         }
     }
 
