@@ -20,6 +20,7 @@ use tracing::{info, warn};
 use super::owners::Owners;
 use super::redefinition::{keeping_changes, redefine};
 use super::saved_xml::{self, LAST};
+use super::superseded::{Digests, Settings};
 use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
 use crate::host::boot_id;
 use crate::host::files::unless_missing;
@@ -70,6 +71,9 @@ pub(super) struct Held {
     /// The agent has given the definition a [`bar`]. A guard does so without a note.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     barred: bool,
+    /// What a backup, or the host that has restarted the domain, is known to have got.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    copied: Option<Digests>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,6 +147,29 @@ impl<'a> Definitions<'a> {
     pub async fn note_sent(&self, name: &str, domain: &Domain) -> Result<()> {
         let held = self.read(name)?.context("its definition is not held")?;
         self.write(name, &Held { defined: defined(domain), ..held }).await
+    }
+
+    /// What a domain is like now; none if libvirt does not know it.
+    pub(super) async fn settings(&self, name: &str, domain: &Domain) -> Result<Option<Settings>> {
+        let client = self.libvirt.connect().await?;
+        Ok(Settings::read(&client, domain, self.has_autostart(name)?).await?)
+    }
+
+    /// Notes that another host may go on with a held domain that has these settings.
+    pub(super) async fn note_copied(&self, name: &str, settings: &Settings) -> Result<()> {
+        let held = self.read(name)?.context("its definition is not held")?;
+        self.write(name, &Held { copied: Some(settings.digests()), ..held }).await
+    }
+
+    /// Saves what was changed since [`Self::note_copied`], because the domain is to be removed.
+    pub(super) async fn keep_uncopied(&self, name: &str) -> Result<()> {
+        let Some(Held { domain, copied: Some(copied), .. }) = self.read(name)? else {
+            return Ok(());
+        };
+        match self.settings(name, &domain.domain()?).await? {
+            Some(now) => now.keep_changes(&self.state_dir, name, &copied).await,
+            None => Ok(()),
+        }
     }
 
     /// Sets whether libvirt refuses to start a held domain. Durable when this returns.
@@ -356,6 +383,7 @@ impl<'a> Definitions<'a> {
             }
             keep_late_change(&client, &self.state_dir, name, &domain).await?;
         }
+        self.keep_uncopied(name).await?;
         if held.barred && held.defined.is_none() {
             // No time shows whether somebody has defined it since an acceptance was interrupted.
             saved_xml::keep_replaced(&self.state_dir, name, &file_of_libvirt(&domain)).await?;
@@ -453,6 +481,7 @@ impl Held {
             owners: Owners::default(),
             defined: None,
             barred: false,
+            copied: None,
         })
     }
 

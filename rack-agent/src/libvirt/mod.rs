@@ -42,6 +42,7 @@ mod shared_devices;
 mod shared_files;
 mod sockets;
 mod spec;
+mod superseded;
 mod tpm;
 mod unfit;
 mod unlisted;

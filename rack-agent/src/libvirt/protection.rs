@@ -3,6 +3,7 @@
 //! **Invariant:** neither host of a pair starts the domain when it boots.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
@@ -15,15 +16,18 @@ use rackferry_migrator::replication::{Image, OutputGate, Replicas, Unfit};
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::protection::{Duty, ProtectionMode};
 use rackferry_proto::v1;
+use tokio::time::timeout;
 
 use super::copied::Survey;
 use super::migration::dialogue::{FromPrimary, ToBackup};
 use super::preflight::domain::{refused, shared_tpm};
 use super::shared_devices::{self, Devices};
+use super::superseded::steady;
 use super::{
     CopiedDisk, Domains, Handover, Libvirt, bar, disk_socket, displays, shared_files, sockets, tpm,
     unfit,
 };
+use crate::metrics::Fallback;
 use crate::migration::moves;
 use crate::migration::preflight::{compare_disks, warns};
 use crate::peer::{Address, Call};
@@ -33,8 +37,8 @@ use crate::protection::{ProtectionContext, devices, local_disks, offer, unmerged
 use crate::spec::VmSpec;
 use crate::vm::{DiskKind, NotedDomain, ReplicaNote, Vm, VmManager};
 
-/// The guest changes these lines, and its checkpoints have what they say.
-const VOLATILE: [&str; 2] = ["<currentMemory", "<clock"];
+/// The end of a replaced primary waits no longer for what libvirt knows of it.
+const COMPARED_WITHIN: Duration = Duration::from_secs(5);
 
 #[async_trait]
 impl ProtectionBackend for Domains {
@@ -144,6 +148,15 @@ impl ProtectionBackend for Domains {
     }
 
     async fn before_removal(&self, session: &Session) {
+        if let Some(libvirt) = &self.0 {
+            // What the domain runs with ends with its QEMU. Its definition is compared again later.
+            let name = session.vm.as_str();
+            let definitions = libvirt.definitions(session.context.vms.supervisor());
+            let kept = timeout(COMPARED_WITHIN, definitions.keep_uncopied(name)).await;
+            if let Err(error) = kept.context("libvirt does not answer").flatten() {
+                Fallback::DefinitionNotCompared.report(name, format!("{error:#}"));
+            }
+        }
         // The removal reports a note that cannot be read.
         let note = session.note().ok().flatten().filter(|note| note.session == session.id);
         if let Some(domain) = note.and_then(|note| note.domain) {
@@ -202,9 +215,7 @@ struct DomainXml {
 impl DomainXml {
     async fn read(libvirt: &Libvirt, domain: &Domain) -> Result<Self> {
         let client = libvirt.connect().await?;
-        let mut xml = vec![client.call(call::migratable_xml(domain)).await?];
-        let is_kept = |line: &&str| !VOLATILE.iter().any(|tag| line.trim().starts_with(tag));
-        xml[0] = xml[0].lines().filter(is_kept).collect();
+        let mut xml = vec![steady(&client.call(call::migratable_xml(domain)).await?)];
         if client.call(call::is_persistent(domain)).await? {
             xml.push(client.call(call::definition(domain)).await?);
         }
@@ -292,6 +303,8 @@ async fn hold(
     // The note keeps autostart from being restored.
     session.set_note(Some(ReplicaNote { session: session.id, ..ReplicaNote::default() })).await?;
     let autostart = definitions.hold(name, domain).await?;
+    let settings = definitions.settings(name, domain).await?.context("the domain has ended")?;
+    definitions.note_copied(name, &settings).await?;
     let definition = match offer.persistent {
         true => Some(definitions.read_out(name, domain, &offer.xml).await?),
         false => None,

@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use std::{io, thread};
 
 use anyhow::{Context, Result};
@@ -19,6 +19,7 @@ use rackferry_libvirt::wire::{Domain, call};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
 
 use super::definitions::file_of_libvirt;
 use super::{bar, saved_xml};
@@ -27,6 +28,10 @@ use crate::metrics::Fallback;
 
 /// Bytes of events that are read at a time; one with a name takes at most 272.
 const EVENTS: usize = 1024;
+/// libvirt completes the call of a step that was cancelled, and has done so within this.
+const COMPLETED_WITHIN: Duration = Duration::from_secs(2);
+/// If a step is cancelled after so long, libvirt hangs, and may complete its call at any time.
+const HANGS_AFTER: Duration = Duration::from_secs(5);
 /// Is kept in place of a version that was replaced before it could be read.
 const UNREAD: &str = "<!-- This change was replaced before it could be saved. Ask who has changed \
                       the domain at the time of this file, and repeat that change. -->\n";
@@ -48,19 +53,54 @@ pub(super) async fn redefine(
 
 /// Does a step that reads a definition, and then replaces or removes it. A change that the step has
 /// overwritten is saved, and `doctor` names it. Each change is saved as soon as it is seen, because
-/// the agent may be killed before it knows whether the step has overwritten that one.
+/// the agent may be killed before it knows whether the step has overwritten that one. libvirt
+/// completes the step even then, so a note stays unless the watch has seen its end (decision 208).
 pub(super) async fn keeping_changes(
     state_dir: &Path,
     name: &str,
     domain: &Domain,
     step: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    let watch = Watch::start(file_of_libvirt(domain), state_dir, name);
+    watching(file_of_libvirt(domain), state_dir, name, step).await
+}
+
+async fn watching(
+    file: PathBuf,
+    state_dir: &Path,
+    name: &str,
+    step: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let note = saved_xml::note_of_step(state_dir, name);
+    let noted = note.write(&());
+    let watch = Watch::start(file, state_dir, name);
+    let (ended, end) = oneshot::channel::<()>();
+    let (state_dir, vm, began) = (state_dir.to_owned(), name.to_owned(), Instant::now());
+    // This task outlives a step that is cancelled.
+    let kept = tokio::spawn(async move {
+        let is_cancelled = end.await.is_err();
+        let hangs = is_cancelled && began.elapsed() >= HANGS_AFTER;
+        if is_cancelled {
+            sleep(COMPLETED_WITHIN).await;
+        }
+        let kept = async {
+            let unwatched = match watch {
+                Ok(watch) => watch.settle(&state_dir, &vm).await.map(|()| None)?,
+                Err(error) => Some(error),
+            };
+            if !hangs {
+                note.remove()?;
+            }
+            noted?;
+            unwatched.map_or(anyhow::Ok(()), Err)
+        };
+        if let Err(error) = kept.await {
+            Fallback::DefinitionNotCompared.report(&vm, format!("{error:#}"));
+        }
+    });
     let done = step.await;
-    let kept = async { watch?.settle(state_dir, name).await };
     // The step is done, so its caller must go on.
-    if let Err(error) = kept.await {
-        Fallback::DefinitionNotCompared.report(name, format!("{error:#}"));
+    if ended.send(()).is_err() || kept.await.is_err() {
+        Fallback::DefinitionNotCompared.report(name, "its watch has failed");
     }
     done
 }
@@ -243,6 +283,28 @@ mod tests {
                 _ => assert!(lost.is_empty(), "{lost:?}"),
             }
         }
+    }
+
+    /// The end of a runtime ends its tasks as a kill does.
+    #[test]
+    fn only_a_step_whose_end_nobody_has_seen_is_reported() {
+        let temp = tempfile::tempdir().unwrap();
+        let (folder, file) = (temp.path(), temp.path().join("web.xml"));
+        define(folder, "web.xml", OLD);
+        let run = |ends: bool| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.unwrap().block_on(async {
+                let step = async { if ends { Ok(()) } else { std::future::pending().await } };
+                let watched = watching(file.clone(), folder, "web", step);
+                if ends {
+                    watched.await.unwrap();
+                } else {
+                    assert!(futures::FutureExt::now_or_never(watched).is_none());
+                }
+            });
+            saved_xml::late_changes(folder).unwrap().len()
+        };
+        assert_eq!([true, false, true].map(run), [0, 1, 1]);
     }
 
     #[tokio::test]

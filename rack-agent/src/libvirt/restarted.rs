@@ -9,13 +9,16 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_agent_core::restarted::{Autostart, Fate, Qemu};
 use rackferry_libvirt::client::Client;
+use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_proto::v1;
 use uuid::Uuid;
 
 use super::definitions::{OF_LIBVIRT, autostarted, defined};
-use super::{Definitions, Libvirt, pid, tpm};
+use super::superseded::Settings;
+use super::{Definitions, Libvirt, pid, saved_xml, tpm};
 use crate::metrics::Fallback;
+use crate::recovery::is_saved;
 use crate::vm::manager::restarted::{facts, ran_twice, stays};
 use crate::vm::{QemuProcess, VmManager};
 
@@ -71,8 +74,16 @@ pub(super) async fn remove(
             }
         }
     };
+    let settings = definitions.settings(name, &domain).await?;
+    if let Some(settings) = &settings {
+        keep_unsaved(vms, &definitions, name, settings).await?;
+    }
+    // This forgets what the coordinators have saved.
     vms.note_elsewhere(name).await;
     definitions.hold(name, &domain).await?;
+    if let Some(settings) = &settings {
+        definitions.note_copied(name, settings).await?;
+    }
     let is_off = matches!(client.state(&domain).await?, None | Some(DomainState::Off(_)));
     ensure!(is_off || old.as_ref().is_some_and(|it| !it.has_ended()), "it was started again");
     tpm::set_aside(&supervisor.storage, name, &super::xml::live(&client, &domain).await?).await;
@@ -89,6 +100,33 @@ pub(super) async fn remove(
     definitions.remove(name).await?;
     ensure!(client.state(&domain).await?.is_none(), "it was started again");
     Ok(true)
+}
+
+/// Saves a domain's settings for `doctor`, unless its restart is known to have had them.
+async fn keep_unsaved(
+    vms: &VmManager,
+    definitions: &Definitions<'_>,
+    name: &str,
+    settings: &Settings,
+) -> Result<()> {
+    let state_dir = definitions.state_dir();
+    let definition = v1::Definition {
+        xml: passwords::withhold(&settings.xml),
+        autostart: settings.autostart,
+        transient: settings.is_transient,
+        ..v1::Definition::default()
+    };
+    let is_known = match is_saved(vms, name, &definition).await? {
+        Some(is_known) => is_known,
+        // The domain has come with that one, its last pair has begun with it, or an earlier attempt
+        // has compared it.
+        None => saved_xml::LAST.of(state_dir, name).read()?.as_ref() == Some(&settings.xml),
+    };
+    // The coordinators save no snapshots.
+    if !is_known || settings.has_snapshots {
+        saved_xml::keep_change(state_dir, name, &settings.text()).await?;
+    }
+    definitions.keep_copy(name, &settings.xml).await
 }
 
 /// None if the domain has no autostart, or if the host does not show when that was.

@@ -1,6 +1,7 @@
 //! XML that stays in `definitions` in the state directory when libvirt forgets it.
 
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use anyhow::{Context, Result};
@@ -18,6 +19,7 @@ use crate::metrics::Fallback;
 /// The last definition that has left or come. Late changes are of this kind too.
 pub(super) const LAST: Note<String> = Note::text(&kinds::LAST_DEFINITION);
 const SNAPSHOTS: Note<String> = Note::text(&kinds::SNAPSHOTS);
+const REDEFINING: Note<()> = Note::mark(&kinds::REDEFINING);
 /// Stands between a VM's name and the hash in the name of a late change.
 const CHANGED: &str = ".changed-";
 /// Stands there in the name of a definition that an arriving one has replaced.
@@ -72,7 +74,7 @@ pub(super) fn file_of_change(state_dir: &Path, name: &str, xml: &str) -> NoteFil
     LAST.of(state_dir, hashed(name, CHANGED, xml))
 }
 
-/// Saves a change of a definition that came too late for its target, or that was overwritten.
+/// Saves a change of a definition that came too late for another host, or that was overwritten.
 pub(super) async fn keep_change(state_dir: &Path, name: &str, xml: &str) -> Result<()> {
     let file = file_of_change(state_dir, name, xml);
     file.save(&xml.to_owned()).await?;
@@ -83,11 +85,35 @@ pub(super) async fn keep_change(state_dir: &Path, name: &str, xml: &str) -> Resu
 fn why_kept(name: &str, path: &Path) -> String {
     let path = path.display();
     format!(
-        "the definition of {name} was changed here while it moved, and lacks that change now; {path} has it"
+        "{name} was changed here while it moved, or too late for the host that took it over, so it \
+         may lack that change now; {path} has it"
     )
 }
 
-/// A problem for each saved change, until its operator deletes the file. Blocks.
+/// The note of one step that rewrites or removes a definition. No later step has the same one.
+pub(super) fn note_of_step(state_dir: &Path, name: &str) -> NoteFile<()> {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    REDEFINING.of(state_dir, format!("{name}.{}", now.as_nanos()))
+}
+
+fn unfinished_step(state_dir: &Path, file: &str) -> Option<HostProblem> {
+    let (name, time) = file.rsplit_once('.')?;
+    let note = REDEFINING.of(state_dir, file);
+    time.parse::<u128>().is_ok().then(|| HostProblem {
+        code: ProblemCode::Leftover,
+        vm: None,
+        cause: format!(
+            "the agent was interrupted while it rewrote the definition of {name}, so a change that \
+             somebody made here at that moment may be lost; {} has the time of that",
+            note.path().display()
+        ),
+        fix: "check that the domain has each change that was made at the time of that file, and \
+              repeat what it lacks. Then delete the file"
+            .to_owned(),
+    })
+}
+
+/// A problem for each change that is saved or may be lost, until its operator deletes the file. Blocks.
 pub(crate) fn late_changes(state_dir: &Path) -> io::Result<Vec<HostProblem>> {
     let problem = |file: &String| {
         let (name, hash) = file.rsplit_once(CHANGED)?;
@@ -101,7 +127,10 @@ pub(crate) fn late_changes(state_dir: &Path) -> io::Result<Vec<HostProblem>> {
                 .to_owned(),
         })
     };
-    Ok(LAST.names(state_dir)?.iter().filter_map(problem).collect())
+    let mut found = Vec::from_iter(LAST.names(state_dir)?.iter().filter_map(problem));
+    let steps = REDEFINING.names(state_dir)?;
+    found.extend(steps.iter().filter_map(|file| unfinished_step(state_dir, file)));
+    Ok(found)
 }
 
 #[cfg(test)]

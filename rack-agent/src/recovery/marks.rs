@@ -48,6 +48,9 @@ pub struct SavedDisks {
     list: Option<String>,
     /// The files on shared storage that a restart by one of them would write to.
     images: BTreeSet<PathBuf>,
+    /// Their [`settings`]; none if those definitions differ in them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    settings: Option<String>,
 }
 
 /// A definition with which the agent has answered the coordinator.
@@ -68,7 +71,8 @@ impl SavedDisks {
             disk.usage() == DiskUsage::Written && !disk.device && disk_identity::is_shared(disk)
         });
         let images = images.map(|disk| PathBuf::from(&disk.path)).collect();
-        Ok(Some(Self { list: Some(list(&definition.xml)?), images }))
+        let settings = Some(settings(definition));
+        Ok(Some(Self { list: Some(list(&definition.xml)?), images, settings }))
     }
 
     fn after(before: Option<Self>, Answer { disks, is_held }: &Answer) -> Self {
@@ -77,9 +81,30 @@ impl SavedDisks {
             Some(before) => Self {
                 list: before.list.filter(|it| Some(it) == disks.list.as_ref()),
                 images: &before.images | &disks.images,
+                settings: before.settings.filter(|it| Some(it) == disks.settings.as_ref()),
             },
         }
     }
+}
+
+/// A digest of all in a definition that an operator sets.
+fn settings(Definition { xml, autostart, transient, .. }: &Definition) -> String {
+    blake3::hash(format!("{autostart} {transient} {xml}").as_bytes()).to_string()
+}
+
+/// Whether each definition that the coordinator may have of a domain has the settings of this one.
+/// None if this host has noted none.
+///
+/// # Errors
+/// The note cannot be read.
+pub async fn is_saved(
+    vms: &VmManager,
+    name: &str,
+    definition: &Definition,
+) -> Result<Option<bool>> {
+    let note = SAVED.of(&vms.supervisor().config.state_dir, name);
+    let saved = spawn_blocking(move || note.read()).await??;
+    Ok(saved.map(|it| it.settings == Some(settings(definition))))
 }
 
 /// The disks that a domain writes to, one in a line.
@@ -483,15 +508,19 @@ mod tests {
 
     #[test]
     fn the_old_disks_count_until_the_coordinator_has_shown_the_new_ones() {
-        let on =
-            |image: &str| SavedDisks { list: Some(image.into()), images: [image.into()].into() };
+        let on = |image: &str| SavedDisks {
+            list: Some(image.into()),
+            images: [image.into()].into(),
+            settings: Some(image.into()),
+        };
         let after = |before, image, is_held| {
             SavedDisks::after(before, &Answer { disks: on(image), is_held })
         };
         assert_eq!(after(None, "a", false), on("a"));
         assert_eq!(after(Some(on("a")), "a", false), on("a"));
         let both = after(Some(on("a")), "b", false);
-        assert_eq!(both, SavedDisks { list: None, images: ["a".into(), "b".into()].into() });
+        let images = ["a".into(), "b".into()].into();
+        assert_eq!(both, SavedDisks { list: None, images, settings: None });
         assert_eq!(after(Some(both.clone()), "a", false), both);
         assert_eq!(after(Some(both), "b", true), on("b"));
     }

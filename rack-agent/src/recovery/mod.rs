@@ -23,7 +23,7 @@ use crate::rack::Memories;
 use crate::vm::{Backends, Direct, VmManager};
 pub(crate) use backend::RecoveryBackend;
 pub use chains::{DiskOwners, Outdated};
-pub use marks::mark_unwatched;
+pub use marks::{is_saved, mark_unwatched};
 pub use saved::{obstacle, watch};
 pub use start::{MayRun, claim_disks, passes};
 

@@ -46,12 +46,42 @@ pub(super) fn prints(site: &Site<'_>, command: &[&str], words: &str) {
     Wait::within(CHECK).retry(has_them).unwrap();
 }
 
+/// The files in which a host has saved changes of its domains, with their contents.
+pub(super) fn saved_changes(site: &Site<'_>, host: &str) -> Vec<(String, String)> {
+    let files = fs::read_dir(site.lab().folder().join(host).join("state/definitions")).unwrap();
+    let files = files.map(|entry| entry.unwrap().path().display().to_string());
+    let files = files.filter(|path| path.contains(".changed-"));
+    files.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
+}
+
 fn crash(host: &Libvirt<'_>) {
     kill_process(host.pid_of(NAME).unwrap(), Signal::KILL).unwrap();
 }
 
 fn definition(host: &Libvirt<'_>) -> String {
     host.virsh(&["dumpxml", "--inactive", NAME]).unwrap()
+}
+
+#[test]
+#[ignore = "waits for a failover and for doctor"]
+fn what_a_primary_got_after_its_last_checkpoint_is_saved_and_named() {
+    with_domain("", |site, hosts| {
+        protect(site);
+        site.kill_agent("a-1").unwrap();
+        let changes = [("--live", "only-live"), ("--config", "only-defined")];
+        for (which, text) in changes {
+            hosts[0].virsh(&["desc", NAME, which, text]).unwrap();
+        }
+        wait_for(|| hosts[1].state_of(NAME).as_deref() == Some("running"));
+        site.start_agent("a-1").unwrap();
+        wait_for(|| site.lab().printed("agent-a-1").contains("definition is removed"));
+        let saved = saved_changes(site, "a-1");
+        assert_eq!(saved.len(), changes.len(), "{saved:?}");
+        for (_, text) in changes {
+            let (path, _) = saved.iter().find(|(_, xml)| xml.contains(text)).unwrap();
+            prints(site, &["doctor"], path);
+        }
+    });
 }
 
 #[test]

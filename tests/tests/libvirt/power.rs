@@ -208,6 +208,15 @@ fn recover(site: &Site<'_>, hosts: &mut [Libvirt<'_>; 2], strike: Strike) -> Vec
             Some(here) if states[1 - here].is_none() && is_settled(site, &hosts[here]) => {
                 return steps;
             }
+            // An agent was killed while it set or lifted a bar, and nobody has changed the domain.
+            Some(_) if advice.contains("/state/redefining/") => {
+                let notes =
+                    advice.split_whitespace().filter(|it| it.contains("/state/redefining/"));
+                // `doctor` names a note for some seconds after its deletion.
+                for note in notes.filter(|it| std::path::Path::new(it).exists()) {
+                    fs::remove_file(note).unwrap();
+                }
+            }
             Some(here) if advice.contains("virsh undefine") && is_off(&hosts[1 - here]) => {
                 hosts[1 - here].virsh(&["undefine", NAME]).unwrap();
                 steps.push("virsh undefine");

@@ -13,6 +13,7 @@ use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::procs::shell;
 use rustix::process::Signal;
 
+use super::guards::{prints, saved_changes};
 use super::power::xml;
 use super::shared_files::GUEST;
 use super::wait_for;
@@ -135,6 +136,30 @@ fn with_saved(names: &[&str], test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>
     test(&mut site, &mut hosts, &shared);
     drop((site, hosts, server));
     lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "waits for a restart and for doctor"]
+fn a_returning_host_names_only_the_change_that_a_restart_has_missed() {
+    let names = ["changed", "unharmed"];
+    with_saved(&names, |site, hosts, _| {
+        let notes = site.lab().folder().join("a-1/state/saved-disks");
+        wait_for(|| names.iter().all(|name| notes.join(format!("{name}.json")).exists()));
+        site.kill_agent("a-1").unwrap();
+        hosts[0].virsh(&["desc", "changed", "--config", "unsaved"]).unwrap();
+        hosts[0].cut_power().unwrap();
+        wait_for(|| {
+            site.cli_code(&["recover", "a-1", "--force", "--as-saved"]).unwrap() == Some(0)
+        });
+
+        hosts[0].boot_again().unwrap();
+        site.start_agent("a-1").unwrap();
+        wait_for(|| names.iter().all(|name| hosts[0].state_of(name).is_none()));
+        let saved = saved_changes(site, "a-1");
+        let [(path, xml)] = &saved[..] else { panic!("{saved:?}") };
+        assert!(xml.contains("<description>unsaved</description>"), "{xml}");
+        prints(site, &["doctor"], path);
+    });
 }
 
 fn needs_a_word_after(end_agent: impl FnOnce(&mut Site<'_>)) {

@@ -10,6 +10,7 @@ use rackferry_tests::trials::faults::strike::qemus;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
+use super::guards::saved_changes;
 use super::kinds::guest;
 use super::power::{NAME, disk, is_settled, running, xml};
 use super::wait_for;
@@ -133,6 +134,11 @@ fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
     wait_for(|| hosts[0].state_of(NAME).is_none());
     assert!(running(&hosts)[1] && lab.fallbacks().concat().contains("ran_twice"));
     assert!(lab.printed("agent-a-1").contains("web.snapshots-"));
+    // The restarted domain lacks the snapshot, so `doctor` is not clean while this file is there.
+    let saved = saved_changes(&site, "a-1");
+    let [(path, text)] = &saved[..] else { panic!("{saved:?}") };
+    assert!(text.contains("It had snapshots"), "{text}");
+    fs::remove_file(path).unwrap();
     hosts[0].virsh(&["start", "local"]).unwrap();
     wait_for(|| is_settled(&site, &hosts[0]));
     drop((site, hosts));

@@ -36,7 +36,9 @@ kinds! {
     HELD_DEFINITION = "STATE/definitions/*.json", WriteAndRemoval, Fails,
         "a domain's autostart and the owners of its files, during a migration";
     LAST_DEFINITION = "STATE/definitions/*.xml", Write, Fails,
-        "the definition at a domain's last migration";
+        "the definition at a domain's last migration. `NAME.changed-HASH.xml` is a change that the domain may lack, which `doctor` names. `NAME.replaced-HASH.xml` is this host's own definition, which an arriving one has replaced. Either may be the only copy, so only you delete them";
+    REDEFINING = "STATE/redefining/*", Nothing, Holds,
+        "the agent rewrites or removes this domain's definition; `doctor` names a note that stays";
     SNAPSHOTS = "STATE/definitions/*", Write, Fails,
         "`NAME.snapshots-HASH`: the XML of each snapshot that libvirt knew when the domain was undefined here, for `virsh snapshot-create --redefine`";
     DETACHED = "STATE/detached/*", Write, Holds,
@@ -48,7 +50,7 @@ kinds! {
     HOOK_RUNNING = "STATE/hooks/running", Nothing, Absent,
         "the process of the hook, while it is called";
     SAVED_DISKS = "STATE/saved-disks/*.json", Write, Fails,
-        "the disks of the definition that the coordinators have saved of a domain";
+        "the disks and a digest of the definition that the coordinators have saved of a domain";
     ARRIVED_DISKS = "STATE/arrived-disks/*.json", Write, Fails,
         "the [disks that a shut-off domain's move](../decisions/0091-files.md) has brought here";
     LEFT_IMAGE = "STATE/left-images/*.json", Write, Fails,
