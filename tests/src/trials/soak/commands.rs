@@ -163,7 +163,9 @@ impl Soak<'_> {
         }
         // The command is refused until the coordinator has missed the agent.
         let name = &self.consoles[at].name;
-        let _ = LISTED_WITHIN.every_ms(300).sees(|| !self.connected().contains(name));
+        if !LISTED_WITHIN.every_ms(300).sees(|| !self.connected().contains(name)) {
+            self.tell(&format!("{name} is still listed as connected"));
+        }
         // The operator gives his word only if he has changed nothing that may be unsaved.
         let word = if self.history.is_unsaved || !self.asks_word() { "" } else { " --as-saved" };
         Some(self.cli(&format!("recover {name} --force{word} --timeout 20s")))
@@ -218,8 +220,10 @@ impl Soak<'_> {
         let began = Instant::now();
         let has_booted = self.notes.has_destroyed;
         let patience = if has_booted { MOMENT_WITHIN } else { CHECKPOINT_WITHIN };
-        if !Copies::on(&self.consoles).running().is_empty() {
-            let _ = patience.wait().every_ms(50).sees(|| self.client.since(began).len() > 2);
+        if !Copies::on(&self.consoles).running().is_empty()
+            && !patience.wait().every_ms(50).sees(|| self.client.since(began).len() > 2)
+        {
+            self.tell("the guest confirms no entries");
         }
     }
 
@@ -246,8 +250,6 @@ impl Soak<'_> {
             let before = source.sent_bytes()?;
             let flows = || source.sent_bytes().is_ok_and(|now| now > before + COPYING_BYTES);
             if self.migrates_until(flows)? && self.history.protection.is_none() {
-                // The product may give up on such a link.
-                self.history.is_disturbed = true;
                 self.crawl()?;
             }
             return Ok(());

@@ -4,6 +4,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Pid;
@@ -16,6 +17,8 @@ use crate::procs::MARK;
 
 /// The operator gives up on a command after this.
 const PATIENCE: Patience = Patience::seconds(60);
+/// The operator presses Ctrl-C if a migration takes so long, whatever the machine's load.
+pub const INTERRUPTED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Console {
@@ -49,25 +52,36 @@ impl Console {
     }
 
     pub fn virsh(&self, line: &str) -> Result<String> {
+        self.virsh_within(&PATIENCE.limit().as_secs().to_string(), line)
+    }
+
+    /// Ctrl-C has `virsh` abort its job. That may hang too, and then the operator kills `virsh`.
+    pub fn virsh_until_interrupted(&self, line: &str) -> Result<String> {
+        let limit = format!("--signal INT --kill-after 30 {}", INTERRUPTED_AFTER.as_secs());
+        self.virsh_within(&limit, line)
+    }
+
+    fn virsh_within(&self, limit: &str, line: &str) -> Result<String> {
         let virsh = ["virsh", "--quiet", "--connect", &self.uri];
-        self.run(virsh.into_iter().chain(line.split_whitespace()))
+        self.run(limit, virsh.into_iter().chain(line.split_whitespace()))
     }
 
     /// Runs a program that sees the files as libvirt does, and that ends with the host's power.
     pub fn program(&self, words: &[&str]) -> Result<String> {
         let daemon = fs::read_to_string(self.folder.join("libvirtd.pid"))?;
         let enter = ["nsenter", "--mount", "--net", "--target", daemon.trim()];
-        self.run(enter.iter().chain(words).copied())
+        self.run(&PATIENCE.limit().as_secs().to_string(), enter.iter().chain(words).copied())
     }
 
     pub fn shell(&self, script: &str) -> Result<String> {
         self.program(&["sh", "-ec", script])
     }
 
-    fn run<'a>(&self, words: impl Iterator<Item = &'a str>) -> Result<String> {
+    /// `limit` has the arguments of `timeout`.
+    fn run<'a>(&self, limit: &str, words: impl Iterator<Item = &'a str>) -> Result<String> {
         ensure!(self.has_power, "{} has no power", self.name);
         let mut command = Command::new("timeout");
-        command.arg(PATIENCE.limit().as_secs().to_string());
+        command.args(limit.split(' '));
         command.args(words).env("LC_ALL", "C.UTF-8").env(MARK, &self.prefix);
         let output = command.output()?;
         let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ");

@@ -223,8 +223,9 @@ impl Soak<'_> {
         let qemu = self.consoles[at].qemu();
         if let Some(qemu) = qemu {
             signal(&[qemu], Signal::TERM);
-            // The rest is killed with the power.
-            let _ = SHUTDOWN_WITHIN.every_ms(20).sees(|| !lives(qemu));
+            if !SHUTDOWN_WITHIN.every_ms(20).sees(|| !lives(qemu)) {
+                self.tell("its QEMU does not end, and is killed with the power");
+            }
         }
         if had_qemu || qemu.is_some() {
             self.note_crash(at, began, agent.is_some());

@@ -20,6 +20,10 @@ const ANSWERS_WITHIN: Wait = Wait::within(Duration::from_secs(4)).every_ms(50);
 /// Each new QEMU prolongs the time in which a site comes to rest, but not beyond this.
 const REST_AT_LAST: Patience = Patience::seconds(300);
 const REPORTED_WITHIN: Patience = Patience::seconds(20);
+/// An agent looks for saved changes every two minutes at the latest, and names one a moment later.
+const NAMED_WITHIN: Patience = Patience::seconds(130);
+/// A suspended domain runs for a moment if its migration is rolled back.
+const SUSPENDED_AGAIN_WITHIN: Patience = Patience::seconds(3);
 /// A replaced primary has ended within this, once all agents are back.
 const FENCED_WITHIN: Patience = Patience::seconds(20);
 /// The operator asks `doctor` about a guest that runs, but does not answer for so long.
@@ -174,10 +178,17 @@ impl Soak<'_> {
                 let may_have_moved = at != suspension.at || history.moves > 1;
                 let is_excused = suspension.is_in_migration
                     && (may_have_moved || history.is_disturbed)
+                    || suspension.is_in_left_job
                     // A suspension that falls into a checkpoint has no effect.
                     || history.protection.is_some()
                     || self.allowed().boot;
-                ensure!(is_excused, "the suspended domain runs again");
+                if !is_excused {
+                    let is_paused = || Copies::on(&self.consoles).running().is_empty();
+                    let is_kept =
+                        suspension.is_in_migration && SUSPENDED_AGAIN_WITHIN.wait().sees(is_paused);
+                    ensure!(is_kept, "the suspended domain runs again");
+                    self.notes.suspension = Some(suspension);
+                }
             }
             return Ok(());
         }
@@ -253,20 +264,48 @@ impl Soak<'_> {
         (self.notes.description, self.notes.has_spare) = (None, None);
     }
 
-    fn check_changes(&self, home: usize) -> Result<()> {
+    /// Whether `doctor` names a file of a replaced copy that has a change which the domain lacks.
+    fn is_reported(&self, has_change: impl Fn(&str) -> bool) -> Result<bool> {
+        if !self.history.may_be_replaced() {
+            return Ok(false);
+        }
+        let named = NAMED_WITHIN.wait().try_find(|| {
+            let problems = self.doctor()?;
+            let file = self.saved_changes()?.into_iter().find(|file| {
+                fs::read_to_string(file).is_ok_and(|xml| has_change(&xml))
+                    && problems.iter().any(|it| it.cause.contains(&*file.to_string_lossy()))
+            });
+            anyhow::Ok(file)
+        })?;
+        Ok(named.inspect(|it| self.tell(&format!("a lost change is named: {it:?}"))).is_some())
+    }
+
+    /// A change that is lost and reported is unknown from then on.
+    fn check_changes(&mut self, home: usize) -> Result<()> {
         let host = &self.consoles[home];
         for (description, disks) in [("--live", ""), ("--config", "--inactive")] {
-            if let Some(confirmed) = &self.notes.description {
+            if let Some(confirmed) = self.notes.description.clone() {
                 let found = host.virsh(&format!("desc {VM} {description}"))?;
-                ensure!(found == *confirmed, "{confirmed} is lost: desc {description} is {found}");
+                if found != confirmed {
+                    let line = format!("<description>{confirmed}</description>");
+                    let is_reported = self.is_reported(|xml| xml.contains(&line))?;
+                    ensure!(is_reported, "{confirmed} is lost: desc {description} is {found}");
+                    self.notes.description = None;
+                }
             }
             if let Some(confirmed) = self.notes.has_spare {
                 let found = host.source("sda", disks)?;
-                let is_there = found.is_some() == confirmed;
-                ensure!(
-                    is_there,
-                    "a change of the spare disk is lost: {description} has {found:?}"
-                );
+                if found.is_some() != confirmed {
+                    let has_change = |xml: &str| {
+                        xml.contains(&format!("<name>{VM}</name>"))
+                            && xml.contains("dev='sda'") == confirmed
+                    };
+                    ensure!(
+                        self.is_reported(has_change)?,
+                        "a change of the spare disk is lost: {description} has {found:?}"
+                    );
+                    self.notes.has_spare = None;
+                }
             }
         }
         Ok(())

@@ -156,6 +156,13 @@ struct History {
     is_unsaved: bool,
 }
 
+impl History {
+    /// Another host may have gone on with the domain without asking its old one.
+    fn may_be_replaced(self) -> bool {
+        self.protection.is_some() || self.is_forced
+    }
+}
+
 struct Pending {
     act: Act,
     met: Met,
@@ -252,9 +259,11 @@ impl Soak<'_> {
 
     fn join(&mut self) {
         let Some(Pending { act, met, thread }) = self.pending.take() else { return };
-        // The act may wait for the end of a migration. The next mend of the links reports an error.
-        if let Some(at) = self.broken.crawling.filter(|_| act.may_wait() && !thread.is_finished()) {
-            let _ = self.link(at).shape(LINK);
+        // The act may wait for the end of a migration. The next mend of the links tries again.
+        if let Some(at) = self.broken.crawling.filter(|_| act.may_wait() && !thread.is_finished())
+            && let Err(why) = self.link(at).shape(LINK)
+        {
+            self.tell(&format!("the link still crawls: {why:#}"));
         }
         let outcome;
         (outcome, self.notes) = thread.join().unwrap_or_else(|it| std::panic::resume_unwind(it));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use rackferry_test_support::Wait;
 
-use super::console::{Console, Copies};
+use super::console::{Console, Copies, INTERRUPTED_AFTER};
 use super::step::{Act, Outcome, Way};
 use super::storage::{Layout, MARK_AT, Paths};
 use super::{History, VM};
@@ -29,6 +29,8 @@ pub struct Notes {
     pub mark: Option<u8>,
     pub suspension: Option<Suspension>,
     pub has_destroyed: bool,
+    /// The operator has interrupted a `virsh migrate`, whose job may outlast the command.
+    pub has_interrupted: bool,
     /// The host on which `qemu-nbd` has the image open.
     pub nbd: Option<usize>,
 }
@@ -38,6 +40,8 @@ pub struct Suspension {
     pub at: usize,
     /// A migration may have been under way. libvirt then resumes the domain on its target.
     pub is_in_migration: bool,
+    /// The job of an interrupted `virsh migrate` was left. libvirt resumes the domain at its end.
+    pub is_in_left_job: bool,
 }
 
 /// The operator, with all that is known when an act begins.
@@ -83,7 +87,10 @@ impl Operator {
             }
             Act::Suspend => {
                 let at = self.running()?;
-                let suspension = Suspension { at, is_in_migration: self.history.moves > 0 };
+                let is_in_left_job =
+                    self.notes.has_interrupted && self.hosts[at].has_job().unwrap_or(true);
+                let suspension =
+                    Suspension { at, is_in_migration: self.history.moves > 0, is_in_left_job };
                 let done = self.virsh(at, "suspend");
                 done.inspect(|()| self.notes.suspension = Some(suspension))
             }
@@ -207,7 +214,7 @@ impl Operator {
             return None;
         }
         let mut order = format!(
-            "migrate --live --persistent --undefinesource --desturi {} --migrateuri tcp://{}",
+            "migrate {VM} --live --persistent --undefinesource --desturi {} --migrateuri tcp://{}",
             target.uri, target.management
         );
         if is_local {
@@ -225,7 +232,10 @@ impl Operator {
             }
         }
         self.notes.suspension.take_if(|it| it.is_in_migration);
-        Some(self.virsh(from, &order))
+        let began = Instant::now();
+        let done = source.virsh_until_interrupted(&order).map(drop);
+        self.notes.has_interrupted |= began.elapsed() >= INTERRUPTED_AFTER;
+        Some(done)
     }
 
     fn snapshot(&self, at: usize) -> Option<Result<()>> {

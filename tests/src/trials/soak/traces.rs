@@ -14,6 +14,8 @@ use super::{REST_WITHIN, Soak, VM};
 use crate::procs;
 
 const OURS: &str = ".rackferry-";
+/// An agent has a note in this folder of its state while it rewrites a definition.
+const REDEFINING: &str = "redefining";
 /// `doctor` reports a job that is left after 30 s.
 const NOTICED_WITHIN: Patience = Patience::seconds(50);
 
@@ -41,6 +43,7 @@ impl Soak<'_> {
             }
             let (traces, problems) = (self.traces(home)?, self.doctor()?);
             has_acted |= self.remove_files(home, &problems)?;
+            self.dismiss_changes(&problems)?;
             match (traces.is_empty(), problems.is_empty()) {
                 (true, true) => return Ok(has_acted),
                 (false, true) if NOTICED_WITHIN.is_over(told) => {
@@ -73,6 +76,49 @@ impl Soak<'_> {
         Ok(files)
     }
 
+    /// The files in which agents have saved a change that the domain may lack.
+    pub(super) fn saved_changes(&self) -> Result<Vec<PathBuf>> {
+        let mut files = self.state_files("definitions")?;
+        files.retain(|file| file.to_string_lossy().contains(".changed-"));
+        Ok(files)
+    }
+
+    /// The files that all agents have in one folder of their state.
+    fn state_files(&self, folder: &str) -> Result<Vec<PathBuf>> {
+        let mut files = Vec::new();
+        for host in &self.consoles {
+            let folder = self.site.lab().folder().join(&host.name).join("state").join(folder);
+            if folder.try_exists()? {
+                for entry in fs::read_dir(folder)? {
+                    files.push(entry?.path());
+                }
+            }
+        }
+        // An agent that is killed may leave a note that has not got its name yet.
+        let is_whole = |end: &str| end == "xml" || end.parse::<u128>().is_ok();
+        files.retain(|file| file.extension().is_some_and(|it| is_whole(&it.to_string_lossy())));
+        Ok(files)
+    }
+
+    /// The changes are checked by now, so the operator deletes the files that `doctor` names for
+    /// them. Only a replaced copy explains a saved change, and only a fault an unfinished one.
+    fn dismiss_changes(&self, problems: &[Problem]) -> Result<()> {
+        let mut files = Vec::new();
+        if self.history.may_be_replaced() {
+            files.extend(self.saved_changes()?);
+        }
+        if self.history.is_disturbed {
+            files.extend(self.state_files(REDEFINING)?);
+        }
+        files.retain(|file| problems.iter().any(|it| it.cause.contains(&*file.to_string_lossy())));
+        for file in files {
+            self.tell(&format!("{file:?} is deleted, as doctor advises"));
+            // An agent removes the note of a step that has only taken long.
+            ensure!(fs::remove_file(&file).is_ok() || !file.exists(), "{file:?} stays");
+        }
+        Ok(())
+    }
+
     /// Removes the outdated copies that `doctor` names, and those that `virsh` leaves too.
     fn remove_files(&self, home: usize, problems: &[Problem]) -> Result<bool> {
         let mut has_removed = false;
@@ -96,6 +142,8 @@ impl Soak<'_> {
     /// What the hosts have that a site without Rackferry would not have.
     fn traces(&self, home: usize) -> Result<Vec<String>> {
         let mut found = self.traces_of_bystander();
+        let notes = self.saved_changes()?.into_iter().chain(self.state_files(REDEFINING)?);
+        found.extend(notes.map(|file| file.display().to_string()));
         if self.storage.ceph.is_some() && self.notes.nbd.is_none() {
             let readers = procs::marked(self.site.lab().prefix())?.into_iter();
             found.extend(readers.map(|(_, name)| name).filter(|name| name == "qemu-nbd"));
