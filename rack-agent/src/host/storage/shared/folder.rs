@@ -98,8 +98,16 @@ impl Folder {
         // Unlike a rename over it, this keeps whichever file has the name by now.
         let is_vacated =
             may_vacate && seen.is_some() && folder::rename_by_flag(&self.folder, &image, &aside)?;
-        let is_placed =
-            (is_vacated || seen.is_none()) && folder::rename_by_flag(&self.folder, &copy, &image)?;
+        let placed = match is_vacated || seen.is_none() {
+            true => folder::rename_by_flag(&self.folder, &copy, &image),
+            false => Ok(false),
+        };
+        // A boot has revoked the copy since the last look, and its guest may run from the image.
+        if placed.is_err() && is_vacated && self.inode(IMAGE)?.is_none() {
+            folder::rename(&self.folder, &aside, &image)?;
+            self.sync()?;
+        }
+        let is_placed = placed?;
         // NFS has only this way: a link and an unlink would leave the open copy as `.nfsN`.
         if !is_placed && self.inode(IMAGE)? == seen {
             folder::rename_over(&self.folder, &copy, &image)?;

@@ -190,6 +190,16 @@ fn no_swap_replaces_a_file_that_has_got_the_name_of_the_image_since_the_last_loo
 }
 
 #[test]
+fn an_image_keeps_its_name_if_a_boot_has_come_since_the_last_look() {
+    let (_folder, files) = pair(1);
+    let seen = fs::metadata(&files[0].real).unwrap().ino();
+    assert!(matches!(Swapper::new(&files).step().unwrap(), Swap::Link(..)));
+    boot(&files).unwrap();
+    files[0].place(CopyName::Own, Some(seen)).unwrap_err();
+    assert_eq!(contents(&files, IMAGE), ["primary"]);
+}
+
+#[test]
 fn a_swap_leaves_only_the_image_and_its_stale_forerunner() {
     let (folder, files) = pair(1);
     put_in_place(&files).unwrap();
