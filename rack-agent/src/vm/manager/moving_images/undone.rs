@@ -12,13 +12,12 @@ use rackferry_model::Generation;
 use rackferry_text::causes;
 use tokio::task::spawn_blocking;
 
+use crate::disks::arriving::MAY_BE_USED;
 use crate::disks::left::Record;
 use crate::disks::moving::MOVING_IMAGES;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::{MigrationId, Side, Supervisor, VmDir, identity};
-
-const MAY_BE_USED: &str = "nothing proves that nobody has written it since its QEMU ended";
 
 impl Supervisor {
     /// The source has said that it keeps the VM, so the copies here go with the VM's folder.
