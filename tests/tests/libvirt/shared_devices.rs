@@ -309,6 +309,7 @@ fn a_domain_that_waits_for_its_backup_is_resumed_unless_it_was_suspended() {
             }
             site.agent(HOSTS[1]).unwrap().signal(Signal::CONT).unwrap();
             site.start_coordinators().unwrap();
+            site.leader().unwrap();
         }
         wait_for(|| count("an operator has suspended it") == 1);
         let written = volume.word(512);
