@@ -149,12 +149,37 @@ fn run(is_wanted: impl Fn(Strike) -> bool) -> Option<Vec<String>> {
         if disk(there).exists() {
             fs::remove_file(disk(there)).unwrap();
         }
+        if strike
+            == (Strike { point: Point::DisksCopied, victim: Role::Target, fault: Fault::Agent })
+        {
+            delete_unsealed_copy(&site, there);
+        }
     }
     drop(site);
     drop(hosts);
     let fallbacks = lab.fallbacks();
     lab.down().unwrap();
     Some(fallbacks)
+}
+
+/// A domain has no guard yet while only its disks are copied. If the next agent has not seen its QEMU
+/// end either, the copy stays until `doctor` names it and the operator deletes it.
+fn delete_unsealed_copy(site: &Site<'_>, host: &Libvirt<'_>) {
+    wait_for(|| {
+        let advice = site.cli_outcome(&["doctor"]).unwrap().to_string();
+        let files = fs::read_dir(host.disks().unwrap()).unwrap().map(Result::unwrap);
+        let copies = files.map(|file| (file.file_name().into_string().unwrap(), file.path()));
+        let copies =
+            Vec::from_iter(copies.filter(|(name, _)| {
+                name.ends_with("-unfinished") || name.ends_with(".rackferry-new")
+            }));
+        for (name, path) in &copies {
+            if advice.contains(&format!("{name} of {NAME} is not deleted: nothing proves")) {
+                fs::remove_file(path).unwrap();
+            }
+        }
+        copies.is_empty()
+    });
 }
 
 pub(super) fn disk(host: &Libvirt<'_>) -> std::path::PathBuf {
