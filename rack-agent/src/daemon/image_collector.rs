@@ -16,7 +16,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
-use crate::disks::arriving::MAY_BE_USED;
 use crate::disks::left::{LEFT_IMAGE, Quota, Record};
 use crate::host::note::NoteFile;
 use crate::libvirt::left_images::RENAMED_WITHIN;
@@ -119,8 +118,9 @@ impl ImageCollector<'_> {
             if record.is_undone && self.expired(&record).await.is_ok() {
                 let Err(why) = self.delete(&record).await else { continue };
                 problems.push(problem(&record, "is not deleted", &why));
-            } else if !record.is_doubted && record.pinned.as_deref() == Some(MAY_BE_USED) {
-                problems.push(problem(&record, "is not deleted", &anyhow::Error::msg(MAY_BE_USED)));
+            } else if record.is_unsealed && !record.is_doubted {
+                let why = anyhow::Error::msg(record.pinned.clone().unwrap_or_default());
+                problems.push(problem(&record, "is not deleted", &why));
                 continue;
             }
             others.push((record, takes));

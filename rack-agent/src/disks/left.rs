@@ -58,6 +58,9 @@ pub struct Record {
     /// That copy was not whole yet, so no VM may boot from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unfinished: bool,
+    /// That copy is pinned because somebody may have written it, so `doctor` always names it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unsealed: bool,
     /// The generation of the VM, if that copy was the first one of a backup. `migration` is then
     /// the number of its pair.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,6 +104,7 @@ impl Record {
             is_doubted: false,
             is_undone: false,
             is_unfinished: false,
+            is_unsealed: false,
             generation: None,
             keeps_name: false,
         }

@@ -38,9 +38,6 @@ const SEALS: &str = "copied-disks.seals";
 const END_SEEN: &str = "ended";
 const END_UNSEEN: &str = "ended unseen";
 
-/// Why a copy is pinned of which [`Copies::may_be_used`] holds.
-pub const MAY_BE_USED: &str = "nothing proves that nobody has written it since its QEMU ended";
-
 /// A file that was made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Made {

@@ -12,12 +12,13 @@ use rackferry_model::Generation;
 use rackferry_text::causes;
 use tokio::task::spawn_blocking;
 
-use crate::disks::arriving::MAY_BE_USED;
 use crate::disks::left::Record;
 use crate::disks::moving::MOVING_IMAGES;
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::{MigrationId, Side, Supervisor, VmDir, identity};
+
+const MAY_BE_USED: &str = "nothing proves that nobody has written it since its QEMU ended";
 
 impl Supervisor {
     /// The source has said that it keeps the VM, so the copies here go with the VM's folder.
@@ -84,7 +85,7 @@ fn keep(
             let record = Record { id: None, namesakes, is_undone: true, generation, ..record };
             let mut record = Record { is_renamed: true, is_doubted: true, ..record };
             if copies.may_be_used(&fs::metadata(record.present_path())?) {
-                record.pinned = Some(MAY_BE_USED.to_owned());
+                (record.pinned, record.is_unsealed) = (Some(MAY_BE_USED.to_owned()), true);
             }
             record.leave(state, !may_have_written(made.placeholder.is_some(), may_have_run))
         };
@@ -162,6 +163,7 @@ mod tests {
             assert!(keep("web", &dir, temp.path(), mark.migration, None).unwrap());
             let (_, record) = LEFT_IMAGE.read_all(temp.path()).unwrap().remove(0);
             assert_eq!(record.pinned.as_deref(), is_written.then_some(MAY_BE_USED));
+            assert_eq!(record.is_unsealed, is_written);
         }
     }
 
