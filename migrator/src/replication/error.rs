@@ -1,6 +1,7 @@
 //! Why replication does not start, or ends.
 
 use std::io;
+use std::path::PathBuf;
 
 use crate::carrier::CarryError;
 use crate::memory::MemoryError;
@@ -38,6 +39,8 @@ pub enum ReplicationError {
     Peer(String),
     #[error("the backup cannot run the VM: {0}")]
     Unusable(String),
+    #[error("another program has written {}, which is the backup's copy of a disk", .0.display())]
+    Overwritten(PathBuf),
     #[error(transparent)]
     Qemu(#[from] QmpError),
     #[error(transparent)]

@@ -30,8 +30,8 @@ mod tracker;
 
 pub use backup::Backup;
 pub use disks::{
-    Device, DeviceCopy, Files, FirstCopy, Image, Replicas, Rollback, check_image_tool, check_room,
-    redo,
+    Device, DeviceCopy, Files, FirstCopy, Image, Replicas, Rollback, Seals, check_image_tool,
+    check_room, redo,
 };
 pub use error::{ReplicationError, Unfit};
 pub use ledger::Spoiled;

@@ -10,7 +10,7 @@ use rackferry_agent_core::protection::kept::is_lossless;
 use rackferry_agent_core::protection::rollback::Used;
 use rackferry_migrator::precedence::Need;
 use rackferry_migrator::receiver::Receiver;
-use rackferry_migrator::replication;
+use rackferry_migrator::replication::{self, ReplicationError};
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::Generation;
 use rackferry_model::protection::{
@@ -23,7 +23,7 @@ use tracing::info;
 use super::session::{RETRY, Session};
 use super::unmerged::{self, Stale};
 use super::vigil::Vigil;
-use super::{devices, offer, revocation, taps};
+use super::{devices, local_disks, offer, revocation, taps};
 use crate::host::files::unless_missing;
 use crate::host::storage::shared::{OF_BACKUP, SharedFile};
 use crate::metrics::Fallback;
@@ -77,8 +77,17 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
             }
             Effect::Exit => return,
         };
+        let is_overwritten = event.as_ref().is_err_and(|error| {
+            matches!(
+                error.downcast_ref::<ReplicationError>(),
+                Some(ReplicationError::Overwritten(_))
+            )
+        });
         let event = event.unwrap_or_else(|error| Event::Failed(format!("{error:#}")));
         session.publish(backup.handle(event));
+        if is_overwritten {
+            session.retry_until_done(|| Box::pin(local_disks::give_up_overwritten(&session))).await;
+        }
     }
 }
 

@@ -138,6 +138,15 @@ pub async fn note_unmoved(session: &Session) {
     unmerged::note(session, unmoved).await;
 }
 
+/// Keeps the images of a backup from becoming a kept copy, and has `doctor` name them.
+pub async fn give_up_overwritten(session: &Session) -> Result<()> {
+    let why = "another program has written an image of its backup";
+    for path in session.note()?.unwrap_or_default().images {
+        session.context.vms.supervisor().disks.spare(session.vm.as_str(), &path, why).await;
+    }
+    disown(session, why).await
+}
+
 /// Makes the removal of a copy leave its local images as they are.
 pub async fn disown(session: &Session, why: &str) -> Result<()> {
     let why = format!("{why}, so its images here keep their names; check which copy is the newest");

@@ -9,7 +9,7 @@ use std::path::Path;
 use rackferry_text::unit::show_size;
 use rustix::fs::fstatvfs;
 
-use super::Image;
+use super::{Image, Seals};
 use crate::replication::error::Unfit;
 
 /// A backup leaves an eighth of a file system to other VMs, but no more than this.
@@ -22,6 +22,7 @@ pub struct Files {
     pub journal: Option<File>,
     /// The journal would reveal what the images hide, so each write is flushed instead.
     pub is_encrypted: bool,
+    pub seals: Seals,
 }
 
 impl Files {
@@ -92,6 +93,7 @@ mod tests {
             images: vec![image(0), image(1)],
             journal: Some(image(2).1),
             is_encrypted: false,
+            seals: Seals::default(),
         };
         let about = fstatvfs(&files.images[0].1).unwrap();
         let part = about.f_bavail * about.f_frsize / 5 * 2;

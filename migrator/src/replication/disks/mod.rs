@@ -10,6 +10,7 @@ mod first_copy;
 mod journal;
 mod mirrors;
 mod replicas;
+mod seals;
 mod served;
 
 pub use devices::{Device, DeviceCopy, Rollback};
@@ -19,6 +20,7 @@ pub(super) use first_copy::{CopyReader, CopyWriter};
 pub use journal::{Image, redo};
 pub(super) use mirrors::Mirrors;
 pub use replicas::Replicas;
+pub use seals::Seals;
 pub use served::check_image_tool;
 
 /// Its writes, and the first copy with them, overwrite no checkpoint: the backup need not keep them.

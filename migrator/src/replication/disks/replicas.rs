@@ -20,7 +20,7 @@ use super::{DeviceCopy, FIRST_EPOCH, Files, Image, STEP_BYTES, journal};
 use crate::limits::{BACKUP_SILENCE, KEPT_WRITE_BYTES};
 use crate::nbd::Client;
 use crate::qmp::Qmp;
-use crate::replication::error::ReplicationError::{Peer, Unusable};
+use crate::replication::error::ReplicationError::{Overwritten, Peer, Unusable};
 use crate::replication::error::{Result, cannot};
 use crate::socket::StreamSocket;
 
@@ -43,6 +43,8 @@ pub struct Replicas {
     files: Option<Arc<Files>>,
     /// Bytes that were stored since the last flush.
     unflushed: usize,
+    /// Something was stored since the last check of the seals.
+    has_written: bool,
     /// Notified whenever a part of a large checkpoint is durable.
     pub(in crate::replication) stepped: Arc<Notify>,
 }
@@ -160,6 +162,9 @@ impl Replicas {
 
     /// Stores what [`Replicas::save`] has returned.
     pub(crate) async fn apply(&mut self, writes: &[DiskWrite]) -> Result<()> {
+        if !writes.is_empty() {
+            self.check_seals().await?;
+        }
         let is_encrypted =
             self.files.as_ref().is_some_and(|it| it.is_encrypted && it.journal.is_some());
         for write in writes {
@@ -174,6 +179,7 @@ impl Replicas {
     /// Makes the images durable as of the checkpoint that was taken then.
     pub(crate) async fn settle(&mut self, taken: SystemTime) -> Result<()> {
         self.flush().await?;
+        self.check_seals().await?;
         let clear = move |files: &Files| {
             files.check_names()?;
             files.journal.iter().try_for_each(|file| journal::clear(file, taken))
@@ -182,13 +188,30 @@ impl Replicas {
     }
 
     /// Drops the writes since the last checkpoint, and leaves the disks to the guest.
-    pub(crate) async fn close(self) -> Result<()> {
+    pub(crate) async fn close(mut self) -> Result<()> {
+        self.check_seals().await?;
         self.with_files(Files::check_names).await?;
         let Some(qmp) = &self.qmp else { return Ok(()) };
         Ok(qmp.end_exports().await?)
     }
 
+    /// An error if another program has written an image. All own writes must be flushed.
+    async fn check_seals(&mut self) -> Result<()> {
+        let Some(files) = self.files.clone() else { return Ok(()) };
+        let has_written = std::mem::take(&mut self.has_written);
+        let check = move || files.seals.check(has_written);
+        let Some(path) = in_time(async { spawn_blocking(check).await? }).await? else {
+            return Ok(());
+        };
+        // A QEMU that has ended has closed its images too, and those are still a good copy.
+        for (client, _) in self.disks.iter_mut().flatten() {
+            in_time(client.flush()).await?;
+        }
+        Err(Overwritten(path))
+    }
+
     async fn store(&mut self, write: &DiskWrite) -> Result<()> {
+        self.has_written = true;
         let unknown = || Peer(format!("the primary wrote to unknown disk {}", write.disk));
         let disk = self.disks.get_mut(usize::from(write.disk)).ok_or_else(unknown)?;
         match (self.copies.get(&write.disk).cloned(), disk) {

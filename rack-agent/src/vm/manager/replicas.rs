@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rackferry_agent_core::{Step, Writing};
-use rackferry_migrator::replication::{Files, Image};
+use rackferry_migrator::replication::{Files, Image, Seals};
 use rackferry_model::Generation;
 use rustix::fs::{Mode, OFlags};
 
@@ -113,13 +113,21 @@ impl VmManager {
             };
             journal = Some(self.supervisor.disks.in_folder(name, &last.path, create).await?);
         }
-        let mut images = Vec::new();
+        let (mut images, mut seals) = (Vec::new(), Seals::default());
         for image in disks {
             let file = self.open_image(name, &image.path).await?;
+            // A shared copy has no disk's name, and its server may set its time late.
+            if !note.is_shared_copy(&image.path) {
+                seals.add(image.path.clone(), file.try_clone().map_err(at(&image.path))?);
+            }
             images.push((image, file));
         }
         self.hide_images(name, &note).await?;
-        Ok(Some(Files { images, journal, is_encrypted }))
+        if let Err(error) = seals.watch() {
+            let why = format!("writes to its backup's images cannot be watched: {error}");
+            Fallback::GuardMissing.report(name, why);
+        }
+        Ok(Some(Files { images, journal, is_encrypted, seals }))
     }
 
     /// Takes their names from the local images of a backup, until they hold whole disks.
