@@ -23,9 +23,10 @@ use super::saved_xml::{self, LAST};
 use super::superseded::{Digests, Settings};
 use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
 use crate::host::boot_id;
-use crate::host::files::unless_missing;
+use crate::host::files::{unless_missing, with_suffix};
 use crate::host::note::{Note, NoteFile, kinds};
-use crate::host::storage::Storage;
+use crate::host::storage::shared::OF_PRIMARY;
+use crate::host::storage::{Storage, folder};
 use crate::metrics::Fallback;
 use crate::vm::identity::{Saved, uuid};
 use crate::vm::state_dir::sync_dir;
@@ -33,6 +34,8 @@ use crate::vm::state_dir::sync_dir;
 const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);
 /// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
 pub(super) const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
+/// Where libvirt keeps the memory that `virsh managedsave` has saved.
+const SAVED_MEMORY: &str = "/var/lib/libvirt/qemu/save";
 /// libvirt creates it when it starts those.
 const AUTOSTARTED: &str = "/run/libvirt/qemu/autostarted";
 /// libvirt knows within this that a QEMU has died.
@@ -390,13 +393,40 @@ impl<'a> Definitions<'a> {
         }
         match held.leaves {
             Leaves::AsItIs => {}
-            Leaves::Nothing => self.undefine(name, &client, &domain, standing.is_some()).await?,
+            Leaves::Nothing => {
+                if standing.is_some() && client.call(call::has_saved_memory(&domain)).await? {
+                    self.set_memory_aside(name, &domain).await?;
+                }
+                self.undefine(name, &client, &domain, standing.is_some()).await?;
+            }
             Leaves::Earlier { xml, autostart } => {
                 client.call(call::define(&xml)).await?;
                 set_autostart(&client, &domain, autostart).await?;
             }
         }
         self.release(name).await
+    }
+
+    /// Renames what `virsh managedsave` has saved. libvirt would refuse to undefine the domain, and
+    /// would start it by the XML in that file, which has no bar.
+    async fn set_memory_aside(&self, name: &str, domain: &Domain) -> Result<()> {
+        let path = Path::new(SAVED_MEMORY).join(format!("{}.save", domain.name));
+        let rename = |path: &Path| -> io::Result<Option<PathBuf>> {
+            let (parent, file) = folder::of(path)?;
+            // libvirt remembers a file that an earlier attempt has renamed.
+            if folder::is_free(&parent, file)? {
+                return Ok(None);
+            }
+            let kept = folder::free_name(&parent, &with_suffix(file, OF_PRIMARY))?;
+            folder::rename(&parent, file, &kept)?;
+            parent.sync_all()?;
+            Ok(Some(path.with_file_name(kept)))
+        };
+        let kept = self.storage.ask_within(FILES_WITHIN, &path, rename).await;
+        if let Some(kept) = kept.with_context(|| format!("cannot rename {}", path.display()))? {
+            warn!(vm = name, file = %kept.display(), "its outdated saved memory is set aside");
+        }
+        Ok(())
     }
 
     /// Nothing would lift the bar of a definition that is no longer held.

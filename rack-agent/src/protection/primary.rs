@@ -37,7 +37,11 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                     let Err(error) = Box::pin(checkpoints::send(&session, duty, &mut gate)).await;
                     return Event::ReplicationFailed(format!("{error:#}"));
                 }
-                Effect::Examine => return Event::Examined(examine(&session, &mut abandoned).await),
+                Effect::Examine => {
+                    return Event::Examined(
+                        examine(&session, &mut abandoned, duty.is_none()).await,
+                    );
+                }
                 Effect::EndPause => {
                     if let Err(error) = pause::end(&session).await {
                         session.step_failed(&error);
@@ -96,7 +100,8 @@ async fn remove(session: &Session, abandoned: &mut Abandoned) {
     session.retry_until_done(taps::free).await;
 }
 
-async fn examine(session: &Session, abandoned: &mut Abandoned) -> Findings {
+/// `is_inherited`: an earlier agent has taken the checkpoints.
+async fn examine(session: &Session, abandoned: &mut Abandoned, is_inherited: bool) -> Findings {
     let vms = &session.context.vms;
     let vm = vms.summary(session.vm.as_str()).await;
     let has_quit = vms.get(session.vm.as_str()).is_ok_and(|vm| vm.has_quit());
@@ -139,6 +144,15 @@ async fn examine(session: &Session, abandoned: &mut Abandoned) -> Findings {
             Ok(Some(note)) if note.stage.is_destroyed() => Note::Destroyed,
             Ok(Some(_)) if abandoned.were_used() => Note::Overwritten,
             Ok(Some(note)) if note.is_handed_over() => Note::HandedOver,
+            // A host that has booted is a failed host, and its operator chooses between the copies.
+            Ok(Some(_))
+                if is_inherited
+                    && vm == Some(VmState::Dead)
+                    && witness::of_pair(session)
+                        .is_none_or(|it| !it.is_mute && !it.predates_boot()) =>
+            {
+                Note::Outrun
+            }
             Ok(Some(note))
                 if !note.devices.is_empty()
                     && witness::of_pair(session).is_some_and(|it| it.is_mute) =>

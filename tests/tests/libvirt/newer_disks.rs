@@ -1,5 +1,5 @@
-//! A protected domain with a local disk is started by hand while its agent and the coordinators are
-//! away. Its backup does not take over, or `doctor` names the newer disk.
+//! Somebody starts, saves or overwrites a copy of a protected domain with a local disk. Its backup
+//! does not take over, or `doctor` names the newer disk.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -116,5 +116,47 @@ fn a_restarted_agent_revokes_the_checkpoint_without_a_coordinator() {
         let named = advice.split(" is its disk from before").next().unwrap();
         let named = hosts[0].disks().unwrap().join(named.rsplit('/').next().unwrap());
         assert!(fs::read(named).unwrap().ends_with(NEWER));
+    });
+}
+
+#[test]
+#[ignore = "takes a minute: three backups"]
+fn a_domain_that_is_saved_without_its_agent_stays_or_is_removed_with_its_memory_kept() {
+    with_local_disk(|site, hosts| {
+        let standby = ["protect", NAME, "--mode", "standby"];
+        let save = |site: &mut Site<'_>| {
+            site.cli_json(&["unprotect", NAME]).unwrap();
+            Wait::within(CHECK).retry(|| site.cli_json(&standby)).unwrap();
+            site.kill_agent("a-1").unwrap();
+            hosts[0].virsh(&["managedsave", NAME]).unwrap();
+        };
+        save(site);
+        site.start_agent("a-1").unwrap();
+        prints(site, &["events"], "its own disks are the newest");
+        wait_for(|| hosts[1].state_of(NAME).is_none());
+        hosts[0].virsh(&["start", NAME]).unwrap();
+        // A checkpoint may have paused it when its agent was killed.
+        if hosts[0].state_of(NAME).as_deref() == Some("paused") {
+            hosts[0].virsh(&["resume", NAME]).unwrap();
+        }
+
+        save(site);
+        Wait::within(CHECK).retry(|| site.cli_json(&["failover", NAME, "--force"])).unwrap();
+        site.start_agent("a-1").unwrap();
+        prints(site, &["doctor"], "web.img.rackferry-stale-");
+        assert!(site.lab().printed("agent-a-1").contains("web.save.rackferry-stale"));
+        assert!(hosts[0].virsh(&["start", NAME]).is_err());
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: a backup"]
+fn a_backup_whose_image_is_overwritten_ends_and_leaves_no_kept_copy() {
+    with_local_disk(|site, hosts| {
+        fs::write(disk(&hosts[1]), guest::disk()).unwrap();
+        prints(site, &["doctor"], "another program has written an image of its backup");
+        wait_for(|| hosts[1].state_of(NAME).is_none());
+        assert!(disk(&hosts[1]).exists());
+        assert!(!hosts[1].disks().unwrap().join("web.img.rackferry-backup").exists());
     });
 }

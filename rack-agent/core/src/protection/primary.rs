@@ -98,6 +98,10 @@ pub enum Note {
     Destroyed,
     /// Its QEMU has died, and another program may have used its local disks.
     Overwritten,
+    /// Its QEMU has outlived the agent that took its checkpoints, free to confirm writes, and has
+    /// ended since, perhaps by an operator's command (decision 216). A backup that has already got
+    /// the order to run goes on.
+    Outrun,
 }
 
 #[derive(Debug)]
@@ -164,6 +168,9 @@ impl Primary {
             (_, Note::Absent, _) => Report::new(Failed, why),
             (_, Note::Overwritten, _) => {
                 Report::new(Failed, "its QEMU died, and another program may have used its disks")
+            }
+            (_, Note::Outrun, _) => {
+                Report::new(Failed, "it has ended after its agent, so its own disks are the newest")
             }
             (Some(VmState::Dead), ..) => Report::new(Died, "its QEMU died"),
             (.., Monitor::Silent) if planted!(HungIsDead) => Report::new(Died, why),

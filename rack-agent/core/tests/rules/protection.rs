@@ -41,6 +41,15 @@ fn only_a_crash_is_reported_as_death_and_only_a_healthy_primary_is_resumed() {
 }
 
 #[test]
+fn a_primary_that_has_outrun_its_checkpoints_ends_its_pair_but_revokes_no_order_to_run() {
+    let found = Findings { vm: Some(VmState::Dead), monitor: Monitor::Silent, note: Note::Outrun };
+    let mut primary = Primary::new(PAIR, false);
+    let report = primary.handle(Event::Examined(found)).unwrap();
+    assert_eq!((report.state, primary.effect()), (Failed, Effect::Sleep));
+    assert!(!found.outdate_backup());
+}
+
+#[test]
 fn a_removal_is_reported_after_the_list_and_only_for_its_own_duty() {
     let removed_for = |session| {
         let mut primary = Primary::new(PAIR, true);
