@@ -8,7 +8,7 @@ use std::{
 };
 
 use rackferry_fleet::{Fleet, HostName};
-use rackferry_proto::v1::{Finding, FindingCode, NetworkDisk, Severity};
+use rackferry_proto::v1::{DiskServer, Finding, FindingCode, NetworkDisk, Severity};
 
 use super::warning;
 
@@ -59,17 +59,18 @@ impl Emptied {
     pub(super) fn servers_of(
         &self,
         leaving: Option<&HostName>,
-        disk: &NetworkDisk,
+        servers: &[DiskServer],
+        is_at_ceph: bool,
     ) -> Option<String> {
-        let all: BTreeSet<&String> = disk.servers.iter().flat_map(|it| &it.addresses).collect();
+        let all: BTreeSet<&String> = servers.iter().flat_map(|it| &it.addresses).collect();
         let source_at = |address: &String| {
-            let is_own = disk.servers.iter().any(|it| it.own_addresses.contains(address));
+            let is_own = servers.iter().any(|it| it.own_addresses.contains(address));
             let source = if is_own { leaving } else { self.host_at(address) };
             Some(format!("{} at {address}", source?))
         };
         let sources: Vec<String> = all.iter().copied().filter_map(source_at).collect();
         // A Ceph or a Gluster goes on while most of its servers do.
-        let is_cluster = disk.ceph.is_some() || disk.servers.len() > 1;
+        let is_cluster = is_at_ceph || servers.len() > 1;
         let goes_on = sources.is_empty() || (is_cluster && 2 * sources.len() < all.len());
         (!goes_on).then(|| sources.join(", "))
     }
@@ -77,7 +78,7 @@ impl Emptied {
     /// Warns of the network disks that the VM's `host` serves, or one of these hosts.
     pub fn serving(&self, host: &HostName, disks: &[NetworkDisk]) -> Vec<Finding> {
         let warn = |disk: &NetworkDisk| {
-            let sources = self.servers_of(Some(host), disk)?;
+            let sources = self.servers_of(Some(host), &disk.servers, disk.ceph.is_some())?;
             let cause = format!("its network disk {} is served by {sources}", disk.label);
             let fix = "serve the disk from another host first; or move the VM with rackferry \
                        migrate, and keep its server running";
@@ -89,7 +90,7 @@ impl Emptied {
 
 #[cfg(test)]
 mod tests {
-    use rackferry_proto::v1::{CephImage, DiskServer};
+    use rackferry_proto::v1::CephImage;
 
     use super::*;
 

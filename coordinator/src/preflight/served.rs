@@ -8,21 +8,19 @@ use std::{
 
 use futures::future::join_all;
 use rackferry_fleet::{Connection, Fleet, HostName, StayingVm};
-use rackferry_proto::v1::{CheckReport, CheckSource, FindingCode, NetworkDisk};
+use rackferry_proto::v1::{CheckSource, HostServers};
 use tokio::time::timeout;
 
 use super::Emptied;
 use crate::{driver::Handle, gate::Away, questions::Question};
 
-/// Asks an agent for the servers of all its host's VMs. An agent of 0.5 finds no VM of this name.
-const ALL_VMS: &str = "*";
 /// An agent reads files for 5 s at most, and waits for name servers for 8 s.
 const WITHIN: Duration = Duration::from_secs(15);
 /// No more VMs are named.
 const NAMED: usize = 64;
 
-/// What each host has answered. The report is empty if there was no answer.
-type Reports = BTreeMap<HostName, CheckReport>;
+/// What each host has answered, if it has given a list.
+type Reports = BTreeMap<HostName, Option<HostServers>>;
 
 /// What needs these hosts, or may need them, although it runs elsewhere. Cancel safe.
 pub async fn by(handle: &Handle, sources: &BTreeSet<HostName>) -> Result<Vec<StayingVm>, Away> {
@@ -47,16 +45,11 @@ async fn answer(
     handle: &Handle,
     host: HostName,
     whom: Option<Connection>,
-) -> (HostName, CheckReport) {
-    let Some(whom) = whom else { return (host, CheckReport::default()) };
-    let question = Question::Source(CheckSource { vm: ALL_VMS.into(), ..CheckSource::default() });
+) -> (HostName, Option<HostServers>) {
+    let Some(whom) = whom else { return (host, None) };
+    let question = Question::Source(CheckSource { servers: true, ..CheckSource::default() });
     let report = timeout(WITHIN, handle.check(whom, question)).await;
-    (host, report.ok().flatten().unwrap_or_default())
-}
-
-/// The entry that stands for the host itself, and what its VMs use.
-fn parts(report: &CheckReport) -> Option<(&NetworkDisk, &[NetworkDisk])> {
-    report.network_disks.split_first()
+    (host, report.ok().flatten().and_then(|it| it.servers))
 }
 
 fn judge(mut emptied: Emptied, reports: &Reports) -> Vec<StayingVm> {
@@ -64,30 +57,32 @@ fn judge(mut emptied: Emptied, reports: &Reports) -> Vec<StayingVm> {
         reports.iter().partition(|(host, _)| emptied.contains(host));
     let mut server = None;
     for (host, report) in sources {
-        let Some((itself, _)) = parts(report) else { continue };
-        for it in &itself.servers {
-            emptied.add_addresses(host, &it.own_addresses);
-        }
-        let clients = report.findings.iter().find(|it| it.code() == FindingCode::NeedsSource);
-        server = server.or(clients.map(|it| format!("{host} {}", it.cause)));
+        let Some(report) = report else { continue };
+        emptied.add_addresses(host, &report.own_addresses);
+        server = server.or(report.may_have_clients.then_some(host));
     }
+    let doubts = vec!["its agent does not answer, or is too old".to_owned()];
+    let silent = HostServers { doubts, ..HostServers::default() };
     let mut found = Vec::new();
     for (host, report) in others {
         let mut add = |vm: &str, why: String| {
             found.push(StayingVm::new(vm.into(), Some(host.clone()), why));
         };
-        let silent = "its agent does not answer, or is too old";
-        let (doubt, used) =
-            parts(report).map_or((silent, &[][..]), |(itself, used)| (&*itself.why_no_id, used));
+        let HostServers { used, doubts, .. } = report.as_ref().unwrap_or(&silent);
         // QEMU may have a file open twice.
-        let served = used.iter().filter_map(|it| Some((&it.label, emptied.servers_of(None, it)?)));
-        for (label, by) in served.collect::<BTreeSet<_>>() {
-            let (vm, what) = label.split_once(": ").unwrap_or(("a VM", label.as_str()));
+        let served = used.iter().filter_map(|it| {
+            Some((&it.vm, &it.what, emptied.servers_of(None, &it.servers, it.at_ceph)?))
+        });
+        for (vm, what, by) in served.collect::<BTreeSet<_>>() {
             add(vm, format!("{what} is served by {by}; serve it from another host first"));
         }
         // A silent host must not hold up the evacuation of hosts that serve nobody.
-        if let Some(server) = server.as_ref().filter(|_| !doubt.is_empty()) {
-            add("its VMs", format!("{server}, and they may be among them: {doubt}"));
+        if let Some(server) = server.filter(|_| !doubts.is_empty()) {
+            let doubts = doubts.join("; ");
+            add(
+                "its VMs",
+                format!("they may be clients of NFS, iSCSI or NBD on {server}: {doubts}"),
+            );
         }
     }
     if found.len() > NAMED {
@@ -99,36 +94,30 @@ fn judge(mut emptied: Emptied, reports: &Reports) -> Vec<StayingVm> {
 
 #[cfg(test)]
 mod tests {
-    use rackferry_proto::v1::DiskServer;
+    use rackferry_proto::v1::{DiskServer, UsedServers};
 
     use super::*;
-    use crate::preflight::warning;
 
     const STORAGE: &str = "192.0.2.1";
     const BRIDGE: &str = "192.168.122.1";
 
     /// Of a host with these addresses, whose VM has a disk at these servers.
-    fn report(own: &[&str], servers: &[&str]) -> CheckReport {
+    fn report(own: &[&str], servers: &[&str]) -> HostServers {
         let list = |all: &[&str]| Vec::from_iter(all.iter().map(ToString::to_string));
         let server = |at: &&str| DiskServer {
             addresses: list(&[*at]),
             own_addresses: if own.contains(at) { list(&[*at]) } else { Vec::new() },
             ..Default::default()
         };
-        let itself = vec![DiskServer { own_addresses: list(own), ..Default::default() }];
-        let disk = |label: &str, servers| NetworkDisk {
-            label: label.to_owned(),
-            servers,
-            ..Default::default()
-        };
-        let used = disk("db: its disk", servers.iter().map(server).collect());
-        CheckReport { network_disks: vec![disk("", itself), used], ..Default::default() }
+        let servers = servers.iter().map(server).collect();
+        let used = vec![UsedServers { vm: "db".to_owned(), servers, ..Default::default() }];
+        HostServers { own_addresses: list(own), used, ..Default::default() }
     }
 
-    fn named(source: CheckReport, other: CheckReport) -> Vec<String> {
+    fn named(source: HostServers, other: Option<HostServers>) -> Vec<String> {
         let mut emptied = Emptied::default();
         emptied.add_addresses(&HostName::from("a-1"), &[]);
-        let reports = [(HostName::from("a-1"), source), (HostName::from("b-1"), other)];
+        let reports = [(HostName::from("a-1"), Some(source)), (HostName::from("b-1"), other)];
         judge(emptied, &Reports::from(reports)).iter().map(|it| it.vm.to_string()).collect()
     }
 
@@ -142,7 +131,8 @@ mod tests {
             ("one monitor of three", vec![STORAGE, x, y], false),
             ("one monitor of two", vec![STORAGE, x], true),
         ] {
-            let found = named(report(&[STORAGE, BRIDGE], &[STORAGE]), report(&[BRIDGE], &servers));
+            let found =
+                named(report(&[STORAGE, BRIDGE], &[STORAGE]), Some(report(&[BRIDGE], &servers)));
             assert_eq!(found, Vec::from_iter(is_named.then_some("db")), "{case}");
         }
     }
@@ -150,9 +140,9 @@ mod tests {
     #[test]
     fn a_silent_host_counts_only_while_a_source_has_clients() {
         let mut source = report(&[STORAGE], &[]);
-        assert!(named(source.clone(), CheckReport::default()).is_empty());
-        source.findings.push(warning(FindingCode::NeedsSource, "has clients", ""));
-        assert_eq!(named(source.clone(), CheckReport::default()), ["its VMs"]);
-        assert!(named(source, report(&[], &[])).is_empty());
+        assert!(named(source.clone(), None).is_empty());
+        source.may_have_clients = true;
+        assert_eq!(named(source.clone(), None), ["its VMs"]);
+        assert!(named(source, Some(report(&[], &[]))).is_empty());
     }
 }

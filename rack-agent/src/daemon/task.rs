@@ -28,7 +28,7 @@ use super::control::cluster::Cluster;
 use super::control::lists::Lists;
 use super::control::{Control, Happened, Sender, name_of};
 use crate::libvirt::migration::off;
-use crate::libvirt::{ALL_VMS, used_servers};
+use crate::libvirt::used_servers;
 use crate::migration::inputs::{Input, SESSION_QUEUE};
 use crate::migration::moves::{self, AgentContext};
 use crate::migration::{console, convert, hooks, preflight};
@@ -250,7 +250,7 @@ impl Task {
             Down::CheckTarget(order) if order.backup => {
                 self.answer(check::backup(self.agent.protector.context(), order));
             }
-            Down::CheckSource(order) if order.vm == ALL_VMS => {
+            Down::CheckSource(order) if order.servers => {
                 self.answer(used_servers(self.agent.context.preflight.vms.clone(), order.check));
             }
             Down::CheckSource(order) => {

@@ -82,7 +82,7 @@ pub use driver::guards::status::keep_status;
 pub use driver::leaving::{Departs, Leaving};
 pub use images::{CopiedDisk, extras};
 pub use owners::Owners;
-pub(crate) use preflight::used_servers::{ALL_VMS, used_servers};
+pub(crate) use preflight::used_servers::used_servers;
 pub(crate) use saved_xml::late_changes;
 pub use sockets::{disk_socket, listen_for_disks, make_folder as make_socket_folder};
 pub use spec::spec;

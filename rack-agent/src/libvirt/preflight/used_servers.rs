@@ -13,7 +13,8 @@ use futures::future::join_all;
 use rackferry_libvirt::disks::remotes;
 use rackferry_libvirt::identity;
 use rackferry_libvirt::needs::Needs;
-use rackferry_proto::v1::{CephImage, CheckReport, DiskServer, NetworkDisk};
+use rackferry_proto::v1::{CheckReport, DiskServer, HostServers, UsedServers};
+use tracing::warn;
 
 use super::servers::{resolve, without_port};
 use crate::host::addresses::own_addresses;
@@ -25,16 +26,12 @@ use crate::migration::preflight::needs_source;
 use crate::vm::VmManager;
 use crate::vm::identity::vm_name;
 
-/// The name by which a coordinator asks about the servers of all VMs. No VM can have it.
-pub const ALL_VMS: &str = "*";
 /// With the time for name servers, this is less than the coordinator waits.
 const READ_WITHIN: Duration = Duration::from_secs(5);
 /// The usual ports of NFS, iSCSI and NBD.
 const STORAGE_PORTS: [u16; 3] = [2049, 3260, 10809];
 
-/// The first of the report's network disks stands for this host. It has no label, a server with the
-/// host's addresses, and in `why_no_id` the reason if the rest is incomplete. Each other one has the
-/// label `VM: WHAT`. A finding says that other machines use storage of this host. Cancel safe.
+/// Answers the question with the number `check`. Cancel safe.
 pub async fn used_servers(vms: VmManager, check: u64) -> CheckReport {
     let qemu = |vm: &crate::vm::Vm| {
         let process = vm.process().filter(|_| !vm.is_dead())?;
@@ -43,26 +40,25 @@ pub async fn used_servers(vms: VmManager, check: u64) -> CheckReport {
     let qemus = BTreeMap::from_iter(vms.all().iter().filter_map(|vm| qemu(vm)));
     let read = move |folder: &Path| read(folder, qemus);
     let used = vms.storage().ask_within(READ_WITHIN, Path::new(PIDS), read).await;
-    let mut doubts = Vec::from_iter(used.as_ref().err().map(ToString::to_string));
-    let mut disks = used.unwrap_or_default();
-    let own = own_addresses().unwrap_or_else(|why| {
-        doubts.push(format!("its addresses are unknown: {why}"));
-        Vec::new()
+    let mut found = used.unwrap_or_else(|why| HostServers {
+        doubts: vec![format!("the files of its VMs were not read: {why}")],
+        ..Default::default()
     });
-    let own = Vec::from_iter(own.iter().map(ToString::to_string));
-    doubts.extend(locate(&mut disks, &own).await);
-    let servers = vec![DiskServer { own_addresses: own, ..Default::default() }];
-    disks.insert(0, NetworkDisk { servers, why_no_id: doubts.join("; "), ..Default::default() });
-    let cause = match has_clients() {
-        Ok(has) => has.then(|| "has clients of NFS, iSCSI or NBD".to_owned()),
-        Err(why) => Some(format!("may have clients of NFS, iSCSI or NBD ({why})")),
-    };
-    let findings = Vec::from_iter(cause.map(needs_source::finding));
-    CheckReport { check, findings, network_disks: disks, ..Default::default() }
+    match own_addresses() {
+        Ok(own) => found.own_addresses = own.iter().map(ToString::to_string).collect(),
+        Err(why) => found.doubts.push(format!("its addresses are unknown: {why}")),
+    }
+    let lost = locate(&mut found.used, &found.own_addresses).await;
+    found.doubts.extend(lost);
+    found.may_have_clients = has_clients().unwrap_or_else(|why| {
+        warn!(%why, "this host's connections are unknown, so it may have clients of storage");
+        true
+    });
+    CheckReport { check, servers: Some(found), ..Default::default() }
 }
 
 /// Gives each server its addresses, and names those that are not found.
-async fn locate(disks: &mut [NetworkDisk], own: &[String]) -> Vec<String> {
+async fn locate(disks: &mut [UsedServers], own: &[String]) -> Vec<String> {
     let names = disks.iter().flat_map(|disk| &disk.servers).map(|server| server.name.clone());
     let names: BTreeSet<String> = names.collect();
     let answers = join_all(names.iter().map(|name| resolve(name))).await;
@@ -79,16 +75,18 @@ async fn locate(disks: &mut [NetworkDisk], own: &[String]) -> Vec<String> {
 }
 
 /// What the domains with status files in `folder` use, and the VMs of these `qemus`. Blocks.
-fn read(folder: &Path, mut qemus: BTreeMap<u32, String>) -> io::Result<Vec<NetworkDisk>> {
-    let mut used = Vec::new();
+fn read(folder: &Path, mut qemus: BTreeMap<u32, String>) -> io::Result<HostServers> {
+    let (mut used, mut doubts) = (Vec::new(), Vec::new());
     for entry in unless_missing(fs::read_dir(folder))?.into_iter().flatten() {
         let file = entry?.path();
         if file.extension().is_none_or(|it| it != "xml") {
             continue;
         }
         let Some(status) = unless_missing(fs::read_to_string(&file))? else { continue };
-        let unread = |why| io::Error::other(format!("{}: {why:#}", file.display()));
-        used.extend(of_domain(&status, &mut qemus).map_err(unread)?);
+        match of_domain(&status, &mut qemus) {
+            Ok(more) => used.extend(more),
+            Err(why) => doubts.push(format!("{} is not understood: {why:#}", file.display())),
+        }
     }
     let mounts = Process::own().mounts()?;
     // A host without such mounts need not touch its VMs' files.
@@ -102,11 +100,11 @@ fn read(folder: &Path, mut qemus: BTreeMap<u32, String>) -> io::Result<Vec<Netwo
             }
         }
     }
-    Ok(used)
+    Ok(HostServers { used, doubts, ..Default::default() })
 }
 
 /// What the XML in a status file names. Its QEMU is added to `qemus`.
-fn of_domain(status: &str, qemus: &mut BTreeMap<u32, String>) -> Result<Vec<NetworkDisk>> {
+fn of_domain(status: &str, qemus: &mut BTreeMap<u32, String>) -> Result<Vec<UsedServers>> {
     let bounds = status.find("<domain ").zip(status.rfind("</domstatus>"));
     let xml = bounds.and_then(|(from, to)| status.get(from..to)).context("it has no domain")?;
     let domain = identity::domain(xml)?;
@@ -119,15 +117,18 @@ fn of_domain(status: &str, qemus: &mut BTreeMap<u32, String>) -> Result<Vec<Netw
     let mut used = Vec::from_iter(peers.map(|it| used_by(&vm, "a port or an interface", [it])));
     for disk in remotes(xml)?.into_iter().filter(|disk| !disk.is_host_relative()) {
         let names = disk.servers.iter().map(|it| without_port(it).to_owned());
-        let ceph = (disk.protocol == "rbd").then(CephImage::default);
-        used.push(NetworkDisk { ceph, ..used_by(&vm, &format!("its network disk {disk}"), names) });
+        let at_ceph = disk.protocol == "rbd";
+        used.push(UsedServers {
+            at_ceph,
+            ..used_by(&vm, &format!("its network disk {disk}"), names)
+        });
     }
     Ok(used)
 }
 
-fn used_by(vm: &str, what: &str, names: impl IntoIterator<Item = String>) -> NetworkDisk {
+fn used_by(vm: &str, what: &str, names: impl IntoIterator<Item = String>) -> UsedServers {
     let servers = names.into_iter().map(|name| DiskServer { name, ..Default::default() }).collect();
-    NetworkDisk { label: format!("{vm}: {what}"), servers, ..Default::default() }
+    UsedServers { vm: vm.to_owned(), what: what.to_owned(), servers, at_ceph: false }
 }
 
 /// Whether another machine is connected to one of [`STORAGE_PORTS`] here.
@@ -162,15 +163,16 @@ mod tests {
             </devices></domain></domstatus>";
         fs::write(folder.path().join("used-servers.xml"), status).unwrap();
         fs::write(folder.path().join("driver.pid"), "1").unwrap();
-        let mut used = read(folder.path(), BTreeMap::new()).unwrap();
+        let mut used = read(folder.path(), BTreeMap::new()).unwrap().used;
         assert!(locate(&mut used, &["192.0.2.2".to_owned()]).await.is_empty());
         let [port, disk] = &used[..] else { panic!("{used:?}") };
         assert_eq!(port.servers[0].own_addresses, ["192.0.2.2"]);
-        assert_eq!(disk.label, "used-servers: its network disk vda (nbd)");
+        assert_eq!((&*disk.vm, &*disk.what), ("used-servers", "its network disk vda (nbd)"));
         assert_eq!(disk.servers[0].addresses, ["192.0.2.1"]);
         assert!(disk.servers[0].own_addresses.is_empty());
         fs::write(folder.path().join("cut.xml"), "<domst").unwrap();
-        assert!(read(folder.path(), BTreeMap::new()).is_err());
+        let found = read(folder.path(), BTreeMap::new()).unwrap();
+        assert_eq!((found.used.len(), found.doubts.len()), (2, 1));
     }
 
     #[test]
