@@ -12,6 +12,7 @@ use rackferry_libvirt::client::Client;
 use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_proto::v1;
+use tracing::warn;
 use uuid::Uuid;
 
 use super::definitions::{OF_LIBVIRT, autostarted, defined};
@@ -116,12 +117,21 @@ async fn keep_unsaved(
         transient: settings.is_transient,
         ..v1::Definition::default()
     };
-    let is_known = match is_saved(vms, name, &definition).await? {
-        Some(is_known) => is_known,
+    let is_known = match is_saved(vms, name, &definition).await {
+        Ok(Some(is_known)) => Ok(is_known),
         // The domain has come with that one, its last pair has begun with it, or an earlier attempt
         // has compared it.
-        None => saved_xml::LAST.of(state_dir, name).read()?.as_ref() == Some(&settings.xml),
+        Ok(None) => {
+            let last = saved_xml::LAST.of(state_dir, name).read();
+            last.map(|last| last.as_ref() == Some(&settings.xml)).map_err(anyhow::Error::from)
+        }
+        Err(error) => Err(error),
     };
+    // A spoilt note must not keep a second QEMU of the domain running.
+    let is_known = is_known.unwrap_or_else(|error| {
+        warn!(vm = name, "its definition is saved, because a note cannot be read: {error:#}");
+        false
+    });
     // The coordinators save no snapshots.
     if !is_known || settings.has_snapshots {
         saved_xml::keep_change(state_dir, name, &settings.text()).await?;
