@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
+use rackferry_agent_core::protection::primary::{
+    Effect, Ending, Event, Findings, Monitor, Note, Primary,
+};
 use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::replication::{self, OutputGate};
 use rackferry_model::protection::Duty;
@@ -144,12 +146,8 @@ async fn examine(session: &Session, abandoned: &mut Abandoned, is_inherited: boo
             Ok(Some(note)) if note.stage.is_destroyed() => Note::Destroyed,
             Ok(Some(_)) if abandoned.were_used() => Note::Overwritten,
             Ok(Some(note)) if note.is_handed_over() => Note::HandedOver,
-            // A host that has booted is a failed host, and its operator chooses between the copies.
             Ok(Some(_))
-                if is_inherited
-                    && vm == Some(VmState::Dead)
-                    && witness::of_pair(session)
-                        .is_none_or(|it| !it.is_mute && !it.predates_boot()) =>
+                if vm == Some(VmState::Dead) && ending(session, is_inherited).is_outrun() =>
             {
                 Note::Outrun
             }
@@ -162,6 +160,12 @@ async fn examine(session: &Session, abandoned: &mut Abandoned, is_inherited: boo
             Ok(Some(_)) => Note::Paired,
         },
     }
+}
+
+fn ending(session: &Session, is_inherited: bool) -> Ending {
+    let (was_mute, has_host_booted) =
+        witness::of_pair(session).map_or((false, false), |it| (it.is_mute, it.predates_boot()));
+    Ending { is_inherited, was_mute, has_host_booted }
 }
 
 /// None if its QEMU does not answer. A domain that is in no pair is not asked: that would taint it.

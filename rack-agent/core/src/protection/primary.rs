@@ -104,6 +104,24 @@ pub enum Note {
     Outrun,
 }
 
+/// What an agent knows of a primary whose QEMU has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ending {
+    /// An earlier agent has taken the checkpoints, so this one has not seen the end.
+    pub is_inherited: bool,
+    /// Its packets were held, so it has confirmed nothing that its backup lacks.
+    pub was_mute: bool,
+    pub has_host_booted: bool,
+}
+
+impl Ending {
+    /// Whether the note is [`Note::Outrun`]. A host that has booted is a failed host, whose backups
+    /// take over as they would have without its return.
+    pub fn is_outrun(self) -> bool {
+        self.is_inherited && !self.was_mute && !self.has_host_booted
+    }
+}
+
 #[derive(Debug)]
 pub struct Primary {
     session: MigrationId,

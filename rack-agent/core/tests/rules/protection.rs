@@ -3,7 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use rackferry_agent_core::protection::custody::{self, Custody, Doubt, Lock, Look, Reading, Stamp};
-use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
+use rackferry_agent_core::protection::primary::{
+    Effect, Ending, Event, Findings, Monitor, Note, Primary,
+};
 use rackferry_agent_core::protection::rollback::{self, Seals, Write};
 use rackferry_agent_core::protection::{Wanted, backup};
 use rackferry_agent_core::{MigrationId, VmState};
@@ -47,6 +49,15 @@ fn a_primary_that_has_outrun_its_checkpoints_ends_its_pair_but_revokes_no_order_
     let report = primary.handle(Event::Examined(found)).unwrap();
     assert_eq!((report.state, primary.effect()), (Failed, Effect::Sleep));
     assert!(!found.outdate_backup());
+}
+
+#[test]
+fn only_a_primary_that_could_confirm_writes_unseen_has_outrun_its_checkpoints() {
+    let unseen = Ending { is_inherited: true, was_mute: false, has_host_booted: false };
+    assert!(unseen.is_outrun());
+    assert!(!Ending { is_inherited: false, ..unseen }.is_outrun());
+    assert!(!Ending { was_mute: true, ..unseen }.is_outrun());
+    assert!(!Ending { has_host_booted: true, ..unseen }.is_outrun());
 }
 
 #[test]
