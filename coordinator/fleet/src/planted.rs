@@ -138,4 +138,10 @@ pub enum PlantedBug {
     LastListTrusted,
     /// A domain is restarted as it was saved, although its host has outlived its agent.
     AgentEndForgotten,
+    /// A round of a preparation goes on beside a migration of its hosts.
+    RoundsGoOn,
+    /// `doctor` says to remove the target of a dead source, although that target may run.
+    AdviceEndsUnknown,
+    /// `doctor` says to undefine a domain where it runs, instead of where it was left.
+    AdviceUndefinesRunner,
 }

@@ -9,6 +9,8 @@
 //! * [`scan`] says which guest memory is scanned next for contents, and how fast.
 //! * [`adopt`] says what a QEMU does, and what is done about one that an earlier agent has left.
 //! * [`definition`] says which host may have a domain's definition, and start the domain by it.
+//! * [`redefinition`] says which changes of a definition an agent has overwritten.
+//! * [`chains`] says whether a restart may boot the images that a saved definition names.
 //! * [`disks`] says which copy of a disk may be named, set aside, booted or deleted.
 //! * [`loan`] says when a source stops lending its pages, and what its shutdown waits for.
 //! * [`protection`] has the machines of a protected VM's primary and backup.
@@ -37,6 +39,7 @@ macro_rules! planted {
 
 mod act;
 pub mod adopt;
+pub mod chains;
 mod core;
 pub mod definition;
 pub mod disks;
@@ -47,6 +50,7 @@ pub mod loan;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 pub mod protection;
+pub mod redefinition;
 pub mod restarted;
 pub mod scan;
 pub mod sharing;

@@ -99,6 +99,12 @@ pub enum PlantedBug {
     RestartNotRevoked,
     /// A backup takes over although another QEMU has had the shared images.
     LaterWriterOverlooked,
+    /// A commit counts as unfinished although the VM has left its overlay.
+    PivotOverlooked,
+    /// A snapshot counts as merged because its base was written after it.
+    OlderOverlayIsSpare,
+    /// A version of a definition that was replaced before it was read is not missed.
+    LateLookTrusted,
 }
 
 thread_local! {

@@ -10,10 +10,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use std::{io, thread};
 
 use anyhow::{Context, Result};
+use rackferry_agent_core::redefinition::{Version, overwritten};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, call};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
@@ -32,9 +33,6 @@ const EVENTS: usize = 1024;
 const COMPLETED_WITHIN: Duration = Duration::from_secs(2);
 /// If a step is cancelled after so long, libvirt hangs, and may complete its call at any time.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
-/// Is kept in place of a version that was replaced before it could be read.
-const UNREAD: &str = "<!-- This change was replaced before it could be saved. Ask who has changed \
-                      the domain at the time of this file, and repeat that change. -->\n";
 
 /// Defines a domain with another bar, or without one. `name` is that of its VM.
 pub(super) async fn redefine(
@@ -103,15 +101,6 @@ async fn watching(
         Fallback::DefinitionNotCompared.report(name, "its watch has failed");
     }
     done
-}
-
-/// One file of a definition.
-#[derive(Debug)]
-struct Version {
-    /// Its inode and its time. Two files that follow each other never have the same inode.
-    id: (u64, SystemTime),
-    /// Without any bar.
-    xml: String,
 }
 
 /// None if the domain is not defined.
@@ -210,49 +199,13 @@ impl Watch {
     }
 }
 
-/// The changes that a definition has had, and has not any more.
-fn overwritten(versions: &[Option<Version>]) -> Vec<String> {
-    let [first, replacements @ .., last] = versions else { return Vec::new() };
-    let is_known = |xml: &String| [first, last].into_iter().flatten().any(|it| it.xml == *xml);
-    let mut lost = Vec::from_iter(replacements.iter().flatten().map(|it| it.xml.clone()));
-    lost.retain(|xml| !is_known(xml));
-    // A look that comes too late finds the next file, or none.
-    let ids = Vec::from_iter(replacements.iter().map(|it| it.as_ref().map(|it| it.id)));
-    if ids.contains(&None) || ids.windows(2).any(|pair| pair[0] == pair[1]) {
-        lost.push(UNREAD.to_owned());
-    }
-    lost
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
 
-    use super::*;
+    use rackferry_agent_core::redefinition::UNREAD;
 
-    #[test]
-    fn only_a_change_that_is_gone_is_kept() {
-        // A version is its inode and its text; `--` is no file.
-        for (case, versions, expected) in [
-            ("a bar alone", "1a 2a 2a", vec![]),
-            ("a bar that libvirt writes in its own way", "1a 2A 2A", vec![]),
-            ("two bars", "1a 2a 3a 3a", vec![]),
-            ("a change before the reading", "1a 2b 3b 3b", vec![]),
-            ("a change after the bar", "1a 2a 3b 3b", vec![]),
-            ("a removal alone", "1a --", vec![]),
-            ("a change under the bar", "1a 2b 3a 3a", vec!["b"]),
-            ("a change before the removal", "1a 2b --", vec!["b"]),
-            ("a late look", "1a 3a 3a 3a", vec![UNREAD]),
-            ("a look after the removal", "1a -- --", vec![UNREAD]),
-        ] {
-            let version = |text: &str| {
-                let id = (text[..1].parse().ok()?, SystemTime::UNIX_EPOCH);
-                Some(Version { id, xml: text[1..].to_owned() })
-            };
-            let versions = Vec::from_iter(versions.split(' ').map(version));
-            assert_eq!(overwritten(&versions), expected, "{case}");
-        }
-    }
+    use super::*;
 
     const OLD: &str = "<domain>\n</domain>\n";
     const NEW: &str = "<domain><title/>\n</domain>\n";

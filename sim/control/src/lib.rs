@@ -12,13 +12,15 @@
 //!   QEMUs; [`net`]: what connects them.
 //! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what
 //!   runs in the VMs.
-//! * [`protection`], [`manager`], [`recovery`], [`sharing`], [`disks`]: small further worlds of a seed.
+//! * [`protection`], [`manager`], [`recovery`], [`sharing`], [`disks`], [`edits`]: small
+//!   further worlds of a seed.
 //! * [`sweep`]: many seeds on all cores; [`replay`]: one seed with everything that happened.
 
 pub mod clock;
 pub mod coverage;
 pub mod dice;
 pub mod disks;
+pub mod edits;
 pub mod faults;
 pub mod group;
 pub mod heal;
@@ -45,7 +47,12 @@ pub mod world;
 
 use coverage::Coverage;
 use invariants::Violation;
-use world::World;
+use world::{START, World};
+
+/// Seeds with this divisor and remainder are played a second time, with an operator who also prepares
+/// and follows `doctor`. All their worlds have definitions. The first run stays as it was, and with it
+/// the seeds that find the rarest bugs.
+const THOROUGH: (u64, u64) = (16, 7);
 
 /// A bug that is put in to see that it is found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,11 +153,21 @@ fn live(seed: u64, bug: Option<Bug>, traced: bool) -> Report {
     }
     let mut world = World::new(seed, bug, traced);
     world.live();
-    let World { violation, coverage, mut trace, .. } = world;
+    let World { mut violation, mut coverage, mut trace, .. } = world;
+    if violation.is_none() && seed % THOROUGH.0 == THOROUGH.1 {
+        trace.say(START, || "AGAIN, with an operator who prepares and follows doctor".to_owned());
+        let mut again = World::new(seed, bug, false);
+        (again.trace, again.operator.is_thorough) = (trace, true);
+        again.live();
+        coverage.add(&Coverage { worlds: 0, ..again.coverage });
+        (violation, trace) = (again.violation, again.trace);
+    }
     let violation = violation.or_else(|| protection::play(seed, bug, &mut trace).err());
     let violation = violation.or_else(|| manager::play(seed, bug, &mut trace).err());
     let violation = violation.or_else(|| recovery::play(seed, bug, &mut trace).err());
     let violation = violation.or_else(|| sharing::play(seed, &mut trace).err());
     let violation = violation.or_else(|| disks::play(seed, &mut trace).err());
+    let violation = violation.or_else(|| recovery::snapshots::play(seed, &mut trace).err());
+    let violation = violation.or_else(|| edits::play(seed).err());
     Report { seed, violation, coverage, trace: trace.into_lines() }
 }

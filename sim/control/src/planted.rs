@@ -127,6 +127,12 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InFleet(Fleet::OldManagerRecordCounts), 24),
     (Bug::InFleet(Fleet::ManagerBelieved), 24),
     (Bug::InFleet(Fleet::ManagerLimitOverlooked), 0),
+    (Bug::InFleet(Fleet::RoundsGoOn), 7),
+    (Bug::InFleet(Fleet::AdviceEndsUnknown), 9559),
+    (Bug::InFleet(Fleet::AdviceUndefinesRunner), 1159),
+    (Bug::InAgent(Agent::PivotOverlooked), 0),
+    (Bug::InAgent(Agent::OlderOverlayIsSpare), 3),
+    (Bug::InAgent(Agent::LateLookTrusted), 0),
 ];
 
 /// Bugs that are not found alone: other rules cover for the one that is broken.

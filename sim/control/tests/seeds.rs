@@ -74,6 +74,12 @@ fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {
     assert_holds(3056);
 }
 
+/// The source has died after the commit, and the target runs but does not answer its agent.
+#[test]
+fn doctor_does_not_say_to_remove_a_target_that_may_run() {
+    assert_holds(9559);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {
@@ -90,7 +96,9 @@ fn the_first_seeds_hold_and_reach_every_phase() {
     assert!(sum.commits > 100 && sum.moved > 100, "{sum}");
     assert!(sum.aborts > 0 && sum.refused > 0 && sum.rolled_back > 0, "{sum}");
     assert!(sum.elections > 200 && sum.deposed > 0, "{sum}");
+    assert!(sum.phases.contains_key("advised"), "{sum}");
     for phase in [
+        "round",
         "suspend",
         "reopen",
         "awaiting slot",

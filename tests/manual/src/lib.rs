@@ -4,7 +4,11 @@
 //! inline code, words in capitals stand for values, `[ ]` for what may be left out, `|` for a
 //! choice and `...` for more of the same. Inline code may leave out required arguments; a line of a
 //! block may not, unless a variable before the program gives them.
+//!
+//! [`advice`] finds the command lines in what `doctor` prints, for the soak and the simulation.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
+
+pub mod advice;
 
 use std::{
     fs,

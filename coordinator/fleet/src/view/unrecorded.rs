@@ -226,7 +226,8 @@ fn shut_off(state: &State, host: &HostName, name: &VmName, uuid: Option<&String>
     if let Some((there, its)) = runner_of(state, host, name, uuid) {
         let why = format!("its definition is left here, and the domain runs on {there}");
         let is_certain = uuid.is_some() && its.is_some();
-        return leftover(why, advice::left_definition(name, there, host, is_certain));
+        let left = if planted!(state, AdviceUndefinesRunner) { there } else { host };
+        return leftover(why, advice::left_definition(name, there, left, is_certain));
     }
     let record = state.store.vm(name).filter(|record| record.owner != *host);
     let record = record.filter(|vm| vm.is_domain() && !differ(vm.uuid.as_ref(), uuid));

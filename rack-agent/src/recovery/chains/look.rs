@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rackferry_agent_core::chains::Merge;
 
-use super::rules::Merge;
 use crate::host::storage::blocks::{Blocks, Parts};
 use crate::host::storage::users::permitted;
 use crate::host::storage::version::{Version, changed};

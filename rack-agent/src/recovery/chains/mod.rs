@@ -2,10 +2,9 @@
 //! host may die between a snapshot, a commit or a block copy and the next save.
 //!
 //! The owner saves what it sees of each image, in the `seen` of its definition. The host of a restart
-//! compares that with what it finds.
+//! compares that with what it finds, by the rules of [`rackferry_agent_core::chains`].
 
 mod look;
-mod rules;
 #[cfg(test)]
 mod tests;
 
@@ -17,9 +16,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use rackferry_agent_core::chains::{
+    self as rules, BaseVerdict, FoundBase, Merge, SavedBase, SavedOverlay, Time, Times,
+};
 use rackferry_proto::v1::seen_image::Kind;
 use rackferry_proto::v1::{
-    Definition, DiskPlace, DiskUsage, SeenBase, SeenDisk, SeenImage, SeenOverlay,
+    Definition, DiskPlace, DiskUsage, FileTimes, SeenBase, SeenDisk, SeenImage, SeenOverlay,
 };
 
 use crate::host::files::unless_missing;
@@ -33,7 +35,6 @@ use crate::migration::preflight::disks::judge;
 use crate::vm::{Vm, VmManager};
 pub(super) use look::Memo;
 use look::{Neighbour, is_same_file, metadata};
-use rules::{BaseVerdict, FoundBase, Merge, Time};
 
 /// The coordinator waits a little longer for an answer.
 const LOOKED_AT_WITHIN: Duration = Duration::from_secs(18);
@@ -302,16 +303,21 @@ impl Images {
         let top = saved.top.and_then(|top| self.all.get(top as usize)?.1.as_deref());
         let about = metadata(path)?;
         let found = FoundBase {
-            times: times(&about),
+            times: for_rules(times(&about)),
             has_sample: about.len() == disk.bytes && look::sample(path)? == saved.sample,
             is_small: about.len() <= look::SAMPLE_BYTES,
-            top: top.map(metadata).transpose()?.as_ref().map(times),
+            top: top.map(metadata).transpose()?.as_ref().map(times).map(for_rules),
         };
         let top = top.unwrap_or(path);
         let merge = || match look::merge(top, path) {
             // An image in between may hide later writes to the base.
             Merge::Whole if !is_nearest_base(top, path) => Merge::Unproved,
             merge => merge,
+        };
+        let saved = SavedBase {
+            times: for_rules(saved.times.unwrap_or_default()),
+            since_ns: saved.since_ns,
+            written: saved.written,
         };
         Ok(match rules::base(saved, found, merge) {
             BaseVerdict::Same => None,
@@ -375,6 +381,10 @@ impl Images {
     }
 }
 
+fn for_rules(FileTimes { modified_ns, changed_ns }: FileTimes) -> Times {
+    Times { modified_ns, changed_ns }
+}
+
 fn is_nearest_base(top: &Path, base: &Path) -> bool {
     image::chain(top).is_ok_and(|it| it.images.first().is_some_and(|it| is_same_file(it, base)))
 }
@@ -415,6 +425,8 @@ fn ensure_no_overlay(saved: Option<&SeenDisk>, disk: &Path, files: &[Neighbour])
         let known = saved.map_or(&presumed[..], |it| &it.overlays[..]);
         let known = known.iter().filter(|it| it.name == name);
         let known = known.min_by_key(|it| it.modified_ns != both[0]);
+        let known =
+            known.map(|it| SavedOverlay { modified_ns: it.modified_ns, scratch: it.scratch });
         if !rules::is_spare(known, both, || look::merge(&overlay, disk)) {
             bail!(Outdated(format!(
                 "{} is based on {}, and is the current disk if a snapshot has made it so; then start \

@@ -101,6 +101,7 @@ impl World {
             Frame::Taken => {
                 agent.taken = true;
                 self.agent_event(host, Event::Connected);
+                self.report_preparations(host, Default::default());
             }
             Frame::NotLeader(Some(leader)) => agent.dial_next = leader,
             Frame::Order(order) => self.obey(host, *order),

@@ -20,6 +20,7 @@ impl World {
         match order {
             // It is about pages, which are not simulated.
             Order::RackView { .. } => return,
+            Order::Preparations(lists) => return self.report_preparations(host, lists),
             Order::Guest(order) => return self.order_guest(host, order),
             Order::GroupSuspended(id) => return self.group_suspended(host, id.0),
             _ => {}

@@ -33,7 +33,7 @@ pub(super) fn check(world: &mut World, node: usize, order: &Order) -> Option<Str
 }
 
 /// Ordered migrations whose sources speak to this leader.
-fn under_way(fleet: &Fleet) -> Vec<&MigrationRecord> {
+pub(super) fn under_way(fleet: &Fleet) -> Vec<&MigrationRecord> {
     let speak: BTreeSet<HostName> = fleet
         .hosts()
         .into_iter()

@@ -19,6 +19,7 @@ mod one_running_copy;
 pub(crate) mod pages_kept;
 mod progress_forward;
 mod retries_wait;
+mod rounds_give_way;
 mod specs_registered;
 mod time_goes_on;
 mod told_by_the_log;
@@ -216,7 +217,7 @@ enum When {
 }
 
 /// All of them.
-const INVARIANTS: [(&str, When); 28] = [
+const INVARIANTS: [(&str, When); 29] = [
     ("one running copy", When::Always(one_running_copy::check)),
     ("gone is gone", When::Always(gone_is_gone::check)),
     ("no VM lost", When::Always(no_vm_lost::check)),
@@ -241,6 +242,7 @@ const INVARIANTS: [(&str, When); 28] = [
     ("limits kept", When::Decided(limits_kept::check)),
     ("told by the log", When::Leaving(told_by_the_log::leaves)),
     ("progress goes forward", When::Shown(progress_forward::check)),
+    ("rounds give way", When::Shown(|world, node| rounds_give_way::check(world, node))),
     ("pages kept", When::Changed(|world, change| pages_kept::ends(world, change))),
     ("pages kept", When::AtRest(pages_kept::at_rest)),
     ("intents reached", When::AtRest(intents_reached::check)),

@@ -2,7 +2,7 @@
 
 use rackferry_fleet::{
     AskedOptions, Disruption, EvacuationOptions, EvacuationRequest, LinkLimit, MigrationId,
-    MigrationRequest, RestoreRequest,
+    MigrationRequest, PreparationRequest, RestoreRequest,
 };
 
 use super::{CallId, LINK_RATE, Request, vm_name};
@@ -22,7 +22,28 @@ impl World {
             let pause = self.dice.below(20 * MS);
             self.clock.after(pause, Happening::ActBeside);
         }
+        if self.operator.is_thorough {
+            self.prepare_rack();
+            self.follow_doctor();
+        }
         self.ask_for_something();
+    }
+
+    /// Prepares the evacuation of a rack, or ends that. Rounds are so frequent that migrations meet
+    /// them.
+    fn prepare_rack(&mut self) {
+        let rack = if self.dice.chance(500) { "a" } else { "b" }.to_owned();
+        let request = if self.dice.chance(200) {
+            Request::Unprepare(rack)
+        } else {
+            Request::Prepare(PreparationRequest {
+                request: self.request_id(),
+                sources: vec![rack],
+                every_ms: Some(2000),
+                ..PreparationRequest::default()
+            })
+        };
+        self.call(request);
     }
 
     /// An operator asks for something.

@@ -4,6 +4,7 @@
 mod act;
 mod balance;
 mod call;
+mod doctor;
 mod hold;
 mod maintenance;
 mod unsafe_virsh;
@@ -13,8 +14,8 @@ use std::collections::BTreeMap;
 
 use rackferry_fleet::{
     BatchId, BatchRequest, Effect, EvacuationId, EvacuationRequest, Fleet, HostName, Installation,
-    Link, LinkLimit, MigrationId, MigrationRequest, Moment, Plan, RestoreRequest, TokenRecord,
-    Topology, VmName,
+    Link, LinkLimit, MigrationId, MigrationRequest, Moment, Plan, PreparationRequest,
+    RestoreRequest, TokenRecord, Topology, VmName,
 };
 
 pub use self::maintenance::RollCall;
@@ -68,6 +69,10 @@ pub enum Request {
     Apply(EvacuationRequest, Plan),
     /// Bring the VMs of an evacuation back.
     Restore(RestoreRequest),
+    /// Send the content of a rack's VMs ahead.
+    Prepare(PreparationRequest),
+    /// End that for a rack.
+    Unprepare(String),
     /// Say which hosts an evacuation has emptied, if they are still empty.
     Emptied(EvacuationId, RollCall),
     /// Hand out a token with this digest to a host.
@@ -120,6 +125,12 @@ pub struct Operator {
     pub batches: Vec<BatchId>,
     /// Roll calls that its commands wait for.
     pub roll_calls: BTreeMap<EvacuationId, RollCall>,
+    /// It also prepares evacuations, and follows `doctor`.
+    pub is_thorough: bool,
+    /// What `doctor` has advised at the last look.
+    advised: Vec<doctor::Advice>,
+    /// The advice that it has followed.
+    followed: Vec<doctor::Advice>,
     /// When it last moved a domain to a host by `virsh migrate`.
     arrivals: BTreeMap<usize, u64>,
     /// Evacuations it has planned and not started.
@@ -187,6 +198,13 @@ impl Operator {
             Request::Restore(request) => {
                 let restored = fleet.restore_evacuation(request, now, out);
                 restored.map(|(id, _)| Reply::Evacuation(id))
+            }
+            Request::Prepare(request) => {
+                let plan = fleet.plan_evacuation(&request.evacuation());
+                plan.and_then(|plan| fleet.prepare(request, plan, now, out)).map(|_| Reply::Done)
+            }
+            Request::Unprepare(rack) => {
+                fleet.unprepare(std::slice::from_ref(rack), now, out).map(|_| Reply::Done)
             }
             Request::Emptied(id, roll_call) => Ok(maintenance::emptied(fleet, *id, roll_call)),
             Request::Token(host, digest) => {

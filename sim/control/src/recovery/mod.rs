@@ -2,6 +2,7 @@
 //! from shared disks.
 
 mod host;
+pub mod snapshots;
 mod unwatched;
 
 use std::collections::BTreeMap;

@@ -5,11 +5,11 @@ use std::io::{Read, Seek, SeekFrom};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use rackferry_manual::advice::{self, Facts};
 use rackferry_test_support::Wait;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::advice::{self, Facts};
 use super::bystander::BYSTANDER;
 use super::console::Copies;
 use super::patience::Patience;

@@ -3,7 +3,6 @@
 //! One domain runs on three hosts with libvirt. Its guest confirms each flushed write to a client.
 //! After each episode the site is repaired, and `judge` looks at the hosts.
 
-mod advice;
 mod bystander;
 mod commands;
 mod console;

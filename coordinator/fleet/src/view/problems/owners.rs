@@ -30,7 +30,7 @@ pub(super) fn uncertain(state: &State) -> Vec<Problem> {
                         "{id}: it was about to switch to {target}, but died on {source}, where it may have run \
                          again after its pause"
                     ),
-                    advice::died_source(vm, source, target),
+                    after_source_died(state, view.record),
                 )
             }
             Phase::OwnerUnknown => (
@@ -65,6 +65,18 @@ pub(super) fn uncertain(state: &State) -> Vec<Problem> {
         Some(Problem { vm: Some(vm.clone()), ..about(kind, target, cause, fix) })
     };
     live.filter_map(problem).collect()
+}
+
+/// The fix for a source that has died after the commit. A target that does not say what it does may
+/// run the only copy.
+fn after_source_died(state: &State, migration: &MigrationRecord) -> String {
+    let MigrationRecord { vm, source, target, .. } = migration;
+    let is_unknown = !state.is_connected(target)
+        || state.listed_vm(target, vm).is_some_and(|it| it.run_state == RunState::Unknown);
+    if is_unknown && !planted!(state, AdviceEndsUnknown) {
+        return format!("do not start it yet, and {}", advice::other_unknown(target, target));
+    }
+    advice::died_source(vm, source, target)
 }
 
 /// A copy runs, or has run, that no order of this migration allows to.

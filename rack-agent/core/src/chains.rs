@@ -1,13 +1,36 @@
 //! Whether the images that a saved definition names are still those of its VM. The rules decide from
 //! facts, and do no I/O.
 
-use rackferry_proto::v1::{FileTimes, SeenBase, SeenOverlay};
-
 /// Nanoseconds since 1970.
 pub type Time = i64;
 
 /// A commit that has not ended writes to its base for so long after its guest has written.
 const MIRROR_LAG: Time = 1_000_000_000;
+
+/// The mtime and the ctime of a file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Times {
+    pub modified_ns: Time,
+    pub changed_ns: Time,
+}
+
+/// What the VM's owner has last seen of an image that the VM only reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SavedBase {
+    pub times: Times,
+    /// The VM's QEMU ran at this time.
+    pub since_ns: Time,
+    /// The VM's QEMU had the image open for writing, as in a commit.
+    pub written: bool,
+}
+
+/// What the VM's owner has last seen of an overlay that was not the VM's disk.
+#[derive(Clone, Copy, Debug)]
+pub struct SavedOverlay {
+    pub modified_ns: Time,
+    /// QEMU writes to the overlay before each write to the disk, as for `virsh backup-begin`.
+    pub scratch: bool,
+}
 
 /// How the blocks of an overlay compare with those of an image below it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,12 +48,12 @@ pub enum Merge {
 /// What a restart finds of an image that the VM only reads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FoundBase {
-    pub times: FileTimes,
+    pub times: Times,
     pub has_sample: bool,
     /// The sample covers the whole file.
     pub is_small: bool,
     /// The disk that is based on it.
-    pub top: Option<FileTimes>,
+    pub top: Option<Times>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,8 +69,8 @@ pub enum BaseVerdict {
 }
 
 /// `merge` reads the images, so it is called only if their times do not decide.
-pub fn base(saved: &SeenBase, found: FoundBase, merge: impl FnOnce() -> Merge) -> BaseVerdict {
-    let (modified, before) = (found.times.modified_ns, saved.times.unwrap_or_default());
+pub fn base(saved: SavedBase, found: FoundBase, merge: impl FnOnce() -> Merge) -> BaseVerdict {
+    let (modified, before) = (found.times.modified_ns, saved.times);
     if modified == before.modified_ns && !saved.written {
         return match found.has_sample {
             false => BaseVerdict::Other,
@@ -62,7 +85,7 @@ pub fn base(saved: &SeenBase, found: FoundBase, merge: impl FnOnce() -> Merge) -
     }
     let has_followed_top = modified.saturating_sub(top.modified_ns) <= MIRROR_LAG;
     // libvirt changes the owner of the overlay when the VM leaves it.
-    if has_followed_top && top.changed_ns <= top.modified_ns {
+    if has_followed_top && (top.changed_ns <= top.modified_ns || planted!(PivotOverlooked)) {
         return BaseVerdict::Committing;
     }
     match merge() {
@@ -74,11 +97,12 @@ pub fn base(saved: &SeenBase, found: FoundBase, merge: impl FnOnce() -> Merge) -
 
 /// Whether a VM loses nothing if it boots from its saved disk, on which this overlay is based.
 pub fn is_spare(
-    saved: Option<&SeenOverlay>,
+    saved: Option<SavedOverlay>,
     [overlay, disk]: [Time; 2],
     merge: impl FnOnce() -> Merge,
 ) -> bool {
     saved.is_some_and(|it| it.modified_ns == overlay || it.scratch && overlay <= disk)
+        || planted!(OlderOverlayIsSpare) && overlay <= disk
         || matches!(merge(), Merge::Empty | Merge::Whole)
 }
 
@@ -88,8 +112,8 @@ mod tests {
     use super::Merge::{Empty, Unfinished, Unproved, Whole};
     use super::*;
 
-    fn stamp([modified, changed]: [Time; 2]) -> FileTimes {
-        FileTimes { modified_ns: modified * MIRROR_LAG, changed_ns: changed * MIRROR_LAG }
+    fn stamp([modified, changed]: [Time; 2]) -> Times {
+        Times { modified_ns: modified * MIRROR_LAG, changed_ns: changed * MIRROR_LAG }
     }
 
     #[test]
@@ -112,23 +136,22 @@ mod tests {
             ("replaced after the crash", [60, 60], [50, 50], false, Unfinished, MayBeDisk),
             ("replaced under an empty overlay", [60, 60], [50, 50], false, Empty, MayBeDisk),
         ] {
-            let saved = SeenBase {
-                times: Some(stamp([10, 11])),
+            let saved = SavedBase {
+                times: stamp([10, 11]),
                 since_ns: 20 * MIRROR_LAG,
                 written: was_written,
-                ..Default::default()
             };
             let (times, top) = (stamp(base_is), Some(stamp(top)));
             let found = FoundBase { times, top, has_sample: true, is_small: false };
-            assert_eq!(base(&saved, found, || merge), expected, "{case}");
+            assert_eq!(base(saved, found, || merge), expected, "{case}");
         }
         let other_sample = FoundBase::default();
-        assert_eq!(base(&SeenBase::default(), other_sample, || Whole), Other);
+        assert_eq!(base(SavedBase::default(), other_sample, || Whole), Other);
     }
 
     #[test]
     fn an_overlay_is_spare_only_if_it_is_known_or_adds_nothing() {
-        let known = |scratch| Some(SeenOverlay { name: "n".into(), modified_ns: 10, scratch });
+        let known = |scratch| Some(SavedOverlay { modified_ns: 10, scratch });
         for (case, saved, times, merge, expected) in [
             ("left by last night's commit", known(false), [10, 50], Unproved, true),
             ("made ahead, and used since", known(false), [40, 50], Unproved, false),
@@ -138,7 +161,7 @@ mod tests {
             ("a new snapshot without writes", None, [50, 40], Empty, true),
             ("a new snapshot that is committed", None, [40, 50], Whole, true),
         ] {
-            assert_eq!(is_spare(saved.as_ref(), times, || merge), expected, "{case}");
+            assert_eq!(is_spare(saved, times, || merge), expected, "{case}");
         }
     }
 }
