@@ -111,6 +111,30 @@ fn a_vm_that_is_destroyed_during_the_copy_keeps_its_disks() {
 }
 
 #[test]
+#[ignore = "waits for a check of the source's disks"]
+fn the_copies_of_a_cancelled_move_stay_while_a_disk_has_lost_its_name() {
+    let Some(lab) = test_lab(1) else { return };
+    let (site, _) = site_with_vm(&lab, "");
+    let target = site.disks_of("b-1").unwrap();
+    limit::import(&site).unwrap();
+    site.cli_json(&["limit", "set", "core0=1Mbit"]).unwrap();
+    site.cli_patient(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
+    let begun = lab.folder().join("b-1/state/vms/db/copies-begun");
+    wait_until("the copy has begun", || Ok(begun.exists())).unwrap();
+    shell(&site, "mv thin elsewhere");
+    site.cli_json(&["cancel", "mig-1"]).unwrap();
+    let kept = ["disk", "thin"].map(|it| target.join(format!("{it}.rackferry-left-1-unfinished")));
+    wait_until("the copies are set aside", || Ok(kept.iter().all(|it| it.exists()))).unwrap();
+    // The collector looks at doubted copies every 2 s.
+    std::thread::sleep(Duration::from_secs(8));
+    assert!(kept.iter().all(|it| it.exists()));
+    shell(&site, "mv elsewhere thin");
+    wait_until("the copies are deleted", || Ok(is_empty(&target))).unwrap();
+    drop(site);
+    lab.down().unwrap();
+}
+
+#[test]
 #[ignore = "waits for two looks of the keeper"]
 fn a_limit_deletes_only_the_left_image_without_a_snapshot() {
     let Some(lab) = test_lab(1) else { return };

@@ -393,7 +393,18 @@ impl Session {
                 self.senders.main.send(FromSource::Go).await;
                 rackferry_hold::hold!(GoSent);
             }
-            Effect::SendAbort(why) => self.senders.main.send(FromSource::Abort(why)).await,
+            Effect::SendAbort(why) => {
+                // On this word a target deletes its copies of the disks. Without it, the target
+                // finds the connection lost, and keeps them.
+                let look = self.parts.last_look.as_ref().map(|LastLook(look)| look());
+                if let Some(look) = look
+                    && let Err(doubt) = look.await
+                {
+                    warn!(%doubt, "the target is not told that this host keeps the disks");
+                } else {
+                    self.senders.main.send(FromSource::Abort(why)).await;
+                }
+            }
             Effect::CloseStream => self.close_stream(),
             Effect::QuitQemu | Effect::Finish(_) => {}
         }

@@ -55,7 +55,7 @@ pub struct SourceSpec {
 }
 
 /// A check before the VM may be paused, and again before the handover: an error rolls the
-/// migration back.
+/// migration back. [`SourceParts::last_look`] also precedes the word that calls a move off.
 pub struct LastLook(pub Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>);
 
 impl std::fmt::Debug for LastLook {

@@ -25,7 +25,7 @@ use super::disks::direct;
 use super::hooks::Hooks;
 use super::inputs::Inputs;
 use super::pipelines::Pipelines;
-use super::preflight::disks::{NOT_OPEN, compared};
+use super::preflight::disks::compared;
 use super::preflight::{self, Preflight};
 use crate::config::Config;
 use crate::metrics::{self, Fallback, Meter};
@@ -214,7 +214,7 @@ pub async fn receive(
     if let Some(why) = &report.unplaced {
         Fallback::MemoryAsRecords.report(vm.name(), why);
     }
-    if report.is_called_off && !has_lost_a_disk(&report.outcome) {
+    if report.is_called_off {
         context.vms.supervisor().note_source_stays(vm.name()).await;
     }
     if matches!(report.outcome, TargetOutcome::Stuck(_)) {
@@ -230,12 +230,6 @@ pub async fn receive(
     Event::TargetOver(id, convert::target_end(report.outcome))
 }
 
-/// Whether the source has called the move off because a disk has lost its name there. The copies then
-/// stay until that host vouches for its disks again.
-fn has_lost_a_disk(outcome: &TargetOutcome) -> bool {
-    matches!(outcome, TargetOutcome::Discard(why) if why.contains(NOT_OPEN))
-}
-
 fn precedence(vm: &Vm) -> Precedence {
     crate::vm::precedence::of(vm.name(), vm.dir(), vm.process().map(|process| process.id().pid))
 }
@@ -246,17 +240,5 @@ fn target_word(outcome: &TargetOutcome) -> &'static str {
         TargetOutcome::Discard(_) => "discarded",
         TargetOutcome::LeftLoaded => "left_loaded",
         TargetOutcome::Stuck(_) => "stuck",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::migration::preflight::disks::not_open;
-
-    #[test]
-    fn a_target_knows_the_words_of_a_source_whose_disk_has_lost_its_name() {
-        let reasons = [not_open("/srv/a".as_ref(), None).to_string(), "cancelled".to_owned()];
-        assert_eq!(reasons.map(|why| has_lost_a_disk(&TargetOutcome::Discard(why))), [true, false]);
     }
 }

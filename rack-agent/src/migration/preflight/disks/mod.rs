@@ -330,15 +330,12 @@ async fn describe(
     Ok(Some(disk))
 }
 
-/// A target knows by these words that its copy may be the last one with a name, so they must stay.
-pub const NOT_OPEN: &str = "is not the file that its QEMU has open";
-
 /// Why a VM stays that writes to another file than its path leads to.
 pub fn not_open(path: &Path, open: Option<&OpenFile>) -> Obstacle {
     let instead = open.map(|open| format!(", and QEMU uses {}", open.name.display()));
     Obstacle {
         cause: format!(
-            "{} {NOT_OPEN}: that was replaced, renamed or deleted{}",
+            "{} is not the file that its QEMU has open: that was replaced, renamed or deleted{}",
             path.display(),
             instead.unwrap_or_default()
         ),
