@@ -65,7 +65,8 @@ impl World {
             ["virsh", ..] if !state.libvirt_is_up() => {}
             ["virsh", "start", ..] => self.start_domain(host, vm),
             ["virsh", "destroy", ..] => {
-                if self.ends_by_advice(host, vm) {
+                let ends = self.ends_by_advice(host, vm);
+                if ends {
                     self.qemu_dies(host, vm);
                 }
             }
