@@ -21,7 +21,7 @@ use crate::host::addresses::own_addresses;
 use crate::host::files::unless_missing;
 use crate::host::process::Process;
 use crate::host::storage::open_files::{self, FileKey};
-use crate::libvirt::{PIDS, has_died, pid};
+use crate::libvirt::{PIDS, pid};
 use crate::migration::preflight::needs_source;
 use crate::vm::VmManager;
 use crate::vm::identity::vm_name;
@@ -108,11 +108,13 @@ fn of_domain(status: &str, qemus: &mut BTreeMap<u32, String>) -> Result<Vec<Used
     let bounds = status.find("<domain ").zip(status.rfind("</domstatus>"));
     let xml = bounds.and_then(|(from, to)| status.get(from..to)).context("it has no domain")?;
     let domain = identity::domain(xml)?;
-    if has_died(&domain) {
+    let pid = pid(&domain);
+    // A status file outlasts its QEMU while libvirt is down.
+    if pid.is_some_and(|pid| matches!(unless_missing(Process::of(pid).descriptors()), Ok(None))) {
         return Ok(Vec::new());
     }
     let vm = vm_name(&domain);
-    qemus.extend(pid(&domain).map(|pid| (pid, vm.clone())));
+    qemus.extend(pid.map(|pid| (pid, vm.clone())));
     let peers = Needs::read(xml)?.peers.into_iter();
     let mut used = Vec::from_iter(peers.map(|it| used_by(&vm, "a port or an interface", [it])));
     for disk in remotes(xml)?.into_iter().filter(|disk| !disk.is_host_relative()) {
