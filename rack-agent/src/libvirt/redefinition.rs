@@ -18,7 +18,7 @@ use rackferry_agent_core::redefinition::{Version, overwritten};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, call};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
-use rustix::io::Errno;
+use rustix::io::{Errno, ioctl_fionread};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -123,14 +123,15 @@ struct Watch {
     versions: oneshot::Receiver<io::Result<Seen>>,
 }
 
-/// Ends a watch. Its thread closes the descriptor after it has answered, because the kernel takes
-/// milliseconds for that.
+/// Tells a watch's thread to end, by removing a second watch that sees nothing. The first one must
+/// outlast the thread's looks, or a late look could find a version that has no event. The thread
+/// closes the descriptor after it has answered, because the kernel takes milliseconds for that.
 struct End(Weak<OwnedFd>, i32);
 
 impl Drop for End {
     fn drop(&mut self) {
         if let Some(events) = self.0.upgrade() {
-            // This fails only if the folder has gone, which has ended the watch already.
+            // This fails only for a watch that has ended, and that has told the thread too.
             let _ended = inotify::remove_watch(&*events, self.1);
         }
     }
@@ -143,7 +144,8 @@ impl Watch {
         let events = Arc::new(inotify::init(CreateFlags::CLOEXEC).context("cannot watch it")?);
         // The kernel merges equal events that follow each other. Those of the old names part them.
         let renames = WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO;
-        let number = inotify::add_watch(&*events, folder, renames)?;
+        inotify::add_watch(&*events, folder, renames)?;
+        let number = inotify::add_watch(&*events, "/", WatchFlags::DELETE_SELF)?;
         let (end, name) = (End(Arc::downgrade(&events), number), name.to_owned());
         let first = read(&path)?;
         let (sender, versions) = oneshot::channel();
@@ -152,17 +154,17 @@ impl Watch {
             let (mut versions, mut saved) = (vec![first], Vec::new());
             let mut buffer = [MaybeUninit::uninit(); EVENTS];
             let mut reader = Reader::new(events, &mut buffer);
+            let mut is_ending = false;
             loop {
                 let event = match reader.next() {
                     Err(Errno::INTR) => continue,
                     event => event?,
                 };
-                let is_last = event.events().contains(ReadFlags::IGNORED);
-                if is_last || event.file_name().map(|it| it.to_bytes()) == Some(name.as_bytes()) {
+                is_ending |= event.events().contains(ReadFlags::IGNORED);
+                if event.file_name().map(|it| it.to_bytes()) == Some(name.as_bytes()) {
                     let version = read(&path)?;
                     let xml = version.as_ref().map(|it| &it.xml);
-                    if let Some(xml) = xml.filter(|xml| !is_last && original.as_ref() != Some(*xml))
-                    {
+                    if let Some(xml) = xml.filter(|xml| original.as_ref() != Some(*xml)) {
                         let file = saved_xml::file_of_change(&state_dir, &vm, xml);
                         // If this fails, `settle` saves a lost change again, and reports its error.
                         if !file.exists() && file.write(xml).is_ok() {
@@ -171,7 +173,8 @@ impl Watch {
                     }
                     versions.push(version);
                 }
-                if is_last {
+                if is_ending && reader.is_buffer_empty() && ioctl_fionread(events)? == 0 {
+                    versions.push(read(&path)?);
                     return io::Result::Ok((versions, saved));
                 }
             }

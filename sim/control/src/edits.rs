@@ -36,6 +36,9 @@ pub fn play(seed: u64) -> Result<(), Violation> {
     let is_lost = replaced != "original" && replaced != world.xml();
     world.meanwhile();
     while world.look() {}
+    if world.dice.chance(200) {
+        world.edit();
+    }
     world.seen.push(world.file.clone());
 
     let saved = overwritten(&world.seen);
@@ -57,6 +60,11 @@ impl World {
         self.file = Some(Version { id: (self.replacements, SystemTime::UNIX_EPOCH), xml });
     }
 
+    fn edit(&mut self) {
+        self.edits += 1;
+        self.define(format!("edit {}", self.edits));
+    }
+
     /// False if the watch has no event left.
     fn look(&mut self) -> bool {
         let has_event = self.seen.len() as u64 <= self.replacements;
@@ -70,8 +78,7 @@ impl World {
     fn meanwhile(&mut self) {
         for _ in 0..self.dice.below(4) {
             if self.dice.chance(400) {
-                self.edits += 1;
-                self.define(format!("edit {}", self.edits));
+                self.edit();
             } else {
                 self.look();
             }
