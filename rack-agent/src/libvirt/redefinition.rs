@@ -20,12 +20,14 @@ use rackferry_libvirt::wire::{Domain, call};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::{Errno, ioctl_fionread};
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::definitions::file_of_libvirt;
 use super::{bar, saved_xml};
 use crate::host::files::unless_missing;
 use crate::metrics::Fallback;
+use crate::vm::state_dir::sync_dir;
 
 /// Bytes of events that are read at a time; one with a name takes at most 272.
 const EVENTS: usize = 1024;
@@ -85,8 +87,9 @@ async fn watching(
                 Ok(watch) => watch.settle(&state_dir, &vm).await.map(|()| None)?,
                 Err(error) => Some(error),
             };
-            if !hangs {
-                note.remove()?;
+            if !hangs && note.remove()? {
+                // A power cut after an evacuation must not bring the note back.
+                spawn_blocking(move || note.path().parent().map_or(Ok(()), sync_dir)).await??;
             }
             noted?;
             unwatched.map_or(anyhow::Ok(()), Err)
