@@ -68,6 +68,12 @@ fn a_migration_ends_that_virsh_migrate_has_overtaken() {
     assert_holds(1055);
 }
 
+/// `virsh migrate` has brought that VM to the busy target that the move waits for.
+#[test]
+fn a_queued_move_goes_elsewhere_when_a_vm_of_its_group_is_found_on_its_target() {
+    assert_holds(7_005_039);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

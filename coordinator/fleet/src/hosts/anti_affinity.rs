@@ -41,11 +41,15 @@ pub(super) fn groups_at_hosts(state: &State) -> BTreeMap<HostName, BTreeMap<Stri
     found
 }
 
+/// The other VMs of the group of one.
+pub(crate) fn mates<'a>(state: &'a State, vm: &'a VmName) -> impl Iterator<Item = &'a VmName> {
+    let group = group_of(state, vm).map(|group| state.store.kept_apart(group));
+    group.into_iter().flatten().filter(move |mate| *mate != vm)
+}
+
 /// The other VMs of the group of one, each with the hosts where it is or shall come.
 pub(crate) fn mates_with_hosts(state: &State, vm: &VmName) -> Vec<(VmName, Vec<HostName>)> {
-    let group = group_of(state, vm).map(|group| state.store.kept_apart(group));
-    let mates = group.into_iter().flatten().filter(|mate| *mate != vm);
-    mates.map(|mate| (mate.clone(), hosts_of_vm(state, mate, |_| true))).collect()
+    mates(state, vm).map(|mate| (mate.clone(), hosts_of_vm(state, mate, |_| true))).collect()
 }
 
 /// The owner of a VM, the source that it may yet return to, and the targets of its moves that are

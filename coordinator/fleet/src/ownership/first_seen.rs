@@ -6,7 +6,7 @@ use rackferry_model::{HostName, control::VmReport};
 use super::{Ownership, spec};
 use crate::{
     records::{Moment, Record, VmRecord},
-    state::State,
+    state::{Signal, State},
 };
 
 /// New VMs of a host that are taken up at once: more than a host has, also when a cluster begins
@@ -66,6 +66,7 @@ impl Ownership {
         let record = VmRecord { found_in, uuid: vm.uuid.clone(), ..new };
         state.store.put(Record::Vm(record));
         spec::register_spec(state, vm);
+        state.raise(Signal::VmChanged(vm.name.clone()));
     }
 }
 

@@ -3,7 +3,10 @@
 use rackferry_model::{HostName, RunState, control::Order};
 
 use super::{Scheduling, queue::Blocker};
-use crate::state::{Setback, Signal, State};
+use crate::{
+    hosts::anti_affinity,
+    state::{Setback, Signal, State},
+};
 
 impl Scheduling {
     pub(crate) fn hear(&mut self, state: &mut State, signal: &Signal) {
@@ -12,6 +15,10 @@ impl Scheduling {
             Signal::RoomTaken(host) => self.tighten(state, host),
             Signal::VmChanged(vm) => {
                 self.look_at_vm(state, vm);
+                // A new owner closes one host to the VM's group, and opens another.
+                for mate in anti_affinity::mates(state, vm) {
+                    self.look_at_vm(state, mate);
+                }
                 self.watch_harm(state, vm);
             }
             Signal::Listed { host, hello } => self.host_listed(state, host, *hello),

@@ -12,7 +12,7 @@ pub(crate) enum Signal {
     RoomFreed(HostName),
     /// A host may take less than before.
     RoomTaken(HostName),
-    /// A VM has another owner or spec, or is gone.
+    /// A VM is new, has another owner or spec, or is gone.
     VmChanged(VmName),
     /// An agent has listed its VMs; `hello`: as the first message of a stream.
     Listed {
