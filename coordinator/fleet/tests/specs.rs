@@ -1,9 +1,9 @@
 //! Registered specs: later reports reach no other host by themselves.
 
-use crate::common::{Desk, moving, request, two_hosts, vm};
+use crate::common::{Desk, ended, moving, request, two_hosts, vm};
 use rackferry_fleet::{
-    Act, Action, Caller, Change, Condition, Done, Effect, Event, MigrationId, Order, PrepareTarget,
-    ProblemCode, Record, Refusal, RunState, VmReport,
+    Act, Action, Caller, Change, Condition, Done, Effect, Event, MigrationId, Order, Outcome,
+    Phase, PrepareTarget, ProblemCode, Record, Refusal, RunState, Said, VmReport,
 };
 
 const GOOD: &str = "name = 'web'";
@@ -102,6 +102,22 @@ fn a_vm_with_another_spec_stays_until_a_person_accepts_it() {
     assert_eq!(prepared(&mut desk), [edited]);
     let busy = Refusal::VmBusy { vm: "web".into(), migration: MigrationId(1) };
     assert_eq!(accept(&mut desk, edited), Err(busy));
+}
+
+/// A nightly snapshot may come while the VM waits for its turn, or for its next attempt.
+#[test]
+fn the_spec_of_a_queued_vm_can_be_accepted_and_reaches_its_target() {
+    let (mut desk, a, _) = two_hosts(vec![with_spec(GOOD)]);
+    desk.evacuate("a", "b");
+    assert_eq!(prepared(&mut desk), [GOOD]);
+    let edited = "name = 'web'\ncpus = 2";
+    desk.say(desk.agent("b1"), Said::TargetReady(MigrationId(1)));
+    desk.say(a, Said::Ended(MigrationId(1), ended(Outcome::RolledBack)));
+    desk.report(a, vec![with_spec(edited)]);
+    assert_eq!(desk.phase(2), Phase::Queued);
+    assert_eq!(accept(&mut desk, edited), Ok(()));
+    desk.pass(5_000_000_000);
+    assert_eq!(prepared(&mut desk), [edited]);
 }
 
 #[test]

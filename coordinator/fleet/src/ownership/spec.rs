@@ -41,15 +41,16 @@ pub(crate) fn vm_specs(state: &State, name: &VmName) -> Result<VmSpecs, Refusal>
 /// says whose agent that is.
 ///
 /// # Errors
-/// The VM is not known, or moves; its agent is not connected, or reports another text, or none.
-/// Then nothing happens.
+/// The VM is not known, or its move has begun; its agent is not connected, or reports another text,
+/// or none. Then nothing happens.
 pub(crate) fn accept_spec(
     state: &mut State,
     name: &VmName,
     seen: &str,
 ) -> Result<HostName, Refusal> {
     let specs = vm_specs(state, name)?;
-    if let Some(migration) = state.move_of(name) {
+    // A queued move has given its target no spec yet, and may be waiting for this one.
+    if let Some(migration) = state.begun_move_of(name) {
         return Err(Refusal::VmBusy { vm: name.clone(), migration });
     }
     if !state.is_connected(&specs.host) {

@@ -9,9 +9,7 @@ use super::{DOUBLINGS, duties::can_protect, orphans};
 use crate::{
     hosts::{anti_affinity, capacity, cordoned, places, reserve::Reserve},
     ownership::spec,
-    records::{
-        MigrationRecord, Pair, PairFailure, PairStage, ProtectionRecord, Stage, VmRecord, shorten,
-    },
+    records::{MigrationRecord, Pair, PairFailure, PairStage, ProtectionRecord, VmRecord, shorten},
     state::State,
 };
 
@@ -58,9 +56,7 @@ pub(super) fn unhindered<'a>(state: &'a State, name: &VmName) -> Result<&'a VmRe
         let [cause, fix] = orphans::explain(state, name, orphan);
         return Err(Hindrance::with_fix(&cause, &fix));
     }
-    let has_begun =
-        |id: &_| state.store.migrations().get(id).is_some_and(|it| it.stage != Stage::Queued);
-    if let Some(migration) = state.move_of(name).filter(has_begun) {
+    if let Some(migration) = state.begun_move_of(name) {
         return Err(Hindrance::new(format!("it takes part in {migration}")));
     }
     let listed = state.listed_vm(&vm.owner, name).filter(|it| it.run_state == RunState::Running);

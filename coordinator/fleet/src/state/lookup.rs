@@ -107,6 +107,13 @@ impl State {
         self.store.index().attempts_of_vm(vm).find(|id| self.live.contains_key(id))
     }
 
+    /// The migration that a VM takes part in, unless it still waits in the queue.
+    pub(crate) fn begun_move_of(&self, vm: &VmName) -> Option<MigrationId> {
+        let has_begun =
+            |id: &_| self.store.migration(*id).is_some_and(|it| it.stage != Stage::Queued);
+        self.move_of(vm).filter(has_begun)
+    }
+
     /// Checks that a name may have a certificate.
     pub(crate) fn check_not_expelled(&self, name: &str) -> Result<(), Refusal> {
         let is = self.store.expelled().contains_key(&(name.to_owned(), None));
