@@ -94,10 +94,15 @@ async fn carry_out(
 fn saved(report: CheckReport) -> RecoveryAnswer {
     let fits = |it: &v1::SavedDefinition| it.packed.len() + it.network_disks.len() <= PACKED_BYTES;
     let one = |(vm, saved): (String, v1::SavedDefinition)| {
-        let v1::SavedDefinition { digest, packed, obstacle, shared: is_shared, network_disks } =
-            saved;
-        let (digest, obstacle) = (cut(digest), cut(obstacle));
-        (VmName::new(vm), SavedDefinition { digest, packed, obstacle, is_shared, network_disks })
+        let saved = SavedDefinition {
+            digest: cut(saved.digest),
+            packed: saved.packed,
+            obstacle: cut(saved.obstacle),
+            is_shared: saved.shared,
+            network_disks: saved.network_disks,
+            autostarts_unlocked: saved.autostarts_unlocked,
+        };
+        (VmName::new(vm), saved)
     };
     RecoveryAnswer::Saved(report.saved.into_iter().filter(|(_, it)| fits(it)).map(one).collect())
 }

@@ -230,10 +230,12 @@ export function recover(host) {
     choice(`I have powered ${host} off (--force). Otherwise the site's fence program does that.`, "off"),
     field(`Type ${host} to continue`, "host", { required: true }),
     choice("I have made sure that no domain has got other disks while its agent was down (--as-saved).", "saved"),
+    choice(`libvirt will not start on ${host} until I have removed its autostart links (--stays-off).`, "stays"),
   ];
   ask(`Restart the VMs of ${host} elsewhere?`, content, "Restart the VMs", async (value) => {
     if (value("host") !== host) throw new Error(`That is not ${host}. Nothing was started.`);
-    const asked = { targets: [value("targets")].filter(Boolean), force: Boolean(value("off")), as_saved: Boolean(value("saved")) };
+    const words = { force: Boolean(value("off")), as_saved: Boolean(value("saved")), stays_off: Boolean(value("stays")) };
+    const asked = { targets: [value("targets")].filter(Boolean), ...words };
     await post(`/hosts/${encodeURIComponent(host)}/recovery`, asked);
   });
 }

@@ -54,8 +54,9 @@ impl Client {
         targets: Vec<String>,
         force: bool,
     ) -> Result<(), Error> {
-        let (host, as_saved) = (host.into(), false);
-        self.recover_with(v1::RecoverHostRequest { host, targets, force, as_saved }).await
+        let host = host.into();
+        self.recover_with(v1::RecoverHostRequest { host, targets, force, ..Default::default() })
+            .await
     }
 
     /// Does what [`recover`](Self::recover) does, with all options.

@@ -75,7 +75,7 @@ impl ProtectionService for Services {
         recorded(
             &self.handle,
             request,
-            |RecoverHostRequest { host, targets, force, as_saved }, act| async move {
+            |RecoverHostRequest { host, targets, force, as_saved, stays_off }, act| async move {
                 let places = convert::places_or_none(targets, "targets")?;
                 agents_back(&self.handle).await?;
                 let turn = move |fleet: &mut Fleet, now, out: &mut _| {
@@ -84,7 +84,10 @@ impl ProtectionService for Services {
                     if as_saved {
                         fleet.trust_saved(&host, now, out);
                     }
-                    Ok(Done::new(RecoverHostResponse {}, forced(force || as_saved)))
+                    if stays_off {
+                        fleet.trust_off(&host, now, out);
+                    }
+                    Ok(Done::new(RecoverHostResponse {}, forced(force || as_saved || stays_off)))
                 };
                 self.handle.act(act, turn).await
             },

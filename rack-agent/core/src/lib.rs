@@ -14,6 +14,7 @@
 //! * [`disks`] says which copy of a disk may be named, set aside, booted or deleted.
 //! * [`loan`] says when a source stops lending its pages, and what its shutdown waits for.
 //! * [`protection`] has the machines of a protected VM's primary and backup.
+//! * [`locks`] says whether a lock stops a second start of a VM on another host.
 //! * [`restarted`] says whether a returning host ends a QEMU of a VM that was restarted elsewhere.
 //! * [`epochs`] says how long a protected VM runs between two checkpoints.
 //! * [`sharing`] says which dedup domain may use the blocks of an image.
@@ -47,6 +48,7 @@ pub mod domain;
 pub mod epochs;
 mod event;
 pub mod loan;
+pub mod locks;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 pub mod protection;

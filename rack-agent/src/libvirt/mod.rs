@@ -25,6 +25,7 @@ pub mod handovers;
 mod images;
 pub(crate) mod left_images;
 mod local;
+mod locks;
 mod login;
 mod luks;
 pub mod migration;

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
+use rackferry_agent_core::locks::admit_second_writer;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_proto::v1;
 use tokio::time::sleep;
 
-use super::{Domains, Libvirt, bar, off, preflight, restarted, tpm};
+use super::{Domains, Libvirt, bar, locks, off, preflight, restarted, tpm};
 use crate::recovery::{
     DiskOwners, MayRun, Outdated, Recovery, RecoveryBackend, claim_disks, obstacle, passes,
 };
@@ -54,10 +55,23 @@ impl RecoveryBackend for Domains {
         preflight::network_disks::list(libvirt, &xml, Some(driver.domain())).await
     }
 
+    async fn autostarts_unlocked(&self, vms: &VmManager, vm: &Vm) -> Result<bool> {
+        let (libvirt, driver) = (self.libvirt()?, self.driver(vm)?);
+        let client = libvirt.connect().await?;
+        let is_on = client.call(call::autostart(driver.domain())).await?;
+        if !is_on && !libvirt.definitions(vms.supervisor()).has_autostart(vm.name())? {
+            return Ok(false);
+        }
+        let xml = client.call(call::definition(driver.domain())).await?;
+        drop(client);
+        Ok(admit_second_writer(&locks::of(vms, vm.name(), &xml).await?))
+    }
+
     fn definition_files(&self, vm: &Vm) -> Vec<PathBuf> {
         let Some(driver) = self.0.as_ref().and_then(|it| it.driver(vm)) else { return Vec::new() };
         let domain = driver.domain();
-        vec![super::status_file(domain), Path::new(DEFINED).join(format!("{}.xml", domain.name))]
+        let (defined, file) = (Path::new(DEFINED), format!("{}.xml", domain.name));
+        vec![super::status_file(domain), defined.join(&file), defined.join("autostart").join(file)]
     }
 
     async fn xml(&self, vm: &Vm) -> Result<Option<String>> {

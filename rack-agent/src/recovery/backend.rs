@@ -25,6 +25,11 @@ pub(crate) trait RecoveryBackend: Debug + Send + Sync {
         Ok(Vec::new())
     }
 
+    /// Whether its host would boot it after a reboot, although another host writes its disks.
+    async fn autostarts_unlocked(&self, _vms: &VmManager, _vm: &Vm) -> Result<bool> {
+        Ok(false)
+    }
+
     /// The files that hold its definition, if that can change without a change of its spec.
     fn definition_files(&self, _vm: &Vm) -> Vec<PathBuf> {
         Vec::new()

@@ -53,8 +53,9 @@ fn list(folder: &Path) -> io::Result<Listing> {
     let mut all = HashMap::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
+        // A link for autostart has its own time.
         if path.extension().is_some_and(|it| it == "xml")
-            && let Some(about) = unless_missing(fs::metadata(&path))?
+            && let Some(about) = unless_missing(fs::symlink_metadata(&path))?
         {
             all.insert(path, about.modified()?);
         }

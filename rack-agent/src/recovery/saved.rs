@@ -166,9 +166,11 @@ async fn save(recovery: &Recovery, vm: &Vm, held: &str) -> Result<SavedDefinitio
             Err(error) if error.is::<preflight::disks::Unread>() => return Err(error),
             Err(error) => saved.obstacle = error.downcast::<Obstacle>()?.cause,
         }
+        let backend = recovery.backends.of(vm.spec());
+        saved.autostarts_unlocked = backend.autostarts_unlocked(&recovery.vms, vm).await?;
         // It can still boot from a kept copy, which has no IDs of its network disks.
         if saved.packed.is_empty() {
-            let network_disks = recovery.backends.of(vm.spec()).network_disks(vm).await?;
+            let network_disks = backend.network_disks(vm).await?;
             if !network_disks.is_empty() {
                 saved.network_disks = pack(&Definition { network_disks, ..Default::default() })?;
             }

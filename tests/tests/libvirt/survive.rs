@@ -120,6 +120,10 @@ fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
     fs::write(lab.folder().join("fence.a-1.off"), "off\n").unwrap();
     // The agent of a lab closes its connection, as in a crash.
     let restarts = site.cli_outcome(&["recover", "a-1", "--as-saved"]).unwrap()["restarts"].take();
+    assert!(restarts[2].to_string().contains("--stays-off"), "{restarts:#}");
+    assert_eq!(hosts[1].state_of(NAME), None);
+    // The operator breaks this word below.
+    let restarts = site.cli_outcome(&["recover", "a-1", "--stays-off"]).unwrap()["restarts"].take();
     let states: Vec<&Value> = (0..3).map(|at| &restarts[at]["state"]).collect();
     assert_eq!(states, ["failed", "started", "started"], "{restarts:#}");
     assert!(running(&hosts)[1] && autostarts(&hosts[1]) && definition(&hosts[1]) == was);

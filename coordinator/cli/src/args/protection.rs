@@ -56,6 +56,9 @@ pub struct Recover {
     /// Nobody has changed the disks of its domains while its agent was down.
     #[arg(long)]
     pub as_saved: bool,
+    /// libvirt will not start on the host until you have removed its autostart links.
+    #[arg(long)]
+    pub stays_off: bool,
     #[command(flatten)]
     pub follow: Follow,
 }

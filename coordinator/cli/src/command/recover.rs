@@ -14,10 +14,11 @@ use crate::{
 };
 
 pub async fn run(context: &Context, args: Recover) -> Result<Code, Failure> {
-    let Recover { host, to, force, as_saved, follow } = args;
+    let Recover { host, to, force, as_saved, stays_off, follow } = args;
     let began = Instant::now();
+    let targets = Names::all(to);
     let request =
-        v1::RecoverHostRequest { host: host.clone(), targets: Names::all(to), force, as_saved };
+        v1::RecoverHostRequest { host: host.clone(), targets, force, as_saved, stays_off };
     context.client.recover_with(request).await?;
     loop {
         let Recovery { over, not_fenced, restarts } = context.client.recovery(&host).await?;

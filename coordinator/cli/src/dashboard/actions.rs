@@ -137,6 +137,8 @@ pub struct Recover {
     force: bool,
     /// No domain has got other disks while the host's agent was down.
     as_saved: bool,
+    /// libvirt will not start on the host until its autostart links are removed.
+    stays_off: bool,
 }
 
 /// The names in a field of a request.
@@ -315,8 +317,9 @@ pub async fn recover(
     Json(asked): Json<Recover>,
 ) -> Answer<Recovery> {
     let targets = names("targets", &asked.targets, PLACES_LIMIT)?;
-    let Recover { force, as_saved, .. } = asked;
-    let request = v1::RecoverHostRequest { host: host.0.clone(), targets, force, as_saved };
+    let Recover { force, as_saved, stays_off, .. } = asked;
+    let request =
+        v1::RecoverHostRequest { host: host.0.clone(), targets, force, as_saved, stays_off };
     mirror.client.recover_with(request).await?;
     Ok(Json(mirror.client.recovery(&host).await?))
 }

@@ -169,6 +169,11 @@ impl Fleet {
         self.request(now, out, |it| recovery::unwatched::trust_saved(&mut it.state, host));
     }
 
+    /// An operator keeps a dead host off until its domains have no autostart.
+    pub fn trust_off(&mut self, host: &HostName, now: Moment, out: &mut Vec<Effect>) {
+        self.request(now, out, |it| recovery::autostart::trust_off(&mut it.state, host));
+    }
+
     /// Disconnects an agent that has ended or is frozen while its host runs on.
     pub fn agent_ended(&mut self, connection: Connection, now: Moment, out: &mut Vec<Effect>) {
         self.request(now, out, |it| {

@@ -23,6 +23,9 @@ pub struct SavedDefinition {
     /// What a boot from a kept copy compares, if nothing else is saved. Only agents read it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub network_disks: String,
+    /// It has autostart, and no lock keeps two hosts from writing its disks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub autostarts_unlocked: bool,
 }
 
 /// No agent gives this digest. So one that is asked by it sends its definition anew.
@@ -52,6 +55,9 @@ pub struct Recovery {
     /// An operator has made sure that the saved definitions are current.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_as_saved: bool,
+    /// An operator keeps the host off until its domains have no autostart.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stays_off: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rackferry_model::{Action, HostName, protection::RestartState};
 
-use super::{RecoveryAnswer, change, of, unwatched};
+use super::{RecoveryAnswer, autostart, change, of, unwatched};
 use crate::{
     hosts::{cordoned, places},
     ownership::{dead, post_copy},
@@ -48,9 +48,12 @@ fn begin(state: &mut State, host: &HostName, places: Vec<String>, is_automatic: 
     let mut restarts = earlier.map(|it| it.restarts.clone()).unwrap_or_default();
     restarts.retain(|_, restart| restart.host.is_some());
     // An operator's earlier word has expired if the host may have run since.
-    let is_as_saved = earlier.is_some_and(|it| it.is_as_saved && it.stage == RecoveryStage::Fenced);
+    let still_off = earlier.filter(|it| it.stage == RecoveryStage::Fenced);
+    let is_as_saved = still_off.is_some_and(|it| it.is_as_saved);
+    let stays_off = still_off.is_some_and(|it| it.stays_off);
     let stage = RecoveryStage::Fencing;
-    let recovery = Recovery { since, stage, places, restarts, is_automatic, is_as_saved };
+    let recovery =
+        Recovery { since, stage, places, restarts, is_automatic, is_as_saved, stays_off };
     state.store.change_host(host, |host| host.recovery = Some(Arc::new(recovery)));
 }
 
@@ -158,9 +161,10 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
     }
     let is_past = |at| now.since(at) > limits.after_ns;
     let gains = |vm: &VmRecord| {
-        vm.is_restartable()
+        let has_disks = vm.is_restartable()
+            || kept::usable(state, &vm.name).is_some_and(|it| is_recent(state, it));
+        has_disks && !autostart::would_run_twice(vm)
             || state.store.pair(&vm.name).is_some_and(|it| !predates_silence(state, &vm.name, it))
-            || kept::usable(state, &vm.name).is_some_and(|it| is_recent(state, it))
     };
     let is_due = |host: &&HostRecord| {
         is_past(*outage)

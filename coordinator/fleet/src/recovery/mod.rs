@@ -3,6 +3,7 @@
 //! **Invariant:** a VM is started only after its host is declared dead, and on a second host only
 //! after the first one has refused its last order, or is declared dead too.
 
+pub(crate) mod autostart;
 mod fencing;
 mod restarts;
 mod round;

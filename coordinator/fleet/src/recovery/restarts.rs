@@ -8,7 +8,7 @@ use rackferry_model::{
 };
 
 use super::{
-    Recoverer, RecoveryAnswer, RecoveryStep, change,
+    Recoverer, RecoveryAnswer, RecoveryStep, autostart, change,
     fencing::is_recent,
     of,
     round::{Round, rank},
@@ -165,6 +165,7 @@ impl Recoverer {
                 }
             }
         };
+        autostart::allow_restart(state, vm)?;
         let Some(host) = host else {
             // The hosts with room for it may not have found a new leader yet.
             let is_awaited = |host| !can_protect(state, host) && !is_gone(state, host);

@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use rackferry_agent_core::locks::Lock;
 use rackferry_proto::v1::{self, DiskUsage};
 
 use super::users::permitted;
@@ -261,6 +262,19 @@ pub fn place(path: &Path) -> io::Result<Place> {
         (SHARED.to_owned(), system(&mounts, device).unwrap_or_default())
     };
     Ok(Place { name, inode, is_device: false, device, system, bytes, extent: None })
+}
+
+/// What QEMU's lock on a disk does against other hosts. Blocks.
+pub fn lock(path: &Path) -> io::Result<Lock> {
+    let place = place(path)?;
+    if place.is_device || place.is_shared() && place.system.is_empty() {
+        Ok(Lock::Missing)
+    } else if place.is_shared() {
+        let mounts = Process::own().mounts()?;
+        Ok(mount_of(&mounts, place.device).map_or(Lock::Missing, Lock::on_mount))
+    } else {
+        Ok(Lock::Unshared)
+    }
 }
 
 /// The kind, the source and the options of a file system, from the lines of `mountinfo`.

@@ -114,6 +114,28 @@ pub(super) fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
     })
 }
 
+/// A warning of the domains that an automatic recovery of their host would leave down.
+pub(super) fn not_recovered(state: &State, host: &HostName) -> Option<Problem> {
+    let limits = state.limits.recovery;
+    if !limits.fences || limits.after_ns == 0 {
+        return None;
+    }
+    let vms = state.store.index().vms_of_host(host).filter_map(|vm| state.store.vm(vm));
+    let vms = vms.filter(|vm| vm.is_restartable() && recovery::autostart::would_run_twice(vm));
+    let vms = vms.filter(|vm| state.store.pair(&vm.name).is_none());
+    let names = Vec::from_iter(vms.map(|vm| &vm.name));
+    (!names.is_empty()).then(|| {
+        let cause = format!(
+            "recovery.after_seconds restarts no domain that has autostart and no lock on its disks, \
+             because {host} would boot a second copy when it returns: {}",
+            shorten(&names)
+        );
+        let fix = "turn their autostart off, and start them by hand after a reboot; or be ready to \
+                   recover the host yourself, with --stays-off";
+        about(ProblemCode::NoEffect, host, cause, fix.to_owned())
+    })
+}
+
 fn or_recover(state: &State, host: &HostName) -> String {
     let can = state.store.index().vms_of_host(host).any(|vm| state.store.vms()[vm].saved.is_some());
     let but = if recovery::unwatched::fence_may_harm(state, host) {

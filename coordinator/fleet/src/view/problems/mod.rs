@@ -7,7 +7,7 @@ mod owners;
 use rackferry_model::{HostName, ProblemCode, VmName, control::VmReport};
 
 use self::{
-    hosts::{hosts_amiss, lost_with_hosts},
+    hosts::{hosts_amiss, lost_with_hosts, not_recovered},
     owners::{stray, uncertain},
 };
 use super::{
@@ -62,6 +62,7 @@ pub(crate) fn problems_behind(
     for (host, agent) in state.reports.agents.behind(last) {
         found.extend(problems_of_agent(state, host, agent, version));
         found.extend(rehearsal.problem(host));
+        found.extend(not_recovered(state, host));
         count += agent.vms.len();
         if count >= vms {
             return (found, Some(host.clone()));
