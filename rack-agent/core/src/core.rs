@@ -230,12 +230,18 @@ impl Core {
         let migration = order.migration;
         let generation = order.generation.0;
         let vm = order.vm.to_string();
+        // A coordinator may have ended a migration whose session still waits for its target or its
+        // QEMU. Two sessions would take each other's events of that QEMU for their own.
+        let is_leaving = |it: &Source| it.vm == order.vm && !matches!(it.state, State::Ending(_));
+        let earlier = self.sources.iter().find(|(_, it)| is_leaving(it)).map(|(id, _)| *id);
         let Entry::Vacant(new) = self.sources.entry(migration) else { return };
         new.insert(Source::new(order));
-        if self.welcomed {
-            self.act(migration, What::Leave { vm, generation }, out);
-        } else {
+        if !self.welcomed {
             self.not_begun(migration, NOT_WELCOMED, out);
+        } else if let Some(earlier) = earlier {
+            self.not_begun(migration, format!("its {earlier} has not ended on this host yet"), out);
+        } else {
+            self.act(migration, What::Leave { vm, generation }, out);
         }
     }
 

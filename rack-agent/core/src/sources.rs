@@ -1,13 +1,14 @@
 //! Departing VMs: their orders and the reports of their sessions.
 
-use rackferry_model::Generation;
 use rackferry_model::control::{SessionEnd, StartSource};
+use rackferry_model::{Generation, VmName};
 
 use crate::{Effect, SourceCommand};
 
 /// A VM that leaves.
 #[derive(Debug)]
 pub(crate) struct Source {
+    pub(crate) vm: VmName,
     /// The target will own with it.
     pub(crate) generation: Generation,
     pub(crate) state: State,
@@ -31,8 +32,8 @@ pub(crate) enum State {
 
 impl Source {
     pub(crate) fn new(start: StartSource) -> Self {
-        let generation = start.generation;
-        Self { generation, state: State::Marking { start, cancelled: None, forced: false } }
+        let (vm, generation) = (start.vm.clone(), start.generation);
+        Self { vm, generation, state: State::Marking { start, cancelled: None, forced: false } }
     }
 
     /// Returns the command if the session runs. Before that, a cancel or a forced switchover is kept.

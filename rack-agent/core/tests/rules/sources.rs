@@ -5,8 +5,8 @@ use std::slice::from_ref;
 use rackferry_agent_core::{
     Act, Core, Effect, Event, Moment, Outcome, SourceCommand, SourceWord, What,
 };
-use rackferry_model::Generation;
 use rackferry_model::control::{Order, Said, SessionEnd, StartSource};
+use rackferry_model::{Generation, MigrationId};
 
 use crate::common::{Agent, GENERATION, ID, leaves};
 
@@ -48,6 +48,16 @@ fn an_order_that_comes_twice_begins_one_session() {
     agent.takes(Event::Acted(leave(), Ok(true)));
     assert_eq!(agent.obeys(start()), []);
     assert_eq!(agent.says(), []);
+}
+
+#[test]
+fn a_vm_with_a_session_begins_no_second_one() {
+    let mut agent = sending();
+    let migration = MigrationId(ID.0 + 1);
+    assert_eq!(agent.obeys(Order::StartSource(StartSource { migration, ..leaves() })), []);
+    let why = format!("its {ID} has not ended on this host yet");
+    assert_eq!(agent.says(), [Said::Ended(migration, SessionEnd::new(Outcome::RolledBack, why))]);
+    assert_eq!(Vec::from_iter(agent.core.sources()), [ID]);
 }
 
 #[test]
