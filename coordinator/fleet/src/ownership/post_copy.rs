@@ -155,6 +155,22 @@ fn is_loan_over(
     }
 }
 
+/// Whether the source of an ended post-copy may still wait for the end of its loan. Once the VM has
+/// ended too, only the migration's record proves that nobody needs those pages.
+pub(crate) fn may_still_lend(state: &State, id: MigrationId) -> bool {
+    let has_lent =
+        |one: &&MigrationRecord| one.options.post_copy && (one.has_moved() || one.is_lost());
+    let Some(MigrationRecord { vm, source, .. }) = state.store.migration(id).filter(has_lent)
+    else {
+        return false;
+    };
+    if state.is_connected(source) {
+        state.listed_vm(source, vm).is_some_and(|it| it.lends_pages() && it.migration == Some(id))
+    } else {
+        state.store.host(source).is_some_and(|host| !host.declared_dead)
+    }
+}
+
 /// Whether a VM on another host may need pages of this one.
 pub(crate) fn is_lender(state: &State, host: &HostName) -> bool {
     let mut begun = state.store.index().begun_from(host).filter_map(|id| state.store.migration(id));

@@ -2,16 +2,22 @@
 
 use rackferry_model::MigrationId;
 
-use crate::{ownership::leftovers, records::Key, state::State};
+use crate::{
+    ownership::{leftovers, post_copy},
+    records::Key,
+    state::State,
+};
 
 /// Forgets the oldest of what has ended, beyond the history that is kept. What ends in this
 /// turn waits for a later one: its end comes on record first. A move that lost its VM stays as
-/// long as the VM does.
+/// long as the VM does, and a post-copy as long as its source may lend pages.
 pub(crate) fn prune(state: &mut State) {
     let history = state.limits.history;
     let over = |state: &State, ids: &[MigrationId]| {
         ids.iter().all(|&id| {
-            state.store.is_written(&Key::Migration(id)) && !leftovers::is_loss(state, id)
+            state.store.is_written(&Key::Migration(id))
+                && !leftovers::is_loss(state, id)
+                && !post_copy::may_still_lend(state, id)
         })
     };
     for id in state.store.index().stale_evacuations(history) {
