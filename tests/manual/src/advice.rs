@@ -86,6 +86,8 @@ fn holds(text: &str, host: &str, facts: &Facts<'_>) -> Option<bool> {
         facts.is_persistent
     } else if has(&["ran here last", "no host has a newer file"]) {
         facts.runs_on.is_empty() && facts.ran_last == host
+    } else if has(&["unless it runs there"]) {
+        !facts.runs_on.contains(&host)
     } else if has(&["unless it runs", "if it runs on no host"]) {
         facts.runs_on.is_empty()
     } else if has(&["if the vm runs elsewhere", "if it does,"]) {

@@ -222,9 +222,9 @@ pub(crate) fn lost_domain(vm: &VmName, source: &HostName, target: &HostName) -> 
 /// What is left of a domain that is not on record, and whose migration may not be either.
 pub(crate) fn unrecorded_domain(vm: &VmName, host: &HostName) -> String {
     format!(
-        "do not resume it. To remove this copy, on {host}: rackferry-agent vm destroy --force {vm}; keep its definition \
-         first: virsh dumpxml --inactive --security-info {vm}. If the domain runs on no host, remove all its copies so, \
-         then start it on one host, where it ran last: virsh start {vm}"
+        "do not resume it. Unless it runs there by now, keep its definition and remove this copy; on {host}: virsh \
+         dumpxml --inactive --security-info {vm}, then rackferry-agent vm destroy --force {vm}. If the domain runs on no \
+         host, remove all its copies so, then start it on one host, where it ran last: virsh start {vm}"
     )
 }
 
