@@ -74,6 +74,24 @@ fn a_queued_move_goes_elsewhere_when_a_vm_of_its_group_is_found_on_its_target() 
     assert_holds(7_005_039);
 }
 
+/// The log keeps no history, and the guest powers itself off while it lacks pages.
+#[test]
+fn a_loan_ends_although_its_migration_is_beyond_the_history() {
+    assert_holds(7_014_456);
+}
+
+/// The coordinator has given up a migration whose session still calls its target.
+#[test]
+fn a_vm_never_has_two_sessions_on_its_source() {
+    assert_holds(7_024_159);
+}
+
+/// `virsh migrate` has brought the domain to a host whose agent still lists a dead copy.
+#[test]
+fn advice_on_a_dead_copy_spares_a_domain_that_runs_there_by_now() {
+    assert_holds(7_038_471);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

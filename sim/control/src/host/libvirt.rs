@@ -93,8 +93,13 @@ impl Host {
     /// nothing is known here.
     fn takes_part(&mut self, vm: usize, rules: Rules) -> bool {
         let Some(daemon) = self.libvirt else { return true };
-        if let Some(agent) = self.agent.as_mut().filter(|_| daemon.up) {
-            agent.domains.insert(vm, Part { daemon: daemon.life, rules });
+        match &mut self.agent {
+            Some(agent) if daemon.up => {
+                agent.domains.insert(vm, Part { daemon: daemon.life, rules });
+            }
+            // The part of an earlier QEMU says nothing about one that runs now.
+            Some(agent) if matches!(rules, Rules::Leaves { .. }) => _ = agent.domains.remove(&vm),
+            _ => {}
         }
         daemon.up
     }

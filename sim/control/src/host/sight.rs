@@ -3,6 +3,7 @@
 
 use rackferry_agent_core::adopt::{Migration, Seen, classify};
 use rackferry_agent_core::domain::Shown;
+use rackferry_agent_core::domain::arriving::{Fate, Orphan};
 use rackferry_agent_core::domain::leaving::{Noted, Question, Source, Stream};
 use rackferry_agent_core::{Moment, Role, VmState};
 
@@ -19,6 +20,11 @@ impl Copy {
             Qemu::Dead => Shown::Off,
             _ => Shown::PausedByMigration,
         }
+    }
+
+    /// The facts about it, if it was to arrive at an earlier agent.
+    pub(super) fn as_orphan(&self) -> Orphan {
+        Orphan { shown: self.shown(), never_resumed: self.noted, is_backup: false }
     }
 
     pub(super) fn noted(&self) -> Noted {
@@ -69,9 +75,13 @@ impl Host {
 
     /// What a look at a VM gives; none if its QEMU is gone.
     pub(super) fn seen(&self, vm: usize) -> Option<Seen> {
-        match self.source(vm) {
-            Some(source) => source.seen(),
-            None => self.copies[vm].as_ref()?.seen(),
+        if let Some(source) = self.source(vm) {
+            return source.seen();
+        }
+        let copy = self.copies[vm].as_ref()?;
+        match copy.as_orphan().fate() {
+            Fate::Arrived(seen) if self.libvirt.is_some() => Some(seen),
+            _ => copy.seen(),
         }
     }
 
