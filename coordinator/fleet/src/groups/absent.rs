@@ -63,11 +63,12 @@ pub(super) fn doubt<'a>(state: &'a State, name: &'a VmName) -> Option<Doubt<'a>>
 
 fn is_absent(state: &State, name: &VmName) -> bool {
     let Some(vm) = state.store.vm(name) else { return true };
-    match run_state_of(state, name) {
-        // A migration may still find another copy.
-        Some(run_state) => run_state == RunState::Dead && vm.standing == OwnerState::Stable,
-        None => dead::is_lost_with_its_host(state, vm),
-    }
+    // A migration may still find another copy.
+    vm.standing == OwnerState::Stable
+        && match run_state_of(state, name) {
+            Some(run_state) => run_state == RunState::Dead,
+            None => dead::is_lost_with_its_host(state, vm),
+        }
 }
 
 /// None unless the member is a domain, which others than its agent can move.
