@@ -11,7 +11,7 @@ use crate::{
     hosts::capacity,
     limits::WAIT_LIMIT_NS,
     records::{MigrationRecord, Moment, Stage},
-    state::{State, Wait},
+    state::{Setback, State, Wait},
 };
 
 /// The attempt of a VM whose failure makes the evacuation hold, if no other VM has moved meanwhile.
@@ -44,16 +44,18 @@ impl Scheduling {
         &mut self,
         state: &mut State,
         ended: &MigrationRecord,
-        is_its_own: bool,
+        not_converged: bool,
+        setback: Setback,
     ) {
         let (Some(id), Stage::Ended { end, reason, .. }) = (ended.evacuation, &ended.stage) else {
             return;
         };
         match end {
             End::Moved => self.end_outage(state, id),
-            // A VM that writes too fast or is vetoed fails by itself, and one that never began
-            // tells nothing.
-            End::RolledBack if ended.started.is_some() && !is_its_own => {
+            // A VM that writes too fast has shown that its link and its target work.
+            End::RolledBack if not_converged => self.end_outage(state, id),
+            // A VM that is vetoed fails by itself, and one that never began tells nothing.
+            End::RolledBack if ended.started.is_some() && setback == Setback::Failure => {
                 let outage = self.outages.entry(id).or_default();
                 let is_news = ended.generation > outage.known;
                 if is_news && (outage.holds > 0 || ended.attempt >= ATTEMPT) {
@@ -83,7 +85,7 @@ impl Scheduling {
         self.look_at_evacuation(state, id);
     }
 
-    /// A move has succeeded, or an operator wants the evacuation to go on.
+    /// A move has reached its target, or an operator wants the evacuation to go on.
     pub(super) fn end_outage(&mut self, state: &State, id: EvacuationId) {
         if self.outages.remove(&id).is_some_and(|outage| outage.holds > 0) {
             self.look_at_evacuation(state, id);

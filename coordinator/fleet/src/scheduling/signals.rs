@@ -5,7 +5,7 @@ use rackferry_model::{HostName, RunState, control::Order};
 use super::{Scheduling, queue::Blocker};
 use crate::{
     hosts::anti_affinity,
-    state::{Setback, Signal, State},
+    state::{Signal, State},
 };
 
 impl Scheduling {
@@ -57,7 +57,7 @@ impl Scheduling {
                 self.free_ends(state, &migration.source, &migration.target);
                 self.watch_harm(state, &migration.vm);
                 self.watch_success(state, migration);
-                self.watch_outage(state, migration, *not_converged || *setback != Setback::Failure);
+                self.watch_outage(state, migration, *not_converged, *setback);
             }
         }
     }
