@@ -92,6 +92,17 @@ fn advice_on_a_dead_copy_spares_a_domain_that_runs_there_by_now() {
     assert_holds(7_038_471);
 }
 
+/// Its target is declared dead after the commit, and its silent source has gone on.
+#[test]
+fn a_member_of_a_group_has_not_ended_while_its_migration_may_be_undone() {
+    assert_holds(7_075_538);
+}
+
+#[test]
+fn guests_that_write_too_fast_keep_no_evacuation_on_hold() {
+    assert_holds(7_066_687);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

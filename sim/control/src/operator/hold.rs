@@ -1,8 +1,9 @@
 //! Clean-up by the operator, so that a world can come to rest.
 
-use rackferry_fleet::{EvacuationState, Fleet, HostName, Phase, VmName, WaitCode};
+use rackferry_agent_core::Side;
+use rackferry_fleet::{EvacuationState, Fleet, HostName, Phase, ProblemCode, VmName, WaitCode};
 
-use super::{Request, vm_name};
+use super::{Request, vm_name, vm_number};
 use crate::host::clone_installation;
 use crate::host::qemu::{Copy, Qemu};
 use crate::world::World;
@@ -28,13 +29,33 @@ impl World {
         for request in lift {
             self.call(request);
         }
-        // Specs come last: one is refused while its VM's migration waits behind an uncertain one.
+        // Specs come last: one is refused while its VM's migration is uncertain.
         self.declare_lost_hosts()
             || self.remove_dead_sources()
             || self.resume_left_paused()
             || self.give_up_loaded_copies()
+            || self.remove_dead_owners()
             || self.accept_specs()
             || any
+    }
+
+    /// A source has gone on after the commit, and has lost power before it could report that. Its
+    /// autostart has booted the domain, so `doctor` says to remove the target's dead copy. True if
+    /// there was one.
+    fn remove_dead_owners(&mut self) -> bool {
+        let problems = self.fleet().map(|fleet| fleet.problems("")).unwrap_or_default();
+        let astray = problems.iter().filter(|it| it.kind == ProblemCode::Astray);
+        let dead = astray.filter_map(|problem| {
+            let name = problem.vm.as_ref()?;
+            let (vm, owner) = (vm_number(name)?, self.fleet()?.vm(name)?.owner);
+            let host = self.hosts.iter().position(|host| host.name == owner)?;
+            let copy = self.hosts[host].copies[vm].as_ref()?;
+            let has_arrived = copy.standing.mark.is_some_and(|mark| mark.side == Side::Target);
+            (copy.qemu == Qemu::Dead && has_arrived).then_some((host, vm))
+        });
+        let dead = Vec::from_iter(dead);
+        dead.iter().for_each(|&(host, vm)| self.destroy_by_force(host, vm));
+        !dead.is_empty()
     }
 
     /// Where a source died and may have run on before, the copy that its target has loaded is not
