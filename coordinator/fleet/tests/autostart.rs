@@ -7,10 +7,10 @@ use rackferry_fleet::{
     RunState::Running,
     SavedDefinition,
 };
-use rackferry_model::protection::RestartState;
+use rackferry_model::protection::{ProtectionMode, ReplicaState, RestartState};
 
 use crate::common::{Desk, SECOND, domain};
-use crate::protection::join;
+use crate::protection::{join, pair, protect_in, say};
 use crate::recovery::{POLICY, answer, obey, recover, state, task};
 
 /// Connects a1, which has the domain `db` and saves its definition.
@@ -72,4 +72,76 @@ fn no_host_is_fenced_for_such_a_domain_and_doctor_says_so_beforehand() {
             assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Fence(_)));
         }
     }
+}
+
+/// Obeys all tasks of some seconds, and returns their steps.
+fn obey_all(desk: &mut Desk) -> Vec<RecoveryStep> {
+    let mut steps = Vec::new();
+    for _ in 0..5 {
+        for task in desk.ask(Fleet::recovery_tasks) {
+            answer(desk, &task, Done);
+            steps.push(task.step);
+        }
+        desk.pass(SECOND);
+    }
+    steps
+}
+
+fn starts(steps: &[RecoveryStep]) -> bool {
+    steps.iter().any(|it| matches!(it, RecoveryStep::Start { .. }))
+}
+
+/// `db` has a backup in standby mode, shared disks without a lock, and an autostart that its pair
+/// has turned off.
+fn protected_site() -> (Desk, Connection, Connection) {
+    let mut desk = Desk::with(Limits { recovery: POLICY, ..Limits::default() });
+    let (a1, b1) = protect_in(&mut desk, ProtectionMode::Standby);
+    let saved = SavedDefinition {
+        packed: "disks".into(),
+        is_shared: true,
+        autostarts_unlocked: true,
+        ..Default::default()
+    };
+    let asked = desk.ask(Fleet::recovery_tasks).pop().expect("its definition is asked for");
+    answer(&mut desk, &asked, Saved([("db".into(), saved)].into()));
+    (desk, a1, b1)
+}
+
+#[test]
+fn no_host_is_fenced_for_a_protected_domain_that_then_stays_down() {
+    let (mut desk, a1, b1) = protected_site();
+    desk.handle(Event::Disconnected(a1));
+    desk.pass(61 * SECOND);
+    say(&mut desk, b1, ReplicaState::Ready, 61_000);
+    let steps = obey_all(&mut desk);
+    let is_fenced = steps.iter().any(|it| matches!(it, RecoveryStep::Fence(_)));
+    assert_eq!(is_fenced, starts(&steps), "{steps:?}");
+}
+
+#[test]
+fn a_backup_is_not_given_up_for_a_restart_that_is_refused() {
+    let (mut desk, a1, b1) = protected_site();
+    say(&mut desk, b1, ReplicaState::Ready, 16_000);
+    desk.handle(Event::Disconnected(a1));
+    recover(&mut desk, true).unwrap();
+    let steps = obey_all(&mut desk);
+    assert!(starts(&steps) || pair(&desk).is_some(), "{steps:?}");
+}
+
+/// b1 has booted the domain and given it autostart, but has died before its next report.
+#[test]
+fn the_word_for_one_host_does_not_cover_a_second_one_that_has_died_in_the_restart() {
+    let (mut desk, a1) = site(true);
+    desk.handle(Event::Disconnected(a1));
+    recover(&mut desk, true).unwrap();
+    desk.ask(|fleet, now, out| fleet.trust_off(&"a1".into(), now, out));
+    assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { .. }));
+    let b1 = desk.agent("b1");
+    desk.handle(Event::Disconnected(b1));
+    join(&mut desk, "c1", vec![]);
+    desk.ask(|fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+    desk.pass(61 * SECOND);
+    recover(&mut desk, true).unwrap();
+    let steps = obey_all(&mut desk);
+    assert!(!starts(&steps), "nobody has said that b1 stays off: {steps:?}");
 }

@@ -20,10 +20,11 @@ impl Lock {
     /// as in `mountinfo`.
     #[must_use]
     pub fn on_mount(mount: &str) -> Self {
-        // Some servers of NFS 3 hide other hosts' locks from QEMU (decision 102).
-        let is_old_nfs = mount.split(' ').next() == Some("nfs");
+        // Some servers of NFS 3 hide other hosts' locks from QEMU (decision 102), and the default
+        // cluster stack of OCFS2 does not pass them on.
+        let hides_locks = matches!(mount.split(' ').next(), Some("nfs" | "ocfs2"));
         let mut options = mount.rsplit([' ', ',']);
-        if is_old_nfs || options.any(|it| LOCAL_LOCKS.contains(&it)) {
+        if hides_locks || options.any(|it| LOCAL_LOCKS.contains(&it)) {
             Self::Missing
         } else {
             Self::Works
@@ -64,6 +65,7 @@ mod tests {
             ("nfs4 s:/a rw,vers=4.2,local_lock=flock", Works),
             ("nfs4 s:/a rw,vers=4.2,local_lock=all", Missing),
             ("nfs s:/a rw,vers=3,local_lock=none", Missing),
+            ("ocfs2 /dev/dm-1 rw,heartbeat=local", Missing),
             ("gfs2 /dev/dm-1 rw", Works),
             ("gfs2 /dev/dm-1 rw,localflocks", Missing),
         ] {

@@ -82,6 +82,9 @@ pub struct Restart {
     /// Describes the kept copy that it boots from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<String>,
+    /// Its pair had turned its autostart off when its host was declared dead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_paired: bool,
 }
 
 impl Restart {

@@ -83,10 +83,11 @@ fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
     dead::declare_dead(state, host, None)?;
     let may_return = leaving(state, host).filter(|vm| state.is_connected(&vm.owner));
     let vms = running(state, host).chain(may_return);
-    let vms: Vec<_> = vms.map(|vm| (vm.name.clone(), vm.uuid.clone())).collect();
+    let vms = vms.map(|vm| (vm.name.clone(), vm.uuid.clone(), autostart::is_held(state, &vm.name)));
+    let vms = Vec::from_iter(vms);
     change(state, host, |recovery| {
         recovery.stage = RecoveryStage::Fenced;
-        for (vm, uuid) in vms {
+        for (vm, uuid, was_paired) in vms {
             recovery.restarts.entry(vm).or_insert(Restart {
                 uuid,
                 state: RestartState::Waiting,
@@ -94,6 +95,7 @@ fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
                 refused_by: Vec::new(),
                 reason: String::new(),
                 copy: None,
+                was_paired,
             });
         }
     });
@@ -161,10 +163,10 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
     }
     let is_past = |at| now.since(at) > limits.after_ns;
     let gains = |vm: &VmRecord| {
-        let has_disks = vm.is_restartable()
-            || kept::usable(state, &vm.name).is_some_and(|it| is_recent(state, it));
-        has_disks && !autostart::would_run_twice(vm)
+        let can_go_on = vm.is_restartable()
             || state.store.pair(&vm.name).is_some_and(|it| !predates_silence(state, &vm.name, it))
+            || kept::usable(state, &vm.name).is_some_and(|it| is_recent(state, it));
+        can_go_on && !autostart::would_run_twice(state, vm)
     };
     let is_due = |host: &&HostRecord| {
         is_past(*outage)

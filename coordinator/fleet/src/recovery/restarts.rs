@@ -165,7 +165,14 @@ impl Recoverer {
                 }
             }
         };
-        autostart::allow_restart(state, vm)?;
+        if let Some(why) = autostart::hindrance(state, vm, restart) {
+            // A restart that has failed would forget the host that has died in it.
+            if restart.host.is_none() {
+                return Err(why);
+            }
+            explain(state, &vm.owner, &vm.name, why);
+            return Ok(());
+        }
         let Some(host) = host else {
             // The hosts with room for it may not have found a new leader yet.
             let is_awaited = |host| !can_protect(state, host) && !is_gone(state, host);

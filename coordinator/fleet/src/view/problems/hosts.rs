@@ -121,8 +121,8 @@ pub(super) fn not_recovered(state: &State, host: &HostName) -> Option<Problem> {
         return None;
     }
     let vms = state.store.index().vms_of_host(host).filter_map(|vm| state.store.vm(vm));
-    let vms = vms.filter(|vm| vm.is_restartable() && recovery::autostart::would_run_twice(vm));
-    let vms = vms.filter(|vm| state.store.pair(&vm.name).is_none());
+    let vms =
+        vms.filter(|vm| vm.is_restartable() && recovery::autostart::would_run_twice(state, vm));
     let names = Vec::from_iter(vms.map(|vm| &vm.name));
     (!names.is_empty()).then(|| {
         let cause = format!(

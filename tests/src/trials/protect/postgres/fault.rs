@@ -99,7 +99,7 @@ impl Trial<'_> {
                 let host = self.servers[primary].name();
                 self.advised("rackferry recover")?;
                 // The agent of a lab closes its connection, as in a crash.
-                self.order(&["recover", &host, "--force", "--as-saved"])?;
+                self.order(&["recover", &host, "--force", "--as-saved", "--stays-off"])?;
                 self.reopen()?;
                 self.boot(primary)
             }
