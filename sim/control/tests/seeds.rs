@@ -103,6 +103,12 @@ fn guests_that_write_too_fast_keep_no_evacuation_on_hold() {
     assert_holds(7_066_687);
 }
 
+/// The source has died after its last word, and the target has resumed the guest behind a cut link.
+#[test]
+fn advice_on_a_paused_target_spares_one_that_runs_by_now() {
+    assert_holds(8_025_415);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

@@ -125,9 +125,10 @@ pub(crate) fn early_target(vm: &VmName, source: &HostName, target: &HostName) ->
 /// The source has died after the commit, perhaps after it ran again.
 pub(crate) fn died_source(vm: &VmName, source: &HostName, target: &HostName) -> String {
     format!(
-        "do not start it yet. To start it on {source} from its disks, first remove the paused copy; on {target}: \
-         rackferry-agent vm destroy --force {vm}. Only if you know that it has not run on {source} since its pause can it \
-         continue on {target} instead: rackferry-agent vm destroy --force {vm} on {source}"
+        "do not start it yet, and look at {target} first, because its last report may be outdated. Unless it runs, you \
+         can start it on {source} from its disks, but first remove the paused copy; on {target}: rackferry-agent vm \
+         destroy --force {vm}. Only if you know that it has not run on {source} since its pause can it continue on \
+         {target} instead: rackferry-agent vm destroy --force {vm} on {source}"
     )
 }
 
