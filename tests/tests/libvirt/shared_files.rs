@@ -70,6 +70,8 @@ struct Pair<'a> {
     kind: Kind,
     /// The storage as its server has it.
     stored: PathBuf,
+    /// A backup's agent was killed, so nothing may prove who has written its copies last.
+    may_keep_copies: bool,
     _server: Process,
 }
 
@@ -125,7 +127,7 @@ impl<'a> Pair<'a> {
         }
         site.wait_listed(&[NAME]).unwrap();
         site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();
-        let pair = Self { site, hosts, kind, stored, _server };
+        let pair = Self { site, hosts, kind, stored, may_keep_copies: false, _server };
         pair.counts();
         pair
     }
@@ -240,6 +242,7 @@ impl<'a> Pair<'a> {
             self.site.start_agent(HOSTS[victim]).unwrap();
         }
         self.protected();
+        self.may_keep_copies = true;
     }
 
     /// The backup is lost, and the primary after it.
@@ -269,12 +272,26 @@ impl<'a> Pair<'a> {
         }
     }
 
+    /// Deletes the copies of shared files that `doctor` leaves to the operator.
+    fn delete_named_copies(&self) {
+        let doctor = self.site.cli_outcome(&["doctor"]).unwrap().to_string();
+        for name in self.extras().iter().filter(|it| it.contains("-copy-") && doctor.contains(*it))
+        {
+            fs::remove_file(self.stored.join(name)).unwrap();
+        }
+    }
+
     fn unprotect(&self) {
         self.site.cli_json(&["unprotect", NAME]).unwrap();
         let may_stay = |name: &String| {
             name.ends_with("-stale") || self.kind == Kind::Mixed && name.ends_with("-backup")
         };
-        self.wait("tidy", || self.extras().iter().all(may_stay));
+        self.wait("tidy", || {
+            if self.may_keep_copies {
+                self.delete_named_copies();
+            }
+            self.extras().iter().all(may_stay)
+        });
         self.counts();
         let image = self.stored.join("web.img");
         let about = image.metadata().unwrap();
