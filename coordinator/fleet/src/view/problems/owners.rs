@@ -73,7 +73,10 @@ fn after_source_died(state: &State, migration: &MigrationRecord) -> String {
     let MigrationRecord { vm, source, target, .. } = migration;
     let is_unknown = !state.is_connected(target)
         || state.listed_vm(target, vm).is_some_and(|it| it.run_state == RunState::Unknown);
-    if is_unknown && !planted!(state, AdviceEndsUnknown) {
+    if is_unknown && planted!(state, AdviceEndsUnknown) {
+        return format!("on {target}: rackferry-agent vm destroy --force {vm}");
+    }
+    if is_unknown {
         return format!("do not start it yet, and {}", advice::other_unknown(target, target));
     }
     advice::died_source(vm, source, target)
