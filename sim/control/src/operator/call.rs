@@ -57,9 +57,7 @@ impl World {
             (&self.operator.calls[id].reply, matches!(reply, Reply::Refused(_)))
             && !matches!(first, Reply::Refused(_))
             && *first != reply
-            // The answer to the repeated call may have overtaken the first one.
             && !self.is_forgotten(first)
-            && !self.is_forgotten(&reply)
         {
             let why = format!("call {id} was answered {first:?}, then {reply:?}");
             self.violated("answers durable", why);
