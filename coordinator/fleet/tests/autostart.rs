@@ -108,24 +108,24 @@ fn protected_site() -> (Desk, Connection, Connection) {
 }
 
 #[test]
-fn no_host_is_fenced_for_a_protected_domain_that_then_stays_down() {
+fn a_protected_domain_is_restarted_after_an_automatic_fence() {
     let (mut desk, a1, b1) = protected_site();
     desk.handle(Event::Disconnected(a1));
     desk.pass(61 * SECOND);
     say(&mut desk, b1, ReplicaState::Ready, 61_000);
     let steps = obey_all(&mut desk);
     let is_fenced = steps.iter().any(|it| matches!(it, RecoveryStep::Fence(_)));
-    assert_eq!(is_fenced, starts(&steps), "{steps:?}");
+    assert!(is_fenced && starts(&steps), "{steps:?}");
 }
 
 #[test]
-fn a_backup_is_not_given_up_for_a_restart_that_is_refused() {
+fn a_domain_whose_backup_is_given_up_for_its_disks_needs_no_word() {
     let (mut desk, a1, b1) = protected_site();
     say(&mut desk, b1, ReplicaState::Ready, 16_000);
     desk.handle(Event::Disconnected(a1));
     recover(&mut desk, true).unwrap();
     let steps = obey_all(&mut desk);
-    assert!(starts(&steps) || pair(&desk).is_some(), "{steps:?}");
+    assert!(starts(&steps) && pair(&desk).is_none(), "{steps:?}");
 }
 
 /// b1 has booted the domain and given it autostart, but has died before its next report.
