@@ -429,12 +429,9 @@ async fn the_target_rack_serves_pages_of_the_same_dedup_domain_only() {
 #[ignore = "slow"]
 async fn a_refusal_leaves_a_pre_copy() {
     for (more, reason) in [("", "too old"), ("-overcommit mem-lock=on", "locked")] {
-        // Only root may lock so much.
-        let all = rustix::process::Rlimit { current: None, maximum: None };
-        if !more.is_empty()
-            && rustix::process::setrlimit(rustix::process::Resource::Memlock, all).is_err()
-        {
-            return rackferry_test_support::skip("QEMU may not lock its memory");
+        // No limit applies to root, even where it may not raise one.
+        if !more.is_empty() && !rustix::process::geteuid().is_root() {
+            return rackferry_test_support::skip("only root may lock a guest's memory");
         }
         let pair = Pair::start(Machine::default().with(more)).await;
         pair.puller.lock().take_if(|_| more.is_empty());
