@@ -27,6 +27,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("rackferry.bin"), files.encode_to_vec())?;
     // Without the generated `connect` constructor, whose name AgentService.Connect needs; clients
     // are made from a channel with `new`.
-    tonic_prost_build::configure().build_transport(false).compile_fds(files)?;
+    tonic_prost_build::configure()
+        .build_transport(false)
+        // It has had these in a release. prost derives them for no message with a list of messages.
+        .message_attribute(".rackferry.v1.RestoreEvacuationRequest", "#[derive(Eq, Hash)]")
+        .compile_fds(files)?;
     Ok(())
 }

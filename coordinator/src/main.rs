@@ -178,6 +178,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
         forecaster: forecaster.clone(),
         jobs: jobs.clone(),
         config: config.clone().into(),
+        import_warnings: std::sync::Arc::default(),
         tls: tls.clone(),
         admission: admission.clone(),
         shutdown: shutdown.clone(),

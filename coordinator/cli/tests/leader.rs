@@ -177,7 +177,7 @@ impl InventoryService for Fake {
     ) -> Reply<ImportInventoryResponse> {
         self.admit()?;
         let summary = Some(v1::InventorySummary::default());
-        Ok(Response::new(ImportInventoryResponse { changed: true, summary, warnings: Vec::new() }))
+        Ok(Response::new(ImportInventoryResponse { changed: true, summary, warning_count: 0 }))
     }
 
     async fn get_inventory(&self, _: Request<GetInventoryRequest>) -> Reply<GetInventoryResponse> {

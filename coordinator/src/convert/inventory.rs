@@ -164,6 +164,7 @@ pub fn inventory(fleet: &Fleet) -> v1::GetInventoryResponse {
         racks,
         links: links(fleet),
         strangers: strange.map(host).collect(),
+        import_warnings: Vec::new(),
     }
 }
 

@@ -169,7 +169,9 @@ impl InventoryService for Services {
                 Ok(Done::new((changed, warnings), detail))
             };
             let (changed, warnings) = self.handle.act(act, turn).await?;
-            Ok(ImportInventoryResponse { changed, summary: Some(summary), warnings })
+            let warning_count = warnings.len() as u32;
+            *self.import_warnings.lock() = warnings;
+            Ok(ImportInventoryResponse { changed, summary: Some(summary), warning_count })
         })
         .await
     }
@@ -177,6 +179,7 @@ impl InventoryService for Services {
     async fn get_inventory(&self, _: Request<GetInventoryRequest>) -> Reply<GetInventoryResponse> {
         let mut inventory = self.handle.ask(|fleet, _| convert::inventory(fleet)).await?;
         inventory.summary = convert::summary_of(&inventory.text);
+        inventory.import_warnings = self.import_warnings.lock().clone();
         Ok(Response::new(inventory))
     }
 

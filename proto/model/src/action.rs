@@ -10,12 +10,6 @@ words! {
         Evacuate = "evacuate",
         /// VMs of an evacuation move back to their former hosts.
         Restore = "restore",
-        /// The content of VMs is to be sent ahead of an evacuation.
-        Prepare = "prepare",
-        /// VMs are prepared no more.
-        Unprepare = "unprepare",
-        /// A preparation has expired, or its last VM has left.
-        PreparationEnded = "preparation-ended",
         /// One VM is migrated.
         Migrate = "migrate",
         /// A batch of moves is submitted.
@@ -112,6 +106,12 @@ words! {
         Refusals = "refusals",
         /// The event log begins.
         RecordBegins = "record-begins",
+        /// The content of VMs is to be sent ahead of an evacuation.
+        Prepare = "prepare",
+        /// VMs are prepared no more.
+        Unprepare = "unprepare",
+        /// A preparation has expired, or its last VM has left.
+        PreparationEnded = "preparation-ended",
     }
 }
 

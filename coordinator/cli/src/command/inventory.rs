@@ -2,7 +2,11 @@
 
 use std::path::Path;
 
-use rackferry_client::{Error, rpc, v1::ImportInventoryRequest, view::Summary};
+use rackferry_client::{
+    Error, rpc,
+    v1::{GetInventoryRequest, ImportInventoryRequest},
+    view::Summary,
+};
 use rackferry_inventory::{Mistakes, SIZE_LIMIT, read};
 use rackferry_text::file;
 
@@ -34,13 +38,28 @@ async fn import(context: &Context, path: &Path) -> Result<Code, Failure> {
     let (name, text, _) = load(path)?;
     let request = ImportInventoryRequest { name, text };
     let answer = rpc!(context.client, inventory.import_inventory, request).await?;
-    super::warn(&answer.warnings);
+    if answer.warning_count > 0 {
+        warn_of_import(context, answer.warning_count as usize).await;
+    }
     let summary = answer.summary.ok_or(Error::Answer("summary"))?.into();
     context.print(
         || render::site::imported(answer.changed, &summary),
         || render::json::imported(answer.changed, &summary),
     );
     Ok(Code::Done)
+}
+
+/// The import is done, so a failure here is only a warning too.
+async fn warn_of_import(context: &Context, count: usize) {
+    let request = GetInventoryRequest {};
+    let why = match rpc!(context.client, inventory.get_inventory, request).await {
+        Ok(it) if it.import_warnings.len() == count => return super::warn(it.import_warnings),
+        Ok(_) => "another import or a new leader has come in between".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    super::warn([format!(
+        "the warnings of this import cannot be shown: {why}; see rackferry events and rackferry doctor"
+    )]);
 }
 
 async fn show(context: &Context) -> Result<Code, Failure> {
