@@ -62,6 +62,7 @@ impl Core {
             }
             Event::Disconnected => self.stream.disconnected(),
             Event::Changed => self.stream.changed(now),
+            Event::Destroyed(migration) => self.targets.forget(migration),
             Event::Tick => {
                 if self.stream.begins_report(now) {
                     out.push(Effect::Report);

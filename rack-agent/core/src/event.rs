@@ -21,6 +21,8 @@ pub enum Event {
     Disconnected,
     /// The list of VMs has changed.
     Changed,
+    /// An operator has removed the copy that this migration had marked.
+    Destroyed(MigrationId),
     /// Time has passed.
     Tick,
     /// A report was sent, or dropped.

@@ -53,6 +53,8 @@ pub fn ends_at_adoption(state: VmState) -> bool {
 pub enum Wait {
     /// No other host needs this copy.
     No,
+    /// The copy is being sent. Its stream may end at any moment, and libvirt reports that late.
+    ForStream,
     /// The target may run only after this host has reported that its copy has stopped.
     ForHandover,
     /// The VM is lost unless its target gets the pages of this copy.
@@ -69,6 +71,7 @@ pub fn at_shutdown(standing: &LocalRole, state: VmState, part: Option<PostCopyPa
         VmState::MovedOut | VmState::Unknown if leaves && !planted!(HandoverNotAwaited) => {
             Wait::ForHandover
         }
+        _ if leaves && !planted!(HandoverNotAwaited) => Wait::ForStream,
         _ => Wait::No,
     }
 }
@@ -108,7 +111,8 @@ mod tests {
             (source, VmState::Dead, Some(Lends), Wait::No),
             (source, VmState::MovedOut, None, Wait::ForHandover),
             (source, VmState::Unknown, None, Wait::ForHandover),
-            (source, VmState::Running, None, Wait::No),
+            (source, VmState::Running, None, Wait::ForStream),
+            (source, VmState::Dead, None, Wait::No),
             (target, VmState::Loaded, Some(Pulls), Wait::No),
             (None, VmState::Running, Some(Pulls), Wait::No),
             (None, VmState::Unknown, None, Wait::No),

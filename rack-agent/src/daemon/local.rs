@@ -196,11 +196,19 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
             Err(format!("domain {name} is detached, and not the agent's: virsh destroy {name}"))
         }
         Order::Destroy { name, force } => {
+            let mark = agent.vms().standing(&name).and_then(|standing| standing.mark);
             let ended = agent.vms().destroy(&name, force).await;
             if !matches!(ended, Err(VmError::InMigration { .. } | VmError::InPostCopy { .. })) {
                 agent.context.memories.memory_gone(&name);
             }
             ended.map_err(|error| causes(&error))?;
+            if let Some(mark) = mark {
+                agent
+                    .context
+                    .inputs
+                    .happened(rackferry_agent_core::Event::Destroyed(mark.migration))
+                    .await;
+            }
             info!(vm = name, force, "destroyed by an operator");
             Ok(agent.vms().doubts_about_images(&name).map_or(Answer::Done, Answer::Warning))
         }

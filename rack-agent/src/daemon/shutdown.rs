@@ -19,7 +19,8 @@ use crate::recovery;
 use crate::vm::VmManager;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A handover ends within this, unless a coordinator or the target is down.
+/// A handover ends within this, unless a coordinator or the target is down. A copy that takes longer
+/// is given up.
 const HANDOVER_LIMIT: Duration = Duration::from_secs(60);
 /// What systemd is asked for at each look.
 const MORE_TIME: Duration = Duration::from_secs(60);
@@ -68,7 +69,7 @@ pub(super) async fn say_farewell(agent: &Agent) {
 
 /// The VMs that a shutdown still waits for after so long a time.
 async fn needed(vms: &VmManager, waited: Duration) -> Vec<String> {
-    let least = if waited < HANDOVER_LIMIT { Wait::ForHandover } else { Wait::ForPages };
+    let least = if waited < HANDOVER_LIMIT { Wait::ForStream } else { Wait::ForPages };
     let mut all = vms.list().await;
     all.retain(|vm| {
         let part = vms.supervisor().post_copy(&vm.name, vm.run_state);

@@ -50,7 +50,7 @@ fn handed_over(vms: &VmManager) -> Vec<String> {
     let adopted = adopted.map(|vm| vm.last_facts()).map(|vm| (vm.name, vm.standing, vm.state));
     let waits = |(name, standing, state): (String, _, _)| {
         let part = vms.supervisor().post_copy(&name, state);
-        (loan::at_shutdown(&standing, state, part) != Wait::No).then_some(name)
+        (loan::at_shutdown(&standing, state, part) >= Wait::ForHandover).then_some(name)
     };
     left.chain(adopted).filter_map(waits).collect()
 }

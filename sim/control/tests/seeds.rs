@@ -109,6 +109,27 @@ fn advice_on_a_paused_target_spares_one_that_runs_by_now() {
     assert_holds(8_025_415);
 }
 
+/// libvirt has not reported yet that the stream has ended.
+#[test]
+fn a_shutdown_waits_for_a_source_that_has_just_stopped() {
+    assert_holds(8_083_751);
+}
+
+#[test]
+fn a_target_expects_no_source_for_a_copy_that_its_operator_has_removed() {
+    assert_holds(14_807);
+}
+
+#[test]
+fn doctors_advice_ends_a_migration_whose_domain_was_migrated_back_at_once() {
+    assert_holds(8_030_422);
+}
+
+#[test]
+fn the_answer_to_a_repeated_call_may_overtake_the_first_one() {
+    assert_holds(8_041_513);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

@@ -20,7 +20,7 @@ impl World {
             return;
         }
         let is_patient = self.clock.now < began + HANDOVER_LIMIT;
-        let least = if is_patient { Wait::ForHandover } else { Wait::ForPages };
+        let least = if is_patient { Wait::ForStream } else { Wait::ForPages };
         let mut vms = (0..self.plan.vms).filter_map(|vm| state.facts(vm));
         if vms.any(|vm| loan::at_shutdown(&vm.standing, vm.state, vm.post_copy) >= least) {
             return self.later(host, LOOK_EVERY, Chore::ShutDown { began, pause });

@@ -57,7 +57,7 @@ impl World {
             (&self.operator.calls[id].reply, matches!(reply, Reply::Refused(_)))
             && !matches!(first, Reply::Refused(_))
             && *first != reply
-            && !self.is_forgotten(first)
+            && !self.is_forgotten(earlier(first, &reply))
         {
             let why = format!("call {id} was answered {first:?}, then {reply:?}");
             self.violated("answers durable", why);
@@ -125,6 +125,17 @@ impl World {
     pub fn operator_waits(&self) -> bool {
         self.operator.calls.iter().any(|call| call.reply.is_none() && call.tries <= TRIES)
     }
+}
+
+/// Of two answers to one call, the one that was decided first. It may have been overtaken.
+fn earlier<'a>(first: &'a Reply, second: &'a Reply) -> &'a Reply {
+    let is_overtaken = match (first, second) {
+        (Reply::Evacuation(first), Reply::Evacuation(second)) => second < first,
+        (Reply::Migration(first), Reply::Migration(second)) => second < first,
+        (Reply::Batch(first), Reply::Batch(second)) => second < first,
+        _ => false,
+    };
+    if is_overtaken { second } else { first }
 }
 
 /// The id of a request that starts an evacuation, and the sources that it names.

@@ -35,6 +35,7 @@ impl World {
             || self.resume_left_paused()
             || self.give_up_loaded_copies()
             || self.remove_dead_owners()
+            || self.remove_dead_targets()
             || self.accept_specs()
             || any
     }
@@ -52,6 +53,26 @@ impl World {
             let copy = self.hosts[host].copies[vm].as_ref()?;
             let has_arrived = copy.standing.mark.is_some_and(|mark| mark.side == Side::Target);
             (copy.qemu == Qemu::Dead && has_arrived).then_some((host, vm))
+        });
+        let dead = Vec::from_iter(dead);
+        dead.iter().for_each(|&(host, vm)| self.destroy_by_force(host, vm));
+        !dead.is_empty()
+    }
+
+    /// A domain runs on its source again after the commit, as after a quick `virsh migrate` back. Removes
+    /// the target's dead copy if `doctor` says so; true if there was one.
+    fn remove_dead_targets(&mut self) -> bool {
+        let problems = self.fleet().map(|fleet| fleet.problems("")).unwrap_or_default();
+        let uncertain = problems.iter().filter(|it| it.kind == ProblemCode::OwnerUncertain);
+        let dead = uncertain.filter_map(|problem| {
+            let name = problem.vm.as_ref()?;
+            let vm = vm_number(name)?;
+            let host = self.hosts.iter().position(|host| {
+                let advice = format!("on {}: rackferry-agent vm destroy --force {name}", host.name);
+                problem.fix.ends_with(&advice)
+                    && host.copies[vm].as_ref().is_some_and(|copy| copy.qemu == Qemu::Dead)
+            })?;
+            self.hosts.iter().any(|host| host.runs(vm)).then_some((host, vm))
         });
         let dead = Vec::from_iter(dead);
         dead.iter().for_each(|&(host, vm)| self.destroy_by_force(host, vm));

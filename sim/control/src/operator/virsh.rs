@@ -92,6 +92,7 @@ impl World {
     pub(super) fn destroy_by_force(&mut self, host: usize, vm: usize) {
         self.trace.say(self.clock.now, || format!("operator: destroys v{vm} on host {host}"));
         let facts = self.hosts[host].facts(vm);
+        let mark = facts.as_ref().and_then(|facts| facts.standing.mark);
         self.qemu_dies(host, vm);
         if !(facts.is_some_and(|facts| goes_when_destroyed(&facts)) && self.undefines(host, vm))
             && let Some(definition) = &mut self.hosts[host].domains[vm].definition
@@ -101,6 +102,9 @@ impl World {
         }
         self.hosts[host].copies[vm] = None;
         self.agent_event(host, Event::Changed);
+        if let Some(mark) = mark {
+            self.agent_event(host, Event::Destroyed(mark.migration));
+        }
     }
 
     /// One operator starts a domain on its source, which has booted after the commit. Another, who
