@@ -58,6 +58,9 @@ pub enum Command {
     /// Started by the agent: hide the copied disks of a domain that has ended before it ran.
     #[command(hide = true)]
     KeepNames { folder: PathBuf, status: PathBuf },
+    /// Started by the agent: keep a primary from being started while its backup may take over.
+    #[command(hide = true)]
+    KeepStart { folder: PathBuf, status: PathBuf },
     /// Started by the agent: keep a restarted libvirt from resuming a source.
     #[command(hide = true)]
     KeepStatus { folder: PathBuf, status: PathBuf },

@@ -45,4 +45,4 @@ mod recovery;
 pub mod spec;
 pub mod vm;
 
-pub use libvirt::{keep_lock, keep_monitor, keep_names, keep_status};
+pub use libvirt::{keep_lock, keep_monitor, keep_names, keep_start, keep_status};

@@ -18,7 +18,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rackferry_agent::config::Config;
 use rackferry_agent::daemon::control::enrol;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::{assess, daemon, keep_lock, keep_monitor, keep_names, keep_status};
+use rackferry_agent::{
+    assess, daemon, keep_lock, keep_monitor, keep_names, keep_start, keep_status,
+};
 use rackferry_text::{print, settings};
 
 /// Threads of the runtime on a small host: sessions compress and hash on them, and sockets must be
@@ -40,6 +42,7 @@ fn main() -> ExitCode {
         Some(
             Command::KeepMonitor { .. }
             | Command::KeepNames { .. }
+            | Command::KeepStart { .. }
             | Command::KeepStatus { .. }
             | Command::KeepLock { .. },
         ) => 1,
@@ -78,6 +81,10 @@ fn main() -> ExitCode {
             }
             Some(Command::KeepNames { folder, status }) => {
                 runtime.block_on(keep_names(folder, status))
+            }
+            Some(Command::KeepStart { folder, status }) => {
+                let _runtime = runtime.enter();
+                keep_start(folder, status)
             }
             Some(Command::KeepStatus { folder, status }) => {
                 let _runtime = runtime.enter();

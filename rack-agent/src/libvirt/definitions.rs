@@ -548,11 +548,11 @@ pub(super) async fn keep_late_change(
     saved_xml::keep_change(state_dir, name, &xml).await
 }
 
-/// Whether libvirt's file of a domain has the bar of a migration's source.
-pub(super) async fn is_barred_as_moved(domain: &Domain) -> Result<bool> {
+/// Whether libvirt's file of a domain has a bar that a guard may have set.
+pub(super) async fn is_barred_by_guard(domain: &Domain) -> Result<bool> {
     let file = file_of_libvirt(domain);
     let xml = spawn_blocking(move || unless_missing(fs::read_to_string(file))).await??;
-    Ok(xml.is_some_and(|xml| bar::is_moved(&xml)))
+    Ok(xml.is_some_and(|xml| bar::is_in(&xml) && !bar::is_arriving(&xml)))
 }
 
 pub(super) fn autostarted() -> Option<SystemTime> {

@@ -79,6 +79,7 @@ pub use driver::DomainDriver;
 pub use driver::guards::lock::keep_lock;
 pub use driver::guards::monitor::keep_monitor;
 pub use driver::guards::names::keep_names;
+pub use driver::guards::start::keep_start;
 pub use driver::guards::status::keep_status;
 pub use driver::leaving::{Departs, Leaving};
 pub use images::{CopiedDisk, extras};

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** neither host of a pair starts the domain when it boots.
 
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use rackferry_proto::v1;
 use tokio::time::timeout;
 
 use super::copied::Survey;
+use super::driver::guards;
 use super::migration::dialogue::{FromPrimary, ToBackup};
 use super::preflight::domain::{refused, shared_tpm};
 use super::shared_devices::{self, Devices};
@@ -147,6 +149,19 @@ impl ProtectionBackend for Domains {
         Ok(state == DomainState::Paused(Reason::Operator))
     }
 
+    fn guard_start(&self, vm: &Vm) -> Result<Option<UnixStream>> {
+        Ok(Some(guards::start::start(self.driver(vm)?.domain(), vm.dir())?))
+    }
+
+    async fn end_start_guard(&self, session: &Session) {
+        let name = session.vm.as_str();
+        if let Err(error) =
+            guards::start::end(session.context.vms.supervisor().state.vm(name)).await
+        {
+            Fallback::DefinitionStays.report(name, format!("it may keep a bar: {error:#}"));
+        }
+    }
+
     async fn before_removal(&self, session: &Session) {
         if let Some(libvirt) = &self.0 {
             // What the domain runs with ends with its QEMU. Its definition is compared again later.
@@ -217,7 +232,8 @@ impl DomainXml {
         let client = libvirt.connect().await?;
         let mut xml = vec![steady(&client.call(call::migratable_xml(domain)).await?)];
         if client.call(call::is_persistent(domain)).await? {
-            xml.push(client.call(call::definition(domain)).await?);
+            // Its guard sets and lifts a bar.
+            xml.push(bar::set(&client.call(call::definition(domain)).await?, false));
         }
         Ok(Self { libvirt: libvirt.clone(), domain: domain.clone(), xml })
     }

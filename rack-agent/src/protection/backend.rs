@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::fs::File;
 use std::future::pending;
 use std::io::{self, ErrorKind};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -89,6 +90,15 @@ pub(crate) trait ProtectionBackend: Debug + Send + Sync {
     async fn is_suspended(&self, _vm: &Vm) -> Result<bool> {
         Ok(false)
     }
+
+    /// Keeps the VM's manager from starting it again once the agent has stopped writing to the
+    /// socket that this gives. None if only the agent starts it.
+    fn guard_start(&self, _vm: &Vm) -> Result<Option<UnixStream>> {
+        Ok(None)
+    }
+
+    /// Ends what [`Self::guard_start`] has begun for this or an earlier agent. Cancel safe.
+    async fn end_start_guard(&self, _session: &Session) {}
 
     /// Saves what would be deleted with a replaced primary, if that is of this backend.
     async fn before_removal(&self, _session: &Session) {}

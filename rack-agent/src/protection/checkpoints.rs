@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::fs::File;
 use std::future::pending;
+use std::io::Write;
 use std::ops::RangeInclusive;
+use std::os::unix::net::UnixStream;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +114,17 @@ async fn replicate(
     let figures = ReplicaFigures::default();
     let last = Instant::now();
     let images = images.into();
-    let mut stream = Stream { session, vm, primary, images, has_devices, gate, figures, last };
+    let mut stream = Stream {
+        session,
+        vm,
+        primary,
+        images,
+        has_devices,
+        gate,
+        start_guard: None,
+        figures,
+        last,
+    };
     let mut effect = Effect::default();
     let watch = OptionFuture::from(configuration.as_deref().map(watch));
     tokio::select! {
@@ -200,6 +212,8 @@ struct Stream<'a> {
     images: Arc<[File]>,
     has_devices: bool,
     gate: &'a mut Option<OutputGate>,
+    /// Hears of each checkpoint, once the backup may take over without the operator's word.
+    start_guard: Option<UnixStream>,
     figures: ReplicaFigures,
     /// When the last checkpoint was confirmed.
     last: Instant,
@@ -224,6 +238,7 @@ impl Stream<'_> {
                 }
                 Effect::HoldPackets => {
                     let pid = self.vm.process().context("its process is not known")?.id().pid;
+                    self.guard_start();
                     let gate = OutputGate::close(qmp, pid).await?;
                     taps::keep(self.vm, self.gate.insert(gate), pid);
                     witness::note_mute(self.session).await;
@@ -236,6 +251,15 @@ impl Stream<'_> {
                 Effect::HandOver | Effect::StayPaused => return Ok(()),
             }
             self.session.publish(effect.advance(mode, self.session.wanted().task));
+        }
+    }
+
+    fn guard_start(&mut self) {
+        if self.start_guard.is_none() {
+            match self.session.context.backends.of(self.vm.spec()).guard_start(self.vm) {
+                Ok(guard) => self.start_guard = guard,
+                Err(error) => Fallback::GuardMissing.report(self.vm.name(), format!("{error:#}")),
+            }
         }
     }
 
@@ -381,9 +405,12 @@ impl Stream<'_> {
         (figures.logical_bytes, figures.wire_bytes) = (totals.logical_bytes(), totals.wire_bytes);
         metrics::checkpointed(1, sent);
         self.session.checkpointed(*figures, self.last.into_std());
+        // A guard that takes no more has earlier checkpoints left to read, or is reported as ended.
+        let _ = self.start_guard.as_mut().map(|guard| guard.write(&[0]));
     }
 
     async fn hand_over(mut self, marked: &[SharedFile]) -> Result<()> {
+        self.guard_start();
         let progress = self.primary.progress();
         let last =
             progress.watch(HOLD_LIMIT, self.primary.last_epoch()).await.ok_or_else(too_slow)??;

@@ -29,6 +29,8 @@ pub async fn send(session: Arc<Session>, backup: Route) {
         }
         sleep(AGAIN).await;
     }
+    // A backup that has taken over already has done so after the guard has set its bar.
+    session.context.backends.libvirt.end_start_guard(&session).await;
 }
 
 async fn call(session: &Session, Route { own_host, host, page_addr }: &Route) -> Result<()> {

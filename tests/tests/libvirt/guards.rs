@@ -62,12 +62,101 @@ fn definition(host: &Libvirt<'_>) -> String {
     host.virsh(&["dumpxml", "--inactive", NAME]).unwrap()
 }
 
+fn is_barred(host: &Libvirt<'_>) -> bool {
+    definition(host).contains("must not start")
+}
+
+/// Starts a primary without its agent, as an operator may who takes the bar out of its definition.
+pub(super) fn start_despite_bar(host: &Libvirt<'_>) {
+    wait_for(|| is_barred(host));
+    let barred = definition(host);
+    let lines = barred.lines().filter(|line| !line.contains("must not start"));
+    host.start_xml(NAME, &Vec::from_iter(lines).join("\n")).unwrap();
+}
+
+/// The operator finds the domain mute, and restarts it on a host that hears nothing of the failover.
+fn is_not_started_twice(silence: impl Fn(&mut Site<'_>), mend: impl Fn(&mut Site<'_>)) {
+    with_domain("", |site, hosts| {
+        let defined = definition(&hosts[0]);
+        protect(site);
+        silence(site);
+        wait_for(|| is_barred(&hosts[0]));
+        hosts[0].virsh(&["destroy", NAME]).unwrap();
+        let why = format!("{:#}", hosts[0].virsh(&["start", NAME]).unwrap_err());
+        assert!(why.contains("must not start"), "{why}");
+        wait_for(|| hosts[1].state_of(NAME).as_deref() == Some("running"));
+        assert!(hosts[0].virsh(&["start", NAME]).is_err());
+        mend(site);
+        wait_for(|| site.lab().printed("agent-a-1").contains("definition is removed"));
+        wait_for(|| definition(&hosts[1]) == defined);
+        assert_eq!(saved_changes(site, "a-1"), []);
+    });
+}
+
+#[test]
+fn a_primary_whose_agent_is_killed_is_not_started_beside_its_backup() {
+    let kill = |site: &mut Site<'_>| site.kill_agent("a-1").unwrap();
+    is_not_started_twice(kill, |site| site.start_agent("a-1").unwrap());
+}
+
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_primary_whose_agent_is_frozen_is_not_started_beside_its_backup() {
+    let freeze = |site: &mut Site<'_>| site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
+    is_not_started_twice(freeze, |site| {
+        site.kill_agent("a-1").unwrap();
+        site.start_agent("a-1").unwrap();
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_primary_that_is_cut_off_is_not_started_beside_its_backup() {
+    let ports = |site: &Site<'_>| [site.lab().host("a", 1).port()];
+    let cut = |site: &mut Site<'_>| {
+        site.lab().management().part(&ports(site)).unwrap();
+        site.lab().core().cut().unwrap();
+    };
+    is_not_started_twice(cut, |site| {
+        site.lab().management().join(&ports(site)).unwrap();
+        site.lab().core().heal().unwrap();
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: a pause and two backups"]
+fn a_primary_is_barred_only_while_its_checkpoint_is_overdue() {
+    with_domain("", |site, hosts| {
+        let defined = definition(&hosts[0]);
+        protect(site);
+        Wait::within(CHECK)
+            .retry(|| {
+                hosts[0].virsh(&["suspend", NAME])?;
+                let state = hosts[0].virsh(&["domstate", "--reason", NAME])?;
+                anyhow::ensure!(state.contains("(user)"), "{state}");
+                Ok(())
+            })
+            .unwrap();
+        wait_for(|| is_barred(&hosts[0]));
+        hosts[0].virsh(&["resume", NAME]).unwrap();
+        wait_for(|| definition(&hosts[0]) == defined);
+        assert!(!site.cli_outcome(&["events"]).unwrap().to_string().contains("backup-lost"));
+
+        hosts[0].virsh(&[&format!("destroy {NAME}; start {NAME}")]).unwrap();
+        protect(site);
+        site.cli_json(&["unprotect", NAME]).unwrap();
+        wait_for(|| hosts[1].state_of(NAME).is_none());
+        assert_eq!((definition(&hosts[0]), site.lab().fallbacks()), (defined, vec![]));
+    });
+}
+
 #[test]
 #[ignore = "waits for a failover and for doctor"]
 fn what_a_primary_got_after_its_last_checkpoint_is_saved_and_named() {
     with_domain("", |site, hosts| {
         protect(site);
         site.kill_agent("a-1").unwrap();
+        wait_for(|| is_barred(&hosts[0]));
         let changes = [("--live", "only-live"), ("--config", "only-defined")];
         for (which, text) in changes {
             hosts[0].virsh(&["desc", NAME, which, text]).unwrap();
@@ -141,7 +230,8 @@ fn a_backup_harms_no_domain_that_others_handle_while_agents_are_away() {
         protect(site);
         site.kill_coordinators();
         site.kill_agent("a-1").unwrap();
-        hosts[0].virsh(&[&format!("destroy {NAME}; start {NAME}")]).unwrap();
+        hosts[0].virsh(&["destroy", NAME]).unwrap();
+        start_despite_bar(&hosts[0]);
         site.start_coordinators().unwrap();
         prints(site, &["events"], "the backup does not take over");
         site.start_agent("a-1").unwrap();

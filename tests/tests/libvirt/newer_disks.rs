@@ -10,7 +10,7 @@ use rackferry_test_support::Wait;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::Libvirt;
 
-use super::guards::{prints, protect};
+use super::guards::{prints, protect, start_despite_bar};
 use super::kinds::guest;
 use super::power::{NAME, disk, xml};
 use super::{CHECK, wait_for};
@@ -39,7 +39,7 @@ fn start_by_hand(site: &mut Site<'_>, host: &Libvirt<'_>) {
     // As long as a guest takes to boot.
     sleep(Duration::from_secs(4));
     fs::write(disk(host), [&guest::disk()[..], NEWER].concat()).unwrap();
-    host.virsh(&["start", NAME]).unwrap();
+    start_despite_bar(host);
 }
 
 fn recover_and_return(site: &mut Site<'_>, host: &mut Libvirt<'_>) -> String {

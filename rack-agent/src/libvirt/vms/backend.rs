@@ -12,7 +12,7 @@ use tracing::warn;
 use super::find_domain;
 use crate::host::storage::{Storage, StorageError};
 use crate::libvirt::Libvirt;
-use crate::libvirt::definitions::is_barred_as_moved;
+use crate::libvirt::definitions::is_barred_by_guard;
 use crate::spec::{Device, VmSpec};
 use crate::vm::error::of_domain;
 use crate::vm::manager::backend::Connected;
@@ -187,7 +187,7 @@ impl Libvirt {
         }
     }
 
-    /// Holds each definition again that has a source's bar although its domain has stayed, so that
+    /// Holds each definition again that has a guard's bar although its domain has stayed, so that
     /// the bar is lifted. libvirt completes a slow define even after the rollback.
     async fn hold_barred(&self, supervisor: &Supervisor) {
         let definitions = self.definitions(supervisor);
@@ -196,7 +196,7 @@ impl Libvirt {
             let Some(driver) = self.driver(&vm) else { continue };
             let name = vm.name();
             let held = async {
-                if is_barred_as_moved(driver.domain()).await?
+                if is_barred_by_guard(driver.domain()).await?
                     && let Some(_taken) = supervisor.table.take(name).await
                     && has_stayed(&vm)
                     && !definitions.is_held(name)

@@ -91,17 +91,31 @@ pub(super) async fn bar(client: &Client, domain: &Domain, dir: &VmDir) -> Result
 
 /// The bar is durable when this returns.
 async fn set_bar(client: &Client, domain: &Domain, dir: &VmDir) -> Result<()> {
-    // The agent lifts only the bars of definitions that it holds.
-    if held(dir)?.is_none() || !client.call(call::is_persistent(domain)).await? {
-        return Ok(());
-    }
-    let xml = client.call(call::definition(domain)).await?;
-    if !bar::is_in(&xml) {
-        let (state_dir, name) = place(dir)?;
-        redefine(client, state_dir, name, domain, bar::set_moved).await?;
+    if change_bar(client, domain, dir, true, bar::set_moved).await? {
         info!(domain = domain.name, "it is handed over, so libvirt will not start it here");
     }
-    sync_definitions().await
+    Ok(())
+}
+
+/// Bars a definition or lifts its bar, durably. False if there was nothing to change.
+pub(super) async fn change_bar(
+    client: &Client,
+    domain: &Domain,
+    dir: &VmDir,
+    is_barred: bool,
+    change: impl FnOnce(&str) -> String,
+) -> Result<bool> {
+    // The agent lifts only the bars of definitions that it holds.
+    if held(dir)?.is_none() || !client.call(call::is_persistent(domain)).await? {
+        return Ok(false);
+    }
+    let is_due = bar::is_in(&client.call(call::definition(domain)).await?) != is_barred;
+    if is_due {
+        let (state_dir, name) = place(dir)?;
+        redefine(client, state_dir, name, domain, change).await?;
+    }
+    sync_definitions().await?;
+    Ok(is_due)
 }
 
 /// The bar that the agent sets for one migration, before the target may run. Clones share it.

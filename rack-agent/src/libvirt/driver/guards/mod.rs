@@ -1,5 +1,5 @@
-//! Guards shield a migrating domain from libvirt's next daemon (decision 113), and from other
-//! clients. They are processes, to outlive the agent, and the agent replaces one that dies.
+//! Guards shield a migrating or protected domain from libvirt's next daemon (decision 113), and from
+//! other clients. They are processes, to outlive the agent, and the agent replaces one that dies.
 //!
 //! A guard's standard output is a locked file in its VM's folder. So there is at most one of each
 //! kind, and every agent can see whether it lives.
@@ -8,6 +8,7 @@ pub(super) mod definition;
 pub mod lock;
 pub mod monitor;
 pub mod names;
+pub mod start;
 pub mod status;
 
 use std::fs::{File, TryLockError};
@@ -60,7 +61,7 @@ pub struct Guard {
     status: PathBuf,
     /// One of its processes has given up, so the next may do so too.
     has_failed: Arc<AtomicBool>,
-    /// The connection to libvirt that each of its processes keeps open, if any.
+    /// The connection, to libvirt or to the agent, that each of its processes gets, if any.
     connection: Option<Arc<OwnedFd>>,
 }
 
