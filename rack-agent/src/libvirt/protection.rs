@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use rackferry_libvirt::disks::drives;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Offer, may_leave};
@@ -153,11 +154,10 @@ impl ProtectionBackend for Domains {
         Ok(Some(guards::start::start(self.driver(vm)?.domain(), vm.dir())?))
     }
 
-    async fn end_start_guard(&self, session: &Session) {
+    async fn end_start_guard(&self, session: &Session, last_step: BoxFuture<'_, ()>) {
         let name = session.vm.as_str();
-        if let Err(error) =
-            guards::start::end(session.context.vms.supervisor().state.vm(name)).await
-        {
+        let dir = session.context.vms.supervisor().state.vm(name);
+        if let Err(error) = guards::start::end(dir, last_step).await {
             Fallback::DefinitionStays.report(name, format!("it may keep a bar: {error:#}"));
         }
     }

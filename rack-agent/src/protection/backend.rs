@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas, Unfit};
 use rackferry_migrator::socket::StreamSocket;
@@ -97,8 +98,11 @@ pub(crate) trait ProtectionBackend: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Ends what [`Self::guard_start`] has begun for this or an earlier agent. Cancel safe.
-    async fn end_start_guard(&self, _session: &Session) {}
+    /// Ends what [`Self::guard_start`] has begun for this or an earlier agent, after a last step
+    /// that it must neither disturb nor leave unguarded.
+    async fn end_start_guard(&self, _session: &Session, last_step: BoxFuture<'_, ()>) {
+        last_step.await;
+    }
 
     /// Saves what would be deleted with a replaced primary, if that is of this backend.
     async fn before_removal(&self, _session: &Session) {}

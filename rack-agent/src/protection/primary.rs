@@ -97,8 +97,12 @@ async fn remove(session: &Session, abandoned: &mut Abandoned) {
     // The next agent must not take the end of this QEMU for a reason to revoke the checkpoint.
     witness::note_decided(session).await;
     session.context.backends.libvirt.before_removal(session).await;
-    session.context.backends.libvirt.end_start_guard(session).await;
-    session.remove_copy().await;
+    session
+        .context
+        .backends
+        .libvirt
+        .end_start_guard(session, Box::pin(session.remove_copy()))
+        .await;
     local_disks::note_unmoved(session).await;
     session.retry_until_done(taps::free).await;
 }
@@ -183,7 +187,7 @@ async fn release(session: &Session, gate: Option<&OutputGate>) {
     {
         Fallback::PacketsDropped.report(session.vm.as_str(), "QEMU did not take them");
     }
-    session.context.backends.libvirt.end_start_guard(session).await;
+    session.context.backends.libvirt.end_start_guard(session, Box::pin(async {})).await;
     session.retry_until_done(|| continue_alone(session)).await;
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator_protocol::frame::{Kind, Role};
+use rackferry_model::protection::ReplicaTask;
 use tokio::time::sleep;
 use tracing::info;
 
@@ -29,8 +30,7 @@ pub async fn send(session: Arc<Session>, backup: Route) {
         }
         sleep(AGAIN).await;
     }
-    // A backup that has taken over already has done so after the guard has set its bar.
-    session.context.backends.libvirt.end_start_guard(&session).await;
+    session.context.backends.libvirt.end_start_guard(&session, Box::pin(async {})).await;
 }
 
 async fn call(session: &Session, Route { own_host, host, page_addr }: &Route) -> Result<()> {
@@ -47,7 +47,11 @@ pub async fn receive(session: Arc<Session>, framed: Framed) {
         let mut call = session.context.peers.accept(framed).await?;
         call.receive(REVOKED, READ_WITHIN).await?;
         session.revoke();
-        call.send(REVOKED, &[]).await
+        // The answer lets the primary's host start the VM again, so a successor gives none.
+        if !matches!(session.wanted().task, Some(ReplicaTask::Load | ReplicaTask::Run)) {
+            call.send(REVOKED, &[]).await?;
+        }
+        anyhow::Ok(())
     };
     if let Err(error) = answer.await {
         info!(vm = %session.vm, %error, "a call of its primary is incomplete, and will be repeated");

@@ -20,7 +20,8 @@ use crate::vm::{MigrationId, NotedDomain, Role, VmState};
 /// No image shows that nobody has attached a disk or made a snapshot somewhere (decision 138).
 const UNWATCHED: &str = "its host may have run on without its agent, so a snapshot, a block copy or an \
     attached disk may be missing from its definition, and a boot may destroy newer data; if so, start \
-    it by hand, else recover with --as-saved";
+    it by hand, else recover with --as-saved; if it may have got autostart since, keep libvirt on that \
+    host from starting too";
 
 #[derive(Debug, thiserror::Error)]
 #[error("the order is repeated")]

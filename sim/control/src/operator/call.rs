@@ -57,7 +57,7 @@ impl World {
             (&self.operator.calls[id].reply, matches!(reply, Reply::Refused(_)))
             && !matches!(first, Reply::Refused(_))
             && *first != reply
-            && !self.is_forgotten(earlier(first, &reply))
+            && !self.is_forgotten(if is_overtaken(first, &reply) { &reply } else { first })
         {
             let why = format!("call {id} was answered {first:?}, then {reply:?}");
             self.violated("answers durable", why);
@@ -93,7 +93,10 @@ impl World {
             }
             _ => {}
         }
-        self.operator.calls[id].reply = Some(reply);
+        let stored = &mut self.operator.calls[id].reply;
+        if !stored.as_ref().is_some_and(|first| is_overtaken(first, &reply)) {
+            *stored = Some(reply);
+        }
     }
 
     /// Nothing has to be as it was answered: what was begun has ended and is forgotten, so that a
@@ -127,15 +130,14 @@ impl World {
     }
 }
 
-/// Of two answers to one call, the one that was decided first. It may have been overtaken.
-fn earlier<'a>(first: &'a Reply, second: &'a Reply) -> &'a Reply {
-    let is_overtaken = match (first, second) {
+/// Whether the second answer to a call was decided before the first one.
+fn is_overtaken(first: &Reply, second: &Reply) -> bool {
+    match (first, second) {
         (Reply::Evacuation(first), Reply::Evacuation(second)) => second < first,
         (Reply::Migration(first), Reply::Migration(second)) => second < first,
         (Reply::Batch(first), Reply::Batch(second)) => second < first,
         _ => false,
-    };
-    if is_overtaken { second } else { first }
+    }
 }
 
 /// The id of a request that starts an evacuation, and the sources that it names.

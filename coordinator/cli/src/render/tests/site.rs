@@ -56,6 +56,7 @@ fn the_inventory() {
         away: away.iter().map(ToString::to_string).collect(),
     };
     let inventory = v1::GetInventoryResponse {
+        import_warnings: Vec::new(),
         text: "version: 1".to_owned(),
         imported_unix_ms: 1_000_000,
         summary: Some(summary),

@@ -48,10 +48,13 @@ pub(crate) fn start(domain: &Domain, dir: &VmDir) -> io::Result<UnixStream> {
     Ok(ours)
 }
 
-/// Ends the guard of this agent or of an earlier one. The definition stays as it is then.
-pub(crate) async fn end(dir: VmDir) -> Result<()> {
-    let end = spawn_blocking(move || lock(&dir)?.map_or(Ok(()), |file| file.set_len(0)));
-    Ok(timeout(2 * DONE_WITHIN, end).await.context("the guard of its start does not end")???)
+/// Ends the guard of this agent or of an earlier one, after a last step. The guard changes nothing
+/// during that step, but still bars the definition if the agent dies in it.
+pub(crate) async fn end(dir: VmDir, last_step: impl Future<Output = ()>) -> Result<()> {
+    let locked = timeout(2 * DONE_WITHIN, spawn_blocking(move || lock(&dir))).await;
+    last_step.await;
+    let file = locked.context("the guard of its start does not end")???;
+    Ok(file.map_or(Ok(()), |file| file.set_len(0))?)
 }
 
 fn is_needed(dir: &VmDir, _: &Path) -> bool {
@@ -75,17 +78,19 @@ pub fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
     let mut reports = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let agent = getppid();
     let mut last = Instant::now();
-    let (mut is_barred, mut is_logged) = (false, false);
+    // An earlier guard, or a call that has failed, may have left the definition either way.
+    let (mut is_barred, mut is_logged) = (None, false);
     while is_needed(&dir, &status) {
         let heard = hear(&mut reports)?;
         if heard == Heard::Checkpoint {
             last = Instant::now();
         }
         let is_due = getppid() != agent || last.elapsed() >= OVERDUE_AFTER;
-        if is_due != is_barred {
+        if (is_due || heard == Heard::Checkpoint) && is_barred != Some(is_due) {
             match set(name, &dir, is_due) {
-                Ok(()) => (is_barred, is_logged) = (is_due, false),
+                Ok(()) => (is_barred, is_logged) = (Some(is_due), false),
                 Err(error) => {
+                    is_barred = None;
                     if !std::mem::replace(&mut is_logged, true) {
                         let error = format!("{error:#}");
                         warn!(domain = name, error, is_due, "its bar is not changed yet");
@@ -94,7 +99,7 @@ pub fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
                 }
             }
         }
-        if is_barred && heard == Heard::End {
+        if is_barred == Some(true) && heard == Heard::End {
             break;
         }
         sleep(LOOK_EVERY);
@@ -164,10 +169,14 @@ mod tests {
     async fn a_guard_that_was_ended_changes_nothing_more() {
         let folder = tempfile::tempdir().unwrap();
         let dir = VmDir::at(folder.path().to_owned());
-        end(dir.clone()).await.unwrap();
+        end(dir.clone(), async {}).await.unwrap();
         fs::write(dir.path().join(WANTED), "yes").unwrap();
         assert!(is_needed(&dir, "".as_ref()) && lock(&dir).unwrap().is_some());
-        end(dir.clone()).await.unwrap();
+        let is_still_wanted = async {
+            let file = File::open(dir.path().join(WANTED)).unwrap();
+            assert!(is_needed(&dir, "".as_ref()) && file.try_lock().is_err());
+        };
+        end(dir.clone(), is_still_wanted).await.unwrap();
         assert!(!is_needed(&dir, "".as_ref()) && lock(&dir).unwrap().is_none());
     }
 }
