@@ -82,7 +82,8 @@ impl Machine {
         );
         let mut command = qemu.command("qmp".as_ref());
         command.args(arguments.split_whitespace()).args(&self.more).current_dir(folder.path());
-        if *accel != "kvm" {
+        // Only root may open KVM here, or lock so much memory.
+        if *accel != "kvm" && !self.more.iter().any(|it| it == "mem-lock=on") {
             command.uid(NOBODY).gid(NOBODY);
         }
         let child = Daemon::spawn(&mut command);
