@@ -83,8 +83,7 @@ fn main() -> ExitCode {
                 runtime.block_on(keep_names(folder, status))
             }
             Some(Command::KeepStart { folder, status }) => {
-                let _runtime = runtime.enter();
-                keep_start(folder, status)
+                runtime.block_on(keep_start(folder, status))
             }
             Some(Command::KeepStatus { folder, status }) => {
                 let _runtime = runtime.enter();

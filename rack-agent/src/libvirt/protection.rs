@@ -154,10 +154,10 @@ impl ProtectionBackend for Domains {
         Ok(Some(guards::start::start(self.driver(vm)?.domain(), vm.dir())?))
     }
 
-    async fn end_start_guard(&self, session: &Session, last_step: BoxFuture<'_, ()>) {
+    async fn end_start_guard(&self, session: &Session, removal: Option<BoxFuture<'_, ()>>) {
         let name = session.vm.as_str();
         let dir = session.context.vms.supervisor().state.vm(name);
-        if let Err(error) = guards::start::end(dir, last_step).await {
+        if let Err(error) = guards::start::end(&dir, removal).await {
             Fallback::DefinitionStays.report(name, format!("it may keep a bar: {error:#}"));
         }
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use async_trait::async_trait;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas, Unfit};
 use rackferry_migrator::socket::StreamSocket;
@@ -98,10 +98,10 @@ pub(crate) trait ProtectionBackend: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Ends what [`Self::guard_start`] has begun for this or an earlier agent, after a last step
-    /// that it must neither disturb nor leave unguarded.
-    async fn end_start_guard(&self, _session: &Session, last_step: BoxFuture<'_, ()>) {
-        last_step.await;
+    /// Ends what [`Self::guard_start`] has begun for this or an earlier agent: after the `removal` of
+    /// the primary, or without one because its backup will never take over.
+    async fn end_start_guard(&self, _session: &Session, removal: Option<BoxFuture<'_, ()>>) {
+        OptionFuture::from(removal).await;
     }
 
     /// Saves what would be deleted with a replaced primary, if that is of this backend.

@@ -9,6 +9,7 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rustix::process::{Signal, kill_process};
 
+use super::newer_disks::with_local_disk;
 use super::power::{NAME, xml};
 use super::tpm_guest::{self, shows, store};
 use super::{CHECK, wait_for};
@@ -66,12 +67,22 @@ fn is_barred(host: &Libvirt<'_>) -> bool {
     definition(host).contains("must not start")
 }
 
-/// Starts a primary without its agent, as an operator may who takes the bar out of its definition.
+fn is_suspended(host: &Libvirt<'_>) -> bool {
+    host.virsh(&["domstate", "--reason", NAME]).unwrap().contains("paused (user)")
+}
+
+/// Starts a primary without its agent, as an operator may who overrules its guard.
 pub(super) fn start_despite_bar(host: &Libvirt<'_>) {
+    start_without_bar(host);
+    host.virsh(&["resume", NAME]).unwrap();
+}
+
+fn start_without_bar(host: &Libvirt<'_>) {
     wait_for(|| is_barred(host));
     let barred = definition(host);
     let lines = barred.lines().filter(|line| !line.contains("must not start"));
     host.start_xml(NAME, &Vec::from_iter(lines).join("\n")).unwrap();
+    wait_for(|| is_suspended(host));
 }
 
 /// The operator finds the domain mute, and restarts it on a host that hears nothing of the failover.
@@ -120,6 +131,35 @@ fn a_primary_that_is_cut_off_is_not_started_beside_its_backup() {
     is_not_started_twice(cut, |site| {
         site.lab().management().join(&ports(site)).unwrap();
         site.lab().core().heal().unwrap();
+    });
+}
+
+/// The restart may come before the bar, so it is either refused or suspended.
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_primary_that_is_restarted_as_it_is_cut_off_does_not_run_beside_its_backup() {
+    with_local_disk(|site, hosts| {
+        site.lab().management().part(&[site.lab().host("a", 1).port()]).unwrap();
+        site.lab().core().cut().unwrap();
+        if hosts[0].virsh(&[&format!("destroy {NAME}; start {NAME}")]).is_ok() {
+            wait_for(|| is_suspended(&hosts[0]));
+        }
+        wait_for(|| hosts[1].state_of(NAME).as_deref() == Some("running"));
+        assert_ne!(hosts[0].state_of(NAME).as_deref(), Some("running"));
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: a backup"]
+fn a_start_that_passes_the_bar_is_suspended_until_the_backup_is_given_up() {
+    with_local_disk(|site, hosts| {
+        site.kill_coordinators();
+        site.kill_agent("a-1").unwrap();
+        hosts[0].virsh(&["destroy", NAME]).unwrap();
+        start_without_bar(&hosts[0]);
+        site.start_agent("a-1").unwrap();
+        wait_for(|| hosts[0].state_of(NAME).as_deref() == Some("running"));
+        wait_for(|| site.lab().printed("agent-b-1").contains("shut down or started anew"));
     });
 }
 

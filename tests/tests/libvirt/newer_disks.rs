@@ -18,7 +18,7 @@ use crate::common::{libvirt_lab, two_libvirts};
 
 const NEWER: &[u8] = b"written after the last checkpoint";
 
-fn with_local_disk(test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2])) {
+pub(super) fn with_local_disk(test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2])) {
     let Some(lab) = libvirt_lab(1) else { return };
     let mut hosts = two_libvirts(&lab);
     let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();

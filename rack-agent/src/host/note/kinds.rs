@@ -69,6 +69,8 @@ kinds! {
         "a pair's [stale images](../protect.md#kept-copies) that may have confirmed writes, for `doctor`";
     LAST_PRIMARY = "STATE/primaries/*.json", Write, Fails,
         "a VM's last pair whose primary was here, and [when its QEMU was last seen](../decisions/0124-witness-of-local-disks.md)";
+    START_GUARDED = "STATE/start-guards/*", Nothing, Holds,
+        "the [guard of this primary's start](../decisions/0219-the-bar-of-a-silent-primary.md) runs until the note is removed";
     COPIES_SEEN = "STATE/backups/*", Write, Fails,
         "the versions in which a backup last had its [copies of shared files](../decisions/0190-proofs-by-versions.md)";
     SPEC = "VM/spec.toml", Write, Fails,

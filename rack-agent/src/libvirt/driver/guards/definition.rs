@@ -57,7 +57,7 @@ pub(in super::super) async fn decide(domain: &Domain, dir: &VmDir) {
 }
 
 /// The agent's state directory, and the VM's name.
-fn place(dir: &VmDir) -> Result<(&Path, &str)> {
+pub(super) fn place(dir: &VmDir) -> Result<(&Path, &str)> {
     let name = dir.path().file_name().and_then(|name| name.to_str());
     dir.path().ancestors().nth(2).zip(name).context("it is no VM's folder")
 }

@@ -1,45 +1,47 @@
 //! The guard of a primary whose backup takes over by itself (decision 219). Its host does not hear of
 //! a failover while its agent is down or cut off, and `virsh start` would then run a second copy.
 //!
-//! **Invariant:** the definition is barred while the agent is gone or a checkpoint is overdue. The
-//! guard changes it only while it has locked [`WANTED`], and that file is not empty.
+//! **Invariant:** while the agent is gone or a checkpoint is overdue, the definition is barred, and a
+//! new QEMU of the domain is suspended. The guard acts only while it has locked its note, and that
+//! note has not been removed.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use rackferry_agent_core::protection::custody::OVERDUE_AFTER;
 use rackferry_libvirt::client::Client;
+use rackferry_libvirt::status::state_without_arrival;
 use rackferry_libvirt::wire::{Domain, call};
 use rustix::process::getppid;
-use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::{DONE_WITHIN, Guard, Kind, NAME, definition, within};
 use crate::host::files::unless_missing;
-use crate::libvirt::bar;
+use crate::host::note::{Note, NoteFile, kinds};
+use crate::libvirt::definitions::defined;
+use crate::libvirt::{bar, pid};
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
 
 const KIND: Kind = Kind { name: "start", failure: Fallback::GuardMissing, is_needed };
-/// A file in the VM's folder.
-const WANTED: &str = "start-guarded";
-/// `virsh destroy` takes longer.
+/// It is not in the VM's folder, which is made anew when the domain is started again.
+const WANTED: Note<()> = Note::mark(&kinds::START_GUARDED);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Between two attempts to change the definition.
+/// Between two attempts to reach libvirt.
 const AGAIN: Duration = Duration::from_millis(500);
 
 /// Starts the guard. Gives the socket to which the agent writes after each checkpoint.
-pub(crate) fn start(domain: &Domain, dir: &VmDir) -> io::Result<UnixStream> {
-    fs::write(dir.path().join(WANTED), "yes\n")?;
+pub(crate) fn start(domain: &Domain, dir: &VmDir) -> Result<UnixStream> {
+    note(dir)?.write(&())?;
     let (ours, its) = UnixStream::pair()?;
     ours.set_nonblocking(true)?;
     its.set_nonblocking(true)?;
@@ -48,107 +50,183 @@ pub(crate) fn start(domain: &Domain, dir: &VmDir) -> io::Result<UnixStream> {
     Ok(ours)
 }
 
-/// Ends the guard of this agent or of an earlier one, after a last step. The guard changes nothing
-/// during that step, but still bars the definition if the agent dies in it.
-pub(crate) async fn end(dir: VmDir, last_step: impl Future<Output = ()>) -> Result<()> {
-    let locked = timeout(2 * DONE_WITHIN, spawn_blocking(move || lock(&dir))).await;
-    last_step.await;
-    let file = locked.context("the guard of its start does not end")???;
-    Ok(file.map_or(Ok(()), |file| file.set_len(0))?)
+/// Ends the guard of this agent or of an earlier one. With a `removal`, the backup has taken over: the
+/// guard does nothing during that step, but acts if the agent dies in it. Without one, the backup will
+/// never take over, so the guard resumes what it has suspended.
+pub(crate) async fn end(dir: &VmDir, removal: Option<impl Future<Output = ()>>) -> Result<()> {
+    let lock = async {
+        let note = note(dir)?;
+        let lock = move || {
+            let file = open(&note)?;
+            file.as_ref().map(File::lock).transpose()?;
+            io::Result::Ok((note, file))
+        };
+        let locked = timeout(2 * DONE_WITHIN, spawn_blocking(lock)).await;
+        anyhow::Ok(locked.context("the guard of its start does not end")???)
+    };
+    let locked = lock.await;
+    let is_released = removal.is_none();
+    if let Some(removal) = removal {
+        removal.await;
+    }
+    let (note, Some(mut file)) = locked? else { return Ok(()) };
+    let told = if is_released { file.write_all(b"released\n") } else { Ok(()) };
+    note.remove()?;
+    Ok(told?)
+}
+
+fn note(dir: &VmDir) -> Result<NoteFile<()>> {
+    let (state_dir, name) = definition::place(dir)?;
+    Ok(WANTED.of(state_dir, name))
+}
+
+fn open(note: &NoteFile<()>) -> io::Result<Option<File>> {
+    unless_missing(File::options().append(true).open(note.path()))
 }
 
 fn is_needed(dir: &VmDir, _: &Path) -> bool {
-    let about = unless_missing(fs::metadata(dir.path().join(WANTED)));
-    about.map_or(true, |about| about.is_some_and(|it| it.len() > 0))
+    note(dir).is_ok_and(|note| note.exists())
 }
 
-/// None unless the guard is wanted.
-fn lock(dir: &VmDir) -> io::Result<Option<File>> {
-    let file = unless_missing(File::options().write(true).open(dir.path().join(WANTED)))?;
-    let Some(file) = file else { return Ok(None) };
-    file.lock()?;
-    Ok((file.metadata()?.len() > 0).then_some(file))
-}
-
-/// The process that bars the definition while no checkpoints are reported on its standard input.
-pub fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
+/// The process that guards the domain while no checkpoints are reported on its standard input.
+pub async fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
     rustix::thread::set_name(NAME)?;
+    let agent = getppid();
     let dir = VmDir::at(folder);
     let name = status.file_stem().and_then(|it| it.to_str()).context("the domain has no name")?;
+    // Only its name is needed to find its files.
+    let named = Domain::new(name.to_owned(), [0; 16]);
+    let Some(note) = open(&note(&dir)?)? else { return Ok(()) };
     let mut reports = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let agent = getppid();
-    let mut last = Instant::now();
-    // An earlier guard, or a call that has failed, may have left the definition either way.
-    let (mut is_barred, mut is_logged) = (None, false);
-    while is_needed(&dir, &status) {
-        let heard = hear(&mut reports)?;
-        if heard == Heard::Checkpoint {
+    let known = dir.process()?.map(|qemu| qemu.id().pid);
+    let mut guard = StartGuard { named, dir, status, is_barred: None, known, suspended: None };
+    let (mut last, mut is_logged) = (Instant::now(), false);
+    // A domain that libvirt has forgotten may come back in ways that are not this guard's matter.
+    while note.metadata()?.nlink() > 0 && guard.has_domain() {
+        let has_checkpoint = has_checkpoint(&mut reports)?;
+        if has_checkpoint {
             last = Instant::now();
         }
         let is_due = getppid() != agent || last.elapsed() >= OVERDUE_AFTER;
-        if (is_due || heard == Heard::Checkpoint) && is_barred != Some(is_due) {
-            match set(name, &dir, is_due) {
-                Ok(()) => (is_barred, is_logged) = (Some(is_due), false),
-                Err(error) => {
-                    is_barred = None;
-                    if !std::mem::replace(&mut is_logged, true) {
-                        let error = format!("{error:#}");
-                        warn!(domain = name, error, is_due, "its bar is not changed yet");
-                    }
-                    sleep(AGAIN);
+        if is_due || has_checkpoint {
+            note.lock()?;
+            let kept = if note.metadata()?.nlink() > 0 { guard.keep(is_due).await } else { Ok(()) };
+            note.unlock()?;
+            let was_logged = std::mem::replace(&mut is_logged, kept.is_err());
+            if let Err(error) = kept {
+                if !was_logged {
+                    warn!(
+                        domain = guard.named.name,
+                        error = format!("{error:#}"),
+                        "its guard must wait"
+                    );
                 }
+                sleep(AGAIN).await;
             }
         }
-        if is_barred == Some(true) && heard == Heard::End {
-            break;
-        }
-        sleep(LOOK_EVERY);
+        sleep(LOOK_EVERY).await;
     }
-    Ok(())
+    if note.metadata()?.len() > 0 { guard.resume().await } else { Ok(()) }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Heard {
-    Nothing,
-    Checkpoint,
-    /// No further checkpoint will come, so earlier ones lift no bar.
-    End,
-}
-
-/// Reads all that the agent has written.
-fn hear(reports: &mut UnixStream) -> io::Result<Heard> {
-    let mut heard = Heard::Nothing;
+/// Reads all that the agent has written. No checkpoint counts once no further one can come.
+fn has_checkpoint(reports: &mut UnixStream) -> io::Result<bool> {
+    let mut has_one = false;
     loop {
         match reports.read(&mut [0; 256]) {
-            Ok(0) => return Ok(Heard::End),
-            Ok(_) => heard = Heard::Checkpoint,
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(heard),
+            Ok(0) => return Ok(false),
+            Ok(_) => has_one = true,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(has_one),
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Durable when this returns.
-fn set(name: &str, dir: &VmDir, is_barred: bool) -> Result<()> {
-    let Some(_lock) = lock(dir)? else { return Ok(()) };
-    Handle::current().block_on(within(async {
+/// What the process knows of its domain.
+struct StartGuard {
+    named: Domain,
+    dir: VmDir,
+    status: PathBuf,
+    /// None if an earlier guard, or a call that has failed, may have left the definition either way.
+    is_barred: Option<bool>,
+    /// The last QEMU that needs no suspension. An operator who resumes one has the last word.
+    known: Option<u32>,
+    suspended: Option<u32>,
+}
+
+impl StartGuard {
+    fn has_domain(&self) -> bool {
+        defined(&self.named).is_some() || pid(&self.named).is_some()
+    }
+
+    async fn find(&self) -> Result<(Client, Domain)> {
         let client = Client::connect_here().await?;
-        let domain = match client.call(call::lookup(name)).await {
-            Err(error) if error.is_no_domain() => return Ok(()),
-            domain => domain?,
-        };
-        if definition::change_bar(&client, &domain, dir, is_barred, |xml| bar::set(xml, is_barred))
-            .await?
+        let domain = client.call(call::lookup(&self.named.name)).await?;
+        Ok((client, domain))
+    }
+
+    /// `is_due`: the backup may take over.
+    async fn keep(&mut self, is_due: bool) -> Result<()> {
+        if is_due {
+            within(self.suspend_newcomer()).await?;
+        }
+        if self.is_barred.take() != Some(is_due) {
+            within(async {
+                let (client, domain) = self.find().await?;
+                let change = |xml: &str| bar::set(xml, is_due);
+                if definition::change_bar(&client, &domain, &self.dir, is_due, change).await? {
+                    info!(domain = domain.name, is_due, "its bar follows its checkpoints");
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        self.is_barred = Some(is_due);
+        Ok(())
+    }
+
+    /// A start may come before the bar, or not use the barred definition.
+    async fn suspend_newcomer(&mut self) -> Result<()> {
+        let qemu = pid(&self.named);
+        if qemu.is_none() || qemu == self.known {
+            return Ok(());
+        }
+        let status = unless_missing(fs::read_to_string(&self.status))?.unwrap_or_default();
+        let Some(("running", reason)) = state_without_arrival(&status) else { return Ok(()) };
+        // A domain that has migrated here is the only copy that runs.
+        if reason != "migrated" {
+            let (client, domain) = self.find().await?;
+            self.suspended = qemu;
+            client.call(call::suspend(&domain)).await?;
+            warn!(
+                domain = domain.name,
+                "it was started while its backup may take over, and is suspended"
+            );
+        }
+        self.known = qemu;
+        Ok(())
+    }
+
+    async fn resume(&self) -> Result<()> {
+        let status = unless_missing(fs::read_to_string(&self.status))?.unwrap_or_default();
+        if self.suspended.is_some_and(|qemu| pid(&self.named) == Some(qemu))
+            && state_without_arrival(&status) == Some(("paused", "user"))
         {
-            info!(domain = name, is_barred, "its bar follows its checkpoints");
+            within(async {
+                let (client, domain) = self.find().await?;
+                Ok(client.call(call::resume(&domain)).await?)
+            })
+            .await
+            .with_context(|| format!("cannot resume {}: run virsh resume", self.named.name))?;
+            info!(domain = self.named.name, "its backup does not take over, so it is resumed");
         }
         Ok(())
-    }))
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
+    use std::future::Ready;
 
     use super::*;
 
@@ -156,27 +234,33 @@ mod tests {
     fn a_checkpoint_counts_only_while_further_ones_may_come() {
         let (mut agent, mut guard) = UnixStream::pair().unwrap();
         guard.set_nonblocking(true).unwrap();
-        assert_eq!(hear(&mut guard).unwrap(), Heard::Nothing);
+        assert!(!has_checkpoint(&mut guard).unwrap());
         agent.write_all(&[0; 1000]).unwrap();
-        assert_eq!(hear(&mut guard).unwrap(), Heard::Checkpoint);
-        assert_eq!(hear(&mut guard).unwrap(), Heard::Nothing);
+        assert!(has_checkpoint(&mut guard).unwrap());
+        assert!(!has_checkpoint(&mut guard).unwrap());
         agent.write_all(&[0]).unwrap();
         agent.shutdown(std::net::Shutdown::Both).unwrap();
-        assert_eq!(hear(&mut guard).unwrap(), Heard::End);
+        assert!(!has_checkpoint(&mut guard).unwrap());
     }
 
     #[tokio::test]
-    async fn a_guard_that_was_ended_changes_nothing_more() {
+    async fn a_guard_outlasts_a_removal_and_hears_only_of_a_release() {
         let folder = tempfile::tempdir().unwrap();
-        let dir = VmDir::at(folder.path().to_owned());
-        end(dir.clone(), async {}).await.unwrap();
-        fs::write(dir.path().join(WANTED), "yes").unwrap();
-        assert!(is_needed(&dir, "".as_ref()) && lock(&dir).unwrap().is_some());
-        let is_still_wanted = async {
-            let file = File::open(dir.path().join(WANTED)).unwrap();
-            assert!(is_needed(&dir, "".as_ref()) && file.try_lock().is_err());
+        let dir = VmDir::at(folder.path().join("vms/db"));
+        let begin = || {
+            note(&dir).unwrap().write(&()).unwrap();
+            open(&note(&dir).unwrap()).unwrap().unwrap()
         };
-        end(dir.clone(), is_still_wanted).await.unwrap();
-        assert!(!is_needed(&dir, "".as_ref()) && lock(&dir).unwrap().is_none());
+        let ended = |file: File| file.metadata().map(|it| (it.nlink(), it.len() > 0)).unwrap();
+        end(&dir, None::<Ready<()>>).await.unwrap();
+
+        let guards = begin();
+        let removal = async { assert!(is_needed(&dir, "".as_ref()) && guards.try_lock().is_err()) };
+        end(&dir, Some(removal)).await.unwrap();
+        assert_eq!(ended(guards), (0, false));
+
+        let guards = begin();
+        end(&dir, None::<Ready<()>>).await.unwrap();
+        assert_eq!(ended(guards), (0, true));
     }
 }
