@@ -154,12 +154,12 @@ impl ProtectionBackend for Domains {
         Ok(Some(guards::start::start(self.driver(vm)?.domain(), vm.dir())?))
     }
 
-    async fn end_start_guard(&self, session: &Session, removal: Option<BoxFuture<'_, ()>>) {
-        let name = session.vm.as_str();
-        let dir = session.context.vms.supervisor().state.vm(name);
-        if let Err(error) = guards::start::end(&dir, removal).await {
-            Fallback::DefinitionStays.report(name, format!("it may keep a bar: {error:#}"));
-        }
+    async fn end_start_guard(&self, session: &Session, last_step: BoxFuture<'_, ()>) {
+        end_guard(session, last_step, false).await;
+    }
+
+    async fn after_revocation(&self, session: &Session) {
+        end_guard(session, async {}, true).await;
     }
 
     async fn before_removal(&self, session: &Session) {
@@ -199,6 +199,14 @@ impl ProtectionBackend for Domains {
     async fn lost(&self, arriving: &dyn ArrivingVm) -> Error {
         arriving.hangs().await;
         anyhow!("its libvirt is gone")
+    }
+}
+
+async fn end_guard(session: &Session, last_step: impl Future<Output = ()>, is_revoked: bool) {
+    let name = session.vm.as_str();
+    let dir = session.context.vms.supervisor().state.vm(name);
+    if let Err(error) = guards::start::end(&dir, last_step, is_revoked).await {
+        Fallback::DefinitionStays.report(name, format!("it may keep a bar: {error:#}"));
     }
 }
 

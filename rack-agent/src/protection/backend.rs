@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use async_trait::async_trait;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::BoxFuture;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas, Unfit};
 use rackferry_migrator::socket::StreamSocket;
@@ -98,11 +98,14 @@ pub(crate) trait ProtectionBackend: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Ends what [`Self::guard_start`] has begun for this or an earlier agent: after the `removal` of
-    /// the primary, or without one because its backup will never take over.
-    async fn end_start_guard(&self, _session: &Session, removal: Option<BoxFuture<'_, ()>>) {
-        OptionFuture::from(removal).await;
+    /// Ends what [`Self::guard_start`] has begun for this or an earlier agent, after a last step that
+    /// it must neither disturb nor leave unguarded.
+    async fn end_start_guard(&self, _session: &Session, last_step: BoxFuture<'_, ()>) {
+        last_step.await;
     }
+
+    /// The backup has confirmed that it never takes over, so a VM that was started anew may run.
+    async fn after_revocation(&self, _session: &Session) {}
 
     /// Saves what would be deleted with a replaced primary, if that is of this backend.
     async fn before_removal(&self, _session: &Session) {}

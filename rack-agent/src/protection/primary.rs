@@ -101,7 +101,7 @@ async fn remove(session: &Session, abandoned: &mut Abandoned) {
         .context
         .backends
         .libvirt
-        .end_start_guard(session, Some(Box::pin(session.remove_copy())))
+        .end_start_guard(session, Box::pin(session.remove_copy()))
         .await;
     local_disks::note_unmoved(session).await;
     session.retry_until_done(taps::free).await;
@@ -187,7 +187,7 @@ async fn release(session: &Session, gate: Option<&OutputGate>) {
     {
         Fallback::PacketsDropped.report(session.vm.as_str(), "QEMU did not take them");
     }
-    session.context.backends.libvirt.end_start_guard(session, None).await;
+    session.context.backends.libvirt.end_start_guard(session, Box::pin(async {})).await;
     session.retry_until_done(|| continue_alone(session)).await;
 }
 

@@ -30,7 +30,7 @@ pub async fn send(session: Arc<Session>, backup: Route) {
         }
         sleep(AGAIN).await;
     }
-    session.context.backends.libvirt.end_start_guard(&session, None).await;
+    session.context.backends.libvirt.after_revocation(&session).await;
 }
 
 async fn call(session: &Session, Route { own_host, host, page_addr }: &Route) -> Result<()> {

@@ -63,7 +63,7 @@ pub(super) fn place(dir: &VmDir) -> Result<(&Path, &str)> {
 }
 
 /// The agent's file of the held definition, and whether the domain has autostart.
-fn held(dir: &VmDir) -> Result<Option<(NoteFile<Held>, bool)>> {
+pub(super) fn held(dir: &VmDir) -> Result<Option<(NoteFile<Held>, bool)>> {
     let (state_dir, name) = place(dir)?;
     Ok(held_in(state_dir, name)?)
 }

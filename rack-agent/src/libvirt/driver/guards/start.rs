@@ -50,29 +50,31 @@ pub(crate) fn start(domain: &Domain, dir: &VmDir) -> Result<UnixStream> {
     Ok(ours)
 }
 
-/// Ends the guard of this agent or of an earlier one. With a `removal`, the backup has taken over: the
-/// guard does nothing during that step, but acts if the agent dies in it. Without one, the backup will
-/// never take over, so the guard resumes what it has suspended.
-pub(crate) async fn end(dir: &VmDir, removal: Option<impl Future<Output = ()>>) -> Result<()> {
-    let lock = async {
-        let note = note(dir)?;
-        let lock = move || {
-            let file = open(&note)?;
-            file.as_ref().map(File::lock).transpose()?;
-            io::Result::Ok((note, file))
-        };
-        let locked = timeout(2 * DONE_WITHIN, spawn_blocking(lock)).await;
-        anyhow::Ok(locked.context("the guard of its start does not end")???)
-    };
-    let locked = lock.await;
-    let is_released = removal.is_none();
-    if let Some(removal) = removal {
-        removal.await;
-    }
-    let (note, Some(mut file)) = locked? else { return Ok(()) };
-    let told = if is_released { file.write_all(b"released\n") } else { Ok(()) };
-    note.remove()?;
-    Ok(told?)
+/// Ends the guard of this agent or of an earlier one, after a last step. The guard does nothing during
+/// that step, but acts if the agent dies in it. It resumes what it has suspended only if the backup
+/// `is_revoked`, because restored coordinators release a primary even after its failover.
+pub(crate) async fn end(
+    dir: &VmDir,
+    last_step: impl Future<Output = ()>,
+    is_revoked: bool,
+) -> Result<()> {
+    let locked = timeout(2 * DONE_WITHIN, lock(dir)).await.context("its guard hangs").flatten();
+    last_step.await;
+    let told = locked.and_then(|mut file| {
+        if let Some(file) = file.as_mut().filter(|_| is_revoked) {
+            file.write_all(b"revoked\n")?;
+        }
+        Ok(file)
+    });
+    // Also after a failure, or the guard would suspend every later start.
+    note(dir)?.remove()?;
+    told.map(drop)
+}
+
+/// None if there is no note.
+async fn lock(dir: &VmDir) -> Result<Option<File>> {
+    let Some(file) = open(&note(dir)?)? else { return Ok(None) };
+    Ok(spawn_blocking(move || file.lock().map(|()| Some(file))).await??)
 }
 
 fn note(dir: &VmDir) -> Result<NoteFile<()>> {
@@ -107,8 +109,11 @@ pub async fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
         if has_checkpoint {
             last = Instant::now();
         }
-        let is_due = getppid() != agent || last.elapsed() >= OVERDUE_AFTER;
-        if is_due || has_checkpoint {
+        let is_alone = getppid() != agent;
+        let is_due = is_alone || last.elapsed() >= OVERDUE_AFTER;
+        // An agent of 0.5 ends the pair without this guard, and gives the definition back.
+        let is_outlived = is_alone && matches!(definition::held(&guard.dir), Ok(None));
+        if (is_due || has_checkpoint) && !is_outlived {
             note.lock()?;
             let kept = if note.metadata()?.nlink() > 0 { guard.keep(is_due).await } else { Ok(()) };
             note.unlock()?;
@@ -226,8 +231,6 @@ impl StartGuard {
 
 #[cfg(test)]
 mod tests {
-    use std::future::Ready;
-
     use super::*;
 
     #[test]
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guard_outlasts_a_removal_and_hears_only_of_a_release() {
+    async fn a_guard_outlasts_a_removal_and_hears_only_of_a_revocation() {
         let folder = tempfile::tempdir().unwrap();
         let dir = VmDir::at(folder.path().join("vms/db"));
         let begin = || {
@@ -252,15 +255,15 @@ mod tests {
             open(&note(&dir).unwrap()).unwrap().unwrap()
         };
         let ended = |file: File| file.metadata().map(|it| (it.nlink(), it.len() > 0)).unwrap();
-        end(&dir, None::<Ready<()>>).await.unwrap();
+        end(&dir, async {}, true).await.unwrap();
 
         let guards = begin();
         let removal = async { assert!(is_needed(&dir, "".as_ref()) && guards.try_lock().is_err()) };
-        end(&dir, Some(removal)).await.unwrap();
+        end(&dir, removal, false).await.unwrap();
         assert_eq!(ended(guards), (0, false));
 
         let guards = begin();
-        end(&dir, None::<Ready<()>>).await.unwrap();
+        end(&dir, async {}, true).await.unwrap();
         assert_eq!(ended(guards), (0, true));
     }
 }
