@@ -130,6 +130,16 @@ fn the_answer_to_a_repeated_call_may_overtake_the_first_one() {
     assert_holds(8_041_513);
 }
 
+#[test]
+fn doctors_advice_frees_a_group_whose_member_has_left_its_migration_by_virsh() {
+    assert_holds(9_004_318);
+}
+
+#[test]
+fn a_dead_copy_whose_mark_a_full_disk_has_kept_does_no_harm() {
+    assert_holds(9_007_927);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

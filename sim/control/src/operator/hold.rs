@@ -1,6 +1,5 @@
 //! Clean-up by the operator, so that a world can come to rest.
 
-use rackferry_agent_core::Side;
 use rackferry_fleet::{EvacuationState, Fleet, HostName, Phase, ProblemCode, VmName, WaitCode};
 
 use super::{Request, vm_name, vm_number};
@@ -41,8 +40,8 @@ impl World {
     }
 
     /// A source has gone on after the commit, and has lost power before it could report that. Its
-    /// autostart has booted the domain, so `doctor` says to remove the target's dead copy. True if
-    /// there was one.
+    /// autostart has booted the domain, so `doctor` says to remove the target's dead copy. The same
+    /// holds for a source that `virsh migrate` has left. True if there was one.
     fn remove_dead_owners(&mut self) -> bool {
         let problems = self.fleet().map(|fleet| fleet.problems("")).unwrap_or_default();
         let astray = problems.iter().filter(|it| it.kind == ProblemCode::Astray);
@@ -51,8 +50,7 @@ impl World {
             let (vm, owner) = (vm_number(name)?, self.fleet()?.vm(name)?.owner);
             let host = self.hosts.iter().position(|host| host.name == owner)?;
             let copy = self.hosts[host].copies[vm].as_ref()?;
-            let has_arrived = copy.standing.mark.is_some_and(|mark| mark.side == Side::Target);
-            (copy.qemu == Qemu::Dead && has_arrived).then_some((host, vm))
+            (copy.qemu == Qemu::Dead && copy.standing.mark.is_some()).then_some((host, vm))
         });
         let dead = Vec::from_iter(dead);
         dead.iter().for_each(|&(host, vm)| self.destroy_by_force(host, vm));
