@@ -126,6 +126,7 @@ fn run(is_wanted: impl Fn(Strike) -> bool) -> Option<Vec<String>> {
     fs::write(disk(&hosts[SOURCE]), guest::disk()).unwrap();
     hosts[SOURCE].start_xml(NAME, &xml(&lab)).unwrap();
     hosts[SOURCE].virsh(&["autostart", NAME]).unwrap();
+    let mut of_dead_sources = Vec::new();
     for (number, strike) in strikes(is_wanted).into_iter().enumerate() {
         wait_for(|| is_settled(&site, &hosts[SOURCE]));
         let title = format!("change {number}");
@@ -149,10 +150,14 @@ fn run(is_wanted: impl Fn(Strike) -> bool) -> Option<Vec<String>> {
         if disk(there).exists() {
             fs::remove_file(disk(there)).unwrap();
         }
-        if strike
-            == (Strike { point: Point::DisksCopied, victim: Role::Target, fault: Fault::Agent })
+        if (strike.point, strike.victim) == (Point::Copying, Role::Source) {
+            of_dead_sources.push(format!("-left-{}-", number + 1));
+        }
+        if matches!(strike.point, Point::DisksCopied | Point::Copying)
+            && (strike.victim, strike.fault) == (Role::Target, Fault::Agent)
         {
-            delete_unsealed_copy(&site, there);
+            // The copies of a source that had died stay without being a problem.
+            delete_unsealed_copy(&site, there, &of_dead_sources);
         }
     }
     drop(site);
@@ -162,13 +167,14 @@ fn run(is_wanted: impl Fn(Strike) -> bool) -> Option<Vec<String>> {
     Some(fallbacks)
 }
 
-/// A domain has no guard yet while only its disks are copied. If the next agent has not seen its QEMU
+/// A domain has no guard until its memory begins to arrive. If the next agent has not seen its QEMU
 /// end either, the copy stays until `doctor` names it and the operator deletes it.
-fn delete_unsealed_copy(site: &Site<'_>, host: &Libvirt<'_>) {
+fn delete_unsealed_copy(site: &Site<'_>, host: &Libvirt<'_>, but: &[String]) {
     wait_for(|| {
         let advice = site.cli_outcome(&["doctor"]).unwrap().to_string();
         let files = fs::read_dir(host.disks().unwrap()).unwrap().map(Result::unwrap);
         let copies = files.map(|file| (file.file_name().into_string().unwrap(), file.path()));
+        let copies = copies.filter(|(name, _)| !but.iter().any(|part| name.contains(part)));
         let copies =
             Vec::from_iter(copies.filter(|(name, _)| {
                 name.ends_with("-unfinished") || name.ends_with(".rackferry-new")
