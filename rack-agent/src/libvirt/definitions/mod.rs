@@ -1,0 +1,605 @@
+//! Definitions that migrations hold, by the rules of [`rackferry_agent_core::definition`].
+//!
+//! `definitions/NAME.json` in the state directory says what was done to a domain's definition here.
+//! It is durable before that is done, and goes when the definition is
+//! [restored](Definitions::restore) or [removed](Definitions::remove).
+
+mod of_libvirt;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
+
+use anyhow::{Context, Result, bail, ensure};
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::moves::Arrival;
+use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::owners::Owners;
+use super::redefinition::{keeping_changes, redefine};
+use super::saved_xml::{self, LAST};
+use super::superseded::{Digests, Settings};
+use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
+use crate::host::boot_id;
+use crate::host::files::with_suffix;
+use crate::host::note::{Note, NoteFile, kinds};
+use crate::host::storage::shared::OF_PRIMARY;
+use crate::host::storage::{Storage, folder};
+use crate::metrics::Fallback;
+use crate::vm::identity::{Saved, uuid};
+pub use of_libvirt::set_autostart;
+pub(super) use of_libvirt::{
+    OF_LIBVIRT, autostarted, defined, file_of_libvirt, is_barred_by_guard, sync_definitions,
+};
+
+const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);
+/// Where libvirt keeps the memory that `virsh managedsave` has saved.
+const SAVED_MEMORY: &str = "/var/lib/libvirt/qemu/save";
+/// libvirt knows within this that a QEMU has died.
+const NOTICED_WITHIN: Duration = Duration::from_secs(5);
+/// libvirt defines a domain within this, once it has probed its QEMU.
+const DEFINED_WITHIN: Duration = Duration::from_secs(1);
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
+
+/// What a domain starts by.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Definition {
+    /// Its inactive XML.
+    pub xml: String,
+    /// Its UEFI variables; empty if none go along.
+    pub variables: Vec<u8>,
+}
+
+/// What a migration has done to a domain's definition on this host.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Held {
+    domain: Saved,
+    /// The domain starts with the host that keeps it.
+    autostart: bool,
+    /// The boot of this host in which that was turned off.
+    boot: String,
+    /// When libvirt had last started the domains with autostart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    autostarted: Option<SystemTime>,
+    /// What is left of the definition when the VM is on the other host.
+    leaves: Leaves,
+    owners: Owners,
+    /// When this host has defined it as a target, or when it was last defined before it was sent.
+    /// libvirt writes the file again only for somebody else, or for a bar.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    defined: Option<SystemTime>,
+    /// The agent has given the definition a [`bar`]. A guard does so without a note.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    barred: bool,
+    /// What a backup, or the host that has restarted the domain, is known to have got.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    copied: Option<Digests>,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Leaves {
+    /// The migration has not touched it.
+    AsItIs,
+    Nothing,
+    /// The target had its own.
+    Earlier {
+        xml: String,
+        autostart: bool,
+    },
+}
+
+/// The definitions that migrations hold on this host. Calls for one VM must not overlap.
+#[derive(Debug)]
+pub struct Definitions<'a> {
+    libvirt: &'a Libvirt,
+    state_dir: PathBuf,
+    storage: &'a Storage,
+}
+
+impl<'a> Definitions<'a> {
+    pub(crate) fn new(libvirt: &'a Libvirt, state_dir: &Path, storage: &'a Storage) -> Self {
+        Self { libvirt, state_dir: state_dir.to_owned(), storage }
+    }
+
+    pub(super) fn state_dir(&self) -> &Path {
+        &self.state_dir
+    }
+
+    /// The VMs whose definitions are held.
+    pub(crate) fn held(&self) -> Vec<String> {
+        HELD.names(&self.state_dir).unwrap_or_else(|error| {
+            warn!(error = rackferry_text::causes(&error), "autostart of domains is not restored");
+            Vec::new()
+        })
+    }
+
+    /// Whether a migration holds the definition of this VM.
+    #[must_use]
+    pub fn is_held(&self, name: &str) -> bool {
+        self.file(name).exists()
+    }
+
+    /// Whether its autostart is only off while it is held.
+    pub fn has_autostart(&self, name: &str) -> Result<bool> {
+        Ok(self.read(name)?.is_some_and(|held| held.autostart))
+    }
+
+    /// Keeps a domain that is to leave from starting with this host. Gives whether it did. To be
+    /// done before its migration locks it.
+    pub async fn hold(&self, name: &str, domain: &Domain) -> Result<bool> {
+        self.set_barred(name, false).await?;
+        let client = self.libvirt.connect().await?;
+        let is_defined = client.call(call::is_persistent(domain)).await?;
+        let is_on = is_defined && client.call(call::autostart(domain)).await?;
+        // The last attempt's, if it could not be restored yet.
+        let earlier = self.read(name)?.filter(|held| held.domain == Saved::of(domain));
+        let autostart = is_on || (is_defined && earlier.is_some_and(|held| held.autostart));
+        let leaves = if is_defined { Leaves::Nothing } else { Leaves::AsItIs };
+        self.write(name, &Held::new(domain, autostart, leaves)?).await?;
+        if is_on {
+            set_autostart(&client, domain, false).await.context("cannot turn its autostart off")?;
+        }
+        Ok(autostart)
+    }
+
+    /// Notes which definition of a held domain is sent, so that no later one is removed.
+    pub async fn note_sent(&self, name: &str, domain: &Domain) -> Result<()> {
+        let held = self.read(name)?.context("its definition is not held")?;
+        self.write(name, &Held { defined: defined(domain), ..held }).await
+    }
+
+    /// What a domain is like now; none if libvirt does not know it.
+    pub(super) async fn settings(&self, name: &str, domain: &Domain) -> Result<Option<Settings>> {
+        let client = self.libvirt.connect().await?;
+        Ok(Settings::read(&client, domain, self.has_autostart(name)?).await?)
+    }
+
+    /// Notes that another host may go on with a held domain that has these settings.
+    pub(super) async fn note_copied(&self, name: &str, settings: &Settings) -> Result<()> {
+        let held = self.read(name)?.context("its definition is not held")?;
+        self.write(name, &Held { copied: Some(settings.digests()), ..held }).await
+    }
+
+    /// Saves what was changed since [`Self::note_copied`], because the domain is to be removed.
+    pub(super) async fn keep_uncopied(&self, name: &str) -> Result<()> {
+        let Some(Held { domain, copied: Some(copied), .. }) = self.read(name)? else {
+            return Ok(());
+        };
+        match self.settings(name, &domain.domain()?).await? {
+            Some(now) => now.keep_changes(&self.state_dir, name, &copied).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Sets whether libvirt refuses to start a held domain. Durable when this returns.
+    pub(crate) async fn set_barred(&self, name: &str, is_barred: bool) -> Result<()> {
+        let Some(mut held) = self.read(name)? else { return Ok(()) };
+        let domain = held.domain.domain()?;
+        let client = self.libvirt.connect().await?;
+        if client.state(&domain).await?.is_none()
+            || !client.call(call::is_persistent(&domain)).await?
+        {
+            return Ok(());
+        }
+        let xml = client.call(call::definition(&domain)).await?;
+        if bar::is_in(&xml) == is_barred {
+            return Ok(());
+        }
+        if !std::mem::replace(&mut held.barred, true) {
+            self.write(name, &held).await?;
+        }
+        redefine(&client, &self.state_dir, name, &domain, |xml| bar::set(xml, is_barred)).await?;
+        sync_definitions().await
+    }
+
+    /// Holds a definition without changing it: an agent of an earlier version has begun its
+    /// migration, or it has a bar that is to be lifted.
+    pub(crate) async fn hold_late(&self, name: &str, domain: &Domain) -> Result<()> {
+        self.write(name, &Held::new(domain, false, Leaves::Nothing)?).await
+    }
+
+    /// The definition of a domain that leaves; a copy stays here. Where libvirt chooses the
+    /// firmware, only the `live` XML names the file of its variables.
+    pub async fn read_out(&self, name: &str, domain: &Domain, live: &str) -> Result<Definition> {
+        let xml = self.libvirt.connect().await?.call(call::definition(domain)).await?;
+        self.keep_copy(name, &xml).await?;
+        let local = super::off::variables_elsewhere(live).filter(|it| self.libvirt.is_local(it));
+        let is_local = local.is_some();
+        let variables = match variables::file(live).or(local) {
+            Some(path) => {
+                let domain = domain.clone();
+                // Among disks, a small one could be taken for variables that were renamed.
+                let read = move |path: &Path| match is_local {
+                    true => variables::read(path),
+                    false => variables::read_current(&domain, path),
+                };
+                let read = self.storage.ask_within(FILES_WITHIN, &path, read).await;
+                read.with_context(|| format!("cannot read {}", path.display()))?
+            }
+            None => None,
+        };
+        Ok(Definition { xml, variables: variables.unwrap_or_default() })
+    }
+
+    /// Defines a domain that arrives, barred and without autostart. Durable when this returns.
+    pub(crate) async fn accept(
+        &self,
+        name: &str,
+        domain: &Domain,
+        live: &str,
+        autostart: bool,
+        definition: Option<Definition>,
+    ) -> Result<()> {
+        let client = self.libvirt.connect().await?;
+        let found = Arrival::clear(&client, domain).await?;
+        ensure!(
+            matches!(found, None | Some(DomainState::Off(_))),
+            "a domain of its UUID is active"
+        );
+        if let Some(obstacle) =
+            variables::in_the_way(self.libvirt, self.storage, &client, live).await?
+        {
+            bail!(obstacle);
+        }
+        if let Some(path) = variables::file(live) {
+            // QEMU overwrites the file even if no variables come ahead.
+            let new = definition.as_ref().map(|it| it.variables.clone()).unwrap_or_default();
+            let keep = move |path: &Path| super::off::keep_variables(path, &new);
+            let kept = self.storage.ask_within(FILES_WITHIN, &path, keep).await;
+            kept.with_context(|| format!("cannot keep what {} has", path.display()))?;
+        }
+        let Some(Definition { xml, variables }) = definition else {
+            return self.write(name, &Held::new(domain, autostart, Leaves::AsItIs)?).await;
+        };
+        let defines = rackferry_libvirt::identity::domain(&xml)?;
+        ensure!(defines == *domain, "the definition is of another domain, {}", defines.name);
+        let leaves = match self.read(name)?.filter(|held| held.domain == Saved::of(domain)) {
+            // What an earlier migration has left here is no definition of this host.
+            Some(held) if held.leaves != Leaves::AsItIs => held.leaves,
+            _ if found.is_none() => Leaves::Nothing,
+            _ => Leaves::Earlier {
+                xml: client.call(call::definition(domain)).await?,
+                autostart: client.call(call::autostart(domain)).await?,
+            },
+        };
+        self.keep_copy(name, &xml).await?;
+        let held = Held { barred: true, ..Held::new(domain, autostart, leaves)? };
+        self.write(name, &held).await?;
+        saved_xml::keep_replaced(&self.state_dir, name, &file_of_libvirt(domain)).await?;
+        client.call(call::define(&bar::set_arriving(&xml))).await.context("cannot define it")?;
+        set_autostart(&client, domain, false).await?;
+        self.write(name, &Held { defined: defined(domain), ..held }).await?;
+        if let Some(path) = variables::file(live).filter(|_| !variables.is_empty()) {
+            let write = move |path: &Path| variables::write_unless_shared(path, &variables);
+            let written = self.storage.ask_within(FILES_WITHIN, &path, write).await;
+            written.with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Waits for a definition whose [acceptance](Definitions::accept) was interrupted. libvirt
+    /// completes the call without its caller, and may first probe QEMU for seconds.
+    pub(crate) async fn await_accepted(&self, name: &str) -> Result<()> {
+        if self.read(name)?.is_some_and(|it| it.defined.is_none() && it.leaves != Leaves::AsItIs) {
+            // This waits for the same probe. It fails on a host without a default QEMU.
+            if let Err(error) = self.libvirt.connect().await?.call(call::qemu_version()).await {
+                let why = format!("libvirt may still define the domain here: {error}");
+                Fallback::DefinitionStays.report(name, why);
+            }
+            sleep(DEFINED_WITHIN).await;
+        }
+        Ok(())
+    }
+
+    /// Saves who owns the files of a held domain that has a QEMU here, except for those that are
+    /// `copied`.
+    pub async fn save_owners(&self, name: &str, copied: Vec<PathBuf>) -> Result<()> {
+        self.save_owners_of(name, copied, false).await
+    }
+
+    /// Like [`Self::save_owners`], also for a backup.
+    pub async fn save_owners_of(
+        &self,
+        name: &str,
+        copied: Vec<PathBuf>,
+        is_backup: bool,
+    ) -> Result<()> {
+        let mut held = self.read(name)?.context("its definition is not held")?;
+        let pid = pid(&held.domain.domain()?).context("libvirt names no process of it")?;
+        let listed = Owners::of(pid, copied, is_backup, self.storage).await;
+        held.owners = listed.context("cannot list the files of its QEMU")?;
+        if held.owners.is_empty() { Ok(()) } else { self.write(name, &held).await }
+    }
+
+    /// What [`Definitions::save_owners`] has saved.
+    pub fn owners(&self, name: &str) -> Result<Owners> {
+        Ok(self.read(name)?.map(|held| held.owners).unwrap_or_default())
+    }
+
+    /// An operator has ended a source's QEMU, or its record: the target may go on, and needs the
+    /// shared files. The definition is the operator's again.
+    pub(crate) async fn restore_owners(&self, name: &str) -> Result<()> {
+        if let Err(error) = self.set_barred(name, false).await {
+            Fallback::DefinitionStays.report(name, format!("its bar is not lifted: {error:#}"));
+        }
+        let Some(held) = self.read(name)?.filter(|held| !held.owners.is_empty()) else {
+            return Ok(());
+        };
+        ended(&self.libvirt.connect().await?, &held.domain.domain()?).await?;
+        held.owners.restore(name, self.storage).await;
+        Ok(())
+    }
+
+    /// libvirt has ended the domain's QEMU as migrated: the owners of its files are as they should
+    /// be.
+    pub(crate) async fn forget_owners(&self, name: &str) -> Result<()> {
+        match self.read(name)? {
+            Some(held) if !held.owners.is_empty() => {
+                self.write(name, &Held { owners: Owners::default(), ..held }).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The VM belongs here: gives its domain its autostart. If this host has booted without that,
+    /// the domain is started now.
+    pub(crate) async fn restore(&self, name: &str) -> Result<()> {
+        self.set_barred(name, false).await?;
+        let Some(held) = self.read(name)? else { return Ok(()) };
+        let domain = held.domain.domain()?;
+        if held.autostart || matches!(held.leaves, Leaves::Earlier { autostart: true, .. }) {
+            let client = self.libvirt.connect().await?;
+            let standing = client.state(&domain).await?;
+            if standing.is_some() && client.call(call::is_persistent(&domain)).await? {
+                set_autostart(&client, &domain, true).await?;
+            }
+            if matches!(standing, Some(DomainState::Off(_))) && held.has_missed_autostart()? {
+                // Once: it may take long, and fail as it would have at the boot.
+                self.release(name).await?;
+                tokio::spawn(start(client, domain));
+            }
+        }
+        self.release(name).await
+    }
+
+    /// The VM is on the other host, and its QEMU here has ended: removes its definition, and gives
+    /// its files back to the other host's QEMU.
+    pub(crate) async fn remove(&self, name: &str) -> Result<()> {
+        let Some(held) = self.read(name)? else { return Ok(()) };
+        let domain = held.domain.domain()?;
+        let client = self.libvirt.connect().await?;
+        let standing = ended(&client, &domain).await?;
+        if !matches!(standing, None | Some(DomainState::Off(_))) {
+            // The coordinator finds the second copy when this one is listed.
+            return self.leave(name, "somebody has started the domain here").await;
+        }
+        held.owners.restore(name, self.storage).await;
+        if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now) {
+            if standing.is_none() || !bar::is_moved(&client.call(call::definition(&domain)).await?)
+            {
+                // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
+                return self.leave(name, "somebody has defined the domain here").await;
+            }
+            keep_late_change(&client, &self.state_dir, name, &domain).await?;
+        }
+        self.keep_uncopied(name).await?;
+        if held.barred && held.defined.is_none() {
+            // No time shows whether somebody has defined it since an acceptance was interrupted.
+            saved_xml::keep_replaced(&self.state_dir, name, &file_of_libvirt(&domain)).await?;
+        }
+        match held.leaves {
+            Leaves::AsItIs => {}
+            Leaves::Nothing => {
+                if standing.is_some() && client.call(call::has_saved_memory(&domain)).await? {
+                    self.set_memory_aside(name, &domain).await?;
+                }
+                self.undefine(name, &client, &domain, standing.is_some()).await?;
+            }
+            Leaves::Earlier { xml, autostart } => {
+                client.call(call::define(&xml)).await?;
+                set_autostart(&client, &domain, autostart).await?;
+            }
+        }
+        self.release(name).await
+    }
+
+    /// Renames what `virsh managedsave` has saved. libvirt would refuse to undefine the domain, and
+    /// would start it by the XML in that file, which has no bar.
+    async fn set_memory_aside(&self, name: &str, domain: &Domain) -> Result<()> {
+        let path = Path::new(SAVED_MEMORY).join(format!("{}.save", domain.name));
+        let rename = |path: &Path| -> io::Result<Option<PathBuf>> {
+            let (parent, file) = folder::of(path)?;
+            // libvirt remembers a file that an earlier attempt has renamed.
+            if folder::is_free(&parent, file)? {
+                return Ok(None);
+            }
+            let kept = folder::free_name(&parent, &with_suffix(file, OF_PRIMARY))?;
+            folder::rename(&parent, file, &kept)?;
+            parent.sync_all()?;
+            Ok(Some(path.with_file_name(kept)))
+        };
+        let kept = self.storage.ask_within(FILES_WITHIN, &path, rename).await;
+        if let Some(kept) = kept.with_context(|| format!("cannot rename {}", path.display()))? {
+            warn!(vm = name, file = %kept.display(), "its outdated saved memory is set aside");
+        }
+        Ok(())
+    }
+
+    /// Nothing would lift the bar of a definition that is no longer held.
+    async fn leave(&self, name: &str, why: &str) -> Result<()> {
+        self.set_barred(name, false).await?;
+        Fallback::DefinitionStays.report(name, why);
+        self.release(name).await
+    }
+
+    /// Saves a copy of a definition that leaves or comes.
+    pub(crate) async fn keep_copy(&self, name: &str, xml: &str) -> Result<()> {
+        Ok(self.copy(name).save(&bar::set(xml, false)).await?)
+    }
+
+    fn copy(&self, name: &str) -> NoteFile<String> {
+        LAST.of(&self.state_dir, name)
+    }
+
+    /// Removes a definition for good; `is`: libvirt still knows it.
+    pub(crate) async fn undefine(
+        &self,
+        name: &str,
+        client: &Client,
+        domain: &Domain,
+        is: bool,
+    ) -> Result<()> {
+        let remove = async {
+            let xml = client.call(call::definition(domain)).await?;
+            self.keep_copy(name, &xml).await?;
+            let undefine =
+                match saved_xml::keep_snapshots(&self.state_dir, name, client, domain).await? {
+                    true => call::snapshot::undefine(domain),
+                    false => call::undefine(domain),
+                };
+            client.call(undefine).await.context("cannot undefine it")
+        };
+        if is {
+            keeping_changes(&self.state_dir, name, domain, remove).await?;
+            // It is the last one if an operator has undefined the domain on the other host.
+            let copy = self.copy(name);
+            info!(vm = name, file = %copy.path().display(), "its definition is removed and saved");
+        }
+        // Confirm does not report that it could not delete the file, by which the domain comes back
+        // with libvirt's next start.
+        let file = file_of_libvirt(domain);
+        match fs::read_to_string(&file) {
+            Ok(xml) if xml.contains(&format!("<uuid>{}</uuid>", uuid(domain))) => {
+                bail!("libvirt could not delete its definition: remove {}", file.display())
+            }
+            _ => sync_definitions().await,
+        }
+    }
+
+    fn file(&self, name: &str) -> NoteFile<Held> {
+        HELD.of(&self.state_dir, name)
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Held>> {
+        Ok(self.file(name).read()?)
+    }
+
+    async fn write(&self, name: &str, held: &Held) -> Result<()> {
+        Ok(self.file(name).save(held).await?)
+    }
+
+    /// Forgets what a migration has done to a definition.
+    pub(crate) async fn release(&self, name: &str) -> Result<()> {
+        let file = self.file(name);
+        spawn_blocking(move || file.remove()).await??;
+        Ok(())
+    }
+}
+
+impl Held {
+    fn new(domain: &Domain, autostart: bool, leaves: Leaves) -> io::Result<Self> {
+        Ok(Self {
+            domain: Saved::of(domain),
+            autostart,
+            boot: boot_id()?,
+            autostarted: autostarted(),
+            leaves,
+            owners: Owners::default(),
+            defined: None,
+            barred: false,
+            copied: None,
+        })
+    }
+
+    /// A libvirt in a container also starts its domains anew without a boot.
+    fn has_missed_autostart(&self) -> io::Result<bool> {
+        let has_restarted =
+            self.autostarted.zip(autostarted()).is_some_and(|(then, now)| then != now);
+        Ok(has_restarted || self.boot != boot_id()?)
+    }
+}
+
+/// For a guard: the file of a held definition, and whether its domain has autostart.
+pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(NoteFile<Held>, bool)>> {
+    let note = HELD.of(state_dir, name);
+    Ok(note.read()?.map(|held| (note, held.autostart)))
+}
+
+/// Saves a source's definition that differs from the one that was sent. Its domain has moved, so the
+/// migration cannot begin again, and the change would be removed with the definition.
+pub(super) async fn keep_late_change(
+    client: &Client,
+    state_dir: &Path,
+    name: &str,
+    domain: &Domain,
+) -> Result<()> {
+    let was_sent = HELD.of(state_dir, name).read()?.is_some_and(|held| held.defined.is_some());
+    if !was_sent || !client.call(call::is_persistent(domain)).await? {
+        return Ok(());
+    }
+    let xml = bar::set(&client.call(call::definition(domain)).await?, false);
+    if LAST.of(state_dir, name).read()?.is_none_or(|sent| sent == xml) {
+        return Ok(());
+    }
+    saved_xml::keep_change(state_dir, name, &xml).await
+}
+
+/// What a domain does once libvirt has noticed the end of its QEMU.
+async fn ended(client: &Client, domain: &Domain) -> Result<Option<DomainState>> {
+    let deadline = Instant::now() + NOTICED_WITHIN;
+    loop {
+        match client.state(domain).await? {
+            off @ (None | Some(DomainState::Off(_))) => return Ok(off),
+            _ if Instant::now() < deadline => sleep(LOOK_AGAIN).await,
+            Some(DomainState::Paused(Reason::Migration)) => bail!("libvirt has not ended it yet"),
+            started => return Ok(started),
+        }
+    }
+}
+
+async fn start(client: Client, domain: Domain) {
+    match client.call(call::start(&domain)).await {
+        Ok(()) => info!(
+            domain = domain.name,
+            "started, as its host has booted while its autostart was held"
+        ),
+        Err(error) => warn!(domain = domain.name, %error, "the domain's autostart has failed"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_released_agents_have_held_opens_whole() {
+        let all = rackferry_tests::released::agents::reopened::<Held>("definitions", ".json");
+        assert!(all.unwrap().iter().all(|held| held.leaves == Leaves::Nothing));
+    }
+
+    /// docs/recover.md sends operators to that file.
+    #[tokio::test]
+    async fn the_logged_copy_of_a_definition_has_no_bar() {
+        let (temp, xml) = (tempfile::tempdir().unwrap(), "<domain>1</domain>");
+        let (libvirt, storage) = (Libvirt::default(), Storage::default());
+        let definitions = Definitions::new(&libvirt, temp.path(), &storage);
+        definitions.keep_copy("web", &bar::set_arriving(xml)).await.unwrap();
+        let file = temp.path().join("definitions/web.xml");
+        assert_eq!(definitions.copy("web").path(), file.as_path());
+        assert_eq!(fs::read_to_string(file).unwrap(), xml);
+    }
+
+    /// Later agents read it, too.
+    #[test]
+    fn what_is_held_has_its_form() {
+        let text = r#"{"domain":{"name":"web","uuid":"07070707-0707-0707-0707-070707070707"},"autostart":true,"boot":"b","leaves":{"earlier":{"xml":"<domain/>","autostart":false}},"owners":[{"path":"/a","inode":1,"uid":2,"gid":3}]}"#;
+        let held: Held = serde_json::from_str(text).unwrap();
+        assert_eq!(held.domain.domain().unwrap(), Domain::new("web".to_owned(), [7; 16]));
+        assert_eq!(serde_json::to_string(&held).unwrap(), text);
+    }
+}
