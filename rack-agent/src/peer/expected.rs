@@ -12,9 +12,12 @@ const EXPECTED_MAX: usize = 256;
 /// What a source calls for, beside its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
-    /// What precedes the pages of a migration or replication: a primary's call, the comparison of
-    /// disks, pipelines and RDMA lanes.
+    /// What precedes the pages of a migration or replication: the comparison of disks, pipelines and
+    /// RDMA lanes.
     Setup,
+    /// A primary's calls for its backup. A revocation may come at any time, so this entry stays until
+    /// the backup removes it.
+    Replica,
     /// The offer of a domain.
     Offer,
     /// Beside that, if bytes matter more than time: the offer waits for network disks to be read.
@@ -59,9 +62,13 @@ impl ExpectedCalls {
         let mut table = self.0.lock();
         let calls = table.entry(purpose).or_default();
         calls.insert(id, Expected { vm: vm.to_owned(), source });
-        if calls.len() > EXPECTED_MAX {
+        if calls.len() > EXPECTED_MAX && purpose != Purpose::Replica {
             calls.pop_first();
         }
+    }
+
+    pub fn remove(&self, purpose: Purpose, id: MigrationId) {
+        self.0.lock().entry(purpose).or_default().remove(&id);
     }
 
     /// The VM that this caller may call about.
@@ -77,5 +84,26 @@ impl ExpectedCalls {
         let calls = table.get_mut(&purpose)?;
         calls.get(&id).filter(|expected| expected.comes_from(caller))?;
         calls.remove(&id).map(|expected| expected.vm)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_tls::{Identity, Role};
+
+    use super::*;
+
+    #[test]
+    fn a_primary_may_call_until_its_backup_ends_whatever_else_comes_to_the_host() {
+        let (calls, pair) = (ExpectedCalls::default(), MigrationId(1));
+        let caller = Peer::Known(Identity { role: Role::Agent, name: "a-1".into() });
+        for id in (1..=2 * EXPECTED_MAX as u64).map(MigrationId) {
+            calls.insert(Purpose::Setup, id, "db", caller.name());
+            calls.insert(Purpose::Replica, id, "db", caller.name());
+        }
+        assert_eq!(calls.get(Purpose::Setup, pair, &caller), None);
+        assert_eq!(calls.get(Purpose::Replica, pair, &caller).as_deref(), Some("db"));
+        calls.remove(Purpose::Replica, pair);
+        assert_eq!(calls.get(Purpose::Replica, pair, &caller), None);
     }
 }

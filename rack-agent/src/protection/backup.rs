@@ -75,7 +75,9 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                 spare_displaced(&session, files).await;
                 Ok(Event::Done)
             }
-            Effect::Exit => return,
+            Effect::Exit => {
+                return session.context.peers.expected().remove(Purpose::Replica, session.id);
+            }
         };
         let is_overwritten = event.as_ref().is_err_and(|error| {
             matches!(
@@ -270,8 +272,10 @@ async fn stand_by(
 ) -> Result<Event> {
     let context = &session.context;
     let id = session.id;
-    let primary = Some(duty.peer.host.clone());
-    context.peers.expected().insert(Purpose::Setup, id, session.vm.as_str(), primary);
+    for purpose in [Purpose::Setup, Purpose::Replica] {
+        let primary = Some(duty.peer.host.clone());
+        context.peers.expected().insert(purpose, id, session.vm.as_str(), primary);
+    }
     let framed = tokio::select! {
         Some(framed) = session.caller() => framed,
         event = interrupted(session, Effect::StandBy) => return Ok(event),

@@ -154,7 +154,7 @@ impl Protector {
     /// Passes a primary's connection to its backup.
     pub async fn called(&self, session: MigrationId, peer: &Peer, framed: Framed) {
         for pause in CALLER_WAITS {
-            if self.context.peers.expected().get(Purpose::Setup, session, peer).is_some() {
+            if self.context.peers.expected().get(Purpose::Replica, session, peer).is_some() {
                 // The task outlives `self`.
                 return drop(self.calls.send((session, framed)).await);
             }
