@@ -97,6 +97,16 @@ pub enum PlantedBug {
     SealsUnderGuest,
     /// A primary that was started anew does not tell its backup.
     RestartNotRevoked,
+    /// A primary that is cut off is not barred, because its agent lives.
+    OverdueNotBarred,
+    /// A QEMU that was started before its bar is not suspended.
+    NewcomerRuns,
+    /// A suspended QEMU is resumed when the coordinators release its primary.
+    ReleaseResumes,
+    /// A backup confirms a revocation after its failover is over.
+    SuccessorConfirms,
+    /// A primary that has gone on without its agent and then ended is replaced by its old checkpoint.
+    OutrunOverlooked,
     /// A backup takes over although another QEMU has had the shared images.
     LaterWriterOverlooked,
     /// A commit counts as unfinished although the VM has left its overlay.

@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::Result;
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator_protocol::frame::{Kind, Role};
-use rackferry_model::protection::ReplicaTask;
 use tokio::time::sleep;
 use tracing::info;
 
@@ -47,8 +46,7 @@ pub async fn receive(session: Arc<Session>, framed: Framed) {
         let mut call = session.context.peers.accept(framed).await?;
         call.receive(REVOKED, READ_WITHIN).await?;
         session.revoke();
-        // The answer lets the primary's host start the VM again, so a successor gives none.
-        if !matches!(session.wanted().task, Some(ReplicaTask::Load | ReplicaTask::Run)) {
+        if session.wanted().confirms_revocation() {
             call.send(REVOKED, &[]).await?;
         }
         anyhow::Ok(())

@@ -10,6 +10,7 @@ pub mod kept;
 pub mod note;
 pub mod primary;
 pub mod rollback;
+pub mod start_guard;
 pub mod swap;
 
 use rackferry_model::protection::{
@@ -67,6 +68,13 @@ impl Wanted {
         if let Some(origin) = origin.as_mut().filter(|_| self.task == Some(ReplicaTask::Run)) {
             origin.role = ReplicaRole::Successor;
         }
+    }
+
+    /// Whether a backup confirms that its checkpoint is revoked, which lets the primary's host run the
+    /// VM again. One that has no duty any more may have taken over.
+    pub fn confirms_revocation(self) -> bool {
+        self.task == Some(ReplicaTask::StandBy)
+            || self.task.is_none() && planted!(SuccessorConfirms)
     }
 
     /// What a list of duties wants of this pair's copy.

@@ -118,7 +118,7 @@ impl Ending {
     /// Whether the note is [`Note::Outrun`]. A host that has booted is a failed host, whose backups
     /// take over as they would have without its return.
     pub fn is_outrun(self) -> bool {
-        self.is_inherited && !self.was_mute && !self.has_host_booted
+        self.is_inherited && !self.was_mute && !self.has_host_booted && !planted!(OutrunOverlooked)
     }
 }
 

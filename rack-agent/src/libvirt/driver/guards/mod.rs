@@ -21,7 +21,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rackferry_libvirt::wire::Domain;
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::wire::{Domain, call};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 use tracing::info;
@@ -93,6 +94,13 @@ pub(super) fn adopt(domain: &Domain, dir: &VmDir, standing: &LocalRole) -> io::R
 
 async fn within(step: impl Future<Output = Result<()>>) -> Result<()> {
     timeout(DONE_WITHIN, step).await.context("libvirt does not answer")?
+}
+
+/// Connects anew, because libvirt may have restarted since the last step of a guard.
+async fn find(name: &str) -> Result<(Client, Domain)> {
+    let client = Client::connect_here().await?;
+    let domain = client.call(call::lookup(name)).await?;
+    Ok((client, domain))
 }
 
 impl Guard {

@@ -1,9 +1,8 @@
 //! The guard of a primary whose backup takes over by itself (decision 219). Its host does not hear of
 //! a failover while its agent is down or cut off, and `virsh start` would then run a second copy.
 //!
-//! **Invariant:** while the agent is gone or a checkpoint is overdue, the definition is barred, and a
-//! new QEMU of the domain is suspended. The guard acts only while it has locked its note, and that
-//! note has not been removed.
+//! [`StartGuard`] has the rule. **Invariant:** the guard bars and suspends only while it has locked its
+//! note, and that note has not been removed.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,8 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use rackferry_agent_core::protection::custody::OVERDUE_AFTER;
-use rackferry_libvirt::client::Client;
+use rackferry_agent_core::protection::start_guard::{Look, Qemu, QemuState, StartGuard};
 use rackferry_libvirt::status::state_without_arrival;
 use rackferry_libvirt::wire::{Domain, call};
 use rustix::process::getppid;
@@ -24,7 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{DONE_WITHIN, Guard, Kind, NAME, definition, within};
+use super::{DONE_WITHIN, Guard, Kind, NAME, definition, find, within};
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::libvirt::definitions::defined;
@@ -100,38 +98,32 @@ pub async fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
     let named = Domain::new(name.to_owned(), [0; 16]);
     let Some(note) = open(&note(&dir)?)? else { return Ok(()) };
     let mut reports = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let known = dir.process()?.map(|qemu| qemu.id().pid);
-    let mut guard = StartGuard { named, dir, status, is_barred: None, known, suspended: None };
-    let (mut last, mut is_logged) = (Instant::now(), false);
+    let rule = StartGuard::new(dir.process()?.map(|qemu| qemu.id().pid));
+    let mut guarded = Guarded { named, dir, status: status.clone(), is_barred: None, rule };
+    let (began, mut is_logged) = (Instant::now(), false);
     // A domain that libvirt has forgotten may come back in ways that are not this guard's matter.
-    while note.metadata()?.nlink() > 0 && guard.has_domain() {
+    while note.metadata()?.nlink() > 0 && guarded.exists() {
         let has_checkpoint = has_checkpoint(&mut reports)?;
-        if has_checkpoint {
-            last = Instant::now();
-        }
-        let is_alone = getppid() != agent;
-        let is_due = is_alone || last.elapsed() >= OVERDUE_AFTER;
+        let has_agent = getppid() == agent;
+        let bars = guarded.rule.bars(Look { at: began.elapsed(), has_checkpoint, has_agent });
         // An agent of 0.5 ends the pair without this guard, and gives the definition back.
-        let is_outlived = is_alone && matches!(definition::held(&guard.dir), Ok(None));
-        if (is_due || has_checkpoint) && !is_outlived {
+        let is_outlived = !has_agent && matches!(definition::held(&guarded.dir), Ok(None));
+        if let Some(is_due) = bars.filter(|_| !is_outlived) {
             note.lock()?;
-            let kept = if note.metadata()?.nlink() > 0 { guard.keep(is_due).await } else { Ok(()) };
+            let kept =
+                if note.metadata()?.nlink() > 0 { guarded.keep(is_due).await } else { Ok(()) };
             note.unlock()?;
             let was_logged = std::mem::replace(&mut is_logged, kept.is_err());
             if let Err(error) = kept {
                 if !was_logged {
-                    warn!(
-                        domain = guard.named.name,
-                        error = format!("{error:#}"),
-                        "its guard must wait"
-                    );
+                    warn!(domain = name, error = format!("{error:#}"), "its guard must wait");
                 }
                 sleep(AGAIN).await;
             }
         }
         sleep(LOOK_EVERY).await;
     }
-    if note.metadata()?.len() > 0 { guard.resume().await } else { Ok(()) }
+    guarded.resume(note.metadata()?.len() > 0).await
 }
 
 /// Reads all that the agent has written. No checkpoint counts once no further one can come.
@@ -148,36 +140,39 @@ fn has_checkpoint(reports: &mut UnixStream) -> io::Result<bool> {
 }
 
 /// What the process knows of its domain.
-struct StartGuard {
+struct Guarded {
     named: Domain,
     dir: VmDir,
     status: PathBuf,
     /// None if an earlier guard, or a call that has failed, may have left the definition either way.
     is_barred: Option<bool>,
-    /// The last QEMU that needs no suspension. An operator who resumes one has the last word.
-    known: Option<u32>,
-    suspended: Option<u32>,
+    rule: StartGuard,
 }
 
-impl StartGuard {
-    fn has_domain(&self) -> bool {
+impl Guarded {
+    fn exists(&self) -> bool {
         defined(&self.named).is_some() || pid(&self.named).is_some()
     }
 
-    async fn find(&self) -> Result<(Client, Domain)> {
-        let client = Client::connect_here().await?;
-        let domain = client.call(call::lookup(&self.named.name)).await?;
-        Ok((client, domain))
+    fn qemu(&self) -> io::Result<Option<Qemu>> {
+        let Some(pid) = pid(&self.named) else { return Ok(None) };
+        let status = unless_missing(fs::read_to_string(&self.status))?.unwrap_or_default();
+        let state = match state_without_arrival(&status) {
+            Some(("running", "migrated")) => QemuState::Migrated,
+            Some(("running", _)) => QemuState::Running,
+            Some(("paused", "user")) => QemuState::Suspended,
+            _ => QemuState::Other,
+        };
+        Ok(Some(Qemu { pid, state }))
     }
 
     /// `is_due`: the backup may take over.
     async fn keep(&mut self, is_due: bool) -> Result<()> {
-        if is_due {
-            within(self.suspend_newcomer()).await?;
-        }
+        // The bar is set also if the suspension fails.
+        let suspended = if is_due { within(self.suspend_newcomer()).await } else { Ok(()) };
         if self.is_barred.take() != Some(is_due) {
             within(async {
-                let (client, domain) = self.find().await?;
+                let (client, domain) = find(&self.named.name).await?;
                 let change = |xml: &str| bar::set(xml, is_due);
                 if definition::change_bar(&client, &domain, &self.dir, is_due, change).await? {
                     info!(domain = domain.name, is_due, "its bar follows its checkpoints");
@@ -187,38 +182,26 @@ impl StartGuard {
             .await?;
         }
         self.is_barred = Some(is_due);
-        Ok(())
+        suspended
     }
 
-    /// A start may come before the bar, or not use the barred definition.
     async fn suspend_newcomer(&mut self) -> Result<()> {
-        let qemu = pid(&self.named);
-        if qemu.is_none() || qemu == self.known {
-            return Ok(());
-        }
-        let status = unless_missing(fs::read_to_string(&self.status))?.unwrap_or_default();
-        let Some(("running", reason)) = state_without_arrival(&status) else { return Ok(()) };
-        // A domain that has migrated here is the only copy that runs.
-        if reason != "migrated" {
-            let (client, domain) = self.find().await?;
-            self.suspended = qemu;
+        if self.qemu()?.is_some_and(|qemu| self.rule.suspends(qemu)) {
+            let (client, domain) = find(&self.named.name).await?;
             client.call(call::suspend(&domain)).await?;
+            self.rule.has_suspended();
             warn!(
                 domain = domain.name,
                 "it was started while its backup may take over, and is suspended"
             );
         }
-        self.known = qemu;
         Ok(())
     }
 
-    async fn resume(&self) -> Result<()> {
-        let status = unless_missing(fs::read_to_string(&self.status))?.unwrap_or_default();
-        if self.suspended.is_some_and(|qemu| pid(&self.named) == Some(qemu))
-            && state_without_arrival(&status) == Some(("paused", "user"))
-        {
+    async fn resume(&self, is_revoked: bool) -> Result<()> {
+        if self.qemu()?.is_some_and(|qemu| self.rule.resumes(qemu, is_revoked)) {
             within(async {
-                let (client, domain) = self.find().await?;
+                let (client, domain) = find(&self.named.name).await?;
                 Ok(client.call(call::resume(&domain)).await?)
             })
             .await

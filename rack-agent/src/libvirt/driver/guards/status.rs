@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use rackferry_agent_core::Moment;
 use rackferry_agent_core::domain::leaving::Handover;
-use rackferry_libvirt::client::Client;
 use rackferry_libvirt::status::{
     is_leaving, is_running, outgoing_job, undecided, was_resumed_by_rollback,
 };
@@ -26,7 +25,7 @@ use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
 use super::super::limits;
-use super::{DONE_WITHIN, Guard, Kind, NAME, definition, lock, within};
+use super::{DONE_WITHIN, Guard, Kind, NAME, definition, find, lock, within};
 use crate::metrics::Fallback;
 use crate::vm::state_dir::note;
 use crate::vm::{LocalRole, VmDir, precedence};
@@ -126,12 +125,6 @@ impl StatusGuard {
         self.dir.read_status().is_ok_and(|status| is_there(&self.dir, &status.standing))
     }
 
-    async fn find(&self) -> Result<(Client, Domain)> {
-        let client = Client::connect_here().await?;
-        let domain = client.call(call::lookup(&self.name)).await?;
-        Ok((client, domain))
-    }
-
     fn end_precedence(&self) {
         if self.has_lost_agent() {
             precedence::of(&self.name, &self.dir, Some(self.qemu)).end_of_before();
@@ -186,7 +179,7 @@ impl StatusGuard {
         let Some(_alone) = Guard::new(KIND, &named, &self.dir).lock(super::WATCHER)? else {
             return Ok(());
         };
-        let (client, domain) = self.find().await?;
+        let (client, domain) = find(&self.name).await?;
         lock::take_again(client, &domain, &self.dir).await?;
         info!(domain = self.name, "it lends pages, and is locked again");
         Ok(())
@@ -206,7 +199,7 @@ impl StatusGuard {
     /// Bars the definition now. False if that has failed.
     async fn bar(&self) -> bool {
         let barred = within(async {
-            let (client, domain) = self.find().await?;
+            let (client, domain) = find(&self.name).await?;
             definition::bar(&client, &domain, &self.dir).await
         });
         let failed = |error: &anyhow::Error| {
@@ -222,7 +215,7 @@ impl StatusGuard {
             return Ok(());
         }
         within(async {
-            let (client, domain) = self.find().await?;
+            let (client, domain) = find(&self.name).await?;
             // In any other state it may have been sent.
             let runs = client.call(call::state(&domain)).await? == DomainState::Running;
             if is_alone && is_suspended && was_resumed_by_rollback(&fs::read_to_string(status)?) {

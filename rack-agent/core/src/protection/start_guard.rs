@@ -1,0 +1,141 @@
+//! When a primary must not be started by hand, because its backup may take over (decision 219).
+//!
+//! **Invariant:** from the end of the agent or an overdue checkpoint on, the definition is barred and
+//! each new QEMU is suspended once. It is resumed only if the backup will never run.
+
+use std::time::Duration;
+
+use super::custody::OVERDUE_AFTER;
+
+/// What the guard of a primary's start finds out about the agent. Times count from its own start.
+#[derive(Clone, Copy, Debug)]
+pub struct Look {
+    pub at: Duration,
+    /// The backup has confirmed a checkpoint since the last look.
+    pub has_checkpoint: bool,
+    pub has_agent: bool,
+}
+
+/// The QEMU that has the domain's name now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Qemu {
+    pub pid: u32,
+    pub state: QemuState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QemuState {
+    Running,
+    /// It runs, and has come from another host, so it is the only copy that does.
+    Migrated,
+    /// It is paused as by `virsh suspend`.
+    Suspended,
+    Other,
+}
+
+#[derive(Debug)]
+pub struct StartGuard {
+    checkpointed: Duration,
+    /// The last QEMU that needs no suspension. An operator who resumes one has the last word.
+    known: Option<u32>,
+    suspended: Option<u32>,
+}
+
+impl StartGuard {
+    /// `primary` is the process id of the pair's QEMU.
+    pub fn new(primary: Option<u32>) -> Self {
+        Self { checkpointed: Duration::ZERO, known: primary, suspended: None }
+    }
+
+    /// Whether the definition must be barred. None leaves it as it is.
+    pub fn bars(&mut self, Look { at, has_checkpoint, has_agent }: Look) -> Option<bool> {
+        if has_checkpoint {
+            self.checkpointed = at;
+        }
+        let is_overdue = at >= self.checkpointed + OVERDUE_AFTER && !planted!(OverdueNotBarred);
+        let is_due = !has_agent || is_overdue;
+        (is_due || has_checkpoint).then_some(is_due)
+    }
+
+    /// Whether this QEMU must be suspended while the bar is due. A start may come before the bar, or
+    /// not use the barred definition.
+    pub fn suspends(&mut self, Qemu { pid, state }: Qemu) -> bool {
+        let is_known = self.known == Some(pid);
+        match state {
+            // An operator has resumed it, so a later pause is not the guard's to end.
+            QemuState::Running if is_known => self.suspended = None,
+            QemuState::Running if !planted!(NewcomerRuns) => {
+                // A suspension that is not confirmed may have happened.
+                self.suspended = Some(pid);
+                return true;
+            }
+            QemuState::Migrated => self.known = Some(pid),
+            _ => {}
+        }
+        false
+    }
+
+    /// libvirt has confirmed the last suspension.
+    pub fn has_suspended(&mut self) {
+        self.known = self.suspended;
+    }
+
+    /// Whether the guard resumes this QEMU at its end. Only the backup's answer to a revocation proves
+    /// that it never runs: restored coordinators release a primary even after its failover.
+    pub fn resumes(&self, Qemu { pid, state }: Qemu, is_revoked: bool) -> bool {
+        (is_revoked || planted!(ReleaseResumes))
+            && self.suspended == Some(pid)
+            && state == QemuState::Suspended
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use QemuState::{Migrated, Other, Running, Suspended};
+
+    fn qemu(pid: u32, state: QemuState) -> Qemu {
+        Qemu { pid, state }
+    }
+
+    #[test]
+    fn the_bar_follows_the_checkpoints_and_the_agent() {
+        let mut guard = StartGuard::new(Some(1));
+        for (seconds, has_checkpoint, has_agent, bars) in [
+            (2, false, true, None),
+            (3, false, true, Some(true)),
+            (4, true, true, Some(false)),
+            (6, false, true, None),
+            (6, true, false, Some(true)),
+        ] {
+            let look = Look { at: Duration::from_secs(seconds), has_checkpoint, has_agent };
+            assert_eq!(guard.bars(look), bars, "{look:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_qemu_that_was_started_here_is_suspended_until_that_is_confirmed() {
+        let mut guard = StartGuard::new(Some(1));
+        for spared in [qemu(1, Running), qemu(2, Other), qemu(2, Migrated), qemu(2, Running)] {
+            assert!(!guard.suspends(spared), "{spared:?}");
+        }
+        assert!(guard.suspends(qemu(3, Running)) && guard.suspends(qemu(3, Running)));
+        guard.has_suspended();
+        assert!(!guard.suspends(qemu(3, Running)));
+    }
+
+    #[test]
+    fn only_a_revocation_ends_a_suspension_and_only_that_of_the_guard() {
+        let mut guard = StartGuard::new(Some(1));
+        assert!(!guard.resumes(qemu(1, Suspended), true));
+        assert!(guard.suspends(qemu(2, Running)));
+        guard.has_suspended();
+        assert!(guard.resumes(qemu(2, Suspended), true));
+        assert!(!guard.resumes(qemu(2, Suspended), false));
+        assert!(!guard.resumes(qemu(2, Other), true));
+
+        // The operator resumes it, and suspends it again.
+        assert!(!guard.suspends(qemu(2, Running)));
+        assert!(!guard.resumes(qemu(2, Suspended), true));
+    }
+}
