@@ -140,6 +140,17 @@ fn a_dead_copy_whose_mark_a_full_disk_has_kept_does_no_harm() {
     assert_holds(9_007_927);
 }
 
+/// A later owner is declared dead, so that this source may have the last definition.
+#[test]
+fn the_dead_source_of_a_complete_move_stays_while_its_domain_is_lost() {
+    assert_holds(9_166_759);
+}
+
+#[test]
+fn an_evacuation_that_a_full_outbox_has_cut_succeeds_when_it_is_repeated() {
+    assert_holds(9_169_661);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

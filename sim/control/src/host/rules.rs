@@ -107,6 +107,7 @@ impl World {
             Effect::Report => self.list_soon(host),
             Effect::DropReport => self.drop_report(host),
             Effect::RestartStream => {
+                self.watch.overflowed.insert(self.hosts[host].name.clone());
                 let stream = self.hosts[host].agent.as_ref().and_then(|agent| agent.stream);
                 if let Some(id) = stream {
                     self.close(id, 0);

@@ -57,6 +57,8 @@ pub struct Watch {
     pub killed_copies: Vec<u32>,
     /// Copies killed in all.
     pub kills: u32,
+    /// The hosts whose agents have ended a stream because their outboxes were full.
+    pub overflowed: BTreeSet<rackferry_fleet::HostName>,
     /// By VM: the newest version of its memory.
     pub memories: Vec<u64>,
     /// By VM: the host where it ran last.
@@ -88,6 +90,7 @@ impl Watch {
             killed_running: vec![false; vms],
             killed_copies: vec![0; vms],
             kills: 0,
+            overflowed: BTreeSet::new(),
             memories: vec![0; vms],
             ran_last: vec![0; vms],
             definition_lost: vec![false; vms],

@@ -45,7 +45,15 @@ pub(super) fn check(world: &World) -> Option<String> {
                 world.truth.records.get(&Key::Migration(mark.migration)),
                 Some(Record::Migration(it)) if matches!(it.stage, Stage::Ended { end: End::Moved, .. })
             );
-            record.owner == *name || mark.side == Side::Source && !runs && !moved
+            // A domain's source may have the last definition, also after a complete move.
+            let is_owner_dead = matches!(
+                world.truth.records.get(&Key::Host(record.owner.clone())),
+                Some(Record::Host(it)) if it.declared_dead
+            );
+            let is_definition_lost =
+                host.libvirt.is_some() && (is_owner_dead || world.watch.definition_lost[vm]);
+            let is_kept = mark.side == Side::Source && !runs && (!moved || is_definition_lost);
+            record.owner == *name || is_kept
         };
         let left = copies.find(|(vm, copy)| {
             let stays = match copy.qemu {

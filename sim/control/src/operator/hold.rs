@@ -1,10 +1,12 @@
 //! Clean-up by the operator, so that a world can come to rest.
 
-use rackferry_fleet::{EvacuationState, Fleet, HostName, Phase, ProblemCode, VmName, WaitCode};
+use rackferry_fleet::{
+    EvacuationState, Fleet, HostName, Phase, Problem, ProblemCode, VmName, WaitCode,
+};
 
 use super::{Request, vm_name, vm_number};
-use crate::host::clone_installation;
 use crate::host::qemu::{Copy, Qemu};
+use crate::host::{Host, clone_installation};
 use crate::world::World;
 
 impl World {
@@ -43,34 +45,37 @@ impl World {
     /// autostart has booted the domain, so `doctor` says to remove the target's dead copy. The same
     /// holds for a source that `virsh migrate` has left. True if there was one.
     fn remove_dead_owners(&mut self) -> bool {
-        let problems = self.fleet().map(|fleet| fleet.problems("")).unwrap_or_default();
-        let astray = problems.iter().filter(|it| it.kind == ProblemCode::Astray);
-        let dead = astray.filter_map(|problem| {
-            let name = problem.vm.as_ref()?;
-            let (vm, owner) = (vm_number(name)?, self.fleet()?.vm(name)?.owner);
-            let host = self.hosts.iter().position(|host| host.name == owner)?;
-            let copy = self.hosts[host].copies[vm].as_ref()?;
-            (copy.qemu == Qemu::Dead && copy.standing.mark.is_some()).then_some((host, vm))
-        });
-        let dead = Vec::from_iter(dead);
-        dead.iter().for_each(|&(host, vm)| self.destroy_by_force(host, vm));
-        !dead.is_empty()
+        self.remove_dead(ProblemCode::Astray, |world, problem, host, vm| {
+            let record = problem.vm.as_ref().and_then(|name| world.fleet()?.vm(name));
+            record.is_some_and(|it| it.owner == host.name)
+                && host.copies[vm].as_ref().is_some_and(|copy| copy.standing.mark.is_some())
+        })
     }
 
     /// A domain runs on its source again after the commit, as after a quick `virsh migrate` back. Removes
     /// the target's dead copy if `doctor` says so; true if there was one.
     fn remove_dead_targets(&mut self) -> bool {
+        self.remove_dead(ProblemCode::OwnerUncertain, |world, problem, host, vm| {
+            let command = format!("rackferry-agent vm destroy --force {}", vm_name(vm));
+            problem.fix.ends_with(&format!("on {}: {command}", host.name))
+                && world.hosts.iter().any(|host| host.runs(vm))
+        })
+    }
+
+    /// For each problem of this kind, removes the dead copy of its VM from the host that `is_meant`.
+    fn remove_dead(
+        &mut self,
+        kind: ProblemCode,
+        is_meant: impl Fn(&Self, &Problem, &Host, usize) -> bool,
+    ) -> bool {
         let problems = self.fleet().map(|fleet| fleet.problems("")).unwrap_or_default();
-        let uncertain = problems.iter().filter(|it| it.kind == ProblemCode::OwnerUncertain);
-        let dead = uncertain.filter_map(|problem| {
-            let name = problem.vm.as_ref()?;
-            let vm = vm_number(name)?;
+        let dead = problems.iter().filter(|it| it.kind == kind).filter_map(|problem| {
+            let vm = vm_number(problem.vm.as_ref()?)?;
             let host = self.hosts.iter().position(|host| {
-                let advice = format!("on {}: rackferry-agent vm destroy --force {name}", host.name);
-                problem.fix.ends_with(&advice)
-                    && host.copies[vm].as_ref().is_some_and(|copy| copy.qemu == Qemu::Dead)
+                host.copies[vm].as_ref().is_some_and(|copy| copy.qemu == Qemu::Dead)
+                    && is_meant(self, problem, host, vm)
             })?;
-            self.hosts.iter().any(|host| host.runs(vm)).then_some((host, vm))
+            Some((host, vm))
         });
         let dead = Vec::from_iter(dead);
         dead.iter().for_each(|&(host, vm)| self.destroy_by_force(host, vm));

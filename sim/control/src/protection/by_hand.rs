@@ -12,19 +12,16 @@ use rackferry_agent_core::protection::Wanted;
 use rackferry_agent_core::protection::custody::{Custody, Lock, Look, Stamp};
 use rackferry_agent_core::protection::primary::Note;
 use rackferry_agent_core::protection::rollback::RollbackStage;
-use rackferry_fleet::HostName;
 
-use super::World;
 use super::device::Writes;
 use super::host::Host;
+use super::{FAILOVER_STEPS, World};
 use crate::Bug;
 use crate::invariants::Violation;
 
 /// After so many steps the coordinators no longer trust a checkpoint of local disks. If the host's
 /// agent is away too, nobody can know of an earlier start (decision 124).
 const OUTDATED_STEPS: u64 = 32;
-/// A failover would be over after so many steps.
-const FAILOVER_STEPS: u64 = 40;
 
 /// The two hosts of the pair, and what its backup has seen of shared images.
 struct Scene {
@@ -38,13 +35,7 @@ struct Scene {
 impl World<'_> {
     /// Begins with a VM that is protected.
     pub(super) fn restart_by_hand(&mut self, bug: Option<Bug>) -> Result<(), Violation> {
-        let Some(pair) = self.ready_pair() else { return Ok(()) };
-        let find = |name: &HostName| {
-            self.hosts.iter().position(|host| host.name == *name && host.session.is_some())
-        };
-        let (Some(primary), Some(backup)) = (find(&pair.primary), find(&pair.backup)) else {
-            return Ok(());
-        };
+        let Some((primary, backup)) = self.ready_hosts() else { return Ok(()) };
         if self.device.is_some() {
             // With a block device, silence causes no failover.
             return self.start_on_third_host(primary, backup);
@@ -67,9 +58,7 @@ impl World<'_> {
         }
         self.let_agent_revoke(&mut scene)?;
 
-        let host = &mut self.hosts[primary];
-        host.kill_agent();
-        host.kill_qemus(&mut self.clients);
+        self.hosts[primary].cut_power(&mut self.clients);
         self.hosts.iter_mut().for_each(|host| host.reaches_coordinator = host.has_agent);
         self.elect(bug);
         (0..FAILOVER_STEPS).try_for_each(|_| self.step_watched(&mut scene))

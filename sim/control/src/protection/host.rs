@@ -26,6 +26,7 @@ pub struct Clients {
 #[derive(Default)]
 pub struct Vm {
     pub is_dead: bool,
+    pub has_lost_power: bool,
     pub is_paused: bool,
     /// Its monitor does not answer. The guest runs on.
     pub is_hung: bool,
@@ -203,6 +204,12 @@ impl Host {
             clients.has_crashed |= vm.life == clients.life;
         }
         self.standby.iter_mut().for_each(|standby| standby.is_dead = true);
+    }
+
+    pub fn cut_power(&mut self, clients: &mut Clients) {
+        self.kill_agent();
+        self.kill_qemus(clients);
+        self.vm.iter_mut().for_each(|vm| vm.has_lost_power = true);
     }
 
     pub fn boot(&mut self, clients: &mut Clients) {

@@ -11,10 +11,11 @@ mod policy;
 mod recovery;
 mod restore;
 mod session;
+mod unwatched;
 
 use rackferry_fleet::{
-    Change, Connection, Effect, Event, Fleet, Limits, Moment, Order, ProtectRequest, Record,
-    Refusal, Risk,
+    Change, Connection, Effect, Event, Fleet, HostName, Limits, Moment, Order, ProtectRequest,
+    Record, Refusal, Risk,
 };
 use rackferry_model::protection::{Protection, ProtectionMode, ProtectionState};
 
@@ -30,6 +31,8 @@ const STEP_NS: u64 = 500_000_000;
 const FAULTY_STEPS: u32 = 120;
 /// Longer than the longest pause between two backups.
 const HEALED_STEPS: u32 = 1200;
+/// A failover would be over after so many steps.
+const FAILOVER_STEPS: u64 = 40;
 
 struct World<'a> {
     dice: Dice,
@@ -111,7 +114,7 @@ fn play_on(
             return match seed % 3 {
                 0 => world.restore_in_failover(bug),
                 1 => world.restart_by_hand(bug),
-                _ => Ok(()),
+                _ => world.act_unwatched(),
             };
         }
     }
@@ -177,10 +180,7 @@ impl World<'_> {
         match fault {
             0 => host.kill_agent(),
             1 => host.kill_qemus(&mut self.clients),
-            2 => {
-                host.kill_agent();
-                host.kill_qemus(&mut self.clients);
-            }
+            2 => host.cut_power(&mut self.clients),
             3 => host.reaches_peers = false,
             4 => host.reaches_coordinator = false,
             5 => (host.reaches_peers, host.reaches_coordinator) = (false, false),
@@ -221,8 +221,7 @@ impl World<'_> {
             && let Some(primary) = self.hosts.iter_mut().find(|it| it.name == host)
         {
             self.trace.say(self.now.0, || format!("protection: the operator powers {host} off"));
-            primary.kill_agent();
-            primary.kill_qemus(&mut self.clients);
+            primary.cut_power(&mut self.clients);
         }
         _ = ask(self, true);
     }
@@ -249,6 +248,15 @@ impl World<'_> {
                 self.hosts[at].boot(&mut self.clients);
             }
         }
+    }
+
+    /// The places in `hosts` of a ready primary and its backup.
+    fn ready_hosts(&self) -> Option<(usize, usize)> {
+        let pair = self.ready_pair()?;
+        let find = |name: &HostName| {
+            self.hosts.iter().position(|host| host.name == *name && host.session.is_some())
+        };
+        find(&pair.primary).zip(find(&pair.backup))
     }
 
     fn view(&self) -> Option<Protection> {

@@ -14,8 +14,7 @@ impl World<'_> {
         let host = &mut self.hosts[at];
         let name = host.name.clone();
         let stream = host.stream.take();
-        host.kill_agent();
-        host.kill_qemus(&mut self.clients);
+        host.cut_power(&mut self.clients);
         (host.is_off, host.missed_autostart) = (true, true);
         stream.into_iter().for_each(|stream| self.handle(Event::Disconnected(stream.connection)));
         let is_refused =

@@ -3,7 +3,7 @@
 //! A function that carries out an effect returns `None` while the effect is under way.
 
 use rackferry_agent_core::protection::backup::{self, Backup};
-use rackferry_agent_core::protection::primary::{self, Findings, Monitor, Primary};
+use rackferry_agent_core::protection::primary::{self, Ending, Findings, Monitor, Primary};
 use rackferry_agent_core::protection::{
     Report, Wanted, checkpoints, is_of_backup, origin, rollback,
 };
@@ -82,6 +82,14 @@ impl Session {
 
     pub fn findings(&self) -> Option<Findings> {
         self.pair.findings
+    }
+
+    pub fn wanted(&self) -> Wanted {
+        self.pair.wanted
+    }
+
+    pub fn checkpointed(&self) -> Moment {
+        self.pair.checkpointed
     }
 
     pub fn recall(&mut self, origin: Option<ReplicaOrigin>) {
@@ -167,12 +175,20 @@ impl World<'_> {
             }
             Effect::Examine => {
                 pair.origin.take_if(|_| host.note.is_none());
+                let ending = |vm: &Vm| Ending {
+                    is_inherited: pair.peer.is_none(),
+                    was_mute: vm.released.is_some(),
+                    has_host_booted: vm.has_lost_power,
+                };
+                let is_outrun =
+                    is_dead && host.vm.as_ref().map(ending).is_some_and(Ending::is_outrun);
                 pair.findings = Some(Findings {
                     vm: host.vm.as_ref().map(Vm::run_state),
                     monitor: if is_dead || is_hung { Monitor::Silent } else { Monitor::Healthy },
                     note: match host.note {
                         None => primary::Note::Absent,
                         Some(note) if note.is_handed_over => primary::Note::HandedOver,
+                        Some(_) if is_outrun => primary::Note::Outrun,
                         Some(_) => primary::Note::Paired,
                     },
                 });
