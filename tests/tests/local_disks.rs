@@ -135,7 +135,7 @@ fn the_copies_of_a_cancelled_move_stay_while_a_disk_has_lost_its_name() {
 }
 
 #[test]
-#[ignore = "waits for two looks of the keeper"]
+#[ignore = "waits for two looks of the image collector"]
 fn a_limit_deletes_only_the_left_image_without_a_snapshot() {
     let Some(lab) = test_lab(1) else { return };
     let (site, _) = site_with_vm(&lab, "left_mib = 1\n");

@@ -23,7 +23,7 @@ fn with_guest(settings: Settings, test: impl FnOnce(&mut Site)) {
     libvirt::boot(libvirts.as_ref(), &site, &[(lab.host("a", 1).clone(), def)], 1, LIMIT).unwrap();
     test(&mut site);
     lab.heartbeats().check(&["db"], LIMIT).unwrap();
-    wait_until("no keeper is left", || {
+    wait_until("no guard is left", || {
         !procs::marked(lab.prefix()).unwrap().iter().any(|(pid, _)| {
             std::fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()))
                 .is_ok_and(|line| line.contains("rackferry-channel"))

@@ -61,9 +61,9 @@ fn no_daemon_of_libvirt_gets_the_answer_to_an_earlier_one() {
 
 #[test]
 #[ignore = "restarts all daemons"]
-fn killed_keepers_are_replaced() {
+fn killed_guards_are_replaced() {
     if libvirt::is_here("post-copy") {
-        survives(&[(Fault::Keepers, Step::Running)], Some(Release::default()));
+        survives(&[(Fault::Guards, Step::Running)], Some(Release::default()));
     }
 }
 

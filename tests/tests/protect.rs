@@ -150,7 +150,7 @@ fn a_domain_of_virt_install_under_kvm_on_nfs_loses_no_answer() {
 }
 
 #[test]
-fn the_next_agent_or_a_keeper_frees_the_tap_of_a_primary() {
+fn the_next_agent_or_a_guard_frees_the_tap_of_a_primary() {
     let Some(lab) = test_lab(1) else { return };
     for host in lab.hosts() {
         let tap = "link add lan up type bridge\ntuntap add tap0 mode tap multi_queue\n\
@@ -183,7 +183,7 @@ fn the_next_agent_or_a_keeper_frees_the_tap_of_a_primary() {
     assert!(has_gate("b"));
     let primary = qemus(&lab).unwrap().into_iter().find(|qemu| qemu.host == "b-1").unwrap();
     kill_process(primary.pid, Signal::KILL).unwrap();
-    wait_until("the keeper has freed the tap", || Ok(!has_gate("b"))).unwrap();
+    wait_until("the guard has freed the tap", || Ok(!has_gate("b"))).unwrap();
     drop(site);
     lab.down().unwrap();
 }

@@ -101,7 +101,7 @@ mod tests {
     const STORAGE: &str = "192.0.2.1";
     const BRIDGE: &str = "192.168.122.1";
 
-    /// Of a host with these addresses, whose VM has a disk at these servers.
+    /// The report of a host with these addresses, whose VM has a disk at these servers.
     fn report(own: &[&str], servers: &[&str]) -> HostServers {
         let list = |all: &[&str]| Vec::from_iter(all.iter().map(ToString::to_string));
         let server = |at: &&str| DiskServer {

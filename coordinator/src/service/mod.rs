@@ -91,7 +91,7 @@ pub struct Services {
     pub jobs: Jobs,
     /// The settings, of which `doctor` reports those without effect.
     pub config: std::sync::Arc<crate::config::Config>,
-    /// Of the last import of an inventory that this coordinator has taken.
+    /// The warnings of the last import of an inventory that this coordinator has taken.
     pub import_warnings: std::sync::Arc<parking_lot::Mutex<Vec<String>>>,
     /// The certificates, unless TLS is off.
     pub tls: Option<Tls>,

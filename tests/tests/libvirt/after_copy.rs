@@ -154,7 +154,7 @@ fn a_guest_that_stops_itself_during_its_migration_runs_on_its_target() {
     lab.heartbeats().check(&[GUEST], CHECK).unwrap();
 }
 
-/// Only without a keeper may such a command get in between the source's two locks.
+/// Only without a guard may such a command get in between the source's two locks.
 #[test]
 #[ignore = "boots a guest"]
 fn a_command_that_waits_for_a_migration_fails_or_rolls_it_back() {

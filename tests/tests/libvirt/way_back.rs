@@ -64,7 +64,7 @@ fn left_images_make_way_and_only_those_without_snapshots_are_deleted() {
 }
 
 #[test]
-#[ignore = "waits for two looks of the keeper"]
+#[ignore = "waits for two looks of the image collector"]
 fn a_left_image_stays_once_its_domain_was_restored_and_has_moved_on() {
     let Some(lab) = libvirt_lab(2) else { return };
     let libvirts = Libvirts::start(&lab).unwrap();
@@ -92,7 +92,7 @@ fn a_left_image_stays_once_its_domain_was_restored_and_has_moved_on() {
 }
 
 #[test]
-#[ignore = "waits for a look of the keeper"]
+#[ignore = "waits for a look of the image collector"]
 fn a_host_keeps_only_the_newest_image_of_a_domain_that_comes_and_goes() {
     let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = two_libvirts(&lab);

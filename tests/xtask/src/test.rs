@@ -16,7 +16,7 @@ use crate::{setup, simulate, verify};
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
 
 /// The tests that also run on untouched hosts: comparisons with `virsh`, kills and power cuts.
-const UNTOUCHED: &str = "test(/^libvirt::/) & test(/every_kind_of_domain_moves|weights_are_raised|every_fault|whatever_is_killed|an_ordinary_domain|::survive::/) | test(/^post_copy::(killed_keepers|an_upgrade)/)";
+const UNTOUCHED: &str = "test(/^libvirt::/) & test(/every_kind_of_domain_moves|weights_are_raised|every_fault|whatever_is_killed|an_ordinary_domain|::survive::/) | test(/^post_copy::(killed_guards|an_upgrade)/)";
 
 /// The simulation's tests only compute, in virtual time, so a whole run leaves them to the gaps.
 /// Unlike its release build, they check overflows and debug assertions.

@@ -18,7 +18,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
 use rackferry_test_support::Wait;
 
-use self::strike::{keeper, killed_agents, strike};
+use self::strike::{guard, killed_agents, strike};
 use super::carrier::nft;
 use super::faults::check::{check, settled, vm_list};
 use super::faults::strike::qemus;
@@ -59,12 +59,12 @@ pub enum Fault {
     /// libvirt's daemons and then the agents are stopped in order, while the link is cut.
     Upgrade,
     /// The target's libvirt restarts again and again while QEMU owes it an answer, in the end without
-    /// an agent and with a replaced keeper.
+    /// an agent and with a replaced guard.
     #[value(skip)]
     OwedAnswer,
-    /// Both keepers of a domain, and again together with both agents.
+    /// Both guards of a domain, and again together with both agents.
     #[value(skip)]
-    Keepers,
+    Guards,
     /// The source's agent and libvirt, whose next daemon finds the guest paused by its watchdog.
     #[value(skip)]
     StoppedGuest,
@@ -331,13 +331,13 @@ impl<'a> Trial<'a> {
             self.libvirts.iter_mut().try_for_each(Libvirt::start_daemon)?;
             self.hosts.into_iter().try_for_each(|host| self.site.restart_agent(&host.name()))?;
         }
-        if fault == Fault::Keepers {
+        if fault == Fault::Guards {
             self.libvirts.iter_mut().try_for_each(Libvirt::start_daemon)?;
             for host in self.hosts {
                 self.site.kill_agent(&host.name())?;
                 self.site.start_agent(&host.name())?;
                 // The source's too, although its lock has ended.
-                keeper(&self.site, host, None)?;
+                guard(&self.site, host, None)?;
             }
         }
         self.site.lab().core().heal()?;

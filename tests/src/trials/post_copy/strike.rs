@@ -70,17 +70,17 @@ pub(super) fn strike(
             )?;
             let _reader = File::options().read(true).write(true).open(pipe)?;
             target.virsh(&["qemu-monitor-command", "busy-1", "--hmp", "info status"])?;
-            replace_keeper(site, hosts[1])?;
+            replace_guard(site, hosts[1])?;
             restart_during(target, "pmemsave 0 0x6000000 \"/dev/null\"", kill_agents)?;
         }
-        Fault::Keepers => {
+        Fault::Guards => {
             site.lab().core().cut()?;
-            let keepers = [replace_keeper(site, hosts[0])?, replace_keeper(site, hosts[1])?];
+            let guards = [replace_guard(site, hosts[0])?, replace_guard(site, hosts[1])?];
             libvirts.iter_mut().try_for_each(Libvirt::stop_daemon)?;
-            for (host, keeper) in hosts.into_iter().zip(keepers) {
+            for (host, guard) in hosts.into_iter().zip(guards) {
                 site.agent(&host.name())?.signal(Signal::KILL)?;
                 thread::sleep(OUTAGE);
-                kill_process(keeper, Signal::KILL).context("a keeper has ended with its agent")?;
+                kill_process(guard, Signal::KILL).context("a guard has ended with its agent")?;
             }
         }
         Fault::StoppedGuest => {
@@ -175,29 +175,29 @@ fn blame_watchdog(site: &Site, source: &mut Libvirt) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the only guest has exactly one keeper of its monitor or status on a host, and not the
+/// Waits until the only guest has exactly one guard of its monitor or status on a host, and not the
 /// `old` one.
-pub(super) fn keeper(site: &Site, host: &Host, old: Option<Pid>) -> Result<Pid> {
+pub(super) fn guard(site: &Site, host: &Host, old: Option<Pid>) -> Result<Pid> {
     let vm = format!("\0{}\0", folder(site, host).join("busy-1").display());
-    let keeper = |process: fs::DirEntry| {
+    let guard = |process: fs::DirEntry| {
         let line = fs::read_to_string(process.path().join("cmdline")).ok()?;
         let pid = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
-        let is_keeper = line.starts_with("rackferry-keep\0")
+        let is_guard = line.starts_with("rackferry-keep\0")
             && ["\0keep-monitor\0", "\0keep-status\0"].iter().any(|it| line.contains(it));
-        (is_keeper && line.contains(&vm)).then_some(pid)
+        (is_guard && line.contains(&vm)).then_some(pid)
     };
     Wait::within(END).retry(|| {
-        let found: Vec<_> = fs::read_dir("/proc")?.flatten().filter_map(keeper).collect();
-        ensure!(found.len() == 1 && Some(found[0]) != old, "keepers on {}: {found:?}", host.name());
+        let found: Vec<_> = fs::read_dir("/proc")?.flatten().filter_map(guard).collect();
+        ensure!(found.len() == 1 && Some(found[0]) != old, "guards on {}: {found:?}", host.name());
         Ok(found[0])
     })
 }
 
-/// Kills a keeper, and gives its successor.
-fn replace_keeper(site: &Site, host: &Host) -> Result<Pid> {
-    let old = keeper(site, host, None)?;
+/// Kills a guard, and gives its successor.
+fn replace_guard(site: &Site, host: &Host) -> Result<Pid> {
+    let old = guard(site, host, None)?;
     kill_process(old, Signal::KILL)?;
-    keeper(site, host, Some(old))
+    guard(site, host, Some(old))
 }
 
 /// Restarts libvirt while a command blocks QEMU, more often than the monitor's queue has places.
