@@ -24,7 +24,6 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::host::storage::network::{OpenError, Reader};
-use crate::host::storage::users;
 use crate::libvirt::{Libvirt, user};
 use crate::migration::preflight::{blocks, warns};
 
@@ -148,16 +147,7 @@ pub async fn open(libvirt: &Libvirt, xml: &str, image: &Remote) -> Result<Reader
         return Err(Failure::Refused(missing.to_string()));
     }
     login.user = user::user_of(xml).map_err(unknown)?;
-    let mut opened = in_turn(Reader::open(image, &login, OPENED_WITHIN)).await;
-    // QEMU has all groups of its user, and one of them may be for Ceph's files. A child gets only one.
-    let own = login.user;
-    for group in users::groups(own).map_err(unknown)? {
-        let is_refused = matches!(opened, Err(OpenError::Refused(_)));
-        if is_refused && image.protocol == "rbd" && group.as_raw() != own.gid {
-            login.user.gid = group.as_raw();
-            opened = in_turn(Reader::open(image, &login, OPENED_WITHIN)).await.or(opened);
-        }
-    }
+    let opened = in_turn(Reader::open(image, &login, OPENED_WITHIN)).await;
     opened.map_err(|error| judge(&error, withheld.map(|refusal| refusal.to_string())))
 }
 

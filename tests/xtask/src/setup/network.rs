@@ -11,10 +11,11 @@ use super::stamp::Stamp;
 use crate::run::quiet;
 
 /// The programs come with the drivers of the lab's QEMU: modules fit only their own build.
-const PACKAGES: [&str; 7] = [
+const PACKAGES: [&str; 8] = [
     "ceph-common",
     "ceph-mon",
     "ceph-osd",
+    "libiscsi-bin",
     "openvswitch-switch",
     "qemu-block-extra/bookworm-backports",
     "qemu-utils/bookworm-backports",
@@ -24,7 +25,7 @@ const MODULES: &str = "usr/lib/x86_64-linux-gnu/qemu";
 
 pub fn install() -> Result<()> {
     let modules = san::modules();
-    Stamp::new("network").step("1", &[modules.join("block-rbd.so")], || {
+    Stamp::new("network").step("2", &[modules.join("block-rbd.so")], || {
         apt::install(&PACKAGES)?;
         let parent = modules.parent().context("the modules have no folder")?;
         fs::create_dir_all(parent)?;

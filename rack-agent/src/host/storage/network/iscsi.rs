@@ -1,17 +1,17 @@
 //! Asks an iSCSI unit for its serial number, by libiscsi's program `iscsi-inq`.
 
 use std::ffi::OsStr;
-use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use rackferry_libvirt::disks::Remote;
 
-use super::Login;
+use super::{Login, is_installed};
 
 /// Has no time limit. Cancel safe.
 pub async fn serial(unit: &Remote, login: &Login) -> Result<String> {
     let portal = unit.servers.first().context("it has no server")?;
+    ensure!(is_installed("iscsi-inq"), "iscsi-inq is not installed (package libiscsi-bin)");
     let mut command = login.command("iscsi-inq")?;
     // Only the process's own user can read its environment.
     if let Some(password) = &login.key {
@@ -23,10 +23,8 @@ pub async fn serial(unit: &Remote, login: &Login) -> Result<String> {
     }
     let (target, number) = unit.name.split_once('/').unwrap_or((&unit.name, "0"));
     command.args(["--evpd=1", "--pagecode=128"]).arg(format!("iscsi://{portal}/{target}/{number}"));
-    let output = command.kill_on_drop(true).output().await.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => anyhow!("iscsi-inq is not installed (package libiscsi-bin)"),
-        _ => anyhow!("cannot run iscsi-inq: {error}"),
-    })?;
+    let output = command.kill_on_drop(true).output().await;
+    let output = output.map_err(|error| anyhow!("cannot run iscsi-inq: {error}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     read(&String::from_utf8_lossy(&output.stdout))
         .with_context(|| format!("iscsi-inq has named no serial number: {}", said.trim()))

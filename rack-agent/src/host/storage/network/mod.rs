@@ -7,14 +7,15 @@ mod options;
 pub mod rbd;
 mod reader;
 
-use std::fmt;
 use std::io::{self, Write};
 use std::os::unix::fs::fchown;
 use std::process::Stdio;
+use std::{env, fmt};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use tokio::process::Command;
 
+use super::users;
 use crate::host::user::User;
 pub use layers::{Layer, storage_of};
 pub use reader::{OpenError, Reader};
@@ -49,9 +50,24 @@ impl Login {
         feed.write_all(BASE64_STANDARD.encode(key).as_bytes())?;
         // QEMU opens its standard input again, by its path.
         fchown(&input, Some(self.user.uid), None)?;
-        let mut command = Command::new(program);
-        command.uid(self.user.uid).gid(self.user.gid).current_dir("/");
-        command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut command = as_user(self.user, program)?;
+        command.current_dir("/").stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }
+}
+
+/// QEMU has all groups of its user, and one of them may be for Ceph's files. [`Command`] gives a child
+/// only one, so `setpriv` starts the program.
+fn as_user(user: User, program: &str) -> io::Result<Command> {
+    let others = users::groups(user)?.into_iter().map(|group| format!(",{}", group.as_raw()));
+    let (User { uid, gid }, others) = (user, String::from_iter(others));
+    let mut command = Command::new("setpriv");
+    command.args([format!("--reuid={uid}"), format!("--regid={gid}")]);
+    command.arg(format!("--groups={gid}{others}")).arg(program);
+    Ok(command)
+}
+
+fn is_installed(program: &str) -> bool {
+    let folders = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    env::split_paths(&folders).any(|folder| folder.join(program).is_file())
 }

@@ -1,6 +1,5 @@
 //! Questions to Ceph about an image, by its programs `rbd` and `rados`.
 
-use std::io::ErrorKind;
 use std::process::Output;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use rackferry_libvirt::disks::Remote;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::Login;
+use super::{Login, is_installed};
 
 /// The time limit of the questions that have one.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(15);
@@ -54,14 +53,10 @@ async fn answer(program: &str, login: &Login, arguments: Vec<String>) -> Result<
 }
 
 async fn output(program: &str, login: &Login, arguments: Vec<String>) -> Result<Output> {
+    ensure!(is_installed(program), "the program {program} is not installed (package ceph-common)");
     let mut command = login.command(program)?;
     command.args(arguments).kill_on_drop(true);
-    command.output().await.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => {
-            anyhow!("the program {program} is not installed (package ceph-common)")
-        }
-        _ => anyhow!("cannot run {program}: {error}"),
-    })
+    command.output().await.map_err(|error| anyhow!("cannot run {program}: {error}"))
 }
 
 /// Why the program has failed, without the log of its libraries.
