@@ -99,6 +99,8 @@ pub enum PlantedBug {
     RestartNotRevoked,
     /// A primary that is cut off is not barred, because its agent lives.
     OverdueNotBarred,
+    /// The first checkpoint after an overdue one lifts the bar, although a failover may be under way.
+    BarLiftedAtOnce,
     /// A QEMU that was started before its bar is not suspended.
     NewcomerRuns,
     /// A suspended QEMU is resumed when the coordinators release its primary.

@@ -117,6 +117,7 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InAgent(Agent::RestartNotRevoked), 13),
     (Bug::InAgent(Agent::LaterWriterOverlooked), 13),
     (Bug::InAgent(Agent::OverdueNotBarred), 5),
+    (Bug::InAgent(Agent::BarLiftedAtOnce), 9_201_977),
     (Bug::InAgent(Agent::NewcomerRuns), 5),
     (Bug::InAgent(Agent::ReleaseResumes), 5),
     (Bug::InAgent(Agent::SuccessorConfirms), 89),

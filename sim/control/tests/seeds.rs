@@ -151,6 +151,12 @@ fn an_evacuation_that_a_full_outbox_has_cut_succeeds_when_it_is_repeated() {
     assert_holds(9_169_661);
 }
 
+/// The link to the backup has returned just after the coordinators decided on the failover.
+#[test]
+fn a_checkpoint_that_overtakes_the_order_to_load_lifts_no_bar() {
+    [9_200_078, 9_201_977, 9_204_134, 9_206_477].into_iter().for_each(assert_holds);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use super::custody::OVERDUE_AFTER;
 
+/// The coordinators may have ordered a failover for an overdue checkpoint. That order reaches the
+/// backup within this, and ends the checkpoints that have come again.
+const ORDERED_WITHIN: Duration = Duration::from_secs(3);
+
 /// What the guard of a primary's start finds out about the agent. Times count from its own start.
 #[derive(Clone, Copy, Debug)]
 pub struct Look {
@@ -36,6 +40,8 @@ pub enum QemuState {
 #[derive(Debug)]
 pub struct StartGuard {
     checkpointed: Duration,
+    /// When a checkpoint was last overdue, until a much later one shows that no failover has followed.
+    overdue: Option<Duration>,
     /// The last QEMU that needs no suspension. An operator who resumes one has the last word.
     known: Option<u32>,
     suspended: Option<u32>,
@@ -44,16 +50,18 @@ pub struct StartGuard {
 impl StartGuard {
     /// `primary` is the process id of the pair's QEMU.
     pub fn new(primary: Option<u32>) -> Self {
-        Self { checkpointed: Duration::ZERO, known: primary, suspended: None }
+        Self { checkpointed: Duration::ZERO, overdue: None, known: primary, suspended: None }
     }
 
     /// Whether the definition must be barred. None leaves it as it is.
     pub fn bars(&mut self, Look { at, has_checkpoint, has_agent }: Look) -> Option<bool> {
         if has_checkpoint {
             self.checkpointed = at;
+            self.overdue.take_if(|then| at >= *then + ORDERED_WITHIN || planted!(BarLiftedAtOnce));
+        } else if at >= self.checkpointed + OVERDUE_AFTER && !planted!(OverdueNotBarred) {
+            self.overdue = Some(at);
         }
-        let is_overdue = at >= self.checkpointed + OVERDUE_AFTER && !planted!(OverdueNotBarred);
-        let is_due = !has_agent || is_overdue;
+        let is_due = !has_agent || self.overdue.is_some();
         (is_due || has_checkpoint).then_some(is_due)
     }
 
@@ -104,9 +112,11 @@ mod tests {
         for (seconds, has_checkpoint, has_agent, bars) in [
             (2, false, true, None),
             (3, false, true, Some(true)),
-            (4, true, true, Some(false)),
-            (6, false, true, None),
-            (6, true, false, Some(true)),
+            (5, true, true, Some(true)),
+            (7, false, true, Some(true)),
+            (7, true, true, Some(false)),
+            (9, false, true, None),
+            (9, true, false, Some(true)),
         ] {
             let look = Look { at: Duration::from_secs(seconds), has_checkpoint, has_agent };
             assert_eq!(guard.bars(look), bars, "{look:?}");
