@@ -112,6 +112,31 @@ fn a_host_keeps_only_the_newest_image_of_a_domain_that_comes_and_goes() {
     assert!(left(&from, "vda").is_some());
 }
 
+#[test]
+#[ignore = "waits for two looks of the image collector"]
+fn a_left_image_is_no_problem_once_virsh_has_brought_its_domain_back_onto_it() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let libvirts = Libvirts::start(&lab).unwrap();
+    let [here, there] = libvirts.all() else { panic!("two hosts") };
+    let [from, _] = [here.disks().unwrap(), there.disks().unwrap()];
+    let agent = ["libvirt.left_mib = 100\n"; 2];
+    let site = Site::up(&lab, Settings { agent, ..Settings::with_libvirt() }).unwrap();
+    fs::write(from.join("vda"), vec![2; 2 << 20]).unwrap();
+    // An overlay keeps the left image from being renamed.
+    let overlay = ["create", "-f", "qcow2", "-F", "raw", "-b", "vda"];
+    run("qemu-img", &overlay, &from.join("clone"));
+    let disk = disk("vda", "type='raw'", &format!("file='{DISKS}/vda'"), "");
+    here.start_xml(VM, &domain(&lab, VM, &disk)).unwrap();
+    site.wait_listed(&[VM]).unwrap();
+    let is_named = || site.cli_outcome(&["doctor"]).unwrap().to_string().contains("is not renamed");
+    site.cli_json(&["migrate", VM, "--to", "b-1"]).unwrap();
+    wait_for(is_named);
+
+    libvirts.migrate_with(VM, &there.host, &here.host, &["--copy-storage-all"]).unwrap();
+    wait_for(|| !is_named());
+    assert!(from.join("vda").exists() && left(&from, "vda").is_none());
+}
+
 /// libvirt 11.3 does not give the XML of an arriving domain.
 #[test]
 #[ignore = "needs `cargo xtask setup --libvirts`"]

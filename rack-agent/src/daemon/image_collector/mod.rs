@@ -1,7 +1,7 @@
 //! The task that renames left images, and deletes superseded ones and those beyond the limits.
 
 use std::collections::HashSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -18,6 +18,7 @@ use tracing::{debug, info};
 
 use crate::disks::left::{LEFT_IMAGE, Quota, Record};
 use crate::host::note::NoteFile;
+use crate::host::storage::open_files::{self, FileKey};
 use crate::libvirt::left_images::RENAMED_WITHIN;
 use crate::libvirt::{Libvirt, ensure_image_unused, extras};
 use crate::metrics::Fallback;
@@ -83,14 +84,15 @@ impl ImageCollector<'_> {
         let found = self.find_all(&mut problems).await;
         let mut found = self.delete_undone(found, &mut problems).await;
         for (record, _) in found.iter_mut().filter(|(record, _)| !record.is_renamed) {
-            if let Some(why) = &record.rename_error {
-                problems.push(problem(record, "is not renamed", &anyhow!("{why}")));
-                continue;
-            }
-            // At first the target's report may still be on its way.
-            if let Err(why) = self.rename(record).await
-                && record.age() > RENAMED_WITHIN
-            {
+            let why = match &record.rename_error {
+                Some(why) => anyhow!("{why}"),
+                None => match self.rename(record).await {
+                    Err(why) if record.age() > RENAMED_WITHIN => why,
+                    // At first the target's report may still be on its way.
+                    _ => continue,
+                },
+            };
+            if !self.is_disk_again(record).await {
                 problems.push(problem(record, "is not renamed", &why));
             }
         }
@@ -227,6 +229,19 @@ impl ImageCollector<'_> {
         self.follow(record, left).await?;
         info!(vm = record.vm, image = %record.path.display(), "a left image is renamed");
         self.note_renamed(record).await
+    }
+
+    /// Whether its VM is known to write the image again, as after a `virsh migrate` back onto it. The
+    /// record stays, because that may be a second copy, which the coordinator reports.
+    async fn is_disk_again(&self, record: &Record) -> bool {
+        let vm = self.vms.get(&record.vm).ok();
+        let Some(pid) = vm.and_then(|vm| Some(vm.process()?.id().pid)) else { return false };
+        let is_written = move |path: &Path| {
+            let key = FileKey::of(&fs::metadata(path)?);
+            Ok(open_files::of_process(pid)?.iter().any(|file| file.key == key && file.is_written))
+        };
+        let asked = self.vms.storage().ask_within(LOOKED_AT_WITHIN, &record.path, is_written);
+        asked.await.unwrap_or(false)
     }
 
     async fn delete(&self, record: &Record) -> Result<()> {

@@ -1,5 +1,3 @@
-use std::fs;
-
 use super::*;
 use crate::disks::left::tests::left;
 use crate::policy::Policy;
