@@ -93,13 +93,14 @@ impl World<'_> {
         // After `virsh managedsave` or `virsh define`, a start does not meet the bar.
         let passes_bar = self.dice.chance(500);
         let heals = [(); 2].map(|()| self.dice.below(FAILOVER_STEPS));
-        let mut is_guarded = true;
+        let (mut is_guarded, mut is_restarted) = (true, false);
         for step in 0..FAILOVER_STEPS {
             let host = &mut self.hosts[primary];
             [host.reaches_peers, host.reaches_coordinator] = heals.map(|at| step >= at);
             if is_guarded && step == acts && (passes_bar || !guard.is_barred) {
                 self.trace.say(self.now.0, || "protection: virsh destroy; virsh start".to_owned());
                 host.boot(&mut self.clients);
+                is_restarted = true;
             }
             if is_guarded {
                 guard.look(host, self.now);
@@ -110,7 +111,7 @@ impl World<'_> {
                     guard.end(&mut self.hosts[primary], is_revoked)?;
                 }
             }
-            if self.hosts[primary].note.is_none() {
+            if is_restarted {
                 // The answers of a start that precedes the bar are lost, and its disk is only kept.
                 (self.newest, self.clients.seen) = (None, 0);
             }
