@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_test_support::Wait;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::lab::{self, netns};
@@ -95,6 +95,12 @@ impl Process {
             self.forget();
         }
         Ok(status)
+    }
+
+    /// The signal that has ended it, if one has. Unlike [`Self::ended`], this does not reap it.
+    pub fn fatal_signal(&self) -> Option<i32> {
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(self.pid), options).ok()??.terminating_signal()
     }
 
     /// Sends a signal.

@@ -11,6 +11,7 @@ pub mod switch;
 pub mod untouched;
 pub mod witness;
 
+use std::fmt::Display;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::image::{Qemu, text};
@@ -210,12 +211,7 @@ impl<'a> Libvirt<'a> {
         }
         if let Some(daemon) = &mut self.daemon {
             let Some(status) = daemon.ended()? else { return Ok(()) };
-            let name = self.host.name();
-            let log = self.lab.printed(&format!("libvirtd-{name}"));
-            let last: Vec<&str> = log.lines().rev().take(LAST_LINES).collect();
-            eprintln!(
-                "libvirtd on {name} has ended by itself, {status}; the last lines first: {last:#?}"
-            );
+            eprintln!("{}", self.last_words(status));
         }
         let _ = fs::remove_file(self.socket());
         let mut command = match self.release {
@@ -248,6 +244,14 @@ impl<'a> Libvirt<'a> {
         }
         self.daemon = Some(daemon);
         Ok(())
+    }
+
+    /// Describes a daemon that has ended by itself.
+    fn last_words(&self, how: impl Display) -> String {
+        let name = self.host.name();
+        let log = self.lab.printed(&format!("libvirtd-{name}"));
+        let last: Vec<&str> = log.lines().rev().take(LAST_LINES).collect();
+        format!("libvirtd on {name} has ended by itself, {how}; the last lines first: {last:#?}")
     }
 
     /// Stops the daemon: calls are taken, and not answered.
@@ -349,7 +353,15 @@ impl<'a> Libvirt<'a> {
         virsh.env("LC_ALL", "C.UTF-8").args(["--connect", &self.uri()]);
         let output = virsh.args(arguments).output()?;
         let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "virsh {arguments:?} on {}: {said}", self.host.name());
+        if !output.status.success() {
+            let signal = self.daemon.as_ref().and_then(Process::fatal_signal);
+            let crash = signal.map(|signal| self.last_words(format_args!("by signal {signal}")));
+            bail!(
+                "virsh {arguments:?} on {}: {said}{}",
+                self.host.name(),
+                crash.unwrap_or_default()
+            );
+        }
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
