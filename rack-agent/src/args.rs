@@ -131,6 +131,9 @@ pub enum VmCommand {
         /// Destroy the VM even if it is being migrated.
         #[arg(long)]
         force: bool,
+        /// Remove only remains: refuse a VM that runs or may still be needed, even with --force.
+        #[arg(long)]
+        unless_running: bool,
     },
 }
 

@@ -19,11 +19,14 @@ pub async fn give(config: &Config, command: VmCommand) -> Result<()> {
         VmCommand::Resume { name } => Order::Resume { name },
         VmCommand::Detach { name } => Order::Detach { name },
         VmCommand::Attach { name } => Order::Attach { name },
-        VmCommand::Destroy { name, yes, force } => {
+        VmCommand::Destroy { name, yes, force, unless_running } => {
             if !yes && can_ask() {
                 confirm(&name)?;
             }
-            Order::Destroy { name, force }
+            match unless_running {
+                true => Order::DestroyUnlessRunning { name, force },
+                false => Order::Destroy { name, force },
+            }
         }
     };
     match local::ask(&config.state_dir, &order).await? {

@@ -50,6 +50,7 @@ fn scripts_end_vms_with_and_without_yes() {
         (&[][..], r#"{"destroy":{"name":"web","force":false}}"#),
         (&["--yes"], r#"{"destroy":{"name":"web","force":false}}"#),
         (&["--yes", "--force"], r#"{"destroy":{"name":"web","force":true}}"#),
+        (&["--unless-running"], r#"{"destroy-unless-running":{"name":"web","force":false}}"#),
     ] {
         let got = played(dir.path(), r#""done""#);
         let args = [&["--config", &config, "vm", "destroy", "web"], more].concat();

@@ -46,8 +46,8 @@ fn a_stray_is_reported_once_and_of_its_own_host() {
 #[test]
 fn the_advice_to_remove_a_dead_copy_has_force_exactly_if_its_agent_demands_that() {
     for (dead, end) in [
-        (vm("db", RunState::Dead), "vm destroy db"),
-        (moving("db", RunState::Dead, 7), "vm destroy db --force"),
+        (vm("db", RunState::Dead), "vm destroy db --unless-running"),
+        (moving("db", RunState::Dead, 7), "vm destroy db --force --unless-running"),
     ] {
         for (elsewhere, count) in [(runs("db"), 2), (vec![], 1)] {
             let mut desk = Desk::new();

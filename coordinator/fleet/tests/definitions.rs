@@ -167,7 +167,10 @@ fn old_memory_is_not_resumed_after_the_copy_on_the_source_has_ended_again() {
     desk.report(b, marked(RunState::Loaded));
     assert_eq!((desk.move_orders(), desk.phase(1)), (vec![], Phase::OwnerUnknown));
     let fix = &problems(&desk)[0].fix;
-    assert!(fix.ends_with("on b1: rackferry-agent vm destroy --force web"), "{fix}");
+    assert!(
+        fix.ends_with("on b1: rackferry-agent vm destroy --force web --unless-running"),
+        "{fix}"
+    );
 }
 
 #[test]

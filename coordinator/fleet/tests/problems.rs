@@ -80,9 +80,11 @@ fn names_what_there_is(one: &Problem) {
 #[test]
 fn advice_names_commands_with_their_arguments() {
     let marked = beside(copy("web", RunState::Dead));
-    assert!(advice(&marked).ends_with("on b1: rackferry-agent vm destroy web --force"));
+    assert!(
+        advice(&marked).ends_with("on b1: rackferry-agent vm destroy web --force --unless-running")
+    );
     let unmarked = beside(vm("web", RunState::Loaded));
-    assert!(advice(&unmarked).ends_with("on b1: rackferry-agent vm destroy web"));
+    assert!(advice(&unmarked).ends_with("on b1: rackferry-agent vm destroy web --unless-running"));
     let twice = beside(vm("web", RunState::Running));
     let fix = advice(&twice);
     assert!(fix.contains("the copies on a1 and b1: rackferry-agent vm list"), "{fix}");

@@ -291,6 +291,20 @@ pub enum Remains {
     Word,
 }
 
+/// Whether a guest may be running in this copy, or may depend on it as a lender or a backup. `doctor`'s
+/// advice rests on reports, and the VM may have been started or moved here since, so the host decides
+/// anew. `is_paired`: the host has a note that the VM is a primary or a backup.
+#[must_use]
+pub fn may_be_in_use(vm: &Facts, is_paired: bool) -> bool {
+    let is_in_use = match vm.state {
+        VmState::Running | VmState::Paused | VmState::Unknown => true,
+        VmState::MovedOut => vm.post_copy == Some(PostCopyPart::Lends),
+        VmState::Incoming | VmState::Loaded => is_paired && vm.standing.is_backup(),
+        VmState::Dead => false,
+    };
+    is_in_use && !planted!(OldAdviceObeyed)
+}
+
 /// What stays of a VM that the operator of its host ends. By force not even the word that stayed
 /// before.
 pub fn remains(vm: &Facts, force: bool) -> Remains {

@@ -65,7 +65,8 @@ mod vm;
 
 pub use crate::core::Core;
 pub use act::{
-    Act, Preparation, Refusal, Remains, Step, What, Writing, preparation, remains, start,
+    Act, Preparation, Refusal, Remains, Step, What, Writing, may_be_in_use, preparation, remains,
+    start,
 };
 pub use event::{Effect, Event, SourceWord, TargetCommand, TargetEnd};
 #[cfg(feature = "planted-bugs")]

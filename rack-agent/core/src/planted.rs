@@ -43,6 +43,8 @@ pub enum PlantedBug {
     DefinitionStays,
     /// A definition goes whenever an operator ends its domain.
     DestroyUndefines,
+    /// A copy that `doctor` has called dead is removed, although it runs again.
+    OldAdviceObeyed,
     /// The file at the name of a copy is deleted, although a domain may run from it.
     DeletesUnproven,
     /// A copy takes the name of its placeholder, although somebody may have filled that.

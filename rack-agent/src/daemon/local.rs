@@ -19,7 +19,7 @@ use tracing::{info, warn};
 use super::Agent;
 use super::control::owner;
 use crate::spec::VmSpec;
-use crate::vm::{VmError, VmSummary};
+use crate::vm::{Destruction, VmError, VmSummary};
 
 /// Longest order: a VM spec with room to spare.
 const MAX_ORDER: u64 = 256 << 10;
@@ -63,6 +63,14 @@ pub enum Order {
         name: String,
         /// Even if it takes part in a migration. A command of an earlier version does not say.
         #[serde(default)]
+        force: bool,
+    },
+    /// End a VM for good, unless it may be in use. This is an order of its own, because an agent of
+    /// an earlier version would ignore a further field.
+    DestroyUnlessRunning {
+        /// The name of the VM.
+        name: String,
+        /// Even if it takes part in a migration.
         force: bool,
     },
 }
@@ -192,27 +200,38 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
             agent.vms().resume(&name).await.map_err(|error| causes(&error))?;
             Ok(Answer::Done)
         }
-        Order::Destroy { name, .. } if is_detached(agent, &name) => {
-            Err(format!("domain {name} is detached, and not the agent's: virsh destroy {name}"))
-        }
         Order::Destroy { name, force } => {
-            let mark = agent.vms().standing(&name).and_then(|standing| standing.mark);
-            let ended = agent.vms().destroy(&name, force).await;
-            if !matches!(ended, Err(VmError::InMigration { .. } | VmError::InPostCopy { .. })) {
-                agent.context.memories.memory_gone(&name);
-            }
-            ended.map_err(|error| causes(&error))?;
-            if let Some(mark) = mark {
-                agent
-                    .context
-                    .inputs
-                    .happened(rackferry_agent_core::Event::Destroyed(mark.migration))
-                    .await;
-            }
-            info!(vm = name, force, "destroyed by an operator");
-            Ok(agent.vms().doubts_about_images(&name).map_or(Answer::Done, Answer::Warning))
+            destroy(agent, &name, Destruction { force, unless_running: false }).await
+        }
+        Order::DestroyUnlessRunning { name, force } => {
+            destroy(agent, &name, Destruction { force, unless_running: true }).await
         }
     }
+}
+
+async fn destroy(agent: &Agent, name: &str, how: Destruction) -> Result<Answer, String> {
+    if is_detached(agent, name) {
+        let instead = match how.unless_running {
+            true => "ask rackferry doctor again".to_owned(),
+            false => format!("virsh destroy {name}"),
+        };
+        return Err(format!("domain {name} is detached, and not the agent's: {instead}"));
+    }
+    let mark = agent.vms().standing(name).and_then(|standing| standing.mark);
+    let ended = agent.vms().destroy_as(name, how).await;
+    let is_refused = matches!(
+        ended,
+        Err(VmError::InMigration { .. } | VmError::InPostCopy { .. } | VmError::NoRemains { .. })
+    );
+    if !is_refused {
+        agent.context.memories.memory_gone(name);
+    }
+    ended.map_err(|error| causes(&error))?;
+    if let Some(mark) = mark {
+        agent.context.inputs.happened(rackferry_agent_core::Event::Destroyed(mark.migration)).await;
+    }
+    info!(vm = name, force = how.force, "destroyed by an operator");
+    Ok(agent.vms().doubts_about_images(name).map_or(Answer::Done, Answer::Warning))
 }
 
 /// Whether the only VM of this name is a domain that was detached.

@@ -107,6 +107,11 @@ pub enum VmError {
     /// It lends or lacks pages.
     #[error("VM {name} is in post-copy, and is lost if either QEMU ends: wait for its migration")]
     InPostCopy { name: String },
+    /// An operator would remove the remains of a VM, and there is more than that.
+    #[error(
+        "nothing was changed: VM {name} runs here, or this copy may still be needed; ask rackferry doctor again"
+    )]
+    NoRemains { name: String },
     /// The agent's rules do not allow what was asked of the VM.
     #[error(transparent)]
     Refused(Refusal),

@@ -27,7 +27,7 @@ pub(crate) use machine::devices::{RELEASE_LIMIT, is_of_host};
 pub use machine::{Vm, VmSummary};
 pub(crate) use manager::backend::{Backends, Direct, Toolstack, VmBackend};
 pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager, duties};
-pub(crate) use manager::{DiskKind, Supervisor};
+pub(crate) use manager::{Destruction, DiskKind, Supervisor};
 pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{
     Act, LocalRole, Mark, MigrationId, Role, Side, VmState, What, Writing,

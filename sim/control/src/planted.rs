@@ -80,6 +80,7 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InAgent(Agent::AutostartInMoves), 7),
     (Bug::InAgent(Agent::DefinitionStays), 7),
     (Bug::InAgent(Agent::DestroyUndefines), 23),
+    (Bug::InAgent(Agent::OldAdviceObeyed), 167),
     (Bug::InFleet(Fleet::LostSourceKept), 119),
     (Bug::InFleet(Fleet::StrangersOverlooked), 1599),
     (Bug::InFleet(Fleet::PauseIsEnd), 176),

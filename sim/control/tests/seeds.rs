@@ -157,6 +157,18 @@ fn a_checkpoint_that_overtakes_the_order_to_load_lifts_no_bar() {
     [9_200_078, 9_201_977, 9_204_134, 9_206_477].into_iter().for_each(assert_holds);
 }
 
+/// `virsh migrate` has brought the domain back to its owner, whose link to the coordinator is cut.
+#[test]
+fn outdated_advice_ends_no_domain_that_runs_again() {
+    assert_holds(9_439_191);
+}
+
+/// Four suspensions in a row have failed, so the next is due after 17 minutes.
+#[test]
+fn a_guest_rejoins_its_group_after_a_long_pause() {
+    assert_holds(9_411_748);
+}
+
 /// The VM has died on its target, and its source has the only copy of its memory.
 #[test]
 fn a_host_with_the_stopped_copy_of_a_lost_vm_is_not_reported_as_empty() {

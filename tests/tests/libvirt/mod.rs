@@ -1,6 +1,7 @@
 //! Domains of real libvirt daemons move in phases that are driven by hand, while the daemons are
 //! killed.
 
+mod advice;
 mod after_copy;
 mod assess;
 mod blocks;

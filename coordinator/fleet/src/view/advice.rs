@@ -2,7 +2,8 @@
 //!
 //! Followed as it stands, no advice ends the only copy, removes the last definition or a disk, or
 //! starts a second copy. Where that depends on something that only a person can see, the advice
-//! says so first.
+//! says so first. A copy may run again by the time that the advice is followed, so a command that
+//! removes remains has `--unless-running`.
 
 use rackferry_model::{HostName, VmName, name::made_up_end};
 
@@ -38,10 +39,11 @@ pub(crate) fn add_uuid(fix: &mut String, vm: &VmName, uuid: Option<&String>) {
     }
 }
 
-/// The command that removes a copy. Its agent demands `--force` while it counts the copy to a
-/// migration, which it may do long after that has ended.
-fn destroy(vm: &VmName, is_marked: bool) -> String {
-    format!("rackferry-agent vm destroy {vm}{}", if is_marked { " --force" } else { "" })
+/// The command that removes a copy which does not run. Its agent demands `--force` while it counts
+/// the copy to a migration, which it may do long after that has ended.
+pub(crate) fn destroy(vm: &VmName, is_marked: bool) -> String {
+    let force = if is_marked { " --force" } else { "" };
+    format!("rackferry-agent vm destroy {vm}{force} --unless-running")
 }
 
 /// Two copies that both run, of which one must go.
@@ -110,7 +112,7 @@ pub(crate) fn other_unknown(runs: &HostName, other: &HostName) -> String {
 pub(crate) fn old_target(vm: &VmName, source: &HostName, target: &HostName) -> String {
     format!(
         "leave it as it is on {source}, and remove the paused copy, whose memory is older than the disks; on {target}: \
-         rackferry-agent vm destroy --force {vm}"
+         rackferry-agent vm destroy --force {vm} --unless-running"
     )
 }
 
@@ -118,7 +120,7 @@ pub(crate) fn old_target(vm: &VmName, source: &HostName, target: &HostName) -> S
 pub(crate) fn early_target(vm: &VmName, source: &HostName, target: &HostName) -> String {
     format!(
         "do not end it on {target}: it is the only copy that runs. There: systemctl restart rackferry-agent; then remove \
-         what is left on {source}: rackferry-agent vm destroy --force {vm}"
+         what is left on {source}: rackferry-agent vm destroy --force {vm} --unless-running"
     )
 }
 
@@ -127,8 +129,8 @@ pub(crate) fn died_source(vm: &VmName, source: &HostName, target: &HostName) -> 
     format!(
         "do not start it yet, and look at {target} first, because its last report may be outdated. Unless it runs, you \
          can start it on {source} from its disks, but first remove the paused copy; on {target}: rackferry-agent vm \
-         destroy --force {vm}. Only if you know that it has not run on {source} since its pause can it continue on \
-         {target} instead: rackferry-agent vm destroy --force {vm} on {source}"
+         destroy --force {vm} --unless-running. Only if you know that it has not run on {source} since its pause can it \
+         continue on {target} instead: rackferry-agent vm destroy --force {vm} --unless-running on {source}"
     )
 }
 
@@ -195,8 +197,8 @@ pub(crate) fn left_definition(
 ) -> String {
     format!(
         "{}do not start it on {host}; there: virsh autostart --disable {vm}. If virsh dominfo {vm} on {runs} says \
-         \"Persistent: yes\", on {host}: virsh undefine --keep-nvram {vm} (with a TPM also --keep-tpm, with \
-         snapshots also --snapshots-metadata); leave its disks, which may be in use",
+         \"Persistent: yes\" and not \"shut off\", on {host}: virsh undefine --keep-nvram {vm} (with a TPM also \
+         --keep-tpm, with snapshots also --snapshots-metadata); leave its disks, which may be in use",
         identity(vm, is_certain)
     )
 }
@@ -224,8 +226,8 @@ pub(crate) fn lost_domain(vm: &VmName, source: &HostName, target: &HostName) -> 
 pub(crate) fn unrecorded_domain(vm: &VmName, host: &HostName) -> String {
     format!(
         "do not resume it. Unless it runs there by now, keep its definition and remove this copy; on {host}: virsh \
-         dumpxml --inactive --security-info {vm}, then rackferry-agent vm destroy --force {vm}. If the domain runs on no \
-         host, remove all its copies so, then start it on one host, where it ran last: virsh start {vm}"
+         dumpxml --inactive --security-info {vm}, then rackferry-agent vm destroy --force {vm} --unless-running. If the \
+         domain runs on no host, remove all its copies so, then start it on one host, where it ran last: virsh start {vm}"
     )
 }
 

@@ -87,8 +87,8 @@ pub(super) fn unrecorded(state: &State, host: &HostName, copy: &VmReport) -> Opt
         PostCopyPart::Lends => (ProblemCode::Leftover, "its target may need pages of this copy"),
     };
     let fix = format!(
-        "let the agents of both hosts connect; only if the other QEMU is dead, on {host}: \
-         rackferry-agent vm destroy {vm} --force"
+        "let the agents of both hosts connect; only if the other QEMU is dead, and doctor still reports this \
+         after that, on {host}: rackferry-agent vm destroy {vm} --force"
     );
     Some(Problem { vm: Some(vm.clone()), ..about(kind, host, cause.to_owned(), fix) })
 }

@@ -30,7 +30,8 @@ fn does_not_run(preflight: &Preflight, vm: &Vm, state: VmState) -> v1::Finding {
         }
         VmState::Paused => resume,
         VmState::Dead => format!(
-            "start it again: rackferry-agent vm start {}; or, if it is not needed: rackferry-agent vm destroy {}",
+            "start it again: rackferry-agent vm start {}; or, if it is not needed: rackferry-agent vm destroy {} \
+             --unless-running",
             vm.dir().path().join("spec.toml").display(),
             vm.name()
         ),

@@ -137,7 +137,9 @@ async fn name_taken(vms: &VmManager, name: &str) -> Option<v1::Finding> {
             format!("{migration} is already moving it here"),
             format!("wait until it has arrived, or: rackferry cancel {migration}"),
         ),
-        (_, None) => ("a copy of it is left here".to_owned(), format!("{remove} --force")),
+        (_, None) => {
+            ("a copy of it is left here".to_owned(), format!("{remove} --force --unless-running"))
+        }
     };
     Some(blocks(FindingCode::NameTaken, cause, fix))
 }

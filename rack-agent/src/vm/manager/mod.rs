@@ -33,6 +33,7 @@ pub(super) mod unmanaged;
 
 pub use adopt::{Adoption, DeadVm};
 pub use duties::duties;
+pub(crate) use end::Destruction;
 pub(crate) use moving_images::end_mirrors;
 pub(crate) use shared::DiskKind;
 pub(crate) use supervisor::Supervisor;
@@ -251,12 +252,17 @@ impl VmManager {
     ///
     /// Cancel safe: once polled it is carried out.
     pub async fn destroy(&self, name: &str, force: bool) -> Result<(), VmError> {
+        self.destroy_as(name, Destruction { force, unless_running: false }).await
+    }
+
+    /// As [`Self::destroy`], with all of the operator's conditions.
+    pub(crate) async fn destroy_as(&self, name: &str, how: Destruction) -> Result<(), VmError> {
         let name = name.to_owned();
         self.detached(async move |supervisor| {
             // With the name taken: a migration cannot begin meanwhile.
             match supervisor.table.take(&name).await {
                 None => Ok(()),
-                Some((_busy, taken)) => supervisor.destroy(&taken, force).await,
+                Some((_busy, taken)) => supervisor.destroy(&taken, how).await,
             }
         })
         .await

@@ -1,6 +1,7 @@
 //! An operator who runs the commands that `doctor` advises. The advice is the fleet's own text, and
 //! he reads it as the soak's operator does.
 
+use rackferry_agent_core::may_be_in_use;
 use rackferry_fleet::Problem;
 use rackferry_manual::advice::{self, Facts};
 
@@ -18,8 +19,13 @@ pub(super) struct Advice {
 
 impl World {
     /// Follows one piece of advice that `doctor` has also given at the last look, because a person
-    /// takes a moment to read. None is followed twice. True while there is any to follow.
+    /// takes a moment to read. None is followed twice, unless an agent has refused it as outdated.
+    /// True while there is any to follow.
     pub fn follow_doctor(&mut self) -> bool {
+        if let Some(Advice { vm, commands }) = self.operator.outdated.take() {
+            self.type_advised(commands[0].0, vm, &commands[0].1);
+            return true;
+        }
         let Some(fleet) = self.fleet().filter(|_| self.operator.is_thorough) else { return false };
         let problems = fleet.problems("");
         let mut open: Vec<Advice> = problems.iter().filter_map(|it| self.read_advice(it)).collect();
@@ -27,10 +33,16 @@ impl World {
         if let Some(advice) = open.iter().find(|it| self.operator.advised.contains(it)).cloned() {
             self.trace.say(self.clock.now, || format!("doctor: {problems:?}"));
             *self.coverage.phases.entry("advised").or_default() += 1;
-            for (host, command) in &advice.commands {
-                self.type_advised(*host, advice.vm, command);
+            let (host, first) = &advice.commands[0];
+            if first.contains("vm destroy") && self.outrun_advice(advice.vm, *host) {
+                self.operator.outdated = Some(advice);
+            } else if advice
+                .commands
+                .iter()
+                .all(|(host, it)| self.type_advised(*host, advice.vm, it))
+            {
+                self.operator.followed.push(advice);
             }
-            self.operator.followed.push(advice);
         }
         self.operator.advised = open;
         !self.operator.advised.is_empty()
@@ -56,8 +68,9 @@ impl World {
         (!commands.is_empty()).then_some(Advice { vm, commands })
     }
 
-    /// Commands that only read, or that the model does not have, do nothing.
-    fn type_advised(&mut self, host: usize, vm: usize, command: &str) {
+    /// Commands that only read, or that the model does not have, do nothing. False if the agent
+    /// says that the advice is outdated.
+    fn type_advised(&mut self, host: usize, vm: usize, command: &str) -> bool {
         self.trace.say(self.clock.now, || format!("operator: on host {host}: {command}"));
         let words: Vec<&str> = command.split(' ').collect();
         let state = &mut self.hosts[host];
@@ -79,8 +92,13 @@ impl World {
                 (state.domains[vm].definition, state.domains[vm].saved_in) = (None, None);
             }
             ["rackferry-agent", "vm", "destroy", ..] => {
+                let facts = self.hosts[host].facts(vm);
+                let is_in_use = facts.as_ref().is_some_and(|it| may_be_in_use(it, false));
+                if is_in_use && words.contains(&"--unless-running") {
+                    return false;
+                }
                 let is_forced = words.contains(&"--force");
-                let may = state.facts(vm).is_some_and(|it| is_forced || it.standing.mark.is_none());
+                let may = facts.is_some_and(|it| is_forced || it.standing.mark.is_none());
                 if may && self.ends_by_advice(host, vm) {
                     self.destroy_by_force(host, vm);
                 }
@@ -94,6 +112,7 @@ impl World {
             }
             _ => {}
         }
+        true
     }
 
     /// Only one copy ever runs, so no advice may end one that does. False if this advice would.

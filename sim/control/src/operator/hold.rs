@@ -56,7 +56,8 @@ impl World {
     /// the target's dead copy if `doctor` says so; true if there was one.
     fn remove_dead_targets(&mut self) -> bool {
         self.remove_dead(ProblemCode::OwnerUncertain, |world, problem, host, vm| {
-            let command = format!("rackferry-agent vm destroy --force {}", vm_name(vm));
+            let name = vm_name(vm);
+            let command = format!("rackferry-agent vm destroy --force {name} --unless-running");
             problem.fix.ends_with(&format!("on {}: {command}", host.name))
                 && world.hosts.iter().any(|host| host.runs(vm))
         })

@@ -131,6 +131,8 @@ pub struct Operator {
     advised: Vec<doctor::Advice>,
     /// The advice that it has followed.
     followed: Vec<doctor::Advice>,
+    /// Advice that a colleague has outrun, and that he follows at his next turn all the same.
+    outdated: Option<doctor::Advice>,
     /// When it last moved a domain to a host by `virsh migrate`.
     arrivals: BTreeMap<usize, u64>,
     /// Evacuations it has planned and not started.

@@ -32,7 +32,24 @@ impl World {
         let from = self.watch.ran_last[vm];
         let targets = (0..self.hosts.len()).filter(|&to| self.may_migrate(vm, from, to));
         let targets: Vec<usize> = targets.collect();
-        let Some(to) = self.dice.pick(&targets) else { return };
+        if let Some(to) = self.dice.pick(&targets) {
+            self.virsh_migrate_to(vm, [from, to], pause);
+        }
+    }
+
+    /// While the operator reads that a copy is to be removed, a colleague may move the domain there.
+    /// True if he does.
+    pub(super) fn outrun_advice(&mut self, vm: usize, to: usize) -> bool {
+        let from = self.watch.ran_last[vm];
+        let may_act = self.plan.kinds.contains(&Kind::VirshMigrate);
+        let acts = may_act && self.may_migrate(vm, from, to) && self.dice.chance(500);
+        if acts {
+            self.virsh_migrate_to(vm, [from, to], SECOND);
+        }
+        acts
+    }
+
+    fn virsh_migrate_to(&mut self, vm: usize, [from, to]: [usize; 2], pause: u64) {
         let is_cut = self.dice.chance(500);
         self.trace.say(self.clock.now, || {
             format!("virsh migrate v{vm} from host {from} to host {to}, cut: {is_cut}")

@@ -35,7 +35,8 @@ impl Site<'_> {
         self.order_agent(host, &["detach", name])
     }
 
-    fn order_agent(&self, host: &Host, order: &[&str]) -> Result<()> {
+    /// Runs `rackferry-agent vm` on a host.
+    pub fn order_agent(&self, host: &Host, order: &[&str]) -> Result<()> {
         let mut command = self.settings.program("rackferry-agent");
         command.arg("--config").arg(self.agent_config(host)).arg("vm").args(order);
         let output = command.output()?;

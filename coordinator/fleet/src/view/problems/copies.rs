@@ -72,8 +72,8 @@ pub(crate) fn copy_problem(state: &State, host: &HostName, vm: &VmReport) -> Opt
             ProblemCode::Leftover,
             "it died in a migration, and the other host may have newer local disks".to_owned(),
             format!(
-                "save its spec, then on {host}: rackferry-agent vm destroy {} --force; that renames its images",
-                vm.name
+                "save its spec, then on {host}: {}; that renames its images",
+                advice::destroy(&vm.name, true)
             ),
         ),
         RunState::Dead if owner.is_none() => (
