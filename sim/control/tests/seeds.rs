@@ -163,6 +163,12 @@ fn outdated_advice_ends_no_domain_that_runs_again() {
     assert_holds(9_439_191);
 }
 
+/// Its libvirt has ended the copy, and the source cannot take the VM back before the host is lost.
+#[test]
+fn a_source_stays_stopped_if_its_target_is_declared_dead_after_the_commit() {
+    assert_holds(9_600_177);
+}
+
 /// Four suspensions in a row have failed, so the next is due after 17 minutes.
 #[test]
 fn a_guest_rejoins_its_group_after_a_long_pause() {
