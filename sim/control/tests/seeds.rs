@@ -169,6 +169,11 @@ fn a_source_stays_stopped_if_its_target_is_declared_dead_after_the_commit() {
     assert_holds(9_600_177);
 }
 
+#[test]
+fn a_vm_is_registered_anew_in_the_turn_in_which_its_destroyed_namesake_goes() {
+    assert_holds(9_714_711);
+}
+
 /// Four suspensions in a row have failed, so the next is due after 17 minutes.
 #[test]
 fn a_guest_rejoins_its_group_after_a_long_pause() {

@@ -69,6 +69,8 @@ pub struct Watch {
     pub generations: BTreeMap<VmName, Generation>,
     /// Specs that were registered or accepted, each with its VM.
     pub specs: BTreeSet<(VmName, String)>,
+    /// The VMs that the operator has destroyed, each with its host, until their records change owner.
+    pub destroyed: BTreeSet<(VmName, rackferry_fleet::HostName)>,
     /// What clients were told.
     pub acknowledged: Vec<Acknowledged>,
     /// Moves and evacuations that are forgotten by now.
@@ -96,6 +98,7 @@ impl Watch {
             definition_lost: vec![false; vms],
             generations: BTreeMap::new(),
             specs: BTreeSet::new(),
+            destroyed: BTreeSet::new(),
             acknowledged: Vec::new(),
             forgotten: BTreeSet::new(),
             lost: BTreeSet::new(),

@@ -1,7 +1,7 @@
 //! Targets start VMs only with registered or accepted specs, and a registered spec changes only to
 //! a text that the operator accepted.
 
-use rackferry_fleet::{Change, Key, Record, VmName};
+use rackferry_fleet::{Change, Key, OwnerState, Record, VmName};
 
 use crate::operator::{Request, vm_name};
 use crate::world::World;
@@ -9,6 +9,15 @@ use crate::world::World;
 pub(super) fn check(world: &mut World, change: &Change) -> Option<String> {
     let Change::Put(Record::Vm(new)) = change else { return None };
     let before = match world.truth.records.get(&Key::Vm(new.name.clone())) {
+        // `vm destroy` ends a registration. The log shows no removal if another host's VM of that name
+        // is registered in the same turn.
+        Some(Record::Vm(old))
+            if old.owner != new.owner
+                && world.watch.destroyed.remove(&(old.name.clone(), old.owner.clone()))
+                && [old.standing, new.standing] == [OwnerState::Stable; 2] =>
+        {
+            None
+        }
         Some(Record::Vm(old)) => old.spec.as_ref(),
         _ => None,
     };
