@@ -174,6 +174,12 @@ fn a_vm_is_registered_anew_in_the_turn_in_which_its_destroyed_namesake_goes() {
     assert_holds(9_714_711);
 }
 
+/// The source's host is lost 31 ms after the target has begun to discard its copy.
+#[test]
+fn a_source_is_the_last_copy_once_its_target_has_given_up() {
+    assert_holds(9_812_063);
+}
+
 /// Four suspensions in a row have failed, so the next is due after 17 minutes.
 #[test]
 fn a_guest_rejoins_its_group_after_a_long_pause() {

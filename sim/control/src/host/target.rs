@@ -169,7 +169,11 @@ impl World {
                 }
                 self.send(conn, 1, Frame::Abort);
             }
-            Effect::Discard(_) => session.ending = Ending::Discard,
+            Effect::Discard(_) => {
+                session.ending = Ending::Discard;
+                let copy = self.hosts[host].copies[vm].as_ref();
+                self.watch.given_up.extend(copy.map(|copy| copy.serial));
+            }
             Effect::Finish => self.target_over(host, id),
         }
     }

@@ -55,6 +55,8 @@ pub struct Watch {
     pub killed_running: Vec<bool>,
     /// By VM: copies killed.
     pub killed_copies: Vec<u32>,
+    /// The serial numbers of the copies that their targets have decided to discard.
+    pub given_up: BTreeSet<u64>,
     /// Copies killed in all.
     pub kills: u32,
     /// The hosts whose agents have ended a stream because their outboxes were full.
@@ -91,6 +93,7 @@ impl Watch {
         Self {
             killed_running: vec![false; vms],
             killed_copies: vec![0; vms],
+            given_up: BTreeSet::new(),
             kills: 0,
             overflowed: BTreeSet::new(),
             memories: vec![0; vms],
