@@ -157,10 +157,10 @@ fn a_checkpoint_that_overtakes_the_order_to_load_lifts_no_bar() {
     [9_200_078, 9_201_977, 9_204_134, 9_206_477].into_iter().for_each(assert_holds);
 }
 
-/// `virsh migrate` has brought the domain back to its owner, whose link to the coordinator is cut.
+/// `virsh migrate` brings the domain to the host whose copy `doctor` has called dead.
 #[test]
 fn outdated_advice_ends_no_domain_that_runs_again() {
-    assert_holds(9_439_191);
+    [167, 9_439_191].into_iter().for_each(assert_holds);
 }
 
 /// Its libvirt has ended the copy, and the source cannot take the VM back before the host is lost.
