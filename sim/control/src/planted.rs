@@ -125,6 +125,7 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InAgent(Agent::OutrunOverlooked), 2),
     (Bug::InFleet(Fleet::OldCheckpointTrusted), 7),
     (Bug::InFleet(Fleet::BootsBesidePrimary), 177),
+    (Bug::InFleet(Fleet::ResumesBeside), 222),
     (Bug::InFleet(Fleet::OrphanReleased), 87),
     (Bug::InFleet(Fleet::StartsBesideOrphan), 153),
     (Bug::InFleet(Fleet::FailedFenceCounts), 2),
@@ -143,9 +144,8 @@ const BUGS: &[(Bug, u64)] = &[
 ];
 
 /// Bugs that are not found alone: other rules cover for the one that is broken.
-const COVERED: [Bug; 10] = [
+const COVERED: [Bug; 9] = [
     Bug::InFleet(Fleet::StraysInherit),
-    Bug::InFleet(Fleet::ResumesBeside),
     Bug::InFleet(Fleet::LostGoesOn),
     Bug::InFleet(Fleet::CommitsInDoubt),
     Bug::InAgent(Agent::SilentIsAsBefore),

@@ -28,12 +28,18 @@ pub struct Vm {
     pub is_dead: bool,
     pub has_lost_power: bool,
     pub is_paused: bool,
+    /// An operator has paused it, so no agent resumes it.
+    pub is_suspended: bool,
+    /// Its devices differ from those that its backup was made for.
+    pub has_other_devices: bool,
+    /// When `virsh migrate` has brought it to its host.
+    pub arrived: Option<Moment>,
     /// Its monitor does not answer. The guest runs on.
     pub is_hung: bool,
     pub life: u32,
     pub count: u64,
     /// The count up to which packets have left.
-    sent: u64,
+    pub sent: u64,
     /// If packets are held: the count up to which they may leave.
     pub released: Option<u64>,
 }
@@ -105,6 +111,10 @@ pub struct Host {
 }
 
 impl Vm {
+    pub fn end_suspension(&mut self) {
+        self.is_paused &= !std::mem::take(&mut self.is_suspended);
+    }
+
     pub fn run_state(&self) -> RunState {
         match self {
             Self { is_dead: true, .. } => RunState::Dead,
@@ -220,7 +230,7 @@ impl Host {
     /// Lets a primary continue alone, and gives it its autostart back.
     pub fn release(&mut self, clients: &mut Clients) {
         let (Some(_), Some(vm)) = (self.note.take(), &mut self.vm) else { return };
-        vm.is_paused = false;
+        vm.is_paused = vm.is_suspended;
         vm.released = None;
         if vm.is_dead && self.missed_autostart {
             *vm = clients.next_life(vm.count);

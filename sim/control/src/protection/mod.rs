@@ -10,6 +10,7 @@ mod host;
 mod policy;
 mod recovery;
 mod restore;
+mod routine;
 mod session;
 mod unwatched;
 
@@ -34,6 +35,22 @@ const HEALED_STEPS: u32 = 1200;
 /// A failover would be over after so many steps.
 const FAILOVER_STEPS: u64 = 40;
 
+/// Where the VM's disks are.
+#[derive(Clone, Copy)]
+enum Storage {
+    Local,
+    Files,
+    Device { has_file: bool },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operator {
+    /// He uses `virsh` only at the end.
+    Careful,
+    /// He also does what [`routine`] has.
+    Routine,
+}
+
 struct World<'a> {
     dice: Dice,
     trace: &'a mut Trace,
@@ -52,22 +69,31 @@ struct World<'a> {
 }
 
 pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
-    play_on(None, None, seed, bug, trace)?;
-    if seed % 4 == 3 {
-        play_on(Some(device::Device::new(seed % 8 == 7)), None, seed, bug, trace)?;
-    } else if seed % 4 == 1 {
-        play_on(None, Some(files::Files::default()), seed, bug, trace)?;
-    }
-    Ok(())
+    play_on(Storage::Local, Operator::Careful, seed, bug, trace)?;
+    // Three of four seeds have a second run.
+    let (storage, operator) = match (seed % 4, seed / 4 % 4) {
+        (0, _) => return Ok(()),
+        (1, _) => (Storage::Files, Operator::Careful),
+        (2, 0) => (Storage::Files, Operator::Routine),
+        (2, 1) => (Storage::Device { has_file: seed % 32 == 6 }, Operator::Routine),
+        (2, _) => (Storage::Local, Operator::Routine),
+        _ => (Storage::Device { has_file: seed % 8 == 7 }, Operator::Careful),
+    };
+    play_on(storage, operator, seed, bug, trace)
 }
 
 fn play_on(
-    device: Option<device::Device>,
-    mut files: Option<files::Files>,
+    storage: Storage,
+    operator: Operator,
     seed: u64,
     bug: Option<Bug>,
     trace: &mut Trace,
 ) -> Result<(), Violation> {
+    let (device, mut files) = match storage {
+        Storage::Local => (None, None),
+        Storage::Files => (None, Some(files::Files::default())),
+        Storage::Device { has_file } => (Some(device::Device::new(has_file)), None),
+    };
     let mut dice = Dice::new(seed);
     let now = Moment(START);
     let log = Log::default();
@@ -98,8 +124,12 @@ fn play_on(
         world.change_label();
         world.strike_swap(bug);
         world.strike(bug);
+        if operator == Operator::Routine {
+            world.use_virsh();
+        }
         world.step()?;
     }
+    world.hosts.iter_mut().flat_map(|host| &mut host.vm).for_each(Vm::end_suspension);
     for _ in 0..HEALED_STEPS {
         world.hosts.iter_mut().for_each(|host| host.repair(world.now));
         let answers = world.clients.answers;
@@ -112,6 +142,7 @@ fn play_on(
         let copies = world.hosts.iter().filter(|host| host.vm.is_some()).count();
         if is_protected && world.is_placed() && copies == 1 && world.clients.answers > answers {
             return match seed % 3 {
+                _ if operator == Operator::Routine => world.migrate_by_hand(),
                 0 => world.restore_in_failover(bug),
                 1 => world.restart_by_hand(bug),
                 _ => world.act_unwatched(),

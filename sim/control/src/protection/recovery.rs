@@ -5,7 +5,8 @@ use rackferry_fleet::{
 };
 
 use super::World;
-use super::host::{Host, VM};
+use super::host::{Host, VM, Vm};
+use super::routine::spare_arrival;
 use crate::invariants::Violation;
 
 impl World<'_> {
@@ -41,6 +42,10 @@ impl World<'_> {
             });
             let answer = match (&task.step, at.map(|at| &mut self.hosts[at])) {
                 (_, None) => RecoveryAnswer::Unknown("its agent does not answer".into()),
+                (
+                    &RecoveryStep::Remove { runs_nowhere_else, age_ms, .. },
+                    Some(Host { vm: Some(vm @ Vm { arrived: Some(_), .. }), .. }),
+                ) => spare_arrival(vm, runs_nowhere_else, age_ms, self.now),
                 (step, Some(host)) if host.has_device => {
                     super::device::recover(step, host, &mut self.clients)
                 }

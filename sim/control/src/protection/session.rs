@@ -8,7 +8,7 @@ use rackferry_agent_core::protection::{
     Report, Wanted, checkpoints, is_of_backup, origin, rollback,
 };
 use rackferry_fleet::{HostName, MigrationId, Moment};
-use rackferry_model::protection::{Duty, ReplicaOrigin, ReplicaReport, ReplicaState};
+use rackferry_model::protection::{Duty, ReplicaOrigin, ReplicaReport, ReplicaState, ReplicaTask};
 
 use super::World;
 use super::device::Writes;
@@ -39,6 +39,8 @@ struct Pair {
     wanted: Wanted,
     report: Report,
     checkpointed: Moment,
+    /// When a primary has last waited for the end of a suspension, which has no time limit.
+    awaited: Moment,
     /// The next effect of a primary that has seeded its backup.
     checkpoints: Option<checkpoints::Effect>,
     /// What a primary has last found when it examined its VM.
@@ -59,6 +61,7 @@ impl Session {
             wanted: Wanted::before_first_list(is_backup),
             report: Report::new(ReplicaState::Seeding, ""),
             checkpointed: now,
+            awaited: now,
             checkpoints: None,
             findings: None,
             writes: Writes::new(),
@@ -159,15 +162,25 @@ impl World<'_> {
         let host = &mut self.hosts[at];
         let is_dead = host.vm.as_ref().is_none_or(|vm| vm.is_dead);
         let is_hung = !is_dead && host.vm.as_ref().is_some_and(|vm| vm.is_hung);
+        let is_suspended = host.vm.as_ref().is_some_and(|vm| vm.is_suspended);
         match effect {
             _ if effect.is_interrupted_by(pair.id, pair.wanted) => {
                 return Some(Event::Interrupted(pair.wanted));
             }
             Effect::Replicate => {
                 let is_sending = pair.checkpoints != Some(checkpoints::Effect::StayPaused);
-                let is_late = self.now.since(pair.checkpointed) > GIVES_UP_NS;
+                if is_suspended {
+                    pair.awaited = self.now;
+                }
+                let is_late = self.now.since(pair.checkpointed.max(pair.awaited)) > GIVES_UP_NS;
+                let is_changed = pair.checkpoints.is_some()
+                    && host.vm.as_ref().is_some_and(|vm| vm.has_other_devices);
+                let is_stuck = is_suspended && pair.wanted.task == Some(ReplicaTask::HandOver);
                 let has_rebooted = pair.checkpoints.is_some() && host.note.is_none();
-                if is_dead || has_rebooted || is_sending && (is_late || is_hung) {
+                if is_dead
+                    || has_rebooted
+                    || is_sending && (is_late || is_hung || is_changed || is_stuck)
+                {
                     return Some(Event::ReplicationFailed("no checkpoint".into()));
                 }
                 self.replicate(at, pair);
@@ -194,7 +207,9 @@ impl World<'_> {
                 });
                 return pair.findings.map(Event::Examined);
             }
-            Effect::EndPause => host.vm.iter_mut().for_each(|vm| vm.is_paused &= is_hung),
+            Effect::EndPause => {
+                host.vm.iter_mut().for_each(|vm| vm.is_paused &= is_hung || is_suspended)
+            }
             Effect::Release if is_hung => return None,
             Effect::Release => host.release(&mut self.clients),
             Effect::Remove => host.remove_copy(pair.id, self.now),
@@ -211,6 +226,9 @@ impl World<'_> {
         let vm = self.hosts[at].vm.as_mut()?;
         let count = vm.count;
         match effect {
+            Effect::CatchUp | Effect::Checkpoint | Effect::HandOver if vm.is_suspended => {
+                return None;
+            }
             Effect::CatchUp | Effect::Checkpoint => {
                 // A fault may strike while the VM is paused for the checkpoint.
                 vm.is_paused = self.dice.chance(100);
@@ -243,6 +261,7 @@ impl World<'_> {
         peer.origin = peer.session.as_ref()?.pair.origin.clone();
         self.hosts[at].origin.clone_from(&pair.origin);
         self.hosts[at].note = Some(note);
+        self.hosts[at].vm.as_mut()?.has_other_devices = false;
         pair.checkpoints = Some(checkpoints::Effect::default());
         Some(())
     }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use rackferry_agent_core::protection::primary::Note;
+use rackferry_agent_core::protection::primary::Findings;
 use rackferry_agent_core::protection::start_guard::{Look, Qemu, QemuState, StartGuard};
 use rackferry_fleet::Moment;
 use rackferry_model::protection::ProtectionMode;
@@ -121,11 +121,12 @@ impl World<'_> {
         Ok(())
     }
 
-    /// An agent that has found a new QEMU calls the backup. True if that has confirmed the call.
-    fn revoke(&mut self, primary: usize, backup: usize) -> bool {
+    /// An agent that has found a new QEMU, or none, calls the backup. True if that has confirmed the
+    /// call.
+    pub(super) fn revoke(&mut self, primary: usize, backup: usize) -> bool {
         let host = &self.hosts[primary];
         let found = host.session.as_ref().and_then(|session| session.findings());
-        let calls = found.is_some_and(|it| it.note == Note::Absent && it.outdate_backup());
+        let calls = found.is_some_and(Findings::outdate_backup);
         let is_heard = calls && host.reaches_peers;
         let Host { session: Some(session), standby, .. } = &mut self.hosts[backup] else {
             return false;
