@@ -83,6 +83,27 @@ const RULES: &[Rule] = &[
         advice: "these prove nothing; call `folder::delete`, or follow the rule with `folder::Files`",
     },
     Rule {
+        signs: &["folder::rename", "folder::link"],
+        homes: &[
+            // A swap has a rule of its own.
+            "rack-agent/src/host/storage/shared/folder.rs",
+            // These give a free name to a file that they have just made,
+            "rack-agent/src/libvirt/files/unnamed.rs",
+            "rack-agent/src/libvirt/images.rs",
+            "rack-agent/src/protection/stale_device.rs",
+            // and this one a second name to an image.
+            "rack-agent/src/protection/local_disks.rs",
+            // These set aside what is no disk: saved memory, UEFI variables and the state of a TPM,
+            "rack-agent/src/libvirt/definitions/mod.rs",
+            "rack-agent/src/libvirt/migration/places.rs",
+            "rack-agent/src/libvirt/off.rs",
+            "rack-agent/src/libvirt/tpm.rs",
+            // and the folder of a rollback that was not finished.
+            "rack-agent/src/vm/manager/shared_devices.rs",
+        ],
+        advice: "this asks no rule whether the name is due; follow the rule with `folder::Files`",
+    },
+    Rule {
         signs: &["file::replace(", "fs::write("],
         homes: &[
             "rack-agent/src/host/note/mod.rs",
@@ -145,10 +166,12 @@ mod tests {
             "renameat_with(f, a, f, b, flags)",
             "unlinkat(f, a, flags)",
             "folder::unlink(f, a)",
+            "folder::rename(f, a, b)",
+            "folder::link(f, a, b)",
         ] {
             assert_eq!(in_source("a.rs".as_ref(), call).len(), 1, "{call}");
         }
-        assert_eq!(in_source("a.rs".as_ref(), "folder::rename(f, a, b)"), [""; 0]);
+        assert_eq!(in_source("a.rs".as_ref(), "folder::delete(f, a, proof)"), [""; 0]);
     }
 
     #[test]
