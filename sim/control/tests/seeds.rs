@@ -198,6 +198,12 @@ fn doctor_does_not_say_to_remove_a_target_that_may_run() {
     assert_holds(9559);
 }
 
+/// The host has just returned from its recovery, and is to remove its old copy of the domain.
+#[test]
+fn a_recovered_host_keeps_a_protected_domain_that_virsh_has_migrated_to_it() {
+    assert_holds(9418);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {

@@ -1,8 +1,8 @@
 //! An operator treats a protected domain like any other, although the manual says not to: he suspends
 //! it, changes its devices, and in the end moves it with `virsh migrate`.
 //!
-//! **Invariant:** the backup does not take over from a primary that has migrated. The invariants of
-//! the first run judge his other acts.
+//! **Invariants:** the backup does not take over from a primary that has migrated, and its new host
+//! may pause it, but does not end it. The invariants of the first run judge his other acts.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ impl World<'_> {
     }
 
     /// Begins with a VM that is protected. Only one part of Rackferry may be able to tell of the
-    /// migration: the source's agent to the coordinators or to the backup, or the target's agent.
+    /// migration: the source's agent to the coordinators or to the backup, or the target's agent. That
+    /// part does so in time, because one that is late by seconds is as good as dead.
     pub(super) fn migrate_by_hand(&mut self) -> Result<(), Violation> {
         let Some((primary, backup)) = self.ready_hosts() else { return Ok(()) };
         let third = (0..self.hosts.len()).find(|at| ![primary, backup].contains(at));
@@ -54,7 +55,11 @@ impl World<'_> {
         let faults = self.dice.below(4);
         self.trace.say(self.now.0, || format!("protection: virsh migrate, with faults {faults}"));
         match faults {
-            0 => self.hosts[primary].kill_agent(),
+            0 => {
+                self.hosts[primary].kill_agent();
+                self.hosts[third].report(self.now);
+                self.deliver(third);
+            }
             1 => {
                 self.hosts[third].kill_agent();
                 self.hosts[primary].reaches_peers = false;
@@ -62,6 +67,7 @@ impl World<'_> {
             2 => {
                 self.hosts[third].kill_agent();
                 self.hosts[primary].reaches_coordinator = false;
+                (0..FAILOVER_STEPS).try_for_each(|_| self.run_agent(primary))?;
             }
             _ => {}
         }
@@ -74,6 +80,11 @@ impl World<'_> {
             if successor.vm.is_some() {
                 let what = format!("{} continues from before virsh migrate", successor.name);
                 return Err(Violation { invariant: "no backup replaces a later QEMU", what });
+            }
+            let target = &self.hosts[third];
+            if target.vm.as_ref().is_none_or(|vm| vm.is_dead) {
+                let what = format!("{} has ended the domain that has migrated to it", target.name);
+                return Err(Violation { invariant: "only old copies are removed", what });
             }
         }
         Ok(())
