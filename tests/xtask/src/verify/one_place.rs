@@ -90,10 +90,10 @@ const RULES: &[Rule] = &[
             // These give a free name to a file that they have just made,
             "rack-agent/src/libvirt/files/unnamed.rs",
             "rack-agent/src/libvirt/images.rs",
-            "rack-agent/src/protection/stale_device.rs",
-            // and this one a second name to an image.
+            // and these also a second name to an image that must stay.
             "rack-agent/src/protection/local_disks.rs",
-            // These set aside what is no disk: saved memory, UEFI variables and the state of a TPM,
+            "rack-agent/src/protection/stale_device.rs",
+            // These name or set aside what is no disk: saved memory, UEFI variables and the state of a TPM,
             "rack-agent/src/libvirt/definitions/mod.rs",
             "rack-agent/src/libvirt/migration/places.rs",
             "rack-agent/src/libvirt/off.rs",
