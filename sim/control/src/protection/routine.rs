@@ -1,5 +1,5 @@
-//! An operator treats a protected domain like any other, although the manual says not to: he suspends
-//! it, changes its devices, and in the end moves it with `virsh migrate`.
+//! An operator treats a protected domain like any other. He suspends it, and against the manual's
+//! advice he also changes its devices, and in the end moves it with `virsh migrate`.
 //!
 //! **Invariants:** the backup does not take over from a primary that has migrated, and its new host
 //! may pause it, but does not end it. The invariants of the first run judge his other acts.
