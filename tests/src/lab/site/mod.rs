@@ -182,7 +182,7 @@ impl Drop for Site<'_> {
 
 impl Site<'_> {
     /// Prints what the daemons have logged last. Failures come first: CI cuts long output.
-    pub(crate) fn show_logs(&self) {
+    pub fn show_logs(&self) {
         let agents = self.agents.iter().map(|(host, _)| format!("agent-{}", host.name()));
         let names: Vec<String> = self.coordinators.names().chain(agents).collect();
         for marks in [&[" WARN ", " ERROR ", "outcome=RolledBack"][..], &[""]] {

@@ -358,6 +358,9 @@ impl<'a> Stage<'a> {
                 };
                 let is = own(to, kind);
                 differences.extend((is != *was).then(|| format!("it was {was:?}, and is {is:?}")));
+                if !differences.is_empty() {
+                    site.show_logs();
+                }
                 faults.extend(
                     differences.iter().map(|one| format!("{}, move {trip}: {one}", kind.name)),
                 );
