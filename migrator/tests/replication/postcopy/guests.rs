@@ -1,7 +1,7 @@
 //! Guests that work during their post-copy.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::source::Notice;
@@ -95,15 +95,19 @@ async fn check(pair: &Pair, console: &mut Console) {
 
 /// Its balloon inflates, deflates and reports free pages, while the target's agent comes and goes.
 async fn works(machine: Machine) {
+    // Under KVM in an emulated machine, the balloon takes about 10 s for each MiB.
+    let inflated = if machine.accel == "kvm" { 248 } else { 216 };
     let (pair, mut console) = arrive(machine).await;
-    let vm = &pair.target.qemu;
+    let (vm, began) = (&pair.target.qemu, Instant::now());
     let work = async {
         vm.qmp.cont().await.unwrap();
-        for mib in [216, 256] {
+        for mib in [inflated, 256] {
             vm.human(&format!("balloon {mib}")).await;
             while !vm.human("info balloon").await.contains(&format!("actual={mib}")) {
                 sleep(Duration::from_millis(50)).await;
             }
+            let left = pair.lender.totals().1;
+            println!("{:.0?}: the guest has {mib} MiB, and lacks {left} bytes", began.elapsed());
         }
         // Linux reports free pages after 2 s.
         sleep(Duration::from_secs(3)).await;

@@ -215,8 +215,9 @@ impl Pair {
         let (commands, queue) = mpsc::channel(64);
         let (notices, mut heard) = mpsc::channel(4096);
         commands.send(Command::ForceSwitchover).await.unwrap();
+        // `on` may wait for a guest to boot, which has such a limit by itself.
         let session = tokio::spawn(timeout(
-            crate::qemu::LIMIT,
+            crate::qemu::LIMIT * 2,
             source::run(spec, parts, pending(), queue, notices),
         ));
         while let Some(notice) = heard.recv().await {
