@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use rackferry_test_support::Wait;
+use rustix::process::Signal;
 
 use super::client::Client;
 use super::network;
@@ -97,10 +98,12 @@ fn fail_over(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], client: &Client)
     let lab = site.lab();
     let ports = [hosts[0].host.port()];
     lab.management().part(&ports)?;
-    site.kill_agent("a-1")?;
+    site.agent("a-1")?.signal(Signal::KILL)?;
     hosts[0].cut_power()?;
     let answered = answers(client, "after the failover");
     lab.management().join(&ports)?;
+    // A killed process that has files on NFS is gone only once it reaches the server again.
+    site.kill_agent("a-1")?;
     answered?;
     ensure!(hosts[1].state_of(NAME).as_deref() == Some("running"), "it does not run on b-1");
     for [last, next] in client.answers().array_windows() {
