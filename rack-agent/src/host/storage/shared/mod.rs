@@ -250,8 +250,16 @@ impl SharedFile {
     fn in_folder<T: Send>(&self, work: impl Fn(&Folder) -> io::Result<T> + Sync) -> io::Result<T> {
         let call = || work(&Folder::of(&self.real)?);
         let own = call();
-        if is_denied(&own) { run_as(User { uid: self.uid, gid: self.gid }, call) } else { own }
+        let owner = User { uid: self.uid, gid: self.gid };
+        if is_denied(&own) || may_hide_denial(&own) { run_as(owner, call) } else { own }
     }
+}
+
+/// To rename a file over an open one, Linux's NFS client first renames the open one. If the server
+/// denies that, the client says only that the file is busy, by a code that depends on its version.
+fn may_hide_denial<T>(result: &io::Result<T>) -> bool {
+    let code = result.as_ref().err().and_then(Errno::from_io_error);
+    matches!(code, Some(Errno::BUSY | Errno::TXTBSY))
 }
 
 fn is_locked(file: File) -> bool {
