@@ -204,6 +204,12 @@ fn a_recovered_host_keeps_a_protected_domain_that_virsh_has_migrated_to_it() {
     assert_holds(9418);
 }
 
+/// The source of a post-copy is killed as it rolls back, while its loaded target lacks pages.
+#[test]
+fn a_target_that_lacks_pages_does_not_stand_in_for_its_killed_source() {
+    assert_holds(10_194_760);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {

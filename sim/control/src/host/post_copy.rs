@@ -54,7 +54,7 @@ impl Copy {
         }
     }
 
-    fn lends(&self, id: u64) -> bool {
+    pub fn lends(&self, id: u64) -> bool {
         self.post_copy == Some(Note::Lends(id)) && self.part().is_some()
     }
 }
