@@ -78,8 +78,7 @@ fn run() {
     // Earlier, the domain would end with the agent.
     let hold = lab.arm("b-1", Point::Resumed).unwrap();
     site.cli_json(&["migrate", NAME, "--to", "b-1", "--detach"]).unwrap();
-    // A debug build copies for many minutes in Lab B.
-    hold.wait(CHECK * if nfs::is_here() { 10 } else { 3 }).unwrap();
+    hold.wait(CHECK * 3).unwrap();
     site.kill_agent("b-1").unwrap();
     let left = weights(&hosts[1]).unwrap();
     assert!(left.iter().all(|weight| *weight > 10 * SHARES), "{left:?}");
