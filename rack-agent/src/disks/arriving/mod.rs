@@ -78,6 +78,15 @@ impl Made {
         Ok(unless_missing(fs::symlink_metadata(path))?.filter(|it| self.is(it)))
     }
 
+    /// Describes the copy if it is hidden. After an interrupted rename it also has the name of its
+    /// disk, under which anybody may have written it.
+    fn hidden(&self) -> io::Result<Option<Metadata>> {
+        match self.at(&unfinished(&self.path))? {
+            Some(about) if about.nlink() > 1 && self.at(&self.path)?.is_some() => Ok(None),
+            about => Ok(about),
+        }
+    }
+
     /// Describes the copy under either of its names.
     fn find(&self) -> io::Result<Option<Metadata>> {
         self.at(&unfinished(&self.path))?.map_or_else(|| self.at(&self.path), |it| Ok(Some(it)))
@@ -181,7 +190,7 @@ impl Copies {
     /// Seals the copies that are about to get the names of their disks.
     pub fn seal_unfinished(&self) -> io::Result<()> {
         for made in self.noted()? {
-            if let Some(about) = made.at(&unfinished(&made.path))? {
+            if let Some(about) = made.hidden()? {
                 self.seal(&about)?;
             }
         }
@@ -197,7 +206,7 @@ impl Copies {
         }
         // The agent may be removing the copies and the VM's folder already.
         for made in &all {
-            match made.at(&unfinished(&made.path))? {
+            match made.hidden()? {
                 Some(about) => drop(unless_missing(self.seal(&about))?),
                 None if made.at(&made.path)?.is_some() => {}
                 None => return Ok(()),
@@ -221,7 +230,7 @@ impl Copies {
 
     /// [`Self::may_be_used`] of a copy that still has its hidden name.
     pub fn may_be_used_hidden(&self, made: &Made) -> io::Result<bool> {
-        Ok(made.at(&unfinished(&made.path))?.is_some_and(|about| self.may_be_used(&about)))
+        Ok(made.hidden()?.is_some_and(|about| self.may_be_used(&about)))
     }
 
     fn is_sealed(&self, about: &Metadata) -> bool {

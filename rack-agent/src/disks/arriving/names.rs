@@ -171,7 +171,8 @@ impl Copies {
                 Ok(())
             }));
         }
-        all
+        // While a guard waits for its turn, the agent may remove the copies and the VM's folder.
+        if all.is_err() && self.are_none() { Ok(()) } else { all }
     }
 
     /// Gives the copy of an undone migration the name of a left image with this label. Its QEMU must
@@ -251,8 +252,19 @@ impl Copies {
         work: impl FnOnce(&OneCopy<'_>, &File, &Path) -> io::Result<T>,
     ) -> io::Result<T> {
         let copy = OneCopy { copies: self, made };
-        let done = folder::of(&made.path).and_then(|(parent, name)| work(&copy, &parent, name));
+        let done = self.take_turn().and_then(|_turn| {
+            let (parent, name) = folder::of(&made.path)?;
+            work(&copy, &parent, name)
+        });
         done.map_err(|why| io::Error::new(why.kind(), format!("{}: {why}", made.path.display())))
+    }
+
+    /// The agent and the guard of an arrival both change these names. A copy may have two names
+    /// during a rename, and without turns each process could remove one of them.
+    fn take_turn(&self) -> io::Result<File> {
+        let folder = File::open(&self.vm_folder)?;
+        folder.lock()?;
+        Ok(folder)
     }
 }
 
@@ -307,7 +319,7 @@ impl OneCopy<'_> {
     }
 
     fn remove(&self, stage: Arrival) -> io::Result<Done> {
-        let path = &self.made.path;
+        let (path, _turn) = (&self.made.path, self.copies.take_turn()?);
         let Some((parent, name)) = unless_missing(folder::of(path))? else {
             return Ok(Done::default());
         };

@@ -47,6 +47,13 @@ impl Arrival {
         Self { temp, copies, path }
     }
 
+    /// An agent has ended between the link and the unlink that give the copy its name.
+    fn with_both_names() -> Self {
+        let arrival = Self::at(Stage::Named);
+        fs::hard_link(&arrival.path, unfinished(&arrival.path)).unwrap();
+        arrival
+    }
+
     fn spared(&self, may_have_run: bool) -> Vec<PathBuf> {
         let spared = self.copies.remove_unused(|| Ok(may_have_run)).unwrap();
         spared.into_iter().map(|(path, _)| path).collect()
@@ -233,6 +240,45 @@ fn a_copy_loses_its_name_again_unless_somebody_has_used_it() {
         let _user = act(&arrival.path);
         drop(arrival.copies.take_names_back());
         assert_eq!(arrival.files(), ["disk"], "{deed}");
+    }
+}
+
+#[test]
+fn a_copy_with_both_names_ends_with_the_right_one() {
+    let committed = Arrival::with_both_names();
+    committed.copies.give_names().unwrap();
+    assert_eq!(committed.files(), ["disk"]);
+    assert_eq!(fs::read(&committed.path).unwrap(), b"data");
+
+    let withdrawn = Arrival::with_both_names();
+    withdrawn.copies.take_names_back().unwrap();
+    assert_eq!(withdrawn.files(), [HIDDEN]);
+    assert_eq!(fs::read(unfinished(&withdrawn.path)).unwrap(), b"data");
+}
+
+#[test]
+fn the_agent_and_its_guard_take_a_name_back_one_after_the_other() {
+    for _ in 0..20 {
+        let arrival = Arrival::with_both_names();
+        std::thread::scope(|scope| {
+            for _ in 0..2 {
+                scope.spawn(|| arrival.copies.take_names_back().unwrap());
+            }
+        });
+        assert_eq!(arrival.files(), [HIDDEN]);
+    }
+}
+
+#[test]
+fn a_second_name_does_not_vouch_for_what_others_have_written_to_the_disk() {
+    for seal in [Copies::seal_unfinished, Copies::seal_at_end] {
+        let arrival = Arrival::with_both_names();
+        let_the_clock_tick();
+        fs::write(&arrival.path, "mine").unwrap();
+        seal(&arrival.copies).unwrap();
+        arrival.copies.note_outdated().unwrap();
+        assert_eq!(arrival.spared(false), [&*arrival.path]);
+        assert_eq!(arrival.files(), ["disk"]);
     }
 }
 

@@ -248,6 +248,8 @@ pub mod tests {
     use std::fs;
     use std::time::SystemTime;
 
+    use rackferry_agent_core::disks::Arrival;
+
     use super::*;
     use crate::host::storage::lock::tests::{unlocked_writer, writer};
 
@@ -303,6 +305,34 @@ pub mod tests {
         rename_by_link(&folder, &copy, "b".as_ref()).unwrap();
         assert_eq!(fs::read(temp.path().join("b")).unwrap(), b"copy");
         assert!(is_free(&folder, &copy).unwrap());
+    }
+
+    #[test]
+    fn a_rename_that_has_ended_after_its_link_is_finished() {
+        let opened = Copy::Arriving { has_placeholder: true, stage: Arrival::Opened };
+        let committed = Copy::Arriving { has_placeholder: false, stage: Arrival::Committed };
+        let renames =
+            [(Name::Blank, opened), (Name::Unfinished, committed), (Name::Aside, Copy::Recovered)];
+        for (old, copy) in renames {
+            // The file keeps its old name if that of the disk only leads to it, or is another file's.
+            for kind in ["hard link", "symbolic link", "other file"] {
+                let temp = tempfile::tempdir().unwrap();
+                let (folder, at) = (File::open(temp.path()).unwrap(), |it| temp.path().join(it));
+                fs::write(at("old"), "copy").unwrap();
+                fs::hard_link(at("old"), at("an operator's link")).unwrap();
+                match kind {
+                    "hard link" => fs::hard_link(at("old"), at("disk")),
+                    "symbolic link" => std::os::unix::fs::symlink("old", at("disk")),
+                    _ => fs::write(at("disk"), "").and(fs::hard_link(at("disk"), at("second"))),
+                }
+                .unwrap();
+                let files = Files::new(&folder).at(Name::Disk, "disk").at(old, "old");
+                // This proof knows no copy, so the rule itself refuses each step.
+                files.run(copy, &OneFile(|_: &Metadata| true)).unwrap_err();
+                assert_eq!(at("old").exists(), kind != "hard link", "{old:?}, {kind}");
+                assert!(at("disk").exists(), "{old:?}, {kind}");
+            }
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rackferry_agent_core::disks::{self, Against, Copy, Doubt, Facts, Locking, Name, Step, Whose};
@@ -91,6 +92,7 @@ impl<'a> Files<'a> {
     /// Does what the rule says until it is done or refuses. The caller syncs the folder.
     pub fn run(mut self, copy: Copy, proofs: &impl Proofs) -> io::Result<Done> {
         let mut done = Done::default();
+        self.finish_rename(copy, &mut done)?;
         loop {
             let mut facts = Facts::default();
             for name in Name::ALL {
@@ -119,6 +121,27 @@ impl<'a> Files<'a> {
                 Step::Delete(name) => self.delete(name, &mut done)?,
             }
         }
+    }
+
+    /// On some storage a file gets the name of its disk by a link and an unlink. The rule takes that
+    /// for one step, so this does the unlink for an agent that has ended between the two.
+    fn finish_rename(&mut self, copy: Copy, done: &mut Done) -> io::Result<()> {
+        let Some(named) = self.linked_file(Name::Disk)? else { return Ok(()) };
+        let kept = matches!(copy, Copy::Recovered | Copy::Kept).then_some(Name::Aside);
+        for old in [Name::Unfinished, Name::Blank].into_iter().chain(kept) {
+            if self.linked_file(old)? == Some(named) {
+                unlink(self.folder, self.name(old))?;
+                self.vacated(old, done);
+            }
+        }
+        Ok(())
+    }
+
+    /// The device and inode of the file that has this name itself, if it also has another one.
+    fn linked_file(&self, name: Name) -> io::Result<Option<(u64, u64)>> {
+        let Some(file) = &self.slots[name as usize].name else { return Ok(None) };
+        let about = describe(self.folder, file, OFlags::NOFOLLOW)?;
+        Ok(about.filter(|it| it.nlink() > 1).map(|it| (it.dev(), it.ino())))
     }
 
     /// A lock does not keep `cp` or `dd` from a file, but a name that they do not know does. So the
