@@ -107,7 +107,11 @@ impl Vm {
         let begun = site.cli_patient(&["migrate", self.name, "--to", "b-1", "--detach"]).unwrap();
         let sent = || (site.lab().core().bytes().unwrap() - before).total();
         wait_until("enough has crossed", || sent() > bytes);
-        site.cli_json(&["cancel", begun["id"].as_str().unwrap()]).unwrap();
+        let id = begun["id"].as_str().unwrap();
+        site.cli_json(&["cancel", id]).unwrap();
+        let shown = || site.cli_outcome(&["migration", "show", id]).unwrap();
+        // Until then the VM cannot move again, although its copy may be gone.
+        wait_until("the migration has ended", || shown()["phase"] == "rolled_back");
         wait_until("the copy is deleted", || files_of(site, "b-1").is_empty());
 
         site.cli_json(&["limit", "set", "core0=10Gbit"]).unwrap();

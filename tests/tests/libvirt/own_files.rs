@@ -126,6 +126,7 @@ fn a_volume_is_copied_only_into_zeros_and_boots_only_when_it_is_whole() {
     site.cli_json(&["cancel", begun["id"].as_str().unwrap()]).unwrap();
     lab.core().shape(Rate::gbit(1)).unwrap();
     wait_for(|| to.state_of("db").is_none() && checked(&site, "db").contains("has data"));
+    wait_for(|| site.cli_outcome(&["migration", "list"]).unwrap()["migrations"][0].is_null());
     assert!(fs::read(&blank).unwrap()[..HEAD].iter().all(|it| *it == 0), "it does not boot");
 
     // The migration is undone in the downtime, when the head has arrived.
