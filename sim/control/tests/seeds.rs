@@ -210,6 +210,13 @@ fn a_target_that_lacks_pages_does_not_stand_in_for_its_killed_source() {
     assert_holds(10_194_760);
 }
 
+/// A full disk keeps the mark of an arrival, and `virsh migrate` takes the domain away before the
+/// next agent reads that mark.
+#[test]
+fn an_outdated_mark_does_not_let_a_domain_run_that_has_moved_on() {
+    assert_holds(10_207_895);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {
