@@ -161,9 +161,12 @@ impl Copies {
         if !self.are_whole() {
             return Ok(());
         }
+        let noted = self.noted()?;
+        // While a guard waits for its turn, the agent may remove the copies and the VM's folder.
+        let Some(_turn) = unless_missing(self.take_turn())? else { return Ok(()) };
         let mut all = Ok(());
-        for made in self.noted()? {
-            all = all.and(self.for_one(&made, |copy, parent, name| {
+        for made in &noted {
+            all = all.and(self.in_turn(made, |copy, parent, name| {
                 if copy.run(files(parent, name), Arrival::Withdrawn)?.has_changed {
                     parent.sync_all()?;
                 }
@@ -171,7 +174,6 @@ impl Copies {
                 Ok(())
             }));
         }
-        // While a guard waits for its turn, the agent may remove the copies and the VM's folder.
         if all.is_err() && self.are_none() { Ok(()) } else { all }
     }
 
@@ -251,20 +253,31 @@ impl Copies {
         made: &Made,
         work: impl FnOnce(&OneCopy<'_>, &File, &Path) -> io::Result<T>,
     ) -> io::Result<T> {
+        let _turn = self.take_turn()?;
+        self.in_turn(made, work)
+    }
+
+    fn in_turn<T>(
+        &self,
+        made: &Made,
+        work: impl FnOnce(&OneCopy<'_>, &File, &Path) -> io::Result<T>,
+    ) -> io::Result<T> {
         let copy = OneCopy { copies: self, made };
-        let done = self.take_turn().and_then(|_turn| {
-            let (parent, name) = folder::of(&made.path)?;
-            work(&copy, &parent, name)
-        });
+        let done = folder::of(&made.path).and_then(|(parent, name)| work(&copy, &parent, name));
         done.map_err(|why| io::Error::new(why.kind(), format!("{}: {why}", made.path.display())))
     }
 
     /// The agent and the guard of an arrival both change these names. A copy may have two names
     /// during a rename, and without turns each process could remove one of them.
     fn take_turn(&self) -> io::Result<File> {
-        let folder = File::open(&self.vm_folder)?;
-        folder.lock()?;
-        Ok(folder)
+        let locked = File::open(&self.vm_folder).and_then(|folder| {
+            folder.lock()?;
+            // The next arrival of the VM has a new folder, with a lock of its own.
+            let is_current = folder.metadata()?.ino() == fs::metadata(&self.vm_folder)?.ino();
+            if is_current { Ok(folder) } else { Err(io::ErrorKind::NotFound.into()) }
+        });
+        let shown = self.vm_folder.display();
+        locked.map_err(|why| io::Error::new(why.kind(), format!("{shown}: {why}")))
     }
 }
 

@@ -54,6 +54,27 @@ impl Arrival {
         arrival
     }
 
+    /// Holds the turn as the agent, and does `meanwhile` while a guard waits to take the names back.
+    fn while_a_guard_waits<T>(&self, meanwhile: impl FnOnce() -> T) -> (io::Result<()>, T) {
+        let vm_folder = fs::canonicalize(&self.copies.vm_folder).unwrap();
+        let descriptors = || {
+            let all = fs::read_dir("/proc/self/fd").unwrap().flatten();
+            all.filter(|it| fs::read_link(it.path()).is_ok_and(|to| to == vm_folder)).count()
+        };
+        std::thread::scope(|scope| {
+            let turn = File::open(&vm_folder).unwrap();
+            turn.lock().unwrap();
+            let guard = scope.spawn(|| self.copies.take_names_back());
+            // The guard has read the records once it has opened the folder.
+            while descriptors() < 2 && !guard.is_finished() {
+                std::thread::yield_now();
+            }
+            let result = meanwhile();
+            drop(turn);
+            (guard.join().unwrap(), result)
+        })
+    }
+
     fn spared(&self, may_have_run: bool) -> Vec<PathBuf> {
         let spared = self.copies.remove_unused(|| Ok(may_have_run)).unwrap();
         spared.into_iter().map(|(path, _)| path).collect()
@@ -62,6 +83,7 @@ impl Arrival {
     fn files(&self) -> Vec<String> {
         let mut names = crate::host::files::names_in(self.temp.path()).unwrap();
         names.retain(|name| name != "state");
+        names.sort();
         names
     }
 }
@@ -267,6 +289,79 @@ fn the_agent_and_its_guard_take_a_name_back_one_after_the_other() {
         });
         assert_eq!(arrival.files(), [HIDDEN]);
     }
+}
+
+#[test]
+fn a_guard_changes_no_name_while_the_agent_has_the_turn() {
+    let arrival = Arrival::with_both_names();
+    let (taken_back, meanwhile) = arrival.while_a_guard_waits(|| {
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        arrival.files()
+    });
+    taken_back.unwrap();
+    assert_eq!(meanwhile, [HIDDEN, "disk"]);
+    assert_eq!(arrival.files(), [HIDDEN]);
+}
+
+#[test]
+fn the_agent_removes_no_copy_while_its_guard_has_the_turn() {
+    let arrival = Arrival::with_both_names();
+    arrival.copies.note_outdated().unwrap();
+    std::thread::scope(|scope| {
+        let turn = File::open(&arrival.copies.vm_folder).unwrap();
+        turn.lock().unwrap();
+        scope.spawn(|| arrival.spared(false));
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        assert_eq!(arrival.files(), [HIDDEN, "disk"]);
+    });
+    assert_eq!(arrival.files(), [""; 0]);
+}
+
+#[test]
+fn a_guard_neither_fails_nor_hides_a_copy_if_the_vms_folder_goes_while_it_waits() {
+    for does_copy_stay in [false, true] {
+        let arrival = Arrival::at(Stage::Named);
+        let (taken_back, ()) = arrival.while_a_guard_waits(|| {
+            if !does_copy_stay {
+                fs::remove_file(&arrival.path).unwrap();
+            }
+            fs::remove_dir_all(&arrival.copies.vm_folder).unwrap();
+        });
+        taken_back.unwrap();
+        assert_eq!(arrival.files(), Vec::from_iter(does_copy_stay.then_some("disk")));
+    }
+}
+
+#[test]
+fn a_guard_that_has_waited_leaves_the_next_arrival_of_its_vm_alone() {
+    let arrival = Arrival::at(Stage::Named);
+    let (vm_folder, hidden) = (&arrival.copies.vm_folder, unfinished(&arrival.path));
+    let (_, _next_turn) = arrival.while_a_guard_waits(|| {
+        fs::rename(&arrival.path, Suffix::Left.numbered(&arrival.path, 7)).unwrap();
+        fs::remove_dir_all(vm_folder).unwrap();
+        fs::create_dir(vm_folder).unwrap();
+        fs::write(&hidden, "next").unwrap();
+        let made = Made::new(arrival.path.clone(), &fs::metadata(&hidden).unwrap(), 0, None);
+        arrival.copies.note(vec![made]).unwrap();
+        // The agent has the turn of the new folder, and is between its link and its unlink.
+        let turn = File::open(vm_folder).unwrap();
+        turn.lock().unwrap();
+        fs::hard_link(&hidden, &arrival.path).unwrap();
+        turn
+    });
+    assert_eq!(arrival.files(), [HIDDEN, "disk", "disk.rackferry-left-7"]);
+}
+
+#[test]
+fn a_copy_with_both_names_is_not_reported_as_a_used_hidden_one() {
+    let arrival = Arrival::with_both_names();
+    arrival.copies.note_unseen_end().unwrap();
+    let_the_clock_tick();
+    fs::write(&arrival.path, "mine").unwrap();
+    let made = &arrival.copies.noted().unwrap()[0];
+    assert!(!arrival.copies.may_be_used_hidden(made).unwrap());
+    fs::remove_file(&arrival.path).unwrap();
+    assert!(arrival.copies.may_be_used_hidden(made).unwrap());
 }
 
 #[test]

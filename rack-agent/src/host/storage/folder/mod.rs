@@ -140,7 +140,12 @@ fn rename_by_link(folder: &File, from: &Path, to: &Path) -> io::Result<()> {
     match linkat(folder, from, folder, to, AtFlags::empty()) {
         Ok(()) if inode(from)? == inode(to)? => return unlink(folder, from),
         // Some FUSE storage gives each name its own inode, by which no record would know the file.
-        Ok(()) => unlink(folder, to)?,
+        Ok(()) if Suffix::is_in(to) => unlink(folder, to)?,
+        // Somebody may have moved another file to the name of the disk just now.
+        Ok(()) => {
+            let why = format!("{}; it may be a link to {}", in_the_way(to), from.display());
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
+        }
         Err(Errno::PERM | Errno::NOTSUP | Errno::NOSYS) => {}
         Err(Errno::EXIST) => {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, in_the_way(to)));
@@ -246,9 +251,10 @@ pub mod tests {
     use std::any::Any;
     use std::cell::{Cell, OnceCell};
     use std::fs;
+    use std::os::unix::fs::MetadataExt;
     use std::time::SystemTime;
 
-    use rackferry_agent_core::disks::Arrival;
+    use rackferry_agent_core::disks::{Arrival, Whose};
 
     use super::*;
     use crate::host::storage::lock::tests::{unlocked_writer, writer};
@@ -333,6 +339,35 @@ pub mod tests {
                 assert!(at("disk").exists(), "{old:?}, {kind}");
             }
         }
+    }
+
+    #[test]
+    fn a_kept_copy_is_not_deleted_to_make_way_for_a_symbolic_link_to_it() {
+        /// As for a kept copy, the file is known under either name, and its seal holds.
+        struct Sealed(u64);
+
+        impl Proofs for Sealed {
+            fn whose(&self, _: Name, about: &Metadata) -> Whose {
+                if about.ino() == self.0 { Whose::Copy } else { Whose::Foreign }
+            }
+
+            fn prove(&self, _: Name, about: &Metadata) -> io::Result<()> {
+                proof(about.ino() == self.0)
+            }
+        }
+
+        let temp = tempfile::tempdir().unwrap();
+        let folder = File::open(temp.path()).unwrap();
+        let kept = Suffix::Backup.of(&temp.path().join("disk"));
+        fs::write(&kept, "the last copy").unwrap();
+        std::os::unix::fs::symlink(&kept, temp.path().join("disk")).unwrap();
+        let sealed = Sealed(fs::metadata(&kept).unwrap().ino());
+        let files = Files::new(&folder).at(Name::Disk, "disk");
+        let files = files.at(Name::Aside, kept.file_name().unwrap());
+        // On storage without locks, the lock on the disk counts as held but keeps nobody from it.
+        drop(files.held(Name::Disk).run(Copy::Kept, &sealed));
+        let names = crate::host::files::names_in(temp.path()).unwrap();
+        assert_eq!(fs::read_to_string(&kept).ok().as_deref(), Some("the last copy"), "{names:?}");
     }
 
     #[test]

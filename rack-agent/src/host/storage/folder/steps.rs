@@ -189,13 +189,13 @@ impl<'a> Files<'a> {
     }
 
     fn look<P: Proofs>(&mut self, name: Name, proofs: &P) -> io::Result<Option<disks::File>> {
-        let slot = &mut self.slots[name as usize];
-        let Some(file) = &slot.name else { return Ok(None) };
+        let Some(file) = &self.slots[name as usize].name else { return Ok(None) };
         let Some(own) = describe(self.folder, file, OFlags::NOFOLLOW)? else { return Ok(None) };
         let about = match own.is_symlink() && P::FOLLOWS_LINKS {
-            true => describe(self.folder, file, OFlags::empty())?.unwrap_or(own),
+            true => self.behind_link(file)?.unwrap_or(own),
             false => own,
         };
+        let slot = &mut self.slots[name as usize];
         slot.seen = Some(Version::of(&about));
         let mut proven = proofs.prove(name, &about);
         if let Some(lock) = &slot.lock {
@@ -213,6 +213,19 @@ impl<'a> Files<'a> {
             locking: slot.locking,
             is_spared: slot.is_spared,
         }))
+    }
+
+    /// The file that a symbolic link leads to, unless that has another of the names. The rule would
+    /// take one file for two copies then, and could delete the only one.
+    fn behind_link(&self, link: &Path) -> io::Result<Option<Metadata>> {
+        let Some(target) = describe(self.folder, link, OFlags::empty())? else { return Ok(None) };
+        for other in self.slots.iter().filter_map(|slot| slot.name.as_ref()) {
+            let other = describe(self.folder, other, OFlags::NOFOLLOW)?;
+            if other.is_some_and(|it| (it.dev(), it.ino()) == (target.dev(), target.ino())) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(target))
     }
 
     fn lock(&mut self, name: Name, against: Against) {

@@ -273,7 +273,7 @@ pub fn is_copy(path: &Path) -> bool {
     [COPY, MARKED, OF_PRIMARY, OF_BACKUP].iter().any(|suffix| name.contains(suffix))
 }
 
-/// Refuses an image, local or shared, beside which a pair cannot name its files.
+/// Refuses an image, local or shared, beside which a pair or a migration cannot name its files.
 pub fn ensure_room_for_suffix(path: &Path) -> io::Result<()> {
     /// The rest of a name's 255 bytes is for `.rackferry-journal-N`.
     const NAME_BYTES: usize = 225;

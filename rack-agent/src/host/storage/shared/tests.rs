@@ -51,6 +51,22 @@ fn boot(files: &[SharedFile]) -> io::Result<Vec<PathBuf>> {
 }
 
 #[test]
+fn what_nfs_may_have_denied_is_tried_once_more() {
+    let (_folder, files) = pair(1);
+    for (code, expected) in
+        [(Errno::ACCESS, 2), (Errno::BUSY, 2), (Errno::TXTBSY, 2), (Errno::IO, 1)]
+    {
+        let calls = parking_lot::Mutex::new(0);
+        let failed = files[0].in_folder(|_| -> io::Result<()> {
+            *calls.lock() += 1;
+            Err(code.into())
+        });
+        assert_eq!(Errno::from_io_error(&failed.unwrap_err()), Some(code));
+        assert_eq!(calls.into_inner(), expected, "{code}");
+    }
+}
+
+#[test]
 fn half_a_swap_is_never_booted_nor_given_up_and_can_be_completed() {
     for steps in 1..6 {
         let (_folder, files) = pair(2);

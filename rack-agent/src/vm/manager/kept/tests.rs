@@ -127,6 +127,50 @@ async fn a_copy_that_others_have_used_neither_boots_nor_moves() {
 }
 
 #[tokio::test]
+async fn a_kept_copy_with_both_names_ends_with_the_right_one() {
+    for does_boot in [false, true] {
+        let host = Host::new().await;
+        let note = host.keep("db").await;
+        // An agent has ended between the link and the unlink that give the copy its name back.
+        fs::hard_link(host.path(OF_BACKUP), host.path("")).unwrap();
+        match does_boot {
+            true => host.vms.bring_back("db", &note).await.unwrap(),
+            false => host.vms.put_aside("db", &note).await.unwrap(),
+        }
+        let names = ["", OF_BACKUP, &format!("{OF_BACKUP}+")].map(|it| host.path(it).exists());
+        assert_eq!((names, host.spared().await), ([does_boot, !does_boot, false], 0));
+        host.assert_comes_back("db", &note).await;
+    }
+}
+
+#[tokio::test]
+async fn a_kept_copy_with_both_names_stays_the_disk_of_whoever_has_used_it() {
+    for (deed, act) in DEEDS {
+        let host = Host::new().await;
+        let note = host.keep("db").await;
+        fs::hard_link(host.path(OF_BACKUP), host.path("")).unwrap();
+        let _user = act(&host.path(""));
+        let theirs = fs::read(host.path("")).unwrap();
+        drop(host.vms.put_aside("db", &note).await);
+        assert_eq!(fs::read(host.path("")).unwrap(), theirs, "{deed}");
+    }
+}
+
+#[tokio::test]
+async fn a_kept_copy_still_boots_after_a_failed_boot_through_a_symbolic_link() {
+    let host = Host::new().await;
+    let note = host.keep("db").await;
+    std::os::unix::fs::symlink(host.path(OF_BACKUP), host.path("")).unwrap();
+    // The agent may refuse the link in either call, but it must leave the copy where it is.
+    drop(host.vms.bring_back("db", &note).await);
+    drop(host.vms.put_aside("db", &note).await);
+    let names = crate::host::files::names_in(host.folder.path()).unwrap();
+    assert!(host.path(OF_BACKUP).is_file(), "{names:?}");
+    crate::host::files::unless_missing(fs::remove_file(host.path(""))).unwrap();
+    host.assert_comes_back("db", &note).await;
+}
+
+#[tokio::test]
 async fn a_copy_that_an_operator_has_named_and_written_boots_without_its_journal() {
     let host = Host::new().await;
     let mut note = host.keep("db").await;
