@@ -8,12 +8,15 @@ use std::time::Duration;
 use rackferry_tests::Lab;
 use rackferry_tests::bench::limit;
 use rackferry_tests::image::Qemu;
+use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::qmp::Qmp;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::protect::wait_until;
 use serde_json::json;
 
 use crate::common::test_lab;
+
+const HELD_WITHIN: Duration = Duration::from_secs(120);
 
 /// Runs a script in the folder of a-1; `$B` is that of b-1.
 fn shell(site: &Site<'_>, script: &str) {
@@ -57,6 +60,10 @@ fn has_mirror(qmp: &mut Qmp) -> bool {
     lists.into_iter().any(|list| list.unwrap().to_string().contains("rackferry-mirror"))
 }
 
+fn doctor(site: &Site<'_>) -> String {
+    String::from_utf8(site.cli(&["doctor", "--output", "json"]).unwrap().stdout).unwrap()
+}
+
 fn is_empty(folder: &Path) -> bool {
     fs::read_dir(folder).unwrap().next().is_none()
 }
@@ -70,6 +77,21 @@ fn a_vm_takes_its_disks_along_and_returns() {
     let said = String::from_utf8(check.stdout).unwrap();
     assert!(said.contains("snapshot monday") && said.contains("thin exists already"), "{said}");
     shell(&site, "rm $B/thin");
+
+    // The old image could not get its suffix after the move.
+    let long = "n".repeat(238);
+    shell(&site, &format!("truncate -s 1M {long}"));
+    let local = lab.folder().join("local");
+    let other = format!(
+        "name = 'long'\nmemory = '32MiB'\ndisk = [{{ path = '{}/{long}' }}]",
+        local.display()
+    );
+    site.start_spec(lab.host("a", 1), "long", &other).unwrap();
+    site.wait_listed(&["db", "long"]).unwrap();
+    let check = site.cli(&["check", "long", "--to", "b-1", "--output", "json"]).unwrap();
+    let said = String::from_utf8(check.stdout).unwrap();
+    assert!(!check.status.success() && said.contains("at most 225 bytes"), "{said}");
+    site.destroy_vm(lab.host("a", 1), "long").unwrap();
 
     site.cli_json(&["migrate", "db", "--to", "b-1"]).unwrap();
     shell(&site, "test ! -e disk; test ! -e thin; qemu-img compare -U disk.*-left-* $B/disk");
@@ -149,6 +171,53 @@ fn a_limit_deletes_only_the_left_image_without_a_snapshot() {
     wait_until("it is counted", || says(&["host", "show", "a-1"], "left images")).unwrap();
     site.cli_json(&["restore", ended["id"].as_str().unwrap(), "--yes"]).unwrap();
     shell(&site, "qemu-img compare -U disk.*-left-* disk");
+    drop(site);
+    lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "two further labs"]
+fn an_image_that_is_restored_while_its_old_qemu_waits_is_not_deleted() {
+    for is_agent_killed in [false, true] {
+        let Some(lab) = test_lab(1) else { return };
+        let (mut site, _) = site_with_vm(&lab, "left_mib = 1\n");
+        let hold = lab.arm("a-1", Point::ReleaseDue).unwrap();
+        site.cli_patient(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
+        hold.wait(HELD_WITHIN).unwrap();
+        if is_agent_killed {
+            site.kill_agent("a-1").unwrap();
+        }
+        shell(&site, "yes | head -c 64M > backup; touch -d yesterday backup; cp -p backup thin");
+        drop(hold);
+        if is_agent_killed {
+            site.start_agent("a-1").unwrap();
+        }
+        let why = "thin.rackferry-left-1 of db stays beyond the limits: nothing proves";
+        wait_until("it is named", || Ok(doctor(&site).contains(why))).unwrap();
+        shell(&site, "cmp backup thin.rackferry-left-1");
+        drop(site);
+        lab.down().unwrap();
+    }
+}
+
+#[test]
+#[ignore = "a further lab"]
+fn doctor_names_the_file_that_keeps_a_committed_vm_from_its_disk() {
+    let Some(lab) = test_lab(1) else { return };
+    let (site, _) = site_with_vm(&lab, "");
+    let hold = lab.arm("b-1", Point::NamingDue).unwrap();
+    site.cli_patient(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
+    hold.wait(HELD_WITHIN).unwrap();
+    shell(&site, "echo theirs > $B/thin");
+    drop(hold);
+    let is_named = || doctor(&site).contains("db is paused until its disks have their names");
+    wait_until("it is named", || Ok(is_named())).unwrap();
+    assert!(doctor(&site).contains("thin exists already"), "{}", doctor(&site));
+    shell(&site, "mv $B/thin theirs");
+    let phase = || Ok(site.cli_outcome(&["migration", "show", "mig-1"])?["phase"] == "done");
+    wait_until("it has moved", phase).unwrap();
+    wait_until("it is not named any more", || Ok(!is_named())).unwrap();
+    shell(&site, "cmp thin.rackferry-left-1 $B/thin; grep -x theirs theirs");
     drop(site);
     lab.down().unwrap();
 }

@@ -15,9 +15,13 @@ use serde::{Deserialize, Serialize};
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder::{Files, Proofs, Suffix, is_free};
-use crate::host::storage::version::{ImageMark, changed};
+use crate::host::storage::version::{ImageMark, Version, changed};
 
 pub const LEFT_IMAGE: Note<Record> = Note::json(&kinds::LEFT_IMAGE);
+/// The images of a domain's last offer, in its folder.
+pub const OFFERED: Note<Vec<Record>> = Note::json(&kinds::OFFERED_IMAGES);
+
+const MAY_BE_WRITTEN: &str = "nothing proves that nobody has written it since its VM stopped here";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Record {
@@ -112,16 +116,30 @@ impl Record {
 
     /// Saves it once its QEMU is gone. The first call counts, even if its record is damaged: the
     /// image collector reports that. `is_confirmed`: no guest has run here since the copy.
-    pub fn leave(mut self, state: &Path, is_confirmed: bool) -> Result<()> {
+    pub fn leave(self, state: &Path, is_confirmed: bool) -> Result<()> {
+        self.leave_at(SystemTime::now(), state, is_confirmed)
+    }
+
+    fn leave_at(mut self, moment: SystemTime, state: &Path, is_confirmed: bool) -> Result<()> {
         if self.note(state).path().try_exists()? {
             return Ok(());
         }
-        self.left_at = SystemTime::now();
-        self.handled_at = Some(self.left_at);
+        (self.left_at, self.handled_at) = (moment, Some(moment));
         if !is_confirmed {
             self.pinned = Some("its VM may have run here after the copy".to_owned());
         }
         self.save(state)
+    }
+
+    /// [`Self::leave`] on a source. If its QEMU has ended as migrated, `seals` are the versions that
+    /// the images had when that QEMU stopped (decision 221).
+    pub fn leave_sent(mut self, state: &Path, seals: Option<&[Version]>) -> Result<()> {
+        // The time comes first, so that it shows each write that the look misses.
+        let (moment, about) = (SystemTime::now(), fs::metadata(self.present_path()));
+        if !about.is_ok_and(|it| seals.unwrap_or_default().contains(&Version::of(&it))) {
+            self.pinned.get_or_insert_with(|| MAY_BE_WRITTEN.to_owned());
+        }
+        self.leave_at(moment, state, seals.is_some())
     }
 
     pub fn note(&self, state: &Path) -> NoteFile<Self> {
@@ -245,6 +263,30 @@ pub mod tests {
         let mark = ImageMark::of(&fs::metadata(&path).unwrap());
         let handled_at = Some(SystemTime::now());
         Record { handled_at, ..Record::new("web", MigrationId(7), path, mark) }
+    }
+
+    #[test]
+    fn an_image_is_pinned_unless_it_has_the_version_of_its_vms_stop() {
+        type Deed = fn(&Path);
+        let restore_with_its_time: Deed = |path| {
+            fs::write(path, "mine").unwrap();
+            File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        };
+        let cases: [(Deed, bool, bool); 4] = [
+            (|_| {}, true, false),
+            (|_| {}, false, true),
+            (|path| fs::write(path, "longer").unwrap(), true, true),
+            (restore_with_its_time, true, true),
+        ];
+        for (case, (deed, is_sealed, is_pinned)) in cases.into_iter().enumerate() {
+            let temp = tempfile::tempdir().unwrap();
+            let record = left(temp.path().join("a"));
+            let seal = is_sealed.then(|| Version::of(&fs::metadata(&record.path).unwrap()));
+            deed(&record.path);
+            record.clone().leave_sent(temp.path(), Some(seal.as_slice())).unwrap();
+            let saved = record.note(temp.path()).read().unwrap().unwrap();
+            assert_eq!(saved.pinned.as_deref(), is_pinned.then_some(MAY_BE_WRITTEN), "{case}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::bare::{disk, domain};
@@ -11,7 +12,7 @@ use rackferry_tests::libvirt::{DISKS, Libvirts, Release};
 
 use super::blocks::{MIB, noise, start};
 use super::same_disks::run;
-use super::wait_for;
+use super::{CHECK, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
 
 const VM: &str = "web";
@@ -89,6 +90,33 @@ fn a_left_image_stays_once_its_domain_was_restored_and_has_moved_on() {
     site.restart_agent("a-1").unwrap();
     wait_for(|| lab.printed("agent-a-1").contains("not known to run from a copy of it"));
     assert!(left(&first, "vda").is_some());
+}
+
+#[test]
+#[ignore = "a further lab"]
+fn a_left_image_stays_if_it_was_written_while_its_old_copy_waited() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [here, _there] = two_libvirts(&lab);
+    let from = here.disks().unwrap();
+    let agent = ["libvirt.left_mib = 1\n"; 2];
+    let site = Site::up(&lab, Settings { agent, ..Settings::with_libvirt() }).unwrap();
+    let disks = ["vda", "vdb"].map(|name| {
+        fs::write(from.join(name), vec![2; 2 << 20]).unwrap();
+        disk(name, "type='raw'", &format!("file='{DISKS}/{name}'"), "")
+    });
+    here.start_xml(VM, &domain(&lab, VM, &disks.concat())).unwrap();
+    site.wait_listed(&[VM]).unwrap();
+    let hold = lab.arm("a-1", Point::ReleaseDue).unwrap();
+    site.cli_json(&["migrate", VM, "--to", "b-1", "--detach"]).unwrap();
+    hold.wait(CHECK).unwrap();
+    let restored = vec![1; 2 << 20];
+    fs::write(from.join("vda"), &restored).unwrap();
+    drop(hold);
+
+    let doctor = || site.cli_outcome(&["doctor"]).unwrap().to_string();
+    wait_for(|| doctor().contains("nothing proves that nobody has written it"));
+    wait_for(|| !from.join("vdb").exists() && left(&from, "vdb").is_none());
+    assert!(fs::read(left(&from, "vda").unwrap()).unwrap() == restored);
 }
 
 #[test]

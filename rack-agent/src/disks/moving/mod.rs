@@ -19,7 +19,7 @@ use super::left::Record;
 use super::{DiskError, Disks, unfinished};
 use crate::host::note::{Note, kinds};
 use crate::host::storage::lock::is_busy;
-use crate::host::storage::version::ImageMark;
+use crate::host::storage::version::{ImageMark, Version};
 use crate::metrics::Fallback;
 use crate::spec::DiskFormat;
 use files::Image;
@@ -116,8 +116,8 @@ impl Moving<'_> {
     }
 
     /// Renames the images of a VM that is removed, and spares those that are in use. May be repeated.
-    /// `is_sent`: its QEMU has ended as migrated.
-    pub async fn set_aside(&self, is_sent: bool) -> Result<(), DiskError> {
+    /// There are `seals` if its QEMU has ended as migrated.
+    pub async fn set_aside(&self, seals: Option<&[Version]>) -> Result<(), DiskError> {
         for noted in self.noted()? {
             let set_aside = |image: Image<'_>| match image.set_aside() {
                 Err(why) if is_busy(&why) => Ok(Some(why)),
@@ -127,7 +127,7 @@ impl Moving<'_> {
                 self.disks.spare(self.vm, &noted.path, why).await;
             }
         }
-        self.record_left(is_sent).await;
+        self.record_left(seals).await;
         Ok(())
     }
 
@@ -135,26 +135,26 @@ impl Moving<'_> {
     /// write; but it may also be the last one.
     pub async fn set_unnamed_aside(&self) -> Result<(), DiskError> {
         self.for_each(|image| image.set_unnamed_aside()).await?;
-        self.record_left(false).await;
+        self.record_left(None).await;
         Ok(())
     }
 
     /// Hands the renamed images to the image collector. A full disk must not keep a migration from
     /// ending.
-    async fn record_left(&self, is_sent: bool) {
+    async fn record_left(&self, seals: Option<&[Version]>) {
         let report = |why: anyhow::Error| {
             Fallback::LeftImageStays.report(self.vm, format!("{why:#}"));
         };
         for noted in self.noted().map_err(|why| report(why.into())).unwrap_or_default() {
-            self.record(noted, is_sent).await.unwrap_or_else(report);
+            self.record(noted, seals).await.unwrap_or_else(report);
         }
     }
 
-    async fn record(&self, noted: Record, is_sent: bool) -> anyhow::Result<()> {
+    async fn record(&self, noted: Record, seals: Option<&[Version]>) -> anyhow::Result<()> {
         if let Some(namesakes) = self.with_image(&noted, |it| it.namesakes()).await? {
             let record = Record { is_renamed: true, is_doubted: true, namesakes, ..noted };
-            let state = self.disks.state_dir.clone();
-            spawn_blocking(move || record.leave(&state, is_sent)).await??;
+            let (state, seals) = (self.disks.state_dir.clone(), seals.map(<[_]>::to_vec));
+            spawn_blocking(move || record.leave_sent(&state, seals.as_deref())).await??;
             self.disks.news.notify_one();
         }
         Ok(())

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use rackferry_libvirt::disks::drives;
 use rackferry_libvirt::wire::Domain;
 
-use super::OFFERED;
+use crate::disks::left::OFFERED;
 use crate::disks::unfinished;
 use crate::host::storage::Storage;
 use crate::libvirt::{CopiedDisk, FILES_WITHIN, Libvirt, xml};

@@ -17,16 +17,14 @@ use tokio::time::{Instant, sleep};
 
 use super::copied::{Located, Survey};
 use super::{FILES_WITHIN, Libvirt};
-use crate::disks::left::{Quota, Record};
-use crate::host::note::{Note, NoteFile, kinds};
-use crate::host::storage::version::ImageMark;
+use crate::disks::left::{OFFERED, Quota, Record};
+use crate::host::note::NoteFile;
+use crate::host::storage::version::{ImageMark, Version};
 use crate::metrics::Fallback;
 use crate::vm::identity::{uuid, vm_name};
 use crate::vm::{MigrationId, Supervisor};
 use former::FORMER;
 
-/// The images of a VM's last offer.
-const OFFERED: Note<Vec<Record>> = Note::json(&kinds::OFFERED_IMAGES);
 /// The end of a migration waits so long for the new names, so that the VM can return at once.
 pub const RENAMED_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -53,19 +51,26 @@ impl Libvirt {
 
     /// Hands the noted images to the collector once the domain's QEMU and definition are gone. May be
     /// repeated. A failure is only reported: a full disk must not keep a migration from ending.
-    pub(super) async fn leave_images(&self, supervisor: &Supervisor, vm: &str, is_confirmed: bool) {
+    /// There are `seals` if libvirt has ended the domain as migrated.
+    pub(super) async fn leave_images(
+        &self,
+        supervisor: &Supervisor,
+        vm: &str,
+        seals: Option<Vec<Version>>,
+    ) {
         let offered = OFFERED.at(supervisor.state.vm(vm));
         let state = supervisor.config.state_dir.clone();
         let leave = async {
             let records = offered.read()?.unwrap_or_default();
             for record in records.iter().filter(|it| it.keeps_name) {
-                Box::pin(self.leave_volume(supervisor, record, is_confirmed)).await?;
+                Box::pin(self.leave_volume(supervisor, record, seals.is_some())).await?;
             }
             leave_named(supervisor, vm, records).await?;
             if !self.keeps_images() {
                 return Ok(());
             }
-            let files = spawn_blocking(move || record(&offered, &state, is_confirmed)).await??;
+            let files =
+                spawn_blocking(move || record(&offered, &state, seals.as_deref())).await??;
             let deadline = Instant::now() + RENAMED_WITHIN;
             for file in files {
                 while file.read()?.is_some_and(|it| !it.is_renamed) && Instant::now() < deadline {
@@ -125,12 +130,12 @@ async fn leave_named(supervisor: &Supervisor, vm: &str, mut offered: Vec<Record>
 fn record(
     offered: &NoteFile<Vec<Record>>,
     state: &Path,
-    is_confirmed: bool,
+    seals: Option<&[Version]>,
 ) -> Result<Vec<NoteFile<Record>>> {
     let mut files = Vec::new();
     for record in offered.read()?.into_iter().flatten().filter(|it| !it.keeps_name) {
         let (vm, file) = (record.vm.clone(), record.note(state));
-        match record.leave(state, is_confirmed) {
+        match record.leave_sent(state, seals) {
             Ok(()) => files.push(file),
             Err(why) => Fallback::LeftImageStays.report(&vm, format!("{why:#}")),
         }

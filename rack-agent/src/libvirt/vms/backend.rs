@@ -84,7 +84,11 @@ impl VmBackend for Libvirt {
         }
         supervisor.withdraw_definition(name).await?;
         if step == Step::Quit {
-            self.leave_images(supervisor, name, is_confirmed).await;
+            let seals = match vm.filter(|_| is_confirmed) {
+                Some(vm) => Some(vm.seals_of_stop().await),
+                None => None,
+            };
+            self.leave_images(supervisor, name, seals).await;
         } else {
             Box::pin(self.undo_volumes(supervisor, name)).await;
         }

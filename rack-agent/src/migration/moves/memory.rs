@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::Result;
+use futures::future::OptionFuture;
 use rackferry_agent_core::{Event, MigrationId, SourceWord};
 use rackferry_migrator::postcopy::Lender;
 use rackferry_migrator::sender::lane::Lane;
@@ -20,9 +21,9 @@ use tokio::time::sleep;
 
 use super::backend::MirroredDisks;
 use super::send::{Ready, Source};
-use super::{post_copy, precedence};
+use super::{AgentContext, post_copy, precedence};
 use crate::metrics::{Fallback, Meter};
-use crate::migration::inputs::{Inputs, SESSION_QUEUE};
+use crate::migration::inputs::SESSION_QUEUE;
 use crate::migration::{convert, preflight};
 use crate::rack::Moving;
 use crate::vm::{Side, Vm, VmState};
@@ -106,7 +107,7 @@ impl Source<'_> {
         // and what it has said comes before its end.
         let (mut report, heard) = tokio::join!(
             source::run(spec, parts, died, commands, notices),
-            pass_notices(&context.inputs, order.migration, vm, disks.as_ref(), notice_queue)
+            pass_notices(context, order.migration, vm, disks.as_ref(), notice_queue)
         );
         // The disks are no longer kept equal from here on: a QEMU that stops its domain waits for
         // them, and libvirt for that.
@@ -215,7 +216,7 @@ struct Heard {
 
 /// Tells the coordinator what a source session says, and gives its figures to the metrics.
 async fn pass_notices(
-    inputs: &Inputs,
+    context: &AgentContext,
     id: MigrationId,
     vm: &Vm,
     disks: Option<&MirroredDisks>,
@@ -243,7 +244,13 @@ async fn pass_notices(
         if let SourceWord::Progress(progress) = &word {
             heard.last = Some(*progress);
         }
-        inputs.happened(Event::SourceSaid(id, word)).await;
+        let has_left_images = disks.is_some() && matches!(word, SourceWord::Stopped);
+        let seal = has_left_images.then(|| vm.seal_at_stop(context.vms.storage()));
+        // Storage that is slow must not hold that word up, because a target may wait for it.
+        tokio::join!(
+            OptionFuture::from(seal),
+            context.inputs.happened(Event::SourceSaid(id, word))
+        );
     }
     heard
 }

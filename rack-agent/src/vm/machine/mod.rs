@@ -6,6 +6,7 @@ mod lost;
 pub(crate) mod memory;
 pub(super) mod paused;
 pub(super) mod saved_settings;
+mod seals;
 mod summary;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,7 +35,7 @@ use super::state_dir::note;
 use super::{
     DriverError, QemuProcess, Role, Status, VmDir, VmError, VmState, Writing, foreign_managers,
 };
-use crate::host::storage::version::Compared;
+use crate::host::storage::version::{Compared, Version};
 use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use devices::Given;
@@ -84,6 +85,8 @@ pub struct Vm {
     /// The files that were compared by their contents for its arrival. Not written down: a session
     /// ends with its agent.
     compared: Mutex<Vec<Compared>>,
+    /// The versions of its local images when a migration stopped it. Held while they are looked up.
+    seals: tokio::sync::Mutex<Vec<Version>>,
     dead: watch::Sender<bool>,
     changes: watch::Sender<u64>,
     watcher: OnceLock<AbortOnDropHandle<()>>,
@@ -128,6 +131,7 @@ impl Vm {
             device_failure: Mutex::default(),
             shut_downs: AtomicU64::new(0),
             compared: Mutex::default(),
+            seals: tokio::sync::Mutex::default(),
             dead: watch::Sender::new(false),
             changes: parts.changes,
             watcher: OnceLock::new(),

@@ -88,7 +88,7 @@ impl Supervisor {
                 self.end_process(vm, how).await?;
                 rackferry_hold::hold!(SourceEnded if step == Step::Quit);
                 if is_sent {
-                    self.set_images_aside(vm.name(), true).await?;
+                    self.set_images_aside(vm.name(), Some(&vm.seals_of_stop().await)).await?;
                 }
                 if definition::goes_with(step) {
                     self.backend(vm.spec())?.clean_up(self, vm.name(), Some(vm), step).await?;

@@ -57,7 +57,7 @@ impl Supervisor {
 
     /// Removes the folder of a dead VM, and its name. Called with the name taken.
     pub(crate) async fn forget(&self, name: &str) -> Result<(), VmError> {
-        self.set_images_aside(name, false).await?;
+        self.set_images_aside(name, None).await?;
         self.remove_dir(name).await?;
         self.end_loan(name)?;
         self.table.lock().remove(name);

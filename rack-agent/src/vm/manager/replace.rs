@@ -17,7 +17,7 @@ impl Supervisor {
         name: &str,
         comes: impl Future<Output = Result<Arc<Vm>, VmError>>,
     ) -> Result<Arc<Vm>, VmError> {
-        self.set_images_aside(name, false).await?;
+        self.set_images_aside(name, None).await?;
         self.remove_copies(name).await?;
         self.of_folder(name, StateDir::set_aside).await?;
         let come = comes.await;

@@ -11,6 +11,7 @@ use super::{Image, of_spec};
 use crate::disks::moving::NewImage;
 use crate::host::storage::access::{self, Access};
 use crate::host::storage::layout::Layout;
+use crate::host::storage::shared::ensure_room_for_suffix;
 use crate::host::storage::version::ImageMark;
 use crate::host::storage::{STORAGE_LIMIT, image};
 use crate::migration::preflight::{listed, warns};
@@ -38,6 +39,7 @@ pub async fn survey(vms: &VmManager, vm: &Vm) -> Result<Vec<LocalDisk>> {
         let image = image.with_context(|| format!("its guest no longer writes to {shown}"))?;
         let mut lost = image.left_behind.clone();
         let look = move |path: &Path| {
+            ensure_room_for_suffix(path)?;
             let file = image::open(path)?;
             let access = Access::of(&file, Some(access::agent()), &mut lost);
             let access = access.inspect_err(|why| lost.push(format!("its owner ({why:#})"))).ok();

@@ -8,12 +8,15 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use rackferry_migrator::qmp::{QmpError, RunState};
+use rackferry_model::ProblemCode;
+use rackferry_model::control::HostProblem;
 use rackferry_text::causes;
 use tracing::warn;
 
 use crate::disks::moving::{MOVING_IMAGES, Moving, NewImage};
 use crate::host::BOOT_ID;
 use crate::host::note::{Note, kinds};
+use crate::host::storage::version::Version;
 use crate::vm::error::{Named, blocking};
 use crate::vm::state_dir::at;
 use crate::vm::{Supervisor, Vm, VmDir, VmError};
@@ -82,17 +85,37 @@ impl Supervisor {
         if !self.has_moving_images(name)? {
             return Ok(());
         }
-        let dir = self.state.vm(name);
-        blocking(move || dir.copies().seal_unfinished().map_err(at(dir.path()))).await?;
-        rackferry_hold::hold!(NamingDue);
-        self.moving_images(name)?.give_names().await?;
+        let named = async {
+            let dir = self.state.vm(name);
+            blocking(move || dir.copies().seal_unfinished().map_err(at(dir.path()))).await?;
+            rackferry_hold::hold!(NamingDue);
+            Ok::<_, VmError>(self.moving_images(name)?.give_names().await?)
+        };
+        let named = named.await;
+        // A VM that has died or was removed meanwhile waits for nothing.
+        let waiting = || self.table.get(name).filter(|vm| !vm.is_dead());
+        self.naming_stalls(name, named.as_ref().err().filter(|_| waiting().is_some()));
+        named?;
         rackferry_hold::hold!(CopiesNamed);
-        let Some(vm) = self.table.get(name).filter(|vm| !vm.is_dead()) else { return Ok(()) };
+        let Some(vm) = waiting() else { return Ok(()) };
         match vm.monitor().end_exports().await {
             // An earlier call has stopped the server.
             Err(QmpError::Refused { .. }) => Ok(()),
             ended => ended.of_vm(name),
         }
+    }
+
+    /// Tells `doctor` why a VM that belongs here still waits for its disks; none if it does not.
+    fn naming_stalls(&self, name: &str, why: Option<&VmError>) {
+        let problem = why.map(|why| HostProblem {
+            code: ProblemCode::Halted,
+            vm: Some(name.into()),
+            cause: format!("{name} is paused until its disks have their names: {}", causes(why)),
+            fix: "move a file that is in the way to another folder, or repair the storage. The VM \
+                  then continues by itself; end neither QEMU"
+                .to_owned(),
+        });
+        self.problems.set(&format!("names of {name}"), Vec::from_iter(problem));
     }
 
     /// Gives up the copies that never had their names, unless they may be the last ones. A
@@ -114,14 +137,19 @@ impl Supervisor {
     }
 
     /// Renames the images of a VM that is removed during its migration. May be repeated. After a
-    /// failure the VM must stay listed, which keeps it from being started. `is_sent`: its QEMU has
-    /// ended as migrated.
-    pub(super) async fn set_images_aside(&self, name: &str, is_sent: bool) -> Result<(), VmError> {
+    /// failure the VM must stay listed, which keeps it from being started. There are `seals` if its
+    /// QEMU has ended as migrated.
+    pub(super) async fn set_images_aside(
+        &self,
+        name: &str,
+        seals: Option<&[Version]>,
+    ) -> Result<(), VmError> {
+        self.naming_stalls(name, None);
         self.keep_undone_copies(name).await;
         let may_have_run = self.table.standing(name).is_some_and(|it| it.may_have_run(true));
         match self.moving(name) {
             Some(images) if may_have_run && !is_unsent(&images) => {
-                Ok(images.set_aside(is_sent).await?)
+                Ok(images.set_aside(seals).await?)
             }
             _ => Ok(()),
         }
@@ -130,6 +158,7 @@ impl Supervisor {
     /// Sees to the copies without names of a VM that stays here dead. Those of a domain get their
     /// names if they are whole, because libvirt is about to start it.
     pub(super) async fn keep_unnamed_images(&self, name: &str) -> Result<(), VmError> {
+        self.naming_stalls(name, None);
         let dir = self.state.vm(name);
         let name_late = move || dir.copies().give_names_late().map_err(at(dir.path()));
         for (path, why) in blocking(name_late).await? {
