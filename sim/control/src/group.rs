@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rackferry_fleet::{Key, Record, Said, SuspensionRecord, SuspensionStage, VmName};
+use rackferry_fleet::{End, Key, Record, Said, Stage, SuspensionRecord, SuspensionStage, VmName};
 use rackferry_guest_core::{Member, Posture};
 use rackferry_model::control::{GuestOrder, Step};
 
 use crate::clock::{MS, SECOND};
+use crate::host::qemu::{Copy, Qemu};
 use crate::invariants::waits_for_a_person;
 use crate::operator::{Request, vm_name, vm_number};
 use crate::world::{Happening, World};
@@ -141,10 +142,20 @@ impl World {
     pub fn drop_ended_guests(&mut self) {
         for vm in 0..self.guests.len() {
             let mut copies = self.hosts.iter().filter_map(|host| host.copies[vm].as_ref());
-            let lives =
-                copies.any(|copy| copy.qemu.can_run() && !waits_for_a_person(self, vm, copy));
+            let lives = copies.any(|copy| {
+                copy.qemu.can_run() && !waits_for_a_person(self, vm, copy) && !self.is_undone(copy)
+            });
             self.guests[vm].is_in &= lives;
         }
+    }
+
+    /// Whether this is the loaded copy of a migration that was undone. It never runs, although a
+    /// host that is cut off still has it.
+    fn is_undone(&self, copy: &Copy) -> bool {
+        let mark = copy.standing.mark.filter(|_| copy.qemu == Qemu::Loaded);
+        let record = mark.and_then(|mark| self.truth.records.get(&Key::Migration(mark.migration)));
+        matches!(record, Some(Record::Migration(it))
+            if matches!(it.stage, Stage::Ended { end: End::RolledBack | End::Cancelled, .. }))
     }
 
     /// The daemon calls its application, if a call is due.

@@ -217,6 +217,13 @@ fn an_outdated_mark_does_not_let_a_domain_run_that_has_moved_on() {
     assert_holds(10_207_895);
 }
 
+/// A guest dies with its host, while a host that is cut off still has the loaded copy of its
+/// undone migration.
+#[test]
+fn a_group_moves_on_without_a_dead_guest_that_has_left_a_copy_behind() {
+    assert_holds(10_381_408);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {
