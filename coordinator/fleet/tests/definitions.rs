@@ -143,6 +143,23 @@ fn the_source_of_a_lost_domain_is_released_once_it_runs_on_its_target() {
     assert!(releases(&mut desk));
 }
 
+/// The source lists the mark of its migration until it has taken the order to drop that.
+#[test]
+fn a_domain_that_has_never_left_its_source_is_not_to_be_started_on_its_target() {
+    for outcome in [Outcome::VmLost, Outcome::RolledBack] {
+        let (mut desk, a, b) = started();
+        desk.fleet.cancel_evacuation(EvacuationId(1), desk.now, &mut Vec::new()).expect("known");
+        desk.say(a, Said::Ended(M1, ended(outcome)));
+        desk.report(b, vec![]);
+        desk.report(a, marked(RunState::Dead));
+        desk.fleet.forget_vm(&"web".into(), desk.now, &mut Vec::new()).expect("it is dead");
+        let [left] = &problems(&desk)[..] else { panic!("{:?}", problems(&desk)) };
+        assert_eq!((left.kind, left.host.as_str()), (ProblemCode::Leftover, "a1"));
+        assert!(!left.fix.contains("b1"), "{outcome:?}: {}", left.fix);
+        assert!(left.fix.contains("where it ran last"), "{outcome:?}: {}", left.fix);
+    }
+}
+
 #[test]
 fn the_last_definition_stays_if_the_target_is_lost_for_good() {
     let (mut desk, a, b) = arrived();

@@ -224,6 +224,12 @@ fn a_group_moves_on_without_a_dead_guest_that_has_left_a_copy_behind() {
     assert_holds(10_381_408);
 }
 
+/// A domain dies on its source during a migration, and is forgotten while that host is cut off.
+#[test]
+fn doctor_does_not_send_a_forgotten_domain_to_a_target_where_it_never_ran() {
+    assert_holds(10_439_159);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {

@@ -289,6 +289,10 @@ fn lose(state: &mut State, id: MigrationId) {
         state.store.change_vm(&migration.vm, |vm| vm.generation = generation);
     }
     stand_stable(state, &migration, &owner);
+    // The VM's own record says that too, but a domain goes off record when it is shut off.
+    if owner == migration.source {
+        state.store.change_migration(id, |record| record.result.died_on_source = true);
+    }
     // What died where the VM belongs is its user's to start again, or to remove.
     if !died || owner != migration.target {
         state.tell(&migration.target, Order::DiscardTarget(id, reason.clone()));

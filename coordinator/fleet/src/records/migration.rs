@@ -99,6 +99,12 @@ impl MigrationRecord {
     pub(crate) const fn is_lost(&self) -> bool {
         matches!(self.stage, Stage::Ended { end: End::Lost | End::Ended, .. })
     }
+
+    /// The migration is over, and its VM is known not to have run on its target.
+    pub(crate) const fn has_stayed(&self) -> bool {
+        self.result.died_on_source
+            || matches!(self.stage, Stage::Ended { end: End::RolledBack | End::Cancelled, .. })
+    }
 }
 
 /// How far a migration is, as far as the log must know.
@@ -153,6 +159,9 @@ pub struct MigrationResult {
     /// Set if a manager has moved the VM to another rack, and nothing was saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved: Option<Unsaved>,
+    /// The VM has died or ended on its source, and has never run on its target.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub died_on_source: bool,
 }
 
 /// What is known of the memory of a VM that has run on its target, if post-copy was allowed.

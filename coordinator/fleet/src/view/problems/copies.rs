@@ -128,7 +128,8 @@ fn leftover_domain(state: &State, host: &HostName, vm: &VmReport) -> String {
     let migration = vm.migration.and_then(|id| state.store.migration(id));
     let left = migration.filter(|one| one.source == *host);
     let record = unmanaged::record_of(state, host, vm);
-    let owner = record.map(|record| &record.owner).or(left.map(|one| &one.target));
+    let moved_to = left.filter(|one| !one.has_stayed()).map(|one| &one.target);
+    let owner = record.map(|record| &record.owner).or(moved_to);
     let goes = record.is_some() && adopt::runs_at_owner(state, &vm.name)
         || left.is_some_and(|one| leftovers::is_superseded(state, one, vm));
     let is_source = left.is_some() || vm.run_state == RunState::MovedOut;
