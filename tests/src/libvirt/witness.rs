@@ -15,6 +15,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// A guest that runs takes more than this between two looks, nanoseconds. One that stands takes
 /// nothing.
 const RUNS: u64 = 300_000;
+/// A new QEMU's processors take up to this to set themselves up, nanoseconds. An emulated guest
+/// that runs exceeds it at once, because its code must first be translated.
+const STARTS: u64 = 5_000_000;
 
 /// Watches all copies of a guest on this machine.
 #[derive(Debug)]
@@ -42,7 +45,7 @@ impl Witness {
             while !stopped.load(Ordering::Relaxed) {
                 let now: BTreeMap<u32, u64> = copies(&mark).collect();
                 let ran = |(pid, time): &(&u32, &u64)| {
-                    times.get(*pid).is_some_and(|before| **time > before + RUNS)
+                    **time > STARTS && times.get(*pid).is_some_and(|before| **time > before + RUNS)
                 };
                 let running = now.iter().filter(ran).count();
                 row = if running > 1 { row + 1 } else { 0 };
