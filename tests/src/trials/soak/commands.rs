@@ -1,17 +1,17 @@
 //! The product's commands, and the waits for a moment in their work.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rackferry_manual::advice::{self, Facts};
 use rackferry_test_support::Wait;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::bystander::BYSTANDER;
-use super::console::Copies;
+use super::console::{Console, Copies};
 use super::patience::Patience;
 use super::step::{Command, Fault, Mode, Outcome, Phase, Role, Step};
 use super::{REST_WITHIN, Soak, VM};
@@ -156,6 +156,10 @@ impl Soak<'_> {
         if self.consoles[at].has_power || self.storage.paths.layout.is_local() && !is_standby {
             return None;
         }
+        Some(self.declare_dead(at))
+    }
+
+    fn declare_dead(&mut self, at: usize) -> Result<()> {
         self.history.is_forced = true;
         // A kept copy has the definition with which its pair began.
         if self.history.is_unsaved || self.storage.paths.layout.is_local() {
@@ -168,7 +172,31 @@ impl Soak<'_> {
         }
         // The operator gives his word only if he has changed nothing that may be unsaved.
         let word = if self.history.is_unsaved || !self.asks_word() { "" } else { " --as-saved" };
-        Some(self.cli(&format!("recover {name} --force{word} --timeout 20s")))
+        self.cli(&format!("recover {name} --force{word} --timeout 20s"))
+    }
+
+    /// `recover` accepts a host that has power only while its agent is stopped.
+    fn recover_without_agent(&mut self, at: usize) -> Result<()> {
+        self.stop_agent(at)?;
+        let recovered = self.declare_dead(at).or_else(|refusal| self.start_kept_copy(refusal));
+        self.start_agent(at)?;
+        recovered
+    }
+
+    /// `recover` leaves the start of a kept copy to the operator if its disks are shared. Any other
+    /// refusal is returned.
+    fn start_kept_copy(&self, refusal: anyhow::Error) -> Result<()> {
+        let said = refusal.to_string();
+        let is_named = |it: &&Console| said.contains(&format!("on {}: its definition", it.name));
+        let Some(host) = self.consoles.iter().find(is_named) else { return Err(refusal) };
+        self.tell(&format!("the kept copy is started by hand on {}: {said}", host.name));
+        let folder = self.site.lab().folder().join(&host.name);
+        let note = fs::read(folder.join(format!("state/kept/{VM}.json")))?;
+        let note: Value = serde_json::from_slice(&note)?;
+        let definition = folder.join("kept.xml");
+        fs::write(&definition, note["domain"]["xml"].as_str().context("the note has no XML")?)?;
+        host.virsh(&format!("define {}", definition.display()))?;
+        host.virsh(&format!("start {VM}")).map(drop)
     }
 
     /// Release 0.5 restarts a domain without the operator's word.
@@ -342,7 +370,11 @@ impl Soak<'_> {
             for (host, command) in advice::commands(&problem.fix, host, &facts) {
                 let at = facts.hosts.iter().position(|it| *it == host);
                 let Some(at) = at.filter(|at| consoles[*at].has_power) else { break };
-                let done = Outcome::of(self.obey(at, &command));
+                let done = if problem.fix == format!("stop the agent of {host}, then: {command}") {
+                    Outcome::of(self.recover_without_agent(at))
+                } else {
+                    Outcome::of(self.obey(at, &command))
+                };
                 let Problem { code, cause, .. } = problem;
                 self.tell(&format!("advice on {code} ({cause}): {host}$ {command}: {done:?}"));
                 count += 1;

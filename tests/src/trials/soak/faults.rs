@@ -141,16 +141,20 @@ impl Soak<'_> {
         Ok(())
     }
 
-    /// As systemd does it: an agent that does not end in time is killed.
     pub(super) fn restart_agent(&mut self, at: usize) -> Result<()> {
+        self.stop_agent(at)?;
+        self.start_agent(at)
+    }
+
+    /// As systemd does it: an agent that does not end in time is killed.
+    pub(super) fn stop_agent(&mut self, at: usize) -> Result<()> {
         if let Some(agent) = self.agent(at) {
             [Signal::TERM, Signal::CONT].into_iter().for_each(|it| signal(&[agent], it));
             if !ENDS_WITHIN.wait().every_ms(20).sees(|| !lives(agent)) {
                 self.tell("the agent does not end, and is killed");
             }
         }
-        self.site.kill_agent(&self.consoles[at].name)?;
-        self.start_agent(at)
+        self.site.kill_agent(&self.consoles[at].name)
     }
 
     pub(super) fn kill_libvirt(&mut self, at: usize) -> Result<()> {
