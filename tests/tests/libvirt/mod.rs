@@ -41,6 +41,7 @@ mod survive;
 mod tpm_guest;
 mod way_back;
 mod weights;
+mod witness;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
