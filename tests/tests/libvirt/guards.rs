@@ -16,20 +16,31 @@ use super::{CHECK, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
 
 pub(super) fn with_domain(devices: &str, test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2])) {
-    let Some(lab) = libvirt_lab(1) else { return };
+    with_racks_of(1, devices, |site, hosts, _| test(site, hosts));
+}
+
+/// The test gets a-1 and b-1, and then the other hosts.
+fn with_racks_of(
+    size: u8,
+    devices: &str,
+    test: impl FnOnce(&mut Site<'_>, &mut [Libvirt<'_>; 2], &[Libvirt<'_>]),
+) {
+    let Some(lab) = libvirt_lab(size) else { return };
     let [stored, shared] = ["stored", "shared"].map(|name| lab.folder().join(name));
     fs::create_dir(&stored).unwrap();
     fs::write(stored.join("web.img"), tpm_guest::disk()).unwrap();
     let server = mounts::share(&lab, &stored, &shared).unwrap();
     let mut hosts = two_libvirts(&lab);
+    let others = (2..=size).flat_map(|number| ["a", "b"].map(|rack| lab.host(rack, number)));
+    let others = Vec::from_iter(others.map(|host| Libvirt::start(&lab, host).unwrap()));
     let domain = xml(&lab).replace(libvirt::DISKS, shared.to_str().unwrap());
     hosts[0]
         .start_xml(NAME, &domain.replace("</devices>", &format!("{devices}</devices>")))
         .unwrap();
     let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     site.wait_listed(&[NAME]).unwrap();
-    test(&mut site, &mut hosts);
-    drop((site, hosts, server));
+    test(&mut site, &mut hosts, &others);
+    drop((site, hosts, others, server));
     lab.down().unwrap();
 }
 
@@ -131,6 +142,63 @@ fn a_primary_that_is_cut_off_is_not_started_beside_its_backup() {
     is_not_started_twice(cut, |site| {
         site.lab().management().join(&ports(site)).unwrap();
         site.lab().core().heal().unwrap();
+    });
+}
+
+fn protect_on_b_1(site: &Site<'_>) {
+    let order = ["protect", NAME, "--mode", "full", "--to", "b-1"];
+    Wait::within(CHECK).retry(|| site.cli_json(&order)).unwrap();
+}
+
+/// Moves the domain by `virsh migrate`, at so many MiB a second.
+fn migrate(from: &Libvirt<'_>, to: &Libvirt<'_>, rate: u32) -> anyhow::Result<String> {
+    let (uri, address) = (to.uri(), to.host.management);
+    let options = format!("--live --migrateuri tcp://{address} --bandwidth {rate}");
+    from.virsh(&[&format!("migrate {NAME} {uri} {options}")])
+}
+
+#[track_caller]
+fn assert_stays(from: &Libvirt<'_>, to: &Libvirt<'_>, rate: u32) {
+    let why = format!("{:#}", migrate(from, to, rate).unwrap_err());
+    assert!(why.contains("canceled by client"), "{why}");
+    wait_for(|| to.state_of(NAME).is_none());
+}
+
+/// On a third host, nothing would hold the packets of a primary that has been replaced.
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_silent_primary_is_not_migrated_beside_its_backup() {
+    with_racks_of(2, "", |site, [primary, backup], others| {
+        let third = &others[0];
+        protect_on_b_1(site);
+        // A failover now would let the image's lock refuse the migration.
+        site.kill_coordinators();
+        site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
+        // This one begins before the checkpoint is overdue.
+        assert_stays(primary, third, 1);
+        site.kill_agent("a-1").unwrap();
+        assert_stays(primary, third, 1000);
+
+        site.start_coordinators().unwrap();
+        Wait::within(CHECK).retry(|| site.cli_json(&["failover", NAME, "--force"])).unwrap();
+        wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
+        assert!(migrate(primary, third, 1000).is_err());
+        site.start_agent("a-1").unwrap();
+        wait_for(|| primary.state_of(NAME).is_none());
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: a backup"]
+fn a_primary_migrates_by_virsh_once_its_guard_has_ended() {
+    with_racks_of(2, "", |site, [primary, _], others| {
+        let third = &others[0];
+        protect_on_b_1(site);
+        site.kill_coordinators();
+        site.kill_agent("a-1").unwrap();
+        assert_stays(primary, third, 1000);
+        fs::remove_file(site.lab().folder().join("a-1/state/start-guards").join(NAME)).unwrap();
+        migrate(primary, third, 1000).unwrap();
     });
 }
 

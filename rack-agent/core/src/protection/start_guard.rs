@@ -1,7 +1,9 @@
-//! When a primary must not be started by hand, because its backup may take over (decision 219).
+//! When a primary must not be started or migrated by hand, because its backup may take over (decision
+//! 219).
 //!
-//! **Invariant:** from the end of the agent or an overdue checkpoint on, the definition is barred and
-//! each new QEMU is suspended once. It is resumed only if the backup will never run.
+//! **Invariant:** from the end of the agent or an overdue checkpoint on, the definition is barred, a
+//! migration to another host is cancelled, and each new QEMU is suspended once. That QEMU is resumed
+//! only if the backup will never run.
 
 use std::time::Duration;
 
@@ -39,6 +41,7 @@ pub enum QemuState {
 
 #[derive(Debug)]
 pub struct StartGuard {
+    primary: Option<u32>,
     checkpointed: Duration,
     /// When a checkpoint was last overdue, until a much later one shows that no failover has followed.
     overdue: Option<Duration>,
@@ -50,7 +53,13 @@ pub struct StartGuard {
 impl StartGuard {
     /// `primary` is the process id of the pair's QEMU.
     pub fn new(primary: Option<u32>) -> Self {
-        Self { checkpointed: Duration::ZERO, overdue: None, known: primary, suspended: None }
+        Self {
+            primary,
+            checkpointed: Duration::ZERO,
+            overdue: None,
+            known: primary,
+            suspended: None,
+        }
     }
 
     /// Whether the definition must be barred. None leaves it as it is.
@@ -86,6 +95,13 @@ impl StartGuard {
     /// libvirt has confirmed the last suspension.
     pub fn has_suspended(&mut self) {
         self.known = self.suspended;
+    }
+
+    /// Whether a migration of this QEMU to another host must be cancelled while the bar is due. Nothing
+    /// would hold its packets there, and libvirt would end a suspension.
+    pub fn cancels_migration(&self, pid: u32) -> bool {
+        let pid = Some(pid);
+        pid == self.primary || pid == self.suspended || pid != self.known
     }
 
     /// Whether the guard resumes this QEMU at its end. Only the backup's answer to a revocation proves
@@ -132,6 +148,20 @@ mod tests {
         assert!(guard.suspends(qemu(3, Running)) && guard.suspends(qemu(3, Running)));
         guard.has_suspended();
         assert!(!guard.suspends(qemu(3, Running)));
+    }
+
+    #[test]
+    fn only_a_qemu_that_has_arrived_or_was_resumed_by_hand_may_leave() {
+        let mut guard = StartGuard::new(Some(1));
+        assert!(!guard.suspends(qemu(1, Migrated)) && guard.cancels_migration(1));
+
+        assert!(!guard.suspends(qemu(2, Other)) && guard.cancels_migration(2));
+        assert!(guard.suspends(qemu(2, Running)));
+        guard.has_suspended();
+        assert!(!guard.suspends(qemu(2, Suspended)) && guard.cancels_migration(2));
+        assert!(!guard.suspends(qemu(2, Running)) && !guard.cancels_migration(2));
+
+        assert!(!guard.suspends(qemu(3, Migrated)) && !guard.cancels_migration(3));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The guard of a primary whose backup takes over by itself (decision 219). Its host does not hear of
-//! a failover while its agent is down or cut off, and `virsh start` would then run a second copy.
+//! a failover while its agent is down or cut off, and `virsh start` or `virsh migrate` would then run a
+//! second copy.
 //!
-//! [`StartGuard`] has the rule. **Invariant:** the guard bars and suspends only while it has locked its
+//! [`StartGuard`] has the rule. **Invariant:** the guard acts on the domain only while it has locked its
 //! note, and that note has not been removed.
 
 use std::fs::{self, File};
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use rackferry_agent_core::protection::start_guard::{Look, Qemu, QemuState, StartGuard};
-use rackferry_libvirt::status::state_without_arrival;
+use rackferry_libvirt::status::{outgoing_job, state_without_arrival};
 use rackferry_libvirt::wire::{Domain, call};
 use rustix::process::getppid;
 use tokio::task::spawn_blocking;
@@ -99,7 +100,8 @@ pub async fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
     let Some(note) = open(&note(&dir)?)? else { return Ok(()) };
     let mut reports = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let rule = StartGuard::new(dir.process()?.map(|qemu| qemu.id().pid));
-    let mut guarded = Guarded { named, dir, status: status.clone(), is_barred: None, rule };
+    let mut guarded =
+        Guarded { named, dir, status: status.clone(), is_barred: None, cancelled: None, rule };
     let (began, mut is_logged) = (Instant::now(), false);
     // A domain that libvirt has forgotten may come back in ways that are not this guard's matter.
     while note.metadata()?.nlink() > 0 && guarded.exists() {
@@ -146,6 +148,8 @@ struct Guarded {
     status: PathBuf,
     /// None if an earlier guard, or a call that has failed, may have left the definition either way.
     is_barred: Option<bool>,
+    /// When the migration that libvirt still lists was last cancelled.
+    cancelled: Option<Instant>,
     rule: StartGuard,
 }
 
@@ -154,10 +158,14 @@ impl Guarded {
         defined(&self.named).is_some() || pid(&self.named).is_some()
     }
 
+    /// The text of libvirt's status file, which is empty while the domain is shut off.
+    fn status(&self) -> io::Result<String> {
+        Ok(unless_missing(fs::read_to_string(&self.status))?.unwrap_or_default())
+    }
+
     fn qemu(&self) -> io::Result<Option<Qemu>> {
         let Some(pid) = pid(&self.named) else { return Ok(None) };
-        let status = unless_missing(fs::read_to_string(&self.status))?.unwrap_or_default();
-        let state = match state_without_arrival(&status) {
+        let state = match state_without_arrival(&self.status()?) {
             Some(("running", "migrated")) => QemuState::Migrated,
             Some(("running", _)) => QemuState::Running,
             Some(("paused", "user")) => QemuState::Suspended,
@@ -168,8 +176,9 @@ impl Guarded {
 
     /// `is_due`: the backup may take over.
     async fn keep(&mut self, is_due: bool) -> Result<()> {
-        // The bar is set also if the suspension fails.
+        // Each measure is taken also if an earlier one fails.
         let suspended = if is_due { within(self.suspend_newcomer()).await } else { Ok(()) };
+        let cancelled = if is_due { within(self.cancel_migration()).await } else { Ok(()) };
         if self.is_barred.take() != Some(is_due) {
             within(async {
                 let (client, domain) = find(&self.named.name).await?;
@@ -182,7 +191,24 @@ impl Guarded {
             .await?;
         }
         self.is_barred = Some(is_due);
-        suspended
+        suspended.and(cancelled)
+    }
+
+    async fn cancel_migration(&mut self) -> Result<()> {
+        let must_stay = pid(&self.named).is_some_and(|pid| self.rule.cancels_migration(pid));
+        if !must_stay || outgoing_job(&self.status()?).is_none() {
+            self.cancelled = None;
+        } else if self.cancelled.is_none_or(|at| at.elapsed() >= AGAIN) {
+            let (client, domain) = find(&self.named.name).await?;
+            client.call(call::abort_job(&domain)).await?;
+            if self.cancelled.replace(Instant::now()).is_none() {
+                warn!(
+                    domain = domain.name,
+                    "its migration is cancelled, because its backup may take over"
+                );
+            }
+        }
+        Ok(())
     }
 
     async fn suspend_newcomer(&mut self) -> Result<()> {
