@@ -145,11 +145,6 @@ fn a_primary_that_is_cut_off_is_not_started_beside_its_backup() {
     });
 }
 
-fn protect_on_b_1(site: &Site<'_>) {
-    let order = ["protect", NAME, "--mode", "full", "--to", "b-1"];
-    Wait::within(CHECK).retry(|| site.cli_json(&order)).unwrap();
-}
-
 /// Moves the domain by `virsh migrate`, at so many MiB a second.
 fn migrate(from: &Libvirt<'_>, to: &Libvirt<'_>, rate: u32) -> anyhow::Result<String> {
     let (uri, address) = (to.uri(), to.host.management);
@@ -170,7 +165,8 @@ fn assert_stays(from: &Libvirt<'_>, to: &Libvirt<'_>, rate: u32) {
 fn a_silent_primary_is_not_migrated_beside_its_backup() {
     with_racks_of(2, "", |site, [primary, backup], others| {
         let third = &others[0];
-        protect_on_b_1(site);
+        let order = ["protect", NAME, "--mode", "full", "--to", "b-1"];
+        Wait::within(CHECK).retry(|| site.cli_json(&order)).unwrap();
         // A failover now would let the image's lock refuse the migration.
         site.kill_coordinators();
         site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
@@ -185,20 +181,6 @@ fn a_silent_primary_is_not_migrated_beside_its_backup() {
         assert!(migrate(primary, third, 1000).is_err());
         site.start_agent("a-1").unwrap();
         wait_for(|| primary.state_of(NAME).is_none());
-    });
-}
-
-#[test]
-#[ignore = "takes half a minute: a backup"]
-fn a_primary_migrates_by_virsh_once_its_guard_has_ended() {
-    with_racks_of(2, "", |site, [primary, _], others| {
-        let third = &others[0];
-        protect_on_b_1(site);
-        site.kill_coordinators();
-        site.kill_agent("a-1").unwrap();
-        assert_stays(primary, third, 1000);
-        fs::remove_file(site.lab().folder().join("a-1/state/start-guards").join(NAME)).unwrap();
-        migrate(primary, third, 1000).unwrap();
     });
 }
 

@@ -108,9 +108,12 @@ pub async fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
         let has_checkpoint = has_checkpoint(&mut reports)?;
         let has_agent = getppid() == agent;
         let bars = guarded.rule.bars(Look { at: began.elapsed(), has_checkpoint, has_agent });
-        // An agent of 0.5 ends the pair without this guard, and gives the definition back.
-        let is_outlived = !has_agent && matches!(definition::held(&guarded.dir), Ok(None));
-        if let Some(is_due) = bars.filter(|_| !is_outlived) {
+        // An agent of 0.5 ends the pair without this guard, and gives the definition back. A later
+        // migration holds that again, and must not be cancelled.
+        if !has_agent && matches!(definition::held(&guarded.dir), Ok(None)) {
+            break;
+        }
+        if let Some(is_due) = bars {
             note.lock()?;
             let kept =
                 if note.metadata()?.nlink() > 0 { guarded.keep(is_due).await } else { Ok(()) };
@@ -178,20 +181,25 @@ impl Guarded {
     async fn keep(&mut self, is_due: bool) -> Result<()> {
         // Each measure is taken also if an earlier one fails.
         let suspended = if is_due { within(self.suspend_newcomer()).await } else { Ok(()) };
-        let cancelled = if is_due { within(self.cancel_migration()).await } else { Ok(()) };
+        let kept = within(async {
+            // The bar comes first, because only the cancellation waits for QEMU.
+            let barred = self.set_bar(is_due).await;
+            let cancelled = if is_due { self.cancel_migration().await } else { Ok(()) };
+            barred.and(cancelled)
+        });
+        kept.await.and(suspended)
+    }
+
+    async fn set_bar(&mut self, is_due: bool) -> Result<()> {
         if self.is_barred.take() != Some(is_due) {
-            within(async {
-                let (client, domain) = find(&self.named.name).await?;
-                let change = |xml: &str| bar::set(xml, is_due);
-                if definition::change_bar(&client, &domain, &self.dir, is_due, change).await? {
-                    info!(domain = domain.name, is_due, "its bar follows its checkpoints");
-                }
-                Ok(())
-            })
-            .await?;
+            let (client, domain) = find(&self.named.name).await?;
+            let change = |xml: &str| bar::set(xml, is_due);
+            if definition::change_bar(&client, &domain, &self.dir, is_due, change).await? {
+                info!(domain = domain.name, is_due, "its bar follows its checkpoints");
+            }
         }
         self.is_barred = Some(is_due);
-        suspended.and(cancelled)
+        Ok(())
     }
 
     async fn cancel_migration(&mut self) -> Result<()> {
@@ -204,7 +212,7 @@ impl Guarded {
             if self.cancelled.replace(Instant::now()).is_none() {
                 warn!(
                     domain = domain.name,
-                    "its migration is cancelled, because its backup may take over"
+                    "libvirt is told to cancel its migration, because its backup may take over"
                 );
             }
         }
