@@ -105,6 +105,10 @@ pub enum PlantedBug {
     BarLiftedAtOnce,
     /// A QEMU that was started before its bar is not suspended.
     NewcomerRuns,
+    /// A primary may migrate while its backup may take over.
+    SilentPrimaryMigrates,
+    /// A QEMU that the guard has suspended may migrate, which resumes it.
+    NewcomerMigrates,
     /// A suspended QEMU is resumed when the coordinators release its primary.
     ReleaseResumes,
     /// A backup confirms a revocation after its failover is over.

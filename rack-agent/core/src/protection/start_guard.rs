@@ -101,7 +101,9 @@ impl StartGuard {
     /// would hold its packets there, and libvirt would end a suspension.
     pub fn cancels_migration(&self, pid: u32) -> bool {
         let pid = Some(pid);
-        pid == self.primary || pid == self.suspended || pid != self.known
+        (pid == self.primary && !planted!(SilentPrimaryMigrates))
+            || (pid == self.suspended && !planted!(NewcomerMigrates))
+            || pid != self.known
     }
 
     /// Whether the guard resumes this QEMU at its end. Only the backup's answer to a revocation proves

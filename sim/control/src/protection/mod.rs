@@ -142,6 +142,7 @@ fn play_on(
         let copies = world.hosts.iter().filter(|host| host.vm.is_some()).count();
         if is_protected && world.is_placed() && copies == 1 && world.clients.answers > answers {
             return match seed % 3 {
+                _ if operator == Operator::Routine && seed % 64 >= 32 => world.migrate_unwatched(),
                 _ if operator == Operator::Routine => world.migrate_by_hand(),
                 0 => world.restore_in_failover(bug),
                 1 => world.restart_by_hand(bug),

@@ -45,13 +45,7 @@ impl World<'_> {
     /// part does so in time, because one that is late by seconds is as good as dead.
     pub(super) fn migrate_by_hand(&mut self) -> Result<(), Violation> {
         let Some((primary, backup)) = self.ready_hosts() else { return Ok(()) };
-        let third = (0..self.hosts.len()).find(|at| ![primary, backup].contains(at));
-        let Some(third) = third else { return Ok(()) };
-        let Some(vm) = self.hosts[primary].vm.take() else { return Ok(()) };
-        // The filter that holds its packets stays behind.
-        self.hosts[third].vm =
-            Some(Vm { released: None, is_paused: false, arrived: Some(self.now), ..vm });
-
+        let Some(third) = self.switch_over(primary, backup) else { return Ok(()) };
         let faults = self.dice.below(4);
         self.trace.say(self.now.0, || format!("protection: virsh migrate, with faults {faults}"));
         match faults {
@@ -71,6 +65,24 @@ impl World<'_> {
             }
             _ => {}
         }
+        self.check_arrival([primary, backup, third])
+    }
+
+    /// Ends a `virsh migrate` of the primary, if that has a QEMU. Gives the place of its new host.
+    pub(super) fn switch_over(&mut self, primary: usize, backup: usize) -> Option<usize> {
+        let third = (0..self.hosts.len()).find(|at| ![primary, backup].contains(at))?;
+        let vm = self.hosts[primary].vm.take()?;
+        // The filter that holds its packets stays behind.
+        self.hosts[third].vm =
+            Some(Vm { released: None, is_paused: false, arrived: Some(self.now), ..vm });
+        Some(third)
+    }
+
+    /// Runs on after the domain has migrated to the third host, for as long as a failover takes.
+    pub(super) fn check_arrival(
+        &mut self,
+        [primary, backup, third]: [usize; 3],
+    ) -> Result<(), Violation> {
         for _ in 0..FAILOVER_STEPS {
             self.revoke(primary, backup);
             // The migration has made the backup's copy useless.

@@ -1,22 +1,34 @@
 //! An operator uses `virsh` on a primary whose agent is dead or cut off, while the coordinators and
 //! the backup's host are well.
 //!
-//! **Invariants:** in full mode, a QEMU that he has started does not run beside the backup. In standby
-//! mode, the backup does not replace a primary that he has ended.
+//! **Invariants:** in full mode, a QEMU that he has started or migrated does not run beside the backup.
+//! In standby mode, the backup does not replace a primary that he has ended.
 
+use std::ops::Range;
 use std::time::Duration;
 
+use rackferry_agent_core::protection::custody::OVERDUE_AFTER;
 use rackferry_agent_core::protection::primary::Findings;
 use rackferry_agent_core::protection::start_guard::{Look, Qemu, QemuState, StartGuard};
 use rackferry_fleet::Moment;
 use rackferry_model::protection::ProtectionMode;
 
 use super::host::{Host, Vm};
-use super::{FAILOVER_STEPS, World};
+use super::{FAILOVER_STEPS, STEP_NS, World};
 use crate::invariants::Violation;
 
 /// The operator acts within so many steps: before the bar, or after it.
 const ACTS_WITHIN: u64 = 10;
+
+/// A migration that ends sooner after a cut is not cancelled, which is a known fault (decision 219).
+const OVERDUE_STEPS: u64 = OVERDUE_AFTER.as_nanos() as u64 / STEP_NS;
+
+/// What the operator does to a silent primary in full mode.
+struct Acts {
+    restarts: bool,
+    /// The steps during which his `virsh migrate` copies the domain.
+    migration: Option<Range<u64>>,
+}
 
 /// The process that guards the start of a primary.
 struct Guard {
@@ -34,18 +46,19 @@ impl Guard {
         Some(Self { rule, began, checkpointed: Some(began), is_barred: false })
     }
 
-    fn look(&mut self, host: &mut Host, now: Moment) {
+    /// True if the guard cancels a migration that is under way.
+    fn look(&mut self, host: &mut Host, now: Moment) -> bool {
         let checkpointed = host.session.as_ref().map(|session| session.checkpointed());
         let has_checkpoint = checkpointed > std::mem::replace(&mut self.checkpointed, checkpointed);
         let at = Duration::from_nanos(now.since(self.began));
         let bars = self.rule.bars(Look { at, has_checkpoint, has_agent: host.has_agent });
         self.is_barred = bars.unwrap_or(self.is_barred);
-        if let Some(vm) = host.vm.as_mut().filter(|_| bars == Some(true))
-            && self.rule.suspends(qemu(vm))
-        {
+        let Some(vm) = host.vm.as_mut().filter(|_| bars == Some(true)) else { return false };
+        if self.rule.suspends(qemu(vm)) {
             vm.is_paused = true;
             self.rule.has_suspended();
         }
+        self.rule.cancels_migration(vm.life)
     }
 
     fn end(&self, host: &mut Host, is_revoked: bool) -> Result<(), Violation> {
@@ -77,12 +90,32 @@ impl World<'_> {
             _ if self.device.is_some() => Ok(()),
             // The backup sees a start from shared files itself, as in `by_hand`.
             ProtectionMode::Full if self.files.is_some() => Ok(()),
-            ProtectionMode::Full => self.restart_unwatched(primary, backup),
+            ProtectionMode::Full => {
+                self.act_under_guard(primary, backup, Acts { restarts: true, migration: None })
+            }
             ProtectionMode::Standby => self.end_unwatched(primary, backup),
         }
     }
 
-    fn restart_unwatched(&mut self, primary: usize, backup: usize) -> Result<(), Violation> {
+    /// Begins with a VM that is protected. Only in full mode, and without a block device, does silence
+    /// cause a failover.
+    pub(super) fn migrate_unwatched(&mut self) -> Result<(), Violation> {
+        if self.mode != ProtectionMode::Full || self.device.is_some() {
+            return self.migrate_by_hand();
+        }
+        let Some((primary, backup)) = self.ready_hosts() else { return Ok(()) };
+        let ends = OVERDUE_STEPS + 1 + self.dice.below(FAILOVER_STEPS - OVERDUE_STEPS - 1);
+        let migration = Some(self.dice.below(ends)..ends);
+        let restarts = self.files.is_none() && self.dice.chance(500);
+        self.act_under_guard(primary, backup, Acts { restarts, migration })
+    }
+
+    fn act_under_guard(
+        &mut self,
+        primary: usize,
+        backup: usize,
+        Acts { restarts, mut migration }: Acts,
+    ) -> Result<(), Violation> {
         let host = &mut self.hosts[primary];
         let Some(mut guard) = Guard::of(host) else { return Ok(()) };
         (host.reaches_coordinator, host.reaches_peers) = (false, false);
@@ -95,15 +128,27 @@ impl World<'_> {
         let heals = [(); 2].map(|()| self.dice.below(FAILOVER_STEPS));
         let (mut is_guarded, mut is_restarted) = (true, false);
         for step in 0..FAILOVER_STEPS {
+            if migration.as_ref().is_some_and(|steps| steps.end == step)
+                && let Some(third) = self.switch_over(primary, backup)
+            {
+                self.trace.say(self.now.0, || "protection: virsh migrate has ended".to_owned());
+                return self.check_arrival([primary, backup, third]);
+            }
             let host = &mut self.hosts[primary];
             [host.reaches_peers, host.reaches_coordinator] = heals.map(|at| step >= at);
-            if is_guarded && step == acts && (passes_bar || !guard.is_barred) {
+            if restarts && is_guarded && step == acts && (passes_bar || !guard.is_barred) {
                 self.trace.say(self.now.0, || "protection: virsh destroy; virsh start".to_owned());
                 host.boot(&mut self.clients);
                 is_restarted = true;
+                migration.take_if(|steps| steps.start < step);
             }
+            // libvirt ends only a suspension that comes during the migration. A domain that was
+            // suspended before would arrive so, and do no harm.
+            let is_suspended = is_restarted && host.vm.as_ref().is_some_and(|vm| vm.is_paused);
+            migration.take_if(|steps| is_suspended && steps.start == step);
             if is_guarded {
-                guard.look(host, self.now);
+                let cancels = guard.look(host, self.now);
+                migration.take_if(|steps| cancels && steps.contains(&step));
                 let is_pair_over = host.has_agent && host.session.is_none();
                 let is_revoked = self.revoke(primary, backup);
                 if is_revoked || is_pair_over {
