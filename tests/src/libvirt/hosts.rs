@@ -60,11 +60,7 @@ impl<'a> Libvirts<'a> {
         to: &Host,
         options: &[&str],
     ) -> Result<()> {
-        let daemon = self.of(to)?.uri();
-        let stream = format!("tcp://{}", to.address);
-        let order = ["migrate", "--live", "--persistent", "--undefinesource", domain];
-        let places = ["--desturi", &daemon, "--migrateuri", &stream];
-        self.of(from)?.virsh(&[&order[..], &places, options].concat()).map(drop)
+        self.of(from)?.migrate_to(self.of(to)?, domain, options)
     }
 
     /// Fails unless each of these domains runs on one host, and no other host knows it.
@@ -75,6 +71,16 @@ impl<'a> Libvirts<'a> {
             ensure!(known == ["running"], "{domain} is {known:?}");
         }
         Ok(())
+    }
+}
+
+impl Libvirt<'_> {
+    /// Moves a domain and its definition by `virsh migrate --live`, over the network of pages.
+    pub fn migrate_to(&self, to: &Libvirt<'_>, domain: &str, options: &[&str]) -> Result<()> {
+        let (daemon, stream) = (to.uri(), format!("tcp://{}", to.host.address));
+        let order = ["migrate", "--live", "--persistent", "--undefinesource", domain];
+        let places = ["--desturi", &daemon, "--migrateuri", &stream];
+        self.virsh(&[&order[..], &places, options].concat()).map(drop)
     }
 }
 

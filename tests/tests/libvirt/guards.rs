@@ -4,13 +4,14 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
 use rackferry_test_support::Wait;
+use rackferry_tests::lab::link::Link;
 use rackferry_tests::lab::mounts;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::{self, Libvirt};
+use rackferry_tests::libvirt::{self, Libvirt, Libvirts};
 use rustix::process::{Signal, kill_process};
 
 use super::newer_disks::with_local_disk;
-use super::power::{NAME, xml};
+use super::power::{NAME, disk, xml};
 use super::tpm_guest::{self, shows, store};
 use super::{CHECK, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
@@ -145,43 +146,62 @@ fn a_primary_that_is_cut_off_is_not_started_beside_its_backup() {
     });
 }
 
-/// Moves the domain by `virsh migrate`, at so many MiB a second.
-fn migrate(from: &Libvirt<'_>, to: &Libvirt<'_>, rate: u32) -> anyhow::Result<String> {
-    let (uri, address) = (to.uri(), to.host.management);
-    let options = format!("--live --migrateuri tcp://{address} --bandwidth {rate}");
-    from.virsh(&[&format!("migrate {NAME} {uri} {options}")])
+fn protect_on_b_1(site: &Site<'_>) {
+    let order = ["protect", NAME, "--mode", "full", "--to", "b-1"];
+    Wait::within(CHECK).retry(|| site.cli_json(&order)).unwrap();
 }
 
+/// `virsh migrate` is cancelled, and leaves neither a copy nor a job.
 #[track_caller]
-fn assert_stays(from: &Libvirt<'_>, to: &Libvirt<'_>, rate: u32) {
-    let why = format!("{:#}", migrate(from, to, rate).unwrap_err());
+fn assert_stays(from: &Libvirt<'_>, to: &Libvirt<'_>, options: &[&str]) {
+    let why = format!("{:#}", from.migrate_to(to, NAME, options).unwrap_err());
     assert!(why.contains("canceled by client"), "{why}");
     wait_for(|| to.state_of(NAME).is_none());
+    wait_for(|| from.virsh(&["domjobinfo", NAME]).unwrap().contains("None"));
 }
 
 /// On a third host, nothing would hold the packets of a primary that has been replaced.
 #[test]
-#[ignore = "takes half a minute: a failover"]
+#[ignore = "takes half a minute: a backup"]
 fn a_silent_primary_is_not_migrated_beside_its_backup() {
-    with_racks_of(2, "", |site, [primary, backup], others| {
-        let third = &others[0];
-        let order = ["protect", NAME, "--mode", "full", "--to", "b-1"];
-        Wait::within(CHECK).retry(|| site.cli_json(&order)).unwrap();
-        // A failover now would let the image's lock refuse the migration.
+    with_racks_of(2, "", |site, [primary, _], others| {
+        protect_on_b_1(site);
+        // A failover would let the image's lock refuse the migration.
         site.kill_coordinators();
         site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
-        // This one begins before the checkpoint is overdue.
-        assert_stays(primary, third, 1);
+        // The first migration begins before the checkpoint is overdue, and must not end by then.
+        Link::of(site.lab(), &primary.host).crawl().unwrap();
+        assert_stays(primary, &others[0], &[]);
         site.kill_agent("a-1").unwrap();
-        assert_stays(primary, third, 1000);
-
-        site.start_coordinators().unwrap();
-        Wait::within(CHECK).retry(|| site.cli_json(&["failover", NAME, "--force"])).unwrap();
-        wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
-        assert!(migrate(primary, third, 1000).is_err());
-        site.start_agent("a-1").unwrap();
-        wait_for(|| primary.state_of(NAME).is_none());
+        assert_stays(primary, &others[0], &[]);
     });
+}
+
+/// No lock of a disk helps here, so only the guard keeps the domain from running twice.
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_silent_primary_is_not_migrated_with_its_local_disk() {
+    let Some(lab) = libvirt_lab(2) else { return };
+    let hosts = Libvirts::start(&lab).unwrap();
+    let [primary, backup, third] =
+        [("a", 1), ("b", 1), ("a", 2)].map(|(rack, at)| hosts.of(lab.host(rack, at)).unwrap());
+    backup.disks().unwrap();
+    fs::write(disk(primary), tpm_guest::disk()).unwrap();
+    primary.start_xml(NAME, &xml(&lab)).unwrap();
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    site.wait_listed(&[NAME]).unwrap();
+    protect_on_b_1(&site);
+
+    site.kill_agent("a-1").unwrap();
+    wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
+    // QEMU refuses `--copy-storage-all` for as long as it mirrors the disk to the backup.
+    fs::copy(disk(primary), disk(third)).unwrap();
+    Link::of(&lab, &primary.host).crawl().unwrap();
+    assert_stays(primary, third, &["--unsafe"]);
+    site.start_agent("a-1").unwrap();
+    wait_for(|| primary.state_of(NAME).is_none());
+    drop((site, hosts));
+    lab.down().unwrap();
 }
 
 /// The restart may come before the bar, so it is either refused or suspended.
