@@ -121,7 +121,7 @@ fn of_qemu(vms: &VmManager, vm: &Vm) -> Vec<HostProblem> {
 fn lost_disks(pid: u32, disks: &[PathBuf]) -> io::Result<Vec<(String, &'static str)>> {
     const KEEP_RUNNING: &str = "keep the VM running, as the open file may be the only one with its \
         data. If that still has a name, rename whatever is at the disk's path, and move it there \
-        with mv -n; else copy the disk with virsh blockcopy, or from inside the guest";
+        with mv -n; else save the data from inside the guest";
     const RENAME: &str = "do not delete it; shut the VM down, give the file a new name without \
         that suffix, and put that name into the VM's definition";
     let about = |path: &Path| unless_missing(permitted(|| fs::metadata(path)));
