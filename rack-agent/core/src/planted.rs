@@ -109,6 +109,8 @@ pub enum PlantedBug {
     SilentPrimaryMigrates,
     /// A QEMU that the guard has suspended may migrate, which resumes it.
     NewcomerMigrates,
+    /// A suspension that libvirt has ended after a cancelled migration counts as overruled.
+    RollbackOverrules,
     /// A suspended QEMU is resumed when the coordinators release its primary.
     ReleaseResumes,
     /// A backup confirms a revocation after its failover is over.

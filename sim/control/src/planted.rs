@@ -122,6 +122,7 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InAgent(Agent::NewcomerRuns), 5),
     (Bug::InAgent(Agent::SilentPrimaryMigrates), 58),
     (Bug::InAgent(Agent::NewcomerMigrates), 238),
+    (Bug::InAgent(Agent::RollbackOverrules), 238),
     (Bug::InAgent(Agent::ReleaseResumes), 5),
     (Bug::InAgent(Agent::SuccessorConfirms), 89),
     (Bug::InAgent(Agent::OutrunOverlooked), 2),

@@ -2,13 +2,14 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::thread;
 
 use rackferry_test_support::Wait;
 use rackferry_tests::lab::link::Link;
 use rackferry_tests::lab::mounts;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt, Libvirts};
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::newer_disks::with_local_disk;
 use super::power::{NAME, disk, xml};
@@ -177,10 +178,10 @@ fn a_silent_primary_is_not_migrated_beside_its_backup() {
     });
 }
 
-/// No lock of a disk helps here, so only the guard keeps the domain from running twice.
-#[test]
-#[ignore = "takes half a minute: a failover"]
-fn a_silent_primary_is_not_migrated_with_its_local_disk() {
+/// The test gets the hosts of a primary and its backup, and a third one with a copy of the local disk.
+/// That copy is made by hand, because QEMU refuses `--copy-storage-all` while it mirrors the disk. No
+/// lock helps there, so only the guard keeps the domain from running twice.
+fn with_copied_disk(test: impl FnOnce(&mut Site<'_>, [&Libvirt<'_>; 3])) {
     let Some(lab) = libvirt_lab(2) else { return };
     let hosts = Libvirts::start(&lab).unwrap();
     let [primary, backup, third] =
@@ -191,17 +192,49 @@ fn a_silent_primary_is_not_migrated_with_its_local_disk() {
     let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     site.wait_listed(&[NAME]).unwrap();
     protect_on_b_1(&site);
-
-    site.kill_agent("a-1").unwrap();
-    wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
-    // QEMU refuses `--copy-storage-all` for as long as it mirrors the disk to the backup.
     fs::copy(disk(primary), disk(third)).unwrap();
-    Link::of(&lab, &primary.host).crawl().unwrap();
-    assert_stays(primary, third, &["--unsafe"]);
-    site.start_agent("a-1").unwrap();
-    wait_for(|| primary.state_of(NAME).is_none());
+    test(&mut site, [primary, backup, third]);
     drop((site, hosts));
     lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_silent_primary_is_not_migrated_with_its_local_disk() {
+    with_copied_disk(|site, [primary, backup, third]| {
+        site.kill_agent("a-1").unwrap();
+        wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
+        Link::of(site.lab(), &primary.host).crawl().unwrap();
+        assert_stays(primary, third, &["--unsafe"]);
+        site.start_agent("a-1").unwrap();
+        wait_for(|| primary.state_of(NAME).is_none());
+    });
+}
+
+/// libvirt resumes a domain that was suspended during a migration, when that is cancelled.
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_restarted_primary_stays_suspended_after_its_cancelled_migration() {
+    with_copied_disk(|site, [primary, backup, third]| {
+        // The stopped guard stands for the 3 s in which it lets the operator do all this.
+        let log = site.lab().printed("agent-a-1");
+        let (_, rest) = log.rsplit_once("of=\"start\" pid=").unwrap();
+        let guard = Pid::from_raw(rest.lines().next().unwrap().parse().unwrap()).unwrap();
+        kill_process(guard, Signal::STOP).unwrap();
+        site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
+        primary.virsh(&["destroy", NAME]).unwrap();
+        primary.virsh(&["start", NAME]).unwrap();
+        Link::of(site.lab(), &primary.host).crawl().unwrap();
+        thread::scope(|scope| {
+            scope.spawn(|| assert_stays(primary, third, &["--unsafe"]));
+            wait_for(|| primary.virsh(&["domjobinfo", NAME]).unwrap().contains("Data processed"));
+            kill_process(guard, Signal::CONT).unwrap();
+        });
+        wait_for(|| is_suspended(primary));
+        wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
+        assert!(is_suspended(primary));
+        site.kill_agent("a-1").unwrap();
+    });
 }
 
 /// The restart may come before the bar, so it is either refused or suspended.

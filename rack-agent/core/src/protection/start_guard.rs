@@ -2,8 +2,8 @@
 //! 219).
 //!
 //! **Invariant:** from the end of the agent or an overdue checkpoint on, the definition is barred, a
-//! migration to another host is cancelled, and each new QEMU is suspended once. That QEMU is resumed
-//! only if the backup will never run.
+//! migration to another host is cancelled, and each new QEMU is kept suspended unless an operator
+//! resumes it. The guard resumes it only if the backup will never run.
 
 use std::time::Duration;
 
@@ -31,7 +31,10 @@ pub struct Qemu {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QemuState {
+    /// It runs since its start, or libvirt has resumed it by itself, as after a cancelled migration.
     Running,
+    /// It runs as after `virsh resume`.
+    Resumed,
     /// It runs, and has come from another host, so it is the only copy that does.
     Migrated,
     /// It is paused as by `virsh suspend`.
@@ -80,8 +83,10 @@ impl StartGuard {
         let is_known = self.known == Some(pid);
         match state {
             // An operator has resumed it, so a later pause is not the guard's to end.
-            QemuState::Running if is_known => self.suspended = None,
-            QemuState::Running if !planted!(NewcomerRuns) => {
+            QemuState::Resumed if is_known => self.suspended = None,
+            QemuState::Running if is_known && self.suspended != Some(pid) => {}
+            QemuState::Running if is_known && planted!(RollbackOverrules) => {}
+            QemuState::Running | QemuState::Resumed if !planted!(NewcomerRuns) => {
                 // A suspension that is not confirmed may have happened.
                 self.suspended = Some(pid);
                 return true;
@@ -118,7 +123,7 @@ impl StartGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use QemuState::{Migrated, Other, Running, Suspended};
+    use QemuState::{Migrated, Other, Resumed, Running, Suspended};
 
     fn qemu(pid: u32, state: QemuState) -> Qemu {
         Qemu { pid, state }
@@ -147,9 +152,19 @@ mod tests {
         for spared in [qemu(1, Running), qemu(2, Other), qemu(2, Migrated), qemu(2, Running)] {
             assert!(!guard.suspends(spared), "{spared:?}");
         }
-        assert!(guard.suspends(qemu(3, Running)) && guard.suspends(qemu(3, Running)));
+        assert!(guard.suspends(qemu(3, Running)) && guard.suspends(qemu(3, Resumed)));
         guard.has_suspended();
-        assert!(!guard.suspends(qemu(3, Running)));
+        assert!(!guard.suspends(qemu(3, Resumed)));
+    }
+
+    #[test]
+    fn a_suspension_that_libvirt_has_ended_is_repeated_until_an_operator_ends_it() {
+        let mut guard = StartGuard::new(Some(1));
+        for _ in 0..3 {
+            assert!(guard.suspends(qemu(2, Running)) && guard.cancels_migration(2));
+            guard.has_suspended();
+        }
+        assert!(!guard.suspends(qemu(2, Resumed)) && !guard.suspends(qemu(2, Running)));
     }
 
     #[test]
@@ -161,7 +176,7 @@ mod tests {
         assert!(guard.suspends(qemu(2, Running)));
         guard.has_suspended();
         assert!(!guard.suspends(qemu(2, Suspended)) && guard.cancels_migration(2));
-        assert!(!guard.suspends(qemu(2, Running)) && !guard.cancels_migration(2));
+        assert!(!guard.suspends(qemu(2, Resumed)) && !guard.cancels_migration(2));
 
         assert!(!guard.suspends(qemu(3, Migrated)) && !guard.cancels_migration(3));
     }
@@ -177,7 +192,7 @@ mod tests {
         assert!(!guard.resumes(qemu(2, Other), true));
 
         // The operator resumes it, and suspends it again.
-        assert!(!guard.suspends(qemu(2, Running)));
+        assert!(!guard.suspends(qemu(2, Resumed)));
         assert!(!guard.resumes(qemu(2, Suspended), true));
     }
 }

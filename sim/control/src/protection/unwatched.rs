@@ -148,7 +148,11 @@ impl World<'_> {
             migration.take_if(|steps| is_suspended && steps.start == step);
             if is_guarded {
                 let cancels = guard.look(host, self.now);
-                migration.take_if(|steps| cancels && steps.contains(&step));
+                if migration.take_if(|steps| cancels && steps.contains(&step)).is_some() {
+                    // libvirt ends a suspension with the migration. The guard looks ten times a step.
+                    host.vm.iter_mut().for_each(|vm| vm.is_paused &= !is_restarted);
+                    guard.look(host, self.now);
+                }
                 let is_pair_over = host.has_agent && host.session.is_none();
                 let is_revoked = self.revoke(primary, backup);
                 if is_revoked || is_pair_over {

@@ -144,6 +144,14 @@ fn has_checkpoint(reports: &mut UnixStream) -> io::Result<bool> {
     }
 }
 
+async fn set_bar(name: &str, dir: &VmDir, is_due: bool) -> Result<()> {
+    let (client, domain) = find(name).await?;
+    if definition::change_bar(&client, &domain, dir, is_due, |xml| bar::set(xml, is_due)).await? {
+        info!(domain = name, is_due, "its bar follows its checkpoints");
+    }
+    Ok(())
+}
+
 /// What the process knows of its domain.
 struct Guarded {
     named: Domain,
@@ -170,6 +178,7 @@ impl Guarded {
         let Some(pid) = pid(&self.named) else { return Ok(None) };
         let state = match state_without_arrival(&self.status()?) {
             Some(("running", "migrated")) => QemuState::Migrated,
+            Some(("running", "unpaused")) => QemuState::Resumed,
             Some(("running", _)) => QemuState::Running,
             Some(("paused", "user")) => QemuState::Suspended,
             _ => QemuState::Other,
@@ -177,29 +186,31 @@ impl Guarded {
         Ok(Some(Qemu { pid, state }))
     }
 
-    /// `is_due`: the backup may take over.
+    /// `is_due`: the backup may take over. The bar waits for the host's disk, and the other measures
+    /// for QEMU, so neither must hold up the other.
     async fn keep(&mut self, is_due: bool) -> Result<()> {
-        // Each measure is taken also if an earlier one fails.
-        let suspended = if is_due { within(self.suspend_newcomer()).await } else { Ok(()) };
-        let kept = within(async {
-            // The bar comes first, because only the cancellation waits for QEMU.
-            let barred = self.set_bar(is_due).await;
-            let cancelled = if is_due { self.cancel_migration().await } else { Ok(()) };
-            barred.and(cancelled)
-        });
-        kept.await.and(suspended)
+        if self.is_barred == Some(is_due) {
+            return self.restrain(is_due).await;
+        }
+        let (name, dir) = (self.named.name.clone(), self.dir.clone());
+        let bar = tokio::spawn(async move { within(set_bar(&name, &dir, is_due)).await });
+        let mut restrained = self.restrain(is_due).await;
+        while !bar.is_finished() {
+            sleep(LOOK_EVERY).await;
+            restrained = restrained.and(self.restrain(is_due).await);
+        }
+        let barred = bar.await?;
+        self.is_barred = barred.is_ok().then_some(is_due);
+        barred.and(restrained)
     }
 
-    async fn set_bar(&mut self, is_due: bool) -> Result<()> {
-        if self.is_barred.take() != Some(is_due) {
-            let (client, domain) = find(&self.named.name).await?;
-            let change = |xml: &str| bar::set(xml, is_due);
-            if definition::change_bar(&client, &domain, &self.dir, is_due, change).await? {
-                info!(domain = domain.name, is_due, "its bar follows its checkpoints");
-            }
+    /// Keeps the domain's QEMU from answering clients, here or on another host, if that `is_due`.
+    async fn restrain(&mut self, is_due: bool) -> Result<()> {
+        if !is_due {
+            return Ok(());
         }
-        self.is_barred = Some(is_due);
-        Ok(())
+        // The second measure is taken also if the first one fails.
+        within(self.suspend_newcomer()).await.and(within(self.cancel_migration()).await)
     }
 
     async fn cancel_migration(&mut self) -> Result<()> {
