@@ -124,7 +124,7 @@ pub struct RackDetail {
     pub alone_bytes: u64,
     /// What they have together, with each content counted once.
     pub together_bytes: u64,
-    /// Of that, what other racks have already, the most first.
+    /// The parts of `together_bytes` that other racks have already, the largest first.
     pub elsewhere: Vec<ServedPart>,
 }
 

@@ -24,7 +24,7 @@ const QUEUE: usize = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Bound {
     pub pages: u64,
-    /// Of these, pages of zeros.
+    /// How many of the pages have only zeros.
     pub zero_pages: u64,
     /// Different contents, zeros left out.
     pub distinct_pages: u64,
