@@ -9,6 +9,7 @@ use rackferry_tests::lab::link::Link;
 use rackferry_tests::lab::mounts;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt, Libvirts};
+use rackferry_tests::procs;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::newer_disks::with_local_disk;
@@ -266,21 +267,44 @@ fn a_start_that_passes_the_bar_is_suspended_until_the_backup_is_given_up() {
     });
 }
 
+/// A suspended primary takes no checkpoints.
+fn suspend_until_barred(host: &Libvirt<'_>) {
+    let suspend = || {
+        host.virsh(&["suspend", NAME])?;
+        anyhow::ensure!(is_suspended(host), "the suspension has fallen into a checkpoint");
+        Ok(())
+    };
+    Wait::within(CHECK).retry(suspend).unwrap();
+    wait_for(|| is_barred(host));
+}
+
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_guard_that_waits_for_the_disk_still_notices_the_end_of_its_agent() {
+    with_local_disk(|site, [primary, backup]| {
+        suspend_until_barred(primary);
+        // The guard syncs this folder after it has lifted the bar. A pipe there hangs as a disk may.
+        let folder = primary.folder().join("etc/qemu/autostart");
+        procs::shell(r#"rm -rf "$0" && mkfifo "$0""#, &[&folder]).unwrap();
+        primary.virsh(&["resume", NAME]).unwrap();
+        wait_for(|| !is_barred(primary));
+        site.kill_agent("a-1").unwrap();
+        primary.virsh(&[&format!("destroy {NAME}; start {NAME}")]).unwrap();
+        wait_for(|| is_suspended(primary));
+        let log = site.lab().printed("agent-a-1");
+        assert!(!log.contains("its guard must wait"), "it has first given up the disk: {log}");
+        wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
+        assert!(is_suspended(primary));
+    });
+}
+
 #[test]
 #[ignore = "takes half a minute: a pause and two backups"]
 fn a_primary_is_barred_only_while_its_checkpoint_is_overdue() {
     with_domain("", |site, hosts| {
         let defined = definition(&hosts[0]);
         protect(site);
-        Wait::within(CHECK)
-            .retry(|| {
-                hosts[0].virsh(&["suspend", NAME])?;
-                let state = hosts[0].virsh(&["domstate", "--reason", NAME])?;
-                anyhow::ensure!(state.contains("(user)"), "{state}");
-                Ok(())
-            })
-            .unwrap();
-        wait_for(|| is_barred(&hosts[0]));
+        suspend_until_barred(&hosts[0]);
         hosts[0].virsh(&["resume", NAME]).unwrap();
         wait_for(|| definition(&hosts[0]) == defined);
         assert!(!site.cli_outcome(&["events"]).unwrap().to_string().contains("backup-lost"));

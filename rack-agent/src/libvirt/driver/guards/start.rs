@@ -18,7 +18,7 @@ use anyhow::{Context, Result};
 use rackferry_agent_core::protection::start_guard::{Look, Qemu, QemuState, StartGuard};
 use rackferry_libvirt::status::{outgoing_job, state_without_arrival};
 use rackferry_libvirt::wire::{Domain, call};
-use rustix::process::getppid;
+use rustix::process::{Pid, getppid};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -37,6 +37,8 @@ const WANTED: Note<()> = Note::mark(&kinds::START_GUARDED);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Between two attempts to reach libvirt.
 const AGAIN: Duration = Duration::from_millis(500);
+/// While libvirt hangs, the guard has its note locked for three steps: bar, suspension and cancellation.
+const UNLOCKED_WITHIN: Duration = DONE_WITHIN.saturating_mul(3).saturating_add(AGAIN);
 
 /// Starts the guard. Gives the socket to which the agent writes after each checkpoint.
 pub(crate) fn start(domain: &Domain, dir: &VmDir) -> Result<UnixStream> {
@@ -57,7 +59,7 @@ pub(crate) async fn end(
     last_step: impl Future<Output = ()>,
     is_revoked: bool,
 ) -> Result<()> {
-    let locked = timeout(2 * DONE_WITHIN, lock(dir)).await.context("its guard hangs").flatten();
+    let locked = timeout(UNLOCKED_WITHIN, lock(dir)).await.context("its guard hangs").flatten();
     last_step.await;
     let told = locked.and_then(|mut file| {
         if let Some(file) = file.as_mut().filter(|_| is_revoked) {
@@ -92,43 +94,67 @@ fn is_needed(dir: &VmDir, _: &Path) -> bool {
 /// The process that guards the domain while no checkpoints are reported on its standard input.
 pub async fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
     rustix::thread::set_name(NAME)?;
-    let agent = getppid();
+    let pid = getppid();
     let dir = VmDir::at(folder);
     let name = status.file_stem().and_then(|it| it.to_str()).context("the domain has no name")?;
     // Only its name is needed to find its files.
     let named = Domain::new(name.to_owned(), [0; 16]);
     let Some(note) = open(&note(&dir)?)? else { return Ok(()) };
-    let mut reports = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let reports = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let agent = Agent { pid, reports, watched_since: Instant::now() };
     let rule = StartGuard::new(dir.process()?.map(|qemu| qemu.id().pid));
-    let mut guarded =
-        Guarded { named, dir, status: status.clone(), is_barred: None, cancelled: None, rule };
-    let (began, mut is_logged) = (Instant::now(), false);
+    let mut guarded = Guarded {
+        named,
+        dir,
+        status: status.clone(),
+        agent,
+        is_barred: None,
+        cancelled: None,
+        rule,
+    };
+    let mut is_logged = false;
     // A domain that libvirt has forgotten may come back in ways that are not this guard's matter.
     while note.metadata()?.nlink() > 0 && guarded.exists() {
-        let has_checkpoint = has_checkpoint(&mut reports)?;
-        let has_agent = getppid() == agent;
-        let bars = guarded.rule.bars(Look { at: began.elapsed(), has_checkpoint, has_agent });
+        let look = guarded.agent.look()?;
         // An agent of 0.5 ends the pair without this guard, and gives the definition back. A later
         // migration holds that again, and must not be cancelled.
-        if !has_agent && matches!(definition::held(&guarded.dir), Ok(None)) {
+        if !look.has_agent && matches!(definition::held(&guarded.dir), Ok(None)) {
             break;
         }
-        if let Some(is_due) = bars {
+        if let Some(is_due) = guarded.rule.bars(look) {
             note.lock()?;
             let kept =
                 if note.metadata()?.nlink() > 0 { guarded.keep(is_due).await } else { Ok(()) };
             note.unlock()?;
             let was_logged = std::mem::replace(&mut is_logged, kept.is_err());
-            if let Err(error) = kept {
-                if !was_logged {
+            match kept {
+                Ok(()) => {}
+                Err(_) if was_logged => sleep(AGAIN).await,
+                // No pause follows, because a cancellation also fails if libvirt has just ended the
+                // migration, and resumed the domain.
+                Err(error) => {
                     warn!(domain = name, error = format!("{error:#}"), "its guard must wait");
                 }
-                sleep(AGAIN).await;
             }
         }
         sleep(LOOK_EVERY).await;
     }
     guarded.resume(note.metadata()?.len() > 0).await
+}
+
+/// The agent that has started the guard.
+struct Agent {
+    pid: Option<Pid>,
+    reports: UnixStream,
+    watched_since: Instant,
+}
+
+impl Agent {
+    fn look(&mut self) -> io::Result<Look> {
+        let has_checkpoint = has_checkpoint(&mut self.reports)?;
+        let has_agent = getppid() == self.pid;
+        Ok(Look { at: self.watched_since.elapsed(), has_checkpoint, has_agent })
+    }
 }
 
 /// Reads all that the agent has written. No checkpoint counts once no further one can come.
@@ -157,6 +183,7 @@ struct Guarded {
     named: Domain,
     dir: VmDir,
     status: PathBuf,
+    agent: Agent,
     /// None if an earlier guard, or a call that has failed, may have left the definition either way.
     is_barred: Option<bool>,
     /// When the migration that libvirt still lists was last cancelled.
@@ -197,7 +224,9 @@ impl Guarded {
         let mut restrained = self.restrain(is_due).await;
         while !bar.is_finished() {
             sleep(LOOK_EVERY).await;
-            restrained = restrained.and(self.restrain(is_due).await);
+            // The agent may also fall silent while a bar is being lifted.
+            let is_due_now = self.rule.bars(self.agent.look()?) == Some(true);
+            restrained = restrained.and(self.restrain(is_due_now).await);
         }
         let barred = bar.await?;
         self.is_barred = barred.is_ok().then_some(is_due);
