@@ -150,21 +150,33 @@ impl<'a> Hosts<'a> {
 
     /// Starts Rackferry with its default settings, but for the [indexed images](Self::indexed).
     pub fn site(&self, guests: &[Guest]) -> Result<Site<'a>> {
-        self.site_with(guests, "")
+        self.site_with(guests, "", "")
+    }
+
+    /// Starts Rackferry as `site` does, with the settings for old images that `setup` writes.
+    pub fn site_that_keeps_images(&self, guests: &[Guest]) -> Result<Site<'a>> {
+        let agent = "libvirt.left_images_mib = 102400\nlibvirt.keep_left_images = true\n";
+        self.site_with(guests, agent, "")
     }
 
     /// Starts Rackferry as `site` does, and makes the guests' base images public.
     pub fn public_site(&self, guests: &[Guest]) -> Result<Site<'a>> {
-        self.site_with(guests, format!("public_images = {:?}\n", bases(guests)).leak())
+        self.site_with(guests, "", format!("public_images = {:?}\n", bases(guests)).leak())
     }
 
-    fn site_with(&self, guests: &[Guest], all: &'static str) -> Result<Site<'a>> {
+    fn site_with(
+        &self,
+        guests: &[Guest],
+        agent: &'static str,
+        all: &'static str,
+    ) -> Result<Site<'a>> {
         let images = self.indexed(guests);
         let scan = if images.is_empty() { all } else { format!("{all}images = {images:?}").leak() };
         let site = Site::up(
             self.lab,
             Settings {
                 libvirt: true,
+                agent: [agent; 2],
                 scan: [all, scan],
                 log: self.log.clone(),
                 ..Settings::default()

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -26,18 +25,15 @@ pub struct Arguments {
     load: Vec<Load>,
     #[arg(long, value_delimiter = ',', default_value = "shared")]
     disks: Vec<Disks>,
-    /// Methods to run; one may be repeated. `prepared` runs only if it is named.
+    /// Methods to run; one may be repeated. `prepared` and `back` run only if they are named.
     #[arg(long, value_delimiter = ',')]
     #[arg(default_value = "rackferry,bytes,tls,multifd,zstd3,zstd9,parallel")]
     only: Vec<Method>,
     /// Run the methods so many times; ratios are of medians.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
-    /// Also measure the way back to a rack that has kept its images, after so many seconds.
-    #[arg(long, value_name = "SECONDS", requires = "disks")]
-    back: Option<u64>,
     /// Instead, compare one dedup domain with those of so many projects, whose images are public.
-    #[arg(long, value_name = "COUNT", conflicts_with_all = ["only", "rounds", "back", "forecasts"])]
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["only", "rounds", "forecasts"])]
     #[arg(value_parser = clap::value_parser!(u8).range(2..=8))]
     projects: Option<u8>,
     /// Instead, compare plans with so many evacuations of differing guests, links and loads.
@@ -155,13 +151,6 @@ fn compare(arguments: &Arguments) -> Result<(Vec<Figures>, usize)> {
         }
     }
     sum_up(arguments, &serde_json::to_string(&all)?)?;
-    if let Some(seconds) = arguments.back {
-        for case in &cases {
-            let megabytes = real::way_back(case, Duration::from_secs(seconds))? as f64 / 1e6;
-            let title = title(case, Disks::Local);
-            show(arguments, &format!("{title}\nthe way back after {seconds} s: {megabytes:.1} MB"));
-        }
-    }
     let failed = runs.len() - all.len();
     Ok((all, failed))
 }

@@ -20,6 +20,9 @@ pub enum Method {
     Bytes,
     /// Rackferry with its default, some time after `rackferry prepare`.
     Prepared,
+    /// `rackferry restore`, some time after an evacuation. The hosts keep their old images, as
+    /// those of `rackferry-agent setup` do.
+    Back,
     /// `virsh migrate --parallel` with TLS, and without compression.
     Tls,
     /// As `Tls`, with zstd at level 1.
@@ -36,7 +39,7 @@ impl Method {
     /// None for Rackferry.
     pub(super) fn virsh(self) -> Option<Virsh> {
         match self {
-            Self::Rackferry | Self::Bytes | Self::Prepared => None,
+            Self::Rackferry | Self::Bytes | Self::Prepared | Self::Back => None,
             Self::Tls => Some(Virsh::Tls),
             Self::Multifd | Self::Zstd3 | Self::Zstd9 => Some(Virsh::ZstdTls),
             Self::Parallel => Some(Virsh::Plain),
@@ -62,6 +65,7 @@ impl Method {
             Self::Rackferry => "Rackferry time",
             Self::Bytes => "Rackferry bytes",
             Self::Prepared => "Rackferry prepared",
+            Self::Back => "Rackferry back",
             Self::Tls => "stock raw",
             Self::Multifd => "stock zstd 1",
             Self::Zstd3 => "stock zstd 3",
@@ -77,6 +81,7 @@ impl fmt::Display for Method {
             Self::Rackferry => "Rackferry",
             Self::Bytes => "Rackferry --prefer bytes",
             Self::Prepared => "Rackferry, prepared",
+            Self::Back => "Rackferry, the way back",
             Self::Tls => "multifd, TLS",
             Self::Multifd => "multifd, zstd 1, TLS",
             Self::Zstd3 => "multifd, zstd 3, TLS",
@@ -144,7 +149,7 @@ impl Figures {
     /// The bytes of the assessment for this method, over those that were sent.
     pub fn assessed_over_sent(&self) -> Option<f64> {
         let figure = match (self.method, self.disks) {
-            (Method::Prepared | Method::Zstd3 | Method::Zstd9, _) => return None,
+            (Method::Prepared | Method::Back | Method::Zstd3 | Method::Zstd9, _) => return None,
             (Method::Rackferry, Disks::Nearby | Disks::Ceph) => "/storage_beside_core/core_bytes",
             (Method::Bytes, Disks::Nearby | Disks::Ceph) => {
                 "/storage_beside_core/prefer_bytes_core_bytes"

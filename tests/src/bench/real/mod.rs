@@ -92,29 +92,6 @@ pub fn of_tenants(case: &Case, disks: Disks, tenants: usize) -> Result<Figures> 
     Running::start(&hosts, case)?.plan_and_apply(&site, Method::Bytes)
 }
 
-/// Evacuates rack `a`, which keeps its images, and restores it after so long. Returns the bytes of
-/// the way back.
-pub fn way_back(case: &Case, away: Duration) -> Result<u64> {
-    let lab = Lab::up(&Topology::of(HOSTS))?.without_heartbeats()?;
-    let hosts = Hosts::start(&lab, Disks::Local)?;
-    let running = Running::start(&hosts, case)?;
-    let agent = ["libvirt.left_mib = 16384\n", ""];
-    let scan = ["left_mib = 4096", ""];
-    let site = Site::up(&lab, Settings { agent, scan, ..Settings::with_libvirt() })?;
-    site.wait_listed(&case.names())?;
-    let left = site.cli_outcome(&["evacuate", "a", "--to", "b", "--yes"])?;
-    let id = left["id"].as_str().with_context(|| left.to_string())?;
-    thread::sleep(away);
-    let back = running.measure(Method::Bytes, || {
-        let outcome = site.cli_outcome(&["restore", id, "--prefer=bytes", "--yes"])?;
-        ensure!(outcome["totals"]["done"] == case.guests.len(), "{outcome:#}");
-        Ok(())
-    })?;
-    ensure!(back.answers.errors.is_empty(), "{:#?}", back.answers.errors);
-    ensure!(lab.fallbacks().is_empty(), "{:#?}", lab.fallbacks());
-    Ok(back.core_bytes)
-}
-
 /// By the memory and the disks that the guests have once they have moved.
 fn bound(hosts: &Hosts<'_>, guests: &[Guest]) -> Result<u64> {
     let scratch = hosts.lab().folder().join("dump");
@@ -239,6 +216,23 @@ impl<'a> Running<'a> {
         Ok(Figures { preparation, ..self.plan_and_apply(site, Method::Prepared)? })
     }
 
+    /// The guests run in rack `b` for `away` before their return, which alone is timed.
+    fn evacuate_and_restore(self, site: &Site<'_>, away: Duration) -> Result<Figures> {
+        self.import(site)?;
+        site.wait_listed(&self.case.names())?;
+        let count = self.case.guests.len();
+        let left = site.cli_outcome(&["evacuate", "a", "--to", "b", "--yes"])?;
+        ensure!(left["totals"]["done"] == count, "{left:#}");
+        thread::sleep(away);
+        let restore = || {
+            let outcome = site.cli_outcome(&["restore", "a", "--yes"])?;
+            fs::write(site.lab().log_path("restore"), format!("{outcome:#}"))?;
+            ensure!(outcome["totals"]["done"] == count, "{outcome:#}");
+            Ok(())
+        };
+        self.measure_at(site, Method::Back, restore)
+    }
+
     fn plan_and_apply(self, site: &Site<'_>, method: Method) -> Result<Figures> {
         site.wait_listed(&self.case.names())?;
         let file = text(&site.lab().folder().join("plan.json"));
@@ -257,10 +251,8 @@ impl<'a> Running<'a> {
             totals = outcome["totals"].clone();
             Ok(())
         };
-        let figures = self.measure(method, apply).inspect_err(|_| site.show_logs())?;
+        let figures = self.measure_at(site, method, apply)?;
         fs::remove_file(&file)?;
-        let fallbacks = site.lab().fallbacks();
-        ensure!(fallbacks.is_empty(), "{figures}, but with fallbacks: {fallbacks:#?}");
         let total = |pointer: &str| totals.pointer(pointer).and_then(Value::as_u64).unwrap_or(0);
         let read = total("/logical_bytes") + total("/saving/disk_stock_bytes");
         Ok(Figures {
@@ -281,6 +273,19 @@ impl<'a> Running<'a> {
             hosts.migrate(&guest, from, hosts.lab().host("b", from.number), how)
         };
         self.measure(method, || at_a_time(places, MOVES as usize, migrate).into_iter().collect())
+    }
+
+    /// Measures a run of Rackferry, which must take no fallback.
+    fn measure_at(
+        self,
+        site: &Site<'_>,
+        method: Method,
+        evacuate: impl FnOnce() -> Result<()>,
+    ) -> Result<Figures> {
+        let figures = self.measure(method, evacuate).inspect_err(|_| site.show_logs())?;
+        let fallbacks = site.lab().fallbacks();
+        ensure!(fallbacks.is_empty(), "{figures}, but with fallbacks: {fallbacks:#?}");
+        Ok(figures)
     }
 
     fn measure(self, method: Method, evacuate: impl FnOnce() -> Result<()>) -> Result<Figures> {

@@ -32,7 +32,7 @@ pub struct Extras {
     /// or at Ceph.
     #[arg(long)]
     pub bound: bool,
-    /// How long the guests of the method `prepared` run between `rackferry prepare` and the window.
+    /// How long the guests run after `rackferry prepare`, or before their way back.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub age: u64,
     /// Keep the daemons' logs, the plan and the outcome of each run in a folder below this one.
@@ -100,7 +100,10 @@ impl Run {
             let (running, assessment) = start()?;
             return Ok(Figures { assessment, ..running.virsh(*method, how)? });
         }
-        let site = hosts.site(&case.guests)?;
+        let site = match method {
+            Method::Back => hosts.site_that_keeps_images(&case.guests)?,
+            _ => hosts.site(&case.guests)?,
+        };
         // The tests, which move fewer guests, measure no time.
         let hashes_first =
             matches!(disks, Disks::Shared | Disks::Nearby) && case.guests.len() > SMALL;
@@ -115,10 +118,10 @@ impl Run {
             site.wait_listed(&case.names())?;
             wait_forgotten(&site, case.guests.len())?;
         }
+        let age = Duration::from_secs(extras.age);
         let figures = match method {
-            Method::Prepared => {
-                running.evacuate_prepared(&site, Duration::from_secs(extras.age))?
-            }
+            Method::Prepared => running.evacuate_prepared(&site, age)?,
+            Method::Back => running.evacuate_and_restore(&site, age)?,
             _ => running.evacuate(&site, *method)?,
         };
         drop(site);
