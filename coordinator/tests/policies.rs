@@ -55,6 +55,7 @@ async fn a_plan_names_policies_and_migrations_keep_to_them() {
         priority: 10,
         max_downtime_ms: 100,
         disruption: Disruption::None.into(),
+        post_copy: Some(false),
     };
     let planned: Vec<_> =
         plan.migrations.iter().map(|one| (one.vm.as_str(), one.policies.clone())).collect();

@@ -181,7 +181,7 @@ export async function uncordon(place) {
   /** @type {Schemas["Host"][]} */
   const hosts = await post("/uncordon", { places: [place] });
   const kept = hosts.filter((host) => host.cordoned).map((host) => ` ${host.name} stays cordoned: ${host.cordon?.reason}.`);
-  notify(`Uncordoned ${count(hosts.length - kept.length, "host")}.${kept.join("")}`);
+  notify(`Uncordoned ${count(hosts.length - kept.length, "host")}.${kept.join("")} An evacuation that is emptying a host goes on until you cancel it.`);
 }
 
 /** @param {string} link */
@@ -199,8 +199,9 @@ export function limit(link) {
 export function migrate(vm) {
   ask(`Migrate ${vm}`, [field("Target host", "host", { required: true }), h("details", {}, h("summary", {}, "More options"), howFields())], "Migrate", async (value) => {
     /** @type {Schemas["StartedMigration"]} */
-    const { uncordoned_hosts: opened } = await post("/migrations", { vm, target_host: value("host"), ...how(value) });
-    if (opened.length) notify(`${opened.join(", ")} is no longer cordoned.`);
+    const { uncordoned_hosts: opened, warnings } = await post("/migrations", { vm, target_host: value("host"), ...how(value) });
+    const notes = [...opened.map((host) => `${host} is no longer cordoned.`), ...warnings.map((warning) => `Warning: ${warning}.`)];
+    if (notes.length) notify(notes.join(" "));
     location.hash = `#/vms/${encodeURIComponent(vm)}`;
   });
 }

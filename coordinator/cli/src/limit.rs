@@ -45,21 +45,28 @@ pub async fn set(client: &Client, limits: Vec<LinkLimit>) -> Result<Vec<Link>, E
     client.set_limits(of_each_link(client, limits).await?).await
 }
 
-/// `all` stands for every link that is not named, unless one has that name.
+/// The limits as the coordinator takes them.
 pub async fn of_each_link(
     client: &Client,
-    mut limits: Vec<LinkLimit>,
+    limits: Vec<LinkLimit>,
 ) -> Result<Vec<v1::LinkLimit>, Error> {
+    let mut limits = limits.into_iter().map(Into::into).collect();
+    expand_all(client, &mut limits).await?;
+    Ok(limits)
+}
+
+/// `all` stands for every link that is not named, unless one has that name.
+pub async fn expand_all(client: &Client, limits: &mut Vec<v1::LinkLimit>) -> Result<(), Error> {
     if let Some(at) = limits.iter().position(|it| it.link == ALL) {
         let mut links = client.links().await?;
         links.retain(|link| link.in_inventory);
         if !links.is_empty() && links.iter().all(|link| link.name != ALL) {
             let limit = limits.remove(at).limit;
             links.retain(|link| limits.iter().all(|named| named.link != link.name));
-            limits.extend(links.into_iter().map(|link| LinkLimit { link: link.name, limit }));
+            limits.extend(links.into_iter().map(|link| v1::LinkLimit { link: link.name, limit }));
         }
     }
-    Ok(limits.into_iter().map(Into::into).collect())
+    Ok(())
 }
 
 impl From<LinkLimit> for v1::LinkLimit {

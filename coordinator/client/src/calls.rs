@@ -169,7 +169,7 @@ impl Client {
             },
             blocked: all(answer.blocked),
             warned: all(answer.warned),
-            uncordoned_hosts: Vec::new(),
+            uncordoned_hosts: answer.uncordoned_hosts,
             warnings: answer.warnings,
         })
     }

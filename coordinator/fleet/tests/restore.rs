@@ -286,3 +286,38 @@ fn a_cordon_that_a_restore_lifts_leaves_an_event() {
     let lifted = published.events_before(None).find(|event| event.detail == "named as a target");
     assert_eq!(lifted.expect("there is one").act.subject, "a1, a2");
 }
+
+#[test]
+fn a_host_to_which_no_vm_is_due_loses_its_cordon() {
+    for request in [home("a2"), wanted("back")] {
+        let mut desk = Desk::new();
+        desk.connect("a2", "a", "boot-a2", vec![]);
+        desk.connect("b1", "b", "boot-b1", vec![]);
+        desk.evacuate("a", "b");
+        desk.pass(60 * SECOND);
+        assert_eq!(planned(&desk, &request).reopened, ["a2".into()]);
+        assert_eq!(desk.cordoned(), ["a2"], "a plan lifts nothing");
+        let mut start = || desk.ask(|fleet, now, out| fleet.restore_evacuation(&request, now, out));
+        assert_eq!([start(), start()], [const { Ok((EvacuationId(2), vec![])) }; 2]);
+        assert_eq!(desk.state(EvacuationId(2)), EvacuationState::Done);
+        assert!(desk.cordoned().is_empty());
+    }
+}
+
+#[test]
+fn a_host_that_had_only_a_guest_loses_its_cordon_and_an_operators_stays() {
+    let mut desk = Desk::new();
+    let a1 = desk.connect("a1", "a", "boot-a1", vec![vm("guest", RunState::Running)]);
+    let b1 = desk.connect("b1", "b", "boot-b1", vec![]);
+    let c1 = desk.connect("c1", "c", "boot-c1", vec![]);
+    desk.evacuate("a", "b");
+    arrive(&mut desk, a1, b1, "guest", 1, &[], &[]);
+    desk.evacuate("b", "c");
+    arrive(&mut desk, b1, c1, "guest", 2, &[], &[]);
+    assert!(planned(&desk, &home("b")).warnings[0].ends_with("guest (of a1)"));
+    desk.ask(|fleet, now, out| fleet.restore_evacuation(&home("b"), now, out)).unwrap();
+    assert_eq!(desk.cordoned(), ["a1"]);
+    desk.cordon("c", true);
+    assert_eq!(desk.fleet.new_restore(&home("c")), Err(Refusal::NothingToMove));
+    assert_eq!(ways(&planned(&desk, &home("a")).moves), ["guest: c1 -> a1"]);
+}

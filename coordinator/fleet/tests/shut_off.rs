@@ -204,3 +204,18 @@ fn a_host_whose_libvirt_does_not_answer_is_not_empty() {
     let again = desk.fleet.plan_evacuation(&request("a", "b")).expect_err("nothing can move");
     assert!(again.to_string().contains("libvirt does not answer"), "{again}");
 }
+
+#[test]
+fn a_plan_counts_on_a_target_whose_cordon_its_start_will_lift() {
+    let (mut desk, a, b) = two_hosts(vec![]);
+    lists(&mut desk, a, shut_off("web", "1"));
+    lists(&mut desk, b, Strangers::default());
+    desk.evacuate("b", "a");
+    desk.pass(60 * SECOND);
+    assert_eq!(desk.cordoned(), ["b1"]);
+    let targets =
+        |desk: &Desk| desk.fleet.plan_definitions(&request("a", "b")).unwrap()[0].targets.len();
+    assert_eq!(targets(&desk), 1);
+    desk.cordon("b", true);
+    assert_eq!(targets(&desk), 0, "an operator's cordon stays");
+}

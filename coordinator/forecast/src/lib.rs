@@ -8,6 +8,7 @@
 //! * [`diverges()`]: whether a VM is not expected to converge even if it moves alone.
 //! * [`timetable()`]: many migrations that share links and hosts: when each begins and ends.
 //! * [`PlanForecast`]: a whole evacuation; [`Planning`] chooses among plans by their forecasts.
+//! * [`ShutOffForecast`]: what the disks of shut-off domains add to that.
 //! * [`Assessment`]: the same for hosts without a site, beside stock QEMU.
 //! * [`Countdown`]: the time left of a running evacuation, from its measured progress.
 //! * [`Sharing`], [`RackSharing`], [`common`]: content that VMs share.
@@ -40,8 +41,8 @@ pub use largest::largest;
 pub use measurements::{Measurements, UnreadBase, windows};
 pub use migration::{Ending, FIXED_SECONDS, Forecast, Rates, forecast};
 pub use plan::{
-    Bottleneck, Busiest, Class, PlanForecast, Planning, Prepared, Thriftiest, UNREAD, VmForecast,
-    core_bytes,
+    Bottleneck, Busiest, Class, PlanForecast, Planning, Prepared, ShutOffCopy, ShutOffForecast,
+    Thriftiest, VmForecast, core_bytes,
 };
 pub use rackferry_dedup_index::Estimate;
 pub use rackferry_migrator_protocol::session::ladder::Rung;

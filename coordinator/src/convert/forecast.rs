@@ -1,9 +1,10 @@
 //! Conversion of forecasts.
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE};
-use rackferry_fleet::{Manner, PlannedFigures, Published, RackName, VmName};
+use rackferry_fleet::{Manner, PlannedFigures, RackName, VmName};
 use rackferry_forecast::{
-    Ending, PlanForecast, RackSharing, Sharing, TimeLeft, UNREAD, VmForecast, Writes,
+    Busiest, Ending, PlanForecast, RackSharing, Sharing, ShutOffForecast, TimeLeft, VmForecast,
+    Writes,
 };
 use rackferry_proto::v1;
 
@@ -26,20 +27,44 @@ pub fn from_its_start(forecast: &PlanForecast) -> v1::EvacuationForecast {
     evacuation(forecast, Some(forecast.all.seconds))
 }
 
-/// Adds the files of shut-off domains, which have no sketches, to the bytes of a plan.
+/// Adds the files of shut-off domains to a plan: those that are `due`, and `all` of them to what it
+/// would take unprepared.
 pub fn add_shut_off(
     forecast: &mut v1::EvacuationForecast,
-    moves: &[v1::MovedDefinition],
-    site: &Published,
+    due: Option<&ShutOffForecast>,
+    all: &ShutOffForecast,
 ) {
-    let rack = |host: &str| site.rack_of(&host.into());
-    let crossing = moves.iter().filter(|one| rack(&one.source_host) != rack(&one.target_host));
-    let files = UNREAD * crossing.map(|one| one.disk_bytes as f64).sum::<f64>();
-    let core = forecast.core_bytes.get_or_insert_default();
-    core.expected += files.expected;
-    core.low += files.low;
-    core.high += files.high;
-    forecast.disk_bytes = forecast.disk_bytes.saturating_add(files.expected as u64);
+    let known = |it: Option<v1::Estimate>| {
+        let v1::Estimate { expected, low, high } = it.unwrap_or_default();
+        Estimate { expected, low, high }
+    };
+    let add = |to: Option<v1::Estimate>, more: Estimate| {
+        let Estimate { expected, low, high } = known(to);
+        let (low, high) = (low + more.low, high + more.high);
+        estimate(Estimate { expected: expected + more.expected, low, high })
+    };
+    if let Some(prepared) = &mut forecast.prepared {
+        prepared.unprepared_core_bytes = add(prepared.unprepared_core_bytes, all.core_bytes);
+        prepared.unprepared_seconds = add(prepared.unprepared_seconds, all.seconds);
+    }
+    let Some(due) = due else { return };
+    let link = &mut forecast.busiest_link;
+    let link_seconds = link.as_ref().map_or(0.0, |it| it.seconds);
+    forecast.seconds = estimate(due.beside(known(forecast.seconds), link_seconds));
+    forecast.core_bytes = add(forecast.core_bytes, due.core_bytes);
+    forecast.disk_bytes = forecast.disk_bytes.saturating_add(due.core_bytes.expected as u64);
+    match (link, due.busiest.as_ref().map(link_forecast)) {
+        (Some(link), Some(own)) if link.link == own.link => {
+            link.bytes = link.bytes.saturating_add(own.bytes);
+            link.seconds += own.seconds;
+        }
+        (link, Some(own)) if own.seconds > link_seconds => *link = Some(own),
+        _ => {}
+    }
+}
+
+fn link_forecast(Busiest { link, bytes, seconds }: &Busiest) -> v1::LinkForecast {
+    v1::LinkForecast { link: link.to_string(), bytes: *bytes as u64, seconds: *seconds }
 }
 
 /// None if no policy is for the VM.
@@ -49,6 +74,7 @@ fn policies(manner: &Manner) -> Option<v1::AppliedPolicies> {
         names: policies.clone(),
         priority: (*priority).into(),
         max_downtime_ms: options.max_downtime_ms,
+        post_copy: Some(options.post_copy),
         disruption: v1::Disruption::from(options.disruption).into(),
     })
 }
@@ -148,11 +174,7 @@ fn evacuation(forecast: &PlanForecast, seconds: Option<Estimate>) -> v1::Evacuat
         longest_stop_ms: estimate(forecast.all.stop_ms),
         bound_bytes: forecast.bound_bytes as u64,
         saved_bytes: forecast.instead_of.map(|(spread, this)| (spread - this).max(0.0) as u64),
-        busiest_link: forecast.busiest.as_ref().map(|busiest| v1::LinkForecast {
-            link: busiest.link.to_string(),
-            bytes: busiest.bytes as u64,
-            seconds: busiest.seconds,
-        }),
+        busiest_link: forecast.busiest.as_ref().map(link_forecast),
         busy_jobs: 0,
         vms_waiting: 0,
         stock_bytes: forecast.filled_bytes().map(|bytes| bytes as u64),

@@ -1,8 +1,10 @@
 //! Conversion of preparations.
 
+use std::collections::BTreeSet;
+
 use rackferry_fleet::{
-    Calendar, Move, Plan, PreparationRequest, PreparationView, PreparedVmView, StayingVm, VmName,
-    WallClock,
+    Calendar, DefinitionTask, Move, Plan, PreparationRequest, PreparationView, PreparedVmView,
+    StayingVm, VmName, WallClock,
 };
 use rackferry_model::EvacuationOptions;
 use rackferry_proto::{convert::Invalid, v1};
@@ -36,8 +38,8 @@ pub fn preparation_request(
 }
 
 /// What there is to prepare of a planned evacuation: its migrations, and those of its shut-off
-/// domains whose files go along.
-pub fn to_prepare(planned: v1::Evacuation) -> Plan {
+/// domains whose files go along. Those of the domains that are `off` that cannot move are left out.
+pub fn to_prepare(planned: v1::Evacuation, off: &[DefinitionTask]) -> Plan {
     let step = |vm: String, memory_bytes, source: String, target: String| Move {
         vm: VmName::new(vm),
         memory_bytes,
@@ -51,9 +53,11 @@ pub fn to_prepare(planned: v1::Evacuation) -> Plan {
     let stays = |it: v1::StayingVm| {
         StayingVm::new(VmName::new(it.vm), Some(it.host.as_str().into()), it.reason)
     };
+    let off: BTreeSet<_> = off.iter().map(|task| task.of.vm.as_str()).collect();
+    let stuck = planned.remaining.into_iter().filter(|it| off.contains(it.vm.as_str()));
     Plan {
         moves: running.chain(shut_off).collect(),
-        left_out: planned.left_out.into_iter().map(stays).collect(),
+        left_out: planned.left_out.into_iter().chain(stuck).map(stays).collect(),
     }
 }
 

@@ -68,6 +68,9 @@ pub fn evacuation(view: &EvacuationView<'_>, calendar: &Calendar) -> v1::Evacuat
     let clock = calendar.by_the_end(record.ended);
     let uncertain = record.ended.is_some() && view.totals.uncertain > 0;
     let result = if uncertain { ResultCode::OperatorNeeded } else { view.state.result() };
+    let definitions = |is_wanted: fn(&&DefinitionMove) -> bool| {
+        record.definitions.iter().filter(is_wanted).map(moved_definition).collect()
+    };
     v1::Evacuation {
         id: record.id.to_string(),
         sources: record.sources.clone(),
@@ -85,19 +88,23 @@ pub fn evacuation(view: &EvacuationView<'_>, calendar: &Calendar) -> v1::Evacuat
         restores: record.restores.map(|id| id.to_string()).unwrap_or_default(),
         left_out: record.left_out.iter().cloned().map(staying).collect(),
         remaining: record.remains.vms.iter().cloned().map(staying).collect(),
-        definitions: record.definitions.iter().filter_map(moved_definition).collect(),
+        definitions: definitions(|one| one.stage == DefinitionStage::Moved),
+        pending_definitions: match record.ended {
+            None => definitions(|one| one.is_on_its_way() || one.stage == DefinitionStage::Waiting),
+            Some(_) => Vec::new(),
+        },
         silent_hosts: record.remains.silent.iter().map(ToString::to_string).collect(),
         ..v1::Evacuation::default()
     }
     .with_evacuation_options(evacuation_options(&record.evacuation_options))
 }
 
-fn moved_definition(one: &DefinitionMove) -> Option<v1::MovedDefinition> {
-    let target = one.target.as_ref().filter(|_| one.stage == DefinitionStage::Moved)?;
+fn moved_definition(one: &DefinitionMove) -> v1::MovedDefinition {
+    let target_host = one.target.as_ref().map(ToString::to_string).unwrap_or_default();
     let vm = one.vm.to_string();
     let source_host = one.source.to_string();
     let disk_bytes = one.sent.map_or(0, |sent| sent.saving.disk_stock_bytes);
-    Some(v1::MovedDefinition { vm, source_host, target_host: target.to_string(), disk_bytes })
+    v1::MovedDefinition { vm, source_host, target_host, disk_bytes }
 }
 
 fn evacuation_options(options: &EvacuationOptions) -> EvacuationOptions<Vec<v1::LinkLimit>> {

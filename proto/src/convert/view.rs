@@ -94,8 +94,9 @@ impl From<v1::Migration> for view::Migration {
 
 impl From<v1::AppliedPolicies> for view::AppliedPolicies {
     fn from(policies: v1::AppliedPolicies) -> Self {
-        let v1::AppliedPolicies { names, priority, max_downtime_ms, disruption } = policies;
-        Self { names, priority, max_downtime_ms, disruption: received(disruption) }
+        let v1::AppliedPolicies { names, priority, max_downtime_ms, disruption, post_copy } =
+            policies;
+        Self { names, priority, max_downtime_ms, disruption: received(disruption), post_copy }
     }
 }
 
@@ -129,6 +130,7 @@ impl From<v1::Evacuation> for view::Evacuation {
             remaining: all(one.remaining),
             silent_hosts: one.silent_hosts,
             definitions: all(one.definitions),
+            pending_definitions: all(one.pending_definitions),
             staying: Vec::new(),
             planned: one.planned.map(Into::into),
             totals: one.totals.unwrap_or_default().into(),

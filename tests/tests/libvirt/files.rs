@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
+use rackferry_tests::bench::limit;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::bare::{disk, domain};
@@ -60,6 +61,12 @@ fn a_base_crosses_once_and_a_shut_off_domain_moves_whole_and_returns() {
     wait_checked(&site, "off is copied whole");
     wait_checked(&site, "base is copied here");
     lab.wait_indexed(&there.host, "/twin").unwrap();
+
+    site.import_inventory(&limit::inventory(&lab, Rate::gbit(10))).unwrap();
+    let slowly = ["plan", "a", "--to", "b", "--exclude", "web", "--link-limit", "all=1Mbit"];
+    let plan = site.cli_outcome(&slowly).unwrap();
+    let seconds = plan["definitions"][0]["disk_bytes"].as_f64().unwrap() / 125e3;
+    assert!(plan["forecast"]["seconds"]["expected"].as_f64() >= Some(seconds), "{plan:#}");
 
     let before = lab.core().bytes().unwrap();
     let ended = site.cli_json(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();

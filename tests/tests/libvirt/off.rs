@@ -97,6 +97,9 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
         (vec!["whole"], vec!["excluded"])
     );
 
+    let prepared = site.cli(&["prepare", "a", "--to", "b"]).unwrap();
+    assert!(String::from_utf8_lossy(&prepared.stderr).contains("unplugged"), "{prepared:?}");
+
     let order = ["evacuate", "a", "--to", "b", "--yes", "--exclude", "excluded"];
     let ended = site.cli_outcome(&order).unwrap();
     let moved = json!([{"vm": "whole", "source_host": "a-1", "target_host": "b-1"}]);

@@ -11,11 +11,12 @@ use super::{Context, confirm, request_id, watch};
 use crate::{
     args::{Evacuate, Follow},
     exit::{Code, Failure},
-    render,
+    limit, render,
 };
 
 pub async fn run(context: &Context, args: Evacuate) -> Result<Code, Failure> {
-    let request = args.what.request(request_id(args.wait.request_id));
+    let mut request = args.what.request(request_id(args.wait.request_id));
+    limit::expand_all(&context.client, &mut request.link_limits).await?;
     let how = &args.wait.follow;
     if args.yes || !confirm::can_ask(context.output) {
         let started = context.client.start(request.clone()).await;
@@ -84,7 +85,11 @@ pub async fn follow_started(
     started: Option<Plan>,
     how: &Follow,
 ) -> Result<Code, Failure> {
-    let Some(started) = started else { return Ok(nothing_to_move(context)) };
+    let Some(started) = started else {
+        // The coordinator has asked their agents before it gave that answer.
+        print::note("The sources are empty.");
+        return Ok(nothing_to_move(context));
+    };
     super::tell_uncordoned(&started.uncordoned_hosts, false);
     super::warn_of_checks(&started.warned);
     super::warn(&started.warnings);

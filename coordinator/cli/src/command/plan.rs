@@ -8,14 +8,15 @@ use super::{Context, evacuate, request_id, simulate};
 use crate::{
     args::{Apply, Plan},
     exit::{Code, Failure},
-    plan_file, render,
+    limit, plan_file, render,
 };
 
 pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
     let id = request_id(None);
     let path = args.out.unwrap_or_else(|| PathBuf::from(format!("plan-{}.json", &id[..8])));
     let options = args.what.how.options();
-    let request = args.what.request(id);
+    let mut request = args.what.request(id);
+    limit::expand_all(&context.client, &mut request.link_limits).await?;
     evacuate::warn_of_verify(&request);
     let Some(plan) = context.client.plan(request.clone()).await?.view else {
         return Ok(evacuate::nothing_to_move(context));

@@ -8,16 +8,17 @@ use super::{Context, confirm, evacuate, request_id};
 use crate::{
     args::Restore,
     exit::{Code, Failure},
-    render,
+    limit, render,
 };
 
 pub async fn run(context: &Context, args: Restore) -> Result<Code, Failure> {
-    let request = RestoreEvacuationRequest {
+    let mut request = RestoreEvacuationRequest {
         options: Some(args.how.options().into()),
         request_id: request_id(args.wait.request_id),
         ..naming(Names::all(args.homes))?
     }
     .with_evacuation_options(args.bounds.options());
+    limit::expand_all(&context.client, &mut request.link_limits).await?;
     let asks = !args.yes && confirm::can_ask(context.output);
     if asks || args.dry_run {
         let plan = RestoreEvacuationRequest { validate_only: true, ..request.clone() };
@@ -39,6 +40,7 @@ pub async fn run(context: &Context, args: Restore) -> Result<Code, Failure> {
     };
     let evacuation = answer.evacuation;
     if !asks {
+        super::tell_uncordoned(&answer.uncordoned_hosts, false);
         super::warn_of_checks(&answer.warned);
         super::warn(&answer.warnings);
     }

@@ -20,8 +20,13 @@ pub async fn run(context: &Context, args: Status) -> Result<Code, Failure> {
     if !evacuation.evacuation_options.link_limits.is_empty() && !ending::is_over(&evacuation) {
         lower = render::site::lower_limits(&context.client.links().await?, &evacuation.id);
     }
+    let sources = watch::sources_now(context, &evacuation, code).await;
     context.print(
-        || render::evacuation::detail(&evacuation, context.client.now_unix_ms()) + &lower,
+        || {
+            render::evacuation::detail(&evacuation, context.client.now_unix_ms())
+                + &lower
+                + &sources
+        },
         || render::json::evacuation(&evacuation, &since_end, code),
     );
     Ok(code)

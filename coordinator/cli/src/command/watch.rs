@@ -92,7 +92,7 @@ pub async fn ending_now(
 }
 
 /// What a result says last: whether the sources are empty and cordoned now.
-async fn sources_now(context: &Context, evacuation: &Evacuation, code: Code) -> String {
+pub async fn sources_now(context: &Context, evacuation: &Evacuation, code: Code) -> String {
     let is_told = context.output == Output::Table && evacuation.restores.is_none();
     if !is_told || !ending::is_over(evacuation) {
         return String::new();

@@ -46,7 +46,7 @@ impl Window {
     pub fn cut<T, U>(&self, all: impl IntoIterator<Item = T>, show: impl FnMut(T) -> U) -> Rows<U> {
         let all: Vec<T> = all.into_iter().collect();
         let total = all.len();
-        let is_misplaced = total == 0 && self.words().any(|word| word.contains('='));
+        let is_misplaced = total == 0 && self.words().any(|word| word.contains(OPERATORS));
         let warning = "only lists of VMs are searched by labels";
         let warnings = Vec::from_iter(is_misplaced.then(|| warning.to_owned()));
         let rows = all.into_iter().skip(self.offset.unwrap_or(0)).take(self.limit.unwrap_or(ROWS));

@@ -10,7 +10,7 @@ use super::{
     dash,
     follow::goes_on,
     forecast,
-    left::{besides_moved, definitions, left_out, remaining},
+    left::{besides_moved, definitions, left_out, pending_definitions, remaining},
     migration::{COLUMNS, NUMBERS, cells, downtime, remark, stuck as stuck_one},
     table, transfer,
 };
@@ -89,7 +89,8 @@ fn held_line(evacuation: &Evacuation) -> String {
 /// What becomes of a cancelled evacuation.
 pub fn cancelled(evacuation: &Evacuation) -> String {
     let totals = evacuation.totals;
-    let left = totals.vms.saturating_sub(totals.done + totals.ended + totals.uncertain);
+    let left = totals.vms.saturating_sub(totals.done + totals.ended + totals.uncertain) as usize
+        + evacuation.pending_definitions.len();
     let ended = is_over(evacuation) && evacuation.state != EvacuationState::Cancelled;
     if ended {
         return format!("{} has ended before: {}", evacuation.id, evacuation.state);
@@ -165,7 +166,8 @@ pub fn detail(evacuation: &Evacuation, now_unix_ms: u64) -> String {
     let header = [&COLUMNS[..], &["round", "dirty/send", "wait or reason"]].concat();
     let numbers = [&NUMBERS[..], &["round", "dirty/send"]].concat();
     let table = table(&header, &numbers, rows);
-    let others = definitions(evacuation) + &left_out(evacuation) + &remaining(evacuation);
+    let off = definitions(evacuation) + &pending_definitions(evacuation);
+    let others = off + &left_out(evacuation) + &remaining(evacuation);
     format!("{}\n{table}{others}", summary(evacuation))
 }
 
@@ -199,7 +201,10 @@ pub fn summary(evacuation: &Evacuation) -> String {
         bytes(totals.memory_bytes),
         bytes(counters.wire),
         transfer::so_far(&counters),
-        forecast::rest(evacuation),
+        match evacuation.ended_unix_ms {
+            Some(_) => format!("  took    {}\n", duration(evacuation)),
+            None => forecast::rest(evacuation),
+        },
         limits(&evacuation.evacuation_options.link_limits)
             .map(|limits| format!("  limits  {limits}\n"))
             .unwrap_or_default(),
@@ -217,10 +222,12 @@ pub fn limits(limits: &[Limit]) -> Option<String> {
 pub fn outcome(evacuation: &Evacuation) -> String {
     if evacuation.vms.is_empty() && evacuation.state == EvacuationState::Done {
         let moved = definitions(evacuation);
-        let text = match (moved.trim_start(), evacuation.totals.counters.wire) {
+        let done = format!("{} done in {}", evacuation.id, duration(evacuation));
+        let counters = &evacuation.totals.counters;
+        let text = match (moved.trim_start(), counters.wire) {
             ("", _) => "Nothing to move.".to_owned(),
-            (moved, 0) => moved.to_owned(),
-            (moved, _) => format!("{moved}\n{}", transfer::summary(&evacuation.totals.counters)),
+            (moved, 0) => format!("{moved}\n\n{done}"),
+            (moved, _) => format!("{moved}\n\n{done}\n{}", transfer::summary(counters)),
         };
         return text + &remaining(evacuation);
     }
@@ -265,19 +272,22 @@ pub fn transfer_of(counters: &Counters, moves: &[Migration]) -> String {
 /// What follows that table.
 pub fn result(evacuation: &Evacuation) -> String {
     let totals = evacuation.totals;
-    let duration =
-        evacuation.ended_unix_ms.unwrap_or_default().saturating_sub(evacuation.created_unix_ms);
     format!(
         "{} {}: {} in {}{}\n{}{}{}",
         evacuation.id,
         state(evacuation),
         moved(evacuation),
-        millis(duration),
+        duration(evacuation),
         besides_moved(evacuation),
         transfer_of(&totals.counters, &evacuation.vms),
         definitions(evacuation) + &left_out(evacuation),
         remaining(evacuation),
     )
+}
+
+/// From its start to its end.
+fn duration(evacuation: &Evacuation) -> String {
+    millis(evacuation.ended_unix_ms.unwrap_or_default().saturating_sub(evacuation.created_unix_ms))
 }
 
 /// A migration is also done if its VM has ended on the way.

@@ -21,10 +21,10 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         line("disks", format!("{} of that", bytes(forecast.disk_bytes)));
     }
     if let Some(stock) = forecast.stock_bytes.filter(|stock| *stock > 0) {
-        line(
-            "stock QEMU",
-            format!("at least {} for the memory, without compression", bytes(stock)),
-        );
+        // Stock QEMU sends no less of the disks than Rackferry.
+        let what = if forecast.disk_bytes > 0 { "memory and disks" } else { "memory" };
+        let least = bytes(stock.saturating_add(forecast.disk_bytes));
+        line("stock QEMU", format!("at least {least} for the {what}, without compression"));
     }
     let wait = jobs(forecast).map(|jobs| format!(", plus the wait for {jobs}"));
     line("time", with_interval(forecast.seconds, time) + &wait.unwrap_or_default());
@@ -82,7 +82,12 @@ pub fn rest(evacuation: &Evacuation) -> String {
 pub fn time_left(evacuation: &Evacuation) -> Option<String> {
     let forecast = evacuation.forecast.as_ref()?;
     let is_paused = evacuation.state == EvacuationState::Paused;
+    let off = evacuation.pending_definitions.len();
     let wait = match forecast.vms_waiting {
+        _ if off > 0 => {
+            let domains = counted_as(off, "shut-off domain has", "shut-off domains have");
+            return Some(format!("unknown: {domains} yet to move"));
+        }
         _ if forecast.busy_jobs > 0 => jobs(forecast).map(|jobs| format!("waiting for {jobs}")),
         0 if forecast.seconds.is_some() => None,
         _ if is_paused => Some("paused".to_owned()),
@@ -125,7 +130,7 @@ pub fn explain(plan: &Evacuation, post_copy: Option<bool>) -> String {
 
 /// Empty for a migration that is expected to converge.
 fn last_step(one: &Migration, post_copy: Option<bool>) -> String {
-    let step = match post_copy {
+    let step = match post_copy.or(one.policies.as_ref().and_then(|it| it.post_copy)) {
         _ if !one.forecast.as_ref().is_some_and(|it| it.diverges) => return String::new(),
         Some(true) => "its last step, unless a warning rules that out",
         None if one.policies.is_some() => "its last step if its policies allow that",
@@ -142,8 +147,13 @@ fn how(one: &Migration) -> String {
         names => ("policies", names.join(", ")),
     };
     let disruption = policies.disruption.0.unwrap_or_default();
+    let post_copy = match policies.post_copy {
+        Some(true) => ", post-copy allowed",
+        Some(false) => ", no post-copy",
+        None => "",
+    };
     format!(
-        "\n    {kind} {names}: priority {}, downtime of at most {}, disruption {disruption}",
+        "\n    {kind} {names}: priority {}, downtime of at most {}, disruption {disruption}{post_copy}",
         policies.priority,
         millis(policies.max_downtime_ms.into()),
     )

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rackferry_model::{
     End, EvacuationState, counted,
-    view::{Evacuation, Host, Staying},
+    view::{Evacuation, Host, MovedDefinition, Staying},
 };
 
 use super::plan::{shut_off, stays};
@@ -40,6 +40,20 @@ pub fn definitions(evacuation: &Evacuation) -> String {
         all => {
             format!("\n\nMoved while shut off, {}:{}", counted(all, "domain"), shut_off(evacuation))
         }
+    }
+}
+
+/// Domains that are shut off, and have yet to move.
+pub fn pending_definitions(evacuation: &Evacuation) -> String {
+    let all = &evacuation.pending_definitions;
+    let line = |one: &MovedDefinition| match one.target_host.as_str() {
+        "" => format!("\n    {}: waits on {}", one.vm, one.source_host),
+        target => format!("\n    {}: {} -> {target}", one.vm, one.source_host),
+    };
+    let each: String = all.iter().map(line).collect();
+    match all.len() {
+        0 => each,
+        count => format!("\n\nYet to move while shut off, {}:{each}", counted(count, "domain")),
     }
 }
 

@@ -384,6 +384,10 @@ impl Fleet {
         survey::survey_restore(&self.state, request, moves)
     }
 
+    pub fn survey_ways(&self, request: &EvacuationRequest, ways: &[[HostName; 2]]) -> Survey {
+        survey::survey_ways(&self.state, ways, &request.evacuation_options)
+    }
+
     pub fn new_restore(&self, request: &RestoreRequest) -> Result<Option<Restore>, Refusal> {
         restore::new_restore(&self.state, request)
     }

@@ -138,13 +138,19 @@ fn reach(state: &State, host: &HostName) -> Reach {
 }
 
 /// `turn` spreads the definitions of one evacuation over its targets. A prepared one is tried first.
-fn task(state: &State, of: DefinitionMove, hosts: &[HostName], turn: usize) -> DefinitionTask {
+fn task(
+    state: &State,
+    of: DefinitionMove,
+    hosts: &[HostName],
+    turn: usize,
+    is_plan: bool,
+) -> DefinitionTask {
     let mut targets = match &of.target {
         Some(target) => vec![target.clone()],
         None => capacity::rooms(state, hosts).into_iter().map(|room| room.host).collect(),
     };
     if of.stage == DefinitionStage::Waiting {
-        targets.retain(|host| takes_definition(state, host, &of));
+        targets.retain(|host| takes_definition(state, host, &of, is_plan));
     }
     let first = turn.checked_rem(targets.len()).unwrap_or(0);
     targets.rotate_left(first);
@@ -193,9 +199,9 @@ fn busy_sources(state: &State) -> BTreeSet<&HostName> {
 }
 
 /// Whether a move that waits may choose this host. The way back leads to one that an evacuation
-/// has left cordoned.
-fn takes_definition(state: &State, host: &HostName, of: &DefinitionMove) -> bool {
-    let is_shut = if of.target.is_some() {
+/// has left cordoned, and so may a plan, because its start lifts such cordons of its targets.
+fn takes_definition(state: &State, host: &HostName, of: &DefinitionMove, is_plan: bool) -> bool {
+    let is_shut = if of.target.is_some() || is_plan {
         cordoned::is_closed(state, host)
     } else {
         cordoned::is_cordoned(state, host)
@@ -229,7 +235,7 @@ pub(crate) fn definition_tasks(
     moves: Vec<DefinitionMove>,
     targets: &[HostName],
 ) -> Vec<DefinitionTask> {
-    moves.into_iter().enumerate().map(|(turn, one)| task(state, one, targets, turn)).collect()
+    moves.into_iter().enumerate().map(|(turn, one)| task(state, one, targets, turn, true)).collect()
 }
 
 /// The moves of definitions that an evacuation would have.
@@ -265,7 +271,7 @@ pub(crate) fn definitions_due(
             if one.is_over() || one.stage == DefinitionStage::Waiting && is_held {
                 continue;
             }
-            let mut task = task(state, one.clone(), &record.target_hosts, number);
+            let mut task = task(state, one.clone(), &record.target_hosts, number, false);
             task.copy = one.has_disks.then(|| disk_copy(state, scheduling, record, number));
             let mut hosts = one.target.iter().chain(&record.target_hosts);
             let awaits_target = task.targets.is_empty()
@@ -296,7 +302,7 @@ pub(crate) fn advance_definition(
     let may_begin = !record.paused
         && !record.cancelled
         && !is_busy
-        && next.target.as_ref().is_some_and(|host| takes_definition(state, host, known));
+        && next.target.as_ref().is_some_and(|host| takes_definition(state, host, known, false));
     if *from == DefinitionStage::Waiting && next.is_on_its_way() && !may_begin {
         return;
     }

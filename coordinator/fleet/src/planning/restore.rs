@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rackferry_model::{AskedOptions, EvacuationId, EvacuationOptions, LinkName, VmName};
+use rackferry_model::{AskedOptions, EvacuationId, EvacuationOptions, HostName, LinkName, VmName};
 
 use super::{
     Planning,
@@ -11,7 +11,6 @@ use super::{
     way_back::plan_restore,
 };
 use crate::{
-    hosts::places,
     records::{DefinitionMove, EvacuationRecord, StayingVm},
     refusal::{Difference, Refusal},
     scheduling::Scheduling,
@@ -65,6 +64,8 @@ pub struct Restore {
     pub moves: Vec<Move>,
     /// Each domain that is shut off, from its host to the one it came from.
     pub definitions: Vec<DefinitionMove>,
+    /// The hosts whose cordons it lifts, whether or not they get a VM.
+    pub reopened: Vec<HostName>,
     /// VMs that were moved and are not brought back.
     pub staying: Vec<StayingVm>,
     /// About VMs that an operator may expect to return, and that it is not meant for.
@@ -80,10 +81,10 @@ impl Restore {
     /// This restore without the moves of these VMs, which stay too.
     ///
     /// # Errors
-    /// If nothing is left to move.
+    /// If VMs stay, and nothing is left to move.
     pub fn without(self, blocked: &[StayingVm]) -> Result<Self, Refusal> {
         let plan = self.plan().without(blocked.iter().map(|it| (it.vm.clone(), it.why.clone())));
-        if plan.moves.is_empty() && self.definitions.is_empty() {
+        if plan.moves.is_empty() && self.definitions.is_empty() && !plan.left_out.is_empty() {
             return Err(Refusal::NoneRestorable(plan.left_out));
         }
         Ok(Self { moves: plan.moves, staying: plan.left_out, ..self })
@@ -142,15 +143,11 @@ impl Planning {
         }
         let restore = plan_restore(state, request)?.without(&planned.left_out)?;
         let wanted = restore.evacuation(request);
-        let Restore { restores, moves, definitions, staying, .. } = restore;
+        let Restore { restores, moves, definitions, reopened, staying, .. } = restore;
         if moves != planned.moves {
             return Err(Refusal::PlanChanged(changed(&planned.moves, &moves, &staying)));
         }
-        // Hosts of a named rack that get no VM are open again, too.
-        if let Origin::Homes(homes) = &request.origin {
-            let hosts = places::resolve(state, homes)?;
-            scheduling.reopen(state, &hosts);
-        }
+        scheduling.reopen(state, &reopened);
         // No host is emptied by it, and a VM has no home but its own. Who does not come back keeps
         // it from being done.
         let plan = Plan { moves, left_out: staying.clone() };

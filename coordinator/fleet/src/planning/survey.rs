@@ -253,6 +253,19 @@ pub(crate) fn survey_restore(state: &State, request: &EvacuationRequest, moves: 
     survey_of(state, vms, homes, request.options, &request.evacuation_options)
 }
 
+/// The links that copies cross from the first host of each pair to the second. It has no VMs.
+pub(crate) fn survey_ways(
+    state: &State,
+    ways: &[[HostName; 2]],
+    own: &EvacuationOptions,
+) -> Survey {
+    let racks = ways.iter().map(|[source, _]| state.rack_of(source)).collect();
+    let targets: BTreeSet<_> = ways.iter().map(|[_, target]| target).collect();
+    let rooms = targets.into_iter().map(|host| Room::new(host.clone(), ANY_ROOM)).collect();
+    let (leaving, failovers, left_out) = Default::default();
+    assemble(state, Chosen { leaving, failovers, left_out, racks, rooms }, own)
+}
+
 /// Each host has room for all: which VM goes where is decided elsewhere.
 fn survey_of<'a>(
     state: &State,

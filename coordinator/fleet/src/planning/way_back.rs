@@ -36,8 +36,8 @@ struct Chosen<'a> {
 /// What a restore would do now.
 ///
 /// # Errors
-/// If its evacuation is not known or has not ended, if nothing was moved, or if nothing can be
-/// brought back.
+/// If its evacuation is not known or has not ended, if nothing is away and no cordon is left, or if
+/// nothing can be brought back.
 pub(crate) fn plan_restore(state: &State, request: &RestoreRequest) -> Result<Restore, Refusal> {
     let asked = &request.evacuation_options;
     links::check_links(state, asked.link_limits.keys().chain(&request.unlimited))?;
@@ -48,7 +48,7 @@ pub(crate) fn plan_restore(state: &State, request: &RestoreRequest) -> Result<Re
     if !missing.is_empty() {
         return Err(Refusal::NotOnSources(missing));
     }
-    let Chosen { due, undone, back, warnings } = match record {
+    let Chosen { due, undone, back, mut warnings } = match record {
         Some(record) => of_evacuation(&journeys, record),
         None => of_homes(state, &journeys, &hosts),
     };
@@ -71,8 +71,14 @@ pub(crate) fn plan_restore(state: &State, request: &RestoreRequest) -> Result<Re
         };
         staying.extend(planned.err().map(|why| stays(journey, why)));
     }
+    let cordons = left_cordons(state, record, &hosts);
+    warnings.extend(forgotten(state, &cordons));
     let latest = record.map(|record| record.id).or(undone.last().copied());
-    let Some(restores) = latest.filter(|_| !moves.is_empty() || !definitions.is_empty()) else {
+    let latest = latest.or(cordons.values().max().copied());
+    // A host to which no VM is due still has its cordon lifted.
+    let only_reopens = staying.is_empty() && !cordons.is_empty();
+    let has_work = !moves.is_empty() || !definitions.is_empty() || only_reopens;
+    let Some(restores) = latest.filter(|_| has_work) else {
         staying.extend(back);
         staying.sort_by(|a, b| a.vm.cmp(&b.vm));
         return Err(if staying.is_empty() {
@@ -83,7 +89,34 @@ pub(crate) fn plan_restore(state: &State, request: &RestoreRequest) -> Result<Re
     };
     moves.sort_by_key(|step| policy::manner(state, &step.vm, AskedOptions::default()).priority);
     let evacuation_options = with_limits_of(state, &undone, request);
-    Ok(Restore { restores, evacuation_options, moves, definitions, staying, warnings })
+    let reopened = cordons.into_keys().collect();
+    Ok(Restore { restores, evacuation_options, moves, definitions, reopened, staying, warnings })
+}
+
+/// The cordons that a restore lifts, each with the evacuation that has left it. To undo one
+/// evacuation lifts only its own, and only where the agent is back.
+fn left_cordons(
+    state: &State,
+    record: Option<&EvacuationRecord>,
+    hosts: &[HostName],
+) -> BTreeMap<HostName, EvacuationId> {
+    let left = hosts.iter().filter(|host| cordoned::is_left_cordoned(state, host));
+    left.filter_map(|host| Some((host.clone(), cordoned::cordoned_by(state, host)?)))
+        .filter(|(host, by)| record.is_none_or(|it| it.id == *by && state.is_connected(host)))
+        .collect()
+}
+
+/// A warning if the evacuation that has emptied a host is no longer on record.
+fn forgotten(state: &State, cordons: &BTreeMap<HostName, EvacuationId>) -> Option<String> {
+    let hosts = cordons.iter().filter(|(_, by)| state.store.evacuation(**by).is_none());
+    let hosts: Vec<_> = hosts.map(|(host, by)| format!("{host} ({by})")).collect();
+    (!hosts.is_empty()).then(|| {
+        format!(
+            "the coordinator has forgotten which VMs have left {}, because it keeps only \
+             limits.history evacuations; move those back with rackferry migrate",
+            shorten(&hosts)
+        )
+    })
 }
 
 /// The VMs that a request may move.

@@ -6,6 +6,7 @@ mod crossing;
 mod disks;
 mod guests;
 mod prepared;
+mod shut_off;
 mod ways;
 #[cfg(test)]
 mod worlds;
@@ -19,9 +20,9 @@ use rackferry_planner::{Cost, Problem, Solution, Vm};
 use crate::{Calibration, Ending, Forecast, Job, Measurements, Rung, Site, largest};
 pub use choose::Planning;
 pub use crossing::core_bytes;
-pub use disks::UNREAD;
 use guests::Sent;
 pub use prepared::Prepared;
+pub use shut_off::{ShutOffCopy, ShutOffForecast};
 use ways::Ways;
 
 /// A link that is full for this part of the time is the bottleneck.

@@ -9,7 +9,8 @@ use rackferry_fleet::{
     placement::{Demand, Room},
 };
 
-use super::{PlanForecast, Planning};
+use super::{Busiest, PlanForecast, Planning, ShutOffCopy, ShutOffForecast};
+use crate::{Estimate, FIXED_SECONDS};
 
 type Contents = BTreeMap<VmName, Arc<VmContent>>;
 
@@ -170,4 +171,24 @@ fn more_racks_and_faster_links_make_no_plan_slower() {
         assert!(all <= few * 1.08, "world {seed}: {few} s to two racks, {all} s to three");
         assert!(wide <= all * 1.08, "world {seed}: {all} s, {wide} s with twice the rates");
     }
+}
+
+#[test]
+fn the_disks_of_shut_off_domains_take_the_time_that_their_link_needs() {
+    let (_, mut survey) = world(1);
+    survey.lanes.values_mut().for_each(|rate| *rate = 1_000_000);
+    let copy = |to: &str, bytes| ShutOffCopy {
+        source: "s0".into(),
+        racks: ("s".into(), to.into()),
+        bytes,
+    };
+    assert_eq!(ShutOffForecast::new(&survey, &[copy("a", 0.0)]), None);
+    let copies = [copy("a", 60e6), copy("a", 40e6), copy("b", 30e6), copy("s", 50e6)];
+    let off = ShutOffForecast::new(&survey, &copies).unwrap();
+    assert_eq!(off.core_bytes.expected, 130e6, "a copy within the rack crosses nothing");
+    assert_eq!(off.busiest, Some(Busiest { link: "a".into(), bytes: 100e6, seconds: 100.0 }));
+    assert_eq!(off.seconds.expected, 100.0 + FIXED_SECONDS);
+    let beside = |seconds, link| off.beside(Estimate::exact(seconds), link).expected;
+    assert_eq!(beside(20.0, 15.0), 115.0 + FIXED_SECONDS);
+    assert_eq!(beside(500.0, 15.0), 500.0, "slow hosts leave the link to the copies");
 }

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_fleet::{
-    Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Refusal, StayingVm, VmName,
+    Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Published, Refusal,
+    StayingVm, VmName,
 };
-use rackferry_forecast::PlanForecast;
+use rackferry_forecast::{PlanForecast, ShutOffCopy, ShutOffForecast};
 use rackferry_proto::v1::{CreateEvacuationResponse, Evacuation, MovedDefinition, VmCheck};
 use tonic::Status;
 
@@ -220,7 +221,7 @@ impl Evacuations {
         );
         let blocks = |vm: &StayingVm| blocked.iter().any(|one| one.vm == vm.vm.as_str());
         let remains = left.vms.into_iter().filter(|vm| !blocks(vm)).map(convert::staying).collect();
-        let mut evacuation = convert::plan(&shown, request, plan);
+        let mut evacuation = convert::plan(&shown, request.clone(), plan);
         (evacuation.remaining, evacuation.definitions) = (remains, definitions);
         evacuation.silent_hosts = left.silent.iter().map(ToString::to_string).collect();
         if let Some(forecast) = forecast {
@@ -228,11 +229,42 @@ impl Evacuations {
         }
         if let Some(forecast) = &mut evacuation.forecast {
             forecast.busy_jobs = busy_jobs;
-            let unprepared = self.unprepared(&evacuation.definitions).await?;
-            convert::add_shut_off(forecast, &unprepared, &shown);
         }
+        self.forecast_shut_off(request, &mut evacuation, &shown).await?;
         let evacuation = Some(evacuation);
         Ok(CreateEvacuationResponse { evacuation, blocked, warned, warnings, ..Default::default() })
+    }
+
+    /// Adds the copies of a plan's shut-off domains to its forecast.
+    pub(super) async fn forecast_shut_off(
+        &self,
+        request: EvacuationRequest,
+        plan: &mut Evacuation,
+        site: &Published,
+    ) -> Result<(), Status> {
+        if plan.definitions.iter().all(|one| one.disk_bytes == 0) {
+            return Ok(());
+        }
+        let way = |one: &MovedDefinition| {
+            [&one.source_host, &one.target_host].map(|host| HostName::from(host.as_str()))
+        };
+        let ways: Vec<_> = plan.definitions.iter().map(way).collect();
+        let survey = self.handle.ask(move |fleet, _| fleet.survey_ways(&request, &ways)).await?;
+        let copy = |one: &MovedDefinition| {
+            let [source, target] = way(one);
+            let racks = (site.rack_of(&source), site.rack_of(&target));
+            ShutOffCopy { source, racks, bytes: one.disk_bytes as f64 }
+        };
+        let forecast = |moves: &[MovedDefinition]| {
+            ShutOffForecast::new(&survey, &Vec::from_iter(moves.iter().map(copy)))
+        };
+        let due = forecast(&self.unprepared(&plan.definitions).await?);
+        if let Some(all) = forecast(&plan.definitions)
+            && (due.is_some() || plan.forecast.is_some())
+        {
+            convert::add_shut_off(plan.forecast.get_or_insert_default(), due.as_ref(), &all);
+        }
+        Ok(())
     }
 
     /// The moves of shut-off domains whose targets do not hold their disks already.

@@ -51,7 +51,9 @@ impl Evacuations {
             let planned =
                 self.plan_or_start(request.evacuation(), Plan::default(), true, act.clone());
             let planned = Box::pin(planned).await?.evacuation.unwrap_or_default();
-            (convert::to_prepare(planned), warnings)
+            let wanted = request.evacuation();
+            let off = self.handle.ask(move |fleet, _| fleet.plan_definitions(&wanted)).await?;
+            (convert::to_prepare(planned, &answer(off)?), warnings)
         };
         let turn = move |fleet: &mut Fleet, now, out: &mut _| {
             let id = fleet.prepare(&request, plan, now, out)?;

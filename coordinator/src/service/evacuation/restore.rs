@@ -92,18 +92,17 @@ impl Evacuations {
         let movable = preflight::without(restore.plan(), &blocked);
         let forecast = self.forecast_restore(&request, &restore, movable, true).await?;
         let wanted = restore.evacuation(&request);
-        let Restore { restores, moves, definitions: off, staying, warnings, .. } = restore;
+        let Restore { restores, moves, definitions: off, reopened, staying, warnings, .. } =
+            restore;
         let shown = self.handle.published().await?;
         let off = self.handle.ask(move |fleet, _| fleet.definition_tasks(off, &[])).await?;
         let (definitions, unfit) = definitions::plan(&self.handle, &shown, off, &mut warned).await;
-        let plan = convert::plan(&shown, wanted, Plan { moves, left_out: Vec::new() });
+        let plan = convert::plan(&shown, wanted.clone(), Plan { moves, left_out: Vec::new() });
         let mut evacuation = Evacuation { definitions, restores: restores.to_string(), ..plan };
         if let Some(forecast) = forecast {
             evacuation = convert::with_forecast(evacuation, &forecast);
         }
-        if let Some(forecast) = &mut evacuation.forecast {
-            convert::add_shut_off(forecast, &evacuation.definitions, &shown);
-        }
+        self.forecast_shut_off(wanted, &mut evacuation, &shown).await?;
         let stays = |check: &VmCheck| StayingVm {
             vm: check.vm.clone(),
             host: check.host.clone(),
@@ -112,7 +111,15 @@ impl Evacuations {
         let staying = staying.into_iter().map(convert::staying);
         let staying = staying.chain(unfit.iter().map(stays)).collect();
         let evacuation = Some(evacuation);
-        Ok(RestoreEvacuationResponse { evacuation, staying, blocked, warned, warnings })
+        let uncordoned_hosts = reopened.iter().map(ToString::to_string).collect();
+        Ok(RestoreEvacuationResponse {
+            evacuation,
+            staying,
+            blocked,
+            warned,
+            warnings,
+            uncordoned_hosts,
+        })
     }
 
     /// Plans which VMs go back, looks at them, and starts that and nothing else.
@@ -127,6 +134,7 @@ impl Evacuations {
             preflight::refuse_if(&found.blocked)?;
             plan = restore.plan();
             forecast = self.forecast_restore(&request, &restore, plan.clone(), false).await?;
+            begun.uncordoned_hosts = restore.reopened.iter().map(ToString::to_string).collect();
             (begun.warned, begun.warnings) = (found.warned, restore.warnings);
         }
         let figures = forecast.as_ref().and_then(convert::kept_figures);

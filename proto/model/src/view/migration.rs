@@ -95,6 +95,8 @@ pub struct AppliedPolicies {
     pub max_downtime_ms: u32,
     /// What the VM may be subjected to if it does not converge.
     pub disruption: Received<Disruption>,
+    /// Whether post-copy is its last step; none if the coordinator is too old to tell.
+    pub post_copy: Option<bool>,
 }
 
 /// Why something waits, with the numbers that decide it.
@@ -146,6 +148,9 @@ pub struct Evacuation {
     /// Domains that are shut off, and whose definitions have moved; in a plan, can move.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub definitions: Vec<MovedDefinition>,
+    /// Domains that are shut off, and have yet to move. The time left omits them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending_definitions: Vec<MovedDefinition>,
     /// VMs that are not brought back.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub staying: Vec<Staying>,

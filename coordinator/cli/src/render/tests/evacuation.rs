@@ -142,3 +142,33 @@ fn every_reason_to_wait_has_words() {
     }
     assert!(v1::WaitCode::try_from(23).is_err(), "a new one needs words");
 }
+
+#[test]
+fn shut_off_domains_count_until_they_have_moved() {
+    let off = |vm: &str, target: &str| v1::MovedDefinition {
+        vm: vm.into(),
+        source_host: "r1-h1".into(),
+        target_host: target.into(),
+        disk_bytes: 0,
+    };
+    let definitions = vec![off("old", "r2-h1"), off("older", "")];
+    let seconds = Some(v1::Estimate::default());
+    let copying = v1::Evacuation {
+        state: v1::EvacuationState::Running.into(),
+        pending_definitions: definitions.clone(),
+        forecast: Some(v1::EvacuationForecast { seconds, ..Default::default() }),
+        ..Default::default()
+    };
+    let text = evacuation::detail(&view(&copying), NOW);
+    assert!(text.contains("left    unknown: 2 shut-off domains have yet to move"), "{text}");
+    assert!(text.ends_with("old: r1-h1 -> r2-h1\n    older: waits on r1-h1"), "{text}");
+    assert!(evacuation::cancelled(&view(&copying)).contains("2 stay on their hosts"));
+    let done = v1::Evacuation {
+        id: "evac-1".into(),
+        state: v1::EvacuationState::Done.into(),
+        ended_unix_ms: 2500,
+        definitions,
+        ..Default::default()
+    };
+    assert!(evacuation::outcome(&view(&done)).ends_with("evac-1 done in 2.5 s"));
+}

@@ -110,6 +110,7 @@ fn forecast() -> v1::Evacuation {
                     priority: 10,
                     max_downtime_ms: 100,
                     disruption: v1::Disruption::None.into(),
+                    post_copy: Some(true),
                 }),
                 ..with("db-1", Some(v1::MigrationForecast::default()))
             },
