@@ -70,6 +70,8 @@ pub(crate) fn in_words(expected: &str) -> &str {
         "path string" => "a path in quotes",
         "a sequence" => "a list in square brackets",
         "a map" => "a section with keys",
+        "string or map" | "variant identifier" => "one of the words that it takes",
+        other if other.starts_with("internally tagged enum ") => "a section with keys",
         other if other.starts_with("a nonzero ") => "a whole number above 0",
         other if other.starts_with("struct ") => "a section with keys",
         other if other.starts_with("enum ") => "one of the words that it takes",

@@ -3,13 +3,14 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::slice::from_ref;
 use std::time::Duration;
 
 use rackferry_migrator_protocol::session::pipelines::MOST;
 use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
 
-use super::{Config, SETUP_LEFT_IMAGES_MIB, Scan, default_left_days};
+use super::{Config, SETUP_LEFT_IMAGES_MIB, Scan, admission, default_left_days, rdma};
 use crate::host::storage::{Storage, StorageError};
 use crate::vm::VmManager;
 
@@ -99,8 +100,20 @@ fn of_values(config: &Config) -> Vec<HostProblem> {
     {
         needs(is_off && is_chosen, "scan.prepared_disks_mib", other, "0");
     }
-    let is_rdma_off = config.rdma.arena_pages() == 0;
-    needs(is_rdma_off && config.rdma.device.is_some(), "rdma.device", "rdma.fabric", "off");
+    let is_chosen = scan.index_mib != Scan::default().index_mib;
+    needs(!is_scanning && is_chosen, "scan.index_mib", "scan.cpu_percent", "0");
+    let (rdma, usual) = (&config.rdma, rdma::Settings::default());
+    for (key, is_chosen) in [
+        ("rdma.device", rdma.device.is_some()),
+        ("rdma.arena_mib", ![0, usual.arena_mib].contains(&rdma.arena_mib)),
+        ("rdma.dscp", rdma.dscp != usual.dscp),
+    ] {
+        needs(rdma.arena_pages() == 0 && is_chosen, key, "rdma.fabric", "off");
+    }
+    if config.admission.newcomers != admission::Limits::default().newcomers {
+        let why = "has no effect, because hosts join at the coordinators";
+        found.push(problem("admission.newcomers", why, "move it to coordinator.toml"));
+    }
     if config.multifd_channels.is_some_and(|count| count > MOST) {
         let why = format!("has no effect beyond {MOST}");
         found.push(problem("multifd_channels", &why, &format!("write at most {MOST}")));
@@ -117,13 +130,16 @@ fn paths(config: &Config) -> impl Iterator<Item = (&'static str, &PathBuf)> {
         ("libvirt.local_disks", of_domains),
         ("libvirt.local_volumes", volumes),
         ("scan.images", &config.scan.images[..]),
+        ("hooks.program", config.hooks.as_ref().map_or(&[][..], |it| from_ref(&it.program))),
     ];
     all.into_iter().flat_map(|(key, paths)| paths.iter().map(move |path| (key, path)))
 }
 
 fn missing(key: &str, path: &Path) -> HostProblem {
     let text = path.to_string_lossy();
-    let fix = if text.contains(['*', '?', '[']) {
+    let fix = if key == "hooks.program" {
+        "correct the path, or install that program"
+    } else if text.contains(['*', '?', '[']) {
         "name each folder, since this setting takes no patterns"
     } else if text.contains(',') {
         "write each path in quotes of its own"
@@ -177,6 +193,10 @@ mod tests {
                 &["scan.prepared_disks_mib"],
             ),
             ("rdma.device = 'mlx5_0'".into(), &["rdma.device"]),
+            ("rdma.arena_mib = 9\nrdma.dscp = 26".into(), &["rdma.arena_mib", "rdma.dscp"]),
+            ("scan.index_mib = 9".into(), &[]),
+            ("scan.index_mib = 9\nscan.cpu_percent = 0".into(), &["scan.index_mib"]),
+            ("admission.newcomers = 5".into(), &["admission.newcomers"]),
             ("multifd_channels = 200".into(), &["multifd_channels"]),
         ] {
             let found = of_values(&settings(&lines));
@@ -188,10 +208,10 @@ mod tests {
     #[test]
     fn every_list_of_folders_is_looked_at() {
         let config = settings(
-            "local_disks = ['/a']\nlibvirt.local_disks = ['/b']\nlibvirt.local_volumes = ['/v']\nscan.images = ['/c']",
+            "local_disks = ['/a']\nlibvirt.local_disks = ['/b']\nlibvirt.local_volumes = ['/v']\nscan.images = ['/c']\nhooks.program = '/h'",
         );
         let all: Vec<_> = paths(&config).map(|(_, path)| path.to_str().unwrap()).collect();
-        assert_eq!(all, ["/a", "/b", "/v", "/c"]);
+        assert_eq!(all, ["/a", "/b", "/v", "/c", "/h"]);
         assert_eq!(volume_group("/dev/vg0".as_ref()), Path::new("/etc/lvm/backup/vg0"));
         assert_eq!(volume_group("/devices/a".as_ref()), Path::new("/devices/a"));
     }

@@ -72,7 +72,10 @@ pub fn out_of_reach(path: &Path, error: &StorageError) -> v1::Finding {
             "check the owners and modes of it and its folders: a domain needs access as QEMU's user, any other VM as root \
              (no_root_squash)"
         }
-        StorageError::Failed(_) => "make it available here: both hosts need the same storage",
+        StorageError::Failed(_) => {
+            "make it available here: both hosts need the same storage, unless the local_disks of \
+             both agents name its folder"
+        }
         StorageError::Hangs | StorageError::Full => {
             "check this host's mounts and its paths to storage (dmesg, mount, multipath -ll)"
         }
