@@ -230,7 +230,7 @@ fn vms_come_back_to_hosts_that_their_evacuation_has_cordoned() {
     let (id, staying) = desk
         .ask(|fleet, now, out| fleet.restore_evacuation(&back, now, out))
         .expect("it is possible");
-    assert_eq!((staying, desk.cordoned()), (vec![], vec!["a2".to_owned()]));
+    assert_eq!((staying, desk.cordoned()), (vec![], vec![]), "a2 is open, though it gets no VM");
     desk.complete(to, agents[0], 2);
     let view = desk.evacuation(id);
     assert_eq!(view.state, EvacuationState::Done, "the hosts it leaves need not be empty");
