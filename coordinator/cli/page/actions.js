@@ -199,7 +199,7 @@ export function limit(link) {
 export function migrate(vm) {
   ask(`Migrate ${vm}`, [field("Target host", "host", { required: true }), h("details", {}, h("summary", {}, "More options"), howFields())], "Migrate", async (value) => {
     /** @type {Schemas["StartedMigration"]} */
-    const { uncordoned_hosts: opened, warnings } = await post("/migrations", { vm, target_host: value("host"), ...how(value) });
+    const { uncordoned_hosts: opened, warnings = [] } = await post("/migrations", { vm, target_host: value("host"), ...how(value) });
     const notes = [...opened.map((host) => `${host} is no longer cordoned.`), ...warnings.map((warning) => `Warning: ${warning}.`)];
     if (notes.length) notify(notes.join(" "));
     location.hash = `#/vms/${encodeURIComponent(vm)}`;
