@@ -12,7 +12,7 @@ use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
 use tokio::time::sleep;
 
-use crate::host::files::unless_missing;
+use crate::host::files::{look_again, unless_missing};
 use crate::host::storage::folder::Suffix;
 use crate::host::storage::open_files::{self, Named};
 use crate::host::storage::users::permitted;
@@ -202,8 +202,10 @@ fn with_suffixes(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut count = 0;
     while let Some(folder) = folders.pop_front() {
         let is_own = device(&folder) == own;
-        for entry in unless_missing(permitted(|| fs::read_dir(&folder)))?.into_iter().flatten() {
-            let entry = entry?;
+        let list = || -> io::Result<Vec<_>> {
+            unless_missing(permitted(|| fs::read_dir(&folder)))?.into_iter().flatten().collect()
+        };
+        for entry in look_again(list)? {
             if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 found.extend(Some(entry.path()).filter(|path| kind_of(path).is_some()));
             } else if is_own && count < SUBFOLDERS {

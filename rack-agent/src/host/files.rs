@@ -10,6 +10,22 @@ pub fn unless_missing<T>(result: Result<T, impl Into<io::Error>>) -> io::Result<
     }
 }
 
+/// Repeats a look at a name whose file goes away during that look. On FUSE and NFS an open file can
+/// vanish, and the next look finds that the name is free or has another file. So `look` must not fail
+/// for a free name.
+pub fn look_again<T>(mut look: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    use io::ErrorKind::{NotFound, StaleNetworkFileHandle};
+    const REPEATS: usize = 8;
+
+    for _ in 0..REPEATS {
+        match look() {
+            Err(error) if matches!(error.kind(), NotFound | StaleNetworkFileHandle) => {}
+            seen => return seen,
+        }
+    }
+    look()
+}
+
 /// The names in a folder; none if the folder does not exist.
 pub fn names_in(folder: &Path) -> io::Result<Vec<String>> {
     let entries = unless_missing(fs::read_dir(folder))?.into_iter().flatten();

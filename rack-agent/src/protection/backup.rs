@@ -175,8 +175,8 @@ async fn spare_displaced(session: &Session, files: Vec<SharedFile>) {
             .await
         {
             Ok(displaced) => {
-                for path in displaced.unwrap_or_default() {
-                    let why = "a newer copy has taken its name, and somebody may have used it";
+                for (path, why) in displaced.unwrap_or_default() {
+                    let why = format!("a newer copy has taken its name, and {why}");
                     vms.supervisor().disks.spare(name, &path, why).await;
                 }
             }

@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::{Outdated, Recovery};
-use crate::host::files::names_in;
+use crate::host::files::{look_again, names_in};
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::folder::{self, Suffix};
 use crate::host::storage::users::{is_denied, permitted};
@@ -316,7 +316,7 @@ async fn sweep(storage: &Storage, vm: &str, image: &Path) -> Result<()> {
 
 /// Blocks.
 fn read(mark: &Path) -> io::Result<Option<String>> {
-    permitted(|| {
+    let look = || {
         // Most images have no mark, and this needs no right to list their folder.
         match std::fs::symlink_metadata(mark) {
             Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::InvalidFilename) => {
@@ -329,7 +329,8 @@ fn read(mark: &Path) -> io::Result<Option<String>> {
         let mut bytes = Vec::new();
         file.take(MARK_BYTES).read_to_end(&mut bytes)?;
         Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
-    })
+    };
+    permitted(|| look_again(look))
 }
 
 /// Refuses a boot by the definition `xml` if its dead host has one of these shared `images` locked as

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rackferry_agent_core::chains::Merge;
 
+use crate::host::files::look_again;
 use crate::host::storage::blocks::{Blocks, Parts};
 use crate::host::storage::users::permitted;
 use crate::host::storage::version::{Version, changed};
@@ -110,14 +111,16 @@ pub fn neighbours(folder: &Path) -> io::Result<Vec<Neighbour>> {
         if is_ours || !entry.file_type().is_ok_and(|kind| kind.is_file()) {
             continue;
         }
-        let path = entry.path();
-        let Ok(file) = image::open(&path) else { continue };
-        let Ok(disk_bytes) = disk_bytes(&file) else { continue };
-        let is_qcow2 = image::is_qcow2(&file)?;
-        let base = if is_qcow2 { image::base_path(&file, &path)? } else { None };
-        all.push(Neighbour { path, base, disk_bytes });
+        all.extend(look_again(|| neighbour(entry.path()))?);
     }
     Ok(all)
+}
+
+fn neighbour(path: PathBuf) -> io::Result<Option<Neighbour>> {
+    let Ok(file) = image::open(&path) else { return Ok(None) };
+    let Ok(disk_bytes) = disk_bytes(&file) else { return Ok(None) };
+    let base = if image::is_qcow2(&file)? { image::base_path(&file, &path)? } else { None };
+    Ok(Some(Neighbour { path, base, disk_bytes }))
 }
 
 /// Those of these files that are based on a disk, directly or through each other.

@@ -24,7 +24,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::lock::{Against, Lock, is_busy};
-use crate::host::files::{unless_missing, with_suffix};
+use crate::host::files::{look_again, unless_missing, with_suffix};
 use crate::host::own_path;
 use crate::metrics::Fallback;
 pub use overlays::ensure_no_overlay;
@@ -78,8 +78,10 @@ pub fn metadata(folder: &File, name: &Path) -> io::Result<Option<Metadata>> {
 }
 
 fn describe(folder: &File, name: &Path, flags: OFlags) -> io::Result<Option<Metadata>> {
-    let opened = openat(folder, name, flags | OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-    unless_missing(opened)?.map(|it| File::from(it).metadata()).transpose()
+    look_again(|| {
+        let opened = openat(folder, name, flags | OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        unless_missing(opened)?.map(|it| File::from(it).metadata()).transpose()
+    })
 }
 
 /// Creates an empty file that only its owner may use. Replaces no file.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Dir, Mode, OFlags, openat};
 
 use super::{Suffix, describe, is_free, open};
+use crate::host::files::look_again;
 use crate::host::storage::image::base_path;
 use crate::host::storage::users::{is_denied, permitted};
 
@@ -35,12 +36,15 @@ pub fn ensure_no_overlay(folder: &File, image: &Path, outdated: &[PathBuf]) -> i
     for entry in Dir::new(permitted(|| Ok(openat(folder, ".", flags, Mode::empty())?))?)? {
         let entry = entry?;
         let other = Path::new(OsStr::from_bytes(entry.file_name().to_bytes()));
-        let header = permitted(|| base_of(folder, other));
+        let header = permitted(|| look_again(|| base_of(folder, other)));
         // Shared storage may have the images of users whom this host does not know.
         if is_denied(&header) {
             continue;
         }
-        let Some(base) = header? else { continue };
+        let unread = |why: io::Error| {
+            io::Error::new(why.kind(), format!("{} may be based on it: {why}", other.display()))
+        };
+        let Some(base) = header.map_err(unread)? else { continue };
         if counts(other, &base) {
             return Err(io::Error::other(format!("it is the backing file of {}", other.display())));
         }
@@ -60,10 +64,55 @@ fn base_of(folder: &File, name: &Path) -> io::Result<Option<Box<Path>>> {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::MetadataExt;
+    use std::process::{Child, Command};
+    use std::thread;
+    use std::time::Duration;
+
+    use rackferry_test_support::{Wait, skip};
 
     use super::super::delete;
     use super::*;
     use crate::host::storage::image::tests::header;
+
+    /// A FUSE file system, which ends with its server.
+    struct Fuse(Child);
+
+    impl Drop for Fuse {
+        fn drop(&mut self) {
+            // This signal lets the server unmount.
+            let server = rustix::process::Pid::from_child(&self.0);
+            rustix::process::kill_process(server, rustix::process::Signal::TERM).unwrap();
+            self.0.wait().unwrap();
+        }
+    }
+
+    #[test]
+    fn files_that_vanish_from_shared_storage_keep_no_image() {
+        let [stored, shared] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let device = || shared.path().metadata().unwrap().dev();
+        let below = device();
+        if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
+            return skip("no FUSE");
+        }
+        let mut bindfs = Command::new("bindfs");
+        bindfs.args(["-f", "--multithreaded"]).args([stored.path(), shared.path()]);
+        let Ok(_fuse) = bindfs.spawn().map(Fuse) else { return skip("no bindfs") };
+        Wait::within(Duration::from_secs(60)).until("it is mounted", || device() != below);
+        let folder = File::open(shared.path()).unwrap();
+        thread::scope(|scope| {
+            // FUSE hides a file that is deleted while open, and removes it with its last user.
+            let others = scope.spawn(|| {
+                for _ in 0..2000 {
+                    let _open = File::create(shared.path().join("other")).unwrap();
+                    fs::remove_file(shared.path().join("other")).unwrap();
+                }
+            });
+            while !others.is_finished() {
+                ensure_no_overlay(&folder, Path::new("a.rackferry-stale+"), &[]).unwrap();
+            }
+        });
+    }
 
     #[test]
     fn an_image_keeps_its_name_only_for_an_overlay_of_others() {

@@ -138,15 +138,16 @@ impl Folder {
         }
     }
 
-    /// Deletes a file of a pair. False if it stays, because it is in use or is not untouched.
+    /// Deletes a file of a pair. Gives the reason if it stays, as one does that is in use or is not
+    /// untouched.
     pub fn delete(
         &self,
         suffix: &str,
         is_untouched: impl Fn(&Metadata) -> bool,
-    ) -> io::Result<bool> {
+    ) -> io::Result<Option<io::Error>> {
         let files = Files::new(&self.folder).at(Name::Aside, self.name(suffix)).hurried();
-        let done = files.run(Copy::Surplus, &OneFile(is_untouched))?;
-        self.sync().map(|()| done.spared.is_empty())
+        let mut done = files.run(Copy::Surplus, &OneFile(is_untouched))?;
+        self.sync().map(|()| done.spared.pop().map(|(_, why)| why))
     }
 
     pub fn remove(&self, suffix: &str) -> io::Result<()> {

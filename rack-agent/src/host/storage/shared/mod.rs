@@ -156,15 +156,16 @@ impl SharedFile {
     }
 
     /// Deletes the outdated images beside this one that have made way for newer ones, and gives those
-    /// that must stay. That reads the whole folder, so a failover leaves it until its guest runs.
-    pub fn clear_displaced(&self) -> io::Result<Vec<PathBuf>> {
+    /// that must stay, each with the reason. That reads the whole folder, so a failover leaves it until
+    /// its guest runs.
+    pub fn clear_displaced(&self) -> io::Result<Vec<(PathBuf, io::Error)>> {
         self.in_folder(|folder| {
             let mut found = Vec::new();
             for suffix in [OF_PRIMARY, OF_BACKUP, &self.numbered(UNMERGED)] {
                 let mut other = format!("{suffix}+");
                 while folder.inode(&other)?.is_some() {
-                    if !self.delete_older(folder, &other)? {
-                        found.push(with_suffix(&self.real, &other));
+                    if let Some(why) = self.delete_older(folder, &other)? {
+                        found.push((with_suffix(&self.real, &other), why));
                     }
                     other.push('+');
                 }
@@ -222,7 +223,8 @@ impl SharedFile {
                 return Ok(false);
             };
             let is_needed = is_wanted || is_locked(copy) || folder.inode(IMAGE)?.is_none();
-            Ok(is_needed || !folder.delete(&name, |about| self.is_untouched(about, proof))?)
+            Ok(is_needed
+                || folder.delete(&name, |about| self.is_untouched(about, proof))?.is_some())
         })?;
         if stays {
             self.in_folder(|folder| self.delete_older(folder, OF_BACKUP))?;
@@ -232,14 +234,20 @@ impl SharedFile {
         Ok(stays && !is_wanted)
     }
 
-    /// Deletes an outdated image, unless somebody may have used it since the pair began.
-    fn delete_older(&self, folder: &Folder, suffix: &str) -> io::Result<bool> {
+    /// Deletes an outdated image, unless somebody may have used it since the pair began. Gives the
+    /// reason if it stays.
+    fn delete_older(&self, folder: &Folder, suffix: &str) -> io::Result<Option<io::Error>> {
         let is_older = |about: &Metadata| self.older.contains(&Version::of(about));
         // Some NFS 3 servers hide a QEMU's locks from a test, but refuse a write lock (decision 102).
-        let is_used = folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked);
+        if folder.open(suffix, OFlags::RDWR).is_ok_and(is_locked) {
+            return Ok(Some(io::Error::other("a program has locked it")));
+        }
         // A symbolic link cannot be opened, and stays.
         let about = folder.open(suffix, OFlags::PATH).and_then(|file| file.metadata());
-        Ok(!is_used && about.is_ok_and(|it| is_older(&it)) && folder.delete(suffix, is_older)?)
+        match about.is_ok_and(|it| is_older(&it)) {
+            true => folder.delete(suffix, is_older),
+            false => Ok(Some(io::Error::other("somebody may have used it"))),
+        }
     }
 
     fn numbered(&self, suffix: &str) -> String {

@@ -245,7 +245,8 @@ fn an_outdated_image_goes_only_after_the_swap_and_stays_for_an_overlay() {
     put_in_place(&files).unwrap();
     assert_eq!(contents(&files, ".rackferry-stale+"), ["older"; 2]);
     for (file, stays) in files.iter().zip([false, true]) {
-        assert_eq!(file.clear_displaced().unwrap().len(), usize::from(stays));
+        let why = file.clear_displaced().unwrap().pop().map(|(_, why)| why.to_string());
+        assert_eq!(why.as_deref(), stays.then_some("it is the backing file of test"));
         assert_eq!(with_suffix(&file.real, ".rackferry-stale+").exists(), stays);
     }
 }
@@ -255,7 +256,8 @@ fn a_copy_that_a_qemu_has_is_not_deleted() {
     let (_folder, files) = pair(1);
     let _qemu = writer(&files[0].copy_path());
     let name = files[0].numbered(COPY);
-    assert!(!files[0].in_folder(|folder| folder.delete(&name, |_| true)).unwrap());
+    let why = files[0].in_folder(|folder| folder.delete(&name, |_| true)).unwrap();
+    assert!(why.unwrap().to_string().contains("it is locked by a QEMU"));
     assert!(give_up(&files, false).unwrap());
     assert_eq!(contents(&files, OF_BACKUP), ["backup"]);
 }
