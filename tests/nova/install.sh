@@ -13,4 +13,4 @@ dpkg-deb --extract rabbitmq-server_*.deb "$into/rabbitmq"
 /usr/bin/python3 -m venv "$into/venv"
 "$into/venv/bin/pip" install --quiet --no-compile --prefer-binary \
     --constraint "$(dirname "$0")/constraints.txt" nova keystone openstack-placement PyMySQL gunicorn
-ln -s /usr/lib/python3/dist-packages/libvirt* "$into"/venv/lib/python3*/site-packages/
+ln -s /usr/lib/python3/dist-packages/{libvirt*,rados.*.so,rbd.*.so} "$into"/venv/lib/python3*/site-packages/

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::lab::topology::{self, MANAGEMENT};
 use crate::lab::{netns, site::Settings, vm::VmDef};
+use crate::libvirt::san::{Ceph, San};
 use crate::libvirt::{self, Libvirts};
 use crate::procs::Process;
 use crate::{Host, Lab, image};
@@ -75,12 +76,27 @@ pub struct Cloud<'a> {
     libvirts: Libvirts<'a>,
     admin: Project,
     ports: Arc<Mutex<Ports>>,
-    command_line: Arc<Mutex<String>>,
+    guest: Arc<Mutex<stubs::Guest>>,
 }
 
 impl<'a> Cloud<'a> {
     /// Migrations from the host `encrypting` use native TLS.
     pub fn up(lab: &'a Lab, encrypting: Option<&str>) -> Result<Self> {
+        let mut cloud = Self::without_computes(lab)?;
+        cloud.start_computes(encrypting, "").map(|()| cloud)
+    }
+
+    /// A cloud whose servers have clones of Glance's image at this Ceph as their disks.
+    pub fn on_ceph(lab: &'a Lab, san: &San<'_>, ceph: &mut Ceph) -> Result<Self> {
+        let url = ceph.import_as_glance(&image::disk(0))?;
+        let storage = ceph.open_to_nova(san)?;
+        let mut cloud = Self::without_computes(lab)?;
+        cloud.guest.lock().expect("no panic").url = Some(url);
+        cloud.libvirts.all().iter().try_for_each(|host| ceph.give_secret(host))?;
+        cloud.start_computes(None, &storage).map(|()| cloud)
+    }
+
+    fn without_computes(lab: &'a Lab) -> Result<Self> {
         let (folder, network) = (lab.folder().join("cloud"), topology::management(lab.prefix()));
         fs::create_dir(&folder)?;
         settings::control(&folder)
@@ -91,15 +107,13 @@ impl<'a> Cloud<'a> {
             "cloud",
             Command::new(file("control.sh")).arg(installed()).arg(&folder),
         )?;
-        let command_line = Arc::<Mutex<String>>::default();
-        let (listener, line) = (
-            netns::inside(&network, || TcpListener::bind((MANAGEMENT, 9292)))??,
-            command_line.clone(),
-        );
+        let guest = Arc::<Mutex<stubs::Guest>>::default();
+        let (listener, shown) =
+            (netns::inside(&network, || TcpListener::bind((MANAGEMENT, 9292)))??, guest.clone());
         let ports = Arc::<Mutex<Ports>>::default();
         let served = ports.clone();
         http::serve(listener, move |request| {
-            stubs::answer(&request, &line.lock().expect("no panic").clone(), &served)
+            stubs::answer(&request, &shown.lock().expect("no panic").clone(), &served)
         });
         lab.hosts()
             .iter()
@@ -121,14 +135,16 @@ impl<'a> Cloud<'a> {
             libvirts,
             admin: Project::default(),
             ports,
-            command_line,
+            guest,
         };
-        cloud.register()?;
-        lab.hosts()
-            .iter()
-            .try_for_each(|host| cloud.start_compute(host, encrypting == Some(&host.name())))?;
-        cloud.discover_computes()?;
-        Ok(cloud)
+        cloud.register().map(|()| cloud)
+    }
+
+    fn start_computes(&mut self, encrypting: Option<&str>, storage: &str) -> Result<()> {
+        for host in self.lab.hosts() {
+            self.start_compute(host, encrypting == Some(&host.name()), storage)?;
+        }
+        self.discover_computes()
     }
 
     /// Logs in, fills the catalog, and makes the credential as the manual does.
@@ -169,15 +185,18 @@ impl<'a> Cloud<'a> {
         command
     }
 
-    fn start_compute(&mut self, host: &Host, native_tls: bool) -> Result<()> {
+    fn start_compute(&mut self, host: &Host, native_tls: bool, storage: &str) -> Result<()> {
         // Nova looks for the host's taps in /sys.
         libvirt::show_cards(self.lab, host)?;
-        // Else the first migration to each host would wait for the image.
         let images = self.libvirts.of(host)?.folder().join("lib/nova/instances/_base");
         fs::create_dir_all(&images)?;
-        symlink(image::disk(0), images.join(stubs::CACHED_DISK))?;
+        // Else the first migration to each host would wait for the image. At Ceph, Nova would import
+        // that file instead of cloning the image.
+        if storage.is_empty() {
+            symlink(image::disk(0), images.join(stubs::CACHED_DISK))?;
+        }
         let file = self.folder.join(format!("{}.conf", host.name()));
-        fs::write(&file, settings::compute(host, &file, native_tls))?;
+        fs::write(&file, settings::compute(host, &file, native_tls, storage))?;
         let mut command = libvirt::inside(self.lab, host, &Self::program("nova-compute", &file));
         self.services.push(self.lab.spawn(
             host,

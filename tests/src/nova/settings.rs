@@ -65,7 +65,8 @@ pub(super) fn control(folder: &Path) -> [(&'static str, String); 3] {
 
 /// Nova knows the host with its domain, as at most sites. Its inspection of images takes the
 /// guests' kernel for a disk with a broken partition table. The lab's Neutron sends no events.
-pub(super) fn compute(host: &Host, file: &Path, native_tls: bool) -> String {
+/// `storage` has further lines for the section `libvirt`.
+pub(super) fn compute(host: &Host, file: &Path, native_tls: bool, storage: &str) -> String {
     let own = format!(
         "my_ip = {}\nhost = {}.lab\ncompute_driver = libvirt.LibvirtDriver",
         host.management,
@@ -73,7 +74,7 @@ pub(super) fn compute(host: &Host, file: &Path, native_tls: bool) -> String {
     );
     format!(
         "{}[libvirt]\nvirt_type = qemu\ncpu_mode = none\nlive_migration_inbound_addr = {}\n\
-         live_migration_with_native_tls = {native_tls}\n\
+         live_migration_with_native_tls = {native_tls}\n{storage}\
          [compute]\nlive_migration_wait_for_vif_plug = false\n\
          [workarounds]\ndisable_deep_image_inspection = true\n\
          [nova_sys_admin]\nhelper_command = {}/venv/bin/privsep-helper --config-file {}\n",

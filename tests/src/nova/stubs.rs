@@ -24,18 +24,30 @@ fn file(id: &str) -> PathBuf {
     }
 }
 
-fn record(id: &str, command_line: &str) -> Value {
+/// What Glance tells of the lab's guest.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Guest {
+    /// That of the next server: it gives each its own private data.
+    pub command_line: String,
+    /// Where Ceph has its disk.
+    pub url: Option<String>,
+}
+
+fn record(id: &str, guest: &Guest) -> Value {
     let bytes = file(id).metadata().map_or(0, |about| about.len());
-    json!({
+    let mut record = json!({
         "id": id, "name": "guest", "status": "active", "visibility": "public", "owner": "lab",
         "disk_format": "raw", "container_format": "bare", "size": bytes, "checksum": null, "min_ram": 0, "min_disk": 0,
         "created_at": "2026-01-01T00:00:00Z", "updated_at": "2026-01-01T00:00:00Z",
-        "kernel_id": KERNEL, "ramdisk_id": INITRD, "os_command_line": command_line,
-    })
+        "kernel_id": KERNEL, "ramdisk_id": INITRD, "os_command_line": guest.command_line,
+    });
+    if let Some(url) = guest.url.as_deref().filter(|_| id == DISK) {
+        record["direct_url"] = url.into();
+    }
+    record
 }
 
-/// `command_line` is that of the next server: it gives each its own private data.
-pub(super) fn answer(request: &Request, command_line: &str, ports: &Mutex<Ports>) -> Answer {
+pub(super) fn answer(request: &Request, guest: &Guest, ports: &Mutex<Ports>) -> Answer {
     let path = request.line.split([' ', '?']).nth(1).unwrap_or_default();
     let versions = |id, at| {
         let link = json!({ "rel": "self", "href": format!("http://{MANAGEMENT}:9292/{at}/") });
@@ -48,12 +60,12 @@ pub(super) fn answer(request: &Request, command_line: &str, ports: &Mutex<Ports>
             return ports.lock().expect("no panic").answer(request, rest);
         }
         [.., "schemas", _] => {
-            let known = "id name status visibility owner disk_format container_format size checksum min_ram min_disk created_at updated_at";
+            let known = "id name status visibility owner disk_format container_format size checksum min_ram min_disk created_at updated_at direct_url";
             let known: serde_json::Map<_, _> =
                 known.split(' ').map(|name| (name.into(), json!({}))).collect();
             json!({ "name": "image", "properties": known, "additionalProperties": true })
         }
-        [.., "images", id] => record(id, command_line),
+        [.., "images", id] => record(id, guest),
         [.., id, "file"] => {
             return (
                 200,

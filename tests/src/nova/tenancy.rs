@@ -87,7 +87,7 @@ impl Cloud<'_> {
         def: &VmDef,
         wishes: Wishes,
     ) -> Result<String> {
-        *self.command_line.lock().expect("no panic") = def.kernel_arguments();
+        self.guest.lock().expect("no panic").command_line = def.kernel_arguments();
         let name = &def.name;
         let flavor =
             json!({ "id": name, "name": name, "ram": def.memory_mib, "vcpus": 1, "disk": 0 });

@@ -2,12 +2,15 @@
 
 use rackferry_test_support::wait_until;
 use rackferry_tests::bench::limit;
+use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::topology;
+use rackferry_tests::lab::vm::VmDef;
+use rackferry_tests::libvirt::san::{SERVER, San};
 use rackferry_tests::nova::{Cloud, SECRET, Wishes, wait, without_port};
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
 use rackferry_tests::{runs_here, trials};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{in_lab, printed, small};
 
@@ -168,6 +171,61 @@ fn a_cloud_with_zones_gets_no_vain_request_and_its_faults_harm_two_servers() {
     if runs_here("managers") {
         trials::cloud::run(Settings::default().programs).unwrap();
     }
+}
+
+/// Returns the bytes of a server's migration on the link, and those that came from storage.
+fn bytes_of_move(site: &Site, id: &str, to: &str) -> [u64; 2] {
+    let moved = site.cli_json(&["migrate", id, "--to", to]).unwrap();
+    [&moved["wire_bytes"], &moved["saving"]["storage_bytes"]].map(|it| it.as_u64().unwrap())
+}
+
+#[test]
+#[ignore = "needs OpenStack, and takes minutes"]
+fn servers_at_ceph_leave_their_page_cache_behind() {
+    in_lab(1, |lab| {
+        let san = San::connect(lab).unwrap();
+        let mut ceph = san.ceph(SERVER).unwrap();
+        let cloud = Cloud::on_ceph(lab, &san, &mut ceph).unwrap();
+        // Projects share no content, so the first server's memory does not serve the second.
+        let ids = ["red", "blue"].map(|name| {
+            let project = cloud.add_project(name).unwrap();
+            let guest = VmDef::named(name);
+            cloud.create_in(&project, lab.host("a", 1), &guest, Wishes::default()).unwrap()
+        });
+        let ids @ [red, blue] = ids.each_ref().map(String::as_str);
+        lab.heartbeats().wait_ready(&ids, LIMIT).unwrap();
+        assert_eq!(ceph.run("rbd children images/a@snap").unwrap().lines().count(), 2);
+        let settings = cloud.settings();
+        let coordinator = format!("{}dedup_domains = 'project'\n", settings.coordinator).leak();
+        let site = Site::up(lab, Settings { coordinator, ..settings }).unwrap();
+        site.wait_listed(&ids).unwrap();
+        wait_diverting(lab);
+        // A manager's migration does not wait for the reads, so they must be faster than the link.
+        lab.core().shape(Rate::mbit(20)).unwrap();
+
+        wait_until("doctor advises it", || {
+            printed(&site, &["doctor"]).contains("add rbd:vms to `storage`")
+        });
+        let [unnamed, _] = bytes_of_move(&site, red, "b-1");
+        let rack_of = |it| format!("{{name: {it}, hosts: [{{name: {it}-1}}], storage: [rbd:vms]}}");
+        let inventory = format!("version: 1\nracks: [{}, {}]\n", rack_of("a"), rack_of("b"));
+        site.import_inventory(&inventory).unwrap();
+        let [named, from_storage] = bytes_of_move(&site, blue, "b-1");
+        assert!(named < unnamed * 3 / 4 && from_storage > 0, "{named} of {unnamed}");
+
+        lab.core().shape(Rate::gbit(10)).unwrap();
+        site.cli_json(&["evacuate", "b", "--to", "a", "--yes"]).unwrap();
+        assert_eq!(ids.map(|id| rack(&cloud, id)), ["a"; 2]);
+        lab.heartbeats().check(&ids, LIMIT).unwrap();
+        assert_eq!(lab.fallbacks(), [""; 0]);
+        // An image that a reader still had open could not be deleted.
+        for id in ids {
+            cloud
+                .nova(&format!("POST /servers/{id}/action"), &json!({ "forceDelete": null }))
+                .unwrap();
+        }
+        wait("the disks are deleted", || Ok(ceph.run("rbd list vms")?.is_empty())).unwrap();
+    });
 }
 
 fn status(site: &Site, id: &str) -> Value {

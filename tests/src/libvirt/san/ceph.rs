@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use rackferry_test_support::Wait;
 use serde_json::Value;
 
 use super::{STARTED_WITHIN, San, run_in, source};
@@ -15,9 +16,10 @@ use crate::procs::{MARK, Process};
 /// The UUID of libvirt's secret with the key of the user `libvirt`.
 const SECRET: &str = "c0ffee00-0000-4000-8002-000000000001";
 /// Each user with its rights at the monitor and at the OSD.
-const USERS: [(&str, &str, &str); 4] = [
+const USERS: [(&str, &str, &str); 5] = [
     ("mon.", "allow *", "allow *"),
     ("osd.0", "allow profile osd", "allow *"),
+    ("mgr.a", "allow profile mgr", "allow *"),
     ("client.admin", "allow *", "allow *"),
     ("client.libvirt", "profile rbd", "profile rbd pool=vms, profile rbd-read-only pool=images"),
 ];
@@ -29,7 +31,7 @@ pub struct Ceph {
     folder: PathBuf,
     namespace: String,
     prefix: String,
-    /// The monitor, and then the OSD.
+    /// The monitor, the OSD, and then the manager if it was started.
     pub daemons: Vec<Process>,
 }
 
@@ -118,8 +120,9 @@ impl Ceph {
         self.run(&format!("rbd clone vms/{parent}@base vms/{image}")).map(drop)
     }
 
-    /// Clones as Nova does: from Glance's pool, which libvirt's user may only read.
-    pub fn clone_as_nova(&self, file: &Path, image: &str) -> Result<()> {
+    /// Stores an image as Glance does, in a pool that libvirt's user may only read. Gives the URL by
+    /// which Glance names it.
+    pub fn import_as_glance(&self, file: &Path) -> Result<String> {
         let within = format!("timeout {}", STARTED_WITHIN.as_secs());
         let lines = [
             format!("{within} ceph osd pool create images 1"),
@@ -127,9 +130,30 @@ impl Ceph {
             format!("rbd import --no-progress --object-size 8M {} images/a", file.display()),
             "rbd snap create --no-progress images/a@snap".to_owned(),
             "rbd snap protect images/a@snap".to_owned(),
-            format!("rbd clone images/a@snap vms/{image}"),
         ];
-        lines.iter().try_for_each(|line| self.run(line).map(drop))
+        lines.iter().try_for_each(|line| self.run(line).map(drop))?;
+        Ok(format!("rbd://{}/images/a/snap", self.run("ceph-conf --lookup fsid")?))
+    }
+
+    /// Clones as Nova does, from Glance's pool.
+    pub fn clone_as_nova(&self, file: &Path, image: &str) -> Result<()> {
+        self.import_as_glance(file)?;
+        self.run(&format!("rbd clone images/a@snap vms/{image}")).map(drop)
+    }
+
+    /// Starts Ceph's manager, without which Nova learns no size of the pool. Gives the lines for the
+    /// section `libvirt` of `nova.conf` that Ceph's manual has.
+    pub fn open_to_nova(&mut self, san: &San<'_>) -> Result<String> {
+        let daemon = san.spawn("ceph-mgr", &mut self.command("ceph-mgr --foreground --id a"))?;
+        self.daemons.push(daemon);
+        let has_size = || Ok(self.run("ceph df --format=json")?.contains(r#""name":"vms""#));
+        Wait::within(STARTED_WITHIN).every_ms(1000).try_until("Ceph knows its size", has_size)?;
+        Ok(format!(
+            "images_type = rbd\nimages_rbd_pool = vms\nimages_rbd_ceph_conf = {}\n\
+             rbd_user = libvirt\nrbd_secret_uuid = {SECRET}\ndisk_cachemodes = network=writeback\n\
+             hw_disk_discard = unmap\n",
+            self.settings().display()
+        ))
     }
 
     /// How many clients have an image open, as far as Ceph knows.

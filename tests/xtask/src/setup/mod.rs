@@ -154,9 +154,9 @@ pub fn for_network() -> Result<()> {
     network::install()
 }
 
-/// Installs libvirt and OpenStack.
+/// Installs OpenStack, with libvirt and Ceph.
 pub fn for_nova() -> Result<()> {
-    libvirt::install()?;
+    for_network()?;
     nova::install()
 }
 
