@@ -28,18 +28,14 @@ struct Unnamed {
     memory_bytes: BTreeMap<VmName, u64>,
 }
 
-/// For `doctor`: storage that a rack's own VMs use. A site of one rack has nothing to save.
+/// For `doctor`: storage that none of the racks names to which its VMs could go.
 pub fn advice_for_site(fleet: &Fleet, uses: &StorageUses) -> Advice {
     let mut advice = Advice::default();
-    let racks: Vec<_> = fleet.hosts().into_iter().map(|host| host.rack).collect();
-    if racks.iter().all(|rack| *rack == racks[0]) {
-        return advice;
-    }
+    let racks = BTreeSet::from_iter(fleet.hosts().into_iter().map(|host| host.rack));
+    let racks = Vec::from_iter(racks.iter().map(|rack| (rack, entries(fleet, rack))));
     for (host, uses) in uses {
-        let rack = fleet.rack_of(host);
-        for used in uses {
-            advice.add(&rack, entries(fleet, &rack), &used.storage, &used.memory_bytes);
-        }
+        let home = fleet.rack_of(host);
+        uses.iter().for_each(|used| advice.add_other_racks(&racks, &home, used));
     }
     advice
 }
@@ -64,6 +60,22 @@ fn entries<'a>(fleet: &'a Fleet, rack: &RackName) -> &'a [String] {
 }
 
 impl Advice {
+    /// Only a target reads, so the entries of the VMs' own rack save nothing. Some racks may lie too
+    /// far from the storage, so one that names it ends the advice.
+    fn add_other_racks(
+        &mut self,
+        racks: &[(&RackName, &[String])],
+        home: &RackName,
+        used: &StorageUse,
+    ) {
+        let others = || racks.iter().filter(|(rack, _)| *rack != home);
+        if others().all(|(_, entries)| !used.storage.is_among(entries)) {
+            for (rack, entries) in others() {
+                self.add(rack, entries, &used.storage, &used.memory_bytes);
+            }
+        }
+    }
+
     /// Notes that a rack with these entries would read the storage for these VMs.
     fn add<'a>(
         &mut self,
@@ -153,6 +165,23 @@ mod tests {
         let [said] = &said[..] else { panic!("{said:?}") };
         assert!(said.contains("3 VMs with disks at rbd:vms"), "{said}");
         assert!(said.contains(&show_size(3 * GIB)) && said.ends_with(": a, c"), "{said}");
+    }
+
+    #[test]
+    fn doctor_names_the_racks_that_would_read_the_storage() {
+        let storage = NetworkStorage::of_image("rbd", &[], "vms/db").unwrap();
+        let used = StorageUse { storage, memory_bytes: [(VmName::from("db"), GIB)].into() };
+        let (named, names) = (["rbd:vms".to_owned()], ["a", "b", "c"].map(RackName::from));
+        for (count, naming, advised) in
+            [(3, "", "b c"), (3, "a", "b c"), (3, "b", ""), (2, "a", "b"), (1, "", "")]
+        {
+            let entries = |rack: &RackName| &named[..usize::from(rack.as_str() == naming)];
+            let racks = Vec::from_iter(names[..count].iter().map(|rack| (rack, entries(rack))));
+            let mut advice = Advice::default();
+            advice.add_other_racks(&racks, &names[0], &used);
+            let racks = Vec::from_iter(advice.0.into_values().flat_map(|it| it.racks));
+            assert_eq!(racks.join(" "), advised, "{count} racks, named by {naming}");
+        }
     }
 
     #[test]
