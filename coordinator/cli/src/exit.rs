@@ -10,11 +10,14 @@ pub use rackferry_model::ResultCode as Code;
 
 use crate::plan_file::PlanError;
 
-/// Whether all VMs are known, and can move. Unmanaged QEMUs do not count.
+/// Whether all VMs are known, and can move. Unmanaged QEMUs do not count, except for a shut-off domain
+/// that only its targets refuse.
 pub fn of_checks(vms: &[view::VmCheck], unmanaged: &[view::VmCheck]) -> Code {
     let mut findings = unmanaged.iter().flat_map(|vm| &vm.findings);
     let is_unknown = findings.any(|it| it.code.0 == Some(rackferry_model::FindingCode::Silent));
-    if !is_unknown && vms.iter().all(|vm| vm.can_move) { Code::Done } else { Code::NotFeasible }
+    let is_refused = unmanaged.iter().any(|vm| !vm.targets.is_empty());
+    let can_move = !is_unknown && !is_refused && vms.iter().all(|vm| vm.can_move);
+    if can_move { Code::Done } else { Code::NotFeasible }
 }
 
 /// Whether the site has problems.

@@ -4,7 +4,9 @@ use rackferry_proto::{
     Reason,
     convert::word,
     refuse,
-    v1::{CheckVmsRequest, CheckVmsResponse, VmCheck, check_service_server::CheckService},
+    v1::{
+        CheckVmsRequest, CheckVmsResponse, Severity, VmCheck, check_service_server::CheckService,
+    },
 };
 use tonic::{Request, Response, Status};
 
@@ -105,6 +107,9 @@ impl CheckService for Services {
                         }
                         None => general.cause += &format!("; {}", definitions::why_not(&check)),
                     }
+                }
+                if check.findings.iter().all(|it| it.severity() == Severity::Warns) {
+                    unmanaged[at].targets = check.targets;
                 }
             }
         }

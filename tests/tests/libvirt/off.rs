@@ -90,6 +90,7 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     let staying = check()["unmanaged"].clone();
     assert_eq!(names(&staying), ["local", "unplugged"]);
     assert!(staying.to_string().contains("and stays: on b-1: "), "{staying:#}");
+    assert_eq!(check()["result_code"], 3);
 
     let plan = site.cli_outcome(&["plan", "a", "--to", "b", "--exclude", "excluded"]).unwrap();
     assert_eq!(

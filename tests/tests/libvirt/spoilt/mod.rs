@@ -135,6 +135,7 @@ impl Trial<'_> {
             }
         }
         let passes = checked["can_move"] == true;
+        assert_eq!(all["result_code"] == 0, passes, "{all:#}");
         if passes && !way.is_off {
             let moved = site.cli(&["migrate", name, "--to", "b-1"]).unwrap();
             let Err(why) = succeeded(&moved) else { return Ok(End::Moves) };
