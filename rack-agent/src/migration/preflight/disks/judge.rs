@@ -282,6 +282,11 @@ fn missing(disk: &v1::DiskPlace, path: &Path, error: &StorageError) -> v1::Findi
 fn differs(disk: &v1::DiskPlace, path: &Path) -> v1::Finding {
     let path = path.display();
     let (cause, fix) = match disk_identity::has_contents(disk) {
+        true if disk.sendable && disk.usage() == DiskUsage::Read => (
+            format!("{path} has other contents than the image that the VM reads"),
+            "if no domain or overlay here uses that file, as when this VM has left it behind, rename it, and the VM \
+             brings its own. Otherwise choose another target",
+        ),
         true => (
             format!("{path} has other contents than the image that the VM reads"),
             "choose another target, or provide the same image here; keep the present one, as other VMs may need it",
