@@ -291,7 +291,11 @@ impl<'a> Cloud<'a> {
             "[manager]\ndriver = \"nova\"\nclouds_file = {:?}\n",
             self.folder.join("clouds.yaml")
         );
-        Settings { coordinator: manager.leak(), ..Settings::with_default_carriers() }
+        Settings {
+            coordinator: manager.leak(),
+            sees_libvirt: true,
+            ..Settings::with_default_carriers()
+        }
     }
 
     /// Makes a server of the administrator's project, without a network.

@@ -96,7 +96,8 @@ impl Site<'_> {
         command.env(rackferry_hold::VARIABLE, self.lab.holds(&host.name()));
         command.envs(self.settings.random_rungs.then_some(("RACKFERRY_RANDOM_RUNGS", "1")));
         let name = format!("agent-{}", host.name());
-        let spawn = if self.settings.libvirt { libvirt::spawn_agent } else { Lab::spawn };
+        let sees_libvirt = self.settings.libvirt || self.settings.sees_libvirt;
+        let spawn = if sees_libvirt { libvirt::spawn_agent } else { Lab::spawn };
         self.agents[index].1 = Some(spawn(self.lab, &host, &name, &mut command)?);
         Ok(())
     }

@@ -33,6 +33,8 @@ pub struct Settings {
     pub coordinator: &'static str,
     /// The hosts have libvirt daemons ([`crate::libvirt`]), and their agents manage the domains.
     pub libvirt: bool,
+    /// The agents find the daemons' sockets and files, although a manager has the domains.
+    pub sees_libvirt: bool,
     /// Each agent has its own folder at [`super::Site::local_disks`].
     pub local_disks: bool,
     /// The label of the domains that agents manage; none: all.
@@ -69,6 +71,7 @@ impl Default for Settings {
             agent: [""; 2],
             coordinator: "",
             libvirt: false,
+            sees_libvirt: false,
             local_disks: false,
             label: None,
             may_have: &[],
