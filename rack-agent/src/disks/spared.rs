@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::Disks;
 use crate::host::boot_id;
-use crate::host::note::{Note, kinds};
+use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::version::ImageMark;
 use crate::metrics::Fallback;
 
@@ -50,12 +50,25 @@ impl Disks {
         let is_volume = about.is_some_and(|it| it.file_type().is_block_device());
         // A boot that is not known counts as an earlier one.
         let boot = is_volume.then(|| boot_id().unwrap_or_default());
-        let name = blake3::hash(path.as_os_str().as_bytes()).to_hex();
         let note = Spared { vm: vm.to_owned(), path: path.to_owned(), why, mark, boot };
-        if let Err(error) = SPARED.of(&self.state_dir, &name[..16]).save(&note).await {
+        if let Err(error) = self.note_of(path).save(&note).await {
             warn!(vm, error = %rackferry_text::causes(&error), "doctor will not name that image");
         }
         self.news.notify_one();
         true
+    }
+
+    /// Ends the report of an image, if it was spared for this reason.
+    pub fn forget_spared(&self, path: &Path, why: &str) -> anyhow::Result<()> {
+        let file = self.note_of(path);
+        if file.read()?.is_some_and(|note| note.why == why) {
+            file.remove()?;
+            self.news.notify_one();
+        }
+        Ok(())
+    }
+
+    fn note_of(&self, path: &Path) -> NoteFile<Spared> {
+        SPARED.of(&self.state_dir, &blake3::hash(path.as_os_str().as_bytes()).to_hex()[..16])
     }
 }

@@ -104,7 +104,7 @@ impl Wanted<'_> {
     }
 
     /// Makes sure that the QEMU of `vm` has it, and that it has only zeros. From then on `doctor`
-    /// names it until the domain runs from it.
+    /// names it until the domain belongs here.
     async fn prove(&self, vm: &Vm) -> Result<(), v1::Finding> {
         self.ensure_fit().await?;
         let named = [Named { path: self.path, is_written: true }];
@@ -118,8 +118,6 @@ impl Wanted<'_> {
             let cause = format!("the copy into {} cannot be noted: {why:#}", self.path.display());
             return Err(blocks(FindingCode::File, cause, "check this host's state directory"));
         }
-        let why = "a migration has begun to copy that disk into this volume".to_owned();
-        self.vms.supervisor().disks.note_spared(vm.name(), self.path, why).await;
         Ok(())
     }
 

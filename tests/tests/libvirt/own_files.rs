@@ -200,5 +200,8 @@ fn undo_by_migrating(site: &Site<'_>, [former, new]: [&Libvirt<'_>; 2], content:
     fs::rename(path(former, "lv"), path(former, "lv-old")).unwrap();
     let _back = make_blank(&back, former);
     assert_moves(site, "db", "a-1");
+    // The only current volume is no leftover, however soon its domain is shut off.
+    former.virsh(&["destroy", "db"]).unwrap();
+    wait_for(|| !doctor(site).contains("has begun to copy"));
     assert!(fs::read(&back).unwrap() == content);
 }

@@ -22,6 +22,7 @@ use crate::vm::{LocalRole, Supervisor, Vm, VmDir};
 
 const ARRIVING: Note<Vec<Record>> = Note::json(&kinds::ARRIVING_VOLUMES);
 const HEADS: &str = "volume-heads";
+const BEGUN: &str = "a migration has begun to copy that disk into this volume";
 const LEFT: &str = "its domain has left with a copy of this volume";
 const UNDONE: &str = "a migration has copied that disk into this volume, and was undone";
 const MAY_HAVE_RUN: &str = " (the domain may have run here after the copy)";
@@ -36,7 +37,16 @@ pub(in crate::libvirt) async fn note_arriving(
     let about = supervisor.storage.find(path).await?.context("it is gone")?;
     let record = Record::new(vm.name(), migration, path.to_owned(), ImageMark::of(&about));
     let dir = vm.dir().clone();
-    spawn_blocking(move || add_arriving(&dir, record)).await?
+    spawn_blocking(move || add_arriving(&dir, record)).await??;
+    supervisor.disks.note_spared(vm.name(), path, BEGUN.to_owned()).await;
+    Ok(())
+}
+
+/// The domain belongs here, so the volumes that have arrived are its disks. It may be shut off before
+/// anybody has seen it run from them.
+pub(in crate::libvirt) fn note_arrived(supervisor: &Supervisor, vm: &str) -> Result<()> {
+    let all = ARRIVING.at(supervisor.state.vm(vm)).read()?.unwrap_or_default();
+    all.iter().try_for_each(|record| supervisor.disks.forget_spared(&record.path, BEGUN))
 }
 
 /// Blocks.

@@ -13,6 +13,8 @@ use super::find_domain;
 use crate::host::storage::{Storage, StorageError};
 use crate::libvirt::Libvirt;
 use crate::libvirt::definitions::is_barred_by_guard;
+use crate::libvirt::left_images::volume::note_arrived;
+use crate::metrics::Fallback;
 use crate::spec::{Device, VmSpec};
 use crate::vm::error::of_domain;
 use crate::vm::manager::backend::Connected;
@@ -103,6 +105,9 @@ impl VmBackend for Libvirt {
 #[async_trait]
 impl Toolstack for Libvirt {
     async fn restore_definition(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()> {
+        if let Err(why) = note_arrived(supervisor, name) {
+            Fallback::LeftImageStays.report(name, format!("{why:#}"));
+        }
         self.definitions(supervisor).restore(name).await
     }
 
