@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::host::storage::network::{OpenError, Reader};
+use crate::host::storage::network::{Login, OpenError, Reader, rbd};
 use crate::libvirt::{Libvirt, user};
 use crate::migration::preflight::{blocks, warns};
 
@@ -116,7 +116,20 @@ async fn try_out(libvirt: &Libvirt, xml: &str, image: &Remote) -> Result<(), Fai
         Err(Failure::Unknown(why)) => return reaches(image).await.and(Err(Failure::Unknown(why))),
         Err(failure) => return Err(failure),
     }
+    if image.protocol == "rbd" {
+        reaches_data(libvirt, xml, image).await?;
+    }
     driver
+}
+
+/// QEMU would run without that access, and its guest would get I/O errors.
+async fn reaches_data(libvirt: &Libvirt, xml: &str, image: &Remote) -> Result<(), Failure> {
+    let (login, _) = log_in(libvirt, xml, image).await?;
+    let denied = in_turn(async { timeout(OPENED_WITHIN, rbd::denied_data(image, &login)).await });
+    match denied.await.map_err(anyhow::Error::from).flatten() {
+        Ok(denied) => denied.map_or(Ok(()), |why| Err(Failure::Refused(why))),
+        Err(why) => Err(Failure::Unknown(format!("the access to its data was not tried: {why:#}"))),
+    }
 }
 
 fn finding(image: &Remote, failure: &Failure) -> v1::Finding {
@@ -141,14 +154,24 @@ fn finding(image: &Remote, failure: &Failure) -> v1::Finding {
 
 /// Opens one image of the domain that `xml` describes. Cancel safe.
 pub async fn open(libvirt: &Libvirt, xml: &str, image: &Remote) -> Result<Reader, Failure> {
+    let (login, withheld) = log_in(libvirt, xml, image).await?;
+    let opened = in_turn(Reader::open(image, &login, OPENED_WITHIN)).await;
+    opened.map_err(|error| judge(&error, withheld))
+}
+
+/// Also says why libvirt has not given the image's secret away.
+async fn log_in(
+    libvirt: &Libvirt,
+    xml: &str,
+    image: &Remote,
+) -> Result<(Login, Option<String>), Failure> {
     let login = timeout(ANSWERED_WITHIN, libvirt.login(image)).await;
     let (mut login, withheld) = login.map_err(unknown)?.map_err(unknown)?;
     if let Some(missing) = withheld.as_ref().filter(|it| it.code() == Some(Fault::NO_SECRET)) {
         return Err(Failure::Refused(missing.to_string()));
     }
     login.user = user::user_of(xml).map_err(unknown)?;
-    let opened = in_turn(Reader::open(image, &login, OPENED_WITHIN)).await;
-    opened.map_err(|error| judge(&error, withheld.map(|refusal| refusal.to_string())))
+    Ok((login, withheld.map(|refusal| refusal.to_string())))
 }
 
 /// `withheld`: why libvirt has not given the image's secret away.

@@ -53,7 +53,7 @@ struct Way {
 enum End {
     /// `check` refuses, and `virsh` fails.
     Fails,
-    /// `check` refuses, and `virsh` puts the guest on other data.
+    /// `check` refuses, and `virsh` puts the guest on other data, or on a disk that gives it errors.
     OtherData,
     /// `check` passes, and the domain moves.
     Moves,

@@ -19,6 +19,21 @@ secret() {
   [ -z "$3" ] || { echo -n "$3" >value; $1 secret-set-value "$SECRET" --file value; }
 }
 image() { rbd create -s 16M "$@" "vms/$NAME"; secret a ceph "$KEY"; secret b ceph "$KEY"; }
+# data RIGHTS makes the pool of the way's name. The target gets these rights there, and the source all.
+data() {
+  local ceph=(san ceph -c "$LAB/ceph-$SERVER/ceph.conf") source
+  source=$(on_a ip -4 -o address show san0 | grep -Po 'inet \K[\d.]+')
+  "${ceph[@]}" osd pool create "$NAME" 1
+  rbd pool init "$NAME"
+  "${ceph[@]}" auth caps client.libvirt mon 'profile rbd' \
+    osd "profile rbd pool=vms, profile rbd pool=$NAME network $source/32${1:+, profile $1 pool=$NAME}"
+}
+# Makes the way's image the parent of a clone that has its name.
+as_clone() {
+  rbd rename "vms/$NAME" "vms/$NAME-parent"
+  rbd snap create "vms/$NAME-parent@base"; rbd snap protect "vms/$NAME-parent@base"
+  rbd clone "vms/$NAME-parent@base" "vms/$NAME"
+}
 # conf FOLDER ADDRESS gives a host a ceph.conf.
 conf() { printf '[global]\nmon_host = %s\n' "$2" >"$1/lib/$NAME.conf"; }
 # noise FILE [SIZE]

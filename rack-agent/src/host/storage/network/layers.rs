@@ -12,6 +12,7 @@ use rackferry_text::unit::show_size;
 use serde::Deserialize;
 use tracing::info;
 
+use super::rbd::Parent;
 use super::{Login, OpenError, Reader, rbd};
 
 /// A server that does not open an image within this time is not read.
@@ -208,17 +209,6 @@ struct Info {
     parent: Option<Parent>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Parent {
-    pool: String,
-    pool_namespace: String,
-    image: String,
-    id: String,
-    snapshot: String,
-    trash: bool,
-}
-
 #[derive(Deserialize)]
 struct Setting {
     name: String,
@@ -246,10 +236,7 @@ impl Info {
     fn separable_parent(&self, clone: &Remote) -> Option<(Remote, String)> {
         let has_map = self.has("object-map") && !self.has("striping") && self.flags.is_empty();
         let parent = self.parent.as_ref().filter(|it| has_map && !it.trash)?;
-        let parts = [&*parent.pool, &parent.pool_namespace, &parent.image];
-        let name = Vec::from_iter(parts.into_iter().filter(|it| !it.is_empty())).join("/");
-        let image = Remote { name, snapshot: parent.snapshot.clone(), ..clone.clone() };
-        Some((image, format!("rbd_data.{}", parent.id)))
+        Some((parent.of(clone), format!("rbd_data.{}", parent.id)))
     }
 }
 

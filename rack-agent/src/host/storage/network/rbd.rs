@@ -1,10 +1,12 @@
 //! Questions to Ceph about an image, by its programs `rbd` and `rados`.
 
+use std::iter::repeat;
 use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rackferry_libvirt::disks::Remote;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
@@ -35,6 +37,64 @@ pub(super) async fn object_map(image: &Remote, id: &str, login: &Login) -> Resul
     all.extend([format!("--pool={pool}"), format!("--namespace={namespace}")]);
     all.extend(["get".to_owned(), format!("rbd_object_map.{id}"), "-".to_owned()]);
     answer("rados", login, all).await
+}
+
+/// What `rbd info` says of the snapshot that an image was cloned from.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Parent {
+    pool: String,
+    pool_namespace: String,
+    image: String,
+    pub id: String,
+    snapshot: String,
+    /// It was deleted, and has no name any more.
+    pub trash: bool,
+}
+
+impl Parent {
+    pub fn of(&self, clone: &Remote) -> Remote {
+        let parts = [&*self.pool, &self.pool_namespace, &self.image];
+        let name = Vec::from_iter(parts.into_iter().filter(|it| !it.is_empty())).join("/");
+        Remote { name, snapshot: self.snapshot.clone(), is_written: false, ..clone.clone() }
+    }
+}
+
+/// Says which access to the data of an image or of its parents Ceph denies. An image whose data is in
+/// another pool, as with erasure coding, opens without any right there. Cancel safe.
+pub async fn denied_data(image: &Remote, login: &Login) -> Result<Option<String>> {
+    #[derive(Deserialize)]
+    struct Info {
+        block_name_prefix: String,
+        data_pool: Option<String>,
+        parent: Option<Parent>,
+    }
+    let mut next = Some(image.clone());
+    while let Some(image) = next {
+        let Info { block_name_prefix, data_pool, parent } = ask(&image, login, &["info"]).await?;
+        let tries = &[("stat", "read"), ("rm", "write")][..=usize::from(image.is_written)];
+        for (pool, (verb, right)) in data_pool.iter().flat_map(|it| repeat(it).zip(tries)) {
+            let mut all = cluster(&image, login.key.is_some());
+            all.extend([format!("--pool={pool}"), format!("--namespace={}", parts(&image.name).1)]);
+            // Ceph judges the right before it looks for the object, and the objects of an image have
+            // numbers in that place. So nothing is changed, and no lock is taken.
+            all.extend([(*verb).to_owned(), format!("{block_name_prefix}.rackferry")]);
+            if is_denied(&output("rados", login, all).await?)? {
+                return Ok(Some(format!("this host may not {right} its data pool {pool}")));
+            }
+        }
+        next = parent.filter(|it| !it.trash).map(|it| it.of(&image));
+    }
+    Ok(None)
+}
+
+/// Reads the answer of `rados` about an object that does not exist.
+fn is_denied(output: &Output) -> Result<bool> {
+    let said = String::from_utf8_lossy(&output.stderr);
+    let ends =
+        |error: &str| said.lines().any(|it| it.contains(".rackferry: ") && it.contains(error));
+    ensure!(ends("(1) ") || ends("(2) "), "rados has failed: {}", said.trim());
+    Ok(ends("(1) "))
 }
 
 /// The pool, the namespace and the image in a name.
