@@ -171,6 +171,8 @@ pub struct Named {
     pub file: Option<PathBuf>,
     #[serde(rename = "@dev")]
     pub dev: Option<PathBuf>,
+    #[serde(rename = "@protocol")]
+    protocol: Option<IgnoredAny>,
     #[serde(rename = "@pool")]
     pool: Option<String>,
     #[serde(rename = "@volume")]
@@ -217,6 +219,9 @@ impl Backing {
 
 impl Disk {
     fn drive(self) -> Option<Drive> {
+        if self.source.protocol.is_some() {
+            return self.below_network();
+        }
         let startup = match (self.device.as_str(), self.source.startup.as_str()) {
             ("cdrom" | "floppy", "optional") => Startup::Optional,
             ("cdrom" | "floppy", "requisite") => Startup::Requisite,
@@ -238,10 +243,33 @@ impl Disk {
             bases: self.base.map(Backing::chain),
         })
     }
+
+    /// The first file or device that a network disk is based on. Each host may have another one under
+    /// that name, so it counts as a disk that is only read.
+    fn below_network(self) -> Option<Drive> {
+        let mut base = self.base?;
+        while base.source.protocol.is_some() {
+            base = *base.base?;
+        }
+        let Backing { format, source, base } = base;
+        let disk = Self {
+            device: String::new(),
+            target: self.target,
+            alias: None,
+            driver: format?,
+            source,
+            base: base.map(|base| *base),
+            readonly: Some(IgnoredAny),
+            shareable: None,
+            transient: None,
+            encryption: None,
+        };
+        disk.drive()
+    }
 }
 
 /// Reads the XML of a domain as libvirt writes it. Empty drives are left out, and so are
-/// [disks on the network](super::remotes).
+/// [disks on the network](super::remotes), except for their bases on this host.
 pub fn drives(xml: &str) -> Result<Vec<Drive>, DeError> {
     let domain: Domain = quick_xml::de::from_str(xml)?;
     Ok(domain.devices.disk.into_iter().filter_map(Disk::drive).collect())
@@ -276,6 +304,24 @@ mod tests {
             <backingStore type='network'><format type='raw'/><source protocol='nbd'/><backingStore/></backingStore></backingStore>";
         let near = Base { source: Some(Source::Path("/b".into())), format: "qcow2".into() };
         assert_eq!(bases(two), Some(vec![near, Base { source: None, format: "raw".into() }]));
+    }
+
+    #[test]
+    fn a_file_below_a_network_disk_is_a_disk_that_is_only_read() {
+        let on = |top: &str, format: &str, base: &str| {
+            format!("{top}<backingStore><format type='{format}'/>{base}</backingStore>")
+        };
+        let remote = "<source protocol='rbd' name='vms/a'/>";
+        let files = on("<source file='/b'/>", "raw", "<source file='/c'/><backingStore/>");
+        for chain in
+            [on(remote, "qcow2", &files), on(remote, "qcow2", &on(remote, "qcow2", &files))]
+        {
+            let Drive { source, format, readonly, bases, .. } = read(&chain).unwrap();
+            assert_eq!((source, &*format, readonly), (Source::Path("/b".into()), "qcow2", true));
+            let last = Base { source: Some(Source::Path("/c".into())), format: "raw".into() };
+            assert_eq!(bases, Some(vec![last]));
+        }
+        assert_eq!(read(&on(remote, "raw", &format!("{remote}<backingStore/>"))), None);
     }
 
     #[test]

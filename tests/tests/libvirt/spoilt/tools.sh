@@ -61,6 +61,12 @@ wall() { nft "add table ip spoilt; add chain ip spoilt wall { type filter hook o
 divert() { nft "add table ip spoilt; add chain ip spoilt divert { type nat hook output priority -100; }; add rule ip spoilt divert tcp dport $1 dnat to $SERVER:$2"; }
 # share FILE NAME gives each host a copy.
 share() { cp "$1" "$A/lib/$2"; cp "$1" "$B/lib/$2"; }
+# Serves an overlay of a file that each host has. It cannot grow on its server.
+overlay() {
+  mkdir -p {"$A","$B"}/lib/images; noise base; share base "images/$NAME.base"
+  qemu-img create -q -f qcow2 -u -F raw -b "/var/lib/libvirt/images/$NAME.base" disk 4M
+  truncate -s 8M disk; serve 10809 disk
+}
 
 # The oracle. A libvirt that waits for its storage counts as one that fails.
 oracle() {
