@@ -26,6 +26,8 @@ pub struct Remote {
     pub format: String,
     /// Its contents open only with a secret.
     pub is_encrypted: bool,
+    /// The guest sees only a part of it, and the rest may be another's.
+    pub is_slice: bool,
     /// Another image is based on it.
     pub is_base: bool,
     /// The guest writes to it.
@@ -127,6 +129,7 @@ struct Source {
     #[serde(default)]
     initiator: Initiator,
     encryption: Option<IgnoredAny>,
+    slices: Option<IgnoredAny>,
     #[serde(default)]
     host: Vec<Host>,
     #[serde(default)]
@@ -208,6 +211,7 @@ impl Image {
                     snapshot: source.snapshot.name,
                     format: format.unwrap_or_default(),
                     is_encrypted: self.encryption.is_some() || source.encryption.is_some(),
+                    is_slice: source.slices.is_some(),
                     socket: source.host.iter().find_map(|it| it.socket.clone()).unwrap_or_default(),
                     has_tls: source.tls == "yes",
                     initiator: source.initiator.iqn.name,

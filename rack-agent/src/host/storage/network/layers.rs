@@ -40,10 +40,11 @@ enum Part {
     Inherited(Vec<Range<u64>>),
 }
 
-/// Where the image lies, if its blocks can be a guest's page cache as they are stored.
+/// Where the image lies, if its blocks can be a guest's page cache as they are stored. The rest of
+/// an image with a slice may be another tenant's, which must not enter this VM's dedup domain.
 pub fn storage_of(image: &Remote) -> Option<NetworkStorage> {
     let is_plain = matches!(&*image.format, "" | "raw" | "qcow2") && !image.is_encrypted;
-    let is_readable = is_plain && !image.has_tls;
+    let is_readable = is_plain && !image.has_tls && !image.is_slice;
     NetworkStorage::of_image(&image.protocol, &image.servers, &image.name).filter(|_| is_readable)
 }
 
@@ -319,6 +320,19 @@ mod tests {
         assert_eq!(pieces, [0..1024, 1024..1280]);
         let why = layer.pieces(&login, 9 * MIB, MIB).await.unwrap_err().to_string();
         assert!(why.contains("would not pay"), "{why}");
+    }
+
+    #[test]
+    fn an_image_of_which_its_guest_sees_only_a_slice_is_never_read() {
+        let is_read = |more: &str| {
+            let xml = format!(
+                "<domain><devices><disk><source protocol='rbd' name='vms/a'>{more}</source>
+                <target dev='vda'/></disk></devices></domain>"
+            );
+            storage_of(&rackferry_libvirt::disks::remotes(&xml).unwrap()[0]).is_some()
+        };
+        assert!(is_read(""));
+        assert!(!is_read("<slices><slice type='storage' offset='512' size='512'/></slices>"));
     }
 
     #[test]

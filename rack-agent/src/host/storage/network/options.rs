@@ -24,7 +24,7 @@ pub fn file_name(remote: &Remote, has_key: bool) -> Result<String, String> {
             .map(|(name, value)| (name.to_owned(), value)),
     );
     let image = match remote.format.as_str() {
-        "qcow2" if !remote.is_encrypted => {
+        "qcow2" if !remote.is_encrypted && !remote.is_slice => {
             json!({"driver": "qcow2", "backing": null, "force-share": true, "file": file})
         }
         _ => json!({"driver": "raw", "file": file}),

@@ -61,7 +61,7 @@ struct Program {
 
 impl Reader {
     /// Opens the image alone, without its bases. A qcow2 image reads as its guest sees it, unless
-    /// it is encrypted; all others read as they are stored. Cancel safe.
+    /// it is encrypted or in a slice; all others read as they are stored. Cancel safe.
     pub async fn open(remote: &Remote, login: &Login, within: Duration) -> Result<Self, OpenError> {
         let name = options::file_name(remote, login.key.is_some()).map_err(OpenError::NotTried)?;
         let started = Program::start(name, login).await;
