@@ -66,8 +66,18 @@ pub fn user(xml: &str) -> Option<String> {
 /// The domain's [`user`] with its group, which is written in the same way.
 #[must_use]
 pub fn user_and_group(xml: &str) -> Option<(String, String)> {
+    labelled(xml, &["static"])
+}
+
+/// The user and group in the live XML of a running domain, also if libvirt has chosen them.
+#[must_use]
+pub fn running_user_and_group(xml: &str) -> Option<(String, String)> {
+    labelled(xml, &["static", "dynamic"])
+}
+
+fn labelled(xml: &str, kinds: &[&str]) -> Option<(String, String)> {
     let mut labels = quick_xml::de::from_str::<Head>(xml).ok()?.seclabel.into_iter();
-    let label = labels.find(|one| one.kind == "static" && one.model == "dac")?.label?;
+    let label = labels.find(|one| kinds.contains(&&*one.kind) && one.model == "dac")?.label?;
     label.split_once(':').map(|(user, group)| (user.to_owned(), group.to_owned()))
 }
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use super::{Libvirt, xml};
+use super::{Libvirt, login, user, xml};
 use crate::host::storage::network::{Login, storage_of};
 use crate::metrics::Fallback;
 use crate::rack::contents::Contents;
@@ -48,18 +48,19 @@ impl Libvirt {
         Ok(NamedDisks { memory_bytes: Description::read(&xml)?.memory_bytes, images })
     }
 
-    /// The images of a domain that can be read, on the storage that is wanted.
+    /// The images of a running domain that can be read, on the storage that is wanted.
     pub(super) async fn logins(
         &self,
         vm: &str,
         xml: &str,
         is_wanted: impl Fn(NetworkStorage) -> bool + Send,
     ) -> Result<Vec<(Remote, Login)>> {
-        let mut images = remotes(xml)?;
+        let mut images = login::images(xml)?;
         images.retain(|image| storage_of(image).is_some_and(&is_wanted));
         let mut all = Vec::new();
         for image in images {
-            let (login, refusal) = self.login(&image).await?;
+            let user = user::of_running(xml).context("QEMU's user is not known")?;
+            let (login, refusal) = self.login_as(user, &image).await?;
             if let Some(refusal) = refusal {
                 info!(vm, %image, %refusal, "a network disk is read without its secret");
             }
@@ -196,6 +197,20 @@ mod tests {
         assert!(is_listed_after(&[Lifecycle::Started]));
         assert!(is_listed_after(&[Lifecycle::Ended]));
         assert!(is_listed_after(&[Lifecycle::Started, Lifecycle::Resumed]), "one was missed");
+    }
+
+    #[tokio::test]
+    async fn page_cache_is_read_as_the_user_and_the_initiator_that_qemu_is() {
+        let uuid = "00000000-0000-4000-8000-000000000007";
+        let xml = format!(
+            "<domain><name>a</name><uuid>{uuid}</uuid><devices><disk>
+             <source protocol='iscsi' name='iqn/1'/><target dev='vda'/></disk></devices>
+             <seclabel type='dynamic' model='dac'><label>+42436:+42437</label></seclabel></domain>"
+        );
+        let (image, login) =
+            Libvirt::default().logins("a", &xml, |_| true).await.unwrap().remove(0);
+        assert_eq!(image.initiator, format!("iqn.2008-11.org.linux-kvm:{uuid}"));
+        assert_eq!((login.user.uid, login.user.gid), (42436, 42437));
     }
 
     #[test]

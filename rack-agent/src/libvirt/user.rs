@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use nix::unistd::Group;
-use rackferry_libvirt::identity::user_and_group;
+use rackferry_libvirt::identity::{running_user_and_group, user_and_group};
 
 use super::sockets::uid_of;
 use super::{OF_QEMU, qemu_conf};
@@ -19,6 +19,15 @@ pub(super) fn user_of(xml: &str) -> io::Result<User> {
     match user_and_group(xml) {
         Some((user, group)) => Ok(User { uid: uid_of(&user)?, gid: gid_of(&group)? }),
         None => fs::metadata(OF_QEMU).map(|about| User { uid: about.uid(), gid: about.gid() }),
+    }
+}
+
+/// The one that a domain of this host runs as. A libvirt in a container has no folder on the host
+/// that would tell it.
+pub(super) fn of_running(xml: &str) -> io::Result<User> {
+    match running_user_and_group(xml) {
+        Some((user, group)) => Ok(User { uid: uid_of(&user)?, gid: gid_of(&group)? }),
+        None => user_of(xml),
     }
 }
 

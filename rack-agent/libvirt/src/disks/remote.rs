@@ -38,6 +38,8 @@ pub struct Remote {
     pub socket: String,
     /// QEMU reaches the server by TLS.
     pub has_tls: bool,
+    /// The XML leaves it to the host's `qemu.conf` whether QEMU uses TLS.
+    pub leaves_tls_open: bool,
     /// The name of iSCSI's initiator; empty for QEMU's own.
     pub initiator: String,
     /// Ceph's file of settings; empty for the host's usual one.
@@ -204,6 +206,7 @@ impl Image {
                     }
                     _ => source.name,
                 };
+                let leaves_tls_open = protocol == "nbd" && source.tls.is_empty();
                 let format = self.driver.or(self.format).and_then(|driver| driver.format);
                 all.push(Remote {
                     protocol,
@@ -214,6 +217,7 @@ impl Image {
                     is_slice: source.slices.is_some(),
                     socket: source.host.iter().find_map(|it| it.socket.clone()).unwrap_or_default(),
                     has_tls: source.tls == "yes",
+                    leaves_tls_open,
                     initiator: source.initiator.iqn.name,
                     servers: source.host.into_iter().map(Host::server).collect(),
                     config: source.config.file,

@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::{join_all, select_ok};
-use rackferry_libvirt::disks::{Remote, remotes};
+use rackferry_libvirt::disks::Remote;
 use rackferry_libvirt::domain::Description;
-use rackferry_libvirt::identity;
 use rackferry_libvirt::needs::Needs;
 use rackferry_libvirt::wire::call::{self, Secret};
 use rackferry_libvirt::wire::{Call, Fault};
@@ -21,10 +20,9 @@ use rackferry_tls::grpc::dial;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-use uuid::Uuid;
 
 use crate::host::storage::network::{Login, OpenError, Reader, rbd};
-use crate::libvirt::{Libvirt, user};
+use crate::libvirt::{Libvirt, login, user};
 use crate::migration::preflight::{blocks, warns};
 
 /// A storage that has not opened an image within this counts as out of reach.
@@ -57,19 +55,12 @@ fn unknown(error: impl Into<anyhow::Error>) -> Failure {
     Failure::Unknown(format!("{:#}", error.into()))
 }
 
-/// The network disks in a domain's XML as they are opened here, with the initiator's name that its
-/// QEMU would make up.
+/// The network disks in a domain's XML as a check opens them here.
 pub fn images(xml: &str) -> Result<Vec<Remote>> {
-    let mut all = remotes(xml)?;
+    let mut all = login::images(xml)?;
     // A read of an image with journaling takes the guest's lock, so not even a header is read.
     for image in all.iter_mut().filter(|it| it.protocol == "rbd") {
         image.format.clear();
-    }
-    if let Ok(domain) = identity::domain(xml) {
-        for image in all.iter_mut().filter(|it| it.protocol == "iscsi" && it.initiator.is_empty()) {
-            let uuid = Uuid::from_bytes(domain.uuid);
-            image.initiator = format!("iqn.2008-11.org.linux-kvm:{uuid}");
-        }
     }
     Ok(all)
 }
