@@ -56,13 +56,15 @@ async fn ask(libvirt: &Libvirt, image: &CephImage) -> Result<Found> {
     })
 }
 
-/// Whether Ceph says that nobody has the image open. A QEMU watches each image that it writes to.
-/// Cancel safe.
+/// Whether Ceph says that nobody has the image open. A QEMU watches each of its images, also one
+/// that it only reads. Cancel safe.
 pub async fn is_unused(libvirt: &Libvirt, image: &Remote) -> Result<bool> {
     #[derive(Deserialize)]
     struct Status {
         watchers: Vec<IgnoredAny>,
     }
+    // Only an image has watchers, and not its snapshots.
+    let image = &Remote { snapshot: String::new(), ..image.clone() };
     let asked = async { rbd::run(image, &libvirt.login(image).await?.0, &["status"]).await };
     let output = timeout(ANSWERED_WITHIN, asked).await??;
     ensure!(output.status.success(), "{}", rbd::complaint(&output));

@@ -73,7 +73,7 @@ async fn is_replaced(
     disk: &NetworkDisk,
 ) -> Result<bool> {
     if !disk.image_id.is_empty() {
-        return Ok(image.is_written && ceph::is_unused(libvirt, image).await?);
+        return ceph::is_unused(libvirt, image).await;
     }
     // Only a disk itself has a name of one word. A guest sees no more than a raw image has.
     if disk.bytes == 0 || image.part.contains(' ') || image.format != "raw" {
