@@ -61,6 +61,8 @@ pub struct LoadedSite {
     pub rules: Arc<BTreeMap<VmName, Rules>>,
     /// How many members of each of the manager's groups the steps so far have brought to each host.
     placed: BTreeMap<(Arc<str>, usize), u32>,
+    /// How many they have taken from each host. The rules still count these there.
+    gone: BTreeMap<(Arc<str>, usize), u32>,
 }
 
 /// How far to go.
@@ -176,11 +178,18 @@ impl LoadedSite {
     fn suits(&self, vm: usize, target: usize) -> bool {
         let vm = &self.vms[vm];
         let Some(rules) = self.rules.get(&vm.name) else { return true };
-        let placed = |host: usize| {
-            let count = rules.group().and_then(|it| self.placed.get(&(it.clone(), host)));
-            count.copied().unwrap_or(0)
+        let count = |all: &BTreeMap<_, u32>, host: usize| {
+            rules.group().and_then(|it| all.get(&(it.clone(), host))).copied().unwrap_or(0)
         };
-        let rank = |host: usize| rules.rank(&self.hosts[host].name, placed(host));
+        let placed = |host: usize| count(&self.placed, host);
+        let rank = |host: usize| {
+            let (doubt, soft) = rules.rank(&self.hosts[host].name, placed(host));
+            let gone = i64::from(count(&self.gone, host));
+            (
+                doubt,
+                soft + rules.soft.as_ref().map_or(0, |it| if it.is_apart { -gone } else { gone }),
+            )
+        };
         let (doubt, soft) = rank(target);
         doubt == 0
             && soft <= rank(vm.host).1
@@ -227,6 +236,7 @@ impl LoadedSite {
         let vm = vm.name.clone();
         if let Some(group) = self.rules.get(&vm).and_then(Rules::group) {
             *self.placed.entry((group.clone(), found.target)).or_default() += 1;
+            *self.gone.entry((group.clone(), source)).or_default() += 1;
         }
         let target = self.hosts[found.target].name.clone();
         Step { vm, target, gain: found.gain }
@@ -304,6 +314,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
+    use crate::placement::SoftGroup;
 
     const BOUNDS: Bounds = Bounds { moves: 100, core_bytes: u64::MAX, min_gain: 0.1 };
 
@@ -399,6 +410,28 @@ mod tests {
         let vms = [(0, 10, 1.0), (1, 30, 1.0), (2, 20, 1.0)];
         let mut site = confined(site(3, &vms), |_, to| to != 1);
         assert_eq!(moves(&site.empty(1, &[], &BOUNDS)), ["vm0 to h2"]);
+    }
+
+    /// The VMs with these numbers would rather be apart.
+    fn rather_apart(mut site: LoadedSite, group: &[usize]) -> LoadedSite {
+        let rules = |&own: &usize| {
+            let mut members = BTreeMap::new();
+            for mate in group.iter().filter(|it| **it != own) {
+                *members.entry(site.hosts[site.vms[*mate].host].name.clone()).or_default() += 1;
+            }
+            let soft = Some(SoftGroup { group: "web".into(), is_apart: true, members });
+            (site.vms[own].name.clone(), Rules { soft, ..Rules::default() })
+        };
+        site.rules = Arc::new(group.iter().map(rules).collect());
+        site
+    }
+
+    #[test]
+    fn a_member_that_a_step_has_left_alone_does_not_join_another() {
+        let vms = [(0, 10, 0.0), (0, 10, 0.0), (0, 75, 0.0)];
+        let mut site = rather_apart(site(2, &vms), &[0, 1]);
+        site.vms.truncate(2);
+        assert_eq!(moves(&site.even_out(&BOUNDS)), ["vm1 to h1"]);
     }
 
     proptest! {
