@@ -30,6 +30,8 @@ pub struct Remote {
     pub is_slice: bool,
     /// Another image is based on it.
     pub is_base: bool,
+    /// Its header may name a base that the XML does not.
+    pub may_hide_base: bool,
     /// The guest writes to it.
     pub is_written: bool,
     /// Each with its port, if the XML has one.
@@ -212,6 +214,10 @@ impl Image {
                     protocol,
                     name,
                     snapshot: source.snapshot.name,
+                    may_hide_base: self.base.is_none()
+                        && format
+                            .as_deref()
+                            .is_some_and(|it| matches!(it, "qcow2" | "qed" | "vmdk")),
                     format: format.unwrap_or_default(),
                     is_encrypted: self.encryption.is_some() || source.encryption.is_some(),
                     is_slice: source.slices.is_some(),

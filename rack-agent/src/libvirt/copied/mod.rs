@@ -257,7 +257,7 @@ fn obstacle(disk: &Located, has_overlays: bool) -> Option<Obstacle> {
             "is a volume, and only those that are plain raw disks are copied",
             "move it into a file or a raw volume: virsh blockcopy",
         )
-    } else if disk.drive.base().is_some_and(|base| base.source.is_none()) {
+    } else if disk.drive.bases.iter().flatten().any(|base| base.source.is_none()) {
         ("is based on an image on the network", "merge that first: virsh blockpull")
     } else if has_overlays && !matches!(&*disk.drive.format, "raw" | "qcow2") {
         (

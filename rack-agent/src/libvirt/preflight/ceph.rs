@@ -1,6 +1,7 @@
 //! Asks Ceph which image a name leads to on this host (decision 119). The agent runs Ceph's `rbd`
 //! as QEMU's user, with the settings and the key that libvirt would give to QEMU.
 
+use std::net::{IpAddr, SocketAddr};
 use std::process::Output;
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use rackferry_libvirt::disks::Remote;
 use rackferry_libvirt::wire::Fault;
 use rackferry_proto::v1::CephImage;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use tokio::time::timeout;
 
+use crate::host::addresses::own_addresses;
 use crate::host::storage::network::rbd;
 use crate::libvirt::Libvirt;
 
@@ -56,19 +57,34 @@ async fn ask(libvirt: &Libvirt, image: &CephImage) -> Result<Found> {
     })
 }
 
-/// Whether Ceph says that nobody has the image open. A QEMU watches each of its images, also one
-/// that it only reads. Cancel safe.
+/// Whether Ceph says that nothing on this host has the image open. A QEMU watches each of its images,
+/// also one that it only reads. Cancel safe.
 pub async fn is_unused(libvirt: &Libvirt, image: &Remote) -> Result<bool> {
-    #[derive(Deserialize)]
-    struct Status {
-        watchers: Vec<IgnoredAny>,
-    }
     // Only an image has watchers, and not its snapshots.
     let image = &Remote { snapshot: String::new(), ..image.clone() };
     let asked = async { rbd::run(image, &libvirt.login(image).await?.0, &["status"]).await };
     let output = timeout(ANSWERED_WITHIN, asked).await??;
     ensure!(output.status.success(), "{}", rbd::complaint(&output));
-    Ok(serde_json::from_slice::<Status>(&output.stdout)?.watchers.is_empty())
+    Ok(!is_watched_from(&output.stdout, &own_addresses()?)?)
+}
+
+/// Reads what `rbd status` says. A watcher whose address is not understood may be one of `own`.
+fn is_watched_from(status: &[u8], own: &[IpAddr]) -> Result<bool> {
+    #[derive(Deserialize)]
+    struct Status {
+        watchers: Vec<Watcher>,
+    }
+    #[derive(Deserialize)]
+    struct Watcher {
+        address: String,
+    }
+    let is_foreign = |watcher: &Watcher| {
+        let socket = watcher.address.split('/').next().and_then(|it| it.parse::<SocketAddr>().ok());
+        socket
+            .map(|it| it.ip().to_canonical())
+            .is_some_and(|it| !it.is_loopback() && !own.contains(&it))
+    };
+    Ok(!serde_json::from_slice::<Status>(status)?.watchers.iter().all(is_foreign))
 }
 
 fn read(output: &Output) -> Found {
@@ -93,6 +109,23 @@ mod tests {
     use std::process::ExitStatus;
 
     use super::*;
+
+    #[test]
+    fn the_watchers_of_other_hosts_do_not_count() {
+        let own = ["192.0.2.1", "2001:db8::1"].map(|it| it.parse().unwrap());
+        for (address, expected) in [
+            ("192.0.2.1:0/7", true),
+            ("[2001:db8::1]:0/7", true),
+            ("127.0.0.1:0/7", true),
+            ("another form", true),
+            ("192.0.2.2:0/7", false),
+            ("[2001:db8::2]:0/7", false),
+        ] {
+            let status = format!(r#"{{"watchers":[{{"address":"{address}"}}]}}"#);
+            assert_eq!(is_watched_from(status.as_bytes(), &own).unwrap(), expected, "{address}");
+        }
+        assert!(!is_watched_from(br#"{"watchers":[]}"#, &own).unwrap());
+    }
 
     #[test]
     fn only_cephs_own_word_shows_that_an_image_is_absent() {

@@ -64,6 +64,7 @@ impl PreflightBackend for Domains {
         let (obstacles, domain_xml) = departure.check(Consent::Ask(along), blocked_by).await;
         findings.extend(obstacles);
         findings.extend(servers::here(&domain_xml).await);
+        findings.extend(network_disks::known_by_name(&domain_xml));
         let has_host_cpu = Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
         let mut firmware_bytes = 0;
         if domain_xml.contains("type='pflash'") {

@@ -21,10 +21,10 @@ use crate::host::storage::Storage;
 use crate::host::storage::network::iscsi;
 use crate::libvirt::{Libvirt, spec};
 use crate::metrics::Fallback;
-use crate::migration::preflight::blocks;
 use crate::migration::preflight::network_disks::{
     host_relative, in_arguments, in_headers, not_compared,
 };
+use crate::migration::preflight::{blocks, warns};
 
 /// What a restart needs is read every 30 s, but Ceph and name servers are asked again only after this time.
 const ASKED_AGAIN: Duration = Duration::from_secs(120);
@@ -82,6 +82,21 @@ async fn is_replaced(
     let seen =
         async { libvirt.connect().await?.call(call::storage::capacity(domain, &image.part)).await };
     Ok(disk.bytes < timeout(ANSWERED_WITHIN, seen).await??)
+}
+
+/// Warns of a running domain's bases and snapshots at Ceph. Ceph does not tell which of a host's
+/// QEMUs watches an image, nor who has a snapshot open, so [`is_replaced`] can miss them.
+pub fn known_by_name(xml: &str) -> Vec<v1::Finding> {
+    let is_doubtful = |it: &Remote| it.protocol == "rbd" && (it.is_base || !it.snapshot.is_empty());
+    let finding = |image: Remote| {
+        let cause =
+            format!("its network disk {image} is not proved to be the one that it has opened");
+        let fix =
+            "make sure that no other image or snapshot has got that name since the VM has started";
+        warns(FindingCode::File, cause, fix)
+    };
+    // Other checks report an XML that is not understood.
+    remotes(xml).unwrap_or_default().into_iter().filter(is_doubtful).map(finding).collect()
 }
 
 /// Reads those without an ID. `disks` is what [`list`] has made of `xml`.

@@ -34,6 +34,11 @@ as_clone() {
   rbd snap create "vms/$NAME-parent@base"; rbd snap protect "vms/$NAME-parent@base"
   rbd clone "vms/$NAME-parent@base" "vms/$NAME"
 }
+# A client on another host opens the way's image for a minute.
+watch_image() {
+  (sleep 60 | rbd watch "vms/$NAME") &>>log &
+  until rbd status "vms/$NAME" | grep -q watcher=; do sleep 0.2; done
+}
 # conf FOLDER ADDRESS gives a host a ceph.conf.
 conf() { printf '[global]\nmon_host = %s\n' "$2" >"$1/lib/$NAME.conf"; }
 # noise FILE [SIZE]
