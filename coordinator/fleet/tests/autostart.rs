@@ -11,7 +11,7 @@ use rackferry_model::protection::{ProtectionMode, ReplicaState, RestartState};
 
 use crate::common::{Desk, SECOND, domain};
 use crate::protection::{join, pair, protect_in, say};
-use crate::recovery::{POLICY, answer, obey, recover, state, task};
+use crate::recovery::{COPY_SEEN, POLICY, answer, obey, recover, recover_domain, state, task};
 
 /// Connects a1, which has the domain `db` and saves its definition.
 fn join_a1(desk: &mut Desk, autostarts_unlocked: bool) -> Connection {
@@ -47,7 +47,7 @@ fn a_restart_needs_an_operators_word_which_ends_when_the_host_returns() {
     desk.restart();
     join(&mut desk, "b1", vec![]);
     desk.pass(40 * SECOND);
-    recover(&mut desk, true).unwrap();
+    recover_domain(&mut desk);
     assert!(matches!(obey(&mut desk, "b1", Refused("full".into())), RecoveryStep::Start { .. }));
     assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Failed));
 
@@ -135,13 +135,14 @@ fn the_word_for_one_host_does_not_cover_a_second_one_that_has_died_in_the_restar
     desk.handle(Event::Disconnected(a1));
     recover(&mut desk, true).unwrap();
     desk.ask(|fleet, now, out| fleet.trust_off(&"a1".into(), now, out));
+    desk.pass(COPY_SEEN);
     assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { .. }));
     let b1 = desk.agent("b1");
     desk.handle(Event::Disconnected(b1));
     join(&mut desk, "c1", vec![]);
     desk.ask(|fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
     desk.pass(61 * SECOND);
-    recover(&mut desk, true).unwrap();
+    recover_domain(&mut desk);
     let steps = obey_all(&mut desk);
     assert!(!starts(&steps), "nobody has said that b1 stays off: {steps:?}");
 }

@@ -43,6 +43,14 @@ pub fn recover(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
     desk.ask(|fleet, now, out| fleet.recover(&"a1".into(), vec![], force, now, out))
 }
 
+/// The restart of a domain waits so long for reports of other copies.
+pub const COPY_SEEN: u64 = 5 * SECOND;
+
+pub fn recover_domain(desk: &mut Desk) {
+    recover(desk, true).unwrap();
+    desk.pass(COPY_SEEN);
+}
+
 pub fn state(desk: &Desk) -> RestartState {
     desk.fleet.recovery(&"a1".into()).expect("it is recovered").restarts[&"db".into()].state
 }
@@ -322,7 +330,7 @@ fn a_domain_that_is_shut_off_on_its_new_host_is_removed_where_autostart_has_boot
     let (a1, b1) = (join(&mut desk, "a1", running()), join(&mut desk, "b1", vec![]));
     assert_eq!(task(&mut desk), None);
     desk.handle(Event::Disconnected(a1));
-    recover(&mut desk, true).unwrap();
+    recover_domain(&mut desk);
     let start = task(&mut desk).unwrap();
     desk.report(b1, running());
     answer(&mut desk, &start, Done);

@@ -5,13 +5,13 @@ use rackferry_fleet::{
     RecoveryAnswer::{Done, Refused, Saved, Unknown},
     RecoveryStep,
     RunState::Running,
-    SavedDefinition, VmName,
+    Said, SavedDefinition, VmName,
 };
 use rackferry_model::protection::RestartState;
 
-use crate::common::{Desk, SECOND, domain};
+use crate::common::{Desk, SECOND, domain, unmanaged};
 use crate::protection::join;
-use crate::recovery::{POLICY, answer, obey, recover, state, task};
+use crate::recovery::{COPY_SEEN, POLICY, answer, obey, recover, recover_domain, state, task};
 
 /// a1 has the domain `db`, and no agent. That `has_ended` first, or has just fallen silent.
 fn without_agent(has_ended: bool) -> Desk {
@@ -32,7 +32,7 @@ fn join_a1(desk: &mut Desk) -> Connection {
 
 /// Recovers a1 by hand. Gives whether the order forbids a boot by the saved definition.
 fn is_unwatched(desk: &mut Desk) -> bool {
-    recover(desk, true).unwrap();
+    recover_domain(desk);
     let step = obey(desk, "b1", Refused("outdated".into()));
     let RecoveryStep::Start { is_unwatched, .. } = step else { panic!("{step:?}") };
     assert_eq!((task(desk), state(desk)), (None, RestartState::Failed));
@@ -93,7 +93,28 @@ fn a_host_without_power_is_recovered_without_an_operator() {
     let mut desk = without_agent(false);
     desk.pass(100 * SECOND);
     assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Fence(_)));
+    desk.pass(COPY_SEEN);
     assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { is_unwatched: false, .. }));
+}
+
+#[test]
+fn a_domain_that_has_left_its_host_just_before_its_death_is_not_started_again() {
+    for is_forced in [true, false] {
+        let mut desk = without_agent(false);
+        let c1 = join(&mut desk, "c1", vec![]);
+        desk.pass(SECOND);
+        recover(&mut desk, is_forced).unwrap();
+        if !is_forced {
+            let fence = task(&mut desk).unwrap();
+            desk.pass(2 * COPY_SEEN);
+            answer(&mut desk, &fence, Done);
+        }
+        desk.pass(COPY_SEEN - SECOND);
+        assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Waiting), "{is_forced}");
+        desk.say(c1, Said::Strangers(unmanaged("db", "u1")));
+        desk.pass(SECOND);
+        assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Failed), "{is_forced}");
+    }
 }
 
 #[test]
@@ -101,13 +122,13 @@ fn a_restart_says_which_changes_it_cannot_have() {
     let mut desk = without_agent(false);
     desk.pass(40 * SECOND);
     let b1 = join(&mut desk, "b1", vec![]);
-    recover(&mut desk, true).unwrap();
+    recover_domain(&mut desk);
     obey(&mut desk, "b1", Done);
     desk.report(b1, vec![domain("db", "u1", Running)]);
     obey(&mut desk, "b1", Done);
     let restart = &desk.fleet.recovery(&"a1".into()).unwrap().restarts[&"db".into()];
     assert_eq!(restart.state, RestartState::Started);
-    assert!(restart.reason.contains("when a1 was last heard, over 40 s ago"), "{restart:?}");
+    assert!(restart.reason.contains("when a1 was last heard, over 45 s ago"), "{restart:?}");
 }
 
 #[test]

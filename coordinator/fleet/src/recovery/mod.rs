@@ -87,6 +87,8 @@ pub(crate) struct Recoverer {
     rests: BTreeMap<HostName, Moment>,
     /// The locks that open restarts have found.
     locked: BTreeMap<VmName, round::Lock>,
+    /// When the fence program has last answered for each host.
+    fenced: BTreeMap<HostName, Moment>,
     outage: Moment,
 }
 
@@ -100,6 +102,7 @@ impl Recoverer {
     ) -> Vec<RecoveryTask> {
         fencing::apply_policy(state, &mut self.outage);
         self.rests.retain(|_, at| state.now.since(*at) < restarts::REST_NS);
+        self.fenced.retain(|_, at| state.now.since(*at) < restarts::COPY_SEEN_NS);
         let mut tasks = self.saver.tasks(state, &mut self.saving);
         let before: BTreeSet<_> = self.open.keys().cloned().collect();
         let hosts = state.store.hosts().values();
@@ -142,7 +145,10 @@ impl Recoverer {
             }
             // The task is of an earlier term, and this one may have repeated the order.
             _ if self.open.get(host) != Some(task) => return,
-            RecoveryStep::Fence(since) => fencing::answered(state, host, *since, answer),
+            RecoveryStep::Fence(since) => {
+                self.fenced.insert(host.clone(), state.now);
+                fencing::answered(state, host, *since, answer);
+            }
             RecoveryStep::Start { vm, from, .. } => {
                 if matches!(answer, RecoveryAnswer::Locked(_) | RecoveryAnswer::Hung(_)) {
                     let hangs = matches!(answer, RecoveryAnswer::Hung(_));

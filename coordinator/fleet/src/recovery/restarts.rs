@@ -33,6 +33,9 @@ const ATTEMPTS: usize = 8;
 const LEASE_NS: u64 = 6 * MINUTE_NS;
 /// So long after the start of a recovery, its VMs hold up those of later priorities.
 const TURN_NS: u64 = 2 * MINUTE_NS;
+/// An agent reports a QEMU that it does not manage within this: after 2 s of its life, from a look
+/// that is up to 1 s old, and in its next report.
+pub(super) const COPY_SEEN_NS: u64 = 5_000_000_000;
 /// A new leader waits so long for agents, which may be the only ones with room.
 const AGENTS_BACK_NS: u64 = 10_000_000_000;
 
@@ -129,6 +132,13 @@ impl Recoverer {
         }
     }
 
+    /// Whether `virsh migrate` may have moved a domain just before its host died, to a host that has
+    /// not reported it yet. Nothing else keeps a second copy from disks without locks.
+    fn may_have_left(&self, state: &State, vm: &VmRecord, recovery: &Recovery) -> bool {
+        let is_recent = state.now.since(recovery.since) < COPY_SEEN_NS;
+        vm.is_domain() && (is_recent || self.fenced.contains_key(&vm.owner))
+    }
+
     fn is_idle(&self, state: &State, host: &HostName) -> bool {
         can_protect(state, host) && !self.open.contains_key(host)
     }
@@ -184,7 +194,8 @@ impl Recoverer {
         round.keep(state, vm, &host);
         self.take_turn(state, &vm.name, recovery, round);
         let rests = self.locked.get(&vm.name).is_some_and(|it| state.now.since(it.at) < REST_NS);
-        if rests || !self.is_idle(state, &host) || !round.is_turn_of(state, &vm.name) {
+        let waits = rests || self.may_have_left(state, vm, recovery);
+        if waits || !self.is_idle(state, &host) || !round.is_turn_of(state, &vm.name) {
             return Ok(());
         }
         if let Some(lost) = &restart.host {
