@@ -20,8 +20,11 @@ use tracing::warn;
 use super::{Login, options};
 
 /// Runs the program with a listener at descriptor 3, and ends it when the pipe at descriptor 4
-/// closes. So it gives the image up in good order even if the agent is killed.
-const LAUNCH: &str = r#"(read -r _ <&4; kill -TERM -$$) >/dev/null 2>&1 3<&- &
+/// closes. So it gives the image up in good order even if the agent is killed. `qemu-nbd` forgets a
+/// signal that comes while it opens its image, so the signal is repeated, and after 30 s it is killed.
+const LAUNCH: &str = r#"(read -r _ <&4; left=150
+while [ $((left -= 1)) -gt 0 ]; do kill -TERM $$ || exit; sleep 0.2; done
+kill -KILL $$) >/dev/null 2>&1 3<&- &
 LISTEN_PID=$$ LISTEN_FDS=1 exec "$@""#;
 /// The program closes its image within this time, or is killed.
 const CLOSED_WITHIN: Duration = Duration::from_secs(3);
@@ -193,6 +196,22 @@ mod tests {
     fn near_blocks_are_read_as_one_run() {
         assert_eq!(in_runs(&[1, 1, 4, 21, 22, 100]), [1, 2, 3, 4, 21, 22, 100]);
         assert_eq!(in_runs(&[0, 16]).len(), 17);
+    }
+
+    #[test]
+    fn a_program_that_forgets_the_first_signal_still_ends_in_good_order() {
+        use std::io::Read;
+        use std::os::unix::process::{CommandExt, ExitStatusExt};
+
+        let forgets = "trap 'trap - TERM' TERM; echo; for _ in $(seq 600); do sleep 0.1; done";
+        let (watched, lifeline) = io::pipe().unwrap();
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", LAUNCH, "sh", "sh", "-c", forgets]).stdout(Stdio::piped());
+        command.fd_mappings(vec![FdMapping { parent_fd: watched.into(), child_fd: 4 }]).unwrap();
+        let mut program = command.process_group(0).spawn().unwrap();
+        program.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        drop(lifeline);
+        assert_eq!(program.wait().unwrap().signal(), Some(nix::libc::SIGTERM));
     }
 
     #[test]
