@@ -5,7 +5,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::thread;
 
 use rackferry_test_support::Wait;
-use rackferry_tests::Lab;
 use rackferry_tests::lab::link::Link;
 use rackferry_tests::lab::mounts;
 use rackferry_tests::lab::site::{Settings, Site};
@@ -156,16 +155,9 @@ fn protect_on_b_1(site: &Site<'_>) {
 
 /// `virsh migrate` is cancelled, and leaves neither a copy nor a job.
 #[track_caller]
-fn assert_stays(lab: &Lab, from: &Libvirt<'_>, to: &Libvirt<'_>, options: &[&str]) {
-    let cancels = || lab.printed("agent-a-1").matches("told to cancel its migration").count();
-    let before = cancels();
+fn assert_stays(from: &Libvirt<'_>, to: &Libvirt<'_>, options: &[&str]) {
     let why = format!("{:#}", from.migrate_to(to, NAME, options).unwrap_err());
-    // A cancel shuts the socket, and a write that waits for the slow link may report that first.
-    if ["Channel error", "Broken pipe"].iter().any(|it| why.contains(it)) {
-        wait_for(|| cancels() > before);
-    } else {
-        assert!(why.contains("canceled by client"), "{why}");
-    }
+    assert!(why.contains("canceled by client"), "{why}");
     wait_for(|| to.state_of(NAME).is_none());
     wait_for(|| from.virsh(&["domjobinfo", NAME]).unwrap().contains("None"));
 }
@@ -181,9 +173,9 @@ fn a_silent_primary_is_not_migrated_beside_its_backup() {
         site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
         // The first migration begins before the checkpoint is overdue, and must not end by then.
         Link::of(site.lab(), &primary.host).crawl().unwrap();
-        assert_stays(site.lab(), primary, &others[0], &[]);
+        assert_stays(primary, &others[0], &[]);
         site.kill_agent("a-1").unwrap();
-        assert_stays(site.lab(), primary, &others[0], &[]);
+        assert_stays(primary, &others[0], &[]);
     });
 }
 
@@ -214,7 +206,7 @@ fn a_silent_primary_is_not_migrated_with_its_local_disk() {
         site.kill_agent("a-1").unwrap();
         wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
         Link::of(site.lab(), &primary.host).crawl().unwrap();
-        assert_stays(site.lab(), primary, third, &["--unsafe"]);
+        assert_stays(primary, third, &["--unsafe"]);
         site.start_agent("a-1").unwrap();
         wait_for(|| primary.state_of(NAME).is_none());
     });
@@ -234,9 +226,8 @@ fn a_restarted_primary_stays_suspended_after_its_cancelled_migration() {
         primary.virsh(&["destroy", NAME]).unwrap();
         primary.virsh(&["start", NAME]).unwrap();
         Link::of(site.lab(), &primary.host).crawl().unwrap();
-        let lab = site.lab();
         thread::scope(|scope| {
-            scope.spawn(|| assert_stays(lab, primary, third, &["--unsafe"]));
+            scope.spawn(|| assert_stays(primary, third, &["--unsafe"]));
             wait_for(|| primary.virsh(&["domjobinfo", NAME]).unwrap().contains("Data processed"));
             kill_process(guard, Signal::CONT).unwrap();
         });
