@@ -13,7 +13,7 @@ pub mod witness;
 
 use std::fmt::Display;
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
@@ -402,6 +402,14 @@ impl<'a> Libvirt<'a> {
             return untouched::outer_pid(init, text.trim());
         }
         Pid::from_raw(text.trim().parse()?).context("no process has the number 0")
+    }
+
+    /// Puts `content` into a domain's memory, from its ninth MiB on.
+    pub fn fill_memory(&self, domain: &str, content: &[u8]) -> Result<()> {
+        let said = self.virsh(&["qemu-monitor-command", domain, "--hmp", "gpa2hva 0x800000"])?;
+        let address = u64::from_str_radix(said.rsplit("0x").next().unwrap_or_default(), 16)?;
+        let memory = format!("/proc/{}/mem", self.pid_of(domain)?);
+        Ok(fs::File::options().write(true).open(memory)?.write_all_at(content, address)?)
     }
 
     /// What `virsh` calls a domain's state; none if it does not know the domain.

@@ -12,6 +12,7 @@ use rackferry_tests::libvirt::{self, Libvirt, Libvirts};
 use rackferry_tests::procs;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::blocks::{MIB, noise};
 use super::newer_disks::with_local_disk;
 use super::power::{NAME, disk, xml};
 use super::tpm_guest::{self, shows, store};
@@ -225,9 +226,11 @@ fn a_restarted_primary_stays_suspended_after_its_cancelled_migration() {
         site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
         primary.virsh(&["destroy", NAME]).unwrap();
         primary.virsh(&["start", NAME]).unwrap();
-        Link::of(site.lab(), &primary.host).crawl().unwrap();
+        // QEMU holds itself back. On a slow link it would wait in a write, and report the cancel as a
+        // broken socket.
+        primary.fill_memory(NAME, &noise(1, 48 * MIB)).unwrap();
         thread::scope(|scope| {
-            scope.spawn(|| assert_stays(primary, third, &["--unsafe"]));
+            scope.spawn(|| assert_stays(primary, third, &["--unsafe", "--bandwidth=1"]));
             wait_for(|| primary.virsh(&["domjobinfo", NAME]).unwrap().contains("Data processed"));
             kill_process(guard, Signal::CONT).unwrap();
         });
