@@ -56,7 +56,17 @@ async fn carry_out(
             let digests = vms.into_iter().map(|(vm, digest)| (vm.to_string(), digest)).collect();
             RecoveryOrder { digests, ..about(v1::RecoveryStep::Save, "", None) }
         }
-        RecoveryStep::Start { vm, uuid, spec, packed, copy, is_repeated, is_unwatched, .. } => {
+        RecoveryStep::Start {
+            vm,
+            uuid,
+            spec,
+            packed,
+            copy,
+            is_repeated,
+            is_unwatched,
+            unheard,
+            ..
+        } => {
             let step = copy.map_or(v1::RecoveryStep::Start, |_| v1::RecoveryStep::StartCopy);
             RecoveryOrder {
                 spec_toml: spec,
@@ -64,6 +74,7 @@ async fn carry_out(
                 packed: if is_unwatched { packed + " " } else { packed },
                 repeated: is_repeated,
                 unwatched: is_unwatched,
+                unheard: unheard.map(|host| host.to_string()).unwrap_or_default(),
                 session: copy.unwrap_or_default().0,
                 ..about(step, vm.as_str(), uuid)
             }

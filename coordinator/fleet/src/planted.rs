@@ -138,6 +138,8 @@ pub enum PlantedBug {
     LastListTrusted,
     /// A domain is restarted as it was saved, although its host has outlived its agent.
     AgentEndForgotten,
+    /// A domain is restarted although a silent host may run it.
+    UnheardHostIgnored,
     /// A round of a preparation goes on beside a migration of its hosts.
     RoundsGoOn,
     /// `doctor` says to remove the target of a dead source, although that target may run.

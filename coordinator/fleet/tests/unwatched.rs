@@ -118,6 +118,71 @@ fn a_domain_that_has_left_its_host_just_before_its_death_is_not_started_again() 
 }
 
 #[test]
+fn a_restart_is_told_of_a_host_that_has_not_reported_since_the_death() {
+    type Act = fn(&mut Desk, Connection);
+    fn report(desk: &mut Desk) {
+        assert_eq!(task(desk), None);
+    }
+    let cases: [(&str, Act, Act, bool); 7] = [
+        ("it reports", |_, _| {}, |desk, _| report(desk), false),
+        ("its agent is slow", |_, _| {}, |desk, _| drop(desk.ask(Fleet::recovery_tasks)), true),
+        ("it has reported too early", |desk, _| report(desk), |_, _| {}, true),
+        ("it is silent", |desk, c1| desk.handle(Event::Disconnected(c1)), |_, _| {}, true),
+        (
+            "it falls silent after its report",
+            |_, _| {},
+            |desk, c1| {
+                report(desk);
+                desk.handle(Event::Disconnected(c1));
+            },
+            true,
+        ),
+        (
+            "it is silent and cordoned",
+            |desk, c1| desk.handle(Event::Disconnected(c1)),
+            |desk, _| desk.cordon("c1", true),
+            false,
+        ),
+        (
+            "it is dead too",
+            |desk, c1| desk.handle(Event::Disconnected(c1)),
+            |desk, _| {
+                let host = "c1".into();
+                desk.ask(|fleet, now, out| fleet.recover(&host, vec![], true, now, out)).unwrap();
+            },
+            false,
+        ),
+    ];
+    for (case, early, late, is_unheard) in cases {
+        let mut desk = without_agent(false);
+        let c1 = join(&mut desk, "c1", vec![]);
+        desk.pass(COPY_SEEN);
+        let only_b1 = vec!["b1".to_owned()];
+        desk.ask(|fleet, now, out| fleet.recover(&"a1".into(), only_b1, true, now, out)).unwrap();
+        desk.pass(2 * SECOND);
+        early(&mut desk, c1);
+        desk.pass(2 * SECOND);
+        late(&mut desk, c1);
+        desk.pass(SECOND);
+        let step = obey(&mut desk, "b1", Done);
+        let RecoveryStep::Start { unheard, .. } = step else { panic!("{step:?}") };
+        assert_eq!(unheard, is_unheard.then(|| "c1".into()), "{case}");
+    }
+}
+
+#[test]
+fn a_new_leader_waits_for_reports_as_after_a_fence() {
+    let mut desk = without_agent(false);
+    recover_domain(&mut desk);
+    desk.restart();
+    join(&mut desk, "b1", vec![]);
+    desk.pass(COPY_SEEN - SECOND);
+    assert_eq!(task(&mut desk), None);
+    desk.pass(SECOND);
+    assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { unheard: None, .. }));
+}
+
+#[test]
 fn a_restart_says_which_changes_it_cannot_have() {
     let mut desk = without_agent(false);
     desk.pass(40 * SECOND);

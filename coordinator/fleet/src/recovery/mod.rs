@@ -8,6 +8,7 @@ mod fencing;
 mod restarts;
 mod round;
 mod saved;
+mod unheard;
 pub(crate) mod unwatched;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +38,8 @@ pub struct RecoveryTask {
 pub enum RecoveryStep {
     /// Powers the host off for the recovery that began at this moment.
     Fence(Moment),
-    /// Asks for the definitions that no longer have these digests.
+    /// Asks for the definitions that no longer have these digests. Without any, it asks for a report
+    /// of the host.
     Save(BTreeMap<VmName, String>),
     Start {
         vm: VmName,
@@ -50,6 +52,8 @@ pub enum RecoveryStep {
         is_repeated: bool,
         /// The domain may have other disks than `packed` names, so it must not boot by that.
         is_unwatched: bool,
+        /// This host may run the domain, so it must not boot unless its disks rule that out.
+        unheard: Option<HostName>,
     },
     Remove {
         vm: VmName,
@@ -87,8 +91,7 @@ pub(crate) struct Recoverer {
     rests: BTreeMap<HostName, Moment>,
     /// The locks that open restarts have found.
     locked: BTreeMap<VmName, round::Lock>,
-    /// When the fence program has last answered for each host.
-    fenced: BTreeMap<HostName, Moment>,
+    roll_call: unheard::RollCall,
     outage: Moment,
 }
 
@@ -102,7 +105,7 @@ impl Recoverer {
     ) -> Vec<RecoveryTask> {
         fencing::apply_policy(state, &mut self.outage);
         self.rests.retain(|_, at| state.now.since(*at) < restarts::REST_NS);
-        self.fenced.retain(|_, at| state.now.since(*at) < restarts::COPY_SEEN_NS);
+        self.roll_call.prune(state);
         let mut tasks = self.saver.tasks(state, &mut self.saving);
         let before: BTreeSet<_> = self.open.keys().cloned().collect();
         let hosts = state.store.hosts().values();
@@ -119,8 +122,31 @@ impl Recoverer {
                 _ => self.remove_old_copies(state, &host, &recovery),
             }
         }
+        tasks.extend(self.ask_for_reports(state, &fenced));
         self.restart(state, ownership, protector, &fenced);
         tasks.extend(self.open.values().filter(|task| !before.contains(&task.host)).cloned());
+        tasks
+    }
+
+    /// The questions to other hosts while a domain of a dead one is to be restarted.
+    fn ask_for_reports(
+        &mut self,
+        state: &State,
+        fenced: &[(HostName, Arc<Recovery>)],
+    ) -> Vec<RecoveryTask> {
+        let mut tasks = Vec::new();
+        for (dead, recovery) in fenced {
+            if recovery.restarts.values().all(|it| it.uuid.is_none() || it.is_over()) {
+                continue;
+            }
+            for host in self.roll_call.due(state, dead) {
+                if self.saving.insert(host.clone()) {
+                    self.roll_call.ask(state, &host);
+                    let (connection, none) = (state.connection_of(&host), BTreeMap::new());
+                    tasks.push(RecoveryTask { host, connection, step: RecoveryStep::Save(none) });
+                }
+            }
+        }
         tasks
     }
 
@@ -141,12 +167,13 @@ impl Recoverer {
         match &task.step {
             RecoveryStep::Save(asked) => {
                 self.saving.remove(host);
+                self.roll_call.end(host, matches!(answer, RecoveryAnswer::Saved(_)));
                 return saved::store(state, task, asked, answer);
             }
             // The task is of an earlier term, and this one may have repeated the order.
             _ if self.open.get(host) != Some(task) => return,
             RecoveryStep::Fence(since) => {
-                self.fenced.insert(host.clone(), state.now);
+                self.roll_call.note_fence(state, host);
                 fencing::answered(state, host, *since, answer);
             }
             RecoveryStep::Start { vm, from, .. } => {

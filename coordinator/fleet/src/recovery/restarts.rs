@@ -33,9 +33,6 @@ const ATTEMPTS: usize = 8;
 const LEASE_NS: u64 = 6 * MINUTE_NS;
 /// So long after the start of a recovery, its VMs hold up those of later priorities.
 const TURN_NS: u64 = 2 * MINUTE_NS;
-/// An agent reports a QEMU that it does not manage within this: after 2 s of its life, from a look
-/// that is up to 1 s old, and in its next report.
-pub(super) const COPY_SEEN_NS: u64 = 5_000_000_000;
 /// A new leader waits so long for agents, which may be the only ones with room.
 const AGENTS_BACK_NS: u64 = 10_000_000_000;
 
@@ -132,13 +129,6 @@ impl Recoverer {
         }
     }
 
-    /// Whether `virsh migrate` may have moved a domain just before its host died, to a host that has
-    /// not reported it yet. Nothing else keeps a second copy from disks without locks.
-    fn may_have_left(&self, state: &State, vm: &VmRecord, recovery: &Recovery) -> bool {
-        let is_recent = state.now.since(recovery.since) < COPY_SEEN_NS;
-        vm.is_domain() && (is_recent || self.fenced.contains_key(&vm.owner))
-    }
-
     fn is_idle(&self, state: &State, host: &HostName) -> bool {
         can_protect(state, host) && !self.open.contains_key(host)
     }
@@ -194,7 +184,7 @@ impl Recoverer {
         round.keep(state, vm, &host);
         self.take_turn(state, &vm.name, recovery, round);
         let rests = self.locked.get(&vm.name).is_some_and(|it| state.now.since(it.at) < REST_NS);
-        let waits = rests || self.may_have_left(state, vm, recovery);
+        let waits = rests || vm.is_domain() && self.roll_call.is_awaited(state, &vm.owner);
         if waits || !self.is_idle(state, &host) || !round.is_turn_of(state, &vm.name) {
             return Ok(());
         }
@@ -314,6 +304,7 @@ impl Recoverer {
                 copy,
                 is_repeated,
                 is_unwatched: unwatched::must_not_boot(state, vm, dead),
+                unheard: self.roll_call.unheard(state, dead, host).filter(|_| vm.is_domain()),
             };
             self.order(state, host, step);
         }
@@ -442,14 +433,15 @@ pub(super) fn answered(
         RecoveryAnswer::Unknown(why) => explain(state, dead, vm, why),
         RecoveryAnswer::Locked(why) | RecoveryAnswer::Hung(why) if is_leased => {
             ownership.give_up_start(state, vm, host);
-            let why = format!("a disk is locked or in use, so this is retried; on {host}: {why}");
+            let why =
+                format!("a disk is locked or may be in use, so this is retried; on {host}: {why}");
             update(state, dead, vm, |it| (it.state, it.host, it.reason) = (Waiting, None, why));
         }
         RecoveryAnswer::Locked(why) => {
             ownership.give_up_start(state, vm, host);
             let why = format!(
-                "a disk is still locked after {} min, and locks of NFS 3 never expire: release \
-                 those of {dead} on the storage server, then: rackferry recover {dead}; on {host}: {why}",
+                "a disk is still locked or may be in use after {} min; locks of NFS 3 never expire: \
+                 release those of {dead} on the storage server; then: rackferry recover {dead}; on {host}: {why}",
                 LEASE_NS / MINUTE_NS
             );
             end(state, dead, vm, Err(why));

@@ -3,6 +3,7 @@
 
 mod host;
 pub mod snapshots;
+mod unheard;
 mod unwatched;
 
 use std::collections::BTreeMap;
@@ -110,6 +111,7 @@ impl World<'_> {
             }
             21..25 if self.hosts[at].has_libvirt => self.change_disks_unwatched(at),
             25..27 => self.hosts[at].is_agent_stopped = false,
+            27 if self.hosts[at].has_libvirt => self.migrate_unheard(at),
             _ => {}
         }
     }
@@ -170,6 +172,7 @@ impl World<'_> {
             return Ok(silence);
         }
         let failure = failure.or_else(|| unwatched::refusal(&task.step));
+        let failure = failure.or_else(|| unheard::refusal(&task.step));
         let answer = host.obey(&task.step, failure)?;
         if fault == Some(2) && !matches!(task.step, RecoveryStep::Save(_)) {
             host.is_reachable = false;
