@@ -6,12 +6,13 @@
 
 use std::fs::{self, File, Metadata};
 use std::io;
+use std::ops::Range;
 use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use procfs::process::{Stat, Status};
+use procfs::process::{MMPermissions, MMapPath, MemoryMap, MemoryMaps, Stat, Status};
 use procfs::{FromBufRead, FromRead};
 use rustix::io::Errno;
 
@@ -126,6 +127,12 @@ impl Process {
         Status::from_buf_read(self.text("status")?.as_bytes()).map_err(io::Error::other)
     }
 
+    /// The addresses at which it may have allocated small objects.
+    pub fn heaps(&self) -> io::Result<Vec<Range<u64>>> {
+        let maps = MemoryMaps::from_buf_read(self.text("maps")?.as_bytes());
+        Ok(maps.map_err(io::Error::other)?.iter().filter_map(heap).collect())
+    }
+
     /// The owner and the times of its folder.
     pub fn metadata(&self) -> io::Result<Metadata> {
         fs::metadata(&self.folder)
@@ -193,6 +200,15 @@ impl Process {
     pub(crate) fn text(&self, file: &str) -> io::Result<String> {
         Ok(String::from_utf8_lossy(&fs::read(self.folder.join(file))?).into_owned())
     }
+}
+
+fn heap(map: &MemoryMap) -> Option<Range<u64>> {
+    /// A larger mapping is taken for a guest's memory.
+    const ARENA_BYTES: u64 = 1 << 30;
+    let (start, end) = map.address;
+    let is_unnamed = matches!(map.pathname, MMapPath::Anonymous | MMapPath::Other(_));
+    let is_heap = map.pathname == MMapPath::Heap || is_unnamed && end - start < ARENA_BYTES;
+    (is_heap && map.perms.contains(MMPermissions::WRITE)).then_some(start..end)
 }
 
 /// A descriptor of a process.
@@ -306,6 +322,15 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use super::*;
+
+    #[test]
+    fn a_guests_memory_and_a_library_are_no_heaps() {
+        let maps = "1000-2000 rw-p 00000000 00:00 0 [heap]\n3000-4000 rw-p 00000000 00:00 0 \n\
+            5000-6000 ---p 00000000 00:00 0 \n7000-8000 rw-p 00000000 08:01 7 /lib/a.so\n\
+            100000000-140000000 rw-p 00000000 00:00 0 \n";
+        let maps = MemoryMaps::from_read(maps.as_bytes()).unwrap();
+        assert_eq!(Vec::from_iter(maps.iter().filter_map(heap)), [0x1000..0x2000, 0x3000..0x4000]);
+    }
 
     #[test]
     fn a_process_is_dead_only_if_the_kernel_says_so() {

@@ -107,6 +107,23 @@ impl Qmp {
         Ok(drives.into_iter().filter_map(|drive| drive.inserted).map(Into::into).collect())
     }
 
+    /// The names of the bases and data files that QEMU has opened by itself, because a header names
+    /// them. It numbers such nodes, as it does the filters of block jobs.
+    pub async fn images_from_headers(&self) -> Result<Vec<String>, QmpError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        struct Opened {
+            node_name: String,
+            drv: String,
+            file: String,
+        }
+        const OF_JOBS: [&str; 5] =
+            ["mirror_top", "commit_top", "copy-on-read", "copy-before-write", "backup-top"];
+        let mut all: Vec<Opened> = self.block_nodes().await?;
+        all.retain(|it| it.node_name.starts_with('#') && !OF_JOBS.contains(&&*it.drv));
+        Ok(all.into_iter().map(|it| it.file).collect())
+    }
+
     /// The bitmaps of all block nodes, also those that are not in their images yet.
     pub async fn bitmaps(&self) -> Result<Vec<Bitmap>, QmpError> {
         let mut all = Vec::new();

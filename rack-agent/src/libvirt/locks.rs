@@ -1,14 +1,53 @@
-//! Finds the lock on each disk that a domain writes, for [`rackferry_agent_core::locks`].
+//! Finds the lock on each disk that a domain writes, for [`rackferry_agent_core::locks`], and holds a
+//! restart back where no lock would (decision 222).
 
 use std::io::ErrorKind;
 
-use anyhow::{Context, Result};
-use rackferry_agent_core::locks::Lock;
-use rackferry_libvirt::disks::{Drive, Source, drives, remotes};
+use anyhow::{Context, Result, bail};
+use futures::future::join_all;
+use rackferry_agent_core::locks::{Lock, admit_second_writer};
+use rackferry_libvirt::disks::{Drive, Remote, Source, drives, remotes};
 
+use super::Libvirt;
+use super::preflight::ceph;
 use crate::host::storage::{StorageError, disk_identity};
 use crate::metrics::Fallback;
+use crate::recovery::{MayBeInUse, Recovery};
 use crate::vm::VmManager;
+
+/// Fails with [`MayBeInUse`] if a boot by this definition could be the second writer of a disk.
+pub(super) async fn ensure_sole_writer(
+    recovery: &Recovery,
+    libvirt: &Libvirt,
+    name: &str,
+    xml: &str,
+) -> Result<()> {
+    let mut runs_nowhere = false;
+    let is_its_own = |it: &Remote| it.protocol == "rbd" && it.is_written && !it.is_shareable;
+    let images = Vec::from_iter(remotes(xml)?.into_iter().filter(is_its_own));
+    let answers = join_all(images.iter().map(|image| ceph::clients(libvirt, image))).await;
+    for (image, clients) in images.iter().zip(answers) {
+        match clients.as_deref() {
+            Ok([]) => runs_nowhere = true,
+            Ok([client, ..]) => bail!(MayBeInUse(format!(
+                "the client {} has its network disk {image} open; Ceph forgets a dead one after \
+                 30 s, so end a program that remains",
+                client.address
+            ))),
+            Err(why) => Fallback::DisksNotCompared.report(name, format!("{image}: {why:#}")),
+        }
+    }
+    if let Some(host) = recovery.unheard.as_ref().filter(|_| !runs_nowhere)
+        && admit_second_writer(&of(&recovery.vms, name, xml).await?)
+    {
+        bail!(MayBeInUse(format!(
+            "its disks have no lock, and virsh migrate may have moved it to {host}, which does not \
+             answer; start that agent, or make sure that it does not run there, then: rackferry \
+             cordon {host}"
+        )));
+    }
+    Ok(())
+}
 
 /// The locks of the domain `name`, by its definition. A disk that cannot be examined counts as
 /// unlocked.

@@ -192,6 +192,7 @@ async fn boot(
         claimed => claimed?,
     }
     passes(preflight::off::arrives(&recovery.preflight, libvirt, &definition, Vec::new()).await?)?;
+    locks::ensure_sole_writer(recovery, libvirt, &name, &definition.xml).await?;
     if is_defined {
         let is_saved = client.call(call::has_saved_memory(domain)).await?;
         ensure!(!is_saved, "it has outdated saved memory here: virsh managedsave-remove");

@@ -25,7 +25,7 @@ pub(crate) use backend::RecoveryBackend;
 pub use chains::{DiskOwners, Outdated};
 pub use marks::{is_saved, mark_unwatched};
 pub use saved::{obstacle, watch};
-pub use start::{MayRun, claim_disks, passes};
+pub use start::{MayBeInUse, MayRun, claim_disks, passes};
 
 /// A repeated order must see what the one before has done.
 static TURN: Mutex<()> = Mutex::const_new(());
@@ -45,6 +45,8 @@ pub struct Recovery {
     marks: Arc<marks::Due>,
     /// The order that this clone obeys says that the VM's host has outlived its agent.
     is_unwatched: bool,
+    /// That order says that this host may run the domain.
+    pub unheard: Option<String>,
 }
 
 impl Recovery {
@@ -60,6 +62,7 @@ impl Recovery {
             unsaved: Arc::default(),
             marks: Arc::default(),
             is_unwatched: false,
+            unheard: None,
         }
     }
 
@@ -70,10 +73,14 @@ impl Recovery {
 }
 
 pub async fn obey(recovery: Recovery, order: v1::RecoveryOrder) -> v1::CheckReport {
-    let recovery = Recovery { is_unwatched: order.unwatched, ..recovery };
+    let unheard = Some(order.unheard.clone()).filter(|host| !host.is_empty());
+    let recovery = Recovery { is_unwatched: order.unwatched, unheard, ..recovery };
     let step = order.step();
     let mut report = v1::CheckReport { check: order.check, ..Default::default() };
-    if step == RecoveryStep::Save {
+    if step == RecoveryStep::Save && order.digests.is_empty() {
+        recovery.inputs.reported().await;
+        return report;
+    } else if step == RecoveryStep::Save {
         report.saved.extend(saved::changed(&recovery, order.digests).await);
         return report;
     }

@@ -31,6 +31,11 @@ pub struct MayRun;
 #[error("its backup has not ended yet; see that agent's log")]
 struct StillPaired;
 
+/// Something else may write to a disk that has no lock.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct MayBeInUse(pub String);
+
 /// Boots a VM from disks that this host shares with the dead one.
 pub async fn start(recovery: &Recovery, order: &v1::RecoveryOrder) -> Result<()> {
     ensure_unpaired(recovery, &order.vm)?;
@@ -164,7 +169,7 @@ pub fn is_locked(error: &anyhow::Error) -> bool {
     ];
     let text = format!("{error:#}");
     let is_locked = error.is::<ImageLocked>() || WORDS.iter().any(|words| text.contains(words));
-    error.is::<StillPaired>() || is_locked && !error.is::<MayRun>()
+    error.is::<StillPaired>() || error.is::<MayBeInUse>() || is_locked && !error.is::<MayRun>()
 }
 
 /// Whether a disk does not answer. NFS 4 holds up an `open` while it recalls the delegation of a

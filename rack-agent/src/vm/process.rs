@@ -21,8 +21,18 @@ use tokio::time::timeout;
 
 use super::VmError;
 use crate::host::boot_id;
-use crate::host::process::{Process, own_path, unless_gone};
+use crate::host::process::{PROC, Process, own_path, unless_gone};
 use crate::host::user::{self, User};
+
+/// Clock ticks in a second, as /proc counts them on every machine.
+pub(super) const TICKS: u64 = 100;
+
+/// Ticks since the host was started.
+pub(super) fn uptime(proc: &Path) -> u64 {
+    let text = std::fs::read_to_string(proc.join("uptime")).unwrap_or_default();
+    let seconds = text.split_whitespace().next().and_then(|text| text.parse::<f64>().ok());
+    seconds.map_or(u64::MAX, |seconds| (seconds * TICKS as f64) as u64)
+}
 
 /// A killed process ends within this, or is stuck in the kernel.
 const KILL_LIMIT: Duration = Duration::from_secs(30);
@@ -148,6 +158,12 @@ impl QemuProcess {
     #[must_use]
     pub fn id(&self) -> &ProcessId {
         &self.id
+    }
+
+    /// How long ago it has started.
+    pub(crate) fn age(&self) -> Duration {
+        let ticks = uptime(PROC.as_ref()).saturating_sub(self.id.start_time);
+        Duration::from_millis(ticks.saturating_mul(1000 / TICKS))
     }
 
     /// Another descriptor that tells when it has ended.

@@ -1,9 +1,8 @@
 //! Domains on Ceph, iSCSI, NBD and Open vSwitch: they move as by `virsh`, and what they have cached
 //! of their disks comes from storage that the inventory names.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::TcpStream;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -15,8 +14,10 @@ use rackferry_tests::libvirt::san::{self, Ceph, SERVER, San};
 use rackferry_tests::libvirt::switch::{BRIDGE, Switch};
 use rackferry_tests::libvirt::{Libvirt, Libvirts};
 use rackferry_tests::{Lab, procs};
+use rustix::process::Signal;
 
 use super::blocks::{MIB, noise};
+use super::guards::prints;
 use super::wait_for;
 use crate::common::libvirt_lab;
 
@@ -35,10 +36,7 @@ fn file(lab: &Lab, name: &str, content: &[u8]) -> PathBuf {
 /// Starts a domain that has `cached` in its memory, as if it had read that from its disk.
 fn start(site: &Site<'_>, host: &Libvirt<'_>, name: &str, devices: &str, cached: &[u8]) {
     host.start_xml(name, &domain(site.lab(), name, devices)).unwrap();
-    let said = host.virsh(&["qemu-monitor-command", name, "--hmp", "gpa2hva 0x800000"]).unwrap();
-    let address = u64::from_str_radix(said.rsplit("0x").next().unwrap(), 16).unwrap();
-    let memory = format!("/proc/{}/mem", host.pid_of(name).unwrap());
-    File::options().write(true).open(memory).unwrap().write_all_at(cached, address).unwrap();
+    host.fill_memory(name, cached).unwrap();
     site.wait_listed(&[name]).unwrap();
 }
 
@@ -262,4 +260,60 @@ fn a_host_that_serves_a_disk_is_not_called_empty_wherever_its_domain_runs() {
     evacuate(4, &served);
     there.virsh(&["destroy", "db"]).unwrap();
     evacuate(0, "");
+}
+
+/// No lock keeps a second QEMU from these disks.
+#[test]
+#[ignore = "needs `cargo xtask setup --network`"]
+fn a_domain_that_virsh_has_moved_to_a_silent_host_is_not_restarted() {
+    let Some(lab) = libvirt_lab(2).filter(|_| san::is_here()) else { return };
+    let san = San::connect(&lab).unwrap();
+    let ceph = san.ceph(SERVER).unwrap();
+    let [mut dead, silent, new, _other] = [("a", 1), ("a", 2), ("b", 1), ("b", 2)]
+        .map(|(rack, at)| Libvirt::start(&lab, lab.host(rack, at)).unwrap());
+    [&dead, &silent, &new].into_iter().for_each(|host| ceph.give_secret(host).unwrap());
+    let disk = file(&lab, "disk", &noise(1, MIB));
+    let nbd = san.nbd(&disk).unwrap();
+    let mut site = up(&lab);
+    for (name, source) in [
+        ("ceph-moved", ceph.source("ceph-moved")),
+        ("ceph-dead", ceph.source("ceph-dead")),
+        ("nbd-moved", nbd.source.clone()),
+    ] {
+        ceph.import(&disk, name).unwrap();
+        start(&site, &dead, name, &san::disk("vda", "none", &source), &[1]);
+        let is_saved = |line: &str| line.contains("saved for a restart") && line.contains(name);
+        wait_for(|| lab.printed("agent-a-1").lines().any(is_saved));
+    }
+    site.kill_agent("a-2").unwrap();
+    site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
+    for name in ["ceph-moved", "nbd-moved"] {
+        dead.migrate_to(&silent, name, &[]).unwrap();
+    }
+    site.kill_agent("a-1").unwrap();
+    dead.cut_power().unwrap();
+    let recover = ["recover", "a-1", "--force", "--as-saved", "--to", "b-1", "--detach"];
+    wait_for(|| site.cli_code(&recover).unwrap() == Some(0));
+    let runs = |name: &str| new.state_of(name).as_deref() == Some("running");
+    let is_held_back = |name: &str, why: &str| {
+        let refusals = || {
+            let log = lab.printed("agent-b-1");
+            log.lines().filter(|it| it.contains(name) && it.contains(why)).count()
+        };
+        let before = refusals();
+        wait_for(|| refusals() > before);
+        assert!(!runs(name), "{name}");
+    };
+
+    // Ceph proves that nothing runs this one, whoever is silent.
+    wait_for(|| ceph.watchers("ceph-dead").unwrap() == 0 || runs("ceph-dead"));
+    wait_for(|| runs("ceph-dead"));
+    is_held_back("nbd-moved", "may have moved it to a-2");
+    prints(&site, &["doctor"], "rackferry cordon a-2");
+    silent.virsh(&["destroy", "nbd-moved"]).unwrap();
+    site.cli_json(&["cordon", "a-2"]).unwrap();
+    wait_for(|| runs("nbd-moved"));
+    is_held_back("ceph-moved", "has its network disk vda (rbd vms/ceph-moved) open");
+    silent.virsh(&["destroy", "ceph-moved"]).unwrap();
+    wait_for(|| runs("ceph-moved"));
 }

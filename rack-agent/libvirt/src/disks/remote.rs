@@ -34,6 +34,8 @@ pub struct Remote {
     pub may_hide_base: bool,
     /// The guest writes to it.
     pub is_written: bool,
+    /// Other guests may write to it too.
+    pub is_shareable: bool,
     /// Each with its port, if the XML has one.
     pub servers: Vec<String>,
     /// The path of its server's socket, if it has one; else empty.
@@ -63,6 +65,12 @@ impl Remote {
         })
     }
 
+    /// Whether its format has a header, which may name further images.
+    #[must_use]
+    pub fn has_header(&self) -> bool {
+        has_header(&self.format)
+    }
+
     /// Whether its server is named by a socket or a loopback address, so that each host has another.
     #[must_use]
     pub fn is_host_relative(&self) -> bool {
@@ -73,6 +81,10 @@ impl Remote {
                 || matches!(name.split('.').next(), Some("" | "localhost" | "ip6-localhost"))
         })
     }
+}
+
+fn has_header(format: &str) -> bool {
+    matches!(format, "qcow2" | "qed" | "vmdk")
 }
 
 impl fmt::Display for Remote {
@@ -114,6 +126,7 @@ struct Image {
     /// Older definitions have it beside the source.
     auth: Option<Auth>,
     readonly: Option<IgnoredAny>,
+    shareable: Option<IgnoredAny>,
     #[serde(rename = "backingStore")]
     base: Option<Box<Image>>,
 }
@@ -214,10 +227,7 @@ impl Image {
                     protocol,
                     name,
                     snapshot: source.snapshot.name,
-                    may_hide_base: self.base.is_none()
-                        && format
-                            .as_deref()
-                            .is_some_and(|it| matches!(it, "qcow2" | "qed" | "vmdk")),
+                    may_hide_base: self.base.is_none() && format.as_deref().is_some_and(has_header),
                     format: format.unwrap_or_default(),
                     is_encrypted: self.encryption.is_some() || source.encryption.is_some(),
                     is_slice: source.slices.is_some(),
@@ -253,7 +263,8 @@ pub fn remotes(xml: &str) -> Result<Vec<Remote>, DeError> {
     let Domain { os, devices } = quick_xml::de::from_str(xml)?;
     let mut all = Vec::new();
     let mut add = |owner: &str, is_written, image: Image| {
-        let role = Remote { part: owner.to_owned(), is_written, ..Remote::default() };
+        let is_shareable = image.shareable.is_some();
+        let role = Remote { part: owner.to_owned(), is_written, is_shareable, ..Remote::default() };
         image.collect(owner, role, &mut all);
     };
     os.loader.into_iter().for_each(|image| add("the firmware", false, image));

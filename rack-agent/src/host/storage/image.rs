@@ -15,7 +15,7 @@ use super::users::permitted;
 use crate::host::own_path;
 
 /// Bytes of an image that are read for its header.
-const HEADER_BYTES: usize = 64 << 10;
+pub(crate) const HEADER_BYTES: usize = 64 << 10;
 /// Images in a chain that are looked at: one that is its own base has no end.
 const CHAIN_MAX: usize = 64;
 const MAGIC: &[u8] = b"QFI\xfb";
@@ -82,14 +82,24 @@ pub(crate) fn sole_base(image: &File, path: &Path) -> io::Result<Option<PathBuf>
     if !header.starts_with(MAGIC) {
         return Ok(None);
     }
-    if extension(&header, DATA_FILE).is_some() {
+    if names_data_file(&header) {
         return Err(io::Error::other("it has an external data file"));
     }
     match written(&header) {
         Some(base) => Ok(Some(beside(path, &base.name))),
-        None if header.get(8..16) == Some(&[0; 8]) => Ok(None),
+        None if !names_base(&header) => Ok(None),
         None => Err(io::Error::other("its base is no file")),
     }
+}
+
+/// Whether these first bytes of an image name a base of any kind.
+pub(crate) fn names_base(header: &[u8]) -> bool {
+    header.starts_with(MAGIC) && header.get(8..16) != Some(&[0; 8])
+}
+
+/// Whether these first bytes of an image name an external data file.
+pub(crate) fn names_data_file(header: &[u8]) -> bool {
+    header.starts_with(MAGIC) && extension(header, DATA_FILE).is_some()
 }
 
 /// The file that the header of an image at this path names as its base. Blocks.

@@ -1,23 +1,21 @@
 //! Asks Ceph which image a name leads to on this host (decision 119). The agent runs Ceph's `rbd`
 //! as QEMU's user, with the settings and the key that libvirt would give to QEMU.
 
-use std::net::{IpAddr, SocketAddr};
 use std::process::Output;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use rackferry_libvirt::disks::Remote;
 use rackferry_libvirt::wire::Fault;
 use rackferry_proto::v1::CephImage;
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use crate::host::addresses::own_addresses;
-use crate::host::storage::network::rbd;
+use crate::host::storage::network::rbd::{self, Watcher};
 use crate::libvirt::Libvirt;
 
 /// A Ceph that does not answer within this is not compared.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
+pub(super) const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
 
 /// What this host finds under the name of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,34 +55,13 @@ async fn ask(libvirt: &Libvirt, image: &CephImage) -> Result<Found> {
     })
 }
 
-/// Whether Ceph says that nothing on this host has the image open. A QEMU watches each of its images,
-/// also one that it only reads. Cancel safe.
-pub async fn is_unused(libvirt: &Libvirt, image: &Remote) -> Result<bool> {
-    // Only an image has watchers, and not its snapshots.
-    let image = &Remote { snapshot: String::new(), ..image.clone() };
-    let asked = async { rbd::run(image, &libvirt.login(image).await?.0, &["status"]).await };
-    let output = timeout(ANSWERED_WITHIN, asked).await??;
-    ensure!(output.status.success(), "{}", rbd::complaint(&output));
-    Ok(!is_watched_from(&output.stdout, &own_addresses()?)?)
-}
-
-/// Reads what `rbd status` says. A watcher whose address is not understood may be one of `own`.
-fn is_watched_from(status: &[u8], own: &[IpAddr]) -> Result<bool> {
-    #[derive(Deserialize)]
-    struct Status {
-        watchers: Vec<Watcher>,
-    }
-    #[derive(Deserialize)]
-    struct Watcher {
-        address: String,
-    }
-    let is_foreign = |watcher: &Watcher| {
-        let socket = watcher.address.split('/').next().and_then(|it| it.parse::<SocketAddr>().ok());
-        socket
-            .map(|it| it.ip().to_canonical())
-            .is_some_and(|it| !it.is_loopback() && !own.contains(&it))
+/// The programs that have the image open. Cancel safe.
+pub async fn clients(libvirt: &Libvirt, image: &Remote) -> Result<Vec<Watcher>> {
+    let asked = async {
+        let (login, _) = libvirt.login(image).await?;
+        rbd::without_mirrors(rbd::watchers(image, &login).await?, image, &login).await
     };
-    Ok(!serde_json::from_slice::<Status>(status)?.watchers.iter().all(is_foreign))
+    timeout(ANSWERED_WITHIN, asked).await?
 }
 
 fn read(output: &Output) -> Found {
@@ -109,23 +86,6 @@ mod tests {
     use std::process::ExitStatus;
 
     use super::*;
-
-    #[test]
-    fn the_watchers_of_other_hosts_do_not_count() {
-        let own = ["192.0.2.1", "2001:db8::1"].map(|it| it.parse().unwrap());
-        for (address, expected) in [
-            ("192.0.2.1:0/7", true),
-            ("[2001:db8::1]:0/7", true),
-            ("127.0.0.1:0/7", true),
-            ("another form", true),
-            ("192.0.2.2:0/7", false),
-            ("[2001:db8::2]:0/7", false),
-        ] {
-            let status = format!(r#"{{"watchers":[{{"address":"{address}"}}]}}"#);
-            assert_eq!(is_watched_from(status.as_bytes(), &own).unwrap(), expected, "{address}");
-        }
-        assert!(!is_watched_from(br#"{"watchers":[]}"#, &own).unwrap());
-    }
 
     #[test]
     fn only_cephs_own_word_shows_that_an_image_is_absent() {

@@ -1,13 +1,15 @@
 //! Preflight checks of domains.
 
-mod ceph;
+pub(super) mod ceph;
 mod contents;
 pub mod domain;
 mod firmware;
+mod headers;
 pub mod images;
 pub mod network_disks;
 pub mod off;
 pub mod opening;
+mod reused_names;
 mod servers;
 pub mod used_servers;
 
@@ -64,7 +66,7 @@ impl PreflightBackend for Domains {
         let (obstacles, domain_xml) = departure.check(Consent::Ask(along), blocked_by).await;
         findings.extend(obstacles);
         findings.extend(servers::here(&domain_xml).await);
-        findings.extend(network_disks::known_by_name(&domain_xml));
+        findings.extend(reused_names::media(&domain_xml));
         let has_host_cpu = Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
         let mut firmware_bytes = 0;
         if domain_xml.contains("type='pflash'") {
@@ -94,7 +96,8 @@ impl PreflightBackend for Domains {
         // This XML also has the bases that libvirt has found in headers.
         let driver = self.driver(vm)?;
         let xml = super::xml::live(&libvirt.connect().await?, driver.domain()).await?;
-        let named = network_disks::of_running(libvirt, driver.domain(), &xml).await?;
+        headers::refuse_running(vm, &xml).await?;
+        let named = network_disks::of_running(libvirt, vm, driver.domain(), &xml).await?;
         Ok([named, in_arguments(vm.spec())].concat())
     }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use rackferry_libvirt::disks::{Remote, remotes};
@@ -16,15 +16,16 @@ use tracing::warn;
 
 use super::ceph::{self, Found};
 use super::contents::Contents;
-use super::{opening, servers};
+use super::{opening, reused_names, servers};
 use crate::host::storage::Storage;
 use crate::host::storage::network::iscsi;
 use crate::libvirt::{Libvirt, spec};
 use crate::metrics::Fallback;
+use crate::migration::preflight::blocks;
 use crate::migration::preflight::network_disks::{
     host_relative, in_arguments, in_headers, not_compared,
 };
-use crate::migration::preflight::{blocks, warns};
+use crate::vm::Vm;
 
 /// What a restart needs is read every 30 s, but Ceph and name servers are asked again only after this time.
 const ASKED_AGAIN: Duration = Duration::from_secs(120);
@@ -48,33 +49,42 @@ pub async fn list(libvirt: &Libvirt, xml: &str, run: Option<&Domain>) -> Result<
 }
 
 /// Those of a running domain, for a move that is to follow at once.
-pub async fn of_running(libvirt: &Libvirt, domain: &Domain, xml: &str) -> Result<Vec<NetworkDisk>> {
+pub async fn of_running(
+    libvirt: &Libvirt,
+    vm: &Vm,
+    domain: &Domain,
+    xml: &str,
+) -> Result<Vec<NetworkDisk>> {
     let mut disks = list(libvirt, xml, None).await?;
     add_contents(libvirt, xml, &mut disks, true).await?;
     let images = opening::images(xml)?;
-    let all =
-        images.iter().zip(&disks).map(|(image, disk)| is_replaced(libvirt, domain, image, disk));
-    let answers = join_all(all).await;
-    for (disk, is_replaced) in disks.iter_mut().zip(answers) {
-        disk.replaced = is_replaced.unwrap_or_else(|why| {
-            Fallback::DisksNotCompared.report(&domain.name, format!("{}: {why:#}", disk.label));
-            false
-        });
-    }
+    let all = images.iter().zip(&mut disks).map(|(image, disk)| async move {
+        if disk.image_id.is_empty() {
+            disk.replaced = has_shrunk(libvirt, domain, image, disk).await.unwrap_or_else(|why| {
+                Fallback::DisksNotCompared.report(&domain.name, format!("{image}: {why:#}"));
+                false
+            });
+            return Ok(());
+        }
+        let qemu = vm.process().context("its QEMU is not known")?;
+        let is_open = reused_names::is_open_in(libvirt, qemu, image).await;
+        disk.replaced = !is_open.with_context(|| format!("the watchers of {image}"))?;
+        if image.is_base && !image.snapshot.is_empty() && !disk.replaced {
+            reused_names::refuse_other_snapshot(libvirt, qemu, image).await?;
+        }
+        anyhow::Ok(())
+    });
+    join_all(all).await.into_iter().collect::<Result<()>>()?;
     Ok(disks)
 }
 
-/// Whether the name of a disk now leads to another image than QEMU has open, as after `rbd rename`.
-/// Both hosts would find that other one.
-async fn is_replaced(
+/// Whether the name of a disk now leads to a smaller image than its guest sees.
+async fn has_shrunk(
     libvirt: &Libvirt,
     domain: &Domain,
     image: &Remote,
     disk: &NetworkDisk,
 ) -> Result<bool> {
-    if !disk.image_id.is_empty() {
-        return ceph::is_unused(libvirt, image).await;
-    }
     // Only a disk itself has a name of one word. A guest sees no more than a raw image has.
     if disk.bytes == 0 || image.part.contains(' ') || image.format != "raw" {
         return Ok(false);
@@ -82,21 +92,6 @@ async fn is_replaced(
     let seen =
         async { libvirt.connect().await?.call(call::storage::capacity(domain, &image.part)).await };
     Ok(disk.bytes < timeout(ANSWERED_WITHIN, seen).await??)
-}
-
-/// Warns of a running domain's bases and snapshots at Ceph. Ceph does not tell which of a host's
-/// QEMUs watches an image, nor who has a snapshot open, so [`is_replaced`] can miss them.
-pub fn known_by_name(xml: &str) -> Vec<v1::Finding> {
-    let is_doubtful = |it: &Remote| it.protocol == "rbd" && (it.is_base || !it.snapshot.is_empty());
-    let finding = |image: Remote| {
-        let cause =
-            format!("its network disk {image} is not proved to be the one that it has opened");
-        let fix =
-            "make sure that no other image or snapshot has got that name since the VM has started";
-        warns(FindingCode::File, cause, fix)
-    };
-    // Other checks report an XML that is not understood.
-    remotes(xml).unwrap_or_default().into_iter().filter(is_doubtful).map(finding).collect()
 }
 
 /// Reads those without an ID. `disks` is what [`list`] has made of `xml`.

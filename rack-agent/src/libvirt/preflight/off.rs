@@ -15,11 +15,13 @@ use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use rackferry_text::unit::show_size;
 
-use super::{domain, firmware, images};
+use super::{domain, firmware, headers, images};
 use crate::libvirt::copied::Survey;
 use crate::libvirt::{Libvirt, note_user, off, optional_media, spec, variables};
 use crate::migration::preflight::disks::{self, judge};
-use crate::migration::preflight::{Preflight, listed, network_disks, target, warns};
+use crate::migration::preflight::{
+    Preflight, ensure_unblocked, listed, network_disks, target, warns,
+};
 use crate::spec::VmSpec;
 use crate::vm::identity::vm_name;
 use crate::vm::{Vm, VmManager};
@@ -173,6 +175,9 @@ pub async fn arrives(
     findings.extend(
         network_disks::at_target(preflight, &definition.xml, &definition.network_disks).await,
     );
+    if ensure_unblocked(&findings).is_ok() {
+        findings.extend(headers::before_boot(libvirt, &definition.xml).await);
+    }
     let barred =
         definition.disks.iter().map(|it| images::barred(&preflight.vms, it, &definition.xml));
     findings.extend(join_all(barred).await.into_iter().flatten());

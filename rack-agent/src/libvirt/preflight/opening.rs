@@ -75,7 +75,6 @@ pub async fn unopened(libvirt: &Libvirt, xml: &str) -> Vec<v1::Finding> {
         Some(finding(image, &failure))
     };
     let mut findings = Vec::from_iter(join_all(images.iter().map(one)).await.into_iter().flatten());
-    findings.extend(images.iter().filter(|it| it.may_hide_base).map(unnamed_base));
     let Needs { secrets, passphrases, .. } = Needs::read(xml).unwrap_or_default();
     let mut lookups = Vec::from_iter(secrets.into_iter().map(call::secret));
     lookups.extend(passphrases.iter().map(|usage| call::volume_secret(usage)));
@@ -83,14 +82,6 @@ pub async fn unopened(libvirt: &Libvirt, xml: &str) -> Vec<v1::Finding> {
         findings.extend(lacking_secret(libvirt, lookup).await);
     }
     findings
-}
-
-fn unnamed_base(image: &Remote) -> v1::Finding {
-    let cause =
-        format!("if the header of its network disk {image} names a base, that is not compared");
-    let fix = "make sure that both hosts have the same base, or name it in the XML: <backingStore>, \
-               which is empty if there is none";
-    warns(FindingCode::File, cause, fix)
 }
 
 /// libvirt does not say whether a private secret has a value. Other checks report a libvirt that does

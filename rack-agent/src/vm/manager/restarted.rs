@@ -7,8 +7,6 @@ use rackferry_agent_core::Step;
 use rackferry_agent_core::restarted::{Fate, Qemu};
 use rackferry_proto::v1;
 
-use super::unmanaged::{TICKS, uptime};
-use crate::host::process::PROC;
 use crate::metrics::Fallback;
 use crate::vm::{QemuProcess, VmManager, VmState, VmSummary};
 
@@ -49,9 +47,8 @@ impl VmManager {
 
 /// What is known of any QEMU that an order to remove its VM finds.
 pub(crate) fn facts(order: &v1::RecoveryOrder, process: &QemuProcess, runs: bool) -> Qemu {
-    let ticks = uptime(PROC.as_ref()).saturating_sub(process.id().start_time);
     Qemu {
-        age: Duration::from_millis(ticks.saturating_mul(1000 / TICKS)),
+        age: process.age(),
         recovery_age: Duration::from_millis(order.age_ms),
         runs_nowhere_else: order.runs_nowhere_else,
         runs,

@@ -2,7 +2,6 @@
 //! started them, or an earlier installation of the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -15,13 +14,12 @@ use uuid::Uuid;
 use crate::host::process::{Arguments, PROC, Process};
 use crate::spec::{is_of, is_of_an_agent};
 use crate::vm::identity::{uuid, vm_name};
+use crate::vm::process::{TICKS, uptime};
 use crate::vm::{VmDir, VmManager, foreign_managers};
 
 /// How long what was seen holds: a look goes through all processes of the host, and takes some 4 µs
 /// for each.
 const HOLDS: Duration = Duration::from_secs(1);
-/// Clock ticks in a second, as /proc counts them on every machine.
-pub(super) const TICKS: u64 = 100;
 /// Ticks. QEMUs that only say what they are live for less.
 const SETTLED: u64 = 2 * TICKS;
 /// The names of QEMUs that run whole machines, without what is behind them.
@@ -208,13 +206,6 @@ pub(in crate::vm) fn is_qemu(program: &str) -> bool {
     QEMUS.iter().any(|name| program.starts_with(name))
 }
 
-/// Ticks since the host was started.
-pub(super) fn uptime(proc: &Path) -> u64 {
-    let text = fs::read_to_string(proc.join("uptime")).unwrap_or_default();
-    let seconds = text.split_whitespace().next().and_then(|text| text.parse::<f64>().ok());
-    seconds.map_or(u64::MAX, |seconds| (seconds * TICKS as f64) as u64)
-}
-
 impl Managed {
     fn has(&self, arguments: &Arguments) -> bool {
         let is_in = |dir: &VmDir| {
@@ -250,6 +241,8 @@ pub(in crate::vm) fn name(pid: u32, arguments: &Arguments) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::vm::StateDir;
 

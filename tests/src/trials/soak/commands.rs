@@ -172,7 +172,9 @@ impl Soak<'_> {
         }
         // The operator gives his word only if he has changed nothing that may be unsaved.
         let word = if self.history.is_unsaved || !self.asks_word() { "" } else { " --as-saved" };
-        self.cli(&format!("recover {name} --force{word} --timeout 20s"))
+        // Ceph takes 30 s to forget the dead host's QEMU.
+        let seconds = if self.storage.ceph.is_some() { 50 } else { 20 };
+        self.cli(&format!("recover {name} --force{word} --timeout {seconds}s"))
     }
 
     /// `recover` accepts a host that has power only while its agent is stopped.

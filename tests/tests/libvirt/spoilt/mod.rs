@@ -55,6 +55,9 @@ enum End {
     Fails,
     /// `check` refuses, and `virsh` puts the guest on other data, or on a disk that gives it errors.
     OtherData,
+    /// `check` refuses, because it cannot prove what is so: nothing is spoilt, and `virsh` moves the
+    /// domain. The manual names each of these.
+    Unproved,
     /// `check` passes, and the domain moves.
     Moves,
     /// `check` passes, but the migration finds other data, which `virsh` does not.
@@ -146,6 +149,7 @@ impl Trial<'_> {
             succeeded(&self.script("oracle")).inspect_err(|why| println!("  virsh: {why}"));
         Ok(match (passes, oracle.is_ok()) {
             (false, false) => End::Fails,
+            (false, true) if way.end == End::Unproved && way.spoil.is_empty() => End::Unproved,
             (false, true) => End::OtherData,
             (true, true) if way.is_off => End::Moves,
             (true, true) => End::RefusedLater,

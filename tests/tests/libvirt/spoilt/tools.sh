@@ -34,10 +34,16 @@ as_clone() {
   rbd snap create "vms/$NAME-parent@base"; rbd snap protect "vms/$NAME-parent@base"
   rbd clone "vms/$NAME-parent@base" "vms/$NAME"
 }
-# A client on another host opens the way's image for a minute.
+# watch_image [on_a] has a client on another host, or on the source, open the way's image for a minute.
 watch_image() {
-  (sleep 60 | rbd watch "vms/$NAME") &>>log &
+  (sleep 60 | "${1:-san}" rbd -c "$LAB/ceph-$SERVER/ceph.conf" watch "vms/$NAME") &>>log &
   until rbd status "vms/$NAME" | grep -q watcher=; do sleep 0.2; done
+}
+# on_snapshot NAME... makes these snapshots of the way's image, and serves an overlay.
+on_snapshot() {
+  image
+  for name; do rbd snap create "vms/$NAME@$name"; done
+  qemu-img create -q -f qcow2 disk 16M; truncate -s 8M disk; serve 10809 disk
 }
 # conf FOLDER ADDRESS gives a host a ceph.conf.
 conf() { printf '[global]\nmon_host = %s\n' "$2" >"$1/lib/$NAME.conf"; }

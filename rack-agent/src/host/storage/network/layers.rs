@@ -95,13 +95,7 @@ impl Layer {
 
     /// A snapshot may be deleted and made again under its name, but then gets another number.
     async fn snapshot(image: &Remote, image_id: &str, login: &Login) -> Result<Self> {
-        #[derive(Deserialize)]
-        struct Snapshot {
-            id: u64,
-            name: String,
-        }
-        let head = Remote { snapshot: String::new(), ..image.clone() };
-        let all: Vec<Snapshot> = rbd::ask(&head, login, &["snap", "ls"]).await?;
+        let all = rbd::snapshots(image, login).await?;
         let own = all.iter().find(|it| it.name == image.snapshot);
         let number = own.with_context(|| format!("{} has lost its snapshot", image.name))?.id;
         Ok(Self {

@@ -5,6 +5,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use rackferry_libvirt::disks::Remote;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -32,11 +33,78 @@ pub(super) async fn ask<T: DeserializeOwned>(
 
 /// The object map of the image with this ID, as Ceph stores it. Cancel safe.
 pub(super) async fn object_map(image: &Remote, id: &str, login: &Login) -> Result<Vec<u8>> {
-    let (pool, namespace, _) = parts(&image.name);
+    let words = ["get", &format!("rbd_object_map.{id}"), "-"];
+    answer("rados", login, in_pool(image, parts(&image.name).0, login, &words)).await
+}
+
+fn in_pool(image: &Remote, pool: &str, login: &Login, words: &[&str]) -> Vec<String> {
     let mut all = cluster(image, login.key.is_some());
-    all.extend([format!("--pool={pool}"), format!("--namespace={namespace}")]);
-    all.extend(["get".to_owned(), format!("rbd_object_map.{id}"), "-".to_owned()]);
-    answer("rados", login, all).await
+    all.push(format!("--pool={pool}"));
+    let namespace = parts(&image.name).1;
+    all.extend((!namespace.is_empty()).then(|| format!("--namespace={namespace}")));
+    all.extend(words.iter().map(|word| (*word).to_owned()));
+    all
+}
+
+/// Only an image has watchers and a list of snapshots.
+fn head(image: &Remote) -> Remote {
+    Remote { snapshot: String::new(), ..image.clone() }
+}
+
+/// A client that has an image open. A QEMU watches each of its images, also one that it only reads.
+#[derive(Debug, Deserialize)]
+pub struct Watcher {
+    /// Its IP address, and a number that tells it from other clients there.
+    pub address: String,
+    /// Ceph's library gives the place of the watch in its process's memory.
+    pub cookie: u64,
+}
+
+/// Cancel safe.
+pub async fn watchers(image: &Remote, login: &Login) -> Result<Vec<Watcher>> {
+    #[derive(Deserialize)]
+    struct Status {
+        watchers: Vec<Watcher>,
+    }
+    Ok(ask::<Status>(&head(image), login, &["status"]).await?.watchers)
+}
+
+/// Leaves out the daemons that mirror the image's pool: they never close its images. Cancel safe.
+pub async fn without_mirrors(
+    mut all: Vec<Watcher>,
+    image: &Remote,
+    login: &Login,
+) -> Result<Vec<Watcher>> {
+    if !all.is_empty() {
+        let words = in_pool(image, parts(&image.name).0, login, &["listwatchers", "rbd_mirroring"]);
+        // A pool without mirrors has no such object, so this then fails and lists nobody.
+        let listed = output("rados", login, words).await?.stdout;
+        let listed = String::from_utf8_lossy(&listed);
+        all.retain(|it| !listed.contains(&format!("watcher={} ", it.address)));
+    }
+    Ok(all)
+}
+
+/// A snapshot of an image.
+#[derive(Debug, Deserialize)]
+pub struct Snapshot {
+    /// One that is made again under its name gets another number.
+    pub id: u64,
+    pub name: String,
+    #[serde(default)]
+    timestamp: String,
+}
+
+impl Snapshot {
+    /// The start of the second in which it was made.
+    pub fn made(&self) -> Result<Timestamp> {
+        Ok(Offset::UTC.to_timestamp(DateTime::strptime("%a %b %e %T %Y", &self.timestamp)?)?)
+    }
+}
+
+/// Includes those that were deleted, but still have clones. Cancel safe.
+pub async fn snapshots(image: &Remote, login: &Login) -> Result<Vec<Snapshot>> {
+    ask(&head(image), login, &["snap", "ls", "--all"]).await
 }
 
 /// What `rbd info` says of the snapshot that an image was cloned from.
@@ -69,21 +137,27 @@ pub async fn denied_data(image: &Remote, login: &Login) -> Result<Option<String>
         data_pool: Option<String>,
         parent: Option<Parent>,
     }
-    let mut next = Some(image.clone());
-    while let Some(image) = next {
-        let Info { block_name_prefix, data_pool, parent } = ask(&image, login, &["info"]).await?;
+    let mut next = Some((image.clone(), arguments(image, login.key.is_some(), &["info"])));
+    while let Some((image, words)) = next {
+        let said = answer("rbd", login, words).await?;
+        let Info { block_name_prefix, data_pool, parent } =
+            serde_json::from_slice(&said).context("rbd info is not understood")?;
         let tries = &[("stat", "read"), ("rm", "write")][..=usize::from(image.is_written)];
         for (pool, (verb, right)) in data_pool.iter().flat_map(|it| repeat(it).zip(tries)) {
-            let mut all = cluster(&image, login.key.is_some());
-            all.extend([format!("--pool={pool}"), format!("--namespace={}", parts(&image.name).1)]);
             // Ceph judges the right before it looks for the object, and the objects of an image have
             // numbers in that place. So nothing is changed, and no lock is taken.
-            all.extend([(*verb).to_owned(), format!("{block_name_prefix}.rackferry")]);
-            if is_denied(&output("rados", login, all).await?)? {
+            let words =
+                in_pool(&image, pool, login, &[verb, &format!("{block_name_prefix}.rackferry")]);
+            if is_denied(&output("rados", login, words).await?)? {
                 return Ok(Some(format!("this host may not {right} its data pool {pool}")));
             }
         }
-        next = parent.filter(|it| !it.trash).map(|it| it.of(&image));
+        // A parent in the trash has no name, and only its ID leads to it.
+        next = parent.map(|it| {
+            let (parent, id) = (it.of(&image), format!("--image-id={}", it.id));
+            let words = in_pool(&parent, &it.pool, login, &["info", "--format=json", &id]);
+            (parent, words)
+        });
     }
     Ok(None)
 }
@@ -115,7 +189,8 @@ async fn answer(program: &str, login: &Login, arguments: Vec<String>) -> Result<
 async fn output(program: &str, login: &Login, arguments: Vec<String>) -> Result<Output> {
     ensure!(is_installed(program), "the program {program} is not installed (package ceph-common)");
     let mut command = login.command(program)?;
-    command.args(arguments).kill_on_drop(true);
+    // `rbd` prints times without their zone.
+    command.args(arguments).env("TZ", "UTC0").kill_on_drop(true);
     command.output().await.map_err(|error| anyhow!("cannot run {program}: {error}"))
 }
 
@@ -147,6 +222,16 @@ fn arguments(image: &Remote, has_key: bool, verb: &[&str]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_time_of_a_snapshot_is_read() {
+        let made = |timestamp: &str| {
+            Snapshot { id: 1, name: "s".into(), timestamp: timestamp.into() }.made().ok()
+        };
+        assert_eq!(made("Mon Jan  4 17:00:15 2027"), "2027-01-04T17:00:15Z".parse().ok());
+        assert_eq!(made("Thu Jan 14 07:00:15 2027"), "2027-01-14T07:00:15Z".parse().ok());
+        assert_eq!(made(""), None);
+    }
 
     #[test]
     fn rbd_gets_what_qemu_would_get() {

@@ -1,0 +1,135 @@
+//! Whether the name of an image or snapshot at Ceph still leads to the one that a running QEMU has
+//! open (decision 223). After `rbd rename`, both hosts would find another one.
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use rackferry_libvirt::disks::{Remote, remotes};
+use rackferry_libvirt::domain::Obstacle;
+use rackferry_proto::v1::{self, FindingCode};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::ceph::ANSWERED_WITHIN;
+use crate::host::addresses::own_addresses;
+use crate::host::process::Process;
+use crate::host::storage::network::rbd::{self, Watcher};
+use crate::libvirt::Libvirt;
+use crate::migration::preflight::warns;
+use crate::vm::QemuProcess;
+
+/// A smaller cookie is no address, so it may be any process's.
+const LOWEST_ADDRESS: u64 = 1 << 32;
+
+/// Whether `qemu` has the image of that name open. Cancel safe.
+pub async fn is_open_in(libvirt: &Libvirt, qemu: &QemuProcess, image: &Remote) -> Result<bool> {
+    let process = Process::of(qemu.id().pid);
+    let asked = async {
+        let watchers = rbd::watchers(image, &libvirt.login(image).await?.0).await?;
+        let heaps = spawn_blocking(move || process.heaps()).await??;
+        let own = own_addresses()?;
+        Ok(watchers.iter().any(|it| may_be_of(it, &own, &heaps)))
+    };
+    timeout(ANSWERED_WITHIN, asked).await?
+}
+
+/// Whether a watcher may be the process with these `heaps`, on a host with these addresses.
+fn may_be_of(Watcher { address, cookie }: &Watcher, own: &[IpAddr], heaps: &[Range<u64>]) -> bool {
+    let socket = address.split('/').next().and_then(|it| it.parse::<SocketAddr>().ok());
+    let host = socket.map(|it| it.ip().to_canonical());
+    host.is_none_or(|it| it.is_loopback() || own.contains(&it))
+        && (*cookie < LOWEST_ADDRESS || heaps.iter().any(|heap| heap.contains(cookie)))
+}
+
+/// Refuses a base whose snapshot may have got its name since `qemu` has started. Ceph does not tell who
+/// has a snapshot open. Cancel safe.
+pub async fn refuse_other_snapshot(
+    libvirt: &Libvirt,
+    qemu: &QemuProcess,
+    base: &Remote,
+) -> Result<()> {
+    if libvirt.settings.lasting_snapshots {
+        return Ok(());
+    }
+    let started = Timestamp::now().checked_sub(qemu.age())?;
+    let asked = async {
+        let all = rbd::snapshots(base, &libvirt.login(base).await?.0).await?;
+        all.iter().map(|it| Ok((it.name == base.snapshot, it.made()?))).collect::<Result<Vec<_>>>()
+    };
+    let all = timeout(ANSWERED_WITHIN, asked).await.map_err(anyhow::Error::from).flatten();
+    if is_the_only_older(&all.with_context(|| format!("the snapshots of {base}"))?, started) {
+        return Ok(());
+    }
+    let cause = format!(
+        "its network disk {base} may be another snapshot than the one that is called {} now, \
+         because that is not the image's only one from before the VM's start",
+        base.snapshot
+    );
+    let remedy = "merge the base: virsh blockpull; or, if nobody gives the name of a snapshot in use \
+                  to another, set libvirt.lasting_snapshots = true in this host's agent.toml";
+    Err(Obstacle { cause, remedy }.into())
+}
+
+/// Whether a QEMU that has started then can have opened only the snapshot that has the name now. Each
+/// one comes with whether it has the name, and with the second in which it was made.
+fn is_the_only_older(all: &[(bool, Timestamp)], started: Timestamp) -> bool {
+    matches!(Vec::from_iter(all.iter().filter(|(_, made)| *made <= started))[..], [(true, _)])
+}
+
+/// Warns of the snapshots that a guest only reads, such as CD-ROMs. They may have been inserted at any
+/// time, and no write is lost on another one.
+pub fn media(xml: &str) -> Vec<v1::Finding> {
+    let is_medium = |it: &Remote| it.protocol == "rbd" && !it.is_base && !it.snapshot.is_empty();
+    let finding = |image: Remote| {
+        let cause =
+            format!("its network disk {image} is not proved to be the snapshot that it has opened");
+        let fix = "make sure that no other snapshot has got that name since the VM has started";
+        warns(FindingCode::File, cause, fix)
+    };
+    // Other checks report an XML that is not understood.
+    remotes(xml).unwrap_or_default().into_iter().filter(is_medium).map(finding).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const COOKIE: u64 = 0x7f00_0000_1000;
+
+    #[test]
+    fn only_a_watcher_from_this_host_and_this_process_counts() {
+        let own = ["192.0.2.1", "2001:db8::1"].map(|it| it.parse().unwrap());
+        let heaps = [COOKIE - 8..COOKIE, COOKIE..COOKIE + 8];
+        for (address, cookie, expected) in [
+            ("192.0.2.1:0/7", COOKIE, true),
+            ("[2001:db8::1]:0/7", COOKIE, true),
+            ("127.0.0.1:0/7", COOKIE, true),
+            ("another form", COOKIE, true),
+            ("192.0.2.1:0/7", 3, true),
+            ("192.0.2.1:0/7", COOKIE + 8, false),
+            ("192.0.2.2:0/7", COOKIE, false),
+            ("[2001:db8::2]:0/7", 3, false),
+        ] {
+            let watcher = Watcher { address: address.to_owned(), cookie };
+            assert_eq!(may_be_of(&watcher, &own, &heaps), expected, "{watcher:?}");
+        }
+    }
+
+    #[test]
+    fn a_snapshot_is_proved_by_its_age_only_if_no_other_could_have_had_its_name() {
+        let started = Timestamp::from_millisecond(100_500).unwrap();
+        for (case, all, expected) in [
+            ("the only one", vec![(true, 99)], true),
+            ("a later one beside it", vec![(true, 99), (false, 101)], true),
+            ("made again", vec![(true, 101)], false),
+            ("made just before the start", vec![(true, 100)], true),
+            ("renamed, and made again", vec![(false, 99), (true, 101)], false),
+            ("two that may have swapped names", vec![(true, 98), (false, 99)], false),
+        ] {
+            let all = all.into_iter().map(|(is, at)| (is, Timestamp::from_second(at).unwrap()));
+            assert_eq!(is_the_only_older(&Vec::from_iter(all), started), expected, "{case}");
+        }
+    }
+}
