@@ -112,6 +112,7 @@ fn saved(report: CheckReport) -> RecoveryAnswer {
             is_shared: saved.shared,
             network_disks: saved.network_disks,
             autostarts_unlocked: saved.autostarts_unlocked,
+            is_unlocked: saved.unlocked,
         };
         (VmName::new(vm), saved)
     };

@@ -3,7 +3,7 @@
 use rackferry_fleet::{
     Connection, Event, Fleet, Limits,
     RecoveryAnswer::{Done, Refused, Saved, Unknown},
-    RecoveryStep,
+    RecoveryLimits, RecoveryStep,
     RunState::Running,
     Said, SavedDefinition, VmName,
 };
@@ -140,7 +140,10 @@ fn a_restart_is_told_of_a_host_that_has_not_reported_since_the_death() {
         (
             "it is silent and cordoned",
             |desk, c1| desk.handle(Event::Disconnected(c1)),
-            |desk, _| desk.cordon("c1", true),
+            |desk, _| {
+                desk.cordon("c1", true);
+                desk.pass(2 * COPY_SEEN);
+            },
             false,
         ),
         (
@@ -149,6 +152,7 @@ fn a_restart_is_told_of_a_host_that_has_not_reported_since_the_death() {
             |desk, _| {
                 let host = "c1".into();
                 desk.ask(|fleet, now, out| fleet.recover(&host, vec![], true, now, out)).unwrap();
+                desk.pass(COPY_SEEN);
             },
             false,
         ),
@@ -256,4 +260,109 @@ fn an_operators_word_expires_if_the_fence_fails() {
     desk.ask(|fleet, now, out| fleet.trust_saved(&"a1".into(), now, out));
     obey(&mut desk, "a1", Refused("no route".into()));
     assert!(is_unwatched(&mut desk));
+}
+
+/// The host that the next order to start a domain on `host` names.
+fn unheard_of(desk: &mut Desk, host: &str) -> Option<String> {
+    let step = obey(desk, host, Done);
+    let RecoveryStep::Start { unheard, .. } = step else { panic!("{step:?}") };
+    unheard.map(|host| host.to_string())
+}
+
+fn recover_to(desk: &mut Desk, dead: &str, places: &[&str]) {
+    let places = places.iter().map(|it| (*it).to_owned()).collect();
+    desk.ask(|fleet, now, out| fleet.recover(&dead.into(), places, true, now, out)).unwrap();
+}
+
+/// Each of these hosts has a domain, and falls silent together with the `spare` ones.
+fn silent_together(hosts: &[&str], spare: &[&str], is_unlocked: bool) -> Desk {
+    let recovery = RecoveryLimits { max_hosts: 2, ..POLICY };
+    let mut desk = Desk::with(Limits { recovery, ..Limits::default() });
+    join(&mut desk, "b1", vec![]);
+    let mut all = Vec::from_iter(spare.iter().map(|host| join(&mut desk, host, vec![])));
+    for host in hosts {
+        all.push(join(&mut desk, host, vec![domain(host, host, Running)]));
+        let asked = desk.ask(Fleet::recovery_tasks).pop().unwrap();
+        let saved = SavedDefinition { packed: "disks".into(), is_unlocked, ..Default::default() };
+        answer(&mut desk, &asked, Saved([(VmName::new(*host), saved)].into()));
+    }
+    all.into_iter().for_each(|it| desk.handle(Event::Disconnected(it)));
+    desk.pass(100 * SECOND);
+    desk
+}
+
+fn fences(desk: &mut Desk) -> usize {
+    let tasks = desk.ask(Fleet::recovery_tasks);
+    tasks.iter().filter(|it| matches!(it.step, RecoveryStep::Fence(_))).count()
+}
+
+/// a1 may only be cut off.
+#[test]
+fn the_policy_powers_no_host_off_for_a_restart_that_a_silent_spare_holds_back() {
+    assert_eq!(fences(&mut silent_together(&["a1"], &["c1"], false)), 1, "a lock works");
+    assert_eq!(fences(&mut silent_together(&["a1", "a2"], &[], true)), 2, "both are recovered");
+    let mut desk = silent_together(&["a1"], &["c1"], true);
+    assert_eq!(fences(&mut desk), 0);
+    let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
+    assert!(advice.contains("restarted only when c1 answers"), "{advice}");
+    desk.cordon("c1", true);
+    assert_eq!(fences(&mut desk), 1);
+}
+
+#[test]
+fn an_agent_that_has_said_only_hello_is_unheard() {
+    let mut desk = without_agent(false);
+    desk.greet("c1", "c", "c1", vec![]);
+    desk.pass(SECOND);
+    recover_to(&mut desk, "a1", &["b1"]);
+    desk.pass(COPY_SEEN);
+    assert_eq!(unheard_of(&mut desk, "b1").as_deref(), Some("c1"));
+}
+
+#[test]
+fn hosts_are_asked_again_after_the_death_of_a_host_that_may_have_booted_the_domain() {
+    let mut desk = without_agent(false);
+    let b1 = join(&mut desk, "b1", vec![]);
+    join(&mut desk, "c1", vec![]);
+    join(&mut desk, "d1", vec![]);
+    recover_to(&mut desk, "a1", &["b1", "c1"]);
+    desk.pass(COPY_SEEN);
+    obey(&mut desk, "b1", Unknown("silent".into()));
+    desk.handle(Event::Disconnected(b1));
+    desk.pass(60 * SECOND);
+    // b1 has booted it, and `virsh migrate` has just moved it to d1.
+    recover_to(&mut desk, "b1", &[]);
+    let tasks = desk.ask(Fleet::recovery_tasks);
+    let boots =
+        tasks.iter().find(|it| matches!(it.step, RecoveryStep::Start { unheard: None, .. }));
+    assert_eq!(boots, None);
+}
+
+#[test]
+fn a_cordoned_host_gets_time_to_find_a_new_leader() {
+    let mut desk = without_agent(false);
+    let c1 = join(&mut desk, "c1", vec![]);
+    desk.cordon("c1", true);
+    recover_to(&mut desk, "a1", &["b1"]);
+    desk.say(c1, Said::Strangers(unmanaged("db", "u1")));
+    desk.restart();
+    join(&mut desk, "b1", vec![]);
+    desk.pass(COPY_SEEN);
+    let boots =
+        task(&mut desk).filter(|it| matches!(it.step, RecoveryStep::Start { unheard: None, .. }));
+    assert_eq!(boots, None);
+}
+
+/// The refusal advises the cordon for each host that an order names.
+#[test]
+fn a_cordon_vouches_for_a_connected_host_that_does_not_answer() {
+    let mut desk = without_agent(false);
+    join(&mut desk, "c1", vec![]);
+    recover_to(&mut desk, "a1", &["b1"]);
+    desk.pass(COPY_SEEN - SECOND);
+    drop(desk.ask(Fleet::recovery_tasks));
+    desk.cordon("c1", true);
+    // A cordoned host has 10 s to answer.
+    desk.pass(6 * SECOND);
+    assert_eq!(unheard_of(&mut desk, "b1"), None);
 }

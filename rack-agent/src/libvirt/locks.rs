@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail};
 use futures::future::join_all;
 use rackferry_agent_core::locks::{Lock, admit_second_writer};
 use rackferry_libvirt::disks::{Drive, Remote, Source, drives, remotes};
+use tokio::time::error::Elapsed;
 
 use super::Libvirt;
 use super::preflight::ceph;
@@ -22,22 +23,25 @@ pub(super) async fn ensure_sole_writer(
     name: &str,
     xml: &str,
 ) -> Result<()> {
-    let mut runs_nowhere = false;
     let is_its_own = |it: &Remote| it.protocol == "rbd" && it.is_written && !it.is_shareable;
     let images = Vec::from_iter(remotes(xml)?.into_iter().filter(is_its_own));
     let answers = join_all(images.iter().map(|image| ceph::clients(libvirt, image))).await;
     for (image, clients) in images.iter().zip(answers) {
-        match clients.as_deref() {
-            Ok([]) => runs_nowhere = true,
-            Ok([client, ..]) => bail!(MayBeInUse(format!(
+        match clients.map(|all| all.into_iter().next()) {
+            Ok(None) => {}
+            Ok(Some(client)) => bail!(MayBeInUse(format!(
                 "the client {} has its network disk {image} open; Ceph forgets a dead one after \
-                 30 s, so end a program that remains",
+                 30 s; see whether one that remains is this VM before you end it",
                 client.address
             ))),
+            Err(why) if why.is::<Elapsed>() => {
+                return Err(StorageError::Hangs).context(format!("its network disk {image}"));
+            }
             Err(why) => Fallback::DisksNotCompared.report(name, format!("{image}: {why:#}")),
         }
     }
-    if let Some(host) = recovery.unheard.as_ref().filter(|_| !runs_nowhere)
+    // Ceph also forgets a client that is only cut off, so its list proves nothing of such a host.
+    if let Some(host) = &recovery.unheard
         && admit_second_writer(&of(&recovery.vms, name, xml).await?)
     {
         bail!(MayBeInUse(format!(

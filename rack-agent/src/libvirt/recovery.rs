@@ -55,16 +55,16 @@ impl RecoveryBackend for Domains {
         preflight::network_disks::list(libvirt, &xml, Some(driver.domain())).await
     }
 
-    async fn autostarts_unlocked(&self, vms: &VmManager, vm: &Vm) -> Result<bool> {
+    async fn is_unlocked(&self, vms: &VmManager, vm: &Vm) -> Result<bool> {
         let (libvirt, driver) = (self.libvirt()?, self.driver(vm)?);
-        let client = libvirt.connect().await?;
-        let is_on = client.call(call::autostart(driver.domain())).await?;
-        if !is_on && !libvirt.definitions(vms.supervisor()).has_autostart(vm.name())? {
-            return Ok(false);
-        }
-        let xml = client.call(call::definition(driver.domain())).await?;
-        drop(client);
+        let xml = libvirt.connect().await?.call(call::definition(driver.domain())).await?;
         Ok(admit_second_writer(&locks::of(vms, vm.name(), &xml).await?))
+    }
+
+    async fn autostarts(&self, vms: &VmManager, vm: &Vm) -> Result<bool> {
+        let (libvirt, driver) = (self.libvirt()?, self.driver(vm)?);
+        let is_on = libvirt.connect().await?.call(call::autostart(driver.domain())).await?;
+        Ok(is_on || libvirt.definitions(vms.supervisor()).has_autostart(vm.name())?)
     }
 
     fn definition_files(&self, vm: &Vm) -> Vec<PathBuf> {
@@ -191,8 +191,9 @@ async fn boot(
         }
         claimed => claimed?,
     }
-    passes(preflight::off::arrives(&recovery.preflight, libvirt, &definition, Vec::new()).await?)?;
+    // This comes first, because the read of a header can take the lock of a guest at Ceph.
     locks::ensure_sole_writer(recovery, libvirt, &name, &definition.xml).await?;
+    passes(preflight::off::arrives(&recovery.preflight, libvirt, &definition, Vec::new()).await?)?;
     if is_defined {
         let is_saved = client.call(call::has_saved_memory(domain)).await?;
         ensure!(!is_saved, "it has outdated saved memory here: virsh managedsave-remove");

@@ -25,8 +25,13 @@ pub(crate) trait RecoveryBackend: Debug + Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Whether its host would boot it after a reboot, although another host writes its disks.
-    async fn autostarts_unlocked(&self, _vms: &VmManager, _vm: &Vm) -> Result<bool> {
+    /// Whether somebody could start it while another host writes its disks.
+    async fn is_unlocked(&self, _vms: &VmManager, _vm: &Vm) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Whether its host would boot it after a reboot.
+    async fn autostarts(&self, _vms: &VmManager, _vm: &Vm) -> Result<bool> {
         Ok(false)
     }
 

@@ -167,7 +167,8 @@ async fn save(recovery: &Recovery, vm: &Vm, held: &str) -> Result<SavedDefinitio
             Err(error) => saved.obstacle = error.downcast::<Obstacle>()?.cause,
         }
         let backend = recovery.backends.of(vm.spec());
-        saved.autostarts_unlocked = backend.autostarts_unlocked(&recovery.vms, vm).await?;
+        saved.unlocked = backend.is_unlocked(&recovery.vms, vm).await?;
+        saved.autostarts_unlocked = saved.unlocked && backend.autostarts(&recovery.vms, vm).await?;
         // It can still boot from a kept copy, which has no IDs of its network disks.
         if saved.packed.is_empty() {
             let network_disks = backend.network_disks(vm).await?;

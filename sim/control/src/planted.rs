@@ -134,7 +134,7 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InFleet(Fleet::FailedFenceCounts), 2),
     (Bug::InFleet(Fleet::SilenceIsRefusal), 18),
     (Bug::InFleet(Fleet::AgentEndForgotten), 10),
-    (Bug::InFleet(Fleet::UnheardHostIgnored), 10),
+    (Bug::InFleet(Fleet::UnheardHostIgnored), 138),
     (Bug::InFleet(Fleet::AsksManagerAgain), 8),
     (Bug::InFleet(Fleet::OldManagerRecordCounts), 8),
     (Bug::InFleet(Fleet::ManagerBelieved), 24),

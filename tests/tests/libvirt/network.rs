@@ -305,14 +305,14 @@ fn a_domain_that_virsh_has_moved_to_a_silent_host_is_not_restarted() {
         assert!(!runs(name), "{name}");
     };
 
-    // Ceph proves that nothing runs this one, whoever is silent.
-    wait_for(|| ceph.watchers("ceph-dead").unwrap() == 0 || runs("ceph-dead"));
-    wait_for(|| runs("ceph-dead"));
     is_held_back("nbd-moved", "may have moved it to a-2");
     prints(&site, &["doctor"], "rackferry cordon a-2");
+    // Ceph would also forget a QEMU that is only cut off.
+    wait_for(|| ceph.watchers("ceph-dead").unwrap() == 0);
+    is_held_back("ceph-dead", "may have moved it to a-2");
     silent.virsh(&["destroy", "nbd-moved"]).unwrap();
     site.cli_json(&["cordon", "a-2"]).unwrap();
-    wait_for(|| runs("nbd-moved"));
+    wait_for(|| runs("nbd-moved") && runs("ceph-dead"));
     is_held_back("ceph-moved", "has its network disk vda (rbd vms/ceph-moved) open");
     silent.virsh(&["destroy", "ceph-moved"]).unwrap();
     wait_for(|| runs("ceph-moved"));

@@ -26,6 +26,9 @@ pub struct SavedDefinition {
     /// It has autostart, and no lock keeps two hosts from writing its disks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub autostarts_unlocked: bool,
+    /// The same, with or without autostart. An agent of 0.5 does not say.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unlocked: bool,
 }
 
 /// No agent gives this digest. So one that is asked by it sends its definition anew.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rackferry_model::{Action, HostName, protection::RestartState};
 
-use super::{RecoveryAnswer, autostart, change, of, unwatched};
+use super::{RecoveryAnswer, autostart, change, of, unheard, unwatched};
 use crate::{
     hosts::{cordoned, places},
     ownership::{dead, post_copy},
@@ -162,8 +162,8 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
         *outage = now;
     }
     let is_past = |at| now.since(at) > limits.after_ns;
-    let gains = |vm: &VmRecord| {
-        let can_go_on = vm.is_restartable()
+    let gains = |vm: &VmRecord, is_one_unheard: bool| {
+        let can_go_on = vm.is_restartable() && !(is_one_unheard && unheard::has_no_lock(vm))
             || state.store.pair(&vm.name).is_some_and(|it| !predates_silence(state, &vm.name, it))
             || kept::usable(state, &vm.name).is_some_and(|it| is_recent(state, it));
         can_go_on && !autostart::would_run_twice(state, vm)
@@ -174,10 +174,16 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
             && !post_copy::is_lender(state, &host.name)
             && !unwatched::fence_may_harm(state, &host.name)
             && state.silent_for(&host.name) > Some(limits.after_ns)
-            && running(state, &host.name).any(gains)
+            && running(state, &host.name).any(|vm| gains(vm, false))
             && host.recovery.as_ref().is_none_or(|it| it.is_over() && is_past(it.since))
     };
-    let due: Vec<_> = hosts().filter(is_missed).filter(is_due).map(|it| it.name.clone()).collect();
+    let mut due =
+        Vec::from_iter(hosts().filter(is_missed).filter(is_due).map(|it| it.name.clone()));
+    // A host may only be cut off, so it is not powered off for restarts that would wait.
+    let is_fencing = |host| of(state, host).is_some_and(|it| it.stage == RecoveryStage::Fencing);
+    if unheard::silent_hosts(state).any(|host| !due.contains(host) && !is_fencing(host)) {
+        due.retain(|host| running(state, host).any(|vm| gains(vm, true)));
+    }
     for host in due {
         state.happened(Action::Recover, host.as_str(), "by policy");
         begin(state, &host, Vec::new(), true);

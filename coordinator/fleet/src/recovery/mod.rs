@@ -8,7 +8,7 @@ mod fencing;
 mod restarts;
 mod round;
 mod saved;
-mod unheard;
+pub(crate) mod unheard;
 pub(crate) mod unwatched;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,7 +105,6 @@ impl Recoverer {
     ) -> Vec<RecoveryTask> {
         fencing::apply_policy(state, &mut self.outage);
         self.rests.retain(|_, at| state.now.since(*at) < restarts::REST_NS);
-        self.roll_call.prune(state);
         let mut tasks = self.saver.tasks(state, &mut self.saving);
         let before: BTreeSet<_> = self.open.keys().cloned().collect();
         let hosts = state.store.hosts().values();
@@ -134,12 +133,11 @@ impl Recoverer {
         state: &State,
         fenced: &[(HostName, Arc<Recovery>)],
     ) -> Vec<RecoveryTask> {
+        fenced.iter().for_each(|(_, recovery)| self.roll_call.note_death(state, recovery.since));
+        let mut restarts = fenced.iter().flat_map(|(_, recovery)| recovery.restarts.values());
         let mut tasks = Vec::new();
-        for (dead, recovery) in fenced {
-            if recovery.restarts.values().all(|it| it.uuid.is_none() || it.is_over()) {
-                continue;
-            }
-            for host in self.roll_call.due(state, dead) {
+        if restarts.any(|it| it.uuid.is_some() && !it.is_over()) {
+            for host in self.roll_call.due(state) {
                 if self.saving.insert(host.clone()) {
                     self.roll_call.ask(state, &host);
                     let (connection, none) = (state.connection_of(&host), BTreeMap::new());
@@ -173,7 +171,7 @@ impl Recoverer {
             // The task is of an earlier term, and this one may have repeated the order.
             _ if self.open.get(host) != Some(task) => return,
             RecoveryStep::Fence(since) => {
-                self.roll_call.note_fence(state, host);
+                self.roll_call.note_death(state, state.now);
                 fencing::answered(state, host, *since, answer);
             }
             RecoveryStep::Start { vm, from, .. } => {

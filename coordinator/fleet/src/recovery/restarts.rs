@@ -34,7 +34,7 @@ const LEASE_NS: u64 = 6 * MINUTE_NS;
 /// So long after the start of a recovery, its VMs hold up those of later priorities.
 const TURN_NS: u64 = 2 * MINUTE_NS;
 /// A new leader waits so long for agents, which may be the only ones with room.
-const AGENTS_BACK_NS: u64 = 10_000_000_000;
+pub(super) const AGENTS_BACK_NS: u64 = 10_000_000_000;
 
 impl Recoverer {
     pub(super) fn restart(
@@ -184,7 +184,7 @@ impl Recoverer {
         round.keep(state, vm, &host);
         self.take_turn(state, &vm.name, recovery, round);
         let rests = self.locked.get(&vm.name).is_some_and(|it| state.now.since(it.at) < REST_NS);
-        let waits = rests || vm.is_domain() && self.roll_call.is_awaited(state, &vm.owner);
+        let waits = rests || vm.is_domain() && self.roll_call.is_awaited(state);
         if waits || !self.is_idle(state, &host) || !round.is_turn_of(state, &vm.name) {
             return Ok(());
         }
@@ -304,7 +304,7 @@ impl Recoverer {
                 copy,
                 is_repeated,
                 is_unwatched: unwatched::must_not_boot(state, vm, dead),
-                unheard: self.roll_call.unheard(state, dead, host).filter(|_| vm.is_domain()),
+                unheard: self.roll_call.unheard(state, host).filter(|_| vm.is_domain()),
             };
             self.order(state, host, step);
         }

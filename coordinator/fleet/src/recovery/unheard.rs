@@ -1,14 +1,20 @@
 //! Hosts that may run a dead host's domain, because `virsh migrate` has moved it there unseen
 //! (decision 222).
 //!
-//! **Invariant:** an order to restart a domain names a host that has not reported since the dead one
-//! was off, if there is one. An operator vouches for a silent host by its cordon.
+//! **Invariant:** an order to restart a domain names a host that has not reported since the last death
+//! of a host, if there is one. An operator vouches for a silent host by its cordon.
 
 use std::collections::BTreeMap;
 
 use rackferry_model::HostName;
 
-use crate::{hosts::cordoned::is_cordoned, protection::can_protect, records::Moment, state::State};
+use super::restarts::AGENTS_BACK_NS;
+use crate::{
+    hosts::cordoned::is_cordoned,
+    protection::can_protect,
+    records::{Moment, VmRecord},
+    state::State,
+};
 
 /// An agent reports a QEMU that it does not manage after 2 s of its life, from a look that is up to
 /// 1 s old.
@@ -19,8 +25,8 @@ const AWAITED_NS: u64 = REPORTED_NS + 2_000_000_000;
 /// Asks all agents for a report after a host's death.
 #[derive(Debug, Default)]
 pub(super) struct RollCall {
-    /// When the fence program has last answered for each host.
-    fenced: BTreeMap<HostName, Moment>,
+    /// All dead hosts were off then.
+    off_at: Moment,
     /// When the open question was put to each host.
     asked: BTreeMap<HostName, Moment>,
     /// The same for its last answered one.
@@ -28,37 +34,29 @@ pub(super) struct RollCall {
 }
 
 impl RollCall {
-    /// Forgets the hosts that have left the site.
-    pub(super) fn prune(&mut self, state: &State) {
-        self.fenced.retain(|host, _| state.store.host(host).is_some());
-        self.answered.retain(|host, _| state.store.host(host).is_some());
+    /// A host was off at that moment. A new leader does not know when a fence has ended.
+    pub(super) fn note_death(&mut self, state: &State, at: Moment) {
+        let at = at.max(state.reports.began);
+        if at > self.off_at {
+            self.off_at = at;
+            self.answered.clear();
+        }
     }
 
-    pub(super) fn note_fence(&mut self, state: &State, host: &HostName) {
-        self.fenced.insert(host.clone(), state.now);
+    pub(super) fn is_awaited(&self, state: &State) -> bool {
+        state.now.since(self.off_at) < AWAITED_NS
     }
 
-    /// A moment at which the host was off. A new leader does not know when a fence has ended.
-    fn off_at(&self, state: &State, dead: &HostName) -> Moment {
-        let began = super::of(state, dead).map(|recovery| recovery.since);
-        began.into_iter().chain(self.fenced.get(dead).copied()).fold(state.reports.began, Ord::max)
-    }
-
-    pub(super) fn is_awaited(&self, state: &State, dead: &HostName) -> bool {
-        state.now.since(self.off_at(state, dead)) < AWAITED_NS
-    }
-
-    fn has_reported(&self, state: &State, host: &HostName, dead: &HostName) -> bool {
-        self.answered.get(host).is_some_and(|at| at.since(self.off_at(state, dead)) >= REPORTED_NS)
+    fn has_reported(&self, host: &HostName) -> bool {
+        self.answered.get(host).is_some_and(|at| at.since(self.off_at) >= REPORTED_NS)
     }
 
     /// The connected hosts that owe a report, if it is not too early for one.
-    pub(super) fn due(&self, state: &State, dead: &HostName) -> Vec<HostName> {
-        if state.now.since(self.off_at(state, dead)) < REPORTED_NS {
+    pub(super) fn due(&self, state: &State) -> Vec<HostName> {
+        if state.now.since(self.off_at) < REPORTED_NS {
             return Vec::new();
         }
-        let owes =
-            |host: &&HostName| can_protect(state, host) && !self.has_reported(state, host, dead);
+        let owes = |host: &&HostName| can_protect(state, host) && !self.has_reported(host);
         state.reports.agents.iter().map(|(host, _)| host).filter(owes).cloned().collect()
     }
 
@@ -71,22 +69,34 @@ impl RollCall {
         self.answered.extend(self.asked.remove_entry(host).filter(|_| has_reported));
     }
 
-    /// A host other than `new` that may run a domain of `dead`.
-    pub(super) fn unheard(
-        &self,
-        state: &State,
-        dead: &HostName,
-        new: &HostName,
-    ) -> Option<HostName> {
-        let is_unheard = |host: &HostName| match state.reports.agents.get(host) {
-            // A report ends with its connection.
-            None => !is_cordoned(state, host),
-            Some(agent) if agent.is_heard_in_part(state.now) => true,
-            // An agent that takes no such question reports by itself.
-            Some(_) => can_protect(state, host) && !self.has_reported(state, host, dead),
+    /// A host other than `new` that may run a domain of a dead one.
+    pub(super) fn unheard(&self, state: &State, new: &HostName) -> Option<HostName> {
+        let is_heard = |host: &HostName| {
+            // A report ends with its connection. The oldest agents take no question, and report by
+            // themselves.
+            state.reports.agents.get(host).is_some_and(|agent| {
+                let is_too_old = agent.strangers.is_some() && !can_protect(state, host);
+                !agent.is_heard_in_part(state.now) && (is_too_old || self.has_reported(host))
+            })
+        };
+        // An evacuation cordons hosts too, so one that is about to answer gets the time.
+        let is_vouched_for = |host: &HostName| {
+            let silent = state.silent_for(host).unwrap_or(state.now.since(self.off_at));
+            silent >= AGENTS_BACK_NS && is_cordoned(state, host)
         };
         let alive = state.store.hosts().values().filter(|it| !it.declared_dead && it.name != *new);
-        let found = alive.map(|host| &host.name).find(|host| is_unheard(host));
+        let found = alive.map(|host| &host.name).find(|it| !is_heard(it) && !is_vouched_for(it));
         found.filter(|_| !planted!(state, UnheardHostIgnored)).cloned()
     }
+}
+
+/// The hosts that will be unheard until an operator acts, unless they are recovered themselves.
+pub(crate) fn silent_hosts(state: &State) -> impl Iterator<Item = &HostName> {
+    let silent = state.reports.silent_since.keys();
+    silent.filter(|host| !state.is_declared_dead(host) && !is_cordoned(state, host))
+}
+
+/// Whether an unheard host would hold back the restart of a VM.
+pub(crate) fn has_no_lock(vm: &VmRecord) -> bool {
+    vm.saved.as_ref().is_some_and(|saved| saved.is_unlocked)
 }

@@ -32,6 +32,8 @@ pub struct Remote {
     pub is_base: bool,
     /// Its header may name a base that the XML does not.
     pub may_hide_base: bool,
+    /// The same for a data file.
+    pub may_hide_data: bool,
     /// The guest writes to it.
     pub is_written: bool,
     /// Other guests may write to it too.
@@ -228,6 +230,8 @@ impl Image {
                     name,
                     snapshot: source.snapshot.name,
                     may_hide_base: self.base.is_none() && format.as_deref().is_some_and(has_header),
+                    may_hide_data: source.data.is_none()
+                        && format.as_deref().is_some_and(has_header),
                     format: format.unwrap_or_default(),
                     is_encrypted: self.encryption.is_some() || source.encryption.is_some(),
                     is_slice: source.slices.is_some(),

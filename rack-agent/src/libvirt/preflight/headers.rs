@@ -43,9 +43,7 @@ pub async fn before_boot(libvirt: &Libvirt, xml: &str) -> Vec<v1::Finding> {
         let fix = "name that in the XML, as <backingStore> or <dataStore>";
         let hidden = match Box::pin(read(libvirt, xml, disk)).await {
             Ok(header) if disk.may_hide_base && image::names_base(&header) => "base",
-            Ok(header) if image::names_data_file(&header) && !xml.contains("<dataStore") => {
-                "data file"
-            }
+            Ok(header) if disk.may_hide_data && image::names_data_file(&header) => "data file",
             Ok(_) => return None,
             Err(why) => {
                 let cause = format!(

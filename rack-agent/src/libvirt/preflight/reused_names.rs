@@ -54,28 +54,21 @@ pub async fn refuse_other_snapshot(
         return Ok(());
     }
     let started = Timestamp::now().checked_sub(qemu.age())?;
-    let asked = async {
-        let all = rbd::snapshots(base, &libvirt.login(base).await?.0).await?;
-        all.iter().map(|it| Ok((it.name == base.snapshot, it.made()?))).collect::<Result<Vec<_>>>()
-    };
+    let asked = async { rbd::snapshots(base, &libvirt.login(base).await?.0).await };
     let all = timeout(ANSWERED_WITHIN, asked).await.map_err(anyhow::Error::from).flatten();
-    if is_the_only_older(&all.with_context(|| format!("the snapshots of {base}"))?, started) {
+    if let [only] = &all.with_context(|| format!("the snapshots of {base}"))?[..]
+        && only.made()? <= started
+    {
         return Ok(());
     }
     let cause = format!(
         "its network disk {base} may be another snapshot than the one that is called {} now, \
-         because that is not the image's only one from before the VM's start",
+         because the image has several, or that one is younger than the VM's QEMU",
         base.snapshot
     );
     let remedy = "merge the base: virsh blockpull; or, if nobody gives the name of a snapshot in use \
                   to another, set libvirt.lasting_snapshots = true in this host's agent.toml";
     Err(Obstacle { cause, remedy }.into())
-}
-
-/// Whether a QEMU that has started then can have opened only the snapshot that has the name now. Each
-/// one comes with whether it has the name, and with the second in which it was made.
-fn is_the_only_older(all: &[(bool, Timestamp)], started: Timestamp) -> bool {
-    matches!(Vec::from_iter(all.iter().filter(|(_, made)| *made <= started))[..], [(true, _)])
 }
 
 /// Warns of the snapshots that a guest only reads, such as CD-ROMs. They may have been inserted at any
@@ -114,22 +107,6 @@ mod tests {
         ] {
             let watcher = Watcher { address: address.to_owned(), cookie };
             assert_eq!(may_be_of(&watcher, &own, &heaps), expected, "{watcher:?}");
-        }
-    }
-
-    #[test]
-    fn a_snapshot_is_proved_by_its_age_only_if_no_other_could_have_had_its_name() {
-        let started = Timestamp::from_millisecond(100_500).unwrap();
-        for (case, all, expected) in [
-            ("the only one", vec![(true, 99)], true),
-            ("a later one beside it", vec![(true, 99), (false, 101)], true),
-            ("made again", vec![(true, 101)], false),
-            ("made just before the start", vec![(true, 100)], true),
-            ("renamed, and made again", vec![(false, 99), (true, 101)], false),
-            ("two that may have swapped names", vec![(true, 98), (false, 99)], false),
-        ] {
-            let all = all.into_iter().map(|(is, at)| (is, Timestamp::from_second(at).unwrap()));
-            assert_eq!(is_the_only_older(&Vec::from_iter(all), started), expected, "{case}");
         }
     }
 }

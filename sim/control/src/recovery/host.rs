@@ -78,6 +78,7 @@ impl Host {
                 let saved = SavedDefinition {
                     digest: "digest".into(),
                     packed: "definition".into(),
+                    is_unlocked: self.has_libvirt,
                     ..SavedDefinition::default()
                 };
                 let all = asked.keys().filter(|vm| self.runs(vm));

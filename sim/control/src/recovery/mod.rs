@@ -6,7 +6,7 @@ pub mod snapshots;
 mod unheard;
 mod unwatched;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_fleet::{
     Connection, Effect, Event, Fleet, Limits, Moment, RecoveryAnswer, RecoveryLimits, RecoveryStep,
@@ -41,6 +41,8 @@ struct World<'a> {
     calls: Vec<(RecoveryTask, Option<RecoveryAnswer>)>,
     /// Domains that have got other disks on a host whose agent has not saved them since.
     changed: BTreeMap<VmName, usize>,
+    /// Domains that `virsh migrate` has moved to a host that was then cut off.
+    strayed: BTreeSet<VmName>,
 }
 
 pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
@@ -59,6 +61,7 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
         connections: 0,
         calls: Vec::new(),
         changed: BTreeMap::new(),
+        strayed: BTreeSet::new(),
     };
     (0..CALM_STEPS).try_for_each(|_| world.step(false))?;
     for _ in 0..FAULTY_STEPS {
@@ -74,7 +77,10 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
         if world.hosts.iter().any(|host| host.connection.is_none()) {
             continue;
         }
-        let Some(vm) = NAMES.map(VmName::new).into_iter().find(|vm| !world.runs_on_owner(vm))
+        let Some(vm) = NAMES
+            .map(VmName::new)
+            .into_iter()
+            .find(|vm| !world.runs_on_owner(vm) && !world.has_died_unseen(vm))
         else {
             return Ok(());
         };

@@ -1,7 +1,7 @@
 //! An operator who moves a domain with `virsh migrate` between two hosts that reach no coordinator,
 //! and then powers the source off.
 
-use rackferry_fleet::{RecoveryAnswer, RecoveryStep, RunState};
+use rackferry_fleet::{RecoveryAnswer, RecoveryStep, RunState, VmName};
 
 use super::World;
 
@@ -12,6 +12,13 @@ pub fn refusal(step: &RecoveryStep) -> Option<RecoveryAnswer> {
 }
 
 impl World<'_> {
+    /// Its source has returned without it, and its new host has died before any report. To the fleet
+    /// that is a domain which was shut down.
+    pub(super) fn has_died_unseen(&self, vm: &VmName) -> bool {
+        let runs = self.hosts.iter().any(|host| host.runs(vm));
+        self.strayed.contains(vm) && self.owner(vm).is_none() && !runs
+    }
+
     /// Both hosts are at rest until then, so neither is declared dead or has an old copy.
     pub(super) fn migrate_unheard(&mut self, from: usize) {
         let to = (from + 1) % self.hosts.len();
@@ -28,6 +35,7 @@ impl World<'_> {
         let vm = self.hosts[from].vms.keys().find(may_move).cloned();
         let Some(vm) = vm.filter(|_| is_at_rest(from) && is_at_rest(to)) else { return };
         self.changed.remove(&vm);
+        self.strayed.insert(vm.clone());
         self.hosts[from].vms.remove(&vm);
         self.hosts[to].vms.insert(vm, RunState::Running);
         self.hosts[to].is_reachable = false;

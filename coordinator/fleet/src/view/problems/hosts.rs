@@ -138,6 +138,15 @@ pub(super) fn not_recovered(state: &State, host: &HostName) -> Option<Problem> {
 
 fn or_recover(state: &State, host: &HostName) -> String {
     let can = state.store.index().vms_of_host(host).any(|vm| state.store.vms()[vm].saved.is_some());
+    let mut vms = state.store.index().vms_of_host(host).filter_map(|vm| state.store.vm(vm));
+    let needs_all = vms.any(recovery::unheard::has_no_lock);
+    let unheard = recovery::unheard::silent_hosts(state).find(|it| needs_all && *it != host);
+    let waits = unheard.map_or_else(String::new, |other| {
+        format!(
+            "; its domains without locks are restarted only when {other} answers, is dead too, or \
+             is cordoned as your word that it does not run them"
+        )
+    });
     let but = if recovery::unwatched::fence_may_harm(state, host) {
         " (it is not recovered automatically, because its agent has ended or frozen first: if a \
          domain has got other disks since, start that one by hand, and add --as-saved for the others)"
@@ -155,10 +164,12 @@ fn or_recover(state: &State, host: &HostName) -> String {
     if !can {
         String::new()
     } else if state.limits.recovery.fences && !has_failed {
-        format!("; if the host is dead{lends}: rackferry recover {host} (that powers it off){but}")
+        format!(
+            "; if the host is dead{lends}: rackferry recover {host} (that powers it off){but}{waits}"
+        )
     } else {
         format!(
-            "; if the host is dead{lends}, power it off, then: rackferry recover {host} --force{but}"
+            "; if the host is dead{lends}, power it off, then: rackferry recover {host} --force{but}{waits}"
         )
     }
 }

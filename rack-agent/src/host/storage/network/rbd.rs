@@ -78,7 +78,8 @@ pub async fn without_mirrors(
     if !all.is_empty() {
         let words = in_pool(image, parts(&image.name).0, login, &["listwatchers", "rbd_mirroring"]);
         // A pool without mirrors has no such object, so this then fails and lists nobody.
-        let listed = output("rados", login, words).await?.stdout;
+        // Without that program, all of them count.
+        let listed = output("rados", login, words).await.map(|it| it.stdout).unwrap_or_default();
         let listed = String::from_utf8_lossy(&listed);
         all.retain(|it| !listed.contains(&format!("watcher={} ", it.address)));
     }
@@ -86,13 +87,15 @@ pub async fn without_mirrors(
 }
 
 /// A snapshot of an image.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub struct Snapshot {
     /// One that is made again under its name gets another number.
     pub id: u64,
     pub name: String,
     #[serde(default)]
     timestamp: String,
+    #[serde(default)]
+    namespace: serde_json::Value,
 }
 
 impl Snapshot {
@@ -102,9 +105,12 @@ impl Snapshot {
     }
 }
 
-/// Includes those that were deleted, but still have clones. Cancel safe.
+/// Includes those that were deleted, but still have clones. Those of a mirror are left out, because
+/// none of them can have had a user's name. Cancel safe.
 pub async fn snapshots(image: &Remote, login: &Login) -> Result<Vec<Snapshot>> {
-    ask(&head(image), login, &["snap", "ls", "--all"]).await
+    let mut all: Vec<Snapshot> = ask(&head(image), login, &["snap", "ls", "--all"]).await?;
+    all.retain(|it| it.namespace["type"] != "mirror");
+    Ok(all)
 }
 
 /// What `rbd info` says of the snapshot that an image was cloned from.
@@ -226,7 +232,7 @@ mod tests {
     #[test]
     fn the_time_of_a_snapshot_is_read() {
         let made = |timestamp: &str| {
-            Snapshot { id: 1, name: "s".into(), timestamp: timestamp.into() }.made().ok()
+            Snapshot { timestamp: timestamp.into(), ..Snapshot::default() }.made().ok()
         };
         assert_eq!(made("Mon Jan  4 17:00:15 2027"), "2027-01-04T17:00:15Z".parse().ok());
         assert_eq!(made("Thu Jan 14 07:00:15 2027"), "2027-01-14T07:00:15Z".parse().ok());
