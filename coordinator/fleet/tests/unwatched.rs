@@ -2,7 +2,7 @@
 
 use rackferry_fleet::{
     Connection, Event, Fleet, Limits,
-    RecoveryAnswer::{Done, Refused, Saved, Unknown},
+    RecoveryAnswer::{Done, Locked, Refused, Saved, Unknown},
     RecoveryLimits, RecoveryStep,
     RunState::Running,
     Said, SavedDefinition, VmName,
@@ -365,4 +365,29 @@ fn a_cordon_vouches_for_a_connected_host_that_does_not_answer() {
     // A cordoned host has 10 s to answer.
     desk.pass(6 * SECOND);
     assert_eq!(unheard_of(&mut desk, "b1"), None);
+}
+
+#[test]
+fn a_domain_that_runs_under_another_name_is_not_restarted() {
+    for is_managed in [true, false] {
+        let mut desk = without_agent(false);
+        let c1 = join(&mut desk, "c1", vec![]);
+        match is_managed {
+            true => desk.report(c1, vec![domain("db2", "u1", Running)]),
+            false => desk.say(c1, Said::Strangers(unmanaged("db2", "u1"))),
+        }
+        recover_domain(&mut desk);
+        assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Failed));
+        let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
+        assert!(advice.contains("do not start it: it runs on c1 under the name db2"), "{advice}");
+    }
+}
+
+#[test]
+fn doctor_advises_no_start_by_hand_while_a_restart_waits() {
+    let mut desk = without_agent(false);
+    recover_domain(&mut desk);
+    obey(&mut desk, "b1", Locked("it may run elsewhere".into()));
+    let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
+    assert!(advice.contains("it may run elsewhere") && !advice.contains("virsh start"), "{advice}");
 }

@@ -45,7 +45,10 @@ pub(super) async fn one(
         Ok(report) => {
             findings.extend(report.findings.iter().cloned());
             findings.extend(clock(report));
-            findings.extend(network_disks::unlisted(&report.domain_xml, &report.network_disks));
+            // A source that refuses the VM for its disks may not list them.
+            if report.findings.iter().all(|it| it.severity() != Severity::Blocks) {
+                findings.extend(network_disks::unlisted(&report.domain_xml, &report.network_disks));
+            }
             findings.extend(emptied.serving(&candidate.host, &report.network_disks));
             if post_copy {
                 findings.extend(post_copy::of_source(report, &candidate.spec_toml));

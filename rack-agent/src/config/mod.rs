@@ -360,9 +360,9 @@ pub struct LibvirtSettings {
     /// The operator's word that this host reaches the same Ceph as all others, where nothing proves it.
     #[serde(default)]
     pub same_ceph: bool,
-    /// The operator's word that no snapshot at Ceph gets the name of one that a running domain has.
+    /// The operator's word that no image or snapshot at Ceph gets the name of one in use.
     #[serde(default)]
-    pub lasting_snapshots: bool,
+    pub lasting_names: bool,
     /// Space for the images that domains leave there, MiB; 0: the agent does not touch them.
     #[serde(default, alias = "left_mib", deserialize_with = "setting::mib")]
     pub left_images_mib: u64,

@@ -23,6 +23,16 @@ pub(super) async fn ensure_sole_writer(
     name: &str,
     xml: &str,
 ) -> Result<()> {
+    // Ceph forgets a client that is only cut off, so its list proves nothing of such a host.
+    if let Some(host) = &recovery.unheard
+        && admit_second_writer(&of(&recovery.vms, name, xml).await?)
+    {
+        bail!(MayBeInUse(format!(
+            "its disks have no lock, and virsh migrate may have moved it to {host}, which does not \
+             answer; start that agent; only if no domain of the dead host runs there, this lets \
+             them all start: rackferry cordon {host}"
+        )));
+    }
     let is_its_own = |it: &Remote| it.protocol == "rbd" && it.is_written && !it.is_shareable;
     let images = Vec::from_iter(remotes(xml)?.into_iter().filter(is_its_own));
     let answers = join_all(images.iter().map(|image| ceph::clients(libvirt, image))).await;
@@ -31,7 +41,7 @@ pub(super) async fn ensure_sole_writer(
             Ok(None) => {}
             Ok(Some(client)) => bail!(MayBeInUse(format!(
                 "the client {} has its network disk {image} open; Ceph forgets a dead one after \
-                 30 s; see whether one that remains is this VM before you end it",
+                 30 s, and one that remains may be this VM, after a virsh migrate",
                 client.address
             ))),
             Err(why) if why.is::<Elapsed>() => {
@@ -39,16 +49,6 @@ pub(super) async fn ensure_sole_writer(
             }
             Err(why) => Fallback::DisksNotCompared.report(name, format!("{image}: {why:#}")),
         }
-    }
-    // Ceph also forgets a client that is only cut off, so its list proves nothing of such a host.
-    if let Some(host) = &recovery.unheard
-        && admit_second_writer(&of(&recovery.vms, name, xml).await?)
-    {
-        bail!(MayBeInUse(format!(
-            "its disks have no lock, and virsh migrate may have moved it to {host}, which does not \
-             answer; start that agent, or make sure that it does not run there, then: rackferry \
-             cordon {host}"
-        )));
     }
     Ok(())
 }

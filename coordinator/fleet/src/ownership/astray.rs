@@ -67,6 +67,19 @@ pub(crate) fn alive_beside<'a>(
     copy_beside(state, vm, others, |_| true).or_else(unmanaged)
 }
 
+/// A host that runs a domain under another name, as after `virsh migrate --dname`, and that name. It
+/// looks at every VM of the site.
+pub(crate) fn renamed<'a>(state: &'a State, vm: &VmRecord) -> Option<(&'a HostName, &'a str)> {
+    let uuid = vm.uuid.as_ref()?;
+    state.reports.agents.iter().find_map(|(host, agent)| {
+        let alive = agent.vms.values().filter(|it| it.run_state != RunState::Dead);
+        let managed = alive.filter_map(|it| Some((it.name.as_str(), it.uuid.as_ref()?)));
+        let others = agent.strangers.iter().flat_map(|all| &all.uuids);
+        let mut all = managed.chain(others.map(|(name, uuid)| (name.as_str(), uuid)));
+        all.find(|it| it.1 == uuid && it.0 != vm.name.as_str()).map(|(name, _)| (host, name))
+    })
+}
+
 /// A host, other than these, whose agent lists a copy of the VM that runs or may run, and that
 /// `counts` accepts.
 pub(super) fn copy_beside<'a>(

@@ -16,7 +16,11 @@ use super::{
 };
 use crate::{
     hosts::{capacity, cordoned, places},
-    ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
+    ownership::{
+        Ownership,
+        astray::{alive_beside, renamed},
+        unmanaged::definitions_of,
+    },
     protection::{Protector, can_protect, devices, kept, orphans, shared, verdict},
     records::{
         KeptCopy, MINUTE_NS, MigrationRecord, PairStage, Recovery, Restart, Stage, VmRecord,
@@ -187,6 +191,9 @@ impl Recoverer {
         let waits = rests || vm.is_domain() && self.roll_call.is_awaited(state);
         if waits || !self.is_idle(state, &host) || !round.is_turn_of(state, &vm.name) {
             return Ok(());
+        }
+        if let Some((there, name)) = renamed(state, vm) {
+            return Err(format!("it runs on {there} under the name {name}"));
         }
         if let Some(lost) = &restart.host {
             ownership.give_up_start(state, &vm.name, lost);

@@ -58,6 +58,7 @@ pub async fn of_running(
     let mut disks = list(libvirt, xml, None).await?;
     add_contents(libvirt, xml, &mut disks, true).await?;
     let images = opening::images(xml)?;
+    let ids = &Vec::from_iter(disks.iter().map(|disk| disk.image_id.clone()));
     let all = images.iter().zip(&mut disks).map(|(image, disk)| async move {
         if disk.image_id.is_empty() {
             disk.replaced = has_shrunk(libvirt, domain, image, disk).await.unwrap_or_else(|why| {
@@ -67,14 +68,20 @@ pub async fn of_running(
             return Ok(());
         }
         let qemu = vm.process().context("its QEMU is not known")?;
-        let is_open = reused_names::is_open_in(libvirt, qemu, image).await;
-        disk.replaced = !is_open.with_context(|| format!("the watchers of {image}"))?;
+        let times = reused_names::times_open(libvirt, qemu, image).await;
+        // QEMU opens an image once for each disk that has it.
+        let named = ids.iter().filter(|id| **id == disk.image_id).count();
+        disk.replaced = times.with_context(|| format!("the watchers of {image}"))? < named;
         if image.is_base && !image.snapshot.is_empty() && !disk.replaced {
             reused_names::refuse_other_snapshot(libvirt, qemu, image).await?;
         }
         anyhow::Ok(())
     });
     join_all(all).await.into_iter().collect::<Result<()>>()?;
+    let by_id = BTreeMap::from_iter(ids.iter().zip(&images).filter(|(id, _)| !id.is_empty()));
+    if let Some(qemu) = vm.process() {
+        reused_names::refuse_swap(libvirt, qemu, &Vec::from_iter(by_id.into_values())).await?;
+    }
     Ok(disks)
 }
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
 use anyhow::{Context, Result};
+use futures::future::try_join_all;
 use jiff::Timestamp;
 use rackferry_libvirt::disks::{Remote, remotes};
 use rackferry_libvirt::domain::Obstacle;
@@ -22,15 +23,17 @@ use crate::vm::QemuProcess;
 
 /// A smaller cookie is no address, so it may be any process's.
 const LOWEST_ADDRESS: u64 = 1 << 32;
+const REMEDY: &str = "if you are sure that its names at Ceph still mean what they meant to the VM, \
+    move it with virsh, or set libvirt.lasting_names = true in this host's agent.toml";
 
-/// Whether `qemu` has the image of that name open. Cancel safe.
-pub async fn is_open_in(libvirt: &Libvirt, qemu: &QemuProcess, image: &Remote) -> Result<bool> {
+/// How often `qemu` has the image of that name open. Cancel safe.
+pub async fn times_open(libvirt: &Libvirt, qemu: &QemuProcess, image: &Remote) -> Result<usize> {
     let process = Process::of(qemu.id().pid);
     let asked = async {
         let watchers = rbd::watchers(image, &libvirt.login(image).await?.0).await?;
         let heaps = spawn_blocking(move || process.heaps()).await??;
         let own = own_addresses()?;
-        Ok(watchers.iter().any(|it| may_be_of(it, &own, &heaps)))
+        Ok(watchers.iter().filter(|it| may_be_of(it, &own, &heaps)).count())
     };
     timeout(ANSWERED_WITHIN, asked).await?
 }
@@ -43,6 +46,28 @@ fn may_be_of(Watcher { address, cookie }: &Watcher, own: &[IpAddr], heaps: &[Ran
         && (*cookie < LOWEST_ADDRESS || heaps.iter().any(|heap| heap.contains(cookie)))
 }
 
+/// Refuses two of these different images if they may have swapped their names: `qemu` then has both
+/// open, each for the other's disk. Cancel safe.
+pub async fn refuse_swap(libvirt: &Libvirt, qemu: &QemuProcess, images: &[&Remote]) -> Result<()> {
+    if images.len() < 2 || libvirt.settings.lasting_names {
+        return Ok(());
+    }
+    let started = Timestamp::now().checked_sub(qemu.age())?;
+    let all = images.iter().map(async |image| {
+        let asked =
+            async { rbd::was_renamed(image, &libvirt.login(image).await?.0, started).await };
+        let is = timeout(ANSWERED_WITHIN, asked).await.map_err(anyhow::Error::from).flatten();
+        anyhow::Ok(is.with_context(|| format!("the name of {image}"))?.then_some(image))
+    });
+    let renamed = Vec::from_iter(try_join_all(all).await?.into_iter().flatten());
+    let [one, other, ..] = renamed[..] else { return Ok(()) };
+    let cause = format!(
+        "its network disks {one} and {other} were both renamed since its QEMU has started, so they \
+         may have swapped their names"
+    );
+    Err(Obstacle { cause, remedy: REMEDY }.into())
+}
+
 /// Refuses a base whose snapshot may have got its name since `qemu` has started. Ceph does not tell who
 /// has a snapshot open. Cancel safe.
 pub async fn refuse_other_snapshot(
@@ -50,7 +75,7 @@ pub async fn refuse_other_snapshot(
     qemu: &QemuProcess,
     base: &Remote,
 ) -> Result<()> {
-    if libvirt.settings.lasting_snapshots {
+    if libvirt.settings.lasting_names {
         return Ok(());
     }
     let started = Timestamp::now().checked_sub(qemu.age())?;
@@ -66,9 +91,7 @@ pub async fn refuse_other_snapshot(
          because the image has several, or that one is younger than the VM's QEMU",
         base.snapshot
     );
-    let remedy = "merge the base: virsh blockpull; or, if nobody gives the name of a snapshot in use \
-                  to another, set libvirt.lasting_snapshots = true in this host's agent.toml";
-    Err(Obstacle { cause, remedy }.into())
+    Err(Obstacle { cause, remedy: REMEDY }.into())
 }
 
 /// Warns of the snapshots that a guest only reads, such as CD-ROMs. They may have been inserted at any

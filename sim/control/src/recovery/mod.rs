@@ -80,7 +80,7 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
         let Some(vm) = NAMES
             .map(VmName::new)
             .into_iter()
-            .find(|vm| !world.runs_on_owner(vm) && !world.has_died_unseen(vm))
+            .find(|vm| !world.runs_on_owner(vm) && !world.has_died_astray(vm))
         else {
             return Ok(());
         };

@@ -12,11 +12,9 @@ pub fn refusal(step: &RecoveryStep) -> Option<RecoveryAnswer> {
 }
 
 impl World<'_> {
-    /// Its source has returned without it, and its new host has died before any report. To the fleet
-    /// that is a domain which was shut down.
-    pub(super) fn has_died_unseen(&self, vm: &VmName) -> bool {
-        let runs = self.hosts.iter().any(|host| host.runs(vm));
-        self.strayed.contains(vm) && self.owner(vm).is_none() && !runs
+    /// The fleet may lack its record or its definition, so only its operator can start it again.
+    pub(super) fn has_died_astray(&self, vm: &VmName) -> bool {
+        self.strayed.contains(vm) && !self.hosts.iter().any(|host| host.runs(vm))
     }
 
     /// Both hosts are at rest until then, so neither is declared dead or has an old copy.

@@ -39,6 +39,12 @@ watch_image() {
   (sleep 60 | "${1:-san}" rbd -c "$LAB/ceph-$SERVER/ceph.conf" watch "vms/$NAME") &>>log &
   until rbd status "vms/$NAME" | grep -q watcher=; do sleep 0.2; done
 }
+# plug IMAGE attaches an image to the running domain.
+plug() {
+  echo "<disk type='network'><driver type='raw' cache='none'/><source protocol='rbd' name='vms/$1'><host name='$SERVER' port='6789'/>
+    <auth username='libvirt'><secret type='ceph' uuid='$SECRET'/></auth></source><target dev='vdb' bus='virtio'/></disk>" >disk.xml
+  a attach-device "$NAME" disk.xml
+}
 # on_snapshot NAME... makes these snapshots of the way's image, and serves an overlay.
 on_snapshot() {
   image

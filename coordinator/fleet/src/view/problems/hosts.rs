@@ -96,8 +96,18 @@ pub(super) fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
     });
     lost.map(|vm| {
         let cause = format!("it ran on {} when that host was declared dead", vm.owner);
+        let restart = recovery::of(state, &vm.owner).and_then(|it| it.restarts.get(&vm.name));
         let fix = match astray::alive_beside(state, &vm.name, &[]) {
             Some(there) => advice::runs_on(there),
+            None if let Some((there, name)) = astray::renamed(state, vm) => format!(
+                "do not start it: it runs on {there} under the name {name}; to drop its old name: \
+                 rackferry vm forget {}",
+                vm.name
+            ),
+            // A start by hand would pass by what the restart waits for.
+            None if let Some(it) = restart.filter(|it| !it.is_over() && !it.reason.is_empty()) => {
+                format!("do not start it by hand, and wait: its restart is retried ({})", it.reason)
+            }
             None if was_refused(state, vm) => format!(
                 "{}find out which of its disks are current before you start it by hand, because its \
                  saved XML may name older ones; if it is not needed: rackferry vm forget {}",
@@ -182,12 +192,11 @@ fn was_refused(state: &State, vm: &VmRecord) -> bool {
 
 fn recover_first(state: &State, vm: &VmRecord) -> String {
     let restart = recovery::of(state, &vm.owner).and_then(|it| it.restarts.get(&vm.name));
-    if let Some(restart) = restart.filter(|it| !it.is_over() && !it.reason.is_empty()) {
-        return format!("wait: its restart is retried ({}); or ", restart.reason);
-    }
     let has_disks = vm.is_restartable() || kept::usable(state, &vm.name).is_some();
     let can = has_disks && state.is_declared_dead(&vm.owner);
     let failed = restart.filter(|it| it.is_over() && it.host.is_none());
     let last = failed.map(|it| format!(" (the last attempt: {})", it.reason)).unwrap_or_default();
-    if can { format!("rackferry recover {}{last}; or ", vm.owner) } else { String::new() }
+    let unless =
+        if failed.is_some() { "else, if you are sure that it runs on no host, " } else { "" };
+    if can { format!("rackferry recover {}{last}; or {unless}", vm.owner) } else { String::new() }
 }

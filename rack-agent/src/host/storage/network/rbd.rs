@@ -5,7 +5,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use jiff::{Timestamp, civil::DateTime, tz::Offset};
+use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::Offset};
 use rackferry_libvirt::disks::Remote;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -101,8 +101,33 @@ pub struct Snapshot {
 impl Snapshot {
     /// The start of the second in which it was made.
     pub fn made(&self) -> Result<Timestamp> {
-        Ok(Offset::UTC.to_timestamp(DateTime::strptime("%a %b %e %T %Y", &self.timestamp)?)?)
+        time(&self.timestamp)
     }
+}
+
+fn time(printed: &str) -> Result<Timestamp> {
+    Ok(Offset::UTC.to_timestamp(DateTime::strptime("%a %b %e %T %Y", printed)?)?)
+}
+
+/// Whether the image was renamed to its name after `since`. The object that leads from a name to an
+/// image is written when the image is made, and by a rename. Cancel safe.
+pub async fn was_renamed(image: &Remote, login: &Login, since: Timestamp) -> Result<bool> {
+    /// Ceph notes the second in which an image is made, by another clock.
+    const MADE_WITHIN: SignedDuration = SignedDuration::from_secs(2);
+    #[derive(Deserialize)]
+    struct Info {
+        create_timestamp: String,
+    }
+    let (pool, _, name) = parts(&image.name);
+    let words = in_pool(image, pool, login, &["stat2", &format!("rbd_id.{name}")]);
+    let said = String::from_utf8(answer("rados", login, words).await?)?;
+    let named = said.rsplit_once(" mtime ").and_then(|(_, rest)| rest.split(',').next());
+    let named: Timestamp = named.context("rados stat2 is not understood")?.parse()?;
+    if named <= since {
+        return Ok(false);
+    }
+    let made = time(&ask::<Info>(&head(image), login, &["info"]).await?.create_timestamp)?;
+    Ok(named.duration_since(made) > MADE_WITHIN)
 }
 
 /// Includes those that were deleted, but still have clones. Those of a mirror are left out, because
