@@ -59,7 +59,7 @@ async fn ask(libvirt: &Libvirt, image: &CephImage) -> Result<Found> {
 pub async fn clients(libvirt: &Libvirt, image: &Remote) -> Result<Vec<Watcher>> {
     let asked = async {
         let (login, _) = libvirt.login(image).await?;
-        rbd::without_mirrors(rbd::watchers(image, &login).await?, image, &login).await
+        Ok(rbd::without_mirrors(rbd::watchers(image, &login).await?, image, &login).await)
     };
     timeout(ANSWERED_WITHIN, asked).await?
 }

@@ -47,7 +47,7 @@ plug() {
 }
 # on_snapshot NAME... makes these snapshots of the way's image, and serves an overlay.
 on_snapshot() {
-  image
+  image --image-feature layering
   for name; do rbd snap create "vms/$NAME@$name"; done
   qemu-img create -q -f qcow2 disk 16M; truncate -s 8M disk; serve 10809 disk
 }

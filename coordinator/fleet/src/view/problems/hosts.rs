@@ -196,7 +196,6 @@ fn recover_first(state: &State, vm: &VmRecord) -> String {
     let can = has_disks && state.is_declared_dead(&vm.owner);
     let failed = restart.filter(|it| it.is_over() && it.host.is_none());
     let last = failed.map(|it| format!(" (the last attempt: {})", it.reason)).unwrap_or_default();
-    let unless =
-        if failed.is_some() { "else, if you are sure that it runs on no host, " } else { "" };
+    let unless = if failed.is_some() { "if you are sure that it runs on no host, " } else { "" };
     if can { format!("rackferry recover {}{last}; or {unless}", vm.owner) } else { String::new() }
 }

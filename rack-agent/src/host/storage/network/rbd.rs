@@ -10,6 +10,7 @@ use rackferry_libvirt::disks::Remote;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::{Login, is_installed};
 
@@ -70,20 +71,20 @@ pub async fn watchers(image: &Remote, login: &Login) -> Result<Vec<Watcher>> {
 }
 
 /// Leaves out the daemons that mirror the image's pool: they never close its images. Cancel safe.
-pub async fn without_mirrors(
-    mut all: Vec<Watcher>,
-    image: &Remote,
-    login: &Login,
-) -> Result<Vec<Watcher>> {
-    if !all.is_empty() {
-        let words = in_pool(image, parts(&image.name).0, login, &["listwatchers", "rbd_mirroring"]);
-        // A pool without mirrors has no such object, so this then fails and lists nobody.
-        // Without that program, all of them count.
-        let listed = output("rados", login, words).await.map(|it| it.stdout).unwrap_or_default();
-        let listed = String::from_utf8_lossy(&listed);
-        all.retain(|it| !listed.contains(&format!("watcher={} ", it.address)));
+pub async fn without_mirrors(mut all: Vec<Watcher>, image: &Remote, login: &Login) -> Vec<Watcher> {
+    if all.is_empty() {
+        return all;
     }
-    Ok(all)
+    let words = in_pool(image, parts(&image.name).0, login, &["listwatchers", "rbd_mirroring"]);
+    match output("rados", login, words).await {
+        // A pool without mirrors has no such object, so the program then lists nobody.
+        Ok(Output { stdout, .. }) => {
+            let listed = String::from_utf8_lossy(&stdout);
+            all.retain(|it| !listed.contains(&format!("watcher={} ", it.address)));
+        }
+        Err(error) => warn!(%image, %error, "its mirrors are unknown, so every watcher counts"),
+    }
+    all
 }
 
 /// A snapshot of an image.
