@@ -280,6 +280,20 @@ fn a_committed_copy_that_can_never_load_is_given_up() {
 }
 
 #[test]
+fn a_loaded_copy_is_called_outdated_once_a_third_host_runs_the_vm() {
+    let (mut desk, a, _) = committed();
+    desk.say(a, Said::Ended(M1, ended(Outcome::VmLost)));
+    desk.connect("b1", "b", "boot-b2", list(RunState::Loaded));
+    let advice =
+        |desk: &Desk| String::from_iter(desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix));
+    assert!(advice(&desk).contains("continue on b1"), "{}", advice(&desk));
+    desk.connect("c1", "c", "boot-c", vec![vm("web", RunState::Running)]);
+    let now = advice(&desk);
+    assert!(now.contains("it runs on c1, so the paused copy is outdated"), "{now}");
+    assert!(!now.contains("continue on b1"), "{now}");
+}
+
+#[test]
 fn both_gone_is_lost() {
     let (mut desk, a, b) = committed();
     desk.say(a, Said::Ended(M1, ended(Outcome::VmLost)));

@@ -134,6 +134,14 @@ pub(crate) fn died_source(vm: &VmName, source: &HostName, target: &HostName) -> 
     )
 }
 
+/// As [`died_source`], if the VM runs on a third host, as after `virsh migrate`.
+pub(crate) fn gone_on(vm: &VmName, there: &HostName, target: &HostName) -> String {
+    format!(
+        "do not resume or start it: it runs on {there}, so the paused copy is outdated. Remove that; on {target}: \
+         rackferry-agent vm destroy --force {vm} --unless-running"
+    )
+}
+
 /// Two domains of one name.
 pub(crate) fn rename(vm: &VmName, first: &HostName, second: &HostName) -> String {
     format!(

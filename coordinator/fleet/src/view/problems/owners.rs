@@ -79,7 +79,13 @@ fn after_source_died(state: &State, migration: &MigrationRecord) -> String {
     if is_unknown {
         return format!("do not start it yet, and {}", advice::other_unknown(target, target));
     }
-    advice::died_source(vm, source, target)
+    let runs = |host: &&HostName| {
+        state.listed_vm(host, vm).is_some_and(|it| it.run_state == RunState::Running)
+    };
+    match state.reports.astray.hosts_of(vm).find(runs) {
+        Some(there) => advice::gone_on(vm, there, target),
+        None => advice::died_source(vm, source, target),
+    }
 }
 
 /// A copy runs, or has run, that no order of this migration allows to.
