@@ -65,6 +65,7 @@ async fn carry_out(
             is_repeated,
             is_unwatched,
             unheard,
+            stopped_copies,
             ..
         } => {
             let step = copy.map_or(v1::RecoveryStep::Start, |_| v1::RecoveryStep::StartCopy);
@@ -75,6 +76,7 @@ async fn carry_out(
                 repeated: is_repeated,
                 unwatched: is_unwatched,
                 unheard: unheard.map(|host| host.to_string()).unwrap_or_default(),
+                stopped_copies: stopped_copies as u32,
                 session: copy.unwrap_or_default().0,
                 ..about(step, vm.as_str(), uuid)
             }

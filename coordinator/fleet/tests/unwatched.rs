@@ -4,7 +4,7 @@ use rackferry_fleet::{
     Connection, Event, Fleet, Limits,
     RecoveryAnswer::{Done, Locked, Refused, Saved, Unknown},
     RecoveryLimits, RecoveryStep,
-    RunState::Running,
+    RunState::{MovedOut, Running},
     Said, SavedDefinition, VmName,
 };
 use rackferry_model::protection::RestartState;
@@ -390,4 +390,17 @@ fn doctor_advises_no_start_by_hand_while_a_restart_waits() {
     obey(&mut desk, "b1", Locked("it may run elsewhere".into()));
     let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
     assert!(advice.contains("it may run elsewhere") && !advice.contains("virsh start"), "{advice}");
+}
+
+#[test]
+fn a_restart_is_told_of_a_copy_that_has_moved_out() {
+    for (copies, expected) in [(vec![], 0), (vec![domain("db", "u1", MovedOut)], 1)] {
+        let mut desk = without_agent(false);
+        join(&mut desk, "c1", copies);
+        recover_to(&mut desk, "a1", &["b1"]);
+        desk.pass(COPY_SEEN);
+        let step = obey(&mut desk, "b1", Done);
+        let RecoveryStep::Start { stopped_copies, .. } = step else { panic!("{step:?}") };
+        assert_eq!(stopped_copies, expected);
+    }
 }

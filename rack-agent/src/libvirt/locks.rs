@@ -37,12 +37,12 @@ pub(super) async fn ensure_sole_writer(
     let images = Vec::from_iter(remotes(xml)?.into_iter().filter(is_its_own));
     let answers = join_all(images.iter().map(|image| ceph::clients(libvirt, image))).await;
     for (image, clients) in images.iter().zip(answers) {
-        match clients.map(|all| all.into_iter().next()) {
-            Ok(None) => {}
-            Ok(Some(client)) => bail!(MayBeInUse(format!(
-                "the client {} has its network disk {image} open; Ceph forgets a dead one after \
-                 30 s, and one that remains may be this VM, after a virsh migrate",
-                client.address
+        match clients {
+            Ok(all) if all.len() <= recovery.stopped_copies => {}
+            Ok(all) => bail!(MayBeInUse(format!(
+                "its network disk {image} is open at {}; Ceph forgets a dead client after 30 s, and \
+                 one that remains may be this VM, after a virsh migrate",
+                Vec::from_iter(all.into_iter().take(3).map(|it| it.address)).join(", ")
             ))),
             Err(why) if why.is::<Elapsed>() => {
                 return Err(StorageError::Hangs).context(format!("its network disk {image}"));

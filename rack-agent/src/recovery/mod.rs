@@ -47,6 +47,8 @@ pub struct Recovery {
     is_unwatched: bool,
     /// That order says that this host may run the domain.
     pub unheard: Option<String>,
+    /// That order knows so many QEMUs that have the VM's disks open, and do not run it.
+    pub stopped_copies: usize,
 }
 
 impl Recovery {
@@ -63,6 +65,7 @@ impl Recovery {
             marks: Arc::default(),
             is_unwatched: false,
             unheard: None,
+            stopped_copies: 0,
         }
     }
 
@@ -74,7 +77,8 @@ impl Recovery {
 
 pub async fn obey(recovery: Recovery, order: v1::RecoveryOrder) -> v1::CheckReport {
     let unheard = Some(order.unheard.clone()).filter(|host| !host.is_empty());
-    let recovery = Recovery { is_unwatched: order.unwatched, unheard, ..recovery };
+    let stopped_copies = order.stopped_copies as usize;
+    let recovery = Recovery { is_unwatched: order.unwatched, unheard, stopped_copies, ..recovery };
     let step = order.step();
     let mut report = v1::CheckReport { check: order.check, ..Default::default() };
     if step == RecoveryStep::Save && order.digests.is_empty() {

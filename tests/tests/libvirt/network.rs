@@ -313,7 +313,7 @@ fn a_domain_that_virsh_has_moved_to_a_silent_host_is_not_restarted() {
     silent.virsh(&["destroy", "nbd-moved"]).unwrap();
     site.cli_json(&["cordon", "a-2"]).unwrap();
     wait_for(|| runs("nbd-moved") && runs("ceph-dead"));
-    is_held_back("ceph-moved", "has its network disk vda (rbd vms/ceph-moved) open");
+    is_held_back("ceph-moved", "its network disk vda (rbd vms/ceph-moved) is open at");
     silent.virsh(&["destroy", "ceph-moved"]).unwrap();
     wait_for(|| runs("ceph-moved"));
 }

@@ -67,6 +67,15 @@ pub(crate) fn alive_beside<'a>(
     copy_beside(state, vm, others, |_| true).or_else(unmanaged)
 }
 
+/// How many QEMUs a migration has left of a VM that do not run it, and keep no other copy from running.
+pub(crate) fn stopped_copies(state: &State, vm: &VmName) -> usize {
+    let copies = state.reports.agents.iter().filter_map(|(_, agent)| agent.vms.get(vm));
+    let is_stopped = |it: &&VmReport| {
+        matches!(it.run_state, RunState::Incoming | RunState::Loaded | RunState::MovedOut)
+    };
+    copies.filter(is_stopped).count()
+}
+
 /// A host that runs a domain under another name, as after `virsh migrate --dname`, and that name. It
 /// looks at every VM of the site.
 pub(crate) fn renamed<'a>(state: &'a State, vm: &VmRecord) -> Option<(&'a HostName, &'a str)> {

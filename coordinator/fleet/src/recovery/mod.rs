@@ -54,6 +54,8 @@ pub enum RecoveryStep {
         is_unwatched: bool,
         /// This host may run the domain, so it must not boot unless its disks rule that out.
         unheard: Option<HostName>,
+        /// So many QEMUs that do not run it may have its disks open.
+        stopped_copies: usize,
     },
     Remove {
         vm: VmName,

@@ -18,7 +18,7 @@ use crate::{
     hosts::{capacity, cordoned, places},
     ownership::{
         Ownership,
-        astray::{alive_beside, renamed},
+        astray::{alive_beside, renamed, stopped_copies},
         unmanaged::definitions_of,
     },
     protection::{Protector, can_protect, devices, kept, orphans, shared, verdict},
@@ -312,6 +312,7 @@ impl Recoverer {
                 is_repeated,
                 is_unwatched: unwatched::must_not_boot(state, vm, dead),
                 unheard: self.roll_call.unheard(state, host).filter(|_| vm.is_domain()),
+                stopped_copies: stopped_copies(state, &vm.name),
             };
             self.order(state, host, step);
         }
