@@ -226,6 +226,8 @@ fn a_restarted_primary_stays_suspended_after_its_cancelled_migration() {
         site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
         primary.virsh(&["destroy", NAME]).unwrap();
         primary.virsh(&["start", NAME]).unwrap();
+        // The backup is given up if the third host reports the arriving QEMU first.
+        wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
         // QEMU holds itself back. On a slow link it would wait in a write, and report the cancel as a
         // broken socket.
         primary.fill_memory(NAME, &noise(1, 48 * MIB)).unwrap();
