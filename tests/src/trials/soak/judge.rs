@@ -46,7 +46,6 @@ impl Soak<'_> {
         self.repair()?;
         self.bring_up()?;
         self.tell("the guest answers");
-        self.notes.may_be_suspended = false;
         if self.check_guest()? {
             let is_reported = || {
                 let since = format!("{}s", self.began.elapsed().as_secs() + 1);
@@ -194,12 +193,6 @@ impl Soak<'_> {
             return Ok(());
         }
         paused = paused.or_else(|| self.operator().suspended());
-        if let [at] = copies.that_are("paused (user)")[..]
-            && self.notes.may_be_suspended
-            && copies.0.len() == 1
-        {
-            paused = Some(at);
-        }
         if let Some(host) = paused.map(|at| &self.consoles[at]) {
             let done = Outcome::of(host.virsh(&format!("resume {VM}")));
             self.tell(&format!("resumed on {}: {done:?}", host.name));

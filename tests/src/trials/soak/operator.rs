@@ -28,8 +28,6 @@ pub struct Notes {
     /// What a repair has written to the image.
     pub mark: Option<u8>,
     pub suspension: Option<Suspension>,
-    /// The operator has ordered a suspension, and does not know whether it holds.
-    pub may_be_suspended: bool,
     pub has_destroyed: bool,
     /// The operator has interrupted a `virsh migrate`, whose job may outlast the command.
     pub has_interrupted: bool,
@@ -94,9 +92,6 @@ impl Operator {
                 let suspension =
                     Suspension { at, is_in_migration: self.history.moves > 0, is_in_left_job };
                 let done = self.virsh(at, "suspend");
-                // libvirt carries the order out even if `timeout` has ended `virsh`.
-                self.notes.may_be_suspended |=
-                    done.as_ref().is_err_and(|why| why.to_string().contains("exit status: 124"));
                 done.inspect(|()| self.notes.suspension = Some(suspension))
             }
             Act::Resume => {
@@ -236,9 +231,7 @@ impl Operator {
                 return Some(Err(why));
             }
         }
-        // A rollback resumes the domain, and a guard may be about to suspend it again.
-        self.notes.may_be_suspended |=
-            self.notes.suspension.take_if(|it| it.is_in_migration).is_some();
+        self.notes.suspension.take_if(|it| it.is_in_migration);
         let began = Instant::now();
         let done = source.virsh_until_interrupted(&order).map(drop);
         self.notes.has_interrupted |= began.elapsed() >= INTERRUPTED_AFTER;
