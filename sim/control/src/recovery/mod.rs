@@ -149,6 +149,7 @@ impl World<'_> {
                 None => self.calls.push((task, answer)),
                 Some(answer) => {
                     self.trace.say(self.now.0, || format!("{task:?}: {answer:?}"));
+                    self.note_found(&task.host, &answer);
                     self.turn(|fleet, now, out| fleet.recovery_answered(&task, answer, now, out));
                 }
             }

@@ -1,7 +1,7 @@
 //! An operator who moves a domain with `virsh migrate` between two hosts that reach no coordinator,
 //! and then powers the source off.
 
-use rackferry_fleet::{RecoveryAnswer, RecoveryStep, RunState, VmName};
+use rackferry_fleet::{HostName, RecoveryAnswer, RecoveryStep, RunState, VmName};
 
 use super::World;
 
@@ -15,6 +15,16 @@ impl World<'_> {
     /// The fleet may lack its record or its definition, so only its operator can start it again.
     pub(super) fn has_died_astray(&self, vm: &VmName) -> bool {
         self.strayed.contains(vm) && !self.hosts.iter().any(|host| host.runs(vm))
+    }
+
+    /// A domain is like any other again once its new owner has saved its definition.
+    pub(super) fn note_found(&mut self, host: &HostName, answer: &RecoveryAnswer) {
+        let RecoveryAnswer::Saved(all) = answer else { return };
+        for vm in all.keys() {
+            if self.runs_on_owner(vm) && self.fleet.vm(vm).is_some_and(|it| it.owner == *host) {
+                self.strayed.remove(vm);
+            }
+        }
     }
 
     /// Both hosts are at rest until then, so neither is declared dead or has an old copy.
