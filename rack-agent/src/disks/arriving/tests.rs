@@ -213,6 +213,17 @@ fn a_placeholder_stays_if_a_program_without_a_lock_has_it_while_the_copy_gets_it
 }
 
 #[test]
+fn a_placeholder_has_the_name_at_which_the_next_agent_looks_until_it_is_gone() {
+    let arrival = Arrival::at(Stage::Whole);
+    let placeholder = File::open(&arrival.path).unwrap();
+    arrival.copies.give_names().unwrap();
+    // The kernel tells the last name of a deleted file.
+    let own_path = crate::host::own_path(std::os::fd::AsRawFd::as_raw_fd(&placeholder));
+    let last = fs::read_link(own_path).unwrap();
+    assert_eq!(last.file_name().unwrap(), ".disk.rackferry-doomed (deleted)");
+}
+
+#[test]
 fn a_dead_domain_that_stays_gets_its_copy_only_if_that_is_whole() {
     for (stage, disk) in [(Stage::HalfWritten, &[0; 4]), (Stage::Whole, b"data")] {
         let arrival = Arrival::at(stage);

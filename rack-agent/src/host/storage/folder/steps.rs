@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use rackferry_agent_core::disks::{self, Against, Copy, Doubt, Facts, Locking, Name, Step, Whose};
 use rustix::fs::OFlags;
 
-use super::{Suffix, describe, free_name, in_the_way, lock, open, overlays, rename, unlink};
+use super::{
+    Suffix, describe, free_name, in_the_way, is_free, lock, open, overlays, rename, unlink,
+};
 use crate::host::storage::lock::Lock;
 use crate::host::storage::users::as_agent;
 use crate::host::storage::version::{ImageMark, Version};
@@ -93,6 +95,7 @@ impl<'a> Files<'a> {
     pub fn run(mut self, copy: Copy, proofs: &impl Proofs) -> io::Result<Done> {
         let mut done = Done::default();
         self.finish_rename(copy, &mut done)?;
+        self.find_doomed(copy, proofs)?;
         loop {
             let mut facts = Facts::default();
             for name in Name::ALL {
@@ -137,6 +140,22 @@ impl<'a> Files<'a> {
         Ok(())
     }
 
+    /// An agent that has ended during a [deletion](Self::delete) leaves the file under its last
+    /// name. If the file's proof holds there, the rule is asked about that name.
+    fn find_doomed(&mut self, copy: Copy, proofs: &impl Proofs) -> io::Result<()> {
+        let (Copy::Surplus, Some(file)) = (copy, &mut self.slots[Name::Aside as usize].name) else {
+            return Ok(());
+        };
+        let doomed = Suffix::Doomed.of(file);
+        if is_free(self.folder, file)?
+            && let Some(about) = describe(self.folder, &doomed, OFlags::NOFOLLOW)?
+            && proofs.prove(Name::Aside, &about).is_ok()
+        {
+            *file = doomed;
+        }
+        Ok(())
+    }
+
     /// The device and inode of the file that has this name itself, if it also has another one.
     fn linked_file(&self, name: Name) -> io::Result<Option<(u64, u64)>> {
         let Some(file) = &self.slots[name as usize].name else { return Ok(None) };
@@ -157,10 +176,14 @@ impl<'a> Files<'a> {
             return Ok(());
         }
         if matches!(name, Name::Disk | Name::Aside) {
-            file = free_name(self.folder, &Suffix::Doomed.of(&file))?;
-            rename(self.folder, self.name(name), &file)?;
+            // A doomed file keeps its name, so that the next agent finds it if this one ends now.
+            let is_doomed = Suffix::Doomed.hides(&file);
+            if !is_doomed {
+                file = free_name(self.folder, &Suffix::Doomed.of(&file))?;
+                rename(self.folder, self.name(name), &file)?;
+            }
             if let Err(why) = self.prove_again(name, &file) {
-                if rename(self.folder, &file, self.name(name)).is_ok() {
+                if is_doomed || rename(self.folder, &file, self.name(name)).is_ok() {
                     let slot = &mut self.slots[name as usize];
                     (slot.locking, slot.why) = (Locking::Refused, Some(why));
                 } else {

@@ -72,6 +72,11 @@ impl Suffix {
         file.file_name().is_some_and(|name| name.to_string_lossy().contains(".rackferry-"))
     }
 
+    /// Whether a name is hidden, and ends with this suffix.
+    pub fn hides(self, name: &Path) -> bool {
+        name.to_str().is_some_and(|it| it.starts_with('.') && it.ends_with(self.text()))
+    }
+
     /// What precedes the suffix in a name; none for a hidden file, which has never been a disk.
     pub fn original(name: &Path) -> Option<&Path> {
         let (original, _) = name.to_str()?.rsplit_once(".rackferry-")?;
