@@ -22,8 +22,6 @@ const REST_AT_LAST: Patience = Patience::seconds(300);
 const REPORTED_WITHIN: Patience = Patience::seconds(20);
 /// An agent looks for saved changes every two minutes at the latest, and names one a moment later.
 const NAMED_WITHIN: Patience = Patience::seconds(130);
-/// A suspended domain runs for a moment if its migration is rolled back.
-const SUSPENDED_AGAIN_WITHIN: Patience = Patience::seconds(3);
 /// A replaced primary has ended within this, once all agents are back.
 const FENCED_WITHIN: Patience = Patience::seconds(20);
 /// The operator asks `doctor` about a guest that runs, but does not answer for so long.
@@ -183,9 +181,7 @@ impl Soak<'_> {
                     || history.protection.is_some()
                     || self.allowed().boot;
                 if !is_excused {
-                    let is_paused = || Copies::on(&self.consoles).running().is_empty();
-                    let is_kept =
-                        suspension.is_in_migration && SUSPENDED_AGAIN_WITHIN.wait().sees(is_paused);
+                    let is_kept = suspension.is_suspended_again(&self.consoles);
                     ensure!(is_kept, "the suspended domain runs again");
                     self.notes.suspension = Some(suspension);
                 }

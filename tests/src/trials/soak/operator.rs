@@ -8,6 +8,7 @@ use anyhow::Result;
 use rackferry_test_support::Wait;
 
 use super::console::{Console, Copies, INTERRUPTED_AFTER};
+use super::patience::Patience;
 use super::step::{Act, Outcome, Way};
 use super::storage::{Layout, MARK_AT, Paths};
 use super::{History, VM};
@@ -16,6 +17,8 @@ use super::{History, VM};
 const LOOK: Wait = Wait::within(Duration::from_millis(700)).every_ms(150);
 /// The QEMU and the job of a migration that is rolled back take a moment to end.
 const ROLLED_BACK: Wait = Wait::within(Duration::from_secs(4)).every_ms(250);
+/// A suspended domain runs for a moment if its migration is rolled back.
+const SUSPENDED_AGAIN_WITHIN: Patience = Patience::seconds(3);
 pub const SNAPSHOT: &str = "snapshot-";
 
 /// What was confirmed to the operator. A command that fails makes its item unknown.
@@ -42,6 +45,14 @@ pub struct Suspension {
     pub is_in_migration: bool,
     /// The job of an interrupted `virsh migrate` was left. libvirt resumes the domain at its end.
     pub is_in_left_job: bool,
+}
+
+impl Suspension {
+    /// Whether the domain, which runs now, does so only for the moment of a rollback.
+    pub fn is_suspended_again(self, hosts: &[Console]) -> bool {
+        let is_paused = || Copies::on(hosts).running().is_empty();
+        self.is_in_migration && SUSPENDED_AGAIN_WITHIN.wait().sees(is_paused)
+    }
 }
 
 /// The operator, with all that is known when an act begins.
@@ -206,6 +217,9 @@ impl Operator {
         let target = &self.hosts[to];
         let is_free = || target.qemu().is_none();
         let from = self.running().filter(|from| *from != to)?;
+        if self.notes.suspension.is_some_and(|it| it.is_suspended_again(&self.hosts)) {
+            return None;
+        }
         let source = &self.hosts[from];
         let is_local = self.paths.layout.is_local();
         let is_reachable = target.has_power && !source.is_isolated && !target.is_isolated;
