@@ -17,8 +17,6 @@ struct Start {
     dirty_bytes: f64,
     /// See [`Sight::sent_bytes`].
     sent_bytes: u64,
-    /// The rate at which the pass before it ended, in guest bytes per second.
-    rate: f64,
 }
 
 #[derive(Debug)]
@@ -26,25 +24,28 @@ pub(super) struct Passes {
     previous: Option<Start>,
     present: Start,
     looked_at: Duration,
-    /// See [`Sight::measured_rate`].
-    rate: f64,
+    /// The latest look before a rewritten page has crossed. The second pass waits for the backlog
+    /// of the first.
+    unsent_at: Duration,
 }
 
 impl Passes {
     pub fn new() -> Self {
         let present = Start { round: 1, ..Start::default() };
-        Self { previous: None, present, looked_at: Duration::ZERO, rate: 0.0 }
+        Self { previous: None, present, looked_at: Duration::ZERO, unsent_at: Duration::ZERO }
     }
 
     pub fn look(&mut self, sight: &Sight) {
         let &Sight { round, at, sent_bytes, .. } = sight;
         let unseen = at.saturating_sub(std::mem::replace(&mut self.looked_at, at));
-        let rate = std::mem::replace(&mut self.rate, sight.measured_rate as f64);
+        if sent_bytes == 0 {
+            self.unsent_at = at;
+        }
         if round != self.present.round {
             // On average a pass begins halfway between two looks.
             let missed = sight.last_pass_rate as f64 * unseen.as_secs_f64() / 2.0;
             let dirty_bytes = sight.left_bytes as f64 + missed;
-            let start = Start { round, at, dirty_bytes, sent_bytes, rate };
+            let start = Start { round, at, dirty_bytes, sent_bytes };
             self.previous = Some(std::mem::replace(&mut self.present, start));
         }
     }
@@ -70,7 +71,9 @@ impl Passes {
         let gain = (previous.dirty_bytes - present.dirty_bytes) / sent.min(previous.dirty_bytes);
         let takes = self.age() + Duration::from_millis(sight.stop_ms.into());
         let Some(trial) = rule.rules_out_after(gain, took.min(takes)) else { return false };
-        let rate = present.rate.max(sent / took.as_secs_f64());
+        // The gain was made at the mean rate of that pass, however fast it was in the end.
+        let crossed_for = present.at.saturating_sub(previous.at.max(self.unsent_at));
+        let rate = if crossed_for.is_zero() { 0.0 } else { sent / crossed_for.as_secs_f64() };
         let sent_since = sight.sent_bytes.saturating_sub(present.sent_bytes) as f64;
         self.age() >= trial && sent_since <= FASTER * rate * self.age().as_secs_f64()
     }
@@ -88,16 +91,28 @@ mod tests {
     /// Plays passes, from the first on, each with its megabytes and its multiple of [`RATE`].
     /// Returns the pass in which pre-copy is ruled out, and the whole seconds for which it has run.
     fn ruled_out(limit_ms: u32, passes: &[(f64, f64)]) -> Option<(u32, u64)> {
+        ruled_out_over(|_| 1.0, 0.0, limit_ms, passes)
+    }
+
+    /// The same over a `link` of which the VM gets a share that changes by the second. The second
+    /// pass begins with a `backlog` of so many megabytes of the first.
+    fn ruled_out_over(
+        link: fn(u64) -> f64,
+        backlog: f64,
+        limit_ms: u32,
+        passes: &[(f64, f64)],
+    ) -> Option<(u32, u64)> {
         let mut stop = Stop::new(Disruption::Brief, limit_ms);
         let (mut at, mut sent) = (Duration::ZERO, 0.0);
         for (round, (megabytes, speed)) in (1..).zip(passes) {
-            let (began, rate) = (at, RATE * speed);
-            let mut left = megabytes * 1e6;
+            let (began, dirty) = (at, megabytes * 1e6);
+            let mut left = dirty + if round == 2 { backlog * 1e6 } else { 0.0 };
             while left > 0.0 {
+                let rate = RATE * speed * link(at.as_secs());
                 let step = left.min(rate * 0.06);
                 at += Duration::from_secs_f64(step / rate);
                 left -= step;
-                sent += if round > 1 { step } else { 0.0 };
+                sent += if round > 1 && left < dirty { step } else { 0.0 };
                 let sight = Sight {
                     at,
                     round,
@@ -108,7 +123,7 @@ mod tests {
                     measured_rate: rate as u64,
                     queue_ms: 0,
                     sent_bytes: sent as u64,
-                    left_bytes: left as u64,
+                    left_bytes: left.min(dirty) as u64,
                 };
                 stop.look(&sight, &Phase::Switching);
                 if stop.is_ruled_out() {
@@ -123,6 +138,19 @@ mod tests {
     fn long_passes_that_gain_nothing_rule_pre_copy_out_early_in_the_third() {
         assert_eq!(ruled_out(300, &[(12.6, 1.0); 9]), Some((3, 1)));
         assert_eq!(ruled_out(300, &[(160.0, 1.0); 9]), Some((3, 10)));
+    }
+
+    #[test]
+    fn a_backlog_of_the_first_pass_does_not_make_the_third_look_faster() {
+        assert_eq!(ruled_out_over(|_| 1.0, 8.0, 300, &[(12.6, 1.0); 9]), Some((3, 1)));
+    }
+
+    /// The guest writes 1.5 MB/s. Three other VMs leave the link shortly before its second pass ends.
+    #[test]
+    fn a_pass_that_the_link_has_held_up_does_not_count_once_that_is_over() {
+        let passes = [40.0, 48.0, 55.0, 16.5, 5.0, 1.5, 0.5].map(|megabytes| (megabytes, 1.0));
+        let link = |second| if second < 68 { 0.25 } else { 1.0 };
+        assert_eq!(ruled_out_over(link, 0.0, 300, &passes), None);
     }
 
     #[test]
