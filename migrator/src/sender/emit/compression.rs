@@ -96,13 +96,15 @@ impl Compression {
     }
 
     pub fn packing(&mut self, batch: &Batch, rung: Rung) -> Packing {
+        // Skipping saves time, but sends what follows a few pages of noise uncompressed.
+        let tries_all = self.mode == Compress::Always && rung == Rung::Zstd9;
         match rung {
             // Deltas leave the link no time for more.
             _ if batch.deltas > 0 => Packing::Always(rung.clamp(Rung::Lz4, Rung::Zstd1)),
             // What differs in similar pages is mostly zeros, and not sent otherwise.
             _ if batch.similar() > 0 => Packing::Always(rung.max(Rung::Lz4)),
             Rung::Raw => Packing::Off,
-            _ if batch.sent() == 0 || !self.known.is_tried() => Packing::Off,
+            _ if batch.sent() == 0 || !(tries_all || self.known.is_tried()) => Packing::Off,
             _ if self.known.is_likely() => Packing::Worthwhile(rung),
             // lz4 finds only repetitions, and text such as base64 has none.
             _ => Packing::Worthwhile(rung.max(Rung::Zstd1)),
@@ -227,6 +229,23 @@ mod tests {
             });
             assert_eq!(Vec::from_iter(tried), [expected], "{ladder:?}");
         }
+    }
+
+    #[test]
+    fn preferring_bytes_tries_every_batch_until_the_guest_must_be_outrun() {
+        let (flow, reading, mut batch) = (Flow::default(), Reading::default(), Batch::default());
+        batch.content((0, 0), (0, None), false);
+        let mut compression = Compression::new(Compress::Always);
+        while compression.known.is_likely() {
+            compression.known.note(false);
+        }
+        let mut tried = || {
+            let rung = compression.pick(&flow, &reading);
+            (0..16).filter(|_| compression.packing(&batch, rung) != Packing::Off).count()
+        };
+        assert_eq!(tried(), 16);
+        flow.end_first_pass();
+        assert_eq!(tried(), 1);
     }
 
     #[tokio::test(start_paused = true)]
