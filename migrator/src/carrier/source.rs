@@ -123,7 +123,7 @@ impl Outbound {
 /// Carries one connection by a sender that may go on afterwards.
 pub(crate) struct Cutting {
     pace: Arc<Pace>,
-    compresses: bool,
+    compress: Compress,
     asks: bool,
     purpose: Purpose,
     splitter: Splitter,
@@ -135,7 +135,7 @@ impl Cutting {
     fn new(route: &Route, finds_blocks: bool) -> Self {
         Self {
             pace: route.pace.clone(),
-            compresses: route.compress != Compress::Off,
+            compress: route.compress,
             asks: route.asks,
             purpose: Purpose::Migration,
             socket: None,
@@ -158,7 +158,7 @@ impl Cutting {
         course: &StreamProgress,
         check: Option<Check>,
     ) -> Result<u64, CarryError> {
-        let Self { pace, compresses, asks, purpose, splitter, socket } = self;
+        let Self { pace, compress, asks, purpose, splitter, socket } = self;
         let gauge =
             socket.and_then(|it| Gauge::new(it).map_err(|why| course.measured(Err(why))).ok());
         let (read, write) = split::<&mut dyn Duplex>(qemu);
@@ -169,7 +169,7 @@ impl Cutting {
         let mut reader = Reader {
             shared,
             read,
-            compresses,
+            compress,
             asks,
             feeder,
             bypass: Feeder::new(sender.flow.clone(), None, sender.counters.clone()),
@@ -314,10 +314,16 @@ impl Shared<'_> {
     }
 }
 
+/// Whether a large layout is compressed. It has all that is not pages: device state, parts of
+/// blocks, and streams that cannot be parsed. `is_short`: that would save time.
+pub(super) fn compresses_layout(mode: Compress, is_short: bool) -> bool {
+    mode == Compress::Always || mode == Compress::Zstd && is_short
+}
+
 struct Reader<'a> {
     shared: Shared<'a>,
     read: ReadHalf<&'a mut dyn Duplex>,
-    compresses: bool,
+    compress: Compress,
     asks: bool,
     feeder: Feeder,
     /// Hashes and claims nothing.
@@ -466,9 +472,8 @@ impl Reader<'_> {
         }
         let is_short = cut.zeros > 0 || pace.get().is_some() || queue.borrow().rate < FAST;
         let end = self.buf.len();
-        self.packer
-            .pack(&self.layout, self.compresses && is_short, &mut self.buf)
-            .map_err(Packing)?;
+        let is_worth_time = compresses_layout(self.compress, is_short);
+        self.packer.pack(&self.layout, is_worth_time, &mut self.buf).map_err(Packing)?;
         // The sender counts the pages and the packed layout, which is shorter than what it stands for.
         let counted = cut.pages.len() * PAGE_RECORD + self.buf.len() - end;
         add(&sender.counters.as_stream, cut.bytes.saturating_sub(counted));

@@ -134,3 +134,12 @@ async fn only_a_connection_that_does_not_yield_is_urgent_before_its_first_byte()
     let usual = first_frame(|outbound| outbound).await;
     assert!(matches!(usual, FromSource::Stream { .. }), "{usual:?}");
 }
+
+#[test]
+fn preferring_bytes_compresses_what_is_not_pages_on_a_fast_link_too() {
+    let by_link = |mode| [true, false].map(|is_short| source::compresses_layout(mode, is_short));
+    assert_eq!(
+        [Compress::Off, Compress::Zstd, Compress::Always].map(by_link),
+        [[false, false], [true, false], [true, true]]
+    );
+}
