@@ -4,7 +4,7 @@ use crate::common::{Desk, MIB, SECOND, domain, moving, request, running, shut_of
 use proptest::prelude::*;
 use rackferry_fleet::{
     Event, Key, Link, LinkLimit, MigrationId, Move, Order, Plan, PreparationId, PreparationRequest,
-    PreparedVmView, Refusal, RunState, Said, Strangers, Topology, log_version,
+    PreparedVmView, Refusal, RunState, Said, Strangers, Topology, VmReport, log_version,
 };
 use rackferry_model::preparation::{
     HeldFigures, HeldReport, PreparationReport, Preparations, PreparedKind,
@@ -253,6 +253,25 @@ fn a_second_request_refreshes_and_keeps_the_content() {
     assert!(offered(&desk, "b2").is_some());
     assert_eq!((web(&desk).state, web(&desk).held.memory_bytes), (Sending, MIB));
     assert_eq!(desk.fleet.preparations().iter().map(|it| it.id).collect::<Vec<_>>(), [id]);
+}
+
+#[test]
+fn a_vm_whose_disks_were_not_sent_ahead_is_forecast_as_unprepared_and_keeps_its_target() {
+    let mut desk = ready(&asked());
+    let age = |desk: &Desk| {
+        let survey = desk.fleet.new_survey(&request("a1", "b")).unwrap().unwrap();
+        survey.prepared.values().next().unwrap().age_ms
+    };
+    assert_eq!(age(&desk), Some(0));
+    let with_disk = VmReport { copied_disk_bytes: 500 << 30, ..vm("web", RunState::Running) };
+    desk.report(desk.agent("a1"), vec![with_disk]);
+    assert_eq!((age(&desk), planned_target(&desk).as_str()), (None, "b2"));
+
+    let figures = HeldFigures { disk_bytes: MIB, ..Default::default() };
+    let (vm, refusal) = ("web".into(), String::new());
+    let held = vec![HeldReport { vm, session: None, refusal, age_ms: Some(0), figures }];
+    desk.say(desk.agent("b2"), Said::Prepared(PreparationReport { held, rounds: vec![] }));
+    assert_eq!(age(&desk), Some(0));
 }
 
 #[test]

@@ -30,7 +30,14 @@ impl KeptTargets {
 /// What is prepared of these VMs. A migration without deduplication has no use for it.
 pub(super) fn prepared_of(state: &State, vms: &[Leaving]) -> BTreeMap<VmName, PreparedAt> {
     let vms = vms.iter().filter(|one| one.manner.options.dedup != Dedup::Off);
-    let of = |one: &Leaving| Some((one.demand.vm.clone(), prepared_at(state, &one.demand.vm)?));
+    let of = |one: &Leaving| {
+        let vm = &one.demand.vm;
+        let mut at = prepared_at(state, vm)?;
+        // A round is whole without the disks that it may not read, such as encrypted ones.
+        let holds_blocks = state.prepared.vms.get(vm).is_some_and(|it| it.held.disk_bytes > 0);
+        at.age_ms = at.age_ms.filter(|_| one.disk_bytes == 0 || holds_blocks);
+        Some((vm.clone(), at))
+    };
     vms.filter_map(of).collect()
 }
 
