@@ -256,6 +256,21 @@ fn a_second_request_refreshes_and_keeps_the_content() {
 }
 
 #[test]
+fn a_second_request_does_not_take_the_content_from_a_vm_that_migrates() {
+    for (exclude, held) in [(None, 1), (Some("web".into()), 0)] {
+        let mut desk = ready(&asked());
+        desk.migrate("web", "b2").unwrap();
+        let targets = vec!["b1".to_owned()];
+        let again =
+            PreparationRequest { targets, exclude: exclude.into_iter().collect(), ..asked() };
+        let plan = desk.fleet.new_plan(&again.evacuation()).unwrap();
+        desk.ask(|fleet, now, out| fleet.prepare(&again, plan, now, out)).unwrap();
+        assert_eq!(lists(&desk, "b2").unwrap().holds.len(), held);
+        assert_eq!(desk.fleet.preparations()[0].left_out.len(), 1 - held);
+    }
+}
+
+#[test]
 fn a_vm_whose_disks_were_not_sent_ahead_is_forecast_as_unprepared_and_keeps_its_target() {
     let mut desk = ready(&asked());
     let age = |desk: &Desk| {

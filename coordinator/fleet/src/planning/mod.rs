@@ -18,7 +18,7 @@ pub(crate) mod repair;
 pub(crate) mod restore;
 pub(crate) mod roll_call;
 pub(crate) mod ruling;
-mod selection;
+pub(crate) mod selection;
 pub(crate) mod survey;
 pub(crate) mod way_back;
 pub(crate) mod yielding;

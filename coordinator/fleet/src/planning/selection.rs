@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Why the request leaves a VM out, if it does.
-pub(super) fn why_unwanted(
+pub(crate) fn why_unwanted(
     state: &State,
     options: &EvacuationOptions,
     vm: &VmName,

@@ -9,7 +9,7 @@ use rackferry_model::{
 use super::upkeep::{self, Sighting};
 use crate::{
     hosts::places,
-    planning::{evacuate::EvacuationRequest, left_out::Plan},
+    planning::{evacuate::EvacuationRequest, left_out::Plan, selection::why_unwanted},
     records::{PreparationRecord, PreparationRequest, PreparedMove, StayingVm, log_version},
     refusal::Refusal,
     scheduling::links,
@@ -63,7 +63,7 @@ pub(crate) fn prepare(
         return Ok(known);
     }
     let source_hosts = places::resolve(state, &request.sources)?;
-    let (vms, left_out) = sort_out(state, plan);
+    let (mut vms, mut left_out) = sort_out(state, plan);
     if vms.is_empty() && left_out.is_empty() {
         return Err(Refusal::NothingToMove);
     } else if vms.is_empty() {
@@ -77,6 +77,14 @@ pub(crate) fn prepare(
             known.failure = None;
         }
     }
+    // No plan has a VM that migrates, but its migration is about to use the content.
+    let options = request.evacuation().evacuation_options;
+    for (vm, step) in before {
+        if state.move_of(&vm).is_some() && why_unwanted(state, &options, &vm).is_none() {
+            vms.entry(vm).or_insert(step);
+        }
+    }
+    left_out.retain(|one| !vms.contains_key(&one.vm));
     // A VM that has only just come here may still be named by the preparation of its last host.
     let others: Vec<_> = state.store.preparations().values().cloned().collect();
     for mut other in others {
