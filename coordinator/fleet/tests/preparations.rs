@@ -212,6 +212,26 @@ fn a_migration_within_a_rack_stops_no_round_of_other_hosts() {
 }
 
 #[test]
+fn a_migration_between_other_racks_stops_a_round_only_on_a_link_that_both_cross() {
+    for (source, target, state) in [("c", "d", Waiting), ("d", "c", Sending)] {
+        let mut desk = site();
+        desk.connect(&format!("{source}1"), source, "from", running(&["mail"]));
+        desk.connect(&format!("{target}1"), target, "to", vec![]);
+        let link = |[a, b]: [&str; 2]| {
+            let name = format!("{a}-{b}").as_str().into();
+            Link { name, a: a.to_owned(), b: b.to_owned(), rate: 1 << 30, cost: 1 }
+        };
+        let links = [["a", "east"], ["c", "east"], ["east", "west"], ["west", "b"], ["west", "d"]];
+        desk.import("halls", Topology { links: links.map(link).into(), ..Topology::default() });
+        prepare_web(&mut desk, &asked());
+        desk.migrate("mail", &format!("{target}1")).unwrap();
+        assert_eq!(web(&desk).state, state, "from {source}");
+        desk.pass(SECOND);
+        assert_eq!(web(&desk).state, state, "from {source}");
+    }
+}
+
+#[test]
 fn rounds_share_the_limit_of_their_preparation_and_that_of_the_link() {
     let mut desk = site();
     let (a, b) = ("a".to_owned(), "b".to_owned());

@@ -166,7 +166,7 @@ impl Fleet {
             more |= self.balance.close_batches(&mut self.state, &mut self.scheduling);
             more |= self.deliver_signals();
         }
-        self.preparer.advance(&mut self.state);
+        self.preparer.advance(&mut self.state, &mut self.scheduling);
         self.deliver_signals();
     }
 

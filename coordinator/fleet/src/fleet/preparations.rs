@@ -43,11 +43,11 @@ impl Fleet {
 
     pub fn preparations(&self) -> Vec<PreparationView> {
         let all = self.state.store.preparations().values();
-        all.map(|record| self.preparer.view(&self.state, record)).collect()
+        all.map(|record| self.preparer.view(&self.state, &self.scheduling, record)).collect()
     }
 
     pub fn preparation(&self, id: PreparationId) -> Option<PreparationView> {
         let record = self.state.store.preparations().get(&id)?;
-        Some(self.preparer.view(&self.state, record))
+        Some(self.preparer.view(&self.state, &self.scheduling, record))
     }
 }

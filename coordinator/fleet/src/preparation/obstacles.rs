@@ -7,7 +7,12 @@ use rackferry_model::{
 };
 
 use super::Preparer;
-use crate::{hosts::cordoned, records::PreparedMove, state::State};
+use crate::{
+    hosts::cordoned,
+    records::{LinkDirection, PreparedMove},
+    scheduling::Scheduling,
+    state::State,
+};
 
 /// An agent that knows preparations reports on them within this time after it has connected.
 const REPORTS_WITHIN_NS: u64 = 10_000_000_000;
@@ -23,28 +28,35 @@ pub(super) enum Obstacle {
 }
 
 /// Where migrations send now. They come first.
-#[derive(Debug, Default)]
-pub(super) struct Traffic {
+#[derive(Debug)]
+pub(super) struct Traffic<'a> {
+    /// Knows the routes.
+    scheduling: &'a Scheduling,
     hosts: BTreeSet<HostName>,
     /// Racks whose links carry migrations out.
     leaving: BTreeSet<RackName>,
     /// Racks whose links carry migrations in.
     reaching: BTreeSet<RackName>,
+    /// Other racks may share these, as those of two halls share the link between them.
+    lanes: BTreeSet<LinkDirection>,
 }
 
-impl Traffic {
-    pub(super) fn of(state: &State) -> Self {
+impl<'a> Traffic<'a> {
+    pub(super) fn of(state: &State, scheduling: &'a Scheduling) -> Self {
         let begun = state.store.index().begun().filter_map(|id| state.store.migration(id));
         let begun = begun.filter(|one| one.may_send() && !state.is_written_off(&one.source));
         let shut_off = state.store.running_evacuations().flat_map(|one| &one.definitions);
         let copies = shut_off.filter_map(|one| Some((&one.source, one.copies_to()?)));
-        let mut traffic = Self::default();
+        let (hosts, leaving, reaching, lanes) = Default::default();
+        let mut traffic = Self { scheduling, hosts, leaving, reaching, lanes };
         for (source, target) in begun.map(|one| (&one.source, &one.target)).chain(copies) {
             traffic.hosts.extend([source.clone(), target.clone()]);
             let (from, to) = (state.rack_of(source), state.rack_of(target));
             if from != to {
                 traffic.leaving.insert(from);
                 traffic.reaching.insert(to);
+                let route = scheduling.known_route(state, source, target);
+                traffic.lanes.extend(route.map(|(lane, _)| lane.clone()));
             }
         }
         traffic
@@ -56,9 +68,11 @@ impl Traffic {
             return false;
         }
         let (from, to) = (state.rack_of(source), state.rack_of(target));
+        let mut route = self.scheduling.known_route(state, source, target);
         self.hosts.contains(source)
             || self.hosts.contains(target)
             || from != to && (self.leaving.contains(&from) || self.reaching.contains(&to))
+            || route.any(|(lane, _)| self.lanes.contains(lane))
     }
 }
 
@@ -66,7 +80,7 @@ impl Preparer {
     pub(super) fn obstacle(
         &self,
         state: &State,
-        traffic: &Traffic,
+        traffic: &Traffic<'_>,
         vm: &VmName,
         step: &PreparedMove,
     ) -> Option<Obstacle> {

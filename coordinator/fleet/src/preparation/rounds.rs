@@ -7,6 +7,7 @@ use rackferry_model::{Connection, Crossing, HostName, VmName};
 use super::{Preparer, obstacles::Traffic};
 use crate::{
     records::{Moment, PreparationRecord, PreparedMove},
+    scheduling::Scheduling,
     state::{LiveRound, Readiness, RoundFailure, RoundStage, Signal, State},
 };
 
@@ -29,12 +30,15 @@ enum Ending {
 impl Preparer {
     /// Ends and begins rounds. It runs in every turn after migrations have begun, so that rounds
     /// give way to them in the same turn.
-    pub(crate) fn advance(&mut self, state: &mut State) {
+    pub(crate) fn advance(&mut self, state: &mut State, scheduling: &mut Scheduling) {
         let is_due = std::mem::take(&mut self.is_due) || state.prepared.orders_due;
         if state.prepared.rounds.is_empty() && (!is_due || state.store.preparations().is_empty()) {
             return forget_others(state);
         }
-        let traffic = Traffic::of(state);
+        if is_due {
+            learn_routes(state, scheduling);
+        }
+        let traffic = Traffic::of(state, scheduling);
         let gives_way = |it: &LiveRound| traffic.holds_up(state, &it.step.source, &it.step.target);
         if !is_due && !state.prepared.rounds.values().any(gives_way) {
             return;
@@ -50,7 +54,7 @@ impl Preparer {
         }
     }
 
-    fn end_rounds(&mut self, state: &mut State, traffic: &Traffic) {
+    fn end_rounds(&mut self, state: &mut State, traffic: &Traffic<'_>) {
         let rounds = state.prepared.rounds.iter();
         let ended: Vec<_> = rounds
             .filter_map(|(vm, it)| Some((vm.clone(), self.ending(state, traffic, vm, it)?)))
@@ -84,7 +88,7 @@ impl Preparer {
     fn ending(
         &self,
         state: &State,
-        traffic: &Traffic,
+        traffic: &Traffic<'_>,
         vm: &VmName,
         round: &LiveRound,
     ) -> Option<Ending> {
@@ -110,7 +114,7 @@ impl Preparer {
     }
 
     /// A source runs one round at a time, and the VM with the oldest content is the next.
-    fn begin_rounds(&mut self, state: &mut State, traffic: &Traffic) {
+    fn begin_rounds(&mut self, state: &mut State, traffic: &Traffic<'_>) {
         let mut due: Vec<(Option<Moment>, VmName, PreparedMove)> = Vec::new();
         let busy: BTreeSet<_> = state.prepared.rounds.values().map(|it| &it.step.source).collect();
         for record in state.store.preparations().values() {
@@ -174,6 +178,13 @@ fn is_due(record: &PreparationRecord, known: &Readiness, now: Moment) -> bool {
     match &known.failure {
         Some(failure) => now >= failure.at.after_ms(failure.pause_ms),
         None => !is_ready(record, known) || refresh.is_some_and(|at| at <= now),
+    }
+}
+
+/// A round must not begin before it is known which links it would cross.
+fn learn_routes(state: &State, scheduling: &mut Scheduling) {
+    for step in state.store.preparations().values().flat_map(|record| record.vms.values()) {
+        scheduling.learn_route(state, &state.rack_of(&step.source), &state.rack_of(&step.target));
     }
 }
 

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     records::{Moment, PreparationRecord, PreparationRequest, PreparedMove, StayingVm},
+    scheduling::Scheduling,
     state::{Readiness, State},
 };
 
@@ -58,8 +59,13 @@ impl PreparationView {
 }
 
 impl Preparer {
-    pub(crate) fn view(&self, state: &State, record: &PreparationRecord) -> PreparationView {
-        let traffic = Traffic::of(state);
+    pub(crate) fn view(
+        &self,
+        state: &State,
+        scheduling: &Scheduling,
+        record: &PreparationRecord,
+    ) -> PreparationView {
+        let traffic = Traffic::of(state, scheduling);
         let unknown = Readiness::default();
         let vms = record.vms.iter().map(|(vm, step)| {
             let known = state.prepared.vms.get(vm).unwrap_or(&unknown);

@@ -262,7 +262,7 @@ impl Scheduling {
     }
 
     /// Finds out what lies between two racks, before it is asked for.
-    fn learn_route(&mut self, state: &State, from: &RackName, to: &RackName) {
+    pub(crate) fn learn_route(&mut self, state: &State, from: &RackName, to: &RackName) {
         let Some(known) = state.store.inventory() else { return };
         let learn = || known.topology.route(from, to);
         self.routes.entry((from.clone(), to.clone())).or_insert_with(learn);
@@ -283,7 +283,7 @@ impl Scheduling {
         state.options_between([&migration.source, &migration.target], options)
     }
 
-    fn known_route<'a>(
+    pub(crate) fn known_route<'a>(
         &'a self,
         state: &'a State,
         source: &HostName,
