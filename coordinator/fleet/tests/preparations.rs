@@ -291,6 +291,19 @@ fn a_second_request_does_not_take_the_content_from_a_vm_that_migrates() {
 }
 
 #[test]
+fn the_evacuation_can_be_forecast_when_an_excluded_vm_has_left() {
+    let mut desk = ready(&PreparationRequest { exclude: ["db".into()].into(), ..asked() });
+    let leaving = |desk: &Desk| {
+        let survey = desk.fleet.new_survey(&desk.fleet.preparations()[0].evacuation());
+        survey.map(|survey| survey.unwrap().leaving.len())
+    };
+    assert_eq!(leaving(&desk), Ok(1));
+    let id = desk.migrate("db", "b1").unwrap();
+    desk.complete(desk.agent("a2"), desk.agent("b1"), id.0);
+    assert_eq!(leaving(&desk), Ok(1));
+}
+
+#[test]
 fn a_vm_whose_disks_were_not_sent_ahead_is_forecast_as_unprepared_and_keeps_its_target() {
     let mut desk = ready(&asked());
     let age = |desk: &Desk| {

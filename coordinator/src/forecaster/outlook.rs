@@ -74,7 +74,7 @@ impl Forecaster {
         handle: &Handle,
         view: &PreparationView,
     ) -> Result<Option<Arc<PlanForecast>>, Status> {
-        let request = view.request.evacuation();
+        let request = view.evacuation();
         let dedup = request.options.dedup;
         let Ok(Some(survey)) = survey(handle, request).await? else { return Ok(None) };
         let this = self.clone();

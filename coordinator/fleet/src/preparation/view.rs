@@ -12,6 +12,7 @@ use super::{
     rounds::{has_failed, is_ready},
 };
 use crate::{
+    planning::evacuate::EvacuationRequest,
     records::{Moment, PreparationRecord, PreparationRequest, PreparedMove, StayingVm},
     scheduling::Scheduling,
     state::{Readiness, State},
@@ -49,6 +50,14 @@ pub struct PreparedVmView {
 }
 
 impl PreparationView {
+    /// The evacuation that would begin now. One that excludes a VM which has left is refused.
+    pub fn evacuation(&self) -> EvacuationRequest {
+        let mut request = self.request.evacuation();
+        let is_there = |vm: &VmName| self.left_out.iter().any(|one| one.vm == *vm);
+        request.evacuation_options.exclude.retain(is_there);
+        request
+    }
+
     /// Sending or waiting while any VM is; then failed if any VM is, or else ready.
     pub fn state(&self) -> PreparedState {
         let mut first =
