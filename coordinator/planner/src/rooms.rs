@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_fleet::{
     Devices, HostName,
-    placement::{Demand, lacking, take_devices},
+    placement::{Demand, Room, lacking, take_devices},
 };
 
 use crate::{Load, Pace, Problem};
@@ -56,7 +56,11 @@ impl Rooms {
             let quota = vm.demand.rules.quota.as_ref().map(|quota| {
                 *limited.entry(&quota.group).or_insert_with(|| {
                     let rooms = problem.racks.iter().flat_map(|rack| &rack.rooms);
-                    quotas.push(rooms.map(|room| quota.left(&room.host)).collect());
+                    let left = |room: &Room| {
+                        let placed = room.placed.get(&quota.group).copied().unwrap_or(0);
+                        quota.left(&room.host).saturating_sub(placed)
+                    };
+                    quotas.push(rooms.map(left).collect());
                     quotas.len() as u32 - 1
                 })
             });

@@ -131,7 +131,10 @@ fn written(mut counted: Vec<DirtyWindow>, milliseconds: f64) -> Option<Estimate>
 
 #[cfg(test)]
 mod tests {
-    use rackferry_fleet::PreparedAt;
+    use rackferry_fleet::{
+        PreparedAt,
+        placement::{Quota, Room},
+    };
 
     use super::*;
     use crate::plan::crossing::tests::{content, survey};
@@ -176,6 +179,26 @@ mod tests {
         assert!((84e6..101e6).contains(&plan.all.core_bytes.expected), "{:?}", plan.all);
         assert!(unprepared.core_bytes.expected > 10e9, "{unprepared:?}");
         assert!(plan.bound_bytes <= plan.all.core_bytes.low);
+    }
+
+    #[test]
+    fn a_vm_that_may_not_share_a_prepared_host_is_still_placed_by_its_content() {
+        let mut survey = survey();
+        let taken = BTreeMap::new();
+        survey.leaving[0].demand.rules.quota =
+            Some(Quota { group: "apart".into(), per_host: 1, taken });
+        let mut other = survey.leaving[0].clone();
+        other.demand.vm = "db".into();
+        survey.leaving.insert(0, other);
+        survey.rooms[1].1.free_bytes /= 2;
+        survey.rooms.insert(1, ("b".into(), Room::new("b2".into(), 1 << 38)));
+        survey.prepared.insert("web".into(), PreparedAt { target: "b1".into(), age_ms: Some(0) });
+        let known = ["web", "db"].map(|vm| (VmName::from(vm), std::sync::Arc::new(content())));
+        let (memories, calibration) = (&BTreeMap::from(known), Default::default());
+        let planning = Planning { memories, by_content: true, dedup: Dedup::Rack, calibration };
+        let (plan, _) = planning.plan(survey, true).unwrap();
+        let targets = plan.moves.iter().map(|it| (it.vm.as_str(), it.target.as_str()));
+        assert_eq!(BTreeMap::from_iter(targets), [("web", "b1"), ("db", "b2")].into());
     }
 
     #[test]
