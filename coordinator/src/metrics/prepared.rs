@@ -4,7 +4,7 @@ use metrics::gauge;
 use rackferry_fleet::{Moment, PreparationView};
 use rackferry_model::{
     Word,
-    preparation::{HeldFigures, PreparedState},
+    preparation::{HeldFigures, PreparedKind, PreparedState},
 };
 use tonic::Status;
 
@@ -24,8 +24,17 @@ pub async fn sample_preparations(forecaster: Forecaster, handle: Handle) {
 async fn look(forecaster: &Forecaster, handle: &Handle) -> Result<Prepared, Status> {
     let (views, now) = handle.ask(|fleet, now| (fleet.preparations(), now)).await?;
     let forecasts = forecaster.outlooks(handle, &views).await?;
-    let longest = forecasts.iter().flatten().map(|one| one.all.seconds.high).fold(0.0, f64::max);
-    Ok(Prepared { views, now, longest_seconds: longest })
+    let runs =
+        |view: &PreparationView| view.vms.iter().any(|vm| vm.step.kind != PreparedKind::ShutOff);
+    // Forecasts leave out shut-off domains, so a preparation of only those needs none.
+    let due = views.iter().zip(&forecasts).filter(|(view, one)| one.is_some() || runs(view));
+    let longest_seconds = longest(due.map(|(_, one)| one.as_ref().map(|it| it.all.seconds.high)));
+    Ok(Prepared { views, now, longest_seconds })
+}
+
+/// 0 if one is missing: the sources of that preparation may be unable to leave.
+fn longest(forecasts: impl IntoIterator<Item = Option<f64>>) -> f64 {
+    forecasts.into_iter().try_fold(0.0, |most, one| Some(one?.max(most))).unwrap_or(0.0)
 }
 
 #[derive(Default)]
@@ -51,5 +60,16 @@ impl Prepared {
         let oldest = vms().filter_map(|vm| vm.fresh).min();
         gauge!(PREPARED_AGE).set(oldest.map_or(0.0, |at| self.now.since(at) as f64 / 1e9));
         gauge!(PREPARED_LEAVE).set(self.longest_seconds);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_forecast_of_one_preparation_does_not_hide_that_another_has_none() {
+        assert_eq!(longest([Some(40.0), Some(70.0)]) as u64, 70);
+        assert_eq!(longest([Some(40.0), None]) as u64, 0);
     }
 }
