@@ -12,5 +12,5 @@ mod traffic;
 
 pub(crate) use memories::Memories;
 pub(crate) use peers::Peers;
-pub(crate) use tenancy::{Guest, Tenancy};
+pub(crate) use tenancy::{Guest, Tenancy, solitary};
 pub(crate) use traffic::Moving;

@@ -78,6 +78,8 @@ pub struct Prepared {
 struct State {
     /// The most bytes of all blocks together.
     limit: u64,
+    /// The blocks of an earlier agent may exceed it.
+    is_limit_new: bool,
     contents: BTreeMap<String, Arc<Content>>,
     failed: Vec<Arc<FailedCopy>>,
     /// None until a coordinator has sent its list.
@@ -129,7 +131,8 @@ impl Prepared {
 
     /// Until this is called, no blocks are taken.
     pub fn set_limit(&self, bytes: u64) {
-        self.state.lock().limit = bytes;
+        let mut state = self.state.lock();
+        (state.limit, state.is_limit_new) = (bytes, true);
     }
 
     /// Takes the coordinator's list. [`Self::tidy`] then deletes what it does not name.
@@ -155,6 +158,16 @@ impl Prepared {
     pub fn taken_by(&self, vm: &str) -> u64 {
         let is_its = |it: &Arc<Content>| !it.is_given_up() && it.record.lock().vms.contains_key(vm);
         self.all().into_iter().filter(is_its).map(|it| it.taken()).sum()
+    }
+
+    /// As [`Self::taken_by`], but the VMs of a base divide it, so that the shares add up.
+    pub fn share_of(&self, vm: &str) -> u64 {
+        let share = |content: Arc<Content>| {
+            let vms = &content.record.lock().vms;
+            let is_its = !content.is_given_up() && vms.contains_key(vm);
+            is_its.then(|| content.taken() / vms.len() as u64)
+        };
+        self.all().into_iter().filter_map(share).sum()
     }
 
     /// Why blocks of a VM were given up since its last round began.
@@ -325,7 +338,24 @@ impl Prepared {
                 measured => tidied = tidied.and(measured.and_then(|_| content.save())),
             }
         }
+        self.meet_new_limit();
         tidied
+    }
+
+    /// Gives up the largest blocks. Only once, because a file system's own overhead may take a round
+    /// a little beyond the limit. Blocks.
+    fn meet_new_limit(&self) {
+        if !std::mem::take(&mut self.state.lock().is_limit_new) {
+            return;
+        }
+        let exceeds = |state: &State| state.taken(|_| true) > state.limit;
+        let mut contents = self.all();
+        contents.sort_by_cached_key(|it| Reverse(it.taken()));
+        for content in contents {
+            if exceeds(&self.state.lock()) {
+                self.give_up(&content, "scan.prepared_disks_mib has no room for them");
+            }
+        }
     }
 }
 

@@ -170,6 +170,32 @@ fn the_limit_stops_growth_but_no_refresh() {
 }
 
 #[test]
+fn the_next_agent_gives_up_what_exceeds_a_lower_limit() {
+    let mut host = Host::new();
+    let [large, small] = [("web", 64), ("db", 8)].map(|(vm, blocks)| {
+        let content = host.content(vm, vm);
+        host.write(&content, 0..0, &vec![1; blocks]).unwrap();
+        content.taken()
+    });
+    for (limit, files) in [(large + small, [2, 4]), (large, [1, 2]), (0, [0, 0])] {
+        host.prepared = Prepared::open(host.state.path());
+        host.prepared.set_limit(limit);
+        host.tidy(0, false);
+        assert_eq!(host.files(), files, "{limit}");
+    }
+    assert!(host.prepared.loss("db").unwrap().contains("scan.prepared_disks_mib"));
+}
+
+#[test]
+fn the_space_of_a_shared_base_is_counted_once() {
+    let host = Host::new();
+    let [base, _] = ["web", "db"].map(|vm| host.content(vm, "/base"));
+    host.write(&base, 0..0, &[1; 8]).unwrap();
+    let [web, db] = ["web", "db"].map(|vm| host.prepared.share_of(vm));
+    assert_eq!((web + db, host.prepared.taken_by("web")), (base.taken(), base.taken()));
+}
+
+#[test]
 fn all_blocks_give_way_to_a_disk_and_the_loss_is_told_until_the_next_round() {
     let host = Host::new();
     let content = host.content("web", "/a");

@@ -10,12 +10,13 @@ mod list;
 mod receive;
 mod send;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rackferry_agent_core::sharing;
-use rackferry_model::preparation::{HeldFigures, HoldOrder};
+use rackferry_model::preparation::{HeldFigures, HoldOrder, PreparedVm};
 use serde::{Deserialize, Serialize};
 
 use crate::disks::prepared::Hold;
@@ -23,6 +24,7 @@ use crate::host::storage::Storage;
 use crate::host::storage::version::Version;
 use crate::libvirt::Domains;
 use crate::migration::moves::AgentContext;
+use crate::rack::solitary;
 
 /// The most blocks of one write.
 const PIECE_BLOCKS: usize = 256;
@@ -77,27 +79,64 @@ impl Disks {
     /// Has the blocks of all VMs deleted that these orders do not name.
     pub fn keep(&self, holds: &[HoldOrder]) {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        // In whole minutes, so that a repeated order changes no note.
-        let until = |lasts_ms: u64| (now.as_secs() + lasts_ms / 1000 + 1).next_multiple_of(60);
-        let hold = |order: &HoldOrder| {
-            let hold = Hold {
-                domain: sharing::id(order.vm.domain.clone()?),
-                until: order.lasts_ms.map(until),
-                round: order.session.map(|session| session.0),
-            };
-            Some((order.vm.name.to_string(), hold))
-        };
-        self.context.vms.prepared().keep(holds.iter().filter_map(hold).collect());
+        self.context.vms.prepared().keep(by_vm(holds, now));
     }
 
     /// What this host holds of a VM's disks.
     pub fn held(&self, vm: &str) -> HeldFigures {
-        let bytes = self.context.vms.prepared().taken_by(vm);
-        HeldFigures { disk_bytes: bytes, taken_storage_bytes: bytes, ..HeldFigures::default() }
+        let prepared = self.context.vms.prepared();
+        let (disk_bytes, taken_storage_bytes) = (prepared.taken_by(vm), prepared.share_of(vm));
+        HeldFigures { disk_bytes, taken_storage_bytes, ..HeldFigures::default() }
     }
 
     /// Why blocks of a VM were given up since its last round began.
     pub fn loss(&self, vm: &str) -> Option<String> {
         self.context.vms.prepared().loss(vm)
+    }
+}
+
+/// `now` counts from the Unix epoch.
+fn by_vm(orders: &[HoldOrder], now: Duration) -> BTreeMap<String, Hold> {
+    // In whole minutes, so that a repeated order changes no note.
+    let until = |lasts_ms: u64| (now.as_secs() + lasts_ms / 1000 + 1).next_multiple_of(60);
+    let hold = |order: &HoldOrder| {
+        let PreparedVm { name, domain, .. } = &order.vm;
+        let hold = Hold {
+            // Without a hold, its blocks would serve its former domain while other VMs move.
+            domain: domain.clone().map_or_else(|| solitary(name.as_str()), sharing::id),
+            until: order.lasts_ms.map(until),
+            round: order.session.map(|session| session.0),
+        };
+        (name.to_string(), hold)
+    };
+    orders.iter().map(hold).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_model::DedupDomain;
+    use rackferry_model::preparation::PreparedKind;
+
+    use super::*;
+    use crate::disks::prepared::{Origin, Prepared};
+
+    #[test]
+    fn blocks_go_at_once_when_their_vm_is_to_share_nothing() {
+        let state = tempfile::tempdir().unwrap();
+        let prepared = Prepared::open(state.path());
+        let order = |domain| {
+            let vm =
+                PreparedVm { name: "web".into(), kind: PreparedKind::Live, uuid: None, domain };
+            let source = "a1".into();
+            let order = HoldOrder { vm, source, memory_bytes: 0, lasts_ms: None, session: None };
+            prepared.keep(by_vm(&[order], Duration::ZERO));
+        };
+        let red = || DedupDomain::named("red");
+        order(Some(red()));
+        let origin = Origin { path: "/a".into(), domain: sharing::id(red()), is_by_file: false };
+        let content = prepared.content_for("web", &origin, None).unwrap();
+        order(None);
+        prepared.tidy(SystemTime::UNIX_EPOCH, true).unwrap();
+        assert!(!content.path.exists());
     }
 }
