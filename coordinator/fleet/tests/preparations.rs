@@ -392,6 +392,19 @@ fn a_round_ends_with_the_stream_of_either_agent() {
     }
 }
 
+#[test]
+fn content_at_a_target_that_stays_silent_does_not_count() {
+    for (host, counts) in [("a1", true), ("b2", false)] {
+        let mut desk = ready(&asked());
+        desk.handle(Event::Disconnected(desk.agent(host)));
+        desk.pass(SECOND);
+        assert!(web(&desk).fresh.is_some(), "{host}");
+        desk.pass(20 * SECOND);
+        let PreparedVmView { state, fresh, held, .. } = web(&desk);
+        assert_eq!((state, fresh.is_some(), held.memory_bytes > 0), (Failed, counts, counts));
+    }
+}
+
 #[track_caller]
 fn assert_nothing_is_left(desk: &Desk) {
     assert!(!desk.log.keys().any(|key| matches!(key, Key::Preparation(_))));

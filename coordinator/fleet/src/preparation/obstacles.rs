@@ -111,7 +111,7 @@ impl Preparer {
     }
 
     /// Why a host cannot take part.
-    fn absence(&self, state: &State, host: &HostName) -> Option<Obstacle> {
+    pub(super) fn absence(&self, state: &State, host: &HostName) -> Option<Obstacle> {
         let (why, is_lasting) = match state.reports.agents.get(host) {
             Some(_) if self.takes_part(state, host) => return None,
             Some(agent) if state.now.since(agent.connected) > REPORTS_WITHIN_NS => {

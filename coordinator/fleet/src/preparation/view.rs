@@ -87,13 +87,16 @@ impl Preparer {
                 Some(Obstacle::Passing(why)) => (PreparedState::Waiting, Some(why)),
                 None => (PreparedState::Waiting, failure),
             };
+            // Nobody knows what a target still holds that has been silent for long.
+            let is_silent = matches!(self.absence(state, &step.target), Some(Obstacle::Lasting(_)));
+            let heard = if is_silent { &unknown } else { known };
             PreparedVmView {
                 vm: vm.clone(),
                 step: step.clone(),
                 state: standing,
                 reason,
-                fresh: known.fresh,
-                held: known.held,
+                fresh: heard.fresh,
+                held: heard.held,
                 round: known.figures,
             }
         });
