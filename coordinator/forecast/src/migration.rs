@@ -134,7 +134,10 @@ impl Case {
             (Compress::Off, _) => [Rung::Raw..=Rung::Raw, Rung::Raw..=Rung::Raw],
             (_, Some(rung)) => [rung..=rung, rung..=rung],
             (Compress::Always, None) => [self.top..=self.top, Rung::Zstd1..=Rung::Zstd3],
-            (Compress::Zstd, None) => [Rung::Raw..=self.top, Rung::Raw..=Rung::Zstd3],
+            (Compress::Zstd, None) => {
+                let contents = (self.new_bytes)(&guest.new_bytes) / guest.page_bytes;
+                [Rung::least(contents, guest.references)..=self.top, Rung::Raw..=Rung::Zstd3]
+            }
         }
     }
 }

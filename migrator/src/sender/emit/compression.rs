@@ -38,11 +38,14 @@ pub(super) struct Compression {
     pub ladder: Arc<SharedLadder>,
     /// The part of their bytes that [`Rung::Zstd1`] would have left of the last compressed batches.
     ratio: Option<f64>,
+    /// The pages that were sent as contents, and those that were sent as references.
+    pages: (usize, usize),
 }
 
 impl Compression {
     pub fn new(mode: Compress) -> Self {
-        Self { mode, known: Compressibility::default(), ladder: Arc::default(), ratio: None }
+        let (known, ladder, ratio, pages) = Default::default();
+        Self { mode, known, ladder, ratio, pages }
     }
 
     pub fn is_on(&self) -> bool {
@@ -69,6 +72,7 @@ impl Compression {
         let is_always = self.mode == Compress::Always;
         let is_forced = is_always || reading.has_time();
         if flow.reads_first_pass() && !reading.is_straight() {
+            let rung = rung.max(self.least());
             return match self.ratio {
                 _ if is_always => Rung::Zstd9,
                 _ if is_forced => rung.max(Rung::Zstd1),
@@ -95,9 +99,14 @@ impl Compression {
         rung.max(least).min(most)
     }
 
+    fn least(&self) -> Rung {
+        Rung::least(self.pages.0 as f64, self.pages.1 as f64)
+    }
+
     pub fn packing(&mut self, batch: &Batch, rung: Rung) -> Packing {
         // Skipping saves time, but sends what follows a few pages of noise uncompressed.
-        let tries_all = self.mode == Compress::Always && rung == Rung::Zstd9;
+        let tries_all =
+            self.mode == Compress::Always && rung == Rung::Zstd9 || self.least() > Rung::Raw;
         match rung {
             // Deltas leave the link no time for more.
             _ if batch.deltas > 0 => Packing::Always(rung.clamp(Rung::Lz4, Rung::Zstd1)),
@@ -115,6 +124,7 @@ impl Compression {
     /// was left out for time.
     pub fn packed(&mut self, batch: &Batch, packing: Packing, counters: &Counters) -> usize {
         let whole = batch.sent() * PAGE_SIZE;
+        self.pages = (self.pages.0 + batch.sent(), self.pages.1 + batch.references());
         let rung = match packing.rung() {
             _ if batch.kind() == Kind::ChainedBatch => Rung::Zstd3,
             Some(rung) if batch.is_packed() => rung,
@@ -169,7 +179,7 @@ pub(super) fn bytes_on(rung: Rung, counters: &Counters) -> &AtomicU64 {
 #[cfg(test)]
 mod tests {
     use Rung::{Lz4, Raw, Zstd1, Zstd3, Zstd9};
-    use rackferry_migrator_protocol::frame::Ack;
+    use rackferry_migrator_protocol::frame::{Ack, Holder};
 
     use super::*;
     use crate::sender::flow::Steering;
@@ -228,6 +238,24 @@ mod tests {
                 compression.packing(&batch, rung).rung()
             });
             assert_eq!(Vec::from_iter(tried), [expected], "{ladder:?}");
+        }
+    }
+
+    #[test]
+    fn few_contents_among_references_are_compressed_although_the_cpus_are_full() {
+        let (flow, reading) = (Flow::default(), Reading::default());
+        let holder = Holder { host: 1, session: 1 };
+        for (mode, references, expected) in
+            [(Compress::Zstd, 6, Raw), (Compress::Zstd, 8, Rung::Zstd2), (Compress::Off, 8, Raw)]
+        {
+            let mut compression = Compression { ratio: Some(0.3), ..Compression::new(mode) };
+            let mut batch = Batch::default();
+            batch.content((0, 0), (0, None), false);
+            for page in 1..=references {
+                assert!(batch.reference((0, page), 0, (Default::default(), holder)));
+            }
+            compression.packed(&batch, Packing::Off, &Counters::default());
+            assert_eq!(compression.bounded(Raw, &flow, &reading), expected, "{references}");
         }
     }
 

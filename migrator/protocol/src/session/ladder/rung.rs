@@ -16,6 +16,14 @@ impl Rung {
     pub const ALL: [Self; 6] =
         [Self::Raw, Self::Lz4, Self::Zstd1, Self::Zstd2, Self::Zstd3, Self::Zstd9];
 
+    /// The lowest rung of a first pass that has so many contents and references. Few contents cost
+    /// so little to pack that a lower rung would multiply their bytes, and save next to no time.
+    pub fn least(contents: f64, references: f64) -> Self {
+        /// Contents are few if they are less than one of so many pages.
+        const FEW: f64 = 8.0;
+        if contents * FEW < contents + references { Self::Zstd2 } else { Self::Raw }
+    }
+
     /// The compression level of zstd; none for a rung that does not use zstd.
     pub const fn level(self) -> Option<i32> {
         match self {
