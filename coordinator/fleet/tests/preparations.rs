@@ -81,7 +81,7 @@ fn holds(desk: &mut Desk, target: &str, age_ms: Option<u64>, refusal: &str) {
 /// This host says that the round of web has ended.
 fn ends(desk: &mut Desk, host: &str, end: Result<(), String>) {
     let session = round(desk, "a1").unwrap().session;
-    let figures = RoundFigures { wire_bytes: 7, ..Default::default() };
+    let figures = RoundFigures { wire_bytes: 7, skipped_bytes: MIB, ..Default::default() };
     let rounds = vec![RoundReport { vm: "web".into(), session, end: Some(end), figures }];
     desk.say(desk.agent(host), Said::Prepared(PreparationReport { held: vec![], rounds }));
 }
@@ -175,7 +175,17 @@ fn the_first_preparation_needs_every_coordinator() {
     desk.fleet.set_log_version(log_version::PREPARATIONS);
     prepare_web(&mut desk, &asked());
     desk.fleet.set_log_version(0);
-    assert_eq!(prepare_web(&mut desk, &asked()), PreparationId(2));
+    assert_eq!(prepare_web(&mut desk, &asked()), PreparationId(1));
+}
+
+#[test]
+fn a_repeated_request_keeps_the_id_and_is_counted_anew() {
+    let mut desk = ready(&asked());
+    desk.pass(SECOND);
+    assert_eq!(prepare_web(&mut desk, &asked()), PreparationId(1));
+    assert_eq!(desk.fleet.preparations()[0].wire_bytes, 0);
+    let part = PreparationRequest { sources: vec!["a2".to_owned()], ..asked() };
+    assert_eq!(try_prepare(&mut desk, &part, &[["db", "a2", "b1"]]), Ok(PreparationId(2)));
 }
 
 #[test]
@@ -323,6 +333,16 @@ fn a_vm_whose_disks_were_not_sent_ahead_is_forecast_as_unprepared_and_keeps_its_
 }
 
 #[test]
+fn plans_know_what_the_last_whole_round_has_skipped_while_the_next_one_runs() {
+    let mut desk = ready(&asked());
+    desk.pass(SECOND);
+    prepare_web(&mut desk, &asked());
+    assert_eq!((web(&desk).state, web(&desk).round.skipped_bytes), (Sending, 0));
+    let survey = desk.fleet.new_survey(&request("a1", "b")).unwrap().unwrap();
+    assert_eq!(survey.prepared.values().next().unwrap().skipped_bytes, MIB);
+}
+
+#[test]
 fn a_failed_round_is_tried_again_after_ever_longer_pauses() {
     let mut desk = site();
     prepare_web(&mut desk, &asked());
@@ -356,6 +376,7 @@ fn lost_content_is_sent_again_at_once_unless_its_room_was_needed() {
     holds(&mut desk, "b2", None, "a VM needed the memory");
     desk.pass(599 * SECOND);
     assert_eq!((offered(&desk, "b2"), web(&desk).state), (None, Failed));
+    assert!(standing(&desk).1.ends_with("memory; it is sent again after 10 min, or by `prepare`"));
     desk.pass(SECOND);
     assert!(offered(&desk, "b2").is_some());
 }

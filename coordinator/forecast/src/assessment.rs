@@ -136,7 +136,7 @@ impl Assessment {
         let mut survey = self.survey(link, MoveOptions::default());
         let (plan, _) = planning.plan(survey.clone(), false)?;
         for step in &plan.moves {
-            let at = PreparedAt { target: step.target.clone(), age_ms: Some(PREPARED_AGE_MS) };
+            let at = PreparedAt::whole(step.target.clone(), PREPARED_AGE_MS);
             survey.prepared.insert(step.vm.clone(), at);
         }
         Ok(planning.assess(survey, &plan).filter(|forecast| forecast.diverging == 0))

@@ -1,6 +1,6 @@
 //! Command `cancel`: an evacuation, a migration or a batch of moves.
 
-use rackferry_model::{BatchId, EvacuationId, MigrationId};
+use rackferry_model::{BatchId, EvacuationId, MigrationId, PreparationId};
 
 use super::{Context, balance};
 use crate::{
@@ -25,6 +25,8 @@ pub async fn run(context: &Context, args: Cancel) -> Result<Code, Failure> {
         );
     } else if id.parse::<BatchId>().is_ok() {
         return balance::cancel(context, id, Vec::new()).await;
+    } else if id.parse::<PreparationId>().is_ok() {
+        return Err(Failure::Usage(format!("to end a preparation, run: rackferry unprepare {id}")));
     } else {
         return Err(Failure::Name(id));
     }

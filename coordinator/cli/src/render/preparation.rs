@@ -79,7 +79,7 @@ pub fn goes_on(Preparation { id, .. }: &Preparation) -> String {
 
 pub fn ended(vms: usize) -> String {
     match vms {
-        0 => "Nothing was prepared there.".to_owned(),
+        0 => "Nothing of that was prepared. To see all preparations: rackferry status".to_owned(),
         vms => format!("The targets drop what was sent ahead of {}.", counted(vms, "VM")),
     }
 }

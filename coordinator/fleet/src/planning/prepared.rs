@@ -13,6 +13,15 @@ pub struct PreparedAt {
     pub target: HostName,
     /// The time since its last whole round began; none if the target has no whole one.
     pub age_ms: Option<u64>,
+    /// The memory that this round has left to the evacuation.
+    pub skipped_bytes: u64,
+}
+
+impl PreparedAt {
+    /// All content of a VM, as it was so long ago.
+    pub const fn whole(target: HostName, age_ms: u64) -> Self {
+        Self { target, age_ms: Some(age_ms), skipped_bytes: 0 }
+    }
 }
 
 /// The prepared target of each VM of a survey that gets it.
@@ -49,7 +58,8 @@ pub(super) fn prepared_at(state: &State, vm: &VmName) -> Option<PreparedAt> {
         return None;
     }
     let age_ms = known.and_then(|it| it.fresh).map(|at| state.now.since(at) / 1_000_000);
-    Some(PreparedAt { target: step.target.clone(), age_ms })
+    let skipped_bytes = known.map_or(0, |it| it.skipped_bytes);
+    Some(PreparedAt { target: step.target.clone(), age_ms, skipped_bytes })
 }
 
 impl Survey {

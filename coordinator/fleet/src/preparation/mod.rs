@@ -20,7 +20,7 @@ use rackferry_model::{
     Connection, Crossing, HostName, PreparationId, RackName, preparation::Preparations,
 };
 
-use crate::state::State;
+use crate::{records::Moment, state::State};
 
 /// State of preparations that is not persisted, and that no lower layer needs.
 #[derive(Debug, Default)]
@@ -29,7 +29,8 @@ pub(crate) struct Preparer {
     agents: BTreeMap<HostName, Partaker>,
     /// The crossing that the next round between two racks joins.
     crossings: BTreeMap<(RackName, RackName), Crossing>,
-    totals: BTreeMap<PreparationId, Totals>,
+    /// A repeated request keeps its ID, and is counted anew.
+    totals: BTreeMap<(PreparationId, Moment), Totals>,
     /// A round may end or begin.
     is_due: bool,
 }
@@ -52,7 +53,8 @@ impl Preparer {
     /// Time has passed, or the site has changed.
     pub(crate) fn review(&mut self, state: &mut State) {
         upkeep::tidy(state);
-        self.totals.retain(|id, _| state.store.preparations().contains_key(id));
+        let all = state.store.preparations();
+        self.totals.retain(|(id, created), _| all.get(id).is_some_and(|it| it.created == *created));
         self.is_due = true;
     }
 

@@ -54,6 +54,8 @@ fn target_reported(state: &mut State, host: &HostName, all: &[HeldReport]) {
             }
             // The target needed the room. To send it all again at once would be in vain.
             (None, Some(why)) if was_whole && known.fresh.is_none() => {
+                let minutes = LONGEST_PAUSE_MS / 60_000;
+                let why = format!("{why}; it is sent again after {minutes} min, or by `prepare`");
                 known.failure = Some(RoundFailure { why, pause_ms: LONGEST_PAUSE_MS, at: now });
             }
             _ => {}

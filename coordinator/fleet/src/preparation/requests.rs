@@ -69,6 +69,10 @@ pub(crate) fn prepare(
     } else if vms.is_empty() {
         return Err(Refusal::NoneMovable(left_out));
     }
+    // An operator may have noted the ID of a preparation that this one replaces whole.
+    let is_replaced =
+        |it: &&PreparationRecord| it.source_hosts.iter().all(|host| source_hosts.contains(host));
+    let replaced = state.store.preparations().values().find(is_replaced).map(|it| it.id);
     let before = take_out(state, |_, host| source_hosts.contains(host));
     for (vm, step) in &vms {
         if before.get(vm).is_none_or(|was| was.target != step.target) {
@@ -91,7 +95,7 @@ pub(crate) fn prepare(
         other.vms.retain(|vm, _| !vms.contains_key(vm));
         upkeep::write(state, other);
     }
-    let id = state.store.next_preparation();
+    let id = replaced.unwrap_or_else(|| state.store.next_preparation());
     let (request, created) = (request.clone(), state.now);
     upkeep::write(state, PreparationRecord { id, request, source_hosts, created, vms, left_out });
     Ok(id)

@@ -62,16 +62,17 @@ impl Preparer {
         for (vm, ending) in ended {
             let Some(round) = state.prepared.rounds.remove(&vm) else { continue };
             changed(state);
-            let Some(id) = state.store.prepared(&vm).map(|(record, _)| record.id) else { continue };
+            let Some((record, _)) = state.store.prepared(&vm) else { continue };
+            let (id, created) = (record.id, record.created);
             let known = state.prepared.vms.entry(vm.clone()).or_default();
-            let totals = self.totals.entry(id).or_default();
+            let totals = self.totals.entry((id, created)).or_default();
             totals.wire_bytes = totals.wire_bytes.saturating_add(known.figures.wire_bytes);
             match ending {
                 Ending::Withdrawn => {}
                 Ending::Whole => {
                     totals.rounds += 1;
                     known.fresh = known.fresh.max(Some(round.began));
-                    known.failure = None;
+                    (known.skipped_bytes, known.failure) = (known.figures.skipped_bytes, None);
                 }
                 Ending::Failed(why) => {
                     let longer = known.failure.as_ref().map(|it| it.pause_ms * 2);

@@ -100,7 +100,7 @@ impl Preparer {
                 round: known.figures,
             }
         });
-        let totals = self.totals.get(&record.id).copied().unwrap_or_default();
+        let totals = self.totals.get(&(record.id, record.created)).copied().unwrap_or_default();
         PreparationView {
             id: record.id,
             request: record.request.clone(),

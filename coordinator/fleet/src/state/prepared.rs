@@ -26,6 +26,8 @@ pub(crate) struct Readiness {
     pub(crate) fresh: Option<Moment>,
     /// The figures of the latest round.
     pub(crate) figures: RoundFigures,
+    /// The memory that the last whole round has left to the evacuation.
+    pub(crate) skipped_bytes: u64,
     /// The crossing of the latest round.
     pub(crate) crossing: Option<Crossing>,
     /// None once a round has been whole again.

@@ -50,8 +50,10 @@ impl Sent {
         let mut bases = unread_bases(survey, known, solution);
         for (at, age_ms) in ages_ms.iter().enumerate() {
             let Some(age_ms) = *age_ms else { continue };
-            let changes = Changes::new(&survey.leaving[at].demand.vm, &guests[at], age_ms, known);
-            guests[at] = changes.of_memory(&guests[at]);
+            let vm = &survey.leaving[at].demand.vm;
+            let changes = Changes::new(vm, &guests[at], age_ms, known);
+            let skipped_bytes = survey.prepared.get(vm).map_or(0, |it| it.skipped_bytes);
+            guests[at] = changes.of_memory(&guests[at], skipped_bytes);
             costs[at] = costs[at].as_ref().map(|cost| prepared::cost(cost, &guests[at]));
             (parts[at].changes, bases[at]) = (Some(changes), 0.0);
         }

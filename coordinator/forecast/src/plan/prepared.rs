@@ -60,8 +60,11 @@ impl Changes {
         Self { pages: Estimate { high: pages.high + guest.pages * UNSEEN, ..pages } }
     }
 
-    pub fn of_memory(self, guest: &Guest) -> Guest {
-        with_only(guest, self.pages)
+    /// The pages that a round has skipped cross in any case. They are the likeliest to be written.
+    pub fn of_memory(self, guest: &Guest, skipped_bytes: u64) -> Guest {
+        let skipped = skipped_bytes as f64 / PAGE_SIZE as f64;
+        let pages = both(self.pages, Estimate::exact(skipped), f64::max);
+        with_only(guest, Estimate { high: self.pages.high + skipped, ..pages })
     }
 
     pub fn of_disks(self, disks: &Guest) -> Guest {
@@ -157,14 +160,16 @@ mod tests {
 
     /// "web" writes ten pages per second, and is prepared on b1.
     fn forecast(target: &str, dedup: Dedup) -> PlanForecast {
+        forecast_of(PreparedAt::whole("b1".into(), 600_000), target, dedup)
+    }
+
+    fn forecast_of(prepared: PreparedAt, target: &str, dedup: Dedup) -> PlanForecast {
         let mut survey = survey();
         survey.rooms.sort_by_key(|(_, room)| room.host.as_str() != target);
         survey.rooms[1].1.free_bytes = 0;
         survey.leaving[0].manner.options.dedup = dedup;
         survey.leaving[0].disk_bytes = 8 << 30;
-        survey
-            .prepared
-            .insert("web".into(), PreparedAt { target: "b1".into(), age_ms: Some(600_000) });
+        survey.prepared.insert("web".into(), prepared);
         let memories = &BTreeMap::from([(VmName::from("web"), std::sync::Arc::new(content()))]);
         let calibration = Default::default();
         Planning { memories, by_content: true, dedup, calibration }.plan(survey, false).unwrap().1
@@ -182,6 +187,13 @@ mod tests {
     }
 
     #[test]
+    fn memory_that_a_round_has_skipped_crosses_although_the_guest_is_calm_now() {
+        let at = PreparedAt { skipped_bytes: 1 << 30, ..PreparedAt::whole("b1".into(), 600_000) };
+        let bytes = forecast_of(at, "b1", Dedup::Rack).all.core_bytes;
+        assert!(bytes.low > 1e9 && bytes.expected < 1.2e9, "{bytes:?}");
+    }
+
+    #[test]
     fn a_vm_that_may_not_share_a_prepared_host_is_still_placed_by_its_content() {
         let mut survey = survey();
         let taken = BTreeMap::new();
@@ -192,7 +204,7 @@ mod tests {
         survey.leaving.insert(0, other);
         survey.rooms[1].1.free_bytes /= 2;
         survey.rooms.insert(1, ("b".into(), Room::new("b2".into(), 1 << 38)));
-        survey.prepared.insert("web".into(), PreparedAt { target: "b1".into(), age_ms: Some(0) });
+        survey.prepared.insert("web".into(), PreparedAt::whole("b1".into(), 0));
         let known = ["web", "db"].map(|vm| (VmName::from(vm), std::sync::Arc::new(content())));
         let (memories, calibration) = (&BTreeMap::from(known), Default::default());
         let planning = Planning { memories, by_content: true, dedup: Dedup::Rack, calibration };

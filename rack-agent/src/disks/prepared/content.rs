@@ -110,6 +110,11 @@ impl Content {
         self.delete_file()?;
         self.digests.0.set_len(0)?;
         let (parent, name) = folder::of(&self.path)?;
+        if !folder::is_free(&parent, name)? {
+            let path = self.path.display();
+            let why = format!("somebody has overwritten {path} on the target; move it away there");
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
+        }
         let file = folder::create(&parent, name)?;
         file.write_all_at(HEAD, 0)?;
         file.sync_all()?;
