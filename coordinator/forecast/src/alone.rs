@@ -28,7 +28,12 @@ pub(crate) fn vm_rate(memory_bytes: u64, cores: u32) -> f64 {
 /// bring? Then it is what its guest writes that counts.
 pub fn diverges(memory_bytes: u64, content: &VmContent, options: &MoveOptions) -> bool {
     let guest = Guest::known(memory_bytes, content, Estimate::default());
-    let rates =
-        Rates { link: LINK_RATE, host: HOST_RATE, passing: HOST_RATE, packing: f64::INFINITY };
+    let rates = Rates {
+        link: LINK_RATE,
+        host: HOST_RATE,
+        passing: HOST_RATE,
+        packing: f64::INFINITY,
+        speed: 1.0,
+    };
     forecast(&guest, rates, options).ending != Ending::Converges
 }

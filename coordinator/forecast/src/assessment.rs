@@ -298,6 +298,16 @@ mod tests {
     }
 
     #[test]
+    fn a_faster_core_is_not_taken_for_an_idle_one() {
+        let sent = |page_ns, cores| {
+            let all = compare(100 * GBIT, |it| Cpus { page_ns, ..idle(it, cores) });
+            gib(&all.rackferry.time)
+        };
+        assert_eq!(sent(4000, 1), sent(16_000, 1));
+        assert!(sent(4000, 64) < sent(4000, 1) / 2.0);
+    }
+
+    #[test]
     fn a_plan_says_what_preferring_bytes_would_change() {
         let Modes { time, bytes } = compare(10 * GBIT, |kernel| idle(kernel, 2)).rackferry;
         let said = time.thriftiest.unwrap();

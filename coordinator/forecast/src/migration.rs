@@ -55,13 +55,15 @@ pub struct Rates {
     pub passing: f64,
     /// What their cores pack with zstd at level 1, guest bytes per second, if they do nothing else.
     pub packing: f64,
+    /// How many times faster their cores are than those for which `host` holds; at least 1.
+    pub speed: f64,
 }
 
 impl Rates {
     fn above_zero(self) -> Self {
         let [link, host, passing, packing] =
             [self.link, self.host, self.passing, self.packing].map(|rate| rate.max(1.0));
-        Self { link, host, passing, packing }
+        Self { link, host, passing, packing, ..self }
     }
 }
 
@@ -281,7 +283,8 @@ mod tests {
     use super::*;
     use crate::Writes;
 
-    const RATES: Rates = Rates { link: 100e6, host: 500e6, passing: 500e6, packing: f64::INFINITY };
+    const RATES: Rates =
+        Rates { link: 100e6, host: 500e6, passing: 500e6, packing: f64::INFINITY, speed: 1.0 };
 
     /// 1 GiB that needs 100 MB of contents.
     fn guest(writes: Writes) -> Guest {
@@ -369,8 +372,13 @@ mod tests {
             ..on_ladder(Writes::steady(0.0))
         };
         let seconds = |step: u32| {
-            let rates =
-                Rates { link: 5e6 * f64::from(step), host: 800e6, passing: 800e6, packing: 200e6 };
+            let rates = Rates {
+                link: 5e6 * f64::from(step),
+                host: 800e6,
+                passing: 800e6,
+                packing: 200e6,
+                speed: 1.0,
+            };
             forecast(&full, rates, &MoveOptions::default()).seconds.expected
         };
         let seconds: Vec<f64> = (1..200).map(seconds).collect();
@@ -438,7 +446,7 @@ mod tests {
             hot in 0.0f64..1e5, hot_rate in 0.0f64..1e6, cold_rate in 0.0f64..1e5,
         ) {
             let writes = Writes { hot_pages: hot, hot_rate, cold_rate };
-            let all = forecast(&on_ladder(writes), Rates { link, host, passing: host, packing: host }, &MoveOptions::default());
+            let all = forecast(&on_ladder(writes), Rates { link, host, passing: host, packing: host, speed: 1.0 }, &MoveOptions::default());
             for one in [all.core_bytes, all.seconds, all.stop_ms] {
                 prop_assert!(one.low <= one.expected && one.expected <= one.high, "{all:?}");
                 prop_assert!(one.high.is_finite());

@@ -48,7 +48,9 @@ impl Pass {
     pub fn mix(&self, rungs: RangeInclusive<Rung>, rates: Rates) -> Mix {
         let cpus = |mix: &Mix| self.cpu_seconds(mix, rates);
         let for_free = *rungs.start()..=SPARE_TOP.clamp(*rungs.start(), *rungs.end());
-        let spare = self.climb(for_free, |mix| self.guest_bytes / rates.host - cpus(mix));
+        // A faster core is not idle for longer, because its session is faster too.
+        let session = self.guest_bytes / (rates.host * rates.speed);
+        let spare = self.climb(for_free, |mix| session - cpus(mix));
         let balanced = self.climb(rungs, |mix| mix.bytes / rates.link - cpus(mix));
         if spare.bytes < balanced.bytes { spare } else { balanced }
     }
@@ -115,7 +117,7 @@ mod tests {
     }
 
     fn rates(link: f64) -> Rates {
-        Rates { link, host: 500e6, passing: 500e6, packing: 200e6 }
+        Rates { link, host: 500e6, passing: 500e6, packing: 200e6, speed: 1.0 }
     }
 
     #[test]

@@ -58,6 +58,7 @@ fn forecast_of(row: &Row) -> Forecast {
         host: HOST_RATE,
         passing: HOST_RATE,
         packing: f64::INFINITY,
+        speed: 1.0,
     };
     let options = MoveOptions { disruption: Disruption::Allow, ..MoveOptions::default() };
     forecast(&guest, rates, &options)

@@ -20,6 +20,8 @@ const PER_MIGRATION: f64 = 27_000.0;
 const PER_PACKED_PAGE: [f64; 2] = [0.56, 0.21];
 /// What they spend on a page that the target takes from its rack.
 const PER_REFERENCE: [f64; 2] = [0.0, 0.5];
+/// A session gets through [`crate::HOST_RATE`] on cores with this `Cpus::page_ns`.
+const USUAL_PAGE_NS: f64 = 16_000.0;
 /// A pipeline packs on so many cores at a time.
 const PACKERS: f64 = 4.0;
 /// On busy cores, the scheduler gives a host's migrations the share of so many VMs.
@@ -138,6 +140,11 @@ impl Machines {
 /// [`Cpus::page_ns`] in seconds for each byte.
 fn per_byte(cpus: &Cpus) -> f64 {
     f64::from(cpus.page_ns) / 1e9 / PAGE_SIZE as f64
+}
+
+/// See [`crate::Rates::speed`].
+pub(super) fn speed(source: Option<Cpus>) -> f64 {
+    source.map_or(1.0, |cpus| (USUAL_PAGE_NS / f64::from(cpus.page_ns)).max(1.0))
 }
 
 fn available(cpus: &Cpus) -> f64 {

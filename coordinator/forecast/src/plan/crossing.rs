@@ -31,7 +31,7 @@ pub fn core_bytes(
             let parts = Parts::new(vm, Some(&Cost { sent_bytes, ..Cost::default() }), contents);
             let (content, cost) = parts.memory.as_ref()?;
             let link = link_rate(survey, &one.rack, rack, |_, part| part * together);
-            let rates = Rates { link, host: HOST_RATE, passing: HOST_RATE, packing };
+            let rates = Rates { link, host: HOST_RATE, passing: HOST_RATE, packing, speed: 1.0 };
             let options = &survey.options(one, rack);
             let guest = Guest::known(memory_bytes, content, cost.sent_bytes);
             let memory = forecast(&guest, rates, options).core_bytes.expected;

@@ -8,7 +8,7 @@ use rackferry_migrator_protocol::session::pipelines;
 use rackferry_planner::{Problem, Solution};
 
 use super::choose::rate;
-use super::cpus::{Charge, Machines, Work};
+use super::cpus::{Charge, Machines, Work, speed};
 use super::disks::Parts;
 use super::{Busiest, filled_bytes, with_bases};
 use crate::alone::{PACKING_RATE, host_rate, vm_rate};
@@ -52,6 +52,8 @@ pub(super) struct Ways {
     pub lanes: Vec<LinkDirection>,
     /// What each migration may put on its links, bytes per second.
     links: Vec<f64>,
+    /// See [`Rates::speed`].
+    speeds: Vec<f64>,
     /// Migrations that are under way at a time.
     together: f64,
 }
@@ -126,7 +128,8 @@ impl Ways {
             cores: machines.cores,
             limits: survey.limits,
         };
-        Self { site, jobs, charges, shares, stays_in_rack, lanes, links, together }
+        let speeds = survey.leaving.iter().map(|one| speed(known.cpus(&one.source))).collect();
+        Self { site, jobs, charges, shares, stays_in_rack, lanes, links, speeds, together }
     }
 
     /// What a migration may use while others are under way.
@@ -144,6 +147,7 @@ impl Ways {
             host: most.min(passing),
             passing,
             packing: slowest(|it| it.packing).map_or(PACKING_RATE, f64::recip),
+            speed: self.speeds[vm],
         }
     }
 
