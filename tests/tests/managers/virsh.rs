@@ -4,6 +4,7 @@ use std::fs;
 
 use rackferry_test_support::{wait_until, write_script};
 use rackferry_tests::bench::limit;
+use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::Libvirts;
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
@@ -43,6 +44,9 @@ fn migrations_by_hand_are_deduplicated_and_a_driver_evacuates() {
         let mut site =
             Site::up(lab, Settings { scan: ["cpu_percent = 0"; 2], ..Settings::with_carriers() })
                 .unwrap();
+        // Otherwise the bytes would depend on what else this machine does.
+        let inventory = limit::inventory(lab, Rate::gbit(10));
+        site.import_inventory(&inventory.replace("Mbit}", "Mbit, compress: always}")).unwrap();
         wait_diverting(lab);
         let [first, second] = [1, 2].map(|number| {
             libvirts
