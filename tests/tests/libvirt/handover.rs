@@ -387,6 +387,21 @@ fn a_domain_stays_if_its_bar_fails_and_loses_a_bar_that_comes_late() {
     wait_for(|| definition(&hosts[0]) == defined);
 }
 
+/// `virsh edit` and `attach-disk --persistent` write back the definition that they have begun with.
+#[test]
+fn a_domain_that_has_arrived_loses_a_bar_that_comes_back() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let (site, hosts, defined) = start(&lab);
+    site.cli_json(&["migrate", NAME, "--to", "b-1"]).unwrap();
+    ends_on(&site, &hosts, 1, &defined);
+    let bar = "<seclabel type='none' model='rackferry: this domain may still be on another \
+               host and must not start here, see rackferry doctor'/></domain>";
+    let file = lab.folder().join("web.xml");
+    fs::write(&file, defined.replace("</domain>", bar)).unwrap();
+    hosts[1].virsh(&["define", file.to_str().unwrap()]).unwrap();
+    wait_for(|| definition(&hosts[1]) == defined);
+}
+
 /// The manual names this hazard of `virsh migrate`.
 #[test]
 #[ignore = "shows a limit of libvirt"]

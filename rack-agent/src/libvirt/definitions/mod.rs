@@ -33,7 +33,7 @@ use crate::metrics::Fallback;
 use crate::vm::identity::{Saved, uuid};
 pub use of_libvirt::set_autostart;
 pub(super) use of_libvirt::{
-    OF_LIBVIRT, autostarted, defined, file_of_libvirt, is_barred_by_guard, sync_definitions,
+    OF_LIBVIRT, autostarted, defined, file_of_libvirt, has_late_bar, sync_definitions,
 };
 
 const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);

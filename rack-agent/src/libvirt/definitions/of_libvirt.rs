@@ -18,11 +18,12 @@ pub(in crate::libvirt) const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
 /// libvirt creates this file when it starts the domains with autostart.
 const AUTOSTARTED: &str = "/run/libvirt/qemu/autostarted";
 
-/// Whether libvirt's file of a domain has a bar that a guard may have set.
-pub(in crate::libvirt) async fn is_barred_by_guard(domain: &Domain) -> Result<bool> {
+/// Whether libvirt's file of a running domain has a bar that a guard may have set, or that of the
+/// migration by which it `has_arrived`.
+pub(in crate::libvirt) async fn has_late_bar(domain: &Domain, has_arrived: bool) -> Result<bool> {
     let file = file_of_libvirt(domain);
     let xml = spawn_blocking(move || unless_missing(fs::read_to_string(file))).await??;
-    Ok(xml.is_some_and(|xml| bar::is_in(&xml) && !bar::is_arriving(&xml)))
+    Ok(xml.is_some_and(|xml| bar::is_in(&xml) && (has_arrived || !bar::is_arriving(&xml))))
 }
 
 pub(in crate::libvirt) fn autostarted() -> Option<SystemTime> {

@@ -12,7 +12,7 @@ use tracing::warn;
 use super::find_domain;
 use crate::host::storage::{Storage, StorageError};
 use crate::libvirt::Libvirt;
-use crate::libvirt::definitions::is_barred_by_guard;
+use crate::libvirt::definitions::has_late_bar;
 use crate::libvirt::left_images::volume::note_arrived;
 use crate::metrics::Fallback;
 use crate::spec::{Device, VmSpec};
@@ -196,8 +196,9 @@ impl Libvirt {
         }
     }
 
-    /// Holds each definition again that has a guard's bar although its domain has stayed, so that
-    /// the bar is lifted. libvirt completes a slow define even after the rollback.
+    /// Holds each definition again that has a bar although its domain belongs here, so that the bar
+    /// is lifted. libvirt completes a slow define even after the rollback, and an operator's change
+    /// writes back the definition that it has begun with.
     async fn hold_barred(&self, supervisor: &Supervisor) {
         let definitions = self.definitions(supervisor);
         let has_stayed = |vm: &Vm| !vm.is_dead() && definition::is_kept(&vm.status().standing);
@@ -205,7 +206,7 @@ impl Libvirt {
             let Some(driver) = self.driver(&vm) else { continue };
             let name = vm.name();
             let held = async {
-                if is_barred_by_guard(driver.domain()).await?
+                if has_late_bar(driver.domain(), vm.status().standing.generation > 0).await?
                     && let Some(_taken) = supervisor.table.take(name).await
                     && has_stayed(&vm)
                     && !definitions.is_held(name)
