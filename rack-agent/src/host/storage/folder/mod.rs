@@ -260,7 +260,6 @@ pub mod tests {
 
     use super::*;
     use crate::host::storage::lock::tests::{unlocked_writer, writer};
-    use crate::host::storage::version::Version;
 
     /// Does something to an image. What it gives lasts as long as its user does.
     pub type Deed = fn(&Path) -> Box<dyn Any>;
@@ -418,22 +417,6 @@ pub mod tests {
             let done = files.run(Copy::Surplus, &OneFile(is_untouched)).unwrap();
             assert_eq!(done.spared.len(), 1, "{deed}");
             assert_eq!(crate::host::files::names_in(temp.path()).unwrap(), ["a"], "{deed}");
-        }
-    }
-
-    #[test]
-    fn an_interrupted_deletion_is_finished_unless_somebody_has_used_the_image() {
-        for act in DEEDS.map(|(_, act)| Some(act)).into_iter().chain([None]) {
-            let temp = tempfile::tempdir().unwrap();
-            let (folder, path) = (File::open(temp.path()).unwrap(), temp.path().join("a"));
-            fs::write(&path, "disk").unwrap();
-            let version = Version::of(&fs::metadata(&path).unwrap());
-            let doomed = Suffix::Doomed.of(&path);
-            fs::rename(&path, &doomed).unwrap();
-            let user = act.map(|act| act(&doomed));
-            let deleted = delete(&folder, "a".as_ref(), |about| version.matches(about));
-            assert_eq!(deleted.unwrap_or(false), user.is_none());
-            assert_eq!(doomed.exists(), user.is_some());
         }
     }
 

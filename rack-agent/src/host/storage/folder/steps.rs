@@ -8,9 +8,7 @@ use std::path::{Path, PathBuf};
 use rackferry_agent_core::disks::{self, Against, Copy, Doubt, Facts, Locking, Name, Step, Whose};
 use rustix::fs::OFlags;
 
-use super::{
-    Suffix, describe, free_name, in_the_way, is_free, lock, open, overlays, rename, unlink,
-};
+use super::{Suffix, describe, free_name, in_the_way, lock, open, overlays, rename, unlink};
 use crate::host::storage::lock::Lock;
 use crate::host::storage::users::as_agent;
 use crate::host::storage::version::{ImageMark, Version};
@@ -95,7 +93,6 @@ impl<'a> Files<'a> {
     pub fn run(mut self, copy: Copy, proofs: &impl Proofs) -> io::Result<Done> {
         let mut done = Done::default();
         self.finish_rename(copy, &mut done)?;
-        self.find_doomed(copy, proofs)?;
         loop {
             let mut facts = Facts::default();
             for name in Name::ALL {
@@ -136,22 +133,6 @@ impl<'a> Files<'a> {
                 unlink(self.folder, self.name(old))?;
                 self.vacated(old, done);
             }
-        }
-        Ok(())
-    }
-
-    /// An agent that has ended during a [deletion](Self::delete) leaves the file under its last
-    /// name. If the file's proof holds there, the rule is asked about that name.
-    fn find_doomed(&mut self, copy: Copy, proofs: &impl Proofs) -> io::Result<()> {
-        let (Copy::Surplus, Some(file)) = (copy, &mut self.slots[Name::Aside as usize].name) else {
-            return Ok(());
-        };
-        let doomed = Suffix::Doomed.of(file);
-        if is_free(self.folder, file)?
-            && let Some(about) = describe(self.folder, &doomed, OFlags::NOFOLLOW)?
-            && proofs.prove(Name::Aside, &about).is_ok()
-        {
-            *file = doomed;
         }
         Ok(())
     }
