@@ -379,12 +379,19 @@ fn a_domain_stays_if_its_bar_fails_and_loses_a_bar_that_comes_late() {
     ends_on(&site, &hosts, 0, &defined);
 
     fs::remove_dir(obstacle).unwrap();
-    let bar = "<seclabel type='none' model='rackferry: this domain was handed over to another \
-               host and must not start here, see rackferry doctor'/></domain>";
+    assert_bar_is_lifted(&lab, &hosts[0], &defined, "was handed over to");
+}
+
+/// `whereabouts` tells the kinds of bar apart.
+fn assert_bar_is_lifted(lab: &Lab, host: &Libvirt<'_>, defined: &str, whereabouts: &str) {
+    let bar = format!(
+        "<seclabel type='none' model='rackferry: this domain {whereabouts} another host and must \
+         not start here, see rackferry doctor'/></domain>"
+    );
     let file = lab.folder().join("web.xml");
-    fs::write(&file, defined.replace("</domain>", bar)).unwrap();
-    hosts[0].virsh(&["define", file.to_str().unwrap()]).unwrap();
-    wait_for(|| definition(&hosts[0]) == defined);
+    fs::write(&file, defined.replace("</domain>", &bar)).unwrap();
+    host.virsh(&["define", file.to_str().unwrap()]).unwrap();
+    wait_for(|| definition(host) == defined);
 }
 
 /// `virsh edit` and `attach-disk --persistent` write back the definition that they have begun with.
@@ -394,12 +401,7 @@ fn a_domain_that_has_arrived_loses_a_bar_that_comes_back() {
     let (site, hosts, defined) = start(&lab);
     site.cli_json(&["migrate", NAME, "--to", "b-1"]).unwrap();
     ends_on(&site, &hosts, 1, &defined);
-    let bar = "<seclabel type='none' model='rackferry: this domain may still be on another \
-               host and must not start here, see rackferry doctor'/></domain>";
-    let file = lab.folder().join("web.xml");
-    fs::write(&file, defined.replace("</domain>", bar)).unwrap();
-    hosts[1].virsh(&["define", file.to_str().unwrap()]).unwrap();
-    wait_for(|| definition(&hosts[1]) == defined);
+    assert_bar_is_lifted(&lab, &hosts[1], &defined, "may still be on");
 }
 
 /// The manual names this hazard of `virsh migrate`.
