@@ -20,7 +20,7 @@ const PER_MIGRATION: f64 = 27_000.0;
 const PER_PACKED_PAGE: [f64; 2] = [0.56, 0.21];
 /// What they spend on a page that the target takes from its rack.
 const PER_REFERENCE: [f64; 2] = [0.0, 0.5];
-/// A session gets through [`crate::HOST_RATE`] on cores with this `Cpus::page_ns`.
+/// A session is assumed to get through [`crate::HOST_RATE`] on cores with this `Cpus::page_ns`.
 const USUAL_PAGE_NS: f64 = 16_000.0;
 /// A pipeline packs on so many cores at a time.
 const PACKERS: f64 = 4.0;
