@@ -44,6 +44,8 @@ pub struct Guest {
     pub similar: f64,
     /// The rung of a sender that has no ladder, if it compresses: stock QEMU, or a simulated one.
     pub only_rung: Option<Rung>,
+    /// Its content was sent ahead.
+    pub is_prepared: bool,
 }
 
 impl Guest {
@@ -58,6 +60,7 @@ impl Guest {
             writes: Writes::steady(pages * UNKNOWN_WRITES),
             similar: 0.0,
             only_rung: None,
+            is_prepared: false,
         }
     }
 
@@ -85,6 +88,7 @@ impl Guest {
                 .unwrap_or(Writes::steady(pages * UNKNOWN_WRITES)),
             similar: 0.0,
             only_rung: None,
+            is_prepared: false,
         }
     }
 

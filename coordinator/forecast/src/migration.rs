@@ -138,7 +138,8 @@ impl Case {
             (Compress::Always, None) => [self.top..=self.top, Rung::Zstd1..=Rung::Zstd3],
             (Compress::Zstd, None) => {
                 let contents = (self.new_bytes)(&guest.new_bytes) / guest.page_bytes;
-                [Rung::least(contents, guest.references)..=self.top, Rung::Raw..=Rung::Zstd3]
+                let least = Rung::least(contents, guest.references, guest.is_prepared);
+                [least..=self.top, Rung::Raw..=Rung::Zstd3]
             }
         }
     }
@@ -296,6 +297,7 @@ mod tests {
             writes,
             similar: 0.0,
             only_rung: Some(Rung::Zstd1),
+            is_prepared: false,
         }
     }
 

@@ -51,6 +51,7 @@ fn forecast_of(row: &Row) -> Forecast {
         page_bytes: page,
         similar: 0.0,
         only_rung: None,
+        is_prepared: false,
         writes: Writes::fit(&[window(2, 96.0), window(10, 112.0)]).expect("two windows"),
     };
     let rates = Rates {

@@ -214,6 +214,11 @@ impl Tables {
         alive.filter(|(_, table)| table.misses.load(Relaxed) < MISSES).collect()
     }
 
+    /// Whether a table with this number is searched.
+    pub fn has(&self, number: u32) -> bool {
+        !self.chosen(|it| it == number).is_empty()
+    }
+
     /// For each digest the number of a chosen table that has it, and its page there. None if no
     /// digest is found.
     pub fn locate(

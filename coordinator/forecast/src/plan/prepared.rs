@@ -98,7 +98,8 @@ pub(super) fn cost(planned: &Cost, guest: &Guest) -> Cost {
 fn with_only(guest: &Guest, pages: Estimate) -> Guest {
     let new_bytes = least(pages * guest.page_bytes, guest.new_bytes);
     let found = (guest.new_bytes.expected - new_bytes.expected) / guest.page_bytes;
-    Guest { new_bytes, references: guest.references + found, similar: 0.0, ..*guest }
+    let references = guest.references + found;
+    Guest { new_bytes, references, similar: 0.0, is_prepared: true, ..*guest }
 }
 
 fn least(one: Estimate, other: Estimate) -> Estimate {
@@ -190,7 +191,8 @@ mod tests {
     fn memory_that_a_round_has_skipped_crosses_although_the_guest_is_calm_now() {
         let at = PreparedAt { skipped_bytes: 1 << 30, ..PreparedAt::whole("b1".into(), 600_000) };
         let bytes = forecast_of(at, "b1", Dedup::Rack).all.core_bytes;
-        assert!(bytes.low > 1e9 && bytes.expected < 1.2e9, "{bytes:?}");
+        // It is compressed to less than half, and the references take 63 MB.
+        assert!(bytes.low > 0.5e9 && bytes.expected < 0.6e9, "{bytes:?}");
     }
 
     #[test]

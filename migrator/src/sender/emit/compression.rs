@@ -36,6 +36,8 @@ pub(super) struct Compression {
     mode: Compress,
     pub known: Compressibility,
     pub ladder: Arc<SharedLadder>,
+    /// This host has sent content ahead to the target.
+    is_prepared: bool,
     /// The part of their bytes that [`Rung::Zstd1`] would have left of the last compressed batches.
     ratio: Option<f64>,
     /// The pages that were sent as contents, and those that were sent as references.
@@ -43,9 +45,9 @@ pub(super) struct Compression {
 }
 
 impl Compression {
-    pub fn new(mode: Compress) -> Self {
+    pub fn new(mode: Compress, is_prepared: bool) -> Self {
         let (known, ladder, ratio, pages) = Default::default();
-        Self { mode, known, ladder, ratio, pages }
+        Self { mode, known, ladder, is_prepared, ratio, pages }
     }
 
     pub fn is_on(&self) -> bool {
@@ -100,7 +102,7 @@ impl Compression {
     }
 
     fn least(&self) -> Rung {
-        Rung::least(self.pages.0 as f64, self.pages.1 as f64)
+        Rung::least(self.pages.0 as f64, self.pages.1 as f64, self.is_prepared)
     }
 
     pub fn packing(&mut self, batch: &Batch, rung: Rung) -> Packing {
@@ -197,7 +199,7 @@ mod tests {
         let (flow, reading) = (Flow::default(), Reading::default());
         cross(&flow, 0, megabytes * 10_000, Duration::from_millis(10)).await;
         flow.steer(Steering { queue_bytes: 0, outruns_link });
-        let compression = Compression { ratio: Some(0.3), ..Compression::new(mode) };
+        let compression = Compression { ratio: Some(0.3), ..Compression::new(mode, false) };
         let ends = || [Raw, Zstd9].map(|rung| compression.bounded(rung, &flow, &reading));
         let first = ends();
         flow.end_first_pass();
@@ -229,7 +231,7 @@ mod tests {
         batch.content((0, 0), (0, None), false);
         for (ladder, expected) in [(Raw, Zstd1), (Lz4, Zstd1), (Zstd9, Zstd9)] {
             let mut compression =
-                Compression { ratio: Some(1.0), ..Compression::new(Compress::Zstd) };
+                Compression { ratio: Some(1.0), ..Compression::new(Compress::Zstd, false) };
             while compression.known.is_likely() {
                 compression.known.note(false);
             }
@@ -248,7 +250,7 @@ mod tests {
         for (mode, references, expected) in
             [(Compress::Zstd, 6, Raw), (Compress::Zstd, 8, Rung::Zstd2), (Compress::Off, 8, Raw)]
         {
-            let mut compression = Compression { ratio: Some(0.3), ..Compression::new(mode) };
+            let mut compression = Compression { ratio: Some(0.3), ..Compression::new(mode, false) };
             let mut batch = Batch::default();
             batch.content((0, 0), (0, None), false);
             for page in 1..=references {
@@ -260,10 +262,24 @@ mod tests {
     }
 
     #[test]
+    fn a_prepared_target_gets_its_changes_compressed_until_they_far_outnumber_the_references() {
+        let (flow, reading) = (Flow::default(), Reading::default());
+        let rung = |pages, is_prepared| {
+            let new = Compression::new(Compress::Zstd, is_prepared);
+            Compression { ratio: Some(0.3), pages, ..new }.bounded(Raw, &flow, &reading)
+        };
+        for (pages, expected) in
+            [((50_000, 0), Rung::Zstd2), ((500_000, 1_000_000), Rung::Zstd2), ((100_000, 0), Raw)]
+        {
+            assert_eq!([rung(pages, true), rung(pages, false)], [expected, Raw], "{pages:?}");
+        }
+    }
+
+    #[test]
     fn preferring_bytes_tries_every_batch_until_the_guest_must_be_outrun() {
         let (flow, reading, mut batch) = (Flow::default(), Reading::default(), Batch::default());
         batch.content((0, 0), (0, None), false);
-        let mut compression = Compression::new(Compress::Always);
+        let mut compression = Compression::new(Compress::Always, false);
         while compression.known.is_likely() {
             compression.known.note(false);
         }
@@ -279,7 +295,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_bounded_first_pass_notices_a_slow_link_although_no_write_waits() {
         for (batch_ms, rung) in [(30, Zstd9), (1, Zstd1)] {
-            let (flow, compression) = (Flow::default(), Compression::new(Compress::Zstd));
+            let (flow, compression) = (Flow::default(), Compression::new(Compress::Zstd, false));
             let passed = Duration::from_millis(batch_ms);
             flow.bound_first_pass(300, false);
             for seq in 0..1000 {

@@ -112,13 +112,14 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let priority = None;
         let memory_ended = false;
         let similar = None;
+        let is_prepared = claiming.as_ref().is_some_and(|it| it.rack.ahead.has(it.claimant.host));
         let waits = Waits::new(claiming.as_ref().map(|it| it.claimant.session), counters.clone());
         Self {
             writer,
             flow,
             counters,
             claiming,
-            compression: Compression::new(compress),
+            compression: Compression::new(compress, is_prepared),
             waits,
             has_next: false,
             interval: 0,

@@ -18,10 +18,14 @@ impl Rung {
 
     /// The lowest rung of a first pass that has so many contents and references. Few contents cost
     /// so little to pack that a lower rung would multiply their bytes, and save next to no time.
-    pub fn least(contents: f64, references: f64) -> Self {
-        /// Contents are few if they are less than one of so many pages.
-        const FEW: f64 = 8.0;
-        if contents * FEW < contents + references { Self::Zstd2 } else { Self::Raw }
+    /// If its target `is_prepared`, an operator wants to spare the link, so more contents are few.
+    pub fn least(contents: f64, references: f64, is_prepared: bool) -> Self {
+        /// Few contents have more than so many references each.
+        const REFERENCES: f64 = 7.0;
+        /// What has changed may come first in a memory. So many pages take less than a second.
+        const LEAD: f64 = 65_536.0;
+        let few = if is_prepared { references + LEAD } else { references / REFERENCES };
+        if contents < few { Self::Zstd2 } else { Self::Raw }
     }
 
     /// The compression level of zstd; none for a rung that does not use zstd.
