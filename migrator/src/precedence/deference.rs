@@ -3,6 +3,7 @@
 //! The whole process changes its weight. Nice values of single threads would not act beyond its
 //! control group, and a thread that waits for a CPU could hold a lock that the downtime needs.
 
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use rustix::process::geteuid;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::needs::{Needs, nice_of};
+use super::needs::{Kind, Needs, nice_of};
 use super::weight::Weight;
 use super::{Process, weight_of};
 
@@ -22,6 +23,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// A process has one weight, whichever of its parts copies.
 static AGENT: Mutex<Agent> = Mutex::new(Agent { needs: Needs::NONE, share: None });
 static YIELDS: Notify = Notify::const_new();
+
+thread_local! {
+    static IS_BACKGROUND: Cell<bool> = const { Cell::new(false) };
+}
 
 struct Agent {
     needs: Needs,
@@ -44,16 +49,28 @@ struct Share {
 
 /// Work that needs the CPUs until this is dropped.
 #[derive(Debug)]
-pub struct Need {
-    is_urgent: bool,
-}
+pub struct Need(Kind);
 
 impl Need {
     /// A copy gives way to guests. While any work `is_urgent`, the agent has its usual weight.
     #[must_use]
     pub fn new(is_urgent: bool) -> Self {
-        change(|needs| *needs.count(is_urgent) += 1);
-        Self { is_urgent }
+        Self::of(match is_urgent {
+            true => Kind::Urgent,
+            false if IS_BACKGROUND.get() => Kind::Background,
+            false => Kind::Copy,
+        })
+    }
+
+    /// Work that nobody waits for.
+    #[must_use]
+    pub fn background() -> Self {
+        Self::of(Kind::Background)
+    }
+
+    fn of(kind: Kind) -> Self {
+        change(|needs| *needs.count(kind) += 1);
+        Self(kind)
     }
 
     /// Work that a VM waits for.
@@ -64,7 +81,7 @@ impl Need {
 
     /// Returns whether that is a change.
     pub fn set_urgent(&mut self, is_urgent: bool) -> bool {
-        let differs = self.is_urgent != is_urgent;
+        let differs = (self.0 == Kind::Urgent) != is_urgent;
         if differs {
             *self = Self::new(is_urgent);
         }
@@ -74,8 +91,13 @@ impl Need {
 
 impl Drop for Need {
     fn drop(&mut self) {
-        change(|needs| *needs.count(self.is_urgent) -= 1);
+        change(|needs| *needs.count(self.0) -= 1);
     }
+}
+
+/// From now on, copies that begin on the calling thread count as work in the background.
+pub fn work_in_background() {
+    IS_BACKGROUND.set(true);
 }
 
 /// Lets the weight of this process follow its [`Need`]s, for as long as it runs. Does nothing
@@ -179,6 +201,17 @@ mod tests {
             [Some(0.5), Some(2.0), None, Some(1.0), Some(64.0)].map(after),
             [3, -3, -12, 0, -12]
         );
+    }
+
+    #[test]
+    fn a_copy_that_begins_on_a_thread_of_the_background_counts_as_that_unless_it_is_urgent() {
+        let kinds = || [false, true].map(|is_urgent| Need::new(is_urgent).0);
+        let background = std::thread::spawn(move || {
+            work_in_background();
+            kinds()
+        });
+        assert_eq!(background.join().unwrap(), [Kind::Background, Kind::Urgent]);
+        assert_eq!(kinds(), [Kind::Copy, Kind::Urgent]);
     }
 
     #[test]

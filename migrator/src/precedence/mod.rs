@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::process;
 use weight::Weight;
 
-pub use deference::{Need, defer_to_guests};
+pub use deference::{Need, defer_to_guests, work_in_background};
 
 /// Nice value of a QEMU that goes first. No other value of this project, so that it is known again
 /// after a crash.

@@ -5,17 +5,32 @@ use std::time::Duration;
 /// The weight of one connection that copies, in VMs. Stock QEMU copies on the share of its VM,
 /// which it divides with the guest.
 const PER_COPY: f64 = 0.5;
+/// The weight of all work in the background together. With less, the agent would answer late on a
+/// full host.
+const BACKGROUND: f64 = 0.25;
 
 /// A runtime that runs a task so late would soon miss claims and heartbeats.
 const LATE: Duration = Duration::from_millis(250);
 /// A doubling of the weight is taken back after so many looks that were not late.
 const CALM_LOOKS: u32 = 20;
-/// So many doublings lead from one copy beyond the weight that the agent's service usually has.
+/// So many doublings lead from the least weight beyond the one that the agent usually has.
 const DOUBLINGS_MOST: u32 = 6;
+
+/// Who waits for a piece of work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Nobody.
+    Background,
+    /// An operator.
+    Copy,
+    /// A VM.
+    Urgent,
+}
 
 /// What the agent's work needs of the CPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Needs {
+    background: u32,
     copies: u32,
     urgent: u32,
     doublings: u32,
@@ -23,11 +38,16 @@ pub(super) struct Needs {
 }
 
 impl Needs {
-    pub const NONE: Self = Self { copies: 0, urgent: 0, doublings: 0, calm_looks: 0 };
+    pub const NONE: Self =
+        Self { background: 0, copies: 0, urgent: 0, doublings: 0, calm_looks: 0 };
 
     /// How many pieces of work of this kind are under way.
-    pub fn count(&mut self, is_urgent: bool) -> &mut u32 {
-        if is_urgent { &mut self.urgent } else { &mut self.copies }
+    pub fn count(&mut self, kind: Kind) -> &mut u32 {
+        match kind {
+            Kind::Background => &mut self.background,
+            Kind::Copy => &mut self.copies,
+            Kind::Urgent => &mut self.urgent,
+        }
     }
 
     /// Takes note of how `late` the runtime has run a task.
@@ -42,8 +62,9 @@ impl Needs {
 
     /// As how many VMs the agent counts; none if it has its usual weight.
     pub fn vms(&self) -> Option<f64> {
-        let yields = self.copies > 0 && self.urgent == 0;
-        yields.then(|| f64::from(self.copies << self.doublings) * PER_COPY)
+        let yields = self.background + self.copies > 0 && self.urgent == 0;
+        let vms = (f64::from(self.copies) * PER_COPY).max(BACKGROUND);
+        yields.then(|| vms * f64::from(1_u32 << self.doublings))
     }
 }
 
@@ -66,9 +87,22 @@ mod tests {
     }
 
     #[test]
+    fn all_work_in_the_background_weighs_less_than_one_copy_and_adds_nothing_to_it() {
+        let vms = |(background, copies, urgent)| {
+            Needs { background, copies, urgent, ..Needs::NONE }.vms()
+        };
+        assert_eq!(
+            [(1, 0, 0), (9, 0, 0), (9, 1, 0), (9, 0, 1)].map(vms),
+            [Some(0.25), Some(0.25), Some(0.5), None]
+        );
+        let late = Needs { background: 1, doublings: DOUBLINGS_MOST, ..Needs::NONE };
+        assert_eq!(late.vms(), Some(16.0));
+    }
+
+    #[test]
     fn an_agent_that_runs_late_weighs_more_until_it_has_been_punctual_for_a_while() {
         let mut needs = Needs::NONE;
-        *needs.count(false) += 1;
+        *needs.count(Kind::Copy) += 1;
         let mut after = |looks, late| {
             (0..looks).for_each(|_| needs.looked(late));
             needs.vms()

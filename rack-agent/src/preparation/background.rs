@@ -5,10 +5,17 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use rackferry_migrator::precedence::{Need, work_in_background};
+use thread_priority::ThreadPriority::Min;
+use thread_priority::{
+    NormalThreadSchedulePolicy, ThreadSchedulePolicy, set_thread_priority_and_policy,
+    thread_native_id, thread_schedule_policy,
+};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::metrics::Fallback;
 use crate::rack::Memories;
 use crate::rack::scan::lower_priority;
 
@@ -23,14 +30,32 @@ const THREADS: usize = 2;
 
 static LOWEST: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(THREADS).thread_name("prepare").on_thread_start(lower_priority);
+    builder.worker_threads(THREADS).thread_name("prepare").on_thread_start(give_way);
     builder.enable_all().build()
 });
+
+/// A thread that is only nice keeps its CPU for some milliseconds after a guest has woken up.
+const IDLE: ThreadSchedulePolicy = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Idle);
+
+fn give_way() {
+    work_in_background();
+    // A thread inherits the priority of the one that starts it.
+    if thread_schedule_policy().is_ok_and(|policy| policy == IDLE) {
+        return;
+    }
+    if let Err(error) = set_thread_priority_and_policy(thread_native_id(), Min, IDLE) {
+        Fallback::CpuPriority.report("-", format!("a round's thread cannot give way: {error}"));
+    }
+    // Forecasts count a CPU as idle only while its thread is nice.
+    lower_priority();
+}
 
 /// Does `work`, and all that it starts, on threads of the lowest priority. Dropping the future ends
 /// it.
 pub async fn run(work: impl Future<Output = Result<()>> + Send + 'static) -> Result<()> {
     let runtime = LOWEST.as_ref().map_err(|error| anyhow!("cannot start its threads: {error}"))?;
+    // The priority of a thread acts only within the agent, whose weight beside guests this lowers.
+    let _need = Need::background();
     AbortOnDropHandle::new(runtime.spawn(work)).await?
 }
 
@@ -49,5 +74,24 @@ pub async fn unless_moving(
         biased;
         () = moving => bail!(MIGRATION_FIRST),
         done = work => done,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::getpriority_process;
+    use tokio::task::spawn_blocking;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_round_and_its_packers_run_only_on_idle_cpus_and_the_agent_does_not() {
+        let priority = || (thread_schedule_policy().unwrap(), getpriority_process(None).unwrap());
+        let round = async move {
+            assert_eq!([priority(), spawn_blocking(priority).await?], [(IDLE, 19); 2]);
+            Ok(())
+        };
+        run(round).await.unwrap();
+        assert_ne!(priority().0, IDLE);
     }
 }
