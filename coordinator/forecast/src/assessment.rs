@@ -327,6 +327,17 @@ mod tests {
     }
 
     #[test]
+    fn the_interval_of_a_half_busy_host_covers_guests_that_take_its_other_half_too() {
+        let seconds = |idle_cores| {
+            let cpus = |kernel| Cpus { idle_cores, ..idle(kernel, 2) };
+            compare(100 * GBIT, cpus).rackferry.time.all.seconds
+        };
+        let [calm, half, full] = [2.0, 1.0, 0.0].map(seconds);
+        assert!(half.high > full.expected * 1.3, "{half:?} {full:?}");
+        assert!(calm.high < half.high * 0.8, "{calm:?} {half:?}");
+    }
+
+    #[test]
     fn slow_busy_or_shared_cpus_take_longer() {
         let seconds = |cpus: &dyn Fn(u32) -> Cpus| {
             let forecast = compare(100 * GBIT, cpus).rackferry.time;

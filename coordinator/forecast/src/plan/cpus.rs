@@ -26,6 +26,8 @@ const USUAL_PAGE_NS: f64 = 16_000.0;
 const PACKERS: f64 = 4.0;
 /// On busy cores, the scheduler gives a host's migrations the share of so many VMs.
 const WEIGHT: f64 = 1.0;
+/// Guests may keep so many times more cores busy while they move than when the plan was made.
+const BUSY_OFF: f64 = 2.0;
 
 /// CPUs that migrations share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +46,8 @@ pub(super) struct Machines {
     numbers: BTreeMap<Machine, usize>,
     /// What migrations get of each.
     pub cores: Vec<f64>,
+    /// What they get if guests become busier.
+    pub fewest_cores: Vec<f64>,
     /// The migrations that use each, and their hosts there: a source has side 0, a target side 1.
     users: Vec<(usize, BTreeSet<(HostName, usize)>)>,
 }
@@ -86,9 +90,10 @@ impl Machines {
             let Some(cpus) = known.cpus(host) else { continue };
             let per_byte = per_byte(&cpus);
             let in_agent = in_agent + work.referenced * PER_REFERENCE[side];
-            let kernel = (Machine::Kernel(cpus.kernel), available(&cpus), in_agent + in_qemu);
+            let cores = [available(&cpus), available(&busier(&cpus))];
+            let kernel = (Machine::Kernel(cpus.kernel), cores, in_agent + in_qemu);
             let quota =
-                cpus.agent_cores.map(|cores| (Machine::Agent(host.clone()), cores, in_agent));
+                cpus.agent_cores.map(|cores| (Machine::Agent(host.clone()), [cores; 2], in_agent));
             for (machine, cores, bytes) in [kernel].into_iter().chain(quota) {
                 let number = self.number(machine, cores);
                 self.users[number].1.insert((host.clone(), side));
@@ -111,14 +116,15 @@ impl Machines {
         pipelines: u32,
     ) -> Option<(usize, Charge)> {
         let cores = Some(PACKERS * f64::from(pipelines)).filter(|it| *it < available(cpus))?;
-        let number = self.number(Machine::Session(vm), cores);
+        let number = self.number(Machine::Session(vm), [cores; 2]);
         self.users[number] = (1, [(host.clone(), 0)].into());
         Some((number, Charge { passing: 0.0, packing: PER_PACKED_PAGE[0] * per_byte(cpus) }))
     }
 
-    fn number(&mut self, machine: Machine, cores: f64) -> usize {
+    fn number(&mut self, machine: Machine, [cores, fewest]: [f64; 2]) -> usize {
         *self.numbers.entry(machine).or_insert_with(|| {
             self.cores.push(cores);
+            self.fewest_cores.push(fewest);
             self.users.push(Default::default());
             self.cores.len() - 1
         })
@@ -150,6 +156,11 @@ pub(super) fn speed(source: Option<Cpus>) -> f64 {
 fn available(cpus: &Cpus) -> f64 {
     let busy = f64::from(cpus.cores) - cpus.idle_cores;
     cpus.idle_cores + busy * WEIGHT / (WEIGHT + busy)
+}
+
+fn busier(cpus: &Cpus) -> Cpus {
+    let cores = f64::from(cpus.cores);
+    Cpus { idle_cores: (cores - (cores - cpus.idle_cores) * BUSY_OFF).max(0.0), ..*cpus }
 }
 
 /// See [`crate::Rates::packing`]; for a migration whose target is not chosen yet.

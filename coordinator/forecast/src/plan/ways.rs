@@ -47,6 +47,8 @@ pub(super) struct Ways {
     charges: Vec<BTreeMap<usize, Charge>>,
     /// The cores that one migration gets of each machine.
     shares: Vec<f64>,
+    /// See [`Machines::fewest_cores`].
+    fewest_cores: Vec<f64>,
     /// Migrations that cross no link between racks.
     stays_in_rack: Vec<bool>,
     pub lanes: Vec<LinkDirection>,
@@ -129,7 +131,19 @@ impl Ways {
             limits: survey.limits,
         };
         let speeds = survey.leaving.iter().map(|one| speed(known.cpus(&one.source))).collect();
-        Self { site, jobs, charges, shares, stays_in_rack, lanes, links, speeds, together }
+        let fewest_cores = machines.fewest_cores;
+        Self {
+            site,
+            jobs,
+            charges,
+            shares,
+            fewest_cores,
+            stays_in_rack,
+            lanes,
+            links,
+            speeds,
+            together,
+        }
     }
 
     /// What a migration may use while others are under way.
@@ -188,12 +202,13 @@ impl Ways {
 
     /// All migrations together. Sets how long each takes beside the others.
     pub fn all(&self, forecasts: &mut [Forecast], solution: &Solution, bases: &[f64]) -> Forecast {
-        let off = if self.site.cores.is_empty() { 1.0 } else { HOSTS_OFF };
-        let expected = self.spans(forecasts, solution, |bytes| bytes.expected, 1.0);
-        let low = self.spans(forecasts, solution, |bytes| bytes.low, 1.0 / off);
+        let cores = &self.site.cores;
+        let off = if cores.is_empty() { 1.0 } else { HOSTS_OFF };
+        let expected = self.spans(forecasts, solution, |bytes| bytes.expected, cores, 1.0);
+        let low = self.spans(forecasts, solution, |bytes| bytes.low, cores, 1.0 / off);
         let most: Vec<_> =
             forecasts.iter().zip(bases).map(|(one, bytes)| with_bases(*one, *bytes)).collect();
-        let high = self.spans(&most, solution, |bytes| bytes.high, off);
+        let high = self.spans(&most, solution, |bytes| bytes.high, &self.fewest_cores, off);
         let interval = |of: &dyn Fn(&[Span]) -> f64| {
             let expected = of(&expected);
             Estimate {
@@ -212,12 +227,14 @@ impl Ways {
         Forecast { core_bytes, seconds, stop_ms, ending: Ending::Converges }
     }
 
-    /// When each VM moves if they send so many bytes, and hosts are so many times `slower`.
+    /// When each VM moves if they send so many bytes, and hosts with so many `cores` for them are
+    /// so many times `slower`.
     fn spans(
         &self,
         forecasts: &[Forecast],
         solution: &Solution,
         bytes: fn(&Estimate) -> f64,
+        cores: &[f64],
         slower: f64,
     ) -> Vec<Span> {
         let job = |vm: &usize| {
@@ -231,7 +248,7 @@ impl Ways {
             }
         };
         let jobs: Vec<Job> = solution.order.iter().map(job).collect();
-        let cores = self.site.cores.iter().map(|cores| cores / slower).collect();
+        let cores = cores.iter().map(|cores| cores / slower).collect();
         let site = Site { cores, host_rate: self.site.host_rate / slower, ..self.site.clone() };
         let mut spans = vec![Span::default(); forecasts.len()];
         for (&vm, span) in solution.order.iter().zip(timetable(&site, &jobs)) {
