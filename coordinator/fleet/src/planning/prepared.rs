@@ -79,6 +79,12 @@ impl Survey {
         None
     }
 
+    /// A host for each VM: the prepared one, or else one by free memory.
+    pub(super) fn spread_around_prepared(&self) -> Option<Vec<HostName>> {
+        let (kept, rest) = self.around_prepared()?;
+        Some(kept.with(rest.spread().ok()?))
+    }
+
     /// At most so many VMs keep their targets.
     fn keeping(&self, mut most: usize) -> (KeptTargets, Self) {
         let numbers: BTreeMap<&HostName, usize> =

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rackferry_fleet::{EvacuationState::Done, HostName, Limits, Refusal, StayCause};
+use rackferry_fleet::{EvacuationState::Done, HostName, Limits, PreparedAt, Refusal, StayCause};
 use rackferry_model::manager::{ManagedMigrationState as Its, ManagedVmState as Vm, ManagerCall};
 use rackferry_model::rules::{Group, GroupPolicy, Rule};
 
@@ -231,5 +231,26 @@ fn a_planner_gets_a_soft_group_as_a_quota_or_as_fixed_hosts() {
         for demand in survey.leaving.iter().map(|one| &one.demand) {
             assert_eq!((demand.avoid.len(), demand.rules.quota.is_some()), (avoided, has_quota));
         }
+    }
+}
+
+#[test]
+fn a_soft_group_keeps_its_prepared_targets_unless_other_hosts_suit_it_better() {
+    use GroupPolicy::{RatherApart, RatherTogether};
+    for (policy, targets, are_kept) in [
+        (RatherTogether, ["b3", "b3", "b3", "b3"], true),
+        (RatherTogether, ["b3", "b3", "b2", "b2"], false),
+        (RatherApart, ["b3", "b3", "b2", "b1"], true),
+        (RatherApart, ["b3", "b3", "b3", "b3"], false),
+    ] {
+        let mut cloud = cloud(targets.len());
+        cloud.group(policy);
+        cloud.read();
+        let mut survey = cloud.desk.fleet.new_survey(&request("a", "b")).unwrap().unwrap();
+        let vms = survey.leaving.iter().map(|one| one.demand.vm.clone());
+        survey.prepared = vms.zip(targets.map(|it| PreparedAt::whole(it.into(), 0))).collect();
+        survey.settle_doubts();
+        let all_kept = survey.around_prepared().is_some_and(|(_, rest)| rest.leaving.is_empty());
+        assert_eq!(all_kept, are_kept, "{policy:?} {targets:?}");
     }
 }
