@@ -7,12 +7,14 @@ mod prepared;
 mod runs;
 mod summary;
 mod table;
+mod touched;
 
 use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use memmap2::MmapMut;
 use rackferry_test_support::Wait;
 use serde_json::Value;
 
@@ -157,6 +159,8 @@ struct Running<'a> {
     case: &'a Case,
     clients: Clients<'a>,
     downtimes: Downtimes<'a>,
+    /// See [`Self::touch_memory`].
+    touched: Option<MmapMut>,
 }
 
 impl<'a> Running<'a> {
@@ -175,7 +179,7 @@ impl<'a> Running<'a> {
         at_a_time(case.places(lab), HOSTS.into(), restore).into_iter().collect::<Result<()>>()?;
         let clients = Clients::paced(lab, &case.guests, case.load, pace)?;
         thread::sleep(SETTLE);
-        Ok(Self { hosts, case, clients, downtimes })
+        Ok(Self { hosts, case, clients, downtimes, touched: None })
     }
 
     /// Runs `rackferry assess` on each host, and combines the files.
@@ -210,7 +214,7 @@ impl<'a> Running<'a> {
     }
 
     /// The guests run for `age` between the preparation and the window, which alone is timed.
-    fn evacuate_prepared(self, site: &Site<'_>, age: Duration) -> Result<Figures> {
+    fn evacuate_prepared(mut self, site: &Site<'_>, age: Duration) -> Result<Figures> {
         self.import(site)?;
         let preparation = Some(self.prepare(site, age)?);
         Ok(Figures { preparation, ..self.plan_and_apply(site, Method::Prepared)? })
@@ -288,7 +292,9 @@ impl<'a> Running<'a> {
         Ok(figures)
     }
 
-    fn measure(self, method: Method, evacuate: impl FnOnce() -> Result<()>) -> Result<Figures> {
+    fn measure(mut self, method: Method, evacuate: impl FnOnce() -> Result<()>) -> Result<Figures> {
+        self.touch_memory()?;
+        self.touched = None;
         let lab = self.hosts.lab();
         let sampler = Sampler::start(lab.prefix())?;
         let before = lab.core().bytes()?;

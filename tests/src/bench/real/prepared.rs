@@ -13,6 +13,8 @@ use crate::lab::site::Site;
 
 /// Restored guests answer slowly at first, which must not count against the preparation.
 const WARM_UP: Duration = Duration::from_secs(30);
+/// Memory is touched so long before the window, so that it does not add to the content's age.
+const TOUCH_BEFORE: Duration = Duration::from_secs(60);
 
 /// What a preparation has cost.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -24,7 +26,7 @@ pub struct Preparation {
     pub taken_storage_bytes: u64,
     /// The 99th percentile of the waits for small requests while it was sent.
     pub wait_p99_ms: f64,
-    /// The 99th percentile of those waits between the preparation's end and the window.
+    /// The 99th percentile of those waits after the preparation's end.
     pub quiet_wait_p99_ms: f64,
     /// How long the guests ran in between.
     pub age_seconds: u64,
@@ -32,7 +34,7 @@ pub struct Preparation {
 
 impl Running<'_> {
     /// Prepares the evacuation, and lets the guests run for so long.
-    pub(super) fn prepare(&self, site: &Site<'_>, age: Duration) -> Result<Preparation> {
+    pub(super) fn prepare(&mut self, site: &Site<'_>, age: Duration) -> Result<Preparation> {
         let lab = site.lab();
         site.wait_listed(&self.case.names())?;
         thread::sleep(WARM_UP.min(age));
@@ -44,7 +46,11 @@ impl Running<'_> {
         let (seconds, meanwhile) = (start.elapsed().as_secs_f64(), wait_p99_ms());
         let core_bytes = (lab.core().bytes()? - before).total();
         fs::write(lab.log_path("prepare"), format!("{prepared:#}"))?;
-        thread::sleep(age);
+        let window = Instant::now() + age;
+        thread::sleep(age.saturating_sub(TOUCH_BEFORE.min(age / 2)));
+        let quiet_wait_p99_ms = wait_p99_ms();
+        self.touch_memory()?;
+        thread::sleep(window.saturating_duration_since(Instant::now()));
         let taken = |key: &str| prepared["held"][key].as_u64().unwrap_or(0);
         Ok(Preparation {
             seconds,
@@ -52,7 +58,7 @@ impl Running<'_> {
             taken_memory_bytes: taken("taken_memory_bytes"),
             taken_storage_bytes: taken("taken_storage_bytes"),
             wait_p99_ms: meanwhile,
-            quiet_wait_p99_ms: wait_p99_ms(),
+            quiet_wait_p99_ms,
             age_seconds: age.as_secs(),
         })
     }
