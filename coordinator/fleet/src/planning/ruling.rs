@@ -137,16 +137,14 @@ pub(crate) fn ruling(state: &State, vm: &VmName, targets: &[HostName]) -> Ruling
 
 impl Survey {
     /// For planners that know no ranks: each VM avoids the hosts that are more doubted than the
-    /// one that it gets by free memory, or by its preparation if that ranks no worse. A soft group
-    /// that this keeps wholly apart gets a quota, and the members of others keep their hosts. That
-    /// placement stays possible.
+    /// one that it gets by its preparation, or else by free memory. A soft group that this keeps
+    /// wholly apart gets a quota, and the members of others keep their hosts. That placement stays
+    /// possible.
     pub fn settle_doubts(&mut self) {
         if !self.leaving.iter().any(|one| one.demand.rules.ranks()) {
             return;
         }
-        let Ok(hosts) = self.spread() else { return };
-        let prepared = self.spread_around_prepared();
-        let hosts = prepared.filter(|it| self.rank(it) <= self.rank(&hosts)).unwrap_or(hosts);
+        let Some(hosts) = self.spread_around_prepared() else { return };
         let mut taken = BTreeSet::new();
         let mut pinned = BTreeSet::new();
         for (one, host) in self.leaving.iter().zip(&hosts) {
@@ -173,17 +171,6 @@ impl Survey {
                 None => {}
             }
         }
-    }
-
-    /// The sum of [`Rules::rank`] over all VMs, if they get these hosts.
-    fn rank(&self, hosts: &[HostName]) -> (u64, i64) {
-        let mut placed = BTreeMap::new();
-        let ranks = self.leaving.iter().zip(hosts).map(|(one, host)| {
-            let rules = &one.demand.rules;
-            let mates = placed.entry((rules.group(), host)).or_insert(0);
-            rules.rank(host, std::mem::replace(mates, *mates + 1))
-        });
-        ranks.fold((0, 0), |sum, (doubt, soft)| (doubt.saturating_add(sum.0), sum.1 + soft))
     }
 }
 

@@ -254,3 +254,19 @@ fn a_soft_group_keeps_its_prepared_targets_unless_other_hosts_suit_it_better() {
         assert_eq!(all_kept, are_kept, "{policy:?} {targets:?}");
     }
 }
+
+#[test]
+fn a_soft_group_keeps_its_prepared_targets_although_another_gives_its_own_up() {
+    let mut cloud = cloud(4);
+    cloud.group(GroupPolicy::RatherTogether);
+    cloud.read();
+    let mut survey = cloud.desk.fleet.new_survey(&request("a", "b")).unwrap().unwrap();
+    for one in &mut survey.leaving[2..] {
+        one.demand.rules.soft.as_mut().unwrap().group = "group web".into();
+    }
+    let targets = ["b3", "b3", "b1", "b2"].map(|it| PreparedAt::whole(it.into(), 0));
+    survey.prepared = survey.leaving.iter().map(|one| one.demand.vm.clone()).zip(targets).collect();
+    survey.settle_doubts();
+    let (kept, _) = survey.around_prepared().unwrap();
+    assert_eq!(kept.with(vec!["other".into()]), ["b3", "b3", "b1", "other"].map(HostName::new));
+}
