@@ -1,12 +1,12 @@
 //! Finds the images that would cross with a VM. Nothing here asks its QEMU, or begins a job.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use rackferry_model::preparation::{PreparedKind, PreparedVm};
 
-use super::{Crosses, Disks, STORED_WITHIN};
+use super::{Crosses, Disks};
 use crate::vm::foreign::ForeignQemu;
 
 pub(super) struct Image {
@@ -22,18 +22,20 @@ impl Disks {
         let vms = &self.context.vms;
         let uuid = vm.uuid.clone();
         if vm.kind == PreparedKind::Managed {
-            let find = move |_: &Path| of_managed(&uuid.unwrap_or_default());
-            return Ok(self.storage.ask_within(STORED_WITHIN, "/proc".as_ref(), find).await?);
+            return self.ask("/proc".as_ref(), || of_managed(&uuid.unwrap_or_default())).await;
         }
         let all = |paths: Vec<PathBuf>, crosses| {
             paths.into_iter().map(move |path| Image { link: path.clone(), path, crosses })
         };
+        let (domains, own, name) = (self.domains.clone(), vms.clone(), vm.name.clone());
         let (local, crosses) = if vm.kind == PreparedKind::ShutOff {
             let uuid = uuid.context("it has no UUID")?;
-            (Some(self.domains.images_of_definition(vms, &uuid).await?), Crosses::AsFile)
+            let list = async move { domains.images_of_definition(&own, &uuid).await };
+            (Some(self.outside(list).await?), Crosses::AsFile)
         } else {
-            let running = vms.get(vm.name.as_str())?;
-            (self.domains.images_of_running(vms, &running).await?, Crosses::Mirrored)
+            let list =
+                async move { domains.images_of_running(&own, &*own.get(name.as_str())?).await };
+            (self.outside(list).await?, Crosses::Mirrored)
         };
         if let Some(local) = local {
             let bases = all(local.bases, Crosses::IfLacked);

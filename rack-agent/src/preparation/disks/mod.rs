@@ -11,19 +11,24 @@ mod receive;
 mod send;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use anyhow::Result;
 use rackferry_agent_core::sharing;
 use rackferry_model::preparation::{HeldFigures, HoldOrder, PreparedVm};
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::disks::prepared::Hold;
 use crate::host::storage::Storage;
 use crate::host::storage::version::Version;
 use crate::libvirt::Domains;
 use crate::migration::moves::AgentContext;
+use crate::rack::scan::lower_priority;
 use crate::rack::solitary;
 
 /// The most blocks of one write.
@@ -67,13 +72,39 @@ pub struct Disks {
     domains: Arc<Domains>,
     /// With threads of its own: checks of migrations must not wait for these.
     storage: Storage,
+    /// The agent's own, for [`Self::outside`].
+    runtime: Handle,
 }
 
 impl Disks {
     pub fn new(context: &AgentContext, domains: Arc<Domains>) -> Self {
         let limit = context.config.scan.prepared_disks_mib.saturating_mul(1 << 20);
         context.vms.prepared().set_limit(limit);
-        Self { context: context.clone(), domains, storage: Storage::default() }
+        let (storage, runtime) = (Storage::default(), Handle::current());
+        Self { context: context.clone(), domains, storage, runtime }
+    }
+
+    /// Does `work` outside the threads of rounds. A thread for storage that these started would
+    /// wait for idle CPUs and idle disks, while migrations and guests may wait for its call.
+    async fn outside<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        AbortOnDropHandle::new(self.runtime.spawn(work)).await?
+    }
+
+    /// Makes a call that blocks on the storage of `path`.
+    async fn ask<T: Send + 'static>(
+        &self,
+        path: &Path,
+        call: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (storage, path) = (self.storage.clone(), path.to_owned());
+        let call = |_: &Path| {
+            lower_priority();
+            call()
+        };
+        self.outside(async move { Ok(storage.ask_within(STORED_WITHIN, &path, call).await?) }).await
     }
 
     /// Has the blocks of all VMs deleted that these orders do not name.

@@ -15,7 +15,7 @@ use rackferry_model::preparation::HoldOrder;
 use tokio::io::{DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
-use super::{BUFFER_BYTES, Crosses, Disks, Offer, SEND, SILENCE, SKIP, STORED_WITHIN, WAIT};
+use super::{BUFFER_BYTES, Crosses, Disks, Offer, SEND, SILENCE, SKIP, WAIT};
 use crate::disks::prepared::{Content, Origin, Prepared};
 use crate::peer::Call;
 
@@ -83,7 +83,9 @@ impl Disks {
 
     /// None if the image will not cross.
     async fn content_for(&self, hold: &HoldOrder, offer: &Offer) -> Result<Option<Arc<Content>>> {
-        if offer.crosses == Crosses::IfLacked && self.storage.key(&offer.path).await?.is_some() {
+        let (storage, path) = (self.storage.clone(), offer.path.clone());
+        let is_here = async move { Ok(storage.key(&path).await?.is_some()) };
+        if offer.crosses == Crosses::IfLacked && self.outside(is_here).await? {
             return Ok(None);
         }
         self.context.images.ensure_on()?;
@@ -155,8 +157,7 @@ impl Disks {
         call: impl FnOnce(&Prepared) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let vms = self.context.vms.clone();
-        let call = move |_: &Path| call(vms.prepared());
-        Ok(self.storage.ask_within(STORED_WITHIN, path, call).await?)
+        self.ask(path, move || call(vms.prepared())).await
     }
 }
 

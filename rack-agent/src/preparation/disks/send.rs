@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +14,7 @@ use tokio::io::{DuplexStream, duplex};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::list::Image;
-use super::{
-    BUFFER_BYTES, Crosses, Disks, Offer, PIECE_BLOCKS, SEND, SILENCE, SKIP, STORED_WITHIN, WAIT,
-};
+use super::{BUFFER_BYTES, Crosses, Disks, Offer, PIECE_BLOCKS, SEND, SILENCE, SKIP, WAIT};
 use crate::host::storage::blocks::{Blocks, EXPANSION_MAX};
 use crate::host::storage::image;
 use crate::host::storage::version::Version;
@@ -73,7 +70,7 @@ impl Disks {
         let mut all_sent = Ok(());
         for image in images.context("its disks cannot be listed")? {
             let path = image.path.clone();
-            let opened = self.storage.ask_within(STORED_WITHIN, &path, move |_| Opened::new(image));
+            let opened = self.ask(&path, move || Opened::new(image));
             match opened.await.with_context(|| path.display().to_string()) {
                 Ok(opened) => all.extend(opened),
                 Err(error) => all_sent = all_sent.and(Err(error)),
@@ -121,8 +118,7 @@ impl Disks {
         let (mut next, mut open, mut done) = (Some(0), 0, 0);
         while let Some(first) = next {
             let source = image.blocks.clone();
-            let read = move |_: &Path| read_piece(&source, first);
-            let piece = self.storage.ask_within(STORED_WITHIN, &image.offer.path, read).await?;
+            let piece = self.ask(&image.offer.path, move || read_piece(&source, first)).await?;
             let (numbers, blocks, then) = piece;
             next = then;
             let mut rest = blocks.as_flattened();

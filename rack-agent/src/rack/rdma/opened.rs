@@ -9,6 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rackferry_migrator::rack::{Member, Rack};
 use rackferry_rdma::{Device, Domain, Export, Landing, Memory, RdmaError, Region, Which};
+use tokio::runtime::Handle;
 
 use super::Settings;
 use super::reader::Reader;
@@ -24,6 +25,8 @@ pub(super) struct Opened {
     pub(super) landing: Domain<Landing>,
     pub(super) ring: Region<Landing>,
     readers: Mutex<HashMap<u32, Arc<Reader>>>,
+    /// A round may be the first to read from a neighbour, and the link must not inherit its priority.
+    runtime: Handle,
 }
 
 /// Why there is no device.
@@ -53,7 +56,8 @@ impl Opened {
         let landing = device.domain()?;
         let arena = Region::of_file(&export, rack.store.arena_memory()?.as_fd())?;
         let ring = Region::register(&landing, Memory::new(settings.landing_pages())?)?;
-        Ok(Self { device, export, arena, landing, ring, readers: Mutex::default() })
+        let (readers, runtime) = (Mutex::default(), Handle::current());
+        Ok(Self { device, export, arena, landing, ring, readers, runtime })
     }
 
     /// What this host reads from a neighbour.
@@ -64,6 +68,7 @@ impl Opened {
             _ => {
                 // Those of hosts that have left the rack would call them for ever.
                 readers.retain(|host, _| rack.name_of(*host).is_some());
+                let _context = self.runtime.enter();
                 let reader = Arc::new(Reader::new(rack, holder));
                 readers.insert(holder.id.0, reader.clone());
                 reader
