@@ -26,7 +26,7 @@ pub struct Preparation {
     pub taken_storage_bytes: u64,
     /// The 99th percentile of the waits for small requests while it was sent.
     pub wait_p99_ms: f64,
-    /// The 99th percentile of those waits after the preparation's end.
+    /// The 99th percentile of those waits for as long again, but at most for half of its age.
     pub quiet_wait_p99_ms: f64,
     /// How long the guests ran in between.
     pub age_seconds: u64,
@@ -37,23 +37,27 @@ impl Running<'_> {
     pub(super) fn prepare(&mut self, site: &Site<'_>, age: Duration) -> Result<Preparation> {
         let lab = site.lab();
         site.wait_listed(&self.case.names())?;
-        thread::sleep(WARM_UP.min(age));
+        let warm = Instant::now() + WARM_UP.min(age);
+        let pages = self.touch_pages()?;
+        sleep_until(warm);
         let wait_p99_ms = || Spread::of(self.clients.take_waits_ms().into_iter()).p99;
         let before = lab.core().bytes()?;
         self.clients.begin();
         let start = Instant::now();
         let prepared = site.prepare(&[]).inspect_err(|_| site.show_logs())?;
-        let (seconds, meanwhile) = (start.elapsed().as_secs_f64(), wait_p99_ms());
+        let (took, meanwhile) = (start.elapsed(), wait_p99_ms());
+        drop(pages);
         let core_bytes = (lab.core().bytes()? - before).total();
         fs::write(lab.log_path("prepare"), format!("{prepared:#}"))?;
         let window = Instant::now() + age;
-        thread::sleep(age.saturating_sub(TOUCH_BEFORE.min(age / 2)));
+        thread::sleep(took.min(age / 2));
         let quiet_wait_p99_ms = wait_p99_ms();
+        sleep_until(window - TOUCH_BEFORE.min(age / 2));
         self.touch_memory()?;
-        thread::sleep(window.saturating_duration_since(Instant::now()));
+        sleep_until(window);
         let taken = |key: &str| prepared["held"][key].as_u64().unwrap_or(0);
         Ok(Preparation {
-            seconds,
+            seconds: took.as_secs_f64(),
             core_bytes,
             taken_memory_bytes: taken("taken_memory_bytes"),
             taken_storage_bytes: taken("taken_storage_bytes"),
@@ -62,4 +66,8 @@ impl Running<'_> {
             age_seconds: age.as_secs(),
         })
     }
+}
+
+fn sleep_until(end: Instant) {
+    thread::sleep(end.saturating_duration_since(Instant::now()));
 }
