@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use rackferry_model::{Dedup, HostName, VmName};
 
 use super::survey::{Leaving, Survey};
-use crate::placement::{Demand, Room};
 use crate::state::State;
 
 /// Where the content of a VM has been sent ahead to.
@@ -82,7 +81,7 @@ impl Survey {
 
     /// A host for each VM: the prepared one, or else one by free memory.
     pub(super) fn spread_around_prepared(&self) -> Option<Vec<HostName>> {
-        let Some((kept, rest)) = self.around_prepared() else { return self.spread().ok() };
+        let (kept, rest) = self.around_prepared()?;
         Some(kept.with(rest.spread().ok()?))
     }
 
@@ -92,34 +91,24 @@ impl Survey {
             self.rooms.iter().enumerate().map(|(number, (_, room))| (&room.host, number)).collect();
         let mut rest = self.clone();
         rest.prepared.clear();
-        let mut kept = vec![None; self.leaving.len()];
-        // A member of a soft group may rank best on its target only after its mates have theirs.
-        let mut before = None;
-        while before.replace(most) != Some(most) {
-            for (one, kept) in self.leaving.iter().zip(&mut kept).filter(|(_, it)| it.is_none()) {
-                let at = self.prepared.get(&one.demand.vm).filter(|_| most > 0);
-                let number = at.and_then(|at| numbers.get(&at.target)).copied();
-                let Some(number) = number.filter(|it| rest.suits(*it, &one.demand)) else {
-                    continue;
-                };
-                let (rack, room) = &mut rest.rooms[number];
-                room.reserve(&one.demand);
-                *kept = Some(room.host.clone());
-                rest.residents.entry(rack.clone()).or_default().push(one.demand.vm.clone());
-                most -= 1;
+        let mut kept = Vec::new();
+        for one in std::mem::take(&mut rest.leaving) {
+            let at = self.prepared.get(&one.demand.vm).filter(|_| most > 0);
+            let number = at.and_then(|at| numbers.get(&at.target)).copied();
+            match number.filter(|&number| rest.rooms[number].1.admit(&one.demand).is_ok()) {
+                Some(number) => {
+                    let (rack, room) = &mut rest.rooms[number];
+                    room.reserve(&one.demand);
+                    kept.push(Some(room.host.clone()));
+                    rest.residents.entry(rack.clone()).or_default().push(one.demand.vm);
+                    most -= 1;
+                }
+                None => {
+                    kept.push(None);
+                    rest.leaving.push(one);
+                }
             }
         }
-        let mut each = kept.iter();
-        rest.leaving.retain(|_| each.next() == Some(&None));
         (KeptTargets(kept), rest)
-    }
-
-    /// Whether the room with this number takes a VM, and its manager's rules favour no other.
-    fn suits(&self, number: usize, demand: &Demand) -> bool {
-        let (_, own) = &self.rooms[number];
-        let is_better =
-            |room: &Room| room.rank(demand) < own.rank(demand) && room.admit(demand).is_ok();
-        own.admit(demand).is_ok()
-            && !(demand.rules.ranks() && self.rooms.iter().any(|(_, room)| is_better(room)))
     }
 }

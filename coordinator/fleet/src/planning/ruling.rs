@@ -1,6 +1,7 @@
 //! A manager's rules in checks and plans.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::zip;
 
 use rackferry_model::{Compress, Dedup, HostName, LinkLimit, LinkName, VmName, rules::GroupPolicy};
 
@@ -144,7 +145,8 @@ impl Survey {
         if !self.leaving.iter().any(|one| one.demand.rules.ranks()) {
             return;
         }
-        let Some(hosts) = self.spread_around_prepared() else { return };
+        let Ok(hosts) = self.spread() else { return };
+        let hosts = self.prepared_if_no_worse(&self.ranks(&hosts)).unwrap_or(hosts);
         let mut taken = BTreeSet::new();
         let mut pinned = BTreeSet::new();
         for (one, host) in self.leaving.iter().zip(&hosts) {
@@ -171,6 +173,37 @@ impl Survey {
                 None => {}
             }
         }
+    }
+
+    /// Hosts that keep prepared targets, unless a VM's host would be more doubted than in `plain`,
+    /// or the soft groups would fare worse in sum. A second try leaves out the VMs that rank worse.
+    fn prepared_if_no_worse(&self, plain: &[(u64, i64)]) -> Option<Vec<HostName>> {
+        let soft = |ranks: &[(u64, i64)]| ranks.iter().map(|(_, soft)| soft).sum::<i64>();
+        let is_no_worse = |ranks: &[(u64, i64)]| {
+            zip(ranks, plain).all(|(it, plain)| it.0 <= plain.0) && soft(ranks) <= soft(plain)
+        };
+        let hosts = self.spread_around_prepared()?;
+        let ranks = self.ranks(&hosts);
+        if is_no_worse(&ranks) {
+            return Some(hosts);
+        }
+        let mut fewer = self.clone();
+        for (one, _) in zip(&self.leaving, zip(&ranks, plain)).filter(|(_, (it, plain))| it > plain)
+        {
+            fewer.prepared.remove(&one.demand.vm);
+        }
+        fewer.spread_around_prepared().filter(|hosts| is_no_worse(&self.ranks(hosts)))
+    }
+
+    /// [`Rules::rank`] for each VM, if they get these hosts.
+    fn ranks(&self, hosts: &[HostName]) -> Vec<(u64, i64)> {
+        let mut placed = BTreeMap::new();
+        let ranks = zip(&self.leaving, hosts).map(|(one, host)| {
+            let rules = &one.demand.rules;
+            let mates = placed.entry((rules.group(), host)).or_insert(0);
+            rules.rank(host, std::mem::replace(mates, *mates + 1))
+        });
+        ranks.collect()
     }
 }
 

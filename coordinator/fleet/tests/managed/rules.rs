@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use rackferry_fleet::{EvacuationState::Done, HostName, Limits, PreparedAt, Refusal, StayCause};
+use rackferry_fleet::{
+    EvacuationState::Done, HostName, Limits, PreparedAt, Refusal, StayCause, Survey,
+};
 use rackferry_model::manager::{ManagedMigrationState as Its, ManagedVmState as Vm, ManagerCall};
 use rackferry_model::rules::{Group, GroupPolicy, Rule};
 
@@ -269,4 +271,46 @@ fn a_soft_group_keeps_its_prepared_targets_although_another_gives_its_own_up() {
     survey.settle_doubts();
     let (kept, _) = survey.around_prepared().unwrap();
     assert_eq!(kept.with(vec!["other".into()]), ["b3", "b3", "b1", "other"].map(HostName::new));
+}
+
+/// The survey of a cloud whose hosts `b1` to `b3` have room for so many of its VMs.
+fn survey_with_room(cloud: &mut Cloud, room: [u64; 3]) -> Survey {
+    cloud.read();
+    let mut survey = cloud.desk.fleet.new_survey(&request("a", "b")).unwrap().unwrap();
+    let each = survey.leaving[0].demand.memory_bytes;
+    for ((_, host), vms) in survey.rooms.iter_mut().zip(room) {
+        host.free_bytes = vms * each;
+    }
+    survey
+}
+
+/// How many of the first VMs keep these prepared targets.
+fn kept_of(mut survey: Survey, targets: &[&str]) -> usize {
+    let vms = survey.leaving.iter().map(|one| one.demand.vm.clone());
+    survey.prepared =
+        vms.zip(targets.iter().map(|it| PreparedAt::whole((*it).into(), 0))).collect();
+    survey.settle_doubts();
+    survey.around_prepared().map_or(0, |(_, rest)| survey.leaving.len() - rest.leaving.len())
+}
+
+#[test]
+fn a_prepared_vm_gives_way_to_one_whose_other_hosts_are_doubted() {
+    for (room, kept) in [([1, 4, 0], 0), ([2, 4, 0], 1)] {
+        let mut cloud = cloud(2);
+        cloud.exclude(&["b2"], false);
+        let mut survey = survey_with_room(&mut cloud, room);
+        survey.leaving[0].demand.rules.doubted.clear();
+        assert_eq!(kept_of(survey, &["b1"]), kept, "{room:?}");
+    }
+}
+
+#[test]
+fn a_prepared_soft_group_is_split_only_if_no_host_takes_it_whole() {
+    for (room, targets, kept) in
+        [([3, 3, 3], ["b2", "b1", "b1", "b1"], 4), ([1, 4, 0], ["b1", "b1", "b1", "b1"], 0)]
+    {
+        let mut cloud = cloud(targets.len());
+        cloud.group(GroupPolicy::RatherTogether);
+        assert_eq!(kept_of(survey_with_room(&mut cloud, room), &targets), kept, "{room:?}");
+    }
 }
