@@ -207,6 +207,62 @@ fn a_target_keeps_a_definition_that_somebody_else_has_brought() {
     lab.down().unwrap();
 }
 
+/// An agent that dies while it takes a domain over leaves a folder that names no process, and
+/// perhaps no UUID. The next one manages the domain if it still runs. Otherwise it lists it as
+/// dead, like any that has ended while no agent ran.
+#[test]
+fn a_domain_that_was_half_taken_over_is_adopted_or_dead() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [here, there] = two_libvirts(&lab);
+    // With whether the UUID was saved, and with what the operator does meanwhile.
+    let cases: [(&str, bool, &[&str]); 5] = [
+        ("runs", false, &[]),
+        ("off", false, &["destroy"]),
+        ("known-off", true, &["destroy"]),
+        ("gone", false, &["destroy", "undefine"]),
+        ("known-gone", true, &["destroy", "undefine"]),
+    ];
+    for (name, ..) in cases {
+        define(&lab, &here, name, ("", ""));
+        here.virsh(&["start", name]).unwrap();
+    }
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    site.wait_listed(&cases.map(|(name, ..)| name)).unwrap();
+    site.kill_agent("a-1").unwrap();
+    let file = |name: &str, file: &str| lab.folder().join(format!("a-1/state/vms/{name}/{file}"));
+    let status = |name: &str| -> serde_json::Value {
+        serde_json::from_slice(&fs::read(file(name, "status.json")).unwrap()).unwrap()
+    };
+    let process = status("runs")["process"].take();
+    assert!(!process.is_null());
+    for (name, has_uuid, commands) in cases {
+        let mut early = status(name);
+        early["process"].take();
+        fs::write(file(name, "status.json"), early.to_string()).unwrap();
+        if !has_uuid {
+            fs::remove_file(file(name, "domain.json")).unwrap();
+        }
+        for command in commands {
+            here.virsh(&[command, name]).unwrap();
+        }
+    }
+    site.start_agent("a-1").unwrap();
+    site.wait_connected(2).unwrap();
+    let listed = |state: &str| {
+        site.cli_json(&["vm", "list"]).unwrap().to_string().matches(&format!("\"{state}\"")).count()
+    };
+    wait_for(|| [listed("running"), listed("dead")] == [1, 4]);
+    let doctor = site.cli_outcome(&["doctor"]).unwrap().to_string();
+    assert!(!doctor.contains("qemu_silent"), "{doctor}");
+    assert_eq!(status("runs")["process"], process);
+    assert_eq!(here.state_of("off").as_deref(), Some("shut off"));
+    here.virsh(&["start", "off"]).unwrap();
+    wait_for(|| listed("running") == 2);
+    drop(site);
+    drop((here, there));
+    lab.down().unwrap();
+}
+
 /// `virsh domrename`, which is the advice for namesakes, leaves the file of a domain's UEFI
 /// variables as it is.
 #[test]

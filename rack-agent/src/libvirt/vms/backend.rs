@@ -7,18 +7,21 @@ use async_trait::async_trait;
 use rackferry_agent_core::{Step, definition};
 use rackferry_libvirt::disks::{PoolError, Volume};
 use rackferry_libvirt::functions::Pool;
+use rackferry_libvirt::wire::call;
 use tracing::warn;
 
 use super::find_domain;
 use crate::host::storage::{Storage, StorageError};
-use crate::libvirt::Libvirt;
 use crate::libvirt::definitions::has_late_bar;
 use crate::libvirt::left_images::volume::note_arrived;
+use crate::libvirt::{Libvirt, pid};
 use crate::metrics::Fallback;
 use crate::spec::{Device, VmSpec};
 use crate::vm::error::of_domain;
-use crate::vm::manager::backend::Connected;
-use crate::vm::{Role, Status, Supervisor, Toolstack, Vm, VmBackend, VmDir, VmError, VmState};
+use crate::vm::manager::backend::{Connected, Sought};
+use crate::vm::{
+    QemuProcess, Role, Status, Supervisor, Toolstack, Vm, VmBackend, VmDir, VmError, VmState,
+};
 
 #[async_trait]
 impl VmBackend for Libvirt {
@@ -47,6 +50,22 @@ impl VmBackend for Libvirt {
         _confined: bool,
     ) -> Result<Arc<Vm>, VmError> {
         self.launcher(supervisor).take_domain(spec, status).await
+    }
+
+    /// The last agent has died while it took the domain over, which may have ended or left since.
+    async fn seek(&self, spec: &VmSpec, dir: &VmDir) -> Result<Sought, VmError> {
+        let sought = async {
+            let client = self.connect().await?;
+            let domain = find_domain(&client, spec.name(), dir).await?;
+            let active = client.call(call::list_active()).await?;
+            let Some(domain) = domain.filter(|it| active.iter().any(|one| one.uuid == it.uuid))
+            else {
+                return Ok(Sought::Gone);
+            };
+            let process = pid(&domain).map(QemuProcess::of_pid).transpose()?.flatten();
+            anyhow::Ok(process.map_or(Sought::Unseen, Sought::Found))
+        };
+        sought.await.map_err(of_domain(spec.name()))
     }
 
     async fn adopt(

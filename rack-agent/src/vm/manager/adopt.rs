@@ -10,7 +10,7 @@ use rackferry_text::causes;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::backend::Connected;
+use super::backend::{Connected, Sought};
 use super::moving_images::end_copy;
 use crate::disks::arriving::Copies;
 use crate::host::{devices, scope};
@@ -168,8 +168,12 @@ async fn note_end(name: &str, dir: &VmDir, note: fn(&Copies) -> std::io::Result<
 async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found, VmError> {
     let mut status = dir.read_status()?;
     let spec = parse(dir)?;
-    let mut process = find_process(dir, &status)?;
-    if process.is_none() && !(status.attached && status.process.is_none()) {
+    let sought = if status.attached && status.process.is_none() {
+        supervisor.backend(&spec)?.seek(&spec, dir).await?
+    } else {
+        find_process(dir, &status)?.map_or(Sought::Gone, Sought::Found)
+    };
+    if matches!(sought, Sought::Gone) {
         if note::never_resumed(dir) {
             note::void_if_unbarred(dir, &status.standing).map_err(at(dir.path()))?;
             status = dir.read_status()?;
@@ -177,6 +181,7 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
         note_end(name, dir, Copies::note_unseen_end).await;
         return Ok(Found::Dead(status));
     }
+    let mut process = if let Sought::Found(process) = sought { Some(process) } else { None };
     if status.standing.role == Role::Incoming {
         finish_naming(name, dir).await;
     }

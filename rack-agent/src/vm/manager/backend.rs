@@ -42,6 +42,14 @@ pub(crate) struct Connected {
     pub memfd: Option<String>,
 }
 
+/// What a new agent finds of a VM's QEMU before it asks the monitor.
+pub(crate) enum Sought {
+    Found(QemuProcess),
+    /// It may run, but its process is not known.
+    Unseen,
+    Gone,
+}
+
 /// What depends on who runs a VM's QEMU, before the VM has its [`Driver`] and afterwards.
 #[async_trait]
 pub(crate) trait VmBackend: Debug + Send + Sync {
@@ -65,6 +73,11 @@ pub(crate) trait VmBackend: Debug + Send + Sync {
         status: Status,
         confined: bool,
     ) -> Result<Arc<Vm>, VmError>;
+
+    /// Looks for the QEMU of a VM that others have started, and whose status names no process.
+    async fn seek(&self, _spec: &VmSpec, _dir: &VmDir) -> Result<Sought, VmError> {
+        Ok(Sought::Unseen)
+    }
 
     /// Reaches the QEMU of a VM that an earlier agent has left.
     async fn adopt(
