@@ -200,9 +200,10 @@ async fn end(child: &mut Child, said: &PipeReader, last: &mut Vec<u8>) -> io::Re
             status = child.wait() => break status?,
         }
     };
-    // What it said last may still be in the pipe.
+    // What it said last may still be in the pipe. `try_read` would not look there before the
+    // runtime has seen the pipe ready.
     for _ in 0..16 {
-        match said.try_read(&mut buffer) {
+        match rustix::io::read(&said, &mut buffer) {
             Ok(read) if read > 0 => keep_end(last, &buffer[..read]),
             _ => break,
         }
@@ -246,6 +247,14 @@ mod tests {
         assert!(why.ends_with("/hook says: no port is free"), "{why}");
         let why = called("exit 3").await.unwrap_err();
         assert!(why.contains("without a message (exit status: 3)"), "{why}");
+    }
+
+    #[tokio::test]
+    async fn a_program_that_ends_before_it_is_waited_for_is_heard() {
+        let mut call = Call::start("/bin/sh".as_ref(), &[], None, b"echo busy; exit 1").unwrap();
+        call.child.wait().await.unwrap();
+        let why = call.end().await.unwrap().said().unwrap_err();
+        assert!(why.ends_with("says: busy"), "{why}");
     }
 
     /// Its output stays open.
