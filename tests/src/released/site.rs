@@ -90,7 +90,10 @@ impl Site {
         // A daemon of the last site ends a little after its `unshare`.
         let table: toml::Table = fs::read_to_string(settings)?.parse()?;
         let listen = table.get("listen").and_then(toml::Value::as_str).unwrap_or(COORDINATOR);
-        self.wait("the address is free", || Ok(std::net::TcpListener::bind(listen).is_ok()))?;
+        let metrics = table.get("metrics_listen").and_then(toml::Value::as_str);
+        for address in [listen].into_iter().chain(metrics) {
+            self.wait("the address is free", || Ok(std::net::TcpListener::bind(address).is_ok()))?;
+        }
         let log = fs::File::create(self.folder.join(format!("{name}.log")))?;
         // In one process namespace, each agent would report the QEMUs of the others as left on its
         // host.
