@@ -145,10 +145,12 @@ impl Share {
 
     /// What fails is tried again with the next change or look.
     fn set(&mut self, vms: Option<f64>) {
-        if vms == self.vms {
-            return;
-        }
-        match self.set_group(vms).and(self.set_session(vms)) {
+        let result = match &self.group {
+            _ if vms != self.vms => self.set_group(vms).and(self.set_session(vms)),
+            Some(group) if vms.is_some() => group.keep_lowered(),
+            _ => Ok(()),
+        };
+        match result {
             Ok(()) => self.vms = vms,
             Err(error) => {
                 // No weight is equal to this, so the next one is set whatever it is.
