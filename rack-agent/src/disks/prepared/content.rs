@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::host::storage::blocks::Blocks;
-use crate::host::storage::folder;
+use crate::host::storage::folder::{self, Suffix};
 use crate::host::storage::version::Version;
 
 pub(super) const RECORD: Note<Record> = Note::json(&kinds::PREPARED_BLOCKS);
@@ -271,10 +271,13 @@ impl Content {
     /// A file of that name which neither is empty nor has the head is somebody else's, and stays.
     fn delete_file(&self) -> io::Result<()> {
         let Some((parent, name)) = unless_missing(folder::of(&self.path))? else { return Ok(()) };
-        let Some(file) = folder::open(&parent, name)? else { return Ok(()) };
-        let about = file.metadata()?;
-        if about.len() == 0 || has_head(&file)? {
-            folder::delete(&parent, name, |now| Version::of(now) == Version::of(&about))?;
+        // An agent that was killed in the middle of a deletion has left the first name.
+        for name in [&Suffix::Doomed.of(name), name] {
+            let Some(file) = folder::open(&parent, name)? else { continue };
+            let about = file.metadata()?;
+            if about.len() == 0 || has_head(&file)? {
+                folder::delete(&parent, name, |now| Version::of(now) == Version::of(&about))?;
+            }
         }
         Ok(())
     }

@@ -35,6 +35,10 @@ use content::{RECORD, Record};
 pub use failed::FailedCopy;
 use space::Space;
 
+/// A new image is refused with less room than this. Its source would else fill the link with blocks
+/// until the first of them is refused, and again with each retry.
+const LEAST_ROOM: u64 = 1 << 20;
+
 /// A VM whose blocks the coordinator wants this host to hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hold {
@@ -209,8 +213,8 @@ impl Prepared {
         BTreeMap::from_iter(failed.chain(contents)).into_values().collect()
     }
 
-    /// The blocks of an image, which from now on are this VM's too. A new file is made in `folder`,
-    /// or else beside its note. Blocks.
+    /// The blocks of an image, which from now on are this VM's too. If there is room, a new file is
+    /// made in `folder`, or else beside its note. Blocks.
     pub fn content_for(
         &self,
         vm: &str,
@@ -231,6 +235,9 @@ impl Prepared {
             content.give_up();
             content.delete()?;
         }
+        let place = folder.unwrap_or(&self.state_dir);
+        let (device, space) = (place.metadata()?.dev(), Space::at(place)?);
+        self.state.lock().admit(device, space, LEAST_ROOM)?;
         let note = RECORD.of(&self.state_dir, &key);
         let file = Suffix::Prepared.of(&note.path().with_file_name(&key));
         let record = Record {

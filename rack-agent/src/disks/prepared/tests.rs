@@ -170,6 +170,36 @@ fn the_limit_stops_growth_but_no_refresh() {
 }
 
 #[test]
+fn a_full_target_refuses_a_new_image_before_its_first_block_and_still_refreshes_the_others() {
+    let host = Host::new();
+    let content = host.content("web", "/a");
+    let new = Origin { path: "/b".into(), domain: DomainId::SITE, is_by_file: false };
+    for limit in [0, content.taken() + BLOCK] {
+        host.prepared.set_limit(limit);
+        let why = host.prepared.content_for("web", &new, Some(host.disks.path())).unwrap_err();
+        assert!(why.to_string().contains("scan.prepared_disks_mib"), "{why}");
+        assert!(Arc::ptr_eq(&content, &host.content("web", "/a")));
+        assert_eq!(host.files(), [1, 2]);
+    }
+}
+
+#[test]
+fn the_next_agent_finishes_a_deletion_unless_the_file_is_somebody_elses() {
+    for is_theirs in [false, true] {
+        let mut host = Host::new();
+        let content = host.content("web", "/a");
+        let doomed = Suffix::Doomed.of(&content.path);
+        fs::rename(&content.path, &doomed).unwrap();
+        if is_theirs {
+            fs::write(&doomed, "theirs").unwrap();
+        }
+        host.prepared = Prepared::open(host.state.path());
+        host.tidy(0, false);
+        assert_eq!(host.files(), [usize::from(is_theirs), 0]);
+    }
+}
+
+#[test]
 fn the_next_agent_gives_up_what_exceeds_a_lower_limit() {
     let mut host = Host::new();
     let [large, small] = [("web", 64), ("db", 8)].map(|(vm, blocks)| {

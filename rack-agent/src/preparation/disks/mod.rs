@@ -155,6 +155,7 @@ mod tests {
     fn blocks_go_at_once_when_their_vm_is_to_share_nothing() {
         let state = tempfile::tempdir().unwrap();
         let prepared = Prepared::open(state.path());
+        prepared.set_limit(1 << 30);
         let order = |domain| {
             let vm =
                 PreparedVm { name: "web".into(), kind: PreparedKind::Live, uuid: None, domain };
