@@ -450,6 +450,33 @@ fn unprepare_takes_a_rack_a_host_or_an_id() {
 }
 
 #[test]
+fn the_preparation_of_a_rack_names_the_vms_of_a_host_that_it_has_lost() {
+    let mut desk = site();
+    let db = ["db", "a2", "b1"];
+    try_prepare(&mut desk, &asked(), &[["web", "a1", "b2"], db]).unwrap();
+    let why = |desk: &Desk| desk.fleet.preparations().remove(0).left_out.pop().map(|it| it.why);
+    assert_eq!(why(&desk), None);
+    let host = PreparationRequest { sources: vec!["a2".to_owned()], ..asked() };
+    try_prepare(&mut desk, &host, &[db]).unwrap();
+    assert_eq!(why(&desk).unwrap(), "it is part of prep-2");
+    desk.ask(|fleet, now, out| fleet.unprepare(&host.sources, now, out)).unwrap();
+    assert_eq!(why(&desk).unwrap(), "a2 is not prepared; prepare again to add it");
+}
+
+#[test]
+fn a_vm_whose_migration_is_ending_has_not_failed() {
+    let mut desk = ready(&asked());
+    let id = desk.migrate("web", "b2").unwrap();
+    let (from, to) = (desk.agent("a1"), desk.agent("b2"));
+    desk.say(to, Said::TargetReady(id));
+    desk.request_commit(from, id);
+    desk.say(from, Said::SourceStopped(id));
+    desk.say(to, Said::TargetRunning(id));
+    desk.report(from, vec![]);
+    assert_eq!(web(&desk).state, Ready);
+}
+
+#[test]
 fn a_preparation_expires_and_its_target_knows_when() {
     let mut desk = site();
     prepare_web(&mut desk, &PreparationRequest { for_ms: Some(50_000), ..asked() });

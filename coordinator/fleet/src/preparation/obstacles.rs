@@ -95,6 +95,9 @@ impl Preparer {
         if traffic.holds_up(state, source, target) {
             return Some(Obstacle::Passing("a migration comes first".to_owned()));
         }
+        if state.begun_move_of(vm).is_some() {
+            return Some(Obstacle::Passing(format!("it is leaving {source}")));
+        }
         if step.domain.is_none() {
             return Some(Obstacle::Lasting("its dedup domain is none".to_owned()));
         }

@@ -12,6 +12,7 @@ use super::{
     rounds::{has_failed, is_ready},
 };
 use crate::{
+    hosts::places,
     planning::evacuate::EvacuationRequest,
     records::{Moment, PreparationRecord, PreparationRequest, PreparedMove, StayingVm},
     scheduling::Scheduling,
@@ -114,7 +115,8 @@ impl Preparer {
     }
 }
 
-/// Those that its plan has left out and that are still there, and those that have come since.
+/// Those that its plan has left out and that are still there, and those that it does not know: they
+/// have come since, or their host has been taken out of it, or has joined its rack.
 fn left_out(state: &State, record: &PreparationRecord) -> Vec<StayingVm> {
     let is_there = |one: &&StayingVm| {
         one.host.as_ref().filter(|host| record.source_hosts.contains(*host)).is_some_and(|host| {
@@ -123,7 +125,8 @@ fn left_out(state: &State, record: &PreparationRecord) -> Vec<StayingVm> {
         })
     };
     let mut all: Vec<StayingVm> = record.left_out.iter().filter(is_there).cloned().collect();
-    for vm in state.owned_by(&record.source_hosts) {
+    let hosts = places::resolve(state, &record.request.sources);
+    for vm in state.owned_by(hosts.as_ref().unwrap_or(&record.source_hosts)) {
         let is_off = match state.manager.vms().get(&vm.name) {
             Some(managed) => managed.state == ManagedVmState::Off,
             None => {
@@ -132,7 +135,13 @@ fn left_out(state: &State, record: &PreparationRecord) -> Vec<StayingVm> {
         };
         let is_named = record.vms.contains_key(&vm.name) || all.iter().any(|one| one.vm == vm.name);
         if !is_named && !is_off && !state.store.is_protected(&vm.name) {
-            let why = "it has come since; prepare again to add it".to_owned();
+            let why = match state.store.prepared(&vm.name) {
+                _ if record.source_hosts.contains(&vm.owner) => {
+                    "it has come since; prepare again to add it".to_owned()
+                }
+                Some((other, _)) => format!("it is part of {}", other.id),
+                None => format!("{} is not prepared; prepare again to add it", vm.owner),
+            };
             all.push(StayingVm::new(vm.name.clone(), Some(vm.owner.clone()), why));
         }
     }
