@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rackferry_fleet::{PreparationId, PreparationView};
+use rackferry_fleet::{Moment, PreparationId, PreparationView};
 use rackferry_forecast::PlanForecast;
 use rackferry_model::preparation::PreparedState;
 use tokio::sync::Mutex;
@@ -32,6 +32,8 @@ pub(super) struct Outlooks {
 struct Made {
     at: Instant,
     took: Duration,
+    /// A repeated `prepare` keeps the ID, but may have other VMs and targets.
+    created: Moment,
     state: PreparedState,
     rounds: u64,
     forecast: Option<Arc<PlanForecast>>,
@@ -41,7 +43,8 @@ impl Made {
     fn holds_for(&self, view: &PreparationView) -> bool {
         let age = self.at.elapsed();
         let is_current = self.rounds == view.rounds && age < LASTS;
-        self.state == view.state() && (is_current || age < self.took * REST)
+        let is_alike = self.created == view.created && self.state == view.state();
+        is_alike && (is_current || age < self.took * REST)
     }
 }
 
@@ -60,8 +63,8 @@ impl Forecaster {
                 let began = Instant::now();
                 let forecast = self.outlook(handle, view).await?;
                 let (at, took) = (Instant::now(), began.elapsed());
-                let (state, rounds) = (view.state(), view.rounds);
-                made.insert(view.id, Made { at, took, state, rounds, forecast });
+                let (created, state, rounds) = (view.created, view.state(), view.rounds);
+                made.insert(view.id, Made { at, took, created, state, rounds, forecast });
             }
             all.push(made[&view.id].forecast.clone());
         }

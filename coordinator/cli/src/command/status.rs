@@ -1,6 +1,7 @@
 //! Command `status`.
 
 use rackferry_client::ending;
+use rackferry_model::PreparationId;
 
 use super::{Context, watch};
 use crate::{
@@ -11,6 +12,9 @@ use crate::{
 
 pub async fn run(context: &Context, args: Status) -> Result<Code, Failure> {
     let Some(id) = args.evacuation else { return all(context, args.watch).await };
+    if id.parse::<PreparationId>().is_ok() {
+        return Err(Failure::Usage(format!("to see {id}, run: rackferry status")));
+    }
     if args.watch {
         return watch::show(context, &id, &[], None, watch::Until::End).await;
     }

@@ -21,9 +21,10 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         line("disks", format!("{} of that", bytes(forecast.disk_bytes)));
     }
     if let Some(stock) = forecast.stock_bytes.filter(|stock| *stock > 0) {
-        // Stock QEMU sends no less of the disks than Rackferry.
-        let what = if forecast.disk_bytes > 0 { "memory and disks" } else { "memory" };
-        let least = bytes(stock.saturating_add(forecast.disk_bytes));
+        // Stock QEMU sends no less of the disks than Rackferry, and far more than of prepared ones.
+        let disks = if forecast.prepared.is_some() { 0 } else { forecast.disk_bytes };
+        let what = if disks > 0 { "memory and disks" } else { "memory" };
+        let least = bytes(stock.saturating_add(disks));
         line("stock QEMU", format!("at least {least} for the {what}, without compression"));
     }
     let wait = jobs(forecast).map(|jobs| format!(", plus the wait for {jobs}"));

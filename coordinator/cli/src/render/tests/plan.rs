@@ -164,6 +164,14 @@ fn forecasts() {
 }
 
 #[test]
+fn prepared_disks_are_no_measure_of_what_stock_qemu_sends() {
+    let mut plan = forecast();
+    plan.forecast.as_mut().unwrap().prepared = Some(Default::default());
+    let text = plan::screen(&view(&plan), &[], &[]);
+    assert!(text.contains(" for the memory, without compression"), "{text}");
+}
+
+#[test]
 fn plans_and_reports_name_post_copy() {
     let mut plan = forecast();
     let one = &mut plan.migrations[0];
