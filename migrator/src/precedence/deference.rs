@@ -145,12 +145,10 @@ impl Share {
 
     /// What fails is tried again with the next change or look.
     fn set(&mut self, vms: Option<f64>) {
-        let result = match &self.group {
-            _ if vms != self.vms => self.set_group(vms).and(self.set_session(vms)),
-            Some(group) if vms.is_some() => group.keep_lowered(),
-            _ => Ok(()),
-        };
-        match result {
+        if vms == self.vms {
+            return;
+        }
+        match self.set_group(vms).and(self.set_session(vms)) {
             Ok(()) => self.vms = vms,
             Err(error) => {
                 // No weight is equal to this, so the next one is set whatever it is.

@@ -81,16 +81,6 @@ impl Weight {
         Ok(())
     }
 
-    /// Lowers the weight again if it is back at the usual one, as after `systemctl daemon-reload`.
-    pub fn keep_lowered(&self) -> io::Result<()> {
-        match self.note()? {
-            Some([usual, ours]) if ours < usual && self.read()? == usual => {
-                fs::write(&self.file, ours.to_string())
-            }
-            _ => Ok(()),
-        }
-    }
-
     pub fn release(&self) -> io::Result<()> {
         USERS.lock().entry(self.file.clone()).and_modify(|count| *count -= 1);
         self.restore()
@@ -103,21 +93,16 @@ impl Weight {
         if users.contains_key(&self.file) {
             return Ok(());
         }
-        let Some([usual, ours]) = self.note()? else { return Ok(()) };
+        let mut note = [0, self.first].map(u32::to_le_bytes);
+        match getxattr(self.group(), USUAL, note.as_flattened_mut()) {
+            Err(Errno::NODATA) => return Ok(()),
+            length => length?,
+        };
+        let [usual, ours] = note.map(u32::from_le_bytes);
         if self.read()? == ours {
             fs::write(&self.file, usual.to_string())?;
         }
         Ok(removexattr(self.group(), USUAL)?)
-    }
-
-    /// The usual weight and ours, if the weight has been raised or lowered.
-    fn note(&self) -> io::Result<Option<[u32; 2]>> {
-        let mut note = [0, self.first].map(u32::to_le_bytes);
-        match getxattr(self.group(), USUAL, note.as_flattened_mut()) {
-            Err(Errno::NODATA) => return Ok(None),
-            length => length?,
-        };
-        Ok(Some(note.map(u32::from_le_bytes)))
     }
 
     fn read(&self) -> io::Result<u32> {
@@ -172,9 +157,7 @@ mod tests {
         fs::write(&weight.file, "1500\n").unwrap();
         assert_eq!([after(lower), after(Weight::restore)], [50, 1500]);
         after(lower);
-        fs::write(&weight.file, "1500\n").unwrap();
-        assert_eq!(after(Weight::keep_lowered), 50);
         fs::write(&weight.file, "55\n").unwrap();
-        assert_eq!([Weight::keep_lowered, Weight::restore].map(after), [55, 55]);
+        assert_eq!(after(Weight::restore), 55);
     }
 }

@@ -77,15 +77,7 @@ fn run() {
     site.wait_listed(&[NAME]).unwrap();
     // Earlier, the domain would end with the agent.
     let hold = lab.arm("b-1", Point::Resumed).unwrap();
-    let copying = lab.arm("a-1", Point::Copying).unwrap();
     site.cli_json(&["migrate", NAME, "--to", "b-1", "--detach"]).unwrap();
-    copying.wait(CHECK * 3).unwrap();
-    let yields = || weights(&hosts[0]).is_some_and(|now| now[2] < usual[2]);
-    wait_for(yields);
-    // systemd writes the weights of all its units again.
-    hosts[0].machine().unwrap().run("systemctl daemon-reload").unwrap();
-    wait_for(yields);
-    drop(copying);
     hold.wait(CHECK * 3).unwrap();
     site.kill_agent("b-1").unwrap();
     let left = weights(&hosts[1]).unwrap();
