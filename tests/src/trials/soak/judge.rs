@@ -172,7 +172,6 @@ impl Soak<'_> {
         let history = self.history;
         let mut paused = copies.that_are("paused (I/O error)").first().copied();
         if let Some(&at) = copies.running().first() {
-            self.notes.unanswered = None;
             if let Some(suspension) = self.notes.suspension.take() {
                 let may_have_moved = at != suspension.at || history.moves > 1;
                 let is_excused = suspension.is_in_migration
@@ -189,10 +188,7 @@ impl Soak<'_> {
             }
             return Ok(());
         }
-        let is_its_own =
-            |at: &usize| copies.0.len() == 1 && copies.that_are("paused (user)") == [*at];
-        let unanswered = self.notes.unanswered.filter(is_its_own);
-        paused = paused.or_else(|| self.operator().suspended()).or(unanswered);
+        paused = paused.or_else(|| self.operator().suspended());
         if let Some(host) = paused.map(|at| &self.consoles[at]) {
             let done = Outcome::of(host.virsh(&format!("resume {VM}")));
             self.tell(&format!("resumed on {}: {done:?}", host.name));

@@ -31,8 +31,6 @@ pub struct Notes {
     /// What a repair has written to the image.
     pub mark: Option<u8>,
     pub suspension: Option<Suspension>,
-    /// The host whose libvirt has died during a `suspend`, which QEMU may have obeyed.
-    pub unanswered: Option<usize>,
     pub has_destroyed: bool,
     /// The operator has interrupted a `virsh migrate`, whose job may outlast the command.
     pub has_interrupted: bool,
@@ -105,10 +103,6 @@ impl Operator {
                 let suspension =
                     Suspension { at, is_in_migration: self.history.moves > 0, is_in_left_job };
                 let done = self.virsh(at, "suspend");
-                if done.as_ref().is_err_and(|why| format!("{why:#}").contains("Disconnected from"))
-                {
-                    self.notes.unanswered = Some(at);
-                }
                 done.inspect(|()| self.notes.suspension = Some(suspension))
             }
             Act::Resume => {
