@@ -211,6 +211,7 @@ fn twelve_refreshes_send_only_changes_and_take_no_more_space() {
         ["a-1", "b-1"].map(|host| taken(&site, host))
     };
     let all: Vec<_> = (1..=12).map(refresh).collect();
+    println!("taken at the source and at the target: {all:?}");
     for host in [0, 1] {
         // Nine refreshes that kept outdated blocks would add 72 MiB.
         assert!(all[11][host] < all[2][host] + 3 * WRITTEN, "{all:?}");

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use rackferry_heap::Thrift;
 use rackferry_migrator::precedence::{Need, work_in_background};
 use thread_priority::ThreadPriority::Min;
 use thread_priority::{
@@ -12,6 +13,7 @@ use thread_priority::{
     thread_native_id, thread_schedule_policy,
 };
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -56,7 +58,12 @@ pub async fn run(work: impl Future<Output = Result<()>> + Send + 'static) -> Res
     let runtime = LOWEST.as_ref().map_err(|error| anyhow!("cannot start its threads: {error}"))?;
     // The priority of a thread acts only within the agent, whose weight beside guests this lowers.
     let _need = Need::background();
-    AbortOnDropHandle::new(runtime.spawn(work)).await?
+    // Refreshes recur for months, so their buffers must not add up.
+    let _thrift = Thrift::begin();
+    let done = AbortOnDropHandle::new(runtime.spawn(work)).await?;
+    // This holds the allocator's locks, so no idle thread may do it.
+    spawn_blocking(rackferry_heap::trim).await?;
+    done
 }
 
 /// Does `work`, but drops it as soon as a VM moves from or to this host. It must not merely rest:
@@ -80,7 +87,6 @@ pub async fn unless_moving(
 #[cfg(test)]
 mod tests {
     use rustix::process::getpriority_process;
-    use tokio::task::spawn_blocking;
 
     use super::*;
 
