@@ -41,7 +41,12 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         line("fewer bytes", format!("{saved} less in about {more} more: --prefer bytes"));
     }
     let downtime = with_interval(Some(forecast.longest_stop_ms), |ms| millis(ms as u64));
-    line("downtime", format!("longest {downtime}"));
+    // A VM whose migration is given up never stops.
+    if forecast.vms_diverging > 0 && forecast.longest_stop_ms.expected == 0.0 {
+        line("downtime", "unknown: no VM is expected to reach its switchover".to_owned());
+    } else {
+        line("downtime", format!("longest {downtime}"));
+    }
     if let Some(link) = &forecast.busiest_link {
         line(
             "busiest link",

@@ -172,6 +172,14 @@ fn prepared_disks_are_no_measure_of_what_stock_qemu_sends() {
 }
 
 #[test]
+fn a_plan_in_which_no_vm_converges_promises_no_downtime() {
+    let mut plan = forecast();
+    plan.forecast.as_mut().unwrap().longest_stop_ms = Some(v1::Estimate::default());
+    let text = plan::screen(&view(&plan), &[], &[]);
+    assert!(text.contains("downtime       unknown: no VM is expected"), "{text}");
+}
+
+#[test]
 fn plans_and_reports_name_post_copy() {
     let mut plan = forecast();
     let one = &mut plan.migrations[0];
