@@ -7,8 +7,9 @@ use parking_lot::Mutex;
 
 /// What stays free at the end of an arena while a [`Thrift`] lives.
 const KEPT_LEAST: i32 = 1 << 20;
-/// glibc raises its own threshold up to this, but only until one is set.
-const KEPT_MOST: i32 = 64 << 20;
+/// What stays free there afterwards. glibc adapts this to twice the largest freed buffer, but only
+/// until it is set once. Buffers of half this size get mappings of their own, as they would then.
+const KEPT_MOST: i32 = 16 << 20;
 
 static THRIFTS: Mutex<u32> = Mutex::new(0);
 
@@ -39,8 +40,7 @@ impl Drop for Thrift {
 
 #[expect(unsafe_code)]
 fn keep(bytes: i32) {
-    // SAFETY: both are thresholds that `free` itself changes while other threads allocate. The calls
-    // fail only for a value above half of `KEPT_MOST` in the first.
+    // SAFETY: both are thresholds that `free` itself changes while other threads allocate.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, KEPT_MOST / 2);
         libc::mallopt(libc::M_TRIM_THRESHOLD, bytes);
@@ -66,27 +66,29 @@ mod tests {
         Process::myself().unwrap().status().unwrap().rssanon.unwrap() >> 10
     }
 
-    fn buffers_of_32_mib() -> Vec<Vec<u8>> {
-        black_box(Vec::from_iter((0..32).map(|_| vec![1; 1 << 20])))
+    fn buffers(mib: u32) -> Vec<Vec<u8>> {
+        black_box(Vec::from_iter((0..mib).map(|_| vec![1; 1 << 20])))
     }
 
     /// One test, because all of this concerns the whole process.
     #[test]
-    fn freed_memory_goes_back_during_a_thrift_and_by_a_trim_and_is_kept_otherwise() {
+    fn freed_memory_goes_back_during_a_thrift_and_by_a_trim_and_else_only_if_it_is_much() {
         let empty = resident_mib();
-        let is_kept = || resident_mib() > empty + 16;
+        let is_kept = || resident_mib() > empty + 8;
         let (thrift, other) = (Thrift::begin(), Thrift::begin());
         drop(other);
-        drop(buffers_of_32_mib());
+        drop(buffers(12));
         assert!(!is_kept());
 
-        let last = buffers_of_32_mib().pop();
+        let last = buffers(12).pop();
         assert!(is_kept());
         trim();
         assert!(!is_kept());
 
         drop((last, thrift));
-        drop(buffers_of_32_mib());
+        drop(buffers(12));
         assert!(is_kept());
+        drop(buffers(20));
+        assert!(!is_kept());
     }
 }

@@ -1,5 +1,6 @@
 //! Rounds take what guests and migrations leave.
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use thread_priority::{
     thread_native_id, thread_schedule_policy,
 };
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -58,12 +60,23 @@ pub async fn run(work: impl Future<Output = Result<()>> + Send + 'static) -> Res
     let runtime = LOWEST.as_ref().map_err(|error| anyhow!("cannot start its threads: {error}"))?;
     // The priority of a thread acts only within the agent, whose weight beside guests this lowers.
     let _need = Need::background();
-    // Refreshes recur for months, so their buffers must not add up.
-    let _thrift = Thrift::begin();
-    let done = AbortOnDropHandle::new(runtime.spawn(work)).await?;
-    // This holds the allocator's locks, so no idle thread may do it.
-    spawn_blocking(rackferry_heap::trim).await?;
-    done
+    let (lives, ended) = oneshot::channel();
+    tokio::spawn(give_memory_back(Thrift::begin(), ended));
+    let work = async move {
+        let _lives = lives;
+        work.await
+    };
+    AbortOnDropHandle::new(runtime.spawn(work)).await?
+}
+
+/// Refreshes recur for months, so their buffers must not add up, however they have `ended`. This
+/// holds the allocator's locks, so no idle thread may do it.
+async fn give_memory_back(thrift: Thrift, ended: oneshot::Receiver<Infallible>) {
+    let Err(_) = ended.await;
+    spawn_blocking(move || {
+        rackferry_heap::trim();
+        drop(thrift);
+    });
 }
 
 /// Does `work`, but drops it as soon as a VM moves from or to this host. It must not merely rest:
