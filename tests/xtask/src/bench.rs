@@ -228,6 +228,7 @@ fn evacuate(arguments: &Evacuate) -> Result<()> {
         vms_per_host: arguments.vms_per_host.into(),
         memory_mib: arguments.memory,
         core: arguments.core,
+        round_trip: None,
         profile: arguments.profile,
         busy_kib: arguments.busy_kib,
         moves: arguments.moves,

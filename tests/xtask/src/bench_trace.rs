@@ -45,6 +45,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         vms_per_host: arguments.vms_per_host.into(),
         memory_mib: arguments.memory,
         core: arguments.core,
+        round_trip: None,
         profile: arguments.profile,
         busy_kib: BUSY_KIB,
         moves: MOVES,

@@ -34,6 +34,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         vms_per_host: arguments.vms.into(),
         memory_mib: 96,
         core: Rate::gbit(1),
+        round_trip: None,
         profile: Profile::Template,
         busy_kib: BUSY_KIB,
         moves: 2,

@@ -24,6 +24,7 @@ fn plan(beside: Method) -> Plan {
         vms_per_host: 2,
         memory_mib: 256,
         core: Rate(250_000_000),
+        round_trip: None,
         profile: Profile::Idle,
         busy_kib: BUSY_KIB,
         moves: MOVES,

@@ -21,6 +21,8 @@ pub struct Report {
     pub memory_bytes: u64,
     /// Rate of the core link.
     pub core: String,
+    /// What is added to its round trip.
+    pub round_trip_ms: Option<u128>,
     /// What the guests did.
     pub profile: String,
     /// Which QEMU ran them.
@@ -36,6 +38,7 @@ impl Report {
             vms: plan.vms(),
             memory_bytes: plan.memory_bytes(),
             core: plan.core.to_string(),
+            round_trip_ms: plan.round_trip.map(|it| it.as_millis()),
             profile: plan.profile.to_string(),
             qemu: plan.qemu.to_string(),
             methods: Vec::new(),

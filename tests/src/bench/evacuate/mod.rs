@@ -32,6 +32,7 @@ use anyhow::Result;
 
 use crate::image::Qemu;
 use crate::lab::Lab;
+use crate::lab::link::Link;
 use crate::lab::site::Site;
 use crate::lab::topology::Topology;
 use crate::libvirt::Libvirts;
@@ -60,6 +61,8 @@ pub fn run(
     if has_postcopy {
         lab.core().shape(plan.core)?;
     }
+    let link = Link::of(&lab, lab.host("a", 1));
+    let _delay = plan.round_trip.map(|round_trip| link.delay(round_trip)).transpose()?;
     if has_postcopy && plan.qemu == Qemu::V10_0 {
         let times = fleet.dirty_rate()? * 8.0 / plan.core.0 as f64;
         progress(&format!("a guest rewrites its memory at {times:.1} times the link's rate"));

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::Serialize;
 
@@ -149,6 +150,8 @@ pub struct Plan {
     pub memory_mib: u32,
     /// Rate of the core link in each direction.
     pub core: Rate,
+    /// What is added to the round trips of the first host of rack `a` on the page network.
+    pub round_trip: Option<Duration>,
     /// What the guests do.
     pub profile: Profile,
     /// What a `busy` guest rewrites, KiB/s.
@@ -219,6 +222,7 @@ mod tests {
             vms_per_host: 4,
             memory_mib: 256,
             core: Rate::gbit(1),
+            round_trip: None,
             profile: Profile::Mixed,
             busy_kib: BUSY_KIB,
             moves: MOVES,

@@ -11,7 +11,10 @@ use crate::bench::ratios::{self, Measure};
 const MEASURES: [Measure<Figures>; 5] = [
     ("time, s", |one| (one.failures() == 0).then_some(one.seconds)),
     ("core link, MB", |one| (one.failures() == 0).then_some(one.core_bytes() as f64 / 1e6)),
-    ("median downtime by QEMU, ms", |one| of_vms(one, |vm| Some(vm.qemu_downtime_ms))),
+    // Agents do not learn it of domains.
+    ("median downtime by QEMU, ms", |one| {
+        of_vms(one, |vm| Some(vm.qemu_downtime_ms).filter(|ms| *ms > 0.0))
+    }),
     ("median downtime until the target runs, ms", |one| of_vms(one, |vm| vm.stop_ms)),
     ("median pause from outside, ms", |one| of_vms(one, |vm| vm.blackout_ms)),
 ];
@@ -46,6 +49,9 @@ impl fmt::Display for Report {
             self.qemu,
             self.core
         )?;
+        if let Some(ms) = self.round_trip_ms {
+            writeln!(f, "Its round trip is lengthened by {ms} ms.")?;
+        }
         writeln!(f, "{}", self.table())?;
         writeln!(f, "{NOTES}")?;
         for one in self.methods.iter().filter(|one| one.failures() > 0) {

@@ -46,6 +46,7 @@ impl Options {
             vms_per_host: self.vms_per_host,
             memory_mib: self.memory_mib,
             core: self.core,
+            round_trip: None,
             profile,
             busy_kib: self.busy_kib,
             moves: super::evacuate::MOVES,
