@@ -21,7 +21,7 @@ use super::lookup::{Found, Lookup, Origin};
 use super::window::Window;
 use crate::compress::decompress;
 
-/// Requests for digests, and searches, at a time.
+/// Searches at a time, and requests for digests beyond the window.
 const AHEAD: usize = 8;
 /// Digests that are kept: those of 4 GiB.
 const DIGESTS_MAX: usize = 1 << 20;
@@ -196,7 +196,9 @@ impl<'a> Pull<'a> {
             self.search(PAGES);
         }
         let has_room = self.to_search.len() + self.to_request.len() < DIGESTS_MAX as u64;
-        while has_room && self.hashing < AHEAD && !self.to_hash.is_empty() {
+        // On a long link, the digests must keep up with the window.
+        let ahead = AHEAD + (self.window.size() / PAGES) as usize;
+        while has_room && self.hashing < ahead && !self.to_hash.is_empty() {
             let pages = take(&mut self.to_hash, &self.holes.missing, self.cursor, PAGES);
             self.hashing += 1;
             self.ask(Want::Digests, pages);

@@ -11,6 +11,8 @@ const REQUEST_MAX: u32 = 32;
 /// They may queue for a twentieth of the time since the last fault, within these bounds.
 const DELAY_MIN: Duration = Duration::from_millis(3);
 const DELAY_MAX: Duration = Duration::from_millis(50);
+/// On a link with such a round trip, they may also queue for a quarter of that.
+const LONG: Duration = Duration::from_millis(12);
 
 struct Request {
     since: Instant,
@@ -35,7 +37,9 @@ impl Window {
     /// Opens a request of at least `unit` pages if there is room, and returns its size.
     pub fn open(&mut self, unit: u32, now: Instant) -> Option<u32> {
         let behind: u32 = self.requests.iter().map(|it| it.pages).sum();
-        let pages = (self.size / 2).min(REQUEST_MAX).max(unit);
+        // The time of its own pages counts as a queue, so a long link gets small requests.
+        let parts = if self.is_long() { 16 } else { 2 };
+        let pages = (self.size / parts).clamp(MIN / 2, REQUEST_MAX).max(unit);
         (behind == 0 || behind + pages <= self.size).then(|| {
             self.requests.push_back(Request { since: now, pages, behind });
             pages
@@ -48,12 +52,27 @@ impl Window {
         let took = now - since;
         // A queue that the smallest window meets is that of other traffic.
         self.base = if behind + pages <= MIN { took } else { self.base.min(took) };
-        if took > self.base + ((now - self.last_fault) / 20).clamp(DELAY_MIN, DELAY_MAX) {
+        let queued = took - self.base;
+        let usual = ((now - self.last_fault) / 20).clamp(DELAY_MIN, DELAY_MAX);
+        // A fault waits for the round trip anyway, and a long link is never timed so exactly.
+        let on_long_link = if self.is_long() { self.base / 4 } else { Duration::ZERO };
+        if queued > usual.max(on_long_link) {
             self.size = self.size.saturating_sub(pages / 4).max(MIN);
         } else if behind + pages >= self.size / 2 {
-            self.size = MAX.min(self.size + pages / 4);
+            // Round trips are few there, so each adds half while the link shows no queue.
+            let is_free = behind + pages > MIN && queued < on_long_link / 4;
+            self.size = MAX.min(self.size + if is_free { pages / 2 } else { pages / 4 });
         }
         Some(())
+    }
+
+    fn is_long(&self) -> bool {
+        self.base >= LONG
+    }
+
+    /// The pages that may be open.
+    pub fn size(&self) -> u32 {
+        self.size
     }
 }
 
@@ -77,6 +96,40 @@ mod tests {
             window.close(now).unwrap();
         }
         window.size
+    }
+
+    /// The guest faults all the time. Returns the pages that arrive in the ten round trips after the
+    /// first twenty, and the longest queue meanwhile.
+    fn over_long_link(page: Duration, trip: Duration) -> (u32, Duration) {
+        let start = Instant::now();
+        let (mut window, mut answers) = (Window::new(start), VecDeque::new());
+        let (mut now, mut free, mut arrived, mut queue) = (start, start, 0, Duration::ZERO);
+        while now < start + 30 * trip {
+            while let Some(pages) = window.open(1, now) {
+                free = free.max(now) + page * pages;
+                answers.push_back((free + trip, pages));
+            }
+            let (at, pages) = answers.pop_front().unwrap();
+            if at > start + 20 * trip {
+                (arrived, queue) = (arrived + pages, queue.max(free - now));
+            }
+            (now, window.last_fault) = (at, at);
+            window.close(now).unwrap();
+        }
+        (arrived, queue)
+    }
+
+    #[test]
+    fn a_long_link_is_filled_and_its_queue_stays_shorter_than_itself() {
+        // 40 Mbit/s, 100 Mbit/s and 1 Gbit/s.
+        for page in [820, 330, 33].map(Duration::from_micros) {
+            for trip in [20, 40, 100, 300].map(Duration::from_millis) {
+                let (arrived, queue) = over_long_link(page, trip);
+                let possible = 10.0 * trip.div_duration_f64(page).min(MAX.into());
+                let is_filled = f64::from(arrived) > 0.85 * possible;
+                assert!(is_filled && queue < trip, "{page:?}, {trip:?}: {arrived}, {queue:?}");
+            }
+        }
     }
 
     #[test]
