@@ -63,6 +63,11 @@ pub fn run(method: Method, gib: u64) -> Result<Figures> {
     let from = libvirts.of(lab.host("a", 1))?;
     let to = libvirts.of(lab.host("b", 1))?;
     let copy = to.disks()?.join(VM);
+    // Rackferry gives a copy the disk's name only when it is whole.
+    let growing = match method {
+        Method::Rackferry => copy.with_file_name(format!(".{VM}.rackferry-new")),
+        Method::Virsh => copy.clone(),
+    };
     // A host that is in service has probed its QEMU long before.
     to.virsh(&["capabilities"])?;
     let mut noise = start(&lab, from, gib << 10)?;
@@ -88,7 +93,7 @@ pub fn run(method: Method, gib: u64) -> Result<Figures> {
             Ok(start.elapsed().as_secs_f64())
         });
         while !migration.is_finished() {
-            noise.follow(&copy)?;
+            noise.follow(&growing)?;
             for (_, agent) in site.iter().flat_map(Site::agents) {
                 agent_bytes = agent_bytes.max(ram::resident(agent.id())?);
             }

@@ -1,7 +1,8 @@
 //! A raw disk of noise that may be larger than the machine's storage: it is written ahead of its
 //! copy, and checked and freed behind it.
 
-use std::fs::{self, File};
+use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
 use std::path::Path;
 
@@ -61,10 +62,13 @@ impl Noise {
 
     /// Keeps up with the copy, which is sequential.
     pub fn follow(&mut self, target: &Path) -> Result<()> {
-        if self.mib <= STORED_MIB || !fs::exists(target)? {
+        if self.mib <= STORED_MIB {
             return Ok(());
         }
-        let target = File::options().read(true).write(true).open(target)?;
+        let target = match File::options().read(true).write(true).open(target) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            target => target?,
+        };
         let count = (target.metadata()?.blocks() * 512 / MIB).saturating_sub(MARGIN_MIB);
         if count == 0 {
             return Ok(());
