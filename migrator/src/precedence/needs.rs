@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// The weight of one connection that copies, in VMs. Stock QEMU copies on the share of its VM,
-/// which it divides with the guest.
-const PER_COPY: f64 = 0.5;
+/// The weight of one connection that copies, in VMs. Stock QEMU copies on the share of its VM, and
+/// gets most of that on the source and all of it on the target.
+const PER_COPY: f64 = 1.0;
 /// The weight of all work in the background together. With less, the agent would answer late on a
 /// full host.
 const BACKGROUND: f64 = 0.25;
@@ -82,7 +82,7 @@ mod tests {
         let vms = |(copies, urgent)| Needs { copies, urgent, ..Needs::NONE }.vms();
         assert_eq!(
             [(0, 0), (1, 0), (4, 0), (4, 1), (0, 1)].map(vms),
-            [None, Some(0.5), Some(2.0), None, None]
+            [None, Some(1.0), Some(4.0), None, None]
         );
     }
 
@@ -93,7 +93,7 @@ mod tests {
         };
         assert_eq!(
             [(1, 0, 0), (9, 0, 0), (9, 1, 0), (9, 0, 1)].map(vms),
-            [Some(0.25), Some(0.25), Some(0.5), None]
+            [Some(0.25), Some(0.25), Some(1.0), None]
         );
         let late = Needs { background: 1, doublings: DOUBLINGS_MOST, ..Needs::NONE };
         assert_eq!(late.vms(), Some(16.0));
@@ -107,12 +107,12 @@ mod tests {
             (0..looks).for_each(|_| needs.looked(late));
             needs.vms()
         };
-        assert_eq!(after(100, LATE / 2), Some(0.5));
-        assert_eq!(after(2, LATE), Some(2.0));
-        assert_eq!(after(CALM_LOOKS - 1, Duration::ZERO), Some(2.0));
-        assert_eq!(after(1, Duration::ZERO), Some(1.0));
-        assert_eq!(after(100, LATE), Some(32.0));
-        assert_eq!(after(DOUBLINGS_MOST * CALM_LOOKS, Duration::ZERO), Some(0.5));
+        assert_eq!(after(100, LATE / 2), Some(1.0));
+        assert_eq!(after(2, LATE), Some(4.0));
+        assert_eq!(after(CALM_LOOKS - 1, Duration::ZERO), Some(4.0));
+        assert_eq!(after(1, Duration::ZERO), Some(2.0));
+        assert_eq!(after(100, LATE), Some(64.0));
+        assert_eq!(after(DOUBLINGS_MOST * CALM_LOOKS, Duration::ZERO), Some(1.0));
     }
 
     #[test]
