@@ -21,8 +21,8 @@ use super::lookup::{Found, Lookup, Origin};
 use super::window::Window;
 use crate::compress::decompress;
 
-/// Searches at a time, and requests for digests beyond the window.
-const AHEAD: usize = 8;
+/// Searches at a time.
+const SEARCHES: usize = 8;
 /// Digests that are kept: those of 4 GiB.
 const DIGESTS_MAX: usize = 1 << 20;
 /// Pages that a fault seeks in the rack, and asks the source for.
@@ -54,7 +54,6 @@ pub(super) struct Pull<'a> {
     /// Those that the rack does not have.
     searched: RoaringBitmap,
     /// The steps that are under way.
-    hashing: usize,
     searches: JoinSet<(Vec<u32>, [Found; 2])>,
     window: Window,
     faults: HashMap<u32, Fault>,
@@ -78,7 +77,6 @@ impl<'a> Pull<'a> {
             cursor: 0,
             digests: HashMap::new(),
             searched: RoaringBitmap::new(),
-            hashing: 0,
             searches: JoinSet::new(),
             window: Window::new(Instant::now()),
             faults: HashMap::new(),
@@ -91,7 +89,6 @@ impl<'a> Pull<'a> {
     fn connect(&mut self, link: Option<Link>) {
         self.holes.guest.is_connected.store(link.is_some(), Relaxed);
         self.link = link;
-        self.hashing = 0;
         self.window = Window::new(Instant::now());
         self.faults.values_mut().for_each(|fault| fault.is_asked = false);
         self.to_request = self.holes.missing.clone();
@@ -192,15 +189,12 @@ impl<'a> Pull<'a> {
 
     fn ask_ahead(&mut self) {
         const PAGES: u32 = MAX_FETCH_DIGESTS as u32;
-        while self.searches.len() < AHEAD && !self.to_search.is_empty() {
+        while self.searches.len() < SEARCHES && !self.to_search.is_empty() {
             self.search(PAGES);
         }
         let has_room = self.to_search.len() + self.to_request.len() < DIGESTS_MAX as u64;
-        // On a long link, the digests must keep up with the window.
-        let ahead = AHEAD + (self.window.size() / PAGES) as usize;
-        while has_room && self.hashing < ahead && !self.to_hash.is_empty() {
+        while has_room && !self.to_hash.is_empty() && self.window.open_digests(Instant::now()) {
             let pages = take(&mut self.to_hash, &self.holes.missing, self.cursor, PAGES);
-            self.hashing += 1;
             self.ask(Want::Digests, pages);
         }
         while self.loading.is_none()
@@ -235,7 +229,7 @@ impl<'a> Pull<'a> {
         match message {
             Postcopy::Digests(mut named) => {
                 self.holes.guest.figures.lock().core_bytes += size_of_val(&named[..]) as u64;
-                self.hashing = self.hashing.checked_sub(1).ok_or_else(unexpected)?;
+                self.window.close_digests(Instant::now()).ok_or_else(unexpected)?;
                 named.retain(|(page, _)| self.holes.missing.contains(*page));
                 self.to_search.extend(named.iter().map(|(page, _)| *page));
                 self.digests.extend(named);
