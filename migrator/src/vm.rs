@@ -8,6 +8,7 @@ use std::io;
 use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use rackferry_text::causes;
 use tokio::net::UnixStream;
@@ -51,6 +52,11 @@ pub trait LeavingVm: Debug + Send + Sync {
 
     /// Why its QEMU has closed its stream too early, if it says.
     async fn why_closed(&self) -> Option<String>;
+
+    /// What is to be done while its QEMU is still held, so that the pause does not wait for it.
+    fn before_stop(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
 
     /// The VM may be stopped for the last pass with so much left to send. Later there may be more.
     async fn allow_stop(&self, left: Left) -> Result<(), VmFailure>;

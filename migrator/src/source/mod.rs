@@ -72,7 +72,8 @@ enum Input {
     ForceSwitchover,
     /// QEMU may use a larger part of the limit.
     LargerShare,
-    /// No reference has been open for long, or long enough was waited for that.
+    /// The VM is ready to stop. No reference has been open for long, or long enough was waited for
+    /// that.
     Settled,
     /// Somebody else has paused the VM, and it moves all the same.
     Suspended,

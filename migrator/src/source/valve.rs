@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::OptionFuture;
 use rackferry_migrator_protocol::session::open::{Hurry, SETTLE_LIMIT};
 use rackferry_migrator_protocol::session::source::{Event, Phase};
 use rackferry_migrator_protocol::session::stop::{REST_LEAST, Share, Sight, Verdict};
@@ -31,10 +32,15 @@ impl Session {
     /// Takes the sampler's look at QEMU; the event that follows from it, if there is one.
     pub(super) fn looked(&mut self, mut progress: Progress) -> Option<Event> {
         let awaits_devices = progress.first_pass_done && self.awaits_devices();
+        // Passes while the session itself holds QEMU say nothing about the guest.
+        let is_held = *self.machine.phase() == Phase::Switching
+            && !self.valve_open
+            && self.stopped_at.is_none();
+        let awaits_others = awaits_devices || is_held || self.postcopy.holds();
         let sight = Sight {
             at: self.began.elapsed(),
             round: progress.round,
-            first_pass_done: progress.first_pass_done && !awaits_devices && !self.postcopy.holds(),
+            first_pass_done: progress.first_pass_done && !awaits_others,
             stopped: self.stopped_at.is_some(),
             stop_ms: progress.predicted_stop_ms,
             last_pass_rate: progress.last_pass_rate,
@@ -131,17 +137,20 @@ impl Session {
         Left { bytes, ms: self.stop.qemu_ms(self.share) }
     }
 
-    /// Lets QEMU stop the VM, once no reference has been open for long: what is, is supplied at
-    /// once, and its arrival waited for, but not for ever.
+    /// Lets QEMU stop the VM, once that is ready and no reference has been open for long: what is, is
+    /// supplied at once, and its arrival waited for, but not for ever.
     pub(super) async fn prepare_stop(&mut self) {
         self.senders.main.priority.prepare();
         let flows: Vec<_> = self.senders.all().map(|sender| sender.flow.clone()).collect();
         flows.iter().for_each(|flow| flow.hurry(Hurry::StopsSoon));
-        if flows.iter().all(|flow| flow.is_settled()) {
+        let is_held = self.awaits_ack && self.stopped_at.is_none();
+        let steps = is_held.then(|| self.parts.vm.before_stop()).flatten();
+        if steps.is_none() && flows.iter().all(|flow| flow.is_settled()) {
             return self.open_valve().await;
         }
         self.senders.supply_due().await;
         self.spawn(async move {
+            OptionFuture::from(steps).await;
             let settled = async {
                 for flow in flows {
                     flow.settled().await;
@@ -152,7 +161,7 @@ impl Session {
         });
     }
 
-    /// What was open at the slot has been resolved, or waited for long enough.
+    /// The VM is ready, and what was open at the slot has been resolved, or waited for long enough.
     pub(super) async fn settled(&mut self) {
         if !matches!(self.machine.phase(), Phase::Switching) || self.stopped_at.is_some() {
             return;

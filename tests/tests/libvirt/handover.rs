@@ -11,7 +11,7 @@ use std::thread;
 use rackferry_tests::Lab;
 use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::Libvirt;
+use rackferry_tests::libvirt::{Libvirt, QEMU, Release};
 use rustix::process::{Signal, kill_process};
 
 use super::kinds::guest;
@@ -137,6 +137,28 @@ fn a_source_that_loses_power_as_its_target_may_run_cannot_be_started() {
     hosts[0].cut_power().unwrap();
     hosts[0].boot_again().unwrap();
     refuses(&hosts[0], &["start", NAME], "must not start");
+    assert_eq!(lab.fallbacks(), [""; 0]);
+}
+
+/// libvirt can take seconds for a definition while it ends another domain. Its release 9.0 cannot
+/// hold QEMU.
+#[test]
+fn a_quiet_guest_runs_until_its_definition_is_barred() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let start = |rack| Libvirt::start_with(&lab, lab.host(rack, 1), Release::V11_3, QEMU).unwrap();
+    let hosts = ["a", "b"].map(start);
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    let mut virsh = Command::new("stdbuf");
+    virsh.env("LC_ALL", "C.UTF-8").args(["-oL", "virsh", "--connect", &hosts[0].uri()]);
+    virsh.args(["event", "--event", "lifecycle", "--loop"]);
+    let _listener = lab.spawn(&hosts[0].host, "events", &mut virsh).unwrap();
+    hosts[0].start_xml(NAME, &diskless(&lab)).unwrap();
+    wait_for(|| is_settled(&site, &hosts[0]));
+    site.cli_json(&["migrate", NAME, "--to", "b-1"]).unwrap();
+    wait_for(|| lab.printed("events").contains("Stopped Migrated"));
+    let events = lab.printed("events");
+    let (running, paused) = events.split_once("Suspended Migrated").unwrap();
+    assert!(running.contains("Defined Updated") && !paused.contains("Defined"), "{events}");
     assert_eq!(lab.fallbacks(), [""; 0]);
 }
 

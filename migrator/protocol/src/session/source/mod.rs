@@ -174,7 +174,7 @@ pub enum Phase {
     Copying,
     /// Ready, waiting for a slot; copying goes on.
     AwaitingSlot,
-    /// The valve is open: QEMU stops the VM, sends the rest, the target loads it.
+    /// The valve opens: QEMU stops the VM, sends the rest, the target loads it.
     Switching,
     /// Verify mode: the digest of this side is awaited.
     Verifying {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::OptionFuture;
+use futures::future::{BoxFuture, FutureExt, OptionFuture};
 use futures::stream::{self, BoxStream, StreamExt};
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_libvirt::wire::{Lifecycle, Parameter, call};
@@ -30,6 +30,25 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(30);
 const LAST_WORDS: Duration = Duration::from_secs(1);
 /// The session learns within this from the process itself that QEMU has ended.
 const END_SEEN_WITHIN: Duration = Duration::from_secs(5);
+
+impl Leaving {
+    /// Sets the bar and prepares the latch, unless that is done.
+    fn prepare_guards(&self) -> impl Future<Output = ()> + use<> {
+        let domain = self.domain.clone();
+        let stage = self.stage.subscribe();
+        let latch = self.latch.clone();
+        let bar = self.is_defined_at_target.then(|| self.bar.clone());
+        async move {
+            let barred = OptionFuture::from(bar.as_ref().map(Bar::try_set));
+            if let (Err(error), _) = tokio::join!(latch.prepare(), barred)
+                && *stage.borrow() == Stage::Sending
+                && is_alive(&domain)
+            {
+                Fallback::LateLatch.report(&domain.name, error);
+            }
+        }
+    }
+}
 
 #[async_trait]
 impl LeavingVm for Leaving {
@@ -102,6 +121,13 @@ impl LeavingVm for Leaving {
         Some(timeout(LAST_WORDS, self.failure()).await.ok()?.0)
     }
 
+    /// A quiet guest is stopped as soon as QEMU may, and libvirt can take seconds for the bar: it
+    /// defines no domain while a call waits for another one whose QEMU is ending.
+    fn before_stop(&self) -> Option<BoxFuture<'static, ()>> {
+        // A rollback waits for the bar, so that must outlast the session.
+        Some(tokio::spawn(self.prepare_guards()).map(drop).boxed())
+    }
+
     /// In milliseconds: QEMU makes bytes of them by the rate that it has measured.
     async fn allow_stop(&self, left: Left) -> Result<(), VmFailure> {
         // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
@@ -110,17 +136,10 @@ impl LeavingVm for Leaving {
         let domain = self.domain.clone();
         let limit = self.pause_limit(left.ms);
         let stage = self.stage.subscribe();
-        let latch = self.latch.clone();
-        let bar = self.is_defined_at_target.then(|| self.bar.clone());
+        let guards = self.prepare_guards();
         tokio::spawn(async move {
-            let barred = OptionFuture::from(bar.as_ref().map(Bar::try_set));
-            // The guest runs until it has the limit, so these two stay out of the downtime.
-            if let (Err(error), _) = tokio::join!(latch.prepare(), barred)
-                && *stage.borrow() == Stage::Sending
-                && is_alive(&domain)
-            {
-                Fallback::LateLatch.report(&domain.name, error);
-            }
+            // A busy guest runs until it has the limit, also if its QEMU cannot be held.
+            guards.await;
             if let Err(error) = link.call(limit).await
                 && *stage.borrow() == Stage::Sending
             {
