@@ -15,8 +15,8 @@ const DELAY_MAX: Duration = Duration::from_millis(50);
 /// On a link with such a round trip, they may also queue for a quarter of that.
 const LONG: Duration = Duration::from_millis(12);
 /// Open requests for digests: one for each millisecond of the round trip, within these bounds.
-const DIGESTS_MIN: u128 = 8;
-const DIGESTS_MAX: u128 = 64;
+const ASKS_MIN: u128 = 8;
+const ASKS_MAX: u128 = 64;
 
 struct Request {
     since: Instant,
@@ -53,7 +53,7 @@ impl Window {
     /// Opens a request for digests if there is room. That does not depend on the requests for pages,
     /// which are few if the rack has most contents.
     pub fn open_digests(&mut self, now: Instant) -> bool {
-        let room = self.round_trip.unwrap_or_default().as_millis().clamp(DIGESTS_MIN, DIGESTS_MAX);
+        let room = self.round_trip.unwrap_or_default().as_millis().clamp(ASKS_MIN, ASKS_MAX);
         let has_room = self.digests.len() < room as usize;
         self.digests.extend(has_room.then_some(now));
         has_room

@@ -143,8 +143,8 @@ impl Session {
         self.senders.main.priority.prepare();
         let flows: Vec<_> = self.senders.all().map(|sender| sender.flow.clone()).collect();
         flows.iter().for_each(|flow| flow.hurry(Hurry::StopsSoon));
-        let is_held = self.awaits_ack && self.stopped_at.is_none();
-        let steps = is_held.then(|| self.parts.vm.before_stop()).flatten();
+        let can_hold = self.awaits_ack && self.stopped_at.is_none();
+        let steps = can_hold.then(|| self.parts.vm.before_stop()).flatten();
         if steps.is_none() && flows.iter().all(|flow| flow.is_settled()) {
             return self.open_valve().await;
         }
