@@ -333,6 +333,19 @@ impl<'a> Libvirt<'a> {
         format!("qemu+unix:///system?socket={}", self.socket().display())
     }
 
+    /// Listens to the lifecycle events of all domains, for [`Self::events`].
+    pub fn listen(&self) -> Result<Process> {
+        let mut virsh = Command::new("stdbuf");
+        virsh.env("LC_ALL", "C.UTF-8").args(["-oL", "virsh", "--connect", &self.uri()]);
+        virsh.args(["event", "--event", "lifecycle", "--loop"]);
+        self.lab.spawn(&self.host, &format!("events-{}", self.host.name()), &mut virsh)
+    }
+
+    /// The events that were heard so far, as `virsh` prints them.
+    pub fn events(&self) -> String {
+        self.lab.printed(&format!("events-{}", self.host.name()))
+    }
+
     /// The daemon's socket, as it is reached from everywhere.
     pub fn socket(&self) -> PathBuf {
         let name = if self.release == Release::Modular { MODULAR[0] } else { "libvirt" };

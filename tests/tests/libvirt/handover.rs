@@ -148,15 +148,12 @@ fn a_quiet_guest_runs_until_its_definition_is_barred() {
     let start = |rack| Libvirt::start_with(&lab, lab.host(rack, 1), Release::V11_3, QEMU).unwrap();
     let hosts = ["a", "b"].map(start);
     let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
-    let mut virsh = Command::new("stdbuf");
-    virsh.env("LC_ALL", "C.UTF-8").args(["-oL", "virsh", "--connect", &hosts[0].uri()]);
-    virsh.args(["event", "--event", "lifecycle", "--loop"]);
-    let _listener = lab.spawn(&hosts[0].host, "events", &mut virsh).unwrap();
+    let _listener = hosts[0].listen().unwrap();
     hosts[0].start_xml(NAME, &diskless(&lab)).unwrap();
     wait_for(|| is_settled(&site, &hosts[0]));
     site.cli_json(&["migrate", NAME, "--to", "b-1"]).unwrap();
-    wait_for(|| lab.printed("events").contains("Stopped Migrated"));
-    let events = lab.printed("events");
+    wait_for(|| hosts[0].events().contains("Stopped Migrated"));
+    let events = hosts[0].events();
     let (running, paused) = events.split_once("Suspended Migrated").unwrap();
     assert!(running.contains("Defined Updated") && !paused.contains("Defined"), "{events}");
     assert_eq!(lab.fallbacks(), [""; 0]);

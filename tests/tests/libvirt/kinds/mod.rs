@@ -165,10 +165,7 @@ impl<'a> Stage<'a> {
         let hosts = hosts.map(|host| Libvirt::start_with(lab, host, release, qemu).unwrap());
         let listeners = hosts.each_ref().map(|host| {
             files.equip(host);
-            let mut virsh = Command::new("stdbuf");
-            virsh.env("LC_ALL", "C.UTF-8").args(["-oL", "virsh", "--connect", &host.uri()]);
-            virsh.args(["event", "--event", "lifecycle", "--loop"]);
-            lab.spawn(&host.host, &format!("events-{}", host.host.name()), &mut virsh).unwrap()
+            host.listen().unwrap()
         });
         Self { lab, qemu, _listeners: listeners, hosts, files }
     }
@@ -252,17 +249,12 @@ impl<'a> Stage<'a> {
         }
     }
 
-    /// All events that the hosts have reported so far, the source's first.
-    fn events(&self, way: [&Libvirt<'_>; 2]) -> [String; 2] {
-        way.map(|host| self.lab.printed(&format!("events-{}", host.host.name())))
-    }
-
     /// A domain that has moved this way since these events. Its old image is removed then: it is in
     /// the way of its return.
     fn seen(&self, kind: &Kind, way: [&Libvirt<'_>; 2], before: &[String; 2]) -> Seen {
         let begin = format!("for domain '{}': ", kind.name);
         let since = |host: usize| -> Vec<String> {
-            let all = &self.events(way)[host][before[host].len()..];
+            let all = &way[host].events()[before[host].len()..];
             all.lines().filter_map(|line| Some(line.split_once(&begin)?.1.to_owned())).collect()
         };
         let has = |host, words: &[&str]| {
@@ -302,7 +294,7 @@ impl<'a> Stage<'a> {
                 } else if kind.boot.is_local() {
                     order.push("--copy-storage-all");
                 }
-                let before = self.events(way);
+                let before = way.map(Libvirt::events);
                 if let Err(refusal) = from.virsh(&order) {
                     assert!(!trips.contains_key(kind.name), "it does not come back: {refusal}");
                     println!("{refusal}");
@@ -343,7 +335,7 @@ impl<'a> Stage<'a> {
             checked.get(kind.name).or_else(|| Some(made_up()?.1)).unwrap()
         };
         for (trip, way @ [from, to]) in self.ways().into_iter().enumerate() {
-            let before = self.events(way);
+            let before = way.map(Libvirt::events);
             let order = ["evacuate", from.host.rack, "--to", to.host.rack];
             let order = [&order[..], &["--no-cordon", "--yes", "--skip-blocked"]].concat();
             let moves = || kinds.iter().zip(&was).filter(|(kind, _)| stays(kind).is_none());
