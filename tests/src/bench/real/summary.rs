@@ -13,9 +13,11 @@ use crate::bench::evacuate::{Spread, bytes};
 use crate::bench::ratios::by_method;
 
 const ROW_HEIGHT: u32 = 280;
+/// The kinds of disks whose storage is beside the core.
+const BESIDE: [&str; 2] = ["nearby", "ceph"];
 
 /// What a summary takes from the JSON of [`Figures`](super::Figures).
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 struct Record {
     method: Method,
     guests: Vec<String>,
@@ -33,7 +35,7 @@ struct Record {
     forecast: Value,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 struct CpuRecord {
     agents_s: f64,
     qemu_s: f64,
@@ -54,6 +56,18 @@ impl Record {
     fn before(&self, figure: fn(Preparation) -> f64) -> f64 {
         self.preparation.map_or(f64::NAN, figure)
     }
+}
+
+/// Stock QEMU reads no shared disk. So a case with storage beside the core gets the stock runs with
+/// shared disks, unless it has some of its own.
+fn borrowed(records: &[Record]) -> Vec<Record> {
+    let lacks_stock = |copy: &Record| {
+        let mut runs = records.iter().filter(|run| run.case() == copy.case()).peekable();
+        runs.peek().is_some() && runs.all(|run| !run.method.is_stock())
+    };
+    let stock = records.iter().filter(|run| run.method.is_stock() && run.disks == "shared");
+    let copies = |run: &Record| BESIDE.map(|disks| Record { disks: disks.into(), ..run.clone() });
+    stock.flat_map(copies).filter(lacks_stock).collect()
 }
 
 /// The medians of one method in one case.
@@ -112,6 +126,7 @@ impl Summary {
                 one => records.push(Record::deserialize(one)?),
             }
         }
+        records.extend(borrowed(&records));
         let case = |(case, mut runs): (String, Vec<&Record>)| {
             runs.sort_by_key(|run| run.method);
             let methods = runs.chunk_by(|one, other| one.method == other.method);
@@ -290,6 +305,22 @@ mod tests {
         let cells: Vec<_> = table.lines().last().unwrap().split('|').map(str::trim).collect();
         let expected = ["0.020", "0.200", "", "2.0 s/GB", "2 of 3", "5.0 MB in 30 s", "1.10"];
         assert_eq!(cells[2..9], expected);
+    }
+
+    #[test]
+    fn only_storage_beside_the_core_borrows_the_stock_runs_with_shared_disks() {
+        let with = |disks, mut run: Value| {
+            run["disks"] = json!(disks);
+            run
+        };
+        let mut runs = vec![run("tls", "1gbit", 10.0, 400), run("zstd3", "none", 1.0, 400)];
+        runs.push(with("ceph", run("multifd", "1gbit", 20.0, 100)));
+        let ours = run("rackferry", "1gbit", 5.0, 100);
+        runs.extend(["ceph", "nearby", "local"].map(|disks| with(disks, ours.clone())));
+        let table = Summary::read(&Value::from(runs).to_string()).unwrap().ratios();
+        let lines = table.lines().skip(2);
+        let times: Vec<_> = lines.map(|line| line.split('|').nth(4).unwrap().trim()).collect();
+        assert_eq!(times, ["0.25", "0.50", ""], "{table}");
     }
 
     #[test]
