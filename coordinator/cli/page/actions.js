@@ -81,7 +81,7 @@ const bounds = (value) => ({
 function ask(title, content, verb, submit) {
   const alert = h("p", { role: "alert", className: "no" });
   const confirm = h("button", { className: "primary", hidden: !verb }, verb);
-  const back = h("button", { type: "button", onclick: () => dialog.close() }, "Back");
+  const back = h("button", { type: /** @type {const} */ ("button"), onclick: () => dialog.close() }, "Back");
   const form = h("form", { autocomplete: "off" }, h("h2", {}, title), content, alert, box("row", back, confirm));
   const dialog = h("dialog", { ariaLabel: title, onclose: () => dialog.remove() }, form);
   back.autofocus = !form.querySelector("input");

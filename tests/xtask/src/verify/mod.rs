@@ -14,7 +14,7 @@ mod watching;
 use std::fs;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use crate::run::{cargo, quiet, root, run as run_command, step};
@@ -105,8 +105,9 @@ fn dependencies(with_advisories: bool) -> Result<()> {
 
 /// tsc, with the types of docs/openapi.json, and eslint.
 fn page() -> Result<()> {
-    linter("npm")?;
-    for arguments in [&["ci", "--ignore-scripts", "--no-audit"][..], &["run", "check"]] {
+    quiet(Command::new("npm").arg("--version")).context("install Node.js 26 or later")?;
+    let install = ["ci", "--engine-strict", "--ignore-scripts", "--no-audit"];
+    for arguments in [&install[..], &["run", "check"]] {
         quiet(
             Command::new("npm").args(arguments).current_dir(root().join("coordinator/cli/page")),
         )?;
