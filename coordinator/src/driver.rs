@@ -19,7 +19,7 @@ use crate::{
     inputs::{Input, Link, Orders, Turn},
     leadership::{Leadership, Seat, Setup},
     questions::Question,
-    raft::Metrics,
+    raft::Watcher,
     reads::{Reads, Shown},
     refusals::Refusals,
     term::Vacated,
@@ -286,7 +286,7 @@ impl Driver {
         let (shown, seen) = watch::channel(None);
         let reads = Reads::start(setup.node.raft.clone(), seen);
         let (gate, open) = watch::channel(false);
-        let look = LeaderGate::new(setup.node.raft.metrics(), open, shutdown.clone());
+        let look = LeaderGate::new(Watcher::of(&setup.node.raft), open, shutdown.clone());
         let seat = Seat { setup, last_connection: Connection(0), shown, gate };
         let driver = Self { seat, shutdown: shutdown.clone() };
         tokio::spawn(tick(inputs.clone(), shutdown.clone()));
@@ -304,7 +304,7 @@ impl Driver {
     }
 
     async fn run(mut self, mut inputs: mpsc::Receiver<Input>) -> anyhow::Result<()> {
-        let mut metrics = self.seat.setup.node.raft.metrics();
+        let mut metrics = Watcher::of(&self.seat.setup.node.raft);
         let shutdown = self.shutdown.clone();
         loop {
             tokio::select! {
@@ -352,10 +352,10 @@ impl Driver {
 }
 
 /// The term this coordinator was elected for.
-async fn elected(metrics: &mut watch::Receiver<Metrics>) -> anyhow::Result<u64> {
+async fn elected(metrics: &mut Watcher) -> anyhow::Result<u64> {
     let seen = metrics.wait_for(|seen| seen.running_state.is_err() || leads(seen));
     let seen = seen.await.context("the log has ended")?;
-    seen.running_state.clone().context("the log has stopped")?;
+    seen.running_state.context("the log has stopped")?;
     Ok(seen.current_term)
 }
 

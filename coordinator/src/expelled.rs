@@ -1,15 +1,14 @@
 //! Copies the list of expelled certificates from the log to the TLS layer, on every coordinator.
 
 use rackferry_tls::Tls;
-use tokio::sync::watch;
 
 use crate::{
     convert::denial,
-    raft::{Applied, Metrics},
+    raft::{Applied, Watcher},
 };
 
 /// Takes up the list with every change of the log, until the log ends.
-pub async fn keep(tls: Tls, applied: Applied, mut metrics: watch::Receiver<Metrics>) {
+pub async fn keep(tls: Tls, applied: Applied, mut metrics: Watcher) {
     let mut known = None;
     loop {
         let records = applied.expelled();
@@ -21,7 +20,7 @@ pub async fn keep(tls: Tls, applied: Applied, mut metrics: watch::Receiver<Metri
             }
             known = Some(records);
         }
-        if metrics.changed().await.is_err() {
+        if metrics.next().await.is_err() {
             return;
         }
     }

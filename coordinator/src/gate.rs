@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use openraft::ServerState;
+use openraft::{Instant, ServerState};
 use thiserror::Error;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::Metrics;
+use crate::raft::{Metrics, Watcher};
 
 /// How long a request waits for an election to end.
 const ELECTION: Duration = Duration::from_secs(4);
 /// A leader that no quorum answered for so long leads no more: by then the others may have another.
 /// A client is better off there. What it may still say does not depend on this: see
 /// [`crate::leadership`].
-const QUORUM_SILENCE_MS: u64 = 2500;
+const QUORUM_SILENCE: Duration = Duration::from_millis(2500);
 
 /// This coordinator cannot answer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -32,9 +32,10 @@ pub enum Away {
 
 /// Whether this coordinator leads: it is the leader, in this term, and hears from a quorum.
 pub fn leads(metrics: &Metrics) -> bool {
-    metrics.running_state.is_ok()
-        && metrics.state == ServerState::Leader
-        && metrics.millis_since_quorum_ack.is_some_and(|ms| ms < QUORUM_SILENCE_MS)
+    // The only voter is its own quorum, however long its disk takes.
+    let heard = metrics.membership_config.voter_ids().eq([metrics.id])
+        || metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < QUORUM_SILENCE);
+    metrics.running_state.is_ok() && metrics.state == ServerState::Leader && heard
 }
 
 /// The address of another coordinator that leads.
@@ -47,18 +48,14 @@ pub fn leader_elsewhere(metrics: &Metrics) -> Option<String> {
 /// Lets agents and clients in while this coordinator leads.
 #[derive(Clone)]
 pub struct LeaderGate {
-    metrics: watch::Receiver<Metrics>,
+    metrics: Watcher,
     /// The fleet runs here.
     open: watch::Receiver<bool>,
     shutdown: CancellationToken,
 }
 
 impl LeaderGate {
-    pub fn new(
-        metrics: watch::Receiver<Metrics>,
-        open: watch::Receiver<bool>,
-        shutdown: CancellationToken,
-    ) -> Self {
+    pub fn new(metrics: Watcher, open: watch::Receiver<bool>, shutdown: CancellationToken) -> Self {
         Self { metrics, open, shutdown }
     }
 
@@ -71,13 +68,13 @@ impl LeaderGate {
                 if *open.borrow_and_update() {
                     return Ok(());
                 }
-                let leader = leader_elsewhere(&metrics.borrow_and_update());
+                let leader = leader_elsewhere(&metrics.borrow());
                 if leader.is_some() {
                     return Err(Away::NotLeader { leader });
                 }
                 tokio::select! {
                     Ok(()) = open.changed() => {}
-                    Ok(()) = metrics.changed() => {}
+                    Ok(()) = metrics.next() => {}
                     else => return Err(Away::ShuttingDown),
                 }
             }

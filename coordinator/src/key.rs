@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use rand::{TryRngCore, rngs::OsRng};
+use rand::{TryRng, rngs::SysRng};
 use serde::{Deserialize, Serialize};
 
 const LENGTH: usize = 32;
@@ -62,7 +62,7 @@ fn load(mut file: File) -> io::Result<DomainKey> {
 
 fn create(path: &Path) -> io::Result<DomainKey> {
     let mut key = [0; LENGTH];
-    OsRng.try_fill_bytes(&mut key).map_err(io::Error::other)?;
+    SysRng.try_fill_bytes(&mut key).map_err(io::Error::other)?;
     rackferry_text::file::replace(path, &key, 0o600)?;
     Ok(DomainKey(key))
 }

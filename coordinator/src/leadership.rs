@@ -9,8 +9,8 @@
 //!
 //! 1. **A fleet begins with a write.** The first thing is [`Command::TakeOffice`]. When it is
 //!    applied, every entry before it is, and no leader of an earlier term can commit another. The
-//!    fleet is built from the records as they are then. A read barrier would not do: a leader
-//!    restarted in its own term does not know how far it had committed.
+//!    fleet is built from the records as they are then. A read barrier would not do: a write of
+//!    the fleet before, in the same term, may still be on its way.
 //! 2. **What a turn changes is committed before anything of it leaves.** A write that does not
 //!    succeed, or of which nothing is heard before the quorum is lost, ends the leadership: the
 //!    fleet is dropped, every link and every waiting client with it. Whether that write is in the
@@ -47,7 +47,7 @@ use crate::{
     key::{self, DomainKey},
     metrics,
     questions::Questions,
-    raft::{Command, Metrics, Node},
+    raft::{Command, Metrics, Node, Watcher},
     reads::Shown,
     term::{Term, Vacated},
 };
@@ -104,7 +104,7 @@ struct OpenLink {
 pub struct Leadership<'a> {
     seat: &'a mut Seat,
     term: u64,
-    metrics: watch::Receiver<Metrics>,
+    metrics: Watcher,
     leader: Leader<Answer>,
     /// When it began.
     begun: Mark,
@@ -121,7 +121,7 @@ pub struct Leadership<'a> {
 impl<'a> Leadership<'a> {
     /// Takes the lead, and the fleet from the log. Not cancel safe, except for giving up.
     pub async fn begin(seat: &'a mut Seat, term: u64) -> Result<Self, Vacated> {
-        let metrics = seat.setup.node.raft.metrics();
+        let metrics = Watcher::of(&seat.setup.node.raft);
         let node = &mut seat.setup.node;
         let domain_key = match node.applied.domain_key() {
             Some(_) => None,

@@ -162,7 +162,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     let raft = node.raft.clone();
     let admission = Admission::new(config.admission);
     if let Some(tls) = &tls {
-        let keep = expelled::keep(tls.clone(), node.applied.clone(), raft.metrics());
+        let keep = expelled::keep(tls.clone(), node.applied.clone(), raft::Watcher::of(&raft));
         tokio::spawn(keep);
     }
     let key_path = dir.join("domain.key");
@@ -173,6 +173,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
         id,
         identity,
         raft: raft.clone(),
+        arriving: std::sync::Arc::default(),
         network,
         applied,
         forecaster: forecaster.clone(),

@@ -10,7 +10,11 @@ use std::sync::Arc;
 use rackferry_fleet::Published;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::{gate::leads, raft::Raft, term};
+use crate::{
+    gate::leads,
+    raft::{Raft, Watcher},
+    term,
+};
 
 /// Reads that may wait for a confirmation; more wait for room.
 const READS: usize = 4096;
@@ -74,7 +78,7 @@ async fn answer(raft: Raft, shown: watch::Receiver<Shown>, mut reads: mpsc::Rece
 async fn confirm(raft: &Raft) -> Option<u64> {
     loop {
         match term::ask_quorum(raft).await {
-            Ok(None) if leads(&raft.metrics().borrow()) => tokio::task::yield_now().await,
+            Ok(None) if leads(&Watcher::of(raft).borrow()) => tokio::task::yield_now().await,
             answer => return answer.ok().flatten(),
         }
     }

@@ -2,15 +2,15 @@
 
 use anyhow::Context;
 use openraft::{
-    BasicNode, ChangeMembers,
-    error::{ClientWriteError, Fatal, RaftError},
+    BasicNode, ChangeMembers, ReadPolicy,
+    errors::{ClientWriteError, Fatal, ForwardReason, RaftError},
+    raft::ClientWriteResponse,
 };
 use rackferry_fleet::Change;
-use tokio::sync::watch;
 
 use crate::{
     gate::leads,
-    raft::{Command, Metrics, Network, Node, NodeId, Raft, state::Verdict},
+    raft::{Command, Network, Node, NodeId, Raft, Types, Watcher, state::Verdict},
 };
 
 /// The reason for which a leadership ended.
@@ -26,14 +26,14 @@ pub struct Term {
     id: NodeId,
     raft: Raft,
     network: Network,
-    metrics: watch::Receiver<Metrics>,
+    metrics: Watcher,
     term: u64,
 }
 
 impl Term {
     pub fn new(node: &Node, term: u64) -> Self {
         let raft = node.raft.clone();
-        Self { id: node.id, metrics: raft.metrics(), raft, network: node.network.clone(), term }
+        Self { id: node.id, metrics: Watcher::of(&raft), raft, network: node.network.clone(), term }
     }
 
     /// Returns when the leadership is lost. Cancel safe.
@@ -55,7 +55,7 @@ impl Term {
         let raft = self.raft.clone();
         tokio::select! {
             biased;
-            written = raft.client_write(command) => match written {
+            written = write(&raft, command) => match written {
                 Ok(written) if written.log_id.leader_id.term != self.term => {
                     Err(Vacated::Lost("a later term"))
                 }
@@ -64,7 +64,7 @@ impl Term {
                 }
                 Ok(_) => Ok(()),
                 Err(RaftError::Fatal(fatal)) => Err(failed(fatal)),
-                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_))) => {
                     Err(Vacated::Lost("another leader"))
                 }
                 Err(RaftError::APIError(_)) => Err(Vacated::Lost("a write was refused")),
@@ -126,17 +126,35 @@ impl Term {
     }
 }
 
+/// Writes an entry. openraft takes none while the quorum's last answer is older than its lease,
+/// which is shorter than a leader waits for one, so the write waits too.
+async fn write(
+    raft: &Raft,
+    command: Command,
+) -> Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>> {
+    loop {
+        match raft.client_write(command.clone()).await {
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))
+                if to.reason == ForwardReason::LeaseExpired =>
+            {
+                ask_quorum(raft).await?;
+            }
+            written => return written,
+        }
+    }
+}
+
 /// Asks a quorum once whether it follows this coordinator: the term in which it does. None if too
 /// few answered in time; either they do so next time, or the quorum is lost. Cancel safe.
-pub async fn ask_quorum(raft: &Raft) -> Result<Option<u64>, Fatal<NodeId>> {
-    match raft.ensure_linearizable().await {
+pub async fn ask_quorum(raft: &Raft) -> Result<Option<u64>, Fatal<Types>> {
+    match raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
         // At least the entry with which the leader's term began: it has the leader's term.
-        Ok(read) => Ok(read.map(|read| read.leader_id.term)),
+        Ok(read) => Ok(Some(read.log_id().leader_id.term)),
         Err(RaftError::Fatal(fatal)) => Err(fatal),
         Err(RaftError::APIError(_)) => Ok(None),
     }
 }
 
-fn failed(fatal: Fatal<NodeId>) -> Vacated {
+fn failed(fatal: Fatal<Types>) -> Vacated {
     Vacated::Failed(anyhow::Error::new(fatal))
 }

@@ -16,6 +16,7 @@ mod latency;
 mod left_out;
 mod lists;
 mod metrics;
+mod mixed;
 mod planned;
 mod planning;
 mod policies;

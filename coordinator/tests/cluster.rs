@@ -172,9 +172,9 @@ async fn two_of_three_gone_is_not_serving() {
     const ANSWERED_BY_THE_LEADER: [&str; 2] = ["", "rackferry.v1.MigrationService"];
     const ANSWERED_BY_ALL: &str = "rackferry.v1.ClusterService";
     let mut site = Site::start(3, "").await;
-    for n in 0..3 {
+    for &port in &site.ports {
         for service in ANSWERED_BY_THE_LEADER.into_iter().chain([ANSWERED_BY_ALL]) {
-            crate::common::health_becomes(site.ports[n], service, true).await;
+            crate::common::health_becomes(port, service, true).await;
         }
     }
     // A follower is left.

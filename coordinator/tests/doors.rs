@@ -69,6 +69,7 @@ async fn without_a_certificate_there_is_no_grpc() {
     let _coordinator = site.start().await;
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(site.authority.pem.as_bytes()).unwrap()).unwrap();
+    #[expect(deprecated, reason = "ring needs only a C compiler (decision 224)")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -62,10 +62,7 @@ fn random_digests(count: usize, seed: u64) -> Vec<Digest> {
     let mut stream = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
     let mut bytes = vec![0; count * Digest::LEN];
     stream.fill(&mut bytes);
-    bytes
-        .chunks_exact(Digest::LEN)
-        .map(|chunk| Digest(chunk.try_into().expect("sixteen bytes")))
-        .collect()
+    bytes.as_chunks::<{ Digest::LEN }>().0.iter().map(|&chunk| Digest(chunk)).collect()
 }
 
 fn random_pages(count: usize) -> Vec<Page> {
@@ -217,7 +214,7 @@ fn claims_of(c: &mut Criterion<CpuTime>, name: &str, make: impl Fn() -> Box<dyn 
     let filled = || {
         let index = make();
         let mut answers = Vec::new();
-        for batch in random_digests(ENTRIES, 1).chunks_exact(BATCH) {
+        for batch in random_digests(ENTRIES, 1).as_chunks::<BATCH>().0 {
             answers.clear();
             index.claim(batch, &mut answers);
         }

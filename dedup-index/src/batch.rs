@@ -98,7 +98,7 @@ impl PageHasher {
         let mut hasher = blake3::Hasher::new_keyed(&self.list_key);
         for some in digests.chunks(GATHERED) {
             let mut bytes = [0; GATHERED * Digest::LEN];
-            for (slot, digest) in bytes.chunks_exact_mut(Digest::LEN).zip(some) {
+            for (slot, digest) in bytes.as_chunks_mut::<{ Digest::LEN }>().0.iter_mut().zip(some) {
                 slot.copy_from_slice(&digest.0);
             }
             hasher.update(&bytes[..some.len() * Digest::LEN]);

@@ -8,7 +8,10 @@ const STRIDE: usize = 256;
 
 /// Whether every byte of the page is zero.
 pub fn is_zero(page: &Page) -> bool {
-    page.chunks_exact(STRIDE).all(|part| part.iter().fold(0, |seen, byte| seen | byte) == 0)
+    page.as_chunks::<STRIDE>()
+        .0
+        .iter()
+        .all(|part| part.iter().fold(0, |seen, byte| seen | byte) == 0)
 }
 
 #[cfg(test)]

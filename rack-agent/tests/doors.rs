@@ -49,6 +49,7 @@ async fn agents_of_the_site_are_let_in_and_nobody_without_a_certificate() {
 
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(site.authority.pem.as_bytes()).unwrap()).unwrap();
+    #[expect(deprecated, reason = "ring needs only a C compiler (decision 224)")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -14,17 +14,17 @@ pub(crate) type Text = Spanned<String>;
 #[serde(deny_unknown_fields)]
 pub(crate) struct File {
     pub(crate) version: Spanned<u32>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) defaults: Defaults,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) racks: Vec<Rack>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) spines: Vec<Spine>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) links: Vec<Link>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) policies: Vec<Policy>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) vms: Vec<Vm>,
 }
 
@@ -40,11 +40,11 @@ pub(crate) struct Defaults {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Rack {
     pub(crate) name: Text,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) uplinks: Vec<Uplink>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) hosts: Vec<Host>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) storage: Vec<Text>,
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct Host {
     pub(crate) hugepages_1g: Option<u32>,
     pub(crate) nic: Option<Text>,
     pub(crate) mem_headroom: Option<Text>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) labels: BTreeMap<String, String>,
 }
 
@@ -96,7 +96,7 @@ pub(crate) struct Link {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Policy {
     pub(crate) name: Text,
-    #[serde(default, rename = "match")]
+    #[serde(default, rename = "match", deserialize_with = "or_empty")]
     pub(crate) matches: BTreeMap<String, String>,
     pub(crate) max_downtime: Option<Text>,
     pub(crate) priority: Option<Spanned<u32>>,
@@ -111,8 +111,15 @@ pub(crate) struct Policy {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Vm {
     pub(crate) name: Text,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_empty")]
     pub(crate) labels: BTreeMap<String, String>,
+}
+
+/// A key whose items are all commented out has no value, and is an empty list.
+fn or_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    from: D,
+) -> Result<T, D::Error> {
+    Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 /// A key without a value would count as absent.
@@ -125,7 +132,9 @@ fn even_if_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Text>, D::
 pub(crate) fn parse(text: &str) -> Result<File, Mistake> {
     // The file's size bounds what is in it: no limit of the reader's own is met before.
     let budget = budget! { max_nodes: SIZE_LIMIT, max_events: 2 * SIZE_LIMIT };
-    let options = options! { budget: budget };
+    // Templates put numbers in quotes.
+    let options =
+        options! { budget: budget, coerce_quoted_scalars: true, reject_tagged_field_names: false };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let error = error.without_snippet();
         let what = UserMessageFormatter.format_message(error).into_owned();

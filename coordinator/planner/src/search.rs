@@ -1,6 +1,6 @@
 //! Stepwise improvement of a solution after Fiduccia and Mattheyses (1982); no step makes it worse.
 
-use rand::{Rng, SeedableRng, seq::SliceRandom};
+use rand::{RngExt, SeedableRng, seq::SliceRandom};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::state::{SLOW, State};

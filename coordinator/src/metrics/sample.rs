@@ -16,7 +16,7 @@ use crate::{
     doctor,
     driver::{Handle, Waiting},
     gate::leads,
-    raft::{Metrics, NodeId, Raft},
+    raft::{Metrics, NodeId, Raft, Watcher},
 };
 
 /// Time between two looks.
@@ -26,7 +26,7 @@ pub(super) const EVERY: Duration = Duration::from_secs(5);
 pub async fn sample(handle: Handle, raft: Raft, tls: Option<Tls>, admission: Admission) {
     let mut shown = Shown::default();
     loop {
-        let seen = raft.metrics().borrow().clone();
+        let seen = Watcher::of(&raft).borrow().clone();
         shown.log(&seen);
         shown.queues(handle.waiting());
         if let Some(tls) = &tls {

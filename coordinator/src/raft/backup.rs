@@ -103,10 +103,9 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::testing::log_id;
     use rackferry_fleet::{Numbers, Record};
 
-    use super::*;
+    use super::{super::log_id, *};
     use crate::key::DomainKey;
 
     fn backup() -> Vec<u8> {

@@ -1,5 +1,7 @@
 //! Commands in log entries.
 
+use std::fmt;
+
 use rackferry_fleet::Change;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::value::RawValue;
@@ -72,6 +74,17 @@ impl Command {
             changes,
         };
         Ok(parts.into_iter().enumerate().map(part).collect())
+    }
+}
+
+/// For openraft's log lines, so without the records and the key.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TakeOffice { node, .. } => write!(f, "coordinator {node} takes office"),
+            Self::Write { term, changes } => write!(f, "{} changes in term {term}", changes.len()),
+            Self::Part { term, number, .. } => write!(f, "part {number} of a write in term {term}"),
+        }
     }
 }
 

@@ -1,14 +1,14 @@
 //! Files of a coordinator's log, and the header of each.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::{File, OpenOptions, TryLockError},
     io,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
 use rackferry_fleet::Record;
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, backends::FileBackend};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
@@ -72,7 +72,20 @@ pub fn open(path: &Path) -> Result<Database, DatabaseError> {
     }
     let failed = |source| DatabaseError::File { path: path.to_owned(), source };
     let file = OpenOptions::new().read(true).write(true).open(path).map_err(failed)?;
-    Ok(Database::builder().create_file(file)?)
+    let database = in_file(file.try_clone().map_err(failed)?)?;
+    // Earlier releases see only this kind of lock, which redb tests for but does not hold. It lasts
+    // as long as the database has the file open.
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => Err(redb::DatabaseError::DatabaseAlreadyOpen.into()),
+        Err(TryLockError::Error(error)) if error.kind() != io::ErrorKind::Unsupported => {
+            Err(failed(error))
+        }
+        _ => Ok(database),
+    }
+}
+
+fn in_file(file: File) -> Result<Database, redb::DatabaseError> {
+    Database::builder().create_with_backend(FileBackend::new(file))
 }
 
 fn make(path: &Path) -> Result<(), DatabaseError> {
@@ -81,7 +94,7 @@ fn make(path: &Path) -> Result<(), DatabaseError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(true).mode(0o600);
     let file = options.open(&new).map_err(failed)?;
-    drop(Database::builder().create_file(file.try_clone().map_err(failed)?)?);
+    drop(in_file(file.try_clone().map_err(failed)?)?);
     file.sync_all().map_err(failed)?;
     std::fs::rename(&new, path).map_err(failed)?;
     let folder = path.parent().unwrap_or(Path::new("."));
@@ -203,6 +216,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let _open = open(&path).unwrap();
+        assert!(open(&path).is_err());
+    }
+
+    #[test]
+    fn this_release_and_earlier_ones_keep_each_other_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let ours = open(&path).unwrap();
+        let earlier = File::open(&path).unwrap();
+        assert!(matches!(earlier.try_lock(), Err(TryLockError::WouldBlock)));
+        drop(ours);
+        earlier.try_lock().unwrap();
         assert!(open(&path).is_err());
     }
 }

@@ -5,19 +5,20 @@
 //! purge rides along too. The vote and the removal of entries that a new leader overrules are
 //! durable at once.
 
-use std::{fmt::Debug, ops::RangeBounds, path::Path, sync::Arc};
+use std::{fmt::Debug, io, ops::RangeBounds, path::Path, sync::Arc};
 
 use openraft::{
-    LogState, OptionalSend, RaftLogId, RaftLogReader,
-    storage::{LogFlushed, RaftLogStorage},
+    LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::Mutex;
 use rackferry_fleet::Record;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::{
-    Entry, LogId, NodeId, StorageError, StorageIoError, Types, Vote,
+    Entry, LogId, NodeId, Types, Vote,
     database::{self, DatabaseError},
+    failed,
 };
 
 /// Entries as JSON by index.
@@ -133,7 +134,7 @@ impl LogStore {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
-        for row in table.range::<u64>(bounds)? {
+        for row in table.range(bounds)? {
             let (index, value) = row?;
             bytes += value.value().len();
             entries.push(database::decode(value.value(), &format!("entry {}", index.value()))?);
@@ -180,82 +181,72 @@ impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
-        Ok(self.entries(range, usize::MAX).map_err(|error| StorageIoError::read_logs(&error))?)
+    ) -> io::Result<Vec<Entry>> {
+        self.entries(range, usize::MAX).map_err(failed)
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
-        let entries = self.entries(start..end, READ_LIMIT);
-        Ok(entries.map_err(|error| StorageIoError::read_logs(&error))?)
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.entries(start..end, READ_LIMIT).map_err(failed)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        database::meta(&self.database, VOTE).map_err(failed)
     }
 }
 
 impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        Ok(self.state().map_err(|error| StorageIoError::read_logs(&error))?)
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        self.state().map_err(failed)
     }
 
     async fn get_log_reader(&mut self) -> Self {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
         let saved = self.blocking(move |database| database::save_meta(database, VOTE, &vote));
-        Ok(saved.await.map_err(|error| StorageIoError::write_vote(&error))?)
+        saved.await.map_err(failed)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote = database::meta(&self.database, VOTE);
-        Ok(vote.map_err(|error| StorageIoError::read_vote(&error))?)
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         *self.committed.lock() = committed;
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.committed())
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Types>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let rows: Result<Vec<_>, _> = entries
+        let rows: Result<Vec<_>, DatabaseError> = entries
             .into_iter()
-            .map(|entry| Ok((entry.get_log_id().index, database::encode(&entry, "an entry")?)))
+            .map(|entry| Ok((entry.log_id.index, database::encode(&entry, "an entry")?)))
             .collect();
-        let rows = rows.map_err(|error: DatabaseError| StorageIoError::write_logs(&error))?;
+        let rows = rows.map_err(failed)?;
         let committed = self.committed();
-        let appended = self.blocking(move |database| append(database, &rows, committed));
-        appended.await.map_err(|error| StorageIoError::write_logs(&error))?;
-        callback.log_io_completed(Ok(()));
+        self.blocking(move |database| append(database, &rows, committed)).await.map_err(failed)?;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let since = last.map_or(0, |last| last.index + 1);
         let truncated = self.blocking(move |database| {
             let write = database.begin_write()?;
-            write.open_table(ENTRIES)?.retain_in(since.index.., |_, _| false)?;
+            write.open_table(ENTRIES)?.retain_in(since.., |_, _| false)?;
             Ok(write.commit()?)
         });
-        Ok(truncated.await.map_err(|error| StorageIoError::write_logs(&error))?)
+        truncated.await.map_err(failed)
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let purged = self.blocking(move |database| {
             let mut write = database.begin_write()?;
             // What comes back after a crash is purged again.
@@ -264,7 +255,7 @@ impl RaftLogStorage<Types> for LogStore {
             database::put_meta(&write, PURGED, &upto)?;
             Ok(write.commit()?)
         });
-        Ok(purged.await.map_err(|error| StorageIoError::write_logs(&error))?)
+        purged.await.map_err(failed)
     }
 }
 

@@ -13,8 +13,8 @@
 //!   parts of a write.
 //! * [`backup`], [`offline`]: a copy of the records; a cluster that begins anew from one, or from
 //!   one log.
-//! * [`network`]: how coordinators call each other.
-//! * [`node`]: starting one; [`runtime`]: how long its calls may take.
+//! * [`network`]: how coordinators call each other; [`wire`]: what they say.
+//! * [`node`]: starting one; [`watcher`]: what it shows of itself.
 pub mod backup;
 pub mod command;
 mod database;
@@ -24,14 +24,15 @@ mod network;
 pub mod node;
 pub mod offline;
 mod packed;
-mod runtime;
 mod snapshot;
 mod staged;
 pub mod state;
 #[cfg(test)]
 mod suite;
+mod watcher;
+pub mod wire;
 
-use std::io::Cursor;
+use openraft::type_config::alias;
 
 pub use command::Command;
 pub use database::DatabaseError;
@@ -40,6 +41,7 @@ pub use log::LogStore;
 pub use network::Network;
 pub use node::Node;
 pub use state::Applied;
+pub use watcher::Watcher;
 
 /// A coordinator's number among the coordinators of its site.
 pub type NodeId = u64;
@@ -51,21 +53,18 @@ openraft::declare_raft_types!(
         R = state::Verdict,
         NodeId = NodeId,
         Node = openraft::BasicNode,
-        SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = runtime::Runtime,
 );
 
 /// The replicated log.
-pub type Raft = openraft::Raft<Types>;
+pub type Raft = openraft::Raft<Types, state::StateMachine>;
 /// What the replicated log shows of itself.
-pub type Metrics = openraft::RaftMetrics<NodeId, openraft::BasicNode>;
-type Entry = openraft::Entry<Types>;
-type LogId = openraft::LogId<NodeId>;
-type Vote = openraft::Vote<NodeId>;
-type Membership = openraft::StoredMembership<NodeId, openraft::BasicNode>;
-type SnapshotMeta = openraft::SnapshotMeta<NodeId, openraft::BasicNode>;
-type StorageError = openraft::StorageError<NodeId>;
-type StorageIoError = openraft::StorageIOError<NodeId>;
+pub type Metrics = openraft::RaftMetrics<Types>;
+type Entry = alias::EntryOf<Types>;
+type LogId = alias::LogIdOf<Types>;
+type Vote = alias::VoteOf<Types>;
+type Membership = alias::StoredMembershipOf<Types>;
+type Snapshot = alias::SnapshotOf<Types, Vec<u8>>;
+type SnapshotMeta = alias::SnapshotMetaOf<Types>;
 
 /// How messages between coordinators are written; see `raft.proto`.
 pub const MESSAGE_VERSION: u32 = 1;
@@ -80,4 +79,14 @@ pub const SNAPSHOT_LIMIT: u64 = 1 << 30;
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|panicked| std::panic::resume_unwind(panicked.into_panic()))
+}
+
+/// A failure of the files, with its causes: openraft keeps only an error's text.
+fn failed(error: impl std::error::Error + Send + Sync + 'static) -> std::io::Error {
+    std::io::Error::other(format!("{:#}", anyhow::Error::new(error)))
+}
+
+#[cfg(test)]
+fn log_id(term: u64, node: NodeId, index: u64) -> LogId {
+    openraft::testing::log_id::<Types>(term, node, index)
 }

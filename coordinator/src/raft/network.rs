@@ -1,5 +1,4 @@
 //! Calls to other coordinators.
-#![allow(clippy::result_large_err, reason = "the errors are those of openraft's traits")]
 
 use std::{
     collections::HashMap,
@@ -8,22 +7,23 @@ use std::{
 };
 
 use openraft::{
-    BasicNode,
-    error::{InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable},
-    network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory},
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest,
-        InstallSnapshotResponse, VoteRequest, VoteResponse,
-    },
+    BasicNode, OptionalSend,
+    errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
+    network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2},
+    raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use parking_lot::Mutex;
 use rackferry_fleet::log_version::LATEST;
 use rackferry_proto::v1::{self, raft_service_client::RaftServiceClient};
 use rackferry_tls::{Tls, grpc};
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::timeout;
 use tonic::{Status, transport::Channel};
 
-use super::{Identity, MESSAGE_LIMIT, MESSAGE_VERSION, NodeId, Types};
+use super::{
+    Identity, MESSAGE_LIMIT, MESSAGE_VERSION, NodeId, Snapshot, Types, Vote,
+    wire::{Answer, Appended, Part},
+};
 
 /// Connecting takes no longer on a healthy network.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
@@ -37,7 +37,13 @@ const RETRY: Duration = Duration::from_millis(200);
 /// A coordinator that has not answered for so long does not: it is called with every heartbeat.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 
-type Failed<E> = RPCError<NodeId, BasicNode, E>;
+/// How long a call may take whose connection is alive: enough to write a whole snapshot.
+const CALL_WITHIN: Duration = Duration::from_secs(20);
+/// Bytes in a part of a snapshot.
+const SNAPSHOT_PART: usize = 1 << 20;
+
+/// Whatever went wrong, the call is tried again after a pause.
+type Failed = Unreachable<Types>;
 
 /// Connections to the other coordinators; one for each address, dialled when needed.
 #[derive(Clone)]
@@ -139,8 +145,8 @@ pub struct Peer {
 }
 
 impl Peer {
-    fn client(&self) -> Result<RaftServiceClient<Channel>, Unreachable> {
-        let channel = self.network.channel(&self.addr).map_err(|error| Unreachable::new(&error))?;
+    fn client(&self) -> Result<RaftServiceClient<Channel>, Failed> {
+        let channel = self.network.channel(&self.addr).map_err(|error| Failed::new(&error))?;
         Ok(RaftServiceClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT))
     }
 
@@ -148,75 +154,99 @@ impl Peer {
         self.network.identity.name().to_owned()
     }
 
-    /// What the peer's answer says.
-    fn answer<T, E>(&self, answer: Result<Vec<u8>, Status>) -> Result<T, Failed<E>>
-    where
-        T: DeserializeOwned,
-        E: DeserializeOwned + std::error::Error,
-    {
+    /// What the peer answers to a call.
+    async fn answer<T: DeserializeOwned>(
+        &self,
+        call: impl Future<Output = Result<Vec<u8>, Status>>,
+    ) -> Result<T, Failed> {
+        let late = |_| Err(Status::deadline_exceeded("no answer in time"));
+        let answer = timeout(CALL_WITHIN, call).await.unwrap_or_else(late);
         self.network.note(self.target, &self.addr, answer.as_ref().err());
-        // Whatever it was, it is tried again after a pause.
-        let answer = answer.map_err(|status| Unreachable::new(&status))?;
-        let answer: Result<T, E> =
-            serde_json::from_slice(&answer).map_err(|error| NetworkError::new(&error))?;
-        answer.map_err(|error| RemoteError::new(self.target, error).into())
+        let answer = answer.map_err(|status| Failed::new(&status))?;
+        let answer: Answer<T> =
+            serde_json::from_slice(&answer).map_err(|error| Failed::new(&error))?;
+        answer.map_err(Failed::from_string)
+    }
+
+    /// Sends part after part, until the last is installed or the peer knows a later leader.
+    async fn send(&self, vote: Vote, whole: &Snapshot) -> Result<SnapshotResponse<Types>, Failed> {
+        let mut client = self.client()?;
+        for (part, data) in Part::all(vote, whole, SNAPSHOT_PART) {
+            let request = v1::InstallSnapshotRequest {
+                version: MESSAGE_VERSION,
+                to: self.target,
+                cluster: self.cluster(),
+                message: message(&part)?,
+                data: data.to_vec(),
+            };
+            let call = async { Ok(client.install_snapshot(request).await?.into_inner().message) };
+            let answer: SnapshotResponse<Types> = self.answer(call).await?;
+            if part.done || answer.vote > vote {
+                return Ok(answer);
+            }
+        }
+        Err(Failed::from_string("a snapshot without a last part"))
     }
 }
 
-fn message(value: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
-    serde_json::to_vec(value).map_err(|error| NetworkError::new(&error))
+fn message(value: &impl Serialize) -> Result<Vec<u8>, Failed> {
+    serde_json::to_vec(value).map_err(|error| Failed::new(&error))
 }
 
-impl RaftNetwork<Types> for Peer {
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, Failed<RaftError<NodeId>>> {
-        let message = message(&request)?;
-        let version = MESSAGE_VERSION;
-        let to = self.target;
-        let cluster = self.cluster();
-        let request = v1::AppendEntriesRequest { version, to, cluster, message };
-        let answer = self.client()?.append_entries(request).await.map(|answer| {
-            let v1::AppendEntriesResponse { message, reads } = answer.into_inner();
-            self.network.note_version(&self.addr, reads);
-            message
-        });
-        self.answer(answer)
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let (before, last) = (request.prev_log_id, request.last_log_id());
+        let request = v1::AppendEntriesRequest {
+            version: MESSAGE_VERSION,
+            to: self.target,
+            cluster: self.cluster(),
+            message: message(&request)?,
+        };
+        let mut client = self.client()?;
+        let call = async {
+            let answer = client.append_entries(request).await?.into_inner();
+            self.network.note_version(&self.addr, answer.reads);
+            Ok(answer.message)
+        };
+        let result = self.answer::<Appended>(call).await?.result(before, last);
+        Ok(result.ok_or_else(|| Failed::from_string("a conflict with the start of the log"))?)
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        mut request: InstallSnapshotRequest<Types>,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
-    ) -> Result<InstallSnapshotResponse<NodeId>, Failed<RaftError<NodeId, InstallSnapshotError>>>
-    {
-        let data = std::mem::take(&mut request.data);
-        let message = message(&request)?;
-        let version = MESSAGE_VERSION;
-        let to = self.target;
-        let cluster = self.cluster();
-        let request = v1::InstallSnapshotRequest { version, to, cluster, message, data };
-        let answer = self.client()?.install_snapshot(request).await;
-        self.answer(answer.map(|answer| answer.into_inner().message))
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        tokio::select! {
+            sent = self.send(vote, &snapshot) => Ok(sent?),
+            closed = cancel => Err(closed.into()),
+        }
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<NodeId>,
+        request: VoteRequest<Types>,
         _: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, Failed<RaftError<NodeId>>> {
-        let message = message(&request)?;
-        let version = MESSAGE_VERSION;
-        let to = self.target;
-        let cluster = self.cluster();
-        let request = v1::VoteRequest { version, to, cluster, message };
-        let answer = self.client()?.vote(request).await;
-        self.answer(answer.map(|answer| answer.into_inner().message))
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let request = v1::VoteRequest {
+            version: MESSAGE_VERSION,
+            to: self.target,
+            cluster: self.cluster(),
+            message: message(&request)?,
+        };
+        let mut client = self.client()?;
+        Ok(self.answer(async { Ok(client.vote(request).await?.into_inner().message) }).await?)
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(RETRY)))
     }
 }

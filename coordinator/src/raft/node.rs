@@ -4,14 +4,14 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use openraft::{
     BasicNode, Config, SnapshotPolicy,
-    error::{Fatal, InitializeError, RaftError},
+    errors::{Fatal, InitializeError, RaftError},
 };
 use rackferry_fleet::Record;
 use rackferry_tls::Tls;
 use thiserror::Error;
 
 use super::{
-    Applied, DatabaseError, Identity, LogStore, NodeId, Raft,
+    Applied, DatabaseError, Identity, LogStore, NodeId, Raft, Types,
     network::Network,
     offline::{self, OfflineError},
     snapshot::SnapshotError,
@@ -19,18 +19,13 @@ use super::{
 };
 use crate::config::Members;
 
-/// How often a leader is heard. How long one of its calls may take is
-/// [`APPEND_WITHIN`](super::runtime::APPEND_WITHIN).
+/// How often a leader is heard.
 pub const HEARTBEAT: Duration = Duration::from_millis(250);
 /// A leader not heard of for so long may be followed by another; until then no other is voted for.
 /// Another random time between the two, and a follower stands for election.
-pub const LEASE: Duration = Duration::from_millis(1500);
+const LEASE: Duration = Duration::from_millis(1500);
 /// See [`LEASE`].
-pub const ELECTION_MIN: Duration = Duration::from_millis(750);
-/// How long a part of a snapshot may take, writing the whole included.
-const SNAPSHOT_WITHIN: Duration = Duration::from_secs(20);
-/// A part of a snapshot.
-const SNAPSHOT_PART: u64 = 1 << 20;
+const ELECTION_MIN: Duration = Duration::from_millis(750);
 /// Entries sent in one message.
 const ENTRIES: u64 = 128;
 /// Entries kept although a snapshot has them, for a follower that is a little behind.
@@ -53,10 +48,10 @@ pub enum NodeError {
     Config(#[from] Box<openraft::ConfigError>),
     /// The replicated log has stopped.
     #[error("the log stopped")]
-    Fatal(#[from] Fatal<NodeId>),
+    Fatal(#[from] Fatal<Types>),
     /// The first members are refused.
     #[error("the first members of the cluster")]
-    Initialize(#[source] Box<InitializeError<NodeId, BasicNode>>),
+    Initialize(#[source] Box<InitializeError<Types>>),
 }
 
 /// A coordinator that takes part in the log.
@@ -107,7 +102,11 @@ impl Node {
         }
         let config = Arc::new(config(snapshot_entries)?);
         let network = Network::new(identity.clone(), tls);
-        let raft = Raft::new(*id, config, network.clone(), log.clone(), state).await?;
+        let raft = Raft::new(*id, config, network.clone(), log.clone(), state).await;
+        let raft = raft.map_err(|error| match error {
+            RaftError::APIError(error) => NodeError::Config(Box::new(error)),
+            RaftError::Fatal(fatal) => fatal.into(),
+        })?;
         if !join && !raft.is_initialized().await? {
             let nodes = peers.iter().map(|(id, addr)| (*id, BasicNode::new(addr)));
             let nodes: std::collections::BTreeMap<_, _> = nodes.collect();
@@ -133,8 +132,6 @@ fn config(snapshot_entries: u64) -> Result<Config, Box<openraft::ConfigError>> {
         heartbeat_interval: ms(HEARTBEAT),
         election_timeout_min: ms(ELECTION_MIN),
         election_timeout_max: ms(LEASE),
-        install_snapshot_timeout: ms(SNAPSHOT_WITHIN),
-        snapshot_max_chunk_size: SNAPSHOT_PART,
         max_payload_entries: ENTRIES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_entries),
         max_in_snapshot_log_to_keep: kept,

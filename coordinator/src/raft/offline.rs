@@ -15,7 +15,7 @@
 //! coordinators of the one before.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs::{self, File},
     io,
     path::{Path, PathBuf},
@@ -186,11 +186,9 @@ pub fn begin_anew(
     let Seed { domain_key, records, last } = seed;
     let contents = Contents::new(domain_key, kept(records, incarnation), None).encode()?;
     let nodes = BTreeMap::from([(node, BasicNode::new(addr))]);
-    let members = openraft::Membership::new(vec![BTreeSet::from([node])], nodes);
     let meta = SnapshotMeta {
         last_log_id: Some(last),
-        last_membership: Membership::new(Some(last), members),
-        snapshot_id: format!("incarnation-{incarnation}"),
+        last_membership: Membership::new(Some(last), nodes.into()),
     };
     SnapshotStore::open(&new.join(FILES[0]))?.keep(&meta, &contents)?;
     let log = LogStore::open(&new.join(FILES[1]), node)?;
@@ -250,13 +248,12 @@ fn sync(dir: &Path) -> Result<(), OfflineError> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::testing::log_id;
     use rackferry_fleet::{
         ExpelledRecord, Generation, HostId, HostRecord, MigrationId, Moment, OwnerState,
         TokenRecord, VmRecord,
     };
 
-    use super::*;
+    use super::{super::log_id, *};
 
     fn records() -> Vec<Record> {
         let numbers = Numbers {

@@ -1,18 +1,18 @@
 //! Snapshots of the records: their format, and the latest one, in a file of its own so that writing
 //! it delays no append.
 
-use std::{io::Cursor, path::Path};
+use std::path::Path;
 
-use openraft::Snapshot;
 use rackferry_fleet::Record;
-use redb::{Database, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    SnapshotMeta, Types,
+    Snapshot, SnapshotMeta,
     database::{self, DatabaseError},
     staged::Staged,
+    wire::Named,
 };
 use crate::key::DomainKey;
 
@@ -107,17 +107,17 @@ impl SnapshotStore {
             return Ok(());
         }
         write.open_table(DATA)?.insert((), data)?;
-        database::put_meta(&write, META, meta)?;
+        database::put_meta(&write, META, &Named::of(meta))?;
         write.commit()?;
         Ok(())
     }
 
     /// The snapshot that is kept.
-    pub fn kept(&self) -> Result<Option<Snapshot<Types>>, DatabaseError> {
+    pub fn kept(&self) -> Result<Option<Snapshot>, DatabaseError> {
         let Some(meta) = database::meta(&self.database, META)? else { return Ok(None) };
         let read = self.database.begin_read()?;
-        let data = read.open_table(DATA)?.get(())?.map(|data| data.value().to_vec());
-        Ok(data.map(|data| Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
+        let table = read.open_table(DATA)?;
+        Ok(table.get(())?.map(|data| Snapshot { meta, snapshot: data.value().to_vec() }))
     }
 }
 
@@ -136,12 +136,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&dir.path().join("snapshot")).unwrap();
         let meta = |index| SnapshotMeta {
-            last_log_id: Some(openraft::testing::log_id(1, 1, index)),
+            last_log_id: Some(super::super::log_id(1, 1, index)),
             ..SnapshotMeta::default()
         };
         store.keep(&meta(9), b"new").unwrap();
         store.keep(&meta(3), b"old").unwrap();
         let kept = store.kept().unwrap().unwrap();
-        assert_eq!((kept.meta, kept.snapshot.into_inner()), (meta(9), b"new".to_vec()));
+        assert_eq!((kept.meta, kept.snapshot), (meta(9), b"new".to_vec()));
     }
 }

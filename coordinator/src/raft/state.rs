@@ -3,18 +3,19 @@
 //! It lives in memory. What was applied is never flushed by itself: a start rebuilds it from the
 //! snapshot and the entries after it, which are durable.
 
-use std::{collections::BTreeMap, io::Cursor, path::Path, sync::Arc};
+use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 
+use futures::{Stream, TryStreamExt};
 use openraft::{
-    EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
-    storage::RaftStateMachine,
+    EntryPayload, OptionalSend, RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
 };
 use parking_lot::{Mutex, MutexGuard};
 use rackferry_fleet::{Change, ExpelledRecord, Key, Mark, Record};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Command, Entry, LogId, Membership, SnapshotMeta, StorageError, Types, blocking,
+    Command, Entry, LogId, Membership, Snapshot, SnapshotMeta, Types, blocking, failed,
     snapshot::{Contents, SnapshotError, SnapshotStore},
     staged::Staged,
 };
@@ -204,7 +205,7 @@ impl StateMachine {
     pub fn open(path: &Path) -> Result<Self, SnapshotError> {
         let snapshots = SnapshotStore::open(path)?;
         let state = match snapshots.kept()? {
-            Some(Snapshot { meta, snapshot }) => State::from_snapshot(&meta, snapshot.get_ref())?,
+            Some(Snapshot { meta, snapshot }) => State::from_snapshot(&meta, &snapshot)?,
             None => State::default(),
         };
         let applied = Applied { state: Arc::new(Mutex::new(state)) };
@@ -226,53 +227,47 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         let state = self.applied.state();
         Ok((state.last_applied, state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Verdict>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut state = self.applied.state();
-        Ok(entries.into_iter().map(|entry| state.apply(entry)).collect())
+        while let Some((entry, writer)) = entries.try_next().await? {
+            let verdict = self.applied.state().apply(entry);
+            if let Some(writer) = writer {
+                writer.send(verdict);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder { state: self.applied.state().clone(), snapshots: self.snapshots.clone() }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
         let snapshots = self.snapshots.clone();
-        let known = meta.clone();
+        let meta = meta.clone();
         let installed = blocking(move || -> Result<_, SnapshotError> {
-            let state = State::from_snapshot(&known, snapshot.get_ref())?;
-            snapshots.keep(&known, snapshot.get_ref())?;
+            let state = State::from_snapshot(&meta, &data)?;
+            snapshots.keep(&meta, &data)?;
             Ok(state)
         });
-        let state = installed
-            .await
-            .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error))?;
+        let state = installed.await.map_err(failed)?;
         *self.applied.state() = state;
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let snapshots = self.snapshots.clone();
-        let kept = blocking(move || snapshots.kept()).await;
-        Ok(kept.map_err(|error| StorageIOError::read_snapshot(None, &error))?)
+        blocking(move || snapshots.kept()).await.map_err(failed)
     }
 }
 
@@ -283,23 +278,19 @@ pub struct Builder {
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let State { last_applied, membership, domain_key, records, staged, heard: _ } =
             std::mem::take(&mut self.state);
-        let snapshot_id = last_applied.map_or_else(|| "none".to_owned(), |id| id.to_string());
-        let meta =
-            SnapshotMeta { last_log_id: last_applied, last_membership: membership, snapshot_id };
+        let meta = SnapshotMeta { last_log_id: last_applied, last_membership: membership };
         let snapshots = self.snapshots.clone();
-        let known = meta.clone();
         let built = blocking(move || -> Result<_, SnapshotError> {
-            let data = Contents::new(domain_key, own(records), staged).encode()?;
-            snapshots.keep(&known, &data)?;
-            Ok(data)
+            let snapshot = Contents::new(domain_key, own(records), staged).encode()?;
+            snapshots.keep(&meta, &snapshot)?;
+            Ok(Snapshot { meta, snapshot })
         });
-        let data = built
-            .await
-            .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error))?;
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })
+        built.await.map_err(failed)
     }
 }
 
@@ -310,11 +301,10 @@ fn own(records: BTreeMap<Key, Arc<Record>>) -> Vec<Record> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::testing::log_id;
     use rackferry_fleet::log_version::LATEST;
     use rackferry_fleet::{HostId, HostName, HostRecord, Numbers};
 
-    use super::*;
+    use super::{super::log_id, *};
 
     fn entry(term: u64, index: u64, command: Command) -> Entry {
         Entry { log_id: log_id(term, 1, index), payload: EntryPayload::Normal(command) }

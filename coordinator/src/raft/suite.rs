@@ -1,20 +1,19 @@
 //! The store under openraft's own tests, and with a log of an earlier version.
-#![allow(clippy::result_large_err, reason = "openraft's traits want it")]
 
 use openraft::{
-    RaftLogReader,
+    RaftLogReader, StorageError,
     storage::{RaftLogStorage, RaftStateMachine},
-    testing::{StoreBuilder, Suite},
+    testing::log::{StoreBuilder, Suite},
 };
 use rackferry_fleet::{OwnerState, Record};
 use tempfile::TempDir;
 
-use super::{LogStore, NodeId, StorageError, Types, snapshot::Contents, state::StateMachine};
+use super::{LogStore, NodeId, Types, snapshot::Contents, state::StateMachine};
 
 struct Builder;
 
 impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let log = LogStore::open(&dir.path().join("log"), 0).unwrap();
         let state = StateMachine::open(&dir.path().join("snapshot")).unwrap();
@@ -22,9 +21,9 @@ impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for Builder {
     }
 }
 
-#[test]
-fn openrafts_suite_passes() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test]
+async fn openrafts_suite_passes() {
+    Box::pin(Suite::test_all(Builder)).await.unwrap();
 }
 
 /// Entries as version 1 of the log has them, one a line.
@@ -46,7 +45,7 @@ async fn a_log_of_version_1_is_read() {
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
     assert_eq!((last.leader_id.term, last.index), (2, 5));
     let mut state = StateMachine::open(&dir.path().join("snapshot")).unwrap();
-    state.apply(entries).await.unwrap();
+    state.replay(entries);
     expect_the_fixture(&state.applied().records());
     assert_eq!(state.applied().domain_key().unwrap().expose(), [5; 32]);
     let (_, membership) = state.applied_state().await.unwrap();

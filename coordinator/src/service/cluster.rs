@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use openraft::{
     BasicNode, ChangeMembers,
-    error::{ChangeMembershipError, ClientWriteError, RaftError},
+    errors::{ChangeMembershipError, ClientWriteError, RaftError},
 };
 use rackferry_fleet::{Act, Done};
 use rackferry_proto::{
@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     clock,
     gate::leader_elsewhere,
-    raft::{Metrics, Network, NodeId},
+    raft::{Metrics, Network, NodeId, Types, Watcher},
 };
 
 use super::{Reply, Services, audit::recorded, backups::Parts};
@@ -43,7 +43,7 @@ const DONE: &str = "done";
 
 impl Services {
     fn cluster(&self) -> Cluster {
-        view(&self.raft.metrics().borrow(), &self.network)
+        view(&Watcher::of(&self.raft).borrow(), &self.network)
     }
 
     /// Writes down what is about to begin, and later that it is done: members are no records of the
@@ -54,7 +54,7 @@ impl Services {
     }
 
     async fn add_member(&self, id: NodeId, addr: String, act: &Act) -> Result<(), Status> {
-        let members = self.raft.metrics().borrow().membership_config.membership().clone();
+        let members = Watcher::of(&self.raft).borrow().membership_config.membership().clone();
         let clash = members.nodes().find(|(known, node)| (**known == id) != (node.addr == addr));
         if let Some((known, node)) = clash {
             let text = format!("coordinator {known} is at {}", node.addr);
@@ -77,7 +77,7 @@ impl Services {
         }
         self.record(act, BEGUN).await?;
         self.raft.add_learner(id, BasicNode::new(addr), false).await.map_err(refused)?;
-        let mut metrics = self.raft.metrics();
+        let mut metrics = Watcher::of(&self.raft);
         let close = metrics.wait_for(|seen| matched(seen, id).is_some_and(|at| is_close(seen, at)));
         close.await.map_err(|_| self.handle.away())?;
         let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
@@ -86,7 +86,7 @@ impl Services {
     }
 
     async fn remove_member(&self, id: NodeId, act: &Act) -> Result<(), Status> {
-        let members = self.raft.metrics().borrow().membership_config.membership().clone();
+        let members = Watcher::of(&self.raft).borrow().membership_config.membership().clone();
         if members.get_node(&id).is_none() {
             return Err(refuse(Reason::UnknownNode, format!("there is no coordinator {id}")));
         }
@@ -135,14 +135,17 @@ fn is_close(metrics: &Metrics, matched: u64) -> bool {
     matched + CLOSE >= metrics.last_log_index.unwrap_or_default()
 }
 
-fn refused(error: RaftError<NodeId, ClientWriteError<NodeId, BasicNode>>) -> Status {
+fn refused(error: RaftError<Types, ClientWriteError<Types>>) -> Status {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => {
+        RaftError::APIError(
+            ClientWriteError::ForwardToLeader(to) | ClientWriteError::LogEntryDiscarded(to),
+        ) => {
             let leader = to.leader_node.map(|node| node.addr);
             rackferry_proto::refuse_not_leader(leader.as_deref())
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => match error {
-            ChangeMembershipError::InProgress(_) => {
+            ChangeMembershipError::InProgress(_)
+            | ChangeMembershipError::UncommittedLeaderLog(_) => {
                 refuse(Reason::MembershipBusy, "another change of the cluster's members is running")
             }
             ChangeMembershipError::EmptyMembership(_) => {
@@ -151,7 +154,11 @@ fn refused(error: RaftError<NodeId, ClientWriteError<NodeId, BasicNode>>) -> Sta
             ChangeMembershipError::LearnerNotFound(error) => {
                 refuse(Reason::UnknownNode, error.to_string())
             }
+            other => refuse(Reason::InvalidArgument, other.to_string()),
         },
+        RaftError::APIError(ClientWriteError::PreconditionFailed(error)) => {
+            Status::internal(error.to_string())
+        }
         RaftError::Fatal(fatal) => Status::internal(fatal.to_string()),
     }
 }

@@ -13,7 +13,6 @@ use rackferry_proto::v1::{
     raft_service_server::SERVICE_NAME as RAFT, site_service_server::SERVICE_NAME as SITE,
     trace_service_server::SERVICE_NAME as TRACE,
 };
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic_health::{
     ServingStatus, pb::health_server::SERVICE_NAME as HEALTH, server::HealthReporter,
@@ -25,7 +24,7 @@ use tonic_reflection::pb::{
 
 use crate::{
     gate::{leader_elsewhere, leads},
-    raft::{Metrics, Raft},
+    raft::{Metrics, Raft, Watcher},
 };
 
 /// Services that the leader alone answers; the others name it. The empty name stands for the whole
@@ -51,7 +50,7 @@ const OF_ALL: [&str; 5] = [CLUSTER, RAFT, HEALTH, REFLECTION, OLDER_REFLECTION];
 
 /// Keeps the answers to health checks true.
 pub struct Health {
-    metrics: watch::Receiver<Metrics>,
+    metrics: Watcher,
     reporter: HealthReporter,
     said: ServingStatus,
 }
@@ -62,7 +61,7 @@ impl Health {
         for service in OF_ALL {
             reporter.set_service_status(service, ServingStatus::Serving).await;
         }
-        let metrics = raft.metrics();
+        let metrics = Watcher::of(raft);
         let said = status(&metrics.borrow());
         let mut health = Self { metrics, reporter, said };
         health.say(said).await;
@@ -80,13 +79,13 @@ impl Health {
     pub async fn keep(mut self, shutdown: CancellationToken) {
         loop {
             let changed = tokio::select! {
-                changed = self.metrics.changed() => changed.is_ok(),
+                changed = self.metrics.next() => changed.is_ok(),
                 () = shutdown.cancelled() => false,
             };
             if !changed {
                 return self.say(ServingStatus::NotServing).await;
             }
-            let now = status(&self.metrics.borrow_and_update());
+            let now = status(&self.metrics.borrow());
             if now != self.said {
                 self.say(now).await;
             }

@@ -53,7 +53,7 @@ use crate::{
     forecaster::Forecaster,
     gate::Away,
     jobs::Jobs,
-    raft::{Applied, Identity, MESSAGE_LIMIT, Network, NodeId, Raft},
+    raft::{Applied, Identity, MESSAGE_LIMIT, Network, NodeId, Raft, Watcher, wire::Arriving},
 };
 
 /// How often a silent peer is asked whether it is there, and how long it may take to answer. A peer
@@ -81,6 +81,8 @@ pub struct Services {
     pub identity: Identity,
     /// The replicated log.
     pub raft: Raft,
+    /// The snapshot that the leader is sending.
+    pub arriving: std::sync::Arc<parking_lot::Mutex<Arriving>>,
     /// The way to the other coordinators.
     pub network: Network,
     /// State after the last applied entry.
@@ -103,7 +105,7 @@ pub struct Services {
 
 impl Services {
     fn voters(&self) -> majority::Voters {
-        majority::Voters::of(&self.raft.metrics().borrow(), &self.network)
+        majority::Voters::of(&Watcher::of(&self.raft).borrow(), &self.network)
     }
 }
 

@@ -4,7 +4,6 @@
 //! stream has ended first, and a silent one whose kernel acknowledges our ping is frozen.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::future::pending;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -36,8 +35,8 @@ pub fn is_outlived(farewell: Option<Farewell>, silence: Duration, is_frozen: boo
 }
 
 /// Runs while the agent at this address is silent, and notes if it is frozen. Cancel safe.
-pub async fn watch(agent: Option<IpAddr>, is_frozen: &mut bool) -> Infallible {
-    let Some(agent) = agent else { return pending().await };
+pub async fn watch(agent: Option<IpAddr>, is_frozen: &mut bool) -> ! {
+    let Some(agent) = agent else { pending().await };
     sleep(KEEPALIVE).await;
     let mut looks = 0;
     while looks < LOOKS {
@@ -47,7 +46,7 @@ pub async fn watch(agent: Option<IpAddr>, is_frozen: &mut bool) -> Infallible {
             Ok(false) => looks = 0,
             Err(error) => {
                 tracing::warn!(%agent, %error, "cannot tell a frozen agent from a dead host");
-                return pending().await;
+                pending::<!>().await;
             }
         }
     }

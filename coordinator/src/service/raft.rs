@@ -1,6 +1,6 @@
 //! The gRPC service that other coordinators call.
 
-use openraft::raft::InstallSnapshotRequest;
+use openraft::raft::SnapshotResponse;
 use rackferry_fleet::log_version::LATEST;
 use rackferry_proto::{
     Reason, refuse,
@@ -10,7 +10,10 @@ use serde::{Serialize, de::DeserializeOwned};
 use tonic::{Request, Response, Status};
 
 use super::{Reply, Services};
-use crate::raft::{MESSAGE_VERSION, NodeId, SNAPSHOT_LIMIT, Types};
+use crate::raft::{
+    MESSAGE_VERSION, NodeId, Watcher,
+    wire::{Answer, Appended, Part},
+};
 
 impl Services {
     async fn decode<T: DeserializeOwned>(
@@ -37,8 +40,9 @@ impl Services {
     }
 }
 
-fn encode(answer: &impl Serialize) -> Result<Vec<u8>, Status> {
-    serde_json::to_vec(answer).map_err(|error| Status::internal(error.to_string()))
+fn encode<T: Serialize>(answer: Result<T, impl std::error::Error>) -> Result<Vec<u8>, Status> {
+    let answer = answer.map_err(|fatal| Status::unavailable(fatal.to_string()))?;
+    serde_json::to_vec(&Answer::Ok(answer)).map_err(|error| Status::internal(error.to_string()))
 }
 
 #[tonic::async_trait]
@@ -49,14 +53,14 @@ impl RaftService for Services {
     ) -> Reply<v1::AppendEntriesResponse> {
         let v1::AppendEntriesRequest { version, to, cluster, message } = request.into_inner();
         let message = self.decode(version, to, &cluster, &message).await?;
-        let answer = self.raft.append_entries(message).await;
-        Ok(Response::new(v1::AppendEntriesResponse { message: encode(&answer)?, reads: LATEST }))
+        let answer = self.raft.append_entries(message).await.map(|it| Appended::of(&it));
+        Ok(Response::new(v1::AppendEntriesResponse { message: encode(answer)?, reads: LATEST }))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Reply<v1::VoteResponse> {
         let v1::VoteRequest { version, to, cluster, message } = request.into_inner();
         let answer = self.raft.vote(self.decode(version, to, &cluster, &message).await?).await;
-        Ok(Response::new(v1::VoteResponse { message: encode(&answer)? }))
+        Ok(Response::new(v1::VoteResponse { message: encode(answer)? }))
     }
 
     async fn install_snapshot(
@@ -65,14 +69,14 @@ impl RaftService for Services {
     ) -> Reply<v1::InstallSnapshotResponse> {
         let v1::InstallSnapshotRequest { version, to, cluster, message, data } =
             request.into_inner();
-        let mut part: InstallSnapshotRequest<Types> =
-            self.decode(version, to, &cluster, &message).await?;
-        part.data = data;
-        // Room is made for everything up to the end of the part.
-        if part.offset.saturating_add(part.data.len() as u64) > SNAPSHOT_LIMIT {
-            return Err(refuse(Reason::InvalidArgument, "a snapshot beyond all bounds"));
-        }
-        let answer = self.raft.install_snapshot(part).await;
-        Ok(Response::new(v1::InstallSnapshotResponse { message: encode(&answer)? }))
+        let part: Part = self.decode(version, to, &cluster, &message).await?;
+        let (theirs, ours) = (part.vote, Watcher::of(&self.raft).borrow().vote);
+        // A deposed leader's parts must not displace those of its successor.
+        let taken = if theirs < ours { Ok(None) } else { self.arriving.lock().take(part, &data) };
+        let answer = match taken.map_err(|bad| refuse(Reason::InvalidArgument, bad.to_string()))? {
+            Some(snapshot) => self.raft.install_full_snapshot(theirs, snapshot).await,
+            None => Ok(SnapshotResponse::new(ours)),
+        };
+        Ok(Response::new(v1::InstallSnapshotResponse { message: encode(answer)? }))
     }
 }

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::{Agent, Coordinator, LIMIT, channel, free_port};
+use super::{Agent, Coordinator, LIMIT, binary, channel, free_port};
 
 pub const PAUSE: Duration = Duration::from_millis(100);
 
@@ -24,19 +24,26 @@ pub struct Site {
     pub dir: TempDir,
     pub ports: Vec<u16>,
     pub settings: Vec<String>,
+    pub programs: Vec<String>,
     pub nodes: Vec<Option<Coordinator>>,
 }
 
 impl Site {
     /// All of them from the start.
     pub async fn start(count: usize, more: &str) -> Self {
+        Self::of(vec![binary(); count], more).await
+    }
+
+    /// All of them from the start, each with its own program.
+    pub async fn of(programs: Vec<String>, more: &str) -> Self {
+        let count = programs.len();
         let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
         let peers: Vec<String> = (0..count).map(|n| peer(n, ports[n])).collect();
         let peers = peers.join(", ");
         let settings =
             (1..=count).map(|id| format!("{more}\n[cluster]\nid = {id}\npeers = [{peers}]"));
         let settings = settings.collect();
-        let site = Self::with(ports, settings).await;
+        let site = Self::with_programs(ports, settings, programs).await;
         site.settles().await;
         site
     }
@@ -53,9 +60,14 @@ impl Site {
     }
 
     pub async fn with(ports: Vec<u16>, settings: Vec<String>) -> Self {
+        let programs = vec![binary(); ports.len()];
+        Self::with_programs(ports, settings, programs).await
+    }
+
+    async fn with_programs(ports: Vec<u16>, settings: Vec<String>, programs: Vec<String>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let nodes = ports.iter().map(|_| None).collect();
-        let mut site = Self { dir, ports, settings, nodes };
+        let mut site = Self { dir, ports, settings, programs, nodes };
         for n in 0..site.ports.len() {
             site.up(n).await;
         }
@@ -69,7 +81,13 @@ impl Site {
     pub async fn up(&mut self, n: usize) {
         let folder = self.folder(n);
         std::fs::create_dir_all(&folder).unwrap();
-        let node = Coordinator::start_with(&folder, self.ports[n], &self.settings[n]).await;
+        let node = Coordinator::start_program(
+            &self.programs[n],
+            &folder,
+            self.ports[n],
+            &self.settings[n],
+        )
+        .await;
         self.nodes[n] = Some(node);
     }
 

@@ -41,6 +41,8 @@ pub struct Coordinator {
     pub port: u16,
 }
 
+const LOG_FILTER: &str = "debug,h2=info,hyper_util=info,tower=info";
+
 impl Coordinator {
     /// Starts one on its folder and port, and waits until it answers.
     pub async fn start(dir: &Path, port: u16) -> Self {
@@ -49,7 +51,13 @@ impl Coordinator {
 
     /// Starts a coordinator with more settings.
     pub async fn start_with(dir: &Path, port: u16, settings: &str) -> Self {
-        let coordinator = Self { child: spawn(dir, port, settings), port };
+        Self::start_program(&binary(), dir, port, settings).await
+    }
+
+    /// Starts a coordinator of another build.
+    pub async fn start_program(program: &str, dir: &Path, port: u16, settings: &str) -> Self {
+        let child = spawn_program(program, dir, port, ("tls = 'off'", settings), LOG_FILTER);
+        let coordinator = Self { child, port };
         let channel = coordinator.channel().await;
         // It listens before it has its log.
         let asked = ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
@@ -132,16 +140,25 @@ pub async fn channel(port: u16) -> Channel {
 
 /// The process, by itself, without TLS: what it does behind its doors is the same.
 pub fn spawn(dir: &Path, port: u16, settings: &str) -> Daemon {
-    let log = "debug,h2=info,hyper_util=info,tower=info";
-    spawn_with(dir, port, "tls = 'off'", settings, log)
+    spawn_with(dir, port, "tls = 'off'", settings, LOG_FILTER)
 }
 
 /// The process, by itself. `first` stands before all sections.
 pub fn spawn_with(dir: &Path, port: u16, first: &str, more: &str, log_filter: &str) -> Daemon {
+    spawn_program(&binary(), dir, port, (first, more), log_filter)
+}
+
+fn spawn_program(
+    program: &str,
+    dir: &Path,
+    port: u16,
+    (first, more): (&str, &str),
+    log_filter: &str,
+) -> Daemon {
     let config = dir.join("coordinator.toml");
     let text = settings::coordinator(first, dir, &format!("127.0.0.1:{port}"), more);
     std::fs::write(&config, text).unwrap();
-    let mut program = Command::new(binary());
+    let mut program = Command::new(program);
     Daemon::start(program.env("RACKFERRY_LOG", log_filter), &config, &dir.join("log"))
 }
 

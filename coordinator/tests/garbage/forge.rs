@@ -10,7 +10,7 @@ use prost_types::{
     DescriptorProto, FieldDescriptorProto, FileDescriptorSet, field_descriptor_proto::Type,
 };
 use rackferry_proto::FILE_DESCRIPTOR_SET;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 /// The services for clients. Agents and coordinators have theirs, with streams of their own.
 const SERVICES: [&str; 6] = [

@@ -3,7 +3,6 @@
 //! A slot that was posted belongs to the device. When it is given back is the rule of
 //! [`table`](crate::table).
 
-use std::convert::Infallible;
 use std::mem;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -210,7 +209,7 @@ pub(crate) fn begin(engine: &Arc<Engine>, stop: CancellationToken) -> Result<(),
 
 /// Arm, poll, wait: a completion that came before the queue was armed is polled, one that comes
 /// later wakes.
-async fn wait(engine: &Engine, source: &AsyncFd<OwnedFd>) -> Result<Infallible, RdmaError> {
+async fn wait(engine: &Engine, source: &AsyncFd<OwnedFd>) -> Result<!, RdmaError> {
     let read = |source| RdmaError::Call { call: "ibv_get_cq_event", source };
     loop {
         engine.completions.arm()?;

@@ -1,6 +1,5 @@
 //! The source's end of a carried connection.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -241,7 +240,7 @@ impl Shared<'_> {
     }
 
     /// Sends the blocks of a disk itself if their holders keep the guest waiting.
-    async fn watch_holders(self) -> Infallible {
+    async fn watch_holders(self) -> ! {
         let Self { sender, course, queue, .. } = self;
         let mut changes = queue.subscribe();
         loop {
@@ -265,7 +264,7 @@ impl Shared<'_> {
         heard: &mut mpsc::Receiver<Heard>,
         mut qemu: WriteHalf<&mut dyn Duplex>,
         ended: &watch::Sender<bool>,
-    ) -> Result<Infallible, CarryError> {
+    ) -> Result<!, CarryError> {
         loop {
             match heard.recv().await {
                 Some(Heard::Frame(FromTarget::Delivered(count))) => {
@@ -287,7 +286,7 @@ impl Shared<'_> {
     }
 
     /// A paused guest goes first, and does not wait for ever.
-    async fn watch_pause(self) -> Result<Infallible, CarryError> {
+    async fn watch_pause(self) -> Result<!, CarryError> {
         self.course.paused().await;
         match self.sender.reading.is_disk() {
             true => self.sender.hurry_along().await,
@@ -490,7 +489,7 @@ impl Reader<'_> {
         let swap = |empty: &mut Vec<u8>| {
             empty.extend_from_slice(&self.buf[rest]);
             std::mem::swap(empty, &mut self.buf);
-            Ok::<_, Infallible>(items)
+            Ok::<_, !>(items)
         };
         let Ok(mut piece) = feeder.unclaimed(swap).await;
         match self.splitter.is_disk() {

@@ -1,6 +1,5 @@
 //! The source's end of a round.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::mem::take;
 
@@ -67,7 +66,7 @@ pub async fn send(
             sender.send(FromSource::Checkpoint(WHOLE + u64::from(lacks_disks))).await;
         }
         // The target answers, or the sender says why the connection has broken.
-        pending::<Result<Infallible, MemoryError>>().await
+        pending::<Result<!, MemoryError>>().await
     };
     tokio::select! {
         Err(error) = sending => return Err(error.into()),

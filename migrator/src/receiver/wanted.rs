@@ -19,7 +19,7 @@ pub(super) const LOAD_RETRY: Duration = Duration::from_millis(16);
 const LOAD_RETRY_MAX: Duration = Duration::from_millis(256);
 
 /// Seldom more than one.
-type Waiters = SmallVec<[(PageId, ReferenceId); 1]>;
+type Waiters = SmallVec<(PageId, ReferenceId), 1>;
 
 /// A content that is not here yet.
 #[derive(Debug)]

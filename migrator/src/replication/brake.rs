@@ -1,7 +1,6 @@
 //! Slows down a guest that writes memory faster than its link carries it. Otherwise each epoch
 //! would be longer than the last one.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -27,7 +26,7 @@ pub(super) async fn apply(
     progress: &Progress,
     copy_limit: usize,
     at_once: bool,
-) -> Infallible {
+) -> ! {
     let _release = Release(tracker);
     let began = Instant::now();
     let most = (copy_limit as u64 / 4 * 3).max(LEAST_PAGES);

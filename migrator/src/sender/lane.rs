@@ -4,7 +4,6 @@
 //! Invariant: a place of the ring is not written again before the target has acknowledged its
 //! batch. Until then the data can be sent over TCP instead, also when the device is gone.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -113,7 +112,7 @@ async fn resend<W: AsyncWrite + Unpin>(
     mut reader: FrameReader<PageRead>,
     mut writer: FrameWriter<W>,
     closed: &CancellationToken,
-) -> Result<Infallible, ConnError> {
+) -> Result<!, ConnError> {
     let mut payload = Vec::new();
     loop {
         let got = reader.next(&mut payload).await?;

@@ -206,7 +206,7 @@ impl Similar {
     fn copy(&self, sent: &mut Vec<(u32, Digest, &[u8; PAGE_SIZE])>) {
         let Some((copies, used)) = &self.copies else { return };
         let more = |used: u32| Some(COPIED_BASES.min(used + sent.len() as u32));
-        let first = used.fetch_update(Relaxed, Relaxed, more).unwrap_or(COPIED_BASES);
+        let first = used.try_update(Relaxed, Relaxed, more).unwrap_or(COPIED_BASES);
         sent.truncate((COPIED_BASES - first) as usize);
         let pages = Vec::from_iter(sent.iter().map(|(_, _, content)| *content));
         if let Err(error) = copies.write_gathered(first.into(), &pages) {

@@ -1,6 +1,5 @@
 //! The target's end of pipelines: a receiver and a task for each.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 
@@ -57,7 +56,7 @@ async fn run(mut receiver: Receiver, junction: Arc<Junction>) {
     pending().await
 }
 
-async fn receive(receiver: &mut Receiver, junction: &Junction) -> Result<Infallible, ReceiveError> {
+async fn receive(receiver: &mut Receiver, junction: &Junction) -> Result<!, ReceiveError> {
     loop {
         junction.room().await;
         let ready = receiver.ready(true).await;

@@ -53,8 +53,8 @@ fn in_home(value: &Value) -> Option<(String, String)> {
 /// Mistakes in settings, one per line: the key, what is wrong, and what to write.
 pub fn explain(error: &Error) -> String {
     let each = error.clone().into_iter().map(|error| {
-        let from = error.metadata.as_ref().is_some_and(|from| from.name.contains("environment"));
-        let from = if from { " (in the environment)" } else { "" };
+        let from = error.origins().iter().all(|from| from.metadata.name.contains("environment"));
+        let from = if from && !error.origins().is_empty() { " (in the environment)" } else { "" };
         match error.path.join(".") {
             key if key.is_empty() => what(&error.kind),
             key => format!("{key}{from}: {}", what(&error.kind)),

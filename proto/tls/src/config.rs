@@ -139,6 +139,7 @@ impl Loaded {
 }
 
 /// The cryptography of ring, with the shorter key first where the CPU computes AES: pages are many.
+#[expect(deprecated, reason = "ring needs only a C compiler (decision 224)")]
 pub fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{
         TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,

@@ -1,6 +1,5 @@
 //! The main thread: events in, reports and calls out.
 
-use std::convert::Infallible;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -45,7 +44,7 @@ struct Daemon {
 }
 
 /// Serves for ever.
-pub fn run(arguments: Arguments) -> Result<Infallible> {
+pub fn run(arguments: Arguments) -> Result<!> {
     let (events, inbox) = sync_channel(EVENTS_MAX);
     let (store, kept) = Store::open(&arguments.socket)?;
     applications::listen(&arguments.socket, events.clone())

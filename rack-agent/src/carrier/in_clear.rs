@@ -4,7 +4,6 @@
 //! first bytes, not by address or port, and notes them in a table that outlives the agent.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -90,7 +89,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
     }
 }
 
-async fn collect(shared: &Shared, failures: &mut u64) -> Result<Infallible> {
+async fn collect(shared: &Shared, failures: &mut u64) -> Result<!> {
     let rules = rules(&shared.settings.ports);
     nft(&rules).await?;
     loop {

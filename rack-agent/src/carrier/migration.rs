@@ -1,6 +1,5 @@
 //! One migration that leaves through the carrier, with all its connections.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -180,7 +179,7 @@ impl CarriedMigration {
         self.end(has_moved);
     }
 
-    async fn follow_mirrors(&self) -> Infallible {
+    async fn follow_mirrors(&self) -> ! {
         loop {
             sleep(MIRRORS_EVERY).await;
             let Some(qemu) = self.qemu.get() else { continue };

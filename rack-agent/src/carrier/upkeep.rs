@@ -1,7 +1,6 @@
 //! The carrier's periodic work: its rules, its reports, and the QEMUs whose memory it reads.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +35,7 @@ pub(super) async fn keep_rules(shared: Arc<Shared>, listeners: [Option<u16>; 2])
     }
 }
 
-async fn renew(shared: &Shared, listeners: [Option<u16>; 2]) -> Result<Infallible> {
+async fn renew(shared: &Shared, listeners: [Option<u16>; 2]) -> Result<!> {
     let mut rules = Rules::install(&shared.settings, listeners, &shared.config.state_dir).await?;
     loop {
         rules.renew(diverted(shared)).await?;

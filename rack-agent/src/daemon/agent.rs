@@ -204,7 +204,7 @@ impl Agent {
             }
         };
         loop {
-            let Err(error): anyhow::Result<std::convert::Infallible> = watch().await;
+            let Err(error): anyhow::Result<!> = watch().await;
             self.contents.put_cpus(None);
             Fallback::CpusUnmeasured.report("", format!("{error:#}"));
             tokio::time::sleep(CPUS_AGAIN).await;

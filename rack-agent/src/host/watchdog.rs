@@ -1,7 +1,6 @@
 //! A frozen agent would freeze its protected VMs, whose writes wait for it, and the paused VMs that
 //! it carries. So the kernel kills it.
 
-use std::convert::Infallible;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -17,7 +16,7 @@ const FROZEN_AFTER: Duration = Duration::from_secs(20);
 const BEAT_EVERY: Duration = Duration::from_secs(1);
 
 /// Armed until the future is dropped.
-pub async fn guard() -> Result<Infallible> {
+pub async fn guard() -> Result<!> {
     let (beat, beats) = mpsc::sync_channel(1);
     let (end, mut ended) = oneshot::channel();
     // A timer cannot move between threads.

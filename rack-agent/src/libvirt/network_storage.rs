@@ -84,11 +84,7 @@ impl Libvirt {
     }
 
     /// A manager's host has no other task that follows the domains, so this one asks for events.
-    async fn follow_storage(
-        &self,
-        contents: &Contents,
-        has_failed: &mut bool,
-    ) -> Result<std::convert::Infallible, Error> {
+    async fn follow_storage(&self, contents: &Contents, has_failed: &mut bool) -> Result<!, Error> {
         let client = self.connect().await?;
         let mut events = client.events();
         client.call(call::subscribe()).await?;

@@ -1,6 +1,5 @@
 //! Rounds take what guests and migrations leave.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -71,7 +70,7 @@ pub async fn run(work: impl Future<Output = Result<()>> + Send + 'static) -> Res
 
 /// Refreshes recur for months, so their buffers must not add up, however they have `ended`. This
 /// holds the allocator's locks, so no idle thread may do it.
-async fn give_memory_back(thrift: Thrift, ended: oneshot::Receiver<Infallible>) {
+async fn give_memory_back(thrift: Thrift, ended: oneshot::Receiver<!>) {
     let Err(_) = ended.await;
     spawn_blocking(move || {
         rackferry_heap::trim();

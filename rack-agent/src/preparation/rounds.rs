@@ -146,7 +146,7 @@ impl Sending {
 
     /// Makes a further connection to the target, for disks.
     pub async fn call(&self) -> Result<(Call, Route)> {
-        let before = self.parts.fetch_update(Relaxed, Relaxed, |parts| parts.checked_add(1));
+        let before = self.parts.try_update(Relaxed, Relaxed, |parts| parts.checked_add(1));
         self.call_for(before.ok().context("it has too many images")? + 1).await
     }
 

@@ -1,6 +1,5 @@
 //! A primary's checkpoints, from the first copy to a hand-over.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::future::pending;
 use std::io::Write;
@@ -59,11 +58,7 @@ const COMPARE_EVERY: Duration = Duration::from_secs(2);
 const PAUSED_POLL: Duration = Duration::from_millis(500);
 
 /// The gate is the caller's, because its packets outlive a failure.
-pub async fn send(
-    session: &Session,
-    duty: &Duty,
-    gate: &mut Option<OutputGate>,
-) -> Result<Infallible> {
+pub async fn send(session: &Session, duty: &Duty, gate: &mut Option<OutputGate>) -> Result<!> {
     let vm = session.context.vms.get(session.vm.as_str())?;
     tokio::select! {
         ended = replicate(session, duty, &vm, gate) => ended,
@@ -74,7 +69,7 @@ pub async fn send(
 }
 
 /// A VM that leaves its dedup domain stays protected, without dedup.
-async fn follow_domain(session: &Session) -> Result<Infallible> {
+async fn follow_domain(session: &Session) -> Result<!> {
     let tenancy = session.context.peers.tenancy();
     let guest = Guest::own(session.vm.as_str());
     let mut first = None;
@@ -95,7 +90,7 @@ async fn replicate(
     duty: &Duty,
     vm: &Vm,
     gate: &mut Option<OutputGate>,
-) -> Result<Infallible> {
+) -> Result<!> {
     let vms = &session.context.vms;
     let qmp = vm.monitor();
     let configuration = session.context.backends.of(vm.spec()).begin(vm).await?;
@@ -139,7 +134,7 @@ async fn replicate(
     pending().await
 }
 
-async fn watch(configuration: &dyn Configuration) -> Result<Infallible> {
+async fn watch(configuration: &dyn Configuration) -> Result<!> {
     loop {
         configuration.is_unchanged().await?;
         sleep(COMPARE_EVERY).await;

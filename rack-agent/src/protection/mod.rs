@@ -24,7 +24,6 @@ mod vigil;
 mod witness;
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +78,7 @@ pub struct Protector {
     context: ProtectionContext,
     orders: watch::Sender<Orders>,
     calls: mpsc::Sender<(MigrationId, Framed)>,
-    _patrol: AbortOnDropHandle<Infallible>,
+    _patrol: AbortOnDropHandle<!>,
 }
 
 impl Protector {

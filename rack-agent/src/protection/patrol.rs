@@ -1,7 +1,6 @@
 //! Looks at this host for what failovers and restarts can leave behind: a QEMU on a copy of its
 //! disk, a mount without a pair, an image that libvirt has taken from its QEMU, and stale images.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -40,7 +39,7 @@ struct Qemu {
     is_paired: bool,
 }
 
-pub async fn run(vms: VmManager) -> Infallible {
+pub async fn run(vms: VmManager) -> ! {
     let mut has_failed = false;
     loop {
         sleep(EVERY).await;

@@ -32,7 +32,7 @@ pub fn is_inside() -> bool {
 /// A page that no other number has.
 pub fn page(number: u32) -> [u8; PAGE_SIZE] {
     let mut page = [0; PAGE_SIZE];
-    for (at, word) in page.chunks_exact_mut(8).enumerate() {
+    for (at, word) in page.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let value = (u64::from(number) << 32 | at as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         word.copy_from_slice(&(value + 1).to_le_bytes());
     }

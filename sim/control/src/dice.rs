@@ -1,7 +1,7 @@
 //! All random choices of a run, from one seed.
 
 use rand_xoshiro::Xoshiro256PlusPlus;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 /// A generator that gives the same numbers for the same seed, on every machine.
 #[derive(Debug)]

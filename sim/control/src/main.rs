@@ -63,13 +63,14 @@ fn main() -> ExitCode {
         sum.took.as_secs_f64(),
         sum.per_minute()
     ));
+    let mut code = ExitCode::SUCCESS;
     for failed in &sum.failed {
         let again = replay(failed.seed, bug);
         let from = again.trace.len().saturating_sub(arguments.lines);
         line(format_args!("\n{}", again.trace[from..].join("\n")));
-        verdict(failed);
+        code = verdict(failed);
     }
-    if sum.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    code
 }
 
 fn find_planted(threads: usize, anew: bool) -> ExitCode {

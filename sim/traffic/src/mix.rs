@@ -1,7 +1,7 @@
 //! Memory contents by kind of VM: presets from published measurements, with an adjustable shared
 //! part.
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::content::{Memory, PAGE, PoolId, Pools};
 
@@ -97,7 +97,7 @@ impl Mix {
         bytes: u64,
         image: u32,
         spread: u64,
-        chance: &mut impl Rng,
+        chance: &mut impl RngExt,
         pool: &mut impl FnMut(Option<u32>, usize, u64) -> PoolId,
     ) -> Memory {
         let part = |millionths: u64| {

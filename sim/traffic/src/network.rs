@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_fleet::{Link, LinkDirection, LinkLimit, RackName, Topology};
 use rackferry_inventory::Inventory;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::{content::Way, fair::Resource, scenario::Ecmp};
 
@@ -162,7 +162,7 @@ impl Network {
     }
 
     /// What one move crosses.
-    pub fn path(&mut self, way: Way, ecmp: Ecmp, chance: &mut impl Rng) -> Option<Path> {
+    pub fn path(&mut self, way: Way, ecmp: Ecmp, chance: &mut impl RngExt) -> Option<Path> {
         let route = self.route(way.from, way.to)?;
         if ecmp == Ecmp::Even || route.is_empty() {
             return Some(route);

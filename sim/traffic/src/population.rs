@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rackferry_forecast::Writes;
 use rackferry_inventory::Rack;
-use rand::Rng;
+use rand::RngExt;
 use rand_xoshiro::{Xoshiro256PlusPlus, rand_core::SeedableRng};
 
 use crate::{
@@ -114,7 +114,7 @@ impl Population {
         &mut self,
         scenario: &Scenario,
         host_name: &str,
-        chance: &mut impl Rng,
+        chance: &mut impl RngExt,
         table: &mut PoolTable,
     ) {
         let host = self.hosts.len() as u32;
@@ -155,7 +155,7 @@ impl Population {
         number: usize,
         recorded: &Recorded,
         host_name: &str,
-        chance: &mut impl Rng,
+        chance: &mut impl RngExt,
         table: &mut PoolTable,
     ) {
         let kind = &scenario.vms[number];

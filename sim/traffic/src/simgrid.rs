@@ -10,7 +10,7 @@ use std::{
 };
 
 use rackferry_traffic::fair::{Flow, Transfer, ends};
-use rand::{Rng, seq::index};
+use rand::{RngExt, seq::index};
 use rand_xoshiro::{Xoshiro256PlusPlus, rand_core::SeedableRng};
 
 const HEADER: &str = "/usr/include/simgrid/s4u.hpp";
@@ -40,7 +40,7 @@ pub fn compare() -> Result<(f64, usize), String> {
     Ok((worst.unwrap_or(f64::NAN), ours.len()))
 }
 
-fn case(chance: &mut impl Rng) -> Case {
+fn case(chance: &mut impl RngExt) -> Case {
     let links = chance.random_range(1..=12);
     let rates = (0..links).map(|_| f64::from(chance.random_range(1_000_000..1_000_000_000_u32)));
     let rates: Vec<f64> = rates.collect();

@@ -8,7 +8,7 @@ use rackferry_dedup_index::{
 use rackferry_fleet::VmName;
 use rackferry_forecast::{Measurements, Rung};
 use rackferry_planner::Memories;
-use rand::Rng;
+use rand::RngExt;
 use rand_xoshiro::{Xoshiro256PlusPlus, rand_core::SeedableRng};
 
 use crate::{

@@ -118,13 +118,12 @@ fn read_full(file: &mut File, buffer: &mut [u8]) -> io::Result<usize> {
 
 /// A quick sum that notices a changed, a moved and a missing word.
 fn sum(bytes: &[u8]) -> u64 {
-    let mut words = bytes.chunks_exact(8);
+    let (words, rest) = bytes.as_chunks();
     let mix =
         |sum: u64, word: u64| (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
-    let sum = (&mut words).fold(bytes.len() as u64, |sum, word| {
-        mix(sum, u64::from_le_bytes(word.try_into().expect("chunks of eight")))
-    });
-    words.remainder().iter().fold(sum, |sum, &byte| mix(sum, u64::from(byte)))
+    let sum =
+        words.iter().fold(bytes.len() as u64, |sum, &word| mix(sum, u64::from_le_bytes(word)));
+    rest.iter().fold(sum, |sum, &byte| mix(sum, u64::from(byte)))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub fn start(serial: Serial, interval: Duration) {
         rustix::process::setpriority_process(None, -20).ok();
         let start = Instant::now();
         let mut due = start;
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             serial.bytes(&[BEAT | number as u8]);
             if number.is_multiple_of(LINE_EVERY) {
                 serial.line(&format!("H{number:x} {:x}", start.elapsed().as_micros()));

@@ -33,7 +33,7 @@ pub fn run() -> ! {
     }
 }
 
-fn work(serial: &Serial) -> io::Result<std::convert::Infallible> {
+fn work(serial: &Serial) -> io::Result<!> {
     let start = Instant::now();
     let params = Params::parse(&fs::read_to_string("/proc/cmdline")?).map_err(io::Error::other)?;
     let plan = Plan::of(&params);
@@ -79,11 +79,7 @@ fn work(serial: &Serial) -> io::Result<std::convert::Infallible> {
 }
 
 /// Answers `check` with the number of wrong pages.
-fn obey(
-    serial: &Serial,
-    memory: &Memory,
-    services: &mut [Service],
-) -> io::Result<std::convert::Infallible> {
+fn obey(serial: &Serial, memory: &Memory, services: &mut [Service]) -> io::Result<!> {
     for line in BufReader::new(serial::open_port()?).lines() {
         if line?.trim() == "check" {
             let mut wrong = memory.check_all();

@@ -1,7 +1,6 @@
 //! Disk and network traffic. Memory records what each block must hold, so the guest notices a disk
 //! that is older or newer than its memory.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
@@ -38,7 +37,7 @@ pub fn second_disk() -> io::Result<File> {
     Ok(open("/dev/vdb", OFlags::RDWR | OFlags::DIRECT, Mode::empty())?.into())
 }
 
-fn run(mut random: SplitMix, serial: &Serial) -> io::Result<Infallible> {
+fn run(mut random: SplitMix, serial: &Serial) -> io::Result<!> {
     ["eth0", "eth1"].into_iter().try_for_each(bring_up)?;
     let socket = UdpSocket::bind("[::]:9")?;
     socket.set_multicast_loop_v6(false)?;

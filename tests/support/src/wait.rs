@@ -1,6 +1,5 @@
 //! Polling with a time limit.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -40,7 +39,7 @@ impl Wait {
     /// The first value of `look`; `None` at the limit.
     #[must_use]
     pub fn find<T>(self, mut look: impl FnMut() -> Option<T>) -> Option<T> {
-        let Ok(found) = self.try_find(|| Ok::<_, Infallible>(look()));
+        let Ok(found) = self.try_find(|| Ok::<_, !>(look()));
         found
     }
 

@@ -39,6 +39,9 @@ pub struct Arguments {
     /// Instead, move a local disk from an old agent to a new one, and back.
     #[arg(long)]
     disk: bool,
+    /// Instead, run old and new coordinators in one cluster, and replace them in both directions.
+    #[arg(long, conflicts_with_all = ["disk", "to"])]
+    log: bool,
     /// Memory of each VM, MiB.
     #[arg(long, default_value_t = 128)]
     memory: u32,
@@ -58,6 +61,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         (Some(programs), _) => programs.clone(),
         (None, from) => build(from.as_deref().context("--from COMMIT")?)?,
     };
+    if arguments.log {
+        let mut tests = cargo(["test", "--package", "rackferry-coordinator", "--test", "all"]);
+        let earlier = old.join("rackferry-coordinator").canonicalize()?;
+        return run_command(tests.arg("mixed::").env("EARLIER_COORDINATOR", earlier));
+    }
     let new = match &arguments.to {
         Some(programs) => programs.clone(),
         None => build_daemons().map(|()| target().join("release"))?,

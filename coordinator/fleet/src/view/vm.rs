@@ -96,7 +96,7 @@ fn copy(
         _ => CopyRole::Other,
     };
     let would_get = migration.filter(|_| role == CopyRole::Target).map(|one| one.generation);
-    let owns = Some(vm.generation).filter(|_| vm.owner == *host);
+    let owns = (vm.owner == *host).then_some(vm.generation);
     let agent = state.reports.agents.get(host);
     let silent_ns = state.silent_for(host).unwrap_or_default();
     CopyView {

@@ -191,6 +191,7 @@ fn tls(cloud: &Cloud) -> Result<TlsConfig, String> {
     if cloud.is_insecure() {
         tracing::warn!("the cloud's settings turn off the check of its certificates");
     }
+    #[expect(deprecated, reason = "ring needs only a C compiler (decision 224)")]
     let config = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
     Ok(config

@@ -55,7 +55,7 @@ impl<'a> SupplyView<'a> {
 
     /// Which references the pages belong to, in order.
     pub fn entries(&self) -> impl Iterator<Item = Lost> + use<'a> {
-        self.entries.chunks_exact(12).map(|e| Lost {
+        self.entries.as_chunks::<12>().0.iter().map(|e| Lost {
             seq: u64::from_le_bytes(e[..8].try_into().expect("8 bytes")),
             index: u32::from_le_bytes(e[8..].try_into().expect("4 bytes")),
         })

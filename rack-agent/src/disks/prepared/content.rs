@@ -233,7 +233,7 @@ impl Content {
     /// True once whenever an eighth of the blocks was replaced. The index still has the old ones.
     pub fn take_if_outworn(&self) -> bool {
         let outworn = |bytes| (bytes > self.taken() / 8).then_some(0);
-        self.overwritten.fetch_update(Relaxed, Relaxed, outworn).is_ok()
+        self.overwritten.try_update(Relaxed, Relaxed, outworn).is_ok()
     }
 
     pub fn is_given_up(&self) -> bool {

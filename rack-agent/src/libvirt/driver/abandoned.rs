@@ -1,7 +1,6 @@
 //! Ends a QEMU that is still starting after its source has given up. One that hangs at its storage
 //! would keep the domain's place here, and libvirt would not answer.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -24,7 +23,7 @@ pub async fn end_if_abandoned(
     libvirt: &Libvirt,
     domain: &Domain,
     abandoned: &CancellationToken,
-) -> Infallible {
+) -> ! {
     abandoned.cancelled().await;
     let mut earlier = None;
     loop {

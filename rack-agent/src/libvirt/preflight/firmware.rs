@@ -39,5 +39,5 @@ fn flash_bytes(path: &Path) -> io::Result<Option<u64>> {
     let file = File::open(path)?;
     let mut magic = [0; 4];
     file.read_exact_at(&mut magic, 0)?;
-    Ok(Some(file.metadata()?.len()).filter(|_| magic != *b"QFI\xfb"))
+    Ok((magic != *b"QFI\xfb").then_some(file.metadata()?.len()))
 }

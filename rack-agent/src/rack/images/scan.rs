@@ -436,16 +436,20 @@ fn list(folder: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
     let mut images = Vec::new();
     let walk = WalkDir::new(fs::canonicalize(folder)?).max_depth(DEPTH).same_file_system(true);
     for entry in walk.into_iter().take(ENTRIES_MAX) {
-        match entry.and_then(|entry| Ok((entry.metadata()?, entry))) {
-            // Those are in the index already, under their own dedup domains.
-            Ok((_, entry)) if is_prepared(entry.path()) => {}
-            Ok((_, entry)) if is_half_sent(entry.path()) => {}
-            Ok((about, entry)) if about.is_file() && about.blocks() * 512 >= IMAGE_BYTES_MIN => {
-                images.push((entry.into_path(), about));
-            }
+        let path = match entry {
+            Ok(entry) => entry.into_path(),
             Err(error) if error.depth() == 0 => return Err(error.into()),
             // Deleted meanwhile, or `lost+found` on NFS.
-            _ => {}
+            Err(_) => continue,
+        };
+        // Prepared copies are in the index already, under their own dedup domains.
+        if !is_prepared(&path)
+            && !is_half_sent(&path)
+            && let Ok(about) = fs::symlink_metadata(&path)
+            && about.is_file()
+            && about.blocks() * 512 >= IMAGE_BYTES_MIN
+        {
+            images.push((path, about));
         }
     }
     images.sort_by_key(|(_, about)| std::cmp::Reverse(about.blocks()));

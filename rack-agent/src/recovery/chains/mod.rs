@@ -396,7 +396,7 @@ fn describe_disk(
     files: &[Neighbour],
     written: &[OpenFile],
 ) -> io::Result<SeenDisk> {
-    let owner = Some(metadata(path)?.uid()).filter(|_| !disk.device);
+    let owner = (!disk.device).then_some(metadata(path)?.uid());
     let mut overlays = Vec::new();
     for overlay in look::overlays(path, files) {
         let is_scratch = is_among(written, &overlay);

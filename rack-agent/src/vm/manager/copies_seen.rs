@@ -1,7 +1,6 @@
 //! The versions in which a backup was last seen to have its copies of shared files (decision 190).
 //! Once its QEMU has ended, a copy of any other version stays: nothing shows who has written that.
 
-use std::convert::Infallible;
 use std::fs::{self, Metadata};
 use std::future::pending;
 use std::io;
@@ -60,9 +59,9 @@ impl Seen {
 
 impl Supervisor {
     /// Notes that a backup has its copies, for as long as this is polled. Cancel safe.
-    pub(crate) async fn witness_copies(&self, name: &str) -> Infallible {
+    pub(crate) async fn witness_copies(&self, name: &str) -> ! {
         if self.replica_note(name).is_ok_and(|note| note.is_none_or(|it| it.shared.is_empty())) {
-            return pending().await;
+            pending::<!>().await;
         }
         let mut has_failed = false;
         loop {

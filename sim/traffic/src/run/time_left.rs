@@ -2,7 +2,7 @@
 
 use rackferry_fleet::{Progress, VmName};
 use rackferry_forecast::{Countdown, Estimate, Transfer};
-use rand::{Rng, SeedableRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::{Phase, Run, SECOND};

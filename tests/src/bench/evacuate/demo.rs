@@ -94,7 +94,7 @@ fn outcome(report: &Report, (prepared, ahead): (&Figures, u64), beside: Method) 
     let of = |method| report.of(method).context("a method did not run");
     let (ours, stock) = (of(Method::Rack)?, of(beside)?);
     let mut table = Table::new();
-    table.load_preset(presets::UTF8_FULL_CONDENSED);
+    table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["", "Rackferry", "Rackferry, prepared", name(beside)]);
     let mut row = |name: &str, figure: &dyn Fn(&Figures) -> String| {
         let cells = [ours, prepared, stock]

@@ -46,7 +46,7 @@ pub(super) fn bound(qemus: &[Pid], memory: u64) -> Result<Bound> {
         for pid in qemus {
             let memory = Ram::of(pid.as_raw_nonzero().get().cast_unsigned(), memory)?;
             memory.each_chunk(|chunk| {
-                for page in chunk.chunks_exact(PAGE) {
+                for page in chunk.as_chunks::<PAGE>().0 {
                     if let Some(batch) = scan.page(page) {
                         batches.send(batch).context("the compressor ended")?;
                     }

@@ -78,7 +78,7 @@ impl Report {
 
     fn table(&self) -> Table {
         let mut table = Table::new();
-        table.load_preset(presets::UTF8_FULL_CONDENSED);
+        table.load_style(presets::UTF8_FULL_CONDENSED);
         table.set_content_arrangement(ContentArrangement::Disabled);
         let names = self.methods.iter().map(|one| one.method.to_string());
         table.set_header(std::iter::once(String::new()).chain(names));

@@ -139,7 +139,7 @@ impl Summary {
     /// The medians of each method.
     pub fn figures(&self) -> String {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN).set_header([
+        table.load_style(presets::ASCII_MARKDOWN).set_header([
             "case",
             "method",
             "runs",
@@ -169,7 +169,7 @@ impl Summary {
     /// Rackferry's medians over stock QEMU's. The best is the fastest setting with TLS that has run.
     pub fn ratios(&self) -> String {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN).set_header([
+        table.load_style(presets::ASCII_MARKDOWN).set_header([
             "case",
             "method",
             "best stock",
@@ -193,7 +193,7 @@ impl Summary {
     /// The windows of prepared evacuations, and what came before them; empty if none has run.
     pub fn prepared(&self) -> String {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN).set_header([
+        table.load_style(presets::ASCII_MARKDOWN).set_header([
             "prepared case",
             "bytes over zstd 1",
             "time over the best",

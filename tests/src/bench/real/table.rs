@@ -17,7 +17,7 @@ pub fn comparison(all: &[Figures]) -> String {
     let mut table = Table::new();
     let name = |one: &Figures| one.method.to_string();
     table
-        .load_preset(presets::ASCII_MARKDOWN)
+        .load_style(presets::ASCII_MARKDOWN)
         .set_header([String::new()].into_iter().chain(all.iter().map(name)));
     let mut row = |name: &str, cell: &dyn Fn(&Figures) -> String| {
         table.add_row([name.to_owned()].into_iter().chain(all.iter().map(cell)));
@@ -56,7 +56,7 @@ pub fn comparison(all: &[Figures]) -> String {
 /// The guests in one dedup domain, and in so many.
 pub fn tenants([one, many]: &[Figures; 2], count: u8) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::ASCII_MARKDOWN);
+    table.load_style(presets::ASCII_MARKDOWN);
     table.set_header([
         "dedup domains",
         "core link",
@@ -81,7 +81,7 @@ pub fn tenants([one, many]: &[Figures; 2], count: u8) -> String {
 /// Evacuations beside their plans, and how often the intervals held.
 pub fn forecasts(all: &[Figures]) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::ASCII_MARKDOWN);
+    table.load_style(presets::ASCII_MARKDOWN);
     table.set_header(["guests", "load", "link", "planned / sent bytes", "planned time", "time"]);
     table.add_rows(all.iter().map(|one| {
         [

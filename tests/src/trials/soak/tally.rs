@@ -66,7 +66,7 @@ fn add(sums: &mut [usize; COLUMNS.len()], row: [usize; COLUMNS.len()]) {
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN).set_header(["step"].into_iter().chain(COLUMNS));
+        table.load_style(presets::ASCII_MARKDOWN).set_header(["step"].into_iter().chain(COLUMNS));
         let rows = self.kinds.iter().map(|(kind, row)| (kind.as_str(), *row));
         for (kind, row) in rows.chain([("all", self.total())]) {
             table.add_row([kind.to_owned()].into_iter().chain(row.map(|it| it.to_string())));

@@ -36,7 +36,7 @@ const CODE: [u8; 81] = [
 pub fn is_written(memory: &[u8]) -> bool {
     let word = |page: &[u8]| u32::from_le_bytes(page[..4].try_into().unwrap());
     let seed = word(memory) ^ BEGIN;
-    let mut pages = memory.chunks_exact(PAGE).zip((BEGIN..).step_by(PAGE));
+    let mut pages = memory.as_chunks::<PAGE>().0.iter().zip((BEGIN..).step_by(PAGE));
     seed != BEGIN && pages.all(|(page, address)| word(page) == address ^ seed)
 }
 

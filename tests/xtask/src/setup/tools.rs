@@ -16,7 +16,7 @@ pub const DENY: Tool =
     Tool { name: "cargo-deny", version: "0.19.0", check: &["deny", "--version"] };
 /// It reads the output of rustdoc, so a newer Rust may need a newer version.
 pub const SEMVER_CHECKS: Tool =
-    Tool { name: "cargo-semver-checks", version: "0.51.0", check: &["semver-checks", "--version"] };
+    Tool { name: "cargo-semver-checks", version: "0.52.0", check: &["semver-checks", "--version"] };
 
 pub struct Tool {
     name: &'static str,

@@ -41,18 +41,19 @@ impl<'a, E: Iterator<Item = ParseResult<'a>>> Reader<E> {
             self.line = span.start.line();
             let (value, anchor) = match event {
                 _ if depth > DEPTH => return Err(self.line),
-                Event::SequenceEnd | Event::MappingEnd => break,
-                Event::Scalar(text, style, anchor, tag) => {
-                    (scalar(&text, style, tag.as_deref()).ok_or(self.line)?, anchor)
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } => break,
+                Event::Scalar { value, style, anchor_id, tag, .. } => {
+                    (scalar(&value, style, tag.as_deref()).ok_or(self.line)?, anchor_id)
                 }
-                Event::SequenceStart(_, anchor, _) => {
+                Event::SequenceStart { anchor_id, .. } => {
                     let items = std::iter::from_fn(|| self.node(depth + 1).transpose());
-                    (Value::Array(items.collect::<Result<_, _>>()?), anchor)
+                    (Value::Array(items.collect::<Result<_, _>>()?), anchor_id)
                 }
-                Event::MappingStart(_, anchor, _) => (self.map(depth + 1)?, anchor),
-                Event::Alias(anchor) => {
-                    (self.anchors.get(&anchor).ok_or(self.line)?.clone(), anchor)
+                Event::MappingStart { anchor_id, .. } => (self.map(depth + 1)?, anchor_id),
+                Event::Alias { anchor_id, .. } => {
+                    (self.anchors.get(&anchor_id).ok_or(self.line)?.clone(), anchor_id)
                 }
+                Event::UnresolvedAlias { .. } => return Err(self.line),
                 _ => continue,
             };
             if anchor > 0 {
@@ -89,7 +90,8 @@ impl<'a, E: Iterator<Item = ParseResult<'a>>> Reader<E> {
 
 /// None for a tag such as Ansible's `!vault`.
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Option<Value> {
-    let is_null = style == ScalarStyle::Plain && ["", "~", "null", "Null", "NULL"].contains(&text);
+    let is_null = matches!(style, ScalarStyle::Plain { .. })
+        && ["", "~", "null", "Null", "NULL"].contains(&text);
     match tag.map(Tag::core_suffix) {
         None | Some(Some("null")) if is_null => Some(Value::Null),
         None | Some(Some("str" | "int" | "float" | "bool")) => Some(text.into()),

@@ -152,7 +152,11 @@ impl<'a> BatchView<'a> {
 
     /// The runs, in order.
     pub fn runs(&self) -> impl Iterator<Item = Run> + use<'a> {
-        self.runs.chunks_exact(RUN_LEN).map(|b| decode_run(b).expect("decode() checked every run"))
+        self.runs
+            .as_chunks::<RUN_LEN>()
+            .0
+            .iter()
+            .map(|b| decode_run(b).expect("decode() checked every run"))
     }
 
     /// Number of references.
@@ -199,7 +203,7 @@ struct Pages {
 impl Pages {
     fn of(runs: &[u8]) -> Result<Self, FrameError> {
         let mut pages = Self::default();
-        for run in runs.chunks_exact(RUN_LEN) {
+        for run in runs.as_chunks::<RUN_LEN>().0 {
             let run = decode_run(run)?;
             let of_kind = match run.kind {
                 RunKind::Zero => continue,
