@@ -307,7 +307,7 @@ vms:
 #[test]
 fn numbers_may_be_in_quotes() {
     let text = "version: '1'\nracks: [{name: a, hosts: [{name: a1, cpus: \"64\"}]}]\n\
-                policies: [{name: p, priority: '3', post_copy: 'true'}]\n";
+                policies: [{name: p, match: {a: b}, priority: '3', post_copy: 'true'}]\n";
     let site = read("site.yaml", text).unwrap();
     assert_eq!(site.racks[0].hosts[0].cpus, Some(64));
     let plain = read("site.yaml", &text.replace(['\'', '"'], "")).unwrap();
@@ -316,7 +316,7 @@ fn numbers_may_be_in_quotes() {
 
 #[test]
 fn a_list_or_a_map_without_a_value_is_empty() {
-    let text = "version: 1\ndefaults: @\nspines: @\nlinks: @\npolicies:\n  - name: p\n    match: @\n\
+    let text = "version: 1\ndefaults: @\nspines: @\nlinks: @\npolicies: @\n\
                 vms:\n  - name: v\n    labels: @\nracks:\n  - name: a\n    uplinks: @\n    storage: @\n    \
                 hosts:\n      - name: a1\n        labels: @\n  - name: b\n    hosts: @\n";
     for nothing in ["", "# none yet", "~", "null"] {
