@@ -103,12 +103,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let below = Command::new("vm").subcommand(Command::new("list"));
         let program = Command::new("agent").about("Runs VMs").subcommand(below);
+        let program =
+            program.arg(clap::Arg::new("token").long("token").env("THE_TOKEN").help("A secret"));
         let man = Manual::Man { out: Some(dir.path().to_owned()) };
         man.show(program.clone(), ".SH END\n").unwrap();
         for name in ["agent", "agent-vm", "agent-vm-list"] {
             let page = fs::read_to_string(dir.path().join(format!("{name}.1"))).unwrap();
             assert!(page.ends_with(".SH END\n"), "{name}: {page}");
         }
+        assert!(fs::read_to_string(dir.path().join("agent.1")).unwrap().contains("THE_TOKEN"));
         assert!(!dir.path().join("agent-help.1").exists());
         let nowhere = Manual::Man { out: Some(dir.path().join("nowhere")) };
         let why = nowhere.show(program, "").unwrap_err();
