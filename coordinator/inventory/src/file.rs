@@ -131,7 +131,7 @@ fn even_if_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Text>, D::
 /// Reads YAML.
 pub(crate) fn parse(text: &str) -> Result<File, Mistake> {
     // The file's size bounds what is in it: no limit of the reader's own is met before.
-    let budget = budget! { max_nodes: SIZE_LIMIT, max_events: 2 * SIZE_LIMIT };
+    let budget = budget! { max_nodes: SIZE_LIMIT, max_events: 2 * SIZE_LIMIT, enforce_alias_anchor_ratio: false };
     // Templates put numbers in quotes.
     let options =
         options! { budget: budget, coerce_quoted_scalars: true, reject_tagged_field_names: false };
@@ -158,7 +158,7 @@ fn advice(what: &str, line: &str, column: usize) -> Option<String> {
     }
     let here = line.chars().skip(column.saturating_sub(1)).collect::<String>();
     let here = here.split([',', ']', '}', '#']).next().unwrap_or_default().trim();
-    let is_word = !here.is_empty() && !here.contains([':', '{', '[']);
+    let is_word = !["", "~", "null"].contains(&here) && !here.contains([':', '{', '[']);
     if what.contains("expected mapping start") && is_word {
         return Some(format!("write {{name: {here}}}"));
     }

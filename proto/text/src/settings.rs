@@ -77,6 +77,15 @@ fn what(kind: &Kind) -> String {
             format!("unknown key {name}; known are {}", known.join(", "))
         }
         Kind::MissingField(name) => format!("{name} is missing"),
+        // The reader takes a word without quotes for a misspelt number or switch.
+        Kind::Message(text)
+            if let Some((place, found)) = text.trim_end().rsplit_once('\n')
+                && ["invalid float", "invalid boolean", "invalid integer"]
+                    .iter()
+                    .any(|it| found.starts_with(it)) =>
+        {
+            format!("{place}\nthis is neither a number nor true or false: put text in quotes")
+        }
         other => other.to_string(),
     }
 }
@@ -134,6 +143,9 @@ mod tests {
             ("rack = ['r']", "rack: a list is not text in quotes"),
             ("rack = 'r'\ncore = 1", "unknown key core; known are rack, cores, dir"),
             ("cores = 1", "rack is missing"),
+            ("rack = node1", "^\nthis is neither a number nor true or false: put text in quotes"),
+            ("rack = titan", "put text in quotes"),
+            ("rack = 10.0.0.1:7400", "put text in quotes"),
             ("rack = 'r'\ndir = '~/x'", "dir: \"~/x\" is not an absolute path"),
         ] {
             let error = read(text.as_bytes()).unwrap_err();
