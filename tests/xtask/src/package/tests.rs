@@ -13,8 +13,8 @@ const TRIAL: &str = include_str!("trial.sh");
 
 /// The folder of today's programs, if all were built.
 fn programs() -> Option<PathBuf> {
-    let test = std::env::current_exe().unwrap();
-    let folder = test.ancestors().nth(2).unwrap().to_path_buf();
+    let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
+    let folder = crate::run::target().join(profile);
     let mut all = PACKAGES.iter().flat_map(|package| package.programs);
     let built =
         all.all(|program| folder.join(program).exists()) && folder.join(GUEST.name).exists();
