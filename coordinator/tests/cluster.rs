@@ -51,6 +51,28 @@ async fn a_write_survives_the_leader() {
 }
 
 #[tokio::test]
+async fn whoever_comes_back_leaves_the_leader_in_office() {
+    let mut site = Site::start(3, "").await;
+    let old = site.leader().await;
+    site.kill(old);
+    site.write("a").await;
+    let leader = site.leader().await;
+    let term = site.status(leader).await.term;
+    site.up(old).await;
+    site.catches_up(old, leader).await;
+    assert_eq!((site.leader().await, site.status(leader).await.term), (leader, term));
+
+    let paused = site.nodes[old].as_ref().unwrap();
+    paused.freeze();
+    // Longer than its lease and its longest wait for an election.
+    sleep(Duration::from_secs(4)).await;
+    paused.signal("CONT");
+    site.write("b").await;
+    site.catches_up(old, leader).await;
+    assert_eq!((site.leader().await, site.status(leader).await.term), (leader, term));
+}
+
+#[tokio::test]
 async fn a_laggard_gets_the_snapshot() {
     let mut site = Site::start(3, "snapshot_entries = 20").await;
     site.write("first").await;

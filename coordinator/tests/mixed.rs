@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use crate::common::{
     LIMIT, binary,
-    coordinators::{PAUSE, Site},
+    coordinators::{PAUSE, Site, names},
 };
 
 fn earlier() -> String {
@@ -56,6 +56,16 @@ async fn an_upgrade_keeps_the_log() {
 #[tokio::test]
 async fn a_downgrade_keeps_the_log() {
     take_turns(&binary(), &earlier()).await;
+}
+
+#[tokio::test]
+async fn this_release_is_elected_by_an_earlier_one_that_is_behind() {
+    let mut site = Site::of(vec![binary(), binary(), earlier()], "").await;
+    site.kill(2);
+    site.write("a").await;
+    site.kill(site.leader().await);
+    site.up(2).await;
+    assert_eq!(site.hosts().await, names(&["a"]));
 }
 
 #[tokio::test]

@@ -68,6 +68,11 @@ type SnapshotMeta = alias::SnapshotMetaOf<Types>;
 
 /// How messages between coordinators are written; see `raft.proto`.
 pub const MESSAGE_VERSION: u32 = 1;
+/// The version that makes a request for a vote a pre-vote: it asks what the answer would be, and
+/// changes nothing. Earlier releases refuse it, and so never take it for a vote.
+pub const PRE_VOTE: u32 = 2;
+/// How every release begins its refusal of a version.
+pub const UNKNOWN_VERSION: &str = "messages of version";
 /// The largest message between coordinators. An entry is far below it, except for one that a member
 /// of an earlier version must read: it holds what a few hundred inputs changed, at worst the first
 /// lists of as many large hosts.

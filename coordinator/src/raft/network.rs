@@ -21,7 +21,8 @@ use tokio::time::timeout;
 use tonic::{Status, transport::Channel};
 
 use super::{
-    Identity, MESSAGE_LIMIT, MESSAGE_VERSION, NodeId, Snapshot, Types, Vote,
+    Identity, MESSAGE_LIMIT, MESSAGE_VERSION, NodeId, PRE_VOTE, Snapshot, Types, UNKNOWN_VERSION,
+    Vote,
     wire::{Answer, Appended, Part},
 };
 
@@ -168,6 +169,34 @@ impl Peer {
         answer.map_err(Failed::from_string)
     }
 
+    /// Asks for a vote, or for a pre-vote.
+    async fn ask(
+        &self,
+        version: u32,
+        request: VoteRequest<Types>,
+    ) -> Result<VoteResponse<Types>, Failed> {
+        let granted = message(&Answer::Ok(VoteResponse::<Types>::new(request.vote, None, true)))?;
+        let request = v1::VoteRequest {
+            version,
+            to: self.target,
+            cluster: self.cluster(),
+            message: message(&request)?,
+        };
+        let mut client = self.client()?;
+        let call = async {
+            match client.vote(request).await {
+                // An earlier release knows no pre-votes, so the election itself must ask it.
+                Err(status)
+                    if version == PRE_VOTE && status.message().starts_with(UNKNOWN_VERSION) =>
+                {
+                    Ok(granted)
+                }
+                answer => Ok(answer?.into_inner().message),
+            }
+        };
+        self.answer(call).await
+    }
+
     /// Sends part after part, until the last is installed or the peer knows a later leader.
     async fn send(&self, vote: Vote, whole: &Snapshot) -> Result<SnapshotResponse<Types>, Failed> {
         let mut client = self.client()?;
@@ -236,14 +265,15 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let request = v1::VoteRequest {
-            version: MESSAGE_VERSION,
-            to: self.target,
-            cluster: self.cluster(),
-            message: message(&request)?,
-        };
-        let mut client = self.client()?;
-        Ok(self.answer(async { Ok(client.vote(request).await?.into_inner().message) }).await?)
+        Ok(self.ask(MESSAGE_VERSION, request).await?)
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        Ok(self.ask(PRE_VOTE, request).await?)
     }
 
     fn backoff(&self) -> Option<Backoff> {

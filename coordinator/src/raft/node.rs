@@ -136,6 +136,9 @@ fn config(snapshot_entries: u64) -> Result<Config, Box<openraft::ConfigError>> {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_entries),
         max_in_snapshot_log_to_keep: kept,
         replication_lag_threshold: snapshot_entries + kept,
+        // Whoever comes back, after a restart or a pause, must not depose a healthy leader.
+        enable_leader_restore: Some(false),
+        enable_pre_vote: Some(true),
         ..Config::default()
     };
     config.validate().map_err(Box::new)

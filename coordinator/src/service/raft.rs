@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Reply, Services};
 use crate::raft::{
-    MESSAGE_VERSION, NodeId, Watcher,
+    MESSAGE_VERSION, NodeId, PRE_VOTE, UNKNOWN_VERSION, Watcher,
     wire::{Answer, Appended, Part},
 };
 
@@ -24,7 +24,7 @@ impl Services {
         message: &[u8],
     ) -> Result<T, Status> {
         if version != MESSAGE_VERSION {
-            let text = format!("messages of version {version}, this is version {MESSAGE_VERSION}");
+            let text = format!("{UNKNOWN_VERSION} {version}, this is version {MESSAGE_VERSION}");
             return Err(refuse(Reason::InvalidArgument, text));
         }
         if to != self.id {
@@ -59,7 +59,11 @@ impl RaftService for Services {
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Reply<v1::VoteResponse> {
         let v1::VoteRequest { version, to, cluster, message } = request.into_inner();
-        let answer = self.raft.vote(self.decode(version, to, &cluster, &message).await?).await;
+        let answer = if version == PRE_VOTE {
+            self.raft.pre_vote(self.decode(MESSAGE_VERSION, to, &cluster, &message).await?).await
+        } else {
+            self.raft.vote(self.decode(version, to, &cluster, &message).await?).await
+        };
         Ok(Response::new(v1::VoteResponse { message: encode(answer)? }))
     }
 
