@@ -7,7 +7,7 @@ use thiserror::Error;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::{Metrics, Watcher};
+use crate::raft::{Metrics, NodeId, Watcher};
 
 /// How long a request waits for an election to end.
 const ELECTION: Duration = Duration::from_secs(4);
@@ -38,9 +38,16 @@ pub fn leads(metrics: &Metrics) -> bool {
     metrics.running_state.is_ok() && metrics.state == ServerState::Leader && heard
 }
 
+/// The leader, unless it has been silent for too long. A follower that gets no pre-votes begins no
+/// election, so its log goes on naming a leader that is gone.
+pub fn leader(metrics: &Metrics) -> Option<NodeId> {
+    let is_heard = metrics.last_leader_contact.is_some_and(|at| at.elapsed() < QUORUM_SILENCE);
+    metrics.current_leader.filter(|&leader| leader == metrics.id || is_heard)
+}
+
 /// The address of another coordinator that leads.
 pub fn leader_elsewhere(metrics: &Metrics) -> Option<String> {
-    let leader = metrics.current_leader.filter(|&leader| leader != metrics.id)?;
+    let leader = leader(metrics).filter(|&leader| leader != metrics.id)?;
     let node = metrics.membership_config.membership().get_node(&leader)?;
     Some(node.addr.clone())
 }

@@ -208,6 +208,7 @@ async fn two_of_three_gone_is_not_serving() {
         crate::common::health_becomes(site.ports[left], service, false).await;
     }
     crate::common::health_becomes(site.ports[left], ANSWERED_BY_ALL, true).await;
+    assert_eq!(site.status(left).await.leader_id, 0);
     site.up(other).await;
     for n in [left, other] {
         crate::common::health_becomes(site.ports[n], "", true).await;

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     clock,
-    gate::leader_elsewhere,
+    gate::{leader, leader_elsewhere},
     raft::{Metrics, Network, NodeId, Types, Watcher},
 };
 
@@ -173,7 +173,7 @@ fn late(_: tokio::time::error::Elapsed) -> Status {
 fn view(metrics: &Metrics, network: &Network) -> Cluster {
     let members = metrics.membership_config.membership();
     let voters: BTreeSet<NodeId> = members.voter_ids().collect();
-    let leader = metrics.current_leader;
+    let leader = leader(metrics);
     let nodes = members.nodes().map(|(&id, node)| {
         let role = match voters.contains(&id) {
             _ if leader == Some(id) => NodeRole::Leader,
