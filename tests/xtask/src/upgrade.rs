@@ -62,7 +62,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         (None, from) => build(from.as_deref().context("--from COMMIT")?)?,
     };
     if arguments.log {
-        let mut tests = cargo(["test", "--package", "rackferry-coordinator", "--test", "all"]);
+        let mut tests = cargo(["test", "--workspace", "--test", "all", "--quiet"]);
         let earlier = old.join("rackferry-coordinator").canonicalize()?;
         return run_command(tests.arg("mixed::").env("EARLIER_COORDINATOR", earlier));
     }
