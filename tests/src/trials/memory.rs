@@ -30,6 +30,8 @@ const CHECK_EVERY: usize = 10;
 
 /// What verify mode logs at a rolled-back move.
 const DIFFERS: &str = "guest memory differs";
+/// What an agent logs at the end of each session.
+const OVER: &str = "session over";
 
 /// What a source logs at the end of a connection, with its bytes as `RUNG:BYTES,...`.
 const RUNGS: &str = "rungs of a connection";
@@ -159,6 +161,7 @@ fn moves(
         let mut order = vec!["evacuate", from, "--to", to, "--no-cordon", "--verify", "--yes"];
         order.extend(options.evacuate.iter().map(String::as_str));
         let start = Instant::now();
+        let (again, cuts) = (report.again, report.disturbed.cuts);
         let evacuate = || site.cli_outcome(&order);
         let end = if options.pipelines.is_some() || options.random_rungs {
             let cuts = options.random_rungs || report.runs.is_multiple_of(3);
@@ -168,7 +171,14 @@ fn moves(
         };
         report.runs += 1;
         report.add(&end)?;
-        let differences = said_since(site.lab(), &mut read);
+        let said = said_since(site.lab(), &mut read);
+        if report.again - again > report.disturbed.cuts - cuts {
+            say("more further attempts than cuts; the agents said:".to_owned());
+            let is_telling = |line: &&String| line.contains("WARN") || line.contains(OVER);
+            said.iter().filter(is_telling).for_each(|line| say(format!("  {line}")));
+        }
+        let differs = |line: &String| line.contains(DIFFERS) && line.contains(OVER);
+        let differences: Vec<_> = said.into_iter().filter(differs).collect();
         say(format!(
             "{from} -> {to}: {} of {} moved, {} differences, {:.1} s",
             report.moved,
@@ -206,15 +216,13 @@ impl Report {
     }
 }
 
-/// What the agents logged of differences since `read`.
+/// What the agents logged since `read`.
 fn said_since(lab: &Lab, read: &mut [usize]) -> Vec<String> {
     let mut said = Vec::new();
     for (host, read) in lab.hosts().iter().zip(read) {
         let printed = lab.printed(&format!("agent-{}", host.name()));
         let new = printed.get(*read..).unwrap_or_default();
-        let lines =
-            new.lines().filter(|line| line.contains(DIFFERS) && line.contains("session over"));
-        said.extend(lines.map(|line| format!("{}: {line}", host.name())));
+        said.extend(new.lines().map(|line| format!("{}: {line}", host.name())));
         *read = printed.len();
     }
     said
