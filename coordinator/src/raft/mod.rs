@@ -87,8 +87,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 }
 
 /// A failure of the files, with its causes: openraft keeps only an error's text.
-fn failed(error: impl std::error::Error + Send + Sync + 'static) -> std::io::Error {
-    std::io::Error::other(format!("{:#}", anyhow::Error::new(error)))
+fn failed(error: impl std::error::Error) -> std::io::Error {
+    std::io::Error::other(rackferry_text::causes(&error))
 }
 
 #[cfg(test)]
