@@ -131,7 +131,7 @@ fn even_if_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Text>, D::
 /// Reads YAML.
 pub(crate) fn parse(text: &str) -> Result<File, Mistake> {
     // The file's size bounds what is in it: no limit of the reader's own is met before.
-    let budget = budget! { max_nodes: SIZE_LIMIT, max_events: 2 * SIZE_LIMIT, enforce_alias_anchor_ratio: false };
+    let budget = budget! { max_nodes: SIZE_LIMIT, max_events: 2 * SIZE_LIMIT };
     // Templates put numbers in quotes.
     let options =
         options! { budget: budget, coerce_quoted_scalars: true, reject_tagged_field_names: false };

@@ -325,11 +325,3 @@ fn a_list_or_a_map_without_a_value_is_empty() {
         assert_eq!((hosts, site.links.len(), site.vms.len()), (vec![1, 0], 0, 1), "{nothing:?}");
     }
 }
-
-#[test]
-fn every_vm_may_use_the_same_anchor() {
-    let vms = (0..3000).map(|n| format!("  - {{name: v{n}, labels: *web}}\n"));
-    let first = "version: 1\nvms:\n  - {name: first, labels: &web {tier: web}}\n".to_owned();
-    let text = vms.fold(first, |text, vm| text + &vm);
-    assert_eq!(read("site.yaml", &text).unwrap().vms.len(), 3001);
-}
