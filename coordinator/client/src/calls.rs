@@ -76,8 +76,15 @@ impl Client {
         places: Vec<String>,
         reason: String,
     ) -> Result<Vec<view::Host>, Error> {
-        let level = (!reason.is_empty()).into();
-        let request = v1::CordonHostsRequest { places, reason };
+        self.cordon_as(v1::CordonHostsRequest { places, reason, ..Default::default() }).await
+    }
+
+    /// Like [`Self::cordon`], with all options of the request.
+    pub async fn cordon_as(
+        &self,
+        request: v1::CordonHostsRequest,
+    ) -> Result<Vec<view::Host>, Error> {
+        let level = (!request.reason.is_empty()).into();
         let send =
             |to: Connection, request| async move { to.inventory().cordon_hosts(request).await };
         Ok(all(self.call_needing(level, "cordons with a reason", request, send).await?.hosts))

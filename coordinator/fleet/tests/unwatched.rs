@@ -123,7 +123,7 @@ fn a_restart_is_told_of_a_host_that_has_not_reported_since_the_death() {
     fn report(desk: &mut Desk) {
         assert_eq!(task(desk), None);
     }
-    let cases: [(&str, Act, Act, bool); 7] = [
+    let cases: [(&str, Act, Act, bool); 8] = [
         ("it reports", |_, _| {}, |desk, _| report(desk), false),
         ("its agent is slow", |_, _| {}, |desk, _| drop(desk.ask(Fleet::recovery_tasks)), true),
         ("it has reported too early", |desk, _| report(desk), |_, _| {}, true),
@@ -142,6 +142,15 @@ fn a_restart_is_told_of_a_host_that_has_not_reported_since_the_death() {
             |desk, c1| desk.handle(Event::Disconnected(c1)),
             |desk, _| {
                 desk.cordon("c1", true);
+                desk.pass(2 * COPY_SEEN);
+            },
+            true,
+        ),
+        (
+            "it is silent, and its operator vouches for it",
+            |desk, c1| desk.handle(Event::Disconnected(c1)),
+            |desk, _| {
+                desk.vouch_for("c1");
                 desk.pass(2 * COPY_SEEN);
             },
             false,
@@ -306,7 +315,74 @@ fn the_policy_powers_no_host_off_for_a_restart_that_a_silent_spare_holds_back() 
     let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
     assert!(advice.contains("restarted only when c1 answers"), "{advice}");
     desk.cordon("c1", true);
+    assert_eq!(fences(&mut desk), 0);
+    desk.vouch_for("c1");
     assert_eq!(fences(&mut desk), 1);
+}
+
+/// c1 has been out of service for an hour when a1 dies.
+#[test]
+fn only_an_operators_word_rules_out_a_host_that_may_have_been_turned_on_again() {
+    type Act = fn(&mut Desk);
+    fn recover_c1(desk: &mut Desk, is_forced: bool) {
+        desk.ask(|fleet, now, out| fleet.recover(&"c1".into(), vec![], is_forced, now, out))
+            .unwrap();
+    }
+    fn fence(desk: &mut Desk) {
+        recover_c1(desk, false);
+        assert!(matches!(obey(desk, "c1", Done), RecoveryStep::Fence(_)));
+    }
+    fn return_and_leave(desk: &mut Desk) {
+        desk.vouch_for("c1");
+        let c1 = join(desk, "c1", vec![]);
+        desk.handle(Event::Disconnected(c1));
+    }
+    let declare: Act = |desk| {
+        desk.ask(|fleet, now, out| fleet.declare_dead(&"c1".into(), None, now, out)).unwrap()
+    };
+    let cases: [(&str, Act, Act, bool); 9] = [
+        ("it is cordoned", |desk| desk.cordon("c1", true), |_| {}, true),
+        ("it was fenced", fence, |_| {}, true),
+        ("it is fenced with a1", |_| {}, fence, false),
+        ("it was fenced, and has the word", fence, |desk| desk.vouch_for("c1"), false),
+        ("it was recovered by force", |desk| recover_c1(desk, true), |_| {}, false),
+        ("it was declared dead", declare, |_| {}, false),
+        ("the word outlasts a leader", |desk| desk.vouch_for("c1"), |desk| desk.restart(), false),
+        ("its agent has been back", return_and_leave, |_| {}, true),
+        ("it was opened", |desk| desk.vouch_for("c1"), |desk| desk.cordon("c1", false), true),
+    ];
+    for (case, early, late, is_unheard) in cases {
+        let mut desk = without_agent(false);
+        let c1 = join(&mut desk, "c1", vec![]);
+        desk.handle(Event::Disconnected(c1));
+        // The policy leaves a cordoned host to its operator.
+        desk.cordon("a1", true);
+        desk.pass(SECOND);
+        early(&mut desk);
+        desk.pass(3600 * SECOND);
+        late(&mut desk);
+        join(&mut desk, "b1", vec![]);
+        desk.pass(2 * COPY_SEEN);
+        recover_to(&mut desk, "a1", &["b1"]);
+        desk.pass(COPY_SEEN);
+        assert_eq!(unheard_of(&mut desk, "b1").is_some(), is_unheard, "{case}");
+    }
+}
+
+#[test]
+fn doctor_asks_for_the_word_while_a_cordoned_host_would_hold_the_policy_back() {
+    for is_unlocked in [true, false] {
+        let mut desk = silent_together(&["a1"], &["c1"], is_unlocked);
+        join(&mut desk, "a1", vec![domain("a1", "a1", Running)]);
+        let asks = |desk: &Desk| {
+            let problems = desk.fleet.problems("0.1.0");
+            problems.iter().any(|it| it.fix.ends_with("rackferry cordon c1 --vouch"))
+        };
+        desk.cordon("c1", true);
+        assert_eq!(asks(&desk), is_unlocked);
+        desk.vouch_for("c1");
+        assert!(!asks(&desk));
+    }
 }
 
 #[test]
@@ -339,10 +415,10 @@ fn hosts_are_asked_again_after_the_death_of_a_host_that_may_have_booted_the_doma
 }
 
 #[test]
-fn a_cordoned_host_gets_time_to_find_a_new_leader() {
+fn a_host_that_is_vouched_for_gets_time_to_find_a_new_leader() {
     let mut desk = without_agent(false);
     let c1 = join(&mut desk, "c1", vec![]);
-    desk.cordon("c1", true);
+    desk.vouch_for("c1");
     recover_to(&mut desk, "a1", &["b1"]);
     desk.say(c1, Said::Strangers(unmanaged("db", "u1")));
     desk.restart();
@@ -353,16 +429,16 @@ fn a_cordoned_host_gets_time_to_find_a_new_leader() {
     assert_eq!(boots, None);
 }
 
-/// The refusal advises the cordon for each host that an order names.
+/// The refusal advises the word for each host that an order names.
 #[test]
-fn a_cordon_vouches_for_a_connected_host_that_does_not_answer() {
+fn an_operator_vouches_for_a_connected_host_that_does_not_answer() {
     let mut desk = without_agent(false);
     join(&mut desk, "c1", vec![]);
     recover_to(&mut desk, "a1", &["b1"]);
     desk.pass(COPY_SEEN - SECOND);
     drop(desk.ask(Fleet::recovery_tasks));
-    desk.cordon("c1", true);
-    // A cordoned host has 10 s to answer.
+    desk.vouch_for("c1");
+    // It still has 10 s to answer.
     desk.pass(6 * SECOND);
     assert_eq!(unheard_of(&mut desk, "b1"), None);
 }

@@ -56,6 +56,7 @@ impl Services {
         places: Vec<String>,
         cordoned: bool,
         reason: String,
+        vouches: bool,
         act: Act,
     ) -> Result<Vec<Host>, Status> {
         let places = convert::places(places, "places")?;
@@ -65,11 +66,15 @@ impl Services {
         let by = act.by.name.clone();
         let turn = move |fleet: &mut Fleet, now, out: &mut _| {
             let named = fleet.cordon_as(&by, &reason, &places, cordoned, now, out)?;
+            if vouches {
+                fleet.vouch_for(&named, now, out);
+            }
             let hosts = named.iter().filter_map(|host| fleet.host(host));
             let hosts: Vec<Host> = hosts.map(convert::host).collect();
             let count = hosts.iter().filter(|host| cordoned || !host.cordoned).count();
             let colon = if reason.is_empty() { "" } else { ": " };
-            Ok(Done::new(hosts, format!("{}{colon}{reason}", counted(count, "host"))))
+            let vouched = if vouches { ", vouched for" } else { "" };
+            Ok(Done::new(hosts, format!("{}{vouched}{colon}{reason}", counted(count, "host"))))
         };
         self.handle.act(act, turn).await
     }
@@ -209,8 +214,8 @@ impl InventoryService for Services {
         request: Request<CordonHostsRequest>,
     ) -> Reply<CordonHostsResponse> {
         recorded(&self.handle, request, |message, act| async move {
-            let hosts =
-                self.cordon(message.places, true, message.reason.trim().to_owned(), act).await?;
+            let CordonHostsRequest { places, reason, vouch } = message;
+            let hosts = self.cordon(places, true, reason.trim().to_owned(), vouch, act).await?;
             Ok(CordonHostsResponse { hosts })
         })
         .await
@@ -221,7 +226,7 @@ impl InventoryService for Services {
         request: Request<UncordonHostsRequest>,
     ) -> Reply<UncordonHostsResponse> {
         recorded(&self.handle, request, |message, act| async move {
-            let hosts = self.cordon(message.places, false, String::new(), act).await?;
+            let hosts = self.cordon(message.places, false, String::new(), false, act).await?;
             let warnings = still_emptied(&*self.handle.published().await?, &hosts);
             Ok(UncordonHostsResponse { hosts, warnings })
         })

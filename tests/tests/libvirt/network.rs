@@ -23,18 +23,18 @@ use crate::common::libvirt_lab;
 
 const BYTES: usize = 16 * MIB;
 
-fn network_lab() -> Option<Lab> {
+pub(super) fn network_lab() -> Option<Lab> {
     libvirt_lab(1).filter(|_| san::is_here())
 }
 
-fn file(lab: &Lab, name: &str, content: &[u8]) -> PathBuf {
+pub(super) fn file(lab: &Lab, name: &str, content: &[u8]) -> PathBuf {
     let path = lab.folder().join(name);
     fs::write(&path, content).unwrap();
     path
 }
 
 /// Starts a domain that has `cached` in its memory, as if it had read that from its disk.
-fn start(site: &Site<'_>, host: &Libvirt<'_>, name: &str, devices: &str, cached: &[u8]) {
+pub(super) fn start(site: &Site<'_>, host: &Libvirt<'_>, name: &str, devices: &str, cached: &[u8]) {
     host.start_xml(name, &domain(site.lab(), name, devices)).unwrap();
     host.fill_memory(name, cached).unwrap();
     site.wait_listed(&[name]).unwrap();
@@ -65,7 +65,7 @@ fn migrate(site: &Site<'_>, name: &str, to: &Libvirt<'_>) -> f64 {
     })
 }
 
-fn said(site: &Site<'_>, order: &[&str]) -> String {
+pub(super) fn said(site: &Site<'_>, order: &[&str]) -> String {
     let output = site.cli(order).unwrap();
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
@@ -285,6 +285,8 @@ fn a_domain_that_virsh_has_moved_to_a_silent_host_is_not_restarted() {
         let is_saved = |line: &str| line.contains("saved for a restart") && line.contains(name);
         wait_for(|| lab.printed("agent-a-1").lines().any(is_saved));
     }
+    // `virsh` ignores a cordon.
+    site.cli_json(&["cordon", "a-2"]).unwrap();
     site.kill_agent("a-2").unwrap();
     site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
     for name in ["ceph-moved", "nbd-moved"] {
@@ -306,12 +308,12 @@ fn a_domain_that_virsh_has_moved_to_a_silent_host_is_not_restarted() {
     };
 
     is_held_back("nbd-moved", "may have moved it to a-2");
-    prints(&site, &["doctor"], "rackferry cordon a-2");
+    prints(&site, &["doctor"], "rackferry cordon a-2 --vouch");
     // Ceph would also forget a QEMU that is only cut off.
     wait_for(|| ceph.watchers("ceph-dead").unwrap() == 0);
     is_held_back("ceph-dead", "may have moved it to a-2");
     silent.virsh(&["destroy", "nbd-moved"]).unwrap();
-    site.cli_json(&["cordon", "a-2"]).unwrap();
+    site.cli_json(&["cordon", "a-2", "--vouch"]).unwrap();
     wait_for(|| runs("nbd-moved") && runs("ceph-dead"));
     is_held_back("ceph-moved", "its network disk vda (rbd vms/ceph-moved) is open at");
     silent.virsh(&["destroy", "ceph-moved"]).unwrap();

@@ -19,8 +19,9 @@ pub enum Host {
     },
     /// Declare a host dead for good, so that its VMs can be started elsewhere.
     ///
-    /// Power the host off first: a VM that still runs there would run twice. The dead host's agent
-    /// can never reconnect; a new installation may use its name.
+    /// Power the host off first: a VM that still runs there would run twice. Bring no domain there
+    /// while it has no agent. The dead host's agent can never reconnect; a new installation may use
+    /// its name.
     DeclareDead {
         /// The host.
         host: String,
@@ -50,4 +51,9 @@ pub struct Cordon {
     /// Why; `host list` and `host show` print it.
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,
+    /// Nobody has moved or started a domain there without its agent, or will until that is back.
+    ///
+    /// Restarts and failovers of VMs without locks then no longer wait for these hosts.
+    #[arg(long)]
+    pub vouch: bool,
 }

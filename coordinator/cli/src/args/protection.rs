@@ -50,7 +50,8 @@ pub struct Recover {
     /// Racks or hosts for its VMs; default: any.
     #[arg(long, value_name = "RACK|HOST")]
     pub to: Vec<Names>,
-    /// Do not fence the host. Power it off first, or its VMs may run twice.
+    /// Do not fence the host. Power it off first, or its VMs may run twice, and bring no domain there
+    /// before its agent is back.
     #[arg(long)]
     pub force: bool,
     /// Nobody has changed the disks of its domains while its agent was down.

@@ -25,9 +25,12 @@ pub async fn pause(context: &Context, id: String, paused: bool) -> Result<Code, 
     Ok(Code::Done)
 }
 
-pub async fn cordon(context: &Context, Cordon { places, reason }: Cordon) -> Result<Code, Failure> {
-    let hosts =
-        context.client.cordon(Names::all(places.places), reason.unwrap_or_default()).await?;
+pub async fn cordon(
+    context: &Context,
+    Cordon { places, reason, vouch }: Cordon,
+) -> Result<Code, Failure> {
+    let (places, reason) = (Names::all(places.places), reason.unwrap_or_default());
+    let hosts = context.client.cordon_as(v1::CordonHostsRequest { places, reason, vouch }).await?;
     context.print(|| render::site::cordoned(&hosts, true), || render::json::hosts(&hosts));
     Ok(Code::Done)
 }

@@ -13,6 +13,7 @@ use rackferry_model::{
 use super::Fleet;
 use crate::{
     access::{expelled, tokens},
+    hosts::vouched,
     managed::ManagerTask,
     message::Effect,
     ownership::{dead, installation, spec, starting::OwnedElsewhere},
@@ -64,7 +65,14 @@ impl Fleet {
         now: Moment,
         out: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        self.request(now, out, |fleet| dead::declare_dead(&mut fleet.state, host, installation))
+        self.request(now, out, |Self { state, .. }| {
+            dead::declare_dead(state, host, installation)?;
+            // Another installation may have taken the place of the one that is meant.
+            if state.is_declared_dead(host) {
+                vouched::vouch(state, host);
+            }
+            Ok(())
+        })
     }
 
     pub fn forget_host(
@@ -261,6 +269,13 @@ impl Fleet {
         self.request(now, out, |it| {
             it.scheduling.cordon(&mut it.state, places, cordoned, by, reason)
         })
+    }
+
+    /// Takes an operator's word that no domain comes to these hosts before their agents connect again.
+    pub fn vouch_for(&mut self, hosts: &[HostName], now: Moment, out: &mut Vec<Effect>) {
+        self.request(now, out, |it| {
+            hosts.iter().for_each(|host| vouched::vouch(&mut it.state, host))
+        });
     }
 
     /// Keeps the first forecast of an evacuation for its report.

@@ -8,3 +8,4 @@ pub(crate) mod cordoned;
 pub(crate) mod places;
 pub(crate) mod reserve;
 pub(crate) mod rules;
+pub(crate) mod vouched;

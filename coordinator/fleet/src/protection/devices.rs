@@ -10,7 +10,7 @@ use rackferry_model::{
 
 use super::verdict::Side;
 use crate::{
-    hosts::cordoned::is_cordoned,
+    hosts::vouched,
     ownership::dead::is_lost_with_its_host,
     records::{Pair, PairStage, ProtectionRecord},
     state::State,
@@ -52,14 +52,14 @@ pub(super) fn writer_at(
 
 /// A third host that does not answer, and on which somebody may have started the VM. A device does
 /// not show a guest that has not written yet, so the backup waits: for its ownership (decision 167),
-/// and again before its seal (decision 202). An operator vouches for a host by its cordon.
+/// and again before its seal (decision 202).
 pub(crate) fn unheard_host<'a>(state: &'a State, pair: &Pair) -> Option<&'a HostName> {
     let is_failing_over = matches!(pair.stage, PairStage::Loading | PairStage::TakenOver);
     if !is_failing_over || pair.device_writer != Some(DeviceWriter::Gone) {
         return None;
     }
     let is_third = |host: &HostName| *host != pair.primary && *host != pair.backup;
-    state.reports.silent_since.keys().find(|host| is_third(host) && !is_cordoned(state, host))
+    vouched::doubted(state).find(|host| is_third(host))
 }
 
 /// The cause and the fix of [`unheard_host`].
@@ -71,7 +71,7 @@ pub(crate) fn explain_unheard(host: &HostName) -> [String; 2] {
         ),
         format!(
             "bring the agent of {host} back; or make sure that the VM does not run there, then: \
-             rackferry cordon {host}"
+             rackferry cordon {host} --vouch"
         ),
     ]
 }

@@ -26,6 +26,9 @@ pub struct HostRecord {
     /// The note of the operator who has cordoned the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cordon_note: Option<Box<CordonNote>>,
+    /// An operator vouches that no domain comes to the host before its agent connects again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_vouched_for: bool,
     /// The installation of an agent that speaks for it; none until one has said which it is.
     #[serde(default)]
     pub installation: Option<Installation>,
@@ -52,6 +55,7 @@ impl HostRecord {
             cordoned: false,
             cordoned_by: None,
             cordon_note: None,
+            is_vouched_for: false,
             installation: None,
             declared_dead: false,
             recovery: None,

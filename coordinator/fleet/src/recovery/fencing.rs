@@ -6,7 +6,7 @@ use rackferry_model::{Action, HostName, protection::RestartState};
 
 use super::{RecoveryAnswer, autostart, change, of, unheard, unwatched};
 use crate::{
-    hosts::{cordoned, places},
+    hosts::{cordoned, places, vouched},
     ownership::{dead, post_copy},
     protection::{kept, verdict::predates_silence},
     records::{
@@ -38,6 +38,9 @@ pub(crate) fn recover(
         return Err(Refusal::NotFenced(host.clone()));
     }
     begin(state, host, places, false);
+    if force {
+        vouched::vouch(state, host);
+    }
     if is_dead { fenced(state, host) } else { Ok(()) }
 }
 
@@ -181,7 +184,7 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
         Vec::from_iter(hosts().filter(is_missed).filter(is_due).map(|it| it.name.clone()));
     // A host may only be cut off, so it is not powered off for restarts that would wait.
     let is_fencing = |host| of(state, host).is_some_and(|it| it.stage == RecoveryStage::Fencing);
-    if unheard::silent_hosts(state).any(|host| !due.contains(host) && !is_fencing(host)) {
+    if vouched::doubted(state).any(|host| !due.contains(host) && !is_fencing(host)) {
         due.retain(|host| running(state, host).any(|vm| gains(vm, true)));
     }
     for host in due {

@@ -311,7 +311,7 @@ impl Recoverer {
                 copy,
                 is_repeated,
                 is_unwatched: unwatched::must_not_boot(state, vm, dead),
-                unheard: self.roll_call.unheard(state, host).filter(|_| vm.is_domain()),
+                unheard: self.roll_call.unheard(state, dead, host).filter(|_| vm.is_domain()),
                 stopped_copies: stopped_copies(state, &vm.name),
             };
             self.order(state, host, step);

@@ -2,7 +2,7 @@
 //! (decision 222).
 //!
 //! **Invariant:** an order to restart a domain names a host that has not reported since the last death
-//! of a host, if there is one. An operator vouches for a silent host by its cordon.
+//! of a host, if there is one that nothing [rules out](crate::hosts::vouched).
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use rackferry_model::HostName;
 
 use super::restarts::AGENTS_BACK_NS;
 use crate::{
-    hosts::cordoned::is_cordoned,
+    hosts::vouched::is_ruled_out,
     protection::can_protect,
     records::{Moment, VmRecord},
     state::State,
@@ -69,8 +69,13 @@ impl RollCall {
         self.answered.extend(self.asked.remove_entry(host).filter(|_| has_reported));
     }
 
-    /// A host other than `new` that may run a domain of a dead one.
-    pub(super) fn unheard(&self, state: &State, new: &HostName) -> Option<HostName> {
+    /// A host other than `new` that may run a domain of the `dead` one.
+    pub(super) fn unheard(
+        &self,
+        state: &State,
+        dead: &HostName,
+        new: &HostName,
+    ) -> Option<HostName> {
         let is_heard = |host: &HostName| {
             // A report ends with its connection. The oldest agents take no question, and report by
             // themselves.
@@ -79,21 +84,17 @@ impl RollCall {
                 !agent.is_heard_in_part(state.now) && (is_too_old || self.has_reported(host))
             })
         };
-        // An evacuation cordons hosts too, so one that is about to answer gets the time.
-        let is_vouched_for = |host: &HostName| {
+        let off_at = super::of(state, dead).map_or(state.now, |recovery| recovery.since);
+        // A host that is about to answer gets the time.
+        let is_excused = |host: &HostName| {
             let silent = state.silent_for(host).unwrap_or(state.now.since(self.off_at));
-            silent >= AGENTS_BACK_NS && is_cordoned(state, host)
+            (silent >= AGENTS_BACK_NS || state.is_declared_dead(host))
+                && is_ruled_out(state, host, off_at)
         };
-        let alive = state.store.hosts().values().filter(|it| !it.declared_dead && it.name != *new);
-        let found = alive.map(|host| &host.name).find(|it| !is_heard(it) && !is_vouched_for(it));
+        let mut others = state.store.hosts().keys().filter(|it| *it != dead && *it != new);
+        let found = others.find(|it| !is_heard(it) && !is_excused(it));
         found.filter(|_| !planted!(state, UnheardHostIgnored)).cloned()
     }
-}
-
-/// The hosts that will be unheard until an operator acts, unless they are recovered themselves.
-pub(crate) fn silent_hosts(state: &State) -> impl Iterator<Item = &HostName> {
-    let silent = state.reports.silent_since.keys();
-    silent.filter(|host| !state.is_declared_dead(host) && !is_cordoned(state, host))
 }
 
 /// Whether an unheard host would hold back the restart of a VM.

@@ -123,6 +123,7 @@ impl Scheduling {
             record.cordoned = cordoned;
             record.cordoned_by = by;
             record.cordon_note = None;
+            record.is_vouched_for &= cordoned || record.declared_dead;
         });
         if cordoned {
             self.look_at_reaching(state, host);

@@ -195,6 +195,12 @@ impl Desk {
         self.ask(|fleet, now, out| fleet.cordon(&places, cordoned, now, out)).expect("it is known");
     }
 
+    /// As `rackferry cordon HOST --vouch`.
+    pub fn vouch_for(&mut self, host: &str) {
+        self.cordon(host, true);
+        self.ask(|fleet, now, out| fleet.vouch_for(&[host.into()], now, out));
+    }
+
     pub fn request_commit(&mut self, source: Connection, id: MigrationId) -> Generation {
         let generation = self.generation(id);
         self.say(source, Said::CommitRequest(id, generation));

@@ -102,7 +102,7 @@ fn a_backup_that_rolls_back_hears_of_a_start_on_a_third_host() {
 }
 
 #[test]
-fn a_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
+fn a_rollback_waits_until_a_silent_third_host_answers_or_is_vouched_for() {
     let with_silent_host = |age_ms| {
         let (mut desk, a1, b1) = protected(Full);
         report_devices(&mut desk, b1);
@@ -114,7 +114,7 @@ fn a_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
     };
     // A pair that has ended may be followed by a new one at once.
     let stage = |desk: &Desk| pair(desk).map(|it| it.stage).filter(|it| *it != PairStage::Seeding);
-    // What the host reports on its return, unless it is cordoned instead.
+    // What the host reports on its return, unless its operator vouches for it instead.
     let cases = [
         (None, Some(PairStage::TakenOver)),
         (Some(vec![]), Some(PairStage::TakenOver)),
@@ -129,6 +129,9 @@ fn a_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
             join(&mut desk, "c1", vms);
         } else {
             desk.cordon("c1", true);
+            desk.pass(SECOND);
+            assert_eq!(stage(&desk), Some(PairStage::Loading));
+            desk.vouch_for("c1");
         }
         desk.pass(SECOND);
         assert_eq!(stage(&desk), expected);
@@ -137,7 +140,7 @@ fn a_rollback_waits_until_a_silent_third_host_answers_or_is_cordoned() {
 
 #[test]
 fn a_rollback_that_is_ordered_waits_for_a_host_that_falls_silent() {
-    for is_cordoned in [false, true] {
+    for is_vouched_for in [false, true] {
         let (mut desk, a1, b1) = protected(Full);
         report_devices(&mut desk, b1);
         let c1 = join(&mut desk, "c1", vec![]);
@@ -152,8 +155,8 @@ fn a_rollback_that_is_ordered_waits_for_a_host_that_falls_silent() {
         assert!(waits_at(&mut desk, 2000));
         assert!(waits_at(&mut desk, 16_000));
         assert!(problems(&desk).contains(&ProblemCode::VmDown));
-        if is_cordoned {
-            desk.cordon("c1", true);
+        if is_vouched_for {
+            desk.vouch_for("c1");
         } else {
             join(&mut desk, "c1", vec![]);
         }

@@ -4,6 +4,7 @@ use rackferry_model::{Generation, HostName, ProblemCode, VmName};
 
 use super::{Problem, about, kind};
 use crate::{
+    hosts::{cordoned, vouched},
     ownership::{astray, dead, installation, post_copy, reconcile},
     protection::kept,
     records::{RecoveryStage, VmRecord, shorten},
@@ -146,15 +147,43 @@ pub(super) fn not_recovered(state: &State, host: &HostName) -> Option<Problem> {
     })
 }
 
+/// Warnings of the hosts that are known to be out of service, and would hold back what is meant to
+/// happen without an operator.
+pub(super) fn not_vouched_for(state: &State) -> Vec<Problem> {
+    let hosts =
+        Vec::from_iter(vouched::doubted(state).filter(|it| cordoned::is_cordoned(state, it)));
+    let limits = state.limits.recovery;
+    let is_held_back = |vm: &VmRecord| match state.store.pair(&vm.name) {
+        Some(pair) => pair.device_writer.is_some(),
+        None => limits.fences && limits.after_ns != 0 && recovery::unheard::has_no_lock(vm),
+    };
+    let is_elsewhere = |vm: &&VmRecord| state.is_connected(&vm.owner);
+    if hosts.is_empty() || !state.store.vms().values().filter(is_elsewhere).any(is_held_back) {
+        return Vec::new();
+    }
+    let warn = |host: &HostName| {
+        let cause = format!(
+            "while {host} is silent, no VM without a lock on its disks is restarted or failed over \
+             automatically, because virsh may have brought it there"
+        );
+        let fix = format!(
+            "only if nobody moves or starts a domain there before its agent is back: rackferry cordon \
+             {host} --vouch"
+        );
+        about(ProblemCode::NoEffect, host, cause, fix)
+    };
+    hosts.into_iter().map(warn).collect()
+}
+
 fn or_recover(state: &State, host: &HostName) -> String {
     let can = state.store.index().vms_of_host(host).any(|vm| state.store.vms()[vm].saved.is_some());
     let mut vms = state.store.index().vms_of_host(host).filter_map(|vm| state.store.vm(vm));
     let needs_all = vms.any(recovery::unheard::has_no_lock);
-    let unheard = recovery::unheard::silent_hosts(state).find(|it| needs_all && *it != host);
+    let unheard = vouched::doubted(state).find(|it| needs_all && *it != host);
     let waits = unheard.map_or_else(String::new, |other| {
         format!(
-            "; its domains without locks are restarted only when {other} answers, is dead too, or \
-             is cordoned as your word that it does not run them"
+            "; its domains without locks are restarted only when {other} answers, is recovered with \
+             it, or has your word that it does not run them (cordon with --vouch)"
         )
     });
     let but = if recovery::unwatched::fence_may_harm(state, host) {

@@ -7,7 +7,7 @@ mod owners;
 use rackferry_model::{HostName, ProblemCode, VmName, control::VmReport};
 
 use self::{
-    hosts::{hosts_amiss, lost_with_hosts, not_recovered},
+    hosts::{hosts_amiss, lost_with_hosts, not_recovered, not_vouched_for},
     owners::{stray, uncertain},
 };
 use super::{
@@ -100,6 +100,7 @@ pub(super) fn problems_without_agents(state: &State) -> Vec<Problem> {
     found.extend(state.reports.astray.iter().map(|(vm, host)| stray(state, vm, host)));
     found.extend(lost_with_hosts(state));
     found.extend(hosts_amiss(state));
+    found.extend(not_vouched_for(state));
     found.extend(super::managed::problems(state));
     found.extend(super::dedup_domains::problems(state));
     found.extend(super::safeguards::problems(state));
