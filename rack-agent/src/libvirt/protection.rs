@@ -1,6 +1,7 @@
 //! What is special about a protected domain (decision 69).
 //!
-//! **Invariant:** neither host of a pair starts the domain when it boots.
+//! **Invariant:** neither host of a pair starts the domain after a boot, by itself or by
+//! `virsh start`.
 
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use rackferry_proto::v1;
 use tokio::time::timeout;
 
 use super::copied::Survey;
+use super::definitions::{bar_file, defined};
 use super::driver::guards;
 use super::migration::dialogue::{FromPrimary, ToBackup};
 use super::preflight::domain::{refused, shared_tpm};
@@ -256,6 +258,10 @@ impl Configuration for DomainXml {
         ensure!(is_same, "the domain was changed, so it needs a new backup");
         Ok(())
     }
+
+    async fn bar_after_boot(&self) -> Result<()> {
+        bar_file(&self.domain).await
+    }
 }
 
 /// The disks that a backup needs copies of. Refuses what libvirt shows to be unfit, before the
@@ -329,6 +335,10 @@ async fn hold(
     let autostart = definitions.hold(name, domain).await?;
     let settings = definitions.settings(name, domain).await?.context("the domain has ended")?;
     definitions.note_copied(name, &settings).await?;
+    if offer.persistent && defined(domain).is_none() {
+        let why = "libvirt's file of its definition is not found, so nothing bars it after a boot";
+        Fallback::GuardMissing.report(name, why);
+    }
     let definition = match offer.persistent {
         true => Some(definitions.read_out(name, domain, &offer.xml).await?),
         false => None,

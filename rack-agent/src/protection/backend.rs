@@ -54,6 +54,10 @@ pub struct Offered {
 pub trait Configuration: Send + Sync {
     /// An error ends the pair.
     async fn is_unchanged(&self) -> Result<()>;
+
+    /// Keeps the VM from being started here after a boot of this host, until its pair has ended. Others
+    /// may undo that without a change, so it is repeated. An error ends the pair.
+    async fn bar_after_boot(&self) -> Result<()>;
 }
 
 #[async_trait]

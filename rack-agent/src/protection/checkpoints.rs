@@ -96,6 +96,10 @@ async fn replicate(
     let configuration = session.context.backends.of(vm.spec()).begin(vm).await?;
     let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
     vm.set_replicated(true);
+    // Before the first checkpoint, from which on the backup may take over.
+    if let Some(configuration) = &configuration {
+        configuration.bar_after_boot().await?;
+    }
     let marked = marks::set(session, vm).await?;
     let mut images = Vec::new();
     for path in session.note()?.into_iter().flat_map(ReplicaNote::mirrored) {
@@ -137,6 +141,7 @@ async fn replicate(
 async fn watch(configuration: &dyn Configuration) -> Result<!> {
     loop {
         configuration.is_unchanged().await?;
+        configuration.bar_after_boot().await?;
         sleep(COMPARE_EVERY).await;
     }
 }

@@ -74,11 +74,11 @@ fn crash(host: &Libvirt<'_>) {
     kill_process(host.pid_of(NAME).unwrap(), Signal::KILL).unwrap();
 }
 
-fn definition(host: &Libvirt<'_>) -> String {
+pub(super) fn definition(host: &Libvirt<'_>) -> String {
     host.virsh(&["dumpxml", "--inactive", NAME]).unwrap()
 }
 
-fn is_barred(host: &Libvirt<'_>) -> bool {
+pub(super) fn is_barred(host: &Libvirt<'_>) -> bool {
     definition(host).contains("must not start")
 }
 
@@ -273,7 +273,7 @@ fn a_start_that_passes_the_bar_is_suspended_until_the_backup_is_given_up() {
 }
 
 /// A suspended primary takes no checkpoints.
-fn suspend_until_barred(host: &Libvirt<'_>) {
+pub(super) fn suspend_until_barred(host: &Libvirt<'_>) {
     let suspend = || {
         host.virsh(&["suspend", NAME])?;
         anyhow::ensure!(is_suspended(host), "the suspension has fallen into a checkpoint");

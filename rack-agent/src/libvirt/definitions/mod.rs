@@ -33,7 +33,7 @@ use crate::metrics::Fallback;
 use crate::vm::identity::{Saved, uuid};
 pub use of_libvirt::set_autostart;
 pub(super) use of_libvirt::{
-    OF_LIBVIRT, autostarted, defined, file_of_libvirt, has_late_bar, sync_definitions,
+    OF_LIBVIRT, autostarted, bar_file, defined, file_of_libvirt, has_late_bar, sync_definitions,
 };
 
 const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);
@@ -187,7 +187,9 @@ impl<'a> Definitions<'a> {
             return Ok(());
         }
         let xml = client.call(call::definition(&domain)).await?;
-        if bar::is_in(&xml) == is_barred {
+        // A primary has its bar only in libvirt's file, which each definition replaces.
+        let is_left_in_file = !is_barred && of_libvirt::is_file_barred(&domain).await?;
+        if bar::is_in(&xml) == is_barred && !is_left_in_file {
             return Ok(());
         }
         if !std::mem::replace(&mut held.barred, true) {

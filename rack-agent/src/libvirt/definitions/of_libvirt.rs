@@ -1,6 +1,8 @@
 //! libvirt's own files of definitions and autostart, for what its calls do not tell or make durable.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -11,6 +13,7 @@ use tokio::task::spawn_blocking;
 
 use crate::host::files::unless_missing;
 use crate::libvirt::bar;
+use crate::vm::identity::uuid;
 use crate::vm::state_dir::sync_dir;
 
 /// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
@@ -24,6 +27,41 @@ pub(in crate::libvirt) async fn has_late_bar(domain: &Domain, has_arrived: bool)
     let file = file_of_libvirt(domain);
     let xml = spawn_blocking(move || unless_missing(fs::read_to_string(file))).await??;
     Ok(xml.is_some_and(|xml| bar::is_in(&xml) && (has_arrived || !bar::is_arriving(&xml))))
+}
+
+/// Bars a definition only in its file, which libvirt reads when it starts (decision 226). A
+/// transient domain has none. Durable when this returns.
+pub(in crate::libvirt) async fn bar_file(domain: &Domain) -> Result<()> {
+    let file = file_of_libvirt(domain);
+    // libvirt reads only names that end in `.xml`, and a domain's name may leave no room for more.
+    let new = file.with_file_name(format!(".{}.rackferry", uuid(domain)));
+    let barred = spawn_blocking(move || add_bar(&file, &new)).await?;
+    barred.with_context(|| format!("cannot bar {}", file_of_libvirt(domain).display()))
+}
+
+fn add_bar(file: &Path, new: &Path) -> Result<()> {
+    let read = || unless_missing(fs::read_to_string(file));
+    let mut found = read()?;
+    while let Some(xml) = found.as_ref().filter(|xml| !bar::is_in(xml)) {
+        let mut written =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(new)?;
+        written.write_all(bar::set(xml, true).as_bytes())?;
+        written.sync_all()?;
+        // libvirt may have replaced or removed its file during that flush.
+        let now = read()?;
+        if now == found {
+            fs::rename(new, file)?;
+            return Ok(file.parent().map_or(Ok(()), sync_dir)?);
+        }
+        fs::remove_file(new)?;
+        found = now;
+    }
+    Ok(())
+}
+
+/// Whether libvirt would find a bar at its next start.
+pub(in crate::libvirt) async fn is_file_barred(domain: &Domain) -> Result<bool> {
+    has_late_bar(domain, true).await
 }
 
 pub(in crate::libvirt) fn autostarted() -> Option<SystemTime> {
@@ -51,4 +89,25 @@ pub(in crate::libvirt) async fn sync_definitions() -> Result<()> {
     let sync_all =
         move || folders.iter().filter(|one| one.exists()).try_for_each(|one| sync_dir(one));
     spawn_blocking(sync_all).await?.context("cannot sync definitions")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_file_that_is_there_gets_a_bar_and_only_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let [file, new] = ["web.xml", "new"].map(|name| folder.path().join(name));
+        add_bar(&file, &new).unwrap();
+        assert!(!file.exists());
+        let xml = "<!-- libvirt's warning -->\n<domain>\n</domain>\n";
+        let moved = bar::set_moved(xml);
+        for (before, after) in [(xml, &bar::set(xml, true)), (&moved, &moved)] {
+            fs::write(&file, before).unwrap();
+            add_bar(&file, &new).unwrap();
+            assert_eq!(fs::read_to_string(&file).unwrap(), *after);
+            assert!(!new.exists());
+        }
+    }
 }

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 use super::{DONE_WITHIN, Guard, Kind, NAME, definition, find, within};
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
-use crate::libvirt::definitions::defined;
+use crate::libvirt::definitions::{bar_file, defined};
 use crate::libvirt::{bar, pid};
 use crate::metrics::Fallback;
 use crate::vm::VmDir;
@@ -174,6 +174,8 @@ async fn set_bar(name: &str, dir: &VmDir, is_due: bool) -> Result<()> {
     let (client, domain) = find(name).await?;
     if definition::change_bar(&client, &domain, dir, is_due, |xml| bar::set(xml, is_due)).await? {
         info!(domain = name, is_due, "its bar follows its checkpoints");
+        // libvirt has written its file anew, and this guard would not outlive a power cut.
+        bar_file(&domain).await?;
     }
     Ok(())
 }
