@@ -190,6 +190,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         Feature::CarriedDisks.is_in(self.version).unwrap_or(true)
     }
 
+    /// Whether the peer lists network disks in each attempt. Without TLS, that is assumed.
+    pub fn lists_network_disks(&self) -> bool {
+        Feature::NetworkDisks.is_in(self.version).unwrap_or(true)
+    }
+
     /// The peer knows [`Kind::PackedStream`].
     pub fn takes_packed_streams(&self) -> bool {
         Feature::PackedStreams.is_in(self.version).unwrap_or(false)

@@ -19,6 +19,11 @@ use crate::args::{SETTINGS, STATE_DIR, Setup};
 const POLICY: &str = include_str!("../../docs/examples/systemd/policy.toml");
 const PORT: u16 = 7401;
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// Only the operator knows whether an address means the same server in each rack.
+const UNPROVED_DISKS: &str = "\
+    # Nothing tells a disk on iSCSI or NBD from a copy on another server with the same address.\n\
+    # If all hosts reach the same storage under each address, write \"warn\".\n\
+    unproved_disks = \"refuse\"\n";
 
 /// The settings are written last, so that a failed attempt can be repeated.
 pub async fn run(asked: Setup, path: &Path) -> Result<()> {
@@ -44,7 +49,7 @@ pub async fn run(asked: Setup, path: &Path) -> Result<()> {
     let settings = format!(
         "host = {host:?}\nrack = {rack:?}\ncoordinator = [{coordinator:?}]\nlisten = \"{listen}\"\n\
          guest_memory_mib = {memory}\nstate_dir = \"{STATE_DIR}\"\n\
-         metrics_listen = \"127.0.0.1:9401\"\n\n[tls]\ndir = \"/etc/rackferry/agent-tls\"\n{}",
+         metrics_listen = \"127.0.0.1:9401\"\n{UNPROVED_DISKS}\n[tls]\ndir = \"/etc/rackferry/agent-tls\"\n{}",
         if has_libvirt { libvirt_section() } else { String::new() }
     );
     enrol::join(&toml::from_str::<Config>(&settings)?, &token).await?;
@@ -139,6 +144,13 @@ mod tests {
         let libvirt: rackferry_agent::config::LibvirtSettings =
             settings["libvirt"].clone().try_into().unwrap();
         assert!(libvirt.keep_left_images && libvirt.left_images_mib > 0);
+    }
+
+    #[test]
+    fn a_new_host_refuses_unproved_disks() {
+        let settings: toml::Table = toml::from_str(UNPROVED_DISKS).unwrap();
+        let chosen = settings["unproved_disks"].clone().try_into();
+        assert_eq!(chosen, Ok(rackferry_agent::config::UnprovedDisks::Refuse));
     }
 
     #[test]

@@ -76,6 +76,9 @@ pub struct Config {
     /// has arrived.
     #[serde(default)]
     pub allow_unconnected_taps: bool,
+    /// Whether a VM may come although nothing proves that its network disks are the same here.
+    #[serde(default)]
+    pub unproved_disks: UnprovedDisks,
     /// Pipelines of each leaving VM; if absent, by its size, the free cores and the link.
     pub multifd_channels: Option<u8>,
     /// Marks of the packets that VMs leave with.
@@ -107,6 +110,17 @@ pub struct Config {
     pub admission: admission::Limits,
     /// Where the agent's certificate is, or that there is no TLS. One of both must be set.
     pub tls: Option<Setting>,
+}
+
+/// What a target does about a network disk that it cannot prove to be its VM's own.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UnprovedDisks {
+    /// The VM comes, as it did under the settings of released versions.
+    #[default]
+    Warn,
+    /// The VM stays where it is.
+    Refuse,
 }
 
 /// Which migrations of a manager are diverted.
@@ -357,7 +371,8 @@ pub struct LibvirtSettings {
     /// Folders whose block devices are this host's own, such as `/dev/vg0`: they are copied, too.
     #[serde(default, deserialize_with = "folders")]
     pub local_volumes: Vec<PathBuf>,
-    /// The operator's word that this host reaches the same Ceph as all others, where nothing proves it.
+    /// The operator's word that this host reaches the same Ceph as all others, with the same rights,
+    /// where nothing proves it.
     #[serde(default)]
     pub same_ceph: bool,
     /// The operator's word that no image or snapshot at Ceph gets the name of one in use.

@@ -46,6 +46,8 @@ impl RecoveryBackend for Domains {
         definition.network_disks =
             preflight::network_disks::of_definition(libvirt, storage, &definition, Some(domain))
                 .await?;
+        let saved = &mut definition.network_disks;
+        Box::pin(preflight::restart::prove(libvirt, vm, domain, saved)).await?;
         Ok(definition)
     }
 

@@ -156,6 +156,11 @@ impl Call {
         self.marks.take()
     }
 
+    /// Whether the other agent lists a VM's network disks in each attempt.
+    pub fn lists_network_disks(&self) -> bool {
+        self.framed.1.lists_network_disks()
+    }
+
     pub fn into_framed(self) -> Framed {
         self.framed
     }

@@ -90,6 +90,7 @@ impl RecoveryBackend for Direct {
         moves::admit(&recovery.preflight, &recovery.memories, &spec, &[]).await?;
         claim_disks(recovery, &order.vm, &mut definition).await?;
         passes(judge::for_boot(&recovery.vms, &definition.disks, &[]).await)?;
+        passes(recovery.preflight.strictness().refusals("", &definition.network_disks))?;
         recovery.vms.start(spec, 0).await?;
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! killed.
 
 mod advice;
+mod after_boot;
 mod after_copy;
 mod assess;
 mod blocks;
@@ -39,6 +40,7 @@ mod storage;
 mod strikes;
 mod survive;
 mod tpm_guest;
+mod unproved;
 mod way_back;
 mod weights;
 mod witness;

@@ -47,6 +47,8 @@ pub enum Feature {
     Urgency,
     /// The content of a VM may be sent ahead of its migration.
     Preparations,
+    /// A source lists the network disks of a VM in each attempt.
+    NetworkDisks,
 }
 
 impl Feature {
@@ -60,7 +62,7 @@ impl Feature {
             Self::CarriedDisks | Self::Postcopy => 6,
             Self::PackedStreams => 7,
             Self::ChainedBatches => 8,
-            Self::Rungs | Self::Urgency | Self::Preparations => 9,
+            Self::Rungs | Self::Urgency | Self::Preparations | Self::NetworkDisks => 9,
         }
     }
 

@@ -67,6 +67,13 @@ impl Remote {
         })
     }
 
+    /// Whether the guest would lose data on another image in its place. On another CD-ROM it loses
+    /// none.
+    #[must_use]
+    pub fn matters(&self) -> bool {
+        self.is_written || self.is_base
+    }
+
     /// Whether its format has a header, which may name further images.
     #[must_use]
     pub fn has_header(&self) -> bool {

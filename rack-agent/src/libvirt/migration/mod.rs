@@ -398,7 +398,12 @@ async fn take(
     let copied = handover.copied.clone();
     let xml = handover.offer.xml.clone();
     // QEMU would wait for a silent storage for minutes. What is unknown here, libvirt tries next.
-    ensure_unblocked(&opening::unopened(libvirt, &xml).await).map_err(|error| error.to_string())?;
+    let strictness = context.preflight.strictness();
+    let mut findings = opening::unopened(libvirt, &xml, strictness).await;
+    if !call.0.lists_network_disks() {
+        findings.extend(strictness.refusals(&xml, &[]));
+    }
+    ensure_unblocked(&findings).map_err(|error| error.to_string())?;
     let abandoned = CancellationToken::new();
     let mut receiving = pin!(libvirt.receive(vms, name, id, handover, abandoned.clone()));
     let received = tokio::select! {

@@ -4,7 +4,7 @@
 use std::process::Output;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use rackferry_libvirt::disks::Remote;
 use rackferry_libvirt::wire::Fault;
 use rackferry_proto::v1::CephImage;
@@ -22,8 +22,10 @@ pub(super) const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
 pub enum Found {
     /// The ID that Ceph has given it. A copy has another one, in whichever cluster.
     Image(String),
-    /// Why QEMU could not open it here.
-    Nothing(String),
+    /// Ceph's words that no image has that name.
+    Absent(String),
+    /// libvirt's words that it lacks the image's secret, so QEMU could not open it here.
+    NoSecret(String),
     /// Why this host cannot tell.
     Unknown(String),
 }
@@ -45,7 +47,7 @@ async fn ask(libvirt: &Libvirt, image: &CephImage) -> Result<Found> {
     let image = Remote { protocol: "rbd".to_owned(), ..image };
     let (login, refusal) = libvirt.login(&image).await?;
     if let Some(missing) = refusal.as_ref().filter(|it| it.code() == Some(Fault::NO_SECRET)) {
-        return Ok(Found::Nothing(missing.to_string()));
+        return Ok(Found::NoSecret(missing.to_string()));
     }
     Ok(match (read(&rbd::run(&image, &login, &["info"]).await?), refusal) {
         (Found::Unknown(why), Some(refusal)) => {
@@ -53,6 +55,14 @@ async fn ask(libvirt: &Libvirt, image: &CephImage) -> Result<Found> {
         }
         (found, _) => found,
     })
+}
+
+/// The number of the snapshot that has this name now. Cancel safe.
+pub async fn snapshot_id(libvirt: &Libvirt, image: &Remote) -> Result<u64> {
+    let asked = async { rbd::snapshots(image, &libvirt.login(image).await?.0).await };
+    let all = timeout(ANSWERED_WITHIN, asked).await??;
+    let found = all.into_iter().find(|it| it.name == image.snapshot);
+    Ok(found.with_context(|| format!("Ceph lists no snapshot {}", image.snapshot))?.id)
 }
 
 /// The programs that have the image open. Cancel safe.
@@ -75,7 +85,7 @@ fn read(output: &Output) -> Found {
     let is_absent = said.starts_with("rbd: error opening") && status.code() == Some(2);
     match serde_json::from_slice::<Info>(stdout) {
         Ok(info) if status.success() => Found::Image(info.block_name_prefix),
-        _ if is_absent => Found::Nothing(said),
+        _ if is_absent => Found::Absent(said),
         _ => Found::Unknown(format!("rbd has named no ID ({status}): {said}")),
     }
 }
@@ -96,7 +106,7 @@ mod tests {
         let info = r#"{"name":"db","block_name_prefix":"rbd_data.10a3"}"#;
         assert_eq!(found(0, info, "a warning"), Found::Image("rbd_data.10a3".into()));
         let absent = "rbd: error opening image db: (2) No such file or directory";
-        assert_eq!(found(2, "", absent), Found::Nothing(absent.into()));
+        assert_eq!(found(2, "", absent), Found::Absent(absent.into()));
         for (code, stderr) in [
             (2, "no keyring\nrbd: couldn't connect to the cluster!"),
             (1, "rbd: error opening image db: (1) Operation not permitted"),

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::opening;
 use crate::host::storage::image::{self, HEADER_BYTES};
 use crate::libvirt::{Libvirt, login};
-use crate::migration::preflight::{blocks, warns};
+use crate::migration::preflight::{Strictness, blocks, warns};
 use crate::vm::Vm;
 
 /// A header is read within this.
@@ -36,7 +36,7 @@ pub async fn refuse_running(vm: &Vm, xml: &str) -> Result<()> {
 }
 
 /// Reads the headers of a domain that runs nowhere, on the host that is to boot it. Cancel safe.
-pub async fn before_boot(libvirt: &Libvirt, xml: &str) -> Vec<v1::Finding> {
+pub async fn before_boot(libvirt: &Libvirt, xml: &str, strictness: Strictness) -> Vec<v1::Finding> {
     // Other checks report an XML that is not understood.
     let disks = login::images(xml).unwrap_or_default();
     let one = async |disk: &Remote| {
@@ -50,7 +50,7 @@ pub async fn before_boot(libvirt: &Libvirt, xml: &str) -> Vec<v1::Finding> {
                     "if the header of its network disk {disk} names a base or a data file that its \
                      XML does not, that is not compared: {why:#}"
                 );
-                return Some(warns(FindingCode::File, cause, fix));
+                return Some(strictness.judge(disk, warns(FindingCode::File, cause, fix)));
             }
         };
         let cause = format!("only the header of its network disk {disk} names its {hidden}");

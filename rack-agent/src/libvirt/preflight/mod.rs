@@ -1,6 +1,8 @@
 //! Preflight checks of domains.
 
+mod answers;
 pub(super) mod ceph;
+mod comparison;
 mod contents;
 pub mod domain;
 mod firmware;
@@ -9,6 +11,7 @@ pub mod images;
 pub mod network_disks;
 pub mod off;
 pub mod opening;
+pub mod restart;
 mod reused_names;
 mod servers;
 pub mod used_servers;
@@ -25,7 +28,7 @@ use super::copied::Survey;
 use super::{Domains, note_user, optional_media};
 use crate::migration::preflight::network_disks::in_arguments;
 use crate::migration::preflight::{
-    Advice, Preflight, PreflightBackend, SourceCheck, blocks, devices, disks, hook,
+    Advice, Preflight, PreflightBackend, SourceCheck, Strictness, blocks, devices, disks, hook,
     presumed_copies, target, warns,
 };
 use crate::spec::{Needs, VmSpec};
@@ -101,18 +104,19 @@ impl PreflightBackend for Domains {
         Ok([named, in_arguments(vm.spec())].concat())
     }
 
-    async fn open_network_disks(&self, xml: &str) -> Vec<v1::Finding> {
+    async fn open_network_disks(&self, xml: &str, strictness: Strictness) -> Vec<v1::Finding> {
         let Some(libvirt) = &self.0 else { return Vec::new() };
-        opening::unopened(libvirt, xml).await
+        opening::unopened(libvirt, xml, strictness).await
     }
 
     async fn compare_network_disks(
         &self,
         xml: &str,
         disks: &mut [v1::NetworkDisk],
+        strictness: Strictness,
     ) -> Vec<v1::Finding> {
         let Some(libvirt) = &self.0 else { return Vec::new() };
-        network_disks::compare(libvirt, xml, disks).await
+        comparison::compare(libvirt, xml, disks, strictness).await
     }
 
     async fn arriving_xml(&self, vm: &Vm) -> anyhow::Result<String> {

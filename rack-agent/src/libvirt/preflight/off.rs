@@ -176,7 +176,8 @@ pub async fn arrives(
         network_disks::at_target(preflight, &definition.xml, &definition.network_disks).await,
     );
     if ensure_unblocked(&findings).is_ok() {
-        findings.extend(headers::before_boot(libvirt, &definition.xml).await);
+        findings
+            .extend(headers::before_boot(libvirt, &definition.xml, preflight.strictness()).await);
     }
     let barred =
         definition.disks.iter().map(|it| images::barred(&preflight.vms, it, &definition.xml));

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::host::storage::network::{Login, OpenError, Reader, rbd};
 use crate::libvirt::{Libvirt, login, user};
-use crate::migration::preflight::{blocks, warns};
+use crate::migration::preflight::{Strictness, blocks, warns};
 
 /// A storage that has not opened an image within this counts as out of reach.
 const OPENED_WITHIN: Duration = Duration::from_secs(10);
@@ -67,12 +67,12 @@ pub fn images(xml: &str) -> Result<Vec<Remote>> {
 
 /// The network disks that the domain's QEMU could not open here, or of which that is unknown, and the
 /// secrets that it would lack for what is encrypted. Cancel safe.
-pub async fn unopened(libvirt: &Libvirt, xml: &str) -> Vec<v1::Finding> {
+pub async fn unopened(libvirt: &Libvirt, xml: &str, strictness: Strictness) -> Vec<v1::Finding> {
     // Other checks report an XML that is not understood.
     let images = images(xml).unwrap_or_default();
     let one = async |image: &Remote| {
         let failure = Box::pin(try_out(libvirt, xml, image)).await.err()?;
-        Some(finding(image, &failure))
+        Some(strictness.judge(image, finding(image, &failure)))
     };
     let mut findings = Vec::from_iter(join_all(images.iter().map(one)).await.into_iter().flatten());
     let Needs { secrets, passphrases, .. } = Needs::read(xml).unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Whether the name of an image or snapshot at Ceph still leads to the one that a running QEMU has
 //! open (decision 223). After `rbd rename`, both hosts would find another one.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
@@ -19,15 +20,42 @@ use crate::host::process::Process;
 use crate::host::storage::network::rbd::{self, Watcher};
 use crate::libvirt::Libvirt;
 use crate::migration::preflight::warns;
-use crate::vm::QemuProcess;
+use crate::vm::{QemuProcess, Vm};
 
 /// A smaller cookie is no address, so it may be any process's.
 const LOWEST_ADDRESS: u64 = 1 << 32;
 const REMEDY: &str = "if you are sure that its names at Ceph still mean what they meant to the VM, \
     move it with virsh, or set libvirt.lasting_names = true in this host's agent.toml";
 
+/// Those of a running domain's images that its QEMU does not have open. Each comes with the ID that its
+/// name leads to. Fails with an [`Obstacle`] where Ceph cannot show that. Cancel safe.
+pub async fn replaced<'a>(
+    libvirt: &Libvirt,
+    vm: &Vm,
+    ids: &[(&'a Remote, String)],
+) -> Result<Vec<&'a Remote>> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let qemu = vm.process().context("its QEMU is not known")?;
+    let all = ids.iter().map(|(image, id)| async move {
+        let times = times_open(libvirt, qemu, image).await;
+        // QEMU opens an image once for each disk that has it.
+        let named = ids.iter().filter(|(_, other)| other == id).count();
+        let is_replaced = times.with_context(|| format!("the watchers of {image}"))? < named;
+        if image.is_base && !image.snapshot.is_empty() && !is_replaced {
+            refuse_other_snapshot(libvirt, qemu, image).await?;
+        }
+        anyhow::Ok(is_replaced.then_some(*image))
+    });
+    let replaced = try_join_all(all).await?;
+    let by_id = BTreeMap::from_iter(ids.iter().map(|(image, id)| (id, *image)));
+    refuse_swap(libvirt, qemu, &Vec::from_iter(by_id.into_values())).await?;
+    Ok(replaced.into_iter().flatten().collect())
+}
+
 /// How often `qemu` has the image of that name open. Cancel safe.
-pub async fn times_open(libvirt: &Libvirt, qemu: &QemuProcess, image: &Remote) -> Result<usize> {
+async fn times_open(libvirt: &Libvirt, qemu: &QemuProcess, image: &Remote) -> Result<usize> {
     let process = Process::of(qemu.id().pid);
     let asked = async {
         let watchers = rbd::watchers(image, &libvirt.login(image).await?.0).await?;
@@ -48,7 +76,7 @@ fn may_be_of(Watcher { address, cookie }: &Watcher, own: &[IpAddr], heaps: &[Ran
 
 /// Refuses two of these different images if they may have swapped their names: `qemu` then has both
 /// open, each for the other's disk. Cancel safe.
-pub async fn refuse_swap(libvirt: &Libvirt, qemu: &QemuProcess, images: &[&Remote]) -> Result<()> {
+async fn refuse_swap(libvirt: &Libvirt, qemu: &QemuProcess, images: &[&Remote]) -> Result<()> {
     if images.len() < 2 || libvirt.settings.lasting_names {
         return Ok(());
     }
@@ -70,11 +98,7 @@ pub async fn refuse_swap(libvirt: &Libvirt, qemu: &QemuProcess, images: &[&Remot
 
 /// Refuses a base whose snapshot may have got its name since `qemu` has started. Ceph does not tell who
 /// has a snapshot open. Cancel safe.
-pub async fn refuse_other_snapshot(
-    libvirt: &Libvirt,
-    qemu: &QemuProcess,
-    base: &Remote,
-) -> Result<()> {
+async fn refuse_other_snapshot(libvirt: &Libvirt, qemu: &QemuProcess, base: &Remote) -> Result<()> {
     if libvirt.settings.lasting_names {
         return Ok(());
     }

@@ -60,7 +60,7 @@ fn unlisted(xml: &str) -> Vec<(String, String)> {
     let peers = Needs::read(xml).unwrap_or_default().peers.into_iter();
     let mut all = Vec::from_iter(peers.map(|name| ("a port or an interface".to_owned(), name)));
     for disk in remotes(xml).unwrap_or_default() {
-        if disk.protocol != "rbd" && !super::network_disks::matters(&disk) {
+        if disk.protocol != "rbd" && !disk.matters() {
             let what = format!("its network disk {disk}");
             all.extend(disk.servers.iter().map(|it| (what.clone(), without_port(it).to_owned())));
         }

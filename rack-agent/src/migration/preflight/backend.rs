@@ -8,7 +8,7 @@ use rackferry_libvirt::disks::Source;
 use rackferry_proto::v1::{self, FindingCode};
 
 use super::cpu::Model;
-use super::{Preflight, changed, devices, disks, network_disks, target, warns};
+use super::{Preflight, Strictness, changed, devices, disks, network_disks, target, warns};
 use crate::spec::{Needs, Qemu, VmSpec};
 use crate::vm::{Direct, Vm, VmManager};
 
@@ -78,7 +78,7 @@ pub(crate) trait PreflightBackend: Debug + Send + Sync {
     }
 
     /// Those in `xml` that QEMU could not open here, and the secrets that it would lack.
-    async fn open_network_disks(&self, _xml: &str) -> Vec<v1::Finding> {
+    async fn open_network_disks(&self, _xml: &str, _strictness: Strictness) -> Vec<v1::Finding> {
         Vec::new()
     }
 
@@ -87,6 +87,7 @@ pub(crate) trait PreflightBackend: Debug + Send + Sync {
         &self,
         _xml: &str,
         _disks: &mut [v1::NetworkDisk],
+        _strictness: Strictness,
     ) -> Vec<v1::Finding> {
         Vec::new()
     }

@@ -17,6 +17,7 @@ pub(crate) mod post_copy;
 mod reach;
 mod source;
 pub(crate) mod target;
+mod unproved;
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ pub(crate) use local::presumed as presumed_copies;
 pub use source::free_pages;
 pub(crate) use source::{crashes, loses_writes};
 pub use target::{ensure_allowed, ensure_ready};
+pub(crate) use unproved::Strictness;
 
 /// A state that usually passes in a moment blocks a migration only if it lasts this long.
 const PASSES_WITHIN: Duration = Duration::from_secs(3);
@@ -89,6 +91,11 @@ impl Preflight {
         }
     }
 
+    /// Which network disks this host refuses unless they are proved.
+    pub(crate) fn strictness(&self) -> Strictness {
+        Strictness::of(&self.config)
+    }
+
     /// What shows that network disks are others here than at their source. Only domains have such
     /// disks. Without `xml`, only IDs and servers are compared. Cancel safe.
     pub async fn compare_network_disks(
@@ -96,7 +103,7 @@ impl Preflight {
         xml: &str,
         disks: &mut [v1::NetworkDisk],
     ) -> Vec<v1::Finding> {
-        self.backends.libvirt.compare_network_disks(xml, disks).await
+        self.backends.libvirt.compare_network_disks(xml, disks, self.strictness()).await
     }
 
     /// What the CPU of such a VM has here, by QEMU's word. Cancel safe.

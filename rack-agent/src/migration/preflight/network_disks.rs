@@ -1,12 +1,13 @@
 //! Disks that QEMU reaches by the network. Their names may lead to other disks on another host.
 //!
 //! **Invariant:** each one is either compared by an ID of its storage, or named in a warning, or
-//! refused because its server may be another one on the target.
+//! refused. The target's settings [choose](super::unproved) between the last two, unless its server is
+//! known to differ.
 
 use std::path::Path;
 
 use futures::future::join_all;
-use rackferry_libvirt::disks::remotes;
+use rackferry_libvirt::disks::{Remote, remotes};
 use rackferry_proto::v1::{self, FindingCode, NetworkDisk};
 
 use super::{Preflight, PreflightBackend, blocks, disks_refused, ensure_unblocked, warns};
@@ -54,12 +55,14 @@ pub(super) async fn check(
 
 /// Opens those of the domain that `xml` describes, and compares them with what its source has `told`.
 pub async fn at_target(preflight: &Preflight, xml: &str, told: &[NetworkDisk]) -> Vec<v1::Finding> {
-    let mut findings = preflight.backends.libvirt.open_network_disks(xml).await;
+    let strictness = preflight.strictness();
+    let mut findings = preflight.backends.libvirt.open_network_disks(xml, strictness).await;
     // Another wait for a silent storage would outlast the coordinator's patience.
     if ensure_unblocked(&findings).is_ok() {
         findings.extend(preflight.compare_network_disks(xml, &mut told.to_vec()).await);
         findings.extend(unlisted(xml, told));
     }
+    findings.extend(strictness.refusals(xml, told));
     findings
 }
 
@@ -111,11 +114,15 @@ pub fn host_relative(disk: &NetworkDisk) -> Option<v1::Finding> {
 /// The warnings of a target, for the disks in a domain's XML of which it was told nothing.
 pub fn unlisted(xml: &str, listed: &[NetworkDisk]) -> Vec<v1::Finding> {
     // Other checks report an XML that is not understood.
-    let labels = remotes(xml).unwrap_or_default().into_iter().map(|remote| remote.to_string());
-    let labels = labels.filter(|label| listed.iter().all(|disk| disk.label != *label));
+    let images = remotes(xml).unwrap_or_default();
+    let is_unlisted = |image: &&Remote| listed.iter().all(|disk| disk.label != image.to_string());
+    images.iter().filter(is_unlisted).map(without_list).collect()
+}
+
+pub(super) fn without_list(image: &Remote) -> v1::Finding {
     let why =
         "this host has no ID of it, as after an older agent or coordinator, or for a kept copy";
-    labels.map(|label| not_compared(&without_id(label), why)).collect()
+    not_compared(&without_id(image.to_string()), why)
 }
 
 pub fn not_compared(disk: &NetworkDisk, why: &str) -> v1::Finding {

@@ -52,20 +52,18 @@ pub async fn compare_disks(
     for disk in disks.iter().filter(|disk| disk.device && disk.usage() == DiskUsage::Copied) {
         apart::ensure_provable(vms.storage(), disk.path.as_ref()).await?;
     }
-    let mut network = backend.list_network_disks(vms, vm, &disks).await?;
+    let network = backend.list_network_disks(vms, vm, &disks).await?;
     for disk in network.iter().filter(|disk| disk.ceph.is_some() && disk.image_id.is_empty()) {
         Fallback::DisksNotCompared.report(vm.name(), format!("{}: {}", disk.label, disk.why_no_id));
     }
     // The disk may have been attached since the check, and an older target would not refuse it.
     ensure_unblocked(&network_disks::warnings(&network))?;
-    network.retain(is_comparable);
     let LastLook(at_written) = last_look(vms.storage().clone(), &disks).await?;
     let host = target.host;
     let (theirs, read) =
         compare(vms, peers, id, vm, target, disks.clone(), network.clone()).await?;
     if network.iter().zip(&theirs).any(|(own, theirs)| own.sample != theirs.sample) {
-        let mut after = backend.list_network_disks(vms, vm, &disks).await?;
-        after.retain(is_comparable);
+        let after = backend.list_network_disks(vms, vm, &disks).await?;
         if let Some(disk) = network_disks::differing(&network, &theirs, &after) {
             bail!("its network disk {} is another one at {host}: its contents differ", disk.label);
         }
@@ -79,10 +77,6 @@ pub async fn compare_disks(
         };
         look.boxed()
     })))
-}
-
-fn is_comparable(disk: &v1::NetworkDisk) -> bool {
-    disk.ceph.is_some() || !disk.servers.is_empty() || disk.bytes != 0
 }
 
 /// The target's QEMU opens a disk again by its path when it begins to write, and a domain's QEMU
@@ -277,6 +271,9 @@ pub async fn answer(
                 Fallback::DisksNotCompared.report(vm.name(), &finding.cause);
             }
             report.findings.push(finding);
+        }
+        if !question.network_disks.is_empty() {
+            report.findings.extend(preflight.strictness().refusals(&xml, &question.network_disks));
         }
         // Their return shows that this agent compares them.
         report.network_disks = question.network_disks;
