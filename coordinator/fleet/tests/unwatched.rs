@@ -14,7 +14,7 @@ use crate::protection::join;
 use crate::recovery::{COPY_SEEN, POLICY, answer, obey, recover, recover_domain, state, task};
 
 /// a1 has the domain `db`, and no agent. That `has_ended` first, or has just fallen silent.
-fn without_agent(has_ended: bool) -> Desk {
+pub fn without_agent(has_ended: bool) -> Desk {
     let mut desk = Desk::with(Limits { recovery: POLICY, ..Limits::default() });
     let a1 = join_a1(&mut desk);
     join(&mut desk, "b1", vec![]);
@@ -272,19 +272,19 @@ fn an_operators_word_expires_if_the_fence_fails() {
 }
 
 /// The host that the next order to start a domain on `host` names.
-fn unheard_of(desk: &mut Desk, host: &str) -> Option<String> {
+pub fn unheard_of(desk: &mut Desk, host: &str) -> Option<String> {
     let step = obey(desk, host, Done);
     let RecoveryStep::Start { unheard, .. } = step else { panic!("{step:?}") };
     unheard.map(|host| host.to_string())
 }
 
-fn recover_to(desk: &mut Desk, dead: &str, places: &[&str]) {
+pub fn recover_to(desk: &mut Desk, dead: &str, places: &[&str]) {
     let places = places.iter().map(|it| (*it).to_owned()).collect();
     desk.ask(|fleet, now, out| fleet.recover(&dead.into(), places, true, now, out)).unwrap();
 }
 
 /// Each of these hosts has a domain, and falls silent together with the `spare` ones.
-fn silent_together(hosts: &[&str], spare: &[&str], is_unlocked: bool) -> Desk {
+pub fn silent_together(hosts: &[&str], spare: &[&str], is_unlocked: bool) -> Desk {
     let recovery = RecoveryLimits { max_hosts: 2, ..POLICY };
     let mut desk = Desk::with(Limits { recovery, ..Limits::default() });
     join(&mut desk, "b1", vec![]);
@@ -320,71 +320,6 @@ fn the_policy_powers_no_host_off_for_a_restart_that_a_silent_spare_holds_back() 
     assert_eq!(fences(&mut desk), 1);
 }
 
-/// c1 has been out of service for an hour when a1 dies.
-#[test]
-fn only_an_operators_word_rules_out_a_host_that_may_have_been_turned_on_again() {
-    type Act = fn(&mut Desk);
-    fn recover_c1(desk: &mut Desk, is_forced: bool) {
-        desk.ask(|fleet, now, out| fleet.recover(&"c1".into(), vec![], is_forced, now, out))
-            .unwrap();
-    }
-    fn fence(desk: &mut Desk) {
-        recover_c1(desk, false);
-        assert!(matches!(obey(desk, "c1", Done), RecoveryStep::Fence(_)));
-    }
-    fn return_and_leave(desk: &mut Desk) {
-        desk.vouch_for("c1");
-        let c1 = join(desk, "c1", vec![]);
-        desk.handle(Event::Disconnected(c1));
-    }
-    let declare: Act = |desk| {
-        desk.ask(|fleet, now, out| fleet.declare_dead(&"c1".into(), None, now, out)).unwrap()
-    };
-    let cases: [(&str, Act, Act, bool); 9] = [
-        ("it is cordoned", |desk| desk.cordon("c1", true), |_| {}, true),
-        ("it was fenced", fence, |_| {}, true),
-        ("it is fenced with a1", |_| {}, fence, false),
-        ("it was fenced, and has the word", fence, |desk| desk.vouch_for("c1"), false),
-        ("it was recovered by force", |desk| recover_c1(desk, true), |_| {}, false),
-        ("it was declared dead", declare, |_| {}, false),
-        ("the word outlasts a leader", |desk| desk.vouch_for("c1"), |desk| desk.restart(), false),
-        ("its agent has been back", return_and_leave, |_| {}, true),
-        ("it was opened", |desk| desk.vouch_for("c1"), |desk| desk.cordon("c1", false), true),
-    ];
-    for (case, early, late, is_unheard) in cases {
-        let mut desk = without_agent(false);
-        let c1 = join(&mut desk, "c1", vec![]);
-        desk.handle(Event::Disconnected(c1));
-        // The policy leaves a cordoned host to its operator.
-        desk.cordon("a1", true);
-        desk.pass(SECOND);
-        early(&mut desk);
-        desk.pass(3600 * SECOND);
-        late(&mut desk);
-        join(&mut desk, "b1", vec![]);
-        desk.pass(2 * COPY_SEEN);
-        recover_to(&mut desk, "a1", &["b1"]);
-        desk.pass(COPY_SEEN);
-        assert_eq!(unheard_of(&mut desk, "b1").is_some(), is_unheard, "{case}");
-    }
-}
-
-#[test]
-fn doctor_asks_for_the_word_while_a_cordoned_host_would_hold_the_policy_back() {
-    for is_unlocked in [true, false] {
-        let mut desk = silent_together(&["a1"], &["c1"], is_unlocked);
-        join(&mut desk, "a1", vec![domain("a1", "a1", Running)]);
-        let asks = |desk: &Desk| {
-            let problems = desk.fleet.problems("0.1.0");
-            problems.iter().any(|it| it.fix.ends_with("rackferry cordon c1 --vouch"))
-        };
-        desk.cordon("c1", true);
-        assert_eq!(asks(&desk), is_unlocked);
-        desk.vouch_for("c1");
-        assert!(!asks(&desk));
-    }
-}
-
 #[test]
 fn an_agent_that_has_said_only_hello_is_unheard() {
     let mut desk = without_agent(false);
@@ -418,29 +353,15 @@ fn hosts_are_asked_again_after_the_death_of_a_host_that_may_have_booted_the_doma
 fn a_host_that_is_vouched_for_gets_time_to_find_a_new_leader() {
     let mut desk = without_agent(false);
     let c1 = join(&mut desk, "c1", vec![]);
-    desk.vouch_for("c1");
     recover_to(&mut desk, "a1", &["b1"]);
     desk.say(c1, Said::Strangers(unmanaged("db", "u1")));
     desk.restart();
+    desk.vouch_for("c1");
     join(&mut desk, "b1", vec![]);
     desk.pass(COPY_SEEN);
     let boots =
         task(&mut desk).filter(|it| matches!(it.step, RecoveryStep::Start { unheard: None, .. }));
     assert_eq!(boots, None);
-}
-
-/// The refusal advises the word for each host that an order names.
-#[test]
-fn an_operator_vouches_for_a_connected_host_that_does_not_answer() {
-    let mut desk = without_agent(false);
-    join(&mut desk, "c1", vec![]);
-    recover_to(&mut desk, "a1", &["b1"]);
-    desk.pass(COPY_SEEN - SECOND);
-    drop(desk.ask(Fleet::recovery_tasks));
-    desk.vouch_for("c1");
-    // It still has 10 s to answer.
-    desk.pass(6 * SECOND);
-    assert_eq!(unheard_of(&mut desk, "b1"), None);
 }
 
 #[test]
@@ -463,6 +384,8 @@ fn a_domain_that_runs_under_another_name_is_not_restarted() {
 fn doctor_advises_no_start_by_hand_while_a_restart_waits() {
     let mut desk = without_agent(false);
     recover_domain(&mut desk);
+    let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
+    assert!(advice.contains("being restarted") && !advice.contains("virsh start"), "{advice}");
     obey(&mut desk, "b1", Locked("it may run elsewhere".into()));
     let advice: String = desk.fleet.problems("0.1.0").into_iter().map(|it| it.fix).collect();
     assert!(advice.contains("it may run elsewhere") && !advice.contains("virsh start"), "{advice}");

@@ -244,7 +244,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::VmBusy { .. } => Reason::VmBusy,
         Refusal::NotMovable(_) => Reason::VmNotMovable,
         Refusal::Disconnected(_) | Refusal::Unheard(_) => Reason::HostDisconnected,
-        Refusal::Connected(_) => Reason::HostConnected,
+        Refusal::Connected(_) | Refusal::NotSilent(_) => Reason::HostConnected,
         Refusal::HostInUse(..) => Reason::HostInUse,
         Refusal::Installation(_) | Refusal::DeclaredDead(_) => Reason::InstallationRefused,
         Refusal::VmMayRun(..) | Refusal::NotFenced(_) => Reason::VmMayRun,

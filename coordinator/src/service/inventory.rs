@@ -65,10 +65,10 @@ impl Services {
         }
         let by = act.by.name.clone();
         let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-            let named = fleet.cordon_as(&by, &reason, &places, cordoned, now, out)?;
             if vouches {
-                fleet.vouch_for(&named, now, out);
+                fleet.vouch_for(&places, now, out)?;
             }
+            let named = fleet.cordon_as(&by, &reason, &places, cordoned, now, out)?;
             let hosts = named.iter().filter_map(|host| fleet.host(host));
             let hosts: Vec<Host> = hosts.map(convert::host).collect();
             let count = hosts.iter().filter(|host| cordoned || !host.cordoned).count();

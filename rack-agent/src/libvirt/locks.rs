@@ -29,7 +29,7 @@ pub(super) async fn ensure_sole_writer(
     {
         bail!(MayBeInUse(format!(
             "its disks have no lock, and virsh migrate may have moved it to {host}, which does not \
-             answer; start that agent; only if no domain of the dead host runs there, this lets \
+             answer; restart that agent; only if no domain of the dead host runs there, this lets \
              them all start: rackferry cordon {host} --vouch"
         )));
     }

@@ -53,7 +53,8 @@ pub struct Cordon {
     pub reason: Option<String>,
     /// Nobody has moved or started a domain there without its agent, or will until that is back.
     ///
-    /// Restarts and failovers of VMs without locks then no longer wait for these hosts.
+    /// Restarts and failovers of VMs without locks then no longer wait for these hosts. Their
+    /// agents must not be connected.
     #[arg(long)]
     pub vouch: bool,
 }

@@ -31,7 +31,8 @@ pub async fn cordon(
 ) -> Result<Code, Failure> {
     let (places, reason) = (Names::all(places.places), reason.unwrap_or_default());
     let hosts = context.client.cordon_as(v1::CordonHostsRequest { places, reason, vouch }).await?;
-    context.print(|| render::site::cordoned(&hosts, true), || render::json::hosts(&hosts));
+    let word = if vouch { "\nvouched for until their agents connect again" } else { "" };
+    context.print(|| render::site::cordoned(&hosts, true) + word, || render::json::hosts(&hosts));
     Ok(Code::Done)
 }
 

@@ -271,11 +271,14 @@ impl Fleet {
         })
     }
 
-    /// Takes an operator's word that no domain comes to these hosts before their agents connect again.
-    pub fn vouch_for(&mut self, hosts: &[HostName], now: Moment, out: &mut Vec<Effect>) {
-        self.request(now, out, |it| {
-            hosts.iter().for_each(|host| vouched::vouch(&mut it.state, host))
-        });
+    /// Takes an operator's word that no domain comes to silent hosts before their agents are back.
+    pub fn vouch_for(
+        &mut self,
+        places: &[String],
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |it| vouched::vouch_for_all(&mut it.state, places))
     }
 
     /// Keeps the first forecast of an evacuation for its report.

@@ -37,7 +37,7 @@ impl Ownership {
         record.memory_bytes = memory_bytes;
         installation::end_recovery(&mut record, installation.as_ref());
         record.installation = installation.or(record.installation);
-        (record.declared_dead, record.is_vouched_for) = (false, false);
+        (record.declared_dead, record.dead_since, record.is_vouched_for) = (false, None, false);
         let why = before.as_ref().and_then(|before| {
             let known = before.installation.is_some();
             let replaced = known && before.installation != record.installation;

@@ -72,9 +72,9 @@ pub(crate) fn declare_dead(
     if record.declared_dead {
         return Ok(());
     }
-    let last = state.store.last_generation();
+    let (last, now) = (state.store.last_generation(), state.now);
     state.store.change_host(host, |record| {
-        record.declared_dead = true;
+        (record.declared_dead, record.dead_since) = (true, Some(now));
         record.lost_up_to = last;
     });
     state.note(true, format!("{host} was declared dead"));

@@ -35,6 +35,9 @@ pub struct HostRecord {
     /// An operator has declared it dead for good.
     #[serde(default)]
     pub declared_dead: bool,
+    /// When it was declared dead, and so was known to be off. Older records lack that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dead_since: Option<Moment>,
     /// What it owned with generations up to this one may have run on an installation that is dead:
     /// that a later one does not list it proves nothing.
     #[serde(default)]
@@ -58,6 +61,7 @@ impl HostRecord {
             is_vouched_for: false,
             installation: None,
             declared_dead: false,
+            dead_since: None,
             recovery: None,
             lost_up_to: Generation::default(),
         }

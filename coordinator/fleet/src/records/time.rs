@@ -92,6 +92,7 @@ fn latest(record: &Record) -> Moment {
         Record::Host(one) => last([
             one.cordon_note.as_ref().map(|note| note.since),
             one.recovery.as_ref().map(|recovery| recovery.since),
+            one.dead_since,
         ]),
         Record::Vm(_) | Record::Limit(_) | Record::Token(_) => Moment(0),
     }

@@ -84,10 +84,13 @@ impl RollCall {
                 !agent.is_heard_in_part(state.now) && (is_too_old || self.has_reported(host))
             })
         };
-        let off_at = super::of(state, dead).map_or(state.now, |recovery| recovery.since);
+        // A host that has died since may have booted the domain, and passed it on.
+        let deaths = state.store.hosts().values().filter_map(|host| host.dead_since);
+        let own = state.store.host(dead).and_then(|host| host.dead_since).unwrap_or(state.now);
+        let off_at = deaths.fold(own, Moment::max);
         // A host that is about to answer gets the time.
         let is_excused = |host: &HostName| {
-            let silent = state.silent_for(host).unwrap_or(state.now.since(self.off_at));
+            let silent = state.silent_for(host).unwrap_or(0);
             (silent >= AGENTS_BACK_NS || state.is_declared_dead(host))
                 && is_ruled_out(state, host, off_at)
         };

@@ -110,6 +110,11 @@ pub enum Refusal {
     /// A host that is to be declared dead has a connected agent.
     #[error("{0} is not dead: its agent is connected")]
     Connected(HostName),
+    /// An operator vouches for a host whose agent is connected.
+    #[error(
+        "the agent of {0} is connected; vouch only for hosts that are off, or whose agent is down"
+    )]
+    NotSilent(HostName),
     /// An agent's installation is not the one that speaks for its host.
     #[error(
         "another installation of the agent is registered for {0}: is this host a clone, or was its state directory \

@@ -123,7 +123,7 @@ impl Scheduling {
             record.cordoned = cordoned;
             record.cordoned_by = by;
             record.cordon_note = None;
-            record.is_vouched_for &= cordoned || record.declared_dead;
+            record.is_vouched_for &= cordoned;
         });
         if cordoned {
             self.look_at_reaching(state, host);

@@ -197,8 +197,9 @@ impl Desk {
 
     /// As `rackferry cordon HOST --vouch`.
     pub fn vouch_for(&mut self, host: &str) {
+        self.ask(|fleet, now, out| fleet.vouch_for(&[host.into()], now, out))
+            .expect("it is silent");
         self.cordon(host, true);
-        self.ask(|fleet, now, out| fleet.vouch_for(&[host.into()], now, out));
     }
 
     pub fn request_commit(&mut self, source: Connection, id: MigrationId) -> Generation {

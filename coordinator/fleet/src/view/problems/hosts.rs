@@ -109,6 +109,9 @@ pub(super) fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
             None if let Some(it) = restart.filter(|it| !it.is_over() && !it.reason.is_empty()) => {
                 format!("do not start it by hand, and wait: its restart is retried ({})", it.reason)
             }
+            None if restart.is_some_and(|it| !it.is_over()) => {
+                "do not start it by hand, and wait: it is being restarted".to_owned()
+            }
             None if was_refused(state, vm) => format!(
                 "{}find out which of its disks are current before you start it by hand, because its \
                  saved XML may name older ones; if it is not needed: rackferry vm forget {}",
@@ -182,7 +185,7 @@ fn or_recover(state: &State, host: &HostName) -> String {
     let unheard = vouched::doubted(state).find(|it| needs_all && *it != host);
     let waits = unheard.map_or_else(String::new, |other| {
         format!(
-            "; its domains without locks are restarted only when {other} answers, is recovered with \
+            "; its domains without locks are restarted only when {other} answers, is fenced with \
              it, or has your word that it does not run them (cordon with --vouch)"
         )
     });
