@@ -170,6 +170,7 @@ impl Agent {
         if let Some(libvirt) = &self.domains.0 {
             tokio::spawn(discovery::watch(vms.clone(), libvirt.clone()));
             tokio::spawn(handovers::watch(vms.clone(), libvirt.clone()));
+            tokio::spawn(super::autostart::catch_up(self.clone(), libvirt.clone()));
         }
         // A manager's domains are in this host's libvirt too.
         let of_manager = config.carrier.as_ref().map(|_| Libvirt::default());

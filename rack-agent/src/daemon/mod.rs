@@ -3,6 +3,7 @@
 //! `rackferry_agent_core`. Only this folder knows [`Agent`]; it hands the others their parts.
 
 mod agent;
+mod autostart;
 pub mod control;
 mod expelled;
 mod image_collector;

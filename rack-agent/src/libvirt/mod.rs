@@ -13,6 +13,7 @@
 //! | `recovery` | `RecoveryBackend` |
 
 pub mod assess;
+mod autostart;
 mod bar;
 mod copied;
 mod definitions;
@@ -140,6 +141,7 @@ pub struct Libvirt {
     files: Arc<files::Files>,
     /// How many domains had autostart at the boot; some may have been removed since.
     autostarts: Arc<AtomicUsize>,
+    missed: Arc<autostart::Missed>,
 }
 
 impl Libvirt {

@@ -1,7 +1,7 @@
 //! What is special about a protected domain (decision 69).
 //!
-//! **Invariant:** neither host of a pair starts the domain after a boot, by itself or by
-//! `virsh start`.
+//! **Invariant:** neither host of a pair starts the domain by its definition after a boot, whether by
+//! autostart or by `virsh start`.
 
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -152,6 +152,15 @@ impl ProtectionBackend for Domains {
         Ok(state == DomainState::Paused(Reason::Operator))
     }
 
+    async fn bar_after_boot(&self, vms: &VmManager, name: &str) -> Result<()> {
+        let Some(libvirt) = &self.0 else { return Ok(()) };
+        // Only the bar of a definition that is held is lifted again.
+        match libvirt.definitions(vms.supervisor()).held_domain(name)? {
+            Some(domain) => bar_file(&domain).await,
+            None => Ok(()),
+        }
+    }
+
     fn guard_start(&self, vm: &Vm) -> Result<Option<UnixStream>> {
         Ok(Some(guards::start::start(self.driver(vm)?.domain(), vm.dir())?))
     }
@@ -257,10 +266,6 @@ impl Configuration for DomainXml {
         let is_same = !autostart && Self::read(&self.libvirt, &self.domain).await?.xml == self.xml;
         ensure!(is_same, "the domain was changed, so it needs a new backup");
         Ok(())
-    }
-
-    async fn bar_after_boot(&self) -> Result<()> {
-        bar_file(&self.domain).await
     }
 }
 

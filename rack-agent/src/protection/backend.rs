@@ -54,10 +54,6 @@ pub struct Offered {
 pub trait Configuration: Send + Sync {
     /// An error ends the pair.
     async fn is_unchanged(&self) -> Result<()>;
-
-    /// Keeps the VM from being started here after a boot of this host, until its pair has ended. Others
-    /// may undo that without a change, so it is repeated. An error ends the pair.
-    async fn bar_after_boot(&self) -> Result<()>;
 }
 
 #[async_trait]
@@ -94,6 +90,12 @@ pub(crate) trait ProtectionBackend: Debug + Send + Sync {
     /// Whether the VM's manager says that an operator has paused it.
     async fn is_suspended(&self, _vm: &Vm) -> Result<bool> {
         Ok(false)
+    }
+
+    /// Keeps the VM's manager from starting it after a boot of this host, until its pair has ended.
+    /// Each change of the VM undoes that, so it is repeated.
+    async fn bar_after_boot(&self, _vms: &VmManager, _name: &str) -> Result<()> {
+        Ok(())
     }
 
     /// Keeps the VM's manager from starting it again once the agent has stopped writing to the

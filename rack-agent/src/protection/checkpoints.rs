@@ -97,9 +97,7 @@ async fn replicate(
     let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
     vm.set_replicated(true);
     // Before the first checkpoint, from which on the backup may take over.
-    if let Some(configuration) = &configuration {
-        configuration.bar_after_boot().await?;
-    }
+    session.context.backends.libvirt.bar_after_boot(vms, vm.name()).await?;
     let marked = marks::set(session, vm).await?;
     let mut images = Vec::new();
     for path in session.note()?.into_iter().flat_map(ReplicaNote::mirrored) {
@@ -125,7 +123,7 @@ async fn replicate(
         last,
     };
     let mut effect = Effect::default();
-    let watch = OptionFuture::from(configuration.as_deref().map(watch));
+    let watch = OptionFuture::from(configuration.as_deref().map(|it| watch(session, it)));
     tokio::select! {
         repeated = stream.repeat(&mut effect, duty.mode, &qmp) => repeated?,
         Some(changed) = watch => return changed,
@@ -138,10 +136,11 @@ async fn replicate(
     pending().await
 }
 
-async fn watch(configuration: &dyn Configuration) -> Result<!> {
+async fn watch(session: &Session, configuration: &dyn Configuration) -> Result<!> {
+    let ProtectionContext { vms, backends, .. } = &session.context;
     loop {
         configuration.is_unchanged().await?;
-        configuration.bar_after_boot().await?;
+        backends.libvirt.bar_after_boot(vms, session.vm.as_str()).await?;
         sleep(COMPARE_EVERY).await;
     }
 }

@@ -125,6 +125,13 @@ async fn examine(session: &Session, abandoned: &mut Abandoned, is_inherited: boo
     {
         session.step_failed(&error);
     }
+    // The backup may still take over, also after the change that has ended its checkpoints.
+    if matches!(session.note(), Ok(Some(note)) if !note.stage.is_destroyed())
+        && let Err(error) =
+            session.context.backends.libvirt.bar_after_boot(vms, session.vm.as_str()).await
+    {
+        session.step_failed(&error);
+    }
     match session.note() {
         Ok(None) => session.set_origin(None),
         // Its backup is about to roll those disks back, or to replace them.

@@ -8,7 +8,7 @@ use rackferry_tests::procs;
 
 use super::guards::{definition, is_barred, prints, protect, saved_changes, suspend_until_barred};
 use super::newer_disks::with_local_disk;
-use super::power::NAME;
+use super::power::{NAME, disk};
 use super::wait_for;
 
 fn is_file_barred(host: &Libvirt<'_>) -> bool {
@@ -67,6 +67,11 @@ fn the_bar_for_a_boot_outlasts_definitions_and_ends_with_its_pair() {
 
         protect(site);
         site.kill_coordinators();
+        // This ends the checkpoints, but not the pair.
+        primary.virsh(&["desc", NAME, "--config", "changed"]).unwrap();
+        let defined =
+            defined.replace("  <memory", "  <description>changed</description>\n  <memory");
+        wait_for(|| is_file_barred(primary));
         boot_again(site, backup);
         boot_again(site, primary);
         assert_refused(primary);
@@ -75,5 +80,29 @@ fn the_bar_for_a_boot_outlasts_definitions_and_ends_with_its_pair() {
         wait_for(|| primary.virsh(&["start", NAME]).is_ok());
         prints(site, &["protection", "list"], "\"protected\"");
         assert_eq!(definition(primary), defined);
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: the agent asks for ten seconds"]
+fn a_missed_autostart_is_not_made_up_for_beside_a_copy_on_another_host() {
+    with_local_disk(|site, [primary, other]| {
+        let defined = definition(primary);
+        primary.virsh(&["autostart", NAME]).unwrap();
+        // That change ends the pair, and the next one holds the autostart.
+        wait_for(|| site.lab().printed("agent-a-1").matches("the first copy is sent").count() == 2);
+        protect(site);
+        boot_again(site, other);
+        boot_again(site, primary);
+        site.start_agent("b-1").unwrap();
+        site.cli_json(&["unprotect", NAME, "--force"]).unwrap();
+        wait_for(|| other.state_of(NAME).is_none());
+        fs::copy(disk(primary), disk(other)).unwrap();
+        other.start_xml(NAME, &defined).unwrap();
+        prints(site, &["doctor"], "it runs here");
+
+        site.start_agent("a-1").unwrap();
+        wait_for(|| site.lab().printed("agent-a-1").contains("is not started here"));
+        assert_eq!(primary.state_of(NAME).as_deref(), Some("shut off"));
     });
 }

@@ -1,4 +1,4 @@
-//! Asks the coordinator for a VM's owner before an operator starts it here: a second copy would
+//! Asks the coordinator for a VM's owner before it is started here: a second copy would
 //! write to the same disks.
 
 use std::time::Duration;
@@ -59,6 +59,19 @@ pub async fn check(agent: &Agent, vm: &str) -> Result<Option<String>, String> {
     };
     Fallback::OwnerNotChecked.report(vm, &warning);
     Ok(Some(warning))
+}
+
+/// Why a domain that has missed its autostart must not be started here, if it must not. Without a
+/// coordinator it may, as it would have been at the boot.
+pub async fn elsewhere(agent: &Agent, vm: &str) -> Option<String> {
+    let mut last = Status::deadline_exceeded("no answer");
+    let answer = timeout(ANSWER_WITHIN, ask(agent, vm, false, &mut last)).await;
+    let Ok(Some(GetVmOwnerResponse { host, advice })) = answer else {
+        let why = format!("no coordinator can tell whether it runs elsewhere ({})", last.message());
+        Fallback::OwnerNotChecked.report(vm, why);
+        return None;
+    };
+    (!host.is_empty()).then(|| format!("it belongs to {host}: {advice}"))
 }
 
 /// Says that a start which was checked has failed, so that other hosts may start the VM at once.

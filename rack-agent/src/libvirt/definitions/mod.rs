@@ -124,6 +124,11 @@ impl<'a> Definitions<'a> {
         self.file(name).exists()
     }
 
+    /// The domain of this VM, if its definition is held.
+    pub(super) fn held_domain(&self, name: &str) -> Result<Option<Domain>> {
+        self.read(name)?.map(|held| Ok(held.domain.domain()?)).transpose()
+    }
+
     /// Whether its autostart is only off while it is held.
     pub fn has_autostart(&self, name: &str) -> Result<bool> {
         Ok(self.read(name)?.is_some_and(|held| held.autostart))
@@ -349,7 +354,7 @@ impl<'a> Definitions<'a> {
     }
 
     /// The VM belongs here: gives its domain its autostart. If this host has booted without that,
-    /// the domain is started now.
+    /// the domain is to be started now.
     pub(crate) async fn restore(&self, name: &str) -> Result<()> {
         self.set_barred(name, false).await?;
         let Some(held) = self.read(name)? else { return Ok(()) };
@@ -363,7 +368,7 @@ impl<'a> Definitions<'a> {
             if matches!(standing, Some(DomainState::Off(_))) && held.has_missed_autostart()? {
                 // Once: it may take long, and fail as it would have at the boot.
                 self.release(name).await?;
-                tokio::spawn(start(client, domain));
+                self.libvirt.missed.add(name, domain);
             }
         }
         self.release(name).await
@@ -561,16 +566,6 @@ async fn ended(client: &Client, domain: &Domain) -> Result<Option<DomainState>> 
             Some(DomainState::Paused(Reason::Migration)) => bail!("libvirt has not ended it yet"),
             started => return Ok(started),
         }
-    }
-}
-
-async fn start(client: Client, domain: Domain) {
-    match client.call(call::start(&domain)).await {
-        Ok(()) => info!(
-            domain = domain.name,
-            "started, as its host has booted while its autostart was held"
-        ),
-        Err(error) => warn!(domain = domain.name, %error, "the domain's autostart has failed"),
     }
 }
 

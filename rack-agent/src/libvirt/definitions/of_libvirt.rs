@@ -1,19 +1,18 @@
 //! libvirt's own files of definitions and autostart, for what its calls do not tell or make durable.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, call};
+use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 
 use crate::host::files::unless_missing;
 use crate::libvirt::bar;
-use crate::vm::identity::uuid;
 use crate::vm::state_dir::sync_dir;
 
 /// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
@@ -33,27 +32,25 @@ pub(in crate::libvirt) async fn has_late_bar(domain: &Domain, has_arrived: bool)
 /// transient domain has none. Durable when this returns.
 pub(in crate::libvirt) async fn bar_file(domain: &Domain) -> Result<()> {
     let file = file_of_libvirt(domain);
-    // libvirt reads only names that end in `.xml`, and a domain's name may leave no room for more.
-    let new = file.with_file_name(format!(".{}.rackferry", uuid(domain)));
-    let barred = spawn_blocking(move || add_bar(&file, &new)).await?;
+    let barred = spawn_blocking(move || add_bar(&file)).await?;
     barred.with_context(|| format!("cannot bar {}", file_of_libvirt(domain).display()))
 }
 
-fn add_bar(file: &Path, new: &Path) -> Result<()> {
+fn add_bar(file: &Path) -> Result<()> {
+    let folder = file.parent().context("it has no folder")?;
     let read = || unless_missing(fs::read_to_string(file));
     let mut found = read()?;
     while let Some(xml) = found.as_ref().filter(|xml| !bar::is_in(xml)) {
-        let mut written =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(new)?;
-        written.write_all(bar::set(xml, true).as_bytes())?;
-        written.sync_all()?;
+        // A guard may do this at the same time. libvirt reads only names that end in `.xml`.
+        let mut new = NamedTempFile::with_prefix_in(".rackferry-", folder)?;
+        new.write_all(bar::set(xml, true).as_bytes())?;
+        new.as_file().sync_all()?;
         // libvirt may have replaced or removed its file during that flush.
         let now = read()?;
         if now == found {
-            fs::rename(new, file)?;
-            return Ok(file.parent().map_or(Ok(()), sync_dir)?);
+            new.persist(file)?;
+            return Ok(sync_dir(folder)?);
         }
-        fs::remove_file(new)?;
         found = now;
     }
     Ok(())
@@ -98,16 +95,30 @@ mod tests {
     #[test]
     fn only_a_file_that_is_there_gets_a_bar_and_only_one() {
         let folder = tempfile::tempdir().unwrap();
-        let [file, new] = ["web.xml", "new"].map(|name| folder.path().join(name));
-        add_bar(&file, &new).unwrap();
+        let file = folder.path().join("web.xml");
+        add_bar(&file).unwrap();
         assert!(!file.exists());
         let xml = "<!-- libvirt's warning -->\n<domain>\n</domain>\n";
         let moved = bar::set_moved(xml);
         for (before, after) in [(xml, &bar::set(xml, true)), (&moved, &moved)] {
             fs::write(&file, before).unwrap();
-            add_bar(&file, &new).unwrap();
+            add_bar(&file).unwrap();
             assert_eq!(fs::read_to_string(&file).unwrap(), *after);
-            assert!(!new.exists());
+            assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
+        }
+    }
+
+    #[test]
+    fn an_agent_and_its_guard_may_write_the_bar_at_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("web.xml");
+        for _ in 0..50 {
+            fs::write(&file, "<domain>\n</domain>\n").unwrap();
+            std::thread::scope(|both| {
+                both.spawn(|| add_bar(&file).unwrap());
+                add_bar(&file).unwrap();
+            });
+            assert!(bar::is_in(&fs::read_to_string(&file).unwrap()));
         }
     }
 }

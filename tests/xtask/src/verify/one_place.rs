@@ -43,6 +43,8 @@ const RULES: &[Rule] = &[
             "migrator/src/postcopy/mod.rs",
             "migrator/src/precedence/mod.rs",
             "rack-agent/src/host/note/mod.rs",
+            // libvirt's definitions,
+            "rack-agent/src/libvirt/definitions/of_libvirt.rs",
             // the folders of VMs,
             "rack-agent/src/vm/state_dir/aside.rs",
             "rack-agent/src/vm/state_dir/mod.rs",
