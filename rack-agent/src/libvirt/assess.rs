@@ -249,7 +249,10 @@ async fn local_disks(
     }
     if obstacle.is_none() && !names.is_empty() {
         let cause = format!("it has local disks, which must be copied: {}", names.join(", "));
-        let fix = format!("set libvirt.local_disks = {:?} in agent.toml", Vec::from_iter(folders));
+        let fix = format!(
+            "set local_disks = {:?} under [libvirt] in agent.toml",
+            Vec::from_iter(folders)
+        );
         vm.findings.push(warning(cause, fix));
     }
     Ok(names)

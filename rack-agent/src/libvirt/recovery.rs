@@ -46,8 +46,7 @@ impl RecoveryBackend for Domains {
         definition.network_disks =
             preflight::network_disks::of_definition(libvirt, storage, &definition, Some(domain))
                 .await?;
-        let saved = &mut definition.network_disks;
-        Box::pin(preflight::restart::prove(libvirt, vm, domain, saved)).await?;
+        Box::pin(preflight::restart::prove(libvirt, vm, domain, &mut definition)).await?;
         Ok(definition)
     }
 
@@ -195,7 +194,8 @@ async fn boot(
     }
     // This comes first, because the read of a header can take the lock of a guest at Ceph.
     locks::ensure_sole_writer(recovery, libvirt, &name, &definition.xml).await?;
-    passes(preflight::off::arrives(&recovery.preflight, libvirt, &definition, Vec::new()).await?)?;
+    let (checks, strictness) = (&recovery.preflight, recovery.preflight.restart_strictness());
+    passes(preflight::off::arrives(checks, libvirt, &definition, Vec::new(), strictness).await?)?;
     if is_defined {
         let is_saved = client.call(call::has_saved_memory(domain)).await?;
         ensure!(!is_saved, "it has outdated saved memory here: virsh managedsave-remove");

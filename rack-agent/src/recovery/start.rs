@@ -13,7 +13,7 @@ use super::saved::{WITH_TPM, unpack};
 use super::{Outdated, Recovery, chains, marks};
 use crate::host::storage::{ImageLocked, StorageError, disk_identity};
 use crate::migration::preflight::disks::compared;
-use crate::migration::preflight::{self, Blocked};
+use crate::migration::preflight::{self, Blocked, Strictness};
 use crate::spec::VmSpec;
 use crate::vm::{MigrationId, NotedDomain, Role, VmState};
 
@@ -151,7 +151,9 @@ fn saved_network_disks(order: &v1::RecoveryOrder) -> Vec<v1::NetworkDisk> {
 pub async fn not_compared(recovery: &Recovery, order: &v1::RecoveryOrder) -> String {
     let mut disks = saved_network_disks(order);
     let mut findings = preflight::network_disks::warnings(&disks);
-    findings.extend(recovery.preflight.compare_network_disks("", &mut disks).await);
+    findings.extend(
+        recovery.preflight.compare_network_disks("", &mut disks, Strictness::default()).await,
+    );
     let mut causes = recovery.warnings.lock().get(&order.vm).cloned().unwrap_or_default();
     causes.extend(findings.into_iter().map(|finding| finding.cause));
     causes.join("; ")

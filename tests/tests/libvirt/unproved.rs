@@ -18,11 +18,19 @@ use crate::common::two_libvirts;
 
 const REFUSED: &str = "this host refuses unproved disks";
 
-/// The lines of the log of a-1 in which it has saved a domain's definition.
-fn saved(lab: &Lab, name: &str) -> Vec<String> {
-    let log = lab.printed("agent-a-1");
+/// Waits until a-1 has saved a domain's definition, or an obstacle with these words.
+#[track_caller]
+fn await_saved(lab: &Lab, name: &str, obstacle: Option<&str>) {
     let is_of_it = |it: &&str| it.contains("saved for a restart") && it.contains(name);
-    log.lines().filter(is_of_it).map(str::to_owned).collect()
+    let words = obstacle.unwrap_or("obstacle=\"\"");
+    wait_for(|| {
+        lab.printed("agent-a-1").lines().rfind(is_of_it).is_some_and(|it| it.contains(words))
+    });
+}
+
+/// Settings with which only b-1 refuses unproved disks.
+fn strict() -> Settings {
+    Settings { agent: ["", "unproved_disks = 'refuse'\n"], ..Settings::with_libvirt() }
 }
 
 /// Cuts the power of a-1, and gives the ends of its restarts.
@@ -60,8 +68,7 @@ fn a_strict_host_takes_no_domain_whose_network_disks_are_unproved() {
     [&here, &there].into_iter().for_each(|host| ceph.give_secret(host).unwrap());
     let disk = file(&lab, "disk", &noise(1, MIB));
     let (nbd, iscsi) = (san.nbd(&disk).unwrap(), san.iscsi(&disk).unwrap());
-    let agent = ["", "unproved_disks = 'refuse'\n"];
-    let mut site = Site::up(&lab, Settings { agent, ..Settings::with_libvirt() }).unwrap();
+    let mut site = Site::up(&lab, strict()).unwrap();
     for name in ["proved", "hidden"] {
         ceph.import(&disk, name).unwrap();
     }
@@ -73,8 +80,11 @@ fn a_strict_host_takes_no_domain_whose_network_disks_are_unproved() {
         ("on-iscsi", iscsi.source.clone()),
     ] {
         start(&site, &here, name, &san::disk("vda", "none", &source), &[1]);
-        wait_for(|| !saved(&lab, name).is_empty());
+        await_saved(&lab, name, None);
     }
+    start(&site, &here, "next-start", "", &[1]);
+    let later = file(&lab, "later.xml", san::disk("vda", "none", &nbd.source).as_bytes());
+    here.virsh(&["attach-device", "next-start", later.to_str().unwrap(), "--config"]).unwrap();
     let off = domain(&lab, "shut-off", &san::disk("vda", "none", &nbd.source));
     fs::write(lab.folder().join("off.xml"), off).unwrap();
     here.virsh(&["define", lab.folder().join("off.xml").to_str().unwrap()]).unwrap();
@@ -83,9 +93,12 @@ fn a_strict_host_takes_no_domain_whose_network_disks_are_unproved() {
         assert_eq!(site.cli_json(&["migrate", name, "--to", "b-1"]).unwrap()["phase"], "done");
     }
     hide_secret(&lab, &there);
-    for (name, fix) in
-        [("on-nbd", "unproved_disks"), ("on-iscsi", "unproved_disks"), ("hidden", "same_ceph")]
-    {
+    for (name, fix) in [
+        ("next-start", "unproved_disks"),
+        ("on-nbd", "unproved_disks"),
+        ("on-iscsi", "unproved_disks"),
+        ("hidden", "same_ceph"),
+    ] {
         assert_eq!(site.cli_code(&["check", name, "--to", "b-1"]).unwrap(), Some(3), "{name}");
         let why = said(&site, &["migrate", name, "--to", "b-1"]);
         assert!(why.contains(REFUSED) && why.contains(fix), "{why}");
@@ -126,14 +139,16 @@ fn no_domain_is_restarted_from_an_image_that_has_got_the_name_of_its_own() {
     let ceph = san.ceph(SERVER).unwrap();
     let [mut dead, new] = two_libvirts(&lab);
     [&dead, &new].into_iter().for_each(|host| ceph.give_secret(host).unwrap());
-    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    let mut site = Site::up(&lab, strict()).unwrap();
     let disk = file(&lab, "disk", &noise(1, MIB));
     let rbd = |line: String| drop(ceph.run(&format!("rbd {line}")).unwrap());
     let rename = |name: &str| rbd(format!("rename vms/{name} vms/{name}-old"));
-    for name in ["untouched", "before-save", "nameless", "after-save"] {
+    let begin = |host: &Libvirt<'_>, name: &str| {
         ceph.import(&disk, name).unwrap();
-        start(&site, &dead, name, &san::disk("vda", "none", &ceph.source(name)), &[1]);
-    }
+        let devices = san::disk("vda", "none", &ceph.source(name));
+        host.start_xml(name, &domain(&lab, name, &devices)).unwrap();
+    };
+    ["untouched", "before-save", "after-save"].into_iter().for_each(|name| begin(&dead, name));
     let overlay = lab.folder().join("overlay");
     procs::shell(r#"qemu-img create -q -f qcow2 "$0" 1M; truncate -s 4M "$0""#, &[&overlay])
         .unwrap();
@@ -141,19 +156,22 @@ fn no_domain_is_restarted_from_an_image_that_has_got_the_name_of_its_own() {
     ceph.import(&disk, "base").unwrap();
     rbd("snap create vms/base@s".to_owned());
     start(&site, &dead, "on-snapshot", &on_snapshot(&ceph, &nbd.source, "base"), &[1]);
-    for name in ["untouched", "before-save", "nameless", "after-save", "on-snapshot"] {
-        wait_for(|| !saved(&lab, name).is_empty());
+    for name in ["untouched", "before-save", "after-save", "on-snapshot"] {
+        await_saved(&lab, name, None);
     }
 
-    // The next agent has never seen these images under their names.
+    // The next agent has only the notes of this one, and nothing of the domains that start now.
     site.stop_agent("a-1").unwrap();
-    ["before-save", "nameless"].into_iter().for_each(rename);
-    ceph.import(&disk, "before-save").unwrap();
+    ["never-seen", "nameless"].into_iter().for_each(|name| begin(&dead, name));
+    ["before-save", "never-seen", "nameless"].into_iter().for_each(rename);
+    ["before-save", "never-seen"].into_iter().for_each(|name| ceph.import(&disk, name).unwrap());
+    rbd("snap create vms/base@backup".to_owned());
     site.start_agent("a-1").unwrap();
     let why = "does not lead to the image that it runs on";
-    for name in ["before-save", "nameless"] {
-        wait_for(|| saved(&lab, name).last().is_some_and(|it| it.contains(why)));
-    }
+    ["never-seen", "nameless"].into_iter().for_each(|name| await_saved(&lab, name, Some(why)));
+    // The coordinator asks again only when it has stored the last answer.
+    dead.start_xml("last", &domain(&lab, "last", "")).unwrap();
+    await_saved(&lab, "last", None);
     site.kill_agent("a-1").unwrap();
     rename("after-save");
     ["nameless", "after-save"].into_iter().for_each(|name| ceph.import(&disk, name).unwrap());
@@ -162,9 +180,16 @@ fn no_domain_is_restarted_from_an_image_that_has_got_the_name_of_its_own() {
 
     let restart = recover(&mut site, &mut dead);
     assert_eq!(restart("untouched")["state"], "started");
-    assert_down(&restart("before-save"), why);
+    assert_down(&restart("before-save"), "is another image here");
+    assert_down(&restart("never-seen"), why);
     assert_down(&restart("nameless"), why);
     assert_down(&restart("after-save"), "is another image here");
     assert_down(&restart("on-snapshot"), "another snapshot has got the name");
-    assert_eq!(new.virsh(&["list", "--all", "--name"]).unwrap().trim(), "untouched");
+    let listed = new.virsh(&["list", "--all", "--name"]).unwrap();
+    assert_eq!(Vec::from_iter(listed.split_whitespace().filter(|it| *it != "last")), ["untouched"]);
+
+    rbd("rm --no-progress vms/before-save".to_owned());
+    rbd("rename vms/before-save-old vms/before-save".to_owned());
+    site.cli(&["recover", "a-1"]).unwrap();
+    assert_eq!(new.state_of("before-save").as_deref(), Some("running"));
 }

@@ -81,6 +81,8 @@ kinds! {
         "name and UUID of a domain of libvirt";
     PROTECTED = "VM/protected", Write, Holds,
         "the VM has been in a pair since it was started";
+    PROVED_IMAGES = "VM/proved-images.json", Nothing, Absent,
+        "the IDs of the [images at Ceph](../decisions/0223-what-a-name-or-a-header-hides.md) that a domain's QEMU was seen to use";
     MIGRATION_SETTINGS = "VM/migration-settings.json", Write, Fails,
         "QEMU's own migration settings, during a migration";
     WRITES_LIMITED = "VM/writes-limited", Write, Holds,

@@ -44,6 +44,8 @@ fn an_unreadable_note_counts_as_absent_only_if_that_is_the_careful_answer() {
         "STATE/hooks/running",
         // Its blocks then serve nobody, and their file stays.
         "STATE/prepared-blocks/*.json",
+        // The images must then be proved anew.
+        "VM/proved-images.json",
         // Without these the agent resumes no guest, and takes it that the target may have the VM.
         "VM/ending-mirrors",
         "VM/not-let-run",

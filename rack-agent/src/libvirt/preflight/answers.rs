@@ -29,29 +29,18 @@ impl<T: Clone> Answers<T> {
         outlasts: fn(&T, &T) -> bool,
     ) -> T {
         let Some(run) = run else { return find.await };
-        let found = match self.last(run, &question) {
+        let key = format!("{run:?} {question}");
+        let before = self.0.lock().get(&key).cloned();
+        let found = match before {
             Some((at, found)) if at.elapsed() < ASKED_AGAIN => return found,
             before => {
                 let new = find.await;
                 before.map(|(_, old)| old).filter(|old| outlasts(old, &new)).unwrap_or(new)
             }
         };
-        self.note(run, &question, found.clone());
-        found
-    }
-
-    /// An answer of any age, with its time.
-    pub fn last(&self, run: &Domain, question: &str) -> Option<(Instant, T)> {
-        self.0.lock().get(&key(run, question)).cloned()
-    }
-
-    pub fn note(&self, run: &Domain, question: &str, answer: T) {
         let mut answers = self.0.lock();
         answers.retain(|_, (at, _)| at.elapsed() < FORGOTTEN);
-        answers.insert(key(run, question), (Instant::now(), answer));
+        answers.insert(key, (Instant::now(), found.clone()));
+        found
     }
-}
-
-fn key(run: &Domain, question: &str) -> String {
-    format!("{run:?} {question}")
 }

@@ -41,8 +41,9 @@ pub async fn compare(
                 if found.is_none() && disk.snapshot_id != 0 {
                     found = other_snapshot(libvirt, &named, disk).await;
                 }
-                let judge = |finding, image: &&Remote| strictness.judge(image, finding);
-                return found.map(|finding| named.iter().fold(finding, judge));
+                // Only a disk that matters is listed although the domain does not run with it.
+                let matters = named.is_empty() || named.iter().any(|it| it.matters());
+                return found.map(|it| if matters { strictness.judge_at_ceph(it) } else { it });
             }
             Some(_) if !needs_proof => {}
             Some(_) => {
@@ -136,7 +137,7 @@ async fn other_ceph(disk: &NetworkDisk, why_no_id: &str) -> Option<v1::Finding> 
         disk.label
     );
     let fix = "give both hosts the program rbd and a secret that is not private; or, if all hosts \
-               reach the same Ceph, set libvirt.same_ceph = true in this host's agent.toml";
+               reach the same Ceph, set same_ceph = true under [libvirt] in this host's agent.toml";
     Some(blocks(FindingCode::File, cause, fix))
 }
 
@@ -156,8 +157,8 @@ fn verdict(disk: &NetworkDisk, here: Found) -> Option<v1::Finding> {
             format!("its network disk {label} cannot be opened here: {why}")
         }
     };
-    let fix =
-        "give this host the ceph.conf and the secret of the VM's Ceph, or choose another target";
+    let fix = "give this host the ceph.conf and the secret of the VM's Ceph, or choose another target; \
+               if the VM's image was renamed, give it its name again";
     Some(blocks(FindingCode::File, cause, fix))
 }
 

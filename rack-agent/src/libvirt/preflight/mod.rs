@@ -21,6 +21,7 @@ use std::path::Path;
 use async_trait::async_trait;
 use rackferry_libvirt::disks::{Source, Startup};
 use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::wire::call::storage;
 use rackferry_proto::v1::{self, FindingCode};
 
 use self::domain::{Consent, Departure, blocked_by};
@@ -98,10 +99,13 @@ impl PreflightBackend for Domains {
         let libvirt = self.libvirt()?;
         // This XML also has the bases that libvirt has found in headers.
         let driver = self.driver(vm)?;
-        let xml = super::xml::live(&libvirt.connect().await?, driver.domain()).await?;
+        let (client, domain) = (libvirt.connect().await?, driver.domain());
+        let xml = super::xml::live(&client, domain).await?;
+        let next = super::xml::or_live(&client, domain, storage::next_xml(domain)).await?;
         headers::refuse_running(vm, &xml).await?;
-        let named = network_disks::of_running(libvirt, vm, driver.domain(), &xml).await?;
-        Ok([named, in_arguments(vm.spec())].concat())
+        let named = network_disks::of_running(libvirt, vm, domain, &xml).await?;
+        let defined = network_disks::only_defined(libvirt, &xml, &next).await?;
+        Ok([named, defined, in_arguments(vm.spec())].concat())
     }
 
     async fn open_network_disks(&self, xml: &str, strictness: Strictness) -> Vec<v1::Finding> {

@@ -1,11 +1,12 @@
 //! The network disks of a domain as its source lists them: with the IDs of those at Ceph, and with the
 //! servers, serial numbers and contents of the others. Its target [compares](super::comparison) these.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::join_all;
-use rackferry_libvirt::disks::{Remote, remotes};
+use rackferry_libvirt::disks::{Drive, Remote, Source, drives};
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{self, CephImage, DiskServer, NetworkDisk};
@@ -63,6 +64,22 @@ pub async fn of_running(
         disk.replaced |= replaced.contains(&image);
     }
     Ok(disks)
+}
+
+/// Those that matter, and that a domain which runs by the XML `live` gets only at its `next` start.
+pub async fn only_defined(libvirt: &Libvirt, live: &str, next: &str) -> Result<Vec<NetworkDisk>> {
+    let live = opening::images(live)?;
+    let place = |it: &Remote| {
+        let Remote { protocol, name, snapshot, servers, socket, config, .. } = it.clone();
+        (protocol, name, snapshot, servers, socket, config)
+    };
+    let is_new =
+        |image: &Remote| image.matters() && live.iter().all(|it| place(it) != place(image));
+    let all = opening::images(next)?.into_iter().filter(is_new).map(|image| {
+        let part = format!("{} of its definition", image.part);
+        describe(libvirt, Remote { part, ..image }, None)
+    });
+    join_all(all).await.into_iter().collect()
 }
 
 /// Whether the name of a disk now leads to a smaller image than its guest sees.
@@ -225,12 +242,24 @@ pub async fn of_definition(
     }
     let named = Description { name: "any".to_owned(), ..Description::read(xml)? };
     all.extend(in_arguments(&spec(&named, |_| false)?));
-    let bases = remotes(xml)?.iter().filter(|remote| remote.is_base).count();
-    let in_headers = in_headers(storage, disks).await;
-    if in_headers.len() > bases {
-        all.extend(in_headers);
-    }
+    let listed = with_network_base(xml)?;
+    let mut files = disks.clone();
+    files.retain(|file| !listed.iter().any(|it| it == Path::new(&file.path)));
+    all.extend(in_headers(storage, &files).await);
     Ok(all)
+}
+
+/// The files for which the XML itself names a base on a server.
+fn with_network_base(xml: &str) -> Result<Vec<PathBuf>> {
+    let last_file = |drive: Drive| {
+        let bases = drive.bases?;
+        let remote = bases.iter().position(|base| base.source.is_none())?;
+        match remote.checked_sub(1).map_or(Some(drive.source), |at| bases[at].source.clone())? {
+            Source::Path(path) => Some(path),
+            Source::Volume(_) => None,
+        }
+    };
+    Ok(drives(xml)?.into_iter().filter_map(last_file).collect())
 }
 
 fn at_ceph(remote: Remote) -> CephImage {
@@ -241,6 +270,40 @@ fn at_ceph(remote: Remote) -> CephImage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_base_of_one_disk_does_not_stand_for_that_of_another() {
+        let disk = |file: &str, base: &str| {
+            format!("<disk><source file='{file}'/>{base}<target dev='vd{}'/></disk>", &file[1..])
+        };
+        let remote =
+            "<backingStore><format type='raw'/><source protocol='nbd' name='base'/></backingStore>";
+        let file = format!(
+            "<backingStore><format type='qcow2'/><source file='/middle'/>{remote}</backingStore>"
+        );
+        let disks = [disk("/a", remote), disk("/b", ""), disk("/c", &file)].concat();
+        let xml = format!("<domain><devices>{disks}</devices></domain>");
+        assert_eq!(with_network_base(&xml).unwrap(), ["/a", "/middle"].map(PathBuf::from));
+    }
+
+    #[tokio::test]
+    async fn a_disk_that_only_the_definition_has_is_listed_if_it_matters() {
+        let disk = |host: &str, more: &str| {
+            format!(
+                "<disk><source protocol='nbd'><host name='{host}'/></source>{more}<target dev='vda'/></disk>"
+            )
+        };
+        let domain = |disk: String| format!("<domain><devices>{disk}</devices></domain>");
+        let live = domain(disk("203.0.113.7", ""));
+        for (next, expected) in [
+            (disk("203.0.113.7", ""), None),
+            (disk("203.0.113.8", "<readonly/>"), None),
+            (disk("203.0.113.8", ""), Some("vda of its definition (nbd)")),
+        ] {
+            let found = only_defined(&Libvirt::default(), &live, &domain(next)).await.unwrap();
+            assert_eq!(found.first().map(|it| it.label.as_str()), expected);
+        }
+    }
 
     #[tokio::test]
     async fn a_restart_is_told_the_size_of_a_disk_and_the_sample_of_its_base() {

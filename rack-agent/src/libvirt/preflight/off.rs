@@ -20,7 +20,7 @@ use crate::libvirt::copied::Survey;
 use crate::libvirt::{Libvirt, note_user, off, optional_media, spec, variables};
 use crate::migration::preflight::disks::{self, judge};
 use crate::migration::preflight::{
-    Preflight, ensure_unblocked, listed, network_disks, target, warns,
+    Preflight, Strictness, ensure_unblocked, listed, network_disks, target, warns,
 };
 use crate::spec::VmSpec;
 use crate::vm::identity::vm_name;
@@ -160,6 +160,7 @@ pub async fn arrives(
     libvirt: &Libvirt,
     definition: &v1::Definition,
     coming: Vec<Source>,
+    strictness: Strictness,
 ) -> Result<Vec<v1::Finding>> {
     let (described, spec) = spec_of(&definition.xml)?;
     note_user(&definition.xml);
@@ -173,11 +174,11 @@ pub async fn arrives(
     findings.extend(judge::for_boot(&preflight.vms, &definition.disks, &optional).await);
     findings.extend(firmware::unfit(preflight.vms.storage(), &definition.xml, 0).await);
     findings.extend(
-        network_disks::at_target(preflight, &definition.xml, &definition.network_disks).await,
+        network_disks::at_target(preflight, &definition.xml, &definition.network_disks, strictness)
+            .await,
     );
     if ensure_unblocked(&findings).is_ok() {
-        findings
-            .extend(headers::before_boot(libvirt, &definition.xml, preflight.strictness()).await);
+        findings.extend(headers::before_boot(libvirt, &definition.xml, strictness).await);
     }
     let barred =
         definition.disks.iter().map(|it| images::barred(&preflight.vms, it, &definition.xml));

@@ -25,7 +25,7 @@ use crate::vm::{QemuProcess, Vm};
 /// A smaller cookie is no address, so it may be any process's.
 const LOWEST_ADDRESS: u64 = 1 << 32;
 const REMEDY: &str = "if you are sure that its names at Ceph still mean what they meant to the VM, \
-    move it with virsh, or set libvirt.lasting_names = true in this host's agent.toml";
+    move it with virsh, or set lasting_names = true under [libvirt] in this host's agent.toml";
 
 /// Those of a running domain's images that its QEMU does not have open. Each comes with the ID that its
 /// name leads to. Fails with an [`Obstacle`] where Ceph cannot show that. Cancel safe.

@@ -96,14 +96,20 @@ impl Preflight {
         Strictness::of(&self.config)
     }
 
+    /// The same for a restart.
+    pub(crate) fn restart_strictness(&self) -> Strictness {
+        Strictness::of_restart(&self.config)
+    }
+
     /// What shows that network disks are others here than at their source. Only domains have such
     /// disks. Without `xml`, only IDs and servers are compared. Cancel safe.
     pub async fn compare_network_disks(
         &self,
         xml: &str,
         disks: &mut [v1::NetworkDisk],
+        strictness: Strictness,
     ) -> Vec<v1::Finding> {
-        self.backends.libvirt.compare_network_disks(xml, disks, self.strictness()).await
+        self.backends.libvirt.compare_network_disks(xml, disks, strictness).await
     }
 
     /// What the CPU of such a VM has here, by QEMU's word. Cancel safe.

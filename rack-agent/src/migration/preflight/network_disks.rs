@@ -10,7 +10,9 @@ use futures::future::join_all;
 use rackferry_libvirt::disks::{Remote, remotes};
 use rackferry_proto::v1::{self, FindingCode, NetworkDisk};
 
-use super::{Preflight, PreflightBackend, blocks, disks_refused, ensure_unblocked, warns};
+use super::{
+    Preflight, PreflightBackend, Strictness, blocks, disks_refused, ensure_unblocked, warns,
+};
 use crate::host::storage::{STORAGE_LIMIT, Storage, image};
 use crate::spec::VmSpec;
 use crate::vm::{Vm, VmManager};
@@ -54,12 +56,16 @@ pub(super) async fn check(
 }
 
 /// Opens those of the domain that `xml` describes, and compares them with what its source has `told`.
-pub async fn at_target(preflight: &Preflight, xml: &str, told: &[NetworkDisk]) -> Vec<v1::Finding> {
-    let strictness = preflight.strictness();
+pub async fn at_target(
+    preflight: &Preflight,
+    xml: &str,
+    told: &[NetworkDisk],
+    strictness: Strictness,
+) -> Vec<v1::Finding> {
     let mut findings = preflight.backends.libvirt.open_network_disks(xml, strictness).await;
     // Another wait for a silent storage would outlast the coordinator's patience.
     if ensure_unblocked(&findings).is_ok() {
-        findings.extend(preflight.compare_network_disks(xml, &mut told.to_vec()).await);
+        findings.extend(preflight.compare_network_disks(xml, &mut told.to_vec(), strictness).await);
         findings.extend(unlisted(xml, told));
     }
     findings.extend(strictness.refusals(xml, told));

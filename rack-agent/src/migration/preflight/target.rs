@@ -61,7 +61,9 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
     findings.extend(backend.check_definition(&preflight.vms, order).await);
     // A migration refuses any other XML, because that is not as the spec says.
     let tried = if backend.may_try(&spec, xml) { xml } else { "" };
-    let elsewhere = network_disks::at_target(preflight, tried, &order.network_disks).await;
+    let elsewhere =
+        network_disks::at_target(preflight, tried, &order.network_disks, preflight.strictness())
+            .await;
     findings.extend(hook::can_mend(&preflight.hooks, elsewhere));
     if order.cpu_properties.is_empty() {
         findings.extend(features(order));
@@ -205,6 +207,8 @@ pub async fn ensure_ready(
     ensure_allowed(preflight, spec).await?;
     let mut findings = preflight.backends.of(spec).check_arrival(preflight, spec).await;
     findings.extend(free_space::finding(&preflight.config.state_dir));
+    // Neither an older source nor a primary lists these disks.
+    findings.extend(preflight.strictness().refusals("", &network_disks::in_arguments(spec)));
     ensure_unblocked(&findings)?;
     if cpu.is_empty() {
         return Ok(());

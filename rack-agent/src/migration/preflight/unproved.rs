@@ -12,32 +12,48 @@ use super::blocks;
 use super::network_disks::{not_compared, without_list};
 use crate::config::{Config, UnprovedDisks};
 
-const AT_CEPH: &str = "give both hosts a current agent, the programs rbd and rados, and a secret that \
-    is not private; or, if all hosts reach the same Ceph with the same rights, set libvirt.same_ceph = \
-    true in this host's agent.toml";
+const COMPARE: &str = "give both hosts a current agent, the programs rbd and rados, and a secret that is \
+    not private; or, if all hosts reach the same Ceph with the same rights";
 const ELSEWHERE: &str = "make sure that all hosts reach the same storage under its name, and not a copy; \
-    then set unproved_disks = \"warn\" in this host's agent.toml";
+    then set unproved_disks = \"warn\" at the top of this host's agent.toml";
 
 /// Which unproved disks a host refuses. By default it only warns of them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Strictness {
     at_ceph: bool,
     elsewhere: bool,
+    is_restart: bool,
 }
 
 impl Strictness {
+    /// For a move.
     pub fn of(config: &Config) -> Self {
         let refuses = config.unproved_disks == UnprovedDisks::Refuse;
         let same_ceph = config.libvirt.as_ref().is_some_and(|it| it.same_ceph);
-        Self { at_ceph: refuses && !same_ceph, elsewhere: refuses }
+        Self { at_ceph: refuses && !same_ceph, elsewhere: refuses, is_restart: false }
+    }
+
+    /// For a restart. No source shows then that the names still lead to the VM's own images.
+    pub fn of_restart(config: &Config) -> Self {
+        let Self { at_ceph, elsewhere, .. } = Self::of(config);
+        let lasting_names = config.libvirt.as_ref().is_some_and(|it| it.lasting_names);
+        Self { at_ceph: at_ceph || elsewhere && !lasting_names, elsewhere, is_restart: true }
     }
 
     /// Turns a warning that this host could not try or compare an image into its refusal. Only for
     /// images at Ceph, because [`Self::refusals`] has all others.
     pub fn judge(self, image: &Remote, finding: Finding) -> Finding {
-        let is_due = image.matters() && image.protocol == "rbd";
-        let refusal = (is_due && finding.severity() == Severity::Warns).then_some(&finding);
-        refusal.and_then(|it| self.refusal(true, it)).unwrap_or(finding)
+        if image.matters() && image.protocol == "rbd" {
+            self.judge_at_ceph(finding)
+        } else {
+            finding
+        }
+    }
+
+    /// The same for an image at Ceph that is known to matter.
+    pub fn judge_at_ceph(self, finding: Finding) -> Finding {
+        let warning = (finding.severity() == Severity::Warns).then_some(&finding);
+        warning.and_then(|it| self.refusal(true, it)).unwrap_or(finding)
     }
 
     /// Refuses the disks of which their source has `told` no ID. `xml` is empty without libvirt.
@@ -46,7 +62,7 @@ impl Strictness {
         let images = remotes(xml).unwrap_or_default();
         let matters = |disk: &&NetworkDisk| {
             let mut named = images.iter().filter(|it| it.to_string() == disk.label).peekable();
-            // Nothing says how a VM uses a disk that only an argument or a header names.
+            // Nothing says how a VM uses a disk that this XML lacks.
             named.peek().is_none() || named.any(Remote::matters)
         };
         let without_id = told.iter().filter(|disk| disk.image_id.is_empty()).filter(matters);
@@ -59,8 +75,17 @@ impl Strictness {
     }
 
     fn refusal(self, is_at_ceph: bool, warning: &Finding) -> Option<Finding> {
-        let (is_due, fix) =
-            if is_at_ceph { (self.at_ceph, AT_CEPH) } else { (self.elsewhere, ELSEWHERE) };
+        let word = match self.is_restart {
+            true => ", and no other image has got its name, set same_ceph = true and lasting_names",
+            false => ", set same_ceph",
+        };
+        let (is_due, fix) = match is_at_ceph {
+            true => (
+                self.at_ceph,
+                format!("{COMPARE}{word} = true under [libvirt] in this host's agent.toml"),
+            ),
+            false => (self.elsewhere, ELSEWHERE.to_owned()),
+        };
         let cause = format!("this host refuses unproved disks, and {}", warning.cause);
         is_due.then(|| blocks(FindingCode::Policy, cause, fix))
     }
@@ -73,8 +98,8 @@ mod tests {
     use super::super::warns;
     use super::*;
 
-    const ALL: Strictness = Strictness { at_ceph: true, elsewhere: true };
-    const SAME_CEPH: Strictness = Strictness { at_ceph: false, elsewhere: true };
+    const ALL: Strictness = Strictness { at_ceph: true, elsewhere: true, is_restart: false };
+    const SAME_CEPH: Strictness = Strictness { at_ceph: false, elsewhere: true, is_restart: false };
 
     fn domain(protocol: &str, more: &str) -> String {
         format!(
@@ -110,6 +135,25 @@ mod tests {
                 "{case}"
             );
             assert_eq!(Strictness::default().refusals(&xml, &told), [], "{case}");
+        }
+    }
+
+    #[test]
+    fn a_restart_without_an_id_needs_the_word_for_the_names_too() {
+        for (words, expected) in [
+            ("", [1, 1]),
+            ("same_ceph = true", [0, 1]),
+            ("lasting_names = true", [1, 1]),
+            ("same_ceph = true\nlasting_names = true", [0, 0]),
+        ] {
+            let text = format!(
+                "host = 'a'\nrack = 'a'\ncoordinator = 'c:1'\nlisten = '127.0.0.1:1'\nstate_dir = '/s'
+                 guest_memory_mib = 1\nunproved_disks = 'refuse'\n[libvirt]\n{words}"
+            );
+            let config = toml::from_str(&text).unwrap();
+            let refusals = |it: Strictness| it.refusals(&domain("rbd", ""), &told("rbd", "")).len();
+            let found = [Strictness::of(&config), Strictness::of_restart(&config)].map(refusals);
+            assert_eq!(found, expected, "{words}");
         }
     }
 

@@ -199,9 +199,16 @@ impl Host<'_> {
         }
         let preflight = &self.context.preflight;
         let coming = Vec::from_iter(bases::coming(&listed));
-        report
-            .findings
-            .extend(preflight::off::arrives(preflight, self.libvirt, &definition, coming).await?);
+        report.findings.extend(
+            preflight::off::arrives(
+                preflight,
+                self.libvirt,
+                &definition,
+                coming,
+                preflight.strictness(),
+            )
+            .await?,
+        );
         if listed.iter().any(disks::is_copied) && step != DefinitionStep::Define {
             // Such a move has the time to read large bases.
             for unread in report.findings.iter_mut().filter(|one| one.delay() == v1::Delay::Digest)

@@ -266,14 +266,17 @@ pub async fn answer(
             Ok(xml) => xml,
             Err(error) => return call.refuse(&format!("{error:#}")).await,
         };
-        for finding in preflight.compare_network_disks(&xml, &mut question.network_disks).await {
+        let strictness = preflight.strictness();
+        for finding in
+            preflight.compare_network_disks(&xml, &mut question.network_disks, strictness).await
+        {
             if finding.severity() == Severity::Warns {
                 Fallback::DisksNotCompared.report(vm.name(), &finding.cause);
             }
             report.findings.push(finding);
         }
         if !question.network_disks.is_empty() {
-            report.findings.extend(preflight.strictness().refusals(&xml, &question.network_disks));
+            report.findings.extend(strictness.refusals(&xml, &question.network_disks));
         }
         // Their return shows that this agent compares them.
         report.network_disks = question.network_disks;
