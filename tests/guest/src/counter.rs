@@ -1,5 +1,5 @@
 //! A counter on TCP port 7. Each received byte raises it in memory and on disk; the answer is both
-//! values and the guest's clock in microseconds, 8 bytes each.
+//! values, the guest's clock in microseconds, and a number that each boot changes, 8 bytes each.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use crate::content::PAGE_BYTES;
 use crate::traffic::{ALL_NODES, Block, bring_up, second_disk};
@@ -19,6 +19,7 @@ pub fn start() -> io::Result<()> {
     bring_up("eth0")?;
     let (listener, beacon) = (TcpListener::bind("[::]:7")?, UdpSocket::bind("[::]:0")?);
     let (counter, began) = (Arc::new(Mutex::new((0, second_disk()?))), Instant::now());
+    let boot = UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_nanos() as u64;
     thread::spawn(move || {
         loop {
             // It fails until the card is up.
@@ -29,13 +30,18 @@ pub fn start() -> io::Result<()> {
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let counter = counter.clone();
-            thread::spawn(move || serve(client, &counter, began));
+            thread::spawn(move || serve(client, &counter, began, boot));
         }
     });
     Ok(())
 }
 
-fn serve(mut client: TcpStream, counter: &Mutex<(u64, File)>, began: Instant) -> io::Result<()> {
+fn serve(
+    mut client: TcpStream,
+    counter: &Mutex<(u64, File)>,
+    began: Instant,
+    boot: u64,
+) -> io::Result<()> {
     let mut block = Block([0; PAGE_BYTES]);
     loop {
         client.read_exact(&mut [0])?;
@@ -45,7 +51,7 @@ fn serve(mut client: TcpStream, counter: &Mutex<(u64, File)>, began: Instant) ->
         block.0[..8].copy_from_slice(&stored.to_le_bytes());
         disk.write_all_at(&block.0, 0)?;
         *count += 1;
-        let answer = [*count, stored, began.elapsed().as_micros() as u64];
+        let answer = [*count, stored, began.elapsed().as_micros() as u64, boot];
         client.write_all(answer.map(u64::to_le_bytes).as_flattened())?;
     }
 }

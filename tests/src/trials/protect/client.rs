@@ -18,6 +18,8 @@ pub struct Answer {
     pub count: u64,
     pub on_disk: u64,
     pub guest_clock: Duration,
+    /// Each boot of the guest has another one.
+    pub boot: u64,
 }
 
 /// Asks until it is dropped.
@@ -65,13 +67,13 @@ fn ask(
     let mut stream = TcpStream::connect_timeout(&address, CONNECT_WITHIN)?;
     stream.set_read_timeout(Some(patience))?;
     loop {
-        let mut words = [[0; 8]; 3];
+        let mut words = [[0; 8]; 4];
         stream.write_all(b"?")?;
         stream.read_exact(words.as_flattened_mut())?;
-        let [count, on_disk, clock] = words.map(u64::from_le_bytes);
+        let [count, on_disk, clock, boot] = words.map(u64::from_le_bytes);
         let (at, guest_clock) = (Instant::now(), Duration::from_micros(clock));
         let Some(answers) = answers.upgrade() else { return Ok(()) };
-        let answer = Answer { at, connection, count, on_disk, guest_clock };
+        let answer = Answer { at, connection, count, on_disk, guest_clock, boot };
         answers.lock().unwrap_or_else(PoisonError::into_inner).push(answer);
         thread::sleep(pause);
     }

@@ -27,7 +27,10 @@ pub fn check_entries(answers: &[Answer], allowed: Allowed) -> Result<bool> {
             ensure!(allowed.loss, "confirmed entries are lost: entry {now} follows entry {before}");
             has_lost = true;
         }
-        let has_booted = next.guest_clock < last.guest_clock || next.count <= last.count;
+        // The first answers after a boot may be lost, and the clock may have passed the old one by then.
+        let has_booted = next.boot != last.boot
+            || next.guest_clock < last.guest_clock
+            || next.count <= last.count;
         let is_allowed = allowed.boot || allowed.loss;
         ensure!(!has_booted || is_allowed, "the guest went back in time after entry {before}");
         let fits = now.wrapping_sub(before) == next.count.wrapping_sub(last.count);
@@ -63,6 +66,7 @@ mod tests {
             count,
             on_disk,
             guest_clock: Duration::from_secs(count),
+            boot: 0,
         };
         // The count in memory and on disk after (5, 9); whether it passes if nothing is allowed,
         // a boot, and a loss.
@@ -84,6 +88,10 @@ mod tests {
                 "{next:?}"
             );
         }
+        // The first five answers after a boot were lost.
+        let booted = [of((5, 9)), Answer { boot: 1, ..of((6, 15)) }];
+        let passes = |boot| check_entries(&booted, Allowed { boot, loss: false }).is_ok();
+        assert_eq!([false, true].map(passes), [false, true]);
     }
 
     #[test]
