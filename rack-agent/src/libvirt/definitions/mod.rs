@@ -126,7 +126,7 @@ impl<'a> Definitions<'a> {
 
     /// The domain of this VM, if its definition is held.
     pub(super) fn held_domain(&self, name: &str) -> Result<Option<Domain>> {
-        self.read(name)?.map(|held| Ok(held.domain.domain()?)).transpose()
+        self.read(name)?.map(|held| held.domain.domain()).transpose()
     }
 
     /// Whether its autostart is only off while it is held.
