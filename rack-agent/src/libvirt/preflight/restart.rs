@@ -5,14 +5,16 @@
 //! this QEMU use that image under that name, or if the operator vouches for the names.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
 use rackferry_libvirt::disks::Remote;
 use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::wire::Domain;
 use rackferry_proto::v1::{Definition, NetworkDisk};
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use super::ceph::Found;
 use super::network_disks::identify;
@@ -23,6 +25,8 @@ use crate::metrics::Fallback;
 use crate::vm::{ProcessId, Vm};
 
 const PROVED: Note<Proved> = Note::json(&kinds::PROVED_IMAGES);
+/// A QEMU that has closed its images in order to end is gone within this.
+const ENDS_WITHIN: Duration = Duration::from_millis(500);
 
 /// The IDs of images and of their snapshots, by their [names](name). A renamed image keeps its ID, so
 /// a proof lasts for as long as its QEMU.
@@ -60,9 +64,12 @@ pub async fn prove(
     if let Err(why) = examine(libvirt, vm, domain, &live, &mut ids).await {
         // An earlier proof makes the new host refuse the image that has got the name.
         let is_open = live.iter().any(|it| it.matters() && !ids.contains_key(&name(it)));
-        if is_open && why.is::<Obstacle>() {
-            return Err(why);
-        } else if is_open {
+        if is_open {
+            // A QEMU that is ending closes its images, and what was saved of it must stay.
+            ensure!(timeout(ENDS_WITHIN, vm.died()).await.is_err(), "its QEMU has ended");
+            if why.is::<Obstacle>() {
+                return Err(why);
+            }
             why_no_id = format!("its name was not proved: {why:#}");
             Fallback::DisksNotCompared.report(vm.name(), &why_no_id);
         }
