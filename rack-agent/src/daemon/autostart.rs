@@ -23,11 +23,12 @@ pub(super) async fn catch_up(agent: Arc<Agent>, libvirt: Libvirt) {
 }
 
 async fn start(agent: Arc<Agent>, libvirt: Libvirt, name: String, domain: Domain) {
-    let mut pauses = PAUSES.into_iter();
-    while let Some(why) = owner::elsewhere(&agent, &name).await {
+    let (mut pauses, mut earlier) = (PAUSES.into_iter(), None);
+    while let Some(why) = owner::elsewhere(&agent, &name, earlier).await {
         let Some(pause) = pauses.next() else {
             return warn!(vm = name, why, "it has missed its autostart, and is not started here");
         };
+        earlier = Some(why);
         sleep(pause).await;
     }
     match libvirt.autostart(&domain).await {

@@ -62,14 +62,17 @@ pub async fn check(agent: &Agent, vm: &str) -> Result<Option<String>, String> {
 }
 
 /// Why a domain that has missed its autostart must not be started here, if it must not. Without a
-/// coordinator it may, as it would have been at the boot.
-pub async fn elsewhere(agent: &Agent, vm: &str) -> Option<String> {
+/// coordinator an `earlier` reason stands. If there is none, it may start, as it would have at the boot.
+pub async fn elsewhere(agent: &Agent, vm: &str, earlier: Option<String>) -> Option<String> {
     let mut last = Status::deadline_exceeded("no answer");
     let answer = timeout(ANSWER_WITHIN, ask(agent, vm, false, &mut last)).await;
     let Ok(Some(GetVmOwnerResponse { host, advice })) = answer else {
-        let why = format!("no coordinator can tell whether it runs elsewhere ({})", last.message());
-        Fallback::OwnerNotChecked.report(vm, why);
-        return None;
+        if earlier.is_none() {
+            let why =
+                format!("no coordinator can tell whether it runs elsewhere ({})", last.message());
+            Fallback::OwnerNotChecked.report(vm, why);
+        }
+        return earlier;
     };
     (!host.is_empty()).then(|| format!("it belongs to {host}: {advice}"))
 }
