@@ -400,14 +400,14 @@ fn forget_gone(state: &mut State, host: &HostName) {
     state.note(false, format!("gone from {host}: {}", shorten(&gone)));
 }
 
-/// Keeps a domain protected that libvirt has ended. An agent's own VM, and a domain that was
-/// reported as dead, leave their host's list only by an operator's command to the agent.
+/// Keeps a domain protected that has left its host's list, even one that was reported as dead: it
+/// may have run again unseen. An agent's own VM leaves only by an operator's command to the agent.
 fn keep_protection(state: &mut State, vm: &VmName, host: &HostName) {
-    let record = state.store.protections().get(vm).filter(|it| it.is_wanted && !it.is_down);
+    let record = state.store.protections().get(vm).filter(|it| it.is_wanted);
     if let Some(mut record) = record.cloned()
         && state.store.vm(vm).is_some_and(VmRecord::is_domain)
     {
-        record.ended_on = Some(host.clone());
+        (record.ended_on, record.is_down) = (Some(host.clone()), false);
         state.store.put(Record::Protection(Box::new(record)));
     }
 }

@@ -1,8 +1,15 @@
 //! The event of a protected VM that has died without a failover.
 
-use rackferry_model::{Action, HostName, RunState};
+use std::collections::BTreeMap;
 
-use crate::{VmReport, records::ProtectionRecord, state::State};
+use rackferry_model::protection::{ReplicaReport, ReplicaState};
+use rackferry_model::{Action, HostName, RunState, VmName};
+
+use crate::{
+    VmReport,
+    records::{Moment, ProtectionRecord},
+    state::{Agent, State},
+};
 
 /// Within this an agent stops listing a domain that was shut down, and lists a dead one as such.
 const LISTED_WITHIN_NS: u64 = 5_000_000_000;
@@ -18,6 +25,21 @@ pub(super) fn report(state: &mut State, record: &mut ProtectionRecord, host: &Ho
 
 pub(crate) fn has_crashed(vm: &VmReport) -> bool {
     vm.run_state == RunState::Dead && !vm.powered_off && !vm.destroyed
+}
+
+/// Before an agent's replicas are replaced by `all`. It lists a domain that has ended in order as
+/// dead for as long as it has its replica, so the wait for its next list begins only now.
+pub(super) fn note_ended_replicas(
+    agent: &mut Agent,
+    all: &BTreeMap<VmName, ReplicaReport>,
+    now: Moment,
+) {
+    let known = agent.replicas.iter().flat_map(|(known, _)| known.keys());
+    for vm in known.filter(|vm| !all.contains_key(*vm)) {
+        if agent.vms.get(vm).is_some_and(has_crashed) {
+            agent.changed.insert(vm.clone(), now);
+        }
+    }
 }
 
 /// Also finds a death between two pairs.
@@ -36,9 +58,12 @@ pub(super) fn watch(state: &mut State, record: &mut ProtectionRecord) {
     let Some(vm) = listed else { return };
     let ended = record.failure.as_ref().map(|it| it.at).unwrap_or_default();
     let has_lasted = state.now.since(agent.state_since(&record.vm).max(ended)) > LISTED_WITHIN_NS;
+    let replica = agent.replicas.as_ref().and_then(|(all, _)| all.get(&record.vm));
+    let has_pair =
+        record.pair.is_some() || replica.is_some_and(|it| it.state != ReplicaState::Died);
     if vm.run_state == RunState::Running && (has_lasted || agent.state_since(&record.vm) > ended) {
         record.is_down = false;
-    } else if has_crashed(vm) && has_lasted && record.is_wanted && record.pair.is_none() {
+    } else if has_crashed(vm) && has_lasted && record.is_wanted && !has_pair {
         report(state, record, &host);
     }
 }

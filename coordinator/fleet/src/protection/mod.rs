@@ -63,6 +63,7 @@ impl Protector {
         let Some(agent) = state.reports.agents.get_mut(host) else { return };
         let vms: Vec<_> = all.iter().map(|one| one.vm.clone()).collect();
         let all = all.into_iter().map(|one| (one.vm.clone(), one)).collect();
+        down::note_ended_replicas(agent, &all, state.now);
         if agent.replicas.replace((all, state.now)).is_none() {
             self.outdated.insert(host.clone());
             let all = state.store.protections().values();

@@ -1,9 +1,9 @@
 //! What operators are told about protected VMs.
 
-use rackferry_fleet::{Event, Immovable, ProblemCode, RunState, Said, VmReport};
+use rackferry_fleet::{Connection, Event, Immovable, ProblemCode, RunState, Said, VmReport};
 use rackferry_model::protection::ProtectionMode::{Full, Standby};
 use rackferry_model::protection::ProtectionState;
-use rackferry_model::protection::ReplicaState::{Died, Done, Failed, Ready};
+use rackferry_model::protection::ReplicaState::{self, Died, Done, Failed, Ready};
 
 use super::{
     db, join, pair, problems, protect, protected, say, say_of, site, take_over, unprotect,
@@ -112,6 +112,61 @@ fn a_protected_domain_that_has_ended_is_reported_until_it_runs_or_is_unprotected
         join(&mut desk, "a1", running());
         desk.pass(SECOND);
         assert_eq!(pair(&desk).is_some(), is_started);
+    }
+}
+
+/// The domain `db` has ended on a1, whose agent lists it as dead and says this of its replica.
+fn ended_domain(replica: ReplicaState) -> (Desk, Connection) {
+    let listed = |state| vec![crate::common::domain("db", "uuid-1", state)];
+    let mut desk = Desk::new();
+    let a1 = join(&mut desk, "a1", listed(RunState::Running));
+    let b1 = join(&mut desk, "b1", vec![]);
+    protect(&mut desk, Full, &[]).unwrap();
+    say(&mut desk, a1, Ready, 0);
+    say(&mut desk, b1, Ready, 0);
+    let session = pair(&desk).unwrap().session;
+    say(&mut desk, b1, Failed, 0);
+    desk.report(a1, listed(RunState::Dead));
+    say_of(&mut desk, a1, session, replica, 0);
+    (desk, a1)
+}
+
+fn is_reported_lost(desk: &Desk) -> bool {
+    desk.notices.iter().any(|it| format!("{it:?}").contains("no backup took over"))
+}
+
+#[test]
+fn a_domain_whose_agent_is_slow_to_end_its_pair_has_died_only_if_it_stays_listed() {
+    for has_crashed in [false, true] {
+        let (mut desk, a1) = ended_domain(Failed);
+        desk.pass(20 * SECOND);
+        desk.say(a1, Said::Replicas(vec![]));
+        desk.pass(2 * SECOND);
+        if !has_crashed {
+            desk.report(a1, vec![]);
+        }
+        desk.pass(20 * SECOND);
+        assert_eq!(is_reported_lost(&desk), has_crashed);
+        assert_eq!(problems(&desk), [ProblemCode::VmDown]);
+    }
+}
+
+#[test]
+fn a_domain_that_has_died_stays_protected_however_it_leaves_its_hosts_list() {
+    for destroyed in [false, true] {
+        let (mut desk, a1) = ended_domain(Died);
+        desk.pass(20 * SECOND);
+        assert!(is_reported_lost(&desk));
+        desk.say(a1, Said::Replicas(vec![]));
+        let domain = |state| crate::common::domain("db", "uuid-1", state);
+        desk.report(a1, vec![VmReport { destroyed, ..domain(RunState::Dead) }]);
+        desk.report(a1, vec![]);
+        desk.pass(20 * SECOND);
+        assert_eq!(problems(&desk), [ProblemCode::VmDown]);
+        join(&mut desk, "b1", vec![]);
+        join(&mut desk, "a1", vec![domain(RunState::Running)]);
+        desk.pass(SECOND);
+        assert!(pair(&desk).is_some());
     }
 }
 
