@@ -337,6 +337,25 @@ mod tests {
         assert!(calm.high < half.high * 0.8, "{calm:?} {half:?}");
     }
 
+    /// Each of a source's two migrations weighs as much as one VM (decision 176). Beside 32 busy
+    /// ones they get almost two cores together, and beside 128 half a core.
+    #[test]
+    fn the_interval_of_a_full_host_holds_whether_or_not_its_guests_wait_for_cores() {
+        let seconds = |cores, idle_cores, quota| {
+            let mut all = assessment(|kernel| idle(kernel, 32));
+            for vm in all.vms.values() {
+                let source = all.cpus.get_mut(&vm.host).unwrap();
+                (source.cores, source.idle_cores) = (cores, idle_cores);
+                source.agent_cores = quota;
+            }
+            all.forecast(100 * GBIT, Dedup::Rack, Compress::Zstd).unwrap().all.seconds
+        };
+        let full = seconds(32, 0.0, None);
+        for known in [seconds(2, 2.0, None), seconds(2, 2.0, Some(0.4))] {
+            assert!((full.low..full.high).contains(&known.expected), "{full:?} {known:?}");
+        }
+    }
+
     #[test]
     fn slow_busy_or_shared_cpus_take_longer() {
         let seconds = |cpus: &dyn Fn(u32) -> Cpus| {

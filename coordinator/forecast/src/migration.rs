@@ -106,18 +106,31 @@ struct Case {
     slower: f64,
     /// No higher rung saves more.
     top: Rung,
+    /// Whether the guest's CPUs can be slowed down, which only its agent knows.
+    can_be_slowed: bool,
 }
 
-const EXPECTED: Case =
-    Case { new_bytes: |new| new.expected, writes: 1.0, slower: 1.0, top: Rung::Zstd9 };
+const EXPECTED: Case = Case {
+    new_bytes: |new| new.expected,
+    writes: 1.0,
+    slower: 1.0,
+    top: Rung::Zstd9,
+    can_be_slowed: true,
+};
 const LOW: Case = Case {
     new_bytes: |new| new.low,
     writes: 1.0 / WRITES_OFF,
     slower: 1.0 / HOSTS_OFF,
+    can_be_slowed: false,
     ..EXPECTED
 };
-const HIGH: Case =
-    Case { new_bytes: |new| new.high, writes: WRITES_OFF, slower: HOSTS_OFF, top: Rung::Zstd3 };
+const HIGH: Case = Case {
+    new_bytes: |new| new.high,
+    writes: WRITES_OFF,
+    slower: HOSTS_OFF,
+    top: Rung::Zstd3,
+    ..EXPECTED
+};
 
 impl Case {
     fn first_pass(&self, guest: &Guest) -> Pass {
@@ -213,8 +226,9 @@ fn run(guest: &Guest, case: Case, rates: Rates, options: &MoveOptions) -> Run {
     let mut rule = Convergence::new(options.disruption, options.max_downtime_ms);
     rule.expect_post_copy(options.post_copy);
     let limit_ms = rule.limit_ms();
-    // A guest that may be slowed down takes all steps first, and only its agent knows if it can be.
-    let turns_early = options.post_copy && options.disruption == Disruption::None;
+    // A guest that is slowed down takes all steps first.
+    let is_slowed = case.can_be_slowed && options.disruption != Disruption::None;
+    let turns_early = options.post_copy && !is_slowed;
     let mut earlier = None;
     for round in 2..PASSES_MAX {
         let dirty = writes.within(pass.max(PASS_SECONDS_MIN)).min(guest.pages);
@@ -347,6 +361,12 @@ mod tests {
         };
         let [at_once, slowed] = [Disruption::None, Disruption::Brief].map(passes);
         assert!((2.2..2.5).contains(&at_once) && slowed > 9.0, "{at_once}, {slowed}");
+        // A guest that cannot be slowed down turns as early, whatever is allowed.
+        let least = |disruption| {
+            let options = MoveOptions { post_copy: true, ..with(disruption) };
+            forecast(&busy, RATES, &options).core_bytes.low
+        };
+        assert_eq!(least(Disruption::Brief), least(Disruption::None));
     }
 
     #[test]

@@ -24,9 +24,7 @@ const PER_REFERENCE: [f64; 2] = [0.0, 0.5];
 const USUAL_PAGE_NS: f64 = 16_000.0;
 /// A pipeline packs on so many cores at a time.
 const PACKERS: f64 = 4.0;
-/// On busy cores, the scheduler gives a host's migrations the share of so many VMs.
-const WEIGHT: f64 = 1.0;
-/// Guests may keep so many times more cores busy while they move than when the plan was made.
+/// So many times more guests may want a core while they move than cores were busy at the plan.
 const BUSY_OFF: f64 = 2.0;
 
 /// CPUs that migrations share.
@@ -46,8 +44,12 @@ pub(super) struct Machines {
     numbers: BTreeMap<Machine, usize>,
     /// What migrations get of each.
     pub cores: Vec<f64>,
-    /// What they get if guests become busier.
+    /// What they get if guests become busier, or already wait for cores.
     pub fewest_cores: Vec<f64>,
+    /// What they get if no guest waits for a core, and a host runs all the migrations that it may.
+    pub most_cores: Vec<f64>,
+    /// How many that is.
+    moves: f64,
     /// The migrations that use each, and their hosts there: a source has side 0, a target side 1.
     users: Vec<(usize, BTreeSet<(HostName, usize)>)>,
 }
@@ -72,6 +74,10 @@ pub(super) struct Charge {
 }
 
 impl Machines {
+    pub fn new(survey: &Survey) -> Self {
+        Self { moves: moves(survey), ..Self::default() }
+    }
+
     /// What a migration from the first host to the second takes, by the numbers of machines.
     pub fn charge(
         &mut self,
@@ -90,10 +96,11 @@ impl Machines {
             let Some(cpus) = known.cpus(host) else { continue };
             let per_byte = per_byte(&cpus);
             let in_agent = in_agent + work.referenced * PER_REFERENCE[side];
-            let cores = [available(&cpus), available(&busier(&cpus))];
+            let cores =
+                [available(&cpus), share(&cpus, 1.0, BUSY_OFF), share(&cpus, self.moves, 1.0)];
             let kernel = (Machine::Kernel(cpus.kernel), cores, in_agent + in_qemu);
             let quota =
-                cpus.agent_cores.map(|cores| (Machine::Agent(host.clone()), [cores; 2], in_agent));
+                cpus.agent_cores.map(|cores| (Machine::Agent(host.clone()), [cores; 3], in_agent));
             for (machine, cores, bytes) in [kernel].into_iter().chain(quota) {
                 let number = self.number(machine, cores);
                 self.users[number].1.insert((host.clone(), side));
@@ -116,15 +123,16 @@ impl Machines {
         pipelines: u32,
     ) -> Option<(usize, Charge)> {
         let cores = Some(PACKERS * f64::from(pipelines)).filter(|it| *it < available(cpus))?;
-        let number = self.number(Machine::Session(vm), [cores; 2]);
+        let number = self.number(Machine::Session(vm), [cores; 3]);
         self.users[number] = (1, [(host.clone(), 0)].into());
         Some((number, Charge { passing: 0.0, packing: PER_PACKED_PAGE[0] * per_byte(cpus) }))
     }
 
-    fn number(&mut self, machine: Machine, [cores, fewest]: [f64; 2]) -> usize {
+    fn number(&mut self, machine: Machine, [cores, fewest, most]: [f64; 3]) -> usize {
         *self.numbers.entry(machine).or_insert_with(|| {
             self.cores.push(cores);
             self.fewest_cores.push(fewest);
+            self.most_cores.push(most);
             self.users.push(Default::default());
             self.cores.len() - 1
         })
@@ -153,20 +161,28 @@ pub(super) fn speed(source: Option<Cpus>) -> f64 {
     source.map_or(1.0, |cpus| (USUAL_PAGE_NS / f64::from(cpus.page_ns)).max(1.0))
 }
 
+/// Each migration weighs as much as one VM. But guests that wait for a core do not show in the idle
+/// time, so a host's migrations are expected to get only one share together.
 fn available(cpus: &Cpus) -> f64 {
-    let busy = f64::from(cpus.cores) - cpus.idle_cores;
-    cpus.idle_cores + busy * WEIGHT / (WEIGHT + busy)
+    share(cpus, 1.0, 1.0)
 }
 
-fn busier(cpus: &Cpus) -> Cpus {
+/// The cores for work that weighs as much as so many VMs, beside so many guests for each busy core.
+fn share(cpus: &Cpus, weight: f64, guests_per_core: f64) -> f64 {
     let cores = f64::from(cpus.cores);
-    Cpus { idle_cores: (cores - (cores - cpus.idle_cores) * BUSY_OFF).max(0.0), ..*cpus }
+    let guests = (cores - cpus.idle_cores) * guests_per_core;
+    let busy = guests.min(cores);
+    cores - busy + busy * weight / (weight + guests)
+}
+
+/// The migrations that leave one host at a time.
+fn moves(survey: &Survey) -> f64 {
+    (survey.limits.outgoing_per_host as usize).min(survey.leaving.len()).max(1) as f64
 }
 
 /// See [`crate::Rates::packing`]; for a migration whose target is not chosen yet.
 pub(super) fn packing_rate(survey: &Survey, source: &Cpus) -> f64 {
-    let moves = (survey.limits.outgoing_per_host.max(1) as usize).min(survey.leaving.len().max(1));
-    let cores = available(source).min(source.agent_cores.unwrap_or(f64::INFINITY)) / moves as f64;
+    let cores = available(source).min(source.agent_cores.unwrap_or(f64::INFINITY)) / moves(survey);
     cores.min(PACKERS) / (PER_PACKED_PAGE[0] * per_byte(source))
 }
 

@@ -49,6 +49,8 @@ pub(super) struct Ways {
     shares: Vec<f64>,
     /// See [`Machines::fewest_cores`].
     fewest_cores: Vec<f64>,
+    /// See [`Machines::most_cores`].
+    most_cores: Vec<f64>,
     /// Migrations that cross no link between racks.
     stays_in_rack: Vec<bool>,
     pub lanes: Vec<LinkDirection>,
@@ -72,7 +74,7 @@ impl Ways {
         let racks: BTreeMap<&HostName, _> =
             survey.rooms.iter().map(|(rack, room)| (&room.host, rack)).collect();
         let lanes: Vec<LinkDirection> = survey.lanes.keys().cloned().collect();
-        let mut machines = Machines::default();
+        let mut machines = Machines::new(survey);
         let mut charges: Vec<BTreeMap<usize, Charge>> = Vec::new();
         let pairs = survey.leaving.iter().zip(&solution.hosts);
         let jobs =
@@ -131,13 +133,13 @@ impl Ways {
             limits: survey.limits,
         };
         let speeds = survey.leaving.iter().map(|one| speed(known.cpus(&one.source))).collect();
-        let fewest_cores = machines.fewest_cores;
         Self {
             site,
             jobs,
             charges,
             shares,
-            fewest_cores,
+            fewest_cores: machines.fewest_cores,
+            most_cores: machines.most_cores,
             stays_in_rack,
             lanes,
             links,
@@ -205,7 +207,7 @@ impl Ways {
         let cores = &self.site.cores;
         let off = if cores.is_empty() { 1.0 } else { HOSTS_OFF };
         let expected = self.spans(forecasts, solution, |bytes| bytes.expected, cores, 1.0);
-        let low = self.spans(forecasts, solution, |bytes| bytes.low, cores, 1.0 / off);
+        let low = self.spans(forecasts, solution, |bytes| bytes.low, &self.most_cores, 1.0 / off);
         let most: Vec<_> =
             forecasts.iter().zip(bases).map(|(one, bytes)| with_bases(*one, *bytes)).collect();
         let high = self.spans(&most, solution, |bytes| bytes.high, &self.fewest_cores, off);
