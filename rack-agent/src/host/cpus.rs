@@ -5,15 +5,14 @@ use std::fs;
 use std::hint::black_box;
 use std::time::Duration;
 
-use anyhow::Result;
-use procfs::{CpuTime, CurrentSI, KernelStats};
+use anyhow::{Context, Result};
 use rackferry_dedup_index::{DomainKey, PAGE_SIZE, Page, PageHasher};
 use rackferry_migrator::compress::compress;
 use rackferry_migrator::stats::CpuMoment;
 use rackferry_migrator_protocol::session::ladder::Rung;
 use rackferry_model::sample::Cpus;
 use rustix::process::getpid;
-use rustix::thread::sched_getaffinity;
+use rustix::thread::{CpuSet, sched_getaffinity};
 
 use crate::host::BOOT_ID;
 use crate::host::quota::Quota;
@@ -34,7 +33,8 @@ pub struct CpuMeter {
     readings: u64,
     /// The latest results of [`page_ns`].
     timings: VecDeque<u32>,
-    last: Ticks,
+    /// The last reading, and the CPUs that it is of.
+    last: (Ticks, CpuSet),
     /// The sum of the readings that count, in which older ones weigh less.
     sum: Ticks,
 }
@@ -46,13 +46,30 @@ struct Ticks {
 }
 
 impl Ticks {
-    fn read() -> Result<Self> {
-        let CpuTime { user, nice, system, idle, iowait, irq, softirq, steal, .. } =
-            KernelStats::current()?.total;
-        // Work of low priority, such as our scans, gives way to migrations.
-        let idle = idle + nice + iowait.unwrap_or(0);
-        let busy = user + system + [irq, softirq, steal].iter().flatten().sum::<u64>();
-        Ok(Self { idle: idle as f64, all: (idle + busy) as f64 })
+    fn read(allowed: &CpuSet) -> Result<Self> {
+        Self::of(&fs::read_to_string("/proc/stat")?, allowed).context("cannot read /proc/stat")
+    }
+
+    /// Sums up the allowed CPUs, or all if a container numbers them anew. procfs drops their numbers,
+    /// which have gaps where a CPU is offline.
+    fn of(stat: &str, allowed: &CpuSet) -> Result<Self> {
+        let lines = stat.lines().filter_map(|line| line.strip_prefix("cpu")?.split_once(' '));
+        let is_allowed = |it: usize| it < CpuSet::MAX_CPU && allowed.is_set(it);
+        let own = lines.clone().filter(|(cpu, _)| cpu.parse().is_ok_and(is_allowed));
+        let mut chosen = Vec::from_iter(own);
+        if chosen.len() < allowed.count() as usize {
+            chosen = lines.take(1).collect();
+        }
+        let mut sum = Self::default();
+        for (_, line) in chosen {
+            let ticks = line.split_whitespace().take(8).map(str::parse);
+            let ticks: Vec<f64> = ticks.collect::<Result<_, _>>()?;
+            let [_, nice, _, idle, iowait] = ticks.first_chunk().context("a line is too short")?;
+            // Work of low priority, such as our scans, gives way to migrations.
+            sum.idle += idle + nice + iowait;
+            sum.all += ticks.iter().sum::<f64>();
+        }
+        Ok(sum)
     }
 }
 
@@ -60,11 +77,12 @@ impl CpuMeter {
     /// Blocks for some milliseconds.
     pub fn start() -> Result<Self> {
         let boot = blake3::hash(&fs::read(BOOT_ID)?);
+        let allowed = sched_getaffinity(Some(getpid()))?;
         Ok(Self {
             kernel: short_id(boot.as_bytes()),
             readings: 0,
             timings: [page_ns()?].into(),
-            last: Ticks::read()?,
+            last: (Ticks::read(&allowed)?, allowed),
             sum: Ticks::default(),
         })
     }
@@ -72,9 +90,11 @@ impl CpuMeter {
     /// The time since the last reading counts unless the host `is_moving` VMs: the next migrations
     /// get the CPUs of these. Blocks for some milliseconds.
     pub fn read(&mut self, is_moving: bool) -> Result<Cpus> {
-        let now = Ticks::read()?;
-        let last = std::mem::replace(&mut self.last, now);
-        if !is_moving && now.all > last.all {
+        // Both can change while the agent runs.
+        let (quota, allowed) = (Quota::read()?, sched_getaffinity(Some(getpid()))?);
+        let now = Ticks::read(&allowed)?;
+        let (last, were_allowed) = std::mem::replace(&mut self.last, (now, allowed));
+        if !is_moving && allowed == were_allowed && now.all > last.all {
             self.sum.idle = self.sum.idle * REMEMBERED + now.idle - last.idle;
             self.sum.all = self.sum.all * REMEMBERED + now.all - last.all;
         }
@@ -86,9 +106,7 @@ impl CpuMeter {
         }
         let mut timings = Vec::from_iter(self.timings.iter().copied());
         timings.sort_unstable();
-        // Both can change while the agent runs.
-        let quota = Quota::read()?;
-        let allowed = sched_getaffinity(Some(getpid()))?.count();
+        let allowed = allowed.count();
         let cores = quota.shared.map_or(allowed, |cores| allowed.min(cores.ceil() as u32));
         let idle = if self.sum.all > 0.0 { self.sum.idle / self.sum.all } else { 1.0 };
         Ok(Cpus {
@@ -132,4 +150,21 @@ fn page_ns() -> Result<u32> {
     }
     times.sort_unstable();
     Ok((times[ROUNDS / 2].as_nanos() as usize / TIMED_PAGES).max(1) as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_cpus_that_the_agent_may_use_count() {
+        let stat = "cpu  100 0 0 100 0 0 0 0 90 0\ncpu0 100 0 0 0 0 0 0 0 90 0\n\
+                    cpu2 0 0 0 100 0 0 0 0 0 0\nintr 7 1\n";
+        let idle = |cpus: &[usize]| {
+            let mut allowed = CpuSet::new();
+            cpus.iter().for_each(|cpu| allowed.set(*cpu));
+            Ticks::of(stat, &allowed).map(|ticks| ticks.idle / ticks.all).unwrap()
+        };
+        assert_eq!([&[0][..], &[2], &[0, 2], &[2, 3]].map(idle), [0.0, 1.0, 0.5, 0.5]);
+    }
 }
