@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use rackferry_agent_core::scan::Share;
 use rackferry_dedup_index::{
-    DomainKey, PAGE_SIZE, PageHasher, SketchBuilder, SketchKey, VmContent, disks, threshold_bits,
+    DomainKey, PAGE_SIZE, PageHasher, SAMPLES_MAX, Sketch, SketchBuilder, SketchKey,
+    THRESHOLD_BITS, VmContent, disks, threshold_bits,
 };
 use rackferry_libvirt::disks::Remote;
 use rackferry_migrator::stats::CpuMoment;
@@ -135,20 +136,18 @@ impl DiskReader {
             let scan = self.scan_layer(&hasher, layer, login, memory).await;
             scans.push((layer.image.to_string(), scan));
         }
-        let mut sketches = Vec::new();
+        let mut all = None;
         let mut unread = 0;
         for (name, scan) in scans {
-            match scan {
-                // Not thinned as a disk's is: plans leave out images that are coarser than memories.
-                Ok((collector, is_whole)) => {
-                    sketches.push(collector.into_sketch());
-                    unread += usize::from(!is_whole);
-                }
+            let added = scan.and_then(|(collector, is_whole)| {
+                unread += usize::from(!is_whole);
+                with_image(all.as_ref(), collector.into_sketch())
+            });
+            match added {
+                Ok(more) => all = Some(more),
                 Err(error) => warnings.push(not_counted(name, &error)),
             }
         }
-        // They have one key, so every union exists.
-        let all = sketches.into_iter().reduce(|all, one| all.union(&one).unwrap_or(all));
         vm.storage_scan = all.filter(|sketch| !sketch.is_empty()).map(|sketch| {
             let pages = sketch.contents().expected as u64;
             (pages, encoded(&VmContent { pages, sketch, ..VmContent::default() }))
@@ -218,6 +217,14 @@ impl DiskReader {
     }
 }
 
+/// Not thinned as a disk's sketch is: plans leave out images that are coarser than memories.
+fn with_image(others: Option<&Sketch>, image: Sketch) -> Result<Sketch> {
+    let all = others.map(|it| it.union(&image)).transpose()?.unwrap_or(image);
+    let fits = all.len() <= SAMPLES_MAX && all.threshold_bits() <= THRESHOLD_BITS;
+    ensure!(fits, "at most 1 TiB of distinct content is counted for one VM");
+    Ok(all)
+}
+
 fn not_counted(image: impl Display, error: &anyhow::Error) -> String {
     format!("{image} could not be read, and is not counted as storage beside the core: {error:#}")
 }
@@ -235,9 +242,26 @@ fn count_bases(vms: &mut [VmSample], images: &mut [Images]) {
 
 #[cfg(test)]
 mod tests {
+    use rackferry_dedup_index::Digest;
     use rackferry_model::sample::{Finding, MemorySample};
 
     use super::*;
+
+    #[test]
+    fn an_image_is_left_out_if_it_would_spoil_the_sketch_of_the_others() {
+        let image = |numbers: std::ops::Range<usize>, bits| {
+            let mut builder = SketchBuilder::new(SketchKey::new(&DomainKey([1; 32]), 1), bits);
+            for number in numbers {
+                builder.insert(&Digest(((u128::MAX >> bits) - number as u128).to_be_bytes()), 1024);
+            }
+            builder.finish()
+        };
+        let base = image(0..9000, THRESHOLD_BITS);
+        let fits = |image| with_image(Some(&base), image).is_ok();
+        assert!(fits(image(10..20, THRESHOLD_BITS)));
+        assert!(!fits(image(10..20, THRESHOLD_BITS + 1)));
+        assert!(!fits(image(9000..9000 + SAMPLES_MAX, THRESHOLD_BITS)));
+    }
 
     #[test]
     fn a_base_counts_for_its_first_vm_that_can_move() {
