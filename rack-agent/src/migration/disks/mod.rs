@@ -99,7 +99,7 @@ impl DiskRoute {
         let mirror = mirror(carried.abort_handle());
         let copied = async {
             mirror.await.map_err(|why| {
-                anyhow!("its disks could not be copied: {why}; the cause may be on the target")
+                anyhow!("its disks could not be copied: {why}; the cause may be on the target, or the link to it may have failed")
             })?;
             route.progress.set_disks_equal();
             route.complete_early(&images).await
