@@ -35,8 +35,7 @@ fn nothing_differs(moves: usize, hosts: u8, pipelines: Option<[u8; 2]>) {
     println!("{report:?}");
     assert_eq!(report.differences, [""; 0]);
     // A frame that cannot be unpacked would show only as a further attempt.
-    let cuts = report.disturbed.cuts;
-    assert!(cuts > 0 && cuts + report.late >= report.again, "{report:?}");
+    assert!(report.disturbed.cuts >= report.again.max(1), "{report:?}");
     // Agents that steer by their links would leave some rung out, or try it for a few batches.
     let all: u64 = report.rung_bytes.values().sum();
     for rung in Rung::ALL {

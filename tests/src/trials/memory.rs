@@ -32,8 +32,6 @@ const CHECK_EVERY: usize = 10;
 const DIFFERS: &str = "guest memory differs";
 /// What an agent logs at the end of each session.
 const OVER: &str = "session over";
-/// With these words a source gives up a pause, as it may on a busy machine without any cut.
-const LATE: [&str; 2] = ["did not answer the request to commit", "did not load the paused VM"];
 
 /// What a source logs at the end of a connection, with its bytes as `RUNG:BYTES,...`.
 const RUNGS: &str = "rungs of a connection";
@@ -81,8 +79,6 @@ pub struct Report {
     pub moved: usize,
     /// The moved VMs that needed more than one attempt.
     pub again: usize,
-    /// Attempts that ended because the coordinator or the target was late in the pause.
-    pub late: usize,
     /// VMs that stayed.
     pub stayed: usize,
     /// Pauses of the moves, milliseconds, in ascending order.
@@ -176,8 +172,6 @@ fn moves(
         report.runs += 1;
         report.add(&end)?;
         let said = said_since(site.lab(), &mut read);
-        let of_sources = said.iter().filter(|line| line.starts_with(from) && line.contains(OVER));
-        report.late += of_sources.filter(|line| LATE.iter().any(|it| line.contains(it))).count();
         if report.again - again > report.disturbed.cuts - cuts {
             say("more further attempts than cuts; the agents said:".to_owned());
             let is_telling = |line: &&String| line.contains("WARN") || line.contains(OVER);
