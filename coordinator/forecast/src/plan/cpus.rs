@@ -48,8 +48,8 @@ pub(super) struct Machines {
     pub fewest_cores: Vec<f64>,
     /// What they get if no guest waits for a core, and a host runs all the migrations that it may.
     pub most_cores: Vec<f64>,
-    /// How many that is.
-    moves: f64,
+    /// How many that is, for a source and for a target.
+    moves: [f64; 2],
     /// The migrations that use each, and their hosts there: a source has side 0, a target side 1.
     users: Vec<(usize, BTreeSet<(HostName, usize)>)>,
 }
@@ -96,8 +96,8 @@ impl Machines {
             let Some(cpus) = known.cpus(host) else { continue };
             let per_byte = per_byte(&cpus);
             let in_agent = in_agent + work.referenced * PER_REFERENCE[side];
-            let cores =
-                [available(&cpus), share(&cpus, 1.0, BUSY_OFF), share(&cpus, self.moves, 1.0)];
+            let most = share(&cpus, self.moves[side], 1.0);
+            let cores = [available(&cpus), share(&cpus, 1.0, BUSY_OFF), most];
             let kernel = (Machine::Kernel(cpus.kernel), cores, in_agent + in_qemu);
             let quota =
                 cpus.agent_cores.map(|cores| (Machine::Agent(host.clone()), [cores; 3], in_agent));
@@ -175,14 +175,16 @@ fn share(cpus: &Cpus, weight: f64, guests_per_core: f64) -> f64 {
     cores - busy + busy * weight / (weight + guests)
 }
 
-/// The migrations that leave one host at a time.
-fn moves(survey: &Survey) -> f64 {
-    (survey.limits.outgoing_per_host as usize).min(survey.leaving.len()).max(1) as f64
+/// The migrations that leave one host at a time, and those that reach one.
+fn moves(survey: &Survey) -> [f64; 2] {
+    [survey.limits.outgoing_per_host, survey.limits.incoming_per_host]
+        .map(|limit| (limit as usize).min(survey.leaving.len()).max(1) as f64)
 }
 
 /// See [`crate::Rates::packing`]; for a migration whose target is not chosen yet.
 pub(super) fn packing_rate(survey: &Survey, source: &Cpus) -> f64 {
-    let cores = available(source).min(source.agent_cores.unwrap_or(f64::INFINITY)) / moves(survey);
+    let [leaving, _] = moves(survey);
+    let cores = available(source).min(source.agent_cores.unwrap_or(f64::INFINITY)) / leaving;
     cores.min(PACKERS) / (PER_PACKED_PAGE[0] * per_byte(source))
 }
 
@@ -193,4 +195,43 @@ pub(super) fn count_cores(survey: &mut Survey, known: &impl Measurements) {
     let hosts = sources.chain(survey.rooms.iter().map(|(_, room)| &room.host));
     let cores = hosts.filter_map(|host| Some(known.cpus(host)?.cores));
     survey.cores = cores.fold(survey.cores, u32::max);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rackferry_dedup_index::VmContent;
+    use rackferry_fleet::VmName;
+    use rackferry_planner::Memories;
+
+    use super::*;
+    use crate::plan::crossing::tests::survey;
+
+    /// Each host has a kernel of its own, and four cores that are all busy.
+    struct Full;
+
+    impl Memories for Full {
+        fn vm(&self, _: &VmName) -> Option<Arc<VmContent>> {
+            None
+        }
+    }
+
+    impl Measurements for Full {
+        fn cpus(&self, host: &HostName) -> Option<Cpus> {
+            let kernel = host.as_str().as_bytes()[0].into();
+            Some(Cpus { kernel, cores: 4, idle_cores: 0.0, page_ns: 16_000, agent_cores: None })
+        }
+    }
+
+    #[test]
+    fn a_full_host_gives_at_most_one_share_to_each_migration_that_its_side_allows() {
+        let mut survey = survey();
+        survey.leaving = vec![survey.leaving[0].clone(); 8];
+        (survey.limits.outgoing_per_host, survey.limits.incoming_per_host) = (1, 4);
+        let mut machines = Machines::new(&survey);
+        let work = Work { filled: 1e9, referenced: 0.0, zeros: 0.0, disks: 0.0, is_hashed: true };
+        machines.charge([&"a1".into(), &"b1".into()], &Full, &work);
+        assert_eq!(machines.most_cores, [0.8, 2.0]);
+    }
 }
