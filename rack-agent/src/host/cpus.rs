@@ -94,7 +94,11 @@ impl CpuMeter {
         let (quota, allowed) = (Quota::read()?, sched_getaffinity(Some(getpid()))?);
         let now = Ticks::read(&allowed)?;
         let (last, were_allowed) = std::mem::replace(&mut self.last, (now, allowed));
-        if !is_moving && allowed == were_allowed && now.all > last.all {
+        if allowed != were_allowed {
+            // The ticks of many CPUs would outweigh the next readings of few for a long time.
+            let scale = f64::from(allowed.count()) / f64::from(were_allowed.count());
+            self.sum = Ticks { idle: self.sum.idle * scale, all: self.sum.all * scale };
+        } else if !is_moving && now.all > last.all {
             self.sum.idle = self.sum.idle * REMEMBERED + now.idle - last.idle;
             self.sum.all = self.sum.all * REMEMBERED + now.all - last.all;
         }
@@ -166,5 +170,17 @@ mod tests {
             Ticks::of(stat, &allowed).map(|ticks| ticks.idle / ticks.all).unwrap()
         };
         assert_eq!([&[0][..], &[2], &[0, 2], &[2, 3]].map(idle), [0.0, 1.0, 0.5, 0.5]);
+    }
+
+    #[test]
+    fn earlier_readings_weigh_as_if_they_were_of_the_cpus_that_are_allowed_now() {
+        let mut meter = CpuMeter::start().unwrap();
+        let (allowed, mut more) = (meter.last.1.count(), CpuSet::new());
+        (0..CpuSet::MAX_CPU).for_each(|cpu| more.set(cpu));
+        let many = f64::from(more.count());
+        (meter.last.1, meter.sum) = (more, Ticks { idle: many, all: 4.0 * many });
+        meter.read(false).unwrap();
+        let few = f64::from(allowed);
+        assert_eq!([meter.sum.idle, meter.sum.all], [few, 4.0 * few]);
     }
 }
