@@ -140,8 +140,8 @@ impl DiskReader {
         let mut unread = 0;
         for (name, scan) in scans {
             let added = scan.and_then(|(collector, is_whole)| {
-                unread += usize::from(!is_whole);
                 with_image(all.as_ref(), collector.into_sketch())
+                    .inspect(|_| unread += usize::from(!is_whole))
             });
             match added {
                 Ok(more) => all = Some(more),
@@ -226,7 +226,7 @@ fn with_image(others: Option<&Sketch>, image: Sketch) -> Result<Sketch> {
 }
 
 fn not_counted(image: impl Display, error: &anyhow::Error) -> String {
-    format!("{image} could not be read, and is not counted as storage beside the core: {error:#}")
+    format!("{image} is not counted as storage beside the core: {error:#}")
 }
 
 /// A base is copied once, so only the first of its VMs that can move keeps it.
