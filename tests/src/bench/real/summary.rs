@@ -28,14 +28,15 @@ struct Record {
     seconds: f64,
     downtimes_ms: Vec<f64>,
     copy_wait_p99_ms: f64,
-    cpu: CpuRecord,
+    /// Missing in a record that was made from the figures of a table.
+    cpu: Option<CpuRecord>,
     filled_bytes: Option<f64>,
     preparation: Option<Preparation>,
     #[serde(default)]
     forecast: Value,
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, Copy, Deserialize)]
 struct CpuRecord {
     agents_s: f64,
     qemu_s: f64,
@@ -51,6 +52,10 @@ impl Record {
     fn has_ended_as_forecast(&self) -> bool {
         let [low, high] = ["low", "high"].map(|end| self.forecast["seconds"][end].as_f64());
         low.zip(high).is_some_and(|(low, high)| (low..=high).contains(&self.seconds))
+    }
+
+    fn cpu(&self) -> CpuRecord {
+        self.cpu.unwrap_or(CpuRecord { agents_s: f64::NAN, qemu_s: f64::NAN })
     }
 
     fn before(&self, figure: fn(Preparation) -> f64) -> f64 {
@@ -100,10 +105,10 @@ impl Medians {
             seconds: median(|run| run.seconds),
             wait_ms: median(|run| run.copy_wait_p99_ms),
             downtime_ms: median(|run| Spread::of(run.downtimes_ms.iter().copied()).median),
-            agents_s: median(|run| run.cpu.agents_s),
-            qemu_s: median(|run| run.cpu.qemu_s),
+            agents_s: median(|run| run.cpu().agents_s),
+            qemu_s: median(|run| run.cpu().qemu_s),
             agents_s_per_gb: median(|run| {
-                run.cpu.agents_s * 1e9 / run.filled_bytes.unwrap_or(f64::NAN)
+                run.cpu().agents_s * 1e9 / run.filled_bytes.unwrap_or(f64::NAN)
             }),
             as_forecast: runs.iter().filter(|run| run.has_ended_as_forecast()).count(),
             preparation_seconds: median(|run| run.before(|it| it.seconds)),
@@ -159,7 +164,10 @@ impl Summary {
                     format!("{:.1} s", one.seconds),
                     format!("{:.0} ms", one.wait_ms),
                     format!("{:.0} ms", one.downtime_ms),
-                    format!("{:.1} + {:.1} s", one.agents_s, one.qemu_s),
+                    match one.agents_s.is_nan() {
+                        true => String::new(),
+                        false => format!("{:.1} + {:.1} s", one.agents_s, one.qemu_s),
+                    },
                 ]
             }));
         }
@@ -248,12 +256,14 @@ fn prepared(case: &str, all: &[Medians]) -> Option<[String; 8]> {
     ])
 }
 
-/// A line of [`Summary::ratios`]. A setting that has not run leaves its cells empty.
+/// A line of [`Summary::ratios`]. A setting that has not run, or a figure that is not known, leaves
+/// its cells empty.
 fn ratios(case: &str, ours: &Medians, all: &[Medians]) -> [String; 12] {
     let best = best(all);
     let of = |method: Method| all.iter().find(|it| it.method == method);
     let over = |stock: Option<&Medians>, figure: fn(&Medians) -> f64| {
-        stock.map(|stock| format!("{:.2}", figure(ours) / figure(stock))).unwrap_or_default()
+        let ratio = stock.map(|stock| figure(ours) / figure(stock)).filter(|it| !it.is_nan());
+        ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default()
     };
     [
         case.to_owned(),
@@ -305,6 +315,19 @@ mod tests {
         let cells: Vec<_> = table.lines().last().unwrap().split('|').map(str::trim).collect();
         let expected = ["0.020", "0.200", "", "2.0 s/GB", "2 of 3", "5.0 MB in 30 s", "1.10"];
         assert_eq!(cells[2..9], expected);
+    }
+
+    #[test]
+    fn a_record_without_cpu_time_leaves_those_cells_empty() {
+        let mut ours = run("rackferry", "none", 5.0, 100);
+        ours.as_object_mut().unwrap().remove("cpu");
+        let summary = Summary::read(&format!("{ours}{}", run("tls", "none", 10.0, 400))).unwrap();
+        let last_cells = |table: String| {
+            let lines = table.lines().skip(2);
+            Vec::from_iter(lines.map(|line| line.rsplit('|').nth(1).unwrap().trim().to_owned()))
+        };
+        assert_eq!(last_cells(summary.figures()), ["", "1.0 + 1.0 s"]);
+        assert_eq!(last_cells(summary.ratios()), [""]);
     }
 
     #[test]
