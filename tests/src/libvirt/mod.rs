@@ -77,6 +77,8 @@ pub const QEMU_USER: u32 = 64055;
 const LAST_LINES: usize = 5;
 /// A daemon on a busy or emulated machine listens within this.
 const START_WAIT: Duration = Duration::from_secs(120);
+/// A daemon on a busy or emulated machine probes its QEMUs within this.
+const PROBE_WAIT: Duration = Duration::from_secs(600);
 /// Puts a host's folders and files in the place of the machine's, for one program: each start makes
 /// the same mounts again.
 const ENTER: &str = r#"set -e
@@ -362,7 +364,18 @@ impl<'a> Libvirt<'a> {
 
     /// Runs `virsh`; what it printed.
     pub fn virsh(&self, arguments: &[&str]) -> Result<String> {
-        let mut virsh = Command::new("virsh");
+        self.run_virsh(&mut Command::new("virsh"), arguments)
+    }
+
+    /// Has the daemon probe its QEMUs now, which it would otherwise do at the first call that needs
+    /// them. It sets no time limit for that, and a QEMU may never answer.
+    pub fn probe_qemus(&self) -> Result<()> {
+        let mut virsh = Command::new("timeout");
+        virsh.args(["--verbose", &PROBE_WAIT.as_secs().to_string(), "virsh"]);
+        self.run_virsh(&mut virsh, &["capabilities"]).map(drop)
+    }
+
+    fn run_virsh(&self, virsh: &mut Command, arguments: &[&str]) -> Result<String> {
         virsh.env("LC_ALL", "C.UTF-8").args(["--connect", &self.uri()]);
         let output = virsh.args(arguments).output()?;
         let said = String::from_utf8_lossy(&output.stderr);

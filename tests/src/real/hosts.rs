@@ -113,7 +113,7 @@ impl<'a> Hosts<'a> {
             netns::ip(Some(&clients), &format!("link set {port} master guests up\n"))?;
         }
         // A host that is in service has probed its QEMU long before.
-        on_each(libvirts.all(), |libvirt| libvirt.virsh(&["capabilities"]).map(drop))?;
+        on_each(libvirts.all(), Libvirt::probe_qemus)?;
         Ok(Self { lab, libvirts, disks, pool, has_monitors: false, log: Settings::default().log })
     }
 

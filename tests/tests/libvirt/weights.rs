@@ -45,7 +45,7 @@ fn run() {
             scope.spawn(move || {
                 let host = start(rack).unwrap();
                 // libvirt probes QEMU at the first call, which outlasts the agent's patience in Lab B.
-                host.virsh(&["capabilities"]).unwrap();
+                host.probe_qemus().unwrap();
                 host
             })
         });

@@ -69,7 +69,7 @@ pub fn run(method: Method, gib: u64) -> Result<Figures> {
         Method::Virsh => copy.clone(),
     };
     // A host that is in service has probed its QEMU long before.
-    to.virsh(&["capabilities"])?;
+    to.probe_qemus()?;
     let mut noise = start(&lab, from, gib << 10)?;
     let site = match method {
         Method::Rackferry => Some(Site::up(&lab, Settings::with_libvirt())?),

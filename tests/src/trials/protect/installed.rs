@@ -48,7 +48,7 @@ fn boot_and_fail_over(lab: &Lab, hosts: &mut [Libvirt<'_>; 2]) -> Result<()> {
     let folder = if nfs::is_here() { nfs::mount_point(lab) } else { DISKS.into() };
     install(lab, &hosts[0], &folder)?;
     // libvirt probes QEMU at the first call, which outlasts the agent's patience in Lab B.
-    hosts[1].virsh(&["capabilities"])?;
+    hosts[1].probe_qemus()?;
     let outside = topology::management(lab.prefix());
     let client = Client::start(&outside, network::address(0), LIMIT, CLIENT_PAUSE);
     answers(&client, "unprotected")?;
