@@ -141,11 +141,10 @@ impl Machines {
     /// The cores of each machine that one migration gets while others are under way.
     pub fn shares(&self, survey: &Survey) -> Vec<f64> {
         let together = survey.together();
-        let places = [survey.limits.outgoing_per_host, survey.limits.incoming_per_host];
         let machines = self.cores.iter().zip(&self.users);
         let shares = machines.map(|(cores, (migrations, hosts))| {
-            let places: usize = hosts.iter().map(|(_, side)| places[*side].max(1) as usize).sum();
-            cores / places.min(*migrations).min(together) as f64
+            let places: f64 = hosts.iter().map(|(_, side)| self.moves[*side]).sum();
+            cores / places.min(together.min(*migrations) as f64)
         });
         shares.collect()
     }
