@@ -50,26 +50,27 @@ impl Ticks {
         Self::of(&fs::read_to_string("/proc/stat")?, allowed).context("cannot read /proc/stat")
     }
 
-    /// Sums up the allowed CPUs, or all if a container numbers them anew. procfs drops their numbers,
-    /// which have gaps where a CPU is offline.
+    /// The mean of the allowed CPUs, or of all if a container numbers them anew. A sum of many CPUs
+    /// would outweigh later readings of few. procfs drops their numbers, which have gaps where a
+    /// CPU is offline.
     fn of(stat: &str, allowed: &CpuSet) -> Result<Self> {
         let lines = stat.lines().filter_map(|line| line.strip_prefix("cpu")?.split_once(' '));
         let is_allowed = |it: usize| it < CpuSet::MAX_CPU && allowed.is_set(it);
         let own = lines.clone().filter(|(cpu, _)| cpu.parse().is_ok_and(is_allowed));
         let mut chosen = Vec::from_iter(own);
         if chosen.len() < allowed.count() as usize {
-            chosen = lines.take(1).collect();
+            chosen = lines.filter(|(cpu, _)| !cpu.is_empty()).collect();
         }
-        let mut sum = Self::default();
+        let (mut mean, count) = (Self::default(), chosen.len() as f64);
         for (_, line) in chosen {
             let ticks = line.split_whitespace().take(8).map(str::parse);
             let ticks: Vec<f64> = ticks.collect::<Result<_, _>>()?;
             let [_, nice, _, idle, iowait] = ticks.first_chunk().context("a line is too short")?;
             // Work of low priority, such as our scans, gives way to migrations.
-            sum.idle += idle + nice + iowait;
-            sum.all += ticks.iter().sum::<f64>();
+            mean.idle += (idle + nice + iowait) / count;
+            mean.all += ticks.iter().sum::<f64>() / count;
         }
-        Ok(sum)
+        Ok(mean)
     }
 }
 
@@ -94,11 +95,7 @@ impl CpuMeter {
         let (quota, allowed) = (Quota::read()?, sched_getaffinity(Some(getpid()))?);
         let now = Ticks::read(&allowed)?;
         let (last, were_allowed) = std::mem::replace(&mut self.last, (now, allowed));
-        if allowed != were_allowed {
-            // The ticks of many CPUs would outweigh the next readings of few for a long time.
-            let scale = f64::from(allowed.count()) / f64::from(were_allowed.count());
-            self.sum = Ticks { idle: self.sum.idle * scale, all: self.sum.all * scale };
-        } else if !is_moving && now.all > last.all {
+        if !is_moving && allowed == were_allowed && now.all > last.all {
             self.sum.idle = self.sum.idle * REMEMBERED + now.idle - last.idle;
             self.sum.all = self.sum.all * REMEMBERED + now.all - last.all;
         }
@@ -173,14 +170,12 @@ mod tests {
     }
 
     #[test]
-    fn earlier_readings_weigh_as_if_they_were_of_the_cpus_that_are_allowed_now() {
-        let mut meter = CpuMeter::start().unwrap();
-        let (allowed, mut more) = (meter.last.1.count(), CpuSet::new());
-        (0..CpuSet::MAX_CPU).for_each(|cpu| more.set(cpu));
-        let many = f64::from(more.count());
-        (meter.last.1, meter.sum) = (more, Ticks { idle: many, all: 4.0 * many });
-        meter.read(false).unwrap();
-        let few = f64::from(allowed);
-        assert_eq!([meter.sum.idle, meter.sum.all], [few, 4.0 * few]);
+    fn a_reading_weighs_the_same_however_many_cpus_are_allowed() {
+        let stat = "cpu  0 0 0 300 0\ncpu0 0 0 0 100 0\ncpu1 0 0 0 100 0\ncpu2 0 0 0 100 0\n";
+        for cpus in [0..1, 0..2, 5..6] {
+            let mut allowed = CpuSet::new();
+            cpus.for_each(|cpu| allowed.set(cpu));
+            assert_eq!(Ticks::of(stat, &allowed).unwrap().all.round(), 100.0);
+        }
     }
 }
