@@ -13,6 +13,9 @@ const SOURCES: &str = "/etc/apt/sources.list.d";
 const BACKPORTS: &str = "deb http://deb.debian.org/debian bookworm-backports main\n";
 const SOURCE_CODE: &str = "deb-src http://deb.debian.org/debian bookworm main\n";
 
+/// Whether this run has updated apt's lists since it changed their sources.
+static FRESH: AtomicBool = AtomicBool::new(false);
+
 /// Installs the packages that are missing.
 pub fn install<S: AsRef<str>>(packages: &[S]) -> Result<()> {
     let missing: Vec<&str> =
@@ -82,18 +85,18 @@ pub fn dependencies(file: &Path) -> Result<Vec<String>> {
     Ok(field.split(',').filter_map(name).collect())
 }
 
-/// Makes bookworm-backports known to apt: before its lists are updated.
+/// Makes bookworm-backports known to apt, from the next [`update`] on.
 pub fn add_backports() -> Result<()> {
     if !knows_backports()? {
         println!("set-up: adding bookworm-backports to apt's sources");
         fs::write(format!("{SOURCES}/rackferry-backports.list"), BACKPORTS)?;
+        FRESH.store(false, Ordering::Relaxed);
     }
     Ok(())
 }
 
-/// Makes apt's lists fresh, once in a run.
+/// Makes apt's lists fresh, unless this run has done so.
 pub fn update() -> Result<()> {
-    static FRESH: AtomicBool = AtomicBool::new(false);
     if !FRESH.swap(true, Ordering::Relaxed) {
         quiet(Command::new("apt-get").args(["update", "--quiet=2"]))?;
     }
