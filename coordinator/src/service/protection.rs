@@ -1,5 +1,7 @@
 //! `ProtectionService`.
 
+use std::time::Duration;
+
 use rackferry_fleet::{Done, Fleet, HostName, RecoveryStage, VmName};
 use rackferry_proto::v1::{
     FailOverVmRequest, FailOverVmResponse, GetRecoveryRequest, GetRecoveryResponse,
@@ -7,13 +9,34 @@ use rackferry_proto::v1::{
     RecoverHostRequest, RecoverHostResponse, Restart, RestartState, UnprotectVmRequest,
     UnprotectVmResponse, protection_service_server::ProtectionService,
 };
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
+use tracing::warn;
 
 use super::{
     Reply, Services, agents_back,
     audit::{applied, recorded},
 };
-use crate::convert;
+use crate::{convert, driver::Handle};
+
+/// An agent ends a pair within this, unless it or its QEMU hangs.
+const RELEASED_WITHIN: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// Waits until the VM's last pause has ended. A `virsh migrate` or a snapshot that began in it would
+/// leave the domain paused.
+async fn released(handle: &Handle, vm: &VmName) -> Result<(), &'static str> {
+    let deadline = Instant::now() + RELEASED_WITHIN;
+    while Instant::now() < deadline {
+        let vm = vm.clone();
+        match handle.ask(move |fleet, _| fleet.awaits_release(&vm)).await {
+            Ok(true) => sleep(LOOK_EVERY).await,
+            Ok(false) => return Ok(()),
+            Err(_) => return Err("this coordinator no longer leads"),
+        }
+    }
+    Err("its agent has not ended the pair in time")
+}
 
 #[tonic::async_trait]
 impl ProtectionService for Services {
@@ -33,11 +56,17 @@ impl ProtectionService for Services {
         &self,
         request: Request<UnprotectVmRequest>,
     ) -> Reply<UnprotectVmResponse> {
-        applied(&self.handle, request, |UnprotectVmRequest { vm, force }, fleet, now, out| {
-            fleet.unprotect(&VmName::new(vm), force, now, out)?;
-            Ok(Done::new(UnprotectVmResponse {}, forced(force)))
-        })
-        .await
+        let vm = VmName::new(request.get_ref().vm.as_str());
+        let reply =
+            applied(&self.handle, request, |UnprotectVmRequest { vm, force }, fleet, now, out| {
+                fleet.unprotect(&VmName::new(vm), force, now, out)?;
+                Ok(Done::new(UnprotectVmResponse {}, forced(force)))
+            })
+            .await?;
+        if let Err(why) = released(&self.handle, &vm).await {
+            warn!(%vm, why, "unprotect returns although the VM may still be paused for a checkpoint");
+        }
+        Ok(reply)
     }
 
     async fn fail_over_vm(&self, request: Request<FailOverVmRequest>) -> Reply<FailOverVmResponse> {

@@ -167,6 +167,13 @@ impl Fleet {
         asked.filter_map(|one| protections::view(&self.state, one)).collect()
     }
 
+    /// Whether a VM's pair has ended, but its host's agent has not said yet that it has let the VM go.
+    pub fn awaits_release(&self, vm: &VmName) -> bool {
+        let store = &self.state.store;
+        store.pair(vm).is_none()
+            && store.vm(vm).is_some_and(|it| self.state.has_replica(&it.owner, vm))
+    }
+
     pub fn recovery(&self, host: &HostName) -> Option<&Recovery> {
         recovery::of(&self.state, host)
     }
