@@ -1,5 +1,6 @@
 //! The file in which libvirt keeps a running domain's state for its next daemon.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use quick_xml::DeError;
@@ -98,6 +99,19 @@ pub fn state_without_arrival(status: &str) -> Option<(&str, &str)> {
     (!own.contains(" async='migration in'")).then_some((state, rest.split_once('\'')?.0))
 }
 
+/// The network cards of a status file's domain, each by its address and the name of its tap.
+#[must_use]
+pub fn cards(status: &str) -> BTreeSet<String> {
+    // Text of the domain's users comes before its devices.
+    let devices = status.rsplit_once("<devices>").map_or("", |(_, devices)| devices);
+    let card = |xml: &str| {
+        let xml = xml.split("</interface>").next().unwrap_or(xml);
+        let value = |begin| xml.split_once(begin).and_then(|(_, it)| it.split('\'').next());
+        ["<mac address='", "<target dev='"].map(|it| value(it).unwrap_or_default()).join(" ")
+    };
+    devices.split("<interface ").skip(1).map(card).collect()
+}
+
 fn root(status: &str) -> &str {
     status.split_once("<domstatus ").map_or("", |(_, root)| root)
 }
@@ -113,6 +127,16 @@ pub fn undecided(tag: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_card_is_known_by_its_address_and_its_tap() {
+        let status = "<domstatus><domain><metadata><devices><interface type='x'/></devices></metadata>\
+            <devices><interface type='user'><mac address='1'/></interface>\
+            <disk><target dev='vda'/></disk>\
+            <interface type='bridge'><mac address='2'/><target dev='vnet0'/></interface></devices>";
+        assert_eq!(Vec::from_iter(cards(status)), ["1 ", "2 vnet0"]);
+        assert!(cards("").is_empty());
+    }
 
     #[test]
     fn only_libvirts_own_cancelled_job_is_rewritten() {

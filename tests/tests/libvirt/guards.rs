@@ -168,15 +168,15 @@ fn assert_stays(from: &Libvirt<'_>, to: &Libvirt<'_>, options: &[&str]) {
 #[ignore = "takes half a minute: a backup"]
 fn a_silent_primary_is_not_migrated_beside_its_backup() {
     with_racks_of(2, "", |site, [primary, _], others| {
+        primary.fill_memory(NAME, &noise(1, 48 * MIB)).unwrap();
         protect_on_b_1(site);
         // A failover would let the image's lock refuse the migration.
         site.kill_coordinators();
         site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
         // The first migration begins before the checkpoint is overdue, and must not end by then.
-        Link::of(site.lab(), &primary.host).crawl().unwrap();
-        assert_stays(primary, &others[0], &[]);
+        assert_stays(primary, &others[0], &["--bandwidth=1"]);
         site.kill_agent("a-1").unwrap();
-        assert_stays(primary, &others[0], &[]);
+        assert_stays(primary, &others[0], &["--bandwidth=1"]);
     });
 }
 
@@ -208,6 +208,39 @@ fn a_silent_primary_is_not_migrated_with_its_local_disk() {
         wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
         Link::of(site.lab(), &primary.host).crawl().unwrap();
         assert_stays(primary, third, &["--unsafe"]);
+        site.start_agent("a-1").unwrap();
+        wait_for(|| primary.state_of(NAME).is_none());
+    });
+}
+
+/// The agent may fall silent in the moment in which the migration ends.
+#[test]
+#[ignore = "takes half a minute: a backup"]
+fn a_primary_is_not_migrated_with_its_local_disk_even_while_its_agent_is_well() {
+    with_copied_disk(|site, [primary, _, third]| {
+        let why = format!("{:#}", primary.migrate_to(third, NAME, &["--unsafe"]).unwrap_err());
+        assert!(site.lab().printed("agent-a-1").contains("told to cancel its migration"), "{why}");
+        wait_for(|| third.state_of(NAME).is_none());
+        wait_for(|| primary.state_of(NAME).as_deref() == Some("running"));
+        site.cli_json(&["unprotect", NAME]).unwrap();
+        // The guard has ended by now, and so has the last pause.
+        primary.migrate_to(third, NAME, &["--unsafe"]).unwrap();
+        assert_eq!(third.state_of(NAME).as_deref(), Some("running"));
+    });
+}
+
+/// Nothing would hold the packets of that card.
+#[test]
+#[ignore = "takes half a minute: a failover"]
+fn a_replaced_primary_is_suspended_when_it_gets_a_network_card() {
+    with_local_disk(|site, [primary, backup]| {
+        site.kill_agent("a-1").unwrap();
+        wait_for(|| backup.state_of(NAME).as_deref() == Some("running"));
+        assert!(!is_suspended(primary));
+        primary
+            .virsh(&["attach-interface", NAME, "bridge", "guests", "--model", "virtio"])
+            .unwrap();
+        wait_for(|| is_suspended(primary));
         site.start_agent("a-1").unwrap();
         wait_for(|| primary.state_of(NAME).is_none());
     });

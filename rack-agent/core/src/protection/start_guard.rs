@@ -3,8 +3,10 @@
 //!
 //! **Invariant:** from the end of the agent or an overdue checkpoint on, the definition is barred, a
 //! migration to another host is cancelled, and each new QEMU is kept suspended unless an operator
-//! resumes it. The guard resumes it only if the backup will never run.
+//! resumes it. So is a primary that has got a new network card. The guard resumes a new QEMU only if
+//! the backup will never run. Without a shared disk, a migration is cancelled even before that.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::custody::OVERDUE_AFTER;
@@ -45,6 +47,9 @@ pub enum QemuState {
 #[derive(Debug)]
 pub struct StartGuard {
     primary: Option<u32>,
+    has_shared_disk: bool,
+    /// The primary's network cards at the last look.
+    cards: BTreeSet<String>,
     checkpointed: Duration,
     /// When a checkpoint was last overdue, until a much later one shows that no failover has followed.
     overdue: Option<Duration>,
@@ -54,10 +59,12 @@ pub struct StartGuard {
 }
 
 impl StartGuard {
-    /// `primary` is the process id of the pair's QEMU.
-    pub fn new(primary: Option<u32>) -> Self {
+    /// `primary` is the process id of the pair's QEMU, and `cards` are the network cards that it has.
+    pub fn new(primary: Option<u32>, has_shared_disk: bool, cards: BTreeSet<String>) -> Self {
         Self {
             primary,
+            has_shared_disk,
+            cards,
             checkpointed: Duration::ZERO,
             overdue: None,
             known: primary,
@@ -75,6 +82,14 @@ impl StartGuard {
         }
         let is_due = !has_agent || self.overdue.is_some();
         (is_due || has_checkpoint).then_some(is_due)
+    }
+
+    /// Nothing holds the packets of a new card, so the primary then counts as a new QEMU.
+    pub fn see_cards(&mut self, pid: u32, cards: BTreeSet<String>) {
+        if Some(pid) == self.primary {
+            self.known.take_if(|_| !cards.is_subset(&self.cards));
+            self.cards = cards;
+        }
     }
 
     /// Whether this QEMU must be suspended while the bar is due. A start may come before the bar, or
@@ -102,9 +117,13 @@ impl StartGuard {
         self.known = self.suspended;
     }
 
-    /// Whether a migration of this QEMU to another host must be cancelled while the bar is due. Nothing
-    /// would hold its packets there, and libvirt would end a suspension.
-    pub fn cancels_migration(&self, pid: u32) -> bool {
+    /// Whether a migration of this QEMU to another host must be cancelled. Nothing would hold its packets
+    /// there, and libvirt would end a suspension. It may end before the bar `is_due`, and only a shared
+    /// disk would show the backup that the domain has left.
+    pub fn cancels_migration(&self, pid: u32, is_due: bool) -> bool {
+        if !is_due && (self.has_shared_disk || planted!(EarlyMigrationEnds)) {
+            return false;
+        }
         let pid = Some(pid);
         (pid == self.primary && !planted!(SilentPrimaryMigrates))
             || (pid == self.suspended && !planted!(NewcomerMigrates))
@@ -112,9 +131,10 @@ impl StartGuard {
     }
 
     /// Whether the guard resumes this QEMU at its end. Only the backup's answer to a revocation proves
-    /// that it never runs: restored coordinators release a primary even after its failover.
+    /// that it never runs: restored coordinators release a primary even after its failover. The primary
+    /// itself would go on after that release anyway.
     pub fn resumes(&self, Qemu { pid, state }: Qemu, is_revoked: bool) -> bool {
-        (is_revoked || planted!(ReleaseResumes))
+        (is_revoked || Some(pid) == self.primary || planted!(ReleaseResumes))
             && self.suspended == Some(pid)
             && state == QemuState::Suspended
     }
@@ -129,9 +149,46 @@ mod tests {
         Qemu { pid, state }
     }
 
+    fn cards(all: &[&str]) -> BTreeSet<String> {
+        all.iter().map(|it| (*it).to_owned()).collect()
+    }
+
+    fn guard() -> StartGuard {
+        StartGuard::new(Some(1), true, cards(&["vnet0"]))
+    }
+
+    #[test]
+    fn only_a_shared_disk_lets_a_primary_leave_before_its_bar() {
+        assert!(!guard().cancels_migration(1, false));
+        let without = StartGuard::new(Some(1), false, cards(&[]));
+        assert!(without.cancels_migration(1, false) && without.cancels_migration(2, false));
+    }
+
+    #[test]
+    fn a_primary_is_suspended_once_for_each_new_card() {
+        let mut guard = guard();
+        for (pid, all, suspends) in [
+            (1, &["vnet0"][..], false),
+            (1, &[], false),
+            (2, &["vnet1"], false),
+            (1, &["vnet1"], true),
+            (1, &["vnet1"], false),
+            (1, &["vnet1", "vnet2"], true),
+            (1, &["vnet1"], false),
+            (1, &["vnet1", "vnet2"], true),
+        ] {
+            guard.see_cards(pid, cards(all));
+            assert_eq!(guard.suspends(qemu(1, Resumed)), suspends, "{pid}: {all:?}");
+            if suspends {
+                guard.has_suspended();
+            }
+        }
+        assert!(guard.resumes(qemu(1, Suspended), false));
+    }
+
     #[test]
     fn the_bar_follows_the_checkpoints_and_the_agent() {
-        let mut guard = StartGuard::new(Some(1));
+        let mut guard = guard();
         for (seconds, has_checkpoint, has_agent, bars) in [
             (2, false, true, None),
             (3, false, true, Some(true)),
@@ -148,7 +205,7 @@ mod tests {
 
     #[test]
     fn only_a_qemu_that_was_started_here_is_suspended_until_that_is_confirmed() {
-        let mut guard = StartGuard::new(Some(1));
+        let mut guard = guard();
         for spared in [qemu(1, Running), qemu(2, Other), qemu(2, Migrated), qemu(2, Running)] {
             assert!(!guard.suspends(spared), "{spared:?}");
         }
@@ -159,9 +216,9 @@ mod tests {
 
     #[test]
     fn a_suspension_that_libvirt_has_ended_is_repeated_until_an_operator_ends_it() {
-        let mut guard = StartGuard::new(Some(1));
+        let mut guard = guard();
         for _ in 0..3 {
-            assert!(guard.suspends(qemu(2, Running)) && guard.cancels_migration(2));
+            assert!(guard.suspends(qemu(2, Running)) && guard.cancels_migration(2, true));
             guard.has_suspended();
         }
         assert!(!guard.suspends(qemu(2, Resumed)) && !guard.suspends(qemu(2, Running)));
@@ -169,21 +226,21 @@ mod tests {
 
     #[test]
     fn only_a_qemu_that_has_arrived_or_was_resumed_by_hand_may_leave() {
-        let mut guard = StartGuard::new(Some(1));
-        assert!(!guard.suspends(qemu(1, Migrated)) && guard.cancels_migration(1));
+        let mut guard = guard();
+        assert!(!guard.suspends(qemu(1, Migrated)) && guard.cancels_migration(1, true));
 
-        assert!(!guard.suspends(qemu(2, Other)) && guard.cancels_migration(2));
+        assert!(!guard.suspends(qemu(2, Other)) && guard.cancels_migration(2, true));
         assert!(guard.suspends(qemu(2, Running)));
         guard.has_suspended();
-        assert!(!guard.suspends(qemu(2, Suspended)) && guard.cancels_migration(2));
-        assert!(!guard.suspends(qemu(2, Resumed)) && !guard.cancels_migration(2));
+        assert!(!guard.suspends(qemu(2, Suspended)) && guard.cancels_migration(2, true));
+        assert!(!guard.suspends(qemu(2, Resumed)) && !guard.cancels_migration(2, true));
 
-        assert!(!guard.suspends(qemu(3, Migrated)) && !guard.cancels_migration(3));
+        assert!(!guard.suspends(qemu(3, Migrated)) && !guard.cancels_migration(3, true));
     }
 
     #[test]
     fn only_a_revocation_ends_a_suspension_and_only_that_of_the_guard() {
-        let mut guard = StartGuard::new(Some(1));
+        let mut guard = guard();
         assert!(!guard.resumes(qemu(1, Suspended), true));
         assert!(guard.suspends(qemu(2, Running)));
         guard.has_suspended();

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use rackferry_agent_core::protection::start_guard::{Look, Qemu, QemuState, StartGuard};
-use rackferry_libvirt::status::{outgoing_job, state_without_arrival};
+use rackferry_libvirt::status::{cards, outgoing_job, state_without_arrival};
 use rackferry_libvirt::wire::{Domain, call};
 use rustix::process::{Pid, getppid};
 use tokio::task::spawn_blocking;
@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::{DONE_WITHIN, Guard, Kind, NAME, definition, find, within};
+use crate::disks::replica::REPLICA;
 use crate::host::files::unless_missing;
 use crate::host::note::{Note, NoteFile, kinds};
 use crate::libvirt::definitions::{bar_file, defined};
@@ -102,7 +103,9 @@ pub async fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
     let Some(note) = open(&note(&dir)?)? else { return Ok(()) };
     let reports = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let agent = Agent { pid, reports, watched_since: Instant::now() };
-    let rule = StartGuard::new(dir.process()?.map(|qemu| qemu.id().pid));
+    let cards = cards(&read_status(&status)?);
+    let rule =
+        StartGuard::new(dir.process()?.map(|qemu| qemu.id().pid), has_shared_disk(&dir), cards);
     let mut guarded = Guarded {
         named,
         dir,
@@ -121,25 +124,32 @@ pub async fn keep_start(folder: PathBuf, status: PathBuf) -> Result<()> {
         if !look.has_agent && matches!(definition::held(&guarded.dir), Ok(None)) {
             break;
         }
-        if let Some(is_due) = guarded.rule.bars(look) {
-            note.lock()?;
-            let kept =
-                if note.metadata()?.nlink() > 0 { guarded.keep(is_due).await } else { Ok(()) };
-            note.unlock()?;
-            let was_logged = std::mem::replace(&mut is_logged, kept.is_err());
-            match kept {
-                Ok(()) => {}
-                Err(_) if was_logged => sleep(AGAIN).await,
-                // No pause follows, because a cancellation also fails if libvirt has just ended the
-                // migration, and resumed the domain.
-                Err(error) => {
-                    warn!(domain = name, error = format!("{error:#}"), "its guard must wait");
-                }
-            }
+        let bars = guarded.rule.bars(look);
+        note.lock()?;
+        let kept = if note.metadata()?.nlink() > 0 { guarded.keep(bars).await } else { Ok(()) };
+        note.unlock()?;
+        let was_logged = std::mem::replace(&mut is_logged, kept.is_err());
+        match kept {
+            Ok(()) => {}
+            Err(_) if was_logged => sleep(AGAIN).await,
+            // No pause follows, because a cancellation also fails if libvirt has just ended the
+            // migration, and resumed the domain.
+            Err(error) => warn!(domain = name, error = format!("{error:#}"), "its guard must wait"),
         }
         sleep(LOOK_EVERY).await;
     }
     guarded.resume(note.metadata()?.len() > 0).await
+}
+
+/// A note that cannot be read gives the careful answer.
+fn has_shared_disk(dir: &VmDir) -> bool {
+    let note = definition::place(dir).and_then(|(state, vm)| Ok(REPLICA.of(state, vm).read()?));
+    note.is_ok_and(|note| note.is_some_and(|it| !it.shared.is_empty() || !it.devices.is_empty()))
+}
+
+/// The text of libvirt's status file, which is empty while the domain is shut off.
+fn read_status(file: &Path) -> io::Result<String> {
+    Ok(unless_missing(fs::read_to_string(file))?.unwrap_or_default())
 }
 
 /// The agent that has started the guard.
@@ -198,14 +208,9 @@ impl Guarded {
         defined(&self.named).is_some() || pid(&self.named).is_some()
     }
 
-    /// The text of libvirt's status file, which is empty while the domain is shut off.
-    fn status(&self) -> io::Result<String> {
-        Ok(unless_missing(fs::read_to_string(&self.status))?.unwrap_or_default())
-    }
-
     fn qemu(&self) -> io::Result<Option<Qemu>> {
         let Some(pid) = pid(&self.named) else { return Ok(None) };
-        let state = match state_without_arrival(&self.status()?) {
+        let state = match state_without_arrival(&read_status(&self.status)?) {
             Some(("running", "migrated")) => QemuState::Migrated,
             Some(("running", "unpaused")) => QemuState::Resumed,
             Some(("running", _)) => QemuState::Running,
@@ -215,10 +220,11 @@ impl Guarded {
         Ok(Some(Qemu { pid, state }))
     }
 
-    /// `is_due`: the backup may take over. The bar waits for the host's disk, and the other measures
-    /// for QEMU, so neither must hold up the other.
-    async fn keep(&mut self, is_due: bool) -> Result<()> {
-        if self.is_barred == Some(is_due) {
+    /// `bars`: whether the backup may take over; none leaves the bar as it is. The bar waits for the
+    /// host's disk, and the other measures for QEMU, so neither must hold up the other.
+    async fn keep(&mut self, bars: Option<bool>) -> Result<()> {
+        let is_due = bars == Some(true);
+        if bars.is_none() || self.is_barred == bars {
             return self.restrain(is_due).await;
         }
         let (name, dir) = (self.named.name.clone(), self.dir.clone());
@@ -235,18 +241,20 @@ impl Guarded {
         barred.and(restrained)
     }
 
-    /// Keeps the domain's QEMU from answering clients, here or on another host, if that `is_due`.
+    /// Keeps the domain's QEMU from answering clients, here or on another host.
     async fn restrain(&mut self, is_due: bool) -> Result<()> {
-        if !is_due {
-            return Ok(());
+        let status = read_status(&self.status)?;
+        if let Some(pid) = pid(&self.named).filter(|_| !status.is_empty()) {
+            self.rule.see_cards(pid, cards(&status));
         }
+        let suspended = if is_due { within(self.suspend_newcomer()).await } else { Ok(()) };
         // The second measure is taken also if the first one fails.
-        within(self.suspend_newcomer()).await.and(within(self.cancel_migration()).await)
+        suspended.and(within(self.cancel_migration(is_due)).await)
     }
 
-    async fn cancel_migration(&mut self) -> Result<()> {
-        let must_stay = pid(&self.named).is_some_and(|pid| self.rule.cancels_migration(pid));
-        if !must_stay || outgoing_job(&self.status()?).is_none() {
+    async fn cancel_migration(&mut self, is_due: bool) -> Result<()> {
+        let must_stay = pid(&self.named).is_some_and(|it| self.rule.cancels_migration(it, is_due));
+        if !must_stay || outgoing_job(&read_status(&self.status)?).is_none() {
             self.cancelled = None;
         } else if self.cancelled.is_none_or(|at| at.elapsed() >= AGAIN) {
             let (client, domain) = find(&self.named.name).await?;
@@ -268,7 +276,7 @@ impl Guarded {
             self.rule.has_suspended();
             warn!(
                 domain = domain.name,
-                "it was started while its backup may take over, and is suspended"
+                "it was started or has got a network card while its backup may take over, and is suspended"
             );
         }
         Ok(())
