@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Context;
 use rackferry_fleet::{
     Act, Connection, DefinitionMove, DefinitionStage, Done, Effect, EvacuationId, Fleet, Hello,
-    HostName, Moment, OwnedElsewhere, Published, Refusal, Refused, Said, VmName,
+    HostName, Moment, OwnedElsewhere, Published, Refusal, Refused, Rival, Said, VmName,
 };
 use rackferry_proto::v1::CheckReport;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -145,6 +145,16 @@ impl Handle {
             None
         })
         .await
+    }
+
+    /// Another host than this one that may have a domain. Cancel safe.
+    pub async fn rival(
+        &self,
+        vm: VmName,
+        uuid: String,
+        host: HostName,
+    ) -> Result<Option<Rival>, Away> {
+        self.ask(move |fleet, _| fleet.rival(&vm, &uuid, &host)).await
     }
 
     /// Has the definitions of these VMs saved soon. The caller does not wait, and a new leader saves

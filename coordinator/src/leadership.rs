@@ -373,7 +373,9 @@ impl<'a> Leadership<'a> {
 
     fn send(&mut self, connection: Connection, order: Order) {
         let welcome = matches!(order, Order::Welcome(_));
-        self.pass_on(connection, convert::order(order, &self.key, self.incarnation));
+        let order =
+            convert::order(order, &self.key, self.incarnation, self.leader.fleet().limits());
+        self.pass_on(connection, order);
         if welcome {
             self.tell_expelled(connection);
             self.tell_coordinators(connection);

@@ -67,7 +67,10 @@ pub use fleet::{
 pub use limits::{BalanceLimits, GroupLimits, Limits, RecoveryLimits};
 pub use managed::ManagerTask;
 pub use message::{Effect, Event, Notice};
-pub use ownership::{spec::VmSpecs, starting::OwnedElsewhere};
+pub use ownership::{
+    spec::VmSpecs,
+    starting::{OwnedElsewhere, Rival},
+};
 pub use planning::{
     candidate::{Candidate, ManagedCandidate},
     definitions::{DefinitionTask, DiskCopy, Reach},

@@ -3,8 +3,9 @@
 use crate::common::{Desk, SECOND, domain, request, shut_off, two_hosts};
 use rackferry_fleet::{
     Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, ProblemCode,
-    Reach, RunState, Said, Strangers,
+    Reach, Rival, RunState, Said, Strangers,
 };
+use rackferry_model::control::STRANGERS_NAMED;
 
 const ID: EvacuationId = EvacuationId(1);
 
@@ -218,4 +219,34 @@ fn a_plan_counts_on_a_target_whose_cordon_its_start_will_lift() {
     assert_eq!(targets(&desk), 1);
     desk.cordon("b", true);
     assert_eq!(targets(&desk), 0, "an operator's cordon stays");
+}
+
+#[test]
+fn a_domain_is_alone_only_if_every_other_host_is_heard_and_lacks_it() {
+    let mut desk = Desk::new();
+    let (a, b) = (desk.connect("a1", "a", "a1", vec![]), desk.greet("b1", "b", "b1", vec![]));
+    let rival = |desk: &Desk| desk.fleet.rival(&"web".into(), "1", &"a1".into());
+    let (has, unheard) = (Some(Rival::Has("b1".into())), Some(Rival::Unheard("b1".into())));
+    lists(&mut desk, a, shut_off("web", "1"));
+    assert_eq!(rival(&desk), unheard, "it has not listed its domains yet");
+    let running = |name: &str| Strangers {
+        names: vec![name.into()],
+        uuids: [(name.into(), "1".into())].into(),
+        ..Strangers::default()
+    };
+    let many = Vec::from_iter((0..STRANGERS_NAMED).map(|number| number.to_string()));
+    for (listed, expected) in [
+        (shut_off("web", "1"), &has),
+        (shut_off("web", "2"), &has),
+        (shut_off("renamed", "1"), &has),
+        (running("renamed"), &has),
+        (Strangers { domains_unknown: true, ..Strangers::default() }, &unheard),
+        (Strangers { off: many, ..Strangers::default() }, &unheard),
+        (shut_off("db", "2"), &None),
+    ] {
+        lists(&mut desk, b, listed.clone());
+        assert_eq!(&rival(&desk), expected, "{listed:?}");
+    }
+    desk.handle(Event::Disconnected(b));
+    assert_eq!(rival(&desk), unheard);
 }

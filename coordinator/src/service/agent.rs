@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use rackferry_fleet::{
     Act, Action, Connection, Departure, Devices, Fleet, Generation, Hello, HostName, MigrationId,
-    Said, Strangers, VmName,
+    Rival, Said, Strangers, VmName,
 };
 use rackferry_model::storage::{NetworkStorage, StorageUse};
 use rackferry_proto::{
@@ -95,14 +95,21 @@ impl AgentService for Services {
 
     async fn get_vm_owner(&self, request: Request<GetVmOwnerRequest>) -> Reply<GetVmOwnerResponse> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let GetVmOwnerRequest { vm, host, start_failed } = request.into_inner();
+        let GetVmOwnerRequest { vm, host, start_failed, uuid } = request.into_inner();
         speaks_for(caller.as_ref(), &host)?;
         let vm = VmName::from(vm.as_str());
         let host = HostName::from(host.as_str());
-        let elsewhere = self.handle.start_vm(vm, host, start_failed).await?;
-        let response = elsewhere.map_or_else(GetVmOwnerResponse::default, |elsewhere| {
-            GetVmOwnerResponse { host: elsewhere.host.to_string(), advice: elsewhere.advice }
-        });
+        let uuid = Some(uuid).filter(|it| !it.is_empty());
+        let mut response = GetVmOwnerResponse::default();
+        if let Some(other) = self.handle.start_vm(vm.clone(), host.clone(), start_failed).await? {
+            (response.host, response.advice) = (other.host.to_string(), other.advice);
+        } else if let Some(uuid) = uuid {
+            match self.handle.rival(vm, uuid, host).await? {
+                None => response.is_alone = true,
+                Some(Rival::Has(other)) => response.also_on = other.to_string(),
+                Some(Rival::Unheard(other)) => response.unheard = other.to_string(),
+            }
+        }
         Ok(Response::new(response))
     }
 

@@ -24,7 +24,8 @@ use rackferry_model::{MigrationId, name::is_received_name};
 use thiserror::Error;
 
 pub use options::chosen;
-pub use report::{STRANGERS_NAMED, cards, devices, host_report, message};
+pub use rackferry_model::control::STRANGERS_NAMED;
+pub use report::{cards, devices, host_report, message};
 pub use view::all;
 
 /// A message is malformed: the field, and behind a colon what is wrong with it, if that is more

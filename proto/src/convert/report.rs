@@ -7,8 +7,8 @@ use rackferry_model::{
     BootId, Generation, HostName, Installation, MigrationId, Phase, ProblemCode, RackName,
     RunState, VmName,
     control::{
-        Activity, Devices, Hello, HostProblem, LeftImages, Progress, Said, SessionEnd,
-        SessionFigures, Strangers, VmReport,
+        Activity, Devices, Hello, HostProblem, LeftImages, Progress, STRANGERS_NAMED, Said,
+        SessionEnd, SessionFigures, Strangers, VmReport,
     },
     name::RECEIVED_NAME_LIMIT,
     view::Card,
@@ -24,8 +24,6 @@ const REASON_LIMIT: usize = 4000;
 const PROBLEM_LIMIT: usize = 1500;
 /// The longest version, machine type or digest.
 const WORD_LIMIT: usize = 128;
-/// QEMUs of others that are named, and domains that are shut off: each may be a copy of a VM.
-pub const STRANGERS_NAMED: usize = 512;
 /// Most kinds of devices of a host.
 const KINDS_LIMIT: usize = 256;
 /// Left images that the disks of one host continue. Further ones are not deleted.

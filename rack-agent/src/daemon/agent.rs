@@ -60,6 +60,8 @@ pub struct Agent {
     pub(super) ports: Arc<Ports>,
     cards: Cards,
     connected: AtomicBool,
+    /// The coordinator has admitted this host on the stream that is up.
+    welcomed: AtomicBool,
     /// Coordinators as a leader has named them.
     coordinators: Mutex<Vec<String>>,
 }
@@ -136,6 +138,7 @@ impl Agent {
             ports,
             cards: Cards::default(),
             connected: AtomicBool::new(false),
+            welcomed: AtomicBool::new(false),
             coordinators: Mutex::default(),
         };
         Ok((Arc::new(agent), queue))
@@ -171,6 +174,7 @@ impl Agent {
             tokio::spawn(discovery::watch(vms.clone(), libvirt.clone()));
             tokio::spawn(handovers::watch(vms.clone(), libvirt.clone()));
             tokio::spawn(super::autostart::catch_up(self.clone(), libvirt.clone()));
+            tokio::spawn(super::boot_bars::review(self.clone(), libvirt.clone()));
         }
         // A manager's domains are in this host's libvirt too.
         let of_manager = config.carrier.as_ref().map(|_| Libvirt::default());
@@ -247,6 +251,11 @@ impl Agent {
     /// Notes whether the coordinator's stream is up.
     pub fn set_connected(&self, connected: bool) {
         self.connected.store(connected, Ordering::Relaxed);
+        self.welcomed.fetch_and(connected, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_welcomed(&self) -> bool {
+        self.welcomed.load(Ordering::Relaxed)
     }
 
     /// Makes the first message of a stream.
@@ -337,6 +346,10 @@ impl Agent {
                 "the coordinator has changed this host's number: restart the agent"
             );
         }
+        if let Some(libvirt) = &self.domains.0 {
+            libvirt.expect_restarts(welcome.recovers_by_itself);
+        }
+        self.welcomed.store(true, Ordering::Relaxed);
         self.protector.welcomed(welcome.protects);
         self.preparer.welcomed();
         if let Some(carrier) = &self.carrier {

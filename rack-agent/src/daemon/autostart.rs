@@ -1,48 +1,106 @@
-//! Starts the domains that have missed their autostart, unless they run on another host by now.
+//! Starts the domains that have missed their autostart.
+//!
+//! **Invariant:** the agent starts one only when the coordinators have just said that every other host
+//! is heard, and that none has the domain. Anybody may have started it elsewhere since the boot.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_libvirt::wire::Domain;
-use tokio::time::sleep;
-use tracing::{info, warn};
+use rackferry_model::control::HostProblem;
+use rackferry_model::{ProblemCode, VmName};
+use tokio::time::{Instant, sleep};
+use tracing::info;
 
 use super::Agent;
-use super::control::owner;
+use super::control::owner::{self, Doubt};
 use crate::libvirt::Libvirt;
+use crate::vm::identity::uuid;
 
-/// The other host of a migration that has just ended has removed its copy within these pauses.
-const PAUSES: [Duration; 10] = [Duration::from_secs(1); _];
+const AGAIN: Duration = Duration::from_secs(1);
+/// The other host of a migration that has just ended has removed its copy within this.
+const REMOVED_WITHIN: Duration = Duration::from_secs(10);
+/// Hosts that have lost their power together are back within this. A later start would surprise
+/// whoever has found the domain off.
+const HEARD_WITHIN: Duration = Duration::from_mins(10);
 
 /// Never ends.
 pub(super) async fn catch_up(agent: Arc<Agent>, libvirt: Libvirt) {
     loop {
         let (name, domain) = libvirt.missed_autostart().await;
-        tokio::spawn(start(agent.clone(), libvirt.clone(), name, domain));
+        let missed = Missed { agent: agent.clone(), libvirt: libvirt.clone(), name, domain };
+        tokio::spawn(async move {
+            missed.catch_up().await;
+            missed.report(None);
+        });
     }
 }
 
-async fn start(agent: Arc<Agent>, libvirt: Libvirt, name: String, domain: Domain) {
-    let (mut pauses, mut earlier) = (PAUSES.into_iter(), None);
-    while let Some(why) = owner::elsewhere(&agent, &name, earlier).await {
-        let Some(pause) = pauses.next() else {
-            return warn!(vm = name, why, "it has missed its autostart, and is not started here");
+struct Missed {
+    agent: Arc<Agent>,
+    libvirt: Libvirt,
+    name: String,
+    domain: Domain,
+}
+
+impl Missed {
+    /// Returns when the domain no longer waits for a start.
+    async fn catch_up(&self) {
+        let (began, mut elsewhere_since) = (Instant::now(), None);
+        let why = loop {
+            if !self.waits().await {
+                return;
+            }
+            let asked = owner::prove_alone(&self.agent, &self.name, uuid(&self.domain)).await;
+            let Err(doubt) = asked else {
+                let Err(error) = self.start().await else { return };
+                break format!("its start has failed: {error:#}");
+            };
+            elsewhere_since = match doubt {
+                Doubt::Elsewhere(_) => elsewhere_since.or(Some(Instant::now())),
+                Doubt::Unknown(_) => None,
+            };
+            let has_stayed = elsewhere_since.is_some_and(|it| it.elapsed() >= REMOVED_WITHIN);
+            if has_stayed || began.elapsed() >= HEARD_WITHIN {
+                break format!("{doubt}, as its agent has last heard");
+            }
+            if began.elapsed() >= REMOVED_WITHIN {
+                self.report(Some(format!("it has missed its autostart, and waits: {doubt}")));
+            }
+            sleep(AGAIN).await;
         };
-        earlier = Some(why);
-        sleep(pause).await;
-    }
-    match libvirt.autostart(&domain).await {
-        Ok(true) => {
-            return info!(
-                domain = domain.name,
-                "started, as its host has booted while its autostart was held"
-            );
-        }
-        Ok(false) => {}
-        Err(error) => {
-            let error = format!("{error:#}");
-            warn!(domain = domain.name, error, "the domain's autostart has failed");
+        self.report(Some(format!("it has missed its autostart, and is not started here: {why}")));
+        while self.waits().await {
+            sleep(AGAIN).await;
         }
     }
-    owner::start_failed(&agent, &name).await;
+
+    /// The agent reports a libvirt that does not answer, and the domain stays off meanwhile.
+    async fn waits(&self) -> bool {
+        self.libvirt.awaits_autostart(&self.domain).await.unwrap_or(true)
+    }
+
+    async fn start(&self) -> anyhow::Result<()> {
+        let started = self.libvirt.autostart(&self.domain).await;
+        if matches!(started, Ok(true)) {
+            info!(domain = self.domain.name, "started, because it has missed its autostart");
+        } else {
+            owner::start_failed(&self.agent, &self.name).await;
+        }
+        started.map(drop)
+    }
+
+    fn report(&self, cause: Option<String>) {
+        let problem = |cause| HostProblem {
+            code: ProblemCode::VmDown,
+            vm: Some(VmName::new(self.name.clone())),
+            cause,
+            fix: "bring back any agent that is away; if it stays down, find out on which host it \
+                  has run last, and start it only there; if that is another host, turn its \
+                  autostart off on this one"
+                .to_owned(),
+        };
+        let topic = format!("autostart of {}", self.name);
+        self.agent.vms().supervisor().problems.set(&topic, Vec::from_iter(cause.map(problem)));
+    }
 }

@@ -4,6 +4,7 @@
 
 mod agent;
 mod autostart;
+mod boot_bars;
 pub mod control;
 mod expelled;
 mod image_collector;

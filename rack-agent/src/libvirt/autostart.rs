@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use parking_lot::Mutex;
-use rackferry_libvirt::wire::{Domain, call};
+use rackferry_libvirt::wire::{Domain, DomainState, call};
 use tokio::sync::Notify;
 
 use super::Libvirt;
@@ -35,12 +35,19 @@ impl Libvirt {
         }
     }
 
-    /// Starts a domain, unless somebody has turned its autostart off meanwhile. False in that case.
-    pub(crate) async fn autostart(&self, domain: &Domain) -> Result<bool> {
+    /// Whether a domain is still shut off, and still has autostart.
+    pub(crate) async fn awaits_autostart(&self, domain: &Domain) -> Result<bool> {
         let client = self.connect().await?;
-        let is_due = client.call(call::autostart(domain)).await?;
+        let is_off = matches!(client.state(domain).await?, Some(DomainState::Off(_)));
+        Ok(is_off && client.call(call::autostart(domain)).await?)
+    }
+
+    /// Starts a domain that runs nowhere else. False if it no longer waits for that.
+    pub(crate) async fn autostart(&self, domain: &Domain) -> Result<bool> {
+        let is_due = self.awaits_autostart(domain).await?;
         if is_due {
-            client.call(call::start(domain)).await?;
+            self.bar_from_next_boot(&domain.name).await?;
+            self.connect().await?.call(call::start(domain)).await?;
         }
         Ok(is_due)
     }

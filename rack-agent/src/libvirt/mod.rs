@@ -15,6 +15,7 @@
 pub mod assess;
 mod autostart;
 mod bar;
+mod boot_bar;
 mod copied;
 mod definitions;
 pub mod discovery;
@@ -142,6 +143,9 @@ pub struct Libvirt {
     /// How many domains had autostart at the boot; some may have been removed since.
     autostarts: Arc<AtomicUsize>,
     missed: Arc<autostart::Missed>,
+    /// Whether the coordinators restart the domains of a silent host without anybody's command; none
+    /// until they have said so. Held for a copy only.
+    has_automatic_recovery: Arc<Mutex<Option<bool>>>,
 }
 
 impl Libvirt {

@@ -1,7 +1,7 @@
 //! What is special about a protected domain (decision 69).
 //!
-//! **Invariant:** neither host of a pair starts the domain by its definition after a boot, whether by
-//! autostart or by `virsh start`.
+//! **Invariant:** neither host of a pair starts the domain after a boot, whether by autostart or by
+//! `virsh`.
 
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use rackferry_model::protection::{Duty, ProtectionMode};
 use rackferry_proto::v1;
 use tokio::time::timeout;
 
+use super::boot_bar::{self, Cause};
 use super::copied::Survey;
 use super::definitions::{bar_file, defined};
 use super::driver::guards;
@@ -155,10 +156,15 @@ impl ProtectionBackend for Domains {
     async fn bar_after_boot(&self, vms: &VmManager, name: &str) -> Result<()> {
         let Some(libvirt) = &self.0 else { return Ok(()) };
         // Only the bar of a definition that is held is lifted again.
-        match libvirt.definitions(vms.supervisor()).held_domain(name)? {
-            Some(domain) => bar_file(&domain).await,
-            None => Ok(()),
+        let Some(domain) = libvirt.definitions(vms.supervisor()).held_domain(name)? else {
+            return Ok(());
+        };
+        boot_bar::set(&domain.name, Cause::Pair).await;
+        if vms.get(name).is_ok_and(|vm| !vm.is_dead()) {
+            // When the pair has ended, an automatic recovery may boot its kept copy.
+            libvirt.bar_from_next_boot(&domain.name).await?;
         }
+        bar_file(&domain).await
     }
 
     fn guard_start(&self, vm: &Vm) -> Result<Option<UnixStream>> {

@@ -12,7 +12,9 @@ use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_proto::v1;
 use tokio::time::sleep;
 
+use super::boot_bar::{self, Cause};
 use super::{Domains, Libvirt, bar, locks, off, preflight, restarted, tpm};
+use crate::metrics::Fallback;
 use crate::recovery::{
     DiskOwners, MayRun, Outdated, Recovery, RecoveryBackend, claim_disks, obstacle, passes,
 };
@@ -66,6 +68,19 @@ impl RecoveryBackend for Domains {
         let (libvirt, driver) = (self.libvirt()?, self.driver(vm)?);
         let is_on = libvirt.connect().await?.call(call::autostart(driver.domain())).await?;
         Ok(is_on || libvirt.definitions(vms.supervisor()).has_autostart(vm.name())?)
+    }
+
+    async fn bar_after_boot(&self, vm: &Vm, is_barred: bool) {
+        let (Ok(libvirt), Ok(driver)) = (self.libvirt(), self.driver(vm)) else { return };
+        let domain = &driver.domain().name;
+        let done = match is_barred {
+            true => libvirt.bar_from_next_boot(domain).await,
+            false => boot_bar::lift(domain, Cause::Restart).await,
+        };
+        if let Err(error) = done {
+            let why = format!("a hook will refuse its start after a boot: {error:#}");
+            Fallback::DefinitionStays.report(vm.name(), why);
+        }
     }
 
     fn definition_files(&self, vm: &Vm) -> Vec<PathBuf> {
@@ -207,10 +222,14 @@ async fn boot(
     }
     let owners = DiskOwners::read(vms, &definition.disks).await?;
     off::define(client, vms.supervisor(), domain, definition).await?;
-    let Err(error) = client.call(call::start(domain)).await else { return Ok(owners) };
+    let start = async {
+        libvirt.bar_from_next_boot(&domain.name).await?;
+        anyhow::Ok(client.call(call::start(domain)).await?)
+    };
+    let Err(error) = start.await else { return Ok(owners) };
     take_back(vms, libvirt, client, domain, is_defined).await?;
     owners.restore(vms, &name).await;
-    Err(error.into())
+    Err(error)
 }
 
 async fn is_managed_soon(vms: &VmManager, name: &str) -> bool {

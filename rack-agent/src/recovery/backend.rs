@@ -35,6 +35,10 @@ pub(crate) trait RecoveryBackend: Debug + Send + Sync {
         Ok(false)
     }
 
+    /// Sets whether its manager refuses to start it after a boot, until the coordinators have said that
+    /// no automatic recovery has restarted it elsewhere. A failure is only reported.
+    async fn bar_after_boot(&self, _vm: &Vm, _is_barred: bool) {}
+
     /// The files that hold its definition, if that can change without a change of its spec.
     fn definition_files(&self, _vm: &Vm) -> Vec<PathBuf> {
         Vec::new()

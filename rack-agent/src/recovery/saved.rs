@@ -178,6 +178,15 @@ async fn save(recovery: &Recovery, vm: &Vm, held: &str) -> Result<SavedDefinitio
         }
     }
     let digest = blake3::hash(&saved.encode_to_vec()).to_string();
+    // A domain with autostart is restarted only at an operator's word that this host stays off.
+    let is_unlocked = saved.unlocked && !saved.autostarts_unlocked && !saved.packed.is_empty();
+    let may_have_kept_copy = !saved.shared && vm.dir().was_protected();
+    let is_barred =
+        !vm.is_dead() && (is_unlocked || may_have_kept_copy || recovery.vms.is_paired(vm.name()));
+    // The bar comes before the coordinator has a definition that needs it, and goes only after that.
+    if is_barred || digest == held {
+        recovery.backends.of(vm.spec()).bar_after_boot(vm, is_barred).await;
+    }
     if let Some(disks) = disks {
         recovery.marks.add(vm.name(), Some(marks::Answer { disks, is_held: digest == held }));
     }

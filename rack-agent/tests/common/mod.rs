@@ -189,6 +189,7 @@ impl AgentService for Played {
             details_apart: false,
             protects: false,
             dedup_domains: false,
+            recovers_by_itself: false,
         });
         let member = RackMember {
             host_id: NEIGHBOUR_ID,

@@ -16,7 +16,10 @@ use crate::{
     hosts::vouched,
     managed::ManagerTask,
     message::Effect,
-    ownership::{dead, installation, spec, starting::OwnedElsewhere},
+    ownership::{
+        dead, installation, spec,
+        starting::{self, OwnedElsewhere, Rival},
+    },
     planning::{definitions, repair},
     protection::ProtectRequest,
     records::{
@@ -119,6 +122,10 @@ impl Fleet {
                 .or_else(|| crate::protection::orphans::refuse_start(&fleet.state, name))
                 .or_else(|| fleet.ownership.begin_start(&mut fleet.state, name, host))
         })
+    }
+
+    pub fn rival(&self, name: &VmName, uuid: &str, host: &HostName) -> Option<Rival> {
+        starting::rival(&self.state, name, uuid, host)
     }
 
     pub fn give_up_start(

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use rackferry_model::{HostName, RunState, VmName, control::VmReport};
+use rackferry_model::{
+    HostName, RunState, VmName,
+    control::{STRANGERS_NAMED, VmReport},
+};
 
 use super::{Ownership, astray, dead, unmanaged};
 use crate::{
@@ -23,6 +26,50 @@ pub struct OwnedElsewhere {
     pub host: HostName,
     /// What to do.
     pub advice: String,
+}
+
+/// A host where somebody may have run a domain that an agent is about to start unasked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rival {
+    /// It has the domain, perhaps shut off or under another name.
+    Has(HostName),
+    /// It does not list all its domains.
+    Unheard(HostName),
+}
+
+/// A rival of `host`. One that has the domain comes first, because waiting does not end that doubt.
+pub(crate) fn rival(state: &State, name: &VmName, uuid: &str, host: &HostName) -> Option<Rival> {
+    let others = || state.store.hosts().keys().filter(|other| *other != host);
+    let is_owner = state.store.vm(name).is_some_and(|vm| vm.owner == *host);
+    let has = |other: &&HostName| {
+        let Some(agent) = state.reports.agents.get(other) else { return false };
+        // The other end of a migration keeps its barred copy until the domain runs on its owner.
+        let is_left = |copy: &VmReport| {
+            let is_stopped = matches!(copy.run_state, RunState::MovedOut | RunState::Dead);
+            is_owner && is_stopped && copy.migration.is_some()
+        };
+        if agent.vms.get(name).is_some_and(is_left) {
+            return false;
+        }
+        let is_it = |(vm, its): (&str, Option<&String>)| {
+            vm == name.as_str() || its.is_some_and(|its| its == uuid)
+        };
+        let managed = agent.vms.values().map(|vm| (vm.name.as_str(), vm.uuid.as_ref()));
+        let strangers = agent.strangers.iter().flat_map(|all| {
+            let off = all.off.iter().map(|vm| (vm.as_str(), all.off_uuids.get(vm)));
+            off.chain(all.names.iter().map(|vm| (vm.as_str(), all.uuids.get(vm))))
+        });
+        managed.chain(strangers).any(is_it)
+    };
+    // An operator's word for a silent host says nothing of what that had before it fell silent.
+    let is_unheard = |other: &&HostName| {
+        let listed = state.reports.agents.get(other).and_then(|agent| agent.strangers.as_ref());
+        listed.is_none_or(|all| {
+            all.domains_unknown || all.off.len().max(all.names.len()) >= STRANGERS_NAMED
+        })
+    };
+    let found = others().find(has).cloned().map(Rival::Has);
+    found.or_else(|| others().find(is_unheard).cloned().map(Rival::Unheard))
 }
 
 /// VMs that hosts are starting, and since when. A new leader knows those that are on record.

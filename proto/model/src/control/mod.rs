@@ -12,6 +12,8 @@ pub use group::{
     is_address,
 };
 pub use order::{Hold, Member, Order, PrepareTarget, StartSource};
-pub use report::{Devices, Hello, HostProblem, LeftImages, Said, Strangers, VmReport};
+pub use report::{
+    Devices, Hello, HostProblem, LeftImages, STRANGERS_NAMED, Said, Strangers, VmReport,
+};
 pub use session::{Activity, Progress, SessionEnd, SessionFigures};
 pub use spec::SpecText;

@@ -139,6 +139,9 @@ pub enum Said {
     SwitchoverRequest(MigrationId),
 }
 
+/// QEMUs of others that are named, and domains that are shut off: each may be a copy of a VM.
+pub const STRANGERS_NAMED: usize = 512;
+
 /// QEMUs that run beside an agent's VMs, and that no agent has started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Strangers {

@@ -19,6 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use super::boot_bar::{self, Cause};
 use super::owners::Owners;
 use super::redefinition::{keeping_changes, redefine};
 use super::saved_xml::{self, LAST};
@@ -129,6 +130,16 @@ impl<'a> Definitions<'a> {
         self.read(name)?.map(|held| held.domain.domain()).transpose()
     }
 
+    /// Whether the definition of the domain with this name is held.
+    pub(super) fn holds_domain(&self, domain: &str) -> Result<bool> {
+        for name in HELD.names(&self.state_dir)? {
+            if self.held_domain(&name)?.is_some_and(|held| held.name == domain) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Whether its autostart is only off while it is held.
     pub fn has_autostart(&self, name: &str) -> Result<bool> {
         Ok(self.read(name)?.is_some_and(|held| held.autostart))
@@ -185,6 +196,9 @@ impl<'a> Definitions<'a> {
     pub(crate) async fn set_barred(&self, name: &str, is_barred: bool) -> Result<()> {
         let Some(mut held) = self.read(name)? else { return Ok(()) };
         let domain = held.domain.domain()?;
+        if !is_barred {
+            boot_bar::lift(&domain.name, Cause::Pair).await?;
+        }
         let client = self.libvirt.connect().await?;
         if client.state(&domain).await?.is_none()
             || !client.call(call::is_persistent(&domain)).await?
@@ -261,7 +275,8 @@ impl<'a> Definitions<'a> {
             kept.with_context(|| format!("cannot keep what {} has", path.display()))?;
         }
         let Some(Definition { xml, variables }) = definition else {
-            return self.write(name, &Held::new(domain, autostart, Leaves::AsItIs)?).await;
+            self.write(name, &Held::new(domain, autostart, Leaves::AsItIs)?).await?;
+            return self.libvirt.bar_from_next_boot(&domain.name).await;
         };
         let defines = rackferry_libvirt::identity::domain(&xml)?;
         ensure!(defines == *domain, "the definition is of another domain, {}", defines.name);
@@ -277,6 +292,8 @@ impl<'a> Definitions<'a> {
         self.keep_copy(name, &xml).await?;
         let held = Held { barred: true, ..Held::new(domain, autostart, leaves)? };
         self.write(name, &held).await?;
+        // The coordinators can restart it by the definition that its former host has saved.
+        self.libvirt.bar_from_next_boot(&domain.name).await?;
         saved_xml::keep_replaced(&self.state_dir, name, &file_of_libvirt(domain)).await?;
         client.call(call::define(&bar::set_arriving(&xml))).await.context("cannot define it")?;
         set_autostart(&client, domain, false).await?;
@@ -503,6 +520,10 @@ impl<'a> Definitions<'a> {
     /// Forgets what a migration has done to a definition.
     pub(crate) async fn release(&self, name: &str) -> Result<()> {
         let file = self.file(name);
+        // The agent lifts the bar later if it cannot read here whose it is.
+        if let Ok(Some(domain)) = self.held_domain(name) {
+            boot_bar::lift(&domain.name, Cause::Pair).await?;
+        }
         spawn_blocking(move || file.remove()).await??;
         Ok(())
     }

@@ -159,6 +159,8 @@ impl Soak<'_> {
             } else {
                 note(host.qemu().is_some(), "a second QEMU");
                 note(host.is_defined(), "a second definition");
+                let bar = self.hosts[at].folder().join(format!("etc/hooks/rackferry/{VM}.pair"));
+                note(bar.exists(), "a bar in libvirt's hook");
             }
             let daemon = fs::read_to_string(self.hosts[at].folder().join("libvirtd.pid"))?;
             let mounts = fs::read_to_string(format!("/proc/{}/mounts", daemon.trim()))?;

@@ -26,6 +26,7 @@ const SCRIPTS: &[&str] = &[
     "docs/examples/jobs/slurm",
     "docs/examples/manager/virsh-driver",
     "rack-agent/src/host/storage/shared/keep_mount.sh",
+    "rack-agent/src/libvirt/boot_bar/hook.sh",
     "rack-agent/src/protection/keep_tap.sh",
     "tests/nova/control.sh",
     "tests/nova/install.sh",

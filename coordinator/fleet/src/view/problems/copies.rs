@@ -17,6 +17,13 @@ use crate::{
     },
 };
 
+/// Whether a host's agent reports itself that a VM is down.
+fn is_explained(state: &State, host: &HostName, vm: &VmName) -> bool {
+    let listed = state.reports.agents.get(host).and_then(|agent| agent.strangers.as_ref());
+    let mut problems = listed.into_iter().flat_map(|all| &all.problems);
+    problems.any(|it| it.code == ProblemCode::VmDown && it.vm.as_ref() == Some(vm))
+}
+
 /// What is wrong with a copy that a host lists and that no move takes care of.
 pub(crate) fn copy_problem(state: &State, host: &HostName, vm: &VmReport) -> Option<Problem> {
     // Nearly all, and this is asked of every VM of the site every few seconds.
@@ -62,6 +69,8 @@ pub(crate) fn copy_problem(state: &State, host: &HostName, vm: &VmReport) -> Opt
         }
         // The VM has ended; that is no problem.
         RunState::Dead if vm.destroyed || owner == Some(host) && vm.powered_off => return None,
+        // The agent knows why it must not simply be started.
+        RunState::Dead if owner == Some(host) && is_explained(state, host, &vm.name) => return None,
         RunState::Dead if owner == Some(host) => (
             ProblemCode::VmDown,
             "its QEMU is gone, and its guest did not power itself off: it died, or the host was rebooted"

@@ -1,0 +1,34 @@
+//! Lets domains start again that libvirt's hook refuses since this host has booted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Agent;
+use super::control::owner;
+use crate::libvirt::Libvirt;
+use crate::metrics::Fallback;
+
+const EVERY: Duration = Duration::from_secs(1);
+
+pub(super) async fn review(agent: Arc<Agent>, libvirt: Libvirt) -> ! {
+    let mut has_failed = false;
+    loop {
+        let is_free = |vm: String| {
+            let agent = agent.clone();
+            async move { owner::is_free(&agent, &vm).await }
+        };
+        // The coordinators admit a host that was declared dead only once its VMs are restarted.
+        let is_free = agent.is_welcomed().then_some(is_free);
+        let reviewed = libvirt.review_boot_bars(agent.vms(), is_free).await;
+        if let Err(error) = &reviewed
+            && !has_failed
+        {
+            let why = format!("a hook may go on refusing the start of a domain: {error:#}");
+            Fallback::DefinitionStays.report("", why);
+        }
+        has_failed = reviewed.is_err();
+        sleep(EVERY).await;
+    }
+}
