@@ -18,7 +18,7 @@ use crate::{
     message::Effect,
     ownership::{
         dead, installation, spec,
-        starting::{self, OwnedElsewhere, Rival},
+        starting::{OwnedElsewhere, Rival},
     },
     planning::{definitions, repair},
     protection::ProtectRequest,
@@ -125,7 +125,7 @@ impl Fleet {
     }
 
     pub fn rival(&self, name: &VmName, uuid: &str, host: &HostName) -> Option<Rival> {
-        starting::rival(&self.state, name, uuid, host)
+        self.ownership.rival(&self.state, name, uuid, host)
     }
 
     pub fn give_up_start(
@@ -154,7 +154,14 @@ impl Fleet {
         now: Moment,
         out: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        self.request(now, out, |fleet| fleet.protector.unprotect(&mut fleet.state, vm, force))
+        self.request(now, out, |fleet| {
+            let backup = fleet.state.store.pair(vm).map(|pair| pair.backup.clone());
+            fleet.protector.unprotect(&mut fleet.state, vm, force)?;
+            if let Some(backup) = backup.filter(|_| force) {
+                fleet.ownership.give_up_backup(&fleet.state, vm, backup);
+            }
+            Ok(())
+        })
     }
 
     pub fn fail_over(

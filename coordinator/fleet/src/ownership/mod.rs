@@ -24,9 +24,10 @@ pub(crate) mod unmanaged;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::{HostName, RackName, RunState, control::VmReport};
+use rackferry_model::{HostName, RackName, RunState, VmName, control::VmReport};
 
 use self::{first_seen::Allowance, starting::Starting};
+use crate::records::Moment;
 
 pub use crate::state::{Source, Target};
 pub use table::{Passed, Verdict, decide};
@@ -43,6 +44,8 @@ pub(crate) fn can_leave(vm: &VmReport) -> bool {
 pub(crate) struct Ownership {
     /// VMs that hosts are starting.
     starting: Starting,
+    /// The silent hosts of backups that an operator has given up, and since when each is silent.
+    given_up: BTreeMap<VmName, (HostName, Moment)>,
     /// New VMs that each host may still bring.
     first_seen: BTreeMap<HostName, Allowance>,
     /// Racks whose hosts must hear of each other again.

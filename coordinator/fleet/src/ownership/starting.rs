@@ -37,41 +37,6 @@ pub enum Rival {
     Unheard(HostName),
 }
 
-/// A rival of `host`. One that has the domain comes first, because waiting does not end that doubt.
-pub(crate) fn rival(state: &State, name: &VmName, uuid: &str, host: &HostName) -> Option<Rival> {
-    let others = || state.store.hosts().keys().filter(|other| *other != host);
-    let is_owner = state.store.vm(name).is_some_and(|vm| vm.owner == *host);
-    let has = |other: &&HostName| {
-        let Some(agent) = state.reports.agents.get(other) else { return false };
-        // The other end of a migration keeps its barred copy until the domain runs on its owner.
-        let is_left = |copy: &VmReport| {
-            let is_stopped = matches!(copy.run_state, RunState::MovedOut | RunState::Dead);
-            is_owner && is_stopped && copy.migration.is_some()
-        };
-        if agent.vms.get(name).is_some_and(is_left) {
-            return false;
-        }
-        let is_it = |(vm, its): (&str, Option<&String>)| {
-            vm == name.as_str() || its.is_some_and(|its| its == uuid)
-        };
-        let managed = agent.vms.values().map(|vm| (vm.name.as_str(), vm.uuid.as_ref()));
-        let strangers = agent.strangers.iter().flat_map(|all| {
-            let off = all.off.iter().map(|vm| (vm.as_str(), all.off_uuids.get(vm)));
-            off.chain(all.names.iter().map(|vm| (vm.as_str(), all.uuids.get(vm))))
-        });
-        managed.chain(strangers).any(is_it)
-    };
-    // An operator's word for a silent host says nothing of what that had before it fell silent.
-    let is_unheard = |other: &&HostName| {
-        let listed = state.reports.agents.get(other).and_then(|agent| agent.strangers.as_ref());
-        listed.is_none_or(|all| {
-            all.domains_unknown || all.off.len().max(all.names.len()) >= STRANGERS_NAMED
-        })
-    };
-    let found = others().find(has).cloned().map(Rival::Has);
-    found.or_else(|| others().find(is_unheard).cloned().map(Rival::Unheard))
-}
-
 /// VMs that hosts are starting, and since when. A new leader knows those that are on record.
 #[derive(Debug, Default)]
 pub(crate) struct Starting(BTreeMap<VmName, (HostName, Moment)>);
@@ -101,6 +66,63 @@ impl Ownership {
         let start = |vm: &VmRecord| Some((vm.name.clone(), (vm.starting_on.clone()?, now)));
         let starting = Starting(store.vms().values().filter_map(start).collect());
         Self { starting, ..Self::default() }
+    }
+
+    /// A rival of `host`. One that has the domain comes first, because waiting does not end that doubt.
+    pub(crate) fn rival(
+        &self,
+        state: &State,
+        name: &VmName,
+        uuid: &str,
+        host: &HostName,
+    ) -> Option<Rival> {
+        let others = || state.store.hosts().keys().filter(|other| *other != host);
+        let is_owner = state.store.vm(name).is_some_and(|vm| vm.owner == *host);
+        let has = |other: &&HostName| {
+            let Some(agent) = state.reports.agents.get(other) else { return false };
+            // The other end of a migration keeps its barred copy until the domain runs on its owner.
+            let is_left = |copy: &VmReport| {
+                let is_stopped = matches!(copy.run_state, RunState::MovedOut | RunState::Dead);
+                is_owner && is_stopped && copy.migration.is_some()
+            };
+            if agent.vms.get(name).is_some_and(is_left) {
+                return false;
+            }
+            let is_it = |(vm, its): (&str, Option<&String>)| {
+                vm == name.as_str() || its.is_some_and(|its| its == uuid)
+            };
+            let managed = agent.vms.values().map(|vm| (vm.name.as_str(), vm.uuid.as_ref()));
+            let strangers = agent.strangers.iter().flat_map(|all| {
+                let off = all.off.iter().map(|vm| (vm.as_str(), all.off_uuids.get(vm)));
+                off.chain(all.names.iter().map(|vm| (vm.as_str(), all.uuids.get(vm))))
+            });
+            managed.chain(strangers).any(is_it)
+        };
+        // An operator's word for a silent host says nothing of what that had before it fell silent.
+        let is_unheard = |other: &&HostName| {
+            let listed = state.reports.agents.get(other).and_then(|agent| agent.strangers.as_ref());
+            let is_given_up = self.given_up.get(name).is_some_and(|(backup, since)| {
+                backup == *other && state.reports.silent_since.get(backup) == Some(since)
+            });
+            !is_given_up
+                && listed.is_none_or(|all| {
+                    all.domains_unknown || all.off.len().max(all.names.len()) >= STRANGERS_NAMED
+                })
+        };
+        let found = others().find(has).cloned().map(Rival::Has);
+        found.or_else(|| others().find(is_unheard).cloned().map(Rival::Unheard))
+    }
+
+    /// An operator has chosen a VM's own disks over whatever this host has. That word lasts for the
+    /// host's present silence, and a new leader does not know of it.
+    pub(crate) fn give_up_backup(&mut self, state: &State, name: &VmName, backup: HostName) {
+        let silent = &state.reports.silent_since;
+        self.given_up.retain(|vm, (host, since)| {
+            state.store.vm(vm).is_some() && silent.get(host) == Some(since)
+        });
+        if let Some(&since) = silent.get(&backup) {
+            self.given_up.insert(name.clone(), (backup, since));
+        }
     }
 
     /// Lets a host start a VM, or says why not.
