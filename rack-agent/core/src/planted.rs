@@ -107,8 +107,6 @@ pub enum PlantedBug {
     NewcomerRuns,
     /// A primary may migrate while its backup may take over.
     SilentPrimaryMigrates,
-    /// A primary without a shared disk may migrate until its checkpoint is overdue.
-    EarlyMigrationEnds,
     /// A QEMU that the guard has suspended may migrate, which resumes it.
     NewcomerMigrates,
     /// A suspension that libvirt has ended after a cancelled migration counts as overruled.

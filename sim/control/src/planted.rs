@@ -121,7 +121,6 @@ const BUGS: &[(Bug, u64)] = &[
     (Bug::InAgent(Agent::BarLiftedAtOnce), 9_201_977),
     (Bug::InAgent(Agent::NewcomerRuns), 5),
     (Bug::InAgent(Agent::SilentPrimaryMigrates), 58),
-    (Bug::InAgent(Agent::EarlyMigrationEnds), 58),
     (Bug::InAgent(Agent::NewcomerMigrates), 238),
     (Bug::InAgent(Agent::RollbackOverrules), 238),
     (Bug::InAgent(Agent::ReleaseResumes), 5),

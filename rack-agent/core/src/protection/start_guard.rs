@@ -121,7 +121,7 @@ impl StartGuard {
     /// there, and libvirt would end a suspension. It may end before the bar `is_due`, and only a shared
     /// disk would show the backup that the domain has left.
     pub fn cancels_migration(&self, pid: u32, is_due: bool) -> bool {
-        if !is_due && (self.has_shared_disk || planted!(EarlyMigrationEnds)) {
+        if !is_due && self.has_shared_disk {
             return false;
         }
         let pid = Some(pid);

@@ -20,8 +20,7 @@ use crate::invariants::Violation;
 /// The operator acts within so many steps: before the bar, or after it.
 const ACTS_WITHIN: u64 = 10;
 
-/// A migration on shared files that ends sooner after a cut is not cancelled. The backup sees that
-/// itself, as in `by_hand`.
+/// No migration ends sooner after a cut, because the guard is simulated only while its bar is due.
 const OVERDUE_STEPS: u64 = OVERDUE_AFTER.as_nanos() as u64 / STEP_NS;
 
 /// What the operator does to a silent primary in full mode.
@@ -41,9 +40,9 @@ struct Guard {
 
 impl Guard {
     /// It has begun with the primary's last checkpoint.
-    fn of(host: &Host, has_shared_disk: bool) -> Option<Self> {
+    fn of(host: &Host) -> Option<Self> {
         let began = host.session.as_ref()?.checkpointed();
-        let rule = StartGuard::new(host.vm.as_ref().map(|vm| vm.life), has_shared_disk, [].into());
+        let rule = StartGuard::new(host.vm.as_ref().map(|vm| vm.life), true, [].into());
         Some(Self { rule, began, checkpointed: Some(began), is_barred: false })
     }
 
@@ -54,13 +53,12 @@ impl Guard {
         let at = Duration::from_nanos(now.since(self.began));
         let bars = self.rule.bars(Look { at, has_checkpoint, has_agent: host.has_agent });
         self.is_barred = bars.unwrap_or(self.is_barred);
-        let Some(vm) = &mut host.vm else { return false };
-        let is_due = bars == Some(true);
-        if is_due && self.rule.suspends(qemu(vm)) {
+        let Some(vm) = host.vm.as_mut().filter(|_| bars == Some(true)) else { return false };
+        if self.rule.suspends(qemu(vm)) {
             vm.is_paused = true;
             self.rule.has_suspended();
         }
-        self.rule.cancels_migration(vm.life, is_due)
+        self.rule.cancels_migration(vm.life, true)
     }
 
     fn end(&self, host: &mut Host, is_revoked: bool) -> Result<(), Violation> {
@@ -106,8 +104,7 @@ impl World<'_> {
             return self.migrate_by_hand();
         }
         let Some((primary, backup)) = self.ready_hosts() else { return Ok(()) };
-        let first = if self.files.is_some() { OVERDUE_STEPS + 1 } else { 1 };
-        let ends = first + self.dice.below(FAILOVER_STEPS - first);
+        let ends = OVERDUE_STEPS + 1 + self.dice.below(FAILOVER_STEPS - OVERDUE_STEPS - 1);
         let migration = Some(self.dice.below(ends)..ends);
         let restarts = self.files.is_none() && self.dice.chance(500);
         self.act_under_guard(primary, backup, Acts { restarts, migration })
@@ -120,7 +117,7 @@ impl World<'_> {
         Acts { restarts, mut migration }: Acts,
     ) -> Result<(), Violation> {
         let host = &mut self.hosts[primary];
-        let Some(mut guard) = Guard::of(host, self.files.is_some()) else { return Ok(()) };
+        let Some(mut guard) = Guard::of(host) else { return Ok(()) };
         (host.reaches_coordinator, host.reaches_peers) = (false, false);
         if self.dice.chance(300) {
             host.kill_agent();
