@@ -1,6 +1,8 @@
 //! Evacuations and domains that are shut off. The steps of their moves are the coordinator's.
 
-use crate::common::{Desk, SECOND, domain, request, shut_off, two_hosts};
+use crate::common::{
+    Desk, SECOND, domain, moving, request, shut_off, two_hosts, vm, web_committed,
+};
 use rackferry_fleet::{
     Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, ProblemCode,
     Reach, Rival, RunState, Said, Strangers,
@@ -249,4 +251,22 @@ fn a_domain_is_alone_only_if_every_other_host_is_heard_and_lacks_it() {
     }
     desk.handle(Event::Disconnected(b));
     assert_eq!(rival(&desk), unheard);
+}
+
+#[test]
+fn only_the_stopped_copy_that_a_migration_has_left_is_no_rival_of_its_owner() {
+    let (mut desk, a, _) = web_committed();
+    lists(&mut desk, a, Strangers::default());
+    let has = Some(Rival::Has("a1".into()));
+    for (copy, expected) in [
+        (moving("web", RunState::MovedOut, 1), &None),
+        (moving("web", RunState::Dead, 1), &None),
+        (vm("web", RunState::Dead), &has),
+        (moving("web", RunState::Running, 1), &has),
+    ] {
+        desk.report(a, vec![copy.clone()]);
+        let rival = |host: &str| desk.fleet.rival(&"web".into(), "1", &host.into());
+        assert_eq!(&rival("b1"), expected, "{copy:?}");
+        assert_eq!(rival("c1"), has, "it does not own the VM");
+    }
 }

@@ -1,7 +1,7 @@
 //! Which copy of a protected VM continues.
 
 use rackferry_fleet::{
-    Event, Limits, PairStage, ProblemCode, RecoveryLimits, Refusal, Risk, RunState, Said,
+    Event, Limits, PairStage, ProblemCode, RecoveryLimits, Refusal, Risk, Rival, RunState, Said,
 };
 use rackferry_model::protection::ProtectionMode::{Full, Standby};
 use rackferry_model::protection::ReplicaState::{Died, Failed, HandedOver, Hung, Loaded, Ready};
@@ -33,6 +33,23 @@ fn a_dead_vm_starts_from_its_disks_only_when_its_backup_is_given_up() {
     refused(unprotect(&mut desk, false), "the only copy");
     unprotect(&mut desk, true).unwrap();
     assert_eq!(desk.start(&"db".into(), &"a1".into()), None);
+}
+
+#[test]
+fn a_missed_autostart_ignores_a_backup_that_was_given_up_only_during_that_silence() {
+    let (mut desk, a1, b1) = protected(Standby);
+    let rival = |desk: &Desk, vm: &str| desk.fleet.rival(&vm.into(), "1", &"a1".into());
+    let unheard = Some(Rival::Unheard("b1".into()));
+    desk.handle(Event::Disconnected(b1));
+    desk.report(a1, db(RunState::Dead));
+    assert_eq!(rival(&desk, "db"), unheard);
+    unprotect(&mut desk, true).unwrap();
+    assert_eq!((rival(&desk, "db"), rival(&desk, "web")), (None, unheard.clone()));
+
+    desk.pass(SECOND);
+    let b1 = desk.connect("b1", "b", "b1", vec![]);
+    desk.handle(Event::Disconnected(b1));
+    assert_eq!(rival(&desk, "db"), unheard);
 }
 
 #[test]
