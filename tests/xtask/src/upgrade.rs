@@ -1,5 +1,6 @@
 //! `cargo xtask upgrade`.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -108,6 +109,14 @@ pub fn build(commit: &str) -> Result<PathBuf> {
         command.current_dir(root()).args(arguments);
         command
     };
+    // Cargo would build the workspace's crates again, because each new tree has new times.
+    let (note, programs) = (built.join("commit"), built.join("release"));
+    let hash = quiet(&mut git(&["rev-parse", "--verify", &format!("{commit}^{{commit}}")]))?;
+    if fs::read_to_string(&note).is_ok_and(|noted| noted == hash) {
+        return Ok(programs);
+    } else if note.exists() {
+        fs::remove_file(&note)?;
+    }
     remove(&tree, &git)?;
     let path = tree.to_string_lossy();
     quiet(&mut git(&["worktree", "add", "--detach", "--force", &path, commit]))?;
@@ -115,7 +124,9 @@ pub fn build(commit: &str) -> Result<PathBuf> {
     command.args(daemons()).current_dir(&tree).env("CARGO_TARGET_DIR", &built);
     let outcome = run_command(&mut command);
     remove(&tree, &git)?;
-    outcome.map(|()| built.join("release"))
+    outcome?;
+    fs::write(note, hash)?;
+    Ok(programs)
 }
 
 fn remove(tree: &Path, git: &dyn Fn(&[&str]) -> Command) -> Result<()> {
