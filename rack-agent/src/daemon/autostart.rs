@@ -14,15 +14,14 @@ use tracing::info;
 
 use super::Agent;
 use super::control::owner::{self, Doubt};
+use crate::host::storage::StorageError;
 use crate::libvirt::Libvirt;
+use crate::libvirt::autostart::BACK_WITHIN;
 use crate::vm::identity::uuid;
 
 const AGAIN: Duration = Duration::from_secs(1);
 /// The other host of a migration that has just ended has removed its copy within this.
 const REMOVED_WITHIN: Duration = Duration::from_secs(10);
-/// Hosts that have lost their power together are back within this. A later start would surprise
-/// whoever has found the domain off.
-const HEARD_WITHIN: Duration = Duration::from_mins(10);
 
 /// Never ends.
 pub(super) async fn catch_up(agent: Arc<Agent>, libvirt: Libvirt) {
@@ -52,16 +51,20 @@ impl Missed {
                 return;
             }
             let asked = owner::prove_alone(&self.agent, &self.name, uuid(&self.domain)).await;
-            let Err(doubt) = asked else {
-                let Err(error) = self.start().await else { return };
-                break format!("its start has failed: {error:#}");
+            let doubt = match asked {
+                Err(doubt) => doubt,
+                Ok(()) => match self.start().await {
+                    Ok(()) => return,
+                    Err(error) if is_slow_storage(&error) => Doubt::Unknown(format!("{error:#}")),
+                    Err(error) => break format!("{error:#}"),
+                },
             };
             elsewhere_since = match doubt {
                 Doubt::Elsewhere(_) => elsewhere_since.or(Some(Instant::now())),
                 Doubt::Unknown(_) => None,
             };
             let has_stayed = elsewhere_since.is_some_and(|it| it.elapsed() >= REMOVED_WITHIN);
-            if has_stayed || began.elapsed() >= HEARD_WITHIN {
+            if has_stayed || began.elapsed() >= BACK_WITHIN {
                 break format!("{doubt}, as its agent has last heard");
             }
             if began.elapsed() >= REMOVED_WITHIN {
@@ -81,7 +84,7 @@ impl Missed {
     }
 
     async fn start(&self) -> anyhow::Result<()> {
-        let started = self.libvirt.autostart(&self.domain).await;
+        let started = self.libvirt.autostart(self.agent.vms(), &self.domain).await;
         if matches!(started, Ok(true)) {
             info!(domain = self.domain.name, "started, because it has missed its autostart");
         } else {
@@ -96,11 +99,16 @@ impl Missed {
             vm: Some(VmName::new(self.name.clone())),
             cause,
             fix: "bring back any agent that is away; if it stays down, find out on which host it \
-                  has run last, and start it only there; if that is another host, turn its \
-                  autostart off on this one"
+                  has run last, and start it only there, once nobody works on its disks; if that \
+                  is another host, turn its autostart off on this one"
                 .to_owned(),
         };
         let topic = format!("autostart of {}", self.name);
         self.agent.vms().supervisor().problems.set(&topic, Vec::from_iter(cause.map(problem)));
     }
+}
+
+/// After a power failure, a server of NFS lets nobody open a file for a while.
+fn is_slow_storage(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(StorageError::Hangs | StorageError::Full))
 }

@@ -2,6 +2,7 @@
 //! restart back where no lock would (decision 222).
 
 use std::io::ErrorKind;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
@@ -75,12 +76,20 @@ fn is_missing(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(StorageError::Failed(it)) if it.kind() == ErrorKind::NotFound)
 }
 
+pub(super) async fn path_of(vms: &VmManager, drive: &Drive) -> Result<PathBuf> {
+    match &drive.source {
+        Source::Path(path) => Ok(path.clone()),
+        Source::Volume(volume) => {
+            Ok(vms.volume_path(volume, false).await.context("no pools")??)
+        }
+    }
+}
+
 async fn of_drive(vms: &VmManager, drive: &Drive) -> Result<Lock> {
-    let path = match &drive.source {
-        _ if drive.is_direct => return Ok(Lock::Missing),
-        Source::Path(path) => path.clone(),
-        Source::Volume(volume) => vms.volume_path(volume, false).await.context("no pools")??,
-    };
+    if drive.is_direct {
+        return Ok(Lock::Missing);
+    }
+    let path = path_of(vms, drive).await?;
     if vms.is_own_disk(&path).await? {
         Ok(Lock::Unshared)
     } else if drive.shareable {

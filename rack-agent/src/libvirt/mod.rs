@@ -13,7 +13,7 @@
 //! | `recovery` | `RecoveryBackend` |
 
 pub mod assess;
-mod autostart;
+pub(crate) mod autostart;
 mod bar;
 mod boot_bar;
 mod copied;

@@ -25,10 +25,10 @@ use crate::host::process::{PROC, Process, own_path, unless_gone};
 use crate::host::user::{self, User};
 
 /// Clock ticks in a second, as /proc counts them on every machine.
-pub(super) const TICKS: u64 = 100;
+pub(crate) const TICKS: u64 = 100;
 
 /// Ticks since the host was started.
-pub(super) fn uptime(proc: &Path) -> u64 {
+pub(crate) fn uptime(proc: &Path) -> u64 {
     let text = std::fs::read_to_string(proc.join("uptime")).unwrap_or_default();
     let seconds = text.split_whitespace().next().and_then(|text| text.parse::<f64>().ok());
     seconds.map_or(u64::MAX, |seconds| (seconds * TICKS as f64) as u64)

@@ -273,3 +273,35 @@ fn a_missed_autostart_waits_for_a_silent_host() {
         wait_for(|| primary.state_of(NAME).as_deref() == Some("running"));
     });
 }
+
+/// The operator has found the domain off, and `cp` takes no lock.
+#[test]
+#[ignore = "takes half a minute: two backups, and a boot of both hosts"]
+fn a_missed_autostart_is_not_made_up_for_once_an_image_was_restored() {
+    with_missed_autostart(|site, [primary, _], _| {
+        fs::write(disk(primary), guest::disk()).unwrap();
+        site.start_agent("a-1").unwrap();
+        prints(site, &["doctor"], "somebody has written it since then");
+        assert_eq!(primary.state_of(NAME).as_deref(), Some("shut off"));
+        primary.virsh(&["start", NAME]).unwrap();
+        wait_for(|| site.cli_code(&["doctor"]).unwrap() == Some(0));
+    });
+}
+
+#[test]
+#[ignore = "takes half a minute: two backups"]
+fn doctor_names_a_hook_that_cannot_be_written() {
+    with_local_disk(|site, [primary, _]| {
+        site.cli_json(&["unprotect", NAME]).unwrap();
+        wait_for(|| !has_hook(primary));
+        let in_the_way = primary.folder().join("etc/hooks/qemu.d/rackferry");
+        fs::create_dir_all(&in_the_way).unwrap();
+        protect(site);
+        prints(site, &["doctor"], "would refuse to start domains such as web");
+        fs::remove_dir(&in_the_way).unwrap();
+        wait_for(|| has_hook(primary));
+        wait_for(|| !site.cli_outcome(&["doctor"]).unwrap().to_string().contains("no hook"));
+        let counted = site.lab().printed("agent-a-1").matches("guard_missing").count();
+        assert_eq!(counted, 1, "it has been tried again since");
+    });
+}

@@ -9,6 +9,7 @@ use rackferry_proto::v1::{GetVmOwnerRequest, GetVmOwnerResponse};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
+use tracing::warn;
 
 use super::channel;
 use super::coordinators::Coordinators;
@@ -120,7 +121,10 @@ pub async fn is_free(agent: &Agent, vm: &str) -> bool {
 pub async fn start_failed(agent: &Agent, vm: &str) {
     let mut last = Status::deadline_exceeded("no answer");
     let request = GetVmOwnerRequest { start_failed: true, ..request(agent, vm) };
-    let _ = timeout(REPORTED_WITHIN, ask(agent, &request, &mut last)).await;
+    if timeout(REPORTED_WITHIN, ask(agent, &request, &mut last)).await.is_err() {
+        let error = last.message();
+        warn!(vm, error, "no coordinator hears that it has not started, so other hosts must wait");
+    }
 }
 
 fn request(agent: &Agent, vm: &str) -> GetVmOwnerRequest {

@@ -23,7 +23,7 @@ const SCRIPT: &str = include_str!("hook.sh");
 static TURN: Mutex<()> = Mutex::new(());
 
 /// Why another host may run a domain without anybody's command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::libvirt) enum Cause {
     /// It is the primary of a pair.
     Pair,

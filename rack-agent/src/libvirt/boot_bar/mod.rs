@@ -5,10 +5,13 @@
 
 mod hook;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
 
 use anyhow::Result;
+use parking_lot::Mutex;
 use rackferry_libvirt::wire::{Domain, call};
+use rackferry_model::ProblemCode;
+use rackferry_model::control::HostProblem;
 use tracing::info;
 
 use super::{Libvirt, pid};
@@ -17,23 +20,49 @@ use crate::vm::{VmManager, identity};
 pub(super) use hook::Cause;
 use hook::Noted;
 
-/// Notes are renewed every few seconds, so only the first of a series of failures is reported.
-static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+/// The notes that could not be written, and why. Held for a change only.
+static MISSING: Mutex<BTreeMap<(String, Cause), String>> = Mutex::new(BTreeMap::new());
 
 /// Bars a domain from the next boot on. A failure is only reported, because a host that cannot have
 /// the hook must still be able to protect the domain.
 pub(super) async fn set(domain: &str, cause: Cause) {
-    match hook::set(domain, cause).await {
-        Ok(()) => HAS_FAILED.store(false, Ordering::Relaxed),
-        Err(_) if HAS_FAILED.swap(true, Ordering::Relaxed) => {}
-        Err(error) => Fallback::GuardMissing
-            .report(domain, format!("no hook will refuse its start after a boot: {error:#}")),
+    let written = hook::set(domain, cause).await;
+    let (mut missing, note) = (MISSING.lock(), (domain.to_owned(), cause));
+    let Err(error) = written else { return drop(missing.remove(&note)) };
+    // Each is tried again every second, so only the first of a series of failures is counted.
+    if missing.is_empty() {
+        let why = format!("no hook will refuse its start after a boot: {error:#}");
+        Fallback::GuardMissing.report(domain, why);
     }
+    missing.insert(note, format!("{error:#}"));
 }
 
 /// Durable when this returns.
 pub(super) async fn lift(domain: &str, cause: Cause) -> Result<()> {
+    MISSING.lock().remove(&(domain.to_owned(), cause));
     hook::lift(domain, cause).await
+}
+
+fn runs(domain: &str) -> bool {
+    pid(&Domain::new(domain.to_owned(), [0; 16])).is_some()
+}
+
+/// Names a domain that lacks its note. One is enough, because the cause is the host's.
+fn missing_hook() -> Option<HostProblem> {
+    let missing = MISSING.lock();
+    let ((domain, _), why) = missing.first_key_value()?;
+    Some(HostProblem {
+        code: ProblemCode::NoEffect,
+        vm: None,
+        cause: format!(
+            "after a boot, no hook of libvirt would refuse to start domains such as {domain}, which \
+             may run on another host by then ({why})"
+        ),
+        fix:
+            "remove that cause; until then, start no domain by hand after a boot before the agent \
+              has connected"
+                .to_owned(),
+    })
 }
 
 impl Libvirt {
@@ -61,6 +90,9 @@ impl Libvirt {
         vms: &VmManager,
         is_free: Option<impl Fn(String) -> F>,
     ) -> Result<()> {
+        let written = self.write_missing(vms).await;
+        vms.supervisor().problems.set("hook", Vec::from_iter(missing_hook()));
+        written?;
         let all = hook::list().await?;
         let Some(is_free) = is_free else { return Ok(()) };
         let mut reviewed = Ok(());
@@ -71,32 +103,48 @@ impl Libvirt {
         reviewed
     }
 
+    /// Tries the notes again that could not be written, unless their domains have ended or left.
+    async fn write_missing(&self, vms: &VmManager) -> Result<()> {
+        let notes = Vec::from_iter(MISSING.lock().keys().cloned());
+        for (domain, cause) in notes {
+            let is_here =
+                runs(&domain) || self.definitions(vms.supervisor()).holds_domain(&domain)?;
+            let note = (domain, cause);
+            if !is_here {
+                MISSING.lock().remove(&note);
+            } else if MISSING.lock().contains_key(&note) {
+                set(&note.0, cause).await;
+            }
+        }
+        Ok(())
+    }
+
     async fn review<F: Future<Output = bool>>(
         &self,
         vms: &VmManager,
         Noted { domain: name, cause, is_due }: Noted,
         is_free: &impl Fn(String) -> F,
     ) -> Result<()> {
-        let runs = || pid(&Domain::new(name.clone(), [0; 16])).is_some();
-        if (cause == Cause::Restart && !is_due && runs())
+        if (cause == Cause::Restart && !is_due && runs(&name))
             || self.definitions(vms.supervisor()).holds_domain(&name)?
         {
             return Ok(());
         } else if cause == Cause::Pair {
             return lift(&name, cause).await;
         }
-        let domain = match async { self.connect().await?.call(call::lookup(&name)).await }.await {
-            Ok(domain) => domain,
+        // The agent reports a libvirt that is down, and nothing starts meanwhile.
+        let Ok(client) = self.connect().await else { return Ok(()) };
+        let domain = match client.call(call::lookup(&name)).await {
             Err(error) if error.is_no_domain() => return lift(&name, cause).await,
-            // The agent reports a libvirt that is down, and nothing starts meanwhile.
-            Err(_) => return Ok(()),
+            found => found?,
         };
+        drop(client);
         let vm = identity::vm_name(&domain);
         if !is_due {
             // The coordinators may restart a dead VM for as long as this host lists it.
             // A restart onto this host has the turn.
             if let Ok(_turn) = self.turn.try_lock()
-                && !runs()
+                && !runs(&name)
                 && vms.summary(&vm).await.is_none()
             {
                 lift(&name, cause).await?;
