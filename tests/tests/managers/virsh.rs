@@ -1,14 +1,16 @@
 //! `virsh` as the manager: by hand, and behind the example of a driver.
 
 use std::fs;
+use std::process::Command;
 
 use rackferry_test_support::{wait_until, write_script};
 use rackferry_tests::bench::limit;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::Libvirts;
+use rackferry_tests::libvirt::{Libvirts, bare};
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
 use rackferry_tests::{Host, Lab};
+use serde_json::{Value, json};
 
 use super::{in_lab, migration, printed, small};
 
@@ -34,6 +36,56 @@ fn driver(lab: &Lab, libvirts: &Libvirts) -> &'static str {
     fs::write(&hosts, lab.hosts().iter().map(line).collect::<String>() + &off).unwrap();
     write_script(&program, &format!("HOSTS={hosts:?} STATE={state:?} exec {DRIVER} \"$@\""));
     format!("[manager]\ndriver = \"program\"\nprogram = {program:?}\n").leak()
+}
+
+/// The driver's answer to a call, if its `virsh` first runs a shell command. That command has
+/// virsh's arguments, and `$virsh` is the real program.
+fn ask(lab: &Lab, call: &str, request: &Value, before: &str) -> Result<Value, String> {
+    let folder = lab.folder().display();
+    write_script(
+        &lab.folder().join("virsh"),
+        &format!("virsh=/usr/bin/virsh\n{before}\nexec $virsh \"$@\""),
+    );
+    let line = format!("echo '{request}' | PATH={folder}:$PATH {folder}/driver {call}");
+    let output = Command::new("sh").args(["-c", &line]).output().unwrap();
+    if !output.status.success() {
+        return Err(String::from_utf8(output.stderr).unwrap());
+    }
+    Ok(serde_json::from_slice(&output.stdout).unwrap())
+}
+
+#[test]
+fn the_driver_finds_a_domain_that_moves_while_it_looks() {
+    in_lab(1, |lab| {
+        let libvirts = Libvirts::start(lab).unwrap();
+        driver(lab, &libvirts);
+        let [a, b] = ["a", "b"].map(|rack| libvirts.of(lab.host(rack, 1)).unwrap());
+        let [xml, done] = ["web.xml", "done"].map(|name| lab.folder().join(name));
+        fs::write(&xml, bare::domain(lab, "web", "")).unwrap();
+        a.virsh(&["define", xml.to_str().unwrap()]).unwrap();
+        fs::write(&xml, a.virsh(&["dumpxml", "web"]).unwrap()).unwrap();
+        let request = json!({ "uuid": a.virsh(&["domuuid", "web"]).unwrap() });
+        let at_first_info = |command: &str| {
+            format!("if [ \"$4\" = dominfo ] && mkdir {done:?} 2>/dev/null; then {command}; fi")
+        };
+        // Either host may be asked first, so the domain moves both ways.
+        for (from, to, name) in [(a.uri(), b.uri(), "b-1"), (b.uri(), a.uri(), "a-1")] {
+            let moves =
+                format!("$virsh -qc '{to}' define {xml:?}; $virsh -qc '{from}' undefine web");
+            let status = ask(lab, "status", &request, &at_first_info(&moves)).unwrap();
+            assert_eq!(status["vm"]["host"], name, "{status}");
+            fs::remove_dir(&done).unwrap();
+        }
+
+        let list = ask(lab, "list", &json!({}), &at_first_info("exit 1")).unwrap();
+        assert_eq!(list["vms"][0]["host"], "a-1", "{list}");
+        fs::remove_dir(&done).unwrap();
+        let error = ask(lab, "list", &json!({}), "[ \"$4\" != dominfo ] || exit 1").unwrap_err();
+        assert!(error.contains("a-1 does not describe the domain"), "{error}");
+        let leaves = format!("$virsh -qc '{}' undefine web", a.uri());
+        let list = ask(lab, "list", &json!({}), &at_first_info(&leaves)).unwrap();
+        assert_eq!(list["vms"], json!([]), "{list}");
+    });
 }
 
 #[test]
