@@ -8,6 +8,9 @@ use super::MigrationStatus;
 /// What can go wrong between us and one QEMU.
 #[derive(Debug, thiserror::Error)]
 pub enum QmpError {
+    /// The named pipe of a latch cannot be made, or has no reader.
+    #[error("cannot use the pipe {}", path.display())]
+    Pipe { path: PathBuf, source: io::Error },
     /// The socket cannot be reached.
     #[error("cannot connect to the QMP socket {}", path.display())]
     Connect {

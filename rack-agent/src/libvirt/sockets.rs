@@ -27,6 +27,10 @@ const NEXT_LABEL: &str = "/proc/thread-self/attr/sockcreate";
 /// only that of libvirt's own sockets.
 const LABELS: [&str; 2] = ["system_u:system_r:svirt_socket_t:s0", "system_u:system_r:virtd_t:s0"];
 
+pub(super) fn has_selinux() -> bool {
+    Path::new(SELINUX).exists()
+}
+
 /// AppArmor lets a domain use the sockets that end in its name.
 fn path(kind: char, domain: &Domain) -> PathBuf {
     let name = if domain.name.len() <= NAME_MAX { domain.name.clone() } else { uuid(domain) };
@@ -92,7 +96,7 @@ pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener>
         }
         bind()
     };
-    let listener = if Path::new(SELINUX).exists() {
+    let listener = if has_selinux() {
         // The label ends with the thread.
         let bound = thread::scope(|scope| scope.spawn(labelled).join());
         bound.unwrap_or_else(|_| Err(io::Error::other("the socket's thread has panicked")))?

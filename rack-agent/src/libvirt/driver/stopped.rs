@@ -6,13 +6,16 @@
 //! | QEMU's latch (decision 128) | resuming, saving or migrating it | the agent, its guards and libvirt |
 //! | the bar in its definition (decision 150) | starting it anew | all those, and the host's power |
 
+use std::fs;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use rackferry_agent_core::adopt::Guest;
 use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::phases::Copy;
+use rackferry_libvirt::status::Status;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_migrator::qmp::{Latch, Qmp};
 use tokio::time::sleep;
@@ -21,7 +24,7 @@ use tracing::warn;
 use super::guards::definition::Bar;
 use super::{DomainDriver, Part, guards};
 use crate::host::note::{Note, kinds};
-use crate::libvirt::{has_died, pid};
+use crate::libvirt::{has_died, pid, sockets, status_file};
 use crate::metrics::Fallback;
 use crate::vm::driver::Driver;
 use crate::vm::state_dir::note;
@@ -36,6 +39,13 @@ const LATCHED: Note<()> = Note::mark(&kinds::LATCHED);
 /// Whether a domain still has a QEMU.
 pub(super) fn is_alive(domain: &Domain) -> bool {
     pid(domain).is_some() && !has_died(domain)
+}
+
+/// The folder that libvirt has made and labelled for a domain's QEMU, and deletes with it.
+fn own_folder(domain: &Domain) -> anyhow::Result<PathBuf> {
+    let status = Status::parse(&fs::read_to_string(status_file(domain))?)?;
+    let folder = status.monitor().parent().filter(|folder| folder.is_dir());
+    Ok(folder.context("the agent does not see the folder of its monitor")?.to_owned())
 }
 
 /// Keeps a domain stopped beyond the end of this agent, of libvirt's daemon and of the host's power.
@@ -105,6 +115,19 @@ pub(super) async fn unguard(
 }
 
 impl DomainDriver {
+    /// SELinux can deny a domain's QEMU every descriptor of the agent.
+    pub(super) fn latch(&self) -> Latch {
+        match sockets::has_selinux().then(|| own_folder(&self.domain)) {
+            Some(Ok(folder)) => return Latch::in_folder(self.monitor(), &folder),
+            // If QEMU then refuses the other pipe, that is counted.
+            Some(Err(error)) => {
+                warn!(domain = self.domain.name, "its latch gets no named pipe: {error:#}");
+            }
+            None => {}
+        }
+        Latch::new(self.monitor())
+    }
+
     pub(super) fn clear_stream_sent(&self) -> Result<(), DriverError> {
         note::clear_stream_sent(&self.dir).map_err(|error| DriverError::State(error.to_string()))
     }
@@ -126,9 +149,8 @@ impl DomainDriver {
                 .at(&self.dir)
                 .write(&())
                 .map_err(|error| DriverError::State(rackferry_text::causes(&error)))?;
-            let monitor = self.monitor();
-            if !monitor.is_latched().await?
-                && let Err(error) = Latch::new(monitor).close_unless_resumed().await
+            if !self.monitor().is_latched().await?
+                && let Err(error) = self.latch().close_unless_resumed().await
             {
                 Fallback::NotLatched.report(&self.domain.name, error);
             }

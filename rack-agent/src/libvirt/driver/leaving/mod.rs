@@ -142,7 +142,7 @@ impl Leaving {
             domain: driver.domain.clone(),
             pid: driver.pid,
             monitor: driver.monitor(),
-            latch: Latch::new(driver.monitor()),
+            latch: driver.latch(),
             bar: Bar::new(&driver.link, &driver.domain, &driver.dir),
             dir: driver.dir.clone(),
             memory_bytes: driver.memory_bytes,
