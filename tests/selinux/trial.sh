@@ -92,7 +92,7 @@ for host in 2 1; do
     await $((3 - host)) '[ -z "$(virsh list --all --name)" ]'
     on $((3 - host)) 'journalctl | grep -q "Started rackferry-channel-"'
     on $((3 - host)) 'journalctl | grep -q "Started rackferry-status-"'
-    on $((3 - host)) "rm $disk"
+    await $((3 - host)) "[ ! -e $disk ]; rm $disk.rackferry-left-*"
 done
 
 echo "only the agent is protected from the OOM killer"
