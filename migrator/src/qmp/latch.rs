@@ -15,6 +15,7 @@ use qapi::qmp::{
     query_dump,
 };
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
+use rustix::io::Errno;
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
@@ -113,21 +114,23 @@ impl Latch {
     }
 }
 
-/// Replaces a named pipe, for the owner of its folder.
+/// Makes a named pipe for the owner of its folder, or takes that of an earlier migration.
 fn make_pipe(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)?,
+    match mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR) {
+        Err(Errno::EXIST) => ensure_pipe(&fs::symlink_metadata(path)?)?,
+        made => made?,
     }
     lchown(path, Some(fs::metadata(path.parent().unwrap_or(path))?.uid()), None)
+}
+
+fn ensure_pipe(file: &fs::Metadata) -> io::Result<()> {
+    if file.file_type().is_fifo() { Ok(()) } else { Err(io::Error::other("it is no pipe")) }
 }
 
 /// Without a reader QEMU would hang, and without the pipe it would dump its memory into a file.
 fn check_pipe(path: &Path) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = fs::File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    let is_pipe = file.metadata()?.file_type().is_fifo();
-    if is_pipe { Ok(()) } else { Err(io::Error::other("it is no pipe")) }
+    ensure_pipe(&fs::File::from(rustix::fs::open(path, flags, Mode::empty())?).metadata()?)
 }
 
 impl Qmp {
