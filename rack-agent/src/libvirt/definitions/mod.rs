@@ -4,42 +4,39 @@
 //! It is durable before that is done, and goes when the definition is
 //! [restored](Definitions::restore) or [removed](Definitions::remove).
 
+mod held;
 mod of_libvirt;
+mod removal;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
-use std::{fs, io};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::moves::Arrival;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
-use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::boot_bar::{self, Cause};
 use super::owners::Owners;
-use super::redefinition::{keeping_changes, redefine};
+use super::redefinition::redefine;
 use super::saved_xml::{self, LAST};
-use super::superseded::{Digests, Settings};
+use super::superseded::Settings;
 use super::{FILES_WITHIN, Libvirt, bar, pid, variables};
-use crate::host::boot_id;
-use crate::host::files::with_suffix;
-use crate::host::note::{Note, NoteFile, kinds};
-use crate::host::storage::shared::OF_PRIMARY;
-use crate::host::storage::{Storage, folder};
+use crate::host::note::NoteFile;
+use crate::host::storage::Storage;
 use crate::metrics::Fallback;
-use crate::vm::identity::{Saved, uuid};
+use crate::vm::identity::Saved;
+use held::{HELD, Leaves};
+pub(super) use held::{Held, held_in};
 pub use of_libvirt::set_autostart;
 pub(super) use of_libvirt::{
     OF_LIBVIRT, autostarted, bar_file, defined, file_of_libvirt, has_late_bar, sync_definitions,
 };
+pub(super) use removal::keep_late_change;
 
-const HELD: Note<Held> = Note::pretty_json(&kinds::HELD_DEFINITION);
-/// Where libvirt keeps the memory that `virsh managedsave` has saved.
-const SAVED_MEMORY: &str = "/var/lib/libvirt/qemu/save";
 /// libvirt knows within this that a QEMU has died.
 const NOTICED_WITHIN: Duration = Duration::from_secs(5);
 /// libvirt defines a domain within this, once it has probed its QEMU.
@@ -53,45 +50,6 @@ pub struct Definition {
     pub xml: String,
     /// Its UEFI variables; empty if none go along.
     pub variables: Vec<u8>,
-}
-
-/// What a migration has done to a domain's definition on this host.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Held {
-    domain: Saved,
-    /// The domain starts with the host that keeps it.
-    autostart: bool,
-    /// The boot of this host in which that was turned off.
-    boot: String,
-    /// When libvirt had last started the domains with autostart.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    autostarted: Option<SystemTime>,
-    /// What is left of the definition when the VM is on the other host.
-    leaves: Leaves,
-    owners: Owners,
-    /// When this host has defined it as a target, or when it was last defined before it was sent.
-    /// libvirt writes the file again only for somebody else, or for a bar.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    defined: Option<SystemTime>,
-    /// The agent has given the definition a [`bar`]. A guard does so without a note.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    barred: bool,
-    /// What a backup, or the host that has restarted the domain, is known to have got.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    copied: Option<Digests>,
-}
-
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Leaves {
-    /// The migration has not touched it.
-    AsItIs,
-    Nothing,
-    /// The target had its own.
-    Earlier {
-        xml: String,
-        autostart: bool,
-    },
 }
 
 /// The definitions that migrations hold on this host. Calls for one VM must not overlap.
@@ -391,76 +349,6 @@ impl<'a> Definitions<'a> {
         self.release(name).await
     }
 
-    /// The VM is on the other host, and its QEMU here has ended: removes its definition, and gives
-    /// its files back to the other host's QEMU.
-    pub(crate) async fn remove(&self, name: &str) -> Result<()> {
-        let Some(held) = self.read(name)? else { return Ok(()) };
-        let domain = held.domain.domain()?;
-        let client = self.libvirt.connect().await?;
-        let standing = ended(&client, &domain).await?;
-        if !matches!(standing, None | Some(DomainState::Off(_))) {
-            // The coordinator finds the second copy when this one is listed.
-            return self.leave(name, "somebody has started the domain here").await;
-        }
-        held.owners.restore(name, self.storage).await;
-        if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now) {
-            if standing.is_none() || !bar::is_moved(&client.call(call::definition(&domain)).await?)
-            {
-                // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
-                return self.leave(name, "somebody has defined the domain here").await;
-            }
-            keep_late_change(&client, &self.state_dir, name, &domain).await?;
-        }
-        self.keep_uncopied(name).await?;
-        if held.barred && held.defined.is_none() {
-            // No time shows whether somebody has defined it since an acceptance was interrupted.
-            saved_xml::keep_replaced(&self.state_dir, name, &file_of_libvirt(&domain)).await?;
-        }
-        match held.leaves {
-            Leaves::AsItIs => {}
-            Leaves::Nothing => {
-                if standing.is_some() && client.call(call::has_saved_memory(&domain)).await? {
-                    self.set_memory_aside(name, &domain).await?;
-                }
-                self.undefine(name, &client, &domain, standing.is_some()).await?;
-            }
-            Leaves::Earlier { xml, autostart } => {
-                client.call(call::define(&xml)).await?;
-                set_autostart(&client, &domain, autostart).await?;
-            }
-        }
-        self.release(name).await
-    }
-
-    /// Renames what `virsh managedsave` has saved. libvirt would refuse to undefine the domain, and
-    /// would start it by the XML in that file, which has no bar.
-    async fn set_memory_aside(&self, name: &str, domain: &Domain) -> Result<()> {
-        let path = Path::new(SAVED_MEMORY).join(format!("{}.save", domain.name));
-        let rename = |path: &Path| -> io::Result<Option<PathBuf>> {
-            let (parent, file) = folder::of(path)?;
-            // libvirt remembers a file that an earlier attempt has renamed.
-            if folder::is_free(&parent, file)? {
-                return Ok(None);
-            }
-            let kept = folder::free_name(&parent, &with_suffix(file, OF_PRIMARY))?;
-            folder::rename(&parent, file, &kept)?;
-            parent.sync_all()?;
-            Ok(Some(path.with_file_name(kept)))
-        };
-        let kept = self.storage.ask_within(FILES_WITHIN, &path, rename).await;
-        if let Some(kept) = kept.with_context(|| format!("cannot rename {}", path.display()))? {
-            warn!(vm = name, file = %kept.display(), "its outdated saved memory is set aside");
-        }
-        Ok(())
-    }
-
-    /// Nothing would lift the bar of a definition that is no longer held.
-    async fn leave(&self, name: &str, why: &str) -> Result<()> {
-        self.set_barred(name, false).await?;
-        Fallback::DefinitionStays.report(name, why);
-        self.release(name).await
-    }
-
     /// Saves a copy of a definition that leaves or comes.
     pub(crate) async fn keep_copy(&self, name: &str, xml: &str) -> Result<()> {
         Ok(self.copy(name).save(&bar::set(xml, false)).await?)
@@ -468,41 +356,6 @@ impl<'a> Definitions<'a> {
 
     fn copy(&self, name: &str) -> NoteFile<String> {
         LAST.of(&self.state_dir, name)
-    }
-
-    /// Removes a definition for good; `is`: libvirt still knows it.
-    pub(crate) async fn undefine(
-        &self,
-        name: &str,
-        client: &Client,
-        domain: &Domain,
-        is: bool,
-    ) -> Result<()> {
-        let remove = async {
-            let xml = client.call(call::definition(domain)).await?;
-            self.keep_copy(name, &xml).await?;
-            let undefine =
-                match saved_xml::keep_snapshots(&self.state_dir, name, client, domain).await? {
-                    true => call::snapshot::undefine(domain),
-                    false => call::undefine(domain),
-                };
-            client.call(undefine).await.context("cannot undefine it")
-        };
-        if is {
-            keeping_changes(&self.state_dir, name, domain, remove).await?;
-            // It is the last one if an operator has undefined the domain on the other host.
-            let copy = self.copy(name);
-            info!(vm = name, file = %copy.path().display(), "its definition is removed and saved");
-        }
-        // Confirm does not report that it could not delete the file, by which the domain comes back
-        // with libvirt's next start.
-        let file = file_of_libvirt(domain);
-        match fs::read_to_string(&file) {
-            Ok(xml) if xml.contains(&format!("<uuid>{}</uuid>", uuid(domain))) => {
-                bail!("libvirt could not delete its definition: remove {}", file.display())
-            }
-            _ => sync_definitions().await,
-        }
     }
 
     fn file(&self, name: &str) -> NoteFile<Held> {
@@ -529,54 +382,6 @@ impl<'a> Definitions<'a> {
     }
 }
 
-impl Held {
-    fn new(domain: &Domain, autostart: bool, leaves: Leaves) -> io::Result<Self> {
-        Ok(Self {
-            domain: Saved::of(domain),
-            autostart,
-            boot: boot_id()?,
-            autostarted: autostarted(),
-            leaves,
-            owners: Owners::default(),
-            defined: None,
-            barred: false,
-            copied: None,
-        })
-    }
-
-    /// A libvirt in a container also starts its domains anew without a boot.
-    fn has_missed_autostart(&self) -> io::Result<bool> {
-        let has_restarted =
-            self.autostarted.zip(autostarted()).is_some_and(|(then, now)| then != now);
-        Ok(has_restarted || self.boot != boot_id()?)
-    }
-}
-
-/// For a guard: the file of a held definition, and whether its domain has autostart.
-pub(super) fn held_in(state_dir: &Path, name: &str) -> io::Result<Option<(NoteFile<Held>, bool)>> {
-    let note = HELD.of(state_dir, name);
-    Ok(note.read()?.map(|held| (note, held.autostart)))
-}
-
-/// Saves a source's definition that differs from the one that was sent. Its domain has moved, so the
-/// migration cannot begin again, and the change would be removed with the definition.
-pub(super) async fn keep_late_change(
-    client: &Client,
-    state_dir: &Path,
-    name: &str,
-    domain: &Domain,
-) -> Result<()> {
-    let was_sent = HELD.of(state_dir, name).read()?.is_some_and(|held| held.defined.is_some());
-    if !was_sent || !client.call(call::is_persistent(domain)).await? {
-        return Ok(());
-    }
-    let xml = bar::set(&client.call(call::definition(domain)).await?, false);
-    if LAST.of(state_dir, name).read()?.is_none_or(|sent| sent == xml) {
-        return Ok(());
-    }
-    saved_xml::keep_change(state_dir, name, &xml).await
-}
-
 /// What a domain does once libvirt has noticed the end of its QEMU.
 async fn ended(client: &Client, domain: &Domain) -> Result<Option<DomainState>> {
     let deadline = Instant::now() + NOTICED_WITHIN;
@@ -592,13 +397,9 @@ async fn ended(client: &Client, domain: &Domain) -> Result<Option<DomainState>> 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::fs;
 
-    #[test]
-    fn what_released_agents_have_held_opens_whole() {
-        let all = rackferry_tests::released::agents::reopened::<Held>("definitions", ".json");
-        assert!(all.unwrap().iter().all(|held| held.leaves == Leaves::Nothing));
-    }
+    use super::*;
 
     /// docs/recover.md sends operators to that file.
     #[tokio::test]
@@ -610,14 +411,5 @@ mod tests {
         let file = temp.path().join("definitions/web.xml");
         assert_eq!(definitions.copy("web").path(), file.as_path());
         assert_eq!(fs::read_to_string(file).unwrap(), xml);
-    }
-
-    /// Later agents read it, too.
-    #[test]
-    fn what_is_held_has_its_form() {
-        let text = r#"{"domain":{"name":"web","uuid":"07070707-0707-0707-0707-070707070707"},"autostart":true,"boot":"b","leaves":{"earlier":{"xml":"<domain/>","autostart":false}},"owners":[{"path":"/a","inode":1,"uid":2,"gid":3}]}"#;
-        let held: Held = serde_json::from_str(text).unwrap();
-        assert_eq!(held.domain.domain().unwrap(), Domain::new("web".to_owned(), [7; 16]));
-        assert_eq!(serde_json::to_string(&held).unwrap(), text);
     }
 }

@@ -97,7 +97,7 @@ const RULES: &[Rule] = &[
             "rack-agent/src/protection/local_disks.rs",
             "rack-agent/src/protection/stale_device.rs",
             // These name or set aside what is no disk: saved memory, UEFI variables and the state of a TPM,
-            "rack-agent/src/libvirt/definitions/mod.rs",
+            "rack-agent/src/libvirt/definitions/removal.rs",
             "rack-agent/src/libvirt/migration/places.rs",
             "rack-agent/src/libvirt/off.rs",
             "rack-agent/src/libvirt/tpm.rs",
