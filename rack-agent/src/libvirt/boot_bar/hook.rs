@@ -99,6 +99,11 @@ impl Hooks {
         self.folder.join("rackferry")
     }
 
+    /// The names of the notes; none without their folder. Somebody else's file may have its name.
+    fn names(&self) -> Result<Option<Vec<String>>> {
+        Ok(self.notes().is_dir().then(|| names_in(&self.notes())).transpose()?)
+    }
+
     fn note(&self, domain: &str, cause: Cause) -> PathBuf {
         self.notes().join(format!("{domain}{}", cause.suffix()))
     }
@@ -147,20 +152,27 @@ impl Hooks {
 
     /// Removes the hook once it has nothing to do, also if an operator has deleted the last note.
     fn tidy(&self) -> Result<()> {
-        if self.notes().exists() && names_in(&self.notes())?.is_empty() {
-            unless_missing(fs::remove_file(self.script()))?;
+        if self.names()?.is_some_and(|names| names.is_empty()) {
+            self.remove_script()?;
             fs::remove_dir(self.notes())?;
+        }
+        Ok(())
+    }
+
+    fn remove_script(&self) -> Result<()> {
+        if self.script().is_file() {
+            fs::remove_file(self.script())?;
         }
         Ok(())
     }
 
     fn list(&self, boot: &str) -> Result<Vec<Noted>> {
         self.tidy()?;
-        if !self.may_run && self.script().exists() {
-            fs::remove_file(self.script())?;
+        if !self.may_run {
+            self.remove_script()?;
         }
         let mut all = Vec::new();
-        for name in names_in(&self.notes())? {
+        for name in self.names()?.unwrap_or_default() {
             for cause in [Cause::Pair, Cause::Restart] {
                 if let Some(domain) = name.strip_suffix(cause.suffix())
                     && let Some(text) = unless_missing(fs::read(self.note(domain, cause)))?
@@ -228,6 +240,21 @@ mod tests {
         fs::remove_file(hooks.note("db.pair", Cause::Restart)).unwrap();
         assert_eq!(hooks.list("now").unwrap(), []);
         assert!(!hooks.script().exists() && !hooks.notes().exists());
+    }
+
+    #[test]
+    fn a_file_that_is_in_the_way_is_left_alone_and_stops_only_new_notes() {
+        for name in ["hooks", "hooks/rackferry", "hooks/qemu.d", "hooks/qemu.d/rackferry/file"] {
+            let folder = tempfile::tempdir().unwrap();
+            let hooks = Hooks { folder: folder.path().join("hooks"), may_run: true };
+            let file = folder.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(&file, "of the operator").unwrap();
+            assert!(hooks.set("db", Cause::Pair, "now").is_err(), "{name}");
+            hooks.lift("db", Cause::Pair).expect(name);
+            assert_eq!(hooks.list("now").expect(name), []);
+            assert_eq!(fs::read_to_string(file).unwrap(), "of the operator");
+        }
     }
 
     #[test]

@@ -8,10 +8,10 @@ mod hook;
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use parking_lot::Mutex;
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
+use tokio::sync::Mutex;
 use tracing::info;
 
 use super::{Libvirt, pid};
@@ -20,15 +20,21 @@ use crate::vm::{VmManager, identity};
 pub(super) use hook::Cause;
 use hook::Noted;
 
-/// The notes that could not be written, and why. Held for a change only.
-static MISSING: Mutex<BTreeMap<(String, Cause), String>> = Mutex::new(BTreeMap::new());
+/// The notes that could not be written, and why.
+type Missing = BTreeMap<(String, Cause), String>;
+
+/// Held while a note is written or lifted, so that no retry brings a lifted one back.
+static MISSING: Mutex<Missing> = Mutex::const_new(BTreeMap::new());
 
 /// Bars a domain from the next boot on. A failure is only reported, because a host that cannot have
 /// the hook must still be able to protect the domain.
 pub(super) async fn set(domain: &str, cause: Cause) {
-    let written = hook::set(domain, cause).await;
-    let (mut missing, note) = (MISSING.lock(), (domain.to_owned(), cause));
-    let Err(error) = written else { return drop(missing.remove(&note)) };
+    write(&mut *MISSING.lock().await, domain, cause).await;
+}
+
+async fn write(missing: &mut Missing, domain: &str, cause: Cause) {
+    let note = (domain.to_owned(), cause);
+    let Err(error) = hook::set(domain, cause).await else { return drop(missing.remove(&note)) };
     // Each is tried again every second, so only the first of a series of failures is counted.
     if missing.is_empty() {
         let why = format!("no hook will refuse its start after a boot: {error:#}");
@@ -39,7 +45,8 @@ pub(super) async fn set(domain: &str, cause: Cause) {
 
 /// Durable when this returns.
 pub(super) async fn lift(domain: &str, cause: Cause) -> Result<()> {
-    MISSING.lock().remove(&(domain.to_owned(), cause));
+    let mut missing = MISSING.lock().await;
+    missing.remove(&(domain.to_owned(), cause));
     hook::lift(domain, cause).await
 }
 
@@ -48,8 +55,8 @@ fn runs(domain: &str) -> bool {
 }
 
 /// Names a domain that lacks its note. One is enough, because the cause is the host's.
-fn missing_hook() -> Option<HostProblem> {
-    let missing = MISSING.lock();
+async fn missing_hook() -> Option<HostProblem> {
+    let missing = MISSING.lock().await;
     let ((domain, _), why) = missing.first_key_value()?;
     Some(HostProblem {
         code: ProblemCode::NoEffect,
@@ -91,7 +98,8 @@ impl Libvirt {
         is_free: Option<impl Fn(String) -> F>,
     ) -> Result<()> {
         let written = self.write_missing(vms).await;
-        vms.supervisor().problems.set("hook", Vec::from_iter(missing_hook()));
+        let problem = missing_hook().await;
+        vms.supervisor().problems.set("hook", Vec::from_iter(problem));
         written?;
         let all = hook::list().await?;
         let Some(is_free) = is_free else { return Ok(()) };
@@ -105,15 +113,15 @@ impl Libvirt {
 
     /// Tries the notes again that could not be written, unless their domains have ended or left.
     async fn write_missing(&self, vms: &VmManager) -> Result<()> {
-        let notes = Vec::from_iter(MISSING.lock().keys().cloned());
+        let notes = Vec::from_iter(MISSING.lock().await.keys().cloned());
         for (domain, cause) in notes {
             let is_here =
                 runs(&domain) || self.definitions(vms.supervisor()).holds_domain(&domain)?;
-            let note = (domain, cause);
+            let (mut missing, note) = (MISSING.lock().await, (domain, cause));
             if !is_here {
-                MISSING.lock().remove(&note);
-            } else if MISSING.lock().contains_key(&note) {
-                set(&note.0, cause).await;
+                missing.remove(&note);
+            } else if missing.contains_key(&note) {
+                write(&mut missing, &note.0, cause).await;
             }
         }
         Ok(())
