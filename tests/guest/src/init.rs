@@ -82,6 +82,7 @@ fn work(serial: &Serial) -> io::Result<!> {
 fn obey(serial: &Serial, memory: &Memory, services: &mut [Service]) -> io::Result<!> {
     for line in BufReader::new(serial::open_port()?).lines() {
         if line?.trim() == "check" {
+            serial.line("RF ASKED");
             let mut wrong = memory.check_all();
             for service in services.iter_mut() {
                 wrong += service.check_all()?;

@@ -9,7 +9,9 @@
 //!   guest time since the first one, both hexadecimal.
 //! - `RF READY <what was filled>`: once, when the profile's memory is in place.
 //! - `RF CHECK <passes>`: a full sweep over all memory ended and found every byte right.
-//! - `RF CHECKED <wrong pages>`: the answer to a line `check` sent to the guest.
+//! - `RF ASKED`: the guest has read a line `check`.
+//! - `RF AT <process> <item> of <items>`: how far that check is, if it takes long.
+//! - `RF CHECKED <wrong pages>`: the answer to `check`.
 //! - `RF IO <rounds>`: with `rf.io`, disk and network work.
 //! - `RF BAD <place>`: a byte is wrong.
 //! - `RF FAIL <reason>`: the guest cannot do its work.

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::cache::{self, Cache};
 use crate::content::PAGE_BYTES;
@@ -12,6 +12,10 @@ use crate::serial::Serial;
 /// The checker works this often; in between it costs nothing. Every turn of another process costs
 /// an emulated CPU its whole TLB.
 const TICK: Duration = Duration::from_secs(2);
+/// A full check reports its progress this often, which tells a slow guest from one that hangs.
+const PROGRESS: Duration = Duration::from_secs(5);
+/// Reading an emulated clock is slow, so a check does it only once in so many items.
+const ITEMS_PER_LOOK: usize = 16;
 
 /// Everything that is checked.
 pub struct Memory {
@@ -61,8 +65,16 @@ impl Memory {
     /// Checks everything at full speed and returns how many items are wrong.
     pub fn check_all(&self) -> usize {
         let _turn = self.turn.lock().expect("a sweep does not panic");
-        let mut buffer = Vec::new();
-        (0..self.items()).filter(|&item| self.check_aloud(item, &mut buffer).is_err()).count()
+        let (mut buffer, mut wrong, mut told) = (Vec::new(), 0, Instant::now());
+        let items = self.items();
+        for item in 0..items {
+            wrong += usize::from(self.check_aloud(item, &mut buffer).is_err());
+            if item.is_multiple_of(ITEMS_PER_LOOK) && told.elapsed() >= PROGRESS {
+                self.serial.line(&format!("RF AT {} {item} of {items}", self.name));
+                told = Instant::now();
+            }
+        }
+        wrong
     }
 
     /// Checks `kib_per_second`, for ever; reports full passes if `report` is set.

@@ -14,7 +14,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use rackferry_test_support::Wait;
 
 pub use log::{Beat, Handover, VmLog};
@@ -47,6 +47,19 @@ struct Heard {
     vms: BTreeMap<String, VmLog>,
     /// Index is the connection number in [`Beat::source`].
     connections: Vec<Connection>,
+}
+
+impl Heard {
+    /// What a guest that does not do as it should was last heard to do.
+    fn last_words(&self, vm: &str) -> String {
+        let Some(log) = self.vms.get(vm) else { return format!("{vm} was never heard") };
+        let beat = log.last_beat().map_or("has never beaten".into(), |beat| {
+            let host = &self.connections[beat.source].host;
+            format!("last beat on {host}, {:.1?} ago", beat.at.elapsed())
+        });
+        let lines = &log.lines()[log.lines().len().saturating_sub(SHOWN_LINES)..];
+        format!("{vm} {beat}, and said {lines:#?}")
+    }
 }
 
 impl Shared {
@@ -85,10 +98,7 @@ impl Heartbeats {
             }
             thread::sleep(Duration::from_millis(2));
         }
-        let log = self.log(vm);
-        let last = &log.lines()[log.lines().len().saturating_sub(SHOWN_LINES)..];
-        let host = self.host_of(vm);
-        bail!("{vm} shows no heartbeat within {limit:?}; last on {host:?}, with {last:#?}")
+        bail!("no heartbeat within {limit:?}: {}", self.shared.heard().last_words(vm))
     }
 
     /// Waits until the guest beats on a host, by its name.
@@ -189,7 +199,10 @@ impl Heartbeats {
                 bail!("{vm}: {why}");
             }
             let rest = deadline.saturating_duration_since(Instant::now());
-            ensure!(!rest.is_zero(), "{what} within {limit:?}: {}", waiting.join(" "));
+            if rest.is_zero() {
+                let words: Vec<String> = waiting.iter().map(|vm| heard.last_words(vm)).collect();
+                bail!("{what} within {limit:?}: {}", words.join("; "));
+            }
             heard = self
                 .shared
                 .line
