@@ -86,6 +86,8 @@ pub struct Report {
     /// Moves rolled back because the memories differed: what was said.
     pub differences: Vec<String>,
     pub disturbed: Disturbed,
+    /// What the agents have logged of their fallbacks.
+    pub fallbacks: Vec<String>,
     /// The bytes of pages that were sent on each rung, by its name.
     pub rung_bytes: BTreeMap<String, u64>,
     /// All of it, without booting.
@@ -125,6 +127,7 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
     let ended = moves(&site, &vms, options, &mut report, say);
     report.whole = start.elapsed();
     report.rung_bytes = rung_bytes(&lab);
+    report.fallbacks = lab.fallbacks();
     if let ([Some(packets), Some(sends)], [Some(after), Some(sent)]) =
         (before, [packets("rcvd_pkts"), packets("rdma_sends")])
     {

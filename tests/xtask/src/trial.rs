@@ -94,7 +94,10 @@ pub fn run(arguments: Arguments) -> Result<()> {
     if options.pipelines.is_some() {
         println!("{} connections stalled, {} cut", report.disturbed.stalls, report.disturbed.cuts);
     }
+    report.fallbacks.iter().for_each(|line| println!("{line}"));
     let logs = options.logs.display();
     ensure!(report.differences.is_empty(), "guest memory was not whole; logs in {logs}");
+    // This is the only trial under AppArmor, which may deny what a safeguard needs.
+    ensure!(!options.libvirt || report.fallbacks.is_empty(), "an agent has taken a fallback");
     Ok(())
 }
