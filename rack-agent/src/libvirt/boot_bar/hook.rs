@@ -1,26 +1,20 @@
 //! The files of the hook. Each barred domain has a note with the boot in which that was written.
 //! libvirt looks for hooks when it starts, so it needs no reload.
 
-use std::fs::{self, Permissions};
-use std::io::Write;
+use std::fs::{self, Metadata, Permissions};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
-use parking_lot::Mutex;
+use anyhow::{Result, ensure};
 use tempfile::NamedTempFile;
-use tokio::task::spawn_blocking;
 
-use crate::host::boot_id;
 use crate::host::files::{names_in, unless_missing};
 use crate::vm::state_dir::sync_dir;
 
-const HOOKS: &str = "/etc/libvirt/hooks";
+pub(super) const HOOKS: &str = "/etc/libvirt/hooks";
 const SELINUX: &str = "/sys/fs/selinux";
 const SCRIPT: &str = include_str!("hook.sh");
-
-/// The hook must not go with one note while another one is written.
-static TURN: Mutex<()> = Mutex::new(());
 
 /// Why another host may run a domain without anybody's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,30 +44,17 @@ pub(in crate::libvirt) struct Noted {
     pub is_due: bool,
 }
 
-/// Bars a domain from the next boot on. Durable when this returns.
-pub(super) async fn set(domain: &str, cause: Cause) -> Result<()> {
-    let name = domain.to_owned();
-    with_hooks(move |hooks| hooks.set(&name, cause, &boot_id()?)).await
+/// None also if somebody else's file has the name of a folder on the way.
+fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(None),
+        found => unless_missing(found),
+    }
 }
 
-/// Lets libvirt start a domain, unless it has a note for the other cause. Durable when this returns.
-pub(super) async fn lift(domain: &str, cause: Cause) -> Result<()> {
-    let name = domain.to_owned();
-    with_hooks(move |hooks| hooks.lift(&name, cause)).await
-}
-
-pub(super) async fn list() -> Result<Vec<Noted>> {
-    with_hooks(|hooks| hooks.list(&boot_id()?)).await
-}
-
-async fn with_hooks<T: Send + 'static>(
-    step: impl FnOnce(Hooks) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let in_turn = move || {
-        let _turn = TURN.lock();
-        step(Hooks { folder: HOOKS.into(), may_run: selinux_allows(SELINUX.as_ref()) })
-    };
-    spawn_blocking(in_turn).await?.context(HOOKS)
+/// Only a regular file is a note or the script. Reading a named pipe would never end.
+fn is_file(path: &Path) -> io::Result<bool> {
+    Ok(metadata(path)?.is_some_and(|it| it.is_file()))
 }
 
 /// Only this switch of the policy is known to let libvirt run a script. A permissive SELinux may
@@ -83,13 +64,17 @@ fn selinux_allows(selinux: &Path) -> bool {
     !selinux.join("enforce").exists() || switch().is_ok_and(|it| it.starts_with('1'))
 }
 
-struct Hooks {
+pub(super) struct Hooks {
     folder: PathBuf,
     /// libvirt starts no domain at all if it finds a hook that it may not run.
     may_run: bool,
 }
 
 impl Hooks {
+    pub fn of_host() -> Self {
+        Self { folder: HOOKS.into(), may_run: selinux_allows(SELINUX.as_ref()) }
+    }
+
     fn script(&self) -> PathBuf {
         self.folder.join("qemu.d/rackferry")
     }
@@ -99,16 +84,18 @@ impl Hooks {
         self.folder.join("rackferry")
     }
 
-    /// The names of the notes; none without their folder. Somebody else's file may have its name.
+    /// The names of the notes; none without their folder.
     fn names(&self) -> Result<Option<Vec<String>>> {
-        Ok(self.notes().is_dir().then(|| names_in(&self.notes())).transpose()?)
+        let has_folder = metadata(&self.notes())?.is_some_and(|it| it.is_dir());
+        Ok(has_folder.then(|| names_in(&self.notes())).transpose()?)
     }
 
     fn note(&self, domain: &str, cause: Cause) -> PathBuf {
         self.notes().join(format!("{domain}{}", cause.suffix()))
     }
 
-    fn set(&self, domain: &str, cause: Cause, boot: &str) -> Result<()> {
+    /// Bars a domain from the boot after this one on. Durable when this returns.
+    pub fn set(&self, domain: &str, cause: Cause, boot: &str) -> Result<()> {
         ensure!(
             self.may_run,
             "SELinux may deny libvirt a hook; if its policy has that switch, run setsebool -P \
@@ -116,15 +103,16 @@ impl Hooks {
         );
         let note = self.note(domain, cause);
         // A pair does not run in two boots, but its agent looks after it until it has ended.
-        if cause == Cause::Restart || !note.exists() {
+        if cause == Cause::Restart || !is_file(&note)? {
             self.write(&note, &format!("{boot}\n"), 0o644)?;
         }
         self.write(&self.script(), SCRIPT, 0o755)
     }
 
-    /// Leaves a file alone that has this text.
+    /// Leaves a file alone that has this text and these permissions.
     fn write(&self, file: &Path, text: &str, mode: u32) -> Result<()> {
-        if unless_missing(fs::read(file))?.is_some_and(|found| found == text.as_bytes()) {
+        let is_fit = |it: Metadata| it.is_file() && it.permissions().mode() & mode == mode;
+        if metadata(file)?.is_some_and(is_fit) && fs::read(file)? == text.as_bytes() {
             return Ok(());
         }
         let folder = file.parent().unwrap_or(&self.folder);
@@ -140,41 +128,39 @@ impl Hooks {
         Ok(folder.ancestors().take(3).try_for_each(sync_dir)?)
     }
 
-    fn lift(&self, domain: &str, cause: Cause) -> Result<()> {
+    /// Lets libvirt start a domain, unless it has a note for the other cause. Durable when this
+    /// returns.
+    pub fn lift(&self, domain: &str, cause: Cause) -> Result<()> {
         let note = self.note(domain, cause);
         // Most domains have none, and their folder may be read-only.
-        if note.exists() {
+        if is_file(&note)? {
             fs::remove_file(note)?;
             sync_dir(&self.notes())?;
+            // A hook without notes refuses nothing. The next review tries again, and reports.
+            self.tidy().ok();
         }
-        self.tidy()
+        Ok(())
     }
 
-    /// Removes the hook once it has nothing to do, also if an operator has deleted the last note.
-    fn tidy(&self) -> Result<()> {
-        if self.names()?.is_some_and(|names| names.is_empty()) {
-            self.remove_script()?;
+    /// Removes the hook if libvirt may not run it, and once it has nothing to do, also if an
+    /// operator has deleted the last note.
+    pub fn tidy(&self) -> Result<()> {
+        let is_idle = self.names()?.is_some_and(|names| names.is_empty());
+        if (is_idle || !self.may_run) && is_file(&self.script())? {
+            fs::remove_file(self.script())?;
+        }
+        if is_idle {
             fs::remove_dir(self.notes())?;
         }
         Ok(())
     }
 
-    fn remove_script(&self) -> Result<()> {
-        if self.script().is_file() {
-            fs::remove_file(self.script())?;
-        }
-        Ok(())
-    }
-
-    fn list(&self, boot: &str) -> Result<Vec<Noted>> {
-        self.tidy()?;
-        if !self.may_run {
-            self.remove_script()?;
-        }
+    pub fn list(&self, boot: &str) -> Result<Vec<Noted>> {
         let mut all = Vec::new();
         for name in self.names()?.unwrap_or_default() {
             for cause in [Cause::Pair, Cause::Restart] {
                 if let Some(domain) = name.strip_suffix(cause.suffix())
+                    && is_file(&self.note(domain, cause))?
                     && let Some(text) = unless_missing(fs::read(self.note(domain, cause)))?
                 {
                     let is_due = text.trim_ascii() != boot.as_bytes();
@@ -191,6 +177,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+    use crate::host::boot_id;
 
     /// The script's message, if it refuses what libvirt is about to do.
     fn refusal(hooks: &Hooks, domain: &str, step: &str) -> Option<String> {
@@ -238,13 +225,19 @@ mod tests {
         hooks.lift("db", Cause::Pair).unwrap();
         assert!(hooks.script().exists());
         fs::remove_file(hooks.note("db.pair", Cause::Restart)).unwrap();
-        assert_eq!(hooks.list("now").unwrap(), []);
+        hooks.tidy().unwrap();
         assert!(!hooks.script().exists() && !hooks.notes().exists());
     }
 
     #[test]
     fn a_file_that_is_in_the_way_is_left_alone_and_stops_only_new_notes() {
-        for name in ["hooks", "hooks/rackferry", "hooks/qemu.d", "hooks/qemu.d/rackferry/file"] {
+        for name in [
+            "hooks",
+            "hooks/rackferry",
+            "hooks/rackferry/db.pair/file",
+            "hooks/qemu.d",
+            "hooks/qemu.d/rackferry/file",
+        ] {
             let folder = tempfile::tempdir().unwrap();
             let hooks = Hooks { folder: folder.path().join("hooks"), may_run: true };
             let file = folder.path().join(name);
@@ -252,9 +245,45 @@ mod tests {
             fs::write(&file, "of the operator").unwrap();
             assert!(hooks.set("db", Cause::Pair, "now").is_err(), "{name}");
             hooks.lift("db", Cause::Pair).expect(name);
+            hooks.tidy().expect(name);
             assert_eq!(hooks.list("now").expect(name), []);
             assert_eq!(fs::read_to_string(file).unwrap(), "of the operator");
         }
+    }
+
+    #[test]
+    fn a_folder_that_cannot_be_removed_stops_no_lift() {
+        let folder = tempfile::tempdir().unwrap();
+        let hooks = Hooks { folder: folder.path().to_owned(), may_run: true };
+        fs::create_dir(folder.path().join("elsewhere")).unwrap();
+        std::os::unix::fs::symlink("elsewhere", hooks.notes()).unwrap();
+        hooks.set("db", Cause::Pair, "now").unwrap();
+        hooks.lift("db", Cause::Pair).unwrap();
+        assert_eq!(hooks.list("now").unwrap(), []);
+        assert!(hooks.tidy().is_err() && !hooks.script().exists());
+    }
+
+    #[test]
+    fn what_is_no_file_is_no_note_and_bars_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let hooks = Hooks { folder: folder.path().to_owned(), may_run: true };
+        hooks.set("web", Cause::Pair, "now").unwrap();
+        fs::create_dir(hooks.note("db", Cause::Pair)).unwrap();
+        let pipe = hooks.note("db", Cause::Restart);
+        rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RUSR).unwrap();
+        assert_eq!(hooks.list("now").unwrap().len(), 1);
+        assert_eq!(refusal(&hooks, "db", "prepare"), None);
+    }
+
+    /// libvirt skips such a script.
+    #[test]
+    fn a_script_that_cannot_be_run_is_written_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let hooks = Hooks { folder: folder.path().to_owned(), may_run: true };
+        hooks.set("db", Cause::Pair, "now").unwrap();
+        fs::set_permissions(hooks.script(), Permissions::from_mode(0o644)).unwrap();
+        hooks.set("db", Cause::Pair, "now").unwrap();
+        assert_eq!(fs::metadata(hooks.script()).unwrap().permissions().mode() & 0o777, 0o755);
     }
 
     #[test]
@@ -263,7 +292,7 @@ mod tests {
         let hooks = Hooks { folder: folder.path().join("hooks"), may_run: true };
         hooks.set("db", Cause::Pair, "now").unwrap();
         let hooks = Hooks { may_run: false, ..hooks };
-        hooks.list("now").unwrap();
+        hooks.tidy().unwrap();
         assert!(hooks.set("db", Cause::Pair, "now").is_err() && !hooks.script().exists());
     }
 

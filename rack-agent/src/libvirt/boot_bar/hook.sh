@@ -4,7 +4,7 @@
 # Arguments: the domain's name, and what libvirt is about to do.
 [ "$2" = prepare ] || exit 0
 for note in "/etc/libvirt/hooks/rackferry/$1".pair "/etc/libvirt/hooks/rackferry/$1".restart; do
-    if [ -e "$note" ] && ! grep -qxFf /proc/sys/kernel/random/boot_id "$note"; then
+    if [ -f "$note" ] && ! grep -qxFf /proc/sys/kernel/random/boot_id "$note"; then
         echo "rackferry: this domain may run on another host since this one went down, and must" \
             "not start here. Let rackferry-agent connect, and see rackferry doctor. If no" \
             "coordinator can answer, and you are certain that it runs nowhere else, delete $note" >&2

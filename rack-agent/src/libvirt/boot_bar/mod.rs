@@ -7,47 +7,68 @@ mod hook;
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
+use anyhow::{Context, Error, Result};
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
 use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
 use tracing::info;
 
 use super::{Libvirt, pid};
+use crate::host::boot_id;
 use crate::metrics::Fallback;
 use crate::vm::{VmManager, identity};
 pub(super) use hook::Cause;
-use hook::Noted;
+use hook::{HOOKS, Hooks, Noted};
 
 /// The notes that could not be written, and why.
 type Missing = BTreeMap<(String, Cause), String>;
 
-/// Held while a note is written or lifted, so that no retry brings a lifted one back.
 static MISSING: Mutex<Missing> = Mutex::const_new(BTreeMap::new());
+
+/// Takes steps one at a time and in their order, even if a caller does not wait for the end. So no
+/// retry brings back a lifted note, and the hook does not go while a note is written.
+async fn in_turn<T: Send + 'static>(
+    step: impl FnOnce(&Hooks, &mut Missing) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let mut missing = MISSING.lock().await;
+    spawn_blocking(move || step(&Hooks::of_host(), &mut missing)).await?.context(HOOKS)
+}
 
 /// Bars a domain from the next boot on. A failure is only reported, because a host that cannot have
 /// the hook must still be able to protect the domain.
 pub(super) async fn set(domain: &str, cause: Cause) {
-    write(&mut *MISSING.lock().await, domain, cause).await;
-}
-
-async fn write(missing: &mut Missing, domain: &str, cause: Cause) {
     let note = (domain.to_owned(), cause);
-    let Err(error) = hook::set(domain, cause).await else { return drop(missing.remove(&note)) };
-    // Each is tried again every second, so only the first of a series of failures is counted.
-    if missing.is_empty() {
+    let written = in_turn(|hooks, missing| {
+        // Each is tried again every second, so only the first of a series of failures is counted.
+        let is_first = missing.is_empty();
+        write(hooks, missing, note).filter(|_| is_first).map_or(Ok(()), Err)
+    });
+    if let Err(error) = written.await {
         let why = format!("no hook will refuse its start after a boot: {error:#}");
         Fallback::GuardMissing.report(domain, why);
     }
-    missing.insert(note, format!("{error:#}"));
+}
+
+/// Writes a note, or has it count as missing; the error if so.
+fn write(hooks: &Hooks, missing: &mut Missing, note: (String, Cause)) -> Option<Error> {
+    let written = boot_id().map_err(Error::from).and_then(|boot| hooks.set(&note.0, note.1, &boot));
+    match &written {
+        Ok(()) => missing.remove(&note),
+        Err(error) => missing.insert(note, format!("{HOOKS}: {error:#}")),
+    };
+    written.err()
 }
 
 /// Durable when this returns.
 pub(super) async fn lift(domain: &str, cause: Cause) -> Result<()> {
-    let mut missing = MISSING.lock().await;
-    missing.remove(&(domain.to_owned(), cause));
-    hook::lift(domain, cause).await
+    let note = (domain.to_owned(), cause);
+    in_turn(move |hooks, missing| {
+        missing.remove(&note);
+        hooks.lift(&note.0, cause)
+    })
+    .await
 }
 
 fn runs(domain: &str) -> bool {
@@ -101,9 +122,9 @@ impl Libvirt {
         let problem = missing_hook().await;
         vms.supervisor().problems.set("hook", Vec::from_iter(problem));
         written?;
-        let all = hook::list().await?;
-        let Some(is_free) = is_free else { return Ok(()) };
-        let mut reviewed = Ok(());
+        let mut reviewed = in_turn(|hooks, _| hooks.tidy()).await;
+        let Some(is_free) = is_free else { return reviewed };
+        let all = in_turn(|hooks, _| hooks.list(&boot_id()?)).await?;
         for noted in all {
             // One domain's failure must not keep the others down.
             reviewed = reviewed.and(self.review(vms, noted, &is_free).await);
@@ -117,12 +138,14 @@ impl Libvirt {
         for (domain, cause) in notes {
             let is_here =
                 runs(&domain) || self.definitions(vms.supervisor()).holds_domain(&domain)?;
-            let (mut missing, note) = (MISSING.lock().await, (domain, cause));
-            if !is_here {
-                missing.remove(&note);
-            } else if missing.contains_key(&note) {
-                write(&mut missing, &note.0, cause).await;
-            }
+            let note = (domain, cause);
+            in_turn(move |hooks, missing| {
+                if missing.remove(&note).is_some() && is_here {
+                    write(hooks, missing, note);
+                }
+                Ok(())
+            })
+            .await?;
         }
         Ok(())
     }
