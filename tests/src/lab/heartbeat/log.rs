@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 const BEAT: u8 = 0x80;
 /// A line longer than this is not ours.
 const LINE_BYTES_MAX: usize = 4096;
-/// Lines kept; a kernel that has gone mad would fill memory.
+/// The last lines that are kept at least; a kernel that has gone mad would fill memory.
 const LINES_MAX: usize = 1000;
 
 /// One heartbeat, as it was heard.
@@ -97,9 +97,10 @@ impl VmLog {
         } else if text.starts_with("RF FAIL") || line.contains("Kernel panic") {
             self.failure = Some(text.into());
         }
-        if self.lines.len() < LINES_MAX {
-            self.lines.push(line.into());
+        if self.lines.len() == 2 * LINES_MAX {
+            self.lines.drain(..LINES_MAX);
         }
+        self.lines.push(line.into());
     }
 
     /// We may have begun to listen late: from now on count as the guest does.
@@ -138,7 +139,7 @@ impl VmLog {
         self.failure.as_deref()
     }
 
-    /// Lines of text, the first thousand.
+    /// Lines of text, at least the last thousand.
     pub fn lines(&self) -> &[String] {
         &self.lines
     }
