@@ -108,8 +108,8 @@ impl Heartbeats {
     }
 
     /// Lets guests check their whole memory now; fails if a page is wrong anywhere. As many at a
-    /// time as there are processors, each such group within `limit`: an emulated guest has one to
-    /// itself while it checks.
+    /// time as there are processors: an emulated guest has one to itself while it checks. On a busy
+    /// machine a check takes many times as long, so `limit` is for one that gets no further.
     pub fn check(&self, vms: &[&str], limit: Duration) -> Result<()> {
         let processors = thread::available_parallelism().map_or(1, usize::from);
         vms.chunks(processors).try_for_each(|group| self.check_group(group, limit))?;
@@ -186,7 +186,7 @@ impl Heartbeats {
         what: &str,
         left: impl Fn(&Heard) -> Vec<String>,
     ) -> Result<()> {
-        let deadline = Instant::now() + limit;
+        let (mut deadline, mut steps) = (Instant::now() + limit, 0);
         let mut heard = self.shared.heard();
         loop {
             let waiting = left(&heard);
@@ -197,6 +197,10 @@ impl Heartbeats {
                 heard.vms.iter().find_map(|(vm, log)| Some((vm, log.failure()?)))
             {
                 bail!("{vm}: {why}");
+            }
+            let now = waiting.iter().filter_map(|vm| heard.vms.get(vm)).map(VmLog::steps).sum();
+            if std::mem::replace(&mut steps, now) != now {
+                deadline = Instant::now() + limit;
             }
             let rest = deadline.saturating_duration_since(Instant::now());
             if rest.is_zero() {
