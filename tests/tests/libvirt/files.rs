@@ -3,8 +3,10 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::time::Duration;
 
 use rackferry_tests::bench::limit;
+use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::bare::{disk, domain};
@@ -13,7 +15,7 @@ use rackferry_tests::libvirt::{DISKS, Libvirts};
 use super::blocks::noise;
 use super::off::define;
 use super::same_disks::run;
-use super::{has_ended, wait_for};
+use super::{CHECK, has_ended, wait_for};
 use crate::common::{libvirt_lab, two_libvirts};
 
 const BASE_BYTES: usize = 16 << 20;
@@ -89,6 +91,28 @@ fn a_base_crosses_once_and_a_shut_off_domain_moves_whole_and_returns() {
     site.cli_json(&["restore", ended["id"].as_str().unwrap(), "--yes"]).unwrap();
     assert!(fs::read(from.join("off")).unwrap() == image);
     here.virsh(&["start", "off"]).unwrap();
+    assert_eq!(lab.fallbacks(), [""; 0]);
+}
+
+/// `doctor` would advise to abort it, and to restart libvirt.
+#[test]
+#[ignore = "waits for longer than a job may stand still"]
+fn a_migration_that_waits_for_its_base_is_not_called_stuck() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [here, there] = two_libvirts(&lab);
+    let [from, _] = [here.disks().unwrap(), there.disks().unwrap()];
+    fs::write(from.join("base"), noise(1, BASE_BYTES)).unwrap();
+    here.start_xml("web", &domain(&lab, "web", &overlay(&from, "web"))).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    wait_checked(&site, "base is copied here");
+    let hold = lab.arm("b-1", Point::LinkDue).unwrap();
+    site.cli_json(&["migrate", "web", "--to", "b-1", "--detach"]).unwrap();
+    hold.wait(CHECK).unwrap();
+    std::thread::sleep(Duration::from_secs(45));
+    let doctor = site.cli_outcome(&["doctor"]).unwrap().to_string();
+    assert!(!doctor.contains("migration job"), "{doctor}");
+    drop(hold);
+    wait_for(|| there.state_of("web").as_deref() == Some("running"));
     assert_eq!(lab.fallbacks(), [""; 0]);
 }
 

@@ -86,6 +86,7 @@ pub async fn watch(vms: VmManager, libvirt: Libvirt) {
 
 async fn job(driver: &DomainDriver) -> Option<Job> {
     match driver.current() {
+        _ if driver.is_offered() => return None,
         Part::Leaves(leaving) if leaving.rolls_back() => return Some(Job::RollsBack),
         Part::Leaves(leaving) if matches!(leaving.stage(), Stage::Failed { .. }) => {}
         Part::None => {}

@@ -70,6 +70,8 @@ pub struct DomainDriver {
     memory_bytes: u64,
     /// The lock is held only to copy or replace the value.
     part: Mutex<Part>,
+    /// Each migration that waits for its target has a clone.
+    offers: Arc<()>,
     /// libvirt has ended its QEMU as migrated.
     is_confirmed: AtomicBool,
     /// This agent has begun a migration, and has not restored the domain's settings since.
@@ -120,6 +122,7 @@ impl DomainDriver {
             accelerator: if spec.needs().kvm { Accelerator::Kvm } else { Accelerator::Emulation },
             memory_bytes: spec.memory_bytes(),
             part: Mutex::new(if arrives { Part::Orphaned } else { Part::None }),
+            offers: Arc::default(),
             is_confirmed: AtomicBool::new(false),
             has_departed: AtomicBool::new(false),
             is_latch_seen_to: AtomicBool::new(false),
@@ -150,6 +153,17 @@ impl DomainDriver {
     #[must_use]
     pub fn keep_status(&self) -> Guard {
         guards::status::start(&self.domain, &self.dir)
+    }
+
+    /// Until the result is dropped, libvirt's job is this agent's and may send nothing. The target
+    /// can take minutes, because it gets the domain's bases first.
+    #[must_use]
+    pub fn offered(&self) -> impl Send + use<> {
+        self.offers.clone()
+    }
+
+    fn is_offered(&self) -> bool {
+        Arc::strong_count(&self.offers) > 1
     }
 
     /// Its target is prepared.
