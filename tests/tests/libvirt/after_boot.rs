@@ -203,7 +203,8 @@ fn a_domain_that_was_booted_from_its_kept_copy_does_not_start_on_its_old_host() 
     // The next backup does not get its first copy.
     lab.core().cut().unwrap();
     new.virsh(&["destroy", NAME]).unwrap();
-    wait_for(|| !hook_note(old, "web.pair").exists());
+    // The bar in the definition goes after the note, and would refuse the start before the hook does.
+    wait_for(|| !hook_note(old, "web.pair").exists() && !is_file_barred(old));
     lab.management().part(&[old.host.port()]).unwrap();
     boot_again(&mut site, old);
     wait_for(|| new.state_of(NAME).as_deref() == Some("running"));
