@@ -148,13 +148,13 @@ async fn offer(
     // Under emulation QEMU would look for dirty pages in the middle of a pass.
     let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
     let along = CopiedDisk::along(&copied, disk_socket(domain));
-    let _offered = driver.offered();
     let begun = Departure::begin(libvirt.connect().await?, domain, along, converges).await;
     let (mut departure, offer) = begun?;
     departure.use_probe(driver.sent_probe());
     let status_guard = driver.keep_status();
     let is_paused = offer.paused;
     let offered = async {
+        let _waiting = driver.offered();
         ensure_untied(vms, libvirt, &offer.xml).await?;
         ensure!(!is_paused || vm.moves_paused().await, "it is paused: virsh resume");
         definitions
