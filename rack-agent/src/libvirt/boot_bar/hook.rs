@@ -2,11 +2,12 @@
 //! libvirt looks for hooks when it starts, so it needs no reload.
 
 use std::fs::{self, Metadata, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use rustix::io::Errno;
 use tempfile::NamedTempFile;
 
 use crate::host::files::{names_in, unless_missing};
@@ -44,10 +45,12 @@ pub(in crate::libvirt) struct Noted {
     pub is_due: bool,
 }
 
-/// None also if somebody else's file has the name of a folder on the way.
+/// None also if somebody else's file or link is in the way. The script sees no note then either.
 fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
     match fs::metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(None),
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOTDIR | Errno::LOOP)) => {
+            Ok(None)
+        }
         found => unless_missing(found),
     }
 }
@@ -271,6 +274,7 @@ mod tests {
         fs::create_dir(hooks.note("db", Cause::Pair)).unwrap();
         let pipe = hooks.note("db", Cause::Restart);
         rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RUSR).unwrap();
+        std::os::unix::fs::symlink("loop.pair", hooks.note("loop", Cause::Pair)).unwrap();
         assert_eq!(hooks.list("now").unwrap().len(), 1);
         assert_eq!(refusal(&hooks, "db", "prepare"), None);
     }
