@@ -26,6 +26,8 @@ use watch::Connection;
 pub const SERIAL: &str = "rf-serial-";
 /// So many lines of a guest that has fallen silent are shown: enough for its kernel's last words.
 const SHOWN_LINES: usize = 30;
+/// A check that gets further may take so many times its limit. A guest that crawls must still fail.
+const SLOWEST: u32 = 3;
 
 /// Listens to every guest of the lab.
 #[derive(Debug)]
@@ -186,7 +188,8 @@ impl Heartbeats {
         what: &str,
         left: impl Fn(&Heard) -> Vec<String>,
     ) -> Result<()> {
-        let (mut deadline, mut steps) = (Instant::now() + limit, 0);
+        let start = Instant::now();
+        let (mut deadline, mut steps) = (start + limit, 0);
         let mut heard = self.shared.heard();
         loop {
             let waiting = left(&heard);
@@ -200,12 +203,12 @@ impl Heartbeats {
             }
             let now = waiting.iter().filter_map(|vm| heard.vms.get(vm)).map(VmLog::steps).sum();
             if std::mem::replace(&mut steps, now) != now {
-                deadline = Instant::now() + limit;
+                deadline = (Instant::now() + limit).min(start + limit * SLOWEST);
             }
             let rest = deadline.saturating_duration_since(Instant::now());
             if rest.is_zero() {
                 let words: Vec<String> = waiting.iter().map(|vm| heard.last_words(vm)).collect();
-                bail!("{what} within {limit:?}: {}", words.join("; "));
+                bail!("{what} after {:.0?}: {}", start.elapsed(), words.join("; "));
             }
             heard = self
                 .shared
