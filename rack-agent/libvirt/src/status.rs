@@ -60,7 +60,18 @@ impl Status {
 #[must_use]
 pub fn xml_of_arriving(status: &str) -> Option<&str> {
     Status::parse(status).ok().filter(Status::is_arriving)?;
+    live_xml(status)
+}
+
+#[must_use]
+pub fn live_xml(status: &str) -> Option<&str> {
     status.get(status.find("<domain ")?..status.rfind("</domstatus>")?)
+}
+
+#[must_use]
+pub fn is_taking_snapshot(status: &str) -> bool {
+    // The domain's XML follows, with text of its users.
+    status.split_once("<domain ").is_some_and(|(own, _)| own.contains(" async='snapshot'"))
 }
 
 /// The position and the tag of a status file's job, if that is an outgoing migration.
@@ -136,6 +147,13 @@ mod tests {
             <interface type='bridge'><mac address='2'/><target dev='vnet0'/></interface></devices>";
         assert_eq!(Vec::from_iter(cards(status)), ["1 ", "2 vnet0"]);
         assert!(cards("").is_empty());
+    }
+
+    #[test]
+    fn only_libvirts_own_job_is_a_snapshot() {
+        let job = "<job type='none' async='snapshot' flags='0x94'/>";
+        assert!(is_taking_snapshot(&format!("<domstatus>{job}<domain type='kvm'>")));
+        assert!(!is_taking_snapshot(&format!("<domstatus><domain type='kvm'><metadata>{job}")));
     }
 
     #[test]

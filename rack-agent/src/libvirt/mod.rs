@@ -15,6 +15,7 @@
 pub mod assess;
 pub(crate) mod autostart;
 mod bar;
+mod behind;
 mod boot_bar;
 mod copied;
 mod definitions;

@@ -3,7 +3,7 @@
 //! libvirt has no call that replaces a definition only if it is unchanged. But it renames a new file
 //! into place for each change, before it answers. So the kernel can tell of every version.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
@@ -16,6 +16,7 @@ use std::{io, thread};
 use anyhow::{Context, Result};
 use rackferry_agent_core::redefinition::{Version, overwritten};
 use rackferry_libvirt::client::Client;
+use rackferry_libvirt::status::is_taking_snapshot;
 use rackferry_libvirt::wire::{Domain, call};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::{Errno, ioctl_fionread};
@@ -24,7 +25,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::definitions::file_of_libvirt;
-use super::{bar, saved_xml};
+use super::{bar, saved_xml, status_file};
 use crate::host::files::unless_missing;
 use crate::metrics::Fallback;
 use crate::vm::state_dir::sync_dir;
@@ -35,6 +36,7 @@ const EVENTS: usize = 1024;
 const COMPLETED_WITHIN: Duration = Duration::from_secs(2);
 /// If a step is cancelled after so long, libvirt hangs, and may complete its call at any time.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// Defines a domain with another bar, or without one. `name` is that of its VM.
 pub(super) async fn redefine(
@@ -44,11 +46,34 @@ pub(super) async fn redefine(
     domain: &Domain,
     change: impl FnOnce(&str) -> String,
 ) -> Result<()> {
+    // A long wait within the step would be reported as a hang, if its caller gave up.
+    if has_snapshot_job(domain)? {
+        after_snapshot(client, domain).await?;
+    }
     let step = async {
-        let xml = client.call(call::definition(domain)).await?;
+        let xml = after_snapshot(client, domain).await?;
         client.call(call::define(&change(&xml))).await.map(drop).context("cannot define it")
     };
     keeping_changes(state_dir, name, domain, step).await
+}
+
+/// Reads a definition once no snapshot is being taken. libvirt would add that snapshot to the
+/// definition that we replace, so the domain would next start from the image below it.
+async fn after_snapshot(client: &Client, domain: &Domain) -> Result<String> {
+    loop {
+        let mut was_taken = has_snapshot_job(domain)?;
+        let xml = client.call(call::definition(domain)).await?;
+        was_taken |= has_snapshot_job(domain)?;
+        if !was_taken {
+            return Ok(xml);
+        }
+        sleep(LOOK_AGAIN).await;
+    }
+}
+
+fn has_snapshot_job(domain: &Domain) -> io::Result<bool> {
+    let status = unless_missing(fs::read_to_string(status_file(domain)))?;
+    Ok(status.is_some_and(|status| is_taking_snapshot(&status)))
 }
 
 /// Does a step that reads a definition, and then replaces or removes it. A change that the step has
@@ -207,8 +232,6 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use rackferry_agent_core::redefinition::UNREAD;
 
     use super::*;

@@ -7,6 +7,7 @@ use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Command;
 use std::thread;
+use std::time::Duration;
 
 use rackferry_tests::Lab;
 use rackferry_tests::lab::hold::Point;
@@ -106,6 +107,46 @@ fn ends_on(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], at: usize, defined: &str) 
     wait_for(|| is_settled(site, &hosts[at]));
     wait_for(|| hosts[at].virsh(&["list", "--autostart", "--name"]).unwrap() == NAME);
     assert_eq!(definition(&hosts[at]), defined);
+}
+
+/// The snapshot waits for the migration's lock, so it is taken just as the agent lifts the bar.
+#[test]
+#[ignore = "migrates eight times"]
+fn a_snapshot_that_waits_for_an_arrival_stays_in_the_definition() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let hosts = two_libvirts(&lab);
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
+    hosts[1].disks().unwrap();
+    let definition_of = |name: &str| hosts[1].virsh(&["dumpxml", "--inactive", name]).unwrap();
+    let mut defined = String::new();
+    for number in 0..8 {
+        let name = format!("vm{number}");
+        fs::write(hosts[0].disks().unwrap().join(format!("{name}.img")), guest::disk()).unwrap();
+        hosts[0].start_xml(&name, &xml(&lab).replace(NAME, &name)).unwrap();
+        site.wait_listed(&[&name]).unwrap();
+        defined = hosts[0].virsh(&["dumpxml", "--inactive", &name]).unwrap();
+        let hold = lab.arm("b-1", Point::FinishDue).unwrap();
+        site.cli_json(&["migrate", &name, "--to", "b-1", "--detach"]).unwrap();
+        hold.wait(CHECK).unwrap();
+        thread::scope(|scope| {
+            let order = ["snapshot-create-as", &name, "top", "--disk-only", "--no-metadata"];
+            let there = &hosts[1];
+            scope.spawn(move || there.virsh(&order).unwrap());
+            thread::sleep(Duration::from_millis(500));
+            drop(hold);
+        });
+        wait_for(|| !definition_of(&name).contains("must not start"));
+        assert!(definition_of(&name).contains(".top'"), "{}", definition_of(&name));
+        if number < 7 {
+            wait_for(|| hosts[0].state_of(&name).is_none());
+            hosts[1].virsh(&["suspend", &name]).unwrap();
+        }
+    }
+    // The agent cannot exclude every such loss, so `doctor` must name its result.
+    let file = lab.folder().join("earlier.xml");
+    fs::write(&file, defined).unwrap();
+    hosts[1].virsh(&["define", file.to_str().unwrap()]).unwrap();
+    super::guards::prints(&site, &["doctor"], "its next start would lose");
 }
 
 /// The manual names this hazard of `virsh migrate`, which the next test shows to be closed.

@@ -143,7 +143,7 @@ pub async fn to_restart(
 }
 
 /// A definition from before a snapshot, which somebody has defined again, would boot a base.
-fn refuse_other_images(live: &[Drive], defined: &[Drive]) -> Result<()> {
+pub fn refuse_other_images(live: &[Drive], defined: &[Drive]) -> Result<()> {
     for drive in live.iter().filter(|drive| !drive.readonly) {
         let mut bases = drive.bases.iter().flatten().filter_map(|base| base.source.as_ref());
         if bases.any(|base| defined.iter().any(|it| !it.readonly && it.source == *base)) {
