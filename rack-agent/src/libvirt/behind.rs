@@ -51,21 +51,51 @@ fn look(domain: &Domain) -> Result<()> {
         return Ok(());
     };
     match unless_missing(fs::read_to_string(file_of_libvirt(domain)))? {
-        Some(defined) => refuse_other_images(&drives(live)?, &drives(&defined)?),
+        Some(defined) => compare(live, &defined),
         None => Ok(()),
     }
 }
 
+fn compare(live: &str, defined: &str) -> Result<()> {
+    let mut live = drives(live)?;
+    // libvirt runs such a disk on an overlay that is meant to go.
+    live.retain(|drive| !drive.is_transient);
+    refuse_other_images(&live, &drives(defined)?)
+}
+
 fn problem(vm: &str, error: &anyhow::Error) -> HostProblem {
     let (cause, fix) = match error.downcast_ref::<Obstacle>() {
-        Some(Obstacle { cause, remedy }) => (
+        Some(Obstacle { cause, .. }) => (
             format!("{cause}, so its next start would lose what it has written since the snapshot"),
-            (*remedy).to_owned(),
+            "unless that is intended, replace that whole <disk> in virsh edit with the one that \
+             virsh dumpxml shows, because its format may differ too",
         ),
         None => (
             format!("its disks cannot be compared with those of its definition: {error:#}"),
-            "compare them with virsh domblklist, with and without --inactive".to_owned(),
+            "compare them with virsh domblklist, with and without --inactive",
         ),
     };
-    HostProblem { code: ProblemCode::Libvirt, vm: Some(vm.into()), cause, fix }
+    HostProblem { code: ProblemCode::Libvirt, vm: Some(vm.into()), cause, fix: fix.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_overlay_that_is_to_last_must_be_in_the_definition() {
+        let xml = |image: &str, rest: &str| {
+            format!(
+                "<domain><devices><disk type='file'><source file='/{image}'/>{rest}\
+                 <target dev='vda'/></disk></devices></domain>"
+            )
+        };
+        let base = "<backingStore type='file'><source file='/base'/><backingStore/></backingStore>";
+        let (live, defined) = (xml("top", base), xml("base", ""));
+        let found = problem("web", &compare(&live, &defined).unwrap_err());
+        assert!(found.cause.contains("base of vda"), "{found:?}");
+        compare(&live, &live).unwrap();
+        let transient = xml("top", &format!("{base}<transient/>"));
+        compare(&transient, &xml("base", "<transient/>")).unwrap();
+    }
 }

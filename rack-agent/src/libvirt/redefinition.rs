@@ -23,6 +23,7 @@ use rustix::io::{Errno, ioctl_fionread};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
+use tracing::info;
 
 use super::definitions::file_of_libvirt;
 use super::{bar, saved_xml, status_file};
@@ -48,6 +49,7 @@ pub(super) async fn redefine(
 ) -> Result<()> {
     // A long wait within the step would be reported as a hang, if its caller gave up.
     if has_snapshot_job(domain)? {
+        info!(vm = name, "libvirt is taking a snapshot of it, so its bar changes after that");
         after_snapshot(client, domain).await?;
     }
     let step = async {
