@@ -90,7 +90,7 @@ mod tests {
                  <target dev='vda'/></disk></devices></domain>"
             )
         };
-        let base = "<backingStore type='file'><source file='/base'/><backingStore/></backingStore>";
+        let base = "<backingStore><format type='raw'/><source file='/base'/></backingStore>";
         let (live, defined) = (xml("top", base), xml("base", ""));
         let found = problem("web", &compare(&live, &defined).unwrap_err());
         assert!(found.cause.contains("base of vda"), "{found:?}");
