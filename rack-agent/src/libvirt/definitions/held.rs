@@ -34,7 +34,7 @@ pub(in crate::libvirt) struct Held {
     /// libvirt writes the file again only for somebody else, or for a bar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) defined: Option<SystemTime>,
-    /// The agent has given the definition a [`bar`]. A guard does so without a note.
+    /// The agent has given the definition a bar. A guard does so without a note.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) barred: bool,
     /// What a backup, or the host that has restarted the domain, is known to have got.
