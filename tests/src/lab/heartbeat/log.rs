@@ -49,7 +49,6 @@ pub struct VmLog {
     failure: Option<String>,
     ready: bool,
     checks: usize,
-    steps: usize,
     sweeps: usize,
 }
 
@@ -89,8 +88,6 @@ impl VmLog {
             return;
         } else if text.starts_with("RF READY") {
             self.ready = true;
-        } else if text.starts_with("RF AT ") {
-            self.steps += 1;
         } else if text.starts_with("RF CHECKED") {
             self.checks += 1;
         } else if text.starts_with("RF CHECK") {
@@ -125,11 +122,6 @@ impl VmLog {
     /// Full checks answered.
     pub fn checks(&self) -> usize {
         self.checks
-    }
-
-    /// How often it has said that a check has got further.
-    pub(super) fn steps(&self) -> usize {
-        self.steps
     }
 
     /// Full passes of the guest's own slow checker.

@@ -26,8 +26,6 @@ use watch::Connection;
 pub const SERIAL: &str = "rf-serial-";
 /// So many lines of a guest that has fallen silent are shown: enough for its kernel's last words.
 const SHOWN_LINES: usize = 30;
-/// A check that gets further may take so many times its limit. A guest that crawls must still fail.
-const SLOWEST: u32 = 3;
 
 /// Listens to every guest of the lab.
 #[derive(Debug)]
@@ -110,8 +108,8 @@ impl Heartbeats {
     }
 
     /// Lets guests check their whole memory now; fails if a page is wrong anywhere. As many at a
-    /// time as there are processors: an emulated guest has one to itself while it checks. On a busy
-    /// machine a check takes many times as long, so `limit` is for one that gets no further.
+    /// time as there are processors, each such group within `limit`: an emulated guest has one to
+    /// itself while it checks.
     pub fn check(&self, vms: &[&str], limit: Duration) -> Result<()> {
         let processors = thread::available_parallelism().map_or(1, usize::from);
         vms.chunks(processors).try_for_each(|group| self.check_group(group, limit))?;
@@ -188,8 +186,7 @@ impl Heartbeats {
         what: &str,
         left: impl Fn(&Heard) -> Vec<String>,
     ) -> Result<()> {
-        let start = Instant::now();
-        let (mut deadline, mut steps) = (start + limit, 0);
+        let deadline = Instant::now() + limit;
         let mut heard = self.shared.heard();
         loop {
             let waiting = left(&heard);
@@ -201,14 +198,10 @@ impl Heartbeats {
             {
                 bail!("{vm}: {why}");
             }
-            let now = waiting.iter().filter_map(|vm| heard.vms.get(vm)).map(VmLog::steps).sum();
-            if std::mem::replace(&mut steps, now) != now {
-                deadline = (Instant::now() + limit).min(start + limit * SLOWEST);
-            }
             let rest = deadline.saturating_duration_since(Instant::now());
             if rest.is_zero() {
                 let words: Vec<String> = waiting.iter().map(|vm| heard.last_words(vm)).collect();
-                bail!("{what} after {:.0?}: {}", start.elapsed(), words.join("; "));
+                bail!("{what} within {limit:?}: {}", words.join("; "));
             }
             heard = self
                 .shared
