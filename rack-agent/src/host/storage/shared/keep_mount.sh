@@ -3,16 +3,26 @@
 # Arguments: the mount's id, the agent's process, and libvirt's file with the process of that QEMU.
 is_mounted() { grep -q "^$mount " /proc/self/mountinfo; }
 named() { cat "$pid_file" 2>/dev/null; }
-mount=$1 agent=$2 pid_file=$3
+# A libvirt that restarts in a container does not see the mount, and would give the real image to
+# root. It leaves disks alone that its status file calls read-only. The file keeps its length and is
+# written in place, so a newer one is never overwritten (decision 97).
+spare_disks() {
+    ! grep -qx '      </disk>' /proc/self/fd/0 ||
+        sed -z 's|\n      </disk>\n    |<readonly/></disk> |g' 1<>/proc/self/fd/0
+}
+mount=$1 agent=$2 pid_file=$3 status=${3%.pid}.xml
 # A signal to all processes of the agent's service must not end this one.
 trap '' HUP INT TERM
 
 # Until the QEMU is there, only the agent can still ask libvirt for it.
 while qemu=$(named); [ -z "$qemu" ] && [ -e "/proc/$agent" ] && is_mounted; do sleep 0.2; done
 if [ -n "$qemu" ]; then
-    tail --pid="$qemu" --sleep-interval=0.2 --follow /dev/null
+    tail --pid="$qemu" --sleep-interval=0.05 --follow /dev/null
     # libvirt resets the owner of the image before it removes the file, and must find the copy.
-    while [ "$(named)" = "$qemu" ] && is_mounted; do sleep 0.1; done
+    while [ "$(named)" = "$qemu" ] && is_mounted; do
+        [ ! -e "$status" ] || spare_disks <"$status"
+        sleep 0.05
+    done
 fi
 # A read-only mount may lie on top of it.
 while is_mounted; do
