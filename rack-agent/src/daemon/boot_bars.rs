@@ -13,7 +13,7 @@ use crate::metrics::Fallback;
 const EVERY: Duration = Duration::from_secs(1);
 
 pub(super) async fn review(agent: Arc<Agent>, libvirt: Libvirt) -> ! {
-    let mut has_failed = false;
+    let mut reported = None;
     loop {
         let is_free = |vm: String| {
             let agent = agent.clone();
@@ -22,13 +22,12 @@ pub(super) async fn review(agent: Arc<Agent>, libvirt: Libvirt) -> ! {
         // The coordinators admit a host that was declared dead only once its VMs are restarted.
         let is_free = agent.is_welcomed().then_some(is_free);
         let reviewed = libvirt.review_boot_bars(agent.vms(), is_free).await;
-        if let Err(error) = &reviewed
-            && !has_failed
-        {
-            let why = format!("a hook may go on refusing the start of a domain: {error:#}");
+        let failure = reviewed.err().map(|error| format!("{error:#}"));
+        // A failure that lasts must not hide a new one.
+        if let Some(why) = failure.as_ref().filter(|_| failure != reported) {
             Fallback::DefinitionStays.report("", why);
         }
-        has_failed = reviewed.is_err();
+        reported = failure;
         sleep(EVERY).await;
     }
 }

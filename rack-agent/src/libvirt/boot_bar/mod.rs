@@ -121,15 +121,18 @@ impl Libvirt {
         let written = self.write_missing(vms).await;
         let problem = missing_hook().await;
         vms.supervisor().problems.set("hook", Vec::from_iter(problem));
-        written?;
-        let mut reviewed = in_turn(|hooks, _| hooks.tidy()).await;
-        let Some(is_free) = is_free else { return reviewed };
-        let all = in_turn(|hooks, _| hooks.list(&boot_id()?)).await?;
-        for noted in all {
-            // One domain's failure must not keep the others down.
-            reviewed = reviewed.and(self.review(vms, noted, &is_free).await);
-        }
-        reviewed
+        written.context("a boot may not bar a domain")?;
+        let tidied = in_turn(|hooks, _| hooks.tidy()).await.context("cannot remove an idle hook");
+        let Some(is_free) = is_free else { return tidied };
+        let reviewed = async {
+            let mut reviewed = Ok(());
+            for noted in in_turn(|hooks, _| hooks.list(&boot_id()?)).await? {
+                // One domain's failure must not keep the others down.
+                reviewed = reviewed.and(self.review(vms, noted, &is_free).await);
+            }
+            reviewed
+        };
+        reviewed.await.context("a hook may go on refusing the start of a domain").and(tidied)
     }
 
     /// Tries the notes again that could not be written, unless their domains have ended or left.
