@@ -1,6 +1,5 @@
 //! Looks at this host's images for what no record shows: a QEMU whose disk has lost its name, and
-//! files with Rackferry's suffixes that nothing explains. Also names saved changes of definitions,
-//! and definitions that lack a snapshot.
+//! files with Rackferry's suffixes that nothing explains. Also names saved changes of definitions.
 
 use std::collections::{HashSet, VecDeque};
 use std::fs;
@@ -19,7 +18,7 @@ use crate::host::storage::open_files::{self, Named};
 use crate::host::storage::users::permitted;
 use crate::host::storage::version::changed;
 use crate::host::storage::{real, shared};
-use crate::libvirt::{late_changes, missing_snapshot};
+use crate::libvirt::late_changes;
 use crate::metrics::Fallback;
 use crate::migration::preflight::disks::not_open;
 use crate::protection::unmerged;
@@ -70,9 +69,7 @@ pub async fn run(vms: &VmManager, folders: Vec<PathBuf>) {
         let began = Instant::now();
         let (own, folders) = (vms.clone(), folders.clone());
         let look = move |_: &Path| {
-            let all = own.all();
-            let mut found = Vec::from_iter(all.iter().flat_map(|vm| of_qemu(&own, vm)));
-            found.extend(all.iter().filter_map(|vm| missing_snapshot(vm)));
+            let mut found = Vec::from_iter(own.all().iter().flat_map(|vm| of_qemu(&own, vm)));
             found.extend(strays(&own, &folders)?);
             found.extend(late_changes(&own.supervisor().config.state_dir)?);
             Ok(found)

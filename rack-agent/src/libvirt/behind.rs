@@ -2,6 +2,7 @@
 //! image below it, without all that the guest has written since (decision 192).
 
 use std::fs;
+use std::time::Duration;
 
 use anyhow::Result;
 use rackferry_libvirt::disks::drives;
@@ -10,18 +11,35 @@ use rackferry_libvirt::status::live_xml;
 use rackferry_libvirt::wire::Domain;
 use rackferry_model::ProblemCode;
 use rackferry_model::control::HostProblem;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use super::definitions::file_of_libvirt;
 use super::preflight::off::refuse_other_images;
-use super::status_file;
+use super::{Libvirt, status_file};
 use crate::host::files::unless_missing;
-use crate::vm::{Vm, identity};
+use crate::vm::VmManager;
 
-/// Only a finding that lasts counts, because libvirt writes its two files one after the other.
-/// Blocks.
-pub(crate) fn missing_snapshot(vm: &Vm) -> Option<HostProblem> {
-    let looked = || identity::read(vm.dir())?.as_ref().map_or(Ok(()), look);
-    looked().err().map(|error| problem(vm.name(), &error))
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+/// Runs until the agent ends. The inspection of files would not do, because it waits for storage.
+pub async fn watch(vms: VmManager, libvirt: Libvirt) {
+    let mut before = Vec::new();
+    loop {
+        sleep(LOOK_EVERY).await;
+        let mut found = Vec::new();
+        for vm in vms.all() {
+            let Some(domain) = libvirt.driver(&vm).map(|it| it.domain().clone()) else { continue };
+            let looked = spawn_blocking(move || look(&domain)).await;
+            if let Err(error) = looked.unwrap_or_else(|error| Err(error.into())) {
+                found.push(problem(vm.name(), &error));
+            }
+        }
+        // libvirt writes the two files one after the other.
+        let lasting = found.iter().filter(|it| before.contains(*it)).cloned().collect();
+        vms.supervisor().problems.set("definitions behind", lasting);
+        before = found;
+    }
 }
 
 fn look(domain: &Domain) -> Result<()> {

@@ -34,6 +34,7 @@ const PAUSED_AS_MIGRATING: &str = "a domain that is `paused (migrating)` is not 
 /// Manages domains until the agent ends.
 pub async fn watch(vms: VmManager, libvirt: Libvirt) {
     tokio::spawn(super::driver::jobs::watch(vms.clone(), libvirt.clone()));
+    tokio::spawn(super::behind::watch(vms.clone(), libvirt.clone()));
     let (mut failures, mut has_run) = (0_u32, false);
     let report = |problems| vms.supervisor().problems.set("libvirt", problems);
     let mut refused = HashSet::new();

@@ -76,7 +76,6 @@ use crate::config::LibvirtSettings;
 use crate::vm::error::NO_LIBVIRT;
 use crate::vm::{Supervisor, Vm};
 
-pub(crate) use behind::missing_snapshot;
 pub use copied::users::ensure_unused as ensure_image_unused;
 pub use definitions::{Definition, Definitions};
 pub use driver::DomainDriver;
