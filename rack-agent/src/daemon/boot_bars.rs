@@ -8,12 +8,11 @@ use tokio::time::sleep;
 use super::Agent;
 use super::control::owner;
 use crate::libvirt::Libvirt;
-use crate::metrics::Fallback;
 
 const EVERY: Duration = Duration::from_secs(1);
 
 pub(super) async fn review(agent: Arc<Agent>, libvirt: Libvirt) -> ! {
-    let mut reported = None;
+    let mut reported = Vec::new();
     loop {
         let is_free = |vm: String| {
             let agent = agent.clone();
@@ -21,13 +20,11 @@ pub(super) async fn review(agent: Arc<Agent>, libvirt: Libvirt) -> ! {
         };
         // The coordinators admit a host that was declared dead only once its VMs are restarted.
         let is_free = agent.is_welcomed().then_some(is_free);
-        let reviewed = libvirt.review_boot_bars(agent.vms(), is_free).await;
-        let failure = reviewed.err().map(|error| format!("{error:#}"));
-        // A failure that lasts must not hide a new one.
-        if let Some(why) = failure.as_ref().filter(|_| failure != reported) {
-            Fallback::DefinitionStays.report("", why);
+        let failures = libvirt.review_boot_bars(agent.vms(), is_free).await;
+        for (kind, why) in failures.iter().filter(|it| !reported.contains(*it)) {
+            kind.report("", why);
         }
-        reported = failure;
+        reported = failures;
         sleep(EVERY).await;
     }
 }

@@ -8,7 +8,7 @@ pub(super) const FALLBACKS: &str = "rackferry_fallbacks_total";
 macro_rules! kinds {
     ($($kind:ident = $label:literal,)*) => {
         /// docs/codes.md explains each kind.
-        #[derive(Clone, Copy, Debug)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Fallback { $($kind,)* }
         const LABELS: &[&str] = &[$($label,)*];
     };

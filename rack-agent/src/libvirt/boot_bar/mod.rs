@@ -113,26 +113,36 @@ impl Libvirt {
 
     /// Ends the bars that no pair and no saved definition looks after any more. `is_free` asks the
     /// coordinators whether no other host owns a VM. Without that, only the hook itself is looked at.
+    /// Gives what has failed; one failure does not keep other domains down.
     pub(crate) async fn review_boot_bars<F: Future<Output = bool>>(
         &self,
         vms: &VmManager,
         is_free: Option<impl Fn(String) -> F>,
-    ) -> Result<()> {
-        let written = self.write_missing(vms).await;
+    ) -> Vec<(Fallback, String)> {
+        let mut failures = Vec::new();
+        let mut note = |kind, effect: &str, done: Result<()>| {
+            failures.extend(done.err().map(|error| (kind, format!("{effect}: {error:#}"))));
+        };
+        note(Fallback::GuardMissing, "a boot may not bar a domain", self.write_missing(vms).await);
         let problem = missing_hook().await;
         vms.supervisor().problems.set("hook", Vec::from_iter(problem));
-        written.context("a boot may not bar a domain")?;
-        let tidied = in_turn(|hooks, _| hooks.tidy()).await.context("cannot remove an idle hook");
-        let Some(is_free) = is_free else { return tidied };
-        let reviewed = async {
-            let mut reviewed = Ok(());
-            for noted in in_turn(|hooks, _| hooks.list(&boot_id()?)).await? {
-                // One domain's failure must not keep the others down.
-                reviewed = reviewed.and(self.review(vms, noted, &is_free).await);
+        let tidied = in_turn(|hooks, _| hooks.tidy()).await;
+        note(Fallback::DefinitionStays, "an idle hook stays", tidied);
+        if let Some(is_free) = is_free {
+            let mut note = |done| {
+                let effect = "a hook may go on refusing the start of a domain";
+                note(Fallback::DefinitionStays, effect, done);
+            };
+            match in_turn(|hooks, _| hooks.list(&boot_id()?)).await {
+                Ok(all) => {
+                    for noted in all {
+                        note(self.review(vms, noted, &is_free).await);
+                    }
+                }
+                Err(error) => note(Err(error)),
             }
-            reviewed
-        };
-        reviewed.await.context("a hook may go on refusing the start of a domain").and(tidied)
+        }
+        failures
     }
 
     /// Tries the notes again that could not be written, unless their domains have ended or left.
