@@ -248,11 +248,8 @@ async fn refuse(session: &Session, why: Error) -> String {
 /// and boots from them.
 async fn give_way(session: &Session) -> Result<()> {
     let (vms, name) = (&session.context.vms, session.vm.as_str());
-    if let Ok(vm) = vms.get(name)
-        && let Some(process) = vm.process()
-    {
-        process.kill().await?;
-        vm.died().await;
+    if let Ok(vm) = vms.get(name) {
+        vms.supervisor().kill_backup(&vm).await?;
     }
     let is_dead = vms.summary(name).await.is_some_and(|vm| vm.run_state == VmState::Dead);
     if !is_dead || session.note()?.is_some_and(|note| !note.images.is_empty()) {

@@ -3,7 +3,6 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::thread;
-use std::time::Duration;
 
 use rackferry_test_support::Wait;
 use rackferry_tests::lab::link::Link;
@@ -458,45 +457,6 @@ fn a_backup_harms_no_domain_that_others_handle_while_agents_are_away() {
         assert_eq!(opened.map_err(|it| it.kind()), Err(std::io::ErrorKind::ReadOnlyFilesystem));
         site.kill_agent("b-1").unwrap();
         wait_for(|| !mounts().contains("web.img"));
-    });
-}
-
-/// Each daemon of the lab has mounts of its own, as in a container.
-#[test]
-fn a_libvirt_that_restarts_while_it_ends_a_backup_leaves_the_image_to_the_primary() {
-    with_domain("", |site, [primary, backup]| {
-        // libvirt calls it after it has dropped the job, and before it resets the owners.
-        let hook = backup.folder().join("etc/hooks/qemu");
-        fs::create_dir_all(hook.parent().unwrap()).unwrap();
-        let script = "#!/bin/sh\n[ $2 != stopped ] || { rm \"$0\"; kill -KILL $PPID; }\n";
-        fs::write(&hook, script).unwrap();
-        fs::set_permissions(&hook, Permissions::from_mode(0o755)).unwrap();
-        backup.stop_daemon().unwrap();
-        backup.start_daemon().unwrap();
-        protect(site);
-
-        // Nothing would give the image back.
-        site.kill_coordinators();
-        site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
-        site.kill_agent("b-1").unwrap();
-        wait_for(|| !hook.exists());
-        backup.kill_daemon();
-        let status = backup.folder().join(format!("run/qemu/{NAME}.xml"));
-        assert!(!fs::read_to_string(&status).unwrap().contains("migration in"));
-        // A container takes seconds to restart.
-        thread::sleep(Duration::from_secs(2));
-        backup.start_daemon().unwrap();
-        wait_for(|| !status.exists());
-        let image = site.lab().folder().join("stored/web.img");
-        assert_eq!(image.metadata().unwrap().uid(), libvirt::QEMU_USER);
-
-        // Its mirror ends with its agent, and QEMU then opens the image anew.
-        site.kill_agent("a-1").unwrap();
-        site.start_coordinators().unwrap();
-        site.start_agent("a-1").unwrap();
-        site.start_agent("b-1").unwrap();
-        prints(site, &["protection", "list"], "\"protected\"");
-        assert_eq!(primary.state_of(NAME).unwrap(), "running");
     });
 }
 

@@ -25,6 +25,7 @@ mod newer_disks;
 mod off;
 mod overlays;
 mod own_files;
+mod owners;
 mod power;
 mod prepare;
 mod protect_policy;

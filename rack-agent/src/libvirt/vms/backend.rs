@@ -163,6 +163,11 @@ impl Toolstack for Libvirt {
         self.definitions(supervisor).restore_owners(name).await
     }
 
+    async fn reclaim_files(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()> {
+        self.definitions(supervisor).owners(name)?.restore(name, &supervisor.storage).await;
+        Ok(())
+    }
+
     fn daemon(&self) -> Option<u32> {
         let file = Path::new(crate::libvirt::PIDS).join("driver.pid");
         std::fs::read_to_string(file).ok()?.trim().parse().ok()

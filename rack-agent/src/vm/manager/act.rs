@@ -12,7 +12,7 @@ use super::moving_images::end_copy;
 use super::table::Taken;
 use crate::vm::error::Named;
 use crate::vm::machine::paused;
-use crate::vm::{Supervisor, Vm, VmError, VmState};
+use crate::vm::{Side, Supervisor, Vm, VmError, VmState};
 
 impl Supervisor {
     pub(super) async fn act(&self, act: &Act) -> Result<bool, VmError> {
@@ -68,6 +68,9 @@ impl Supervisor {
                 // Whatever it was stopped by does not hold any more, whether QEMU answers or not.
                 vm.note(VmState::Unknown);
                 vm.ready_to_boot().await?;
+                if vm.status().standing.mark.is_some_and(|mark| mark.side == Side::Source) {
+                    self.reclaim_files(vm.name()).await;
+                }
                 paused::go_on(&*vm.driver, vm.dir(), &vm.status().standing)
                     .await
                     .of_vm(vm.name())?;

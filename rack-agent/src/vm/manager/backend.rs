@@ -208,6 +208,9 @@ pub(crate) trait Toolstack: VmBackend {
     /// Gives the shared files of a held definition back to the other host's QEMU.
     async fn restore_owners(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()>;
 
+    /// Gives the shared files of a held definition back to the QEMU here.
+    async fn reclaim_files(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()>;
+
     /// The process that starts its QEMUs, or last did.
     fn daemon(&self) -> Option<u32>;
 

@@ -7,6 +7,7 @@ use rackferry_agent_core::definition;
 use tokio::time::timeout;
 use tracing::warn;
 
+use crate::metrics::Fallback;
 use crate::vm::error::of_domain;
 use crate::vm::{Supervisor, VmError, VmManager};
 
@@ -76,6 +77,15 @@ impl Supervisor {
                 error = format!("{error:#}"),
                 "the owners of its files are not checked"
             );
+        }
+    }
+
+    /// Precedes the resumption of a source. Its target's libvirt may have given shared files to
+    /// root, and a QEMU that was stopped must open them anew.
+    pub(super) async fn reclaim_files(&self, name: &str) {
+        let Some(toolstack) = &self.toolstack else { return };
+        if let Err(error) = toolstack.reclaim_files(self, name).await {
+            Fallback::FileOwner.report(name, format!("owners are not checked: {error:#}"));
         }
     }
 

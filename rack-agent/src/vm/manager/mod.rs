@@ -26,6 +26,7 @@ pub(crate) mod restarted;
 mod resume;
 mod shared;
 mod shared_devices;
+mod shields;
 mod standstill;
 mod supervisor;
 pub(crate) mod table;

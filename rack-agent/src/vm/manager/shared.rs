@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rackferry_proto::v1;
@@ -16,14 +16,13 @@ use super::copies_seen::Seen;
 use crate::disks::IMAGE_LIMIT;
 use crate::disks::replica::ReplicaNote;
 use crate::host::files::unless_missing;
-use crate::host::storage::shared::cover::Cover;
 use crate::host::storage::shared::{self, SharedFile};
 use crate::host::storage::{ImageLocked, StorageError, disk_identity, open_files, writer};
 use crate::metrics::Fallback;
 use crate::vm::{MigrationId, Supervisor, Vm, VmError, VmManager};
 
 /// A replaced primary waits so long for its backup's swap, and as long again for its storage.
-const SWAPPED_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const SWAPPED_WITHIN: Duration = Duration::from_secs(5);
 /// Why the copy of an earlier backup stays.
 const OF_OTHER_HOST: &str = "an earlier backup has made it, and only that host would delete it";
 
@@ -282,31 +281,6 @@ impl Supervisor {
             }
             placed => placed,
         }
-    }
-
-    /// Precedes the end of a replaced primary's QEMU, which nothing may hold up for long.
-    pub(super) async fn shield_successor(&self, name: &str, note: &ReplicaNote) {
-        let runs = self.table.get(name).is_some_and(|vm| !vm.is_dead());
-        let is_due = runs && !note.is_backup() && note.domain.is_some();
-        let Some(daemon) = self.daemon().filter(|_| is_due) else { return };
-        let until = Instant::now() + SWAPPED_WITHIN;
-        let cover = move |files: &[SharedFile]| {
-            Ok(Vec::from_iter(files.iter().map(|file| file.cover_with_stale(daemon, until))))
-        };
-        let covers = self.with_shared(name, note, 2 * SWAPPED_WITHIN, cover).await;
-        for cover in covers.unwrap_or_else(|error| vec![Err(io::Error::other(error))]) {
-            let keep = |cover: Option<_>| cover.map_or(Ok(()), |it| self.keep_cover(note, it));
-            if let Err(error) = cover.map_err(Into::into).and_then(keep) {
-                Fallback::FileOwner.report(name, format!("{error:#}"));
-            }
-        }
-    }
-
-    fn keep_cover(&self, note: &ReplicaNote, cover: Cover) -> Result<()> {
-        let domain = self.toolstack.as_ref().zip(note.domain.as_ref());
-        let (toolstack, domain) = domain.context("it is no domain")?;
-        let kept = cover.keep(&toolstack.pid_file(&domain.xml)?);
-        kept.context("cannot start the process that keeps a mount")
     }
 
     /// Follows the end of a QEMU that the log has decided against. May be repeated.

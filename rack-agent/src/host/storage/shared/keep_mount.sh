@@ -17,10 +17,14 @@ trap '' HUP INT TERM
 # Until the QEMU is there, only the agent can still ask libvirt for it.
 while qemu=$(named); [ -z "$qemu" ] && [ -e "/proc/$agent" ] && is_mounted; do sleep 0.2; done
 if [ -n "$qemu" ]; then
-    tail --pid="$qemu" --sleep-interval=0.05 --follow /dev/null
+    # A process loses that link before it frees its memory, which can take seconds.
+    while [ -e "/proc/$qemu/exe" ]; do
+        timeout --foreground --signal=KILL 1 tail --pid="$qemu" --sleep-interval=0.05 -f /dev/null
+    done
     # libvirt resets the owner of the image before it removes the file, and must find the copy.
     while [ "$(named)" = "$qemu" ] && is_mounted; do
-        [ ! -e "$status" ] || spare_disks <"$status"
+        # The second look proves that the open file is not that of a later QEMU.
+        [ ! -e "$status" ] || { [ "$(named)" != "$qemu" ] || spare_disks; } <"$status"
         sleep 0.05
     done
 fi

@@ -1,0 +1,104 @@
+//! libvirt gives an image to root when a QEMU ends, and must not take it from the other host's QEMU.
+//! Each daemon of the lab has mounts of its own, as in a container.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
+
+use rackferry_tests::lab::hold::Point;
+use rackferry_tests::lab::site::Site;
+use rackferry_tests::libvirt::QEMU_USER;
+use rustix::process::Signal;
+
+use super::guards::{prints, protect, with_domain};
+use super::power::NAME;
+use super::{CHECK, wait_for};
+
+fn image(site: &Site<'_>) -> PathBuf {
+    site.lab().folder().join("stored/web.img")
+}
+
+fn owner(site: &Site<'_>) -> u32 {
+    image(site).metadata().unwrap().uid()
+}
+
+#[test]
+fn a_libvirt_that_restarts_while_it_ends_a_backup_leaves_the_image_to_the_primary() {
+    with_domain("", |site, [primary, backup]| {
+        // libvirt calls it after it has dropped the job, and before it resets the owners.
+        let hook = backup.folder().join("etc/hooks/qemu");
+        fs::create_dir_all(hook.parent().unwrap()).unwrap();
+        let script = "#!/bin/sh\n[ $2 != stopped ] || { rm \"$0\"; kill -KILL $PPID; }\n";
+        fs::write(&hook, script).unwrap();
+        fs::set_permissions(&hook, Permissions::from_mode(0o755)).unwrap();
+        backup.stop_daemon().unwrap();
+        backup.start_daemon().unwrap();
+        protect(site);
+
+        // The primary's agent would give the image back.
+        site.kill_coordinators();
+        site.agent("a-1").unwrap().signal(Signal::STOP).unwrap();
+        site.kill_agent("b-1").unwrap();
+        wait_for(|| !hook.exists());
+        backup.kill_daemon();
+        let status = backup.folder().join(format!("run/qemu/{NAME}.xml"));
+        assert!(!fs::read_to_string(&status).unwrap().contains("migration in"));
+        // A container takes seconds to restart.
+        thread::sleep(Duration::from_secs(2));
+        backup.start_daemon().unwrap();
+        wait_for(|| !status.exists());
+        assert_eq!(owner(site), QEMU_USER);
+
+        // Its mirror ends with its agent, and QEMU then opens the image anew.
+        site.kill_agent("a-1").unwrap();
+        site.start_coordinators().unwrap();
+        site.start_agent("a-1").unwrap();
+        site.start_agent("b-1").unwrap();
+        prints(site, &["protection", "list"], "\"protected\"");
+        assert_eq!(primary.state_of(NAME).unwrap(), "running");
+    });
+}
+
+#[test]
+fn a_loaded_backup_that_has_outlived_its_libvirt_leaves_the_image_to_the_primary() {
+    with_domain("", |site, [primary, backup]| {
+        protect(site);
+        let hold = site.lab().arm("b-1", Point::BackupLoaded).unwrap();
+        site.cli_json(&["failover", NAME, "--detach"]).unwrap();
+        hold.wait(CHECK).unwrap();
+        let ended = backup.pid_of(NAME).unwrap();
+        backup.kill_daemon();
+        backup.start_daemon().unwrap();
+
+        wait_for(|| backup.pid_of(NAME).ok() != Some(ended));
+        drop(hold);
+        prints(site, &["protection", "list"], "\"protected\"");
+        assert_eq!(primary.state_of(NAME).unwrap(), "running");
+        assert_eq!(owner(site), QEMU_USER);
+        let fallbacks = site.lab().fallbacks();
+        assert!(!fallbacks.concat().contains("file_owner"), "{fallbacks:?}");
+    });
+}
+
+#[test]
+fn a_stopped_source_goes_on_although_its_image_was_given_to_root() {
+    with_domain("", |site, [source, _]| {
+        let hold = site.lab().arm("a-1", Point::SourceStopped).unwrap();
+        site.cli_json(&["migrate", NAME, "--to", "b-1", "--detach"]).unwrap();
+        hold.wait(CHECK).unwrap();
+        site.kill_agent("a-1").unwrap();
+        site.kill_agent("b-1").unwrap();
+        drop(hold);
+        // As a libvirt leaves it that restarts while it ends the target.
+        fs::set_permissions(image(site), Permissions::from_mode(0o644)).unwrap();
+        chown(image(site), Some(0), Some(0)).unwrap();
+        assert_eq!(source.state_of(NAME).unwrap(), "paused");
+
+        site.start_agent("b-1").unwrap();
+        site.start_agent("a-1").unwrap();
+        wait_for(|| source.state_of(NAME).unwrap() == "running");
+        assert_eq!(owner(site), QEMU_USER);
+    });
+}
