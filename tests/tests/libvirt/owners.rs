@@ -57,7 +57,8 @@ fn a_libvirt_that_restarts_while_it_ends_a_backup_leaves_the_image_to_the_primar
         site.start_agent("a-1").unwrap();
         site.start_agent("b-1").unwrap();
         prints(site, &["protection", "list"], "\"protected\"");
-        assert_eq!(primary.state_of(NAME).unwrap(), "running");
+        // libvirt shows each checkpoint as a pause.
+        wait_for(|| primary.state_of(NAME).unwrap() == "running");
     });
 }
 
@@ -75,7 +76,8 @@ fn a_loaded_backup_that_has_outlived_its_libvirt_leaves_the_image_to_the_primary
         wait_for(|| backup.pid_of(NAME).ok() != Some(ended));
         drop(hold);
         prints(site, &["protection", "list"], "\"protected\"");
-        assert_eq!(primary.state_of(NAME).unwrap(), "running");
+        // libvirt shows each checkpoint as a pause.
+        wait_for(|| primary.state_of(NAME).unwrap() == "running");
         assert_eq!(owner(site), QEMU_USER);
         let fallbacks = site.lab().fallbacks();
         assert!(!fallbacks.concat().contains("file_owner"), "{fallbacks:?}");

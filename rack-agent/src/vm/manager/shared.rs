@@ -16,6 +16,7 @@ use super::copies_seen::Seen;
 use crate::disks::IMAGE_LIMIT;
 use crate::disks::replica::ReplicaNote;
 use crate::host::files::unless_missing;
+use crate::host::storage::shared::cover::Qemu;
 use crate::host::storage::shared::{self, SharedFile};
 use crate::host::storage::{ImageLocked, StorageError, disk_identity, open_files, writer};
 use crate::metrics::Fallback;
@@ -153,7 +154,7 @@ impl VmManager {
             let new = file.clone();
             let covered = self.on_storage(path, move |_| new.cover_with_copy(daemon)).await;
             let cover = covered.context("the backup cannot mount its copy over the image")?;
-            self.supervisor.keep_cover(&note, cover)?;
+            self.supervisor.keep_cover(&note, cover, Qemu::Comes)?;
         }
         Ok(file)
     }

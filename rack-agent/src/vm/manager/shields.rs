@@ -1,17 +1,18 @@
 //! libvirt gives an image to root when its QEMU ends. At the end of a copy of a pair, a mount leads
 //! it away from the shared image that the other host's QEMU has (decision 97).
 
-use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use anyhow::{Context, Result};
 use tokio::time::sleep;
 
 use super::shared::SWAPPED_WITHIN;
 use crate::host::files::unless_missing;
+use crate::host::process::Process;
 use crate::host::storage::shared::SharedFile;
-use crate::host::storage::shared::cover::{self, Cover};
+use crate::host::storage::shared::cover::{self, Cover, Qemu};
 use crate::metrics::Fallback;
 use crate::vm::{ReplicaNote, Supervisor, Vm, VmError};
 
@@ -23,13 +24,17 @@ impl Supervisor {
     /// Kills a backup's QEMU without libvirt. Its mounts may be removed afterwards.
     pub(crate) async fn kill_backup(&self, vm: &Vm) -> Result<()> {
         let Some(process) = vm.process() else { return Ok(()) };
-        self.shield_primary(vm.name()).await;
+        if !vm.is_dead() {
+            // A libvirt that is down finds the disks marked by the guard.
+            self.shield_primary(vm.name()).await;
+        }
         process.kill().await?;
         vm.died().await;
         let Some(note) = self.note_of_covered(vm.name())? else { return Ok(()) };
         let (file, until) = (self.pid_file(&note)?, Instant::now() + CLEANED_WITHIN);
+        let pid = process.id().pid.to_string();
         // libvirt removes that file after it has reset the owners.
-        while file.exists() {
+        while unless_missing(fs::read_to_string(&file))?.is_some_and(|it| it.trim() == pid) {
             if Instant::now() > until {
                 Fallback::FileOwner.report(vm.name(), "libvirt may still give an image to root");
                 break;
@@ -40,18 +45,21 @@ impl Supervisor {
     }
 
     /// Precedes the end of any QEMU. A backup that has loaded outlives a restart of libvirt, which
-    /// then lacks the mounts of its copies if it runs in a container.
-    pub(super) async fn shield_primary(&self, name: &str) {
+    /// then lacks the mounts of its copies if it runs in a container. False if libvirt must not be
+    /// asked yet: a daemon listens before it writes its process down.
+    pub(super) async fn shield_primary(&self, name: &str) -> bool {
         // The removal reports a note that cannot be read.
-        let note = self.note_of_covered(name).ok().flatten();
-        let Some((note, daemon)) = note.zip(self.daemon()) else { return };
+        let Ok(Some(note)) = self.note_of_covered(name) else { return true };
+        let runs = |daemon: &u32| Process::of(*daemon).mount_namespace().is_ok();
+        let Some(daemon) = self.daemon().filter(runs) else { return false };
         let cover = move |files: &[SharedFile]| {
             let covered = cover::covered(daemon)?;
             let bare = files.iter().filter(|file| !covered.contains(&file.real));
-            // libvirt may be down, and a failover may have renamed the copy.
+            // A failover may have renamed the copy.
             Ok(Vec::from_iter(bare.map(|file| unless_missing(file.cover_with_copy(daemon)))))
         };
         self.shield(name, &note, cover).await;
+        true
     }
 
     /// The note of a domain's backup that has copies of shared files.
@@ -81,15 +89,16 @@ impl Supervisor {
     ) {
         let covers = self.with_shared(name, note, 2 * SWAPPED_WITHIN, cover).await;
         for cover in covers.unwrap_or_else(|error| vec![Err(io::Error::other(error))]) {
-            let keep = |cover: Option<_>| cover.map_or(Ok(()), |it| self.keep_cover(note, it));
+            let keep =
+                |cover: Option<_>| cover.map_or(Ok(()), |it| self.keep_cover(note, it, Qemu::Runs));
             if let Err(error) = cover.map_err(Into::into).and_then(keep) {
                 Fallback::FileOwner.report(name, format!("{error:#}"));
             }
         }
     }
 
-    pub(super) fn keep_cover(&self, note: &ReplicaNote, cover: Cover) -> Result<()> {
-        let kept = cover.keep(&self.pid_file(note)?);
+    pub(super) fn keep_cover(&self, note: &ReplicaNote, cover: Cover, qemu: Qemu) -> Result<()> {
+        let kept = cover.keep(&self.pid_file(note)?, qemu);
         kept.context("cannot start the process that keeps a mount")
     }
 

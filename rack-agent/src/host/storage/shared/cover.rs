@@ -38,15 +38,27 @@ pub struct Cover {
     daemon: u32,
 }
 
+/// The QEMU that a mount is made for.
+#[derive(Clone, Copy, Debug)]
+pub enum Qemu {
+    Comes,
+    /// It may have ended when the guard first looks, and the guard must not wait for another.
+    Runs,
+}
+
 impl Cover {
     /// Starts the guard. libvirt has `pid_file` while the domain has a QEMU.
-    pub fn keep(self, pid_file: &Path) -> io::Result<()> {
+    pub fn keep(self, pid_file: &Path, qemu: Qemu) -> io::Result<()> {
         let about = Process::own().descriptor(self.root.as_raw_fd()).details()?;
         let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"));
         let id = id.ok_or_else(|| io::Error::other("the kernel does not name its mount"))?;
+        let starter = match qemu {
+            Qemu::Comes => std::process::id(),
+            Qemu::Runs => 0,
+        };
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.daemon.to_string(), "--mount", "sh", "-c", GUARD]);
-        command.args(["rackferry-keep-mount", id.trim(), &std::process::id().to_string()]);
+        command.args(["rackferry-keep-mount", id.trim(), &starter.to_string()]);
         command.arg(pid_file).stdin(self.root).stdout(Stdio::null());
         if let Some(pid) = command.process_group(0).spawn()?.id() {
             tokio::spawn(scope::for_guard("mount", pid));

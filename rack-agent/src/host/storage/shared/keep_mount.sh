@@ -1,6 +1,7 @@
 # shellcheck shell=sh
 # Removes the mount whose root is this script's standard input, once its QEMU has ended.
-# Arguments: the mount's id, the agent's process, and libvirt's file with the process of that QEMU.
+# Arguments: the mount's id; the agent's process, or 0 if that QEMU has been started; and libvirt's
+# file with the process of that QEMU.
 is_mounted() { grep -q "^$mount " /proc/self/mountinfo; }
 named() { cat "$pid_file" 2>/dev/null; }
 # A libvirt that restarts in a container does not see the mount, and would give the real image to
@@ -18,8 +19,8 @@ trap '' HUP INT TERM
 while qemu=$(named); [ -z "$qemu" ] && [ -e "/proc/$agent" ] && is_mounted; do sleep 0.2; done
 if [ -n "$qemu" ]; then
     # A process loses that link before it frees its memory, which can take seconds.
-    while [ -e "/proc/$qemu/exe" ]; do
-        timeout --foreground --signal=KILL 1 tail --pid="$qemu" --sleep-interval=0.05 -f /dev/null
+    while [ -e "/proc/$qemu/exe" ] && is_mounted; do
+        timeout --foreground --signal=KILL 2 tail --pid="$qemu" -s 0.05 -f /dev/null || sleep 0.05
     done
     # libvirt resets the owner of the image before it removes the file, and must find the copy.
     while [ "$(named)" = "$qemu" ] && is_mounted; do
