@@ -1,8 +1,8 @@
 //! libvirt gives an image to root when a QEMU ends, and must not take it from the other host's QEMU.
 //! Each daemon of the lab has mounts of its own, as in a container.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use std::time::Duration;
 use rackferry_tests::lab::hold::Point;
 use rackferry_tests::lab::site::Site;
 use rackferry_tests::libvirt::QEMU_USER;
-use rustix::process::Signal;
+use rackferry_tests::procs::Frozen;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::guards::{prints, protect, with_domain};
 use super::power::NAME;
@@ -81,6 +82,34 @@ fn a_loaded_backup_that_has_outlived_its_libvirt_leaves_the_image_to_the_primary
         assert_eq!(owner(site), QEMU_USER);
         let fallbacks = site.lab().fallbacks();
         assert!(!fallbacks.concat().contains("file_owner"), "{fallbacks:?}");
+    });
+}
+
+#[test]
+fn a_backup_that_gives_way_leaves_the_image_to_whoever_has_used_it() {
+    with_domain("", |site, [primary, backup]| {
+        protect(site);
+        let hold = site.lab().arm("b-1", Point::TakeOverDue).unwrap();
+        kill_process(primary.pid_of(NAME).unwrap(), Signal::KILL).unwrap();
+        hold.wait(CHECK).unwrap();
+        wait_for(|| primary.state_of(NAME).is_none_or(|state| state == "shut off"));
+        // As a start on a third host leaves it.
+        chown(image(site), Some(QEMU_USER), Some(QEMU_USER)).unwrap();
+        File::options().write(true).open(image(site)).unwrap().write_all_at(b"new", 4096).unwrap();
+
+        // The agent kills the QEMU, and libvirt notices that only later.
+        let ended = backup.pid_of(NAME).unwrap();
+        let daemon = fs::read_to_string(backup.folder().join("libvirtd.pid")).unwrap();
+        let frozen = Frozen::new(Pid::from_raw(daemon.trim().parse().unwrap()).unwrap()).unwrap();
+        drop(hold);
+        wait_for(|| {
+            site.lab().printed("agent-b-1").contains("last events of its QEMU are missing")
+        });
+        thread::sleep(Duration::from_millis(500));
+        drop(frozen);
+        wait_for(|| backup.pid_of(NAME).ok() != Some(ended));
+        assert!(site.lab().fallbacks().concat().contains("the backup does not take over"));
+        assert_eq!(owner(site), QEMU_USER);
     });
 }
 
