@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, StatxFlags, Uid, chownat, open, statx};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -110,6 +110,9 @@ impl Owner {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
             file => File::from(file?),
         };
+        // Another host has changed the owner, and this one may have cached the old one.
+        let fresh = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+        statx(&file, "", fresh, StatxFlags::UID | StatxFlags::GID)?;
         let now = file.metadata()?;
         let is_same = ImageMark::noted(self.inode, self.created).is_same_file(&now);
         if !is_same || (now.uid(), now.gid()) == (self.uid, self.gid) {
