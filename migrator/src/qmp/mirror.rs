@@ -7,19 +7,22 @@ use std::time::Duration;
 use qapi::qmp::{
     BlockExportOptions, BlockExportOptionsBase, BlockExportOptionsNbd, BlockExportOptionsNbdBase,
     BlockJobChangeOptions, BlockJobChangeOptionsMirror, BlockdevDiscardOptions, BlockdevOnError,
-    BlockdevOptions, BlockdevOptionsBase, BlockdevOptionsNbd, MirrorCopyMode, MirrorSyncMode,
-    SocketAddress, UnixSocketAddress, block_export_add, block_job_cancel, block_job_change,
-    blockdev_add, blockdev_del, blockdev_mirror, job_dismiss, nbd_server_start, nbd_server_stop,
-    query_block, query_block_jobs,
+    BlockdevOptions, BlockdevOptionsBase, BlockdevOptionsCor, BlockdevOptionsGenericFormat,
+    BlockdevOptionsNbd, BlockdevRef, MirrorCopyMode, MirrorSyncMode, SocketAddress,
+    UnixSocketAddress, block_export_add, block_job_cancel, block_job_change, blockdev_add,
+    blockdev_del, blockdev_mirror, job_dismiss, nbd_server_start, nbd_server_stop, query_block,
+    query_block_jobs, query_iothreads, query_version,
 };
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::give::given_socket;
-use super::{Command, DEFAULT_TIMEOUT, Qmp, QmpError, RunState};
+use super::{Command, DEFAULT_TIMEOUT, QemuVersion, Qmp, QmpError, RunState};
 
 const SOCKET: &str = "rackferry-nbd";
-/// The names of our jobs and of their targets begin with this.
+/// The names of our jobs and of their nodes begin with this.
 const MIRROR: &str = "rackferry-mirror-";
+const FILTER: &str = "rackferry-mirror-open-";
 /// A copy takes as long as it takes; its caller watches the connection.
 const COPIED_WITHIN: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
@@ -33,6 +36,9 @@ struct Drive {
 #[serde(rename_all = "kebab-case")]
 struct Node {
     node_name: String,
+    drv: String,
+    /// The node that a mirror puts on top of a disk has that of the disk.
+    file: String,
     ro: bool,
     image: Image,
 }
@@ -214,6 +220,9 @@ impl Qmp {
     /// (decision 95). Their connections must be closed, or the pause waits for them.
     pub async fn end_mirrors(&self) -> Result<(), QmpError> {
         let is_active = self.mirror_jobs().await?.any(|job| !job.has_ended());
+        if is_active {
+            self.keep_images_open().await?;
+        }
         if !is_active || self.run_state().await? != RunState::Running {
             return self.remove_mirrors().await;
         }
@@ -244,12 +253,52 @@ impl Qmp {
         for job in self.wait_until("the end of disk mirrors", DEFAULT_TIMEOUT, ended).await? {
             self.execute(job_dismiss { id: job.device }).await?;
         }
+        self.delete_nodes(MIRROR).await
+    }
+
+    async fn delete_nodes(&self, prefix: &str) -> Result<(), QmpError> {
         for Node { node_name, .. } in self.block_nodes().await? {
-            if node_name.starts_with(MIRROR) {
+            if node_name.starts_with(prefix) {
                 self.execute(blockdev_del { node_name }).await?;
             }
         }
         Ok(())
+    }
+
+    /// libvirt's QEMU closes a raw image for a moment when its mirror ends, and aborts if it cannot
+    /// open it again. A filter on the disk keeps it open (decision 95).
+    async fn keep_images_open(&self) -> Result<(), QmpError> {
+        if !self.can_add_filters().await? {
+            return Ok(());
+        }
+        // The disks may have changed since an earlier attempt.
+        self.delete_nodes(FILTER).await?;
+        let mut tops: Vec<Node> = self.block_nodes().await?;
+        tops.retain(|node| node.drv == "mirror_top");
+        let drives: Vec<Drive> = self.call(query_block {}).await?;
+        let mut disks = Vec::from_iter(drives.into_iter().filter_map(|drive| drive.inserted));
+        // qcow2 keeps its file open by itself.
+        disks
+            .retain(|it| !it.ro && it.drv != "qcow2" && tops.iter().any(|top| top.file == it.file));
+        for (number, disk) in disks.into_iter().enumerate() {
+            match self.execute(add_filter(number, disk.node_name)).await {
+                // A migration has closed the image already.
+                Err(QmpError::Refused { .. }) if self.run_state().await?.is_migration() => {}
+                added => added?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn can_add_filters(&self) -> Result<bool, QmpError> {
+        #[derive(Deserialize)]
+        struct Version {
+            qemu: QemuVersion,
+        }
+        // The version that came with a monitor of libvirt may be a guess.
+        let Version { qemu } = self.call(query_version {}).await?;
+        let threads: Vec<IgnoredAny> = self.call(query_iothreads {}).await?;
+        Ok(qemu.can_filter_mirrors(!threads.is_empty()))
     }
 
     /// Serves disks for writing by NBD. The name of each is its position.
@@ -293,16 +342,28 @@ fn add_target(
         tls_hostname: None,
         x_dirty_bitmap: None,
     };
-    let base = BlockdevOptionsBase {
-        node_name: Some(format!("{MIRROR}{number}")),
-        discard,
+    let base = BlockdevOptionsBase { discard, ..named(format!("{MIRROR}{number}")) };
+    blockdev_add(BlockdevOptions::nbd { base, nbd }).into()
+}
+
+/// Adds a filter that nobody reads through, and that QEMU counts as a writer of `node`.
+fn add_filter(number: usize, node: String) -> Command {
+    let name = format!("{FILTER}{number}");
+    let base = BlockdevOptionsGenericFormat { file: BlockdevRef::reference(node) };
+    let copy_on_read = BlockdevOptionsCor { base, bottom: None };
+    blockdev_add(BlockdevOptions::copy_on_read { base: named(name), copy_on_read }).into()
+}
+
+fn named(name: String) -> BlockdevOptionsBase {
+    BlockdevOptionsBase {
+        node_name: Some(name),
         auto_read_only: None,
         cache: None,
         detect_zeroes: None,
+        discard: None,
         force_share: None,
         read_only: None,
-    };
-    blockdev_add(BlockdevOptions::nbd { base, nbd }).into()
+    }
 }
 
 /// The synchronous mirror with this number, which copies all of `node`.
@@ -344,7 +405,11 @@ fn add_export(number: usize, node: &str) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use std::future::ready;
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::qmp::tests::Monitor;
@@ -372,11 +437,49 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn mirrors_stay_and_the_guest_is_not_paused_if_a_raw_image_cannot_be_kept_open() {
+        let node = |name: &str, drv: &str, file: &str| json!({"node-name": name, "drv": drv, "file": file, "ro": false, "image": {"virtual-size": 1}});
+        let disks = [("qcow2", "a"), ("raw", "unmirrored"), ("raw", "c")];
+        let disks = json!(disks.map(|(drv, file)| json!({"inserted": node(file, drv, file)})));
+        let nodes = json!([node("#1", "mirror_top", "a"), node("#2", "mirror_top", "c")]);
+        let sent = Arc::new(Mutex::new(Vec::new()));
+        let record = sent.clone();
+        let version = QemuVersion { major: 10, minor: 0, micro: 0 };
+        let qmp = Qmp::through("recorder".into(), version, move |line, _| {
+            let message: Value = serde_json::from_str(&line).unwrap();
+            let answer = match message["execute"].as_str().unwrap() {
+                "query-block-jobs" => {
+                    json!({"return": [{"device": MIRROR, "ready": true, "status": "ready"}]})
+                }
+                "query-named-block-nodes" => json!({"return": nodes}),
+                "query-block" => json!({"return": disks}),
+                "query-iothreads" => json!({"return": []}),
+                "query-version" => {
+                    json!({"return": {"qemu": {"major": 10, "minor": 0, "micro": 0}}})
+                }
+                "query-status" => json!({"return": {"status": "running"}}),
+                name => {
+                    record.lock().push(format!("{name} {}", message["arguments"]["file"]));
+                    json!({"error": {"class": "GenericError", "desc": "Failed to lock byte 102"}})
+                }
+            };
+            ready(Ok(answer.to_string()))
+        });
+        qmp.end_mirrors().await.unwrap_err();
+        assert_eq!(*sent.lock(), [r#"blockdev-add "c""#]);
+    }
+
+    #[tokio::test]
     async fn a_guest_resumes_although_its_state_was_unknown_when_its_mirrors_ended() {
         let (qmp, mut monitor) = Monitor::connected().await;
         let jobs = json!([{"device": MIRROR, "ready": true, "status": "ready"}]).to_string();
         let serve = async {
             monitor.answer("query-block-jobs", &jobs).await;
+            // This one gets no filters.
+            monitor
+                .answer("query-version", r#"{"qemu": {"major": 8, "minor": 2, "micro": 2}}"#)
+                .await;
+            monitor.answer("query-iothreads", "[]").await;
             monitor.answer("query-status", r#"{"status": "running"}"#).await;
             monitor.answer("stop", "{}").await;
             monitor.answer("query-block-jobs", r#""no jobs""#).await;

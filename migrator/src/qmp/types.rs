@@ -16,6 +16,13 @@ pub struct QemuVersion {
 }
 
 impl QemuVersion {
+    /// Whether a filter may be added to a mirrored disk (decision 95). QEMU 7.2 aborts if the disk
+    /// has an I/O thread, and some releases of QEMU 8 can hang.
+    #[must_use]
+    pub fn can_filter_mirrors(self, has_io_threads: bool) -> bool {
+        self.major >= 9 || (self.major < 8 && !has_io_threads)
+    }
+
     /// At least this release.
     #[must_use]
     pub fn at_least(self, major: u32, minor: u32) -> bool {

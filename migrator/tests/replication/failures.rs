@@ -1,10 +1,10 @@
 //! Failures and refusals. The VM runs on, and the backup has a whole checkpoint or none.
 
 use std::cell::Cell;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::future::pending;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
@@ -151,6 +151,29 @@ async fn a_mirror_that_fails_under_writes_ends_only_in_a_pause() {
         Primary::clean_up(&vm.qmp).await.unwrap();
         let events = format!("{:?}", Vec::from_iter(std::iter::from_fn(|| events.try_recv().ok())));
         assert!(events.to_lowercase().contains("stop"), "{events}");
+        assert_as_found(&vm).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_ends_although_qemu_could_not_open_its_image_again() {
+    if !runs_here() {
+        return;
+    }
+    let threaded = "-object iothread,id=io -device virtio-scsi-pci,iothread=io
+        -blockdev null-co,node-name=more,size=1048576,read-zeroes=on -device scsi-hd,drive=more";
+    for (qemu, devices, is_kept_open) in [
+        (image::Qemu::V10_0, threaded, true),
+        (image::Qemu::V7_2, "", true),
+        // The filter would crash this one.
+        (image::Qemu::V7_2, threaded, false),
+    ] {
+        let machine = Machine { qemu, ..Machine::default() }.with(devices);
+        let (vm, primary, _standby) = protected(&Hosts::new(), &machine).await;
+        if is_kept_open {
+            fs::set_permissions(vm.path("disk"), Permissions::from_mode(0o644)).unwrap();
+        }
+        primary.end().await.unwrap();
         assert_as_found(&vm).await;
     }
 }

@@ -71,13 +71,15 @@ impl Machine {
         let main = if has_nodes { "" } else { ",memory-backend=pc.ram" };
         let direct = if self.is_direct { ",cache.direct=on,file.aio=native" } else { "" };
         let discard = if self.discards { ",discard=unmap" } else { "" };
+        // As libvirt opens it.
+        let file = "file.filename=disk,file.auto-read-only=on";
         let arguments = format!(
             "-machine pc-q35-7.2{main} -accel {accel}
              -m {mib} -object memory-backend-{backend},id=pc.ram,size={mib}M
              -sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny
              -serial unix:serial,server=on,wait=off
              -qtest unix:qtest,server=on,wait=off -qtest-log none
-             -blockdev raw,node-name=data,file.driver=file,file.filename=disk{direct}{discard}
+             -blockdev raw,node-name=data,file.driver=file,{file}{direct}{discard}
              -device virtio-blk-pci,id=data,drive=data,addr=10"
         );
         let mut command = qemu.command("qmp".as_ref());

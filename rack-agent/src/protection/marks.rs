@@ -25,8 +25,8 @@ pub async fn set(session: &Session, vm: &Vm) -> Result<Vec<SharedFile>> {
     Ok(marked)
 }
 
-/// Keeps the marks during `work`, in which QEMU may open its images anew. libvirt's QEMU does that
-/// with a raw image when its mirror ends, and the backup would take it for another program then.
+/// Keeps the marks during `work`, in which QEMU may open its images anew. An older QEMU can do
+/// that when a mirror ends (decision 95), and the backup would take it for another program then.
 pub async fn keep_during<T>(
     session: &Session,
     vm: &Vm,

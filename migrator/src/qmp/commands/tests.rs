@@ -46,7 +46,7 @@ fn answer(told: &Told, sent: &[Value]) -> Value {
     let message = &sent[sent.len() - 1];
     let node = json!({
         "node-name": "rackferry-mirror-0", "ro": false, "image": {"virtual-size": 1},
-        "drv": "file", "file": "disk",
+        "drv": "mirror_top", "file": "disk",
     });
     let value = match message["execute"].as_str().unwrap() {
         "query-accelerators" => return json!({"error": {"class": "CommandNotFound", "desc": ""}}),
@@ -62,12 +62,19 @@ fn answer(told: &Told, sent: &[Value]) -> Value {
         "query-block" => json!([{"qdev": "disk", "inserted": node}]),
         "query-named-block-nodes" => json!([node]),
         "query-block-jobs" => {
-            json!([{"device": "rackferry-mirror-0", "ready": true, "status": "concluded"}])
+            let last = sent.iter().rfind(|it| {
+                it["execute"] == "block-job-cancel" || it["execute"] == "blockdev-mirror"
+            });
+            let has_ended = last.is_some_and(|it| it["execute"] == "block-job-cancel");
+            let status = if has_ended { "concluded" } else { "ready" };
+            json!([{"device": "rackferry-mirror-0", "ready": true, "status": status}])
         }
         "query-chardev" => json!([{"label": "rackferry-gate-in"}]),
         "query-cpus-fast" => json!([{"qom-path": "/cpu"}]),
         "query-cpu-model-expansion" => json!({"model": {"props": {}}}),
         "query-cpu-definitions" | "query-fdsets" | "device-list-properties" => json!([]),
+        "query-iothreads" => json!([{}]),
+        "query-version" => json!({"qemu": {"major": 10, "minor": 0, "micro": 0}}),
         "qom-list" => json!([{"name": "rackferry-gate", "type": "child<device>"}]),
         "qom-get" | "human-monitor-command" => json!("text"),
         "add-fd" => json!({"fdset-id": 1, "fd": 9}),
@@ -102,11 +109,11 @@ async fn copy_disks(qmp: &Qmp) -> Result<(), QmpError> {
     let (disks, socket) = (qmp.writable_disks().await?, Path::new("/disks"));
     qmp.bitmaps().await?;
     qmp.export(&disks, descriptor()).await?;
-    qmp.mirror(0, &disks[0], socket).await?;
     qmp.mirror_to_exports(&[("raw".to_owned(), true), ("qcow2".to_owned(), false)], socket).await?;
     qmp.limit_writes(1 << 20).await?;
     qmp.synchronize_mirrors(1).await?;
     qmp.finish_mirrors(1).await?;
+    qmp.mirror(0, &disks[0], socket).await?;
     qmp.end_mirrors().await?;
     qmp.end_exports().await
 }
