@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::copied::{Survey, look, users};
 use super::preflight::domain::{Consent, Departure, blocked_by};
-use super::{Libvirt, note_user, qemu_version, spec};
+use super::{Libvirt, note_user, qemu_version, running_qemu, spec};
 use crate::host::storage::Storage;
 use crate::host::storage::network::Login;
 use crate::migration::preflight::{crashes, disks_refused, loses_writes, warns};
@@ -181,7 +181,10 @@ async fn domain(
     let (mut findings, _) = departure.check(consent, judge).await;
     findings.extend(crashes(&spec));
     if !description.kvm {
-        let version = qemu_version(client.call(call::qemu_version()).await?);
+        let version = match running_qemu::version(&domain).await {
+            Some(version) => version,
+            None => qemu_version(client.call(call::qemu_version()).await?),
+        };
         findings.extend(
             Accelerator::Emulation.loses_writes(version).then(|| loses_writes(version, true)),
         );

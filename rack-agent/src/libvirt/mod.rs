@@ -41,6 +41,7 @@ mod qemu_conf;
 mod recovery;
 mod redefinition;
 mod restarted;
+mod running_qemu;
 mod saved_xml;
 mod shared_devices;
 mod shared_files;

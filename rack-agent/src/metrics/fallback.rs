@@ -80,6 +80,7 @@ kinds! {
     PacketsDropped = "packets_dropped",
     PreparedBlocksStay = "prepared_blocks_stay",
     PreparedMemoryGivenUp = "prepared_memory_given_up",
+    QemuUnread = "qemu_unread",
     RanTwice = "ran_twice",
     ReplicaStepRepeated = "replica_step_repeated",
     SharedCopyStays = "shared_copy_stays",

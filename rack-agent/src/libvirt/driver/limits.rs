@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::wire::{Domain, call};
+use rackferry_libvirt::wire::Domain;
 use rackferry_migrator::qmp::Qmp;
 
 use super::link::Link;
@@ -55,7 +55,8 @@ pub(super) fn are_set(dir: &VmDir) -> bool {
 
 /// For a guard whose domain stays: its agent may be dead.
 pub(super) async fn lift_all(client: Client, domain: &Domain, dir: &VmDir) -> anyhow::Result<()> {
-    let version = qemu_version(client.call(call::qemu_version()).await?);
+    // No command here depends on it, and a host may have no default QEMU.
+    let version = qemu_version(0);
     let monitor = Link::new(client).await?.monitor(domain, pid(domain), version);
     if dir.limits_writes() {
         // The note stays, for the agent may be setting a limit at this moment.

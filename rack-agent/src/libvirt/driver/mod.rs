@@ -37,7 +37,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{Libvirt, functions, pid};
+use super::{Libvirt, functions, pid, qemu_version, running_qemu};
 use crate::spec::VmSpec;
 use crate::vm::driver::{Driver, Event, SessionSetup, may_crash};
 use crate::vm::state_dir::note;
@@ -107,8 +107,11 @@ impl DomainDriver {
         spec: &VmSpec,
         dir: &VmDir,
     ) -> anyhow::Result<Arc<Self>> {
-        // This is the version of libvirt's default QEMU. It is unknown on a host without one.
-        let version = client.call(call::qemu_version()).await.unwrap_or_default();
+        let version = match running_qemu::version(&domain).await {
+            Some(version) => version,
+            // That of libvirt's default QEMU. It is unknown on a host without one.
+            None => qemu_version(client.call(call::qemu_version()).await.unwrap_or_default()),
+        };
         let standing = dir.read_status()?.standing;
         let arrives = standing.role == Role::Incoming;
         guards::adopt(&domain, dir, &standing)?;
@@ -118,7 +121,7 @@ impl DomainDriver {
             domain,
             dir: dir.clone(),
             link: Link::new(client).await?,
-            version: super::qemu_version(version),
+            version,
             accelerator: if spec.needs().kvm { Accelerator::Kvm } else { Accelerator::Emulation },
             memory_bytes: spec.memory_bytes(),
             part: Mutex::new(if arrives { Part::Orphaned } else { Part::None }),
