@@ -7,15 +7,17 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
+use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::hold::Point;
-use rackferry_tests::lab::site::Site;
-use rackferry_tests::libvirt::QEMU_USER;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::{Libvirt, QEMU, QEMU_USER};
 use rackferry_tests::procs::Frozen;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::guards::{prints, protect, with_domain};
-use super::power::NAME;
-use super::{CHECK, wait_for};
+use super::power::{NAME, disk, xml};
+use super::{CHECK, tpm_guest, wait_for};
+use crate::common::{libvirt_lab, two_libvirts};
 
 fn image(site: &Site<'_>) -> PathBuf {
     site.lab().folder().join("stored/web.img")
@@ -23,6 +25,13 @@ fn image(site: &Site<'_>) -> PathBuf {
 
 fn owner(site: &Site<'_>) -> u32 {
     image(site).metadata().unwrap().uid()
+}
+
+fn runs_without_mirrors(host: &Libvirt<'_>, pid: Pid) {
+    let nodes = ["qemu-monitor-command", NAME, "--hmp", "info block -n"];
+    wait_for(|| !host.virsh(&nodes).unwrap().contains("rackferry-mirror"));
+    wait_for(|| host.state_of(NAME).unwrap() == "running");
+    assert_eq!(host.pid_of(NAME).unwrap(), pid);
 }
 
 #[test]
@@ -111,6 +120,48 @@ fn a_backup_that_gives_way_leaves_the_image_to_whoever_has_used_it() {
         assert!(site.lab().fallbacks().concat().contains("the backup does not take over"));
         assert_eq!(owner(site), QEMU_USER);
     });
+}
+
+#[test]
+#[ignore = "a further lab"]
+fn a_primary_outlives_its_pair_although_its_image_has_another_owner() {
+    with_domain("", |site, [primary, _]| {
+        protect(site);
+        let pid = primary.pid_of(NAME).unwrap();
+        // Not root, because the agent would take the image back from root.
+        fs::set_permissions(image(site), Permissions::from_mode(0o644)).unwrap();
+        chown(image(site), Some(7), Some(7)).unwrap();
+        prints(site, &["doctor"], "may no longer write");
+
+        site.cli_json(&["unprotect", NAME]).unwrap();
+        runs_without_mirrors(primary, pid);
+    });
+}
+
+/// As after an upgrade of QEMU's package. The filter that keeps an image open would crash it.
+#[test]
+#[ignore = "a further lab"]
+fn a_domain_whose_qemu_is_older_than_libvirts_default_is_known_as_such() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let hosts = two_libvirts(&lab);
+    let [new, old] = [QEMU, Qemu::V7_2].map(|qemu| qemu.binary().display().to_string());
+    let threaded = "<iothreads>1</iothreads><devices>
+        <controller type='scsi' model='virtio-scsi'><driver iothread='1'/></controller>";
+    let xml = xml(&lab).replace(&new, &old).replace("<devices>", threaded);
+    fs::write(disk(&hosts[0]), tpm_guest::disk()).unwrap();
+    hosts[0].start_xml(NAME, &xml.replace("dev='vda'", "dev='sda' bus='scsi'")).unwrap();
+    let pid = hosts[0].pid_of(NAME).unwrap();
+    // A host's policy allows the agent's own QEMU.
+    let site =
+        Site::up(&lab, Settings { qemu: [Qemu::V7_2; 2], ..Settings::with_libvirt() }).unwrap();
+    site.wait_listed(&[NAME]).unwrap();
+    prints(&site, &["check", NAME, "--protect"], "QEMU before 9.0");
+
+    protect(&site);
+    site.cli_json(&["unprotect", NAME]).unwrap();
+    runs_without_mirrors(&hosts[0], pid);
+    drop((site, hosts));
+    lab.down().unwrap();
 }
 
 #[test]

@@ -53,7 +53,8 @@ pub async fn primary(context: ProtectionContext, order: v1::CheckSource) -> v1::
         errors.extend(describe(vms, disk).await.err());
     }
     let description = vm.driver().description(&vm).await;
-    let drawbacks = description.as_deref().map(drawbacks::of).unwrap_or_default();
+    let drawbacks = description.as_deref().map(|it| drawbacks::of(it, vm.monitor().version()));
+    let drawbacks = drawbacks.unwrap_or_default();
     errors.extend(description.err().map(Error::from));
     errors.dedup_by_key(|error| format!("{error:#}"));
     report.findings = errors.iter().map(|error| finding(FindingCode::VmState, error)).collect();
