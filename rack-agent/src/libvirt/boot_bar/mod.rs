@@ -128,21 +128,28 @@ impl Libvirt {
         vms.supervisor().problems.set("hook", Vec::from_iter(problem));
         let tidied = in_turn(|hooks, _| hooks.tidy()).await;
         note(Fallback::DefinitionStays, "an idle hook stays", tidied);
-        if let Some(is_free) = is_free {
-            let mut note = |done| {
-                let effect = "a hook may go on refusing the start of a domain";
-                note(Fallback::DefinitionStays, effect, done);
-            };
-            match in_turn(|hooks, _| hooks.list(&boot_id()?)).await {
-                Ok(all) => {
-                    for noted in all {
-                        note(self.review(vms, noted, &is_free).await);
-                    }
-                }
-                Err(error) => note(Err(error)),
-            }
+        let Some(is_free) = is_free else { return failures };
+        for reviewed in self.review_all(vms, is_free).await {
+            let effect = "a hook may go on refusing the start of a domain";
+            note(Fallback::DefinitionStays, effect, reviewed);
         }
         failures
+    }
+
+    async fn review_all<F: Future<Output = bool>>(
+        &self,
+        vms: &VmManager,
+        is_free: impl Fn(String) -> F,
+    ) -> Vec<Result<()>> {
+        let all = match in_turn(|hooks, _| hooks.list(&boot_id()?)).await {
+            Ok(all) => all,
+            Err(error) => return vec![Err(error)],
+        };
+        let mut results = Vec::new();
+        for noted in all {
+            results.push(self.review(vms, noted, &is_free).await);
+        }
+        results
     }
 
     /// Tries the notes again that could not be written, unless their domains have ended or left.
