@@ -1,7 +1,15 @@
-//! Files whose absence is no error.
+//! Files that may be missing, or that another host may have changed.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+use rustix::fs::{AtFlags, StatxFlags, statx};
+
+/// Asks the storage itself: a host caches what it knows of a file that other hosts change. Blocks.
+pub fn uncached_metadata(file: &fs::File) -> io::Result<fs::Metadata> {
+    statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS)?;
+    file.metadata()
+}
 
 pub fn unless_missing<T>(result: Result<T, impl Into<io::Error>>) -> io::Result<Option<T>> {
     match result.map_err(Into::into) {

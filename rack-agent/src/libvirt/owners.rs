@@ -8,11 +8,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use rustix::fs::{AtFlags, Gid, Mode, OFlags, StatxFlags, Uid, chownat, open, statx};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::FILES_WITHIN;
+use crate::host::files::uncached_metadata;
 use crate::host::process::Process;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::users::permitted;
@@ -110,10 +111,7 @@ impl Owner {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
             file => File::from(file?),
         };
-        // Another host has changed the owner, and this one may have cached the old one.
-        let fresh = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-        statx(&file, "", fresh, StatxFlags::UID | StatxFlags::GID)?;
-        let now = file.metadata()?;
+        let now = uncached_metadata(&file)?;
         let is_same = ImageMark::noted(self.inode, self.created).is_same_file(&now);
         if !is_same || (now.uid(), now.gid()) == (self.uid, self.gid) {
             return Ok(false);

@@ -10,10 +10,11 @@ use std::time::Duration;
 use anyhow::Result;
 use rackferry_model::control::HostProblem;
 use rackferry_model::{ProblemCode, VmName};
+use rustix::fs::{Mode, OFlags, open};
 use tokio::time::sleep;
 
 use super::unmerged;
-use crate::host::files::{unless_missing, with_suffix};
+use crate::host::files::{uncached_metadata, unless_missing, with_suffix};
 use crate::host::process::Process;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::open_files::{self, FileKey, OpenFile};
@@ -159,13 +160,15 @@ impl Qemu {
     fn owner_of(&self, file: &OpenFile) -> Option<HostProblem> {
         let process = Process::of(self.pid).metadata().ok()?;
         let (uid, gid) = (process.uid(), process.gid());
-        let owner = permitted(|| fs::metadata(&file.link)).ok()?.uid();
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let about = || uncached_metadata(&open(&file.link, flags, Mode::empty())?.into());
+        let owner = permitted(about).ok()?.uid();
         if owner == uid || key(&file.name) != Some(file.key) || !place(&file.name).ok()?.is_shared()
         {
             return None;
         }
-        let open = || File::options().read(true).write(true).open(&file.name);
-        if !is_denied(&run_as(User { uid, gid }, open)) {
+        let write = || File::options().read(true).write(true).open(&file.name);
+        if !is_denied(&run_as(User { uid, gid }, write)) {
             return None;
         }
         let path = &file.name;

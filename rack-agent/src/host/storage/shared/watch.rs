@@ -12,11 +12,11 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::{self, F_RDLCK, F_UNLCK, F_WRLCK};
 use rackferry_agent_core::protection::custody::{Lock, Stamp};
-use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
+use rustix::fs::OFlags;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
 use super::{IMAGE, SharedFile};
-use crate::host::files::unless_missing;
+use crate::host::files::{uncached_metadata, unless_missing};
 use crate::host::storage::open_files::{self, FileKey};
 use crate::host::storage::users::permitted;
 
@@ -86,10 +86,9 @@ impl Watched {
         } else {
             Lock::Free
         };
-        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-        let about = statx(&self.image, "", flags, StatxFlags::BASIC_STATS)?;
-        let modified = (about.stx_mtime.tv_sec, about.stx_mtime.tv_nsec.into());
-        Ok((lock, Stamp { inode: about.stx_ino, bytes: about.stx_size, modified }))
+        let about = uncached_metadata(&self.image)?;
+        let modified = (about.mtime(), about.mtime_nsec());
+        Ok((lock, Stamp { inode: about.ino(), bytes: about.len(), modified }))
     }
 
     /// Whether the image's name leads to a third file. None if it leads to nothing.
