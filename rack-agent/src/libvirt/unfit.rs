@@ -36,7 +36,7 @@ pub async fn all(vms: &VmManager, libvirt: &Libvirt, vm: &Vm) -> Result<Vec<Erro
     if qemu_conf::has_lock_manager() {
         all.push(Error::from(Unfit::new(
             "libvirt would release its disk leases at the first checkpoint",
-            format!("unset lock_manager in {}", qemu_conf::PATH),
+            format!("unset lock_manager in {}, and restart libvirt", qemu_conf::PATH),
         )));
     }
     if xml.contains(" device='lun'") {
