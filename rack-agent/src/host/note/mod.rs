@@ -13,6 +13,7 @@
 //! [`NoteFile::save`] block.
 
 pub mod kinds;
+mod order;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +27,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 
+use self::order::Turn;
 use super::files::{names_in, unless_missing, with_suffix};
 use crate::metrics::Fallback;
 
@@ -210,21 +212,24 @@ impl<T> NoteFile<T> {
     /// Creates or replaces the note.
     pub fn write(&self, content: &T) -> Result<(), NoteError> {
         let bytes = (self.note.encode)(content);
-        let written = bytes.and_then(|bytes| self.note.kind.write(&self.path, &bytes));
+        let written =
+            bytes.and_then(|bytes| self.turn().now(|| self.note.kind.write(&self.path, &bytes)));
         written.map_err(|source| self.failed(source))
     }
 
-    /// [`NoteFile::write`] on a thread that may block. Once polled it is carried out.
+    /// [`NoteFile::write`] on a thread that may block. Once polled it is carried out, but never
+    /// after a later change of the note.
     pub async fn save(&self, content: &T) -> Result<(), NoteError> {
         let bytes = (self.note.encode)(content).map_err(|source| self.failed(source))?;
-        let (kind, path) = (self.note.kind, self.path.clone());
-        let written = spawn_blocking(move || kind.write(&path, &bytes)).await;
+        let (kind, path, turn) = (self.note.kind, self.path.clone(), self.turn());
+        let written =
+            spawn_blocking(move || turn.unless_overtaken(|| kind.write(&path, &bytes))).await;
         written.map_err(io::Error::from).flatten().map_err(|source| self.failed(source))
     }
 
     /// Removes the note, and says whether there was one.
     pub fn remove(&self) -> Result<bool, NoteError> {
-        self.note.kind.remove(&self.path).map_err(|source| self.failed(source))
+        self.turn().now(|| self.note.kind.remove(&self.path)).map_err(|source| self.failed(source))
     }
 
     /// Turns the note into another one in one durable step. Its time of modification stays.
@@ -234,7 +239,11 @@ impl<T> NoteFile<T> {
             fs::rename(&self.path, &other.path)?;
             flush_folder_of(&other.path).and_then(|()| flush_folder_of(&self.path))
         };
-        rename().map_err(|source| other.failed(source))
+        self.turn().now(rename).map_err(|source| other.failed(source))
+    }
+
+    fn turn(&self) -> Turn {
+        Turn::of(&self.path)
     }
 
     /// Gives a failed look at the note the meaning that its kind declares.

@@ -1,4 +1,9 @@
 use std::os::unix::fs::{PermissionsExt, symlink};
+use std::sync::mpsc;
+use std::thread;
+
+use futures::FutureExt;
+use tokio::runtime::Builder;
 
 use super::*;
 
@@ -25,6 +30,40 @@ fn every_kind_is_written_read_and_removed() {
         assert_eq!([file.remove().unwrap(), file.remove().unwrap()], [true, false]);
         assert_eq!(names_in(file.path().parent().unwrap()).unwrap(), [""; 0]);
     }
+}
+
+#[test]
+fn a_write_that_nobody_waits_for_undoes_no_later_change() {
+    for later in [Some("later".to_owned()), None] {
+        let state = tempfile::tempdir().unwrap();
+        let file = file_of(&kinds::COPIES_SEEN, state.path());
+        let runtime = Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        runtime.block_on(async {
+            // The only thread is busy until the later change is complete.
+            let (release, released) = mpsc::channel();
+            spawn_blocking(move || released.recv());
+            assert!(file.save(&"earlier".to_owned()).now_or_never().is_none());
+            match &later {
+                Some(text) => file.write(text).unwrap(),
+                None => assert!(!file.remove().unwrap()),
+            }
+            release.send(()).unwrap();
+            spawn_blocking(|| ()).await.unwrap();
+        });
+        assert_eq!(file.read().unwrap(), later);
+    }
+}
+
+#[test]
+fn writes_at_the_same_time_all_succeed() {
+    let state = tempfile::tempdir().unwrap();
+    let file = file_of(&kinds::COPIES_SEEN, state.path());
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| (0..20).for_each(|round| file.write(&round.to_string()).unwrap()));
+        }
+    });
+    assert_eq!(file.require().unwrap(), "19");
 }
 
 #[test]
