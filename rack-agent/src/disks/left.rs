@@ -150,6 +150,11 @@ impl Record {
         Ok(self.note(state).write(self)?)
     }
 
+    /// [`Record::save`] on a thread that may block.
+    pub async fn save_in_background(&self, state: &Path) -> Result<()> {
+        Ok(self.note(state).save(self).await?)
+    }
+
     pub fn age(&self) -> Duration {
         self.left_at.elapsed().unwrap_or_default()
     }

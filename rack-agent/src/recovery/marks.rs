@@ -229,8 +229,7 @@ struct Unread;
 async fn update(recovery: &Recovery, vm: &Vm, work: &Work, is_first: bool) -> Result<()> {
     if vm.status().standing.role == Role::Incoming {
         // The note is of an earlier stay, and the source still answers for the marks.
-        let note = note_of(&recovery.vms, vm);
-        spawn_blocking(move || note.remove()).await??;
+        note_of(&recovery.vms, vm).discard().await?;
         return Ok(());
     }
     let before = saved_disks(&recovery.vms, vm).await?;

@@ -12,7 +12,6 @@ use rackferry_agent_core::disks::Left;
 use rackferry_model::ProblemCode;
 use rackferry_model::control::{HostProblem, LeftImages};
 use rackferry_proto::v1::{GetDepartureRequest, GetDepartureResponse};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
@@ -313,8 +312,7 @@ impl ImageCollector<'_> {
     }
 
     async fn save(&self, record: Record) -> Result<()> {
-        let state = self.state().to_owned();
-        spawn_blocking(move || record.save(&state)).await?
+        record.save_in_background(self.state()).await
     }
 
     fn limits(&self, quota: Quota) -> Limits {

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A note is replaced as a whole, so the agent may be killed at any time. All calls but
-//! [`NoteFile::save`] block.
+//! [`NoteFile::save`] and [`NoteFile::discard`] block.
 
 pub mod kinds;
 mod order;
@@ -25,7 +25,6 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::task::spawn_blocking;
 
 use self::order::Turn;
 use super::files::{names_in, unless_missing, with_suffix};
@@ -221,10 +220,16 @@ impl<T> NoteFile<T> {
     /// after a later change of the note.
     pub async fn save(&self, content: &T) -> Result<(), NoteError> {
         let bytes = (self.note.encode)(content).map_err(|source| self.failed(source))?;
-        let (kind, path, turn) = (self.note.kind, self.path.clone(), self.turn());
-        let written =
-            spawn_blocking(move || turn.unless_overtaken(|| kind.write(&path, &bytes))).await;
-        written.map_err(io::Error::from).flatten().map_err(|source| self.failed(source))
+        let (kind, path) = (self.note.kind, self.path.clone());
+        let written = self.turn().in_background(move || kind.write(&path, &bytes)).await;
+        written.map_err(|source| self.failed(source))
+    }
+
+    /// [`NoteFile::remove`] in the way of [`NoteFile::save`].
+    pub async fn discard(&self) -> Result<bool, NoteError> {
+        let (kind, path) = (self.note.kind, self.path.clone());
+        let removed = self.turn().in_background(move || kind.remove(&path)).await;
+        removed.map_err(|source| self.failed(source))
     }
 
     /// Removes the note, and says whether there was one.
@@ -239,7 +244,7 @@ impl<T> NoteFile<T> {
             fs::rename(&self.path, &other.path)?;
             flush_folder_of(&other.path).and_then(|()| flush_folder_of(&self.path))
         };
-        self.turn().now(rename).map_err(|source| other.failed(source))
+        self.turn().now(|| other.turn().now(rename)).map_err(|source| other.failed(source))
     }
 
     fn turn(&self) -> Turn {

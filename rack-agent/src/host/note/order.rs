@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
 
 static NEXT: AtomicU64 = AtomicU64::new(0);
 /// The notes with changes under way, each with the number of its latest completed one.
@@ -30,20 +31,22 @@ impl Turn {
         Self { number: NEXT.fetch_add(1, Ordering::SeqCst), latest }
     }
 
-    /// For a change that was asked for earlier. It is left out if a later one is complete. Blocks.
-    pub(super) fn unless_overtaken(
+    /// Makes a change on a thread that may block. It is left out if a later one is complete by then.
+    pub(super) async fn in_background<T: Default + Send + 'static>(
         self,
-        change: impl FnOnce() -> io::Result<()>,
-    ) -> io::Result<()> {
-        let mut latest = self.latest.lock();
-        if *latest <= self.number {
-            change()?;
-            *latest = self.number;
-        }
-        Ok(())
+        change: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let unless_overtaken = move || {
+            let mut latest = self.latest.lock();
+            if *latest > self.number {
+                return Ok(T::default());
+            }
+            change().inspect(|_| *latest = self.number)
+        };
+        spawn_blocking(unless_overtaken).await?
     }
 
-    /// For a change that is asked for now. Blocks.
+    /// Makes a change on this thread. Blocks.
     pub(super) fn now<T>(self, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let mut latest = self.latest.lock();
         change().inspect(|_| *latest = self.number.max(*latest))

@@ -4,6 +4,7 @@ use std::thread;
 
 use futures::FutureExt;
 use tokio::runtime::Builder;
+use tokio::task::spawn_blocking;
 
 use super::*;
 
@@ -33,7 +34,7 @@ fn every_kind_is_written_read_and_removed() {
 }
 
 #[test]
-fn a_write_that_nobody_waits_for_undoes_no_later_change() {
+fn a_change_that_nobody_waits_for_undoes_no_later_one() {
     for later in [Some("later".to_owned()), None] {
         let state = tempfile::tempdir().unwrap();
         let file = file_of(&kinds::COPIES_SEEN, state.path());
@@ -42,6 +43,8 @@ fn a_write_that_nobody_waits_for_undoes_no_later_change() {
             // The only thread is busy until the later change is complete.
             let (release, released) = mpsc::channel();
             spawn_blocking(move || released.recv());
+            assert!(file.save(&"earlier".to_owned()).now_or_never().is_none());
+            assert!(file.discard().now_or_never().is_none());
             assert!(file.save(&"earlier".to_owned()).now_or_never().is_none());
             match &later {
                 Some(text) => file.write(text).unwrap(),

@@ -15,7 +15,6 @@ use anyhow::{Context, Result, bail, ensure};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::moves::Arrival;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -377,7 +376,7 @@ impl<'a> Definitions<'a> {
         if let Ok(Some(domain)) = self.held_domain(name) {
             boot_bar::lift(&domain.name, Cause::Pair).await?;
         }
-        spawn_blocking(move || file.remove()).await??;
+        file.discard().await?;
         Ok(())
     }
 }

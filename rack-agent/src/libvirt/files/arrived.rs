@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_proto::v1;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tracing::info;
 use uuid::Uuid;
 
@@ -138,8 +137,7 @@ impl Arrived {
     }
 
     pub async fn forget(&self) -> Result<()> {
-        let note = self.note();
-        Ok(spawn_blocking(move || note.remove()).await?.map(drop)?)
+        Ok(self.note().discard().await.map(drop)?)
     }
 }
 

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use rackferry_agent_core::disks::Left;
 use rackferry_libvirt::wire::Domain;
-use tokio::task::spawn_blocking;
 
 use crate::disks::left::{Quota, Record};
 use crate::host::storage::version::ImageMark;
@@ -114,6 +113,5 @@ impl Libvirt {
 }
 
 async fn save(vms: &VmManager, record: Record) -> Result<()> {
-    let state = vms.supervisor().config.state_dir.clone();
-    spawn_blocking(move || record.save(&state)).await?
+    record.save_in_background(&vms.supervisor().config.state_dir).await
 }

@@ -8,7 +8,6 @@ use tracing::info;
 use super::end::may_destroy;
 use super::table::Taken;
 use crate::host::note::{Note, kinds};
-use crate::vm::error::blocking;
 use crate::vm::machine::saved_settings;
 use crate::vm::{ProcessId, Status, Supervisor, Vm, VmError, VmManager, VmState, VmSummary};
 
@@ -56,7 +55,7 @@ impl Supervisor {
     /// Whether a domain was on the list of those that are left alone; it is not any more.
     pub(crate) async fn attach_again(&self, name: &str) -> Result<bool, VmError> {
         let note = DETACHED.of(&self.config.state_dir, name);
-        blocking(move || Ok(note.remove()?)).await
+        Ok(note.discard().await?)
     }
 
     async fn detach(&self, name: &str) -> Result<(), VmError> {

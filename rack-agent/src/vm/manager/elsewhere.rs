@@ -45,7 +45,7 @@ impl Supervisor {
     /// Another host answers for the marks of a domain's changed disks from now on (decision 159).
     pub(crate) async fn forget_saved_disks(&self, name: &str) {
         let note = Note::mark(&kinds::SAVED_DISKS).of(&self.config.state_dir, name);
-        if let Err(error) = blocking(move || Ok(note.remove()?)).await {
+        if let Err(error) = note.discard().await {
             Fallback::OwnerNotNoted.report(name, causes(&error));
         }
     }

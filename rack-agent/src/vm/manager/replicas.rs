@@ -339,7 +339,7 @@ impl Supervisor {
             return Ok(());
         }
         self.remove_device_copies(name).await?;
-        let (note, seen) = (self.disks.replica_file(name), self.seen_note(name));
-        blocking(move || Ok(note.remove().and_then(|_| seen.remove()).map(drop)?)).await
+        self.disks.replica_file(name).discard().await?;
+        Ok(self.seen_note(name).discard().await.map(drop)?)
     }
 }

@@ -21,7 +21,6 @@ use std::{fs, io};
 
 use rackferry_agent_core::domain::leaving::Noted;
 use rackferry_receipt::{Receipt, may_be_sent};
-use tokio::task::spawn_blocking;
 
 use super::{STATUS, remove_if_there};
 use crate::host::BOOT_ID;
@@ -130,7 +129,7 @@ pub fn never_resumed(dir: &VmDir) -> bool {
 
 /// Notes that the stream of a domain is sent. No flush: a power cut ends its QEMU too.
 pub(crate) async fn mark_stream_sent(dir: &VmDir) -> anyhow::Result<()> {
-    clear_stream_incomplete(dir)?;
+    INCOMPLETE.at(dir).remove()?;
     name_migration(dir, SENT).await
 }
 
@@ -140,8 +139,8 @@ pub(crate) fn mark_stream_incomplete(dir: &VmDir, migration: MigrationId) -> io:
 }
 
 /// QEMU is about to be told that the domain's target has everything.
-pub(crate) fn clear_stream_incomplete(dir: &VmDir) -> io::Result<()> {
-    Ok(INCOMPLETE.at(dir).remove().map(drop)?)
+pub(crate) async fn clear_stream_incomplete(dir: &VmDir) -> io::Result<()> {
+    Ok(INCOMPLETE.at(dir).discard().await.map(drop)?)
 }
 
 /// What is noted about the stream of the migration that a domain takes part in.
@@ -175,12 +174,8 @@ pub(crate) async fn pause(dir: &VmDir) -> anyhow::Result<()> {
 }
 
 async fn name_migration(dir: &VmDir, note: Note<String>) -> anyhow::Result<()> {
-    let dir = dir.clone();
-    let write = move || {
-        let migration = migration(&dir.read_status()?.standing).unwrap_or_default();
-        anyhow::Ok(note.at(&dir).write(&migration)?)
-    };
-    spawn_blocking(write).await?
+    let migration = migration(&dir.read_status()?.standing).unwrap_or_default();
+    Ok(note.at(dir).save(&migration).await?)
 }
 
 /// The domain's migration is taken back.

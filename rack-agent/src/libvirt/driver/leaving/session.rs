@@ -1,6 +1,5 @@
 //! A domain that leaves, as its session drives it.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -164,9 +163,7 @@ impl LeavingVm for Leaving {
 
     async fn will_complete(&self) -> Result<(), VmFailure> {
         // With that note, the next agent would take the pause for another migration's.
-        let dir = self.dir.clone();
-        let cleared = tokio::task::spawn_blocking(move || note::clear_stream_incomplete(&dir));
-        let cleared = cleared.await.map_err(io::Error::from).flatten();
+        let cleared = note::clear_stream_incomplete(&self.dir).await;
         cleared.map_err(|error| VmFailure::Storage(error.to_string()))
     }
 
